@@ -4,8 +4,10 @@ mod ask;
 mod breaking;
 mod config;
 mod handed;
+mod hold;
 mod metrics;
 mod once;
+mod run;
 mod top;
 mod watch;
 
@@ -13,7 +15,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Parser, Subcommand};
 use clap_complete::Shell;
 use leasehold::Owner;
 
@@ -24,8 +26,10 @@ pub(crate) use self::{
     breaking::BreakArgs,
     config::{ConfigArgs, ConfigCommand},
     handed::{AcquireArgs, ReleaseArgs, RenewArgs},
+    hold::{HoldArgs, HoldOnAsk},
     metrics::MetricsArgs,
     once::OnceArgs,
+    run::RunArgs,
     top::TopArgs,
     watch::WatchArgs,
 };
@@ -152,137 +156,6 @@ pub(crate) struct WantedArgs {
     #[arg(long = "meta", value_name = "KEY=VALUE", value_parser = key_value)]
     pub(crate) metadata: Vec<(String, String)>,
 }
-
-#[derive(Args, Debug)]
-#[command(
-    after_help = RUN_HELP,
-    override_usage = "leasehold run [OPTIONS] NAME... -- COMMAND...\n       leasehold run [OPTIONS] NAME... -c TEXT",
-    group = ArgGroup::new("what").required(true).args(["shell_command", "command"])
-)]
-pub(crate) struct RunArgs {
-    #[command(flatten)]
-    pub(crate) wanted: WantedArgs,
-
-    /// How long a command that was asked to stop has before it is killed [default: 5s, or a sixth of the TTL if that
-    /// is shorter]
-    #[arg(short, long, value_name = "DURATION", value_parser = duration)]
-    pub(crate) kill_after: Option<Duration>,
-
-    /// Keep the lock at least so long, also if the command ends sooner
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    pub(crate) hold_at_least: Option<Duration>,
-
-    /// What to do to the command when the lock is being lost: term, kill, ignore, or the name or number of a signal.
-    /// Exit code 123 in any case
-    #[arg(long, value_name = "ACTION", default_value = "term", value_parser = on_lost)]
-    pub(crate) on_lost: OnLost,
-
-    #[command(flatten)]
-    pub(crate) once: OnceArgs,
-
-    /// Listen whether somebody asks for the lock (`leasehold ask`), at the cost of one request to the store each tenth of the
-    /// TTL, and say so; SIGNAL: send this signal to the command; exec:TEXT: run this text with /bin/sh beside it
-    #[arg(long, value_name = "tell|SIGNAL|exec:TEXT", value_parser = on_ask)]
-    pub(crate) on_ask: Option<OnAsk>,
-
-    #[command(flatten)]
-    pub(crate) metrics: MetricsArgs,
-
-    /// Write what happens to this open file descriptor, one JSON object a line
-    #[arg(long, value_name = "FD", value_parser = clap::value_parser!(i32).range(1..))]
-    pub(crate) status_fd: Option<i32>,
-
-    /// Write messages to standard error as JSON objects, one a line
-    #[arg(long)]
-    pub(crate) json: bool,
-
-    /// Print what would be done (store, lock, lease, what happens on loss), and do nothing
-    #[arg(long)]
-    pub(crate) explain: bool,
-
-    /// Run this text with /bin/sh instead of a command
-    #[arg(short = 'c', value_name = "TEXT")]
-    pub(crate) shell_command: Option<OsString>,
-
-    /// The command and its arguments
-    #[arg(last = true, value_name = "COMMAND")]
-    pub(crate) command: Vec<OsString>,
-}
-
-const RUN_HELP: &str = "\
-Exit codes:
-  the command's own, or 128+N if signal N ended it
-  0     it ran, exited 0, and the lock was provably held until it and all its children were gone
-        (or --once-per: it has been run already and succeeded; else the exit code of that run)
-  64    wrong arguments
-  123   the lock was lost while it ran
-  124   the lock was not acquired in time (see -E)
-  125   Leasehold failed; the command was not started (or --once-per: it ran, and that could not be recorded)
-  126   the command cannot be executed
-  127   the command was not found, or the interpreter that its first line names
-
-The command finds in its environment LEASEHOLD_NAME, LEASEHOLD_TOKEN (the fencing token), LEASEHOLD_OWNER,
-LEASEHOLD_TTL_MS and LEASEHOLD_LOST_FD (a descriptor that becomes readable when the lock is lost). LEASEHOLD_NAMES,
-LEASEHOLD_TOKENS and LEASEHOLD_OWNERS have one line for each lock; with several locks the first three are not set.
-Processes that it leaves behind are stopped before the lock is released.
-
-What --on-ask exec: runs finds LEASEHOLD_ASK_BY (host and process) and LEASEHOLD_ASK_WHY too, safe to print. Its standard output
-goes to standard error. It runs once for each time that somebody asks, and is stopped before the lock is released.
-
-Examples:
-  leasehold run nightly-backup -- ./backup.sh
-  leasehold run -w 10s --ttl 1m deploy -- make deploy
-  leasehold run account:3 account:17 -- ./transfer.sh
-  leasehold run --explain --ttl 10s deploy -- make deploy
-  leasehold run --once-per 1day nightly-backup -- ./backup.sh
-  leasehold run -n --quiet-if-busy report -c 'make-report > report.tmp && mv report.tmp report'";
-
-#[derive(Args, Debug)]
-#[command(after_help = HOLD_HELP)]
-pub(crate) struct HoldArgs {
-    #[command(flatten)]
-    pub(crate) wanted: WantedArgs,
-
-    /// Let go when this process ends, too: the shell's own is $$
-    #[arg(long, value_name = "PID", value_parser = clap::value_parser!(i32).range(1..))]
-    pub(crate) parent: Option<i32>,
-
-    /// What to do when somebody asks for the lock (`leasehold ask`), which is told on standard error in any case
-    #[arg(long, value_name = "ACTION", default_value = "tell")]
-    pub(crate) on_ask: HoldOnAsk,
-
-    #[command(flatten)]
-    pub(crate) metrics: MetricsArgs,
-
-    /// Write messages to standard error as JSON objects, one a line
-    #[arg(long)]
-    pub(crate) json: bool,
-}
-
-/// What `hold` does when it is asked for its lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum HoldOnAsk {
-    /// Say who asks and why, and hold on
-    Tell,
-    /// Say so, and release
-    Release,
-}
-
-const HOLD_HELP: &str = "\
-When it has the lock it prints one line for each: the name, a tab, the fencing token. It holds on until it gets INT, TERM, HUP or QUIT, or the
-parent has ended, and then releases. It does not stop at ^Z, for the lock would be lost. What is done under the lock is not stopped when the lock is lost: `leasehold run` does
-that.
-
-Exit codes:
-  0     it was held until it was to end, and released
-  64    wrong arguments
-  123   the lock was lost
-  124   the lock was not acquired in time (see -E)
-  125   Leasehold failed, or could not release: then the lock ends by itself
-
-Examples:
-  leasehold hold deploy --label 'freeze for the release'
-  leasehold hold -n deploy --parent $$ > token & until [ -s token ]; do sleep 0.1; done";
 
 #[derive(Args, Debug)]
 #[command(
