@@ -354,8 +354,8 @@ fn who_waits_and_missed_an_answer_of_each_other_node_gets_the_lock_when_it_is_fr
     let claim = claim.with_record(Record::of_this_process().encode().into());
     let waits = |answer: &leasehold::Result<Acquired>| matches!(answer, Ok(Acquired::Queued(_)));
     assert!(waits(&block_on(store.acquire(&claim))));
+    let stands = |server: &RedisServer| server.cli(&["LLEN", "leasehold:{a}:queue:a"]) == "1";
     for _ in 0..2 {
-        let stands = |server: &RedisServer| server.cli(&["LLEN", "leasehold:{a}:queue:a"]) == "1";
         let mut line = 0;
         eventually("it stands in line, once, at one node", || {
             let there: Vec<usize> = (0..3).filter(|node| stands(&nodes.servers[*node])).collect();
@@ -381,15 +381,27 @@ fn who_waits_and_missed_an_answer_of_each_other_node_gets_the_lock_when_it_is_fr
         cut.release();
         eventually("the node is back", || store.set_aside().is_empty());
     }
+    // A majority decides the release and the grant, so the last node may still have the old holder.
+    let other = (0..3).find(|node| !stands(&nodes.servers[*node])).unwrap();
+    let late = nodes.links[other].inject(Fault::HoldRequest, |command| is_release(command, "a"));
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    eventually("it gets the lock", || match block_on(store.acquire(&claim)) {
+    let is_granted = || match block_on(store.acquire(&claim)) {
         Ok(answer) => matches!(answer, Acquired::Granted(_)),
         Err(error) => {
             assert!(error.is_transient(), "{error}");
             false
         }
+    };
+    eventually("it gets the lock", is_granted);
+    late.wait();
+    late.release();
+    // No keeper renews this claim, so only another request brings it to that node.
+    eventually("no node refuses it", || {
+        let holders = nodes.holders("a");
+        is_granted()
+            && holders.len() == 3
+            && holders.iter().all(|(_, value)| value[..36] == holders[0].1[..36])
     });
-    nodes.settle("a", 3);
 }
 
 #[test]
