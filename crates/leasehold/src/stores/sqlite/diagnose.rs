@@ -103,6 +103,12 @@ fn file_mode(database: &Database) -> Finding {
             format!("{mode:04o}"),
             "only its owner can take or read locks",
         ),
+        Ok(mode @ super::ownership::GROUP_FILE) => Finding::new(
+            CHECK,
+            Severity::Good,
+            format!("{mode:04o}"),
+            "its owner and its group share the locks",
+        ),
         Ok(mode) => Finding::new(
             CHECK,
             Severity::Warning,

@@ -4,18 +4,15 @@ use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
 use rustix::process::{Resource, getrlimit};
 
+use super::ownership::{self, PRIVATE_FILE, PRIVATE_FOLDER, match_database};
 use crate::clock;
 use crate::error::{Error, ErrorKind, Result};
-
-/// Readable and writable by its owner only: whoever can write these files can take every lock.
-const PRIVATE_FILE: u32 = 0o600;
-const PRIVATE_FOLDER: u32 = 0o700;
 
 /// No SQLite database that holds anything has fewer bytes.
 const SMALLEST_DATABASE: u64 = 512;
@@ -111,7 +108,7 @@ fn refused(what: &str, path: &Path) -> Error {
 /// What to do about a file that cannot be used.
 pub(super) fn advice(cause: &io::Error) -> &'static str {
     match cause.kind() {
-        io::ErrorKind::PermissionDenied => "give yourself rights to it, or give another path",
+        io::ErrorKind::PermissionDenied => ownership::ADVICE,
         io::ErrorKind::ReadOnlyFilesystem => "give a path on a file system that can be written",
         io::ErrorKind::StorageFull => "the disk is full: free some space, or give another path",
         io::ErrorKind::QuotaExceeded => "the quota is used up: free some space, or give another path",
@@ -239,18 +236,18 @@ fn create_database(path: &Path) -> Result<PathBuf> {
     let (Some(folder), Some(file)) = (path.parent(), path.file_name()) else {
         return Err(refused("the lock database has no file name", path).advise("give the path of a file"));
     };
-    DirBuilder::new().recursive(true).mode(PRIVATE_FOLDER).create(folder).map_err(|e| unusable(folder, e))?;
+    let opened = ownership::make_folders(folder).map_err(|e| unusable(folder, e))?;
     let path = fs::canonicalize(folder).map_err(|e| unusable(folder, e))?.join(file);
     // Opened here only if it is new: closing a file that SQLite has open elsewhere in this process would drop
     // SQLite's own locks on it.
-    match OpenOptions::new().write(true).create_new(true).mode(PRIVATE_FILE).open(&path) {
-        Ok(_) => Ok(path),
+    match opened.create_database(file) {
+        Ok(()) => Ok(path),
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(path),
         Err(e) => Err(unusable(&path, e)),
     }
 }
 
-/// Opens, or makes, a private file beside the database, belonging to whom the database belongs.
+/// Opens, or makes, a file beside the database that only its users can open.
 pub(super) fn open_private(path: &Path, database: &Metadata) -> Result<File> {
     let file = OpenOptions::new()
         .read(true)
@@ -261,7 +258,7 @@ pub(super) fn open_private(path: &Path, database: &Metadata) -> Result<File> {
         .custom_flags(no_link())
         .open(path)
         .map_err(|e| unusable(path, e))?;
-    hand_over(&file, database);
+    match_database(&file, database);
     Ok(file)
 }
 
@@ -275,7 +272,7 @@ pub(super) fn create_private(path: &Path, database: &Metadata) -> Result<File> {
         .custom_flags(no_link())
         .open(path)
         .map_err(|e| unusable(path, e))?;
-    hand_over(&file, database);
+    match_database(&file, database);
     Ok(file)
 }
 
@@ -285,7 +282,7 @@ pub(super) fn create_private(path: &Path, database: &Metadata) -> Result<File> {
 pub(super) fn create_pipe(path: &Path, database: &Metadata) -> io::Result<File> {
     rustix::fs::mkfifoat(rustix::fs::CWD, path, rustix::fs::Mode::from_raw_mode(PRIVATE_FILE))?;
     let pipe = OpenOptions::new().read(true).write(true).custom_flags(no_link()).open(path)?;
-    hand_over(&pipe, database);
+    match_database(&pipe, database);
     Ok(pipe)
 }
 
@@ -303,13 +300,12 @@ pub(super) fn open_pipe(path: &Path) -> io::Result<File> {
 /// Makes a private folder, unless it is there.
 pub(super) fn private_folder(path: &Path, database: &Metadata) -> Result<()> {
     match DirBuilder::new().mode(PRIVATE_FOLDER).create(path) {
-        Ok(()) => {
-            let made = OpenOptions::new().read(true).custom_flags(no_link()).open(path);
-            hand_over(&made.map_err(|e| unusable(path, e))?, database);
-        }
+        Ok(()) => {}
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists && is_folder(path) => {}
         Err(e) => return Err(unusable(path, e)),
     }
+    let folder = OpenOptions::new().read(true).custom_flags(no_link()).open(path);
+    match_database(&folder.map_err(|e| unusable(path, e))?, database);
     Ok(())
 }
 
@@ -321,16 +317,6 @@ fn no_link() -> i32 {
 /// Whether a folder is there, and no link to one.
 fn is_folder(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|found| found.is_dir())
-}
-
-/// Root working on a user's database must not leave files that the user cannot open, nor give away others: so it goes by
-/// the open file and not by its path, and a file with another name besides is left alone.
-fn hand_over(file: &File, database: &Metadata) {
-    let is_ours_alone = |found: &Metadata| found.is_dir() || found.nlink() == 1;
-    if file.metadata().is_ok_and(|found| found.uid() != database.uid() && is_ours_alone(&found)) {
-        // Only root can; for anybody else the file is their own anyway.
-        let _ = fchown(file, Some(database.uid()), Some(database.gid()));
-    }
 }
 
 /// Which file a path led to.

@@ -4,7 +4,7 @@
 //! blocking work, `database` has the transactions behind the gate, `verbs` and `inspect` are what is done in
 //! them, `line` is who waits and to whom a lock is handed on, `room` and `rounds` are what a process does for its own waiters,
 //! `bell` is how another process wakes them, `lifeline` tells who is dead, `open` and `files` refuse what is no database of
-//! ours.
+//! ours, `ownership` decides who may use the files.
 
 mod bell;
 mod boot;
@@ -15,6 +15,7 @@ mod inspect;
 mod lifeline;
 mod line;
 mod open;
+mod ownership;
 mod room;
 mod rounds;
 mod verbs;

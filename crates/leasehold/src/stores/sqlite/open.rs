@@ -258,10 +258,7 @@ fn recognise(connection: &Connection) -> Result<Found> {
         .query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0))
         .map_err(|e| failure("be read", e))?;
     if connection.is_readonly("main").map_err(|e| failure("be read", e))? {
-        return refused(
-            "the lock database cannot be written".into(),
-            "give yourself rights to it, or give another path",
-        );
+        return refused("the lock database cannot be written".into(), super::ownership::ADVICE);
     }
     if application == 0 && version == 0 && objects == 0 {
         return Ok(Found::Empty);
