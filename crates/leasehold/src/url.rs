@@ -18,7 +18,7 @@ use crate::stores::consul::{ConsulConfig, ConsulStore};
 use crate::stores::etcd::{EtcdConfig, EtcdStore};
 use crate::stores::lazy::LazyStore;
 use crate::stores::memory::MemoryStore;
-use crate::stores::quorum::{NodeSource, Opening, QuorumStore};
+use crate::stores::quorum::{NODE_TIMEOUT, NodeSource, Opening, QuorumStore};
 #[cfg(feature = "redis-plain")]
 use crate::stores::redis::{ClusterConfig, ClusterStore, RedisConfig, RedisStore};
 use crate::stores::ring::{Node, RingStore};
@@ -86,12 +86,19 @@ pub struct Connector {
     close_timeout: Duration,
     require: Option<Fencing>,
     absolute: bool,
+    quorum_grace: Duration,
 }
 
 impl Connector {
     /// For the store at `url`, as [`connect`] takes it.
     pub fn new(url: impl Into<String>) -> Self {
-        Self { url: url.into(), close_timeout: DEFAULT_CLOSE_TIMEOUT, require: None, absolute: false }
+        Self {
+            url: url.into(),
+            close_timeout: DEFAULT_CLOSE_TIMEOUT,
+            require: None,
+            absolute: false,
+            quorum_grace: NODE_TIMEOUT,
+        }
     }
 
     /// Sets how long the drop of the last handle waits for releases under way; zero is allowed.
@@ -100,6 +107,16 @@ impl Connector {
     /// 500 ms.
     pub fn close_timeout(mut self, timeout: Duration) -> Self {
         self.close_timeout = timeout;
+        self
+    }
+
+    /// Sets how long connecting to a quorum waits for the other nodes once a majority has answered. Slower nodes join when they answer.
+    /// Until then locks are granted without them, and a look may miss a lock or a note that only a bare majority has.
+    ///
+    /// # Default
+    /// 250 ms.
+    pub fn quorum_grace(mut self, grace: Duration) -> Self {
+        self.quorum_grace = grace;
         self
     }
 
@@ -143,7 +160,10 @@ impl Connector {
     }
 
     fn place(&self) -> Result<Place> {
-        let place = Place::parse(&self.url)?;
+        let place = match Place::parse(&self.url)? {
+            Place::Quorum(nodes, _) => Place::Quorum(nodes, self.quorum_grace),
+            place => place,
+        };
         match place.relative() {
             Some(path) if self.absolute => {
                 let what = format!(
@@ -219,7 +239,8 @@ const MOST_WITHIN: usize = 2;
 enum Place {
     Memory,
     Ring(Vec<(Place, Member)>),
-    Quorum(Vec<Place>),
+    /// The nodes, and the [grace](Connector::quorum_grace) for the slowest.
+    Quorum(Vec<Place>, Duration),
     /// The absolute path, and how it was given if that was not absolute.
     #[cfg(feature = "sqlite")]
     Sqlite(PathBuf, Option<String>),
@@ -252,7 +273,7 @@ impl Place {
             "memory" if rest.is_empty() => Ok(Self::Memory),
             "memory" => Err(Error::invalid("memory: takes nothing after the colon")),
             "ring" => ring(rest, depth + 1).map(Self::Ring),
-            "quorum" => nodes("quorum", rest, depth + 1).map(Self::Quorum),
+            "quorum" => nodes("quorum", rest, depth + 1).map(|nodes| Self::Quorum(nodes, NODE_TIMEOUT)),
             #[cfg(feature = "sqlite")]
             "sqlite" => sqlite_path(rest).map(|(path, given)| Self::Sqlite(path, given)),
             #[cfg(feature = "redis-plain")]
@@ -295,9 +316,9 @@ impl Place {
             match self {
                 Self::Memory => Ok(Arc::new(MemoryStore::new()) as Arc<dyn Store>),
                 Self::Ring(members) => open_ring(members, &runtime).await,
-                Self::Quorum(places) => {
+                Self::Quorum(places, grace) => {
                     let nodes = places.into_iter().map(|place| place.into_node(&runtime)).collect();
-                    Ok(QuorumStore::connect(nodes, runtime).await? as Arc<dyn Store>)
+                    Ok(QuorumStore::connect_with_grace(nodes, runtime, grace).await? as Arc<dyn Store>)
                 }
                 #[cfg(feature = "sqlite")]
                 Self::Sqlite(path, _) => {
@@ -321,7 +342,7 @@ impl Place {
         match self {
             Self::Memory => Arc::from("memory:"),
             Self::Ring(members) => location_of("ring", members.iter().map(|(place, _)| place)),
-            Self::Quorum(places) => location_of("quorum", places.iter()),
+            Self::Quorum(places, _) => location_of("quorum", places.iter()),
             #[cfg(feature = "sqlite")]
             Self::Sqlite(path, _) => format!("sqlite:{}", path.display()).into(),
             #[cfg(feature = "redis-plain")]
@@ -339,7 +360,7 @@ impl Place {
     fn relative(&self) -> Option<&str> {
         match self {
             Self::Ring(members) => members.iter().find_map(|(place, _)| place.relative()),
-            Self::Quorum(places) => places.iter().find_map(Self::relative),
+            Self::Quorum(places, _) => places.iter().find_map(Self::relative),
             #[cfg(feature = "sqlite")]
             Self::Sqlite(_, given) => given.as_deref(),
             _ => None,

@@ -108,6 +108,15 @@ impl QuorumStore {
     /// what became of each; `Unsupported` for a node whose locks end with the process ([`Store::lifeline`]). One that is found to
     /// be such a store only later, when it can be opened, is set aside for good and counts for nothing.
     pub async fn connect(nodes: Vec<NodeSource>, runtime: Handle) -> Result<Arc<Self>> {
+        Self::connect_with_grace(nodes, runtime, NODE_TIMEOUT).await
+    }
+
+    /// As [`connect`](Self::connect); the other nodes are waited for during `grace` once a majority is open.
+    pub(crate) async fn connect_with_grace(
+        nodes: Vec<NodeSource>,
+        runtime: Handle,
+        grace: Duration,
+    ) -> Result<Arc<Self>> {
         if nodes.len() < LEAST_NODES {
             let what = format!("a quorum of {} nodes outlives the failure of none", nodes.len());
             return Err(
@@ -139,7 +148,7 @@ impl QuorumStore {
             raises: AtomicU64::new(0),
             nodes,
         });
-        shared.open_nodes().await?;
+        shared.open_nodes(grace).await?;
         Ok(Arc::new(Self(shared)))
     }
 
@@ -163,7 +172,7 @@ impl QuorumStore {
 
 impl Shared {
     /// Opens the nodes' stores: a majority at least, and those that come soon after it.
-    async fn open_nodes(self: &Arc<Self>) -> Result<()> {
+    async fn open_nodes(self: &Arc<Self>, grace: Duration) -> Result<()> {
         let open = |node: &Arc<Node>| {
             let there = node.clone();
             Call::new(node, async move {
@@ -191,7 +200,7 @@ impl Shared {
                 }
             }
             if open >= self.majority {
-                deadline = deadline.min(clock::now().plus(self.timeout));
+                deadline = deadline.min(clock::now().plus(grace));
             }
         }
         drop(race);
