@@ -201,6 +201,14 @@ impl Locks {
         block_on(self.0.write_note(name, kind, record, keep))
     }
 
+    /// Lists the notes of all locks, each with its lock and kind.
+    ///
+    /// # Errors
+    /// As [`Locks::notes`](crate::Locks::notes).
+    pub fn notes(&self) -> Result<Vec<(crate::types::Name, String, Note)>> {
+        block_on(self.0.notes())
+    }
+
     /// Takes away what is written beside the lock `name` under `kind`.
     ///
     /// # Errors

@@ -251,6 +251,18 @@ impl Locks {
         shielded(note::read(&**self.keeper.store(), kind, &Name::new(name)?)).await
     }
 
+    /// Lists the notes of all locks, each with its lock and kind, in no particular order. Meant for operators: on Redis it scans
+    /// the whole database, and needs the right to `SCAN`.
+    ///
+    /// # Errors
+    /// The store's.
+    ///
+    /// # Cancel safety
+    /// Safe: it only reads.
+    pub async fn notes(&self) -> Result<Vec<(Name, String, Note)>> {
+        shielded(note::list(&**self.keeper.store())).await
+    }
+
     /// Writes something down beside the lock `name` under `kind` (1 to 128 bytes), in place of what was there, for as long as `keep`
     /// says, or as the TTLs of the store allow ([`Guarantees::most_ttl`]). The last writer wins: hold the lock to be the only one.
     ///

@@ -7,7 +7,7 @@ use crate::clock;
 use crate::error::{Error, ErrorKind, Result};
 use crate::store::Store;
 use crate::types::{
-    Acquired, Binding, Claim, Handle, Holder, LockView, MAX_RECORD_BYTES, Name, Note, Query, Record,
+    Acquired, Binding, Claim, Handle, Holder, LockView, MAX_RECORD_BYTES, NOTES, Name, Note, Query, Record,
 };
 
 /// Under which a hold that was broken is written down.
@@ -16,11 +16,29 @@ pub(crate) const BREAK: &str = "break";
 pub(crate) const ASK: &str = "ask";
 /// How often another writer may be first.
 const TRIES: usize = 5;
+/// Notes asked for at a time.
+const PAGE: usize = 2_500;
 
 /// What is written there, if anything is. One round trip.
 pub(crate) async fn read(store: &dyn Store, kind: &str, lock: &Name) -> Result<Option<Note>> {
     let page = store.inspect(&Query::One(Name::of_note(kind, lock)?)).await?;
     Ok(page.items.into_iter().find_map(of))
+}
+
+/// All notes of a store, each with its lock and kind.
+pub(crate) async fn list(store: &dyn Store) -> Result<Vec<(Name, String, Note)>> {
+    let (mut notes, mut after) = (Vec::new(), None);
+    loop {
+        let page = store.inspect(&Query::Prefix { prefix: NOTES.to_vec(), after, limit: PAGE }).await?;
+        notes.extend(page.items.into_iter().filter_map(|view| {
+            let (kind, lock) = view.name.note_parts()?;
+            Some((lock, kind, of(view)?))
+        }));
+        after = page.next;
+        if after.is_none() {
+            return Ok(notes);
+        }
+    }
 }
 
 /// The note that a claim is.

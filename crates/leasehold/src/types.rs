@@ -26,6 +26,7 @@ pub use handle::Handle;
 pub(crate) use hash::stable_hash;
 pub use look::{LockView, Page, Query, Waiter};
 pub use name::{Escaped, InvalidName, MAX_NAME_BYTES, Name, RESERVED_PREFIX};
+pub(crate) use note::NOTES;
 pub use note::{MAX_NOTE_KIND_BYTES, Note};
 pub use owner::{InvalidOwner, MAX_OWNER_BYTES, Owner};
 pub use record::Record;

@@ -13,7 +13,7 @@ use crate::lease::valid_until;
 use crate::observe::Attempt;
 use crate::retry::{Retry, Waits};
 use crate::store::Woken;
-use crate::types::{Acquired, Claim, Grant, Held, Holder, Owner, Ticket};
+use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Holder, Owner, Ticket};
 
 /// How often one look at a lock is presented when its answers are lost, or come too late to be believed.
 const PRESENTATIONS: u32 = 3;
@@ -222,9 +222,8 @@ struct Armed<'a> {
     in_flight: bool,
     /// The session on which the claim was put in line.
     queued: Option<u64>,
-    /// Whether its watcher was told a place in line, and which one last.
-    is_told: bool,
-    told: Option<u64>,
+    /// The position and the holder that its watcher was last notified of.
+    reported: Option<(Option<u64>, Option<ClaimId>)>,
     /// For a claim in line that has an owner.
     lookout: Option<Lookout>,
     /// Until when the policy was seen to go on, and how far to look next: kept however often the claim is presented again.
@@ -239,8 +238,7 @@ impl<'a> Armed<'a> {
             suspect: false,
             in_flight: false,
             queued: None,
-            is_told: false,
-            told: None,
+            reported: None,
             lookout: None,
             policy: None,
         }
@@ -255,8 +253,8 @@ impl Armed<'_> {
         let endless = patience.retry.is_some_and(Retry::is_endless);
         let begin = || (if endless { Instant::FAR } else { clock.now() }, POLICY_STEP);
         let (mut until, mut step) = *self.policy.get_or_insert_with(begin);
-        // Whoever was told this place hears no more of it for looks and policies that change nothing.
-        let mut news = !self.is_told || self.told != ticket.ahead();
+        let state = |ticket: &Ticket| (ticket.ahead(), ticket.holder().and_then(|holder| holder.id));
+        let mut news = self.reported != Some(state(&ticket));
         let mut is_fresh = true;
         // Where nobody stands in line nobody is seen to wait.
         if let Some((owner, after)) = patience.owner.filter(|_| ticket.is_in_line()) {
@@ -266,7 +264,7 @@ impl Armed<'_> {
             if let Some(Watcher(tell)) = patience.watcher
                 && std::mem::take(&mut news)
             {
-                (self.is_told, self.told) = (true, ticket.ahead());
+                self.reported = Some(state(&ticket));
                 tell(&ticket);
             }
             if clock.now() >= until {

@@ -411,7 +411,7 @@ impl GaveUp {
             None => ": nobody holds it by now".to_owned(),
         }];
         if let Some(since) = view.holder.as_ref().and_then(|holder| holder.since_unix_micros) {
-            // For people: the store's clock may differ from ours.
+            let wall = view.now_unix_micros.map_or(wall, Duration::from_micros);
             let held = wall.saturating_sub(Duration::from_micros(since));
             parts.push(format!("held for about {held:.1?}"));
         }

@@ -503,6 +503,7 @@ impl Entry {
     /// Without the queue: each record in it would have to be parsed.
     fn view(&self, name: &Name, now: Instant) -> LockView {
         LockView {
+            now_unix_micros: None,
             name: name.clone(),
             holder: self.hold.as_ref().filter(|hold| hold.until > now).map(|hold| hold.view(now)),
             last_token: Some(FencingToken::new(self.last_token)),
@@ -608,9 +609,7 @@ impl Store for MemoryStore {
             .locks
             .iter()
             .filter(|(name, _)| {
-                !name.is_of_note()
-                    && name.as_bytes().starts_with(prefix)
-                    && after.as_ref().is_none_or(|after| *name > after)
+                name.is_listed_under(prefix) && after.as_ref().is_none_or(|after| *name > after)
             })
             .map(|(name, entry)| entry.view(name, now))
             .filter(|view| view.holder.is_some())

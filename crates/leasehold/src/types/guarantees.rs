@@ -93,6 +93,8 @@ pub struct Guarantees {
     /// Whether the store knows who waits, and how much is left of others' leases. Where it does not, a look at a lock shows no
     /// waiters ([`LockView::waiters`](crate::LockView::waiters) is 0), and a hold without an end known.
     pub knows_waiters: bool,
+    /// Whether listings include a lock from its grant on. Otherwise they do from its first renewal on, about a second later.
+    pub lists_at_once: bool,
     /// The server and its version, for people.
     pub server: Arc<str>,
 }
@@ -118,6 +120,7 @@ impl Guarantees {
             lost_at_failover: false,
             takes_ballots: true,
             knows_waiters: true,
+            lists_at_once: true,
             server: server.into(),
         }
     }

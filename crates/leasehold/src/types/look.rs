@@ -23,7 +23,7 @@ pub enum Query {
     One(Name),
     /// Locks held now whose names begin with `prefix`, in the order of their names, after `after`, at most `limit`.
     Prefix {
-        /// The beginning of the names; empty for all.
+        /// The beginning of the names; empty for all. Notes are listed only under `leasehold:note:`.
         prefix: Vec<u8>,
         /// The last name of the page before.
         after: Option<Name>,
@@ -87,6 +87,10 @@ pub struct LockView {
     /// Who waits, in order, the next first: all of them for a look at one lock ([`Query::One`]), those of the owner asked
     /// for in [`Query::Waits`] (a store may give the others too), none in a listing.
     pub queue: Vec<Waiter>,
+    /// The store's wall clock at this moment, in microseconds of the Unix epoch, if it has one apart from this host's. Ages are counted
+    /// from it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub now_unix_micros: Option<u64>,
 }
 
 /// Somebody's place in line, as others see it.
@@ -143,6 +147,6 @@ impl LockView {
     /// # Ok::<(), leasehold::Error>(())
     /// ```
     pub fn free(name: Name) -> Self {
-        Self { name, holder: None, last_token: None, waiters: 0, queue: Vec::new() }
+        Self { name, holder: None, last_token: None, waiters: 0, queue: Vec::new(), now_unix_micros: None }
     }
 }

@@ -6,11 +6,12 @@ use super::{ClaimId, InvalidName, MAX_NAME_BYTES, Name, RESERVED_PREFIX, Record}
 
 /// The most bytes of what [`Note`] goes by.
 pub const MAX_NOTE_KIND_BYTES: usize = 128;
-const NOTES: &[u8] = b"leasehold:note:";
+/// What the names of all notes begin with.
+pub(crate) const NOTES: &[u8] = b"leasehold:note:";
 
 /// What somebody wrote down beside a lock, for a time: that it was broken, that its holder is asked to give it up, that a run is done.
 ///
-/// It is kept as a claim on a name of its own, which no lock of a user has and no listing shows: with the same durability as locks.
+/// It is kept as a claim on a name of its own, which no lock of a user has and no listing of locks shows: with the same durability as locks.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -54,6 +55,26 @@ impl Name {
         Ok(Self(bytes.into()))
     }
 
+    /// A name as read from a store: that of a lock or of a note.
+    #[allow(dead_code, reason = "the memory store, which may be the only one, keeps names as they are")]
+    pub(crate) fn stored(bytes: impl AsRef<[u8]>) -> Option<Self> {
+        let note = || Some(Self(bytes.as_ref().into())).filter(|name| name.note_parts().is_some());
+        Self::new(&bytes).ok().or_else(note)
+    }
+
+    /// The kind and the lock, if it is the name of a note.
+    pub(crate) fn note_parts(&self) -> Option<(String, Self)> {
+        let mut parts = self.0.strip_prefix(NOTES)?.splitn(2, |byte| *byte == b':');
+        let length = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
+        let (kind, rest) = parts.next()?.split_at_checked(length)?;
+        Some((std::str::from_utf8(kind).ok()?.to_owned(), Self::new(rest.strip_prefix(b":")?).ok()?))
+    }
+
+    /// Whether a listing of this prefix includes the name. Notes are listed under their own prefix only.
+    pub(crate) fn is_listed_under(&self, prefix: &[u8]) -> bool {
+        self.0.starts_with(prefix) && self.is_of_note() == prefix.starts_with(NOTES)
+    }
+
     /// Whether it is the name of a note, and no lock's.
     pub(crate) fn is_of_note(&self) -> bool {
         self.0.starts_with(NOTES)
@@ -72,6 +93,10 @@ mod tests {
         assert_ne!(of("a", "1:b"), of("a:1", "b"));
         assert!(of("break", "a").is_of_note() && !Name::new("note:5:break:a").unwrap().is_of_note());
         assert!(Name::new(of("break", "a").as_bytes()).is_err(), "no user can take it for a lock");
+        assert_eq!(of("a:1:", "2:b").note_parts(), Some(("a:1:".into(), Name::new("2:b").unwrap())));
+        for bad in ["", "9:a:b", "x:a:b", "1:ab", "1:a:"] {
+            assert_eq!(Name::stored(format!("leasehold:note:{bad}")), None, "{bad}");
+        }
         for bad in ["", &"x".repeat(129)] {
             assert!(Name::of_note(bad, &Name::new("a").unwrap()).is_err());
         }

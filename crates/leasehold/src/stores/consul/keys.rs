@@ -41,7 +41,7 @@ impl Keyspace {
     /// The lock of a key; `None` if it is no lock's of ours.
     pub(super) fn name(&self, key: &str) -> Option<Name> {
         let text = key.strip_prefix(&self.prefix)?.strip_suffix(SUFFIX)?;
-        let name = Name::new(unescape(text)?).ok()?;
+        let name = Name::stored(unescape(text)?)?;
         // A text that no name is written as stands for none.
         (self.key(&name) == key).then_some(name)
     }

@@ -109,7 +109,7 @@ impl ConsulStore {
         let mut names: Vec<Name> = keys
             .iter()
             .filter_map(|key| self.keyspace.name(key))
-            .filter(|name| name.as_bytes().starts_with(prefix) && after.is_none_or(|after| name > after))
+            .filter(|name| name.is_listed_under(prefix) && after.is_none_or(|after| name > after))
             .collect();
         names.sort_unstable();
         let mut items = Vec::new();

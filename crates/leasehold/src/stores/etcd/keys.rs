@@ -113,7 +113,7 @@ impl Keyspace {
     /// like one.
     pub(super) fn name_of(&self, key: &[u8]) -> Option<Name> {
         let is_holder = key.windows(HOLDER.len()).any(|part| part == HOLDER);
-        self.split(key).filter(|_| !is_holder).and_then(|name| Name::new(name).ok())
+        self.split(key).filter(|_| !is_holder).and_then(Name::stored)
     }
 
     fn split<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {

@@ -85,7 +85,7 @@ impl EtcdStore {
             let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
             let last = answer.kvs.last().map(|kv| kv.key.clone());
             for kv in answer.kvs {
-                let name = self.keyspace.name_of(&kv.key).filter(|name| name.as_bytes().starts_with(prefix));
+                let name = self.keyspace.name_of(&kv.key).filter(|name| name.is_listed_under(prefix));
                 if let Some(name) = name.filter(|name| after.is_none_or(|after| name > after)) {
                     lines.entry(name).or_default().push(kv);
                 }

@@ -37,6 +37,7 @@ pub(super) fn weakest(nodes: &[Guarantees]) -> Guarantees {
     all.most_ttl = nodes.iter().map(|node| node.most_ttl).min().unwrap_or(all.most_ttl);
     all.may_evict = nodes.iter().any(|node| node.may_evict);
     all.lost_at_failover = nodes.iter().any(|node| node.lost_at_failover);
+    all.lists_at_once = nodes.iter().all(|node| node.lists_at_once);
     all.slack_ttls = nodes.iter().map(|node| node.slack_ttls).max().unwrap_or_default();
     all
 }
@@ -73,6 +74,7 @@ fn last_token(views: &[LockView], nodes: usize, majority: usize) -> Option<Fenci
 fn merge(name: Name, views: &[LockView], nodes: usize, majority: usize) -> LockView {
     let mut merged = LockView::free(name);
     merged.last_token = last_token(views, nodes, majority);
+    merged.now_unix_micros = views.iter().find_map(|view| view.now_unix_micros);
     for view in views {
         let new = |waiter: &&Waiter| !merged.queue.iter().any(|other| other.id == waiter.id);
         let more: Vec<Waiter> = view.queue.iter().filter(new).cloned().collect();

@@ -336,14 +336,14 @@ pub(super) fn persistence(facts: &Facts) -> Finding {
             "a crash can lose the locks of the last second",
         ),
         Persistence::Snapshot => (
-            Severity::Note,
+            Severity::Warning,
             "snapshots, or an append-only file without its own fsync",
-            "after a crash locks of the last minutes are gone while their holders still work; tokens go on growing",
+            "a crash forgets recent locks, so two jobs can run at once: set appendonly yes and appendfsync everysec",
         ),
         Persistence::None => (
-            Severity::Note,
+            Severity::Warning,
             "none",
-            "a restart forgets every lock while its holder still works; tokens go on growing from the server's time",
+            "a restart forgets every lock, so two jobs can run at once: set appendonly yes",
         ),
         Persistence::Unknown => (
             Severity::Note,

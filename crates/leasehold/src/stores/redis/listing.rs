@@ -13,7 +13,7 @@ use super::script::{By, INSPECT, LIST};
 use super::{RedisStore, wrote};
 use crate::clock::Instant;
 use crate::error::Result;
-use crate::types::{ClaimId, Holder, LockView, Name, Page, Query, Record, Ticket, Waiter};
+use crate::types::{ClaimId, Holder, LockView, NOTES, Name, Page, Query, Record, Ticket, Waiter};
 
 /// The most locks of one page. Each page asks for the whole index, so that few large ones cost the server less than many.
 pub(super) const PAGE: usize = 2_500;
@@ -79,7 +79,7 @@ impl RedisStore {
                 let names: Vec<_> = names.into_iter().collect();
                 let next = names.get(limit - 1).filter(|_| names.len() > limit).cloned();
                 let names = &names[..names.len().min(limit)];
-                let mut items = self.view_all(&link, names, &Listed::none(), deadline).await?;
+                let mut items = self.view_all(&link, names, &Listed::none(), self.deadline(None)).await?;
                 items.retain(|view| view.holder.is_some());
                 Ok(Page { items, next })
             }
@@ -96,19 +96,21 @@ impl RedisStore {
         limit: usize,
         deadline: Instant,
     ) -> Result<BTreeSet<Name>> {
-        let call = |by| {
-            let mut call = LIST.call(by, 1, 0, index.len());
-            call.write_arg(index);
-            Ok(call)
+        let found = if prefix.starts_with(NOTES) {
+            self.scan_notes(link).await?
+        } else {
+            let call = |by| {
+                let mut call = LIST.call(by, 1, 0, index.len());
+                call.write_arg(index);
+                Ok(call)
+            };
+            let answer = self.run(link, deadline, call).await?;
+            redis::from_redis_value_ref(&answer).map_err(|_| reply::unexpected(&answer))?
         };
-        let answer = self.run(link, deadline, call).await?;
-        let Value::Array(found) = answer else { return Err(reply::unexpected(&answer)) };
         let mut names = BTreeSet::new();
-        for value in found {
-            let Value::BulkString(bytes) = value else { continue };
-            // The index is a key like any other: what stands in it is checked as if a stranger had written it.
-            let Ok(name) = Name::new(&bytes) else { continue };
-            if bytes.starts_with(prefix) && after.is_none_or(|after| *after < name) {
+        // Any program can write to the index, so its entries are checked.
+        for name in found.into_iter().filter_map(Name::stored) {
+            if name.is_listed_under(prefix) && after.is_none_or(|after| *after < name) {
                 names.insert(name);
                 if names.len() > limit + 1 {
                     names.pop_last();
@@ -116,6 +118,26 @@ impl RedisStore {
             }
         }
         Ok(names)
+    }
+
+    /// The names of all notes on this server. Notes are never renewed, so the index does not have them.
+    async fn scan_notes(&self, link: &Arc<Link>) -> Result<Vec<Vec<u8>>> {
+        let prefix = self.keyspace.prefix();
+        let escaped: Vec<u8> = prefix.iter().flat_map(|byte| [b'\\', *byte]).collect();
+        let pattern = [&escaped, NOTES, b"*"].concat();
+        let (mut names, mut cursor) = (Vec::new(), 0);
+        loop {
+            let mut scan = redis::cmd("SCAN");
+            scan.arg(cursor).arg("MATCH").arg(&pattern).arg("COUNT").arg(PAGE);
+            let answer = self.accepted(self.connector.send(link, &scan, self.deadline(None)).await?)?;
+            let (next, keys): (u64, Vec<Vec<u8>>) =
+                redis::from_redis_value_ref(&answer).map_err(|_| reply::unexpected(&answer))?;
+            names.extend(keys.iter().filter_map(|key| Some(key.strip_prefix(prefix)?.to_vec())));
+            if next == 0 {
+                return Ok(names);
+            }
+            cursor = next;
+        }
     }
 
     /// Makes known that `owner` waits for a lock: an owner's waits may lie in many lines, and nothing else leads there.
@@ -261,6 +283,7 @@ fn read_view(name: &Name, parts: &[Value], now: i64) -> Option<LockView> {
         return None;
     };
     let mut view = LockView::free(name.clone());
+    view.now_unix_micros = u64::try_from(now).ok();
     if let Value::BulkString(text) = fence {
         view.last_token = reply::read_token(text);
     }

@@ -133,6 +133,7 @@ pub(super) async fn guarantees(connector: &Arc<Connector>) -> Result<Guarantees>
     guarantees.slack = Duration::from_millis(50);
     guarantees.least_ttl = LEAST_TTL;
     guarantees.most_ttl = MOST_TTL;
+    guarantees.lists_at_once = false;
     guarantees.may_evict = facts.may_evict();
     guarantees.lost_at_failover =
         connector.sentinels().is_some() || facts.is_replica() || facts.replicas() != Some(0);

@@ -72,14 +72,18 @@ local function queue_of(lock, fence, text)
   local function is_ours(entry) return string.find(entry, '^1 %x+ %S+:2 ') ~= nil end
   local function process_of(entry) return match(entry, '^1 %x+ (%S+) ') end
 
+  -- How many connections listen at a process's channel; nothing if the user may not ask.
+  local function listeners(process)
+    return pcall('PUBSUB', sub(process, 1, 16) == 'leasehold:shard:' and 'SHARDNUMSUB' or 'NUMSUB', process)[2]
+  end
+
   -- Whether somebody listens at a process's channel, if the server tells; else PUBLISH will. A message in a cluster goes to other
   -- nodes too, also to one that the process listens at no more: there it must be known.
   local function listens(process)
     if reachable[process] == nil then
-      local asks = sub(process, 1, 16) == 'leasehold:shard:' and 'SHARDNUMSUB' or 'NUMSUB'
-      local answer = pcall('PUBSUB', asks, process)
-      if answer.err then reachable[process] = sub(process, 1, 15) == 'leasehold:push:'
-      else reachable[process] = answer[2] > 0 end
+      local count = listeners(process)
+      if count then reachable[process] = count > 0
+      else reachable[process] = sub(process, 1, 15) == 'leasehold:push:' end
     end
     return reachable[process]
   end
@@ -327,28 +331,31 @@ local function queue_of(lock, fence, text)
     return winner, is_unfinished and queue.exists()
   end
 
-  -- How many claims wait, and the entries of the first `most` and of `claim`.
-  function queue.view(most, claim)
+  -- How many claims wait, the entries of the first `most` and of `claim`, and how many entries were read. Among the first `checked`,
+  -- claims of processes that have no connection are left out.
+  function queue.view(most, claim, checked)
     local listed = pcall('LRANGE', front, 0, -1)
-    if listed.err then return 0, {} end
-    local entries, is_there = {}, false
-    local function add(entry)
-      entries[#entries + 1] = entry
-      is_there = is_there or sub(entry, 3, 34) == claim
-    end
-    for i = 1, #listed do
-      if i <= most or sub(listed[i], 3, 34) == claim then add(listed[i]) end
-    end
-    if most > #entries then
-      local others = pcall('ZRANGEBYSCORE', order, '-inf', '+inf', 'LIMIT', 0, most - #entries)
+    if listed.err then return 0, {}, 0 end
+    local count, wanted = length(listed, 10000), math.max(most, checked)
+    if math.min(count, wanted) > #listed then
+      local others = pcall('ZRANGEBYSCORE', order, '-inf', '+inf', 'LIMIT', 0, wanted - #listed)
       for i = 1, #others do
         local entry = call('GET', waiter_key(others[i]))
-        if entry then add(sub(entry, 3)) end
+        if entry then listed[#listed + 1] = sub(entry, 3) else count = count - 1 end
+      end
+    end
+    local entries, is_there = {}, false
+    for i = 1, #listed do
+      local is_claim, process = sub(listed[i], 3, 34) == claim, i <= checked and process_of(listed[i])
+      if not is_claim and process and listeners(process) == 0 then
+        count = count - 1
+      elseif is_claim or i <= most then
+        entries[#entries + 1], is_there = listed[i], is_there or is_claim
       end
     end
     local entry = claim and not is_there and call('GET', waiter_key(claim))
-    if entry then add(sub(entry, 3)) end
-    return length(listed, 10000), entries
+    if entry then entries[#entries + 1] = sub(entry, 3) end
+    return count, entries, #listed
   end
 
   -- Takes a claim out of the queue.

@@ -130,7 +130,9 @@ impl Look<'_> {
                     return Ok(Page { items, next });
                 }
                 // A row with a name that is none is nobody's of ours.
-                let Ok(name) = Name::new(&lock.name) else { continue };
+                let Some(name) = Name::stored(&lock.name).filter(|name| name.is_listed_under(prefix)) else {
+                    continue;
+                };
                 let mut view = LockView::free(name);
                 (view.holder, view.last_token) = (Some(holder), Some(lock.token));
                 if lock.line {
