@@ -73,8 +73,10 @@ fn a_sentinel_with_a_left_over_epoch_does_not_win_against_the_others_for_good() 
     let mut ports = vec![former.sentinels[0].port()];
     ports.extend(current.sentinels.iter().map(RedisServer::port));
     let locks = connect(&url_by(&ports));
+    // A dial takes the first master that answers, which may be before the first sentinel has.
+    let later = &former.servers[former.master()];
+    eventually("of two masters the later one is right, at first", || locks_at(&locks, later));
     let guard = lock(&locks.mutex("a"));
-    assert!(has(&former.servers[former.master()], "a"), "of two masters the later one is right, at first");
     let master = &current.servers[current.master()];
     within(SETTLED_WITHIN, "the majority is followed", || locks_at(&locks, master));
     // Nor does it win when the connection breaks.
