@@ -18,7 +18,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::cell::{Cell, Phase, Turn, lock};
 use crate::clock::{self, Clock, Instant, Now};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, LIMITS, Result};
 use crate::lease::{Lease, Loss, Next, drift};
 use crate::observe::{Keys, Observer};
 use crate::store::Store;
@@ -58,20 +58,23 @@ impl Bench {
     /// # Errors
     /// As [`start`](Self::start).
     pub(crate) fn start_by(clock: Clock, builder: &mut Builder) -> Result<Self> {
-        let unable =
-            |e| Error::new(ErrorKind::Unavailable, "could not start the keeper's thread").caused_by(e);
+        let unable = |e| {
+            Error::new(ErrorKind::Unavailable, "could not start the keeper's thread")
+                .caused_by(e)
+                .advise(LIMITS)
+        };
         // Here, where it can be told: without a clock nothing is renewed.
-        clock::start()
-            .map_err(|e| Error::new(ErrorKind::Unavailable, "could not start the clock").caused_by(e))?;
-        // Built with tokio's signals it panics where it is given no socket for them.
-        let built = guarded(|| builder.build()).unwrap_or_else(|| Err(io::Error::other("no runtime for it")));
-        let runtime: Runtime = built.map_err(unable)?;
-        let handle = runtime.handle().clone();
+        clock::start().map_err(|e| {
+            Error::new(ErrorKind::Unavailable, "could not start the clock").caused_by(e).advise(LIMITS)
+        })?;
+        // The runtime is built after its thread has started: dropping one here, in async code, would panic.
+        let (give, take) = std::sync::mpsc::channel::<Runtime>();
         let (store, ready) = oneshot::channel::<Arc<Shared>>();
         std::thread::Builder::new()
             .name("leasehold-keeper".into())
             .spawn(move || {
                 clock::this_thread_is_a_keepers();
+                let Ok(runtime) = take.recv() else { return };
                 runtime.block_on(async {
                     if let Ok(shared) = ready.await {
                         shared.serve_on().await;
@@ -81,6 +84,11 @@ impl Bench {
                 runtime.shutdown_background();
             })
             .map_err(unable)?;
+        // Built with tokio's signals it panics where it is given no socket for them.
+        let built = guarded(|| builder.build()).unwrap_or_else(|| Err(io::Error::other("no runtime for it")));
+        let runtime: Runtime = built.map_err(unable)?;
+        let handle = runtime.handle().clone();
+        let _ = give.send(runtime);
         Ok(Self { runtime: handle, clock, store })
     }
 

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use super::database::Database;
 use super::{Options, open};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, LIMITS, Result};
 use crate::task::guarded;
 
 /// How many requests one turn at the gate may serve: what other processes wait is bounded by this.
@@ -109,6 +109,7 @@ impl Worker {
         std::thread::Builder::new().name("leasehold-sqlite".into()).spawn(work).map_err(|e| {
             Error::new(ErrorKind::Unavailable, "the thread of the lock database could not be started")
                 .caused_by(e)
+                .advise(LIMITS)
         })?;
         let answer = clock::timeout_at(clock::now().plus(PATIENCE), answer).await;
         let answer = answer.ok_or_else(|| late(ErrorKind::Unavailable, "be opened", &asked))?;
