@@ -110,8 +110,8 @@ impl Connector {
         self
     }
 
-    /// Sets how long connecting to a quorum waits for the other nodes once a majority has answered. Slower nodes join when they answer.
-    /// Until then locks are granted without them, and a look may miss a lock or a note that only a bare majority has.
+    /// Sets how long connecting to a quorum waits for the other nodes once a majority has answered. Requests reach a slower node
+    /// once it is open, and wait for it if its answer decides. What a process writes just before it exits may never get there.
     ///
     /// # Default
     /// 250 ms.

@@ -136,12 +136,20 @@ impl Shared {
     fn merge_pages(&self, query: &Query, pages: Vec<Page<LockView>>) -> Page<LockView> {
         // What a node did not list beyond the end of its page, it may hold all the same.
         let end = pages.iter().filter_map(|page| page.next.clone()).min();
+        let silent = self.nodes.len() - pages.len();
         let mut by_name: BTreeMap<Name, Vec<LockView>> = BTreeMap::new();
         for view in pages.into_iter().flat_map(|page| page.items) {
             by_name.entry(view.name.clone()).or_default().push(view);
         }
         let (nodes, majority) = (self.nodes.len(), self.majority);
-        let views = by_name.into_iter().map(|(name, views)| merge(name, &views, nodes, majority));
+        let views = by_name.into_iter().map(|(name, mut views)| {
+            if !name.is_of_note() {
+                return merge(name, &views, nodes, majority);
+            }
+            // Nothing brings a note to the nodes that missed it, so the newest counts that a majority may have.
+            views.sort_by_key(|view| std::cmp::Reverse(view.holder.as_ref().and_then(|holder| holder.token)));
+            merge(name, &views, nodes, majority - silent)
+        });
         let limit = match query {
             Query::Prefix { limit, .. } => (*limit).max(1),
             _ => return Page { items: views.collect(), next: None },

@@ -183,7 +183,8 @@ impl Shared {
         };
         let calls = self.nodes.iter().map(open).collect();
         let mut deadline = clock::now().plus(CONNECT);
-        let mut race = Race::new(calls, &self.runtime, clock::now().plus(self.timeout));
+        let aside_at = self.aside_at();
+        let mut race = Race::new(calls, &self.runtime, aside_at);
         let mut failures = vec!["no answer in time".to_owned(); self.nodes.len()];
         let mut open = 0;
         while let Some((index, opened)) = race.next_before(deadline).await {
@@ -214,7 +215,8 @@ impl Shared {
             let what = format!("no majority of the nodes can be reached: {}", told.join("; "));
             return Err(Error::new(ErrorKind::Unavailable, what).on_store(&self.location));
         }
-        for node in self.nodes.iter().filter(|node| node.opened().is_none()) {
+        // After a short grace, a node that is still opening stays in service, and gets every request once it is open.
+        for node in self.nodes.iter().filter(|node| node.opened().is_none() && clock::now() >= aside_at) {
             node.set_aside(&failures[node.index]);
         }
         Ok(())
@@ -366,5 +368,29 @@ impl Store for QuorumStore {
 
     fn lifeline(&self) -> Option<Arc<File>> {
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stores::memory::MemoryStore;
+
+    #[tokio::test]
+    async fn a_node_that_is_still_opening_after_the_grace_gets_the_claim() {
+        let claim = || Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(30));
+        // With a leftover at one node, there is no majority without the slow one.
+        let occupied = Arc::new(MemoryStore::new());
+        assert!(matches!(occupied.acquire(&claim()).await, Ok(Acquired::Granted(_))));
+        let slow = NodeSource::new("c", || {
+            Box::pin(async {
+                clock::sleep(Duration::from_millis(20)).await;
+                Ok(Arc::new(MemoryStore::new()) as Arc<dyn Store>)
+            })
+        });
+        let nodes =
+            vec![NodeSource::over("a", occupied), NodeSource::over("b", Arc::new(MemoryStore::new())), slow];
+        let store = QuorumStore::connect_with_grace(nodes, Handle::current(), Duration::ZERO).await.unwrap();
+        assert!(matches!(store.acquire(&claim()).await, Ok(Acquired::Granted(_))));
     }
 }
