@@ -31,7 +31,9 @@ pub(super) struct Folder {
 pub(super) fn make_folders(path: &Path) -> io::Result<Folder> {
     let Some((home, below)) = in_anothers_home(path) else {
         DirBuilder::new().recursive(true).mode(PRIVATE_FOLDER).create(path)?;
-        return Ok(Folder { handle: File::open(path)?, home: None });
+        // A folder may be writable without being readable.
+        let handle = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?.into();
+        return Ok(Folder { handle, home: None });
     };
     let mut handle = File::open(home)?;
     let home = handle.metadata()?;
