@@ -579,7 +579,9 @@ fn the_guarantees_are_the_least_of_all_masters_and_doctor_names_each() {
     let findings = block_on(locks.diagnose());
     let of = |check: &str| findings.iter().filter(|found| found.check.starts_with(check)).count();
     assert_eq!((of("cluster state"), of("slots"), of("role of 127.0.0.1:"), of("rights of")), (1, 1, 3, 3));
-    assert!(findings.iter().all(|found| found.severity <= Severity::Note), "{findings:?}");
+    for found in &findings {
+        assert_eq!(found.severity > Severity::Note, found.check.starts_with("persistence"), "{found:?}");
+    }
 
     for node in &cluster.nodes[..3] {
         node.cli(&["CONFIG", "SET", "appendonly", "yes"]);
@@ -591,7 +593,10 @@ fn the_guarantees_are_the_least_of_all_masters_and_doctor_names_each() {
     let weakest = connect(&cluster.url()).guarantees();
     assert_eq!((weakest.persistence, weakest.may_evict), (Persistence::None, true));
     let findings = block_on(locks.diagnose());
-    let warned: Vec<_> = findings.iter().filter(|found| found.severity == Severity::Warning).collect();
+    let warned = findings.iter().filter(|found| found.severity == Severity::Warning);
+    let (forgetful, warned): (Vec<_>, Vec<_>) =
+        warned.partition(|found| found.check.starts_with("persistence"));
+    assert_eq!(forgetful.len(), 1, "{forgetful:?}");
     let place = format!("eviction policy of 127.0.0.1:{}", cluster.nodes[2].port());
     assert!(matches!(warned[..], [found] if found.check == place), "{warned:?}");
 }

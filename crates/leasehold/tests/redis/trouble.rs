@@ -322,7 +322,7 @@ async fn waits_and_is_handed(store: &RedisStore, held: &Held) {
 
 #[test]
 fn the_documented_rights_suffice_and_none_can_be_left_out() {
-    let server = Server::start(&[]);
+    let server = Server::start(&["--appendonly", "yes"]);
     let mut raw = server.raw();
     let line = documented_rights().replace(">PASSWORD", ">hunter2");
     cmd::<()>(&mut raw, &line);
@@ -521,7 +521,7 @@ fn a_unix_socket_and_a_database_number() {
 
 #[test]
 fn a_server_without_hello_is_spoken_to_in_the_older_protocol() {
-    let server = Server::start(&["--rename-command", "HELLO", ""]);
+    let server = Server::start(&["--appendonly", "yes", "--rename-command", "HELLO", ""]);
     block_on(async {
         let store = store(&server.url()).await.unwrap();
         let mine = claim("a");
