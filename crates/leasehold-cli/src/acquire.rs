@@ -4,29 +4,40 @@ use std::pin::pin;
 use std::time::Duration;
 
 use leasehold::clock::{self, Instant};
-use leasehold::{Error, ErrorKind, GuardSet, Holder, Locks, Name};
+use leasehold::{Connector, Error, ErrorKind, GuardSet, Holder, Locks, MutexSet, Name};
+use tokio::sync::mpsc::unbounded_channel;
 
 use crate::child::{self, Outside, Signals};
-use crate::exit;
+use crate::connect::connect;
+use crate::exit::{self, Ended};
+use crate::nested::Enclosing;
 use crate::plan::{Patience, Wanted, human, title};
 use crate::status::Reporter;
-use crate::telemetry;
+use crate::{telemetry, view};
 
-/// How long is looked for who holds the locks.
-const WHO_HOLDS_IT: Duration = Duration::from_secs(2);
-/// Between two attempts to connect to a store that is waited for.
-const CONNECT_AGAIN: Duration = Duration::from_millis(200);
+/// How long the search for the holder may take.
+const FIND_HOLDER: Duration = Duration::from_secs(2);
+/// How long a plain run waits for the slowest nodes of a quorum when it connects.
+const QUORUM_GRACE: Duration = Duration::from_millis(20);
+/// How long the work may be delayed so that `ls` lists its locks.
+const REGISTER: Duration = Duration::from_secs(1);
+/// How long the release of a lock that is lost anyway may take.
+pub(crate) const LOST_RELEASE: Duration = Duration::from_millis(500);
 
-/// The exit code if that asks us to end.
-pub(crate) fn ending(outside: Outside) -> Option<u8> {
+/// How this process is to end, if that asks it to.
+pub(crate) fn ending(outside: Outside) -> Option<Ended> {
     match outside {
-        Outside::Signal(number, _) => child::asks_to_end(number).then(|| exit::signalled(number)),
-        Outside::FrontGone => Some(exit::FAILURE),
+        Outside::Signal(number, _) if child::asks_to_end(number) => number.try_into().ok().map(Ended::Signal),
+        Outside::Signal(..) => None,
+        Outside::FrontGone => Some(exit::FAILURE.into()),
     }
 }
 
 /// What `work` gives; dropped, and the exit code for it, if a signal asks us to end before.
-pub(crate) async fn unless_ended<T>(signals: &mut Signals, work: impl Future<Output = T>) -> Result<T, u8> {
+pub(crate) async fn unless_ended<T>(
+    signals: &mut Signals,
+    work: impl Future<Output = T>,
+) -> Result<T, Ended> {
     let mut work = pin!(work);
     loop {
         tokio::select! {
@@ -49,13 +60,19 @@ pub(crate) async fn ask(
     reporter: &Reporter,
 ) -> Result<(Locks, Option<GuardSet>), Error> {
     let started = clock::now();
-    let locks = connect(store, wanted, started, reporter).await?;
+    let enclosing = Enclosing::find();
+    let mut store = Connector::new(store);
+    // A handle or a record outlives this process, so it should reach every node first. A nested run reads, which waits for all nodes anyway.
+    if wanted.is_renewed && wanted.keeps.is_zero() && enclosing.is_none() {
+        store = store.quorum_grace(QUORUM_GRACE);
+    }
+    let locks = connect(store, wanted.store_deadline(started), |down| reporter.progress(down)).await?;
     // Each is one that the user has named: there are no more than fit on a command line.
     let locks = locks.metric_labels(telemetry::MOST_LABELS, |name| Some(telemetry::label(name)));
     let most = locks.guarantees().most_ttl;
     if wanted.keeps > most {
         let what = format!(
-            "this store keeps nothing for longer than {}, and --once-per asks for {}",
+            "this store keeps records for at most {}, but --once-per needs {}; use a shorter period or another store",
             human(most),
             human(wanted.keeps)
         );
@@ -72,97 +89,86 @@ pub(crate) async fn ask(
     for (key, value) in &wanted.metadata {
         mutex = mutex.metadata(key, value);
     }
-    match mutex.try_lock().await {
+    let was_busy = match mutex.try_lock().await {
         Ok(Some(guard)) => return Ok((locks, Some(guard))),
-        Ok(None) => {}
-        Err(error) if wanted.waits_for_store && error.is_transient() => {}
+        Ok(None) => true,
+        Err(error) if wanted.waits_for_store && error.is_transient() => false,
         Err(error) => return Err(error),
-    }
-    let (name, holder) = holder(&locks, wanted).await;
-    if wanted.patience != Patience::None && is_held_around_us(holder.as_ref()) {
-        let what =
-            format!("{name} is held by the run that started this command, which would wait for itself");
-        return Err(Error::new(ErrorKind::Deadlock, what).advise("leave out the inner `leasehold run`"));
-    }
-    let got = match wanted.patience {
-        Patience::None => Ok(None),
-        Patience::For(span) => {
-            reporter.held_by("waiting", holder.as_ref(), |who| format!("waiting for {name}, held by {who}"));
-            mutex.lock_for(span.saturating_sub(clock::now().since(started))).await
-        }
-        Patience::Endless => {
-            reporter.held_by("waiting", holder.as_ref(), |who| format!("waiting for {name}, held by {who}"));
-            mutex.lock().await.map(Some)
-        }
     };
-    let guard = match got {
-        Err(error) if error.kind() == ErrorKind::Busy => None,
-        // Busy at the first look, and the time was up in the middle of the next.
-        Err(error) if error.kind() == ErrorKind::Unknown && is_up(wanted.patience, started) => None,
-        other => other?,
-    };
-    if guard.is_none() {
-        let (name, holder) = self::holder(&locks, wanted).await;
-        reporter.held_by("busy", holder.as_ref(), |who| match wanted.patience {
-            Patience::For(span) => format!("{name} is held by {who}; gave up after {}", human(span)),
-            _ => format!("{name} is held by {who}"),
-        });
+    if wanted.patience != Patience::None {
+        enclosing.refuse_deadlock(&locks, &wanted.names).await?;
+        let deadline = wanted.deadline(started);
+        match Box::pin(wait(&locks, mutex, wanted, deadline, reporter)).await {
+            Ok(Some(guard)) => return Ok((locks, Some(guard))),
+            Ok(None) => {}
+            Err(error) if error.kind() == ErrorKind::Busy => {}
+            // The time ran out in the middle of a request.
+            Err(error) if was_busy && error.kind() == ErrorKind::Unknown && clock::now() >= deadline => {}
+            Err(error) => return Err(error),
+        }
     }
-    Ok((locks, guard))
+    let (name, holder, who) = find_holder(&locks, wanted).await;
+    let gave_up = match wanted.patience {
+        Patience::For(span) => format!("; gave up after {}", human(span)),
+        _ => String::new(),
+    };
+    reporter.busy(holder.as_ref(), format!("{name} is held by {who}{gave_up}"));
+    Ok((locks, None))
 }
 
-/// Connects. An explicit `--wait` also covers a store that is down at the start.
-async fn connect(
-    store: &str,
+/// Waits for the locks, and reports each holder that the store names meanwhile.
+async fn wait(
+    locks: &Locks,
+    mutex: MutexSet,
     wanted: &Wanted,
-    started: Instant,
+    deadline: Instant,
     reporter: &Reporter,
-) -> Result<Locks, Error> {
-    if !wanted.waits_for_store {
-        return leasehold::connect(store).await;
-    }
-    let until = match wanted.patience {
-        Patience::For(span) => started.plus(span),
-        Patience::None | Patience::Endless => Instant::FAR,
-    };
-    let failure = match leasehold::connect(store).await {
-        Err(error) if error.is_transient() => error,
-        answer => return answer,
-    };
-    reporter.note(&format!("waiting for the store: {failure}"));
-    while clock::now() < until {
-        clock::sleep_until(clock::now().plus(CONNECT_AGAIN).min(until)).await;
-        match clock::timeout_at(until, leasehold::connect(store)).await {
-            Some(Err(error)) if error.is_transient() => {}
-            None => break,
-            Some(answer) => return answer,
+) -> Result<Option<GuardSet>, Error> {
+    let (name, holder, who) = find_holder(locks, wanted).await;
+    reporter.waiting(holder.as_ref(), format!("waiting for {name}, held by {who}"));
+    let mut reported = holder.and_then(|holder| holder.id);
+    let (sender, mut tickets) = unbounded_channel();
+    let mutex = mutex.on_wait(move |ticket| drop(sender.send(ticket.clone())));
+    let mut granted = pin!(async {
+        match wanted.patience {
+            Patience::Endless => mutex.lock().await.map(Some),
+            _ => mutex.lock_for(deadline.since(clock::now())).await,
+        }
+    });
+    loop {
+        let ticket = tokio::select! {
+            biased;
+            granted = &mut granted => return granted,
+            Some(ticket) = tickets.recv() => ticket,
+        };
+        if let Some(holder) = ticket.holder().filter(|holder| holder.id.is_some() && holder.id != reported) {
+            reported = holder.id;
+            reporter.waiting(
+                Some(holder),
+                format!("waiting for {}, now held by {}", ticket.name, view::who_and_why(holder)),
+            );
         }
     }
-    Err(failure)
 }
 
-/// Whether this process runs under that very hold, as `run` says in the environment of its command.
-fn is_held_around_us(holder: Option<&Holder>) -> bool {
-    let owners = std::env::var("LEASEHOLD_OWNERS").unwrap_or_default();
-    holder.and_then(|holder| holder.id).is_some_and(|id| owners.lines().any(|owner| owner == id.to_string()))
+/// Makes `ls` list the locks now, where a store would from their first renewal on. A failure only delays that.
+pub(crate) async fn register(locks: &Locks, guard: &GuardSet, ttl: Duration) {
+    if !locks.guarantees().lists_at_once {
+        let _ = clock::timeout_at(clock::now().plus(REGISTER.min(ttl / 10)), guard.extend(ttl)).await;
+    }
 }
 
-fn is_up(patience: Patience, started: Instant) -> bool {
-    matches!(patience, Patience::For(span) if clock::now().since(started) >= span)
-}
-
-/// The first of the locks that somebody holds, and who, for people: not knowing is no failure, and nobody waits long for it.
-async fn holder(locks: &Locks, wanted: &Wanted) -> (String, Option<Holder>) {
-    let until = clock::now().plus(WHO_HOLDS_IT);
+/// The first of the locks that is held, its holder, and a description of that with the store. Only messages depend on it, so it never fails.
+async fn find_holder(locks: &Locks, wanted: &Wanted) -> (String, Option<Holder>, String) {
+    let (until, store) = (clock::now().plus(FIND_HOLDER), view::store(locks));
     for name in &wanted.names {
-        match clock::timeout_at(until, locks.show(name.as_bytes())).await {
-            Some(Ok(view)) => {
-                if let Some(holder) = view.holder {
-                    return (name.to_string(), Some(holder));
-                }
-            }
-            _ => break,
+        let Some(Ok(view)) = clock::timeout_at(until, locks.show(name.as_bytes())).await else { break };
+        if let Some(holder) = &view.holder {
+            let age = view::age(holder.since_unix_micros, &view);
+            let age = age.map_or_else(String::new, |age| format!(" for {}", view::brief(age)));
+            let who = format!("{}{age} ({store})", view::who_and_why(holder));
+            return (name.to_string(), view.holder, who);
         }
     }
-    (title(&wanted.names), None)
+    (title(&wanted.names), None, format!("another process ({store})"))
 }

@@ -15,7 +15,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{ArgGroup, Args, Parser, Subcommand};
+use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use leasehold::Owner;
 
@@ -28,7 +28,7 @@ pub(crate) use self::{
     handed::{AcquireArgs, ReleaseArgs, RenewArgs},
     hold::{HoldArgs, HoldOnAsk},
     metrics::MetricsArgs,
-    once::OnceArgs,
+    once::{OnceArgs, OnceCommand},
     run::RunArgs,
     top::TopArgs,
     watch::WatchArgs,
@@ -40,7 +40,7 @@ pub(crate) use self::{
 /// It is a lease that is renewed while it is held, and each holder gets a number (the fencing token) that is larger
 /// than that of every holder before it.
 #[derive(Debug, Parser)]
-#[command(name = "leasehold", version, after_help = EXAMPLES, max_term_width = 100)]
+#[command(name = "leasehold", version, after_help = HELP, max_term_width = 100)]
 pub(crate) struct Cli {
     /// Where the locks are: redis://host:6379, etcd://host:2379, consul://host:8500, sqlite:/path/to/file and others
     ///
@@ -56,11 +56,33 @@ pub(crate) struct Cli {
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
 
+    /// With deny, refuse a store that other hosts cannot see, such as the default file
+    #[arg(long, global = true, value_name = "POLICY", default_value = "allow")]
+    pub(crate) local_store: LocalStore,
+
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
-const EXAMPLES: &str = "\
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum LocalStore {
+    Allow,
+    Deny,
+}
+
+const HELP: &str = "\
+Exit codes:
+  64    wrong arguments
+  122   the command was stopped at its --max-time
+  123   the lock was lost
+  124   the lock was not acquired in time
+  125   Leasehold failed
+
+Environment:
+  LEASEHOLD_STORE     the store, like --store
+  LEASEHOLD_CONFIG    the configuration file, like --config
+  `leasehold config --help` lists the others
+
 Examples:
   leasehold run nightly-backup -- ./backup.sh       one at a time on this machine; wait for the turn
   leasehold run -n nightly-backup -- ./backup.sh    give up at once if it runs already (exit code 124)
@@ -72,15 +94,15 @@ Examples:
 pub(crate) enum Command {
     /// Runs a command while holding a lock
     Run(Box<RunArgs>),
-    /// Holds a lock until a signal comes or another process ends
+    /// Holds a lock until it is signalled or another process exits
     Hold(HoldArgs),
-    /// Takes a lock, prints a handle of it, and leaves it held for other processes to renew and release
+    /// Takes a lock, leaves it held, and prints a handle to renew and release it with
     Acquire(AcquireArgs),
-    /// Makes locks that were taken by `acquire` last longer
+    /// Extends locks that were taken by `acquire`
     Renew(RenewArgs),
     /// Releases locks that were taken by `acquire`
     Release(ReleaseArgs),
-    /// Asks whoever holds a lock to give it up
+    /// Asks the holder of a lock to release it
     Ask(AskArgs),
     /// Takes a lock from a holder that is stuck
     Break(BreakArgs),
@@ -92,12 +114,18 @@ pub(crate) enum Command {
     Wait(WaitArgs),
     /// Prints a line for each thing that happens to a lock: acquired, passed on, ended, more or fewer waiters
     Watch(WatchArgs),
-    /// Shows on the whole screen who holds what, and for how long still
+    /// Shows who holds what, live and full-screen
     Top(TopArgs),
     /// Says whether a fencing token is still the newest of its lock: fencing for shell scripts
     Check(CheckArgs),
-    /// Looks whether the store is fit for locks, and says what each finding means
+    /// Checks whether the store is fit for locks, and explains each finding
     Doctor(DoctorArgs),
+    /// Lists or clears the records of `run --once-per`
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  leasehold once ls\n  leasehold once clear nightly-backup"
+    )]
+    Once(OnceCommand),
     /// Shows the defaults that files and environment set
     Config(ConfigArgs),
     /// Prints the completions for a shell
@@ -125,8 +153,8 @@ pub(crate) struct WantedArgs {
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) nonblock: bool,
 
-    /// Give up after waiting so long for the lock, and for a store that cannot be reached; with "forever", wait for ever.
-    /// Without it wait for ever for the lock, and not for the store
+    /// Give up after this long, or never with "forever". Also waits for a store that is down.
+    /// By default the lock is waited for forever, and the store not at all
     #[arg(short, long, value_name = "DURATION", value_parser = patience)]
     pub(crate) wait: Option<Duration>,
 
@@ -134,9 +162,13 @@ pub(crate) struct WantedArgs {
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = crate::exit::BUSY)]
     pub(crate) conflict_exit_code: u8,
 
-    /// Exit 0 without a word when the lock was not acquired in time
+    /// Exit 0 silently when the lock was not acquired in time
     #[arg(long, conflicts_with = "conflict_exit_code")]
     pub(crate) quiet_if_busy: bool,
+
+    /// Print nothing while waiting, or if the job already succeeded (--once-per); errors are still printed
+    #[arg(short, long)]
+    pub(crate) quiet: bool,
 
     /// How long the lock lasts if nobody renews it: the longest that others wait after a crash. It is renewed every
     /// tenth of this time
@@ -159,14 +191,18 @@ pub(crate) struct WantedArgs {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  leasehold ls\n  leasehold ls tenant:123:\n  leasehold ls --json | jq .name"
+    after_help = "Examples:\n  leasehold ls\n  leasehold ls 'tenant:*:report'\n  leasehold ls --json | jq .name"
 )]
 pub(crate) struct LsArgs {
-    /// Only locks whose names begin with this
+    /// Only names that begin with this, or match it if it has a * or ?
     #[arg(default_value = "")]
-    pub(crate) prefix: OsString,
+    pub(crate) pattern: OsString,
 
-    /// Print one JSON object a line
+    /// Show tokens and the time left too, and shorten nothing
+    #[arg(short, long)]
+    pub(crate) long: bool,
+
+    /// Print one JSON object per line
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -176,7 +212,7 @@ pub(crate) struct LsArgs {
     after_help = "Examples:\n  leasehold show nightly-backup\n  leasehold show --graph\n  leasehold show --json nightly-backup | jq .queue"
 )]
 pub(crate) struct ShowArgs {
-    /// The lock, or several; with --graph those to begin with, all without one
+    /// Locks, or patterns with * or ?; optional with --graph
     #[arg(required_unless_present = "graph", value_name = "NAME")]
     pub(crate) names: Vec<OsString>,
 
@@ -210,25 +246,25 @@ pub(crate) struct WaitArgs {
     #[arg(long, value_name = "N")]
     pub(crate) token_above: Option<u64>,
 
-    /// Give up after so long; without it, wait for ever
-    #[arg(short, long, value_name = "DURATION", value_parser = duration)]
+    /// Give up after this long, or never with "forever". Also waits for a store that is down at the start
+    #[arg(short, long, value_name = "DURATION", value_parser = patience)]
     pub(crate) wait: Option<Duration>,
 
     /// Exit code when the time was up first
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = crate::exit::BUSY)]
     pub(crate) conflict_exit_code: u8,
 
-    /// Print how the lock stands as a JSON object
+    /// Print the state of the lock as a JSON object
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 const WAIT_HELP: &str = "\
-It looks at the lock about once a second and stands in no line: by the time it ends, somebody may have taken the lock. To do
+It polls about once a second and does not queue: by the time it exits, somebody may have taken the lock. To do
 something while nobody else does, use `leasehold run`.
 
 Exit codes:
-  0     so it is
+  0     the condition is met
   64    wrong arguments
   124   the time was up first (see -E)
   125   Leasehold failed
@@ -247,7 +283,7 @@ pub(crate) struct CheckArgs {
     #[arg(long, value_name = "N")]
     pub(crate) token: u64,
 
-    /// Print the answer, and how the lock stands, as a JSON object
+    /// Print the answer, and the state of the lock, as a JSON object
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -269,16 +305,21 @@ Example:
     after_help = "Exit codes:\n  0   locks work here, perhaps with warnings\n  1   they do not\n\nExample:\n  leasehold --store redis://db:6379 doctor"
 )]
 pub(crate) struct DoctorArgs {
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    if text.ends_with('M') {
+    let text = text.trim();
+    if text.contains('M') {
         return Err("M means months; write 10m for ten minutes".into());
     }
-    span(text)
+    // A bare number means seconds, as for flock and timeout.
+    match text.parse::<f64>() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).or_else(|_| span(text)),
+        Err(_) => span(text),
+    }
 }
 
 fn span(text: &str) -> Result<Duration, String> {
@@ -292,7 +333,7 @@ fn patience(text: &str) -> Result<Duration, String> {
 
 /// Text that says something.
 fn filled(text: &str) -> Result<String, String> {
-    if text.trim().is_empty() { Err("say why: it is told to others".into()) } else { Ok(text.into()) }
+    if text.trim().is_empty() { Err("give a reason; the holder will see it".into()) } else { Ok(text.into()) }
 }
 
 fn owner(text: &str) -> Result<Owner, String> {
@@ -323,7 +364,7 @@ fn on_lost(text: &str) -> Result<OnLost, String> {
 fn on_ask(text: &str) -> Result<OnAsk, String> {
     if let Some(text) = text.strip_prefix("exec:") {
         return match text.len() {
-            0 => Err("what to run is missing".into()),
+            0 => Err("exec: needs a command".into()),
             1..=OnAsk::MOST_BYTES => Ok(OnAsk::Exec(text.into())),
             _ => Err(format!("more than {} bytes: put it into a script", OnAsk::MOST_BYTES)),
         };
@@ -405,7 +446,7 @@ mod tests {
                 );
             }
         }
-        for global in ["--store", "--config"] {
+        for global in ["--store", "--config", "--local-store"] {
             assert!(pieces.iter().any(|piece| piece.contains(&format!("\"{global}\""))), "{global}");
         }
     }
@@ -413,6 +454,10 @@ mod tests {
     #[test]
     fn months_are_no_minutes() {
         assert_eq!(duration("10m"), Ok(Duration::from_secs(600)));
+        assert_eq!([duration("5"), duration(" 0.25")], [5000, 250].map(|ms| Ok(Duration::from_millis(ms))));
+        for bad in ["1M30s", "-1", "nan", "inf", ""] {
+            assert!(duration(bad).is_err(), "{bad}");
+        }
         let refused = duration("10M").unwrap_err();
         assert!(refused.contains("10m for ten minutes"), "{refused}");
     }

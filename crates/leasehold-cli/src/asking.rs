@@ -7,15 +7,18 @@ use std::time::Duration;
 
 use leasehold::clock::{self, Instant};
 use leasehold::{
-    Ask, Asked, FencingToken, GuardSet, Holder, LockView, Locks, Name, Note, RENEWALS_PER_TTL, Result,
+    Ask, Asked, Connector, FencingToken, GuardSet, Holder, LockView, Locks, Name, Note, RENEWALS_PER_TTL,
+    Result,
 };
 use serde_json::{Value, json};
 
+use crate::about::About;
 use crate::args::AskArgs;
 use crate::breaking::holder_with_token;
+use crate::connect::connect;
 use crate::looks::is_same;
 use crate::status::say;
-use crate::{view, wait};
+use crate::{pattern, view, wait};
 
 /// Under which a holder is asked.
 const KIND: &str = "ask";
@@ -29,23 +32,43 @@ pub(crate) async fn run(store: &str, args: &AskArgs) -> Result<(String, u8)> {
     // A bad name is told before anything is connected.
     let name = Name::new(args.name.as_encoded_bytes())?;
     let deadline = args.wait.map(|span| clock::now().plus(span));
-    let locks = leasehold::connect(store).await?;
-    let holder = match locks.ask(name.as_bytes(), &args.why).await? {
-        Asked::Asked(holder) => holder,
-        Asked::NotHeld => {
-            let text = format!("{name} is free: there is nobody to ask");
-            return Ok((told(args, &name, None, false, text), 0));
+    let locks = connect(Connector::new(store), deadline, say).await?;
+    let (mut output, mut asked, mut code) = (String::new(), Vec::new(), 0);
+    for name in pattern::expand(&locks, name).await? {
+        match locks.ask(name.as_bytes(), &args.why).await? {
+            Asked::Asked(holder) => asked.push((name, holder)),
+            Asked::NotHeld => {
+                let text = format!("{name} is free in {}: there is nobody to ask", view::store(&locks));
+                output += &told(args, &name, None, false, text);
+            }
         }
-    };
-    let who = holder_with_token(&holder);
-    let Some(deadline) = deadline else {
-        let text = format!("{who} is asked to give {name} up");
-        return Ok((told(args, &name, Some(&holder), false, text), 0));
-    };
-    say(&format!("{who} is asked to give {name} up; waiting for that"));
-    let gone = gave_up(&locks, &name, &holder, deadline).await?;
-    let text = format!("{who} {} {name}", if gone { "no longer has" } else { "still has" });
-    Ok((told(args, &name, Some(&holder), gone, text), if gone { 0 } else { args.conflict_exit_code }))
+    }
+    for (name, holder) in asked {
+        let Some(deadline) = deadline else {
+            output += &told(args, &name, Some(&holder), false, request(&name, &holder));
+            continue;
+        };
+        say(&format!("{}; waiting for the release", request(&name, &holder)));
+        let gone = gave_up(&locks, &name, &holder, deadline).await?;
+        let text = format!(
+            "{} {} {name}",
+            holder_with_token(&holder),
+            if gone { "no longer holds" } else { "still holds" }
+        );
+        output += &told(args, &name, Some(&holder), gone, text);
+        code = if gone { code } else { args.conflict_exit_code };
+    }
+    Ok((output, code))
+}
+
+/// What can be expected of the request.
+fn request(name: &Name, holder: &Holder) -> String {
+    let who = view::who(holder);
+    match About::holder(holder).listens {
+        Some(true) => format!("asked {who} to release {name}"),
+        Some(false) => format!("{who} holds {name} and does not listen for requests"),
+        None => format!("left a request to release {name}; {who} may not be listening"),
+    }
 }
 
 /// Whether the grant of that holder has ended by then.
@@ -65,6 +88,7 @@ fn told(args: &AskArgs, name: &Name, holder: Option<&Holder>, gave_up: bool, tex
     let mut object = view::named_json(name, "name");
     object["asked"] = holder.is_some().into();
     object["holder"] = holder.map(view::holder_json).into();
+    object["listens"] = holder.and_then(|holder| About::holder(holder).listens).into();
     object["gave_up"] = gave_up.into();
     view::json_line(&object)
 }
@@ -77,8 +101,8 @@ pub(crate) async fn of(locks: &Locks, name: &Name, holder: &Holder) -> Result<Op
 }
 
 /// Who asks and why, safe to print.
-pub(crate) fn note_told(note: &Note) -> String {
-    let age = view::age(note.since_unix_micros);
+pub(crate) fn note_told(note: &Note, view: &LockView) -> String {
+    let age = view::age(note.since_unix_micros, view);
     let ago = age.map_or_else(String::new, |age| format!("{} ago ", view::rough(age)));
     let why = view::escaped(note.record.label.as_deref().unwrap_or_default());
     format!("{ago}by {}: {why}", view::process(&note.record))

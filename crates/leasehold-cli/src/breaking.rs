@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use leasehold::{Broken, FencingToken, Holder, Locks, Name, Note, Record, Result};
+use leasehold::{Broken, FencingToken, Holder, LockView, Locks, Name, Note, Record, Result};
 use serde_json::{Value, json};
 
 use crate::args::BreakArgs;
@@ -32,11 +32,14 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
     // A bad name is told before anything is connected.
     let name = Name::new(args.name.as_encoded_bytes())?;
     let locks = leasehold::connect(store).await?;
-    let expected = FencingToken::new(args.expect_token);
-    // Of another holder nothing will be taken.
-    let rest = locks.show(name.as_bytes()).await?.holder.and_then(|holder| holder.remaining);
+    let holder = locks.show(name.as_bytes()).await?.holder;
+    let rest = holder.as_ref().and_then(|holder| holder.remaining);
     let delay = args.delay.unwrap_or_else(|| safe_delay(rest).max(LEAST_DELAY));
-    let answer = locks.break_lock(name.as_bytes(), expected, &args.reason, delay).await?;
+    let answer = match (expected_token(args, holder.as_ref()), holder) {
+        (Some(token), _) => locks.break_lock(name.as_bytes(), token, &args.reason, delay).await?,
+        (None, Some(other)) => Broken::HolderChanged(other),
+        (None, None) => Broken::NotHeld,
+    };
     let broken = match answer {
         Broken::Broken(broken) => broken,
         Broken::NotHeld => {
@@ -49,7 +52,7 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
         }
     };
     if let Some(error) = &broken.unwritten {
-        say(&format!("it could not be written down that {name} was broken: {error}"));
+        say(&format!("could not record that {name} was broken: {error}"));
     }
     let shut = broken.free_in();
     let more = json!({
@@ -65,13 +68,20 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
     }
     if !shut.is_zero() {
         let left = human(shut);
-        say(&format!("nobody gets {name} for {left}; ^C ends this, and the lock passes on by itself"));
+        say(&format!("nobody gets {name} for {left}, so that the holder can stop; ^C is safe"));
     }
     // Whoever does not read the answer wanted the lock broken all the same.
     if let Err(error) = broken.pass_on().await {
-        say(&format!("{name} passes on by itself, somewhat later: {error}"));
+        say(&format!("could not pass {name} on; it becomes free shortly: {error}"));
     }
     Ok((written, 0))
+}
+
+/// The token of the grant that the arguments mean. The store compares it again, so a lock that changes hands meanwhile is left alone.
+fn expected_token(args: &BreakArgs, holder: Option<&Holder>) -> Option<FencingToken> {
+    let Some(owner) = &args.expect_owner else { return args.expect_token.map(FencingToken::new) };
+    let holder = holder?;
+    holder.token.filter(|_| holder.record.as_ref().is_some_and(|record| record.owner.as_ref() == Some(owner)))
 }
 
 /// How long a holder with so much left of its lease may need to hear of a break and to stop; `None`: that is not told.
@@ -88,10 +98,10 @@ fn heard_within(rest: Duration) -> Duration {
 /// What is said of a delay that is too short.
 fn too_soon(delay: Duration, rest: Option<Duration>) -> String {
     let lease = rest.map_or_else(
-        || "this store does not tell how long its lease is".to_owned(),
+        || "this store does not report when its lease expires".to_owned(),
         |rest| {
             format!(
-                "it hears of this within {} if it reaches the store, and at the end of its lease, in {}, if not",
+                "it notices within {}, or within {} if it is cut off; consider a longer --delay",
                 human(heard_within(rest)),
                 human(rest)
             )
@@ -111,10 +121,7 @@ fn told(
         let mut object = view::named_json(name, "name");
         object["broken"] = false.into();
         object["holder"] = holder.map(view::holder_json).into();
-        if let (Some(object), Value::Object(more)) = (object.as_object_mut(), more) {
-            object.extend(more);
-        }
-        view::json_line(&object)
+        view::json_line(&view::merged(object, more))
     } else {
         format!("{text}\n")
     };
@@ -128,7 +135,7 @@ pub(crate) fn holder_with_token(holder: &Holder) -> String {
     let who = view::who(holder);
     match holder.token {
         Some(token) => format!("{who} with token {token}"),
-        None => format!("{who}, who has no token"),
+        None => format!("{who} without a token"),
     }
 }
 
@@ -158,8 +165,8 @@ impl Noted {
     }
 
     /// How long ago, if that is known, by whom and why, and who had it.
-    pub(crate) fn told(&self) -> String {
-        let age = view::age(self.since_unix_micros);
+    pub(crate) fn told(&self, view: &LockView) -> String {
+        let age = view::age(self.since_unix_micros, view);
         let ago = age.map_or_else(String::new, |age| format!("{} ago ", view::rough(age)));
         // It was written with its token and what was left of its lease.
         let holder = self.record.metadata.get(HOLDER);
@@ -248,7 +255,8 @@ mod tests {
         record.metadata.insert(HOLDER.into(), "vm:3\n, token 17".into());
         let since = u64::try_from(leasehold::clock::wall().as_micros()).unwrap() - 120_000_000;
         let noted = Noted { record, since_unix_micros: Some(since) };
-        let told = noted.told();
+        let view = LockView::free(Name::new("x").unwrap());
+        let told = noted.told(&view);
         assert!(
             told.starts_with("2m ago by h:7: hangs\\u{1b}[2J (it was held by vm:3\\u{a}, token 17)"),
             "{told}"
@@ -256,6 +264,6 @@ mod tests {
         assert_eq!(noted.json()["token"], 17);
         assert!(noted.is_of(FencingToken::new(17)) && !noted.is_of(FencingToken::new(18)));
         let odd = Noted { record: Record::default(), since_unix_micros: None };
-        assert_eq!((odd.told(), odd.token()), ("by :0: ".to_owned(), None));
+        assert_eq!((odd.told(&view), odd.token()), ("by :0: ".to_owned(), None));
     }
 }

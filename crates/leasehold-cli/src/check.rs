@@ -17,7 +17,7 @@ pub(crate) async fn run(store: &str, args: &CheckArgs) -> Result<(String, u8)> {
     let token = FencingToken::new(args.token);
     let broken = breaking::of(&locks, &name, token, view.holder.as_ref()).await?;
     let (is_newest, why) = match &broken {
-        Some(noted) => (false, format!("token {token} of {name} was broken {}", noted.told())),
+        Some(noted) => (false, format!("token {token} of {name} was broken {}", noted.told(&view))),
         None => judge(&view, token),
     };
     let text = if args.json {
@@ -39,12 +39,13 @@ fn judge(view: &LockView, token: FencingToken) -> (bool, String) {
     let newest = holder.and_then(|holder| holder.token).max(view.last_token);
     match (newest, holder) {
         (_, Some(holder)) if holder.token.is_none() => {
-            (false, format!("{name} is held by {}, who takes no tokens", view::who(holder)))
+            (false, format!("{name} is held by {}, which uses no tokens", view::who(holder)))
         }
         // It passes the lock on within its process, and took a block of tokens for that.
         (Some(last), Some(holder)) if holder.token <= Some(token) && token < last => {
             let who = view::who(holder);
-            let why = format!("{who} holds {name} with several tokens, and it alone knows the newest in use");
+            let why =
+                format!("{who} holds {name} with a range of tokens; the store does not know which is in use");
             (false, why)
         }
         (Some(newest), _) if newest > token => {

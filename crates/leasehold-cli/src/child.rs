@@ -9,6 +9,8 @@
 //!   command, so that the terminal treats the command as if the shell had started it, while the runner goes on renewing.
 
 #[cfg(target_os = "linux")]
+mod detach;
+#[cfg(target_os = "linux")]
 mod family;
 #[cfg(target_os = "linux")]
 mod front;
@@ -16,6 +18,8 @@ mod front;
 mod guarded;
 #[cfg(target_os = "linux")]
 mod guardian;
+#[cfg(target_os = "linux")]
+mod identity;
 #[cfg(target_os = "linux")]
 mod process;
 #[cfg(target_os = "linux")]
@@ -33,18 +37,20 @@ mod wire;
 
 #[cfg(target_os = "linux")]
 pub(crate) use self::{
+    detach::{close_output, start_holder},
     front::{Input, Surroundings, as_front, has_terminal, os_string},
     guarded::{Guarded, not_started, open_descriptor},
     guardian::{Orders, check_system_calls},
+    identity::{enclosing_runners, own_identity, user_name},
     process::Process,
     rights::others_can_read,
     signals::{
-        Outside, Signals, asks_to_end, name as signal_name, number as signal_number, stop_job,
-        survive_file_size_limit,
+        Outside, Signals, asks_to_end, die_if_interrupted, name as signal_name, number as signal_number,
+        stop_job, survive_file_size_limit,
     },
-    start::find as find_program,
+    start::{exec, find as find_program},
     terminal::TerminalSettings,
-    wire::{Ended, Errand, Message, Report},
+    wire::{Errand, Message, Report},
 };
 
 #[cfg(not(target_os = "linux"))]
@@ -60,6 +66,25 @@ const SELF: &str = "/proc/self/exe";
 const GUARDIAN: &str = "leasehold-guardian";
 const START: &str = "leasehold-start";
 const RUNNER: &str = "leasehold-runner";
+/// The process that `hold --detach` leaves behind.
+const HOLDER: &str = "leasehold-holder";
+
+/// The message for a process that could not be started.
+pub(crate) fn cannot_start(error: &std::io::Error) -> String {
+    let is_limit = error.kind() == std::io::ErrorKind::WouldBlock;
+    let advice = if is_limit { " (check the process limit: ulimit -u)" } else { "" };
+    format!("cannot start a process: {error}{advice}")
+}
+
+/// Sets variables for a command, and removes those without a value.
+pub(crate) fn set_variables(variables: &[(&str, Option<OsString>)], command: &mut std::process::Command) {
+    for (name, value) in variables {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+}
 
 /// What this process was started as.
 #[derive(Debug)]
@@ -69,6 +94,9 @@ pub(crate) enum Role {
     /// The runner behind a front, with the arguments that the user typed.
     #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux has fronts"))]
     Runner(Vec<OsString>, Surroundings),
+    /// The holder of `hold --detach`, with the arguments that the user typed and the pid of the process that started it.
+    #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux has holders"))]
+    Holder(Vec<OsString>, i32),
     /// A helper, which has done its work.
     Over(u8),
 }
@@ -76,7 +104,7 @@ pub(crate) enum Role {
 /// Finds out, and does the work of a helper.
 pub(crate) fn role(arguments: Vec<OsString>) -> Role {
     match arguments.first().and_then(|name| name.to_str()) {
-        Some(GUARDIAN | START | RUNNER) => helper(&arguments),
+        Some(GUARDIAN | START | RUNNER | HOLDER) => helper(&arguments),
         _ => Role::Typed(arguments),
     }
 }
@@ -93,6 +121,10 @@ fn helper(arguments: &[OsString]) -> Role {
     };
     if name == GUARDIAN {
         return guardian::main(rest).map_or_else(failure, |()| Role::Over(0));
+    }
+    if name == HOLDER {
+        return detach::become_holder(rest)
+            .map_or_else(failure, |(typed, starter)| Role::Holder(typed, starter));
     }
     front::behind(rest).map_or_else(failure, |(typed, surroundings)| Role::Runner(typed, surroundings))
 }

@@ -6,52 +6,54 @@ use std::path::Path;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind as ClapError};
 
-use crate::args::{BreakArgs, Command, ConfigCommand, RunArgs};
+use crate::args::{BreakArgs, Command, ConfigCommand, LocalStore, RunArgs};
 use crate::child::{self, Role, Surroundings};
 use crate::config::{self, Refusal, Settings, Sources};
+use crate::exit::Ended;
 use crate::plan::RunPlan;
 use crate::status::say;
 use crate::{
-    asking, breaking, check, doctor, exit, explain, generate, handed, hold, ls, run, show, top, wait, watch,
+    asking, breaking, check, doctor, exit, explain, generate, handed, hold, ls, nested, once, run, show, top,
+    wait, watch,
 };
 
 /// The embedded file of this user.
 const DEFAULT_STORE: &str = "sqlite:";
 
-/// Does what the arguments say; returns the exit code.
-pub(crate) fn main(arguments: Vec<OsString>) -> u8 {
-    let (typed, behind) = match child::role(arguments) {
-        Role::Over(code) => return code,
-        Role::Typed(typed) => (typed, None),
-        Role::Runner(typed, surroundings) => (typed, Some(surroundings)),
+/// Does what the arguments say.
+pub(crate) fn main(arguments: Vec<OsString>) -> Ended {
+    let (typed, behind, starter) = match child::role(arguments) {
+        Role::Over(code) => return code.into(),
+        Role::Typed(typed) => (typed, None, None),
+        Role::Holder(typed, starter) => (typed, None, Some(starter)),
+        Role::Runner(typed, surroundings) => (typed, Some(surroundings), None),
     };
     let (cli, settings) = match config::parse(&typed) {
         Ok(parsed) => parsed,
-        Err(Refusal::Arguments(error)) if lacks_command(&error) => {
-            say("no command; put -- before it: leasehold run nightly-backup -- ./backup.sh");
-            return exit::USAGE;
-        }
-        Err(Refusal::Arguments(error)) => {
-            let is_wrong = error.use_stderr();
-            let _ = config::printable(&typed, error).print();
-            return if is_wrong { exit::USAGE } else { 0 };
-        }
-        Err(Refusal::Configuration(wrong)) => {
-            say(&wrong);
-            return exit::USAGE;
-        }
+        Err(refusal) => return refuse(&typed, refusal).into(),
     };
-    // The front of a runner has said it.
-    if behind.is_none() {
+    // The process that started this one has printed it.
+    if behind.is_none() && starter.is_none() {
         config::warn_of_readable(&settings);
     }
     let store = cli.store.as_deref().unwrap_or(DEFAULT_STORE);
-    match cli.command {
-        Command::Run(args) => run_command(*args, store, &settings, &typed, behind),
-        Command::Hold(args) => on_runtime(hold::run(store, &settings, args))
-            .unwrap_or_else(|error| output(Err(error), exit::FAILURE)),
-        Command::Acquire(args) => on_runtime(handed::acquire(store, &settings, args))
-            .unwrap_or_else(|error| output(Err(error), exit::FAILURE)),
+    let uses_store =
+        !matches!(cli.command, Command::Config(_) | Command::Completions { .. } | Command::Man { .. });
+    if cli.local_store == LocalStore::Deny
+        && uses_store
+        && let Some(why) = local_refusal(cli.store.as_deref())
+    {
+        say(&settings.explain(&why));
+        return exit::USAGE.into();
+    }
+    let code = match cli.command {
+        Command::Run(args) => return run_command(*args, store, &settings, &typed, behind),
+        Command::Hold(args) if args.detach && starter.is_none() => {
+            return or_failure(child::start_holder(&typed).map(Ended::Code));
+        }
+        Command::Hold(args) => return or_failure(on_runtime(hold::run(store, &settings, args, starter))),
+        Command::Acquire(args) => return or_failure(on_runtime(handed::acquire(store, &settings, args))),
+        Command::Once(command) => answer(once::records::run(store, &command)),
         Command::Renew(args) => answer(handed::renew(store, &args)),
         Command::Release(args) => answer(handed::release(store, &args)),
         Command::Ask(args) => answer(asking::run(store, &args)),
@@ -63,12 +65,52 @@ pub(crate) fn main(arguments: Vec<OsString>) -> u8 {
         Command::Top(args) => going_on(top::run(store, &args)),
         Command::Check(args) => answer(check::run(store, &args)),
         Command::Doctor(args) => answer(doctor::run(store, &args)),
-        Command::Config(args) => {
-            show_config(&args.command, cli.config.as_deref(), cli.store.as_deref(), &settings)
-        }
+        Command::Config(args) => show_config(&args.command, cli.config.as_deref(), &settings),
         Command::Completions { shell } => output(generate::completions(shell), 0),
         Command::Man { folder } => output(generate::man(folder.as_deref()), 0),
+    };
+    code.into()
+}
+
+/// Prints help, or what is wrong with the arguments; returns the exit code.
+fn refuse(typed: &[OsString], refusal: Refusal) -> u8 {
+    match refusal {
+        Refusal::Arguments(error) if lacks_command(&error) => {
+            say("no command; put -- before it: leasehold run nightly-backup -- ./backup.sh");
+        }
+        Refusal::Arguments(error) => {
+            let is_help = !error.use_stderr();
+            let _ = config::printable(typed, error).print();
+            if is_help {
+                return 0;
+            }
+        }
+        Refusal::Configuration(wrong) => say(&wrong),
     }
+    exit::USAGE
+}
+
+/// Why `--local-store deny` refuses this store, if it does.
+fn local_refusal(store: Option<&str>) -> Option<String> {
+    let Some(store) = store else {
+        return Some(
+            "no store is set, and --local-store deny forbids the local file: set LEASEHOLD_STORE or --store"
+                .into(),
+        );
+    };
+    let location = leasehold::Connector::new(store).location().ok()?;
+    let is_local =
+        location.split("node=").any(|node| node.starts_with("sqlite:") || node.starts_with("memory:"));
+    is_local.then(|| {
+        format!(
+            "--local-store deny forbids {}: other hosts do not see its locks",
+            crate::view::escaped(&location)
+        )
+    })
+}
+
+fn or_failure(done: std::io::Result<Ended>) -> Ended {
+    done.unwrap_or_else(|error| output(Err(error), exit::FAILURE).into())
 }
 
 /// Whether `run` has names and nothing to run.
@@ -79,11 +121,9 @@ fn lacks_command(error: &clap::Error) -> bool {
 }
 
 /// What `leasehold config` prints.
-fn show_config(command: &ConfigCommand, file: Option<&Path>, store: Option<&str>, settings: &Settings) -> u8 {
+fn show_config(command: &ConfigCommand, file: Option<&Path>, settings: &Settings) -> u8 {
     let text = match command {
-        ConfigCommand::Show(how) => {
-            config::show(settings, store, how.json).map_err(|error| error.to_string())
-        }
+        ConfigCommand::Show(how) => config::show(settings, how.json).map_err(|error| error.to_string()),
         ConfigCommand::Path(how) => Sources::for_flag(file).map(|sources| config::path(&sources, how.json)),
     };
     text.map_or_else(
@@ -101,13 +141,13 @@ fn run_command(
     settings: &Settings,
     typed: &[OsString],
     behind: Option<Surroundings>,
-) -> u8 {
+) -> Ended {
     let explain = args.explain;
     let plan = match RunPlan::check(args) {
         Ok(plan) => plan,
         Err(wrong) => {
             say(&settings.explain(&wrong));
-            return exit::USAGE;
+            return exit::USAGE.into();
         }
     };
     if explain {
@@ -117,25 +157,31 @@ fn run_command(
                 say(&error.to_string());
                 exit::USAGE
             }
-        };
+        }
+        .into();
     }
     if let Err((code, why)) = child::find_program(&plan.command[0]) {
         say(&why);
-        return code;
+        return code.into();
+    }
+    if plan.is_reentrant && behind.is_none() {
+        match on_runtime(nested::reenter(store, &plan)) {
+            Ok(Ok(Some(mut command))) => return child::exec(&mut command).into(),
+            Ok(Ok(None)) => {}
+            Ok(Err(error)) => return failed(&error).into(),
+            Err(error) => return or_failure(Err(error)),
+        }
     }
     if let Err(why) = child::check_system_calls() {
         say(&why);
-        return exit::FAILURE;
+        return exit::FAILURE.into();
     }
     let done = match behind {
         None if child::has_terminal() => child::as_front(typed, &plan),
         None => Surroundings::bare().and_then(|bare| on_runtime(run::run(store, &plan, bare))),
         Some(surroundings) => on_runtime(run::run(store, &plan, surroundings)),
     };
-    done.unwrap_or_else(|error| {
-        say(&error.to_string());
-        exit::FAILURE
-    })
+    or_failure(done)
 }
 
 /// It answers before it is done.
@@ -180,7 +226,7 @@ fn going_on(work: impl Future<Output = Result<u8, exit::Stopped>>) -> u8 {
 
 fn failed(error: &leasehold::Error) -> u8 {
     say(&error.to_string());
-    if error.kind() == leasehold::ErrorKind::Invalid { exit::USAGE } else { exit::FAILURE }
+    exit::of(error)
 }
 
 fn print(text: &str) -> std::io::Result<()> {

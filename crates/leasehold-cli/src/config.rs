@@ -37,6 +37,13 @@ pub(crate) struct Setting {
     built_in: &'static str,
 }
 
+impl Setting {
+    /// Whether every command takes it.
+    fn is_global(&self) -> bool {
+        !self.key.starts_with("run.")
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Text,
@@ -45,7 +52,7 @@ enum Kind {
     Pairs,
 }
 
-/// Where the locks are: the one setting that every command knows, and that may hold a password.
+/// Where the locks are: the one setting that may hold a password.
 const STORE: &Setting = &SETTINGS[0];
 
 const BUSY_CODE: &str = "run.conflict-exit-code";
@@ -150,6 +157,15 @@ pub(crate) const SETTINGS: &[Setting] = &[
         example: "conflict-exit-code = 124",
         built_in: "124",
     },
+    Setting {
+        key: "local-store",
+        variable: "LEASEHOLD_LOCAL_STORE",
+        flag: "--local-store",
+        id: "local_store",
+        kind: Kind::Text,
+        example: "local-store = \"deny\"",
+        built_in: "allow",
+    },
 ];
 
 /// Where a value comes from.
@@ -186,6 +202,8 @@ struct Found {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Settings {
     found: Vec<Found>,
+    /// The global ones that the command line sets.
+    typed: Vec<Found>,
 }
 
 /// Why there is nothing to do.
@@ -227,7 +245,9 @@ pub(crate) fn printable(typed: &[OsString], error: clap::Error) -> clap::Error {
     }
     match Cli::command().try_get_matches_from(plain) {
         Err(error) => error,
-        Ok(_) => Cli::command().error(error.kind(), "an argument cannot be used as it is, nor be shown"),
+        Ok(_) => {
+            Cli::command().error(error.kind(), "an argument is invalid and contains unprintable characters")
+        }
     }
 }
 
@@ -256,15 +276,23 @@ impl Settings {
             .iter()
             .map(|path| file::read(path, sources.named))
             .collect::<Result<Vec<_>, _>>()?;
-        let mut found = Vec::new();
+        let (mut found, mut typed) = (Vec::new(), Vec::new());
         for setting in SETTINGS {
             if is_typed(matches, setting.id) {
+                if setting.is_global() {
+                    let values = matches
+                        .get_raw(setting.id)
+                        .into_iter()
+                        .flatten()
+                        .map(|value| value.to_string_lossy().into_owned());
+                    typed.push(Found { setting, values: values.collect(), origin: Origin::CommandLine });
+                }
                 continue;
             }
             let of_file = || files.iter().flatten().find(|found| found.setting.key == setting.key).cloned();
             found.extend(from_environment(setting)?.or_else(of_file));
         }
-        Ok(Self { found })
+        Ok(Self { found, typed })
     }
 
     fn get(&self, setting: &Setting) -> Option<&Found> {
@@ -282,7 +310,7 @@ impl Settings {
             .map(|below| below.get_name().to_owned())
             .collect();
         for Found { setting, values, .. } in &self.found {
-            if setting.key == STORE.key {
+            if setting.is_global() {
                 command = command.mut_arg(setting.id, |argument| argument.default_values(values.clone()));
                 continue;
             }
@@ -313,9 +341,7 @@ fn from_environment(setting: &'static Setting) -> Result<Option<Found>, String> 
     let value = value.into_string().map_err(|_| format!("{name} is not valid UTF-8"))?;
     // A store that is set and names nothing: falling back to the embedded file would let two machines in together.
     if value.is_empty() {
-        return Err(format!(
-            "{name} is empty: unset it to use what a configuration file says, or the default"
-        ));
+        return Err(format!("{name} is empty: set it or unset it"));
     }
     let values = match setting.kind {
         Kind::Pairs => value.lines().map(str::to_owned).collect(),
@@ -337,13 +363,13 @@ fn check(setting: &Setting, values: &[String]) -> Result<(), String> {
         let line = ["leasehold", "run", &flag, "name", "--", "true"];
         if let Err(error) = Cli::command().try_get_matches_from(line) {
             let why = error.source().map_or_else(|| error.kind().to_string(), ToString::to_string);
-            return Err(format!("\"{}\" will not do: {}", escaped(value), escaped(&why)));
+            return Err(format!("\"{}\" is invalid: {}", escaped(value), escaped(&why)));
         }
         // Typed, it is meant for that one run.
         if setting.key == BUSY_CODE && value.parse() == Ok(0_u8) {
-            let why = "each run that found its lock held would say that its command ran and succeeded; where that is \
+            let why = "every skipped run would look like a success; where that is \
                        meant, give -E 0";
-            return Err(format!("\"{}\" will not do: {why}", escaped(value)));
+            return Err(format!("\"{}\" is invalid: {why}", escaped(value)));
         }
     }
     Ok(())
@@ -388,7 +414,7 @@ mod tests {
         let command = Cli::command();
         let run = command.find_subcommand("run").unwrap();
         for setting in SETTINGS {
-            let place = if setting.key == STORE.key { &command } else { run };
+            let place = if setting.is_global() { &command } else { run };
             let argument = place.get_arguments().find(|argument| argument.get_id() == setting.id).unwrap();
             assert_eq!(setting.flag, format!("--{}", argument.get_long().unwrap()));
             let key = setting.key.rsplit('.').next().unwrap();

@@ -1,5 +1,7 @@
 //! Exit codes. Those of the command pass through; these are Leasehold's own.
 
+/// The command was stopped at its `--max-time`.
+pub(crate) const TIMED_OUT: u8 = 122;
 /// The lock was lost while the command ran, or cannot be shown to have been held.
 pub(crate) const LOST: u8 = 123;
 /// The lock was not acquired in time; nothing was run.
@@ -16,6 +18,36 @@ pub(crate) const USAGE: u8 = 64;
 pub(crate) const NOT_SO: u8 = 1;
 /// `doctor` found something that keeps locks from working.
 pub(crate) const UNHEALTHY: u8 = 1;
+
+/// How a process ended, or is to end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ended {
+    /// With this exit code.
+    Code(u8),
+    /// By this signal.
+    Signal(u8),
+}
+
+impl Ended {
+    /// What a shell reports in `$?`.
+    pub(crate) fn code(self) -> u8 {
+        match self {
+            Self::Code(code) => code,
+            Self::Signal(number) => signalled(number.into()),
+        }
+    }
+}
+
+impl From<u8> for Ended {
+    fn from(code: u8) -> Self {
+        Self::Code(code)
+    }
+}
+
+/// The exit code for an error of the library.
+pub(crate) fn of(error: &leasehold::Error) -> u8 {
+    if error.kind() == leasehold::ErrorKind::Invalid { USAGE } else { FAILURE }
+}
 
 /// The code of a process that a signal ended, as shells count it.
 pub(crate) fn signalled(number: i32) -> u8 {

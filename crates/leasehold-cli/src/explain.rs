@@ -4,7 +4,7 @@ use leasehold::{Connector, RENEWALS_PER_TTL, Result};
 use serde_json::json;
 
 use crate::child;
-use crate::plan::{OnAsk, OnLost, Patience, RunPlan, human, title};
+use crate::plan::{Leash, OnAsk, OnLost, Patience, RunPlan, human, title};
 use crate::view::{self, HEADING, millis, styled};
 
 /// What to print.
@@ -24,46 +24,36 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
     let wait = match wanted.patience {
         Patience::None => format!("not at all; if it is held, exit code {}", wanted.busy_code),
         Patience::For(span) => format!("for {}, then exit code {}", human(span), wanted.busy_code),
-        Patience::Endless => "for ever".to_owned(),
-    };
-    let stop = human(leash.kill_after + leash.margin);
-    let lost = match leash.on_lost {
-        OnLost::Ignore => "the command runs on, and the exit code is 123 whatever it says".to_owned(),
-        OnLost::Kill => format!(
-            "the command is killed, {} before the lease ends at the latest; exit code 123",
-            human(leash.margin)
-        ),
-        OnLost::Signal(_) => format!(
-            "the command gets {}, {stop} before the lease ends at the latest, and is killed {} later; exit code 123",
-            action(leash.on_lost),
-            human(leash.kill_after)
-        ),
+        Patience::Endless => "forever".to_owned(),
     };
     let mut rows = vec![
         ("store", store.to_string()),
         (if wanted.names.len() > 1 { "locks" } else { "lock" }, title(&wanted.names)),
         ("wait", wait),
         ("lease", format!("{}, renewed every {}", human(wanted.ttl), human(every))),
-        ("on loss", lost),
-        ("crash", format!("others wait {} at most, and what the store adds to it", human(wanted.ttl))),
+        ("on loss", on_loss(leash)),
+        ("crash", format!("others wait up to {}, plus the store's own delay", human(wanted.ttl))),
     ];
     if !plan.hold_at_least.is_zero() {
         rows.push((
             "hold",
-            format!("{} at least, also if the command ends sooner", human(plan.hold_at_least)),
+            format!("{} at least, even if the command ends sooner", human(plan.hold_at_least)),
         ));
     }
+    rows.extend(plan.max_time.map(|span| ("max time", format!("{}, then TERM; exit code 122", human(span)))));
+    rows.extend(plan.leaves_running.then(|| ("services", "left running when the command exits".into())));
+    rows.extend(plan.is_reentrant.then(|| ("nested", "runs under the locks of an enclosing run".into())));
     rows.extend(plan.once.as_ref().map(|once| ("once", once.plan())));
     rows.extend(plan.on_ask.as_ref().map(|on_ask| {
         let then = match on_ask {
-            OnAsk::Tell => "it is said".to_owned(),
-            OnAsk::Signal(_) => format!("it is said, and the command gets {}", asked(on_ask)),
-            OnAsk::Exec(text) => format!("it is said, and beside the command runs: {}", view::escaped(text)),
+            OnAsk::Tell => "print the request".to_owned(),
+            OnAsk::Signal(_) => format!("print the request and send the command {}", asked(on_ask)),
+            OnAsk::Exec(text) => format!("print the request and run: {}", view::escaped(text)),
         };
-        ("on ask", format!("{then}; looked for every {}", human(every)))
+        ("on ask", format!("{then}; checked every {}", human(every)))
     }));
     if let Some(address) = plan.metrics.metrics_listen {
-        rows.push(("metrics", format!("at http://{address}/metrics while it goes on")));
+        rows.push(("metrics", format!("at http://{address}/metrics during the run")));
     }
     if let Some(path) = &plan.metrics.metrics_file {
         rows.push((
@@ -75,6 +65,22 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
     let line =
         |(key, value): (&str, String)| format!("{}{:2$}{value}\n", styled(HEADING, key), "", 10 - key.len());
     Ok(rows.into_iter().map(line).collect())
+}
+
+fn on_loss(leash: &Leash) -> String {
+    let stop = human(leash.kill_after + leash.margin);
+    match leash.on_lost {
+        OnLost::Ignore => "the command keeps running; exit code 123".to_owned(),
+        OnLost::Kill => format!(
+            "the command is killed, {} before the lease ends at the latest; exit code 123",
+            human(leash.margin)
+        ),
+        OnLost::Signal(_) => format!(
+            "the command gets {}, {stop} before the lease ends at the latest, and is killed {} later; exit code 123",
+            action(leash.on_lost),
+            human(leash.kill_after)
+        ),
+    }
 }
 
 fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
@@ -95,6 +101,10 @@ fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
             "dead_before_the_end_ms": millis(leash.margin),
             "hold_at_least_ms": millis(plan.hold_at_least),
             "once_per_ms": plan.once.as_ref().map(|once| millis(once.per)),
+            "time_zone": plan.once.as_ref().map(|once| once.periods.zone_name()),
+            "max_time_ms": plan.max_time.map(millis),
+            "leave_running": plan.leaves_running,
+            "reentrant": plan.is_reentrant,
             "slot": plan.once.as_ref().and_then(|once| once.key.as_ref()),
             "retry_failed": plan.once.as_ref().map(|once| once.retry_failed),
             "on_ask": plan.on_ask.as_ref().map(asked),

@@ -3,8 +3,10 @@
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use clap::CommandFactory as _;
+use clap::{Command, CommandFactory as _};
 use clap_complete::Shell;
+use clap_mangen::Man;
+use clap_mangen::roff::{Roff, roman};
 
 use crate::args::Cli;
 
@@ -17,8 +19,41 @@ pub(crate) fn completions(shell: Shell) -> io::Result<()> {
 
 /// Prints the main manual page, or writes all of them into `folder`.
 pub(crate) fn man(folder: Option<&Path>) -> io::Result<()> {
+    let mut command = Cli::command().disable_help_subcommand(true);
+    command.build();
     match folder {
-        Some(folder) => clap_mangen::generate_to(Cli::command(), folder),
-        None => clap_mangen::Man::new(Cli::command()).render(&mut io::stdout().lock()),
+        Some(folder) => write_pages(&command, folder),
+        None => io::stdout().lock().write_all(&page(&command)?),
     }
+}
+
+fn write_pages(command: &Command, folder: &Path) -> io::Result<()> {
+    std::fs::write(folder.join(Man::new(command.clone()).get_filename()), page(command)?)?;
+    command.get_subcommands().try_for_each(|below| write_pages(below, folder))
+}
+
+/// A manual page. The paragraphs that `--help` prints after the options become sections, by their headings.
+fn page(command: &Command) -> io::Result<Vec<u8>> {
+    let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let (mut roff, mut current) = (Roff::new(), "");
+    for paragraph in help.split_terminator("\n\n") {
+        let (section, body) = match paragraph.split_once(":\n") {
+            Some(("Exit codes", body)) => ("EXIT STATUS", body),
+            Some(("Environment", body)) => ("ENVIRONMENT", body),
+            Some(("Example" | "Examples", body)) => ("EXAMPLES", body),
+            _ => ("NOTES", paragraph),
+        };
+        if std::mem::replace(&mut current, section) != section {
+            roff.control("SH", [section]);
+        }
+        // Indented paragraphs are tables, whose lines must not be joined.
+        roff.control("PP", []).control(if body.starts_with(' ') { "nf" } else { "fi" }, []);
+        for line in body.lines() {
+            roff.text([roman(line.strip_prefix("  ").unwrap_or(line))]);
+        }
+    }
+    let mut page = Vec::new();
+    Man::new(command.clone().after_help(None)).render(&mut page)?;
+    roff.to_writer(&mut page)?;
+    Ok(page)
 }

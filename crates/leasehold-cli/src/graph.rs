@@ -48,6 +48,7 @@ struct Lock {
 struct Place {
     node: usize,
     waiter: Waiter,
+    waited: Option<std::time::Duration>,
     in_circle: bool,
 }
 
@@ -65,6 +66,7 @@ impl Graph {
                 Place {
                     node: graph.node(&mut known, id, view::waiter(waiter), record),
                     waiter: waiter.clone(),
+                    waited: view::age(waiter.since_unix_micros, view),
                     in_circle: false,
                 }
             });
@@ -209,8 +211,8 @@ impl Drawing<'_> {
             let _ = writeln!(self.text, "{branch}holds {}{}{token}", lock.name, detail(&lock.record));
             for (place, position) in lock.line.iter().zip(1..) {
                 let (branch, inner) = branches(&inner, lock.line.len() - position);
-                let since = view::age(place.waiter.since_unix_micros);
-                let since = since.map_or_else(String::new, |span| format!(", for {}", view::rough(span)));
+                let since =
+                    place.waited.map_or_else(String::new, |span| format!(", for {}", view::rough(span)));
                 let seen = self.drawn.contains(&place.node);
                 let remark = match (place.in_circle, seen) {
                     (true, true) => styled(BAD, " closes a circle"),

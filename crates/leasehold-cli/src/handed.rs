@@ -8,11 +8,12 @@ use leasehold::clock;
 use leasehold::{Error, ErrorKind, GuardSet, Handle, Locks, Name, Released, Renewal, Result};
 use serde_json::json;
 
+use crate::about::{self, About};
 use crate::acquire::{ask, unless_ended};
 use crate::args::{AcquireArgs, ReleaseArgs, RenewArgs};
 use crate::child::Signals;
 use crate::config::Settings;
-use crate::exit;
+use crate::exit::{self, Ended};
 use crate::plan::{Wanted, human};
 use crate::status::{Reporter, say};
 use crate::view::{self, millis};
@@ -21,15 +22,15 @@ use crate::view::{self, millis};
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Takes what the arguments name, in the store at `store`, and leaves it held; returns the exit code.
-pub(crate) async fn acquire(store: &str, settings: &Settings, args: AcquireArgs) -> u8 {
-    let wanted = match Wanted::check(args.wanted) {
+pub(crate) async fn acquire(store: &str, settings: &Settings, args: AcquireArgs) -> Ended {
+    let wanted = match Wanted::check(args.wanted, About::this_process(about::ACQUIRE, false)) {
         Ok(wanted) => wanted,
         Err(wrong) => {
             say(&settings.explain(&wrong));
-            return exit::USAGE;
+            return exit::USAGE.into();
         }
     };
-    let reporter = Reporter::new(&wanted.names, None, args.json, wanted.quiet_if_busy);
+    let reporter = Reporter::new(&wanted, args.json);
     let mut signals = match Signals::listen(None) {
         Ok(signals) => signals,
         Err(error) => return reporter.failed(&format!("cannot listen for signals: {error}"), exit::FAILURE),
@@ -44,7 +45,7 @@ pub(crate) async fn acquire(store: &str, settings: &Settings, args: AcquireArgs)
                     let released = clock::timeout_at(clock::now().plus(PATIENCE), locks.close());
                     let what = match unless_ended(&mut signals, released).await {
                         Ok(Some(())) if is_given_back => "nothing is held",
-                        _ => "what was taken could not be released, and expires by itself",
+                        _ => "could not release the locks; they expire after their TTL",
                     };
                     return reporter.failed(&format!("{what}: {error}"), exit::FAILURE);
                 }
@@ -55,13 +56,10 @@ pub(crate) async fn acquire(store: &str, settings: &Settings, args: AcquireArgs)
                 give_back(&locks, &handles).await;
                 return reporter.failed(&format!("the handle could not be written: {error}"), exit::FAILURE);
             }
-            0
+            Ended::Code(0)
         }
-        Ok(Ok((_, None))) => wanted.busy_code,
-        Ok(Err(error)) => {
-            let code = if error.kind() == ErrorKind::Invalid { exit::USAGE } else { exit::FAILURE };
-            reporter.failed(&error.to_string(), code)
-        }
+        Ok(Ok((_, None))) => wanted.busy_code.into(),
+        Ok(Err(error)) => reporter.failed(&error.to_string(), exit::of(&error)),
         Err(code) => code,
     }
 }
@@ -72,7 +70,7 @@ async fn hand_over(
     locks: &Locks,
     signals: &mut Signals,
     guards: GuardSet,
-) -> std::result::Result<std::result::Result<Vec<Handle>, (Error, bool)>, u8> {
+) -> std::result::Result<std::result::Result<Vec<Handle>, (Error, bool)>, Ended> {
     let mut handles = Vec::new();
     for guard in guards.into_guards() {
         match unless_ended(signals, guard.hand_over()).await {
@@ -93,7 +91,7 @@ async fn give_back(locks: &Locks, handles: &[Handle]) -> bool {
     for handle in handles {
         if let Err(error) = locks.release(handle).await {
             is_answered = false;
-            say(&format!("could not release the lock {}; it expires by itself: {error}", handle.name()));
+            say(&format!("could not release the lock {}; it expires after its TTL: {error}", handle.name()));
         }
     }
     is_answered
@@ -142,7 +140,7 @@ pub(crate) async fn renew(store: &str, args: &RenewArgs) -> Result<(String, u8)>
                 object: json!({ "held": true, "remaining_ms": millis(left) }),
                 code: 0,
             },
-            Ok(Renewal::Lost) => lost(name, "is lost: it is not held by this handle any more"),
+            Ok(Renewal::Lost) => lost(name, "is lost: this handle no longer holds it"),
             Err(error) => failed(name, &error),
         });
     }
@@ -163,7 +161,7 @@ pub(crate) async fn release(store: &str, args: &ReleaseArgs) -> Result<(String, 
             }
             Ok(Released::HeldByOther) => Answer {
                 object: json!({ "answer": "held-by-other" }),
-                ..lost(name, "is held by somebody else by now")
+                ..lost(name, "had passed to another holder")
             },
             Err(error) => failed(name, &error),
         });
@@ -191,10 +189,7 @@ fn summed_up(handles: &[Handle], answers: Vec<Answer>, json: bool) -> (String, u
         }
         let mut object = view::named_json(handle.name(), "name");
         object["token"] = json!(handle.fencing_token());
-        if let (Some(object), serde_json::Value::Object(more)) = (object.as_object_mut(), answer.object) {
-            object.extend(more);
-        }
-        view::json_line(&object)
+        view::json_line(&view::merged(object, answer.object))
     });
     (lines.collect(), worst.unwrap_or(0))
 }
@@ -203,9 +198,10 @@ fn summed_up(handles: &[Handle], answers: Vec<Answer>, json: bool) -> (String, u
 /// the last column.
 fn handles(given: &[OsString]) -> Result<Vec<Handle>> {
     let mut handles: Vec<Handle> = Vec::new();
+    let mut seen = std::collections::HashSet::new();
     let mut add = |text: &str| -> Result<()> {
         let handle: Handle = text.rsplit('\t').next().unwrap_or_default().parse()?;
-        if !handles.contains(&handle) {
+        if seen.insert(handle.to_string()) {
             handles.push(handle);
         }
         Ok(())

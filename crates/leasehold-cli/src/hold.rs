@@ -2,56 +2,67 @@
 
 use std::io::Write as _;
 
-use leasehold::{ErrorKind, Guard, GuardSet, Locks, Loss, Name, Released, Status};
+use leasehold::clock::{self, Instant};
+use leasehold::{Guard, GuardSet, Locks, Loss, Name, Released, Status};
 use serde_json::json;
 
-use crate::acquire::{ask, unless_ended};
+use crate::about::About;
+use crate::acquire::{LOST_RELEASE, ask, register, unless_ended};
 use crate::args::{HoldArgs, HoldOnAsk};
 use crate::asking::Asks;
 use crate::breaking;
 use crate::child::{self, Outside, Process, Signals};
 use crate::config::Settings;
-use crate::exit;
+use crate::exit::{self, Ended};
 use crate::plan::{Wanted, human, title};
 use crate::status::{Reporter, say};
 use crate::telemetry::Telemetry;
 use crate::traces::Traces;
 
-/// Holds what the arguments name, in the store at `store`; returns the exit code.
-pub(crate) async fn run(store: &str, settings: &Settings, args: HoldArgs) -> u8 {
-    let wanted = match Wanted::check(args.wanted) {
+/// Holds what the arguments name, in the store at `store`. With `--detach`, `starter` is the process that waits for the grant.
+pub(crate) async fn run(store: &str, settings: &Settings, args: HoldArgs, starter: Option<i32>) -> Ended {
+    let wanted = match Wanted::check(args.wanted, About::this_process("leasehold hold", true)) {
         Ok(wanted) => wanted,
         Err(wrong) => {
             say(&settings.explain(&wrong));
-            return exit::USAGE;
+            return exit::USAGE.into();
         }
     };
+    if args.detach && wanted.busy_code == 0 {
+        say("with --detach, exit code 0 means that the lock is held: leave out --quiet-if-busy and -E 0");
+        return exit::USAGE.into();
+    }
     // Before anything is taken: a process that has ended by now would never be seen to end.
     let parent = match args.parent.map(Process::of).transpose() {
         Ok(parent) => parent,
         Err(error) => {
             say(&format!("--parent {}: {error}", args.parent.unwrap_or_default()));
-            return exit::USAGE;
+            return if error.kind() == std::io::ErrorKind::WouldBlock { exit::FAILURE } else { exit::USAGE }
+                .into();
         }
     };
-    let reporter = Reporter::new(&wanted.names, None, args.json, wanted.quiet_if_busy);
+    let reporter = Reporter::new(&wanted, args.json);
+    let starter = match starter.map(Process::of).transpose() {
+        Ok(starter) => starter,
+        Err(error) => return reporter.failed(&format!("--detach: {error}"), exit::FAILURE),
+    };
     let telemetry = Telemetry::start(&args.metrics, "hold", &wanted.names, &reporter);
     let traces = Traces::start("hold", &wanted.names, &reporter);
-    let holding = take_and_hold(store, &wanted, parent.as_ref(), args.on_ask, &reporter);
-    let code = Box::pin(traces.within(holding)).await;
-    telemetry.end(code, &reporter);
-    traces.end(code, &reporter);
-    code
+    let holding = take_and_hold(store, &wanted, parent.as_ref(), starter.as_ref(), args.on_ask, &reporter);
+    let ended = Box::pin(traces.within(holding)).await;
+    telemetry.end(ended.code(), &reporter);
+    traces.end(ended.code(), &reporter);
+    ended
 }
 
-/// The exit code.
 async fn take_and_hold(
     store: &str,
     wanted: &Wanted,
     parent: Option<&Process>,
+    starter: Option<&Process>,
     on_ask: HoldOnAsk,
     reporter: &Reporter,
-) -> u8 {
+) -> Ended {
     let mut signals = match Signals::listen(None) {
         Ok(signals) => signals,
         Err(error) => return reporter.failed(&format!("cannot listen for signals: {error}"), exit::FAILURE),
@@ -59,22 +70,34 @@ async fn take_and_hold(
     let asking = unless_ended(&mut signals, ask(store, wanted, reporter));
     let asked = tokio::select! {
         asked = asking => asked,
+        () = ended(starter) => return exit::FAILURE.into(),
         () = ended(parent) => {
-            return reporter.failed("the parent ended before the lock was free", exit::FAILURE);
+            return reporter.failed("the parent exited before the lock was free", exit::FAILURE);
         }
     };
     match asked {
         Ok(Ok((locks, Some(guard)))) => {
             let holding = Holding { wanted, reporter, locks: &locks, on_ask };
-            holding.hold(signals, parent, guard).await
+            register(&locks, &guard, wanted.ttl).await;
+            // Output that nobody reads is no reason to release, unless it shows that the starter was interrupted.
+            let printed = print_tokens(&guard);
+            if starter.is_some() && printed.and_then(|()| child::close_output()).is_err() {
+                holding.release(guard, false).await;
+                return exit::FAILURE.into();
+            }
+            holding.hold(signals, parent, guard).await.into()
         }
-        Ok(Ok((_, None))) => wanted.busy_code,
-        Ok(Err(error)) => {
-            let code = if error.kind() == ErrorKind::Invalid { exit::USAGE } else { exit::FAILURE };
-            reporter.failed(&error.to_string(), code)
-        }
+        Ok(Ok((_, None))) => wanted.busy_code.into(),
+        Ok(Err(error)) => reporter.failed(&error.to_string(), exit::of(&error)),
         Err(code) => code,
     }
+}
+
+fn print_tokens(guard: &GuardSet) -> std::io::Result<()> {
+    let lines = guard.guards().iter().map(|guard| format!("{}\t{}\n", guard.name(), guard.fencing_token()));
+    let mut out = std::io::stdout();
+    out.write_all(lines.collect::<String>().as_bytes())?;
+    out.flush()
 }
 
 /// The end of a process; never, if there is none to watch.
@@ -94,11 +117,6 @@ struct Holding<'a> {
 
 impl Holding<'_> {
     async fn hold(&self, mut signals: Signals, parent: Option<&Process>, guard: GuardSet) -> u8 {
-        let lines =
-            guard.guards().iter().map(|guard| format!("{}\t{}\n", guard.name(), guard.fencing_token()));
-        let mut out = std::io::stdout();
-        // Whoever does not listen any more wants the lock held all the same.
-        let _ = out.write_all(lines.collect::<String>().as_bytes()).and_then(|()| out.flush());
         let mut asks = Asks::of(&guard, self.wanted.ttl, true);
         let mut is_unsure = false;
         let lost = loop {
@@ -130,13 +148,13 @@ impl Holding<'_> {
     /// The exit code: whether all were held until then, as far as is known, and were released.
     async fn release(&self, guard: GuardSet, lost: bool) -> u8 {
         let (mut code, left) = (0, human(guard.remaining()));
-        for (name, answer) in guard.unlock().await {
+        let until = if lost { clock::now().plus(LOST_RELEASE) } else { Instant::FAR };
+        for (name, answer) in clock::timeout_at(until, guard.unlock()).await.unwrap_or_default() {
             match answer {
                 Ok(Released::Released) => {}
                 Ok(Released::NotHeld | Released::HeldByOther) => {
                     if !lost {
-                        self.reporter
-                            .note(&format!("the lock {name} was no longer held when it was to be released"));
+                        self.reporter.note(&format!("the lock {name} was no longer held at release"));
                     }
                     code = exit::LOST;
                 }

@@ -1,50 +1,107 @@
 //! `leasehold ls`: the locks that are held.
 
-use leasehold::{LockView, Query, Result};
+use std::io::{IsTerminal as _, stdout};
 
+use leasehold::{LockView, Result};
+
+use crate::about::About;
 use crate::args::LsArgs;
-use crate::view::{self, DIM, WARN, styled};
+use crate::pattern::Pattern;
+use crate::view::{self, DIM, WARN, escaped, styled, width};
 
-/// Locks asked for at a time, where the store gives so many.
-const PAGE: usize = 2_500;
+/// The width of the table where no terminal has one.
+const COLUMNS: usize = 80;
+/// No column is cut to less.
+const NARROWEST: usize = 8;
+const SHORT: [&str; 6] = ["NAME", "HOLDER", "USER", "HELD", "WAITING", "COMMAND"];
+const LONG: [&str; 9] =
+    ["NAME", "HOLDER", "TOKEN", "HELD FOR", "LEFT", "WAITING", "USER", "COMMAND", "LABEL"];
 
 /// What to print, and the exit code.
 pub(crate) async fn run(store: &str, args: &LsArgs) -> Result<(String, u8)> {
     let locks = leasehold::connect(store).await?;
-    let mut after = None;
-    let mut found = Vec::new();
-    loop {
-        let prefix = args.prefix.as_encoded_bytes().to_vec();
-        let page = locks.inspect(&Query::Prefix { prefix, after, limit: PAGE }).await?;
-        found.extend(page.items);
-        after = page.next;
-        if after.is_none() {
-            break;
-        }
-    }
+    let found = Pattern::new(&args.pattern).list(&locks).await?;
     let knows_waiters = locks.guarantees().knows_waiters;
-    let text = if args.json {
-        view::json_lines(found.iter().map(|view| view::lock_json(view, knows_waiters)))
-    } else if found.is_empty() {
-        format!("{}\n", styled(DIM, "no locks are held"))
-    } else {
-        let rows: Vec<_> = found.iter().map(|view| row(view, knows_waiters)).collect();
-        view::table(&["NAME", "HOLDER", "TOKEN", "HELD FOR", "LEFT", "WAITING", "LABEL"], &rows)
-    };
-    Ok((text, 0))
+    if args.json {
+        return Ok((view::json_lines(found.iter().map(|view| view::lock_json(view, knows_waiters))), 0));
+    }
+    let store = view::store(&locks);
+    if found.is_empty() {
+        return Ok((styled(DIM, format_args!("no Leasehold locks found in {store}")) + "\n", 0));
+    }
+    let is_terminal = stdout().is_terminal();
+    let mut rows: Vec<_> = found.iter().map(|view| row(view, knows_waiters, args.long)).collect();
+    if !args.long {
+        let size = is_terminal.then(ratatui::crossterm::terminal::window_size).and_then(std::io::Result::ok);
+        fit(
+            &mut rows,
+            size.map(|size| size.columns.into()).filter(|&columns| columns > 0).unwrap_or(COLUMNS),
+            is_terminal,
+        );
+    }
+    for row in &mut rows {
+        row[1] = styled(WARN, &row[1]);
+    }
+    let footer = if is_terminal { styled(DIM, format_args!("in {store}")) + "\n" } else { String::new() };
+    Ok((view::table(if args.long { &LONG } else { &SHORT }, &rows) + &footer, 0))
 }
 
-fn row(view: &LockView, knows_waiters: bool) -> Vec<String> {
-    let none = || styled(DIM, "-");
-    let holder = view.holder.as_ref();
-    let label = holder.and_then(|holder| holder.record.as_ref()?.label.clone());
-    vec![
-        view.name.to_string(),
-        holder.map_or_else(none, |holder| styled(WARN, view::who(holder))),
-        holder.and_then(|holder| holder.token).map_or_else(none, |token| token.to_string()),
-        holder.and_then(|holder| view::age(holder.since_unix_micros)).map_or_else(none, view::rough),
-        holder.and_then(|holder| holder.remaining).map_or_else(none, view::rough),
-        if knows_waiters { view.waiters.to_string() } else { none() },
-        label.map_or_else(none, |label| view::escaped(&label)),
-    ]
+fn row(view: &LockView, knows_waiters: bool, is_long: bool) -> Vec<String> {
+    let holder = view.holder.clone().unwrap_or_default();
+    let About { user, command, .. } = About::holder(&holder);
+    let (name, who) = (Some(view.name.to_string()), Some(view::who(&holder)));
+    let age = view::age(holder.since_unix_micros, view);
+    let waiters = knows_waiters.then(|| view.waiters.to_string());
+    let label = holder.record.and_then(|record| record.label);
+    let [user, command, label] = [user, command, label].map(|text| text.as_deref().map(escaped));
+    let cells = if is_long {
+        let token = holder.token.map(|token| token.to_string());
+        vec![
+            name,
+            who,
+            token,
+            age.map(view::rough),
+            holder.remaining.map(view::rough),
+            waiters,
+            user,
+            command,
+            label,
+        ]
+    } else {
+        let program = command.and_then(|command| command.rsplit('/').next().map(str::to_owned));
+        let what = program
+            .into_iter()
+            .chain(label.map(|label| format!("\"{label}\"")))
+            .reduce(|all, next| all + " " + &next);
+        vec![name, who, user, age.map(view::brief), waiters, what]
+    };
+    cells.into_iter().map(|cell| cell.unwrap_or_else(|| "-".into())).collect()
+}
+
+/// Cuts the widest columns until the table fits. Names may stay three times as wide as the rest. In a pipe they stay whole, for `grep`.
+fn fit(rows: &mut [Vec<String>], columns: usize, cuts_names: bool) {
+    let mut widths: [usize; SHORT.len()] =
+        std::array::from_fn(|at| rows.iter().map(|row| width(&row[at])).fold(SHORT[at].len(), usize::max));
+    let total = widths.iter().sum::<usize>() + 2 * (SHORT.len() - 1);
+    for _ in columns..total {
+        let wide = (0..widths.len()).filter(|&at| widths[at] > NARROWEST && (at != 0 || cuts_names));
+        let Some(widest) = wide.max_by_key(|&at| if at == 0 { widths[at] / 3 } else { widths[at] }) else {
+            break;
+        };
+        widths[widest] -= 1;
+    }
+    for (cell, room) in rows.iter_mut().flat_map(|row| row.iter_mut().zip(widths)) {
+        if width(cell) > room {
+            *cell = cut(cell, room);
+        }
+    }
+}
+
+/// Leaves out the middle: names and holders tend to differ at their ends.
+fn cut(text: &str, room: usize) -> String {
+    let chars: Vec<char> = text.chars().collect();
+    let keeping = |kept: usize| -> String {
+        chars[..kept / 2].iter().chain(&['…']).chain(&chars[chars.len() - kept.div_ceil(2)..]).collect()
+    };
+    (0..room.min(chars.len())).rev().map(keeping).find(|short| width(short) <= room).unwrap_or_default()
 }

@@ -2,6 +2,7 @@
 // They panic where standard error takes nothing: `status::say` does not.
 #![warn(clippy::print_stderr)]
 
+mod about;
 mod acquire;
 mod args;
 mod asking;
@@ -10,7 +11,9 @@ mod check;
 mod child;
 mod cli;
 mod config;
+mod connect;
 mod doctor;
+mod environment;
 mod exit;
 mod explain;
 mod generate;
@@ -19,6 +22,7 @@ mod handed;
 mod hold;
 mod looks;
 mod ls;
+mod nested;
 mod once;
 mod pattern;
 mod plan;
@@ -36,5 +40,19 @@ mod watch;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    ExitCode::from(cli::main(std::env::args_os().collect()))
+    std::panic::set_hook(Box::new(report_panic));
+    let ended = std::panic::catch_unwind(|| cli::main(std::env::args_os().collect()));
+    let ended = ended.unwrap_or(exit::Ended::Code(exit::FAILURE));
+    child::die_if_interrupted(ended);
+    ExitCode::from(ended.code())
+}
+
+/// Some dependencies panic when the system refuses them a thread, for example to resolve a host name.
+fn report_panic(panic: &std::panic::PanicHookInfo<'_>) {
+    let text = panic.to_string().replace('\n', " ");
+    if text.contains("Resource temporarily unavailable") {
+        status::say("cannot start a thread (check the process limit: ulimit -u)");
+    } else {
+        status::say(&format!("internal error: {text}"));
+    }
 }

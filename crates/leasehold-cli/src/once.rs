@@ -1,43 +1,44 @@
 //! `leasehold run --once-per`: one run for each slot, apart from mutual exclusion. What came of a run is written down beside the lock
 //! while it is held, and whoever gets the lock later looks there first.
 
-use std::time::{Duration, UNIX_EPOCH};
+mod period;
+mod record;
+pub(crate) mod records;
 
+use std::ops::Range;
+use std::time::Duration;
+
+use jiff::Timestamp;
 use leasehold::clock::{self, Instant};
-use leasehold::{Error, ErrorKind, Guard, Locks, Record, Result};
-use serde_json::{Value, json};
+use leasehold::{Error, ErrorKind, Guard, Locks, Name, Result};
 
+pub(crate) use self::period::Periods;
+use self::record::{OF_KEY, OF_LATEST, OF_PERIOD, RunRecord};
 use crate::plan::human;
-use crate::view;
+use crate::view::escaped;
 
 /// The longest text of a slot.
 pub(crate) const MOST_SLOT_BYTES: usize = 100;
 /// Between two tries to write down what came of a run.
 const AGAIN: Duration = Duration::from_millis(200);
 
-// What is written down of a run, beside who it was.
-const SLOT: &str = "slot";
-const TOKEN: &str = "token";
-const CODE: &str = "code";
-const STARTED: &str = "started-ms";
-const ENDED: &str = "ended-ms";
-
 /// How often the command is run at all.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) struct Once {
     /// The length of the periods; for a key, how long it is remembered.
     pub(crate) per: Duration,
+    pub(crate) periods: Periods,
     /// What it is run for; `None`: for the period.
     pub(crate) key: Option<String>,
     /// Whether a run that failed is run again.
     pub(crate) retry_failed: bool,
 }
 
-/// What a run is done for.
+/// Where a run is recorded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Slot {
     Key(String),
-    /// So many periods after the Unix epoch.
+    /// So many lengths after the Unix epoch, whatever the time zone: the start in the record decides which period it counts for.
     Period(u64),
 }
 
@@ -45,112 +46,89 @@ impl Once {
     fn slot(&self, unix: Duration) -> Slot {
         match &self.key {
             Some(key) => Slot::Key(key.clone()),
-            None => Slot::Period(
-                u64::try_from(unix.as_micros() / self.per.as_micros().max(1)).unwrap_or(u64::MAX),
-            ),
+            None => Slot::Period(self.number(unix)),
         }
+    }
+
+    fn number(&self, unix: Duration) -> u64 {
+        u64::try_from(unix.as_micros() / self.per.as_micros().max(1)).unwrap_or(u64::MAX)
+    }
+
+    /// The period that contains a time since the Unix epoch.
+    pub(crate) fn period_at(&self, unix: Duration) -> Option<Range<Timestamp>> {
+        self.periods.around(Timestamp::UNIX_EPOCH.checked_add(unix).ok()?)
     }
 
     /// What it goes by, beside the lock. Periods of another length are others.
     fn kind(&self, slot: &Slot) -> String {
         match slot {
-            Slot::Key(key) => format!("once:key:{key}"),
-            Slot::Period(number) => format!("once:period:{}:{number}", self.per.as_millis()),
+            Slot::Key(key) => format!("{OF_KEY}{key}"),
+            Slot::Period(number) => format!("{OF_PERIOD}{}:{number}", self.per.as_millis()),
         }
     }
 
     /// What the largest period that was done goes by.
     fn latest(&self) -> String {
-        format!("once-latest:{}", self.per.as_millis())
+        format!("{OF_LATEST}{}", self.per.as_millis())
     }
 
-    /// How it is told.
+    /// For `--explain`.
     pub(crate) fn plan(&self) -> String {
-        let (what, per) = match &self.key {
-            Some(key) => (format!("one run for the slot \"{key}\", remembered for"), human(self.per)),
-            None => ("one run in each period of".to_owned(), human(self.per)),
+        let (per, periods) = (human(self.per), &self.periods);
+        let what = match (&self.key, self.period_at(clock::wall())) {
+            (Some(key), _) => format!("one run for slot \"{key}\", remembered for {per}"),
+            (None, Some(Range { start, end })) => {
+                format!(
+                    "one run per {per}, now from {} to {} ({})",
+                    periods.local(start),
+                    periods.local(end),
+                    periods.zone_name()
+                )
+            }
+            (None, None) => format!("one run per {per}"),
         };
-        let clock = if self.key.is_none() {
-            ", counted from the Unix epoch by the store's clock (of etcd, Consul and a quorum: the host's)"
-        } else {
-            ""
-        };
-        let failed = if self.retry_failed { "does not count" } else { "counts too" };
-        format!("{what} {per}{clock}; a run that failed {failed}")
+        format!("{what}; a failed run {}", if self.retry_failed { "is retried" } else { "counts too" })
     }
 }
 
-/// A run that was done.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The earlier run that makes this one unnecessary.
+#[derive(Clone, Debug)]
 pub(crate) struct Past {
-    record: Record,
-    /// The number of our own period, if this one was counted by a clock that is more than a period ahead of ours.
-    ahead_of: Option<u64>,
+    pub(crate) record: RunRecord,
+    /// The current period; `None` with `--slot`.
+    period: Option<Range<Timestamp>>,
 }
 
 impl Past {
-    fn new(record: Record) -> Self {
-        Self { record, ahead_of: None }
+    /// When it started, if that is after the current period: a clock was set back, or is ahead.
+    fn in_future(&self) -> Option<Timestamp> {
+        self.record
+            .started()
+            .filter(|started| self.period.as_ref().is_some_and(|period| *started >= period.end))
     }
 
-    fn number(&self, key: &str) -> Option<u64> {
-        self.record.metadata.get(key)?.parse().ok()
+    /// Whether even `--quiet` reports it.
+    pub(crate) fn is_trouble(&self) -> bool {
+        self.record.code() != 0 || self.in_future().is_some()
     }
 
-    /// What cannot be read counts as well done: it is not run again.
-    fn has_failed(&self) -> bool {
-        self.number(CODE).is_some_and(|code| code != 0)
-    }
-
-    /// The exit code of later runs. A recorded failure fails them, too, so that no next step relies on the work.
-    pub(crate) fn code(&self) -> u8 {
-        self.number(CODE).map_or(0, |code| u8::try_from(code).unwrap_or(u8::MAX))
-    }
-
-    /// For programs.
-    pub(crate) fn json(&self) -> Value {
-        json!({
-            "slot": self.record.metadata.get(SLOT),
-            "host": self.record.host,
-            "pid": self.record.pid,
-            "token": self.number(TOKEN),
-            "code": self.number(CODE),
-            "started_unix_ms": self.number(STARTED),
-            "ended_unix_ms": self.number(ENDED),
-        })
-    }
-
-    /// For people.
-    pub(crate) fn told(&self, once: &Once, name: &leasehold::Name) -> String {
-        let slot =
-            self.record.metadata.get(SLOT).map_or_else(|| "unknown".into(), |slot| view::escaped(slot));
-        let what = match &once.key {
-            Some(_) => format!("for the slot \"{slot}\""),
-            None => format!("in the period {slot} of {}", human(once.per)),
+    pub(crate) fn message(&self, once: &Once, name: &Name) -> String {
+        let (periods, host, code) = (&once.periods, escaped(&self.record.0.host), self.record.code());
+        let failed = if code == 0 { String::new() } else { format!(" and failed (exit {code})") };
+        if let Some(started) = self.in_future() {
+            return format!(
+                "{name} already ran on {host}{failed}, dated {} ({}), which is in the future; check the clocks, then use `leasehold once clear`",
+                periods.local(started),
+                periods.zone_name()
+            );
+        }
+        let when = match &self.period {
+            Some(period) => periods.describe(period.start),
+            None => format!("for slot \"{}\"", once.key.as_deref().unwrap_or_default()),
         };
-        let at = |key| self.number(key).and_then(moment).unwrap_or_else(|| "an unknown time".into());
-        let number = |key| self.number(key).map_or_else(|| "unknown".into(), |number| number.to_string());
-        let ahead = self.ahead_of.map_or_else(String::new, |ours| {
-            format!(
-                "; that was counted by a clock that is ahead of this one, by which it is the period {ours}"
-            )
-        });
-        format!(
-            "{name} has been run {what}: by {} with token {}, from {} to {}, exit code {}{ahead}",
-            view::process(&self.record),
-            number(TOKEN),
-            at(STARTED),
-            at(ENDED),
-            number(CODE)
-        )
+        let advice = if code == 0 { "" } else { "; --retry-failed runs it again" };
+        format!("{name} already ran {when} on {host}{failed}{advice}")
     }
-}
-
-/// As people write it, as long as years have four digits.
-fn moment(unix_millis: u64) -> Option<String> {
-    const YEAR_10000: u64 = 253_402_300_800_000;
-    let since = Duration::from_millis(Some(unix_millis).filter(|millis| *millis < YEAR_10000)?);
-    Some(humantime::format_rfc3339_seconds(UNIX_EPOCH.checked_add(since)?).to_string())
 }
 
 /// What the look under the lock says.
@@ -173,7 +151,7 @@ pub(crate) struct Run {
     granted_at: Instant,
 }
 
-/// Looks whether it has been done. Two round trips, three for periods.
+/// Looks whether it has been done. Two round trips, three or four for periods.
 pub(crate) async fn look(once: &Once, locks: &Locks, guard: &Guard, granted_at: Instant) -> Result<Turn> {
     let name = guard.name().as_bytes();
     let holder = locks.show(name).await?.holder.filter(|holder| holder.token == Some(guard.fencing_token()));
@@ -181,32 +159,34 @@ pub(crate) async fn look(once: &Once, locks: &Locks, guard: &Guard, granted_at: 
     // Where the store has no clock, or had to give a token ahead of it, our own is the best there is.
     let started = started.unwrap_or_else(clock::wall);
     let slot = once.slot(started);
-    let past = |note: Option<leasehold::Note>| note.map(|note| Past::new(note.record));
-    let same = past(locks.note(name, &once.kind(&slot)).await?);
-    let latest = match slot {
-        Slot::Key(_) => None,
-        Slot::Period(_) => past(locks.note(name, &once.latest()).await?),
-    };
-    Ok(match judge(&slot, same, latest, once.retry_failed) {
+    let (mut kinds, mut period) = (vec![once.kind(&slot)], None);
+    if let Slot::Period(number) = slot {
+        let current =
+            once.period_at(started).ok_or_else(|| Error::invalid("the clock is beyond the year 9999"))?;
+        let first = once.number(current.start.as_duration().try_into().unwrap_or_default());
+        kinds.extend((first..number).map(|earlier| once.kind(&Slot::Period(earlier))).chain([once.latest()]));
+        period = Some(current);
+    }
+    let mut records = Vec::new();
+    for kind in kinds {
+        records.extend(locks.note(name, &kind).await?.map(|note| RunRecord(note.record)));
+    }
+    Ok(match judge(period, records, once.retry_failed) {
         Some(past) => Turn::Done(past),
         None => Turn::Ours(Run { once: once.clone(), slot, started, granted_at }),
     })
 }
 
-/// The run by which it is done, if it is.
-fn judge(slot: &Slot, same: Option<Past>, latest: Option<Past>, retry_failed: bool) -> Option<Past> {
-    if let (Slot::Period(number), Some(past)) = (slot, &latest) {
-        match past.number(SLOT) {
-            // The clock went back: what is over by now is not begun again.
-            Some(later) if later > *number => {
-                let ahead_of = (later - number > 1).then_some(*number);
-                return Some(Past { ahead_of, ..past.clone() });
-            }
-            Some(equal) if equal == *number => {}
-            _ => return same.filter(|past| !(retry_failed && past.has_failed())),
-        }
+/// The run that counts, if any does.
+fn judge(period: Option<Range<Timestamp>>, mut records: Vec<RunRecord>, retry_failed: bool) -> Option<Past> {
+    if let Some(period) = &period {
+        records.retain(|record| record.started().is_none_or(|started| started >= period.start));
     }
-    same.or(latest).filter(|past| !(retry_failed && past.has_failed()))
+    // A failure that was retried successfully may still have its record.
+    let record = records.into_iter().max_by_key(|record| (record.code() == 0, record.started()))?;
+    let past = Past { record, period };
+    // After the clock was set back, a period that is over is not begun again.
+    (!retry_failed || past.record.code() == 0 || past.in_future().is_some()).then_some(past)
 }
 
 /// What became of the record of a run.
@@ -229,19 +209,6 @@ impl Run {
         }
     }
 
-    fn record(&self, guard: &Guard, code: u8) -> Record {
-        let mut record = Record::of_this_process();
-        let ended = self.started.saturating_add(clock::now().since(self.granted_at));
-        record.metadata.extend([
-            (SLOT.into(), self.slot()),
-            (TOKEN.into(), guard.fencing_token().to_string()),
-            (CODE.into(), code.to_string()),
-            (STARTED.into(), self.started.as_millis().to_string()),
-            (ENDED.into(), ended.as_millis().to_string()),
-        ]);
-        record
-    }
-
     /// Writes down how it ended, once the store has confirmed that the lock is held still: `Lost` if it is not, and nothing is
     /// written. Tries again for as long as the lease lasts.
     pub(crate) async fn write(
@@ -253,7 +220,8 @@ impl Run {
     ) -> Result<Written> {
         insist(locks, guard, guard.valid_until(), async || guard.extend(ttl).await).await?;
         let deadline = guard.valid_until();
-        let record = self.record(guard, code);
+        let ended = self.started.saturating_add(clock::now().since(self.granted_at));
+        let RunRecord(record) = RunRecord::new(self.slot(), guard.fencing_token(), code, self.started, ended);
         // Two periods, so that who comes late or by a clock that is behind finds it; one at least.
         let keep = match &self.slot {
             Slot::Key(_) => self.once.per.saturating_sub(clock::now().since(self.granted_at)),
@@ -295,7 +263,7 @@ async fn insist<T>(
             }
             Some(Err(_)) => clock::sleep(AGAIN).await,
             None => {
-                let late = "the store gave no answer for as long as the lock was held";
+                let late = "the store did not answer before the lease expired";
                 let error = Error::new(ErrorKind::Unknown, late);
                 return Err(error.on_store(&locks.location()).for_name(guard.name()));
             }
@@ -307,56 +275,51 @@ async fn insist<T>(
 mod tests {
     use super::*;
 
-    fn past(slot: u64, code: &str) -> Past {
-        let mut record = Record { host: "h\x1b".into(), pid: 7, ..Record::default() };
-        for (key, value) in
-            [(SLOT, &*slot.to_string()), (CODE, code), (TOKEN, "9"), (STARTED, "0"), (ENDED, "60000")]
-        {
-            record.metadata.insert(key.into(), value.into());
-        }
-        Past::new(record)
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    fn every(per: Duration) -> Once {
+        Once { per, periods: Periods::new(per, None, None).unwrap(), key: None, retry_failed: false }
+    }
+
+    /// What counts on day 5, given runs as days and exit codes.
+    fn judged(runs: &[(u32, u8)], retry_failed: bool) -> Option<Past> {
+        let records = runs.iter().map(|&(day, code)| {
+            let mut record =
+                RunRecord::new(day.to_string(), leasehold::FencingToken::new(9), code, DAY * day, DAY * day);
+            record.0.host = "h\x1b".into();
+            record
+        });
+        judge(every(DAY).period_at(DAY * 5), records.collect(), retry_failed)
     }
 
     #[test]
     fn a_slot_is_done_by_a_success_or_by_any_run_unless_failures_are_retried() {
-        let slot = Slot::Period(5);
-        let (good, bad) = (past(5, "0"), past(5, "3"));
-        for retry in [false, true] {
-            assert_eq!(judge(&slot, None, None, retry), None);
-            assert_eq!(judge(&slot, Some(good.clone()), None, retry), Some(good.clone()));
-            // Only the second note is there: the first was being replaced when its writer died.
-            assert_eq!(judge(&slot, None, Some(good.clone()), retry), Some(good.clone()));
-            assert_eq!(judge(&slot, None, Some(past(4, "0")), retry), None, "an earlier one is another");
-            assert_eq!(judge(&slot, Some(good.clone()), Some(past(4, "1")), retry), Some(good.clone()));
+        for (runs, plain, with_retry) in [
+            (&[][..], None, None),
+            (&[(4, 0)], None, None),
+            (&[(5, 0)], Some(0), Some(0)),
+            (&[(5, 0), (4, 1)], Some(0), Some(0)),
+            (&[(5, 0), (5, 3)], Some(0), Some(0)),
+            (&[(5, 3)], Some(3), None),
+            (&[(5, 3), (4, 0)], Some(3), None),
             // The clock went back.
-            for later in [past(6, "0"), past(6, "1")] {
-                assert_eq!(judge(&slot, None, Some(later.clone()), retry), Some(later.clone()));
-                assert_eq!(judge(&slot, Some(bad.clone()), Some(later.clone()), retry), Some(later));
-            }
-            let failed = |same, latest| judge(&slot, same, latest, retry).is_some();
-            assert_eq!(failed(Some(bad.clone()), None), !retry);
-            assert_eq!(failed(None, Some(bad.clone())), !retry);
-            assert_eq!(failed(Some(bad.clone()), Some(past(4, "0"))), !retry);
-            assert_eq!(failed(Some(bad.clone()), Some(bad.clone())), !retry);
-            assert_eq!(
-                judge(&slot, Some(past(5, "what")), None, retry),
-                Some(past(5, "what")),
-                "not run again"
-            );
+            (&[(6, 0)], Some(0), Some(0)),
+            (&[(5, 3), (6, 1)], Some(1), Some(1)),
+        ] {
+            let code = |retry| judged(runs, retry).map(|past| past.record.code());
+            assert_eq!((code(false), code(true)), (plain, with_retry), "{runs:?}");
         }
+        let unreadable = vec![RunRecord(leasehold::Record::default())];
+        assert!(judge(every(DAY).period_at(DAY), unreadable, true).is_some());
     }
 
     #[test]
     fn periods_are_counted_from_the_epoch_and_change_at_their_boundary() {
-        let day = Once { per: Duration::from_secs(86_400), key: None, retry_failed: false };
-        let midnight = Duration::from_secs(86_400 * 20_413);
-        let before = Duration::from_secs(86_400 * 20_413 - 1);
-        assert_eq!(day.slot(midnight), Slot::Period(20_413));
-        assert_eq!(day.slot(before), Slot::Period(20_412));
+        let (day, midnight) = (every(DAY), DAY * 20_413);
+        assert_eq!(day.kind(&day.slot(midnight)), "once:period:86400000:20413");
         assert_eq!(day.slot(midnight + Duration::from_secs(86_399)), Slot::Period(20_413));
-        let hour = Once { per: Duration::from_secs(3600), ..day.clone() };
-        assert_ne!(day.kind(&Slot::Period(1)), hour.kind(&Slot::Period(1)), "another length");
-        assert_ne!(day.latest(), hour.latest());
+        assert_eq!(day.slot(midnight + DAY), Slot::Period(20_414));
+        assert_eq!(day.latest(), "once-latest:86400000");
         let key = Once { key: Some("period:86400000:1".into()), ..day.clone() };
         assert_ne!(key.kind(&key.slot(midnight)), day.kind(&Slot::Period(1)), "a key is no period");
         let longest = Once { key: Some("x".repeat(MOST_SLOT_BYTES)), ..day };
@@ -364,24 +327,16 @@ mod tests {
     }
 
     #[test]
-    fn who_did_it_when_and_how_is_told_in_a_line_that_is_safe_to_print() {
-        let (name, day) = (leasehold::Name::new("x").unwrap(), Duration::from_secs(86_400));
-        let once = Once { per: day, key: None, retry_failed: false };
-        assert_eq!(
-            past(5, "3").told(&once, &name),
-            "x has been run in the period 5 of 1day: by h\\u{1b}:7 with token 9, from 1970-01-01T00:00:00Z to \
-             1970-01-01T00:01:00Z, exit code 3"
-        );
-        let slot = Slot::Period(5);
-        for (later, is_told) in [(5, false), (6, false), (7, true), (u64::MAX, true)] {
-            let told = judge(&slot, None, Some(past(later, "0")), false).unwrap().told(&once, &name);
-            let says = "exit code 0; that was counted by a clock that is ahead of this one, by which it is the period 5";
-            assert_eq!(told.ends_with(says), is_told, "{told}");
-        }
-        let mut odd = past(5, "0");
-        odd.record.metadata.insert(ENDED.into(), u64::MAX.to_string());
-        odd.record.metadata.insert(SLOT.into(), "a\n".into());
-        let told = odd.told(&Once { key: Some("a\n".into()), ..once }, &name);
-        assert!(told.contains("for the slot \"a\\u{a}\"") && told.contains("to an unknown time"), "{told}");
+    fn the_message_names_period_host_and_outcome_and_is_safe_to_print() {
+        let report = |run| {
+            let past = judged(&[run], false).unwrap();
+            (past.message(&every(DAY), &Name::new("x").unwrap()), past.is_trouble())
+        };
+        assert_eq!(report((5, 0)), ("x already ran today (UTC) on h\\u{1b}".into(), false));
+        let failed =
+            "x already ran today (UTC) on h\\u{1b} and failed (exit 3); --retry-failed runs it again";
+        assert_eq!(report((5, 3)), (failed.into(), true));
+        let (ahead, is_trouble) = report((7, 0));
+        assert!(is_trouble && ahead.contains("1970-01-08 00:00:00 (UTC), which is in the future"), "{ahead}");
     }
 }

@@ -2,14 +2,18 @@
 
 use std::ffi::OsStr;
 
-use leasehold::Name;
+use leasehold::{LockView, Locks, Name, Query, Result};
 use wildmatch::WildMatch;
 
-/// Names that begin so, or, if it has a `*` or `?`, that match it as a whole.
+/// Locks asked for at a time, where the store gives so many.
+const PAGE: usize = 2_500;
+
+/// Names that begin with a text, and if it has a `*` or `?`, also those that match it as a whole.
 #[derive(Clone, Debug)]
 pub(crate) struct Pattern {
     /// What all of them begin with: what the store is asked for.
     prefix: Vec<u8>,
+    text: Vec<u8>,
     glob: Option<WildMatch>,
 }
 
@@ -17,9 +21,10 @@ impl Pattern {
     pub(crate) fn new(text: &OsStr) -> Self {
         let bytes = text.as_encoded_bytes();
         match bytes.iter().position(|byte| matches!(byte, b'*' | b'?')) {
-            None => Self { prefix: bytes.to_vec(), glob: None },
+            None => Self { prefix: bytes.to_vec(), text: bytes.to_vec(), glob: None },
             Some(at) => Self {
                 prefix: bytes[..at].to_vec(),
+                text: bytes.to_vec(),
                 glob: Some(WildMatch::new(&String::from_utf8_lossy(bytes))),
             },
         }
@@ -30,10 +35,36 @@ impl Pattern {
         &self.prefix
     }
 
-    /// Whether a name that begins so is meant. Bytes that are not UTF-8 count as characters that only `*` and `?` match.
+    /// Whether a name is meant. Bytes that are not UTF-8 count as characters that only `*` and `?` match.
     pub(crate) fn is_match(&self, name: &Name) -> bool {
-        self.glob.as_ref().is_none_or(|glob| glob.matches(&String::from_utf8_lossy(name.as_bytes())))
+        name.as_bytes().starts_with(&self.text)
+            || self.glob.as_ref().is_some_and(|glob| glob.matches(&String::from_utf8_lossy(name.as_bytes())))
     }
+
+    /// The matching locks that are held.
+    pub(crate) async fn list(&self, locks: &Locks) -> Result<Vec<LockView>> {
+        let (mut found, mut after) = (Vec::new(), None);
+        loop {
+            let page =
+                locks.inspect(&Query::Prefix { prefix: self.prefix.clone(), after, limit: PAGE }).await?;
+            found.extend(page.items.into_iter().filter(|view| self.is_match(&view.name)));
+            after = page.next;
+            if after.is_none() {
+                return Ok(found);
+            }
+        }
+    }
+}
+
+/// The held locks that a name with `*` or `?` matches. It stands for itself if the store knows a lock of that very name, or nothing matches.
+pub(crate) async fn expand(locks: &Locks, name: Name) -> Result<Vec<Name>> {
+    let pattern = Pattern::new(&crate::child::os_string(name.as_bytes()));
+    let is_known = |view: LockView| view.holder.is_some() || view.last_token.is_some();
+    if pattern.glob.is_none() || is_known(locks.show(name.as_bytes()).await?) {
+        return Ok(vec![name]);
+    }
+    let names: Vec<_> = pattern.list(locks).await?.into_iter().map(|view| view.name).collect();
+    Ok(if names.is_empty() { vec![name] } else { names })
 }
 
 #[cfg(test)]

@@ -1,12 +1,15 @@
-//! What `run` is to do: the flags, checked. No I/O.
+//! What `run` is to do: the flags, checked.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::time::Duration;
 
-use leasehold::{Name, Owner};
+use leasehold::clock::Instant;
+use leasehold::{MAX_RECORD_BYTES, Name, Owner, Record};
 
+use crate::about::About;
 use crate::args::{MetricsArgs, OnceArgs, RunArgs, WantedArgs};
-use crate::once::Once;
+use crate::once::{Once, Periods};
 
 /// What happens to the command when the lock is being lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +68,7 @@ impl Leash {
         let margin = (ttl / 10).clamp(Duration::from_millis(20), Duration::from_secs(1));
         let most = (ttl * 6 / 10).saturating_sub(margin);
         if most.is_zero() {
-            return Err(format!("--ttl {} is too short to run a command under", human(ttl)));
+            return Err(format!("--ttl {} is too short to run a command; use at least 1s", human(ttl)));
         }
         let kill_after = kill_after.unwrap_or_else(|| (ttl / 6).min(Duration::from_secs(5)).min(most));
         if kill_after > most {
@@ -92,6 +95,15 @@ pub(crate) enum Patience {
     Endless,
 }
 
+/// Which messages are left out.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Quiet {
+    /// Those about waiting, and about a job that already succeeded.
+    pub(crate) progress: bool,
+    /// Those about other holders.
+    pub(crate) busy: bool,
+}
+
 /// The longest time that any store keeps anything.
 const MOST_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
 
@@ -104,7 +116,9 @@ pub(crate) struct Wanted {
     /// Whether a store that cannot be reached is waited for, too.
     pub(crate) waits_for_store: bool,
     pub(crate) busy_code: u8,
-    pub(crate) quiet_if_busy: bool,
+    pub(crate) quiet: Quiet,
+    /// Whether this process goes on to renew the locks.
+    pub(crate) is_renewed: bool,
     pub(crate) ttl: Duration,
     pub(crate) label: Option<String>,
     pub(crate) owner: Option<Owner>,
@@ -118,18 +132,17 @@ impl Wanted {
     ///
     /// # Errors
     /// What is wrong with them, for the user.
-    pub(crate) fn check(args: WantedArgs) -> Result<Self, String> {
+    pub(crate) fn check(args: WantedArgs, about: About) -> Result<Self, String> {
         let mut names: Vec<Name> = Vec::with_capacity(args.names.len());
+        let mut seen = HashSet::new();
         for name in &args.names {
             let name = Name::new(name.as_encoded_bytes()).map_err(|bad| bad.to_string())?;
-            if !names.contains(&name) {
+            if seen.insert(name.clone()) {
                 names.push(name);
             }
         }
         if names.len() > 1 && names.iter().any(|name| name.as_bytes().contains(&b'\n')) {
-            return Err(
-                "of several locks none can have a line break in its name: they are told one a line".into()
-            );
+            return Err("with several locks, no name may contain a line break".into());
         }
         if args.ttl > MOST_TTL {
             return Err("--ttl is more than 366 days".into());
@@ -145,13 +158,43 @@ impl Wanted {
             patience,
             waits_for_store: patience != Patience::None && args.wait.is_some(),
             busy_code: if args.quiet_if_busy { 0 } else { args.conflict_exit_code },
-            quiet_if_busy: args.quiet_if_busy,
+            quiet: Quiet { progress: args.quiet, busy: args.quiet_if_busy },
+            is_renewed: !about.is_handle(),
+            metadata: metadata(&args, about),
             ttl: args.ttl,
             label: args.label,
             owner: args.owner,
-            metadata: args.metadata,
             keeps: Duration::ZERO,
         })
+    }
+
+    /// When a wait that began at `started` is over.
+    pub(crate) fn deadline(&self, started: Instant) -> Instant {
+        match self.patience {
+            Patience::None => started,
+            Patience::For(span) => started.plus(span),
+            Patience::Endless => Instant::FAR,
+        }
+    }
+
+    /// Until when a store that is down is waited for, if it is.
+    pub(crate) fn store_deadline(&self, started: Instant) -> Option<Instant> {
+        self.waits_for_store.then(|| self.deadline(started))
+    }
+}
+
+/// The user's metadata, and ours if the record has room for it.
+fn metadata(args: &WantedArgs, about: About) -> Vec<(String, String)> {
+    let record = Record {
+        owner: args.owner.as_ref().map(Owner::to_string),
+        label: args.label.clone(),
+        metadata: args.metadata.iter().cloned().chain(about.into_metadata()).collect(),
+        ..Record::of_this_process()
+    };
+    if record.encode().len() <= MAX_RECORD_BYTES {
+        record.metadata.into_iter().collect()
+    } else {
+        args.metadata.clone()
     }
 }
 
@@ -162,6 +205,9 @@ pub(crate) struct RunPlan {
     pub(crate) command: Vec<OsString>,
     pub(crate) leash: Leash,
     pub(crate) hold_at_least: Duration,
+    pub(crate) max_time: Option<Duration>,
+    pub(crate) leaves_running: bool,
+    pub(crate) is_reentrant: bool,
     /// Whether the command is run once only for some time or purpose.
     pub(crate) once: Option<Once>,
     /// What is done when somebody asks for the lock; `None`: nobody listens.
@@ -177,7 +223,11 @@ impl RunPlan {
     /// # Errors
     /// What is wrong with them, for the user.
     pub(crate) fn check(args: RunArgs) -> Result<Self, String> {
-        let mut wanted = Wanted::check(args.wanted)?;
+        let program = args.command.first().map_or("sh -c".into(), |program| program.to_string_lossy());
+        let mut about = About::this_process(&program, args.on_ask.is_some());
+        // An inner run could outlive such a hold, so it must not re-enter it.
+        about.process.take_if(|_| args.leave_running);
+        let mut wanted = Wanted::check(args.wanted, about)?;
         let once = once(args.once, wanted.names.len())?;
         wanted.keeps = once.as_ref().map_or(Duration::ZERO, |once| once.per);
         let leash = Leash::fit(args.on_lost, args.kill_after, wanted.ttl)?;
@@ -190,6 +240,9 @@ impl RunPlan {
             command,
             leash,
             hold_at_least: args.hold_at_least.unwrap_or_default(),
+            max_time: args.max_time.filter(|span| !span.is_zero()),
+            leaves_running: args.leave_running,
+            is_reentrant: args.reentrant,
             once,
             on_ask: args.on_ask,
             metrics: args.metrics,
@@ -202,17 +255,20 @@ impl RunPlan {
 fn once(args: OnceArgs, locks: usize) -> Result<Option<Once>, String> {
     let Some(per) = args.once_per else { return Ok(None) };
     if locks > 1 {
-        return Err("--once-per goes with one lock: it is beside that one that a run is written down".into());
+        return Err("--once-per takes exactly one lock".into());
     }
     if per > MOST_TTL {
         return Err("--once-per is more than 366 days".into());
     }
-    Ok(Some(Once { per, key: args.slot, retry_failed: args.retry_failed }))
+    let periods = Periods::new(per, args.time_zone, args.period_start.as_deref())?;
+    Ok(Some(Once { per, periods, key: args.slot, retry_failed: args.retry_failed }))
 }
 
 /// Names for a message.
 pub(crate) fn title(names: &[Name]) -> String {
-    names.iter().map(Name::to_string).collect::<Vec<_>>().join(", ")
+    const SHOWN: usize = 20;
+    let shown = names.iter().take(SHOWN).map(Name::to_string).collect::<Vec<_>>().join(", ");
+    if names.len() > SHOWN { format!("{shown} and {} more", names.len() - SHOWN) } else { shown }
 }
 
 /// A duration as people write it, to the millisecond.

@@ -8,11 +8,12 @@ use leasehold::clock::{self, Instant};
 use leasehold::{Error, ErrorKind, Guard, GuardSet, Locks, Loss, Name, Released, Status};
 use serde_json::json;
 
-use crate::acquire::{ask, ending, unless_ended};
+use crate::acquire::{LOST_RELEASE, ask, ending, register, unless_ended};
 use crate::asking::{Asks, Heard};
 use crate::breaking::{self, Noted};
-use crate::child::{self, Ended, Errand, Guarded, Message, Orders, Outside, Report, Signals, Surroundings};
-use crate::exit;
+use crate::child::{self, Errand, Guarded, Message, Orders, Outside, Report, Signals, Surroundings};
+use crate::environment::{self, Variables};
+use crate::exit::{self, Ended};
 use crate::once::{self, Past, Turn, Written};
 use crate::plan::{OnAsk, OnLost, RunPlan, human, title};
 use crate::status::{Reporter, say};
@@ -22,29 +23,30 @@ use crate::traces::Traces;
 /// After so long it is said that what became of the command cannot be written down yet.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// For how long the store is told of the end of a run whose lock is lost anyway.
-const LOST_RELEASE: Duration = Duration::from_millis(500);
-
-/// Runs the plan against the store at `store`; returns the exit code.
-pub(crate) async fn run(store: &str, plan: &RunPlan, around: Surroundings) -> u8 {
-    let events = match plan.status_fd.map(child::open_descriptor).transpose() {
-        Ok(events) => events,
-        Err(error) => {
-            say(&format!("--status-fd {}: {error}", plan.status_fd.unwrap_or_default()));
-            return exit::USAGE;
+/// Runs the plan against the store at `store`.
+pub(crate) async fn run(store: &str, plan: &RunPlan, around: Surroundings) -> Ended {
+    let mut reporter = Reporter::new(&plan.wanted, plan.json);
+    if let Some(number) = plan.status_fd {
+        let file = child::open_descriptor(number).map_err(|error| (error, exit::USAGE));
+        let copied =
+            file.and_then(|file| reporter.copy_events_to(file).map_err(|error| (error, exit::FAILURE)));
+        if let Err((error, code)) = copied {
+            say(&format!("--status-fd {number}: {error}"));
+            return code.into();
         }
-    };
-    let reporter = Reporter::new(&plan.wanted.names, events, plan.json, plan.wanted.quiet_if_busy);
+    }
+    if !environment::lists_fit(&plan.wanted.names) {
+        reporter.progress("too many names for the environment: LEASEHOLD_NAMES, _TOKENS and _OWNERS are not set; --status-fd reports the tokens");
+    }
     let telemetry = Telemetry::start(&plan.metrics, "run", &plan.wanted.names, &reporter);
     let traces = Traces::start("run", &plan.wanted.names, &reporter);
-    let code = Box::pin(traces.within(take_and_run(store, plan, around, &reporter))).await;
-    telemetry.end(code, &reporter);
-    traces.end(code, &reporter);
-    code
+    let ended = Box::pin(traces.within(take_and_run(store, plan, around, &reporter))).await;
+    telemetry.end(ended.code(), &reporter);
+    traces.end(ended.code(), &reporter);
+    ended
 }
 
-/// The exit code.
-async fn take_and_run(store: &str, plan: &RunPlan, around: Surroundings, reporter: &Reporter) -> u8 {
+async fn take_and_run(store: &str, plan: &RunPlan, around: Surroundings, reporter: &Reporter) -> Ended {
     let mut signals = match Signals::listen(around.front) {
         Ok(signals) => signals,
         Err(error) => return reporter.failed(&format!("cannot listen for signals: {error}"), exit::FAILURE),
@@ -59,17 +61,25 @@ async fn take_and_run(store: &str, plan: &RunPlan, around: Surroundings, reporte
                 leash: plan.leash,
                 deadline: guard.valid_until(),
                 group: around.group,
+                leaves_running: plan.leaves_running,
                 command: plan.command.clone(),
             };
             let (slot, ended, inquiry) = (None, None, None);
-            let run = Run { plan, reporter, signals, locks, slot, ended, inquiry, is_left: false };
+            let run = Run {
+                plan,
+                reporter,
+                signals,
+                locks,
+                slot,
+                ended,
+                inquiry,
+                leftovers: Vec::new(),
+                is_left: false,
+            };
             run.under(guard, orders, around.stdin).await
         }
-        Ok((_, None)) => plan.wanted.busy_code,
-        Err(error) => {
-            let code = if error.kind() == ErrorKind::Invalid { exit::USAGE } else { exit::FAILURE };
-            reporter.failed(&error.to_string(), code)
-        }
+        Ok((_, None)) => plan.wanted.busy_code.into(),
+        Err(error) => reporter.failed(&error.to_string(), exit::of(&error)),
     }
 }
 
@@ -80,6 +90,8 @@ struct Outcome {
     has_begun: bool,
     /// Whether the lock cannot be shown to have been held until everything was reaped.
     lost: bool,
+    /// Whether it was stopped at its maximum run time.
+    timed_out: bool,
 }
 
 struct Run<'a> {
@@ -89,8 +101,10 @@ struct Run<'a> {
     locks: Locks,
     /// What is to be written down of it.
     slot: Option<once::Run>,
-    /// The exit code of whom a signal asked to end when the command was over.
-    ended: Option<u8>,
+    /// The signal that asked this process to end after the command was over.
+    ended: Option<Ended>,
+    /// Some of the processes that the command left running.
+    leftovers: Vec<String>,
     /// Who broke the lock that was lost, while that is looked for.
     inquiry: Option<Inquiry>,
     /// Whether the process in front of this one went before the command.
@@ -109,7 +123,7 @@ async fn answered(inquiry: &mut Option<Inquiry>) -> Option<(Name, Noted)> {
 
 impl Run<'_> {
     /// From the grant to the release.
-    async fn under(mut self, guard: GuardSet, mut orders: Orders, stdin: child::Input) -> u8 {
+    async fn under(mut self, guard: GuardSet, mut orders: Orders, stdin: child::Input) -> Ended {
         let granted_at = clock::now();
         self.tell_acquired(&guard);
         if let Some(once) = &self.plan.once {
@@ -118,7 +132,9 @@ impl Run<'_> {
                 Ok(Ok(Turn::Ours(slot))) => self.slot = Some(slot),
                 Ok(Ok(Turn::Done(past))) => return self.done_already(guard, &past).await,
                 Ok(Err(error)) => {
-                    return self.give_up(guard, &format!("cannot see whether it was run: {error}")).await;
+                    return self
+                        .give_up(guard, &format!("cannot check whether the job already ran: {error}"))
+                        .await;
                 }
                 Err(code) => {
                     let _ = guard.unlock().await;
@@ -126,6 +142,7 @@ impl Run<'_> {
                 }
             }
         }
+        register(&self.locks, &guard, self.plan.wanted.ttl).await;
         let leash = self.plan.leash;
         if guard.remaining() <= leash.kill_after + leash.margin {
             // A lock that was handed over has a short lease at first. If it cannot be made longer, that is said below.
@@ -136,7 +153,7 @@ impl Run<'_> {
         if guard.remaining() <= leash.kill_after + leash.margin {
             let left = human(guard.remaining());
             let why = format!(
-                "the lock was granted for {left} only, too short to stop the command in: raise --ttl"
+                "only {left} of the lease is left, too little to stop the command in time; raise --ttl"
             );
             return self.give_up(guard, &why).await;
         }
@@ -145,7 +162,7 @@ impl Run<'_> {
         let is_stopped = self.signals.is_stopped();
         let guarded = match Guarded::start(&orders, &environment, stdin, lifeline.as_deref(), is_stopped) {
             Ok(guarded) => guarded,
-            Err(error) => return self.give_up(guard, &format!("cannot start the guardian: {error}")).await,
+            Err(error) => return self.give_up(guard, &child::cannot_start(&error)).await,
         };
         let outcome = match self.supervise(&guard, guarded, orders.deadline, changed).await {
             Ok(outcome) => outcome,
@@ -168,6 +185,7 @@ impl Run<'_> {
         let mut loss = pin!(guard.lost());
         let mut asks = Asks::of(guard, self.plan.wanted.ttl, self.plan.on_ask.is_some());
         let (mut lost, mut started, mut unsure) = (false, false, false);
+        let mut time_up = Instant::FAR;
         loop {
             // The guardian kills at the margin. If it cannot (stopped, say) this is the last moment to do it here.
             let last = if ignore { Instant::FAR } else { deadline.minus(self.plan.leash.margin / 2) };
@@ -181,29 +199,21 @@ impl Run<'_> {
                     }
                     Some(Message::Started(pid)) => {
                         started = true;
+                        time_up = self.plan.max_time.map_or(time_up, |span| clock::now().plus(span));
                         self.reporter.tell("started", json!({ "pid": pid }), None);
                     }
                     Some(Message::Failed(errno)) => {
                         guarded.part();
                         return Err(child::not_started(errno));
                     }
+                    Some(Message::Leftover(pid, name)) => self.leftovers.push(leftover(pid, &name)),
                     Some(_) => {}
-                    None => {
-                        let ended = guarded.destroy();
-                        self.reporter.note("the guardian of the command died; the command was killed");
-                        let lost = lost || clock::now() > guard.valid_until();
-                        // The guardian alone knew. It counts as any crash: the next comer takes over.
-                        return Ok(Outcome { ended, has_begun: false, lost });
-                    }
+                    None => return Ok(self.without_guardian(guard, guarded, lost)),
                 },
                 (name, why) = &mut loss, if !lost => {
                     guarded.tell(Message::Stop);
                     lost = true;
-                    let then = if ignore { "the command runs on" } else { "stopping the command" };
-                    let message = format!("the lock {name} is lost: {why}; {then}");
-                    let details = self.details(&name, json!({ "reason": why.to_string() }));
-                    self.reporter.tell("lost", details, Some(message));
-                    self.inquiry = inquiry(&self.locks, guard, &name, why);
+                    self.report_loss(guard, &name, why);
                 }
                 found = answered(&mut self.inquiry) => self.tell_broken(found),
                 heard = asks.next(guard), if !lost => self.heed(&guarded, &heard),
@@ -213,26 +223,53 @@ impl Run<'_> {
                     guarded.tell(Message::Deadline(deadline));
                     self.tell_doubt(guard, &mut unsure);
                 }
-                outside = self.signals.next() => match outside {
-                    Outside::Signal(number, from_terminal) => {
-                        // What the terminal sent before the command was there has not reached it.
-                        guarded.tell(Message::Signal(number, from_terminal && started));
-                    }
-                    Outside::FrontGone => self.be_left(&guarded),
-                },
+                outside = self.signals.next() => self.forward(&guarded, outside, started),
+                () = clock::sleep_until(time_up) => {
+                    time_up = Instant::FAR;
+                    guarded.tell(Message::TimeUp);
+                }
                 () = clock::sleep_until(last) => {
                     let ended = guarded.destroy();
                     self.reporter.note("the guardian did not stop the command in time; the command was killed");
-                    return Ok(Outcome { ended, has_begun: true, lost: true });
+                    return Ok(Outcome { ended, has_begun: true, lost: true, timed_out: false });
                 }
             }
         }
     }
 
-    /// Nobody would hear how the command ends.
-    fn be_left(&mut self, guarded: &Guarded) {
-        self.is_left = true;
-        guarded.tell(Message::Stop);
+    fn report_loss(&mut self, guard: &GuardSet, name: &Name, why: Loss) {
+        let ignore = self.plan.leash.on_lost == OnLost::Ignore;
+        let then = if ignore { "the command keeps running" } else { "stopping the command" };
+        let message = format!("the lock {name} is lost: {why}; {then}");
+        let details = self.details(name, json!({ "reason": why.to_string() }));
+        self.reporter.tell("lost", details, Some(message));
+        self.inquiry = inquiry(&self.locks, guard, name, why);
+    }
+
+    /// Only the guardian knew whether the command began. Its death counts as a crash, so `--once-per` runs the job again.
+    fn without_guardian(&self, guard: &GuardSet, guarded: Guarded, lost: bool) -> Outcome {
+        let ended = guarded.destroy();
+        self.reporter.note("the guardian of the command died; the command was killed");
+        Outcome {
+            ended,
+            has_begun: false,
+            lost: lost || clock::now() > guard.valid_until(),
+            timed_out: false,
+        }
+    }
+
+    fn forward(&mut self, guarded: &Guarded, outside: Outside, started: bool) {
+        match outside {
+            // What the terminal sent before the command was there has not reached it.
+            Outside::Signal(number, from_terminal) => {
+                guarded.tell(Message::Signal(number, from_terminal && started));
+            }
+            // Nobody would learn how the command ends.
+            Outside::FrontGone => {
+                self.is_left = true;
+                guarded.tell(Message::Stop);
+            }
+        }
     }
 
     /// Says once when renewals begin to fail, and once when they are answered again.
@@ -260,34 +297,41 @@ impl Run<'_> {
     /// Whether the lock was provably held until the last process was reaped.
     fn judge(&self, guard: &GuardSet, report: Report, lost: bool) -> Outcome {
         if report.cut_short && self.is_left {
-            self.reporter.note("the process that was started by the shell is gone; the command was stopped");
+            self.reporter.note("the process that the shell started is gone; the command was stopped");
         } else if report.cut_short && !lost {
             self.reporter.note(&format!(
-                "the lock {} was not renewed in time; the command was stopped before it could pass on",
+                "the lock {} was not renewed in time; the command was stopped before the lease expired",
                 title(&self.plan.wanted.names)
             ));
         }
+        if let Some(span) = self.plan.max_time.filter(|_| report.timed_out) {
+            let message = format!("stopped the command after {} (--max-time)", human(span));
+            self.reporter.tell(
+                "timed-out",
+                json!({ "max_time_ms": crate::view::millis(span) }),
+                Some(message),
+            );
+        }
         if report.leftovers > 0 {
+            let more = match (report.leftovers as usize).saturating_sub(self.leftovers.len()) {
+                0 => String::new(),
+                more => format!(" and {more} more"),
+            };
+            let advice =
+                if self.plan.leaves_running { "" } else { "; --leave-running lets services survive" };
             self.reporter.note(&format!(
-                "the command left {} running; stopped before the release",
-                if report.leftovers == 1 {
-                    "a process".into()
-                } else {
-                    format!("{} processes", report.leftovers)
-                }
+                "stopped {}{more}, left running by the command{advice}",
+                self.leftovers.join(", ")
             ));
         }
         let outlived = report.reaped_at > guard.valid_until();
         let lost = lost || report.cut_short || outlived;
-        Outcome { ended: report.ended, has_begun: report.has_begun, lost }
+        Outcome { ended: report.ended, has_begun: report.has_begun, lost, timed_out: report.timed_out }
     }
 
     /// Holds on for the least time asked for, releases, and says how it all ended.
-    async fn finish(mut self, guard: GuardSet, mut outcome: Outcome, granted_at: Instant) -> u8 {
-        let mut code = match outcome.ended {
-            Ended::Code(code) => code,
-            Ended::Signal(number) => exit::signalled(i32::from(number)),
-        };
+    async fn finish(mut self, guard: GuardSet, mut outcome: Outcome, granted_at: Instant) -> Ended {
+        let mut code = if outcome.timed_out { exit::TIMED_OUT.into() } else { outcome.ended };
         if let Some(slot) = self.slot.take().filter(|_| outcome.has_begun && !outcome.lost) {
             code = self.write_down(&slot, &guard.guards()[0], code, &mut outcome).await;
         }
@@ -307,7 +351,7 @@ impl Run<'_> {
             }
         }
         self.release(guard, &mut outcome).await;
-        if outcome.lost { exit::LOST } else { code }
+        if outcome.lost { exit::LOST.into() } else { code }
     }
 
     /// Releases the locks, and says who took them, if somebody did.
@@ -334,9 +378,9 @@ impl Run<'_> {
     }
 
     /// Somebody else has run it: says so, releases, and ends as that run did.
-    async fn done_already(self, guard: GuardSet, past: &Past) -> u8 {
+    async fn done_already(self, guard: GuardSet, past: &Past) -> Ended {
         if let (Some(once), [name, ..]) = (&self.plan.once, &self.plan.wanted.names[..]) {
-            self.reporter.tell("done", past.json(), Some(past.told(once, name)));
+            self.reporter.already_ran(past.record.json(), past.message(once, name), past.is_trouble());
         }
         let left = human(guard.remaining());
         for (name, answer) in guard.unlock().await {
@@ -346,11 +390,18 @@ impl Run<'_> {
                 Err(error) => self.reporter.note(&exit::unreleased(&name, &left, &error)),
             }
         }
-        past.code()
+        past.record.code().into()
     }
 
     /// Writes down how the command ended; returns the exit code.
-    async fn write_down(&mut self, slot: &once::Run, guard: &Guard, code: u8, outcome: &mut Outcome) -> u8 {
+    async fn write_down(
+        &mut self,
+        slot: &once::Run,
+        guard: &Guard,
+        ended: Ended,
+        outcome: &mut Outcome,
+    ) -> Ended {
+        let code = ended.code();
         let (name, details) = (guard.name(), json!({ "slot": slot.slot(), "code": code }));
         let (ttl, locks) = (self.plan.wanted.ttl, self.locks.clone());
         match self.unless_given_up(guard, slot.write(&locks, guard, ttl, code)).await {
@@ -363,7 +414,7 @@ impl Run<'_> {
             }
             Ok(Written::NotKept) => {
                 let message = format!(
-                    "that {name} was run for the slot \"{}\" is not kept: it took longer than that counts for",
+                    "the run of {name} for slot \"{}\" was not recorded: it took longer than --once-per",
                     slot.slot()
                 );
                 self.reporter.tell("not-kept", details, Some(message));
@@ -376,13 +427,15 @@ impl Run<'_> {
             }
             Err(error) => {
                 let why = format!(
-                    "the command ran, with exit code {code}, and may run again: that could not be recorded: {error}"
+                    "the command exited with {code}, but that could not be recorded, so it may run again: {error}"
                 );
-                let code = if code == 0 { exit::FAILURE } else { code };
-                return self.reporter.failed(&why, code);
+                if code == 0 {
+                    return self.reporter.failed(&why, exit::FAILURE);
+                }
+                self.reporter.failed(&why, code);
             }
         }
-        code
+        ended
     }
 
     /// What comes of the attempts to write down how the command ended. Where that takes long it says so, and from then on a signal that
@@ -403,14 +456,14 @@ impl Run<'_> {
                 () = &mut to_be_said, if !is_said => {
                     is_said = true;
                     self.reporter.note(&format!(
-                        "that {} was run cannot be recorded yet; trying for {} at most, or until a signal ends it",
+                        "the run of {} cannot be recorded yet; retrying for up to {}",
                         guard.name(),
                         human(guard.remaining())
                     ));
                 }
             }
             if is_said && self.ended.is_some() {
-                let error = Error::new(ErrorKind::Unknown, "a signal ended the attempts");
+                let error = Error::new(ErrorKind::Unknown, "interrupted by a signal");
                 return Err(error.on_store(&self.locks.location()).for_name(guard.name()));
             }
         }
@@ -434,28 +487,16 @@ impl Run<'_> {
     }
 
     /// Nothing was run: releases and says why.
-    async fn give_up(self, guard: GuardSet, why: &str) -> u8 {
+    async fn give_up(self, guard: GuardSet, why: &str) -> Ended {
         let _ = guard.unlock().await;
         self.reporter.failed(why, exit::FAILURE)
     }
 
-    /// What the command finds in its environment; what has no value is not to be there.
-    fn environment(&self, guard: &GuardSet) -> Vec<(&'static str, Option<OsString>)> {
-        let names: Vec<_> = guard.guards().iter().map(|guard| guard.name().as_bytes()).collect();
-        let tokens: Vec<_> = guard.fencing_tokens().iter().map(ToString::to_string).collect();
-        let owners: Vec<_> = guard.guards().iter().map(|guard| guard.claim_id().to_string()).collect();
-        let names = child::os_string(&names.join(&b'\n'));
-        let (tokens, owners) = (OsString::from(tokens.join("\n")), OsString::from(owners.join("\n")));
-        let single = |value: &OsString| (guard.guards().len() == 1).then(|| value.clone());
-        vec![
-            ("LEASEHOLD_NAME", single(&names)),
-            ("LEASEHOLD_TOKEN", single(&tokens)),
-            ("LEASEHOLD_OWNER", single(&owners)),
-            ("LEASEHOLD_NAMES", Some(names)),
-            ("LEASEHOLD_TOKENS", Some(tokens)),
-            ("LEASEHOLD_OWNERS", Some(owners)),
-            ("LEASEHOLD_TTL_MS", Some(self.plan.wanted.ttl.as_millis().to_string().into())),
-        ]
+    fn environment(&self, guard: &GuardSet) -> Variables {
+        let grants = guard.guards().iter().map(|guard| (guard.fencing_token(), guard.claim_id()));
+        let mut variables = environment::of(&self.plan.wanted.names, grants);
+        variables.push(("LEASEHOLD_TTL_MS", Some(self.plan.wanted.ttl.as_millis().to_string().into())));
+        variables
     }
 
     /// What an event says of one lock: which one, if there are several.
@@ -488,10 +529,10 @@ impl Run<'_> {
         let (word, message) = match answer {
             Released::Released => ("released", None),
             Released::NotHeld => ("not-held", Some("was no longer held")),
-            Released::HeldByOther => ("held-by-other", Some("is held by somebody else by now")),
+            Released::HeldByOther => ("held-by-other", Some("had passed to another holder")),
         };
         let message = message.filter(|_| !known);
-        let message = message.map(|what| format!("the lock {name} {what} when it was to be released"));
+        let message = message.map(|what| format!("the lock {name} {what} at release"));
         self.reporter.tell("released", self.details(name, json!({ "answer": word })), message);
     }
 }
@@ -500,6 +541,12 @@ impl Run<'_> {
 fn inquiry(locks: &Locks, guard: &GuardSet, name: &Name, why: Loss) -> Option<Inquiry> {
     let lost = guard.guards().iter().find(|guard| guard.name() == name && why == Loss::Removed)?;
     Some(Box::pin(breaking::inquire(locks.clone(), name.clone(), lost.fencing_token())))
+}
+
+/// A process that the command left running, for a message.
+fn leftover(pid: i32, padded_name: &[u8]) -> String {
+    let name = padded_name.split(|&byte| byte == 0).next().unwrap_or_default();
+    format!("\"{}\" (pid {pid})", leasehold::Escaped(name))
 }
 
 /// What runs beside the command.

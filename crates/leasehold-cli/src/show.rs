@@ -5,14 +5,14 @@ use std::fmt::Write as _;
 
 use leasehold::{LockView, Locks, Name, Note, Query, Result};
 
+use crate::about::{About, user_metadata};
 use crate::args::ShowArgs;
 use crate::asking;
 use crate::breaking::{self, Noted};
 use crate::graph::Graph;
+use crate::pattern::{self, Pattern};
 use crate::view::{self, DIM, GOOD, HEADING, WARN, styled};
 
-/// Locks asked for at a time.
-const PAGE: usize = 500;
 /// From locks that were named, so many owners are followed.
 const MOST_OWNERS: usize = 64;
 
@@ -20,8 +20,12 @@ const MOST_OWNERS: usize = 64;
 pub(crate) async fn run(store: &str, args: &ShowArgs) -> Result<(String, u8)> {
     // A bad name is told before anything is connected.
     let names = args.names.iter().map(|name| Name::new(name.as_encoded_bytes()));
-    let names = names.collect::<std::result::Result<Vec<_>, _>>()?;
+    let typed = names.collect::<std::result::Result<Vec<_>, _>>()?;
     let locks = leasehold::connect(store).await?;
+    let mut names = Vec::new();
+    for name in typed {
+        names.extend(pattern::expand(&locks, name).await?);
+    }
     if args.graph {
         let views = if names.is_empty() { waited_for(&locks).await? } else { around(&locks, names).await? };
         let graph = Graph::of(&views);
@@ -38,7 +42,7 @@ pub(crate) async fn run(store: &str, args: &ShowArgs) -> Result<(String, u8)> {
             object["asked"] = notes.asked.as_ref().map(asking::note_json).into();
             view::json_line(&object)
         } else {
-            describe(&view, &notes, knows_waiters)
+            describe(&view, &notes, &view::store(&locks), knows_waiters)
         });
     }
     Ok((texts.join(if args.json { "" } else { "\n" }), 0))
@@ -67,17 +71,10 @@ impl Notes {
 /// Every lock that somebody waits for.
 async fn waited_for(locks: &Locks) -> Result<Vec<LockView>> {
     let mut views = Vec::new();
-    let mut after = None;
-    loop {
-        let page = locks.inspect(&Query::Prefix { prefix: Vec::new(), after, limit: PAGE }).await?;
-        for view in page.items.into_iter().filter(|view| view.waiters > 0) {
-            views.push(locks.show(view.name.as_bytes()).await?);
-        }
-        after = page.next;
-        if after.is_none() {
-            return Ok(views);
-        }
+    for view in Pattern::new("".as_ref()).list(locks).await?.into_iter().filter(|view| view.waiters > 0) {
+        views.push(locks.show(view.name.as_bytes()).await?);
     }
+    Ok(views)
 }
 
 /// These locks, those that their holders wait for, and so on: what a circle through any of them consists of.
@@ -103,8 +100,8 @@ async fn around(locks: &Locks, names: Vec<Name>) -> Result<Vec<LockView>> {
     Ok(views.into_values().collect())
 }
 
-fn describe(view: &LockView, notes: &Notes, knows_waiters: bool) -> String {
-    let mut lines: Vec<(&str, String)> = vec![("name", view.name.to_string())];
+fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) -> String {
+    let mut lines: Vec<(&str, String)> = vec![("name", view.name.to_string()), ("store", store.into())];
     match &view.holder {
         None => {
             lines.push(("state", styled(GOOD, "free")));
@@ -115,21 +112,26 @@ fn describe(view: &LockView, notes: &Notes, knows_waiters: bool) -> String {
             lines.push(("holder", view::who(holder)));
             let record = holder.record.clone().unwrap_or_default();
             if record.owner.is_some() {
-                lines.push(("process", view::process(&record)));
+                lines.push(("process", view::holding_process(&record)));
             }
+            let About { user, command, .. } = About::of(&record);
+            lines.extend(user.map(|user| ("user", view::escaped(&user))));
+            lines.extend(command.map(|command| ("command", view::escaped(&command))));
             lines.extend(holder.token.map(|token| ("token", token.to_string())));
-            lines.extend(view::age(holder.since_unix_micros).map(|span| ("held for", view::rough(span))));
-            let endless = if knows_waiters { "it does not end by itself" } else { "unknown" };
+            lines.extend(
+                view::age(holder.since_unix_micros, view).map(|span| ("held for", view::rough(span))),
+            );
+            let endless = if knows_waiters { "no expiry" } else { "unknown" };
             lines.push(("left", holder.remaining.map_or_else(|| endless.into(), view::rough)));
             lines.extend(holder.id.map(|id| ("claim", id.to_string())));
-            lines.extend(record.label.map(|label| ("label", view::escaped(&label))));
-            for (key, value) in &record.metadata {
+            lines.extend(record.label.as_ref().map(|label| ("label", view::escaped(label))));
+            for (key, value) in user_metadata(&record) {
                 lines.push(("meta", format!("{}={}", view::escaped(key), view::escaped(value))));
             }
         }
     }
-    lines.extend(notes.asked.as_ref().map(|note| ("asked", asking::note_told(note))));
-    lines.extend(notes.broken.as_ref().map(|noted| ("broken", noted.told())));
+    lines.extend(notes.asked.as_ref().map(|note| ("asked", asking::note_told(note, view))));
+    lines.extend(notes.broken.as_ref().map(|noted| ("broken", noted.told(view))));
     lines.push(("waiting", if knows_waiters { view.waiters.to_string() } else { "unknown".into() }));
     let mut text = String::new();
     for (key, value) in lines {
@@ -153,7 +155,7 @@ fn line(view: &LockView) -> String {
             position.to_string(),
             view::waiter(waiter),
             record.map_or_else(none, view::process),
-            view::age(waiter.since_unix_micros).map_or_else(none, view::rough),
+            view::age(waiter.since_unix_micros, view).map_or_else(none, view::rough),
             label.map_or_else(none, view::escaped),
         ]
     });
@@ -191,14 +193,15 @@ mod tests {
 
     #[test]
     fn the_line_is_shown_in_order_and_safe_to_print() {
-        let text = anstream::adapter::strip_str(&describe(&view(), &Notes::default(), true)).to_string();
+        let text =
+            anstream::adapter::strip_str(&describe(&view(), &Notes::default(), "memory:", true)).to_string();
         assert!(text.contains("holder      checkout 17#0f\nprocess     vm\\u{1b}:7\n"), "{text}");
         let expected = "waiting     2\n\n\
                         #  WAITER          PROCESS     WAITING  LABEL\n\
                         1  checkout 18#0f  vm\\u{1b}:7  1m 1s    why\\u{a}\n\
                         2  unknown         -           -        -\n";
         assert!(text.ends_with(expected), "{text}");
-        let free = describe(&LockView::free(Name::new("x").unwrap()), &Notes::default(), true);
+        let free = describe(&LockView::free(Name::new("x").unwrap()), &Notes::default(), "memory:", true);
         assert!(anstream::adapter::strip_str(&free).to_string().ends_with("waiting     0\n"), "{free}");
     }
 

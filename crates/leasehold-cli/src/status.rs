@@ -9,7 +9,9 @@ use std::time::Duration;
 use leasehold::Holder;
 use serde_json::{Value, json};
 
-use crate::view;
+use crate::exit::Ended;
+use crate::plan::{Quiet, Wanted};
+use crate::{environment, view};
 
 /// A thread that writes lines: whoever asked for them and does not read them must not stop the command, nor the renewals, nor
 /// the release of the lock.
@@ -28,16 +30,16 @@ impl Writer {
     /// How long a message waits to be written, so that it stands before what the command writes next.
     const ORDER: Duration = Duration::from_millis(100);
 
-    fn to(mut file: impl std::io::Write + Send + 'static) -> Self {
+    fn to(mut file: impl std::io::Write + Send + 'static) -> std::io::Result<Self> {
         let (lines, to_write) = channel::<String>();
         let (tell, written) = channel();
-        std::thread::spawn(move || {
+        std::thread::Builder::new().spawn(move || {
             for line in to_write {
                 let _ = file.write_all(line.as_bytes());
                 let _ = tell.send(());
             }
-        });
-        Self { lines, written, open: Cell::new(0) }
+        })?;
+        Ok(Self { lines, written, open: Cell::new(0) })
     }
 
     fn send(&self, line: String) {
@@ -66,7 +68,7 @@ impl Writer {
 
 impl Drop for Reporter {
     fn drop(&mut self) {
-        for writer in self.events.iter().chain(self.messages.get()) {
+        for writer in self.events.iter().chain(self.messages.get().into_iter().flatten()) {
             writer.settle(Writer::PATIENCE);
         }
     }
@@ -77,23 +79,31 @@ impl Drop for Reporter {
 pub(crate) struct Reporter {
     names: Vec<String>,
     events: Option<Writer>,
-    /// Standard error, once something is said there.
-    messages: OnceCell<Writer>,
+    /// Standard error, once something is written there; `None` if the system refused the thread.
+    messages: OnceCell<Option<Writer>>,
     json: bool,
-    quiet_if_busy: bool,
+    quiet: Quiet,
+    /// Whether events about one lock list all names, too. With thousands that would be quadratic.
+    repeats_names: bool,
 }
 
 impl Reporter {
-    /// For the locks `names`; events go to `events`, and to standard error instead of messages if `json`. On standard error
-    /// nothing is said of other holders if `quiet_if_busy`.
-    pub(crate) fn new(
-        names: &[leasehold::Name],
-        events: Option<File>,
-        json: bool,
-        quiet_if_busy: bool,
-    ) -> Self {
-        let names = names.iter().map(ToString::to_string).collect();
-        Self { names, events: events.map(Writer::to), messages: OnceCell::new(), json, quiet_if_busy }
+    /// For these locks. With `json`, standard error gets events instead of messages.
+    pub(crate) fn new(wanted: &Wanted, json: bool) -> Self {
+        Self {
+            names: wanted.names.iter().map(ToString::to_string).collect(),
+            events: None,
+            messages: OnceCell::new(),
+            json,
+            quiet: wanted.quiet,
+            repeats_names: environment::lists_fit(&wanted.names),
+        }
+    }
+
+    /// Writes all events to this file, too.
+    pub(crate) fn copy_events_to(&mut self, file: File) -> std::io::Result<()> {
+        self.events = Some(Writer::to(file)?);
+        Ok(())
     }
 
     /// Tells an event, and what a person is told of it, if anything.
@@ -102,6 +112,21 @@ impl Reporter {
     }
 
     fn write(&self, event: &str, details: Value, message: Option<String>, aloud: bool) {
+        if self.json || self.events.is_some() {
+            let line = self.event_line(event, details);
+            if let Some(events) = &self.events {
+                events.send(line.clone());
+            }
+            if self.json && aloud {
+                self.print(line);
+            }
+        }
+        if let Some(message) = message.filter(|_| aloud && !self.json) {
+            self.print(format!("leasehold: {message}\n"));
+        }
+    }
+
+    fn event_line(&self, event: &str, details: Value) -> String {
         let mut object = json!({
             "event": event,
             "unix_ms": u64::try_from(leasehold::clock::wall().as_millis()).unwrap_or(u64::MAX),
@@ -109,33 +134,45 @@ impl Reporter {
         if let (Some(object), Value::Object(details)) = (object.as_object_mut(), details) {
             match &self.names[..] {
                 [name] => object.insert("name".into(), json!(name)),
+                _ if !self.repeats_names && details.contains_key("name") => None,
                 names => object.insert("names".into(), json!(names)),
             };
             object.extend(details);
         }
-        let line = view::json_line(&object);
-        if let Some(events) = &self.events {
-            events.send(line.clone());
-        }
-        if !aloud {
-            return;
-        }
-        if self.json {
-            self.messages().send_in_order(line);
-        } else if let Some(message) = message {
-            self.messages().send_in_order(format!("leasehold: {message}\n"));
+        view::json_line(&object)
+    }
+
+    fn print(&self, line: String) {
+        match self.messages.get_or_init(|| Writer::to(std::io::stderr()).ok()) {
+            Some(writer) => writer.send_in_order(line),
+            None => drop(std::io::stderr().write_all(line.as_bytes())),
         }
     }
 
-    fn messages(&self) -> &Writer {
-        self.messages.get_or_init(|| Writer::to(std::io::stderr()))
-    }
-
-    /// Tells that somebody else holds the lock.
-    pub(crate) fn held_by(&self, event: &str, holder: Option<&Holder>, message: impl FnOnce(&str) -> String) {
-        let who = holder.map_or_else(|| "somebody else".to_owned(), ToString::to_string);
+    /// Reports a wait for this holder.
+    pub(crate) fn waiting(&self, holder: Option<&Holder>, message: String) {
         let details = json!({ "holder": holder.map(view::holder_json) });
-        self.write(event, details, Some(message(&who)), !self.quiet_if_busy);
+        self.write("waiting", details, Some(message), !self.quiet.busy && !self.quiet.progress);
+    }
+
+    /// Reports giving up because of this holder.
+    pub(crate) fn busy(&self, holder: Option<&Holder>, message: String) {
+        self.write(
+            "busy",
+            json!({ "holder": holder.map(view::holder_json) }),
+            Some(message),
+            !self.quiet.busy,
+        );
+    }
+
+    /// Reports that the job already ran.
+    pub(crate) fn already_ran(&self, details: Value, message: String, is_trouble: bool) {
+        self.write("done", details, Some(message), is_trouble || !self.quiet.progress);
+    }
+
+    /// A note that `--quiet` leaves out.
+    pub(crate) fn progress(&self, message: &str) {
+        self.write("note", json!({ "message": message }), Some(message.to_owned()), !self.quiet.progress);
     }
 
     /// Tells something worth knowing that changes nothing.
@@ -144,9 +181,9 @@ impl Reporter {
     }
 
     /// Tells that Leasehold failed; returns `code`.
-    pub(crate) fn failed(&self, why: &str, code: u8) -> u8 {
+    pub(crate) fn failed(&self, why: &str, code: u8) -> Ended {
         self.tell("failed", json!({ "error": why, "code": code }), Some(why.to_owned()));
-        code
+        code.into()
     }
 }
 

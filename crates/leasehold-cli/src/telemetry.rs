@@ -58,7 +58,7 @@ impl Telemetry {
         let recorder = builder.build_recorder();
         let handle = recorder.handle();
         if let Err(error) = listener::attend(bound, handle.clone()) {
-            reporter.note(&format!("there are no metrics: {error}"));
+            reporter.note(&format!("metrics are disabled: {error}"));
             return Self::default();
         }
         if metrics::set_global_recorder(recorder).is_err() {
@@ -115,7 +115,7 @@ fn describe() {
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     // A device such as /dev/null is everybody's; and a link may have been put there by somebody else.
     if fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
-        return Err(io::Error::other("it is there and no regular file"));
+        return Err(io::Error::other("not a regular file"));
     }
     let mut name = std::ffi::OsString::from(".leasehold-");
     // Nobody else's, also where others have the same process id: in other containers.

@@ -36,7 +36,7 @@ pub(crate) fn rest(event: &Event) -> String {
         Kind::Waiters => return format!("{}, {} before", event.waiters, event.waiters_before),
     };
     if matches!(event.kind, Kind::PassedOn | Kind::TakenOver) && !event.is_direct() {
-        text += ", perhaps by way of others";
+        text += ", possibly via others";
     }
     if event.waiters > 0 {
         let _ = write!(text, ", {} waiting", event.waiters);
@@ -123,7 +123,7 @@ mod tests {
             (
                 Some(one.clone()),
                 Some(two.clone()),
-                "passed on a from vm:1 (token 1000) to vm:2 (token 2000), perhaps by way of others, 3 waiting",
+                "passed on a from vm:1 (token 1000) to vm:2 (token 2000), possibly via others, 3 waiting",
             ),
             (Some(one), Some(next), "passed on a from vm:1 (token 1000) to vm:2 (token 1001), 3 waiting"),
             (Some(two), Some(held("a", 2, 30_000, 1)), "waiting a 1, 3 before"),

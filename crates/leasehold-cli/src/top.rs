@@ -35,22 +35,20 @@ type Looked = leasehold::Result<(Look, Option<LockView>)>;
 /// Shows until it is to end; returns the exit code.
 pub(crate) async fn run(store: &str, args: &TopArgs) -> Result<u8, Stopped> {
     if !stdout().is_terminal() || std::env::var_os("TERM").is_some_and(|term| term == "dumb") {
-        say(
-            "top needs a terminal that it can draw on: `leasehold watch` prints what happens line by line, `leasehold ls` what is held",
-        );
+        say("top needs a terminal; use `leasehold watch` or `leasehold ls` instead");
         return Ok(exit::USAGE);
     }
     let pattern = Pattern::new(&args.pattern);
     let locks = leasehold::connect(store).await?;
     // What keeps the first look from being answered is told as an error, not on a screen.
-    let first = look(&locks, &pattern).await?;
+    let (first, _) = look_at(locks.clone(), pattern.clone(), None).await?;
     let mut top = Top::new(&locks.location(), args.interval, locks.guarantees().knows_waiters);
     top.take(first, None, clock::now());
     let is_plain = anstream::AutoStream::choice(&stdout()) == anstream::ColorChoice::Never;
     let ink = if is_plain { Ink::Plain } else { Ink::Coloured };
     let signals = Signals::for_screen()?;
     let screen = Screen::take()?;
-    Showing { locks, pattern, top, ink, screen, signals, typed: typed() }.go_on().await
+    Showing { locks, pattern, top, ink, screen, signals, typed: typed()? }.go_on().await
 }
 
 /// All that goes on while it shows.
@@ -134,9 +132,13 @@ impl Showing {
 }
 
 async fn look_at(locks: Locks, pattern: Pattern, open: Option<Name>) -> Looked {
-    let all = look(&locks, &pattern).await?;
+    let mut all = look(&locks, &pattern).await?;
+    for (_, view) in &mut all.found {
+        crate::view::to_own_clock(view);
+    }
     let Some(name) = open else { return Ok((all, None)) };
-    let view = locks.show(name.as_bytes()).await?;
+    let mut view = locks.show(name.as_bytes()).await?;
+    crate::view::to_own_clock(&mut view);
     Ok((all, Some(view)))
 }
 
@@ -149,9 +151,9 @@ async fn finished(looking: &mut Option<Pin<Box<dyn Future<Output = Looked>>>>) -
 }
 
 /// What is typed, read by a thread of its own: nothing else can wait for it.
-fn typed() -> UnboundedReceiver<io::Result<Typed>> {
+fn typed() -> io::Result<UnboundedReceiver<io::Result<Typed>>> {
     let (sender, receiver) = unbounded_channel();
-    std::thread::spawn(move || {
+    std::thread::Builder::new().spawn(move || {
         loop {
             let typed = event::read();
             let is_over = typed.is_err();
@@ -159,8 +161,8 @@ fn typed() -> UnboundedReceiver<io::Result<Typed>> {
                 return;
             }
         }
-    });
-    receiver
+    })?;
+    Ok(receiver)
 }
 
 #[cfg(test)]

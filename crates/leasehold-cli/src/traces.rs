@@ -72,7 +72,7 @@ impl Traces {
         };
         let unheeded = asked(&COMPRESSIONS).filter(|(_, value)| !value.eq_ignore_ascii_case("none"));
         if let Some((name, value)) = &unheeded {
-            reporter.note(&format!("traces are sent as they are: {name} asks for {}", escaped(value)));
+            reporter.note(&format!("traces are sent uncompressed: {name} asks for {}", escaped(value)));
         }
         let failure = Arc::default();
         let watched = Watched { exporter, failure: Arc::clone(&failure) };
@@ -121,7 +121,7 @@ impl Traces {
         let is_closing = thread::Builder::new().name("leasehold-traces".into()).spawn(closing).is_ok();
         let is_done = is_closing && told.recv_timeout(PATIENCE).is_ok_and(|sent| sent.is_ok());
         let failure = failure.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let late = || format!("the collector had not taken them {PATIENCE:?} after the end");
+        let late = || format!("the collector did not accept them within {PATIENCE:?}");
         let why = failure.or_else(|| (!is_done).then(late));
         if let Some(why) = why.filter(|_| !was_noted) {
             reporter.note(&format!("traces were not all delivered: {why}"));
@@ -158,13 +158,13 @@ fn offered() -> Result<(), String> {
     let Some((name, url)) = asked(&ENDPOINTS) else { return Ok(()) };
     let scheme = url.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
     if !matches!(scheme.as_deref(), Some("http" | "https")) {
-        return Err(format!("{name} is no URL that begins with http:// or https://"));
+        return Err(format!("{name} is not a URL that begins with http:// or https://"));
     }
     for (names, ours) in [(&PROTOCOLS[..], "http/protobuf"), (&["OTEL_TRACES_EXPORTER"], "otlp")] {
         let other = asked(names)
             .filter(|(_, value)| !value.split(',').any(|one| one.trim().eq_ignore_ascii_case(ours)));
         if let Some((name, value)) = other {
-            return Err(format!("{name} asks for {}, and only {ours} is there", escaped(&value)));
+            return Err(format!("{name} asks for {}, but only {ours} is supported", escaped(&value)));
         }
     }
     Ok(())
@@ -176,7 +176,7 @@ fn exporter() -> Result<SpanExporter, String> {
         .with_initial_delay(RETRY_AFTER)
         .with_max_jitter(RETRY_AFTER);
     // What the error says may contain the URL.
-    let unable = |_| format!("there is no client for what {} says", ENDPOINTS[1]);
+    let unable = |_| format!("cannot create an exporter for {}", ENDPOINTS[1]);
     SpanExporter::builder().with_http().with_retry_policy(retries).build().map_err(unable)
 }
 

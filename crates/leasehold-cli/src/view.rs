@@ -4,9 +4,10 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use anstyle::{AnsiColor, Style};
-use leasehold::{Escaped, Holder, LockView, Name, Record, Waiter};
+use leasehold::{Escaped, Holder, LockView, Locks, Name, Record, Waiter};
 use serde_json::{Value, json};
 
+use crate::about::{About, user_metadata};
 use crate::plan::human;
 
 /// For headings.
@@ -38,7 +39,7 @@ pub(crate) fn lock_json(view: &LockView, knows_waiters: bool) -> Value {
 /// One lock and its line as JSON.
 pub(crate) fn lock_and_line_json(view: &LockView, knows_waiters: bool) -> Value {
     let mut object = lock_json(view, knows_waiters);
-    let queue = view.queue.iter().zip(1_u64..).map(|(waiter, position)| waiter_json(waiter, position));
+    let queue = view.queue.iter().zip(1_u64..).map(|(waiter, position)| waiter_json(waiter, position, view));
     object["queue"] = queue.collect();
     object
 }
@@ -54,6 +55,14 @@ pub(crate) fn named_json(name: &Name, key: &str) -> Value {
             hex
         });
         object[format!("{key}_hex")] = hex.into();
+    }
+    object
+}
+
+/// An object with the fields of both.
+pub(crate) fn merged(mut object: Value, more: Value) -> Value {
+    if let (Some(object), Value::Object(more)) = (object.as_object_mut(), more) {
+        object.extend(more);
     }
     object
 }
@@ -83,13 +92,16 @@ pub(crate) fn json_line(object: &Value) -> String {
 /// A holder as JSON.
 pub(crate) fn holder_json(holder: &Holder) -> Value {
     let record = holder.record.clone().unwrap_or_default();
+    let About { user, command, .. } = About::of(&record);
     json!({
         "token": holder.token,
         "owner": record.owner,
         "host": record.host,
         "pid": record.pid,
         "label": record.label,
-        "meta": record.metadata,
+        "meta": user_metadata(&record),
+        "user": user,
+        "command": command,
         "remaining_ms": holder.remaining.map(millis),
         "since_unix_ms": holder.since_unix_micros.map(|micros| micros / 1000),
         "claim": holder.id.map(|id| id.to_string()),
@@ -98,17 +110,20 @@ pub(crate) fn holder_json(holder: &Holder) -> Value {
 }
 
 /// A place in line as JSON.
-fn waiter_json(waiter: &Waiter, position: u64) -> Value {
+fn waiter_json(waiter: &Waiter, position: u64, view: &LockView) -> Value {
     let record = waiter.record.clone().unwrap_or_default();
+    let About { user, command, .. } = About::of(&record);
     json!({
         "position": position,
         "owner": record.owner,
         "host": record.host,
         "pid": record.pid,
         "label": record.label,
-        "meta": record.metadata,
+        "meta": user_metadata(&record),
+        "user": user,
+        "command": command,
         "since_unix_ms": waiter.since_unix_micros.map(|micros| micros / 1000),
-        "waiting_ms": age(waiter.since_unix_micros).map(millis),
+        "waiting_ms": age(waiter.since_unix_micros, view).map(millis),
         "claim": waiter.id.to_string(),
     })
 }
@@ -122,9 +137,31 @@ pub(crate) fn millis(span: Duration) -> u64 {
 pub(crate) fn who(holder: &Holder) -> String {
     match (&holder.record, &holder.foreign) {
         (_, Some(foreign)) => format!("another library ({foreign})"),
-        (Some(record), None) => owner_or_process(record),
+        (Some(record), None) => record.owner.as_deref().map_or_else(|| holding_process(record), escaped),
         (None, None) => "unknown".into(),
     }
+}
+
+/// The holder and its label.
+pub(crate) fn who_and_why(holder: &Holder) -> String {
+    match holder.record.as_ref().and_then(|record| record.label.as_deref()) {
+        Some(label) => format!("{} \"{}\"", who(holder), escaped(label)),
+        None => who(holder),
+    }
+}
+
+/// The process of a holder. That of `acquire` has exited, so its pid would mislead.
+pub(crate) fn holding_process(record: &Record) -> String {
+    if About::of(record).is_handle() {
+        format!("{} (handle)", escaped(&record.host))
+    } else {
+        process(record)
+    }
+}
+
+/// The store, without secrets and safe to print.
+pub(crate) fn store(locks: &Locks) -> String {
+    escaped(&locks.location())
 }
 
 /// Who waits, in a word or two that are safe to print.
@@ -146,10 +183,30 @@ pub(crate) fn escaped(text: &str) -> String {
     Escaped(text.as_bytes()).to_string()
 }
 
-/// How long ago that was, by the wall clock.
-pub(crate) fn age(unix_micros: Option<u64>) -> Option<Duration> {
-    let since = Duration::from_micros(unix_micros?);
-    leasehold::clock::wall().checked_sub(since)
+/// How long before the view was taken that was, by the store's clock.
+pub(crate) fn age(unix_micros: Option<u64>, view: &LockView) -> Option<Duration> {
+    let now = view.now_unix_micros.map_or_else(leasehold::clock::wall, Duration::from_micros);
+    now.checked_sub(Duration::from_micros(unix_micros?))
+}
+
+/// Converts the times in a fresh view to this host's clock, so that ages can count on between two looks.
+pub(crate) fn to_own_clock(view: &mut LockView) {
+    let Some(theirs) = view.now_unix_micros.take() else { return };
+    let ours = u64::try_from(leasehold::clock::wall().as_micros()).unwrap_or(theirs);
+    let waiters = view.queue.iter_mut().map(|waiter| &mut waiter.since_unix_micros);
+    for since in waiters.chain(view.holder.as_mut().map(|holder| &mut holder.since_unix_micros)).flatten() {
+        *since = since.saturating_add(ours).saturating_sub(theirs);
+    }
+}
+
+/// A duration in one unit, rounded down.
+pub(crate) fn brief(span: Duration) -> String {
+    match span.as_secs() {
+        seconds @ ..120 => format!("{seconds}s"),
+        seconds @ 120..7200 => format!("{}m", seconds / 60),
+        seconds @ 7200..172_800 => format!("{}h", seconds / 3600),
+        seconds => format!("{}d", seconds / 86_400),
+    }
 }
 
 /// A duration to the second from ten seconds on: more digits would only look exact.
@@ -183,8 +240,8 @@ pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// The columns that a text takes, without its colours.
-fn width(text: &str) -> usize {
-    anstream::adapter::strip_str(text).to_string().chars().count()
+pub(crate) fn width(text: &str) -> usize {
+    ratatui::text::Span::raw(anstream::adapter::strip_str(text).to_string()).width()
 }
 
 #[cfg(test)]

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use leasehold::clock::{self, Instant};
-use leasehold::{Holder, LockView, Locks, Name, Result};
+use leasehold::{Connector, Holder, LockView, Locks, Name, Result};
 use serde_json::json;
 
 use crate::args::WaitArgs;
+use crate::connect::connect;
 use crate::status::say;
 use crate::view;
 
@@ -19,7 +20,7 @@ pub(crate) async fn run(store: &str, args: &WaitArgs) -> Result<(String, u8)> {
     // A bad name is told before anything is connected.
     let name = Name::new(args.name.as_encoded_bytes())?;
     let deadline = args.wait.map_or(Instant::FAR, |span| clock::now().plus(span));
-    let locks = leasehold::connect(store).await?;
+    let locks = connect(Connector::new(store), args.wait.map(|_| deadline), say).await?;
     let knows_waiters = locks.guarantees().knows_waiters;
     let (view, is_so) = until(&locks, &name, deadline, |view| is_so(args, view)).await?;
     let code = if is_so { 0 } else { args.conflict_exit_code };
@@ -76,6 +77,7 @@ fn is_by(holder: &Holder, who: &str) -> bool {
     let record = holder.record.as_ref();
     record.and_then(|record| record.owner.as_deref()) == Some(who)
         || record.is_some_and(|record| record.host == who || format!("{}:{}", record.host, record.pid) == who)
+        || view::who(holder) == who
         || holder.id.is_some_and(|id| id.to_string() == who)
 }
 

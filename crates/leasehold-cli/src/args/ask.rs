@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{duration, filled};
+use super::{filled, patience};
 
 #[derive(Args, Debug)]
 #[command(after_help = ASK_HELP)]
 pub(crate) struct AskArgs {
-    /// The lock
+    /// The lock, or a pattern with * or ?
     pub(crate) name: OsString,
 
-    /// Why; told to the holder
+    /// The reason, shown to the holder
     #[arg(long, value_name = "TEXT", value_parser = filled)]
     pub(crate) why: String,
 
-    /// Wait so long for that holder to give it up
-    #[arg(short, long, value_name = "DURATION", value_parser = duration)]
+    /// Wait this long for the release, and for a store that is down
+    #[arg(short, long, value_name = "DURATION", value_parser = patience)]
     pub(crate) wait: Option<Duration>,
 
     /// Exit code when the holder still had it by then
@@ -31,8 +31,8 @@ pub(crate) struct AskArgs {
 }
 
 const ASK_HELP: &str = "\
-The holder hears of it if it listens (`run --on-ask`, `hold`, or a program that calls Guard::asked), a tenth of its TTL later at
-most, and does as it likes. It is asked for an hour. By the time this ends, somebody else may have the lock.
+A holder that listens (`run --on-ask`, `hold`, or a program that calls Guard::asked) is notified within a tenth of its TTL, \
+and decides what to do. The request lasts an hour.
 
 Exit codes:
   0     it was asked; with -w: it has the lock no longer. Or nobody holds it

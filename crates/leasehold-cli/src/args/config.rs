@@ -22,16 +22,16 @@ pub(crate) enum ConfigCommand {
 /// How it is printed.
 #[derive(Args, Debug)]
 pub(crate) struct ConfigOutput {
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 const CONFIG_HELP: &str = "\
-What the command line does not say is taken from the environment, then from the file of the user, then from that of the
-system, each setting by itself:
+Each setting comes from the command line, the environment, the user's file or the system's, in this order:
 
   store = \"redis://db:6379\"         LEASEHOLD_STORE
+  local-store = \"deny\"              LEASEHOLD_LOCAL_STORE
   [run]                             (for run, hold, acquire)
   ttl = \"30s\"                       LEASEHOLD_TTL
   wait = \"10s\"                      LEASEHOLD_WAIT
@@ -39,7 +39,7 @@ system, each setting by itself:
   hold-at-least = \"1s\"              LEASEHOLD_HOLD_AT_LEAST
   on-lost = \"term\"                  LEASEHOLD_ON_LOST
   label = \"nightly jobs\"            LEASEHOLD_LABEL
-  meta = { team = \"billing\" }       LEASEHOLD_META (KEY=VALUE, one a line)
+  meta = { team = \"billing\" }       LEASEHOLD_META (KEY=VALUE, one per line)
   metrics-listen = \"9464\"           LEASEHOLD_METRICS_LISTEN (not acquire)
   metrics-file = \"jobs.prom\"        LEASEHOLD_METRICS_FILE (not acquire)
   conflict-exit-code = 124          LEASEHOLD_CONFLICT_EXIT_CODE

@@ -13,7 +13,7 @@ pub(crate) struct AcquireArgs {
     #[command(flatten)]
     pub(crate) wanted: WantedArgs,
 
-    /// Print a JSON object for each lock, and write messages to standard error as such too, one a line
+    /// Print a JSON object for each lock, and write messages to standard error as such too, one per line
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -36,7 +36,7 @@ Examples:
 #[derive(Args, Debug)]
 #[command(after_help = RENEW_HELP)]
 pub(crate) struct RenewArgs {
-    /// What `acquire` printed in its third column; - for standard input, one a line
+    /// What `acquire` printed in its third column; - for standard input, one per line
     #[arg(required = true, value_name = "HANDLE")]
     pub(crate) handles: Vec<OsString>,
 
@@ -56,7 +56,7 @@ Exit codes:
   0     all are held
   64    wrong arguments
   123   one is lost, and stays so
-  125   Leasehold failed: it is not known of one
+  125   Leasehold failed: the state of a lock is unknown
 
 Examples:
   leasehold renew --ttl 10m \"$handle\"
@@ -65,7 +65,7 @@ Examples:
 #[derive(Args, Debug)]
 #[command(after_help = RELEASE_HELP)]
 pub(crate) struct ReleaseArgs {
-    /// What `acquire` printed in its third column; - for standard input, one a line
+    /// What `acquire` printed in its third column; - for standard input, one per line
     #[arg(required = true, value_name = "HANDLE")]
     pub(crate) handles: Vec<OsString>,
 
@@ -81,7 +81,7 @@ Exit codes:
   0     all were held until now, and are free
   64    wrong arguments
   123   one was not held any more: it had been lost before
-  125   Leasehold failed: one may be held, and then ends by itself
+  125   Leasehold failed: one may be held, until its TTL expires
 
 Examples:
   leasehold release \"$handle\"

@@ -10,18 +10,22 @@ pub(crate) struct HoldArgs {
     #[command(flatten)]
     pub(crate) wanted: WantedArgs,
 
-    /// Let go when this process ends, too: the shell's own is $$
+    /// Also release when this process exits; a shell's own pid is $$
     #[arg(long, value_name = "PID", value_parser = clap::value_parser!(i32).range(1..))]
     pub(crate) parent: Option<i32>,
 
-    /// What to do when somebody asks for the lock (`leasehold ask`), which is told on standard error in any case
+    /// Return once the lock is held, and keep it in the background until the --parent exits
+    #[arg(long, requires = "parent")]
+    pub(crate) detach: bool,
+
+    /// What to do when somebody asks for the lock (`leasehold ask`), besides printing the request
     #[arg(long, value_name = "ACTION", default_value = "tell")]
     pub(crate) on_ask: HoldOnAsk,
 
     #[command(flatten)]
     pub(crate) metrics: MetricsArgs,
 
-    /// Write messages to standard error as JSON objects, one a line
+    /// Write messages to standard error as JSON objects, one per line
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -36,17 +40,16 @@ pub(crate) enum HoldOnAsk {
 }
 
 const HOLD_HELP: &str = "\
-When it has the lock it prints one line for each: the name, a tab, the fencing token. It holds on until it gets INT, TERM, HUP or QUIT, or the
-parent has ended, and then releases. It does not stop at ^Z, for the lock would be lost. What is done under the lock is not stopped when the lock is lost: `leasehold run` does
-that.
+Prints the name and the fencing token of each lock, separated by a tab. Releases on INT, TERM, HUP or QUIT, or when the \
+parent exits. Unlike `leasehold run`, it stops nothing if the lock is lost.
 
 Exit codes:
-  0     it was held until it was to end, and released
+  0     the lock was held and released; with --detach: it is held now
   64    wrong arguments
   123   the lock was lost
   124   the lock was not acquired in time (see -E)
-  125   Leasehold failed, or could not release: then the lock ends by itself
+  125   Leasehold failed, or could not release: the lock then expires after its TTL
 
 Examples:
   leasehold hold deploy --label 'freeze for the release'
-  leasehold hold -n deploy --parent $$ > token & until [ -s token ]; do sleep 0.1; done";
+  leasehold hold deploy --parent $$ --detach || exit";

@@ -1,8 +1,10 @@
-//! The flags of `run` about runs that are done once.
+//! The flags of `run --once-per`, and of `once`.
 
+use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, Subcommand};
+use jiff::tz::TimeZone;
 
 use super::span;
 use crate::once::MOST_SLOT_BYTES;
@@ -10,25 +12,70 @@ use crate::once::MOST_SLOT_BYTES;
 /// How often the command is run at all.
 #[derive(Args, Debug)]
 pub(crate) struct OnceArgs {
-    /// Run the command once in each period of this length, wherever it is started: whoever comes later finds it done, says
-    /// by whom, and exits as that run did. Periods are counted from the Unix epoch (1 day: from midnight UTC) by the clock of the store;
-    /// etcd, Consul and a quorum have none, and there it is that of the host
+    /// Run the command once per period, on whichever host starts it first. Later runs exit as that run did. Periods count from
+    /// the Unix epoch, so days start at midnight UTC
     #[arg(long, value_name = "DURATION", value_parser = period)]
     pub(crate) once_per: Option<Duration>,
 
-    /// Not once for each period, but once for this text, which is remembered for the DURATION of --once-per from the
-    /// start of the run on: 1 to 100 characters of printable ASCII
+    /// With --once-per: use the days, weeks and months of this zone, such as Europe/Berlin, UTC or local
+    #[arg(long, value_name = "ZONE", value_parser = zone, requires = "once_per", conflicts_with = "slot")]
+    pub(crate) time_zone: Option<TimeZone>,
+
+    /// With --once-per: when a period starts, such as 12:00, 'sun 06:00' for weeks or '15 06:00' for months. Choose a time well
+    /// before the job's
+    #[arg(long, value_name = "WHEN", requires = "once_per", conflicts_with = "slot")]
+    pub(crate) period_start: Option<String>,
+
+    /// With --once-per: run once for this key (1 to 100 printable ASCII characters), and remember that for the DURATION
     #[arg(long, value_name = "KEY", value_parser = slot, requires = "once_per")]
     pub(crate) slot: Option<String>,
 
-    /// With --once-per: a run that failed (its exit code was not 0) does not count
+    /// With --once-per: run again if the earlier run failed
     #[arg(long, requires = "once_per")]
     pub(crate) retry_failed: bool,
 }
 
+#[derive(Debug, Subcommand)]
+pub(crate) enum OnceCommand {
+    /// Lists the recorded runs
+    #[command(after_help = "Example:\n  leasehold once ls 'nightly-*'")]
+    Ls {
+        /// Only names that begin with this, or match it if it has a * or ?
+        #[arg(default_value = "")]
+        pattern: OsString,
+
+        /// Print one JSON object per line
+        #[arg(long)]
+        json: bool,
+    },
+    /// Deletes the records of a job, so that it runs again
+    #[command(after_help = "Example:\n  leasehold once clear migrate --slot v8")]
+    Clear {
+        /// The lock
+        name: OsString,
+
+        /// Only the record of the run with this --slot
+        #[arg(long, value_name = "KEY", value_parser = slot)]
+        slot: Option<String>,
+    },
+}
+
+fn zone(text: &str) -> Result<TimeZone, String> {
+    if !text.trim().eq_ignore_ascii_case("local") {
+        return TimeZone::get(text.trim())
+            .map_err(|_| "unknown time zone; write a name such as Europe/Berlin, UTC or local".into());
+    }
+    // Many containers set no zone, which means UTC.
+    if std::env::var_os("TZ").is_none() && !std::path::Path::new("/etc/localtime").exists() {
+        return Ok(TimeZone::UTC);
+    }
+    TimeZone::try_system()
+        .map_err(|_| "TZ or /etc/localtime names no known zone; write one, such as Europe/Berlin".into())
+}
+
 fn period(text: &str) -> Result<Duration, String> {
     let span = span(text)?;
-    if span < Duration::from_secs(1) { Err("one second is the least".into()) } else { Ok(span) }
+    if span < Duration::from_secs(1) { Err("the minimum is 1s".into()) } else { Ok(span) }
 }
 
 fn slot(text: &str) -> Result<String, String> {

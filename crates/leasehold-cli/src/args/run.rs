@@ -14,6 +14,7 @@ use crate::plan::{OnAsk, OnLost};
     override_usage = "leasehold run [OPTIONS] NAME... -- COMMAND...\n       leasehold run [OPTIONS] NAME... -c TEXT",
     group = ArgGroup::new("what").required(true).args(["shell_command", "command"])
 )]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) wanted: WantedArgs,
@@ -23,7 +24,19 @@ pub(crate) struct RunArgs {
     #[arg(short, long, value_name = "DURATION", value_parser = duration)]
     pub(crate) kill_after: Option<Duration>,
 
-    /// Keep the lock at least so long, also if the command ends sooner
+    /// Stop the command after this long (TERM, then KILL after --kill-after) and exit 122; 0 means no limit
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub(crate) max_time: Option<Duration>,
+
+    /// When the command exits, release the lock and leave the services that it started running, like flock -o
+    #[arg(short = 'o', long)]
+    pub(crate) leave_running: bool,
+
+    /// If enclosing runs of this release, without --leave-running, hold all the locks, run the command under them
+    #[arg(long, conflicts_with_all = ["once_per", "max_time"])]
+    pub(crate) reentrant: bool,
+
+    /// Keep the lock at least this long, even if the command ends sooner
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(crate) hold_at_least: Option<Duration>,
 
@@ -35,19 +48,19 @@ pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) once: OnceArgs,
 
-    /// Listen whether somebody asks for the lock (`leasehold ask`), at the cost of one request to the store each tenth of the
-    /// TTL, and say so; SIGNAL: send this signal to the command; exec:TEXT: run this text with /bin/sh beside it
+    /// Listen for `leasehold ask`, which costs one request per tenth of the
+    /// TTL. tell: print the request; SIGNAL: send this signal to the command; exec:TEXT: run this text with /bin/sh beside it
     #[arg(long, value_name = "tell|SIGNAL|exec:TEXT", value_parser = on_ask)]
     pub(crate) on_ask: Option<OnAsk>,
 
     #[command(flatten)]
     pub(crate) metrics: MetricsArgs,
 
-    /// Write what happens to this open file descriptor, one JSON object a line
+    /// Write what happens to this open file descriptor, one JSON object per line
     #[arg(long, value_name = "FD", value_parser = clap::value_parser!(i32).range(1..))]
     pub(crate) status_fd: Option<i32>,
 
-    /// Write messages to standard error as JSON objects, one a line
+    /// Write messages to standard error as JSON objects, one per line
     #[arg(long)]
     pub(crate) json: bool,
 
@@ -67,27 +80,31 @@ pub(crate) struct RunArgs {
 const RUN_HELP: &str = "\
 Exit codes:
   the command's own, or 128+N if signal N ended it
-  0     it ran, exited 0, and the lock was provably held until it and all its children were gone
-        (or --once-per: it has been run already and succeeded; else the exit code of that run)
+  (with --once-per: that of the earlier run, if there was one)
+  0     it succeeded, and the lock was held throughout
   64    wrong arguments
+  122   the command was stopped at its --max-time
   123   the lock was lost while it ran
   124   the lock was not acquired in time (see -E)
-  125   Leasehold failed; the command was not started (or --once-per: it ran, and that could not be recorded)
+  125   Leasehold failed before the command started, or could not record its run
   126   the command cannot be executed
-  127   the command was not found, or the interpreter that its first line names
+  127   the command or its interpreter was not found
 
-The command finds in its environment LEASEHOLD_NAME, LEASEHOLD_TOKEN (the fencing token), LEASEHOLD_OWNER,
-LEASEHOLD_TTL_MS and LEASEHOLD_LOST_FD (a descriptor that becomes readable when the lock is lost). LEASEHOLD_NAMES,
-LEASEHOLD_TOKENS and LEASEHOLD_OWNERS have one line for each lock; with several locks the first three are not set.
-Processes that it leaves behind are stopped before the lock is released.
-
-What --on-ask exec: runs finds LEASEHOLD_ASK_BY (host and process) and LEASEHOLD_ASK_WHY too, safe to print. Its standard output
-goes to standard error. It runs once for each time that somebody asks, and is stopped before the lock is released.
+Environment:
+  LEASEHOLD_NAME      the lock
+  LEASEHOLD_TOKEN     its fencing token
+  LEASEHOLD_OWNER     the id of the claim
+  LEASEHOLD_NAMES, LEASEHOLD_TOKENS, LEASEHOLD_OWNERS
+                      one line per lock; with several locks only these are set
+  LEASEHOLD_TTL_MS    the TTL
+  LEASEHOLD_LOST_FD   a descriptor that becomes readable when the lock is lost
+  LEASEHOLD_ASK_BY, LEASEHOLD_ASK_WHY
+                      for --on-ask exec: who asks, and why
 
 Examples:
   leasehold run nightly-backup -- ./backup.sh
   leasehold run -w 10s --ttl 1m deploy -- make deploy
   leasehold run account:3 account:17 -- ./transfer.sh
   leasehold run --explain --ttl 10s deploy -- make deploy
-  leasehold run --once-per 1day nightly-backup -- ./backup.sh
+  leasehold run -q --once-per 1day --time-zone local nightly-backup -- ./backup.sh
   leasehold run -n --quiet-if-busy report -c 'make-report > report.tmp && mv report.tmp report'";

@@ -12,7 +12,7 @@ pub(crate) struct TopArgs {
     #[arg(default_value = "")]
     pub(crate) pattern: OsString,
 
-    /// From the end of one look to the next, 100ms at least
+    /// Time between polls, at least 100ms
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = super::watch::interval)]
     pub(crate) interval: Duration,
 }
@@ -21,12 +21,12 @@ const TOP_HELP: &str = "\
 Keys: arrows, j, k, PgUp, PgDn, Home, End move; Enter opens a lock, Esc goes back; n, t, h, w sort by name, time left, time
 held, waiters; s sorts by the next of these, r the other way round; / filters; p pauses; ? helps; q quits.
 
-It looks again and again, and each look costs the store what `leasehold ls` costs. Colours are left out if NO_COLOR is set.
+It polls, and each poll costs the store what `leasehold ls` costs. Colours are left out if NO_COLOR is set.
 
 Exit codes:
   0     q
   64    wrong arguments, or no terminal
-  125   Leasehold failed; once it has looked, it bears that the store is away
+  125   Leasehold failed; outages after the first answer are tolerated
   130   ^C
 
 Examples:

@@ -15,15 +15,15 @@ pub(crate) struct WatchArgs {
     #[arg(default_value = "")]
     pub(crate) pattern: OsString,
 
-    /// From the end of one look to the next, 100ms at least
+    /// Time between polls, at least 100ms
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = interval)]
     pub(crate) interval: Duration,
 
-    /// End after so long; without it, go on until interrupted
+    /// Exit after this long; without it, go on until interrupted
     #[arg(short = 'w', long = "for", value_name = "DURATION", value_parser = super::duration)]
     pub(crate) span: Option<Duration>,
 
-    /// End after so many changes
+    /// Exit after this many changes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) count: Option<u64>,
 
@@ -31,20 +31,20 @@ pub(crate) struct WatchArgs {
     #[arg(long)]
     pub(crate) changes_only: bool,
 
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 const WATCH_HELP: &str = "\
-It looks again and again, and each look costs the store what `leasehold ls` costs. What came and went between two looks is
+It polls, and each poll costs the store what `leasehold ls` costs. What came and went between two looks is
 not seen. A lock that nobody holds any more has `ended`: whether it was released, a look cannot tell. It has `expired`, or was
 `taken over`, if its lease was seen running down, and had run out by then.
 
 Exit codes:
   0     the time was up (--for), or so many changes were seen (--count)
   64    wrong arguments
-  125   Leasehold failed; once it has looked, it bears that the store is away
+  125   Leasehold failed; outages after the first answer are tolerated
   130   it was interrupted
 
 Examples:
@@ -55,5 +55,5 @@ Examples:
 /// A pause between looks that a store can bear.
 pub(super) fn interval(text: &str) -> Result<Duration, String> {
     let interval = super::duration(text)?;
-    if interval < LEAST_INTERVAL { Err("100ms is the least".into()) } else { Ok(interval) }
+    if interval < LEAST_INTERVAL { Err("the minimum is 100ms".into()) } else { Ok(interval) }
 }

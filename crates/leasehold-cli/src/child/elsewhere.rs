@@ -8,13 +8,11 @@ use std::io;
 use leasehold::clock::Instant;
 
 use super::Role;
+use crate::exit::Ended;
 use crate::plan::{Leash, RunPlan};
 
 fn unsupported() -> io::Error {
-    io::Error::new(
-        io::ErrorKind::Unsupported,
-        "this needs Linux as yet: signals, and stopping a command in time, are its kernel's",
-    )
+    io::Error::new(io::ErrorKind::Unsupported, "this command needs Linux")
 }
 
 pub(crate) fn helper(_: &[OsString]) -> Role {
@@ -33,7 +31,7 @@ pub(crate) fn has_terminal() -> bool {
     false
 }
 
-pub(crate) fn as_front(_: &[OsString], _: &RunPlan) -> io::Result<u8> {
+pub(crate) fn as_front(_: &[OsString], _: &RunPlan) -> io::Result<Ended> {
     Err(unsupported())
 }
 
@@ -99,6 +97,32 @@ pub(crate) enum Outside {
     FrontGone,
 }
 
+pub(crate) fn die_if_interrupted(_: Ended) {}
+
+pub(crate) fn start_holder(_: &[OsString]) -> io::Result<u8> {
+    Err(unsupported())
+}
+
+pub(crate) fn close_output() -> io::Result<()> {
+    Err(unsupported())
+}
+
+pub(crate) fn exec(_: &mut std::process::Command) -> u8 {
+    crate::exit::FAILURE
+}
+
+pub(crate) fn user_name() -> String {
+    std::env::var("USER").unwrap_or_default()
+}
+
+pub(crate) fn own_identity() -> Option<String> {
+    None
+}
+
+pub(crate) fn enclosing_runners() -> Vec<String> {
+    Vec::new()
+}
+
 pub(crate) fn stop_job() {}
 
 pub(crate) fn survive_file_size_limit() {}
@@ -139,16 +163,11 @@ impl Process {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Ended {
-    Code(u8),
-    Signal(u8),
-}
-
-#[derive(Clone, Copy, Debug)]
 pub(crate) struct Report {
     pub(crate) ended: Ended,
     pub(crate) has_begun: bool,
     pub(crate) cut_short: bool,
+    pub(crate) timed_out: bool,
     pub(crate) leftovers: u32,
     pub(crate) reaped_at: Instant,
 }
@@ -157,6 +176,8 @@ pub(crate) struct Report {
 pub(crate) enum Message {
     Deadline(Instant),
     Stop,
+    TimeUp,
+    Leftover(i32, [u8; 16]),
     Signal(i32, bool),
     Started(u32),
     Failed(i32),
@@ -174,6 +195,7 @@ pub(crate) struct Orders {
     pub(crate) leash: Leash,
     pub(crate) deadline: Instant,
     pub(crate) group: Option<i32>,
+    pub(crate) leaves_running: bool,
     pub(crate) command: Vec<OsString>,
 }
 

@@ -113,7 +113,7 @@ impl Family {
 #[derive(Debug)]
 pub(crate) struct NoneLeft;
 
-fn own_pid() -> i32 {
+pub(super) fn own_pid() -> i32 {
     getpid().as_raw_nonzero().get()
 }
 
@@ -145,6 +145,17 @@ fn signal_if_still(pid: i32, signal: Signal, meant: impl Fn(&Stat) -> bool) {
     if sent.is_err_and(|error| error != Errno::SRCH) {
         let _ = kill_process(number, signal);
     }
+}
+
+/// The kernel's name of a process, padded with zero bytes.
+pub(super) fn name(pid: i32) -> [u8; 16] {
+    let text = fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
+    std::array::from_fn(|at| text.trim_ascii_end().get(at).copied().unwrap_or(0))
+}
+
+/// The parent of a process, if it can be seen.
+pub(super) fn parent(pid: i32) -> Option<i32> {
+    stat(pid).map(|stat| stat.parent).filter(|&parent| parent != 0)
 }
 
 /// When a process began, in ticks since boot; `None` once it has ended, reaped or not.

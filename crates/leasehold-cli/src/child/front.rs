@@ -23,8 +23,8 @@ use rustix::process::{Signal, getpgid, getpid, kill_process};
 use super::family::{Family, NoneLeft};
 use super::guardian::ended;
 use super::signals::{self, PASSED_ON};
-use super::wire::{self, Ended, Message};
-use crate::exit;
+use super::wire::{self, Message};
+use crate::exit::{self, Ended};
 use crate::plan::RunPlan;
 use crate::status::say;
 
@@ -59,8 +59,8 @@ pub(crate) fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }
 
-/// Starts the runner with the arguments that the user typed, and stands in for it until it ends; returns its exit code.
-pub(crate) fn as_front(typed: &[OsString], plan: &RunPlan) -> io::Result<u8> {
+/// Starts the runner with the arguments that the user typed, and stands in for it until it ends.
+pub(crate) fn as_front(typed: &[OsString], plan: &RunPlan) -> io::Result<Ended> {
     let (here, there) = wire::pair()?;
     let stdin = io::stdin().as_fd().try_clone_to_owned()?;
     // Over a file in memory, so that an address with a password does not stand in a second process's arguments.
@@ -79,7 +79,12 @@ pub(crate) fn as_front(typed: &[OsString], plan: &RunPlan) -> io::Result<u8> {
     let (arrivals, users_mask) = Arrivals::hold_back()?;
     let mut command = Command::new(super::SELF);
     command.arg0(super::RUNNER).arg(group.to_string()).arg(signals::bits(&users_mask).to_string());
-    let runner = command.stdin(Stdio::from(there)).process_group(0).spawn()?.id();
+    let runner = command
+        .stdin(Stdio::from(there))
+        .process_group(0)
+        .spawn()
+        .map_err(|error| io::Error::other(super::cannot_start(&error)))?
+        .id();
     let runner = i32::try_from(runner).map_err(io::Error::other)?;
     drop(command);
     let nowhere = File::options().read(true).write(true).open("/dev/null")?;
@@ -187,10 +192,11 @@ fn reaped(family: &Family, runner: i32) -> Option<Ended> {
 }
 
 /// The runner has ended: by itself, or killed, and then the guardian is stopping the command. It is our child now.
-fn after(family: &Family, runner: Ended, plan: &RunPlan) -> u8 {
+fn after(family: &Family, runner: Ended, plan: &RunPlan) -> Ended {
     let number = match runner {
-        Ended::Code(code) => return code,
-        Ended::Signal(number) => number,
+        Ended::Signal(number) if !signals::is_interrupt(number) => number,
+        // The runner handles interrupts: it dies of one only before or after its work.
+        ended => return ended,
     };
     say(&format!(
         "the process that held the lock {} was ended by signal {number}; stopping the command",
@@ -199,13 +205,13 @@ fn after(family: &Family, runner: Ended, plan: &RunPlan) -> u8 {
     let patience = clock::now().plus(plan.leash.kill_after).plus(plan.leash.margin).plus(plan.leash.linger);
     while plan.leash.on_lost == crate::plan::OnLost::Ignore || clock::now() < patience {
         match family.reap() {
-            Err(NoneLeft) => return exit::LOST,
+            Err(NoneLeft) => return exit::LOST.into(),
             Ok(Some(_)) => {}
             Ok(None) => pollster::block_on(clock::sleep(crate::plan::Leash::KILL_AGAIN)),
         }
     }
     family.destroy(None);
-    exit::LOST
+    exit::LOST.into()
 }
 
 /// Takes up the work of a runner behind a front: what the user typed, and the surroundings.

@@ -13,7 +13,8 @@ use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_op
 
 use super::family::Family;
 use super::guardian::{Orders, ended};
-use super::wire::{self, Ended, Errand, Line, Message};
+use super::wire::{self, Errand, Line, Message};
+use crate::exit::Ended;
 
 /// A command that runs under a guardian.
 #[derive(Debug)]
@@ -44,12 +45,7 @@ impl Guarded {
         }
         let mut command = Command::new(super::SELF);
         command.arg0(super::GUARDIAN).args(orders.arguments());
-        for (name, value) in environment {
-            match value {
-                Some(value) => command.env(name, value),
-                None => command.env_remove(name),
-            };
-        }
+        super::set_variables(environment, &mut command);
         command.stdin(Stdio::from(there)).process_group(0);
         // This copy is the one descriptor of ours that a child keeps.
         let inherited = lifeline.map(rustix::io::dup).transpose()?;
@@ -100,7 +96,7 @@ pub(crate) fn not_started(errno: i32) -> String {
     if errno == rustix::io::Errno::TIME.raw_os_error() {
         super::start::TOO_LATE.into()
     } else {
-        format!("cannot start a process: {}", io::Error::from_raw_os_error(errno))
+        super::cannot_start(&io::Error::from_raw_os_error(errno))
     }
 }
 
@@ -120,7 +116,7 @@ pub(crate) fn open_descriptor(number: i32) -> io::Result<File> {
 
 /// Whether this process was started with that descriptor open: what it opens itself is closed when a program is executed, and what
 /// has come through an execution cannot be marked so.
-fn is_inherited(number: i32) -> bool {
+pub(super) fn is_inherited(number: i32) -> bool {
     const CLOSED_ON_EXEC: u32 = 0o2_000_000;
     let about = std::fs::read_to_string(format!("/proc/self/fdinfo/{number}")).unwrap_or_default();
     let flags =

@@ -27,15 +27,19 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 
-use super::family::{Family, NoneLeft};
-use super::signals::asks_to_end;
+use super::family::{self, Family, NoneLeft};
+use super::signals::{asks_to_end, waits_here};
 use super::start::{self, Starting};
 use super::watch::{Act, Watch};
-use super::wire::{self, Ended, Errand, Heard, Message, Report};
+use super::wire::{self, Errand, Heard, Message, Report};
+use crate::exit::Ended;
 use crate::plan::{Leash, OnLost};
 
 /// The variable that names the descriptor which becomes readable when the lock is lost.
 const LOST_FD: &str = "LEASEHOLD_LOST_FD";
+
+/// How many of the processes that a command left running are reported by name.
+const NAMED_LEFTOVERS: usize = 5;
 
 /// What the guardian is told on its command line. Nothing of it is secret.
 #[derive(Debug, PartialEq)]
@@ -45,11 +49,13 @@ pub(crate) struct Orders {
     pub(crate) deadline: clock::Instant,
     /// The process group that the command joins; `None`: one of its own.
     pub(crate) group: Option<i32>,
+    /// Whether processes may outlive a command that exits by itself.
+    pub(crate) leaves_running: bool,
     /// The program and its arguments.
     pub(crate) command: Vec<OsString>,
 }
 
-const NUMBERS: usize = 6;
+const NUMBERS: usize = 7;
 
 impl Orders {
     /// As arguments of the guardian.
@@ -66,6 +72,7 @@ impl Orders {
             self.leash.linger.as_nanos().to_string(),
             wire::nanos(self.deadline).to_string(),
             self.group.unwrap_or(0).to_string(),
+            u8::from(self.leaves_running).to_string(),
         ];
         numbers.into_iter().map(OsString::from).chain(self.command.iter().cloned()).collect()
     }
@@ -81,7 +88,13 @@ impl Orders {
         let span = |at: usize| number(at).map(Duration::from_nanos);
         let leash = Leash { on_lost, kill_after: span(1)?, margin: span(2)?, linger: span(3)? };
         let group = i32::try_from(number(5)?).ok().filter(|&group| group != 0);
-        let orders = Self { leash, deadline: wire::instant(number(4)?), group, command: command.to_vec() };
+        let orders = Self {
+            leash,
+            deadline: wire::instant(number(4)?),
+            group,
+            leaves_running: number(6)? == 1,
+            command: command.to_vec(),
+        };
         (!orders.command.is_empty()).then_some(orders)
     }
 }
@@ -146,6 +159,7 @@ struct Guardian {
     /// The process group that the command shares with others; `None`: it has its own.
     shared_group: Option<i32>,
     ended: Option<Ended>,
+    leaves_running: bool,
     /// How many processes the command left behind, once they were counted.
     leftovers: Option<u32>,
     /// What is to be run beside the command, one at a time.
@@ -165,6 +179,10 @@ impl Guardian {
         let family = Family::found();
         let mut users_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
         users_mask.remove(nix::sys::signal::SIGTTOU);
+        if let Some(group) = orders.group.filter(|_| orders.leaves_running) {
+            // The command may exit on a ^C before the front has passed that on. In its group the signal is pending here by then.
+            rustix::process::setpgid(None, Pid::from_raw(group))?;
+        }
         let mut died = SigSet::empty();
         died.add(nix::sys::signal::SIGCHLD);
         let child_died = SignalFd::with_flags(&died, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
@@ -191,6 +209,7 @@ impl Guardian {
             has_begun: true,
             shared_group: orders.group,
             ended: None,
+            leaves_running: orders.leaves_running,
             leftovers: None,
             errands: VecDeque::new(),
             errand: None,
@@ -202,7 +221,7 @@ impl Guardian {
         loop {
             // Everything that was said comes before the look at the clock: after a pause the news may be good.
             self.listen();
-            if self.reap() {
+            if self.reap() || self.may_leave() {
                 self.report();
                 return Ok(());
             }
@@ -213,11 +232,33 @@ impl Guardian {
         }
     }
 
+    /// Whether the rest of the family is left running. The children of a command that was signalled are unfinished work, not services.
+    fn may_leave(&self) -> bool {
+        if !self.leaves_running || self.watch.is_stopping() || !matches!(self.ended, Some(Ended::Code(_))) {
+            return false;
+        }
+        if nix::sys::signal::Signal::iterator().any(|signal| asks_to_end(signal as i32) && waits_here(signal))
+        {
+            return false;
+        }
+        if let Some(errand) = self.errand.and_then(Pid::from_raw) {
+            let _ = kill_process_group(errand, Signal::KILL);
+        }
+        self.errand.is_none()
+    }
+
     fn listen(&mut self) {
         while !self.runner_is_gone {
             match wire::hear(&self.control) {
                 Heard::Message(Message::Deadline(at)) => self.watch.renewed(at),
                 Heard::Message(Message::Stop) => self.stop(),
+                Heard::Message(Message::TimeUp) => {
+                    // The command may have ended in time without having been reaped yet.
+                    self.reap();
+                    if let Some(act) = self.watch.time_up(clock::now()) {
+                        self.act(act);
+                    }
+                }
                 Heard::Message(Message::Signal(number, from_terminal)) => self.pass_on(number, from_terminal),
                 Heard::Message(_) => {}
                 Heard::Errand(errand) => {
@@ -262,9 +303,12 @@ impl Guardian {
     fn act(&mut self, act: Act) {
         if self.watch.cut_short() {
             self.say_lost();
-        } else if self.leftovers.is_none() {
-            let left = self.family.members_but(self.errand).len();
-            self.leftovers = Some(u32::try_from(left).unwrap_or(u32::MAX));
+        } else if self.leftovers.is_none() && !self.watch.timed_out() {
+            let left = self.family.members_but(self.errand);
+            for &pid in left.iter().take(NAMED_LEFTOVERS) {
+                wire::tell(&self.control, Message::Leftover(pid, family::name(pid)));
+            }
+            self.leftovers = Some(u32::try_from(left.len()).unwrap_or(u32::MAX));
         }
         let signal = match act {
             Act::Signal(number) => Signal::from_named_raw(number).unwrap_or(Signal::TERM),
@@ -279,10 +323,11 @@ impl Guardian {
         }
     }
 
-    fn pass_on(&self, number: i32, from_terminal: bool) {
+    fn pass_on(&mut self, number: i32, from_terminal: bool) {
         let Some(signal) = Signal::from_named_raw(number) else { return };
         self.send(signal, from_terminal);
         if asks_to_end(number) {
+            self.leaves_running = false;
             // A stopped command acts on it only when it continues.
             self.send(Signal::CONT, from_terminal);
         }
@@ -325,6 +370,7 @@ impl Guardian {
             ended: self.ended.unwrap_or(Ended::Signal(9)),
             has_begun: self.has_begun,
             cut_short: self.watch.cut_short(),
+            timed_out: self.watch.timed_out(),
             leftovers: self.leftovers.unwrap_or(0),
             reaped_at: clock::now(),
         };
@@ -401,10 +447,16 @@ mod tests {
                 linger: Duration::ZERO,
             };
             let command = ["sh", "-c", "", "--", "\u{e9}"].map(OsString::from).to_vec();
-            let orders = Orders { leash, deadline: wire::instant(123_456), group, command };
+            let orders = Orders {
+                leash,
+                deadline: wire::instant(123_456),
+                group,
+                leaves_running: group.is_some(),
+                command,
+            };
             assert_eq!(Orders::parse(&orders.arguments()), Some(orders));
         }
         assert_eq!(Orders::parse(&[]), None);
-        assert_eq!(Orders::parse(&["kill", "1", "1", "1", "1", "0"].map(OsString::from)), None);
+        assert_eq!(Orders::parse(&["kill", "1", "1", "1", "1", "0", "0"].map(OsString::from)), None);
     }
 }

@@ -7,9 +7,11 @@ use std::str::FromStr;
 use std::task::{Context, Poll};
 
 use nix::sys::signal::{SIGCONT, SIGTSTP, SigSet};
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::wire::{Line, Message};
+use crate::exit::Ended;
 
 /// The signals that are passed on. The others end this process, and the guardian then stops the command.
 pub(crate) const PASSED_ON: [nix::sys::signal::Signal; 8] = {
@@ -21,6 +23,25 @@ pub(crate) const PASSED_ON: [nix::sys::signal::Signal; 8] = {
 pub(crate) fn asks_to_end(number: i32) -> bool {
     use nix::sys::signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
     [SIGHUP, SIGINT, SIGQUIT, SIGTERM].iter().any(|&signal| signal as i32 == number)
+}
+
+/// Whether it is the signal of ^C or ^\.
+pub(super) fn is_interrupt(number: u8) -> bool {
+    use nix::sys::signal::{SIGINT, SIGQUIT};
+    [SIGINT as i32, SIGQUIT as i32].contains(&number.into())
+}
+
+/// Ends this process by INT or QUIT if that is how it is to end. A shell leaves a script or loop after ^C only if its child died of the signal.
+pub(crate) fn die_if_interrupted(ended: Ended) {
+    // The kernel does not let process 1 die of its own signal.
+    if let Ended::Signal(number) = ended
+        && is_interrupt(number)
+        && std::process::id() != 1
+    {
+        // A core dump of this process would overwrite the command's, and contain the store's password.
+        let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
+        let _ = signal_hook::low_level::emulate_default_handler(number.into());
+    }
 }
 
 /// Stops the job that this process belongs to, as ^Z does, until somebody continues it. By the default action of the signal,

@@ -25,7 +25,7 @@ use crate::plan::OnLost;
 use crate::status::say;
 
 /// Why a command was not started after a pause.
-pub(crate) const TOO_LATE: &str = "the lock could not be trusted any more when the command was to be started";
+pub(crate) const TOO_LATE: &str = "the lease ran out before the command could start";
 
 /// The arguments for a guardian to start `command` with, if it is not later than `latest`, and with these signals blocked. The
 /// guardian itself has all blocked when it does: it never takes those that came to it, and one of them would end it.
@@ -120,8 +120,13 @@ fn become_command(arguments: &[OsString], line: &OwnedFd) -> u8 {
         return exit::FAILURE;
     }
     wire::tell(line, Message::Started(std::process::id()));
-    let error = Command::new(program).args(rest).exec();
-    let (code, why) = explain(program, &error);
+    exec(Command::new(program).args(rest))
+}
+
+/// Replaces this process by the command. If that fails, prints why and returns the exit code.
+pub(crate) fn exec(command: &mut Command) -> u8 {
+    let error = command.exec();
+    let (code, why) = explain(command.get_program(), &error);
     say(&why);
     code
 }
@@ -168,7 +173,7 @@ fn explain(program: &OsStr, error: &io::Error) -> (u8, String) {
     match error.kind() {
         io::ErrorKind::NotFound => (exit::NOT_FOUND, format!("{program}: command not found")),
         io::ErrorKind::PermissionDenied => {
-            (exit::CANNOT_RUN, format!("{program}: not an executable file, or no right to run it"))
+            (exit::CANNOT_RUN, format!("{program}: not executable, or permission denied"))
         }
         _ => (exit::CANNOT_RUN, format!("{program}: cannot be run: {error}")),
     }

@@ -32,17 +32,37 @@ pub(crate) struct Watch {
     deadline: Instant,
     phase: Phase,
     cut_short: bool,
+    timed_out: bool,
 }
 
 impl Watch {
     /// A command that was just started under a lock to be trusted until `deadline`.
     pub(crate) fn new(leash: Leash, deadline: Instant) -> Self {
-        Self { leash, deadline, phase: Phase::Running, cut_short: false }
+        Self { leash, deadline, phase: Phase::Running, cut_short: false, timed_out: false }
     }
 
     /// Whether the command was stopped before it ended by itself.
     pub(crate) fn cut_short(&self) -> bool {
         self.cut_short
+    }
+
+    /// Whether the command was stopped at its maximum run time.
+    pub(crate) fn timed_out(&self) -> bool {
+        self.timed_out
+    }
+
+    /// The maximum run time is over.
+    pub(crate) fn time_up(&mut self, now: Instant) -> Option<Act> {
+        (self.phase == Phase::Running).then(|| {
+            self.timed_out = true;
+            self.terminate(now)
+        })
+    }
+
+    /// Begins to stop the family while the lock is still held.
+    fn terminate(&mut self, now: Instant) -> Act {
+        self.phase = Phase::Stopping { kill_at: now.plus(self.leash.kill_after).min(self.kill_moment()) };
+        Act::Signal(OnLost::TERM)
     }
 
     /// Whether the family was asked to stop or is being killed.
@@ -57,7 +77,7 @@ impl Watch {
 
     /// The lock, or the runner who keeps it, is lost.
     pub(crate) fn stop(&mut self, now: Instant) -> Option<Act> {
-        if self.is_stopping() {
+        if self.is_stopping() && self.leash.on_lost != OnLost::Kill {
             return None;
         }
         let running = self.phase == Phase::Running;
@@ -85,11 +105,7 @@ impl Watch {
     pub(crate) fn due(&mut self, now: Instant) -> Option<Act> {
         match self.phase {
             Phase::Running | Phase::Lingering { .. } if now >= self.stop_moment() => self.stop(now),
-            Phase::Lingering { until } if now >= until => {
-                let kill_at = now.plus(self.leash.kill_after).min(self.kill_moment());
-                self.phase = Phase::Stopping { kill_at };
-                Some(Act::Signal(OnLost::TERM))
-            }
+            Phase::Lingering { until } if now >= until => Some(self.terminate(now)),
             Phase::Stopping { kill_at } if now >= kill_at => {
                 self.phase = Phase::Killing;
                 Some(Act::Kill)
@@ -180,6 +196,17 @@ mod tests {
         assert_eq!(watch.stop(at(101)), None);
         watch.renewed(at(200));
         assert_eq!(watch.due(at(105)), Some(Act::Kill));
+    }
+
+    #[test]
+    fn the_time_limit_stops_only_a_running_command_and_a_loss_still_kills_at_once() {
+        let mut watch = watch(OnLost::Kill);
+        assert_eq!((watch.time_up(at(100)), watch.next(at(100))), (Some(Act::Signal(15)), at(105)));
+        assert!(watch.timed_out() && !watch.cut_short());
+        assert_eq!(watch.stop(at(101)), Some(Act::Kill));
+        let mut watch = self::watch(TERM);
+        watch.command_ended(at(99));
+        assert_eq!((watch.time_up(at(100)), watch.timed_out()), (None, false));
     }
 
     #[test]

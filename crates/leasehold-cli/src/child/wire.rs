@@ -20,14 +20,7 @@ use rustix::net::{
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 
-/// How the command ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
-    /// With this exit code.
-    Code(u8),
-    /// By this signal.
-    Signal(u8),
-}
+use crate::exit::Ended;
 
 /// What the guardian found once the whole family was gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +31,8 @@ pub(crate) struct Report {
     pub(crate) has_begun: bool,
     /// Whether the guardian stopped it before it ended by itself.
     pub(crate) cut_short: bool,
+    /// Whether the guardian stopped it at its maximum run time.
+    pub(crate) timed_out: bool,
     /// How many processes the command left behind that had to be stopped.
     pub(crate) leftovers: u32,
     /// When the last one was reaped.
@@ -51,6 +46,10 @@ pub(crate) enum Message {
     Deadline(Instant),
     /// Runner to guardian: the lock is lost, stop the command now.
     Stop,
+    /// Runner to guardian: the maximum run time is over.
+    TimeUp,
+    /// Guardian to runner: the command left this process running, which is being stopped. Its name is padded with zero bytes.
+    Leftover(i32, [u8; 16]),
     /// To guardian or runner: pass this signal on; whether the terminal sent it, and so to the command as well.
     Signal(i32, bool),
     /// Guardian to runner: the command runs, with this pid. To the guardian: this process becomes the command
@@ -109,6 +108,17 @@ impl Message {
             Self::Signal(number, terminal) => {
                 [3, u64::from(number.unsigned_abs()), u64::from(terminal), 0, 0]
             }
+            Self::TimeUp => [8, 0, 0, 0, 0],
+            Self::Leftover(pid, name) => {
+                let (halves, _) = name.as_chunks();
+                [
+                    9,
+                    pid.unsigned_abs().into(),
+                    u64::from_le_bytes(halves[0]),
+                    u64::from_le_bytes(halves[1]),
+                    0,
+                ]
+            }
             Self::Started(pid) => [4, u64::from(pid), 0, 0, 0],
             Self::Failed(errno) => [5, u64::from(errno.unsigned_abs()), 0, 0, 0],
             Self::Done(report) => {
@@ -116,7 +126,9 @@ impl Message {
                     Ended::Code(code) => u64::from(code),
                     Ended::Signal(number) => 256 + u64::from(number),
                 };
-                let flags = u64::from(report.cut_short) | u64::from(!report.has_begun) << 1;
+                let flags = u64::from(report.cut_short)
+                    | u64::from(!report.has_begun) << 1
+                    | u64::from(report.timed_out) << 2;
                 [6, ended, flags, u64::from(report.leftovers), nanos(report.reaped_at)]
             }
         };
@@ -146,9 +158,12 @@ impl Message {
                 ended: u8::try_from(a).map_or(Ended::Signal(u8::try_from(a & 0xff).ok()?), Ended::Code),
                 has_begun: b & 2 == 0,
                 cut_short: b & 1 != 0,
+                timed_out: b & 4 != 0,
                 leftovers: u32::try_from(c).ok()?,
                 reaped_at: instant(d),
             }),
+            8 => Self::TimeUp,
+            9 => Self::Leftover(i32::try_from(a).ok()?, bytes[16..32].try_into().ok()?),
             _ => return None,
         })
     }
@@ -284,7 +299,7 @@ mod tests {
         let at = instant(1_234_567_890_123);
         let report = |ended, has_begun: bool| {
             let cut_short = !has_begun;
-            Report { ended, has_begun, cut_short, leftovers: 7, reaped_at: at }
+            Report { ended, has_begun, cut_short, timed_out: has_begun, leftovers: 7, reaped_at: at }
         };
         for message in [
             Message::Deadline(at),
@@ -292,6 +307,8 @@ mod tests {
             Message::Signal(15, true),
             Message::Started(4_000_000),
             Message::Failed(2),
+            Message::TimeUp,
+            Message::Leftover(77, *b"fifteen letters\0"),
             Message::Done(report(Ended::Code(255), true)),
             Message::Done(report(Ended::Signal(9), false)),
         ] {

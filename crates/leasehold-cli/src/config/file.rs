@@ -41,7 +41,7 @@ impl Sources {
         let named = match (flag, std::env::var_os(VARIABLE)) {
             (Some(path), _) => Some(path.to_owned()),
             (None, Some(path)) if path.is_empty() => {
-                return Err(format!("{VARIABLE} is empty: unset it to use the files of user and system"));
+                return Err(format!("{VARIABLE} is empty: set it or unset it"));
             }
             (None, path) => path.map(PathBuf::from),
         };
@@ -66,8 +66,7 @@ pub(super) fn read(path: &Path, is_named: bool) -> Result<Vec<Found>, String> {
     let shown = escaped(&path.to_string_lossy());
     if !can_be_read_again(path) {
         return Err(format!(
-            "{shown}: not a regular file: a run on a terminal reads its configuration in two processes, and the second \
-             would find a pipe empty"
+            "{shown}: not a regular file; the configuration is read twice, so it cannot be a pipe"
         ));
     }
     let text = match fs::read_to_string(path) {
@@ -136,9 +135,8 @@ impl File<'_> {
         let at = key.span();
         let Some(setting) = SETTINGS.iter().find(|setting| setting.key == name) else {
             let known: Vec<&str> = SETTINGS.iter().map(|setting| setting.key).collect();
-            return Err(
-                self.wrong(&at, &format!("there is no setting {name}; known are {}", known.join(", ")))
-            );
+            return Err(self
+                .wrong(&at, &format!("there is no setting {name}; the settings are {}", known.join(", "))));
         };
         let values = values(setting, value.get_ref()).ok_or_else(|| {
             let what = a(value.get_ref());
@@ -174,7 +172,7 @@ fn values(setting: &Setting, value: &DeValue<'_>) -> Option<Vec<String>> {
 /// What it is instead, for people.
 fn a(value: &DeValue<'_>) -> String {
     match value {
-        DeValue::Table(_) => "a table that does not fit here".to_owned(),
+        DeValue::Table(_) => "an unexpected table".to_owned(),
         DeValue::Array(_) | DeValue::Integer(_) => format!("an {}", value.type_str()),
         _ => format!("a {}", value.type_str()),
     }

@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 use super::{Kind, Origin, SETTINGS, STORE, Setting, Settings, Sources};
 use crate::view::{self, DIM, escaped, styled};
 
-/// Every setting. `store` is the one in use: nothing else of this can be typed here.
-pub(crate) fn show(settings: &Settings, store: Option<&str>, json: bool) -> Result<String> {
-    let rows = SETTINGS.iter().map(|setting| row(settings, setting, store)).collect::<Result<Vec<_>>>()?;
+/// Every setting.
+pub(crate) fn show(settings: &Settings, json: bool) -> Result<String> {
+    let rows = SETTINGS.iter().map(|setting| row(settings, setting)).collect::<Result<Vec<_>>>()?;
     if json {
         return Ok(view::json_lines(rows.into_iter().map(object)));
     }
@@ -28,16 +28,16 @@ pub(crate) fn show(settings: &Settings, store: Option<&str>, json: bool) -> Resu
 
 type Row = (&'static Setting, Vec<String>, Origin);
 
-fn row(settings: &Settings, setting: &'static Setting, store: Option<&str>) -> Result<Row> {
+fn row(settings: &Settings, setting: &'static Setting) -> Result<Row> {
     let built_in = || Some(setting.built_in.to_owned()).filter(|text| !text.is_empty()).into_iter().collect();
-    let (mut values, mut origin) = match settings.get(setting) {
+    let (mut values, origin) = match settings
+        .get(setting)
+        .or(settings.typed.iter().find(|typed| typed.setting.key == setting.key))
+    {
         Some(found) => (found.values.clone(), found.origin.clone()),
         None => (built_in(), Origin::BuiltIn),
     };
     if setting.key == STORE.key {
-        if let (Some(typed), Origin::BuiltIn) = (store, &origin) {
-            (values, origin) = (vec![typed.to_owned()], Origin::CommandLine);
-        }
         // Without a password.
         values = vec![Connector::new(values.concat()).location()?.to_string()];
     }

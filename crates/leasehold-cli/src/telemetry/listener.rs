@@ -32,8 +32,10 @@ pub(super) fn attend(listener: Option<TcpListener>, handle: PrometheusHandle) ->
     if let Some(listener) = &listener {
         listener.set_nonblocking(true)?;
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    // The runtime is built after its thread has started: dropping one here, in async code, would panic.
+    let (give, take) = std::sync::mpsc::channel::<tokio::runtime::Runtime>();
     let attending = move || {
+        let Ok(runtime) = take.recv() else { return };
         runtime.block_on(async {
             if let Some(listener) = listener.and_then(|it| tokio::net::TcpListener::from_std(it).ok()) {
                 tokio::spawn(serve(listener, handle.clone()));
@@ -45,6 +47,7 @@ pub(super) fn attend(listener: Option<TcpListener>, handle: PrometheusHandle) ->
         });
     };
     std::thread::Builder::new().name("leasehold-metrics".into()).spawn(attending)?;
+    let _ = give.send(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
     Ok(())
 }
 

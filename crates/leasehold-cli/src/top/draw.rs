@@ -179,7 +179,7 @@ const HELP: [&str; 16] = [
     "h  by the time held           w  by how many wait, the most first",
     "s  by the next of these       r  the other way round",
     "/  shows what has a text in its name, holder or label; Esc shows all",
-    "p  stands still, and goes on  ^Z stops top until fg",
+    "p  pauses and resumes         ^Z stops top until fg",
     "q  quits                      ^C quits with exit code 130",
     "",
     "LEFT       until the lease ends, unless it is renewed",
@@ -270,7 +270,8 @@ fn list(buffer: &mut Buffer, parts: &Parts, top: &Top, ink: Ink, now: Now) {
         line(buffer, area, &[Span::styled(column.heading(), STRONG)]);
     }
     if top.rows.is_empty() {
-        let why = if top.filter.is_empty() { "no locks are held" } else { "nothing passes the filter" };
+        let why =
+            if top.filter.is_empty() { "no Leasehold locks found" } else { "nothing matches the filter" };
         line(buffer, Rect { height: parts.rows.height.min(1), ..parts.rows }, &[Span::styled(why, FAINT)]);
     }
     let shown = top.rows.iter().enumerate().skip(top.offset);

@@ -11,6 +11,7 @@ use ratatui::text::Span;
 
 use super::draw::{FAINT, Ink, STRONG, age, bar, hue, line, short};
 use super::state::{Open, Top};
+use crate::about::{About, user_metadata};
 use crate::looks::Event;
 use crate::telling;
 use crate::view;
@@ -60,14 +61,17 @@ fn about(top: &Top, view: &LockView, width: u16, ink: Ink, now: Now) -> Vec<Span
         let record = holder.record.clone().unwrap_or_default();
         lines.push(fact("holder", view::who(holder), ink.colour(Color::Yellow)));
         if record.owner.is_some() {
-            lines.push(plain("process", view::process(&record)));
+            lines.push(plain("process", view::holding_process(&record)));
         }
-        lines.extend(record.label.map(|label| plain("label", view::escaped(&label))));
+        let About { user, command, .. } = About::of(&record);
+        lines.extend(user.map(|user| plain("user", view::escaped(&user))));
+        lines.extend(command.map(|command| plain("command", view::escaped(&command))));
+        lines.extend(record.label.as_ref().map(|label| plain("label", view::escaped(label))));
         lines.extend(holder.token.map(|token| plain("token", token.to_string())));
         lines.extend(age(holder.since_unix_micros, now).map(|span| plain("held for", short(span))));
         let seen = top.looks.get(&view.name);
         let left = seen.and_then(|seen| seen.left(now.boot));
-        let endless = if top.knows_waiters { "it does not end by itself" } else { "unknown" };
+        let endless = if top.knows_waiters { "no expiry" } else { "unknown" };
         let mut spans =
             plain("left", left.map_or_else(|| endless.into(), |left| format!("{:<7}  ", short(left))));
         if let Some((seen, left)) = seen.zip(left) {
@@ -79,7 +83,7 @@ fn about(top: &Top, view: &LockView, width: u16, ink: Ink, now: Now) -> Vec<Span
         }
         lines.push(spans);
         lines.extend(holder.id.map(|id| plain("claim", id.to_string())));
-        for (key, value) in &record.metadata {
+        for (key, value) in user_metadata(&record) {
             lines.push(plain("meta", format!("{}={}", view::escaped(key), view::escaped(value))));
         }
     } else {

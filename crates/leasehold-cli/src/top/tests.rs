@@ -205,7 +205,7 @@ fn trouble_a_pause_and_a_filter_are_seen() {
     assert!(kept[1].ends_with("by name  filter b"), "{}", kept[1]);
     assert_eq!(kept[23], "could not connect");
     types(&mut top, "/x");
-    assert_eq!(lines(&mut top, 80, 24)[3], "nothing passes the filter");
+    assert_eq!(lines(&mut top, 80, 24)[3], "nothing matches the filter");
 }
 
 #[test]

@@ -41,7 +41,7 @@ fn nobody_is_asked_for_a_free_lock() {
         let free = ask(&place, "why", &["-w", "1m"]);
         assert_eq!(
             (free.status.code(), text(&free.stdout)),
-            (Some(0), "x is free: there is nobody to ask\n")
+            (Some(0), &*format!("x is free in {}: there is nobody to ask\n", place.url()))
         );
         let free: Value = serde_json::from_slice(&ask(&place, "why", &["--json"]).stdout).unwrap();
         assert_eq!((&free["asked"], &free["holder"]), (&false.into(), &Value::Null));
@@ -49,7 +49,7 @@ fn nobody_is_asked_for_a_free_lock() {
             &["ask", "x"][..],
             &["ask", "x", "--why", ""],
             &["ask", "", "--why", "y"],
-            &["ask", "x", "--why", "y", "-w", "10"],
+            &["ask", "x", "--why", "y", "-w", "10M"],
             &["ask", "x", "--why", &"y".repeat(5000)],
             &["run", "--on-ask", "what", "x", "--", "true"],
             &["run", "--on-ask", "exec:", "x", "--", "true"],
@@ -73,11 +73,8 @@ fn a_holder_that_refuses_is_told_each_time_once_and_keeps_its_lock() {
         for why in ["hotfix\x1b", "again", "again"] {
             let refused = ask(&place, why, &["-w", "400ms"]);
             assert_eq!(refused.status.code(), Some(124), "{refused:?}");
-            assert!(
-                text(&refused.stderr)
-                    .contains(&format!("with token {} is asked to give x up", running.first))
-            );
-            assert!(text(&refused.stdout).contains("still has x"), "{refused:?}");
+            assert!(text(&refused.stderr).contains(&format!(":{} to release x; waiting", running.pid())));
+            assert!(text(&refused.stdout).contains("still holds x"), "{refused:?}");
             whys.push(why.replace('\x1b', "\\u{1b}"));
             eventually("it is told", || asked(&place).len() >= whys.len());
             assert_eq!(asked(&place), whys);
@@ -114,7 +111,7 @@ fn a_signal_reaches_the_command_and_whoever_asked_hears_that_it_gave_up() {
         let running = place.start(&["--on-ask", "USR1", "--ttl", "3s"], script);
         let gave_up = ask(&place, "hotfix", &["-w", "25s"]);
         assert_eq!(gave_up.status.code(), Some(0), "{gave_up:?}");
-        assert!(text(&gave_up.stdout).contains("no longer has x"), "{gave_up:?}");
+        assert!(text(&gave_up.stdout).contains("no longer holds x"), "{gave_up:?}");
         let (code, out, errors) = running.end();
         assert_eq!((code, out.trim()), (Some(7), "asked"), "{errors}");
         assert!(errors.contains("asks for the lock x: hotfix"), "{errors}");

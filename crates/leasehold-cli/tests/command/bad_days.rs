@@ -244,7 +244,7 @@ fn a_lock_found_lost_at_the_release_is_123() {
     running.signal(Signal::CONT);
     let (code, out, err) = running.end();
     assert_eq!(code, Some(123), "{err}");
-    assert!(err.contains("was no longer held when it was to be released"), "{err}");
+    assert!(err.contains("was no longer held at release"), "{err}");
     assert!(out.contains(r#""answer":"not-held""#), "{out}");
 }
 
@@ -260,7 +260,10 @@ fn what_the_command_leaves_behind_is_stopped_before_the_release() {
         let mut next = successor(&place, [other, other]);
         let (code, _, err) = running.end();
         assert_eq!(code, Some(6), "{name}: {err}");
-        assert!(err.contains("left") && err.contains("running; stopped before the release"), "{name}: {err}");
+        assert!(
+            err.contains("stopped \"") && err.contains("), left running by the command"),
+            "{name}: {err}"
+        );
         assert_eq!(next.wait().unwrap().code(), Some(0), "{name}");
     }
 }

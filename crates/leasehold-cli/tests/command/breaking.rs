@@ -249,7 +249,7 @@ fn a_break_without_a_token_or_a_reason_is_refused() {
         &["break", "x", "--reason", "why"],
         &["break", "x", "--expect-token", "1", "--reason", " \t"],
         &["break", "x", "--expect-token", "-1", "--reason", "why"],
-        &["break", "x", "--expect-token", "1", "--reason", "why", "--delay", "15"],
+        &["break", "x", "--expect-token", "1", "--reason", "why", "--delay", "15M"],
         &["break", "", "--expect-token", "1", "--reason", "why"],
         &["break", "leasehold:note:5:break:x", "--expect-token", "1", "--reason", "why"],
     ] {

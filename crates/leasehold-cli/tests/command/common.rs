@@ -4,6 +4,7 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 
@@ -24,6 +25,10 @@ pub(crate) struct Place {
 impl Place {
     pub(crate) fn new() -> Self {
         Self { folder: TempDir::new().unwrap(), store: None }
+    }
+
+    pub(crate) fn over(url: String) -> Self {
+        Self { store: Some(url), ..Self::new() }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -47,6 +52,27 @@ impl Place {
     /// Runs it to the end.
     pub(crate) fn run<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Output {
         self.leasehold(arguments).output().unwrap()
+    }
+
+    /// A bash script in this place, with `leasehold` as `$L`. It is killed after a minute.
+    pub(crate) fn shell(&self, script: &str) -> Command {
+        let mut command = own_session();
+        command.args(["timeout", "-sKILL", "60", "bash", "-c", script]).current_dir(self.folder.path());
+        command.env("L", LEASEHOLD).env("LEASEHOLD_STORE", self.url()).env("LEASEHOLD_CONFIG", "/dev/null");
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    /// Runs a script, checks its exit code and standard output, and returns its standard error.
+    #[track_caller]
+    pub(crate) fn expect(&self, script: &str, code: i32, printed: &str) -> String {
+        let output = self.shell(script).output().unwrap();
+        assert_eq!(
+            (output.status.code(), text(&output.stdout)),
+            (Some(code), printed),
+            "{script}: {output:?}"
+        );
+        text(&output.stderr).to_owned()
     }
 
     /// Starts `leasehold run FLAGS x -c SCRIPT`; the script must print a line when it is ready.
@@ -164,6 +190,11 @@ impl Running {
         let output = self.child.wait_with_output().unwrap();
         (output.status.code(), out, String::from_utf8(output.stderr).unwrap())
     }
+}
+
+/// What a shell reports in `$?`.
+pub(crate) fn shell_code(status: std::process::ExitStatus) -> Option<i32> {
+    status.code().or(status.signal().map(|signal| 128 + signal))
 }
 
 pub(crate) fn send(pid: i32, signal: Signal) {

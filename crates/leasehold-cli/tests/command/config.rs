@@ -256,7 +256,7 @@ const WRONG: &[(&str, &str)] = &[
         "\nstore = 'sqlite:jobs.db'",
         ":2: store: the path jobs.db of the lock database begins at the current folder",
     ),
-    ("stroe = 'memory:'", ":1: there is no setting stroe; known are store, run.ttl"),
+    ("stroe = 'memory:'", ":1: there is no setting stroe; the settings are store, run.ttl"),
     ("\n[run]\n\nttl = '10s'\ntl = '10s'", ":5: there is no setting run.tl;"),
     ("run = 3", ":1: run is a section"),
     ("[runs]\nttl = '10s'", ":1: there is no setting runs;"),
@@ -264,16 +264,13 @@ const WRONG: &[(&str, &str)] = &[
     ("[run]\nttl = 30", ":2: run.ttl is an integer; write it as in ttl = \"30s\""),
     ("[run]\nconflict-exit-code = '9'", ":2: run.conflict-exit-code is a string"),
     ("[run]\nlabel = ['a']", ":2: run.label is an array"),
-    ("[run]\nmeta = { 'a=b' = 'c' }", ":2: run.meta is a table that does not fit"),
-    ("[run]\nmeta = { a = 1 }", ":2: run.meta is a table that does not fit"),
-    ("[run]\nttl = '30'", ":2: run.ttl: \"30\" will not do: time unit needed"),
-    ("[run]\nwait = 'never'", ":2: run.wait: \"never\" will not do"),
-    ("[run]\non-lost = \"no\\u001bpe\"", ":2: run.on-lost: \"no\\u{1b}pe\" will not do"),
-    (
-        "[run]\nconflict-exit-code = 0",
-        ":2: run.conflict-exit-code: \"0\" will not do: each run that found its lock held",
-    ),
-    ("[run]\nconflict-exit-code = 256", ":2: run.conflict-exit-code: \"256\" will not do"),
+    ("[run]\nmeta = { 'a=b' = 'c' }", ":2: run.meta is an unexpected table"),
+    ("[run]\nmeta = { a = 1 }", ":2: run.meta is an unexpected table"),
+    ("[run]\nttl = '30M'", ":2: run.ttl: \"30M\" is invalid: M means months"),
+    ("[run]\nwait = 'never'", ":2: run.wait: \"never\" is invalid"),
+    ("[run]\non-lost = \"no\\u001bpe\"", ":2: run.on-lost: \"no\\u{1b}pe\" is invalid"),
+    ("[run]\nconflict-exit-code = 0", ":2: run.conflict-exit-code: \"0\" is invalid: every skipped run"),
+    ("[run]\nconflict-exit-code = 256", ":2: run.conflict-exit-code: \"256\" is invalid"),
     ("store = 'redis://:hunter2@db:port'", ":1: store: "),
     ("store = 'http://:hunter2@db'", ":1: store: "),
     ("store = 'redis://:hunter2@db", ":1: "),
@@ -317,11 +314,14 @@ fn a_file_in_another_encoding_is_refused_with_the_one_it_should_have() {
 fn what_is_wrong_in_the_environment_is_told_by_its_name() {
     let place = Place::new();
     for (variable, says) in [
-        ("LEASEHOLD_TTL=30", "LEASEHOLD_TTL: \"30\" will not do"),
+        ("LEASEHOLD_TTL=30M", "LEASEHOLD_TTL: \"30M\" is invalid"),
         ("LEASEHOLD_TTL=", "LEASEHOLD_TTL is empty"),
-        ("LEASEHOLD_META=a=b\nc", "LEASEHOLD_META: \"c\" will not do: write KEY=VALUE"),
+        ("LEASEHOLD_META=a=b\nc", "LEASEHOLD_META: \"c\" is invalid: write KEY=VALUE"),
         ("LEASEHOLD_ON_LOST=TERMINATE", "LEASEHOLD_ON_LOST: "),
-        ("LEASEHOLD_CONFLICT_EXIT_CODE=+00", "LEASEHOLD_CONFLICT_EXIT_CODE: \"+00\" will not do: each run"),
+        (
+            "LEASEHOLD_CONFLICT_EXIT_CODE=+00",
+            "LEASEHOLD_CONFLICT_EXIT_CODE: \"+00\" is invalid: every skipped run",
+        ),
         ("LEASEHOLD_STORE=redis://:hunter2@db:port", "LEASEHOLD_STORE: "),
         (
             "LEASEHOLD_STORE=sqlite:jobs.db",
@@ -344,7 +344,7 @@ fn what_is_wrong_in_the_environment_is_told_by_its_name() {
     assert!(!place.path("ran").exists() && !place.path("locks.db").exists(), "something was done");
     // What is typed counts; what it replaces is nobody's.
     let mut command = place.leasehold(["run", "--ttl", "9s", "x", "--", "true"]);
-    assert_eq!(command.env("LEASEHOLD_TTL", "30").output().unwrap().status.code(), Some(0));
+    assert_eq!(command.env("LEASEHOLD_TTL", "30M").output().unwrap().status.code(), Some(0));
 }
 
 #[test]

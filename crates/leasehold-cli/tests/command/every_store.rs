@@ -11,10 +11,6 @@ use serde_json::Value;
 
 use crate::common::{Place, Running, eventually, text};
 
-fn over(url: String) -> Place {
-    Place { store: Some(url), ..Place::new() }
-}
-
 fn code(output: &Output, expected: i32) {
     assert_eq!(output.status.code(), Some(expected), "{output:?}");
 }
@@ -46,7 +42,7 @@ fn handed(place: &Place, earlier: u64) -> u64 {
     let (handle, token) = (acquired["handle"].as_str().unwrap(), acquired["token"].as_u64().unwrap());
     assert!(token > earlier, "{token} after {earlier}");
     code(&place.run(["run", "-n", "x", "--", "true"]), 124);
-    eventually("it is listed", || text(&place.run(["ls"]).stdout).contains("freeze"));
+    eventually("it is listed", || text(&place.run(["ls", "-l"]).stdout).contains("freeze"));
     let shown = place.show();
     assert_eq!((&shown["held"], &shown["holder"]["token"]), (&true.into(), &token.into()), "{shown}");
     assert_eq!((&shown["holder"]["label"], &shown["holder"]["meta"]["k"]), (&"freeze".into(), &"v".into()));
@@ -109,6 +105,13 @@ fn once(place: &Place) {
     code(&second, 0);
     assert_eq!(text(&second.stdout), "", "{second:?}");
     assert!(text(&second.stderr).contains("nightly"), "{second:?}");
+    let listed = json(&place.run(["once", "ls", "night*", "--json"]));
+    assert_eq!(
+        (&listed["name"], &listed["slot"], &listed["code"]),
+        (&"nightly".into(), &"v1".into(), &0.into())
+    );
+    code(&place.run(["once", "clear", "nightly"]), 0);
+    assert_eq!(text(&place.run(arguments).stdout), "ran\n");
 }
 
 /// Several names at once.
@@ -130,6 +133,7 @@ fn every_command(place: &Place) {
     assert!(run(place) > third);
     once(place);
     several(place);
+    place.expect("$L run outer -- $L run --reentrant outer -- echo inside", 0, "inside\n");
 }
 
 #[test]
@@ -140,36 +144,36 @@ fn every_command_works_on_the_embedded_store() {
 #[test]
 fn every_command_works_on_redis() {
     let server = RedisServer::start();
-    every_command(&over(server.url()));
+    every_command(&Place::over(server.url()));
 }
 
 #[test]
 fn every_command_works_on_a_cluster() {
     let cluster = Cluster::start();
-    every_command(&over(cluster.url()));
+    every_command(&Place::over(cluster.url()));
 }
 
 #[test]
 fn every_command_works_on_etcd() {
     let server = EtcdServer::start();
-    every_command(&over(server.url()));
+    every_command(&Place::over(server.url()));
 }
 
 #[test]
 fn every_command_works_on_consul() {
     let agent = ConsulAgent::start();
-    every_command(&over(agent.url()));
+    every_command(&Place::over(agent.url()));
 }
 
 #[test]
 fn every_command_works_on_a_ring() {
     let servers = [RedisServer::start(), RedisServer::start()];
-    every_command(&over(format!("ring:?node={}&node={}", servers[0].url(), servers[1].url())));
+    every_command(&Place::over(format!("ring:?node={}&node={}", servers[0].url(), servers[1].url())));
 }
 
 #[test]
 fn every_command_works_on_a_quorum() {
     let servers = [RedisServer::start(), RedisServer::start(), RedisServer::start()];
     let nodes: Vec<String> = servers.iter().map(|server| format!("node={}", server.url())).collect();
-    every_command(&over(format!("quorum:?{}", nodes.join("&"))));
+    every_command(&Place::over(format!("quorum:?{}", nodes.join("&"))));
 }

@@ -26,9 +26,10 @@ const DONE: &[Row] = &[
     (
         0,
         &["run", "--once-per", "300days", "hourly", "--", "touch", "ran"],
-        "hourly has been run in the period",
+        "hourly already ran in the period",
     ),
     (0, &["ls"], ""),
+    (0, &["once", "ls"], ""),
     (0, &["show", "held"], ""),
     (0, &["show", "--graph"], ""),
     (0, &["wait", "held", "--token-above", "0"], ""),
@@ -64,7 +65,7 @@ const NOT_SO: &[Row] = &[
 
 /// What a handle stands for is not held any more, or was never.
 const LOST: &[Row] = &[
-    (123, &["renew", HANDLE], "not held by this handle any more"),
+    (123, &["renew", HANDLE], "this handle no longer holds it"),
     (123, &["release", HANDLE], "no longer held"),
 ];
 
@@ -81,7 +82,7 @@ const BUSY: &[Row] = &[
     (124, &["hold", "-n", "held"], "held is held by"),
     (124, &["acquire", "-n", "held"], "held is held by"),
     (9, &["acquire", "-w", "20ms", "-E", "9", "held"], "gave up after 20ms"),
-    (124, &["ask", "held", "--why", "a test", "-w", "20ms"], "waiting for that"),
+    (124, &["ask", "held", "--why", "a test", "-w", "20ms"], "waiting for the release"),
     (9, &["hold", "-w", "20ms", "--conflict-exit-code", "9", "held"], "gave up after 20ms"),
     (124, &["wait", "held", "--free", "-w", "20ms"], ""),
     (9, &["wait", "held", "--held-by", "nobody", "-w", "20ms", "-E", "9"], ""),
@@ -89,9 +90,9 @@ const BUSY: &[Row] = &[
 
 /// The command cannot be executed, or was not found: looked up before the lock is asked for.
 const NO_COMMAND: &[Row] = &[
-    (126, &["run", "held", "--", "/etc/passwd"], "not an executable"),
-    (126, &["run", "held", "--", "/"], "not an executable"),
-    (126, &["run", "x", "--", "./no-rights"], "no right to run it"),
+    (126, &["run", "held", "--", "/etc/passwd"], "not executable"),
+    (126, &["run", "held", "--", "/"], "not executable"),
+    (126, &["run", "x", "--", "./no-rights"], "permission denied"),
     (127, &["run", "held", "--", "no-such-command"], "command not found"),
     (127, &["run", "held", "--", "/no/such/file"], "command not found"),
     (127, &["run", "x", "--", "./bad-interpreter"], "not found"),
@@ -99,6 +100,7 @@ const NO_COMMAND: &[Row] = &[
 
 /// Wrong arguments.
 const USAGE: &[Row] = &[
+    (64, &["once", "clear", ""], "empty"),
     (64, &[], "Usage"),
     (64, &["frobnicate"], "unrecognized"),
     (64, &["run"], "required"),
@@ -120,7 +122,7 @@ const USAGE: &[Row] = &[
     (64, &["renew", "lh1.no.handle"], "handle"),
     (64, &["release", "lh1.no.handle"], "handle"),
     (64, &["ask", "x"], "required"),
-    (64, &["ask", "x", "--why", " "], "say why"),
+    (64, &["ask", "x", "--why", " "], "give a reason"),
     (64, &["break", "x", "--reason", "a test"], "required"),
     (64, &["break", "x", "--expect-token", "1"], "required"),
     (64, &["run", "--once-per", "1h", "x", "y", "--", "touch", "ran"], "once-per"),
@@ -189,6 +191,7 @@ fn the_table_has_a_row_for_every_command() {
 
 /// Every command that asks the store.
 const ASKING: &[&[&str]] = &[
+    &["once", "ls"],
     &["run", "x", "--", "touch", "ran"],
     &["hold", "x"],
     &["acquire", "x"],
@@ -296,7 +299,7 @@ fn a_signal_that_ends_a_wait_for_the_lock_is_128_and_its_number() {
             std::io::BufRead::read_line(&mut errors, &mut said).unwrap();
             assert!(said.contains("waiting for x"), "{said}");
             common::send(i32::try_from(waiter.id()).unwrap(), signal);
-            assert_eq!(waiter.wait().unwrap().code(), Some(code), "{arguments:?}");
+            assert_eq!(crate::common::shell_code(waiter.wait().unwrap()), Some(code), "{arguments:?}");
         }
     }
     holder.signal(Signal::TERM);

@@ -62,7 +62,7 @@ fn a_run_that_comes_to_a_shut_gate_hears_signals() {
         send(i32::try_from(run.id()).unwrap(), signal);
         let output = run.wait_with_output().unwrap();
         // Not 125, by which it ends when its patience does.
-        assert_eq!(output.status.code(), Some(128 + signal.as_raw()), "{output:?}");
+        assert_eq!(crate::common::shell_code(output.status), Some(128 + signal.as_raw()), "{output:?}");
     }
 }
 

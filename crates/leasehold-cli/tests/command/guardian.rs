@@ -41,7 +41,7 @@ impl ByHand {
         let (control, there) = pair();
         let mut guardian = Command::new(LEASEHOLD);
         guardian.arg0("leasehold-guardian").arg(on_lost).args(["200000000", "20000000", "200000000"]);
-        guardian.arg(deadline.to_string()).arg("0").args(command).current_dir(place.folder.path());
+        guardian.arg(deadline.to_string()).args(["0", "0"]).args(command).current_dir(place.folder.path());
         let guardian = guardian.stdin(Stdio::from(there)).spawn().unwrap();
         Self { guardian, control }
     }
@@ -182,7 +182,7 @@ fn the_process_that_becomes_the_command_looks_at_the_time_itself() {
     let place = Place::new();
     let (code, said, errors) = become_command(&place, 1);
     assert_eq!((code, said.map(|words| words[0])), (Some(125), Some(FAILED)), "{errors}");
-    assert!(errors.contains("could not be trusted any more when the command was to be started"), "{errors}");
+    assert!(errors.contains("the lease ran out before the command could start"), "{errors}");
     assert!(!place.path("ran").exists());
     let (code, said, errors) = become_command(&place, u64::MAX);
     assert_eq!((code, said.map(|words| words[0]), errors.as_str()), (Some(0), Some(STARTED), ""));

@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Output, Stdio};
 
 use leasehold_chaos::proxy::{Fault, Proxy};
@@ -203,7 +204,7 @@ fn what_could_neither_be_handed_over_nor_released_is_not_called_free() {
     let failed = taking.wait_with_output().unwrap();
     assert_eq!((failed.status.code(), text(&failed.stdout)), (Some(125), ""), "{failed:?}");
     let errors = text(&failed.stderr);
-    assert!(errors.contains("expires by itself") && !errors.contains("nothing is held"), "{errors}");
+    assert!(errors.contains("expire after their TTL") && !errors.contains("nothing is held"), "{errors}");
     assert!(!direct.is_free(), "{errors}");
 }
 
@@ -245,7 +246,7 @@ fn a_signal_ends_the_wait_and_nothing_is_taken() {
     let mut waiter = waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     place.await_line(1);
     common::send(i32::try_from(waiter.id()).unwrap(), Signal::INT);
-    assert_eq!(waiter.wait().unwrap().code(), Some(130));
+    assert_eq!(waiter.wait().unwrap().signal(), Some(2));
     place.await_line(0);
     holder.signal(Signal::TERM);
     holder.end();

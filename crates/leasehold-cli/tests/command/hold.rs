@@ -59,7 +59,7 @@ fn a_lock_is_held_no_longer_than_the_parent_lives() {
     assert_eq!(waiting.wait().unwrap().code(), Some(125));
     said.clear();
     errors.read_line(&mut said).unwrap();
-    assert!(said.contains("the parent ended before the lock was free"), "{said}");
+    assert!(said.contains("the parent exited before the lock was free"), "{said}");
     assert!(place.is_free());
     other.signal(Signal::TERM);
     assert_eq!(other.end().0, Some(0));

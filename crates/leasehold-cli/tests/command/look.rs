@@ -12,14 +12,14 @@ use crate::common::{LEASEHOLD, Place, text};
 #[test]
 fn ls_and_show_say_who_holds_what() {
     let place = Place::new();
-    assert_eq!(text(&place.run(["ls"]).stdout), "no locks are held\n");
+    assert_eq!(text(&place.run(["ls"]).stdout), format!("no Leasehold locks found in {}\n", place.url()));
     assert_eq!(text(&place.run(["ls", "--json"]).stdout), "");
     let flags = &["--label", "nightly\x1b[31m", "--meta", "ticket=42", "--ttl", "100s"];
     let running = place.start(flags, "echo $LEASEHOLD_TOKEN $LEASEHOLD_OWNER; exec sleep 100");
     let first = running.first.clone();
     let (token, owner) = first.split_once(' ').unwrap();
 
-    let list = place.run(["ls"]);
+    let list = place.run(["ls", "-l"]);
     let lines: Vec<&str> = text(&list.stdout).lines().collect();
     let [heading, line] = lines[..] else { panic!("{lines:?}") };
     assert_eq!(heading.split_whitespace().next(), Some("NAME"));
@@ -54,7 +54,12 @@ fn the_owner_of_a_run_is_shown_and_the_command_still_finds_its_claim() {
     let show = place.run(["show", "x", "y"]);
     let process = format!("holder      nightly 17\nprocess     {}:", holder["host"].as_str().unwrap());
     assert!(text(&show.stdout).contains(&process), "{}", text(&show.stdout));
-    assert!(text(&show.stdout).contains("\n\nname        y\nstate       free\n"), "{}", text(&show.stdout));
+    assert!(
+        text(&show.stdout)
+            .contains(&format!("\n\nname        y\nstore       {}\nstate       free\n", place.url())),
+        "{}",
+        text(&show.stdout)
+    );
     for names in [&[][..], &["x"]] {
         let graph = place.run([&["show", "--graph"], names].concat());
         assert_eq!(text(&graph.stdout), "nobody waits\n");
@@ -242,7 +247,7 @@ fn the_spare_tokens_of_a_holder_are_no_grants_since() {
     let token = guard.fencing_token().to_string();
     let check = place.run(["check", "x", "--token", &token]);
     assert_eq!(check.status.code(), Some(1), "{check:?}");
-    assert!(text(&check.stdout).contains("it alone knows the newest in use"), "{check:?}");
+    assert!(text(&check.stdout).contains("does not know which is in use"), "{check:?}");
     let wait = place.run(["wait", "x", "--token-above", &token, "-w", "100ms"]);
     assert_eq!(wait.status.code(), Some(124), "{wait:?}");
     guard.unlock().unwrap();
@@ -329,7 +334,7 @@ fn what_consul_does_not_know_is_not_made_up() {
     let mut errors = std::io::BufReader::new(waiting.stderr.take().unwrap());
     std::io::BufRead::read_line(&mut errors, &mut said).unwrap();
     assert!(said.contains("waiting for x"), "{said}");
-    let list = place.run(["ls"]);
+    let list = place.run(["ls", "-l"]);
     let row: Vec<_> = text(&list.stdout).lines().nth(1).unwrap().split_whitespace().collect();
     assert_eq!((row[0], row[2], row[5]), ("x", &*running.first, "-"), "{row:?}");
     let shown = place.run(["show", "x"]);

@@ -153,7 +153,7 @@ fn what_is_no_regular_file_is_not_replaced_by_one() {
         let before = fs::symlink_metadata(place.path(file)).unwrap().file_type();
         let output = place.run(["run", "--metrics-file", file, "x", "-c", "exit 3"]);
         assert_eq!(output.status.code(), Some(3), "{output:?}");
-        let says = format!("metrics could not be written to {file}: it is there and no regular file");
+        let says = format!("metrics could not be written to {file}: not a regular file");
         assert!(text(&output.stderr).contains(&says), "{output:?}");
         assert_eq!(fs::symlink_metadata(place.path(file)).unwrap().file_type(), before, "{file}");
     }
@@ -221,7 +221,7 @@ fn a_hold_is_scraped_and_written_too() {
     let mut command =
         place.leasehold(["hold", "--metrics-listen", &port, "--metrics-file", "h.prom", "x", "y\n"]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let error = "of several locks";
+    let error = "with several locks";
     assert!(text(&command.output().unwrap().stderr).contains(error), "a line break in one of several names");
     let mut command =
         place.leasehold(["hold", "--metrics-listen", &port, "--metrics-file", "h.prom", "a\u{1b}\"b"]);
@@ -244,8 +244,7 @@ fn the_plan_says_where_metrics_go() {
     let arguments = ["run", "--explain", "--metrics-listen", "0.0.0.0:9464", "--metrics-file", "a\u{7}.prom"];
     let output = place.run([&arguments[..], &["x", "--", "true"]].concat());
     let said = text(&output.stdout);
-    for part in
-        ["at http://0.0.0.0:9464/metrics while it goes on", "to a\\u{7}.prom at the start and the end"]
+    for part in ["at http://0.0.0.0:9464/metrics during the run", "to a\\u{7}.prom at the start and the end"]
     {
         assert!(said.contains(part), "{said}");
     }

@@ -36,8 +36,10 @@ fn once(place: &Place, flags: &[&str], script: &str) -> Output {
 fn is_done_already(output: &Output) -> bool {
     let errors = text(&output.stderr);
     let lines: Vec<_> = errors.lines().filter(|line| !line.contains("waiting for x")).collect();
-    let says =
-        |code: i32| lines[0].contains("x has been run ") && lines[0].contains(&format!("exit code {code}"));
+    let says = |code: i32| {
+        lines[0].contains("x already ran ")
+            && lines[0].contains(&format!("failed (exit {code})")) == (code != 0)
+    };
     lines.len() == 1 && output.status.code().is_some_and(says)
 }
 
@@ -112,10 +114,9 @@ fn who_did_it_when_and_how_is_said_to_people_and_programs() {
             let second = once(&place, flags, COUNT);
             assert_eq!((second.status.code(), text(&second.stdout)), (Some(3), ""), "{second:?}");
             let said = text(&second.stderr);
-            let beginning = "leasehold: x has been run in the period ";
+            let beginning = "leasehold: x already ran in the period since ";
             assert!(said.starts_with(beginning) && said.lines().count() == 1, "{said}");
-            let rest = format!(":{pid} with token {token}, from 20");
-            assert!(said.contains(&rest) && said.ends_with("Z, exit code 3\n"), "{said}");
+            assert!(said.ends_with("failed (exit 3); --retry-failed runs it again\n"), "{said}");
         }
         let third = once(&place, &["--json"], COUNT);
         let events: Vec<Value> =
@@ -301,10 +302,7 @@ fn what_cannot_be_recorded_is_said_to_have_run_and_to_run_again_perhaps() {
         drop(running.child.stdin.take());
         let (ended, _, errors) = running.end();
         assert_eq!(ended, Some(code), "{errors}");
-        assert!(
-            errors.contains("the command ran, with exit code") && errors.contains("may run again"),
-            "{errors}"
-        );
+        assert!(errors.contains("the command exited with") && errors.contains("may run again"), "{errors}");
         assert!(place.is_free());
     }
     assert_eq!(runs(&place), 2);
@@ -402,10 +400,12 @@ fn ends_the_attempts_to_record(script: &str, code: i32) {
     let mut rest = String::new();
     errors.read_to_string(&mut rest).unwrap();
     server.resume();
-    assert!(rest.contains("the command ran, with exit code") && rest.contains("a signal"), "{rest}");
+    assert!(rest.contains("the command exited with") && rest.contains("a signal"), "{rest}");
     assert_eq!(running.end().0, Some(code), "{rest}");
+    // The lock could not be released, and would last for the rest of its TTL.
+    server.command(&["DEL", "x"]);
     let again = once(&place, &["--slot", "k"], COUNT);
-    assert!(!is_done_already(&again), "{again:?}");
+    assert_eq!(runs(&place), 1, "{again:?}");
 }
 
 #[test]
@@ -447,7 +447,7 @@ fn it_is_kept_no_longer_than_it_is_to_count() {
         let told = long(&[]);
         assert_eq!(told.status.code(), Some(3));
         assert!(
-            text(&told.stderr).starts_with("leasehold: that x was run for the slot \"long\" is not kept"),
+            text(&told.stderr).starts_with("leasehold: the run of x for slot \"long\" was not recorded"),
             "{told:?}"
         );
         let told = long(&["--json"]);
@@ -468,7 +468,7 @@ fn a_store_that_forgets_too_early_is_refused_before_anything_is_run() {
     let run = |per: &str| place.run(["run", "--once-per", per, "x", "-c", COUNT]);
     let refused = run("25h");
     assert_eq!(refused.status.code(), Some(64), "{refused:?}");
-    assert!(text(&refused.stderr).contains("keeps nothing for longer than 1day"), "{refused:?}");
+    assert!(text(&refused.stderr).contains("keeps records for at most 1day"), "{refused:?}");
     assert_eq!(runs(&place), 0);
     assert_eq!(
         place.run(["run", "--once-per", "24h", "--slot", "k", "x", "-c", COUNT]).status.code(),
@@ -510,7 +510,7 @@ fn slots_and_periods_that_mean_nothing_are_refused() {
     assert_eq!(place.run(words).status.code(), Some(64));
     assert!(runs(&place) == 0 && !place.path("locks.db").exists());
     let explain = place.run(["run", "--explain", "--once-per", "1day", "--retry-failed", "x", "--", "true"]);
-    let line = "once      one run in each period of 1day, counted from the Unix epoch by the store's clock (of etcd, Consul and a quorum: the host's); a run that failed does not count\n";
+    let line = " 00:00:00 (UTC); a failed run is retried\n";
     assert!(text(&explain.stdout).contains(line), "{explain:?}");
     let explain =
         place.run(["run", "--explain", "--json", "--once-per", "1day", "--slot", "k", "x", "--", "true"]);

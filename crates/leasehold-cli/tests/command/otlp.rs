@@ -257,8 +257,7 @@ fn a_collector_that_never_answers_keeps_no_lock_and_the_end_for_a_second_at_most
     // The exporter's own time is 10 s.
     let took = clock::now().since(begun);
     assert!(took < Duration::from_secs(6), "{took:?}");
-    let line =
-        "leasehold: traces were not all delivered: the collector had not taken them 1s after the end\n";
+    let line = "leasehold: traces were not all delivered: the collector did not accept them within 1s\n";
     assert_eq!((output.status.code(), text(&output.stderr)), (Some(5), line));
 }
 
@@ -275,12 +274,16 @@ fn what_cannot_be_sent_is_one_line_without_a_secret_and_no_exit_code() {
         (&nobody, &[], "traces were not all delivered: Operation failed: HTTP export failed: network error"),
         (&plain, &[], "network error"),
         (&refused, &[], "status code: 401"),
-        ("hunter2:4318", &[], "OTEL_EXPORTER_OTLP_ENDPOINT is no URL that begins with http:// or https://"),
-        ("ftp://hunter2", &[], "OTEL_EXPORTER_OTLP_ENDPOINT is no URL"),
+        (
+            "hunter2:4318",
+            &[],
+            "OTEL_EXPORTER_OTLP_ENDPOINT is not a URL that begins with http:// or https://",
+        ),
+        ("ftp://hunter2", &[], "OTEL_EXPORTER_OTLP_ENDPOINT is not a URL"),
         ("http://hunter2 and more", &[], "traces are not sent: "),
         (&refused, &[("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")], "OTEL_EXPORTER_OTLP_PROTOCOL asks for grpc"),
         (&refused, &[("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "http/json")], "asks for http/json"),
-        (&refused, &[("OTEL_TRACES_EXPORTER", "console\u{1b}")], "asks for console\\u{1b}, and only otlp"),
+        (&refused, &[("OTEL_TRACES_EXPORTER", "console\u{1b}")], "asks for console\\u{1b}, but only otlp"),
         (&good.url(), &[("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip")], "COMPRESSION asks for gzip"),
     ];
     for (endpoint, variables, expected) in cases {

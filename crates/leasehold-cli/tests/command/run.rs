@@ -9,6 +9,7 @@ use std::ffi::OsStr;
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -26,9 +27,9 @@ const CODES: &[(&[&str], i32, &str)] = &[
     (&["run", "x", "-c", "kill -KILL $$"], 137, ""),
     (&["run", "x", "--", "no-such-command"], 127, "no-such-command: command not found"),
     (&["run", "x", "--", "/no/such/file"], 127, "command not found"),
-    (&["run", "x", "--", "/etc/passwd"], 126, "not an executable"),
+    (&["run", "x", "--", "/etc/passwd"], 126, "not executable"),
     (&["run", "x", "--", "./bad-interpreter"], 127, "not found"),
-    (&["run", "x", "--", "/"], 126, "not an executable"),
+    (&["run", "x", "--", "/"], 126, "not executable"),
     (&["run", "x"], 64, "no command"),
     (&["run"], 64, "required"),
     (&[], 64, "Usage"),
@@ -47,7 +48,7 @@ const CODES: &[(&[&str], i32, &str)] = &[
     (&["run", "--ttl", "0s", "x", "--", "true"], 64, "too short"),
     (&["run", "--ttl", "1ms", "x", "--", "true"], 64, "too short"),
     (&["run", "--ttl", "2years", "x", "--", "true"], 64, "is more than"),
-    (&["run", "--ttl", "30", "x", "--", "true"], 64, "30s, 250ms"),
+    (&["run", "--ttl", "30x", "x", "--", "true"], 64, "30s, 250ms"),
     (&["run", "--on-lost", "nonsense", "x", "--", "true"], 64, "SIGUSR1"),
     (&["run", "--meta", "novalue", "x", "--", "true"], 64, "KEY=VALUE"),
     (&["run", "--status-fd", "77", "x", "--", "true"], 64, "--status-fd 77"),
@@ -55,7 +56,7 @@ const CODES: &[(&[&str], i32, &str)] = &[
     (&["--store", "sqlite:/proc/none/x.db", "run", "x", "--", "true"], 125, "/proc/none"),
     (&["run", "held", "-n", "--", "true"], 124, "held is held by"),
     (&["run", "held", "-w", "50ms", "--", "true"], 124, "gave up after 50ms"),
-    (&["run", "held", "-n", "-E", "9", "--", "true"], 9, "token"),
+    (&["run", "held", "-n", "-E", "9", "--", "true"], 9, "locks.db)"),
     (&["run", "held", "-n", "--quiet-if-busy", "--", "true"], 0, ""),
     (&["run", "held", "-w", "50ms", "--quiet-if-busy", "--json", "--", "true"], 0, ""),
     (&["--help"], 0, ""),
@@ -290,7 +291,7 @@ fn a_signal_ends_the_wait_for_the_lock() {
     waiter.stderr.as_mut().unwrap().read_exact(&mut said).unwrap();
     assert!(text(&said).starts_with("leasehold: waiting for x, held b"), "{}", text(&said));
     common::send(i32::try_from(waiter.id()).unwrap(), Signal::INT);
-    assert_eq!(waiter.wait().unwrap().code(), Some(130));
+    assert_eq!(waiter.wait().unwrap().signal(), Some(2));
     holder.signal(Signal::TERM);
     holder.end();
     assert!(place.is_free() && !place.path("ran").exists());
@@ -396,8 +397,8 @@ fn explain_says_what_would_be_done_and_does_nothing() {
         "wait      for 1m, then exit code 124".into(),
         "lease     20s, renewed every 2s".into(),
         "on loss   the command gets INT, 3s before the lease ends at the latest, and is killed 2s later; exit code 123".into(),
-        "crash     others wait 20s at most, and what the store adds to it".into(),
-        "hold      5s at least, also if the command ends sooner".into(),
+        "crash     others wait up to 20s, plus the store's own delay".into(),
+        "hold      5s at least, even if the command ends sooner".into(),
         "command   touch made\\u{1b}".into(),
     ] {
         assert!(said.contains(&format!("{line}\n")), "{line}: {said}");

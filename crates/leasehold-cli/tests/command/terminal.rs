@@ -483,3 +483,46 @@ fn a_configuration_that_the_runner_behind_the_front_would_find_empty_is_refused(
     }
     assert!(!place.path("ran").exists() && !place.path("other.db").exists());
 }
+
+#[test]
+fn interrupt_ends_a_script_but_not_its_detached_hold() {
+    let place = Place::new();
+    let mut terminal = Terminal::new(&place);
+    terminal.pid_after("bash -c '$L run x -c \"echo pid 1; exec sleep 100\"; touch step2'\n");
+    terminal.types("\x03");
+    terminal.prompts();
+    assert!(place.is_free() && !place.path("step2").exists());
+    let work = "sh -c \"echo pid 1; exec sleep 100\"";
+    terminal.pid_after(&format!(
+        "bash -c 'trap : INT; $L hold x --parent $$ --detach; {work}; $L run -w 1 x -- true; echo code $?'\n"
+    ));
+    terminal.types("\x03");
+    terminal.shows("code 124");
+    eventually("it is released", || place.is_free());
+}
+
+#[test]
+fn the_documented_interactive_shell_holds_the_lock_until_it_is_left() {
+    let place = Place::new();
+    let mut terminal = Terminal::new(&place);
+    terminal.types(&crate::book::shell_block("docs/jobs.md", "maintenance").replace("leasehold", "$L"));
+    terminal.types("echo holding $LEASEHOLD_NAME\n");
+    terminal.shows("holding maintenance");
+    place.expect("$L run -n maintenance -- true", 124, "");
+    terminal.types("exit\n");
+    place.expect("$L run maintenance -- true", 0, "");
+}
+
+#[test]
+fn an_interrupted_command_leaves_nothing_running_even_if_the_runner_is_late() {
+    let place = Place::new();
+    let mut terminal = Terminal::new(&place);
+    let script = "trap \"exit 1\" INT; (trap \"\" INT; echo pid $$; exec sleep 100) & wait";
+    let command = terminal.pid_after(&format!("$L run -o --ttl 5m x -c '{script}'\n"));
+    let (worker, runner) = (children(command)[0], runner_of(command));
+    common::send(runner, Signal::STOP);
+    terminal.types("\x03");
+    eventually("the worker is stopped", || !is_alive(worker));
+    common::send(runner, Signal::CONT);
+    terminal.shows("left running by the command");
+}

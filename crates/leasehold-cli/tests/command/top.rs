@@ -313,10 +313,10 @@ fn it_goes_on_while_the_store_is_gone() {
     assert_eq!(names(&screen), ["x"]);
     server.restart();
     terminal.until("it has ended", |screen| {
-        ["1 ended", "no locks are held", "q quit"].iter().all(|part| screen.contains(part))
+        ["1 ended", "no Leasehold locks found", "q quit"].iter().all(|part| screen.contains(part))
     });
     terminal.keys(&["q"]);
-    terminal.until("the shell is back", |screen| !screen.contains("no locks are held"));
+    terminal.until("the shell is back", |screen| !screen.contains("no Leasehold locks found"));
     terminal.prompts();
     holding.signal(Signal::KILL);
     holding.end();

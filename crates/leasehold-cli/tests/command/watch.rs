@@ -273,7 +273,7 @@ fn wrong_arguments_are_told_before_anything_is_connected() {
         &["watch", "--interval", "99ms"][..],
         &["watch", "--interval", "soon"],
         &["watch", "--count", "0"],
-        &["watch", "--for", "1"],
+        &["watch", "--for", "1M"],
         &["watch", "a", "b"],
         &["top", "--interval", "0s"],
         &["top"],

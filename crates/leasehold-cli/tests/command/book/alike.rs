@@ -58,7 +58,7 @@ fn shape_of<'a>(run: &'a str, before: &str, after: &str) -> &'a str {
         ["us", "ms", "s", "m", "h", "days"].contains(&unit) && number(&digits.replace('.', ""))
     };
     let is_measured = [" ms", " us", " KiB", " MiB"].iter().any(|unit| after.starts_with(unit));
-    let is_process = ["vm:", "\"pid\":", "period "].iter().any(|mark| before.ends_with(mark));
+    let is_process = ["vm:", "\"pid\":", "(pid "].iter().any(|mark| before.ends_with(mark));
     // Eight digits of sixteen are some id's; no word has so many of their letters.
     let is_id =
         run.len() > 7 && run.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));

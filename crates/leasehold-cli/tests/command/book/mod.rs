@@ -22,8 +22,10 @@ const NOT_PLAYED: &[(&str, &str, usize)] = &[
     // Run by tests/readme.rs, or by whoever works on this.
     ("CONTRIBUTING.md", "sh", 1),
     ("README.md", "sh", 3),
-    // On a terminal, with the files of the system, or of a circle that ends while one looks.
-    ("docs/command.md", "console,shown", 3),
+    // Events, and a deadlock, that cannot be timed.
+    ("docs/inspecting.md", "console,shown", 2),
+    // Run by users.rs and terminal.rs.
+    ("docs/jobs.md", "sh", 2),
     // Minutes long.
     ("docs/failovers.md", "sh,shown", 1),
     // Run by tests/fencing.rs, on a PostgreSQL.
@@ -72,7 +74,13 @@ fn pages() -> Vec<String> {
     found
 }
 
-fn read(page: &str) -> String {
+/// The `sh` block of a page that contains this text.
+pub(crate) fn shell_block(page: &str, part: &str) -> String {
+    let scripts = blocks(&read(page)).into_iter().filter(|block| block.info == "sh");
+    scripts.map(|block| block.lines.join("\n") + "\n").find(|script| script.contains(part)).unwrap()
+}
+
+pub(crate) fn read(page: &str) -> String {
     fs::read_to_string(root().join(page)).unwrap()
 }
 

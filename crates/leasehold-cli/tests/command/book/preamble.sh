@@ -27,14 +27,20 @@ freed() {
   wait "${holders[$1]}"
 }
 
+# program NAME TEXT: a shell script of that name in the current folder.
+program() {
+  printf '#!/bin/sh\n%s\n' "$2" >"$1"
+  chmod +x "$1"
+}
+
 # token_of NAME: of its holder.
 token_of() {
   leasehold show --json "$1" | sed 's/.*"token":\([0-9]*\).*/\1/'
 }
 
-# not_at_midnight: a period of a day has a minute left at least; what is played once for each day would else be played in two.
+# not_at_midnight: the day has at least a minute left, in UTC and in Berlin; what is played once for each day would else be played in two.
 not_at_midnight() {
-  until [ $((10#$(date -u +%H%M))) -lt 2359 ]; do sleep 1; done
+  while [ "$(date -u +%H%M)" = 2359 ] || [ "$(TZ=CET-1CEST,M3.5.0,M10.5.0/3 date +%H%M)" = 2359 ]; do sleep 1; done
 }
 
 # redis_at ADDRESS PORT [OPTION...]: a server that answers there.

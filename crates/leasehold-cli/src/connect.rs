@@ -1,0 +1,31 @@
+//! Connecting to a store that may be down.
+
+use std::time::Duration;
+
+use leasehold::clock::{self, Instant};
+use leasehold::{Connector, Locks, Result};
+
+/// Between two attempts.
+const RETRY: Duration = Duration::from_millis(200);
+
+/// Connects. With the deadline of an explicit `--wait`, it reports a store that is down and retries until then.
+pub(crate) async fn connect(
+    store: Connector,
+    deadline: Option<Instant>,
+    report: impl FnOnce(&str),
+) -> Result<Locks> {
+    let (failure, deadline) = match (store.clone().connect().await, deadline) {
+        (Err(error), Some(deadline)) if error.is_transient() && clock::now() < deadline => (error, deadline),
+        (answer, _) => return answer,
+    };
+    report(&format!("waiting for the store: {failure}"));
+    while clock::now() < deadline {
+        clock::sleep_until(clock::now().plus(RETRY).min(deadline)).await;
+        match clock::timeout_at(deadline, store.clone().connect()).await {
+            Some(Err(error)) if error.is_transient() => {}
+            None => break,
+            Some(answer) => return answer,
+        }
+    }
+    Err(failure)
+}

@@ -1,0 +1,199 @@
+//! The periods of `--once-per`: equal spans since the Unix epoch, or days, weeks and months of a time zone.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use jiff::civil::{DateTime, Time, date};
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Span, Timestamp};
+
+const HOUR: Duration = Duration::from_secs(3600);
+const DAY: Duration = Duration::from_secs(24 * 3600);
+const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+/// What `1month` and `1year` are parsed as.
+const MONTH: Duration = Duration::from_secs(2_630_016);
+const YEAR: Duration = Duration::from_secs(31_557_600);
+const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
+
+/// A division of time into periods, without gaps or overlaps.
+#[derive(Clone, Debug)]
+pub(crate) struct Periods {
+    length: Duration,
+    /// The length in calendar months, if it is counted in them.
+    months: Option<i64>,
+    zone: TimeZone,
+    /// The local time at which period 0 starts.
+    origin: DateTime,
+}
+
+impl Periods {
+    /// With a zone or a start, weeks and months are those of the calendar.
+    ///
+    /// # Errors
+    /// A start that does not suit the length.
+    pub(crate) fn new(length: Duration, zone: Option<TimeZone>, start: Option<&str>) -> Result<Self, String> {
+        let is_calendar = zone.is_some() || start.is_some();
+        let count = |unit: Duration| {
+            let is_whole = is_calendar && length.as_nanos().is_multiple_of(unit.as_nanos());
+            i64::try_from(length.as_nanos() / unit.as_nanos()).ok().filter(|_| is_whole)
+        };
+        let months = count(MONTH).or(count(YEAR).map(|years| 12 * years));
+        let start = start.unwrap_or_default().to_ascii_lowercase();
+        let (times, days): (Vec<_>, Vec<_>) = start.split_whitespace().partition(|word| word.contains(':'));
+        // Days of January 1970, whose 5th was a Monday.
+        let (day, form) = match (months, count(WEEK), days.first()) {
+            (Some(_), _, day) => (
+                day.map_or(Some(1), |day| day.parse().ok().filter(|day| (1..=28).contains(day))),
+                "a day of the month (1 to 28), a time or both, such as '15 06:00'",
+            ),
+            (_, Some(_), day) => (
+                day.map_or(Some(5), |day| {
+                    (5..)
+                        .zip(WEEKDAYS)
+                        .find(|(_, name)| day.len() >= 3 && name.starts_with(day))
+                        .map(|(at, _)| at)
+                }),
+                "a weekday, a time or both, such as 'sun 06:00'",
+            ),
+            (_, _, day) => (day.is_none().then_some(1), "a time, such as 06:00"),
+        };
+        let time = times.first().map_or(Some(Time::midnight()), |time| {
+            Time::strptime("%H:%M", time).or_else(|_| Time::strptime("%H:%M:%S", time)).ok()
+        });
+        let (day, time) = day
+            .zip(time)
+            .filter(|_| days.len() <= 1 && times.len() <= 1)
+            .ok_or_else(|| format!("for this period --period-start takes {form}"))?;
+        Ok(Self {
+            length,
+            months,
+            zone: zone.unwrap_or(TimeZone::UTC),
+            origin: date(1970, 1, day).to_datetime(time),
+        })
+    }
+
+    /// The period that contains `moment`; `None` at the limits of the calendar.
+    pub(crate) fn around(&self, moment: Timestamp) -> Option<Range<Timestamp>> {
+        // Short periods ignore the hour that daylight saving repeats or skips: an hourly job runs in both.
+        let zone = if self.length <= HOUR {
+            TimeZone::fixed(self.zone.to_offset(moment))
+        } else {
+            self.zone.clone()
+        };
+        let length = self.length.as_nanos().cast_signed();
+        let start = |number: i64| {
+            let local = match self.months {
+                Some(months) => self.origin.checked_add(Span::new().try_months(number * months).ok()?),
+                None => self.origin.checked_add(SignedDuration::from_nanos_i128(i128::from(number) * length)),
+            };
+            // A local time that is skipped counts as that much later, one that is repeated as the first.
+            zone.to_timestamp(local.ok()?).ok()
+        };
+        let mut number =
+            i64::try_from(zone.to_datetime(moment).duration_since(self.origin).as_nanos() / length).ok()?;
+        while start(number)? > moment {
+            number -= 1;
+        }
+        while start(number + 1)? <= moment {
+            number += 1;
+        }
+        Some(start(number)?..start(number + 1)?)
+    }
+
+    pub(crate) fn zone_name(&self) -> &str {
+        self.zone.iana_name().unwrap_or("local time")
+    }
+
+    /// A moment in the zone's local time.
+    pub(crate) fn local(&self, moment: Timestamp) -> String {
+        self.zone.to_datetime(moment).strftime("%a %Y-%m-%d %H:%M:%S").to_string()
+    }
+
+    /// The current period, which began at `start`, for a message.
+    pub(crate) fn describe(&self, start: Timestamp) -> String {
+        if self.length == DAY && self.origin.time() == Time::midnight() {
+            format!("today ({})", self.zone_name())
+        } else {
+            format!("in the period since {} ({})", self.local(start), self.zone_name())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn periods(length: &str, zone: &str, start: &str) -> Result<Periods, String> {
+        let zone = (!zone.is_empty()).then(|| TimeZone::get(zone).unwrap());
+        Periods::new(
+            humantime::parse_duration(length).unwrap(),
+            zone,
+            Some(start).filter(|start| !start.is_empty()),
+        )
+    }
+
+    #[test]
+    fn periods_follow_the_calendar_of_their_zone() {
+        let at = |text: &str| format!("2026-{text}Z").parse::<Timestamp>().unwrap();
+        for (length, zone, start, from, to) in [
+            ("1day", "", "", "03-29T00:00", "03-30T00:00"),
+            // From a Thursday, like the epoch.
+            ("1week", "", "", "03-26T00:00", "04-02T00:00"),
+            ("1week", "UTC", "", "03-23T00:00", "03-30T00:00"),
+            ("1week", "America/Chicago", "Sun 6:00", "03-01T12:00", "03-08T11:00"),
+            ("1day", "Europe/Berlin", "", "03-28T23:00", "03-29T22:00"),
+            ("1day", "Europe/Berlin", "", "10-24T22:00", "10-25T23:00"),
+            // A start that is skipped, and one that is repeated.
+            ("1day", "Europe/Berlin", "02:30", "03-29T01:30", "03-30T00:30"),
+            ("1day", "Europe/Berlin", "02:30", "10-25T00:30", "10-26T01:30"),
+            ("1h", "Europe/Berlin", "", "10-25T00:00", "10-25T01:00"),
+            ("1h", "Europe/Berlin", "", "10-25T01:00", "10-25T02:00"),
+            ("1h", "Asia/Kolkata", "", "06-01T00:30", "06-01T01:30"),
+            ("1day", "Asia/Kathmandu", "", "06-01T18:15", "06-02T18:15"),
+            ("1day", "Australia/Lord_Howe", "", "10-03T13:30", "10-04T13:00"),
+            ("1month", "Asia/Tokyo", "", "01-31T15:00", "02-28T15:00"),
+            ("3months", "", "15 12:00", "04-15T12:00", "07-15T12:00"),
+        ] {
+            let periods = periods(length, zone, start).unwrap();
+            for moment in [at(from), at(to) - SignedDuration::from_micros(1)] {
+                assert_eq!(periods.around(moment), Some(at(from)..at(to)), "{length} {zone} {start}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_nightly_job_has_a_period_of_its_own_all_year_even_a_second_early() {
+        for (zone, hour, minute, start) in [
+            ("Europe/Berlin", 1, 15, ""),
+            ("Europe/London", 0, 15, ""),
+            ("America/Chicago", 18, 30, ""),
+            ("Asia/Tokyo", 9, 0, ""),
+            ("America/St_Johns", 23, 59, "12:00"),
+            ("America/Santiago", 0, 0, "12:00"),
+        ] {
+            let periods = periods("1day", zone, start).unwrap();
+            let mut last_end = None;
+            for day in date(2026, 1, 1).series(Span::new().days(1)).take(366) {
+                let due = day.at(hour, minute, 0, 0).in_tz(zone).unwrap().timestamp();
+                let period = periods.around(due).unwrap();
+                assert!(period.contains(&(due - SignedDuration::from_secs(1))), "{zone} {day}");
+                assert!(last_end.replace(period.end).is_none_or(|end| end == period.start), "{zone} {day}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_start_that_does_not_suit_the_period_is_refused() {
+        for (length, start) in [
+            ("1day", "mon"),
+            ("1day", "6"),
+            ("1day", "25:00"),
+            ("1week", "s"),
+            ("1week", "mon tue"),
+            ("1month", "29"),
+            ("1month", "0"),
+        ] {
+            assert!(periods(length, "", start).unwrap_err().contains("such as"), "{length} {start}");
+        }
+    }
+}

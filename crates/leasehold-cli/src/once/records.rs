@@ -1,0 +1,109 @@
+//! `leasehold once ls` and `clear`: the records of `--once-per`.
+
+use std::time::Duration;
+
+use leasehold::{Locks, Name, Result};
+use serde_json::Value;
+
+use super::record::{OF_KEY, OF_LATEST, OF_PERIOD, RunRecord};
+use crate::args::OnceCommand;
+use crate::pattern::Pattern;
+use crate::plan::human;
+use crate::view::{self, escaped};
+
+/// A record, and the note that keeps it.
+struct Entry {
+    name: Name,
+    kind: String,
+    record: RunRecord,
+}
+
+/// What to print, and the exit code.
+pub(crate) async fn run(store: &str, command: &OnceCommand) -> Result<(String, u8)> {
+    let text = match command {
+        OnceCommand::Ls { pattern, json } => {
+            list(&leasehold::connect(store).await?, &Pattern::new(pattern), *json).await?
+        }
+        OnceCommand::Clear { name, slot } => {
+            let name = Name::new(name.as_encoded_bytes())?;
+            clear(&leasehold::connect(store).await?, name, slot.as_deref()).await?
+        }
+    };
+    Ok((text, 0))
+}
+
+async fn list(locks: &Locks, pattern: &Pattern, json: bool) -> Result<String> {
+    let runs = distinct(entries(locks, |name| pattern.is_match(name)).await?);
+    Ok(if json {
+        view::json_lines(runs.iter().map(Entry::json))
+    } else if runs.is_empty() {
+        format!("no records of --once-per found in {}\n", view::store(locks))
+    } else {
+        view::table(
+            &["NAME", "ONCE PER", "STARTED", "HOST", "EXIT"],
+            &runs.iter().map(Entry::row).collect::<Vec<_>>(),
+        )
+    })
+}
+
+async fn clear(locks: &Locks, name: Name, slot: Option<&str>) -> Result<String> {
+    let entries = match slot.map(|slot| format!("{OF_KEY}{slot}")) {
+        Some(kind) => {
+            let note = locks.note(name.as_bytes(), &kind).await?;
+            Vec::from_iter(note.map(|note| Entry {
+                name: name.clone(),
+                kind,
+                record: RunRecord(note.record),
+            }))
+        }
+        None => entries(locks, |other| *other == name).await?,
+    };
+    for entry in &entries {
+        locks.erase_note(name.as_bytes(), &entry.kind).await?;
+    }
+    let store = view::store(locks);
+    Ok(match distinct(entries).len() {
+        0 => format!("no record of {name} to clear in {store}\n"),
+        1 => format!("cleared 1 record of {name} in {store}\n"),
+        count => format!("cleared {count} records of {name} in {store}\n"),
+    })
+}
+
+async fn entries(locks: &Locks, is_wanted: impl Fn(&Name) -> bool) -> Result<Vec<Entry>> {
+    let notes = locks.notes().await?.into_iter().filter(|(name, kind, _)| {
+        is_wanted(name) && [OF_KEY, OF_PERIOD, OF_LATEST].iter().any(|prefix| kind.starts_with(prefix))
+    });
+    Ok(notes.map(|(name, kind, note)| Entry { name, kind, record: RunRecord(note.record) }).collect())
+}
+
+/// One entry for each run, by name and time. The latest run of a period is kept twice.
+fn distinct(mut entries: Vec<Entry>) -> Vec<Entry> {
+    entries.sort_by_cached_key(|entry| (entry.name.clone(), entry.record.started()));
+    entries.dedup_by(|one, other| one.name == other.name && one.record == other.record);
+    entries
+}
+
+impl Entry {
+    /// The length of its period in milliseconds; `None` for a slot.
+    fn period_millis(&self) -> Option<u64> {
+        let rest = self.kind.strip_prefix(OF_PERIOD).or(self.kind.strip_prefix(OF_LATEST))?;
+        rest.split(':').next()?.parse().ok()
+    }
+
+    fn json(&self) -> Value {
+        let mut object = view::named_json(&self.name, "name");
+        object["once_per_ms"] = self.period_millis().into();
+        view::merged(object, self.record.json())
+    }
+
+    fn row(&self) -> Vec<String> {
+        let slot = || format!("slot {}", escaped(self.kind.strip_prefix(OF_KEY).unwrap_or_default()));
+        vec![
+            self.name.to_string(),
+            self.period_millis().map_or_else(slot, |millis| human(Duration::from_millis(millis))),
+            self.record.started().map_or_else(|| "-".into(), |started| format!("{started:.0}")),
+            escaped(&self.record.0.host),
+            self.record.code().to_string(),
+        ]
+    }
+}

@@ -1,0 +1,122 @@
+//! Scheduled jobs: time zones, records, and the recipes that are shipped.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use std::process::{Command, Stdio};
+
+use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::wall_clock::WallClock;
+use rustix::process::Signal;
+
+use crate::book::read;
+use crate::common::{Place, Running, text};
+
+/// Microseconds from now to a moment in UTC.
+fn offset_to(moment: &str) -> i64 {
+    let now = i64::try_from(leasehold::clock::wall().as_micros()).unwrap();
+    format!("{moment}Z").parse::<jiff::Timestamp>().unwrap().as_microsecond() - now
+}
+
+#[test]
+fn no_night_is_skipped_or_repeated_when_daylight_saving_begins() {
+    let place = Place::new();
+    let clock = WallClock::new(place.folder.path());
+    for (moment, flags, runs) in [
+        // 01:15 in Berlin: the second night falls on the same UTC day as the first.
+        ("2026-03-29T00:15", &[][..], true),
+        ("2026-03-29T21:50", &["--time-zone", "Europe/Berlin"], false),
+        ("2026-03-29T23:15", &[], false),
+        ("2026-03-29T23:16", &["--time-zone", "europe/berlin"], true),
+        ("2026-03-30T08:00", &["--time-zone", "local"], false),
+        ("2026-03-30T09:58", &["--time-zone", "local", "--period-start", "12:00"], false),
+        ("2026-03-30T10:00", &["--time-zone", "local", "--period-start", "12:00"], true),
+    ] {
+        clock.set_offset(offset_to(moment));
+        let mut command = place
+            .leasehold([&["run", "--quiet", "--once-per", "1day"], flags, &["x", "--", "echo"]].concat());
+        clock.give_to(command.env("TZ", "Europe/Berlin"));
+        let output = command.output().unwrap();
+        assert_eq!(
+            (output.status.code(), !output.stdout.is_empty(), text(&output.stderr)),
+            (Some(0), runs, ""),
+            "{moment}"
+        );
+    }
+    assert!(
+        place.expect("$L run --once-per 1day --time-zone Berlin x -- true", 64, "").contains("Europe/Berlin")
+    );
+}
+
+#[test]
+fn a_record_of_release_1_is_honoured_listed_and_cleared() {
+    let server = RedisServer::builder().own_clock().start();
+    server.set_clock_offset(offset_to("2026-12-25T02:00"));
+    let place = Place::over(format!("{}?prefix=[a]*", server.url()));
+    // As release 1 wrote it, for a run that failed in the morning of the 25th in Tokyo.
+    let value = r#"lh1:3a77c3d0e19e7209e31b9bb38155307b:1798152928518374:{"host":"vm","pid":9438,"meta":{"code":"3","ended-ms":"1798152928518","slot":"20811","started-ms":"1798152928509","token":"1798152928509657"}}"#;
+    server.command(&["SET", "[a]*leasehold:note:26:once:period:86400000:20811:x", value, "EX", "100000"]);
+    let job = "$L run -q --once-per 1day --time-zone Asia/Tokyo x -- echo ran";
+    let failed = "leasehold: x already ran today (Asia/Tokyo) on vm and failed (exit 3); --retry-failed runs it again\n";
+    assert_eq!(place.expect(job, 3, ""), failed);
+    place.expect("$L run --once-per 1h --slot k x -- true; $L run --once-per 1h xy -- true", 0, "");
+    let list = "$L once ls | awk 'NR > 1 { print $1, $2, $NF }'";
+    place.expect(list, 0, "x 1day 3\nx slot 0\nxy 1h 0\n");
+    assert!(place.run(["once", "clear", "x", "--slot", "k"]).status.success());
+    place.expect(list, 0, "x 1day 3\nxy 1h 0\n");
+    assert!(text(&place.run(["once", "clear", "x"]).stdout).starts_with("cleared 1 record of x"));
+    place.expect(list, 0, "xy 1h 0\n");
+    place.expect(job, 0, "ran\n");
+}
+
+/// The nightly job of a recipe, with its options, for the lock `x` and another command.
+fn nightly(place: &Place, file: &str, script: &str) -> Command {
+    let recipe = read(file).replace("\", \"", " ");
+    let line =
+        recipe.lines().find(|line| line.contains("leasehold run") && line.contains("report -- ")).unwrap();
+    let words =
+        line.split(' ').skip_while(|word| *word != "run").take_while(|word| !word.ends_with("report"));
+    let mut command = place.leasehold(words.chain(["x", "-c", script]));
+    command.env("TZ", "UTC").env("LEASEHOLD_TTL", "3s").stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+#[test]
+fn in_every_recipe_one_other_host_takes_over_when_the_working_one_dies_or_shuts_down() {
+    let server = RedisServer::builder().own_clock().start();
+    server.set_clock_offset(offset_to("2026-06-01T03:00"));
+    let place = Place::over(server.url());
+    for file in [
+        "packaging/crontab",
+        "packaging/leasehold-report.service",
+        "docs/kubernetes.md",
+        "docs/cookbook.md",
+        "docs/jobs.md",
+    ] {
+        for signal in [Signal::KILL, Signal::TERM] {
+            server.command(&["FLUSHALL"]);
+            let working = Running::start(nightly(&place, file, "echo; exec sleep 100"));
+            let others = [(); 2].map(|()| nightly(&place, file, "echo made").spawn().unwrap());
+            place.await_line(2);
+            working.signal(signal);
+            working.end();
+            let outputs = others.map(|other| other.wait_with_output().unwrap());
+            assert!(outputs.iter().all(|output| output.status.success()), "{file}: {outputs:?}");
+            assert_eq!(outputs.map(|output| output.stdout).concat(), b"made\n", "{file}");
+        }
+    }
+}
+
+#[test]
+fn a_quorum_remembers_a_run_when_one_node_missed_it_and_another_is_down() {
+    let mut servers = [(); 3].map(|()| RedisServer::start());
+    let place = Place::over(format!(
+        "quorum:?{}",
+        servers.each_ref().map(|server| format!("node={}", server.url())).join("&")
+    ));
+    let job = "$L run --once-per 1h --slot k x -- echo ran";
+    servers[2].kill9();
+    place.expect(job, 0, "ran\n");
+    servers[2].restart();
+    servers[0].kill9();
+    place.expect(job, 0, "");
+    place.expect("$L once ls --json | wc -l", 0, "1\n");
+}

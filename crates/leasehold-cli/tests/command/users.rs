@@ -1,0 +1,60 @@
+//! Several users of one machine. Without root these tests need subordinate ids (`/etc/subuid`).
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use crate::book::shell_block;
+use crate::common::Place;
+
+/// `as UID GROUPS COMMAND..` runs a command as that user, who may not be able to reach the build folder.
+const PREAMBLE: &str = r#"
+    cd "$(mktemp -d)" && chmod 755 . || exit
+    trap "rm -r '$PWD'" EXIT
+    ln "$L" program 2> /dev/null || cp "$L" program
+    L=$PWD/program
+    unset LEASEHOLD_STORE
+    as() { setpriv --reuid "$1" --regid "$1" --groups "$2" "${@:3}"; }
+"#;
+
+/// Runs a script as root, checks what it prints, and returns its standard error.
+#[track_caller]
+fn as_root(script: &str, printed: &str) -> String {
+    let place = Place::new();
+    std::fs::write(place.path("script"), [PREAMBLE, script].concat()).unwrap();
+    let root = if rustix::process::geteuid().is_root() { "" } else { "unshare --map-auto --map-root-user" };
+    place.expect(&format!("{root} bash script"), 0, printed)
+}
+
+#[test]
+fn what_root_creates_in_another_users_home_belongs_to_that_user() {
+    let script = "install -d -o 41001 -g 41001 home; export HOME=$PWD/home
+        $L run x -- find home ! -uid 41001 && as 41001 41001 $L run x -- echo ran";
+    as_root(script, "ran\n");
+}
+
+#[test]
+fn a_group_shares_the_documented_folder_and_a_killed_holder_blocks_nobody() {
+    let setup = shell_block("docs/jobs.md", "install -d").replace("/var/lib", "~").replace("/etc", "~");
+    let script = "export LEASEHOLD_CONFIG=~/leasehold/config.toml; umask 077
+        as 41001 backup $L run x -- echo first
+        mkfifo ready; $L hold x --ttl 1h > ready & read < ready
+        as 41002 backup $L run -n x -- true; echo $?
+        kill -9 $!
+        as 41002 backup $L run -w 30 x -- echo second
+        as 41003 41003 $L --config /dev/null --store 'sqlite:~/leasehold/locks.db' ls; echo $?";
+    let errors = as_root(&format!("export HOME=$PWD\n{setup}{script}"), "first\n124\nsecond\n125\n");
+    assert!(errors.contains("install -d -g GROUP"), "{errors}");
+}
+
+#[test]
+fn every_process_limit_gives_a_run_or_125_with_the_reason() {
+    let script = "install -d -o 41004 home; export HOME=$PWD/home
+        for limit in $(seq 9) 30; do
+            as 41004 41004 prlimit --nproc=$limit $L run x -- true 2> errors
+            echo $? $(grep -c 'ulimit -u' errors) $(grep -c panicked errors)
+        done | sort -u";
+    as_root(script, "0 0 0\n125 1 0\n");
+}
+
+#[test]
+fn a_database_can_be_created_in_a_folder_that_cannot_be_listed() {
+    as_root("mkdir -m 1733 drop; as 41001 41001 $L --store sqlite:drop/locks.db run x -- echo ran", "ran\n");
+}
