@@ -30,12 +30,12 @@ book:
 
 # What we measure, as ratios within one run.
 bench:
-    cargo run --release -p leasehold-bench --bin redis
-    cargo run --release -p leasehold-bench --bin sqlite
-    cargo run --release -p leasehold-bench --bin several
-    cargo run --release -p leasehold-bench --bin etcd
+    cargo run --profile bench -p leasehold-bench --bin redis
+    cargo run --profile bench -p leasehold-bench --bin sqlite
+    cargo run --profile bench -p leasehold-bench --bin several
+    cargo run --profile bench -p leasehold-bench --bin etcd
     cargo build --release -p leasehold-cli
-    cargo run --release -p leasehold-bench --bin command
+    cargo run --profile bench -p leasehold-bench --bin command
 
 # Everything, after installing what it needs.
 verify:

@@ -1,7 +1,7 @@
 //! What one call of the command costs: `leasehold run n -- true` beside `flock f true` and `consul lock n true`, and `leasehold ls` of
 //! ten thousand locks. Prints medians of interleaved rounds and their ratios; asserts nothing.
 //!
-//! `cargo build --release -p leasehold-cli && cargo run --release -p leasehold-bench --bin command`; it takes the `leasehold` that lies
+//! `cargo build --release -p leasehold-cli && cargo run --profile bench -p leasehold-bench --bin command`; it takes the `leasehold` that lies
 //! beside it. On a terminal `run` is one process more.
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
 #![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
@@ -24,6 +24,7 @@ fn main() {
     let folder = std::env::temp_dir().join(format!("leasehold-bench-{}", std::process::id()));
     std::fs::create_dir_all(&folder).unwrap();
     runs(&program, &folder);
+    frozen_node(&program);
     lists(&program, &folder);
     std::fs::remove_dir_all(&folder).unwrap();
 }
@@ -74,6 +75,21 @@ fn runs(program: &PathBuf, folder: &std::path::Path) {
     println!("{:>34} {consul:>10.2?}", "consul lock n true");
     println!("{:>34} {:>10}  {:.3} of it", "leasehold (a file)", "", ratio(ours, consul));
     println!("{:>34} {over_consul:>10.2?}  {:.3} of it", "leasehold (Consul)", ratio(over_consul, consul));
+}
+
+fn frozen_node(program: &PathBuf) {
+    let servers = [(); 5].map(|()| RedisServer::start());
+    let nodes = servers.each_ref().map(|server| format!("node={}", server.url()));
+    let mut run = leasehold(program, &format!("quorum:?{}", nodes.join("&")), &["run", "n", "--", "true"]);
+    let (mut healthy, mut frozen) = (Vec::new(), Vec::new());
+    for _ in 0..ROUNDS {
+        healthy.push(timed(&mut run));
+        servers[0].pause();
+        frozen.push(timed(&mut run));
+        servers[0].resume();
+    }
+    println!("{:>34} {:>10.2?}", "leasehold (a quorum of 5)", median(&mut healthy));
+    println!("{:>34} {:>10.2?}", "with one node frozen", median(&mut frozen));
 }
 
 fn lists(program: &PathBuf, folder: &std::path::Path) {

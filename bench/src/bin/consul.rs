@@ -5,7 +5,7 @@
 //! The agent shares the machine with the client and keeps its data in memory: over a network, and with disks, both sides take
 //! longer by the same.
 //!
-//! `cargo run --release -p leasehold-bench --bin consul`
+//! `cargo run --profile bench -p leasehold-bench --bin consul`
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
 #![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
 

@@ -2,7 +2,7 @@
 //! etcd's own Go client (`clientv3/concurrency`), all in one run; then how long a lock takes from one holder to the next. Prints
 //! medians of interleaved rounds and their ratios; asserts nothing.
 //!
-//! `cargo run --release -p leasehold-bench --bin etcd`, after `scripts/install-test-tools`; a version after it (`3.4`) measures
+//! `cargo run --profile bench -p leasehold-bench --bin etcd`, after `scripts/install-test-tools`; a version after it (`3.4`) measures
 //! that server.
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
 #![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]

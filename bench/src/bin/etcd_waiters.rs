@@ -1,7 +1,7 @@
 //! What waiting for one lock costs an etcd server: processor time while many join the queue, while they wait for a lock that stays
 //! held, and while the lock goes from one to the next. Prints the server's own count (`process_cpu_seconds_total`).
 //!
-//! `cargo run --release -p leasehold-bench --bin etcd_waiters`, after `scripts/install-test-tools`. Arguments, each optional: the
+//! `cargo run --profile bench -p leasehold-bench --bin etcd_waiters`, after `scripts/install-test-tools`. Arguments, each optional: the
 //! number of waiters (10000), over how many connections they are spread, as over so many processes (1), and `owner` for waiters
 //! that look for deadlocks.
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]

@@ -1,7 +1,7 @@
 //! How long a lock takes from one holder to the next, on one Redis server: beside the round trip of a PING on a connection
 //! of the same kind, in the same run. Prints medians and ratios; asserts nothing.
 //!
-//! `cargo run --release -p leasehold-bench --bin handoff`
+//! `cargo run --profile bench -p leasehold-bench --bin handoff`
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
 #![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
 

@@ -6,7 +6,7 @@
 //! row: the same two commands, sent to all five by the same client crate, a majority waited for, and nothing else done; and
 //! what others come to show the rows of node-redlock, beside itself over one server.
 //!
-//! `cargo run --release -p leasehold-bench --bin quorum`
+//! `cargo run --profile bench -p leasehold-bench --bin quorum`
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
 #![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
 

@@ -2,7 +2,7 @@
 //! is on another thread too. Prints medians of interleaved rounds, their ratio and how far that of single rounds spreads;
 //! asserts nothing. Two minutes.
 //!
-//! `cargo run --release -p leasehold-bench --bin redis`; a number after it measures that many workers only.
+//! `cargo run --profile bench -p leasehold-bench --bin redis`; a number after it measures that many workers only.
 #![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
 
 use std::sync::atomic::{AtomicU64, Ordering};

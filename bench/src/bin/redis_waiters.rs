@@ -1,6 +1,6 @@
 //! What large numbers of waiters for one lock cost a Redis server: docs/stores/redis.md has the figures. Asserts nothing.
 //!
-//! `cargo run --release -p leasehold-bench --bin redis_waiters`, or with some of: restart, processes, claims, dead.
+//! `cargo run --profile bench -p leasehold-bench --bin redis_waiters`, or with some of: restart, processes, claims, dead.
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
 #![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
 

@@ -1,7 +1,7 @@
 //! The release of one lock that nobody waits for: Leasehold's script beside the native compare-and-delete of Valkey 9
 //! (`DELIFEQ`). Prints medians of interleaved rounds; asserts nothing. docs/adr/0012 tells what came of it.
 //!
-//! `cargo run --release -p leasehold-bench --bin release`; a program after it (`valkey-9`, or a path) is measured instead.
+//! `cargo run --profile bench -p leasehold-bench --bin release`; a program after it (`valkey-9`, or a path) is measured instead.
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
 #![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
 

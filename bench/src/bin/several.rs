@@ -1,7 +1,7 @@
 //! A thousand locks at once beside a thousand one after another, on one Redis server: medians of interleaved rounds and their
 //! ratio; asserts nothing.
 //!
-//! `cargo run --release -p leasehold-bench --bin several`; a number after it is the number of names.
+//! `cargo run --profile bench -p leasehold-bench --bin several`; a number after it is the number of names.
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
 #![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
 

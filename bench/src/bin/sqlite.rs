@@ -2,7 +2,7 @@
 //! distinct names, and the longest that any of them waited for one request; how long a lock takes from one process to
 //! another that waits in line; and 8 processes that pass one lock around. About fifteen seconds.
 //!
-//! `cargo run --release -p leasehold-bench --bin sqlite [FOLDER]`; the folder's disk is what is measured.
+//! `cargo run --profile bench -p leasehold-bench --bin sqlite [FOLDER]`; the folder's disk is what is measured.
 #![expect(
     clippy::disallowed_methods,
     clippy::unwrap_used,

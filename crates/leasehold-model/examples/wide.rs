@@ -1,9 +1,9 @@
 //! Settings that are too large for a test, one at a time, and the shortest way to a counterexample:
 //!
 //! ```sh
-//! cargo run --release -p leasehold-model --example wide              # which there are
-//! cargo run --release -p leasehold-model --example wide -- claims    # all states of one, with their number
-//! cargo run --release -p leasehold-model --example wide -- forgets   # two holders, step by step
+//! cargo run --profile bench -p leasehold-model --example wide              # which there are
+//! cargo run --profile bench -p leasehold-model --example wide -- claims    # all states of one, with their number
+//! cargo run --profile bench -p leasehold-model --example wide -- forgets   # two holders, step by step
 //! ```
 
 use std::collections::BTreeSet;
