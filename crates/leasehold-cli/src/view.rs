@@ -78,7 +78,7 @@ pub(crate) fn json_line(object: &Value) -> String {
     let mut text = String::with_capacity(plain.len() + 1);
     for c in plain.chars() {
         // Only strings can hold them: the encoder has escaped what is below the space, and the rest of JSON is ASCII.
-        if escaped(c.encode_utf8(&mut [0; 4])).starts_with('\\') && c != '\\' {
+        if c > '~' && escaped(c.encode_utf8(&mut [0; 4])).starts_with('\\') {
             for unit in c.encode_utf16(&mut [0; 2]) {
                 let _ = write!(text, "\\u{unit:04x}");
             }
