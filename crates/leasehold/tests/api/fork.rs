@@ -28,7 +28,7 @@ fn preload(folder: &Path) -> std::path::PathBuf {
     folder.join("fork.so")
 }
 
-/// Runs this test program's `test` again, with a `yield_now` that forks; gives back the lines that its processes wrote.
+/// Runs this test program's `test` again, with a working [`fork`]; gives back the lines that its processes wrote.
 fn forking(test: &str) -> Vec<String> {
     forking_with(test, &[])
 }
@@ -51,6 +51,16 @@ fn forking_with(test: &str, environment: &[(&str, &str)]) -> Vec<String> {
 /// In a forking program: a thread that is alone in calling this library, as `main` is.
 fn role() -> Option<std::path::PathBuf> {
     std::env::var_os(ROLE).map(Into::into)
+}
+
+/// Forks once all other threads are asleep: a mutex that one of them holds would stay locked in the child.
+fn fork() {
+    leasehold_chaos::eventually("the other threads are asleep", || {
+        let threads = std::fs::read_dir("/proc/self/task").unwrap().flatten();
+        let states = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
+        states.filter(|stat| !stat.contains(") S ")).count() == 1
+    });
+    let _ = std::os::unix::process::parent_id();
 }
 
 fn say(said: &Path, line: &str) {
@@ -80,7 +90,7 @@ fn until_the_child_spoke(said: &Path) {
 fn a_forked_process_makes_claim_ids_of_its_own() {
     if let Some(said) = role() {
         let _ = clock::claim_id();
-        std::thread::yield_now();
+        fork();
         say(&said, &clock::claim_id().to_string());
         until_both_spoke(&said);
         std::process::exit(0);
@@ -97,7 +107,7 @@ fn a_forked_process_has_timers_of_its_own() {
     if let Some(said) = role() {
         // The clock's thread is at work before.
         block_on(clock::sleep(Duration::from_millis(1)));
-        std::thread::yield_now();
+        fork();
         block_on(clock::sleep(Duration::from_millis(20)));
         say(&said, "woke");
         until_both_spoke(&said);
@@ -113,7 +123,7 @@ fn a_forked_process_sends_nothing_over_the_connection_of_its_parent() {
         let url = std::env::var(SERVER).unwrap();
         let locks = block_on(leasehold::connect(&format!("{url}?timeout=500ms"))).unwrap();
         let parent = std::process::id();
-        std::thread::yield_now();
+        fork();
         if std::process::id() == parent {
             // Not before the other has tried: its request would have been answered here.
             until_the_child_spoke(&said);
@@ -144,10 +154,8 @@ fn a_forked_process_that_drops_its_store_leaves_the_parent_its_connection() {
         let handle = runtime.handle().clone();
         std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
         let store = block_on(RedisStore::connect(config, handle)).unwrap();
-        // The runtime's thread is to be at rest: no lock that it has is ever given back in the copy.
-        block_on(clock::sleep(Duration::from_millis(50)));
         let parent = std::process::id();
-        std::thread::yield_now();
+        fork();
         if std::process::id() == parent {
             until_the_child_spoke(&said);
             let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), leasehold::DEFAULT_TTL);
@@ -173,7 +181,7 @@ fn a_forked_process_does_not_keep_the_gate_of_a_database_that_its_parent_closed(
         let open = || SqliteStore::open(&path, &Options::default());
         let store = open().unwrap();
         let parent = std::process::id();
-        std::thread::yield_now();
+        fork();
         if std::process::id() == parent {
             drop(store);
             say(&said, &format!("{:?}", open().map(drop).map_err(|error| error.kind())));
