@@ -75,11 +75,12 @@ impl Bench {
             .spawn(move || {
                 clock::this_thread_is_a_keepers();
                 let Ok(runtime) = take.recv() else { return };
-                runtime.block_on(async {
+                // On the heap, because a `Notify` points into the futures that wait for it, and a forked process reuses this stack.
+                runtime.block_on(Box::pin(async {
                     if let Ok(shared) = ready.await {
                         shared.serve_on().await;
                     }
-                });
+                }));
                 // A store's blocked worker must not hold up the end of the thread.
                 runtime.shutdown_background();
             })

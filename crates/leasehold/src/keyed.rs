@@ -528,7 +528,8 @@ fn sweep_in_background(table: &Arc<Table>) -> std::io::Result<()> {
     let table = Arc::downgrade(table);
     let sweep = move || {
         while let Some(next) = sweep_once(&table) {
-            let _ = block_on(clock.timeout_at(next, news.notified()));
+            // On the heap, because `news` points into this future, and a forked process reuses this stack.
+            let _ = block_on(clock.timeout_at(next, Box::pin(news.notified())));
         }
     };
     thread::Builder::new().name("leasehold-keyed".into()).spawn(sweep).map(drop)
