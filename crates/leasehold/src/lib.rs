@@ -114,48 +114,30 @@ mod ignored {
     }
 }
 
-#[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain"))]
-mod address;
-pub mod blocking;
-mod breaking;
-mod cell;
+mod acquire;
+mod api;
 pub mod clock;
-#[cfg(feature = "conformance")]
-pub mod conformance;
-mod deadlock;
-mod error;
-pub mod fence;
-mod guard;
 mod keeper;
-pub mod keyed;
-mod lease;
-mod local;
-mod locks;
-mod mutex;
-mod note;
 pub mod observe;
-mod retry;
-mod set;
 pub mod store;
 pub mod stores;
-mod striped;
-mod task;
 pub mod testing;
-#[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain"))]
-mod tls;
 mod types;
-mod url;
-mod wait;
 
-pub use error::{Error, ErrorKind, Result};
-pub use guard::Guard;
-pub use lease::{DEFAULT_TTL, Loss, Status};
-pub use locks::Locks;
-pub use mutex::Mutex;
-pub use retry::Retry;
-pub use set::{GuardSet, MutexSet};
-pub use types::{Fairness, FencingToken, Owner, Released};
-pub use url::{Connector, connect};
+pub use acquire::retry::Retry;
+pub use api::guard::Guard;
+pub use api::locks::Locks;
+pub use api::mutex::Mutex;
+pub use api::set::{GuardSet, MutexSet};
+pub use api::url::{Connector, connect};
+pub use api::{blocking, keyed};
+#[cfg(feature = "conformance")]
+#[doc(hidden)]
+pub use store::conformance;
+#[doc(inline)]
+pub use store::fence;
+pub use store::lease::{DEFAULT_TTL, Loss, Status};
+pub use types::{Error, ErrorKind, Fairness, FencingToken, Owner, Released, Result};
 
 /// Looking at locks and operating them: who holds what, who waits, what is noted beside a lock, taking it from a holder that is stuck, and handing
 /// it to another process.
@@ -173,16 +155,18 @@ pub use url::{Connector, connect};
 /// # Ok(()) }
 /// ```
 pub mod admin {
-    pub use crate::breaking::{Ask, Asked, Break, Broken};
-    pub use crate::lease::RENEWALS_PER_TTL;
+    pub use crate::api::url::diagnose;
+    pub use crate::store::breaking::{Ask, Asked, Break, Broken};
+    pub use crate::store::lease::RENEWALS_PER_TTL;
     pub use crate::types::{
         Finding, Handle, Holder, LockView, MAX_NOTE_KIND_BYTES, MAX_RECORD_BYTES, Note, Page, Query, Record,
         Severity, Waiter,
     };
-    pub use crate::url::diagnose;
 }
 
 // What is documented in a module is here too, where it was before. Each by its name: of a glob, what comes from further modules would be shown.
+#[doc(hidden)]
+pub use acquire::retry::Waits;
 #[doc(hidden)]
 pub use admin::{
     Ask, Asked, Break, Broken, Finding, Handle, Holder, LockView, MAX_NOTE_KIND_BYTES, MAX_RECORD_BYTES,
@@ -193,8 +177,6 @@ pub use keyed::{
     DEFAULT_KEYED_DELAY, DEFAULT_KEYED_TRIES, DEFAULT_KEYED_TTL, KeyedFuture, KeyedLocks, KeyedMutex,
     MAX_STRIPES, Striped,
 };
-#[doc(hidden)]
-pub use retry::Waits;
 #[doc(hidden)]
 pub use store::{
     Acquired, BALLOT_AHEAD, Binding, Claim, ClaimId, Escaped, Fencing, Grant, Guarantees, Held, InvalidName,

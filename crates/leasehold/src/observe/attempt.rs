@@ -12,11 +12,10 @@ use tracing::span::Entered;
 
 use super::keys::lock;
 use super::{End, Keys, Observer, RESULTS, TARGET, add, count, is_listening, measure, millis};
+use crate::clock::task::guarded;
 use crate::clock::{Clock, Instant};
-use crate::error::{Error, ErrorKind};
 use crate::store::Store;
-use crate::task::guarded;
-use crate::types::{Claim, FencingToken, Grant, Holder, LockView, Name, Query};
+use crate::types::{Claim, Error, ErrorKind, FencingToken, Grant, Holder, LockView, Name, Query};
 
 /// How long one who gives up waits for a look at who has the lock.
 const LAST_LOOK: Duration = Duration::from_millis(250);

@@ -8,8 +8,8 @@ use tracing::field::Empty;
 
 use super::attempt::Traced;
 use super::{Attempt, Keys, Observer, TARGET, add, measure, millis};
+use crate::clock::task::guarded;
 use crate::clock::{Clock, Instant};
-use crate::task::guarded;
 use crate::types::{ClaimId, FencingToken, Name};
 
 /// Where it is told what happens to a hold: shared with the cell of its lock.

@@ -10,11 +10,10 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, ClaimId, Fencing, Finding, Guarantees, Held, LockView, Name, Page, Persistence, Query,
-    Released, Renewal, Replication, Revoked, Severity, Ticket,
+    Acquired, Claim, ClaimId, Error, ErrorKind, Fencing, Finding, Guarantees, Held, LockView, Name, Page,
+    Persistence, Query, Released, Renewal, Replication, Result, Revoked, Severity, Ticket,
 };
 
 type Opening = Pin<Box<dyn Future<Output = Result<Arc<dyn Store>>> + Send>>;

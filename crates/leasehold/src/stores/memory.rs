@@ -9,12 +9,11 @@ use async_trait::async_trait;
 use tokio::sync::Notify;
 
 use crate::clock::{Clock, Instant, Now};
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{HAND_OFF_TTL, Store, Woken, alive_for, check_ttl};
 use crate::types::{
-    Acquired, Claim, ClaimId, Fencing, FencingToken, Finding, Grant, Guarantees, Held, Holder, LockView,
-    Name, Page, Persistence, Query, Record, Released, Renewal, Revoked, Severity, Ticket, Waiter,
-    ballot_over,
+    Acquired, Claim, ClaimId, Error, ErrorKind, Fencing, FencingToken, Finding, Grant, Guarantees, Held,
+    Holder, LockView, Name, Page, Persistence, Query, Record, Released, Renewal, Result, Revoked, Severity,
+    Ticket, Waiter, ballot_over,
 };
 
 /// A verb of the store, to aim a fault at.

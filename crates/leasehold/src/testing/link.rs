@@ -8,11 +8,11 @@ use async_trait::async_trait;
 use tokio::sync::watch;
 
 use crate::clock::Moved;
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{Store, Woken};
 use crate::stores::memory::MemoryStore;
 use crate::types::{
-    Acquired, Claim, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal, Revoked, Ticket,
+    Acquired, Claim, Error, ErrorKind, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal,
+    Result, Revoked, Ticket,
 };
 
 #[derive(Debug)]

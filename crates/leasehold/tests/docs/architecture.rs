@@ -1,106 +1,45 @@
-//! Holds what ARCHITECTURE.md says: imports go one way, `cfg` has few homes, and files stay short.
+//! Enforces ARCHITECTURE.md: imports point down, `cfg` is confined to a few files, and files stay short.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What each room may import. `root` is the face that `lib.rs` puts together.
-const MAY_IMPORT: &[(&str, &[&str])] = &[
-    ("types", &[]),
-    ("clock", &["types", "task"]),
-    ("task", &[]),
-    ("error", &["types"]),
-    ("store", &["types", "error", "clock"]),
-    ("address", &["types", "error"]),
-    ("tls", &["types", "error", "address"]),
-    ("fence", &["types", "error"]),
-    ("retry", &["types", "error", "clock"]),
-    ("stores", &["types", "error", "address", "tls", "store", "clock", "task", "fence"]),
-    ("note", &["types", "error", "store", "clock"]),
-    ("breaking", &["types", "error", "store", "clock", "note", "task"]),
-    ("lease", &["types", "error", "store", "clock"]),
-    ("conformance", &["types", "error", "store", "clock", "note", "lease"]),
-    ("observe", &["types", "error", "store", "clock", "task", "lease"]),
-    ("cell", &["types", "error", "store", "clock", "task", "lease", "observe"]),
-    ("keeper", &["types", "error", "store", "clock", "task", "lease", "observe", "cell"]),
-    ("deadlock", &["types", "error", "store", "clock"]),
-    (
-        "wait",
-        &["types", "error", "store", "clock", "retry", "lease", "observe", "cell", "keeper", "deadlock"],
-    ),
-    ("local", &["types", "error", "store", "clock", "retry", "lease", "observe", "cell", "keeper", "wait"]),
-    (
-        "guard",
-        &[
-            "types", "error", "store", "clock", "task", "retry", "lease", "cell", "keeper", "local",
-            "breaking",
-        ],
-    ),
-    (
-        "mutex",
-        &[
-            "types", "error", "store", "clock", "task", "retry", "lease", "observe", "cell", "keeper",
-            "wait", "local", "guard",
-        ],
-    ),
-    (
-        "set",
-        &[
-            "types", "error", "store", "clock", "retry", "lease", "observe", "cell", "keeper", "wait",
-            "local", "guard", "mutex",
-        ],
-    ),
-    ("striped", &["types", "error", "mutex", "set"]),
-    (
-        "locks",
-        &[
-            "types", "error", "store", "clock", "task", "retry", "lease", "observe", "cell", "keeper",
-            "wait", "local", "guard", "mutex", "set", "striped", "note", "breaking",
-        ],
-    ),
-    (
-        "keyed",
-        &[
-            "types", "error", "store", "clock", "task", "retry", "lease", "guard", "mutex", "striped",
-            "locks", "stores",
-        ],
-    ),
-    ("testing", &["types", "error", "store", "clock", "cell", "keeper", "locks", "stores"]),
-    (
-        "url",
-        &[
-            "types", "error", "store", "clock", "task", "retry", "lease", "keeper", "wait", "guard", "mutex",
-            "locks", "stores",
-        ],
-    ),
-    (
-        "blocking",
-        &[
-            "types", "error", "clock", "retry", "lease", "guard", "mutex", "set", "striped", "locks", "url",
-            "breaking", "root",
-        ],
-    ),
-];
+use crate::imports::{self, Graph, production};
 
-/// Where conditions on features and platforms may stand.
+/// The library's modules, from the bottom up. Each imports only from those before it.
+const LAYERS: &[&str] =
+    &["types", "clock", "store", "stores", "observe", "keeper", "acquire", "api", "testing", "lib"];
+
+/// The parts of `stores` that any store may import.
+const SHARED_BY_STORES: &[&str] = &["engine", "lease_pool"];
+
+/// Where conditions on features and platforms are allowed.
 const CFG_HOMES: &[&str] = &[
     "leasehold/src/lib.rs",
+    "leasehold/src/api/url.rs",
     "leasehold/src/stores/mod.rs",
-    "leasehold/src/url.rs",
-    "leasehold/src/tls.rs",
-    "leasehold/src/tls/",
-    "leasehold/src/clock.rs",
+    "leasehold/src/store/mod.rs",
+    "leasehold/src/store/tls/",
+    "leasehold/src/clock/",
     "leasehold-cli/src/child.rs",
     "leasehold-cli/src/child/",
 ];
 
-/// The rooms that go by the clock of their `Locks`, which a test can move, and what would read the machine's there.
-const BY_OWN_CLOCK: &[&str] = &[
-    "breaking", "cell", "deadlock", "guard", "keeper", "keyed", "lease", "local", "locks", "mutex", "note",
-    "observe", "retry", "set", "striped", "wait",
+/// The code that must use the clock of its `Locks`, which a test can control.
+const ON_TEST_CLOCK: &[&str] = &[
+    "api/",
+    "acquire/",
+    "keeper/",
+    "observe/",
+    "stores/memory",
+    "store/breaking",
+    "store/lease",
+    "store/note",
 ];
-const OF_THE_MACHINE: &[&str] = &["now", "look", "wall", "sleep", "sleep_until", "timeout_at", "jitter", "*"];
+/// Connecting precedes the `Locks`, and a blocked thread waits in real time.
+const ON_SYSTEM_CLOCK: &[&str] = &["api/url", "api/blocking/"];
+const SYSTEM_CLOCK: &[&str] =
+    &["now", "look", "read", "wall", "sleep", "sleep_until", "timeout_at", "jitter"];
 
 const MOST_LINES: usize = 700;
 
@@ -127,110 +66,37 @@ fn sources(folder: &Path) -> Vec<(String, String)> {
     found
 }
 
-/// The code without comments and without the unit tests at its end, which may use what they like.
-fn production(text: &str) -> String {
-    let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
-    code.lines().map(|line| line.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join("\n")
-}
-
-fn first_word(text: &str) -> &str {
-    let text = text.trim_start();
-    let end = text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
-    &text[..end]
-}
-
-/// The first words of what stands in a `{...}` group, or the one word of a path without a group.
-fn heads(path: &str) -> Vec<&str> {
-    let path = path.trim_start();
-    let Some(group) = path.strip_prefix('{') else { return vec![first_word(path)] };
-    let (mut depth, mut start, mut heads) = (0, 0, Vec::new());
-    for (at, c) in group.char_indices() {
-        match c {
-            '{' => depth += 1,
-            ',' if depth == 0 => {
-                heads.push(first_word(&group[start..at]));
-                start = at + 1;
-            }
-            '}' if depth == 0 => {
-                heads.push(first_word(&group[start..at]));
-                break;
-            }
-            '}' => depth -= 1,
-            _ => {}
-        }
-    }
-    heads.retain(|head| !head.is_empty());
-    heads
-}
-
-/// The rooms that the code of a file names by a path from the root of the crate. `depth` is how many `super`s lead there.
-fn imports(code: &str, depth: usize) -> BTreeSet<String> {
-    let is_room = |word: &str| MAY_IMPORT.iter().any(|(room, _)| *room == word);
-    let mut found = BTreeSet::new();
-    for (at, _) in code.match_indices("crate::") {
-        if code[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_') {
-            continue;
-        }
-        for head in heads(&code[at + "crate::".len()..]) {
-            found.insert(if is_room(head) { head.to_owned() } else { "root".to_owned() });
-        }
-    }
-    let to_root = "super::".repeat(depth);
-    for (at, _) in code.match_indices(&to_root) {
-        // A module inside the file reaches the file's own items this way: only rooms count here.
-        let heads = heads(&code[at + to_root.len()..]);
-        found.extend(heads.into_iter().filter(|head| is_room(head)).map(str::to_owned));
-    }
-    found
-}
-
-/// The room of a file, and how many `super`s lead from it to the root of the crate.
-fn room(file: &str) -> (&str, usize) {
-    let module = file.strip_suffix(".rs").unwrap_or(file);
-    let module = module.strip_suffix("/mod").unwrap_or(module);
-    (module.split('/').next().unwrap_or(module), module.split('/').count())
-}
-
-/// What is wrong with the imports of one file, if anything.
-fn back_edges(file: &str, text: &str) -> Vec<String> {
-    let (room, depth) = room(file);
-    if room == "lib" {
-        return Vec::new();
-    }
-    let Some((_, allowed)) = MAY_IMPORT.iter().find(|(known, _)| *known == room) else {
-        return vec![format!(
-            "{file}: the room {room} has no place in MAY_IMPORT and in ARCHITECTURE.md yet"
-        )];
+/// Imports from a higher layer, or from another store.
+fn forbidden_imports(graph: &Graph) -> Vec<String> {
+    let part = |file: &str, at| file.split(['/', '.']).nth(at).unwrap().to_owned();
+    let layer = |file: &str| {
+        let layer = LAYERS.iter().position(|layer| *layer == part(file, 0));
+        layer.unwrap_or_else(|| panic!("{file} is in none of {LAYERS:?}"))
     };
-    let imported = imports(&production(text), depth);
-    let wrong = imported.iter().filter(|name| *name != room && !allowed.contains(&name.as_str()));
-    wrong.map(|name| format!("{file}: {room} may not import {name}")).collect()
-}
-
-/// A store that names another one, such as sqlite naming redis.
-fn crossing_stores(file: &str, text: &str) -> Vec<String> {
-    let Some(own) = file.strip_prefix("stores/").filter(|file| *file != "mod.rs") else { return Vec::new() };
-    let own = first_word(own);
-    let code = production(text);
-    let named = code.match_indices("crate::stores::").flat_map(|(at, path)| heads(&code[at + path.len()..]));
-    named
-        .filter(|name| *name != own)
-        .map(|name| format!("{file}: {own} may not import the store {name}"))
+    let crosses_stores = |file: &str, import: &str| {
+        file.starts_with("stores/")
+            && import.starts_with("stores/")
+            && part(file, 1) != part(import, 1)
+            && !SHARED_BY_STORES.contains(&part(import, 1).as_str())
+    };
+    let edges = graph.iter().flat_map(|(file, imports)| imports.keys().map(move |import| (file, import)));
+    edges
+        .filter(|(file, import)| layer(import) > layer(file) || crosses_stores(file, import))
+        .map(|(file, import)| format!("{file} may not import {import}"))
         .collect()
 }
 
-/// Where a file that goes by the clock of its `Locks` reads the machine's, directly or by what it imports.
-fn other_clocks(file: &str, text: &str) -> Vec<String> {
-    if !BY_OWN_CLOCK.contains(&room(file).0) && file != "stores/memory.rs" {
+/// Uses of the system clock in a file that must use the clock of its `Locks`.
+fn system_clock_uses(file: &str, text: &str) -> Vec<String> {
+    let is_in = |prefixes: &[&str]| prefixes.iter().any(|prefix| file.starts_with(prefix));
+    if !is_in(ON_TEST_CLOCK) || is_in(ON_SYSTEM_CLOCK) {
         return Vec::new();
     }
-    let code = production(text);
-    let named = code.match_indices("clock::").flat_map(|(at, path)| {
-        let rest = &code[at + path.len()..];
-        if rest.starts_with('*') { vec!["*"] } else { heads(rest) }
-    });
-    let wrong = named.filter(|name| OF_THE_MACHINE.contains(name));
-    wrong.map(|name| format!("{file}: clock::{name} is the machine's: ask the clock of the keeper")).collect()
+    let paths = imports::paths(&production(text)).into_iter().map(|(path, _)| path.join("::"));
+    paths
+        .filter(|path| SYSTEM_CLOCK.iter().any(|name| path.ends_with(&format!("clock::{name}"))))
+        .map(|path| format!("{file}: use the keeper's clock instead of {path}"))
+        .collect()
 }
 
 /// Lines with a condition on features or platforms, except for tests.
@@ -241,43 +107,28 @@ fn stray_cfgs(file: &str, text: &str) -> Vec<String> {
     let code = production(text).replace("cfg(test)", "");
     let lines =
         code.lines().filter(|line| ["cfg(", "cfg!(", "cfg_attr("].iter().any(|cfg| line.contains(cfg)));
-    lines.map(|line| format!("{file}: {} belongs into one of {CFG_HOMES:?}", line.trim())).collect()
+    lines.map(|line| format!("{file}: {} belongs in one of {CFG_HOMES:?}", line.trim())).collect()
 }
 
 #[test]
-fn imports_go_one_way() {
+fn imports_point_down() {
+    let graph = imports::graph(&sources(&crates().join("leasehold/src")));
+    assert!(graph["api/mutex.rs"].contains_key("types/error.rs"));
+    assert_eq!(forbidden_imports(&graph), [""; 0]);
+}
+
+#[test]
+fn code_on_the_test_clock_reads_no_other() {
     let sources = sources(&crates().join("leasehold/src"));
-    assert!(sources.len() > 5, "found the sources");
-    let wrong: Vec<_> = sources
-        .iter()
-        .flat_map(|(file, text)| back_edges(file, text).into_iter().chain(crossing_stores(file, text)))
-        .collect();
-    assert!(wrong.is_empty(), "{wrong:#?}");
-}
-
-#[test]
-fn what_a_test_moves_the_clock_of_reads_no_other() {
-    let sources = sources(&crates().join("leasehold/src"));
-    let rooms: BTreeSet<_> = sources.iter().map(|(file, _)| room(file).0).collect();
-    assert!(BY_OWN_CLOCK.iter().all(|known| rooms.contains(known)), "rooms that there are");
-    assert!(sources.iter().any(|(file, _)| file == "stores/memory.rs"), "found the store in memory");
-    let wrong: Vec<_> = sources.iter().flat_map(|(file, text)| other_clocks(file, text)).collect();
-    assert!(wrong.is_empty(), "{wrong:#?}");
-}
-
-#[test]
-fn the_table_of_imports_has_no_cycle() {
-    // Take away what needs nothing that is left, again and again: only a cycle stays.
-    let mut left: Vec<_> = MAY_IMPORT.iter().collect();
-    while !left.is_empty() {
-        let names: Vec<_> = left.iter().map(|(room, _)| *room).collect();
-        left.retain(|(_, allowed)| allowed.iter().any(|name| names.contains(name)));
-        assert!(left.len() < names.len(), "a cycle among {names:?}");
+    for prefix in ON_TEST_CLOCK {
+        assert!(sources.iter().any(|(file, _)| file.starts_with(prefix)), "{prefix} does not exist");
     }
+    let wrong: Vec<_> = sources.iter().flat_map(|(file, text)| system_clock_uses(file, text)).collect();
+    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[test]
-fn conditions_on_features_and_platforms_stand_in_few_files() {
+fn cfg_is_confined_to_a_few_files() {
     let all = sources(&crates());
     let sources = all.iter().filter(|(file, _)| file.contains("/src/"));
     let wrong: Vec<_> = sources.flat_map(|(file, text)| stray_cfgs(file, text)).collect();
@@ -309,39 +160,38 @@ fn no_file_is_too_long() {
 }
 
 #[test]
-fn planted_violations_are_found() {
-    let bad = "use crate::{types::Name, keeper::{self, Keeper}, error};\n// crate::locks in a comment\nuse crate::Locks;\n";
-    let found = ["lease.rs: lease may not import keeper", "lease.rs: lease may not import root"];
-    assert_eq!(back_edges("lease.rs", bad), found);
-    assert_eq!(back_edges("stores/sqlite/mod.rs", "fn f() { crate::lease::drift() }").len(), 1);
+fn planted_imports_are_found() {
+    let sources = [
+        ("lib.rs", "pub use api::Locks;"),
+        ("api/mod.rs", "use crate::{types::{self, Name}, stores::etcd};"),
+        ("types/mod.rs", "pub use name::Name; // crate::api\n#[cfg(test)]\nmod tests { use crate::api; }"),
+        ("types/name.rs", "use super::Token;\nfn f(_: crate::Locks) {}"),
+        ("stores/mod.rs", ""),
+        ("stores/engine.rs", ""),
+        ("stores/etcd.rs", "use super::{engine, redis::RedisStore as Other};"),
+        ("stores/redis/mod.rs", ""),
+    ];
+    let graph = imports::graph(&sources.map(|(file, text)| (file.to_owned(), text.to_owned())));
     assert_eq!(
-        back_edges("stores/redis/look.rs", "use super::super::super::{types, guard::Guard};").len(),
-        1
+        forbidden_imports(&graph),
+        ["stores/etcd.rs may not import stores/redis/mod.rs", "types/name.rs may not import api/mod.rs"]
     );
-    assert_eq!(back_edges("error.rs", "use super::store::Store;"), ["error.rs: error may not import store"]);
-    assert_eq!(back_edges("novelty.rs", "").len(), 1);
     assert_eq!(
-        crossing_stores("stores/sqlite/mod.rs", "use crate::stores::{redis::RedisStore, sqlite};").len(),
-        1
+        imports::cycles(&graph),
+        [
+            r#"api/mod.rs imports {"Name"} from types/name.rs"#,
+            r#"types/name.rs imports {"Locks"} from api/mod.rs"#
+        ]
     );
-    let clocks =
-        "use crate::clock::{self, Clock, wall};\nlet at = clock::sleep_until(crate::clock::now());\n";
-    assert_eq!(other_clocks("observe/attempt.rs", clocks).len(), 3);
-    assert_eq!(other_clocks("stores/memory.rs", "use crate::clock::*;").len(), 1);
-    let cfgs = "#[cfg(feature = \"redis\")]\nif cfg!(unix) {}\n#[cfg_attr(x, y)]\n";
-    assert_eq!(stray_cfgs("leasehold/src/keeper.rs", cfgs).len(), 3);
 }
 
 #[test]
-fn what_is_allowed_is_not_reported() {
-    let good = "use crate::clock::{self, Instant};\nuse super::Instant as Own;\n\
-                #[cfg(test)]\nmod tests {\n use crate::keeper;\n}\n";
-    assert_eq!(back_edges("lease.rs", good), [""; 0]);
-    assert_eq!(stray_cfgs("leasehold/src/lease.rs", good), [""; 0]);
-    assert_eq!(stray_cfgs("leasehold/src/url.rs", "#[cfg(feature = \"redis\")]"), [""; 0]);
-    assert_eq!(crossing_stores("stores/redis/look.rs", "use crate::stores::redis::RedisStore;"), [""; 0]);
-    let clocks = "let (id, at) = (clock::claim_id(), clock.now()); // clock::now()\n\
-                  #[cfg(test)]\nmod tests {\n use crate::clock::now;\n}\n";
-    assert_eq!(other_clocks("keeper.rs", clocks), [""; 0]);
-    assert_eq!(other_clocks("stores/redis/look.rs", "clock::now()"), [""; 0]);
+fn planted_clocks_and_cfgs_are_found() {
+    let clocks =
+        "use crate::clock::{self, Clock, wall};\nclock::sleep_until(crate::clock::now()); clock.now();";
+    assert_eq!(system_clock_uses("observe/attempt.rs", clocks).len(), 3);
+    assert_eq!(system_clock_uses("stores/redis/mod.rs", clocks).len(), 0);
+    let cfgs = "#[cfg(feature = \"redis\")]\nif cfg!(unix) {}\n#[cfg_attr(x, y)]\n#[cfg(test)]\n";
+    assert_eq!(stray_cfgs("leasehold/src/keeper/mod.rs", cfgs).len(), 3);
+    assert_eq!(stray_cfgs("leasehold/src/lib.rs", cfgs).len(), 0);
 }

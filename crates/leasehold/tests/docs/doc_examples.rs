@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 /// The checks of the store contract: the example of their module runs all of them.
-const SHOWN_BY_THEIR_MODULE: &[&str] = &["conformance.rs", "conformance/by_hand.rs"];
+const SHOWN_BY_THEIR_MODULE: &[&str] = &["store/conformance/mod.rs", "store/conformance/by_hand.rs"];
 
 /// All Rust files below `folder`, as (path from `folder`, text).
 fn sources(folder: &Path) -> Vec<(String, String)> {

@@ -113,7 +113,7 @@ fn what_a_command_runs_is_read_as_the_script_reads_it() {
     let has = |command: &str, test: &str| run_by(command, &functions).iter().any(|run| run.ends_with(test));
     assert!(has("T redis::holder", "::a_client_with_a_wrong_wall_clock_locks_as_any_other"));
     assert!(!has("T redis::store", "::a_client_with_a_wrong_wall_clock_locks_as_any_other"));
-    assert!(has("T leasehold::lease", "lease::a_lease_ends_before_the_store_can_give_it_away"));
+    assert!(has("T leasehold::store::lease", "lease::a_lease_ends_before_the_store_can_give_it_away"));
     assert!(!has("T leasehold::keeper", "::a_lease_ends_before_the_store_can_give_it_away"));
     assert!(!has("T api::lock::nothing_of_that_name redis::store", "::lock_try_lock_lock_for_unlock"));
     assert!(has("T command::book", "::what_the_pages_show_is_what_the_commands_print"));

@@ -10,6 +10,7 @@ mod examples;
 mod failures;
 mod fence_sql;
 mod guarantees;
+mod imports;
 mod manifest;
 mod pages;
 mod programs;

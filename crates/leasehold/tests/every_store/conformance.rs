@@ -243,7 +243,7 @@ suite!(ring_that_changes, moving());
 
 #[test]
 fn every_clause_of_the_contract_has_a_check() {
-    let contract = include_str!("../../src/store.rs");
+    let contract = include_str!("../../src/store/mod.rs");
     let written: Vec<u8> = contract
         .lines()
         .filter_map(|line| line.strip_prefix("//! ")?.split_once(". ")?.0.parse().ok())

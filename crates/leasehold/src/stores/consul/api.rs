@@ -18,12 +18,11 @@ use super::config::ConsulConfig;
 use super::line::Line;
 use super::refusal::{Refusal, is_over_limit, refused};
 use super::throttle::Throttle;
-use crate::address::login_variable;
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
-use crate::task;
-use crate::tls;
-use crate::types::Escaped;
+use crate::clock::task;
+use crate::store::address::login_variable;
+use crate::store::tls;
+use crate::types::{Error, ErrorKind, Escaped, Result};
 
 /// Requests under way at a time for claims and looks. An agent turns the 201st connection from one address away, unless set
 /// otherwise, and several processes may share that.

@@ -9,8 +9,7 @@ use tokio::sync::Notify;
 use super::api::{Entry, Grip};
 use super::sessions::{Seat, Session};
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{Binding, Claim, ClaimId, FencingToken, Held, Name};
+use crate::types::{Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Held, Name, Result};
 
 /// For how long a withdrawn claim is refused.
 const GONE_FOR: Duration = Duration::from_secs(3600);

@@ -6,9 +6,9 @@ use std::time::Duration;
 use url::Url;
 
 use super::keys::is_printed;
-use crate::address::{Form, Secret, non_empty};
-use crate::error::Result;
-use crate::tls;
+use crate::store::address::{Form, Secret, non_empty};
+use crate::store::tls;
+use crate::types::Result;
 
 /// How long a request may take unless the URL says otherwise.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -266,7 +266,7 @@ mod tests {
         ] {
             let error = ConsulConfig::from_url(url).expect_err(url);
             let text = format!("{error} {error:?}");
-            assert_eq!(error.kind(), crate::error::ErrorKind::Invalid, "{url}");
+            assert_eq!(error.kind(), crate::types::ErrorKind::Invalid, "{url}");
             assert!(text.contains(part), "{url}: {text}");
             assert!(!text.contains("hunter2"), "{text}");
         }

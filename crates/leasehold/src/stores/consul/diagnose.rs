@@ -9,8 +9,7 @@ use super::api::{Answer, Effect, Op, Txn};
 use super::keys::{LOCK_FLAGS, value_of};
 use super::{ConsulStore, look};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{Finding, Name, Persistence, Severity};
+use crate::types::{Error, ErrorKind, Finding, Name, Persistence, Result, Severity};
 
 /// Round trips whose median is told.
 const PINGS: usize = 20;

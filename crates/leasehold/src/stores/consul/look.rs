@@ -9,8 +9,9 @@ use super::api::{Api, Effect, Entry, TXN_OPS};
 use super::config::LockDelay;
 use super::keys::{LOCK_FLAGS, Occupant};
 use super::{ConsulStore, LEAST_TTL, MOST_TTL};
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{FencingToken, Guarantees, LockView, Name, Page, Persistence, Query};
+use crate::types::{
+    Error, ErrorKind, FencingToken, Guarantees, LockView, Name, Page, Persistence, Query, Result,
+};
 
 /// The usual time of an election, and of the grain of Consul's own timers.
 const ELECTION: Duration = Duration::from_secs(10);

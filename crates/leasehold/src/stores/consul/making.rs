@@ -11,8 +11,7 @@ use super::api::Api;
 use super::config::{DEFAULT_TIMEOUT, LockDelay};
 use super::sessions::{self, Landed, Pool, Room, Seat, Session};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{Binding, Claim};
+use crate::types::{Binding, Claim, Error, ErrorKind, Result};
 
 /// What makes the sessions of a store.
 #[derive(Clone, Debug)]

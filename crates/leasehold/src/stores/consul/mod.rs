@@ -29,11 +29,10 @@ use tokio::runtime::Handle;
 pub use config::{ConsulConfig, DEFAULT_TIMEOUT, MOST_LOCK_DELAY, TOKEN_VARIABLE};
 
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{Store, Woken, check_ttl};
 use crate::types::{
-    Acquired, Claim, FencingToken, Finding, Grant, Guarantees, Held, Holder, LockView, MAX_RECORD_BYTES,
-    Page, Query, Released, Renewal, Revoked, Ticket,
+    Acquired, Claim, Error, ErrorKind, FencingToken, Finding, Grant, Guarantees, Held, Holder, LockView,
+    MAX_RECORD_BYTES, Page, Query, Released, Renewal, Result, Revoked, Ticket,
 };
 use api::{Api, Effect, Entry, Grip, Op, Txn, TxnError};
 use claims::{Claims, Turn};

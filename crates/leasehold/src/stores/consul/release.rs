@@ -12,8 +12,7 @@ use super::keys::Occupant;
 use super::sessions::Session;
 use super::{ConsulStore, TRIES, says};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{ClaimId, Held, Released};
+use crate::types::{ClaimId, Error, ErrorKind, Held, Released, Result};
 
 /// How often claims on shared sessions are looked over whose time may be over.
 const REAPED_EVERY: Duration = Duration::from_secs(1);

@@ -13,9 +13,8 @@ use super::keys::{LOCK_FLAGS, Occupant, value_of};
 use super::sessions::Session;
 use super::{ConsulStore, whole_millis};
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::check_ttl;
-use crate::types::{Binding, FencingToken, Held, Renewal};
+use crate::types::{Binding, Error, ErrorKind, FencingToken, Held, Renewal, Result};
 
 /// A hold that the leader has confirmed.
 struct Confirmed {

@@ -10,8 +10,7 @@ use super::keys::{LOCK_FLAGS, Occupant, value_of};
 use super::sessions::Seat;
 use super::{ConsulStore, TRIES, is_answer, unexpected};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{Claim, FencingToken, Held, Revoked};
+use crate::types::{Claim, Error, ErrorKind, FencingToken, Held, Result, Revoked};
 
 impl ConsulStore {
     pub(super) async fn revoke_once(&self, held: &Held, by: &Claim) -> Result<Revoked> {

@@ -11,7 +11,7 @@ use tokio::sync::{Notify, watch};
 
 use super::api::Api;
 use crate::clock::{self, Instant};
-use crate::error::Result;
+use crate::types::Result;
 
 /// Idle sessions of one TTL that are kept.
 const IDLE: usize = 64;

@@ -15,8 +15,7 @@ use tokio::sync::{Notify, Semaphore};
 use super::api::{Answer, Api, Entry};
 use super::line::Line;
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{ClaimId, Name};
+use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 
 /// How long the server may hold a query back. One whose answer is lost on the way is noticed only when it is over.
 const QUERY_FOR: Duration = Duration::from_secs(8);

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use url::Url;
 
-use crate::address::{Form, Secret, non_empty};
-use crate::error::{Error, Result};
-use crate::tls;
-use crate::types::{Escaped, RESERVED_PREFIX};
+use crate::store::address::{Form, Secret, non_empty};
+use crate::store::tls;
+use crate::types::{Error, Escaped, RESERVED_PREFIX, Result};
 
 /// How long a call may take unless the URL says otherwise.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -189,7 +188,7 @@ fn endpoint(text: &str) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
+    use crate::types::ErrorKind;
 
     fn of(url: &str) -> EtcdConfig {
         EtcdConfig::from_url(url).unwrap_or_else(|error| panic!("{url}: {error}"))

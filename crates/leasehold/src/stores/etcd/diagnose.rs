@@ -9,8 +9,7 @@ use super::messages::{
 };
 use super::{EtcdStore, TXN};
 use crate::clock;
-use crate::error::Result;
-use crate::types::{Finding, Name, Severity};
+use crate::types::{Finding, Name, Result, Severity};
 
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";

@@ -13,8 +13,7 @@ use super::messages::{LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseRevok
 use super::pool::{Pool, Room};
 use super::trouble::Trouble;
 use crate::clock::{self, Instant, Now};
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::Name;
+use crate::types::{Error, ErrorKind, Name, Result};
 
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";

@@ -20,10 +20,10 @@ use super::config::EtcdConfig;
 use super::messages::{AuthenticateRequest, AuthenticateResponse, Empty, StatusResponse};
 use super::trouble::{Reason, Trouble, Verdict, verdict};
 use super::wire::{Connector, Wire};
-use crate::address::{Secret, login_variable};
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
-use crate::tls;
+use crate::store::address::{Secret, login_variable};
+use crate::store::tls;
+use crate::types::{Error, ErrorKind, Result};
 
 /// How long one member may take to be connected before the next one is tried beside it.
 const STAGGER: Duration = Duration::from_millis(250);

@@ -10,8 +10,7 @@ use super::link::Effect;
 use super::messages::{KeyValue, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use super::{EtcdStore, RANGE, TXN};
 use crate::clock::Instant;
-use crate::error::Result;
-use crate::types::{LockView, Name, Page, Query};
+use crate::types::{LockView, Name, Page, Query, Result};
 
 /// Keys in one look over many: without their values, which may be other programs' and large.
 const KEYS: i64 = 1000;

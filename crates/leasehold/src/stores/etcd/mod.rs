@@ -35,10 +35,10 @@ use tokio::sync::Notify;
 
 pub use config::{DEFAULT_TIMEOUT, EtcdConfig, PASSWORD_VARIABLE, USERNAME_VARIABLE};
 
-use crate::error::{Error, Result};
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal, Revoked, Ticket,
+    Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal, Result,
+    Revoked, Ticket,
 };
 use checks::Checks;
 use claims::Claims;

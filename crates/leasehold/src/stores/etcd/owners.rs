@@ -11,8 +11,7 @@ use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, RangeResponse
 use super::trouble::Trouble;
 use super::{EtcdStore, RANGE, TXN};
 use crate::clock::Instant;
-use crate::error::Result;
-use crate::types::{LockView, Name, Record, Ticket};
+use crate::types::{LockView, Name, Record, Result, Ticket};
 
 /// Waits of one owner that are read: it does one thing at a time, and should have one. Fewer than a transaction's 128 operations.
 const MOST_WAITS: i64 = 100;

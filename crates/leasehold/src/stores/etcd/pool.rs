@@ -8,8 +8,7 @@ use tokio::sync::watch;
 
 use super::leases::{Lease, seconds};
 use crate::clock::Instant;
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::Name;
+use crate::types::{Error, ErrorKind, Name, Result};
 
 /// Shared leases.
 #[derive(Debug, Default)]

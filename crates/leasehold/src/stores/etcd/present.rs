@@ -14,9 +14,10 @@ use super::queue::{Ahead, NEAREST, Queue};
 use super::trouble::Trouble;
 use super::{EtcdStore, RANGE, TXN};
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{HAND_OFF_TTL, check_ttl};
-use crate::types::{Acquired, Claim, ClaimId, Grant, Held, MAX_RECORD_BYTES, Name, Ticket};
+use crate::types::{
+    Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Held, MAX_RECORD_BYTES, Name, Result, Ticket,
+};
 
 /// How often a presentation is begun anew because its lease ended, or keys of longer names came and went.
 const ATTEMPTS: usize = 8;

@@ -15,8 +15,7 @@ use super::messages::{KeyValue, RangeRequest, RangeResponse, RequestOp, TxnReque
 use super::trouble::Trouble;
 use super::{EtcdStore, RANGE, TXN};
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::Name;
+use crate::types::{Error, ErrorKind, Name, Result};
 
 /// Of the keys before a waiter so many are remembered, the nearest. A claim with fewer before it knows all of them.
 pub(super) const NEAREST: usize = 8;

@@ -8,8 +8,7 @@ use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, RequestOp, Tx
 use super::trouble::Trouble;
 use super::{EtcdStore, TXN};
 use crate::clock::Instant;
-use crate::error::Result;
-use crate::types::{Held, Released};
+use crate::types::{Held, Released, Result};
 
 /// What is read with a release.
 #[derive(Clone, Copy)]

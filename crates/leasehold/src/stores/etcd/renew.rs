@@ -14,9 +14,8 @@ use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, TxnRequest, T
 use super::trouble::Trouble;
 use super::{EtcdStore, TXN};
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::check_ttl;
-use crate::types::{Binding, Held, Renewal};
+use crate::types::{Binding, Error, ErrorKind, Held, Renewal, Result};
 
 /// Keys in one look: a server takes up to 128 operations in a transaction.
 const BATCH: usize = 100;

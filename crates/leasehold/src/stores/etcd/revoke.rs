@@ -11,8 +11,7 @@ use super::renew::Item;
 use super::trouble::Trouble;
 use super::{EtcdStore, RANGE, TXN};
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{Claim, Held, Revoked};
+use crate::types::{Claim, Error, ErrorKind, Held, Result, Revoked};
 
 /// How a lock stands that is to be taken from a grant.
 enum Stands {

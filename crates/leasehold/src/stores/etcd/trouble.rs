@@ -5,7 +5,7 @@ use std::error::Error as _;
 use tonic::{Code, Status};
 
 use super::wire::NotSent;
-use crate::error::{Error, ErrorKind};
+use crate::types::{Error, ErrorKind};
 
 /// Why a call gave no answer.
 #[derive(Clone, Debug)]

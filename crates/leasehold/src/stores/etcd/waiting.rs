@@ -12,9 +12,8 @@ use super::trouble::Trouble;
 use super::watches::Watch;
 use super::{EtcdStore, TXN};
 use crate::clock::{self, Instant};
-use crate::error::{Error, Result};
 use crate::store::Woken;
-use crate::types::{Grant, Ticket};
+use crate::types::{Error, Grant, Result, Ticket};
 
 /// From one read without a reason to the next: at least this, and up to twice as long. A server can lose an event.
 const LOOK_EVERY: Duration = Duration::from_secs(4);

@@ -22,8 +22,8 @@ use tonic::codegen::{BoxFuture, Bytes, Service, StdError};
 
 use super::config::EtcdConfig;
 use crate::clock;
-use crate::error::Result;
-use crate::tls;
+use crate::store::tls;
+use crate::types::Result;
 
 /// A server takes it amiss if it is asked whether it lives more often than every 5 s, or while no call is under way, and ends the
 /// connection. Calls that time out tell of a frozen one sooner.

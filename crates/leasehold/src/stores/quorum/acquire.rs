@@ -9,9 +9,8 @@ use super::race::{Call, Race};
 use super::tally::{Outcome, Tally};
 use super::{NEEDED_NODE_TIMEOUT, Shared, preference};
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{check_ttl, drift};
-use crate::types::{Acquired, Claim, FencingToken, Grant, Released, Ticket};
+use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Released, Result, Ticket};
 
 /// How often the nodes are asked to agree on a token, after the first time.
 const RAISES: usize = 3;

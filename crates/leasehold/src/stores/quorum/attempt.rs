@@ -12,8 +12,9 @@ use tokio::sync::Notify;
 
 use super::node::Node;
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{Acquired, Claim, ClaimId, FencingToken, Grant, Held, Released, Ticket};
+use crate::types::{
+    Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Held, Released, Result, Ticket,
+};
 
 /// How long a claim that may be presented again, or released, is remembered after its lease.
 const REMEMBERED: Duration = Duration::from_secs(60);

@@ -9,9 +9,8 @@ use super::race::{Call, Race};
 use super::top_up::Lacking;
 use super::{NEEDED_NODE_TIMEOUT, Shared};
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::drift;
-use crate::types::{Binding, Claim, ClaimId, Held, Released, Renewal};
+use crate::types::{Binding, Claim, ClaimId, Error, ErrorKind, Held, Released, Renewal, Result};
 
 /// How long a release that is not decided by its majority waits for the last nodes, or for having been sent to them, beyond the
 /// time that the majority took: a process that ends right after it then leaves nothing behind.

@@ -7,11 +7,10 @@ use std::time::Duration;
 use super::race::{Call, Race};
 use super::{LEAST_NODES, Shared};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::drift;
 use crate::types::{
-    Fencing, FencingToken, Finding, Guarantees, Holder, LockView, Name, Page, Persistence, Query, Severity,
-    Waiter,
+    Error, ErrorKind, Fencing, FencingToken, Finding, Guarantees, Holder, LockView, Name, Page, Persistence,
+    Query, Result, Severity, Waiter,
 };
 
 /// How long each node may take to be looked over.

@@ -25,13 +25,12 @@ use tokio::sync::Notify;
 
 pub use node::{NodeSource, Opening};
 
+use crate::clock::task;
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{Store, Woken};
-use crate::task;
 use crate::types::{
-    Acquired, BALLOT_AHEAD, Claim, ClaimId, FencingToken, Finding, Guarantees, Held, LockView, Name, Page,
-    Query, Released, Renewal, Revoked, Ticket, stable_hash,
+    Acquired, BALLOT_AHEAD, Claim, ClaimId, Error, ErrorKind, FencingToken, Finding, Guarantees, Held,
+    LockView, Name, Page, Query, Released, Renewal, Result, Revoked, Ticket, stable_hash,
 };
 use attempt::Table;
 use node::Node;

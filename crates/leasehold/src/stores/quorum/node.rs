@@ -12,9 +12,10 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::Store;
-use crate::types::{Acquired, Claim, Held, LockView, Name, Page, Query, Released, Renewal, Revoked};
+use crate::types::{
+    Acquired, Claim, Error, ErrorKind, Held, LockView, Name, Page, Query, Released, Renewal, Result, Revoked,
+};
 
 /// How often a node that was set aside is looked at.
 const PROBE_EVERY: Duration = Duration::from_secs(1);

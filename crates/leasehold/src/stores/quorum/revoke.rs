@@ -12,9 +12,11 @@ use super::attempt::node_id;
 use super::node::Node;
 use super::race::{Call, Race};
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{check_ttl, drift};
-use crate::types::{Acquired, Claim, ClaimId, FencingToken, Held, Holder, LockView, Name, Query, Revoked};
+use crate::types::{
+    Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Held, Holder, LockView, Name, Query, Result,
+    Revoked,
+};
 
 /// How long a node is told later that the revoked claim is forbidden.
 const FORBIDDEN: Duration = Duration::from_secs(60);

@@ -4,8 +4,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use crate::clock::Instant;
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{Acquired, FencingToken, Holder, Ticket};
+use crate::types::{Acquired, Error, ErrorKind, FencingToken, Holder, Result, Ticket};
 
 /// How one node answered.
 #[derive(Clone, Debug)]

@@ -9,8 +9,7 @@ use std::sync::Arc;
 use super::Shared;
 use super::race::{Call, Race};
 use crate::clock::{self, Instant};
-use crate::error::Result;
-use crate::types::{Claim, LockView, Page, Query, Record};
+use crate::types::{Claim, LockView, Page, Query, Record, Result};
 
 /// A hold that a majority has just renewed, and some nodes lack.
 #[derive(Debug)]

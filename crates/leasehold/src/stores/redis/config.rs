@@ -7,10 +7,9 @@ use std::time::Duration;
 use url::Url;
 
 use super::sentinel::{SENTINEL_FORM, SENTINEL_PASSWORD_VARIABLE, SENTINEL_USERNAME_VARIABLE, Sentinels};
-use crate::address::{Form, Secret, login_variable, non_empty, percent_decoded};
-use crate::error::{Error, Result};
-use crate::tls;
-use crate::types::RESERVED_PREFIX;
+use crate::store::address::{Form, Secret, login_variable, non_empty, percent_decoded};
+use crate::store::tls;
+use crate::types::{Error, RESERVED_PREFIX, Result};
 
 /// How long a command may take unless the URL says otherwise.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -387,7 +386,7 @@ mod tests {
         ] {
             let error = RedisConfig::from_url(url).expect_err(url);
             let text = format!("{error} {error:?}");
-            assert_eq!(error.kind(), crate::error::ErrorKind::Invalid, "{url}");
+            assert_eq!(error.kind(), crate::types::ErrorKind::Invalid, "{url}");
             assert!(text.contains(part), "{url}: {text}");
             assert!(!text.contains("hunter2"), "{text}");
         }

@@ -32,10 +32,10 @@ use super::reply::{self, Refusal};
 use super::script::By;
 use super::sentinel::{self, Host, Named, Opinion, Sentinels};
 use super::waiting::Waiting;
-use crate::address::login_variable;
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
-use crate::tls;
+use crate::store::address::login_variable;
+use crate::store::tls;
+use crate::types::{Error, ErrorKind, Result};
 
 /// Commands that may wait for the driver before callers wait for it in turn.
 const QUEUE: usize = 1024;

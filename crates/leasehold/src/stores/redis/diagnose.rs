@@ -11,8 +11,7 @@ use super::look::Facts;
 use super::reply::{self, Refusal};
 use super::sentinel;
 use crate::clock;
-use crate::error::Result;
-use crate::types::{Finding, Name, Persistence, Severity};
+use crate::types::{Finding, Name, Persistence, Result, Severity};
 
 /// Round trips whose median is told.
 const PINGS: usize = 20;

@@ -7,9 +7,8 @@ use redis::{RedisWrite, Value};
 
 use super::script::{self, By};
 use super::{RedisStore, keys, reply};
-use crate::error::{Error, Result};
-use crate::fence::StaleToken;
-use crate::types::FencingToken;
+use crate::store::fence::StaleToken;
+use crate::types::{Error, FencingToken, Result};
 
 /// The script that writes a key unless the token is older than the newest seen, for any client to run.
 ///

@@ -4,8 +4,7 @@ use std::borrow::Cow;
 use std::io::Write;
 use std::sync::OnceLock;
 
-use crate::error::{Error, Result};
-use crate::types::{ClaimId, Escaped, Name, RESERVED_PREFIX};
+use crate::types::{ClaimId, Error, Escaped, Name, RESERVED_PREFIX, Result};
 
 /// `lh1:<32 hexadecimal digits>:`, the beginning of a lock's value that says whose it is.
 pub(super) const OWNER_BYTES: usize = 37;

@@ -10,8 +10,7 @@ use redis::Value;
 use super::RedisStore;
 use super::reply::Occupant;
 use crate::clock::{self, Instant};
-use crate::error::Result;
-use crate::types::{ClaimId, Held, Name};
+use crate::types::{ClaimId, Held, Name, Result};
 
 /// For how long, and for its TTL if that is longer: what another server takes for held ends a TTL after its last renewal there,
 /// but may be handed on in an old line first.

@@ -12,8 +12,7 @@ use super::reply::{self, Occupant};
 use super::script::{By, INSPECT, LIST};
 use super::{RedisStore, wrote};
 use crate::clock::Instant;
-use crate::error::Result;
-use crate::types::{ClaimId, Holder, LockView, NOTES, Name, Page, Query, Record, Ticket, Waiter};
+use crate::types::{ClaimId, Holder, LockView, NOTES, Name, Page, Query, Record, Result, Ticket, Waiter};
 
 /// The most locks of one page. Each page asks for the whole index, so that few large ones cost the server less than many.
 pub(super) const PAGE: usize = 2_500;

@@ -10,8 +10,7 @@ use super::connection::Connector;
 use super::reply::Refusal;
 use super::{LEAST_TTL, MOST_TTL, reply};
 use crate::clock;
-use crate::error::Result;
-use crate::types::{Fencing, Guarantees, Persistence};
+use crate::types::{Fencing, Guarantees, Persistence, Result};
 
 /// Settings that say how much a server can be trusted to keep.
 const SETTINGS: [&str; 5] = ["maxmemory-policy", "maxmemory", "appendonly", "appendfsync", "save"];

@@ -42,11 +42,10 @@ pub use keys::{KeyNames, key_names};
 pub use sentinel::{SENTINEL_PASSWORD_VARIABLE, SENTINEL_USERNAME_VARIABLE};
 
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, Finding, Grant, Guarantees, Held, LockView, MAX_RECORD_BYTES, Page, Query, Released,
-    Renewal, Replication, Revoked, Ticket,
+    Acquired, Claim, Error, ErrorKind, Finding, Grant, Guarantees, Held, LockView, MAX_RECORD_BYTES, Page,
+    Query, Released, Renewal, Replication, Result, Revoked, Ticket,
 };
 use combine::{Job, Patience, Verb};
 use connection::{Connector, Link};

@@ -13,8 +13,7 @@ use super::script::REFRESH;
 use super::waiting::{Attempt, Due, Seen, Waiting, Work};
 use super::{HANDED_OVER, MOST_TTL, RedisStore, wrote};
 use crate::clock::{self, Instant, Now};
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{Claim, ClaimId, Grant, Held, Name};
+use crate::types::{Claim, ClaimId, Error, ErrorKind, Grant, Held, Name, Result};
 
 /// How long the subscription outlives the last waiter: the next one often comes at once.
 const LINGER: Duration = Duration::from_secs(1);

@@ -13,8 +13,7 @@ use super::reply::{self, Refusal};
 use super::script::{By, REPLICATE};
 use super::{RedisStore, wrote};
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{Held, Replication};
+use crate::types::{Error, ErrorKind, Held, Replication, Result};
 
 /// Who wait at a time, each on a connection: servers have a limit of those, and a thousand at once would reach it. They are kept for
 /// the next who wait, so there are never more.

@@ -5,9 +5,8 @@ use std::time::Duration;
 use redis::{RedisError, Value};
 
 use super::keys::{OWNER_BYTES, owner};
-use crate::error::{Error, ErrorKind, Result};
-use crate::tls;
-use crate::types::{ClaimId, Escaped, FencingToken, Holder, Record};
+use crate::store::tls;
+use crate::types::{ClaimId, Error, ErrorKind, Escaped, FencingToken, Holder, Record, Result};
 
 /// How much of a stranger's value is shown.
 const SHOWN_BYTES: usize = 64;

@@ -8,8 +8,7 @@ use redis::{Cmd, RedisWrite, Value};
 use super::keys::{Keys, owner};
 use super::script::{By, REVOKE};
 use super::{RedisStore, checked_record, checked_ttl, reply, wrote};
-use crate::error::Result;
-use crate::types::{Claim, Held, Revoked};
+use crate::types::{Claim, Held, Result, Revoked};
 
 impl RedisStore {
     /// Revokes what is held; `asking` where the slot is only on its way to this node.

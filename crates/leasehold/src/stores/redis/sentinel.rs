@@ -26,10 +26,9 @@ pub(super) use opinion::{Named, Opinion};
 use super::config::{Address, RedisConfig};
 use super::connection::{Connector, Link, Session};
 use super::reply::{self, Refusal};
-use crate::address::login_variable;
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::Escaped;
+use crate::store::address::login_variable;
+use crate::types::{Error, ErrorKind, Escaped, Result};
 
 /// While a dial goes on, how long after one question the sentinels are asked again: the master may be frozen, and another
 /// server take its place meanwhile.

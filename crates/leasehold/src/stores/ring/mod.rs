@@ -15,11 +15,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures_util::future::{join, join_all, select_all};
 
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, ClaimId, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal,
-    Replication, Revoked, Severity, Ticket, stable_hash,
+    Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Query,
+    Released, Renewal, Replication, Result, Revoked, Severity, Ticket, stable_hash,
 };
 use moving::{Legs, Moving, Pair};
 

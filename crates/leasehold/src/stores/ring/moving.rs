@@ -12,11 +12,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{Store, Woken, heard_every};
 use crate::types::{
-    Acquired, Claim, ClaimId, FencingToken, Grant, Held, Holder, LockView, Name, Page, Query, Released,
-    Renewal, Ticket,
+    Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Held, Holder, LockView, Name, Page,
+    Query, Released, Renewal, Result, Ticket,
 };
 
 use super::merge;

@@ -10,9 +10,10 @@ use futures_util::future::join;
 
 use super::moving::Pair;
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::Store;
-use crate::types::{Acquired, Claim, FencingToken, Held, LockView, Page, Query, Revoked};
+use crate::types::{
+    Acquired, Claim, Error, ErrorKind, FencingToken, Held, LockView, Page, Query, Result, Revoked,
+};
 
 /// How one place looks to the revoker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

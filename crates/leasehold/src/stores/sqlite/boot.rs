@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
+use crate::types::{Error, ErrorKind, Result};
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const TIME_OFFSETS: &str = "/proc/self/timens_offsets";

@@ -19,8 +19,7 @@ use super::room::Room;
 use super::rounds::Rounds;
 use super::verbs::{BY_WALL_CLOCK, TOMBSTONE};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{ClaimId, Name};
+use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 
 /// How long a name's last token is kept after its grant. Older ones are overtaken by the wall clock anyway.
 const TOKEN_RETENTION: Duration = Duration::from_secs(24 * 3600);

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use super::database::Database;
 use super::{files, lifeline, open};
-use crate::error::Result;
-use crate::types::{Finding, Severity};
+use crate::types::{Finding, Result, Severity};
 
 /// Less free disk space than this is worth a warning.
 const LITTLE_SPACE: u64 = 64 << 20;

@@ -12,7 +12,7 @@ use rustix::process::{Resource, getrlimit};
 
 use super::ownership::{self, PRIVATE_FILE, PRIVATE_FOLDER, match_database};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
+use crate::types::{Error, ErrorKind, Result};
 
 /// No SQLite database that holds anything has fewer bytes.
 const SMALLEST_DATABASE: u64 = 512;

@@ -8,8 +8,7 @@ use super::database::{Database, failure, with_cause};
 use super::lifeline::{Life, LifelineId};
 use super::line::{PLACES, Place, WAITS};
 use super::verbs::{LOCK_COLUMNS, Lock};
-use crate::error::Result;
-use crate::types::{Holder, LockView, Name, Page, Query, Waiter};
+use crate::types::{Holder, LockView, Name, Page, Query, Result, Waiter};
 
 /// Rows read at a time; most of them may be of locks that are free by now.
 const CHUNK: usize = 256;
@@ -23,7 +22,7 @@ pub(super) fn inspect(database: &Database, query: &Query) -> Result<Page<LockVie
         Query::Waits { owner } => look.waits(owner),
         Query::Prefix { prefix, after, limit } => look.list(prefix, after.as_ref(), *limit),
     }
-    .map_err(|e: crate::error::Error| with_cause(e, &database.path).on_store(&database.location))
+    .map_err(|e: crate::types::Error| with_cause(e, &database.path).on_store(&database.location))
 }
 
 struct Look<'a> {

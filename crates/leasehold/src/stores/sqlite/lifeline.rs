@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::files;
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
+use crate::types::{Error, ErrorKind, Result};
 
 /// How many dead processes are cleared away together: cleaning up is shared work, done in small steps.
 const SWEEP_STEP: usize = 8;

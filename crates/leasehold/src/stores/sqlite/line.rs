@@ -10,10 +10,10 @@ use super::database::{Transaction, failure};
 use super::lifeline::{Life, LifelineId};
 use super::verbs::{Award, Lock};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{HAND_OFF_TTL, alive_for};
 use crate::types::{
-    Acquired, Binding, Claim, ClaimId, FencingToken, Held, Holder, Name, Record, Ticket, Waiter,
+    Acquired, Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Held, Holder, Name, Record, Result,
+    Ticket, Waiter,
 };
 
 /// A line in order, for [`Place::read`]: each place, and when its process was last heard of.

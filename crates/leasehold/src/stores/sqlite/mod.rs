@@ -29,11 +29,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, Fencing, Finding, Guarantees, Held, LockView, MAX_RECORD_BYTES, Page, Persistence,
-    Query, Released, Renewal, Revoked, Ticket,
+    Acquired, Claim, Error, ErrorKind, Fencing, Finding, Guarantees, Held, LockView, MAX_RECORD_BYTES, Page,
+    Persistence, Query, Released, Renewal, Result, Revoked, Ticket,
 };
 use database::Database;
 use room::Room;

@@ -16,7 +16,7 @@ use super::database::{Database, Gate, failure, with_cause};
 use super::lifeline::Lifelines;
 use super::{Options, files};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
+use crate::types::{Error, ErrorKind, Result};
 
 /// `LsHd` in the header says that the file is ours.
 const APPLICATION_ID: i32 = i32::from_be_bytes(*b"LsHd");

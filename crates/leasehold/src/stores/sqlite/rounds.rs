@@ -23,11 +23,10 @@ use super::line::Handed;
 use super::room::{Lane, Waiting};
 use super::verbs::{Hold, LOCK_COLUMNS, Lock};
 use super::worker::Job;
+use crate::clock::task::guarded;
 use crate::clock::{self, Instant, Now, Sleep};
-use crate::error::Result;
 use crate::store::{HAND_OFF_TTL, heard_every};
-use crate::task::guarded;
-use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Name, Released, Ticket};
+use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Name, Released, Result, Ticket};
 
 /// How long after a claim joined a line its surroundings are looked at; most waits are over by then.
 const SETTLE: Duration = Duration::from_millis(50);

@@ -8,10 +8,9 @@ use super::boot::{Boot, micros};
 use super::database::{Transaction, failure};
 use super::lifeline::{Life, LifelineId};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
 use crate::types::{
-    Acquired, Binding, Claim, ClaimId, FencingToken, Grant, Held, Holder, Name, Record, Released, Renewal,
-    Revoked, ballot_over,
+    Acquired, Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Held, Holder, Name, Record,
+    Released, Renewal, Result, Revoked, ballot_over,
 };
 
 /// How long a withdrawn claim is remembered, so that a request still under way creates nothing.

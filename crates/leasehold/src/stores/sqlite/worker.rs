@@ -11,8 +11,8 @@ use tokio::sync::oneshot;
 use super::database::Database;
 use super::{Options, open};
 use crate::clock;
-use crate::error::{Error, ErrorKind, LIMITS, Result};
-use crate::task::guarded;
+use crate::clock::task::guarded;
+use crate::types::{Error, ErrorKind, LIMITS, Result};
 
 /// How many requests one turn at the gate may serve: what other processes wait is bounded by this.
 const TURN: usize = 32;

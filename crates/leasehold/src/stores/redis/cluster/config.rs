@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::super::config::{Address, RedisConfig};
 use super::map::Endpoint;
-use crate::address::Form;
-use crate::error::Result;
+use crate::store::address::Form;
+use crate::types::Result;
 
 const FORM: Form = Form {
     example: "redis+cluster://[user[:password]@]host[:port][,host[:port]...][?prefix=..&timeout=2s&password_file=FILE], and for TLS rediss+cluster:// with ca=FILE or fingerprint=SHA256",

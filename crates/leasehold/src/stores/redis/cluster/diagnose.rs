@@ -10,8 +10,7 @@ use super::super::reply::{self, Refusal};
 use super::ClusterStore;
 use super::nodes::Node;
 use crate::clock;
-use crate::error::Result;
-use crate::types::{Finding, Name, Severity};
+use crate::types::{Finding, Name, Result, Severity};
 
 impl ClusterStore {
     pub(super) async fn findings(&self) -> Vec<Finding> {

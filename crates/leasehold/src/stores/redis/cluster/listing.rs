@@ -7,8 +7,7 @@ use super::super::listing::{BATCH, Listed, PAGE, waits_for};
 use super::map::{Endpoint, Redirect, unsettled};
 use super::nodes::Node;
 use super::{ClusterStore, MOST_HOPS};
-use crate::error::Result;
-use crate::types::{LockView, Name, Page, Query};
+use crate::types::{LockView, Name, Page, Query, Result};
 
 impl ClusterStore {
     pub(super) async fn look_at(&self, query: &Query) -> Result<Page<LockView>> {

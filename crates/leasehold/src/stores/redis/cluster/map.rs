@@ -8,7 +8,7 @@ use redis::Value;
 use super::super::config::Address;
 use super::super::keys::SLOTS;
 use super::super::reply::{self, Refusal};
-use crate::error::{Error, ErrorKind};
+use crate::types::{Error, ErrorKind};
 
 /// Where a node listens.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

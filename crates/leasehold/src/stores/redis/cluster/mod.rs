@@ -26,11 +26,10 @@ pub use config::ClusterConfig;
 use super::keys::{self, Keyspace};
 use super::{How, look};
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, ClaimId, Finding, Guarantees, Held, LockView, Name, Page, Persistence, Query, Released,
-    Renewal, Replication, Revoked, Ticket,
+    Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Persistence,
+    Query, Released, Renewal, Replication, Result, Revoked, Ticket,
 };
 use map::{Redirect, unsettled};
 use nodes::{Node, Nodes};

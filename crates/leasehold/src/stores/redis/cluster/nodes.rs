@@ -13,8 +13,7 @@ use super::super::{RedisStore, refresh};
 use super::ClusterConfig;
 use super::map::{Endpoint, SlotMap};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::ClaimId;
+use crate::types::{ClaimId, Error, ErrorKind, Result};
 
 /// Between two looks at a cluster that is not whole.
 const LEAST_PAUSE: Duration = Duration::from_millis(50);

@@ -13,8 +13,7 @@ use super::super::{BATCH, RedisStore, Renewable, checked_ttl};
 use super::map::{Endpoint, Redirect, unsettled};
 use super::{ClusterStore, LEAST_PAUSE, MOST_PAUSE, named};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{Held, Name, Renewal};
+use crate::types::{Error, ErrorKind, Held, Name, Renewal, Result};
 
 /// How long a renewal waits at most until it is noted for `ls`, which is sent beside it. It is late by that, so short leases bear less.
 const MOST_NOTING: Duration = Duration::from_millis(500);

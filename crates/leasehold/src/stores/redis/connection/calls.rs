@@ -16,9 +16,9 @@ use redis::{Pipeline, ProtocolVersion, PushInfo, PushKind, Value};
 use super::super::keys::text_of_slot;
 use super::super::reply::Refusal;
 use super::{Connector, Link, Session, Slot, options};
+use crate::clock::task;
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorKind, Result};
-use crate::task;
+use crate::types::{Error, ErrorKind, Result};
 
 /// Between two questions to a connection for messages whether they still come over it.
 const CONFIRMED_EVERY: Duration = Duration::from_secs(2);

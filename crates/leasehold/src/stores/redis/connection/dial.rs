@@ -15,8 +15,8 @@ use tokio::net::{TcpStream, UnixStream, lookup_host};
 
 use super::super::config::Address;
 use super::driver::Driver;
-use crate::error::{Error, Result};
-use crate::tls;
+use crate::store::tls;
+use crate::types::{Error, Result};
 
 /// A server, and all that a connection to it takes.
 pub(in super::super) struct Server {

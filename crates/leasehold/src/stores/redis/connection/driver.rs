@@ -17,7 +17,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use futures_util::task::AtomicWaker;
 
 use crate::clock;
-use crate::task::guarded;
+use crate::clock::task::guarded;
 
 /// How often who was woken early looks whether his answer has been read: some microseconds.
 const LOOKS: usize = 100;

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use url::Url;
 
 use super::super::config::FORM;
-use crate::address::{Secret, non_empty};
-use crate::error::Result;
+use crate::store::address::{Secret, non_empty};
+use crate::types::Result;
 
 /// Used for the sentinels where the URL names no user for them.
 pub const SENTINEL_USERNAME_VARIABLE: &str = "LEASEHOLD_SENTINEL_USERNAME";
@@ -192,7 +192,7 @@ mod tests {
         ] {
             let error = RedisConfig::from_url(url).expect_err(url);
             let text = format!("{error} {error:?}");
-            assert_eq!(error.kind(), crate::error::ErrorKind::Invalid, "{url}");
+            assert_eq!(error.kind(), crate::types::ErrorKind::Invalid, "{url}");
             assert!(text.contains(part), "{url}: {text}");
             assert!(!text.contains("hunter2"), "{text}");
         }

@@ -12,8 +12,7 @@ use super::super::diagnose::server_time;
 use super::super::reply;
 use super::{Host, fields, open, question, refused};
 use crate::clock;
-use crate::error::{Error, ErrorKind, Result};
-use crate::types::{Finding, Severity};
+use crate::types::{Error, ErrorKind, Finding, Result, Severity};
 
 /// How far two servers' clocks may be apart before it matters: what NTP holds with ease.
 const CLOSE: Duration = Duration::from_millis(100);

@@ -1,0 +1,6 @@
+//! From a claim to a grant.
+
+mod deadlock;
+pub(crate) mod local_queue;
+pub(crate) mod retry;
+pub(crate) mod waiting;

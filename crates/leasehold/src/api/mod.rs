@@ -1,0 +1,11 @@
+//! What users call.
+
+pub mod blocking;
+pub(crate) mod guard;
+pub mod keyed;
+pub(crate) mod locks;
+pub(crate) mod mutex;
+mod options;
+pub(crate) mod set;
+mod striped;
+pub(crate) mod url;

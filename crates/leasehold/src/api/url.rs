@@ -1,0 +1,550 @@
+//! From a URL to a store: the only room that knows every store.
+
+#[cfg(feature = "sqlite")]
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::runtime::Handle;
+
+use crate::api::locks::{Locks, require_of};
+use crate::clock::task::shielded;
+use crate::keeper::{Bench, DEFAULT_CLOSE_TIMEOUT};
+use crate::store::Store;
+#[cfg(feature = "consul")]
+use crate::stores::consul::{ConsulConfig, ConsulStore};
+#[cfg(feature = "etcd-plain")]
+use crate::stores::etcd::{EtcdConfig, EtcdStore};
+use crate::stores::lazy::LazyStore;
+use crate::stores::memory::MemoryStore;
+use crate::stores::quorum::{NODE_TIMEOUT, NodeSource, Opening, QuorumStore};
+#[cfg(feature = "redis-plain")]
+use crate::stores::redis::{ClusterConfig, ClusterStore, RedisConfig, RedisStore};
+use crate::stores::ring::{Node, RingStore};
+#[cfg(feature = "sqlite")]
+use crate::stores::sqlite::{self, SqliteStore};
+use crate::types::{
+    Error, ErrorKind, Escaped, Fencing, Finding, Result, Severity, stray_advice, stray_character,
+};
+
+/// Connects to the store at `url`.
+///
+/// | URL | store |
+/// |---|---|
+/// | `redis://[user:password@]host[:port][/database]`, `rediss://` (TLS), `redis+unix:///path` | Redis or Valkey, one server |
+/// | `redis+sentinel://[user:password@]host[:port],host../master[/database]`, `rediss+sentinel://` (TLS) | Redis or Valkey, the master that sentinels name |
+/// | `redis+cluster://[user:password@]host[:port][,host[:port]...]`, `rediss+cluster://` (TLS) | Redis or Valkey, a cluster |
+/// | `consul://[:token@]host[:port][/prefix]`, `consuls://` (TLS) | Consul, through one of its agents |
+/// | `etcd://[user:password@]host[:port][,host[:port]...][/prefix]`, `etcds://` (TLS) | etcd |
+/// | `sqlite:/path/to/file.db`, `sqlite:~/file.db`, `sqlite:` (a file in the home directory) | embedded, for the processes of one machine |
+/// | `ring:?node=URL&node=URL` | each name on one of several, for load: see `docs/stores/ring.md` |
+/// | `quorum:?node=URL&node=URL&node=URL` | one lock over three or more independent stores, of which a minority may fail |
+/// | `memory:` | a new one in this process, for tests |
+///
+/// A path that is not absolute begins at the current folder, and so is another database in every folder: see
+/// [`Connector::absolute`]. `valkey` and `valkeys` are the same as `redis` and `rediss`. Each store's page in `docs/` lists its options.
+///
+/// # Errors
+/// `Invalid` for a URL that no store understands, before any I/O; else the store's: `Unavailable` if it cannot be reached, for which
+/// [`Connector::connect_lazy`] does not ask. Passwords are in no error.
+///
+/// # Cancel safety
+/// Safe: dropped, nothing is left.
+pub async fn connect(url: &str) -> Result<Locks> {
+    Connector::new(url).connect().await
+}
+
+/// Looks over the store at `url` for an operator, also one that cannot be connected: failures are findings.
+pub async fn diagnose(url: &str) -> Vec<Finding> {
+    match connect(url).await {
+        Ok(locks) => locks.diagnose().await,
+        Err(error) => {
+            let meaning = match error.kind() {
+                ErrorKind::Invalid => "the URL is wrong; nothing was tried",
+                ErrorKind::Unavailable => "it does not answer: nobody can take a lock there now",
+                _ => "it answers, but will not serve locks as it is",
+            };
+            vec![Finding::new("connect", Severity::Failure, error.to_string(), meaning)]
+        }
+    }
+}
+
+/// How to connect, for what a URL cannot say.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> leasehold::Result<()> {
+/// use leasehold::{Connector, Fencing};
+/// let refused = Connector::new("memory:").require(Fencing::Strict).connect().await;
+/// assert!(refused.is_err());
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct Connector {
+    url: String,
+    close_timeout: Duration,
+    require: Option<Fencing>,
+    absolute: bool,
+    quorum_grace: Duration,
+}
+
+impl Connector {
+    /// For the store at `url`, as [`connect`] takes it.
+    pub fn new(url: impl Into<String>) -> Self {
+        Self {
+            url: url.into(),
+            close_timeout: DEFAULT_CLOSE_TIMEOUT,
+            require: None,
+            absolute: false,
+            quorum_grace: NODE_TIMEOUT,
+        }
+    }
+
+    /// Sets how long the drop of the last handle waits for releases under way; zero is allowed.
+    ///
+    /// # Default
+    /// 500 ms.
+    pub fn close_timeout(mut self, timeout: Duration) -> Self {
+        self.close_timeout = timeout;
+        self
+    }
+
+    /// Sets how long connecting to a quorum waits for the other nodes once a majority has answered. Requests reach a slower node
+    /// once it is open, and wait for it if its answer decides. What a process writes just before it exits may never get there.
+    ///
+    /// # Default
+    /// 250 ms.
+    pub fn quorum_grace(mut self, grace: Duration) -> Self {
+        self.quorum_grace = grace;
+        self
+    }
+
+    /// Refuses a store whose tokens cannot be trusted as far as this.
+    ///
+    /// # Default
+    /// Anything goes.
+    pub fn require(mut self, least: Fencing) -> Self {
+        self.require = Some(least);
+        self
+    }
+
+    /// Refuses a URL that means another store in every folder: a `sqlite:` path that is not absolute. For URLs of configuration
+    /// files and the environment, which programs read that were started in different ones.
+    ///
+    /// # Default
+    /// Such a path begins at the current folder.
+    ///
+    /// ```
+    /// use leasehold::Connector;
+    /// assert!(Connector::new("sqlite:jobs.db").absolute().location().is_err());
+    /// assert!(Connector::new("sqlite:~/jobs.db").absolute().location().is_ok());
+    /// ```
+    pub fn absolute(mut self) -> Self {
+        self.absolute = true;
+        self
+    }
+
+    /// Where the store is, without secrets: what errors and logs call it, with the whole path. Nothing is connected.
+    ///
+    /// # Errors
+    /// `Invalid` for a URL that no store understands, and for one that [`absolute`](Self::absolute) refuses.
+    ///
+    /// ```
+    /// let place = leasehold::Connector::new("memory:").location()?;
+    /// assert_eq!(&*place, "memory:");
+    /// # Ok::<(), leasehold::Error>(())
+    /// ```
+    pub fn location(&self) -> Result<Arc<str>> {
+        Ok(self.place()?.location())
+    }
+
+    fn place(&self) -> Result<Place> {
+        let place = match Place::parse(&self.url)? {
+            Place::Quorum(nodes, _) => Place::Quorum(nodes, self.quorum_grace),
+            place => place,
+        };
+        match place.relative() {
+            Some(path) if self.absolute => {
+                let what = format!(
+                    "the path {} of the lock database begins at the current folder: it would be another database in every one",
+                    Escaped(path.as_bytes())
+                );
+                Err(Error::invalid(what)
+                    .advise("write the whole path, or ~/ and the path from the home folder on"))
+            }
+            _ => Ok(place),
+        }
+    }
+
+    /// Connects.
+    ///
+    /// # Errors
+    /// As [`connect`]; `Unsupported` for what was required and cannot be had.
+    pub async fn connect(self) -> Result<Locks> {
+        let place = self.place()?;
+        let bench = Bench::start()?;
+        let store = shielded(place.open(bench.runtime())).await?;
+        let locks = Locks::kept(bench, store, self.close_timeout)?;
+        if let Some(least) = self.require {
+            locks.require(least)?;
+        }
+        Ok(locks)
+    }
+
+    /// Gives locks whose store is connected when one of them is first used, so that a program can start before its server does. While
+    /// that fails, locking does, unless it waits for the store ([`Mutex::wait_for_store`](crate::Mutex::wait_for_store)); each use tries again.
+    ///
+    /// Until it is connected, [`Locks::guarantees`] promises the least that a store may.
+    ///
+    /// # Errors
+    /// `Invalid` for a URL that no store understands, `Unavailable` if the operating system gives no thread. What is wrong with the store, and
+    /// whether it has what was [required](Self::require), is told by the first use. No I/O.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> leasehold::Result<()> {
+    /// let locks = leasehold::Connector::new("redis://127.0.0.1:1").connect_lazy()?; // nobody listens there yet
+    /// assert!(locks.mutex("bill").lock().await.unwrap_err().is_transient());
+    /// # Ok(()) }
+    /// ```
+    pub fn connect_lazy(self) -> Result<Locks> {
+        let place = self.place()?;
+        let bench = Bench::start()?;
+        let (runtime, require) = (bench.runtime().clone(), self.require);
+        let store = LazyStore::new(place.location(), runtime.clone(), move || {
+            let opening = place.clone().open(&runtime);
+            Box::pin(async move {
+                let store = opening.await?;
+                require.map_or(Ok(()), |least| require_of(&*store, least))?;
+                Ok(store)
+            })
+        });
+        Locks::kept(bench, Arc::new(store), self.close_timeout)
+    }
+}
+
+impl std::fmt::Debug for Connector {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // The URL may hold a password.
+        f.debug_struct("Connector").field("require", &self.require).finish_non_exhaustive()
+    }
+}
+
+/// How deep stores may stand within others: a quorum of rings, and no more.
+const MOST_WITHIN: usize = 2;
+
+/// A store that a URL names, recognised and not yet opened.
+#[derive(Clone)]
+enum Place {
+    Memory,
+    Ring(Vec<(Place, Member)>),
+    /// The nodes, and the [grace](Connector::quorum_grace) for the slowest.
+    Quorum(Vec<Place>, Duration),
+    /// The absolute path, and how it was given if that was not absolute.
+    #[cfg(feature = "sqlite")]
+    Sqlite(PathBuf, Option<String>),
+    #[cfg(feature = "redis-plain")]
+    Redis(Box<RedisConfig>),
+    #[cfg(feature = "redis-plain")]
+    Cluster(Box<ClusterConfig>),
+    #[cfg(feature = "consul")]
+    Consul(Box<ConsulConfig>),
+    #[cfg(feature = "etcd-plain")]
+    Etcd(Box<EtcdConfig>),
+}
+
+impl Place {
+    fn parse(url: &str) -> Result<Self> {
+        Self::within(url, 0)
+    }
+
+    /// One that stands within so many others.
+    fn within(url: &str, depth: usize) -> Result<Self> {
+        if depth > MOST_WITHIN {
+            return Err(Error::invalid("the URL names stores within stores within stores")
+                .advise("a node is one server, or made of such"));
+        }
+        if let Some(what) = stray_character(url) {
+            return Err(Error::invalid(what).advise(stray_advice(url)));
+        }
+        let Some((scheme, rest)) = url.split_once(':') else { return Err(unknown(url, "")) };
+        match scheme.to_ascii_lowercase().as_str() {
+            "memory" if rest.is_empty() => Ok(Self::Memory),
+            "memory" => Err(Error::invalid("memory: takes nothing after the colon")),
+            "ring" => ring(rest, depth + 1).map(Self::Ring),
+            "quorum" => nodes("quorum", rest, depth + 1).map(|nodes| Self::Quorum(nodes, NODE_TIMEOUT)),
+            #[cfg(feature = "sqlite")]
+            "sqlite" => sqlite_path(rest).map(|(path, given)| Self::Sqlite(path, given)),
+            #[cfg(feature = "redis-plain")]
+            "redis" | "rediss" | "valkey" | "valkeys" | "redis+unix" | "valkey+unix" | "unix"
+            | "redis+sentinel" | "rediss+sentinel" | "valkey+sentinel" | "valkeys+sentinel" => {
+                RedisConfig::from_url(url).map(|config| Self::Redis(Box::new(config)))
+            }
+            #[cfg(feature = "redis-plain")]
+            "redis+cluster" | "rediss+cluster" | "valkey+cluster" | "valkeys+cluster" => {
+                ClusterConfig::from_url(url).map(|config| Self::Cluster(Box::new(config)))
+            }
+            #[cfg(feature = "consul")]
+            "consul" | "consuls" => ConsulConfig::from_url(url).map(|config| Self::Consul(Box::new(config))),
+            #[cfg(not(feature = "consul"))]
+            "consul" | "consuls" => Err(not_built_in(scheme)),
+            #[cfg(feature = "etcd-plain")]
+            "etcd" | "etcds" => EtcdConfig::from_url(url).map(|config| Self::Etcd(Box::new(config))),
+            #[cfg(not(feature = "etcd-plain"))]
+            "etcd" | "etcds" => Err(not_built_in(scheme)),
+            #[cfg(not(feature = "sqlite"))]
+            "sqlite" => Err(not_built_in(scheme)),
+            #[cfg(not(feature = "redis-plain"))]
+            "redis" | "rediss" | "valkey" | "valkeys" | "redis+unix" | "valkey+unix" | "unix"
+            | "redis+sentinel" | "rediss+sentinel" | "valkey+sentinel" | "valkeys+sentinel" => {
+                Err(not_built_in(scheme))
+            }
+            #[cfg(not(feature = "redis-plain"))]
+            "redis+cluster" | "rediss+cluster" | "valkey+cluster" | "valkeys+cluster" => {
+                Err(not_built_in(scheme))
+            }
+            other => Err(unknown(url, other)),
+        }
+    }
+
+    /// Opens it, with what it needs to live on `runtime`.
+    fn open(self, runtime: &Handle) -> Opening {
+        let runtime = runtime.clone();
+        // Boxed, since a store may be made of others.
+        Box::pin(async move {
+            match self {
+                Self::Memory => Ok(Arc::new(MemoryStore::new()) as Arc<dyn Store>),
+                Self::Ring(members) => open_ring(members, &runtime).await,
+                Self::Quorum(places, grace) => {
+                    let nodes = places.into_iter().map(|place| place.into_node(&runtime)).collect();
+                    Ok(QuorumStore::connect_with_grace(nodes, runtime, grace).await? as Arc<dyn Store>)
+                }
+                #[cfg(feature = "sqlite")]
+                Self::Sqlite(path, _) => {
+                    let store = SqliteStore::connect(&path, &sqlite::Options::default()).await?;
+                    Ok(Arc::new(store) as Arc<dyn Store>)
+                }
+                #[cfg(feature = "redis-plain")]
+                Self::Redis(config) => Ok(RedisStore::connect(*config, runtime).await? as Arc<dyn Store>),
+                #[cfg(feature = "redis-plain")]
+                Self::Cluster(config) => Ok(ClusterStore::connect(*config, runtime).await? as Arc<dyn Store>),
+                #[cfg(feature = "consul")]
+                Self::Consul(config) => Ok(ConsulStore::connect(*config, runtime).await? as Arc<dyn Store>),
+                #[cfg(feature = "etcd-plain")]
+                Self::Etcd(config) => Ok(EtcdStore::connect(*config, runtime).await? as Arc<dyn Store>),
+            }
+        })
+    }
+
+    /// Where it is, without secrets.
+    fn location(&self) -> Arc<str> {
+        match self {
+            Self::Memory => Arc::from("memory:"),
+            Self::Ring(members) => location_of("ring", members.iter().map(|(place, _)| place)),
+            Self::Quorum(places, _) => location_of("quorum", places.iter()),
+            #[cfg(feature = "sqlite")]
+            Self::Sqlite(path, _) => format!("sqlite:{}", path.display()).into(),
+            #[cfg(feature = "redis-plain")]
+            Self::Redis(config) => config.location(),
+            #[cfg(feature = "redis-plain")]
+            Self::Cluster(config) => config.location(),
+            #[cfg(feature = "consul")]
+            Self::Consul(config) => config.location(),
+            #[cfg(feature = "etcd-plain")]
+            Self::Etcd(config) => config.location(),
+        }
+    }
+
+    /// A path in it that begins at the current folder.
+    fn relative(&self) -> Option<&str> {
+        match self {
+            Self::Ring(members) => members.iter().find_map(|(place, _)| place.relative()),
+            Self::Quorum(places, _) => places.iter().find_map(Self::relative),
+            #[cfg(feature = "sqlite")]
+            Self::Sqlite(_, given) => given.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// A node of a store made of several: opened when it can be reached.
+    fn into_node(self, runtime: &Handle) -> NodeSource {
+        let runtime = runtime.clone();
+        NodeSource::new(self.location(), move || self.clone().open(&runtime))
+    }
+}
+
+/// The error of a URL that names no store.
+fn unknown(url: &str, scheme: &str) -> Error {
+    if let Some(meant) = of_address(url) {
+        return Error::invalid("a store is named by a URL, and this is a host and a port")
+            .advise(format!("did you mean {meant}?"));
+    }
+    // `password@host:port` has its password before the first colon.
+    if scheme.is_empty() || !scheme.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b)) {
+        return Error::invalid("a store is named by a URL, and this begins with no scheme")
+            .advise("try redis://127.0.0.1:6379 or sqlite:/path/to/file.db");
+    }
+    Error::invalid(format!("no store has the scheme {scheme}:")).advise(
+        "known are redis:, rediss:, valkey:, valkeys:, redis+unix:, redis+sentinel:, redis+cluster:, \
+         etcd:, etcds:, consul:, consuls:, sqlite:, ring:, quorum: and memory:",
+    )
+}
+
+/// The URL that `host:port` stands for, going by the ports that the servers have by default.
+fn of_address(text: &str) -> Option<String> {
+    let (host, port) = text.rsplit_once(':')?;
+    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
+        None => !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b)),
+    };
+    let scheme = match port.parse::<u16>().ok().filter(|_| is_host)? {
+        2379 => "etcd",
+        8500 => "consul",
+        _ => "redis",
+    };
+    Some(format!("{scheme}://{text}"))
+}
+
+/// The stores that `scheme:?node=URL&node=URL` names. A `?`, `&`, `#` or `%` within a node's URL is percent-encoded.
+fn nodes(scheme: &str, rest: &str, depth: usize) -> Result<Vec<Place>> {
+    let form = || {
+        format!(
+            "{scheme}:?node=redis://a:6379&node=redis://b:6379, with ? & # and % in a node's URL percent-encoded"
+        )
+    };
+    let query = rest
+        .strip_prefix('?')
+        .ok_or_else(|| Error::invalid(format!("{scheme}: names its nodes in parameters")).advise(form()))?;
+    let mut nodes = Vec::new();
+    for (key, node) in url::form_urlencoded::parse(query.replace('+', "%2B").as_bytes()) {
+        if key != "node" {
+            return Err(
+                Error::invalid(format!("{scheme}: has a parameter that is not a node")).advise(form())
+            );
+        }
+        nodes.push(Place::within(&node, depth)?);
+    }
+    Ok(nodes)
+}
+
+/// What becomes of a node of a ring.
+type Member = fn(Node) -> Node;
+
+/// The nodes of `ring:?node=URL&node=URL`, and those that `adding=URL` and `removing=URL` name.
+fn ring(rest: &str, depth: usize) -> Result<Vec<(Place, Member)>> {
+    let (mut staying, mut adding, mut removing) = (Vec::new(), Vec::new(), Vec::new());
+    for part in rest.strip_prefix('?').unwrap_or_default().split('&') {
+        match part.split_once('=') {
+            Some(("adding", url)) => adding.push(format!("node={url}")),
+            Some(("removing", url)) => removing.push(format!("node={url}")),
+            _ => staying.push(part.to_owned()),
+        }
+    }
+    let mut members: Vec<(Place, Member)> = Vec::new();
+    let sorts: [(Vec<String>, Member); 3] =
+        [(staying, |node| node), (adding, Node::adding), (removing, Node::removing)];
+    for (parts, member) in sorts {
+        let rest = if rest.starts_with('?') { format!("?{}", parts.join("&")) } else { rest.to_owned() };
+        members.extend(nodes("ring", &rest, depth)?.into_iter().map(|place| (place, member)));
+    }
+    Ok(members)
+}
+
+/// Connects to all nodes at once; one that cannot be reached is an error.
+async fn open_ring(members: Vec<(Place, Member)>, runtime: &Handle) -> Result<Arc<dyn Store>> {
+    let opened = join_all(members.into_iter().map(|(place, member)| async move {
+        let store = place.open(runtime).await.map_err(|error| match error.kind() {
+            ErrorKind::Unavailable => {
+                error.advise("a ring connects when all of its nodes answer: see docs/stores/ring.md")
+            }
+            _ => error,
+        });
+        store.map(|store| member(Node::new(store)))
+    }));
+    let nodes = opened.await.into_iter().collect::<Result<Vec<_>>>()?;
+    Ok(Arc::new(RingStore::new(nodes)?))
+}
+
+/// Where a store made of others is, without secrets.
+fn location_of<'a>(scheme: &str, nodes: impl Iterator<Item = &'a Place>) -> Arc<str> {
+    let nodes: Vec<String> = nodes.map(|place| format!("node={}", place.location())).collect();
+    format!("{scheme}:?{}", nodes.join("&")).into()
+}
+
+#[cfg(not(all(feature = "consul", feature = "etcd-plain", feature = "redis-plain", feature = "sqlite")))]
+fn not_built_in(scheme: &str) -> Error {
+    Error::new(ErrorKind::Unsupported, format!("this build was made without the {scheme}: store"))
+}
+
+/// The path of `sqlite:PATH`, `sqlite://PATH` (absolute) or `sqlite:` (the default), made absolute; and as it was given, if it
+/// was not. What a shell would have expanded names another file to every reader who does not: it is refused, but for `~/`.
+#[cfg(feature = "sqlite")]
+fn sqlite_path(rest: &str) -> Result<(PathBuf, Option<String>)> {
+    let path = rest.strip_prefix("//").unwrap_or(rest);
+    match path {
+        "" => sqlite::default_path().map(|path| (path, None)),
+        ":memory:" => Err(Error::invalid("sqlite::memory: would be a lock of its own for each process")
+            .advise("use memory: for tests in one process, or a path")),
+        path if path.contains(['?', '#']) => Err(Error::invalid("a sqlite: URL takes a path and no options")
+            .advise("a path with ? or # in it cannot be used")),
+        path if path.contains('$') => Err(Error::invalid("there is a $ in the path of a sqlite: URL")
+            .advise(
+                "nobody has put in the value of a variable there: write the path itself, or begin it with ~/",
+            )),
+        path if rest.starts_with("//") && !path.starts_with('/') => Err(Error::invalid(
+            "sqlite:// is followed by an absolute path, as in sqlite:///var/lib/app/locks.db",
+        )),
+        path if path.starts_with('~') => match path.strip_prefix("~/") {
+            Some(below) => Ok((sqlite::home()?.join(below.trim_start_matches('/')), None)),
+            None => Err(Error::invalid("the path of a sqlite: URL begins with ~, and not with ~/")
+                .advise("~/ is the home folder; write the path itself, or ./~ for a file of that name")),
+        },
+        path => {
+            let whole = std::path::absolute(path).map_err(|error| {
+                Error::invalid(
+                    "the current folder, at which the path of the lock database begins, is not known",
+                )
+                .caused_by(error)
+            })?;
+            let given = (!path.starts_with('/')).then(|| path.to_owned());
+            Ok((whole, given))
+        }
+    }
+}
+
+#[cfg(all(test, feature = "sqlite"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_path_of_the_embedded_file_is_the_same_from_everywhere_or_is_told() {
+        let home = std::env::home_dir().unwrap();
+        let location = |url: &str| Connector::new(url).location();
+        let at = |path: PathBuf| format!("sqlite:{}", path.display());
+        assert_eq!(*location("sqlite:~/a/b.db").unwrap(), at(home.join("a/b.db")));
+        assert_eq!(*location("sqlite:~//etc/b.db").unwrap(), at(home.join("etc/b.db")));
+        let here = std::env::current_dir().unwrap();
+        assert_eq!(*location("sqlite:b.db").unwrap(), at(here.join("b.db")));
+        assert_eq!(
+            *location("ring:?node=sqlite:b.db").unwrap(),
+            format!("ring:?node={}", at(here.join("b.db")))
+        );
+        for bad in ["~", "~me/b.db", "~b.db", "$HOME/b.db", "/srv/${NAME}.db", "//~/b.db"] {
+            let error = location(&format!("sqlite:{bad}")).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Invalid, "{bad}: {error}");
+        }
+        for relative in
+            ["sqlite:b.db", "sqlite:./b.db", "sqlite:../b.db", "ring:?node=memory:&node=sqlite%3Ab.db"]
+        {
+            let error = Connector::new(relative).absolute().location().unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Invalid, "{relative}: {error}");
+            assert!(error.to_string().contains("another database in every"), "{error}");
+            assert!(location(relative).is_ok(), "{relative}");
+        }
+        for absolute in ["sqlite:", "sqlite:/b.db", "sqlite:///b.db", "sqlite:~/b.db", "memory:"] {
+            assert!(Connector::new(absolute).absolute().location().is_ok(), "{absolute}");
+        }
+    }
+}
