@@ -104,7 +104,7 @@ async fn wait(store: &SqliteStore, claim: &Claim) -> Grant {
         match store.acquire(claim).await.unwrap() {
             Acquired::Granted(grant) => return grant,
             Acquired::Queued(ticket) => {
-                if let Woken::Granted { grant, .. } = store.woken(&ticket).await {
+                if let Woken::Granted { grant, .. } = store.wait_for_grant(&ticket).await {
                     return grant;
                 }
             }

@@ -158,7 +158,7 @@ impl Run<'_> {
             return self.give_up(guard, &why).await;
         }
         let environment = self.environment(&guard);
-        let lifeline = self.locks.lifeline();
+        let lifeline = self.locks.liveness_file();
         let is_stopped = self.signals.is_stopped();
         let guarded = match Guarded::start(&orders, &environment, stdin, lifeline.as_deref(), is_stopped) {
             Ok(guarded) => guarded,

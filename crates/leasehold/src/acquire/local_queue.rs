@@ -416,7 +416,7 @@ mod tests {
 
     use super::*;
     use crate::clock;
-    use crate::keeper::Bench;
+    use crate::keeper::PendingKeeper;
     use crate::observe::Observer;
     use crate::stores::memory::MemoryStore;
     use crate::types::{Claim, Grant};
@@ -491,8 +491,10 @@ mod tests {
 
     #[test]
     fn who_goes_in_the_moment_of_being_sent_to_is_passed_by() {
-        let keeper =
-            Bench::start().unwrap().keep(Arc::new(MemoryStore::new()), Duration::from_secs(1)).unwrap();
+        let keeper = PendingKeeper::start()
+            .unwrap()
+            .keep(Arc::new(MemoryStore::new()), Duration::from_secs(1))
+            .unwrap();
         let line = Arc::new(Lines::default()).line(terms("a"));
         let held = |turn: Turn| {
             let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(30));

@@ -256,7 +256,7 @@ impl Armed<'_> {
         let mut news = self.reported != Some(state(&ticket));
         let mut is_fresh = true;
         // Where nobody stands in line nobody is seen to wait.
-        if let Some((owner, after)) = patience.owner.filter(|_| ticket.is_in_line()) {
+        if let Some((owner, after)) = patience.owner.filter(|_| ticket.is_queued()) {
             self.lookout.get_or_insert_with(|| Lookout::new(self.keeper.store(), clock, owner, after));
         }
         loop {
@@ -279,7 +279,7 @@ impl Armed<'_> {
             if std::mem::take(&mut is_fresh) {
                 patience.attempt.waits(ticket.holder(), ticket.ahead());
             }
-            let woken = self.keeper.store().woken(&ticket);
+            let woken = self.keeper.store().wait_for_grant(&ticket);
             let woken = clock.timeout_at(until.min(patience.deadline).min(patience.attempt.slow_at()), woken);
             let woken = match Lookout::beside(self.lookout.as_mut(), &ticket, woken).await {
                 Ok(woken) => woken,
@@ -353,7 +353,7 @@ impl Armed<'_> {
                 Ok(Acquired::Queued(ticket)) => {
                     self.in_flight = false;
                     // Without a place it is not known to be in line: the presentation that was to join it went unanswered.
-                    self.suspect |= ticket.is_in_line() && ticket.ahead().is_none();
+                    self.suspect |= ticket.is_queued() && ticket.ahead().is_none();
                     self.queued = Some(ticket.session);
                     return Ok(Looked::Queued(ticket));
                 }

@@ -32,7 +32,7 @@ use crate::api::guard::Guard;
 use crate::api::locks::Locks;
 use crate::api::mutex::Mutex;
 pub use crate::api::striped::{MAX_STRIPES, Striped};
-use crate::clock::task::guarded;
+use crate::clock::task::catch_panic;
 use crate::clock::{Clock, Instant};
 use crate::store::lease::Status;
 use crate::stores::memory::MemoryStore;
@@ -349,7 +349,7 @@ impl KeyedMutex for KeyedLocks {
         Box::pin(async move {
             let answer = self.acquire_named(key.name).await;
             // The key is held: whoever listens must not keep its token from the caller.
-            guarded(|| match &answer {
+            catch_panic(|| match &answer {
                 Ok(token) => tracing::debug!(target: LOG_TARGET, key = key.shown, %token, "acquired"),
                 Err(error) => {
                     tracing::error!(target: LOG_TARGET, key = key.shown, %error, "could not acquire");
@@ -373,7 +373,7 @@ impl KeyedMutex for KeyedLocks {
         let key = Key::of(key);
         Box::pin(async move {
             let answer = self.extend_named(key.name, ttl).await;
-            guarded(|| match &answer {
+            catch_panic(|| match &answer {
                 Ok(left) => tracing::debug!(target: LOG_TARGET, key = key.shown, ?left, "extended"),
                 Err(error) => {
                     tracing::error!(target: LOG_TARGET, key = key.shown, %error, "could not extend");
@@ -400,7 +400,7 @@ impl Key {
 
     fn tell_release(&self, answer: Result<Released>) -> Result<Released> {
         let key = &self.shown;
-        guarded(|| match &answer {
+        catch_panic(|| match &answer {
             Ok(Released::Released) => tracing::debug!(target: LOG_TARGET, key, "released"),
             Ok(Released::NotHeld) => {
                 tracing::warn!(target: LOG_TARGET, key, "released although it was not held");
@@ -561,7 +561,7 @@ fn sweep_once(table: &Weak<Table>) -> Option<Instant> {
 fn tell_ended(ended: Vec<Entry>) {
     for entry in ended {
         let token = entry.guard.fencing_token();
-        guarded(|| tracing::debug!(target: LOG_TARGET, %token, "a key that was not released has ended"));
+        catch_panic(|| tracing::debug!(target: LOG_TARGET, %token, "a key that was not released has ended"));
     }
 }
 

@@ -11,7 +11,7 @@ use crate::api::set::MutexSet;
 use crate::api::striped::Striped;
 use crate::clock::Clock;
 use crate::clock::task::shielded;
-use crate::keeper::{Bench, DEFAULT_CLOSE_TIMEOUT, Keeper};
+use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, Keeper, PendingKeeper};
 use crate::store::breaking::{self, Asked, Broken};
 use crate::store::note;
 use crate::store::{Store, check_ttl};
@@ -54,10 +54,10 @@ impl Locks {
     /// # Errors
     /// `Unavailable` if the operating system gives no thread for the keeper or the clock, or no timer.
     pub fn over(store: Arc<dyn Store>) -> Result<Self> {
-        Self::kept(Bench::start()?, store, DEFAULT_CLOSE_TIMEOUT)
+        Self::kept(PendingKeeper::start()?, store, DEFAULT_CLOSE_TIMEOUT)
     }
 
-    pub(crate) fn kept(bench: Bench, store: Arc<dyn Store>, close_timeout: Duration) -> Result<Self> {
+    pub(crate) fn kept(bench: PendingKeeper, store: Arc<dyn Store>, close_timeout: Duration) -> Result<Self> {
         Ok(Self { keeper: bench.keep(store, close_timeout)?, lines: Arc::default() })
     }
 
@@ -400,8 +400,14 @@ impl Locks {
 
     /// The file whose kernel lock says that this process lives, where the store has one (SQLite): a child that inherits
     /// the descriptor keeps this process's locks from passing on before it is dead too.
+    pub fn liveness_file(&self) -> Option<Arc<File>> {
+        self.keeper.store().liveness_file()
+    }
+
+    /// The former name of `liveness_file`.
+    #[doc(hidden)]
     pub fn lifeline(&self) -> Option<Arc<File>> {
-        self.keeper.store().lifeline()
+        self.liveness_file()
     }
 
     /// Waits until every release still under way has ended, however long that takes (a TTL at most). Other clones go on working. Await it at the end of a

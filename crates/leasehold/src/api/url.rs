@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 
 use crate::api::locks::{Locks, require_of};
 use crate::clock::task::shielded;
-use crate::keeper::{Bench, DEFAULT_CLOSE_TIMEOUT};
+use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, PendingKeeper};
 use crate::store::Store;
 #[cfg(feature = "consul")]
 use crate::stores::consul::{ConsulConfig, ConsulStore};
@@ -184,7 +184,7 @@ impl Connector {
     /// As [`connect`]; `Unsupported` for what was required and cannot be had.
     pub async fn connect(self) -> Result<Locks> {
         let place = self.place()?;
-        let bench = Bench::start()?;
+        let bench = PendingKeeper::start()?;
         let store = shielded(place.open(bench.runtime())).await?;
         let locks = Locks::kept(bench, store, self.close_timeout)?;
         if let Some(least) = self.require {
@@ -211,7 +211,7 @@ impl Connector {
     /// ```
     pub fn connect_lazy(self) -> Result<Locks> {
         let place = self.place()?;
-        let bench = Bench::start()?;
+        let bench = PendingKeeper::start()?;
         let (runtime, require) = (bench.runtime().clone(), self.require);
         let store = LazyStore::new(place.location(), runtime.clone(), move || {
             let opening = place.clone().open(&runtime);

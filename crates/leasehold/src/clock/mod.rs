@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use forkguard::Guard;
 use pin_project_lite::pin_project;
 
-use crate::clock::task::guarded;
+use crate::clock::task::catch_panic;
 use crate::types::ClaimId;
 
 mod moved;
@@ -408,7 +408,7 @@ fn started() -> io::Result<&'static Timers> {
         let _one_at_a_time = timers.table();
         if timers.thread.get().is_none() {
             // What it calls of the user's is guarded; should it panic all the same, sleepers must not wait for ever.
-            let serve = || while guarded(|| timers.serve()).is_none() {};
+            let serve = || while catch_panic(|| timers.serve()).is_none() {};
             std::thread::Builder::new().name("leasehold-clock".into()).spawn(serve)?;
             let _ = timers.thread.set(());
         }
@@ -483,7 +483,7 @@ impl Timers {
 
 /// Wakes whoever it is. What a waker does is the user's, and must not end the thread that wakes all.
 fn wake(waker: Waker) {
-    guarded(|| waker.wake());
+    catch_panic(|| waker.wake());
 }
 
 #[cfg(target_os = "linux")]

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 
 /// Has code of the user's run: a listener, a waker, a destructor. It may panic, and must not take with it what goes on here, such as the
 /// renewals of other locks. `None` if it did.
-pub(crate) fn guarded<T>(work: impl FnOnce() -> T) -> Option<T> {
+pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Option<T> {
     // The panic was reported by the hook of the program, and what panicked is not ours to mend.
     catch_unwind(AssertUnwindSafe(work)).ok()
 }
@@ -59,23 +59,23 @@ impl Wake for Shield {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        guarded(|| self.0.as_ref().map(Waker::wake_by_ref));
+        catch_panic(|| self.0.as_ref().map(Waker::wake_by_ref));
     }
 }
 
 impl Drop for Shield {
     fn drop(&mut self) {
         // It may be the last owner of a task, whose destructors run here then.
-        guarded(|| drop(self.0.take()));
+        catch_panic(|| drop(self.0.take()));
     }
 }
 
 /// Has `work` done on `runtime`, from now on.
-pub(crate) fn there<T: Send + 'static>(
+pub(crate) fn spawn_on<T: Send + 'static>(
     runtime: &Handle,
     work: impl Future<Output = T> + Send + 'static,
-) -> There<T> {
-    There(runtime.spawn(work))
+) -> RemoteTask<T> {
+    RemoteTask(runtime.spawn(work))
 }
 
 /// The runtime that did the work has ended.
@@ -85,9 +85,9 @@ pub(crate) struct Ended;
 /// The outcome of work that is done elsewhere. Dropped, the work is too.
 #[derive(Debug)]
 #[must_use = "dropped, the work is too"]
-pub(crate) struct There<T>(JoinHandle<T>);
+pub(crate) struct RemoteTask<T>(JoinHandle<T>);
 
-impl<T> Future for There<T> {
+impl<T> Future for RemoteTask<T> {
     type Output = Result<T, Ended>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T, Ended>> {
@@ -95,7 +95,7 @@ impl<T> Future for There<T> {
     }
 }
 
-impl<T> Drop for There<T> {
+impl<T> Drop for RemoteTask<T> {
     fn drop(&mut self) {
         self.0.abort();
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tracing::Span;
 
-use crate::clock::task::guarded;
+use crate::clock::task::catch_panic;
 use crate::clock::{Clock, Instant, Now};
 use crate::observe::{Keys, Observer, Teller, Told};
 use crate::store::lease::{Lease, Loss, Margin, Next, Outcome, Status};
@@ -232,7 +232,7 @@ impl Cell {
         let span = told.as_ref().and_then(|told| told.span.as_deref()).unwrap_or(&nowhere);
         let keys = told.as_ref().and_then(|told| told.keys.as_deref());
         let teller = Teller { observer, keys, span, name: &self.held.name, token };
-        guarded(|| tell(teller, told.as_deref()));
+        catch_panic(|| tell(teller, told.as_deref()));
     }
 
     /// What happens to it is told there from now on.
@@ -255,7 +255,7 @@ impl Cell {
 
     /// Wakes those who wait for a change. Whoever they are, what they do then ends neither the keeper nor what it has yet to do.
     pub(crate) fn tell_changed(&self) {
-        guarded(|| self.changed.notify_waiters());
+        catch_panic(|| self.changed.notify_waiters());
     }
 
     /// Takes in a renewal's answer. What is next comes with what is to be told when it is planned: by

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Notify, oneshot};
 
-use crate::clock::task::{guarded, there};
+use crate::clock::task::{catch_panic, spawn_on};
 use crate::clock::{self, Clock, Instant, Now};
 use crate::keeper::held_lock::{Cell, Phase, Turn, lock};
 use crate::observe::{Keys, Observer};
@@ -39,13 +39,13 @@ const ENDED: &str = "the thread that keeps the locks has ended";
 
 /// The runtime of a keeper before it has a store: connections are dialled on it.
 #[derive(Debug)]
-pub(crate) struct Bench {
+pub(crate) struct PendingKeeper {
     runtime: Handle,
     clock: Clock,
     store: oneshot::Sender<Arc<Shared>>,
 }
 
-impl Bench {
+impl PendingKeeper {
     /// Starts the thread. Dropping the bench ends it.
     ///
     /// # Errors
@@ -87,7 +87,8 @@ impl Bench {
             })
             .map_err(unable)?;
         // Built with tokio's signals it panics where it is given no socket for them.
-        let built = guarded(|| builder.build()).unwrap_or_else(|| Err(io::Error::other("no runtime for it")));
+        let built =
+            catch_panic(|| builder.build()).unwrap_or_else(|| Err(io::Error::other("no runtime for it")));
         let runtime: Runtime = built.map_err(unable)?;
         let handle = runtime.handle().clone();
         let _ = give.send(runtime);
@@ -301,7 +302,7 @@ impl Shared {
     async fn serve_on(self: Arc<Self>) {
         loop {
             let mut serving = pin!(self.clone().serve());
-            let is_done = poll_fn(|cx| match guarded(|| serving.as_mut().poll(cx)) {
+            let is_done = poll_fn(|cx| match catch_panic(|| serving.as_mut().poll(cx)) {
                 Some(polled) => polled.map(|()| true),
                 None => Poll::Ready(false),
             });
@@ -350,7 +351,7 @@ impl Shared {
     /// Resolves when the store is disturbed, but not before `calm`: what happened until then is heard of then.
     async fn disturbed_after(&self, calm: Instant) {
         self.clock.sleep_until(calm).await;
-        self.store.disturbed().await;
+        self.store.revalidation_needed().await;
     }
 
     /// Has everything that is kept confirmed at once, and what is to be released tried again.
@@ -403,7 +404,7 @@ impl Shared {
             held.extend = state.lease.extension(now);
             let ttl = state.lease.ttl();
             drop(state);
-            let company = guarded(|| self.store.company(&held.name)).unwrap_or_default();
+            let company = catch_panic(|| self.store.renewal_group(&held.name)).unwrap_or_default();
             together.entry((ttl, company)).or_default().push((turn, held));
         }
         let first = table.due.first_key_value().map_or(Instant::FAR, |((due, _), _)| *due);
@@ -563,7 +564,7 @@ impl Keeper {
         async move {
             shared.clock.runs().await;
             let name = held.name.clone();
-            let answer = there(&runtime, shared.renew_one(cell, held, phase)).await;
+            let answer = spawn_on(&runtime, shared.renew_one(cell, held, phase)).await;
             answer.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unknown, ENDED).for_name(&name)))
         }
     }

@@ -12,7 +12,7 @@ use tracing::span::Entered;
 
 use super::keys::lock;
 use super::{End, Keys, Observer, RESULTS, TARGET, add, count, is_listening, measure, millis};
-use crate::clock::task::guarded;
+use crate::clock::task::catch_panic;
 use crate::clock::{Clock, Instant};
 use crate::store::Store;
 use crate::types::{Claim, Error, ErrorKind, FencingToken, Grant, Holder, LockView, Name, Query};
@@ -99,7 +99,7 @@ struct Within<'a>(Option<Entered<'a>>);
 
 impl Drop for Within<'_> {
     fn drop(&mut self) {
-        guarded(|| drop(self.0.take()));
+        catch_panic(|| drop(self.0.take()));
     }
 }
 
@@ -218,7 +218,7 @@ impl Attempt<'_> {
             add(&keys.waiters, 1.0);
         }
         let Some(traced) = &self.traced else { return };
-        guarded(|| {
+        catch_panic(|| {
             if let Some(ahead) = ahead {
                 traced.span.record("position", ahead);
             }
@@ -245,7 +245,7 @@ impl Attempt<'_> {
     /// It had the lock from a hold of this process.
     pub(crate) fn follows(&self, hold: Option<&Span>) {
         if let Some((traced, hold)) = self.traced.as_ref().zip(hold) {
-            guarded(|| {
+            catch_panic(|| {
                 traced.span.follows_from(hold);
             });
         }
@@ -274,14 +274,14 @@ impl Attempt<'_> {
             GaveUp::of(story, None, now)
         };
         let waited_ms = millis(why.waited);
-        guarded(|| {
+        catch_panic(|| {
             tracing::info!(target: TARGET, lock = %name, waited_ms, why = why.plain(), "still waiting");
         });
     }
 
     /// The store granted it.
     pub(crate) fn granted(&self, claim: &Claim, grant: &Grant, was_handed: bool) {
-        guarded(|| {
+        catch_panic(|| {
             if let Some(keys) = self.keys.as_ref().filter(|_| was_handed) {
                 count(&keys.hand_offs[0]);
             }
@@ -291,7 +291,7 @@ impl Attempt<'_> {
 
     /// The holder before, of this process, passed it on.
     pub(crate) fn passed(&self, name: &Name, token: FencingToken) {
-        guarded(|| {
+        catch_panic(|| {
             if let Some(keys) = &self.keys {
                 count(&keys.hand_offs[1]);
             }
@@ -303,7 +303,7 @@ impl Attempt<'_> {
     pub(crate) fn end_granted(&mut self, token: FencingToken) {
         self.end = End::Granted;
         if let Some(traced) = &self.traced {
-            guarded(|| {
+            catch_panic(|| {
                 traced.span.record("token", token.get());
             });
         }
@@ -336,7 +336,7 @@ impl Attempt<'_> {
         if let Some(name) = name {
             let _within = self.traced.as_ref().map(|traced| traced.enter());
             let waited_ms = millis(gave_up.waited);
-            guarded(|| {
+            catch_panic(|| {
                 tracing::info!(target: TARGET, lock = %name, waited_ms, why = gave_up.plain(), "gave up waiting");
             });
         }
@@ -350,7 +350,7 @@ impl Drop for Attempt<'_> {
         let Some(started) = self.started else { return };
         let (waited, end) = (self.observer.clock.now().since(started), self.end as usize);
         if let Some(keys) = &self.keys {
-            guarded(|| {
+            catch_panic(|| {
                 count(&keys.acquisitions[end]);
                 measure(&keys.wait[end], waited);
                 if lock(&self.story).is_some() {
@@ -361,12 +361,12 @@ impl Drop for Attempt<'_> {
         if let Some(traced) = self.traced.take() {
             // A panic here would come after the lock was granted, and before the caller has it; two at once would end the process.
             let Traced { span, outer } = *traced;
-            guarded(|| {
+            catch_panic(|| {
                 span.record("outcome", RESULTS[end]);
                 span.record("waited_ms", millis(waited));
             });
-            guarded(|| drop(span));
-            guarded(|| drop(outer));
+            catch_panic(|| drop(span));
+            catch_panic(|| drop(outer));
         }
     }
 }

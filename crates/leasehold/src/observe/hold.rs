@@ -8,7 +8,7 @@ use tracing::field::Empty;
 
 use super::attempt::Traced;
 use super::{Attempt, Keys, Observer, TARGET, add, measure, millis};
-use crate::clock::task::guarded;
+use crate::clock::task::catch_panic;
 use crate::clock::{Clock, Instant};
 use crate::types::{ClaimId, FencingToken, Name};
 
@@ -34,7 +34,7 @@ impl Told {
 impl Drop for Told {
     fn drop(&mut self) {
         // Its last owner may be the keeper, and whoever listens is told of the end of the span.
-        guarded(|| drop(self.span.take()));
+        catch_panic(|| drop(self.span.take()));
     }
 }
 
@@ -66,10 +66,10 @@ impl Hold {
     ) -> Self {
         let keys = attempt.keys.clone();
         if let Some(keys) = &keys {
-            guarded(|| add(&keys.held, 1.0));
+            catch_panic(|| add(&keys.held, 1.0));
         }
         let traced = attempt.traced.as_deref();
-        let listed = traced.and_then(|traced| guarded(|| list(attempt, traced, name, token, shown())));
+        let listed = traced.and_then(|traced| catch_panic(|| list(attempt, traced, name, token, shown())));
         let clock = &attempt.observer.clock;
         let since = (keys.is_some() || listed.is_some()).then(|| (clock.now(), clock.clone()));
         let span = listed.as_ref().map(|listed| listed.span.clone());
@@ -101,7 +101,7 @@ fn list(attempt: &Attempt<'_>, traced: &Traced, name: &Name, token: FencingToken
         outcome = Empty,
         held_ms = Empty,
     );
-    guarded(|| {
+    catch_panic(|| {
         span.follows_from(&traced.span);
     });
     let span = Arc::new(span);
@@ -114,18 +114,18 @@ impl Drop for Hold {
         let Some((since, clock)) = &self.since else { return };
         let held = clock.now().since(*since);
         if let Some(keys) = &self.told.keys {
-            guarded(|| {
+            catch_panic(|| {
                 self.told.is_over();
                 measure(&keys.hold, held);
             });
         }
         if let Some(Listed { span, observer, claim }) = self.listed.take() {
             observer.end_hold(claim, &span);
-            guarded(|| {
+            catch_panic(|| {
                 span.record("outcome", self.outcome);
                 span.record("held_ms", millis(held));
             });
-            guarded(|| drop(span));
+            catch_panic(|| drop(span));
         }
     }
 }

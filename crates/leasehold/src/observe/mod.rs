@@ -39,7 +39,7 @@ use metrics::{Key, Level, Metadata};
 pub(crate) use self::attempt::{Attempt, GaveUp};
 pub(crate) use self::hold::{Hold, Told};
 pub(crate) use self::keys::{Keys, Observer};
-use crate::clock::task::guarded;
+use crate::clock::task::catch_panic;
 use crate::store::lease::{Loss, Margin};
 use crate::types::{Error, FencingToken, Held, Name, Released, Renewal};
 
@@ -322,14 +322,14 @@ impl Observer {
     /// Whether a loss would be counted or logged.
     pub(crate) fn is_heard() -> bool {
         let is_logged = || tracing::enabled!(target: TARGET, tracing::Level::WARN);
-        is_listening() || guarded(is_logged).unwrap_or(true)
+        is_listening() || catch_panic(is_logged).unwrap_or(true)
     }
 
     /// Has something counted, if somebody counts: with those `keys` that the caller's acquisition had chosen. The function for labels is
     /// the user's, and is never called here: this may be the keeper's thread.
     fn counted(&self, keys: Option<&Keys>, count: impl FnOnce(&Keys)) {
         if is_listening() {
-            guarded(|| count(keys.unwrap_or_else(|| self.unchosen())));
+            catch_panic(|| count(keys.unwrap_or_else(|| self.unchosen())));
         }
     }
 
@@ -350,14 +350,14 @@ impl Observer {
         if is_counted {
             self.counted(keys, |keys| count(&keys.releases[place]));
         }
-        guarded(|| {
+        catch_panic(|| {
             tracing::debug!(target: TARGET, lock = %held.name, claim = %held.id, %token, ?answer, "released");
         });
     }
 
     /// A release in the background failed, and is tried again.
     pub(crate) fn release_failed(held: &Held, error: &Error) {
-        guarded(
+        catch_panic(
             || tracing::debug!(lock = %held.name, claim = %held.id, %error, "release failed, trying again"),
         );
     }
@@ -368,7 +368,7 @@ impl Observer {
         match (held.token, answer) {
             (Some(token), Some(answer)) => self.released(held, keys, token, answer, true),
             (None, Some(answer)) => {
-                guarded(|| {
+                catch_panic(|| {
                     tracing::debug!(target: TARGET, lock = %held.name, claim = %held.id, ?answer, "withdrawn");
                 });
             }
@@ -376,7 +376,7 @@ impl Observer {
                 if token.is_some() {
                     self.counted(keys, |keys| count(&keys.releases[3]));
                 }
-                guarded(|| {
+                catch_panic(|| {
                     tracing::warn!(target: TARGET, lock = %held.name, claim = %held.id, "could not release; it ends by its TTL");
                 });
             }

@@ -64,7 +64,7 @@ pub const HAND_OFF_TTL: Duration = Duration::from_secs(30);
 /// let store = MemoryStore::new();
 /// let claim = Claim::new(Name::new("bill")?, clock::claim_id(), std::time::Duration::from_secs(30));
 /// let nobody_in_line = Ticket::new(&claim);
-/// assert!(matches!(store.woken(&nobody_in_line).await, Woken::Look));
+/// assert!(matches!(store.wait_for_grant(&nobody_in_line).await, Woken::Look));
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -84,13 +84,16 @@ pub enum Woken {
 }
 
 /// How often a waiter is to be heard of, so that it keeps its place: a third of its TTL, 3 s at most.
-pub fn heard_every(ttl: Duration) -> Duration {
+pub fn refresh_interval(ttl: Duration) -> Duration {
     (ttl / 3).clamp(Duration::from_millis(3), Duration::from_secs(3))
 }
 
-/// For how long a waiter that was heard of counts as alive: two and a half of [`heard_every`], which is less than its TTL.
+#[doc(hidden)]
+pub use refresh_interval as heard_every;
+
+/// For how long a waiter that was heard of counts as alive: two and a half of [`refresh_interval`], which is less than its TTL.
 pub fn alive_for(ttl: Duration) -> Duration {
-    heard_every(ttl) * 5 / 2
+    refresh_interval(ttl) * 5 / 2
 }
 
 /// A place that keeps locks. See the [module](self) for the clauses it must keep.
@@ -118,13 +121,15 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired>;
 
     /// Waits until a queued claim is handed the lock, or should be presented again; may be early. A store without a line may
-    /// answer `Queued` too, with a ticket that says so ([`Ticket::without_line`]), and only ever has its waiters look. The store keeps the
+    /// answer `Queued` too, with a ticket that says so ([`Ticket::without_queue`]), and only ever has its waiters look. The store keeps the
     /// place in line alive meanwhile, at no cost for each waiter. A message that got lost is made good for by
     /// `Look` after some time.
     ///
     /// # Cancel safety
     /// Dropped, the claim stays in line; a grant that comes meanwhile is told by the next call.
-    async fn woken(&self, ticket: &Ticket) -> Woken;
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
+        self.woken(ticket).await
+    }
 
     /// Makes known, for some 30 s, that `owner` waits here, where the line itself does not tell ([`Query::Waits`]).
     ///
@@ -137,9 +142,8 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
 
     /// Which names are renewed together: those of one number. A store made of several servers tells them apart here, so
     /// that one that answers slowly holds up the renewals of no other.
-    fn company(&self, name: &Name) -> u64 {
-        let _ = name;
-        0
+    fn renewal_group(&self, name: &Name) -> u64 {
+        self.company(name)
     }
 
     /// Extends, or only confirms, what is held: one answer an item, in one round trip for as many as the store can.
@@ -194,8 +198,8 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
     ///
     /// # Cancel safety
     /// Safe.
-    async fn disturbed(&self) {
-        std::future::pending::<()>().await;
+    async fn revalidation_needed(&self) {
+        self.disturbed().await;
     }
 
     /// The store that it stands for, if it only connects that one when it is needed and has done so.
@@ -221,8 +225,69 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
 
     /// The file whose kernel lock says that this process lives, where the store goes by that. A child that inherits it
     /// keeps the process's locks from passing on early.
-    fn lifeline(&self) -> Option<Arc<File>>;
+    fn liveness_file(&self) -> Option<Arc<File>> {
+        self.lifeline()
+    }
+
+    /// The former name of `wait_for_grant`. By default the waiter polls.
+    #[doc(hidden)]
+    async fn woken(&self, _ticket: &Ticket) -> Woken {
+        crate::clock::sleep(DEFAULT_POLL_INTERVAL).await;
+        Woken::Look
+    }
+
+    /// The former name of `renewal_group`.
+    #[doc(hidden)]
+    fn company(&self, _name: &Name) -> u64 {
+        0
+    }
+
+    /// The former name of `revalidation_needed`.
+    #[doc(hidden)]
+    async fn disturbed(&self) {
+        std::future::pending::<()>().await;
+    }
+
+    /// The former name of `liveness_file`.
+    #[doc(hidden)]
+    fn lifeline(&self) -> Option<Arc<File>> {
+        None
+    }
 }
+
+/// Within an `impl Store`, forwards the former names of the listed methods, for programs that call them.
+///
+/// List exactly the renamed methods that the store implements: the default of each calls the former name.
+macro_rules! former_names {
+    (wait_for_grant) => {
+        fn woken<'a, 'b, 'c>(&'a self, ticket: &'b Ticket) -> futures_util::future::BoxFuture<'c, Woken>
+        where
+            'a: 'c,
+            'b: 'c,
+        {
+            Store::wait_for_grant(self, ticket)
+        }
+    };
+    (renewal_group) => {
+        fn company(&self, name: &Name) -> u64 {
+            Store::renewal_group(self, name)
+        }
+    };
+    (revalidation_needed) => {
+        fn disturbed<'a: 'b, 'b>(&'a self) -> futures_util::future::BoxFuture<'b, ()> {
+            Store::revalidation_needed(self)
+        }
+    };
+    (liveness_file) => {
+        fn lifeline(&self) -> Option<Arc<File>> {
+            Store::liveness_file(self)
+        }
+    };
+    ($($method:ident),+) => { $($crate::store::former_names!($method);)+ };
+}
+pub(crate) use former_names;
+
+const DEFAULT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const DRIFT_PART: u32 = 100;
 const DRIFT_LEAST: Duration = Duration::from_millis(2);

@@ -104,9 +104,9 @@ impl Store for LazyStore {
         self.store().await?.acquire(claim).await
     }
 
-    async fn woken(&self, ticket: &Ticket) -> Woken {
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         match self.store().await {
-            Ok(store) => store.woken(ticket).await,
+            Ok(store) => store.wait_for_grant(ticket).await,
             Err(_) => Woken::Look,
         }
     }
@@ -115,8 +115,8 @@ impl Store for LazyStore {
         self.store().await?.announce(ticket, owner).await
     }
 
-    fn company(&self, name: &Name) -> u64 {
-        self.store.get().map_or(0, |store| store.company(name))
+    fn renewal_group(&self, name: &Name) -> u64 {
+        self.store.get().map_or(0, |store| store.renewal_group(name))
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
@@ -146,14 +146,14 @@ impl Store for LazyStore {
         self.store().await?.inspect(query).await
     }
 
-    async fn disturbed(&self) {
+    async fn revalidation_needed(&self) {
         let mut opened = pin!(self.opened.notified());
         opened.as_mut().enable();
         if self.store.get().is_none() {
             opened.await;
         }
         if let Some(store) = self.store.get() {
-            store.disturbed().await;
+            store.revalidation_needed().await;
         }
     }
 
@@ -190,7 +190,9 @@ impl Store for LazyStore {
         }
     }
 
-    fn lifeline(&self) -> Option<Arc<File>> {
-        self.store.get().and_then(|store| store.lifeline())
+    fn liveness_file(&self) -> Option<Arc<File>> {
+        self.store.get().and_then(|store| store.liveness_file())
     }
+
+    crate::store::former_names!(wait_for_grant, renewal_group, revalidation_needed, liveness_file);
 }

@@ -1,7 +1,6 @@
 //! The reference store: one process, and the strictest. On demand it does the worst that the contract allows.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::fs::File;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -530,7 +529,7 @@ impl Store for MemoryStore {
         self.call(Verb::Acquire, &claim.name, || Late::Acquire(claim.clone()), |state| state.acquire(claim))
     }
 
-    async fn woken(&self, ticket: &Ticket) -> Woken {
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         let waiting = {
             let state = self.state();
             state.locks.get(&ticket.name).and_then(|Entry { line, hold, .. }| {
@@ -641,9 +640,7 @@ impl Store for MemoryStore {
         )]
     }
 
-    fn lifeline(&self) -> Option<Arc<File>> {
-        None
-    }
+    crate::store::former_names!(wait_for_grant);
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! The way from one process of a test to the store, which can be cut, and on which nothing goes while the process is stopped.
 
-use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -48,9 +47,9 @@ impl Store for Link {
         self.store.acquire(claim).await
     }
 
-    async fn woken(&self, ticket: &Ticket) -> Woken {
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         self.clock.runs().await;
-        let woken = self.store.woken(ticket).await;
+        let woken = self.store.wait_for_grant(ticket).await;
         // A message that comes to a process that is stopped is read when it goes on.
         self.clock.runs().await;
         if self.is_cut() { Woken::Look } else { woken }
@@ -79,7 +78,7 @@ impl Store for Link {
     }
 
     /// Once the world has ended nothing is in the way any more: what is to be released is tried again.
-    async fn disturbed(&self) {
+    async fn revalidation_needed(&self) {
         let _ended = self.world.clone().changed().await;
     }
 
@@ -95,7 +94,5 @@ impl Store for Link {
         self.store.diagnose().await
     }
 
-    fn lifeline(&self) -> Option<Arc<File>> {
-        None
-    }
+    crate::store::former_names!(wait_for_grant, revalidation_needed);
 }

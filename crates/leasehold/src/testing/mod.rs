@@ -52,7 +52,7 @@ use tokio::sync::watch;
 use crate::api::locks::Locks;
 use crate::clock::{self, Clock, Instant, Moved, STUCK, Time};
 use crate::keeper::held_lock::lock;
-use crate::keeper::{Bench, Keeper};
+use crate::keeper::{Keeper, PendingKeeper};
 use crate::types::Name;
 
 mod link;
@@ -183,7 +183,8 @@ impl World {
         let at_rest = rests.clone();
         let mut builder = Builder::new_current_thread();
         let builder = builder.enable_all().on_thread_park(move || at_rest.tell());
-        let bench = Bench::start_by(Clock::moved(clock.clone()), builder).expect("a thread for the keeper");
+        let bench =
+            PendingKeeper::start_by(Clock::moved(clock.clone()), builder).expect("a thread for the keeper");
         let runtime = bench.runtime().clone();
         let is_cut_off = Arc::new(AtomicBool::new(false));
         let link = Link {

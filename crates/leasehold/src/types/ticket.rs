@@ -25,20 +25,20 @@ pub struct Ticket {
     pub session: u64,
     ahead: Option<u64>,
     holder: Option<Holder>,
-    is_in_line: bool,
+    is_queued: bool,
 }
 
 impl Ticket {
     /// A place in line for `claim`.
     pub fn new(claim: &Claim) -> Self {
         let (name, id) = (claim.name.clone(), claim.id);
-        Self { name, id, session: 0, ahead: None, holder: None, is_in_line: true }
+        Self { name, id, session: 0, ahead: None, holder: None, is_queued: true }
     }
 
     /// For a store without a line that wakes its waiters all the same: nothing of the claim is kept there, and whoever comes
     /// first when the lock is free has it.
-    pub fn without_line(claim: &Claim) -> Self {
-        Self { is_in_line: false, ..Self::new(claim) }
+    pub fn without_queue(claim: &Claim) -> Self {
+        Self { is_queued: false, ..Self::new(claim) }
     }
 
     /// The same place, presented on that connection.
@@ -64,14 +64,14 @@ impl Ticket {
 
     /// The same place, with so many before it as that one, behind that one's holder.
     #[must_use]
-    pub(crate) fn with_news_of(mut self, other: &Self) -> Self {
+    pub(crate) fn updated_from(mut self, other: &Self) -> Self {
         (self.ahead, self.holder) = (other.ahead, other.holder.clone());
         self
     }
 
     /// Whether it is a place in a line that the store keeps.
-    pub fn is_in_line(&self) -> bool {
-        self.is_in_line
+    pub fn is_queued(&self) -> bool {
+        self.is_queued
     }
 
     /// How many waiters were ahead when the store last said: 0 is the next in line. `None` if the store does not say.
@@ -82,5 +82,17 @@ impl Ticket {
     /// Who held the lock when the store last said.
     pub fn holder(&self) -> Option<&Holder> {
         self.holder.as_ref()
+    }
+}
+
+/// Former names.
+#[doc(hidden)]
+impl Ticket {
+    pub fn without_line(claim: &Claim) -> Self {
+        Self::without_queue(claim)
+    }
+
+    pub fn is_in_line(&self) -> bool {
+        self.is_queued()
     }
 }

@@ -71,11 +71,11 @@ impl Hooks for Bad {
         assert!(!self.panic_in_release.swap(false, Ordering::SeqCst), "a fault of the store");
         self.inner.release(held).await
     }
-    fn company(&self, _: &Name) -> u64 {
+    fn renewal_group(&self, _: &Name) -> u64 {
         assert!(!self.panic_in_company.swap(false, Ordering::SeqCst), "a fault of the store");
         0
     }
-    async fn disturbed(&self) {
+    async fn revalidation_needed(&self) {
         clock::sleep(ms(50)).await;
         assert!(!self.panic_when_disturbed.swap(false, Ordering::SeqCst), "a fault of the store");
         let pause = if self.restless.load(Ordering::SeqCst) { ms(1) } else { ms(3_600_000) };

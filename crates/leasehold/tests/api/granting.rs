@@ -22,7 +22,7 @@ impl Store for Granting {
         let token = FencingToken::new(self.0.fetch_add(1, Ordering::Relaxed) + 1);
         Ok(Acquired::Granted(Grant { token, ttl: claim.ttl, session: 0 }))
     }
-    async fn woken(&self, _: &Ticket) -> Woken {
+    async fn wait_for_grant(&self, _: &Ticket) -> Woken {
         std::future::pending().await
     }
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
@@ -43,7 +43,7 @@ impl Store for Granting {
     async fn diagnose(&self) -> Vec<Finding> {
         Vec::new()
     }
-    fn lifeline(&self) -> Option<Arc<fs::File>> {
+    fn liveness_file(&self) -> Option<Arc<fs::File>> {
         None
     }
 }

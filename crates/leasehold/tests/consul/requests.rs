@@ -546,7 +546,7 @@ async fn looks_of_four_hundred_waiters_after_a_cut_are_few_at_a_time() {
             panic!("it is held");
         };
         let store = store.clone();
-        waiting.push(tokio::spawn(async move { store.woken(&ticket).await }));
+        waiting.push(tokio::spawn(async move { store.wait_for_grant(&ticket).await }));
     }
     proxy.wait_for(32, |command| command.contains("index="));
     proxy.delay_replies(ms(200));

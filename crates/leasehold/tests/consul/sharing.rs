@@ -306,9 +306,9 @@ async fn a_waiter_whose_first_request_went_unanswered_waits_longer_than_its_ttl_
     link.forget();
     let looks = |command: &Command| command.contains("\"get\"") && command.contains("app/a/.lock");
     within(LONG, "a look", || link.count(looks) > 0);
-    assert!(clock::timeout_at(clock::now().plus(ms(500)), store.woken(&ticket)).await.is_none());
+    assert!(clock::timeout_at(clock::now().plus(ms(500)), store.wait_for_grant(&ticket)).await.is_none());
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
-    let _ = store.woken(&ticket).await;
+    let _ = store.wait_for_grant(&ticket).await;
     let mut won = Held::new(&waiter, &granted(&store, &waiter).await);
     won.suspect = true;
     assert_eq!(store.release(&won).await.unwrap(), Released::Released);

@@ -80,7 +80,7 @@ async fn awaited(store: &ConsulStore, claim: &Claim) -> Grant {
         match store.acquire(claim).await.unwrap() {
             Acquired::Granted(grant) => return grant,
             Acquired::Queued(ticket) => {
-                let woken = clock::timeout_at(latest, store.woken(&ticket)).await;
+                let woken = clock::timeout_at(latest, store.wait_for_grant(&ticket)).await;
                 assert!(matches!(woken, Some(Woken::Look)), "{woken:?}");
             }
             Acquired::Busy(holder) => panic!("it was to wait: {holder}"),
@@ -366,7 +366,7 @@ async fn twenty_waiters_of_a_process_share_one_query_and_one_of_them_tries() {
     for claim in &claims {
         tickets.push(queued(&store, claim).await);
     }
-    assert!(tickets.iter().all(|ticket| !ticket.is_in_line() && ticket.ahead().is_none()));
+    assert!(tickets.iter().all(|ticket| !ticket.is_queued() && ticket.ahead().is_none()));
     link.forget();
     let waiters: Vec<_> = claims
         .iter()
@@ -374,7 +374,7 @@ async fn twenty_waiters_of_a_process_share_one_query_and_one_of_them_tries() {
         .map(|(claim, ticket)| {
             let (store, claim) = (store.clone(), claim.clone());
             tokio::spawn(async move {
-                let _ = store.woken(&ticket).await;
+                let _ = store.wait_for_grant(&ticket).await;
                 let grant = awaited(&store, &claim).await;
                 assert_eq!(store.release(&Held::new(&claim, &grant)).await.unwrap(), Released::Released);
                 grant.token
@@ -401,7 +401,7 @@ async fn a_waiter_that_goes_leaves_the_turn_to_the_next() {
     let held = hold(&store, &claim("a")).await;
     let (first, second) = (claim("a").with_queue(true), claim("a").with_queue(true));
     let tickets = [queued(&store, &first).await, queued(&store, &second).await];
-    let (mut waiting, mut next) = (store.woken(&tickets[0]), store.woken(&tickets[1]));
+    let (mut waiting, mut next) = (store.wait_for_grant(&tickets[0]), store.wait_for_grant(&tickets[1]));
     assert!(is_waiting(&mut waiting) && is_waiting(&mut next));
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
     // It is called, and never tries.

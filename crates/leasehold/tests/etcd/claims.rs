@@ -72,7 +72,7 @@ async fn locks_that_are_renewed_share_a_lease_and_two_claims_of_a_name_never_do(
     for (held, _) in &held {
         assert_eq!(store.release(held).await.unwrap(), Released::Released);
     }
-    assert!(matches!(store.woken(&ticket).await, Woken::Granted { .. }));
+    assert!(matches!(store.wait_for_grant(&ticket).await, Woken::Granted { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -83,7 +83,7 @@ async fn a_claim_that_finds_the_shared_lease_ended_has_all_that_rests_on_it_conf
     server.etcdctl(&["lease", "revoke", &format!("{:x}", grant.session)]);
     let next = granted(&store, &claim("b", TTL).with_renewals(true)).await;
     assert_ne!(next.session, grant.session);
-    let told = clock::timeout_at(clock::now().plus(GRACE), store.disturbed()).await;
+    let told = clock::timeout_at(clock::now().plus(GRACE), store.revalidation_needed()).await;
     assert!(told.is_some(), "whoever holds a hears of it at its next renewal only");
 }
 
@@ -337,7 +337,7 @@ async fn hand_over(holder: &EtcdStore, waiter: &Arc<EtcdStore>, name: &str) -> D
     let Ok(Acquired::Queued(ticket)) = waiter.acquire(&next).await else { panic!("it is held") };
     let waiting = tokio::spawn({
         let waiter = waiter.clone();
-        async move { (waiter.woken(&ticket).await, clock::now()) }
+        async move { (waiter.wait_for_grant(&ticket).await, clock::now()) }
     });
     clock::sleep(Duration::from_secs(1)).await;
     let began = clock::now();
@@ -372,7 +372,8 @@ async fn an_idle_store_remembers_nothing_of_what_was_locked_and_waited_for() {
         let waiter = claim("a", TTL).with_queue(true).with_renewals(round % 3 == 0);
         let Ok(Acquired::Queued(ticket)) = store.acquire(&waiter).await else { panic!("it is held") };
         let waited =
-            clock::timeout_at(clock::now().plus(Duration::from_millis(20)), store.woken(&ticket)).await;
+            clock::timeout_at(clock::now().plus(Duration::from_millis(20)), store.wait_for_grant(&ticket))
+                .await;
         assert!(waited.is_none(), "{waited:?}");
         assert_eq!(
             store.release(&Held::queued(&waiter, ticket.session)).await.unwrap(),

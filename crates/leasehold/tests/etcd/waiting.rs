@@ -25,11 +25,11 @@ pub(crate) fn wait_in_order(
     mutexes: impl IntoIterator<Item = Mutex>,
 ) -> Vec<JoinHandle<Guard>> {
     let start = |mutex: Mutex| {
-        let is_in_line = Arc::new(AtomicBool::new(false));
-        let told = is_in_line.clone();
+        let is_queued = Arc::new(AtomicBool::new(false));
+        let told = is_queued.clone();
         let mutex = mutex.on_wait(move |_: &leasehold::Ticket| told.store(true, Ordering::Release));
         let task = runtime.spawn(async move { mutex.lock().await.unwrap() });
-        eventually("it is in the queue", || is_in_line.load(Ordering::Acquire));
+        eventually("it is in the queue", || is_queued.load(Ordering::Acquire));
         task
     };
     mutexes.into_iter().map(start).collect()

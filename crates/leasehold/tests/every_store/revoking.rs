@@ -143,7 +143,7 @@ async fn the_line_stays_as_it_is_and_goes_on_when_the_revoker_lets_go() {
     for (waiter, ticket) in &waiting {
         assert_eq!(operator.release(&holding).await.unwrap(), Released::Released);
         let next = loop {
-            match others.woken(ticket).await {
+            match others.wait_for_grant(ticket).await {
                 Woken::Granted { grant, .. } => break grant,
                 Woken::Waiting(_) => {}
                 other => panic!("it is called, and need not look: {other:?}"),
@@ -170,13 +170,13 @@ async fn a_waiter_gets_the_lock_though_the_revoker_is_never_heard_of_again() {
         // Before the end that the waiter knows of, or after it.
         let by = lasting(revokers_ttl, by(&name));
         revoked(&*holders, &held, &by).await;
-        let mut answer = others.woken(&ticket).await;
+        let mut answer = others.wait_for_grant(&ticket).await;
         while !matches!(answer, Woken::Granted { .. }) {
             assert!(clock::now().since(began) < Duration::from_secs(20), "{answer:?}");
             if let Ok(Acquired::Granted(grant)) = others.acquire(&waiter).await {
                 answer = Woken::Granted { grant, sent: clock::look() };
             } else {
-                answer = others.woken(&ticket).await;
+                answer = others.wait_for_grant(&ticket).await;
             }
         }
     }

@@ -325,7 +325,8 @@ async fn a_waiter_on_etcd_whose_lock_is_taken_away_before_it_looks_is_not_grante
     handed.token = first.token;
     let by = claim("a");
     assert!(matches!(store.revoke(&handed, &by).await.unwrap(), Revoked::Revoked(_)));
-    let woken = clock::timeout_at(clock::now().plus(LONG), std::pin::pin!(store.woken(&ticket))).await;
+    let woken =
+        clock::timeout_at(clock::now().plus(LONG), std::pin::pin!(store.wait_for_grant(&ticket))).await;
     assert!(matches!(woken, Some(Woken::Look)), "{woken:?}");
     assert!(matches!(store.acquire(&waiter).await.unwrap(), Acquired::Queued(_)), "behind the revoker");
     assert_eq!(store.release(&known(&by)).await.unwrap(), Released::Released);

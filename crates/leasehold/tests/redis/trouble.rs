@@ -316,7 +316,9 @@ async fn waits_and_is_handed(store: &RedisStore, held: &Held) {
     let place = Held::queued(&gone, ticket.session);
     assert_eq!(store.release(&place).await.unwrap(), Released::HeldByOther);
     assert_eq!(store.release(held).await.unwrap(), Released::Released);
-    let Woken::Granted { grant, .. } = store.woken(&my_ticket).await else { panic!("not handed over") };
+    let Woken::Granted { grant, .. } = store.wait_for_grant(&my_ticket).await else {
+        panic!("not handed over")
+    };
     assert_eq!(store.release(&Held::new(&mine, &grant)).await.unwrap(), Released::Released);
 }
 

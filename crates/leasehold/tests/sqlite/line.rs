@@ -73,7 +73,7 @@ fn line_up(store: &SqliteStore, claim: &Claim) -> u64 {
 /// Waits with a ticket, and then as long as it takes.
 async fn wait_on(store: &SqliteStore, claim: &Claim, mut ticket: Ticket) -> Grant {
     loop {
-        match store.woken(&ticket).await {
+        match store.wait_for_grant(&ticket).await {
             Woken::Granted { grant, sent } if sent.boot.plus(grant.ttl) > clock::now() => return grant,
             Woken::Waiting(now) => ticket = now,
             _ => return wait(store, claim).await,
@@ -96,7 +96,7 @@ async fn wait(store: &SqliteStore, claim: &Claim) -> Grant {
         match store.acquire(claim).await.unwrap() {
             Acquired::Granted(grant) => return grant,
             Acquired::Queued(ticket) => {
-                if let Woken::Granted { grant, sent } = store.woken(&ticket).await
+                if let Woken::Granted { grant, sent } = store.wait_for_grant(&ticket).await
                     && sent.boot.plus(grant.ttl) > clock::now()
                 {
                     return grant;
@@ -249,7 +249,9 @@ fn a_handed_lease_is_short_at_first_and_counts_from_before_it_was_handed() {
     give_back(&store, &held);
     // It asks a while after it was handed the lock.
     pause(SETTLED);
-    let Woken::Granted { grant, sent } = block_on(other.woken(&ticket)) else { panic!("not granted") };
+    let Woken::Granted { grant, sent } = block_on(other.wait_for_grant(&ticket)) else {
+        panic!("not granted")
+    };
     assert_eq!(grant.ttl, HAND_OFF_TTL);
     let remaining = show(&store).holder.unwrap().remaining.unwrap();
     assert!(sent.boot.plus(grant.ttl) <= clock::now().plus(remaining), "trusted for longer than it is kept");
@@ -268,7 +270,7 @@ fn a_killed_holders_lock_goes_to_a_waiter_that_nobody_rings() {
     pause(SETTLED);
     holder.kill();
     let before = clock::now();
-    let patient = clock::timeout_at(clock::now().plus(PATIENCE), store.woken(&ticket));
+    let patient = clock::timeout_at(clock::now().plus(PATIENCE), store.wait_for_grant(&ticket));
     match block_on(patient) {
         Some(Woken::Granted { grant, .. }) => assert!(grant.token > token),
         other => panic!("{other:?}"),

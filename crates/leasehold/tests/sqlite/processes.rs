@@ -94,7 +94,7 @@ fn hold(path: &Path, ttl: Duration, with_child: bool) {
         other => return say(&format!("{other:?}")),
     }
     if with_child {
-        let lifeline = store.lifeline().unwrap().try_clone().unwrap();
+        let lifeline = store.liveness_file().unwrap().try_clone().unwrap();
         #[expect(clippy::zombie_processes, reason = "the test kills it after this process is dead")]
         let child = Command::new("sleep").arg("1000").stdin(lifeline).stderr(Stdio::null()).spawn().unwrap();
         say(&child.id().to_string());

@@ -22,8 +22,8 @@ pub(crate) trait Hooks: Debug + Send + Sync + 'static {
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
         self.inner().announce(ticket, owner).await
     }
-    fn company(&self, name: &Name) -> u64 {
-        self.inner().company(name)
+    fn renewal_group(&self, name: &Name) -> u64 {
+        self.inner().renewal_group(name)
     }
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
         self.inner().renew(held).await
@@ -34,8 +34,8 @@ pub(crate) trait Hooks: Debug + Send + Sync + 'static {
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
         self.inner().inspect(query).await
     }
-    async fn disturbed(&self) {
-        self.inner().disturbed().await;
+    async fn revalidation_needed(&self) {
+        self.inner().revalidation_needed().await;
     }
 }
 
@@ -56,14 +56,14 @@ impl<H: Hooks> Store for Hooked<H> {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.0.acquire(claim).await
     }
-    async fn woken(&self, ticket: &Ticket) -> Woken {
-        self.0.inner().woken(ticket).await
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
+        self.0.inner().wait_for_grant(ticket).await
     }
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
         self.0.announce(ticket, owner).await
     }
-    fn company(&self, name: &Name) -> u64 {
-        self.0.company(name)
+    fn renewal_group(&self, name: &Name) -> u64 {
+        self.0.renewal_group(name)
     }
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
         self.0.renew(held).await
@@ -83,8 +83,8 @@ impl<H: Hooks> Store for Hooked<H> {
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
         self.0.inspect(query).await
     }
-    async fn disturbed(&self) {
-        self.0.disturbed().await;
+    async fn revalidation_needed(&self) {
+        self.0.revalidation_needed().await;
     }
     fn guarantees(&self) -> Guarantees {
         self.0.inner().guarantees()
@@ -95,7 +95,7 @@ impl<H: Hooks> Store for Hooked<H> {
     async fn diagnose(&self) -> Vec<Finding> {
         self.0.inner().diagnose().await
     }
-    fn lifeline(&self) -> Option<Arc<File>> {
-        self.0.inner().lifeline()
+    fn liveness_file(&self) -> Option<Arc<File>> {
+        self.0.inner().liveness_file()
     }
 }

@@ -271,7 +271,7 @@ impl Locks {
 /// ```
 #[derive(Clone, Debug)]
 #[must_use]
-pub struct Striped(crate::Striped);
+pub struct Striped(crate::api::striped::Striped);
 
 impl Striped {
     /// As [`Striped::options`](crate::Striped::options).

@@ -448,11 +448,13 @@ async fn handed(store: &dyn Store, claim: &Claim) -> Grant {
     loop {
         match presented(store, claim).await.expect("an acquire is answered") {
             Acquired::Granted(grant) => return grant,
-            Acquired::Queued(ticket) => match clock::timeout_at(latest, store.woken(&ticket)).await {
-                Some(Woken::Granted { grant, .. }) => return grant,
-                Some(_) => {}
-                None => panic!("{} was handed to nobody", claim.name),
-            },
+            Acquired::Queued(ticket) => {
+                match clock::timeout_at(latest, store.wait_for_grant(&ticket)).await {
+                    Some(Woken::Granted { grant, .. }) => return grant,
+                    Some(_) => {}
+                    None => panic!("{} was handed to nobody", claim.name),
+                }
+            }
             Acquired::Busy(_) if clock::now() < latest => clock::sleep(Duration::from_millis(2)).await,
             Acquired::Busy(holder) => panic!("{} is held by {holder}", claim.name),
         }
@@ -473,7 +475,7 @@ pub async fn a_cancelled_acquire_leaves_nothing(store: &dyn Store) {
         let waiting = claim(&name, TTL).with_queue(true);
         let lined_up = async {
             if let Ok(Acquired::Queued(ticket)) = store.acquire(&waiting).await {
-                let _ = store.woken(&ticket).await;
+                let _ = store.wait_for_grant(&ticket).await;
             }
         };
         // Once it is in line nothing need wake it for a long time: it is given up while the lock is still held.

@@ -263,7 +263,7 @@ impl Api {
     pub(super) async fn wait(&self, path: &[&str], query: &[(&str, &str)], most: Duration) -> Result<Answer> {
         let mut request = Request::new(Method::GET, self.url(path, query)?);
         *request.timeout_mut() = Some(most);
-        let work = task::there(&self.runtime, fetch(self.client.clone(), request));
+        let work = task::spawn_on(&self.runtime, fetch(self.client.clone(), request));
         self.judged(path, Effect::Reads, clock::timeout_at(clock::now().plus(most), work).await)
     }
 

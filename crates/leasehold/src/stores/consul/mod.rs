@@ -19,7 +19,6 @@ mod sessions;
 mod throttle;
 mod waiting;
 
-use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -172,11 +171,11 @@ impl ConsulStore {
         match taken? {
             Taken::Busy(holder, index) if claim.queue => {
                 self.waiting.busy(&claim.name, claim.id, index);
-                Ok(Acquired::Queued(Ticket::without_line(claim).with_holder(Some(holder))))
+                Ok(Acquired::Queued(Ticket::without_queue(claim).with_holder(Some(holder))))
             }
             Taken::Delayed if claim.queue => {
                 self.waiting.delayed(&claim.name, claim.id, self.lock_delay.of(ttl));
-                Ok(Acquired::Queued(Ticket::without_line(claim).with_holder(Some(nobody()))))
+                Ok(Acquired::Queued(Ticket::without_queue(claim).with_holder(Some(nobody()))))
             }
             Taken::Busy(holder, _) => Ok(Acquired::Busy(holder)),
             Taken::Delayed | Taken::Granted(..) => Ok(Acquired::Busy(nobody())),
@@ -349,8 +348,8 @@ impl Store for ConsulStore {
             .map_err(|error| error.for_name(&claim.name).on_store(&self.api.location))
     }
 
-    async fn woken(&self, ticket: &Ticket) -> Woken {
-        self.waiting.woken(&ticket.name, ticket.id, self.keyspace.key(&ticket.name)).await;
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
+        self.waiting.wait_for_grant(&ticket.name, ticket.id, self.keyspace.key(&ticket.name)).await;
         Woken::Look
     }
 
@@ -362,7 +361,7 @@ impl Store for ConsulStore {
             .collect()
     }
 
-    async fn disturbed(&self) {
+    async fn revalidation_needed(&self) {
         self.pool.disturbed.notified().await;
     }
 
@@ -392,7 +391,5 @@ impl Store for ConsulStore {
         self.findings().await
     }
 
-    fn lifeline(&self) -> Option<Arc<File>> {
-        None
-    }
+    crate::store::former_names!(wait_for_grant, revalidation_needed);
 }

@@ -145,7 +145,7 @@ impl Waiting {
     }
 
     /// Waits until the claim should try again.
-    pub(super) async fn woken(self: &Arc<Self>, name: &Name, id: ClaimId, key: String) {
+    pub(super) async fn wait_for_grant(self: &Arc<Self>, name: &Name, id: ClaimId, key: String) {
         let listening = {
             let mut watches = self.watches();
             let watch = watches.entry(name.clone()).or_default();

@@ -126,7 +126,7 @@ impl Link {
         self.disturbed.notify_one();
     }
 
-    pub(super) async fn disturbed(&self) {
+    pub(super) async fn revalidation_needed(&self) {
         self.disturbed.notified().await;
     }
 

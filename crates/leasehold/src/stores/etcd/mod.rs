@@ -25,7 +25,6 @@ mod waiting;
 mod watches;
 mod wire;
 
-use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -140,7 +139,7 @@ impl Store for EtcdStore {
         self.present(claim).await.map_err(|error| self.place(error).for_name(&claim.name))
     }
 
-    async fn woken(&self, ticket: &Ticket) -> Woken {
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         self.wait(ticket).await
     }
 
@@ -165,8 +164,8 @@ impl Store for EtcdStore {
         self.look_at(query).await.map_err(|error| self.place(error))
     }
 
-    async fn disturbed(&self) {
-        self.link.disturbed().await;
+    async fn revalidation_needed(&self) {
+        self.link.revalidation_needed().await;
     }
 
     fn guarantees(&self) -> Guarantees {
@@ -181,7 +180,5 @@ impl Store for EtcdStore {
         self.findings().await
     }
 
-    fn lifeline(&self) -> Option<Arc<File>> {
-        None
-    }
+    crate::store::former_names!(wait_for_grant, revalidation_needed);
 }

@@ -274,7 +274,7 @@ impl Run<'_> {
     }
 
     fn queued(&self, node: usize, ticket: Ticket) -> Acquired {
-        let told = Ticket::new(self.claim).with_session(self.attempt.number).with_news_of(&ticket);
+        let told = Ticket::new(self.claim).with_session(self.attempt.number).updated_from(&ticket);
         if !self.shared.table.in_line(self.claim.id, &self.attempt, node, ticket) {
             self.shared.give_up(self.claim, &self.attempt);
         }

@@ -14,7 +14,6 @@ mod revoke;
 mod tally;
 mod top_up;
 
-use std::fs::File;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -104,7 +103,7 @@ impl QuorumStore {
     ///
     /// # Errors
     /// `Invalid` for fewer than three nodes, or the same location twice; `Unavailable` if no majority could be opened, saying
-    /// what became of each; `Unsupported` for a node whose locks end with the process ([`Store::lifeline`]). One that is found to
+    /// what became of each; `Unsupported` for a node whose locks end with the process ([`Store::liveness_file`]). One that is found to
     /// be such a store only later, when it can be opened, is set aside for good and counts for nothing.
     pub async fn connect(nodes: Vec<NodeSource>, runtime: Handle) -> Result<Arc<Self>> {
         Self::connect_with_grace(nodes, runtime, NODE_TIMEOUT).await
@@ -223,12 +222,12 @@ impl Shared {
 
     /// Has `work` done where the connections to the nodes live, so that each of the nodes' answers costs no change of threads and
     /// only what they come to wakes the caller. Dropped, the work is too.
-    async fn there<T, F>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) -> Result<T>
+    async fn spawn_on<T, F>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        task::there(&self.runtime, work(self.clone())).await.unwrap_or_else(|task::Ended| {
+        task::spawn_on(&self.runtime, work(self.clone())).await.unwrap_or_else(|task::Ended| {
             let what = "the runtime that kept the connections has ended";
             Err(Error::new(ErrorKind::Unknown, what))
         })
@@ -266,7 +265,7 @@ impl Shared {
     }
 
     /// Waits at the node where a claim stands in line.
-    async fn woken(&self, ticket: &Ticket) -> Woken {
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         let Some((attempt, index, there)) = self.table.line(ticket.id) else { return Woken::Look };
         let node = &self.nodes[index];
         let Some(store) = node.opened() else { return Woken::Look };
@@ -277,7 +276,7 @@ impl Shared {
             return Woken::Look;
         }
         let woken = tokio::select! {
-            woken = store.woken(&there) => woken,
+            woken = store.wait_for_grant(&there) => woken,
             () = changed => Woken::Look,
             () = clock::sleep(LOOK_EVERY + clock::jitter(LOOK_EVERY / 4)) => Woken::Look,
         };
@@ -288,7 +287,7 @@ impl Shared {
                 Woken::Look
             }
             Woken::Waiting(now) => {
-                let told = ticket.clone().with_news_of(&now);
+                let told = ticket.clone().updated_from(&now);
                 if self.table.in_line(ticket.id, &attempt, index, now) {
                     Woken::Waiting(told)
                 } else {
@@ -312,12 +311,12 @@ fn preference(nodes: &[Arc<Node>], name: &Name) -> Vec<usize> {
 impl Store for QuorumStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         let mine = claim.clone();
-        let answer = self.0.there(|shared| async move { shared.acquire(&mine).await });
+        let answer = self.0.spawn_on(|shared| async move { shared.acquire(&mine).await });
         answer.await.map_err(|error| error.for_name(&claim.name).on_store(&self.0.location))
     }
 
-    async fn woken(&self, ticket: &Ticket) -> Woken {
-        self.0.woken(ticket).await
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
+        self.0.wait_for_grant(ticket).await
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
@@ -331,7 +330,7 @@ impl Store for QuorumStore {
 
     async fn release(&self, held: &Held) -> Result<Released> {
         let mine = held.clone();
-        let answer = self.0.there(|shared| async move { shared.release(&mine).await });
+        let answer = self.0.spawn_on(|shared| async move { shared.release(&mine).await });
         answer.await.map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
     }
 
@@ -341,7 +340,7 @@ impl Store for QuorumStore {
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         let (theirs, mine) = (held.clone(), by.clone());
-        let answer = self.0.there(|shared| async move { shared.revoke(&theirs, &mine).await });
+        let answer = self.0.spawn_on(|shared| async move { shared.revoke(&theirs, &mine).await });
         answer.await.map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
     }
 
@@ -349,7 +348,7 @@ impl Store for QuorumStore {
         self.0.inspect(query).await.map_err(|error| error.on_store(&self.0.location))
     }
 
-    async fn disturbed(&self) {
+    async fn revalidation_needed(&self) {
         self.0.disturbed.notified().await;
     }
 
@@ -365,9 +364,7 @@ impl Store for QuorumStore {
         self.0.findings().await
     }
 
-    fn lifeline(&self) -> Option<Arc<File>> {
-        None
-    }
+    crate::store::former_names!(wait_for_grant, revalidation_needed);
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ pub type Opening = Pin<Box<dyn Future<Output = Result<Arc<dyn Store>>> + Send>>;
 
 /// Why a store can be no node of a quorum, and what to do, if it cannot.
 fn unfit(store: &dyn Store) -> Option<(&'static str, &'static str)> {
-    if store.lifeline().is_some() {
+    if store.liveness_file().is_some() {
         let what = "a store that goes by the life of the process cannot be a node of a quorum";
         return Some((what, "use independent servers, or sqlite: without quorum:"));
     }
@@ -186,7 +186,8 @@ impl Node {
             loop {
                 let Some(there) = store.upgrade() else { return };
                 // Not for ever: a store must not live on because somebody listens to it.
-                let heard = clock::timeout_at(clock::now().plus(PROBE_EVERY), there.disturbed()).await;
+                let heard =
+                    clock::timeout_at(clock::now().plus(PROBE_EVERY), there.revalidation_needed()).await;
                 drop(there);
                 let Some(disturbed) = disturbed.upgrade() else { return };
                 if heard.is_some() {

@@ -73,7 +73,7 @@ impl RedisConfig {
     ///
     /// Schemes: `redis`, `valkey` (TCP), `rediss`, `valkeys` (TLS), `redis+unix`, `valkey+unix`, `unix` (a socket's path).
     /// The default port is 6379. Parameters: `prefix`, `timeout` (default `2s`), `password_file`,
-    /// `line` (`yes`, the default, or `no`: as [`without_line`](Self::without_line)), for TLS `ca`, `fingerprint`, `cert` and `key`
+    /// `line` (`yes`, the default, or `no`: as [`without_queue`](Self::without_queue)), for TLS `ca`, `fingerprint`, `cert` and `key`
     /// (`docs/tls.md`), and for a socket `db` and `user`.
     ///
     /// With `+sentinel` after the scheme it names sentinels, separated by commas (default port 26379), and in its path the
@@ -227,9 +227,16 @@ impl RedisConfig {
     /// time in which other libraries want the same locks: they get no turn while there is a line, which passes the lock on
     /// without ever leaving it free. Default: there is a line.
     #[must_use]
-    pub fn without_line(mut self) -> Self {
+    pub fn without_queue(mut self) -> Self {
         self.line = false;
         self
+    }
+
+    /// The former name of `without_queue`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_line(self) -> Self {
+        self.without_queue()
     }
 
     /// The user and password to log in with, from the URL, else the file, else the environment.

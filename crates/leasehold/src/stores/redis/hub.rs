@@ -30,7 +30,7 @@ impl Hub {
     }
 
     /// Resolves when a connection broke, or was replaced, or slots moved.
-    pub(super) async fn disturbed(&self) {
+    pub(super) async fn revalidation_needed(&self) {
         self.disturbed.notified().await;
     }
 }

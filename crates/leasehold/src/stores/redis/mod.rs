@@ -25,7 +25,6 @@ mod script;
 mod sentinel;
 mod waiting;
 
-use std::fs::File;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
@@ -528,8 +527,8 @@ impl Store for RedisStore {
             .map_err(|error| error.for_name(&claim.name).on_store(&self.connector.location))
     }
 
-    async fn woken(&self, ticket: &Ticket) -> Woken {
-        self.waiting.woken(ticket).await
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
+        self.waiting.wait_for_grant(ticket).await
     }
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
@@ -586,8 +585,8 @@ impl Store for RedisStore {
             .map_err(|error| error.for_name(&held.name).on_store(&self.connector.location))
     }
 
-    async fn disturbed(&self) {
-        self.connector.hub.disturbed().await;
+    async fn revalidation_needed(&self) {
+        self.connector.hub.revalidation_needed().await;
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
@@ -606,9 +605,7 @@ impl Store for RedisStore {
         self.findings().await
     }
 
-    fn lifeline(&self) -> Option<Arc<File>> {
-        None
-    }
+    crate::store::former_names!(wait_for_grant, revalidation_needed);
 }
 #[cfg(test)]
 mod tests {

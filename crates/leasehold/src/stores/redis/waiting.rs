@@ -20,7 +20,7 @@ use super::HANDED_OVER;
 use super::keys::text_of_slot;
 use super::push::Push;
 use crate::clock::{self, Instant, Now};
-use crate::store::{Woken, alive_for, heard_every};
+use crate::store::{Woken, alive_for, refresh_interval};
 use crate::types::{Claim, ClaimId, Grant, Holder, Name, Ticket};
 
 /// The end of every channel's name: the scripts tell by it that this process knows the sorted set of a queue.
@@ -204,7 +204,7 @@ impl Waiting {
         let is_crowded = queue.claims.len() > CROWD;
         queue.ttl = queue.ttl.min(claim.ttl);
         // By this presentation the whole process counts as alive for a shorter time, if its TTL is shorter.
-        queue.due = queue.due.min(sent.boot.plus(heard_every(queue.ttl)));
+        queue.due = queue.due.min(sent.boot.plus(refresh_interval(queue.ttl)));
         queue.remember(number, sent);
         let window = alive_for(queue.ttl);
         let again = again || table.places.contains_key(&claim.id);
@@ -432,7 +432,7 @@ impl Waiting {
     }
 
     /// Waits for news of a claim.
-    pub(super) async fn woken(&self, ticket: &Ticket) -> Woken {
+    pub(super) async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         let bell = {
             let mut table = self.table();
             let Some(place) = table.places.get_mut(&ticket.id) else { return Woken::Look };
@@ -503,7 +503,7 @@ impl Waiting {
                 .map(|place| place.ttl)
                 .min()
                 .unwrap_or(queue.ttl);
-            queue.due = now.plus(heard_every(queue.ttl));
+            queue.due = now.plus(refresh_interval(queue.ttl));
             queue.in_flight = true;
             let window = alive_for(queue.ttl);
             let attempt = Attempt { number, window, again: true, since: 0, is_crowded: false };

@@ -9,7 +9,6 @@ mod moving;
 mod revoke;
 
 use std::fmt::Write as _;
-use std::fs::File;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -111,7 +110,7 @@ impl RingStore {
     ///
     /// # Errors
     /// `Invalid` if the ring has no node before or after the change that it is in, or two of one identity; `Unsupported`
-    /// for a node whose locks end with the process ([`Store::lifeline`]): a ring could pass on one lifeline only; and, in a ring
+    /// for a node whose locks end with the process ([`Store::liveness_file`]): a ring could pass on one lifeline only; and, in a ring
     /// that changes, for one that takes no proposed tokens ([`Guarantees::takes_ballots`]).
     ///
     /// ```
@@ -127,7 +126,7 @@ impl RingStore {
             if nodes[..at].iter().any(|other| other.identity == node.identity) {
                 return Err(Error::invalid("a node stands in the ring twice").on_store(&node.identity));
             }
-            if node.store.lifeline().is_some() {
+            if node.store.liveness_file().is_some() {
                 return Err(Error::new(
                     ErrorKind::Unsupported,
                     "a store that goes by the life of the process cannot be a node of a ring",
@@ -277,10 +276,10 @@ impl Store for RingStore {
         }
     }
 
-    async fn woken(&self, ticket: &Ticket) -> Woken {
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         match self.place(&ticket.name) {
-            Place::At(node) => self.nodes[node].store.woken(ticket).await,
-            Place::Moving(was, will) => self.moving.woken(self.pair(was, will), ticket).await,
+            Place::At(node) => self.nodes[node].store.wait_for_grant(ticket).await,
+            Place::Moving(was, will) => self.moving.wait_for_grant(self.pair(was, will), ticket).await,
         }
     }
 
@@ -292,7 +291,7 @@ impl Store for RingStore {
         store.announce(ticket, owner).await
     }
 
-    fn company(&self, name: &Name) -> u64 {
+    fn renewal_group(&self, name: &Name) -> u64 {
         match self.place(name) {
             Place::At(node) => node as u64,
             Place::Moving(was, will) => (was as u64 + 1) << 32 | will as u64,
@@ -385,8 +384,8 @@ impl Store for RingStore {
         }
     }
 
-    async fn disturbed(&self) {
-        select_all(self.nodes.iter().map(|node| node.store.disturbed())).await;
+    async fn revalidation_needed(&self) {
+        select_all(self.nodes.iter().map(|node| node.store.revalidation_needed())).await;
     }
 
     fn guarantees(&self) -> Guarantees {
@@ -418,9 +417,7 @@ impl Store for RingStore {
         all
     }
 
-    fn lifeline(&self) -> Option<Arc<File>> {
-        None
-    }
+    crate::store::former_names!(wait_for_grant, renewal_group, revalidation_needed);
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::clock::{self, Instant};
-use crate::store::{Store, Woken, heard_every};
+use crate::store::{Store, Woken, refresh_interval};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Held, Holder, LockView, Name, Page,
     Query, Released, Renewal, Result, Ticket,
@@ -258,7 +258,7 @@ impl Moving {
             Ok(Acquired::Queued(ticket)) => {
                 self.with(claim.id, |entry| {
                     entry.waits = Side::New;
-                    entry.renew_at = entry.renew_at.min(clock::now().plus(heard_every(claim.ttl)));
+                    entry.renew_at = entry.renew_at.min(clock::now().plus(refresh_interval(claim.ttl)));
                 });
                 Ok(Acquired::Queued(ticket))
             }
@@ -345,11 +345,11 @@ impl Moving {
     }
 
     /// Waits where the claim stands in line.
-    pub(super) async fn woken(&self, pair: Pair<'_>, ticket: &Ticket) -> Woken {
+    pub(super) async fn wait_for_grant(&self, pair: Pair<'_>, ticket: &Ticket) -> Woken {
         loop {
             let waits = self.with(ticket.id, |entry| (entry.waits, entry.renew_at));
             let Some((side, renew_at)) = waits else { return Woken::Look };
-            match clock::timeout_at(renew_at, pair.at(side).woken(ticket)).await {
+            match clock::timeout_at(renew_at, pair.at(side).wait_for_grant(ticket)).await {
                 // There is another place to be looked at, and this one's grant is told again.
                 Some(Woken::Granted { .. }) => return Woken::Look,
                 Some(other) => return other,
@@ -363,7 +363,7 @@ impl Moving {
     async fn hold_on(&self, pair: Pair<'_>, id: ClaimId) -> bool {
         let held = self.with(id, |entry| {
             let base = Held { suspect: false, waiting: false, ..Held::unanswered(&entry.claim) };
-            (entry.old.held(&base, false), heard_every(entry.claim.ttl))
+            (entry.old.held(&base, false), refresh_interval(entry.claim.ttl))
         });
         let Some((held, interval)) = held else { return false };
         let answer = weaker(pair.old.renew(std::slice::from_ref(&held)).await);

@@ -139,8 +139,8 @@ mod tests {
         async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
             self.memory.acquire(claim).await
         }
-        async fn woken(&self, ticket: &Ticket) -> Woken {
-            self.memory.woken(ticket).await
+        async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
+            self.memory.wait_for_grant(ticket).await
         }
         async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
             self.memory.renew(held).await
@@ -160,7 +160,7 @@ mod tests {
         async fn diagnose(&self) -> Vec<Finding> {
             Vec::new()
         }
-        fn lifeline(&self) -> Option<Arc<File>> {
+        fn liveness_file(&self) -> Option<Arc<File>> {
             None
         }
     }

@@ -226,8 +226,8 @@ impl Store for SqliteStore {
         self.worker.transact(move |database| database.acquire(&asked, sent)).await
     }
 
-    async fn woken(&self, ticket: &Ticket) -> Woken {
-        self.room.woken(ticket).await
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
+        self.room.wait_for_grant(ticket).await
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
@@ -283,7 +283,9 @@ impl Store for SqliteStore {
         findings
     }
 
-    fn lifeline(&self) -> Option<Arc<File>> {
+    fn liveness_file(&self) -> Option<Arc<File>> {
         Some(self.lifeline.clone())
     }
+
+    crate::store::former_names!(wait_for_grant, liveness_file);
 }

@@ -52,7 +52,7 @@ const SCHEMA: &str = "
 ///
 /// `locks.line` says whether somebody may stand in line, so that a lock for which nobody waits costs no look at the line;
 /// `locks.spare` is how many tokens of the last grant come after its first. The order of `seq` is the order of arrival;
-/// `queue.lifeline` is the process that waits, `bound` whether the grant is to be bound to it. `waiting` says when a process
+/// `queue.liveness_file` is the process that waits, `bound` whether the grant is to be bound to it. `waiting` says when a process
 /// was last heard of, by the boot-time clock: one row for all its waiters.
 ///
 /// A program that knows the first part only goes on working with the file: it looks at no line, and so may come before its

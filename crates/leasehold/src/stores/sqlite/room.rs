@@ -142,7 +142,7 @@ impl Room {
     }
 
     /// Waits for news of a claim; `Look` at once for one that is not here.
-    pub(super) async fn woken(&self, ticket: &Ticket) -> Woken {
+    pub(super) async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         let Some(waiting) = self.find(&ticket.name, ticket.id) else { return Woken::Look };
         let attending = Attending::new(&waiting);
         loop {
@@ -280,12 +280,12 @@ mod tests {
         let room = Room::default();
         let (claim, ticket) = seated(&room, Duration::from_secs(30));
         {
-            let mut woken = pin!(room.woken(&ticket));
+            let mut woken = pin!(room.wait_for_grant(&ticket));
             assert!(woken.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
             room.find(&claim.name, claim.id).unwrap().grant(grant(claim.ttl));
         }
-        assert!(matches!(pollster::block_on(room.woken(&ticket)), Woken::Granted { .. }));
-        assert!(matches!(pollster::block_on(room.woken(&ticket)), Woken::Look));
+        assert!(matches!(pollster::block_on(room.wait_for_grant(&ticket)), Woken::Granted { .. }));
+        assert!(matches!(pollster::block_on(room.wait_for_grant(&ticket)), Woken::Look));
         assert!(room.lanes().is_empty());
     }
 
@@ -297,7 +297,7 @@ mod tests {
         let waiting = room.find(&claim.name, claim.id).unwrap();
         assert!(!waiting.is_abandoned(clock::now()) && waiting.is_abandoned(late));
         {
-            let mut woken = pin!(room.woken(&ticket));
+            let mut woken = pin!(room.wait_for_grant(&ticket));
             assert!(woken.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
             assert!(!waiting.is_abandoned(late), "somebody waits");
         }
@@ -313,16 +313,16 @@ mod tests {
         waiting.grant(grant(claim.ttl));
         assert!(!waiting.give_up_if_abandoned(clock::now()));
         assert!(waiting.give_up_if_abandoned(late));
-        assert!(matches!(pollster::block_on(room.woken(&ticket)), Woken::Look));
+        assert!(matches!(pollster::block_on(room.wait_for_grant(&ticket)), Woken::Look));
         // News of the same grant that came late.
         waiting.grant(grant(claim.ttl));
-        assert!(matches!(pollster::block_on(room.woken(&ticket)), Woken::Look));
+        assert!(matches!(pollster::block_on(room.wait_for_grant(&ticket)), Woken::Look));
         assert!(waiting.give_up_if_abandoned(clock::now()), "the release may have failed");
         // It is presented again, and handed the lock anew.
         room.seat(&claim, &ticket, clock::look(), Instant::FAR);
         waiting.grant(grant(claim.ttl));
         assert!(!waiting.give_up_if_abandoned(clock::now()));
-        assert!(matches!(pollster::block_on(room.woken(&ticket)), Woken::Granted { .. }));
+        assert!(matches!(pollster::block_on(room.wait_for_grant(&ticket)), Woken::Granted { .. }));
     }
 
     #[test]
@@ -332,7 +332,7 @@ mod tests {
         let waiting = room.find(&claim.name, claim.id).unwrap();
         waiting.place(Ticket::new(&claim).with_ahead(0), clock::look(), true);
         waiting.place(Ticket::new(&claim).with_ahead(2), clock::look(), false);
-        let mut woken = Box::pin(room.woken(&ticket));
+        let mut woken = Box::pin(room.wait_for_grant(&ticket));
         assert!(woken.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         waiting.place(Ticket::new(&claim).with_ahead(3), clock::look(), true);
         match pollster::block_on(woken) {
@@ -345,6 +345,6 @@ mod tests {
     fn when_nobody_goes_the_rounds_the_claim_is_to_be_presented_again() {
         let room = Room::default();
         let (_, ticket) = seated(&room, Duration::from_millis(20));
-        assert!(matches!(pollster::block_on(room.woken(&ticket)), Woken::Look));
+        assert!(matches!(pollster::block_on(room.wait_for_grant(&ticket)), Woken::Look));
     }
 }

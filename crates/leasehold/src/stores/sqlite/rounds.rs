@@ -23,9 +23,9 @@ use super::line::Handed;
 use super::room::{Lane, Waiting};
 use super::verbs::{Hold, LOCK_COLUMNS, Lock};
 use super::worker::Job;
-use crate::clock::task::guarded;
+use crate::clock::task::catch_panic;
 use crate::clock::{self, Instant, Now, Sleep};
-use crate::store::{HAND_OFF_TTL, heard_every};
+use crate::store::{HAND_OFF_TTL, refresh_interval};
 use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Name, Released, Result, Ticket};
 
 /// How long after a claim joined a line its surroundings are looked at; most waits are over by then.
@@ -128,7 +128,7 @@ fn call(caller: &Weak<Sender<Job>>, work: impl FnOnce(&mut Database) + Send + 's
 
 /// Tells a listener of the user's, which may panic: every lock of the store depends on this thread.
 fn tell(event: impl FnOnce()) {
-    guarded(event);
+    catch_panic(event);
 }
 
 /// What a look at one lock found.
@@ -167,12 +167,12 @@ impl Database {
         self.handed.retain(|handed| handed.claim != claim.id);
         self.left.retain(|(_, left)| *left != claim.id);
         self.rounds.local.retain(|handed| handed.claim != claim.id);
-        let look_at = now.plus(SETTLE.min(heard_every(claim.ttl)));
+        let look_at = now.plus(SETTLE.min(refresh_interval(claim.ttl)));
         self.room.seat(claim, ticket, sent, look_at);
         let rounds = &mut self.rounds;
         rounds.has_waited = true;
         rounds.idle_since = None;
-        rounds.refresh_at = rounds.refresh_at.min(now.plus(heard_every(claim.ttl)));
+        rounds.refresh_at = rounds.refresh_at.min(now.plus(refresh_interval(claim.ttl)));
         rounds.next = rounds.next.min(look_at);
         if !rounds.bell_tried {
             self.hang_bell();
@@ -300,7 +300,7 @@ impl Database {
         for lane in self.room.lanes().values_mut() {
             lane.look_at = now;
             for waiting in lane.waiting.values() {
-                every = every.min(heard_every(waiting.claim.ttl));
+                every = every.min(refresh_interval(waiting.claim.ttl));
                 if waiting.give_up_if_abandoned(now) {
                     abandoned.push(waiting.claim.clone());
                 }
@@ -504,7 +504,8 @@ mod tests {
             };
             database.commit().unwrap();
             database.settle();
-            let woken = pin!(database.room.woken(&ticket)).poll(&mut Context::from_waker(Waker::noop()));
+            let woken =
+                pin!(database.room.wait_for_grant(&ticket)).poll(&mut Context::from_waker(Waker::noop()));
             assert!(woken.is_pending(), "{woken:?}");
         }
     }
@@ -531,11 +532,11 @@ mod tests {
         let abandoned = database.gather(clock::now().plus(Duration::from_secs(60)));
         assert_eq!(abandoned.iter().map(|claim| claim.id).collect::<Vec<_>>(), [late.id]);
         let room = database.room.clone();
-        let mut woken = pin!(room.woken(&ticket));
+        let mut woken = pin!(room.wait_for_grant(&ticket));
         let told = woken.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         // A round meanwhile that sees its hold tells it no more than that.
         database.survey(std::slice::from_ref(&late.name), true).unwrap();
-        let again = pin!(room.woken(&ticket)).poll(&mut Context::from_waker(Waker::noop()));
+        let again = pin!(room.wait_for_grant(&ticket)).poll(&mut Context::from_waker(Waker::noop()));
         database.give_up(&abandoned, true).unwrap();
         database.leave();
         assert!(matches!(told, Poll::Ready(Woken::Look)), "{told:?}, and then it is given to somebody else");

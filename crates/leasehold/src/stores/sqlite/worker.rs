@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use super::database::Database;
 use super::{Options, open};
 use crate::clock;
-use crate::clock::task::guarded;
+use crate::clock::task::catch_panic;
 use crate::types::{Error, ErrorKind, LIMITS, Result};
 
 /// How many requests one turn at the gate may serve: what other processes wait is bounded by this.
@@ -219,7 +219,7 @@ fn serve(database: &mut Database, inbox: &Receiver<Job>) {
         // Only now: a process that is stopped as soon as it has its answer must not be stopped at the gate.
         // Whoever awaits one may be woken in a way that panics.
         for (answer, committed) in answers.drain(..) {
-            guarded(|| answer(committed));
+            catch_panic(|| answer(committed));
         }
         database.settle();
     }

@@ -12,7 +12,6 @@ mod nodes;
 mod renewal;
 
 use std::collections::HashSet;
-use std::fs::File;
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -279,9 +278,9 @@ impl Store for ClusterStore {
         self.acquire_routed(claim).await.map_err(|error| self.tell(error, &claim.name))
     }
 
-    async fn woken(&self, ticket: &Ticket) -> Woken {
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         let Some(store) = self.nodes.with_claim(ticket.id) else { return Woken::Look };
-        let woken = store.waiting.woken(ticket).await;
+        let woken = store.waiting.wait_for_grant(ticket).await;
         if matches!(woken, Woken::Granted { .. }) {
             self.lined().remove(&ticket.id);
         }
@@ -331,8 +330,8 @@ impl Store for ClusterStore {
         self.look_at(query).await.map_err(|error| self.place(error))
     }
 
-    async fn disturbed(&self) {
-        self.nodes.hub().disturbed().await;
+    async fn revalidation_needed(&self) {
+        self.nodes.hub().revalidation_needed().await;
     }
 
     fn guarantees(&self) -> Guarantees {
@@ -347,7 +346,5 @@ impl Store for ClusterStore {
         self.findings().await
     }
 
-    fn lifeline(&self) -> Option<Arc<File>> {
-        None
-    }
+    crate::store::former_names!(wait_for_grant, revalidation_needed);
 }

@@ -237,7 +237,7 @@ impl Connector {
         let work = async move { this.subscribe_in_turn(&there, deadline).await };
         let ended = |task::Ended| self.unavailable("the runtime that kept the connection has ended");
         // The deadline counts here, too: that runtime may stand still.
-        let answer = clock::timeout_at(deadline, task::there(&self.runtime, work)).await;
+        let answer = clock::timeout_at(deadline, task::spawn_on(&self.runtime, work)).await;
         answer.ok_or_else(|| self.unanswered(link, None))?.map_err(ended)?
     }
 

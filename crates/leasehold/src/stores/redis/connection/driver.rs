@@ -17,7 +17,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use futures_util::task::AtomicWaker;
 
 use crate::clock;
-use crate::clock::task::guarded;
+use crate::clock::task::catch_panic;
 
 /// How often who was woken early looks whether his answer has been read: some microseconds.
 const LOOKS: usize = 100;
@@ -160,7 +160,7 @@ impl Steps {
         if let Some(work) = work.as_mut().filter(|_| !self.is_over.load(Ordering::SeqCst)) {
             let waker = Waker::from(self.clone());
             // What panics is over, and no business of whoever calls.
-            let polled = guarded(|| step(work, &mut Context::from_waker(&waker)));
+            let polled = catch_panic(|| step(work, &mut Context::from_waker(&waker)));
             if polled.is_none_or(|polled| polled.is_ready()) {
                 self.is_over.store(true, Ordering::SeqCst);
             }
@@ -178,7 +178,7 @@ impl Steps {
     fn hear(self: &Arc<Self>) -> bool {
         if let Some(caller) = self.caller.take() {
             self.is_hearing.store(true, Ordering::Relaxed);
-            guarded(|| caller.wake());
+            catch_panic(|| caller.wake());
         }
         let is_wanted = self.step(|work, cx| work.as_mut().poll(cx));
         self.is_hearing.store(false, Ordering::Release);

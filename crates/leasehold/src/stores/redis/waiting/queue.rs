@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Seen;
 use crate::clock::{self, Instant, Now};
-use crate::store::heard_every;
+use crate::store::refresh_interval;
 use crate::types::ClaimId;
 
 /// Presentations whose send time is remembered, for each lock.
@@ -44,7 +44,7 @@ impl Queue {
             ttl,
             sent: VecDeque::new(),
             answered: 0,
-            due: sent.plus(heard_every(ttl)),
+            due: sent.plus(refresh_interval(ttl)),
             in_flight: false,
             failing: None,
             foreign_wait: FOREIGN_LEAST,
