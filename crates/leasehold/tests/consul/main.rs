@@ -3,12 +3,12 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod bad_days;
+mod faults;
 mod lazy;
-mod links;
-mod newer;
+mod common;
+mod newer_versions;
 mod peers;
 mod requests;
-mod sharing;
+mod shared_sessions;
 mod store;
-mod strangers;
+mod ingress;

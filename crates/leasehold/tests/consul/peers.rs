@@ -10,7 +10,7 @@ use leasehold_chaos::consul::{ConsulAgent, ConsulLock};
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
-use crate::links::{LONG, Ledger, TTL, Waiter, connect, connect_to, key, ms};
+use crate::common::{LONG, Ledger, TTL, Waiter, connect, connect_to, key, ms};
 use crate::support::bad_days;
 use crate::support::bad_days::other::{Other, other_role, say};
 use crate::support::own_process::test_path;

@@ -17,8 +17,8 @@ use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use pollster::block_on;
 use serde_json::Value;
 
-use crate::links;
-use crate::links::{
+use crate::common;
+use crate::common::{
     Ledger, TTL, Waiter, about, acquires, connect, connect_to, creates_session, key, linked, ms, releases,
     renews, watches,
 };
@@ -414,7 +414,7 @@ fn three_hundred_names_waited_for_leave_connections_to_keep_what_is_held() {
     let mine = ledger.lock(&locks.mutex("mine").ttl(TTL));
     let waiters: Vec<_> = (0..NAMES).map(|n| Waiter::start(&locks.mutex(format!("lock-{n}")))).collect();
     let before = mine.valid_until();
-    leasehold_chaos::within(links::LONG, "renewed beside the waiters", || mine.valid_until() > before);
+    leasehold_chaos::within(common::LONG, "renewed beside the waiters", || mine.valid_until() > before);
     assert_eq!(mine.status(), leasehold::Status::Held);
     println!("{} connections", others.open_connections());
     for holder in holders {
@@ -553,7 +553,7 @@ async fn looks_of_four_hundred_waiters_after_a_cut_are_few_at_a_time() {
     proxy.forget();
     proxy.cut_all();
     // Until each has looked anew.
-    let latest = clock::now().plus(links::LONG);
+    let latest = clock::now().plus(common::LONG);
     let (mut most, mut looked) = (0, 0);
     while looked < NAMES {
         assert!(clock::now() < latest, "{looked} looks");
@@ -613,7 +613,7 @@ async fn a_session_that_nobody_waited_for_serves_the_next_claim_and_none_is_left
         assert!(given_up.is_none(), "its session is not made yet");
     }
     proxy.delay_replies(Duration::ZERO);
-    leasehold_chaos::within(links::LONG, "the sessions come home", || store.remembered().2 == 3);
+    leasehold_chaos::within(common::LONG, "the sessions come home", || store.remembered().2 == 3);
     assert_eq!(agent.sessions(), 3);
     proxy.forget();
     let held = hold(&store, &claim()).await;
@@ -622,7 +622,7 @@ async fn a_session_that_nobody_waited_for_serves_the_next_claim_and_none_is_left
     let other = store_at(agent.port()).await;
     let before = agent.sessions();
     assert_eq!(other.release(&held).await.unwrap(), Released::Released);
-    leasehold_chaos::within(links::LONG, "its session ends", || agent.sessions() < before);
+    leasehold_chaos::within(common::LONG, "its session ends", || agent.sessions() < before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -637,7 +637,7 @@ async fn a_session_whose_answer_came_too_late_serves_the_next_claim() {
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     clock::sleep(ms(1_500)).await;
     late.release();
-    leasehold_chaos::within(links::LONG, "the session comes home", || store.remembered().2 == 1);
+    leasehold_chaos::within(common::LONG, "the session comes home", || store.remembered().2 == 1);
     assert_eq!(agent.sessions(), 1);
 }
 

@@ -3,10 +3,10 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod bad_days;
+mod faults;
 mod claims;
-mod links;
+mod common;
 mod peers;
 mod store;
-mod trouble;
+mod rejections;
 mod waiting;

@@ -15,7 +15,7 @@ use leasehold_chaos::eventually;
 use pollster::block_on;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::links::{Tokens, becomes_free, keys};
+use crate::common::{Tokens, becomes_free, keys};
 use crate::support::bad_days::{Waiter, connect, lock, lock_soon, ms};
 
 /// `etcdctl lock`, in a process of its own: killed when dropped.

@@ -9,7 +9,7 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::GrpcProxy;
 use pollster::block_on;
 
-use crate::links::{Linked, Tokens, becomes_free, keeps_alive, keys, look, url_by, warm_up};
+use crate::common::{Linked, Tokens, becomes_free, keeps_alive, keys, look, url_by, warm_up};
 use crate::support::bad_days::{Waiter, connect, lock, lock_soon, ms};
 
 /// The calls of clients but for those that keep leases, which come when it is time.

@@ -11,7 +11,7 @@ use pollster::block_on;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
-use crate::links::{Day, Linked, becomes_free, keys, look};
+use crate::common::{Day, Linked, becomes_free, keys, look};
 use crate::support::bad_days::{Waiter, connect, lock, ms};
 
 pub(crate) fn runtime() -> Runtime {

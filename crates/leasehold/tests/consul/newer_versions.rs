@@ -10,7 +10,7 @@ use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::within;
 use pollster::block_on;
 
-use super::strangers::Ingress;
+use super::ingress::Ingress;
 
 const TTL: Duration = Duration::from_secs(20);
 const LONG: Duration = Duration::from_secs(60);

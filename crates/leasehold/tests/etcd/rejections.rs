@@ -7,8 +7,8 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
 use pollster::block_on;
 
-use crate::links;
-use crate::links::{Tokens, becomes_free, keys, url_by, warm_up};
+use crate::common;
+use crate::common::{Tokens, becomes_free, keys, url_by, warm_up};
 use crate::support::bad_days::{abandon, connect, lock, lock_soon, ms};
 use crate::waiting::{runtime, wait_in_order};
 
@@ -220,7 +220,7 @@ fn a_full_server_refuses_new_locks_and_those_that_are_held_are_kept_and_freed() 
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
         assert_eq!(keys(&server, "a"), []);
         // As its operator would make room.
-        let (_, revision) = links::look(&server, "");
+        let (_, revision) = common::look(&server, "");
         server.etcdctl(&["compaction", &revision.to_string()]);
         server.etcdctl(&["defrag"]);
         server.etcdctl(&["alarm", "disarm"]);

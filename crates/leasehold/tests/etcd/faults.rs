@@ -13,8 +13,8 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::Fault;
 use pollster::block_on;
 
-use crate::links;
-use crate::links::{Day, Linked, Tokens, acquires, becomes_free, keeps_alive, keys, releases};
+use crate::common;
+use crate::common::{Day, Linked, Tokens, acquires, becomes_free, keeps_alive, keys, releases};
 use crate::support::bad_days::other::Other;
 use crate::support::bad_days::{Waiter, abandon, connect, lock, lock_soon, ms};
 
@@ -305,7 +305,7 @@ fn a_compaction_under_a_watch_loses_no_release() {
     for number in 0..20 {
         server.etcdctl(&["put", "other", &number.to_string()]);
     }
-    let (_, revision) = links::look(&server, "");
+    let (_, revision) = common::look(&server, "");
     server.etcdctl(&["compaction", &revision.to_string()]);
     proxy.refuse(false);
     let next = waiter.guard();
@@ -325,7 +325,7 @@ fn a_watch_that_begins_after_the_release_loses_nothing() {
     held.wait();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     server.etcdctl(&["put", "other", "1"]);
-    let (_, revision) = links::look(&server, "");
+    let (_, revision) = common::look(&server, "");
     server.etcdctl(&["compaction", &revision.to_string()]);
     held.release();
     assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
@@ -501,8 +501,8 @@ fn cycle(locks: &Locks, stop: &AtomicBool, by_hand: &AtomicBool) -> Vec<Hold> {
 /// The revision of the store goes on as the lock goes from one to the next.
 fn served(day: &Day) {
     let member = day.cluster.leader();
-    let (_, before) = links::look(&day.cluster.members[member], "");
-    eventually("it goes on", || links::look(&day.cluster.members[member], "").1 > before + 40);
+    let (_, before) = common::look(&day.cluster.members[member], "");
+    eventually("it goes on", || common::look(&day.cluster.members[member], "").1 > before + 40);
 }
 
 #[test]
@@ -535,7 +535,7 @@ fn through_a_whole_day_of_faults_nobody_is_inside_together_and_no_token_is_small
                 }
             }
             _ => {
-                let (_, revision) = links::look(&day.cluster.members[leader], "");
+                let (_, revision) = common::look(&day.cluster.members[leader], "");
                 day.cluster.etcdctl(&["compaction", &revision.to_string()]);
                 day.cluster.etcdctl(&["del", "a/", "--prefix"]);
             }

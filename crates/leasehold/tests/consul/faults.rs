@@ -10,7 +10,7 @@ use leasehold_chaos::proxy::{Fault, Proxy};
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
-use crate::links::{
+use crate::common::{
     LONG, Ledger, TTL, Waiter, acquires, cluster, connect, connect_to, key, linked, ms, releases, watches,
 };
 use crate::support::bad_days;

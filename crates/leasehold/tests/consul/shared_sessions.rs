@@ -15,7 +15,7 @@ use leasehold_chaos::proxy::{Command, Fault, Injected, Proxy};
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
-use crate::links::{LONG, Ledger, creates_session, linked, ms, renews};
+use crate::common::{LONG, Ledger, creates_session, linked, ms, renews};
 
 const TTL: Duration = Duration::from_secs(30);
 /// Where a claim is to run out: agents are told to take it.
