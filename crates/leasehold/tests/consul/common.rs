@@ -1,4 +1,4 @@
-//! What the tests on real Consul agents share: links, requests told apart, and the judge of all tokens.
+//! Helpers for tests of the public API: proxied connections, request matchers and a ledger of grants.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeMap;
@@ -13,10 +13,10 @@ use leasehold_chaos::proxy::{Command, Proxy};
 use leasehold_chaos::within;
 use pollster::block_on;
 
-/// The least TTL that Consul takes.
+/// Consul's minimum TTL.
 pub(crate) const TTL: Duration = Duration::from_secs(10);
 
-/// For what Consul does when a TTL has run out: it may take twice the TTL, and this machine is slow.
+/// The timeout for session expiry, which can take twice the TTL, with a margin for slow machines.
 pub(crate) const LONG: Duration = Duration::from_secs(90);
 
 pub(crate) fn ms(millis: u64) -> Duration {
@@ -27,12 +27,12 @@ pub(crate) fn connect(url: &str) -> Locks {
     block_on(leasehold::connect(url)).unwrap()
 }
 
-/// Connects to an agent so that a lock that was lost is free at once.
+/// Connects without lock-delay, so that a lost lock is free immediately.
 pub(crate) fn connect_to(agent: &ConsulAgent) -> Locks {
     connect(&format!("{}?lock_delay=0s", agent.url()))
 }
 
-/// A link to the agent, and locks by way of the link whose store is warm: it has a session.
+/// Connects through a proxy and creates a session in advance.
 pub(crate) fn linked(agent: &ConsulAgent, parameters: &str) -> (Proxy, Locks) {
     let proxy = Proxy::start_http(agent.port());
     let locks = connect(&format!("consul://127.0.0.1:{}?{parameters}", proxy.port()));
@@ -41,7 +41,7 @@ pub(crate) fn linked(agent: &ConsulAgent, parameters: &str) -> (Proxy, Locks) {
     (proxy, locks)
 }
 
-/// Whether it is about the lock `name`, whatever it does.
+/// Matches any request for the lock `name`.
 pub(crate) fn about(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
     move |command| command.contains(&key(name)) || command.contains(&format!("{name}%2F.lock"))
 }
@@ -51,17 +51,15 @@ pub(crate) fn key(name: &str) -> String {
     format!("{name}/.lock")
 }
 
-/// Whether it presents a claim of the lock `name`.
 pub(crate) fn acquires(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
     move |command| about(name)(command) && command.contains("\"lock\"")
 }
 
-/// Whether it waits for news of the lock `name`.
+/// Matches a blocking query on the lock `name`.
 pub(crate) fn watches(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
     move |command| about(name)(command) && command.name() == "GET" && command.contains("wait=")
 }
 
-/// Whether it gives the lock `name` back.
 pub(crate) fn releases(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
     move |command| {
         about(name)(command)
@@ -73,35 +71,31 @@ pub(crate) fn releases(name: &'static str) -> impl Fn(&Command) -> bool + Send +
     }
 }
 
-/// Whether it renews a session.
 pub(crate) fn renews(command: &Command) -> bool {
     command.contains("/v1/session/renew/")
 }
 
-/// Whether it makes a session.
 pub(crate) fn creates_session(command: &Command) -> bool {
     command.contains("/v1/session/create")
 }
 
-/// What was granted, written down by those who were granted it; judged when dropped: no token is ever smaller than an earlier
-/// one, and nobody holds what another holds.
+/// Records grants. On drop, asserts that tokens grew and that no holds overlapped.
 #[derive(Default)]
 pub(crate) struct Ledger(StdMutex<BTreeMap<String, Vec<Hold>>>);
 
 impl Ledger {
-    /// Takes the lock, in line.
     #[track_caller]
     pub(crate) fn lock(&self, mutex: &Mutex) -> Guard {
         self.noted(block_on(mutex.lock()).unwrap())
     }
 
-    /// What `lock` gives, or a failure after [`LONG`].
+    /// Like [`lock`](Self::lock), but panics after [`LONG`].
     #[track_caller]
     pub(crate) fn lock_soon(&self, mutex: &Mutex) -> Guard {
         self.noted(self.try_for(mutex).unwrap().expect("the lock is free in time"))
     }
 
-    /// As [`lock_soon`](Self::lock_soon), over errors that pass.
+    /// Like [`lock_soon`](Self::lock_soon), but retries transient errors.
     #[track_caller]
     pub(crate) fn lock_at_last(&self, mutex: &Mutex) -> Guard {
         let mut guard = None;
@@ -123,28 +117,26 @@ impl Ledger {
         block_on(mutex.lock_for(LONG))
     }
 
-    /// Writes a grant down.
     pub(crate) fn noted(&self, guard: Guard) -> Guard {
         self.note(&guard.name().to_string(), guard.fencing_token().get(), boot_nanos());
         guard
     }
 
-    /// Writes down a grant of another process.
+    /// Records a grant without a guard, such as one made to another process.
     pub(crate) fn note(&self, name: &str, token: u64, at: u64) {
         let hold = Hold { start: at, end: at, token };
         let mut holds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         holds.entry(name.to_owned()).or_default().push(hold);
     }
 
-    /// Gives a lock back that must be held still.
+    /// Unlocks, asserting that the lock was still held.
     #[track_caller]
     pub(crate) fn unlock(&self, guard: Guard) {
         let token = guard.fencing_token().get();
         {
-            // It was inside until now: nobody else may have been granted it before.
             let mut holds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            let holds = holds.get_mut(&guard.name().to_string()).expect("it was written down");
-            let hold = holds.iter_mut().find(|hold| hold.token == token).expect("it was written down");
+            let holds = holds.get_mut(&guard.name().to_string()).expect("the grant was recorded");
+            let hold = holds.iter_mut().find(|hold| hold.token == token).expect("the grant was recorded");
             hold.end = boot_nanos();
         }
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
@@ -165,14 +157,14 @@ impl Drop for Ledger {
     }
 }
 
-/// Three servers, and locks of a client at a server that does not lead; which of them leads and which is the client's.
+/// Starts three servers. Also returns the indexes of the leader and of a follower.
 pub(crate) fn cluster() -> (ConsulCluster, usize, usize) {
     let cluster = ConsulCluster::start();
     let leader = cluster.leader();
     (cluster, leader, (leader + 1) % 3)
 }
 
-/// A thread that waits for a lock; returns when it has been told that it must wait.
+/// A thread that waits for a lock.
 pub(crate) struct Waiter(JoinHandle<Result<Guard>>);
 
 impl Waiter {
@@ -183,7 +175,7 @@ impl Waiter {
             let _ = sender.send(());
         });
         let thread = std::thread::spawn(move || block_on(mutex.lock()));
-        told.recv_timeout(leasehold_chaos::PATIENCE).expect("it is told that it waits");
+        told.recv_timeout(leasehold_chaos::PATIENCE).expect("the thread starts waiting");
         Self(thread)
     }
 
@@ -191,7 +183,7 @@ impl Waiter {
         self.0.is_finished()
     }
 
-    /// Gives the lock back as soon as it has it; the token that it had.
+    /// Releases the lock as soon as it is granted, and returns its token.
     pub(crate) fn pass(self) -> u64 {
         let guard = self.0.join().unwrap().unwrap();
         let token = guard.fencing_token().get();
@@ -199,7 +191,7 @@ impl Waiter {
         token
     }
 
-    /// The guard that it gets.
+    /// Waits for the grant and records it.
     #[track_caller]
     pub(crate) fn guard(self, ledger: &Ledger) -> Guard {
         within(LONG, "the waiter gets the lock", || self.0.is_finished());

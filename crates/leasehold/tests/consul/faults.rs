@@ -1,5 +1,5 @@
-//! Bad days of Consul: agents that forget, sessions and keys removed, leaders elected, answers lost; with the whole library. Over all of
-//! them no token is ever smaller than an earlier one (`Ledger`).
+//! The public API under Consul faults: data loss, deleted sessions and keys, elections and lost replies. A
+//! `Ledger` checks that tokens keep growing throughout.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::thread;
@@ -18,15 +18,15 @@ use crate::support::bad_days::other::{Other, other_role, say};
 use crate::support::own_process::test_path;
 
 #[test]
-fn an_agent_that_forgets_everything_while_a_lock_is_held_makes_it_lost() {
+fn lock_is_lost_when_the_agent_loses_its_data() {
     let mut agent = ConsulAgent::start();
     let locks = connect_to(&agent);
-    // Longer than an agent takes to start: else its lease ends before anybody says that it is gone.
+    // The TTL must outlast the restart, or the loss would be reported as an expiry.
     let guard = block_on(locks.mutex("a").ttl(ms(60_000)).lock()).unwrap();
     agent.restart();
     assert_eq!(block_on(guard.lost()), Loss::Removed);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::NotHeld);
-    // With its data Consul has lost its indexes: the strict promise ends here, and the locks work on.
+    // Consul has lost its indexes too, so tokens start over, but locking still works.
     assert_eq!(
         block_on(Ledger::default().lock_at_last(&locks.mutex("a")).unlock()).unwrap(),
         Released::Released
@@ -34,7 +34,7 @@ fn an_agent_that_forgets_everything_while_a_lock_is_held_makes_it_lost() {
 }
 
 #[test]
-fn a_session_destroyed_by_hand_is_told_and_the_next_waits_for_the_lock_delay() {
+fn destroyed_session_is_reported_and_the_waiter_observes_the_lock_delay() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let locks = connect(&format!("{}?lock_delay=4s", agent.url()));
@@ -46,22 +46,22 @@ fn a_session_destroyed_by_hand_is_told_and_the_next_waits_for_the_lock_delay() {
     let destroyed = clock::now();
     agent.destroy_session(&agent.session_of(&key("a")).unwrap());
     assert_eq!(block_on(guard.lost()), Loss::Removed);
-    assert!(clock::now().since(destroyed) < TTL, "told by the renewal, not by the end of the lease");
+    assert!(clock::now().since(destroyed) < TTL, "a renewal must detect the loss before the lease expires");
     let next = waiter.guard(&ledger);
     let waited = clock::now().since(destroyed);
     let claims = proxy.count(acquires("a"));
     println!("after a lock-delay of 4 s: {waited:?}, {claims} claims");
-    assert!(waited >= ms(3_900), "Consul grants nobody the lock within the lock-delay: {waited:?}");
-    assert!(claims <= 8, "waited out by a timer, not by asking: {claims} claims");
+    assert!(waited >= ms(3_900), "granted during the lock-delay: {waited:?}");
+    assert!(claims <= 8, "the waiter polled instead of sleeping: {claims} claims");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
     ledger.unlock(next);
 }
 
 #[test]
-fn who_comes_while_a_lock_delay_runs_waits_for_what_is_left_of_it() {
+fn waiter_waits_only_for_the_rest_of_the_holders_lock_delay() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
-    // The lock-delay that runs is the holder's; who waits goes by another.
+    // The holder's lock-delay applies, whatever the waiter has configured.
     for delay in [10, 40] {
         let guard = ledger.lock(&connect(&format!("{}?lock_delay=10s", agent.url())).mutex("a").ttl(TTL));
         let waiting = connect(&format!("{}?lock_delay={delay}s", agent.url()));
@@ -75,9 +75,9 @@ fn who_comes_while_a_lock_delay_runs_waits_for_what_is_left_of_it() {
         }
         let next = before.unwrap_or_else(|| Waiter::start(&waiting.mutex("a"))).guard(&ledger);
         let waited = clock::now().since(destroyed);
-        println!("after a lock-delay of 10 s, with {delay} s of its own: {waited:?}");
-        assert!(waited >= ms(9_900), "Consul grants nobody the lock within the lock-delay: {waited:?}");
-        // Late comers try each second; who saw it begin tries at 1, 3, 7 and 15 s.
+        println!("holder's lock-delay 10 s, waiter's {delay} s: waited {waited:?}");
+        assert!(waited >= ms(9_900), "granted during the lock-delay: {waited:?}");
+        // A late waiter retries every second. One that saw the delay begin retries at 1, 3, 7 and 15 s.
         assert!(waited < ms(if delay > 10 { 17_000 } else { 13_000 }), "free after 10 s: {waited:?}");
         drop(guard);
         ledger.unlock(next);
@@ -85,7 +85,7 @@ fn who_comes_while_a_lock_delay_runs_waits_for_what_is_left_of_it() {
 }
 
 #[test]
-fn while_a_lock_delay_runs_try_lock_is_busy_and_no_lock_delay_strikes_after_a_release() {
+fn lock_delay_applies_after_a_loss_but_not_after_a_release() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let locks = connect(&format!("{}?lock_delay=60s", agent.url()));
@@ -93,7 +93,7 @@ fn while_a_lock_delay_runs_try_lock_is_busy_and_no_lock_delay_strikes_after_a_re
     for _ in 0..3 {
         ledger.unlock(ledger.lock(&mutex));
     }
-    // Dropped in the middle of an acquire, or released after a lost answer: no lock-delay either.
+    // Dropping the guard does not trigger the lock-delay either.
     let guard = ledger.lock(&mutex);
     drop(guard);
     eventually("the dropped guard's lock is free at once", || {
@@ -105,13 +105,13 @@ fn while_a_lock_delay_runs_try_lock_is_busy_and_no_lock_delay_strikes_after_a_re
     let _lost = ledger.lock(&mutex);
     agent.destroy_session(&agent.session_of(&key("a")).unwrap());
     let began = clock::now();
-    assert!(block_on(mutex.try_lock()).unwrap().is_none(), "an answer, not an error");
+    assert!(block_on(mutex.try_lock()).unwrap().is_none(), "the lock is busy during the lock-delay");
     assert!(block_on(mutex.lock_for(ms(1_500))).unwrap().is_none());
     assert!(clock::now().since(began) < ms(30_000));
 }
 
 #[test]
-fn a_key_deleted_by_hand_is_told_and_the_next_token_is_larger() {
+fn deleted_key_is_reported_and_the_next_token_is_larger() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let locks = connect_to(&agent);
@@ -125,24 +125,24 @@ fn a_key_deleted_by_hand_is_told_and_the_next_token_is_larger() {
 }
 
 #[test]
-fn a_key_released_by_hand_and_taken_by_another_is_left_to_it() {
+fn unlock_after_a_manual_release_leaves_the_new_holder_alone() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let (locks, others) = (connect_to(&agent), connect_to(&agent));
     let guard = ledger.lock(&locks.mutex("a").ttl(TTL));
     let session = agent.session_of(&key("a")).unwrap();
-    // As Consul's own client does it, which keeps the flags.
+    // Keep the flags, as Consul's own client does.
     let release = format!("/v1/kv/{}?release={session}&flags={}", key("a"), 0x2ddc_cbc0_58a5_0c18_u64);
     assert_eq!(agent.ask("PUT", &release, "").trim(), "true");
     let next = ledger.lock_soon(&others.mutex("a"));
     assert_eq!(block_on(guard.lost()), Loss::Removed);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
-    assert!(agent.session_of(&key("a")).is_some(), "theirs was not touched");
+    assert!(agent.session_of(&key("a")).is_some(), "the new holder keeps the lock");
     ledger.unlock(next);
 }
 
 #[test]
-fn a_leader_killed_while_a_lock_is_held_and_waited_for_costs_nobody_anything() {
+fn holder_and_waiter_survive_a_killed_leader() {
     let (mut cluster, leader, mine) = cluster();
     let ledger = Ledger::default();
     let locks = connect_to(&cluster.agents[mine]);
@@ -160,25 +160,25 @@ fn a_leader_killed_while_a_lock_is_held_and_waited_for_costs_nobody_anything() {
     ledger.unlock(guard);
     ledger.unlock(waiter.guard(&ledger));
     cluster.agents[leader].restart();
-    // And once more, with the one that came back among the electors, for a holder whose agent stays.
+    // Repeat with the restarted server as a voter. The holder uses the agent that is never killed.
     cluster.vote_together();
     let stays = connect_to(&cluster.agents[3 - leader - new]);
     let next = ledger.lock_at_last(&stays.mutex("a").ttl(ms(60_000)));
     cluster.agents[new].kill9();
     cluster.leader_after(new);
-    within(LONG, "held under the third", || next.status() == Status::Held);
+    within(LONG, "held under the third leader", || next.status() == Status::Held);
     ledger.unlock(next);
 }
 
 #[test]
-fn a_leader_stopped_while_locks_are_acquired_is_ridden_out_and_grants_nothing_twice() {
+fn acquiring_survives_a_paused_leader_without_a_double_grant() {
     let (cluster, leader, mine) = cluster();
     let ledger = Ledger::default();
     let locks = connect_to(&cluster.agents[mine]);
     let mutex = locks.mutex("a").ttl(ms(30_000));
     ledger.unlock(ledger.lock(&mutex));
     cluster.agents[leader].pause();
-    // The first may go to the old leader, whose silence says nothing.
+    // The first attempt may be forwarded to the paused leader and time out.
     match block_on(mutex.lock()) {
         Ok(guard) => ledger.unlock(ledger.noted(guard)),
         Err(error) => assert!(error.is_transient(), "{error}"),
@@ -186,7 +186,7 @@ fn a_leader_stopped_while_locks_are_acquired_is_ridden_out_and_grants_nothing_tw
     let guard = ledger.lock_at_last(&mutex);
     assert_ne!(cluster.leader_after(leader), leader);
     cluster.agents[leader].resume();
-    // The old one wakes with what it was sent in its hands.
+    // The old leader now processes the requests it received while paused.
     within(LONG, "the old leader follows", || cluster.agents[leader].is_ready());
     let before = guard.valid_until();
     within(LONG, "renewed afterwards", || guard.valid_until() > before);
@@ -197,7 +197,7 @@ fn a_leader_stopped_while_locks_are_acquired_is_ridden_out_and_grants_nothing_tw
 }
 
 #[test]
-fn two_of_three_servers_gone_is_a_loss_in_time_and_an_error_that_passes() {
+fn losing_the_majority_expires_locks_and_causes_transient_errors() {
     let (mut cluster, leader, mine) = cluster();
     let ledger = Ledger::default();
     let locks = connect_to(&cluster.agents[mine]);
@@ -218,8 +218,8 @@ fn two_of_three_servers_gone_is_a_loss_in_time_and_an_error_that_passes() {
 }
 
 #[test]
-fn a_server_that_dies_frees_no_lock_before_its_lease_has_ended() {
-    // As long as the dead server is not thrown out, which ends its sessions: the next test.
+fn killed_server_does_not_free_a_lock_before_its_lease_expires() {
+    // Removing the dead server would invalidate its sessions. The next test covers that case.
     let builder = ConsulAgent::builder().setting("\"autopilot\": {\"cleanup_dead_servers\": false}");
     let mut cluster = builder.start_cluster();
     let leader = cluster.leader();
@@ -229,38 +229,38 @@ fn a_server_that_dies_frees_no_lock_before_its_lease_has_ended() {
     let guard = ledger.lock(&locks.mutex("a").ttl(ms(20_000)));
     let waiter = Waiter::start(&connect_to(&cluster.agents[leader]).mutex("a").ttl(ms(60_000)));
     cluster.agents[mine].kill9();
-    // By Consul's default a session ends when the others take its agent for dead: within seconds.
+    // With Consul's default health check, the session would be invalidated within seconds.
     assert_eq!(block_on(guard.lost()), Loss::Expired);
-    assert!(!waiter.has_ended(), "freed while its holder could trust it");
+    assert!(!waiter.has_ended(), "granted while the holder's lease was valid");
     ledger.unlock(waiter.guard(&ledger));
 }
 
 #[test]
-fn an_agent_that_leaves_takes_its_sessions_with_it_and_a_lock_delay_of_a_ttl_covers_that() {
+fn default_lock_delay_protects_the_holder_when_its_agent_leaves() {
     let cluster = ConsulCluster::start();
     let leader = cluster.leader();
     let mine = (leader + 1) % 3;
     let ledger = Ledger::default();
-    // No lock-delay is said: it is the TTL.
+    // The lock-delay defaults to the TTL.
     let link = Proxy::start_http(cluster.agents[mine].port());
     let locks = connect(&format!("consul://127.0.0.1:{}?timeout=3s", link.port()));
     let guard = ledger.lock(&locks.mutex("a").ttl(ms(40_000)));
     let waiter = Waiter::start(&connect(&cluster.agents[leader].url()).mutex("a").ttl(ms(60_000)));
-    // A holder that reached its agent while that leaves would be told.
+    // Keep the holder from learning of the loss through the leaving agent.
     link.black_hole(true);
     let mut leaving = cluster.agents[mine].consul().arg("leave").spawn().unwrap();
-    eventually("its sessions have ended", || cluster.agents[leader].session_of(&key("a")).is_none());
+    eventually("the session is invalidated", || cluster.agents[leader].session_of(&key("a")).is_none());
     let ended = clock::now();
-    assert!(guard.valid_until() > ended, "ended with its lease, not before: this shows nothing");
+    assert!(guard.valid_until() > ended, "precondition: the lease outlives the session");
     block_on(guard.lost());
-    assert!(!waiter.has_ended(), "freed while its holder could trust it");
+    assert!(!waiter.has_ended(), "granted while the holder's lease was valid");
     ledger.unlock(waiter.guard(&ledger));
     let _ = leaving.kill();
     leaving.wait().unwrap();
 }
 
 #[test]
-fn an_acquire_whose_answer_was_lost_is_granted_once_by_asking_again() {
+fn acquire_with_a_lost_reply_is_granted_at_most_once() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let (proxy, locks) = linked(&agent, "lock_delay=0s");
@@ -276,12 +276,12 @@ fn an_acquire_whose_answer_was_lost_is_granted_once_by_asking_again() {
         }
         Err(error) => assert_eq!(error.kind(), ErrorKind::Unknown, "{error}"),
     }
-    eventually("nothing is left of it", || agent.session_of(&key("a")).is_none());
+    eventually("the lock is free", || agent.session_of(&key("a")).is_none());
     ledger.unlock(ledger.lock_soon(&locks.mutex("a")));
 }
 
 #[test]
-fn a_release_whose_answer_was_lost_is_made_good_and_frees_nobody_elses() {
+fn release_with_a_lost_reply_does_not_free_the_next_holder() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let (proxy, locks) = linked(&agent, "lock_delay=0s");
@@ -299,7 +299,7 @@ fn a_release_whose_answer_was_lost_is_made_good_and_frees_nobody_elses() {
 }
 
 #[test]
-fn an_acquire_that_arrives_after_its_claim_was_given_up_creates_nothing() {
+fn acquire_arriving_after_its_claim_was_withdrawn_creates_nothing() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let (proxy, locks) = linked(&agent, "lock_delay=0s");
@@ -312,19 +312,19 @@ fn an_acquire_that_arrives_after_its_claim_was_given_up_creates_nothing() {
     late.cut_client();
     let outcome = acquiring.join().unwrap();
     match outcome {
-        // Asked again, it was granted; and given back.
+        // The retry was granted.
         Ok(guard) => ledger.unlock(ledger.noted(guard)),
         Err(error) => assert_eq!(error.kind(), ErrorKind::Unknown, "{error}"),
     }
-    // Given up for good: a key bars it from the session, which others may have.
-    eventually("the claim is given up", || agent.call("GET", "/v1/kv/.gone/?keys", "").status == 200);
+    // The session may be shared, so the claim is blocked by a tombstone instead.
+    eventually("the tombstone exists", || agent.call("GET", "/v1/kv/.gone/?keys", "").status == 200);
     late.release();
-    assert_eq!(agent.session_of(&key("a")), None, "a late claim holds the lock for nobody");
+    assert_eq!(agent.session_of(&key("a")), None, "the late claim left an orphaned lock");
     ledger.unlock(ledger.lock(&connect_to(&agent).mutex("a")));
 }
 
 #[test]
-fn an_acquire_dropped_while_its_answer_is_on_the_way_leaves_nothing() {
+fn acquire_dropped_before_its_reply_leaves_nothing() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let (proxy, locks) = linked(&agent, "lock_delay=60s");
@@ -333,14 +333,14 @@ fn an_acquire_dropped_while_its_answer_is_on_the_way_leaves_nothing() {
         let mutex = locks.mutex("a");
         bad_days::abandon(mutex.lock(), || held.happened());
         held.release();
-        eventually("nothing is left of it", || agent.session_of(&key("a")).is_none());
-        // Not even a lock-delay.
+        eventually("the lock is free", || agent.session_of(&key("a")).is_none());
+        // No lock-delay applies either.
         ledger.unlock(ledger.lock(&connect_to(&agent).mutex("a")));
     }
 }
 
 #[test]
-fn a_short_black_hole_costs_no_lock_and_a_long_one_is_told_in_time() {
+fn lock_survives_a_short_partition_and_expires_during_a_long_one() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let (proxy, locks) = linked(&agent, "lock_delay=0s&timeout=3s");
@@ -349,13 +349,13 @@ fn a_short_black_hole_costs_no_lock_and_a_long_one_is_told_in_time() {
     block_on(clock::sleep(ms(4_000)));
     proxy.black_hole(false);
     let before = guard.valid_until();
-    within(LONG, "renewed when it is over", || guard.valid_until() > before);
+    within(LONG, "renewed after the partition", || guard.valid_until() > before);
     assert_eq!(guard.status(), Status::Held);
     proxy.black_hole(true);
     let others = connect_to(&agent);
     let waiter = Waiter::start(&others.mutex("a"));
     assert_eq!(block_on(guard.lost()), Loss::Expired);
-    assert!(!waiter.has_ended(), "told before the agent grants anew");
+    assert!(!waiter.has_ended(), "the loss must be reported before the next grant");
     let next = waiter.guard(&ledger);
     proxy.black_hole(false);
     block_on(clock::sleep(ms(1_000)));
@@ -364,7 +364,7 @@ fn a_short_black_hole_costs_no_lock_and_a_long_one_is_told_in_time() {
 }
 
 #[test]
-fn a_wrong_token_and_each_right_that_lacks_are_errors_that_say_so_and_show_no_token() {
+fn acl_errors_name_the_cause_but_not_the_token() {
     let agent = ConsulAgent::builder().acl().start();
     let rules = [
         ("nothing", "agent_prefix \"\" { policy = \"read\" }", ["session", "key"]),
@@ -378,7 +378,7 @@ fn a_wrong_token_and_each_right_that_lacks_are_errors_that_say_so_and_show_no_to
     ];
     let mut tokens: Vec<_> =
         rules.iter().map(|(name, rules, words)| (agent.token(name, rules), *words)).collect();
-    // Consul calls a token that it does not know just that.
+    // A token that Consul does not know.
     tokens.push(("6f0d6c5e-5c3a-4f0e-9b5e-1d6a0c0ffeed".into(), ["ACL", "token"]));
     for (token, words) in tokens {
         let url = format!("consul://:{token}@127.0.0.1:{}", agent.port());
@@ -394,7 +394,7 @@ fn a_wrong_token_and_each_right_that_lacks_are_errors_that_say_so_and_show_no_to
 }
 
 #[test]
-fn rights_taken_away_while_held_are_a_loss_in_time() {
+fn lock_is_lost_when_permissions_are_revoked() {
     let agent = ConsulAgent::builder().acl().start();
     let ledger = Ledger::default();
     let rules = "key_prefix \"\" { policy = \"write\" } session_prefix \"\" { policy = \"write\" }";
@@ -413,7 +413,7 @@ fn rights_taken_away_while_held_are_a_loss_in_time() {
 }
 
 #[test]
-fn a_right_to_read_that_lacks_for_a_while_costs_no_lock() {
+fn lock_survives_a_temporary_loss_of_read_permission() {
     let agent = ConsulAgent::builder().acl().start();
     let ledger = Ledger::default();
     let all = "key_prefix \"\" { policy = \"write\" } session_prefix \"\" { policy = \"write\" }";
@@ -435,17 +435,17 @@ fn a_right_to_read_that_lacks_for_a_while_costs_no_lock() {
     });
     let told = told.unwrap();
     assert_eq!(told.kind(), ErrorKind::Rejected, "{told}");
-    assert!(told.to_string().contains("key"), "it names the right: {told}");
+    assert!(told.to_string().contains("key"), "the error must name the permission: {told}");
     block_on(kept.extend(ms(60_000))).unwrap();
     let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     rules(all);
-    leasehold_chaos::within(ms(20_000), "it is kept again", || block_on(guard.extend(ms(60_000))).is_ok());
+    leasehold_chaos::within(ms(20_000), "renewal works again", || block_on(guard.extend(ms(60_000))).is_ok());
     ledger.unlock(guard);
     ledger.unlock(kept);
 }
 
-/// Takes turns until it is told to stop; each hold goes into the history.
+/// Locks repeatedly until the stop file appears, recording each hold in the history.
 fn contend(url: &str, folder: &str) {
     use leasehold_chaos::checker::{History, Hold, boot_nanos};
     let path = std::path::Path::new(folder).join(std::process::id().to_string());
@@ -466,7 +466,7 @@ fn contend(url: &str, folder: &str) {
         };
         let start = boot_nanos();
         block_on(clock::sleep(ms(2)));
-        // Until now, or as long as it could be trusted.
+        // The hold ends now or when its lease expired, whichever is earlier.
         let late = clock::now().since(guard.valid_until());
         let end = boot_nanos().saturating_sub(u64::try_from(late.as_nanos()).unwrap()).max(start);
         history.record(Hold { start, end, token: guard.fencing_token().get() }).unwrap();
@@ -477,7 +477,7 @@ fn contend(url: &str, folder: &str) {
 }
 
 #[test]
-fn many_processes_contend_while_leaders_are_killed_and_stopped_and_never_overlap() {
+fn contending_processes_never_overlap_while_leaders_fail() {
     use leasehold_chaos::checker::{first_overlap, first_token_step_back, read_histories};
     if let Some(url) = other_role() {
         contend(&url, &std::env::var("LEASEHOLD_TEST_FOLDER").unwrap());
@@ -487,7 +487,7 @@ fn many_processes_contend_while_leaders_are_killed_and_stopped_and_never_overlap
     let folder = tempfile::tempdir().unwrap();
     let histories = folder.path().join("histories");
     std::fs::create_dir(&histories).unwrap();
-    let test = test_path!("many_processes_contend_while_leaders_are_killed_and_stopped_and_never_overlap");
+    let test = test_path!("contending_processes_never_overlap_while_leaders_fail");
     let mut others: Vec<_> = (0..3)
         .map(|number| {
             let url = format!("{}?lock_delay=0s&timeout=2s", cluster.agents[number].url());
@@ -502,7 +502,7 @@ fn many_processes_contend_while_leaders_are_killed_and_stopped_and_never_overlap
     let turns = || read_histories(&histories).unwrap().len();
     let go_on = |more: usize| {
         let before = turns();
-        within(LONG, "they have their turns", || turns() >= before + more);
+        within(LONG, "the contenders make progress", || turns() >= before + more);
     };
     go_on(50);
     let first = cluster.leader();
@@ -510,7 +510,7 @@ fn many_processes_contend_while_leaders_are_killed_and_stopped_and_never_overlap
     let second = cluster.leader_after(first);
     go_on(20);
     cluster.agents[first].resume();
-    // Else the death of the second could leave one vote of two.
+    // Otherwise killing the second leader could leave only one of two voters.
     cluster.vote_together();
     cluster.agents[second].kill9();
     cluster.leader_after(second);

@@ -1,5 +1,5 @@
-//! Answers that look like Consul's and are those of what stands between: a load balancer or a mesh that has no backend for a
-//! moment says 404, as Consul does of a session that has ended and a key that is not there, or 200 with a page of its own.
+//! Replies from a load balancer or service mesh must not be mistaken for Consul's. Without a backend it may
+//! return its own page with 200, or 404, which Consul uses for expired sessions and missing keys.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::io::{Read as _, Write as _};
@@ -17,13 +17,12 @@ use pollster::block_on;
 const TTL: Duration = Duration::from_secs(20);
 const LONG: Duration = Duration::from_secs(60);
 
-/// What requests have in them that are not passed on, and the status of what they get.
+/// A substring of the requests that have no backend, and the status they get.
 type Stray = (&'static str, &'static str);
-/// The status and the body of the answer to a request that is not passed on.
+/// Returns the status and body for a request that should be rejected.
 pub(crate) type Refuse = fn(&str) -> Option<(&'static str, &'static str)>;
 
-/// What stands before an agent, and does not pass on every request: it knows no backend for those that have `stray` in them, and answers
-/// those itself that `refuse` has an answer for.
+/// A reverse proxy in front of an agent that replies to selected requests itself.
 #[derive(Clone, Default)]
 pub(crate) struct Ingress {
     stray: Arc<Mutex<Option<Stray>>>,
@@ -32,7 +31,7 @@ pub(crate) struct Ingress {
 }
 
 impl Ingress {
-    /// Starts it before the agent at that port; the other port is its own.
+    /// Starts a proxy for the agent on the given port. Also returns the proxy's port.
     pub(crate) fn start(agent: u16) -> (Self, u16) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (ingress, port) = (Self::default(), listener.local_addr().unwrap().port());
@@ -49,7 +48,7 @@ impl Ingress {
         (ingress, port)
     }
 
-    /// One request at a time is under way on a connection, and comes in one piece.
+    /// Assumes that requests are not pipelined and that each arrives in a single read.
     fn pass(&self, mut client: TcpStream, mut server: TcpStream) {
         let mut heard = vec![0; 1 << 20];
         while let Ok(length @ 1..) = client.read(&mut heard) {
@@ -72,13 +71,11 @@ impl Ingress {
         let _ = server.shutdown(Shutdown::Both);
     }
 
-    /// Knows no backend for these from now on.
     fn strays(&self, stray: Option<Stray>) {
         *self.stray.lock().unwrap_or_else(PoisonError::into_inner) = stray;
         self.turned_away.store(0, Ordering::SeqCst);
     }
 
-    /// Answers these itself from now on.
     pub(crate) fn refuses(&self, refuse: Option<Refuse>) {
         *self.refuse.lock().unwrap_or_else(PoisonError::into_inner) = refuse;
         self.turned_away.store(0, Ordering::SeqCst);
@@ -101,7 +98,7 @@ fn before(agent: &ConsulAgent) -> (Ingress, Locks) {
 }
 
 #[test]
-fn an_answer_that_is_not_consuls_neither_ends_nor_keeps_a_held_lock() {
+fn ingress_reply_neither_loses_nor_renews_a_lock() {
     let agent = ConsulAgent::start();
     thread::scope(|scope| {
         for (name, status) in [("a", "404 Not Found"), ("b", "200 OK")] {
@@ -111,13 +108,13 @@ fn an_answer_that_is_not_consuls_neither_ends_nor_keeps_a_held_lock() {
                 let guard = block_on(locks.mutex(name).ttl(TTL).lock()).unwrap();
                 let until = guard.valid_until();
                 ingress.strays(Some(("/v1/session/renew", status)));
-                within(LONG, "its renewal is turned away", || ingress.turned_away() >= 3);
-                assert_ne!(guard.status(), Status::Lost, "nobody but Consul knows that");
-                within(LONG, "it is in doubt", || guard.status() == Status::Unsure);
-                assert!(guard.valid_until() < until.plus(TTL / 2), "it was not renewed");
+                within(LONG, "renewals are intercepted", || ingress.turned_away() >= 3);
+                assert_ne!(guard.status(), Status::Lost, "only Consul can report a loss");
+                within(LONG, "the guard is unsure", || guard.status() == Status::Unsure);
+                assert!(guard.valid_until() < until.plus(TTL / 2), "the lease must not be extended");
                 ingress.strays(None);
-                within(LONG, "it is renewed", || guard.status() == Status::Held);
-                // Lost in between, it would have stayed so.
+                within(LONG, "the lock is renewed", || guard.status() == Status::Held);
+                // A loss is permanent, so this also shows that there was none in between.
                 assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
             });
         }
@@ -125,12 +122,12 @@ fn an_answer_that_is_not_consuls_neither_ends_nor_keeps_a_held_lock() {
 }
 
 #[test]
-fn a_404_that_is_not_consuls_says_of_no_lock_that_it_is_free() {
+fn ingress_404_does_not_make_a_lock_look_free() {
     let agent = ConsulAgent::start();
     let (ingress, locks) = before(&agent);
     let all = Query::Prefix { prefix: Vec::new(), after: None, limit: 10 };
     let list = || block_on(locks.inspect(&all)).map(|page| page.items.len());
-    assert_eq!(list().unwrap(), 0, "a 404 of Consul's own");
+    assert_eq!(list().unwrap(), 0, "Consul's own 404 means no locks");
     let guard = block_on(locks.mutex("a").ttl(TTL).lock()).unwrap();
     assert_eq!(list().unwrap(), 1);
     for stray in ["/v1/kv", "/v1/txn"] {

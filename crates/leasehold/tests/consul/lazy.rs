@@ -1,4 +1,4 @@
-//! Locks that are connected at their first use: what Consul takes is not known before.
+//! Lazy connections, where Consul's limits are unknown until first use.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::Duration;
@@ -8,7 +8,7 @@ use leasehold_chaos::consul::ConsulAgent;
 use pollster::block_on;
 
 #[test]
-fn a_note_that_is_the_first_use_is_kept_for_as_long_as_the_store_can() {
+fn note_written_on_first_use_is_capped_at_the_maximum_ttl() {
     let agent = ConsulAgent::start();
     let (day, url) = (Duration::from_secs(24 * 3600), agent.url());
     for url in [url.clone(), format!("ring:?node={url}/a&node={url}/b")] {

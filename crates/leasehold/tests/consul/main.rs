@@ -1,4 +1,4 @@
-//! The store over Consul.
+//! Integration tests of the Consul store.
 
 #[path = "../support/mod.rs"]
 mod support;

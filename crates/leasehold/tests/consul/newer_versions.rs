@@ -1,4 +1,4 @@
-//! What versions of Consul later than the one of the tests refuse: most characters of a key in a path, and requests beyond their limits.
+//! Simulated restrictions of newer Consul versions: key name validation and rate limits.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::thread;
@@ -15,7 +15,7 @@ use super::ingress::Ingress;
 const TTL: Duration = Duration::from_secs(20);
 const LONG: Duration = Duration::from_secs(60);
 
-/// As Consul 1.21 does it.
+/// Validates keys in the request path like Consul 1.21.
 fn strict(request: &str) -> Option<(&'static str, &'static str)> {
     let (key, _) = request.split_once("/v1/kv/")?.1.split_once(' ')?;
     let key = key.split('?').next()?.replace("%2F", "/");
@@ -24,7 +24,7 @@ fn strict(request: &str) -> Option<(&'static str, &'static str)> {
     (!key.chars().all(is_allowed)).then_some(("500 Internal Server Error", why))
 }
 
-/// As Consul 1.15 and later do it, with `request_limits`.
+/// Rejects writes like Consul 1.15 and later with `request_limits`.
 fn limited(request: &str) -> Option<(&'static str, &'static str)> {
     let why = "rate limit exceeded for operation that can only be performed by the leader, try again later";
     let is_write = request.starts_with("PUT /v1/") && !request.contains("?consistent");
@@ -43,7 +43,7 @@ fn listed(locks: &Locks, prefix: &str) -> Vec<String> {
 }
 
 #[test]
-fn names_that_no_path_may_have_are_listed_and_waited_for() {
+fn names_rejected_in_paths_can_be_listed_and_waited_for() {
     let agent = ConsulAgent::start();
     for prefix in ["", "plain", "with%20blank"] {
         let (ingress, locks) = before(&agent, prefix);
@@ -53,11 +53,11 @@ fn names_that_no_path_may_have_are_listed_and_waited_for() {
             assert_eq!(listed(&locks, &name[..name.len() - 1]), [name], "{prefix}");
             thread::scope(|scope| {
                 let waiter = scope.spawn(|| block_on(locks.mutex(name).ttl(TTL).lock_for(LONG)).unwrap());
-                // It is waiting: its look is refused.
+                // A rejected query shows that the thread is waiting.
                 let seen = ingress.turned_away();
-                within(LONG, "it waits", || ingress.turned_away() > seen);
+                within(LONG, "the thread is waiting", || ingress.turned_away() > seen);
                 assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-                let next = waiter.join().unwrap().expect("it is free");
+                let next = waiter.join().unwrap().expect("the lock is free");
                 assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
             });
         }
@@ -69,10 +69,10 @@ fn names_that_no_path_may_have_are_listed_and_waited_for() {
 }
 
 #[test]
-fn a_server_that_limits_writes_is_not_asked_again_and_again() {
+fn rate_limited_writes_are_retried_with_backoff() {
     let agent = ConsulAgent::start();
     let (ingress, locks) = before(&agent, "");
-    // So that there is a session.
+    // Create a session first.
     let guard = block_on(locks.mutex("held").ttl(TTL).lock()).unwrap();
     ingress.refuses(Some(limited));
     let error = block_on(locks.mutex("a").ttl(TTL).try_lock()).unwrap_err();
@@ -80,11 +80,11 @@ fn a_server_that_limits_writes_is_not_asked_again_and_again() {
     ingress.refuses(Some(limited));
     let error = block_on(guard.unlock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    // It is released in the background, and what that costs grows with the time by its logarithm.
+    // The release is retried in the background with exponential backoff.
     block_on(clock::sleep(Duration::from_secs(2)));
     let writes = ingress.turned_away();
     assert!((2..=5).contains(&writes), "{writes}");
     ingress.refuses(None);
-    let next = block_on(locks.mutex("held").ttl(TTL).lock_for(LONG)).unwrap().expect("it is released");
+    let next = block_on(locks.mutex("held").ttl(TTL).lock_for(LONG)).unwrap().expect("the lock is released");
     assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
 }

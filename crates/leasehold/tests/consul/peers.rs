@@ -1,5 +1,4 @@
-//! The real `consul lock` and Leasehold exclude each other on one key: both ways, under contention, waiting behind each
-//! other, and when either is killed.
+//! Leasehold and the real `consul lock` exclude each other, also under contention and when either is killed.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::fs;
@@ -15,11 +14,11 @@ use crate::support::bad_days;
 use crate::support::bad_days::other::{Other, other_role, say};
 use crate::support::own_process::test_path;
 
-/// How often each side must have followed the other, and how often they must have been inside in all.
+/// Contention lasts until the lock has changed sides `CHANGES` times and been held `TURNS` times.
 const CHANGES: usize = 10;
 const TURNS: usize = 60;
 
-/// What a holder of `consul lock` does inside: counts up, and finds out whether somebody else is inside too.
+/// The critical section for `consul lock`: increments a counter and detects overlaps.
 fn work(folder: &Path) -> String {
     let folder = folder.display();
     format!(
@@ -28,7 +27,7 @@ fn work(folder: &Path) -> String {
     )
 }
 
-/// The same, of ours.
+/// The same critical section for Leasehold.
 fn inside(folder: &Path) {
     if fs::create_dir(folder.join("inside")).is_err() {
         fs::write(folder.join("overlaps"), "ours").unwrap();
@@ -50,14 +49,14 @@ fn contend(url: &str, folder: &Path) {
         let guard = block_on(mutex.lock()).unwrap();
         inside(folder);
         block_on(guard.unlock()).unwrap();
-        // The others start a process for each turn.
+        // Give `consul lock` a chance: it starts a process for every turn.
         block_on(clock::sleep(clock::jitter(ms(120))));
     }
     say("done");
 }
 
 #[test]
-fn under_contention_of_several_processes_nobody_is_inside_together_with_consul_lock() {
+fn contention_with_consul_lock_never_overlaps() {
     if let Some(url) = other_role() {
         contend(&url, Path::new(&std::env::var("LEASEHOLD_TEST_FOLDER").unwrap()));
         return;
@@ -66,7 +65,7 @@ fn under_contention_of_several_processes_nobody_is_inside_together_with_consul_l
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("counter"), "0").unwrap();
     fs::write(folder.path().join("turns"), "").unwrap();
-    let test = test_path!("under_contention_of_several_processes_nobody_is_inside_together_with_consul_lock");
+    let test = test_path!("contention_with_consul_lock_never_overlaps");
     let url = format!("{}?lock_delay=0s", agent.url());
     let mut ours: Vec<_> = (0..2)
         .map(|_| {
@@ -102,13 +101,13 @@ fn under_contention_of_several_processes_nobody_is_inside_together_with_consul_l
     let turns = fs::read(folder.path().join("turns")).unwrap();
     let count = |of: &str| String::from_utf8_lossy(&turns).matches(of).count();
     println!("ours {}, consul lock's {}", count("o"), count("t"));
-    assert!(!folder.path().join("overlaps").exists(), "two were inside together");
+    assert!(!folder.path().join("overlaps").exists(), "two holders at once");
     let counted = fs::read_to_string(folder.path().join("counter")).unwrap();
     assert_eq!(counted.trim(), turns.len().to_string(), "a count was lost");
 }
 
 #[test]
-fn consul_lock_waits_behind_ours_and_gets_the_lock_when_it_is_given_back() {
+fn consul_lock_waits_for_leasehold() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let locks = connect_to(&agent);
@@ -119,10 +118,10 @@ fn consul_lock_waits_behind_ours_and_gets_the_lock_when_it_is_given_back() {
     assert!(!busy.success(), "consul lock took a lock that Leasehold has");
     let sessions = agent.sessions();
     let mut theirs = ConsulLock::start(&agent, &[], "a", &format!("touch {}", sign.display()));
-    // Its session shows that it asks; then it has three seconds to be wrong.
+    // Once it has a session it is trying to lock. Give it three seconds to get in wrongly.
     eventually("consul lock has a session", || agent.sessions() > sessions || theirs.ended().is_some());
     block_on(clock::sleep(ms(3_000)));
-    assert!(!sign.exists() && theirs.ended().is_none(), "it is inside beside Leasehold");
+    assert!(!sign.exists() && theirs.ended().is_none(), "consul lock took a held lock");
     assert_eq!(guard.status(), Status::Held);
     ledger.unlock(guard);
     assert!(theirs.end().success() && sign.exists());
@@ -130,7 +129,7 @@ fn consul_lock_waits_behind_ours_and_gets_the_lock_when_it_is_given_back() {
 }
 
 #[test]
-fn a_consul_lock_cannot_be_broken_and_it_gets_one_of_ours_that_was_when_the_delay_is_over() {
+fn consul_lock_waits_for_the_break_delay_and_cannot_be_broken() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let (locks, operator) = (connect_to(&agent), connect_to(&agent));
@@ -140,11 +139,11 @@ fn a_consul_lock_cannot_be_broken_and_it_gets_one_of_ours_that_was_when_the_dela
     let command = format!("touch {}; while [ ! -e {} ]; do sleep 0.05; done", sign.display(), go.display());
     let mut theirs = ConsulLock::start(&agent, &[], "a", &command);
     let broken = block_on(operator.break_lock("a", guard.fencing_token(), "hangs", ms(1_000))).unwrap();
-    let Broken::Broken(broken) = broken else { panic!("it is held: {broken:?}") };
+    let Broken::Broken(broken) = broken else { panic!("expected to break the lock: {broken:?}") };
     assert_eq!(block_on(guard.lost()), Loss::Removed);
-    assert!(!sign.exists() && theirs.ended().is_none(), "it is inside before the delay is over");
+    assert!(!sign.exists() && theirs.ended().is_none(), "consul lock ran during the break delay");
     assert_eq!(block_on(broken.pass_on()).unwrap(), Released::Released);
-    eventually("consul lock is inside", || sign.exists());
+    eventually("consul lock runs its command", || sign.exists());
     let session = agent.session_of(&key("a"));
     let answer = block_on(operator.break_lock("a", guard.fencing_token(), "hangs", ms(0))).unwrap();
     assert!(matches!(&answer, Broken::HolderChanged(now) if now.foreign.is_some()), "{answer:?}");
@@ -155,7 +154,7 @@ fn a_consul_lock_cannot_be_broken_and_it_gets_one_of_ours_that_was_when_the_dela
 }
 
 #[test]
-fn ours_waits_behind_consul_lock_and_gets_the_lock_when_its_command_ends() {
+fn leasehold_waits_for_consul_lock() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let locks = connect_to(&agent);
@@ -167,22 +166,22 @@ fn ours_waits_behind_consul_lock_and_gets_the_lock_when_its_command_ends() {
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
     let waiter = Waiter::start(&locks.mutex("a"));
     block_on(clock::sleep(ms(2_000)));
-    assert!(!waiter.has_ended(), "Leasehold is inside beside consul lock");
+    assert!(!waiter.has_ended(), "Leasehold took a held lock");
     fs::write(&sign, "").unwrap();
     let guard = waiter.guard(&ledger);
     assert!(theirs.end().success());
-    // It cleans up behind itself, and that must not be ours.
+    // The clean-up of `consul lock` must not delete our key.
     block_on(clock::sleep(ms(1_000)));
     assert_eq!((guard.status(), agent.session_of(&key("a")).is_some()), (Status::Held, true));
     ledger.unlock(guard);
 }
 
 #[test]
-fn consul_lock_killed_is_followed_when_its_session_and_its_lock_delay_have_ended() {
+fn waiter_gets_the_lock_after_consul_lock_is_killed() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let locks = connect_to(&agent);
-    // It is to be killed while that runs: at its end it would give the lock back.
+    // The command must still be running at the kill, or the lock would be released normally.
     let mut theirs = ConsulLock::start(&agent, &[], "a", "sleep 20");
     eventually("consul lock holds", || agent.session_of(&key("a")).is_some());
     let waiter = Waiter::start(&locks.mutex("a"));
@@ -190,14 +189,14 @@ fn consul_lock_killed_is_followed_when_its_session_and_its_lock_delay_have_ended
     let killed = clock::now();
     let guard = waiter.guard(&ledger);
     let waited = clock::now().since(killed);
-    // 15 s of TTL, as long again until Consul ends it, and 15 s of lock-delay.
+    // Expect a TTL of 15 s, up to 15 s more until Consul expires the session, and 15 s of lock-delay.
     println!("behind a consul lock that was killed: {waited:?}");
     assert!(waited >= ms(15_000), "the lock-delay of its session was not waited for: {waited:?}");
     ledger.unlock(guard);
 }
 
 #[test]
-fn ours_killed_is_followed_by_consul_lock_when_the_session_has_ended() {
+fn consul_lock_gets_the_lock_after_the_holder_is_killed() {
     if let Some(url) = other_role() {
         let guard = block_on(connect(&url).mutex("a").ttl(TTL).lock()).unwrap();
         say(&guard.fencing_token().to_string());
@@ -206,7 +205,7 @@ fn ours_killed_is_followed_by_consul_lock_when_the_session_has_ended() {
     }
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
-    let test = test_path!("ours_killed_is_followed_by_consul_lock_when_the_session_has_ended");
+    let test = test_path!("consul_lock_gets_the_lock_after_the_holder_is_killed");
     let mut ours = Other::start(test, &format!("{}?lock_delay=0s", agent.url()), |_| {});
     ledger.note("a", ours.hear().parse().unwrap(), leasehold_chaos::checker::boot_nanos());
     let theirs = ConsulLock::start(&agent, &[], "a", "true");

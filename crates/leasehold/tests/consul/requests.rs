@@ -1,4 +1,4 @@
-//! The whole library over Consul on a quiet day: what it sends, what stands at the agent, and what it refuses.
+//! The public API on a healthy Consul agent: request counts, stored data, and rejected input.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::fs;
@@ -23,19 +23,19 @@ use crate::common::{
     renews, watches,
 };
 
-/// What stands at the key of a lock, if anything does.
+/// The KV entry of a lock, if it exists.
 fn entry(agent: &ConsulAgent, name: &str) -> Option<Value> {
     let answer = agent.call("GET", &format!("/v1/kv/{}", key(name)), "");
     (answer.status == 200).then(|| serde_json::from_str::<Value>(&answer.body).unwrap()[0].take())
 }
 
-/// What a client waits for: all but the upkeep of its sessions.
+/// Matches every request except session maintenance.
 fn is_asked_for(command: &Command) -> bool {
     !renews(command) && !creates_session(command)
 }
 
 #[test]
-fn a_lock_and_its_release_are_one_request_each_on_a_warm_session() {
+fn lock_and_unlock_take_one_request_each_on_a_warm_session() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let (proxy, locks) = linked(&agent, "lock_delay=0s");
@@ -52,7 +52,7 @@ fn a_lock_and_its_release_are_one_request_each_on_a_warm_session() {
 }
 
 #[test]
-fn a_lock_that_is_busy_costs_who_does_not_wait_two_requests_at_most_and_leaves_no_trace() {
+fn try_lock_on_a_busy_lock_takes_at_most_two_requests_and_writes_nothing() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let holder = ledger.lock(&connect_to(&agent).mutex("a"));
@@ -65,7 +65,7 @@ fn a_lock_that_is_busy_costs_who_does_not_wait_two_requests_at_most_and_leaves_n
 }
 
 #[test]
-fn a_released_lock_reaches_a_waiter_with_one_request_after_the_push() {
+fn hand_off_takes_one_request_after_the_blocking_query_returns() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let (proxy, waiting) = linked(&agent, "lock_delay=0s");
@@ -77,7 +77,7 @@ fn a_released_lock_reaches_a_waiter_with_one_request_after_the_push() {
         proxy.forget();
         ledger.unlock(holder);
         let guard = waiter.guard(&ledger);
-        // The push was on its way since before the release: half a round trip. Then the claim is one.
+        // The blocking query was sent before the release, so the hand-off takes 1.5 round trips.
         assert_eq!(proxy.count(acquires("a")), 1, "{:?}", proxy.commands());
         ledger.unlock(guard);
         proxy.forget();
@@ -85,7 +85,7 @@ fn a_released_lock_reaches_a_waiter_with_one_request_after_the_push() {
 }
 
 #[test]
-fn waiting_is_one_pushed_request_for_each_name_however_many_wait() {
+fn waiters_share_one_blocking_query_per_name() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let holder = ledger.lock(&connect_to(&agent).mutex("a"));
@@ -108,11 +108,11 @@ fn waiting_is_one_pushed_request_for_each_name_however_many_wait() {
     assert_eq!(tokens.len(), 10);
     let claims = proxy.count(acquires("a"));
     println!("10 waiters of one process took {claims} claims for 10 grants");
-    assert!(claims <= 30, "a herd: {claims} claims for 10 grants");
+    assert!(claims <= 30, "thundering herd: {claims} claims for 10 grants");
 }
 
 #[test]
-fn a_thousand_held_locks_of_a_process_are_kept_by_one_session_and_looks_at_many_keys_at_a_time() {
+fn thousand_held_locks_share_one_session_and_are_checked_in_batches() {
     const LOCKS: usize = 1_000;
     let ttl = ms(30_000);
     let agent = ConsulAgent::start();
@@ -123,8 +123,8 @@ fn a_thousand_held_locks_of_a_process_are_kept_by_one_session_and_looks_at_many_
         (0..LOCKS).map(|n| ledger.lock(&locks.mutex(format!("lock-{n}")).ttl(ttl))).collect();
     let took = clock::now().since(began);
     assert_eq!(proxy.count(is_asked_for).min(LOCKS), LOCKS, "a request each");
-    assert_eq!(agent.sessions(), 1, "one session does for all");
-    // Those of the first second after a grant are over.
+    assert_eq!(agent.sessions(), 1, "all locks share one session");
+    // Skip the checks that follow within a second of each grant.
     block_on(clock::sleep(ms(2_000)));
     proxy.forget();
     let (from, before) = (clock::now(), guards.iter().map(leasehold::Guard::valid_until).max().unwrap());
@@ -138,10 +138,11 @@ fn a_thousand_held_locks_of_a_process_are_kept_by_one_session_and_looks_at_many_
         "{LOCKS} locks, taken in {took:?}: {} requests in {over:?}, {a_second} a second, {renewals} of them renewals",
         sent.len()
     );
-    // Each eighth of the TTL.
+    // The session is renewed every eighth of the TTL.
     let most = over.as_millis() / (ttl / 8).as_millis() + 2;
     assert!(renewals as u128 <= most, "{renewals} renewals in {over:?}");
-    // 16 looks at 64 keys each tenth of the TTL make 5.3; before that is settled some have times of their own.
+    // 16 reads of 64 keys every tenth of the TTL are 5.3 requests per second. The limit is higher because the
+    // locks' schedules take a while to align.
     assert!(a_second <= 15, "{a_second} requests a second for {LOCKS} locks");
     for guard in guards {
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
@@ -150,7 +151,7 @@ fn a_thousand_held_locks_of_a_process_are_kept_by_one_session_and_looks_at_many_
 }
 
 #[test]
-fn the_token_is_the_modify_index_of_the_acquiring_write() {
+fn token_is_the_modify_index_of_the_acquiring_write() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let locks = connect_to(&agent);
@@ -168,13 +169,13 @@ fn the_token_is_the_modify_index_of_the_acquiring_write() {
         );
         ledger.unlock(guard);
     }
-    // A key that is gone altogether begins above, not anew.
+    // Tokens keep growing after the key is deleted.
     agent.ask("DELETE", "/v1/kv/a?recurse", "");
     ledger.unlock(ledger.lock(&locks.mutex("a")));
 }
 
 #[test]
-fn the_lock_delay_is_the_ttl_up_to_a_minute_unless_the_url_says_otherwise() {
+fn lock_delay_defaults_to_the_ttl_capped_at_a_minute() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     for (parameters, ttl, delay) in
@@ -197,7 +198,7 @@ fn the_lock_delay_is_the_ttl_up_to_a_minute_unless_the_url_says_otherwise() {
 }
 
 #[test]
-fn names_within_each_other_and_with_any_bytes_are_locks_of_their_own() {
+fn nested_and_unusual_names_are_distinct_locks() {
     let agent = ConsulAgent::start();
     let locks = connect_to(&agent);
     let names: &[&[u8]] = &[
@@ -245,30 +246,30 @@ fn names_within_each_other_and_with_any_bytes_are_locks_of_their_own() {
 }
 
 #[test]
-fn another_kind_of_consul_lock_at_the_key_is_an_error_that_names_it() {
+fn semaphore_or_foreign_data_at_the_key_is_rejected() {
     let agent = ConsulAgent::start();
     let locks = connect_to(&agent);
     let _semaphore = ConsulLock::start(&agent, &["-n", "2"], "sem", "sleep 60");
     eventually("the semaphore is there", || entry(&agent, "sem").is_some());
     let before = entry(&agent, "sem").unwrap();
-    let shown = block_on(locks.show("sem")).unwrap().holder.expect("it is not free");
+    let shown = block_on(locks.show("sem")).unwrap().holder.expect("the lock has a holder");
     assert!(shown.foreign.as_ref().is_some_and(|foreign| foreign.contains("a Consul semaphore")), "{shown}");
     let error = block_on(locks.mutex("sem").lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert!(error.to_string().contains("semaphore"), "{error}");
     assert_eq!(entry(&agent, "sem").unwrap(), before);
-    // Whatever else somebody keeps there is not ours to write over either.
+    // Unrelated data at the key must not be overwritten either.
     agent.ask("PUT", "/v1/kv/config/.lock?flags=7", "precious");
     let error = block_on(locks.mutex("config").lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert!(block_on(locks.mutex("config").try_lock()).is_err());
     assert_eq!(agent.ask("GET", "/v1/kv/config/.lock?raw", ""), "precious");
-    let shown = block_on(locks.show("config")).unwrap().holder.expect("it is not free");
+    let shown = block_on(locks.show("config")).unwrap().holder.expect("the lock has a holder");
     assert!(shown.foreign.is_some_and(|foreign| foreign.contains("no lock's")));
 }
 
 #[test]
-fn ttls_that_consul_does_not_take_are_refused_before_anything_is_sent() {
+fn out_of_range_ttl_is_rejected_without_a_request() {
     let agent = ConsulAgent::start();
     let (proxy, locks) = linked(&agent, "");
     for ttl in [ms(9_000), ms(9_999), Duration::from_secs(25 * 3_600), ms(1)] {
@@ -276,7 +277,7 @@ fn ttls_that_consul_does_not_take_are_refused_before_anything_is_sent() {
         assert_eq!(error.kind(), ErrorKind::Invalid, "{ttl:?}: {error}");
         assert!(
             error.to_string().contains("10s") || error.to_string().contains("10 s"),
-            "it names the bounds: {error}"
+            "the error must state the bounds: {error}"
         );
     }
     assert_eq!(proxy.count(about("a")), 0);
@@ -292,7 +293,7 @@ fn ttls_that_consul_does_not_take_are_refused_before_anything_is_sent() {
 }
 
 #[test]
-fn who_holds_is_shown_with_label_and_token_and_another_program_as_such() {
+fn show_reports_own_and_foreign_holders() {
     let agent = ConsulAgent::start();
     let locks = connect_to(&agent);
     let guard = block_on(locks.mutex("ours/a").label("nightly").lock()).unwrap();
@@ -311,14 +312,14 @@ fn who_holds_is_shown_with_label_and_token_and_another_program_as_such() {
 }
 
 #[test]
-fn a_token_with_the_rights_for_its_prefix_is_enough_and_shows_in_no_text() {
+fn acl_token_for_the_prefix_suffices_and_is_never_printed() {
     let agent = ConsulAgent::builder().acl().start();
     let rules = "key_prefix \"app/\" { policy = \"write\" } session_prefix \"\" { policy = \"write\" }";
     let token = agent.token("app", rules);
     let url = format!("consul://:{token}@127.0.0.1:{}/app", agent.port());
     let locks = connect(&url);
     let guard = block_on(locks.mutex("a").lock()).unwrap();
-    assert!(agent.session_of("app/a/.lock").is_some(), "the prefix stands before the name");
+    assert!(agent.session_of("app/a/.lock").is_some(), "the key starts with the prefix");
     let told = format!("{locks:?} {guard:?} {} {:?}", locks.location(), block_on(locks.diagnose()));
     assert!(!told.contains(&token), "{told}");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
@@ -331,7 +332,7 @@ fn a_token_with_the_rights_for_its_prefix_is_enough_and_shows_in_no_text() {
 }
 
 #[test]
-fn doctor_tells_leader_version_and_each_right() {
+fn doctor_reports_leader_version_and_permissions() {
     let agent = ConsulAgent::builder().acl().start();
     let good = format!("consul://:{MASTER_TOKEN}@127.0.0.1:{}/app", agent.port());
     let findings = block_on(leasehold::diagnose(&good));
@@ -343,7 +344,7 @@ fn doctor_tells_leader_version_and_each_right() {
     let told = format!("{findings:?}");
     assert!(findings.iter().any(|finding| finding.severity == Severity::Failure), "{told}");
     assert!(told.contains("session") && !told.contains(&weak), "{told}");
-    // Consul leaves what may not be read out of its answers, and says so of no key that is not there.
+    // Consul silently filters unreadable keys from its replies, so they look like missing keys.
     let rules = "session_prefix \"\" { policy = \"write\" } key_prefix \"\" { policy = \"deny\" }";
     let blind = agent.token("blind", rules);
     let findings =
@@ -354,7 +355,7 @@ fn doctor_tells_leader_version_and_each_right() {
 }
 
 #[test]
-fn tls_is_spoken_and_each_mismatch_says_what_is_wrong() {
+fn tls_works_and_misconfiguration_is_reported() {
     let agent = ConsulAgent::builder().client_certificates().start();
     let shown = |path: std::path::PathBuf| path.to_string_lossy().into_owned();
     let (ca, cert, key) =
@@ -376,7 +377,7 @@ fn tls_is_spoken_and_each_mismatch_says_what_is_wrong() {
         plain,
         format!("consuls://127.0.0.1:{}?ca={ca}&cert={cert}&key={key}", agent.port()),
     ] {
-        // A store may dial at its first request only.
+        // A store may defer connecting until its first request.
         let outcome = block_on(async { leasehold::connect(&wrong).await?.mutex("b").lock().await.map(drop) });
         let error = outcome.expect_err(&wrong);
         println!("{wrong}\n  {:?}: {error}", error.kind());
@@ -385,7 +386,7 @@ fn tls_is_spoken_and_each_mismatch_says_what_is_wrong() {
 }
 
 #[test]
-fn urls_that_lead_nowhere_say_so_and_show_no_token() {
+fn bad_urls_fail_without_revealing_the_token() {
     for (url, kind) in [
         ("consul://", ErrorKind::Invalid),
         ("consul://:8500", ErrorKind::Invalid),
@@ -403,7 +404,7 @@ fn urls_that_lead_nowhere_say_so_and_show_no_token() {
 }
 
 #[test]
-fn three_hundred_names_waited_for_leave_connections_to_keep_what_is_held() {
+fn waiting_for_many_names_leaves_connections_for_renewals() {
     const NAMES: usize = 300;
     // Consul's default: 200 connections from one address.
     let agent = ConsulAgent::start();
@@ -414,7 +415,7 @@ fn three_hundred_names_waited_for_leave_connections_to_keep_what_is_held() {
     let mine = ledger.lock(&locks.mutex("mine").ttl(TTL));
     let waiters: Vec<_> = (0..NAMES).map(|n| Waiter::start(&locks.mutex(format!("lock-{n}")))).collect();
     let before = mine.valid_until();
-    leasehold_chaos::within(common::LONG, "renewed beside the waiters", || mine.valid_until() > before);
+    leasehold_chaos::within(common::LONG, "the lock is renewed", || mine.valid_until() > before);
     assert_eq!(mine.status(), leasehold::Status::Held);
     println!("{} connections", others.open_connections());
     for holder in holders {
@@ -425,7 +426,7 @@ fn three_hundred_names_waited_for_leave_connections_to_keep_what_is_held() {
     }
 }
 
-/// What answers as an agent does, save that it tells this of every transaction.
+/// Starts a fake agent and returns its port. Every transaction gets `reply`: a status line and a body.
 fn garbling(told: &'static str) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -454,7 +455,7 @@ fn garbling(told: &'static str) -> u16 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_to_a_claim_that_cannot_be_read_leaves_its_session_to_nobody_else() {
+async fn session_is_not_reused_after_a_malformed_acquire_reply() {
     let mut bad = Vec::new();
     for told in [
         "200 OK\nsomething else",
@@ -470,7 +471,7 @@ async fn an_answer_to_a_claim_that_cannot_be_read_leaves_its_session_to_nobody_e
         let store = ConsulStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
         let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), TTL);
         let error = store.acquire(&claim).await.unwrap_err();
-        // The claim is remembered with its session, and none is free for another.
+        // The claim keeps its session, so the pool of idle sessions stays empty.
         if error.kind() != ErrorKind::Unknown || store.remembered() != (1, 0, 0) {
             bad.push(format!("{told}: {error}, {:?}", store.remembered()));
         }
@@ -496,7 +497,7 @@ async fn hold(store: &ConsulStore, claim: &Claim) -> Held {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn renewals_stand_in_no_line_behind_a_thousand_that_ask_for_locks() {
+async fn renewals_do_not_queue_behind_acquires() {
     const ASKING: usize = 1_000;
     let agent = ConsulAgent::start();
     let proxy = Proxy::start_http(agent.port());
@@ -531,7 +532,7 @@ async fn renewals_stand_in_no_line_behind_a_thousand_that_ask_for_locks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn looks_of_four_hundred_waiters_after_a_cut_are_few_at_a_time() {
+async fn reconnecting_waiters_open_a_bounded_number_of_connections() {
     const NAMES: usize = 400;
     let limits = "\"limits\": {\"http_max_conns_per_client\": 2000}";
     let agent = ConsulAgent::builder().setting(limits).start();
@@ -543,7 +544,7 @@ async fn looks_of_four_hundred_waiters_after_a_cut_are_few_at_a_time() {
         let name = format!("lock-{number}");
         let _ = hold(&holder, &claim(&name)).await;
         let Acquired::Queued(ticket) = store.acquire(&claim(&name).with_queue(true)).await.unwrap() else {
-            panic!("it is held");
+            panic!("the lock should be held");
         };
         let store = store.clone();
         waiting.push(tokio::spawn(async move { store.wait_for_grant(&ticket).await }));
@@ -552,11 +553,11 @@ async fn looks_of_four_hundred_waiters_after_a_cut_are_few_at_a_time() {
     proxy.delay_replies(ms(200));
     proxy.forget();
     proxy.cut_all();
-    // Until each has looked anew.
+    // Wait until every waiter has read its key again.
     let latest = clock::now().plus(common::LONG);
     let (mut most, mut looked) = (0, 0);
     while looked < NAMES {
-        assert!(clock::now() < latest, "{looked} looks");
+        assert!(clock::now() < latest, "only {looked} reads");
         most = most.max(proxy.open_connections());
         looked = proxy.count(|command| command.contains("GET") && command.contains("/v1/kv/"));
         clock::sleep(ms(10)).await;
@@ -567,7 +568,7 @@ async fn looks_of_four_hundred_waiters_after_a_cut_are_few_at_a_time() {
 }
 
 #[test]
-fn names_with_characters_that_are_not_printed_are_waited_for_by_push_and_unknown_ones_quietly() {
+fn waiting_works_for_names_with_unprintable_or_unknown_characters() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let holders = connect_to(&agent);
@@ -601,32 +602,32 @@ fn names_with_characters_that_are_not_printed_are_waited_for_by_push_and_unknown
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_nobody_waited_for_serves_the_next_claim_and_none_is_left_behind() {
+async fn session_of_a_cancelled_acquire_is_reused() {
     let agent = ConsulAgent::start();
     let proxy = Proxy::start_http(agent.port());
     let store = store_at(proxy.port()).await;
-    // Of a TTL by which a session is fresh for ten seconds, also if its answer takes three.
+    // With this TTL a session stays fresh for 10 s, which covers the 3 s delay.
     let claim = || Claim::new(Name::new("a").unwrap(), clock::claim_id(), TTL * 6);
     proxy.delay_replies(ms(3_000));
     for _ in 0..3 {
         let given_up = clock::timeout_at(clock::now().plus(ms(300)), store.acquire(&claim())).await;
-        assert!(given_up.is_none(), "its session is not made yet");
+        assert!(given_up.is_none(), "the session is still being created");
     }
     proxy.delay_replies(Duration::ZERO);
-    leasehold_chaos::within(common::LONG, "the sessions come home", || store.remembered().2 == 3);
+    leasehold_chaos::within(common::LONG, "the sessions are pooled", || store.remembered().2 == 3);
     assert_eq!(agent.sessions(), 3);
     proxy.forget();
     let held = hold(&store, &claim()).await;
     assert_eq!(proxy.count(creates_session), 0, "{:?}", proxy.commands());
-    // A process that gives back what another took leaves no session of it either.
+    // A release by another process also destroys the session.
     let other = store_at(agent.port()).await;
     let before = agent.sessions();
     assert_eq!(other.release(&held).await.unwrap(), Released::Released);
-    leasehold_chaos::within(common::LONG, "its session ends", || agent.sessions() < before);
+    leasehold_chaos::within(common::LONG, "the session is destroyed", || agent.sessions() < before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_whose_answer_came_too_late_serves_the_next_claim() {
+async fn session_created_after_the_timeout_is_reused() {
     let agent = ConsulAgent::start();
     let proxy = Proxy::start_http(agent.port());
     let url = format!("consul://127.0.0.1:{}?lock_delay=0s&timeout=2s", proxy.port());
@@ -637,16 +638,16 @@ async fn a_session_whose_answer_came_too_late_serves_the_next_claim() {
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     clock::sleep(ms(1_500)).await;
     late.release();
-    leasehold_chaos::within(common::LONG, "the session comes home", || store.remembered().2 == 1);
+    leasehold_chaos::within(common::LONG, "the session is pooled", || store.remembered().2 == 1);
     assert_eq!(agent.sessions(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ttl_that_the_servers_alone_refuse_is_no_outage() {
+async fn ttl_rejected_by_the_server_is_not_a_transient_error() {
     let agent = ConsulAgent::builder().acl().session_ttl_min(Duration::from_secs(60)).start();
     let rules = "key_prefix \"\" { policy = \"write\" } session_prefix \"\" { policy = \"write\" }";
     let token = agent.token("app", rules);
-    // Without the right to read the agent's settings it is the servers' answer that tells.
+    // The token cannot read the agent's settings, so only the server's reply reveals the minimum.
     let locks = connect(&format!("consul://:{token}@127.0.0.1:{}", agent.port()));
     let error = block_on(locks.mutex("a").ttl(TTL).lock_for(ms(20_000))).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
@@ -654,7 +655,7 @@ async fn a_ttl_that_the_servers_alone_refuse_is_no_outage() {
 }
 
 #[test]
-fn a_query_whose_answer_never_comes_is_put_anew_before_long() {
+fn unanswered_blocking_query_is_retried() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let holder = ledger.lock(&connect_to(&agent).mutex("a"));
@@ -667,7 +668,7 @@ fn a_query_whose_answer_never_comes_is_put_anew_before_long() {
     let guard = waiter.guard(&ledger);
     let took = clock::now().since(began);
     println!("noticed after {took:?}");
-    // 19 s at most, and a look.
+    // At most 19 s for the query, plus one read.
     assert!(took < Duration::from_secs(25), "{took:?}");
     ledger.unlock(guard);
 }

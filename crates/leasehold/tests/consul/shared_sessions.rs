@@ -1,4 +1,4 @@
-//! What claims that share a session of Consul's, and a line of requests to it, do to each other, on real agents: nothing.
+//! Claims that share a session or a request queue do not interfere with each other.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use pollster::block_on;
 use crate::common::{LONG, Ledger, creates_session, linked, ms, renews};
 
 const TTL: Duration = Duration::from_secs(30);
-/// Where a claim is to run out: agents are told to take it.
+/// The TTL for claims that should expire. The agents are configured to accept it.
 const SHORT: Duration = Duration::from_secs(6);
 
 /// A claim that its holder renews.
@@ -73,7 +73,6 @@ fn session_of(agent: &ConsulAgent, name: &str) -> Option<String> {
     agent.session_of(&format!("app/{name}/.lock"))
 }
 
-/// How many keys bar claims from sessions.
 fn bars(agent: &ConsulAgent) -> usize {
     agent.call("GET", "/v1/kv/app/.gone/?keys", "").body.matches(".gone").count()
 }
@@ -87,7 +86,7 @@ fn releases(command: &Command) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn claims_that_are_renewed_share_a_session_and_exclude_each_other_all_the_same() {
+async fn renewed_claims_share_a_session_but_still_exclude_each_other() {
     let (agent, link, store) = fresh().await;
     let (one, two) = (hold(&store, &claim("one", TTL)).await, hold(&store, &claim("two", TTL)).await);
     let session = session_of(&agent, "one").unwrap();
@@ -96,10 +95,10 @@ async fn claims_that_are_renewed_share_a_session_and_exclude_each_other_all_the_
         match store.acquire(&claim("one", TTL).with_queue(queue)).await.unwrap() {
             Acquired::Busy(holder) if !queue => assert_eq!(holder.id, Some(one.id)),
             Acquired::Queued(ticket) if queue => assert_eq!(ticket.holder().unwrap().id, Some(one.id)),
-            other => panic!("it is held: {other:?}"),
+            other => panic!("expected the lock to be held: {other:?}"),
         }
     }
-    // What nobody renews is to end by itself, and another TTL is another session's.
+    // An unrenewed claim needs a separate session so that it can expire. So does a different TTL.
     let alone = Claim::new(Name::new("alone").unwrap(), clock::claim_id(), TTL);
     let (alone, longer) = (hold(&store, &alone).await, hold(&store, &claim("longer", TTL * 2)).await);
     assert_ne!(session_of(&agent, "alone").as_ref(), Some(&session));
@@ -114,7 +113,7 @@ async fn claims_that_are_renewed_share_a_session_and_exclude_each_other_all_the_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hundred_who_come_at_once_make_one_session() {
+async fn concurrent_claims_create_one_session() {
     let (agent, link, store) = fresh().await;
     let claims: Vec<_> = (0..100).map(|n| claim(&format!("n{n}"), TTL)).collect();
     let granted = join_all(claims.iter().map(|claim| hold(&store, claim))).await;
@@ -122,23 +121,23 @@ async fn a_hundred_who_come_at_once_make_one_session() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_claim_whose_renewals_stop_ends_though_its_session_is_kept_for_others() {
+async fn unrenewed_claim_expires_while_its_session_stays_alive() {
     let (agent, _link, store) = fresh().await;
     let mut until = clock::now().plus(SHORT);
     let (left, kept) = (hold(&store, &claim("left", SHORT)).await, hold(&store, &claim("kept", SHORT)).await);
     let latest = clock::now().plus(LONG);
     loop {
-        assert!(is_held(&store, &kept).await, "the one that is renewed stays");
+        assert!(is_held(&store, &kept).await, "the renewed lock must stay held");
         if is_free(&store, "left").await {
             break;
         }
-        assert!(clock::now() < latest, "nobody renews it, and it is there still");
+        assert!(clock::now() < latest, "the unrenewed lock never expired");
         clock::sleep(ms(100)).await;
     }
-    assert!(clock::now() >= until, "it was given back before its time");
+    assert!(clock::now() >= until, "the lock expired early");
     assert_eq!(renewed(&store, &left).await, Renewal::Lost);
     assert_eq!(store.release(&left).await.unwrap(), Released::NotHeld);
-    // The time of each begins anew with each renewal, by as much as is asked for.
+    // Each renewal extends the individual claim by the requested time.
     let mut short = hold(&store, &claim("left", SHORT)).await;
     until = clock::now().plus(SHORT);
     short.extend = Some(SHORT / 3 * 2);
@@ -151,7 +150,7 @@ async fn a_claim_whose_renewals_stop_ends_though_its_session_is_kept_for_others(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_claim_that_arrives_after_it_was_given_up_locks_nothing_by_a_session_that_others_have() {
+async fn late_claim_cannot_lock_through_a_shared_session() {
     let (agent, link, store) = fresh().await;
     let other = hold(&store, &claim("other", TTL)).await;
     let session = session_of(&agent, "other").unwrap();
@@ -161,21 +160,21 @@ async fn a_claim_that_arrives_after_it_was_given_up_locks_nothing_by_a_session_t
         begin_and_drop(store.acquire(&mine), &late).await;
         assert_eq!(store.release(&Held::unanswered(&mine)).await.unwrap(), Released::NotHeld);
         if is_taken_meanwhile {
-            // Made and deleted meanwhile, the key looks as it did.
+            // Creating and deleting the key restores the state that the late request expects.
             let next = hold(&store, &claim("a", TTL)).await;
             assert_eq!(session_of(&agent, "a").as_ref(), Some(&session));
             assert_eq!(store.release(&next).await.unwrap(), Released::Released);
         }
         late.release();
-        assert_eq!(session_of(&agent, "a"), None, "a late claim holds the lock for nobody");
-        assert!(store.acquire(&mine).await.is_err(), "it is withdrawn for good");
+        assert_eq!(session_of(&agent, "a"), None, "the late claim left an orphaned lock");
+        assert!(store.acquire(&mine).await.is_err(), "a withdrawn claim must stay withdrawn");
     }
-    assert!(is_held(&store, &other).await, "it was its session too");
+    assert!(is_held(&store, &other).await, "other locks of the session must survive");
     assert_eq!((agent.sessions(), bars(&agent), store.remembered().0), (1, 2, 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_claim_whose_answer_was_lost_is_the_same_grant_again_and_leaves_nothing_when_given_up() {
+async fn claim_with_a_lost_reply_can_be_retried_or_withdrawn() {
     let (agent, link, store) = fresh().await;
     for is_asked_again in [true, false] {
         let mine = claim("a", TTL);
@@ -195,7 +194,7 @@ async fn a_claim_whose_answer_was_lost_is_the_same_grant_again_and_leaves_nothin
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_release_that_comes_late_frees_no_later_hold_by_the_same_session() {
+async fn late_release_does_not_free_a_later_hold_of_the_same_session() {
     let (agent, link, store) = fresh().await;
     let held = hold(&store, &claim("a", TTL)).await;
     let session = session_of(&agent, "a");
@@ -203,16 +202,16 @@ async fn a_release_that_comes_late_frees_no_later_hold_by_the_same_session() {
     begin_and_drop(store.release(&held), &late).await;
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
     let next = hold(&store, &claim("a", TTL)).await;
-    assert_eq!(session_of(&agent, "a"), session, "this shows nothing with another session");
+    assert_eq!(session_of(&agent, "a"), session, "precondition: the session is reused");
     late.release();
-    assert!(is_held(&store, &next).await, "the late release has freed it");
+    assert!(is_held(&store, &next).await, "freed by the late release");
     assert_eq!(store.release(&held).await.unwrap(), Released::HeldByOther);
     assert_eq!(store.release(&next).await.unwrap(), Released::Released);
     assert_eq!(bars(&agent), 0, "no claim went unanswered");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_that_is_left_to_its_end_or_made_longer_is_kept_by_no_neighbour() {
+async fn detached_or_extended_lock_leaves_the_shared_session() {
     let (agent, _link, store) = fresh().await;
     let kept = hold(&store, &claim("kept", TTL)).await;
     let shared = session_of(&agent, "kept").unwrap();
@@ -220,35 +219,35 @@ async fn a_lock_that_is_left_to_its_end_or_made_longer_is_kept_by_no_neighbour()
         let mut held = hold(&store, &claim("a", TTL)).await;
         assert_eq!(session_of(&agent, "a").as_ref(), Some(&shared));
         (held.binding, held.extend) = (binding, Some(longer));
-        let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("it is held") };
+        let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("the lock should be held") };
         assert!(left <= longer && left > longer / 2, "{left:?}");
         let own = session_of(&agent, "a").unwrap();
-        assert_ne!(own, shared, "it still rests on the shared session");
+        assert_ne!(own, shared, "still on the shared session");
         assert!(is_held(&store, &held).await && is_held(&store, &kept).await);
-        assert_eq!(session_of(&agent, "a").unwrap(), own, "once is enough");
+        assert_eq!(session_of(&agent, "a").unwrap(), own, "the lock moves only once");
         assert_eq!(store.release(&held).await.unwrap(), Released::Released);
     }
     assert_eq!(session_of(&agent, "kept").unwrap(), shared);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_another_process_does_to_one_claim_costs_the_others_of_the_session_nothing() {
+async fn other_process_can_take_over_one_claim_without_affecting_the_session() {
     let (agent, _link, first) = fresh().await;
     let second = store_at(agent.port()).await;
     let kept = hold(&first, &claim("kept", SHORT)).await;
     let shared = session_of(&agent, "kept").unwrap();
-    // Given back there.
+    // The second process releases the lock.
     let held = hold(&first, &claim("a", SHORT)).await;
     assert_eq!(second.release(&held).await.unwrap(), Released::Released);
     assert_eq!(renewed(&first, &held).await, Renewal::Lost);
-    // Renewed there, and not here any more: it goes on by a session of that process.
+    // The second process renews the lock, which moves it to one of that process's sessions.
     let held = hold(&first, &claim("a", SHORT)).await;
     assert!(is_held(&second, &held).await);
     assert_ne!(session_of(&agent, "a").unwrap(), shared);
     let until = clock::now().plus(SHORT * 2);
     while clock::now() < until {
-        assert!(is_held(&second, &held).await, "the first ended what the second renews");
-        assert!(is_held(&first, &kept).await, "the second ended the first's session");
+        assert!(is_held(&second, &held).await, "the first process expired a renewed lock");
+        assert!(is_held(&first, &kept).await, "the second process destroyed the shared session");
         clock::sleep(ms(200)).await;
     }
     assert_eq!(second.release(&held).await.unwrap(), Released::Released);
@@ -257,23 +256,23 @@ async fn what_another_process_does_to_one_claim_costs_the_others_of_the_session_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hold_whose_value_was_written_over_is_told_from_the_next_by_the_same_session() {
+async fn holds_of_one_session_stay_distinct_when_the_value_is_overwritten() {
     let (agent, _link, store) = fresh().await;
     let mine = hold(&store, &claim("a", TTL)).await;
     agent.ask("PUT", "/v1/kv/app/a/.lock", "somebody was here");
-    assert!(is_held(&store, &mine).await, "its value is another, its holder the same");
+    assert!(is_held(&store, &mine).await, "overwriting the value does not change the holder");
     agent.ask("DELETE", "/v1/kv/app/a/.lock", "");
     let next = hold(&store, &claim("a", TTL)).await;
     agent.ask("PUT", "/v1/kv/app/a/.lock", "and again");
     assert_eq!(renewed(&store, &mine).await, Renewal::Lost);
     assert_eq!(store.release(&mine).await.unwrap(), Released::HeldByOther);
-    assert!(is_held(&store, &next).await, "another's release has freed it");
+    assert!(is_held(&store, &next).await, "freed by the previous holder's release");
     assert_eq!(store.release(&next).await.unwrap(), Released::Released);
     assert_eq!(session_of(&agent, "a"), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_from_which_many_claims_are_barred_takes_no_more_and_ends_with_its_last() {
+async fn session_with_many_tombstones_is_retired_after_its_last_lock() {
     let (agent, link, store) = fresh().await;
     let held = hold(&store, &claim("held", TTL)).await;
     let first = session_of(&agent, "held").unwrap();
@@ -286,15 +285,15 @@ async fn a_session_from_which_many_claims_are_barred_takes_no_more_and_ends_with
     }
     assert_eq!((bars(&agent), agent.sessions()), (64, 1));
     let next = hold(&store, &claim("a", TTL)).await;
-    assert_ne!(session_of(&agent, "a").unwrap(), first, "it takes no more");
-    assert!(is_held(&store, &held).await, "and keeps what it has");
+    assert_ne!(session_of(&agent, "a").unwrap(), first, "a retired session accepts no claims");
+    assert!(is_held(&store, &held).await, "a retired session keeps its locks");
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
-    within(LONG, "it ends, and what it barred with it", || agent.sessions() == 1 && bars(&agent) == 0);
+    within(LONG, "the session and its tombstones are gone", || agent.sessions() == 1 && bars(&agent) == 0);
     assert!(is_held(&store, &next).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiter_whose_first_request_went_unanswered_waits_longer_than_its_ttl_and_is_granted() {
+async fn waiter_with_a_lost_first_reply_can_wait_longer_than_its_ttl() {
     let (agent, link, store) = fresh().await;
     let held = hold(&store, &claim("a", TTL)).await;
     let waiter = claim("a", SHORT).with_queue(true);
@@ -302,10 +301,10 @@ async fn a_waiter_whose_first_request_went_unanswered_waits_longer_than_its_ttl_
     assert_eq!(store.acquire(&waiter).await.unwrap_err().kind(), ErrorKind::Unknown);
     assert!(cut.happened());
     let ticket = queued(&store, &waiter).await;
-    // Whoever ends what nobody renews has looked at it.
+    // Wait until the reaper of unrenewed claims has checked this one.
     link.forget();
     let looks = |command: &Command| command.contains("\"get\"") && command.contains("app/a/.lock");
-    within(LONG, "a look", || link.count(looks) > 0);
+    within(LONG, "the key is read", || link.count(looks) > 0);
     assert!(clock::timeout_at(clock::now().plus(ms(500)), store.wait_for_grant(&ticket)).await.is_none());
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
     let _ = store.wait_for_grant(&ticket).await;
@@ -316,7 +315,7 @@ async fn a_waiter_whose_first_request_went_unanswered_waits_longer_than_its_ttl_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_waits_its_turn_behind_our_own_is_not_taken_for_one_that_consul_does_not_answer() {
+async fn time_in_the_local_request_queue_does_not_count_as_a_timeout() {
     const ASKING: usize = 600;
     let agent = ConsulAgent::start();
     let proxy = Proxy::start_http(agent.port());
@@ -326,15 +325,15 @@ async fn a_request_that_waits_its_turn_behind_our_own_is_not_taken_for_one_that_
     let ttl = Duration::from_secs(600);
     let claims: Vec<_> = (0..ASKING).map(|n| claim(&format!("lock-{n}"), ttl)).collect();
     proxy.delay_replies(ms(200));
-    // 24 at a time are served, so that the last waits for longer than a request may take.
+    // With 24 requests in flight at a time, the last one is queued for longer than the timeout.
     let began = clock::now();
     let answers = join_all(claims.iter().map(|claim| store.acquire(claim))).await;
     let took = clock::now().since(began);
-    assert!(took > ms(3_500), "this shows nothing: {took:?}");
+    assert!(took > ms(3_500), "precondition: queued beyond the timeout: {took:?}");
     for answer in answers {
         assert!(matches!(answer, Ok(Acquired::Granted(_))), "{answer:?}");
     }
-    // One that is not answered ends the waiting of all others.
+    // One real timeout fails all queued requests.
     proxy.black_hole(true);
     let began = clock::now();
     let claims: Vec<_> = (0..ASKING).map(|n| claim(&format!("late-{n}"), TTL)).collect();
@@ -348,19 +347,19 @@ async fn a_request_that_waits_its_turn_behind_our_own_is_not_taken_for_one_that_
 }
 
 #[test]
-fn a_shared_session_that_is_ended_by_hand_is_heard_of_by_all_at_once_and_replaced() {
+fn destroyed_shared_session_is_reported_to_all_guards_and_replaced() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let (_proxy, locks) = linked(&agent, "lock_delay=0s");
-    // An hour: their own renewals are minutes apart.
+    // With this TTL, regular renewals are minutes apart.
     let ttl = Duration::from_secs(3_600);
     let guards: Vec<_> = ["a", "b", "c"].map(|name| ledger.lock(&locks.mutex(name).ttl(ttl))).into();
     block_on(clock::sleep(ms(3_000)));
     agent.destroy_session(&agent.session_of("a/.lock").unwrap());
-    // The next who wants a lock finds that out.
+    // The next acquire discovers that the session is gone.
     let next = ledger.lock(&locks.mutex("d").ttl(ttl));
     for guard in &guards {
-        eventually("it is told", || guard.status() == leasehold::Status::Lost);
+        eventually("the loss is reported", || guard.status() == leasehold::Status::Lost);
     }
     let again = ledger.lock(&locks.mutex("a").ttl(ttl));
     assert_eq!(agent.session_of("a/.lock"), agent.session_of("d/.lock"));
@@ -371,7 +370,7 @@ fn a_shared_session_that_is_ended_by_hand_is_heard_of_by_all_at_once_and_replace
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_who_began_to_make_a_session_and_is_polled_no_more_keeps_no_other_from_it() {
+async fn stalled_future_does_not_block_session_creation() {
     let (agent, link, store) = fresh().await;
     let late = link.inject(Fault::HoldReply, creates_session);
     let (first, second) = (claim("a", TTL), claim("b", TTL));
@@ -383,20 +382,20 @@ async fn one_who_began_to_make_a_session_and_is_polled_no_more_keeps_no_other_fr
     let (same, other) = (hold(&store, &second).await, hold(&store, &claim("c", TTL * 2)).await);
     assert!(is_held(&store, &same).await && is_held(&store, &other).await);
     assert!(clock::now().since(begun) < LONG);
-    // It made one for all, though it never heard of it.
+    // The session that the stalled future requested is the shared one.
     let session = session_of(&agent, "b");
     assert!(matches!(stalled.await.unwrap(), Acquired::Granted(_)));
     assert_eq!((session_of(&agent, "a"), link.count(creates_session)), (session, 2));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_takes_no_more_is_not_ended_under_a_claim_that_is_about_to_begin_with_it() {
+async fn retired_session_is_not_destroyed_under_a_starting_claim() {
     let agent = ConsulAgent::start();
     let link = Proxy::start_http(agent.port());
     let url = format!("consul://127.0.0.1:{}/app?lock_delay=0s&timeout=60s", link.port());
     let config = ConsulConfig::from_url(&url).unwrap();
     let store = ConsulStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
-    // A claim has a third of it for its session, and that is held until all that is given up here has been given back.
+    // A claim may wait a third of its TTL for a session. That must cover the 64 releases below.
     let ttl = TTL * 2;
     let kept = link.inject(Fault::HoldRequest, renews);
     let mut given_up = Vec::new();
@@ -408,7 +407,7 @@ async fn a_session_that_takes_no_more_is_not_ended_under_a_claim_that_is_about_t
     }
     let made = clock::now();
     kept.wait();
-    // Until it is no longer fresh: the next claim renews it first.
+    // Let the session go stale, so that the next claim renews it first.
     clock::sleep_until(made.plus(ttl / 6 + ms(100))).await;
     let late = link.inject(Fault::HoldRequest, renews);
     let next = claim("a", ttl);
@@ -420,7 +419,7 @@ async fn a_session_that_takes_no_more_is_not_ended_under_a_claim_that_is_about_t
         let ends = |command: &Command| command.contains("/v1/session/destroy/");
         let end = link.inject(Fault::HoldRequest, ends);
         tokio::task::block_in_place(|| kept.release());
-        // Whoever looks after sessions would end it now.
+        // A faulty reaper would destroy the session now.
         let latest = clock::now().plus(ms(3_000));
         while !end.happened() && clock::now() < latest {
             clock::sleep(ms(50)).await;
@@ -431,10 +430,10 @@ async fn a_session_that_takes_no_more_is_not_ended_under_a_claim_that_is_about_t
             tokio::task::block_in_place(|| end.release());
         }
     });
-    assert!(is_held(&store, &held).await, "its own store has ended its session");
+    assert!(is_held(&store, &held).await, "the store destroyed a session in use");
     let first = session_of(&agent, "a").unwrap();
     let other = hold(&store, &claim("b", ttl)).await;
-    assert_ne!(session_of(&agent, "b").unwrap(), first, "this shows nothing: it takes more");
+    assert_ne!(session_of(&agent, "b").unwrap(), first, "precondition: the session is retired");
     assert!(is_held(&store, &other).await);
 }
 
@@ -455,7 +454,7 @@ async fn within_reach(is_there: impl Fn() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_a_hold_that_another_process_renews_by_now_no_time_left_is_told() {
+async fn remaining_time_is_unknown_when_another_process_renews() {
     let (agent, _link, first) = fresh().await;
     let second = store_at(agent.port()).await;
     let kept = hold(&first, &claim("kept", TTL)).await;
@@ -467,7 +466,7 @@ async fn of_a_hold_that_another_process_renews_by_now_no_time_left_is_told() {
     while clock::now() < until {
         assert!(is_held(&second, &held).await);
         let left = left_of(&first, "a").await;
-        assert!(left.is_none(), "{left:?} is said to be left, and another process renews it");
+        assert!(left.is_none(), "reported {left:?} although another process renews the lock");
         clock::sleep(ms(300)).await;
     }
     let left = left_of(&first, "kept").await.unwrap();
@@ -481,7 +480,7 @@ async fn left_of(store: &ConsulStore, name: &str) -> Option<Duration> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_that_moves_to_a_warm_session_is_no_shorter_than_before() {
+async fn moving_to_a_warm_session_does_not_shorten_the_lease() {
     let (agent, _link, store) = fresh().await;
     let ttl = Duration::from_secs(60);
     let alone = Claim::new(Name::new("alone").unwrap(), clock::claim_id(), ttl);
@@ -494,14 +493,14 @@ async fn a_lease_that_moves_to_a_warm_session_is_no_shorter_than_before() {
     let grant = granted(&store, &mine).await;
     let mut held = Held::new(&mine, &grant);
     (held.binding, held.extend) = (Binding::Expiry, Some(ttl));
-    let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("it is held") };
-    assert_eq!(session_of(&agent, "a").unwrap(), warm, "this shows nothing with another session");
+    let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("the lock should be held") };
+    assert_eq!(session_of(&agent, "a").unwrap(), warm, "precondition: the session is reused");
     let ends = clock::now().since(began) + left;
     assert!(ends >= grant.ttl, "{ends:?} instead of {:?}", grant.ttl);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revocation_that_arrives_after_the_revoker_let_go_takes_the_lock_for_nobody() {
+async fn revocation_arriving_after_its_withdrawal_has_no_effect() {
     let agent = ConsulAgent::start();
     let link = Proxy::start_http(agent.port());
     let url = format!("consul://127.0.0.1:{}/app?lock_delay=0s&timeout=3s", link.port());
@@ -520,11 +519,11 @@ async fn a_revocation_that_arrives_after_the_revoker_let_go_takes_the_lock_for_n
         for late in late {
             tokio::task::block_in_place(|| late.release());
         }
-        assert!(is_held(&store, &held).await, "nobody's revocation has it");
+        assert!(is_held(&store, &held).await, "a withdrawn revocation took the lock");
         assert_eq!(store.release(&held).await.unwrap(), Released::Released);
     }
     assert_eq!(revoker.remembered().0, 0);
-    // One that was answered is released as any other, and asked again meanwhile answered alike.
+    // A successful revocation is idempotent and is released like any other claim.
     let held = hold(&store, &claim("a", TTL)).await;
     let by = claim("a", TTL).with_renewals(false);
     for _ in 0..2 {
@@ -535,7 +534,7 @@ async fn a_revocation_that_arrives_after_the_revoker_let_go_takes_the_lock_for_n
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_release_beaten_by_writes_over_the_value_again_and_again_is_made_good_by_the_next() {
+async fn release_defeated_by_concurrent_writes_succeeds_on_retry() {
     let (agent, link, store) = fresh().await;
     let held = hold(&store, &claim("a", TTL)).await;
     let ((), answer) = tokio::join!(
@@ -550,25 +549,25 @@ async fn a_release_beaten_by_writes_over_the_value_again_and_again_is_made_good_
         store.release(&held)
     );
     assert_eq!(answer.unwrap_err().kind(), ErrorKind::Unavailable);
-    assert!(session_of(&agent, "a").is_some(), "this shows nothing: it is free");
+    assert!(session_of(&agent, "a").is_some(), "precondition: the lock is still held");
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
     assert_eq!((session_of(&agent, "a"), store.remembered().0), (None, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_claim_presented_by_another_process_is_promised_nothing_that_its_maker_takes_back() {
+async fn claim_resubmitted_by_another_process_does_not_rely_on_the_original_session() {
     let (agent, _link, first) = fresh().await;
     let second = store_at(agent.port()).await;
     let mine = claim("a", TTL);
     let grant = granted(&first, &mine).await;
     let (kept, again) = (hold(&first, &claim("kept", TTL)).await, granted(&second, &mine).await);
     assert_eq!((again.token, again.ttl), (grant.token, Duration::ZERO));
-    // Renewed there, it moves to a session of that process.
+    // Renewing moves the lock to a session of the second process.
     let held = Held::new(&mine, &again);
     assert!(is_held(&second, &held).await);
     assert_ne!(session_of(&agent, "a"), session_of(&agent, "kept"));
     assert_eq!(second.release(&held).await.unwrap(), Released::Released);
-    // Presented anew where it was handed to, it locks by no session of the maker's.
+    // A new grant in the second process does not use the first one's session either.
     let mine = claim("b", TTL);
     let _ = granted(&first, &mine).await;
     let again = granted(&second, &mine).await;

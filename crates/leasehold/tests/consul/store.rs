@@ -1,4 +1,4 @@
-//! The Consul store against real agents: what it sends, what it leaves, what it refuses.
+//! The `Store` methods against real Consul agents: requests sent, state left behind, and rejected input.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test may panic")]
 
 use std::pin::Pin;
@@ -22,7 +22,7 @@ use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::proxy::{Command, Fault, Injected, Proxy};
 
 const TTL: Duration = Duration::from_secs(30);
-/// For what needs no more than a moment, on a machine that is busy.
+/// The timeout for quick operations, generous enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(20);
 const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 
@@ -34,7 +34,7 @@ async fn connect(url: &str) -> leasehold::Result<Arc<ConsulStore>> {
     ConsulStore::connect(ConsulConfig::from_url(url)?, tokio::runtime::Handle::current()).await
 }
 
-/// A store without lock-delay whose requests go through a link.
+/// A store without lock-delay that connects through a proxy.
 async fn linked(agent: &ConsulAgent) -> (Proxy, Arc<ConsulStore>) {
     let link = Proxy::start_http(agent.port());
     let store = connect(&format!("consul://127.0.0.1:{}/app?lock_delay=0s", link.port())).await.unwrap();
@@ -73,7 +73,7 @@ async fn queued(store: &ConsulStore, claim: &Claim) -> Ticket {
     }
 }
 
-/// Waits as a waiter does until the claim has the lock.
+/// Waits and retries until the claim is granted.
 async fn awaited(store: &ConsulStore, claim: &Claim) -> Grant {
     let latest = clock::now().plus(PATIENCE);
     loop {
@@ -83,7 +83,7 @@ async fn awaited(store: &ConsulStore, claim: &Claim) -> Grant {
                 let woken = clock::timeout_at(latest, store.wait_for_grant(&ticket)).await;
                 assert!(matches!(woken, Some(Woken::Look)), "{woken:?}");
             }
-            Acquired::Busy(holder) => panic!("it was to wait: {holder}"),
+            Acquired::Busy(holder) => panic!("expected to be queued: {holder}"),
         }
     }
 }
@@ -108,20 +108,19 @@ fn waits(command: &Command) -> bool {
     command.contains("index=")
 }
 
-/// The key of a lock, as the agent tells it; empty if there is none.
+/// The JSON of a lock's key, or an empty string if the key does not exist.
 fn key(agent: &ConsulAgent, name: &str) -> String {
     agent.call("GET", &format!("/v1/kv/app/{name}/.lock"), "").body
 }
 
-/// Whether a wait that was begun goes on.
 fn is_waiting<F: Future + Unpin>(wait: &mut F) -> bool {
     Pin::new(wait).poll(&mut Context::from_waker(Waker::noop())).is_pending()
 }
 
-/// Drops `work` as soon as its request is held.
+/// Drops `work` as soon as the proxy has intercepted its request.
 async fn begin_and_drop(work: impl Future, held: &Injected) {
     tokio::select! {
-        _ = work => panic!("the request is held"),
+        _ = work => panic!("finished although the proxy holds its request"),
         () = until("the request", || held.happened()) => {}
     }
 }
@@ -135,12 +134,12 @@ async fn until(what: &str, mut done: impl FnMut() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_and_its_unlock_on_a_warm_session_are_one_request_each() {
+async fn lock_and_unlock_reuse_one_session_and_one_connection() {
     let agent = ConsulAgent::start();
     let (link, store) = linked(&agent).await;
     let first = hold(&store, &claim("a")).await;
     assert_eq!(store.release(&first).await.unwrap(), Released::Released);
-    assert_eq!(link.commands().len(), 3, "the first lock makes a session: {:?}", link.commands());
+    assert_eq!(link.commands().len(), 3, "the first lock creates a session: {:?}", link.commands());
     link.forget();
     let mut last = first.token;
     for name in ["a", "b", "a"] {
@@ -151,12 +150,12 @@ async fn a_lock_and_its_unlock_on_a_warm_session_are_one_request_each() {
     }
     let sent = link.commands();
     assert_eq!((sent.len(), link.count(locks), link.count(releases)), (6, 3, 3), "{sent:?}");
-    assert_eq!(agent.sessions(), 1, "one session did for all");
-    assert_eq!(link.accepted(), 1, "and one connection");
+    assert_eq!(agent.sessions(), 1, "the session is reused");
+    assert_eq!(link.accepted(), 1, "the connection is reused");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_is_the_key_of_consul_lock_and_leaves_nothing() {
+async fn lock_uses_the_consul_lock_key_and_deletes_it_on_release() {
     let (agent, store) = fresh().await;
     let held = hold(&store, &claim("a/b")).await;
     let entry = key(&agent, "a/b");
@@ -168,7 +167,7 @@ async fn a_lock_is_the_key_of_consul_lock_and_leaves_nothing() {
     let token = held.token.unwrap();
     assert!(entry.replace(' ', "").contains(&format!("\"ModifyIndex\":{token}")), "{token}: {entry}");
     assert!(agent.session_of("app/a/b/.lock").is_some());
-    // A check that fails would end the session while its lock is still trusted.
+    // A failing health check would invalidate the session while the holder still trusts its lease.
     let session = agent.ask("GET", "/v1/session/list", "");
     assert!(session.contains("leasehold") && !session.contains("serfHealth"), "{session}");
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
@@ -176,7 +175,7 @@ async fn a_lock_is_the_key_of_consul_lock_and_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_left_unlocked_by_consul_lock_is_taken_as_it_stands() {
+async fn consul_lock_key_is_free_without_a_session_and_busy_with_one() {
     let (agent, store) = fresh().await;
     agent.ask("PUT", &format!("/v1/kv/app/a/.lock?flags={LOCK_FLAGS}"), "left");
     let before = view(&store, &Name::new("a").unwrap()).await;
@@ -192,7 +191,7 @@ async fn a_lock_left_unlocked_by_consul_lock_is_taken_as_it_stands() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_of_another_kind_is_an_error_that_names_it_and_stays_as_it_is() {
+async fn key_with_foreign_flags_is_rejected_and_left_unchanged() {
     let (agent, store) = fresh().await;
     for (name, flags, kind) in
         [("a", 0xe0f6_9a2b_aa41_4de0_u64, "semaphore"), ("b", 7, "0x7"), ("c", 0, "0x0")]
@@ -207,22 +206,22 @@ async fn a_key_of_another_kind_is_an_error_that_names_it_and_stays_as_it_is() {
         }
         assert_eq!(key(&agent, name), before);
     }
-    assert_eq!(store.remembered().0, 0, "nothing is kept of claims that were refused");
+    assert_eq!(store.remembered().0, 0, "rejected claims leave no state");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_longer_lease_moves_to_another_session_and_keeps_its_token() {
+async fn longer_lease_moves_to_another_session_and_keeps_its_token() {
     let (agent, store) = fresh().await;
     let held = hold(&store, &claim("a")).await;
     let before = agent.session_of("app/a/.lock").unwrap();
     let mut longer = held.clone();
     longer.extend = Some(TTL * 4);
-    let Renewal::Renewed(left) = renewed(&store, &longer).await else { panic!("it is held") };
+    let Renewal::Renewed(left) = renewed(&store, &longer).await else { panic!("the lock should be held") };
     assert!(left > TTL * 3 && left <= TTL * 4, "{left:?}");
     assert_ne!(agent.session_of("app/a/.lock").unwrap(), before);
     let seen = view(&store, &held.name).await;
     assert_eq!((seen.holder.unwrap().token, seen.last_token), (held.token, held.token));
-    // Another store, as another process, finds the same.
+    // A second store stands in for another process.
     let other = connect(&format!("{}/app?lock_delay=0s", agent.url())).await.unwrap();
     assert_eq!(busy(&other, &claim("a")).await.token, held.token);
     assert!(matches!(renewed(&other, &held).await, Renewal::Renewed(_)));
@@ -232,7 +231,7 @@ async fn a_longer_lease_moves_to_another_session_and_keeps_its_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_acquire_whose_reply_was_cut_off_is_the_same_grant_when_presented_again() {
+async fn acquire_retried_after_a_lost_reply_returns_the_same_grant() {
     let agent = ConsulAgent::start();
     let (link, store) = linked(&agent).await;
     let mine = claim("a");
@@ -243,35 +242,35 @@ async fn an_acquire_whose_reply_was_cut_off_is_the_same_grant_when_presented_aga
     link.forget();
     let grant = granted(&store, &mine).await;
     let asked = link.count(|command| command.contains("\"get\""));
-    assert_eq!((link.count(locks), asked), (1, 1), "the request is refused, for the lock is not as it asks");
+    assert_eq!((link.count(locks), asked), (1, 1), "expected one failed lock request and one read");
     assert_eq!(key(&agent, "a"), before, "a second lock request would have changed the token");
     assert!(before.replace(' ', "").contains(&format!("\"ModifyIndex\":{}", grant.token)));
     let mut suspect = Held::new(&mine, &grant);
     suspect.suspect = true;
     assert_eq!(store.release(&suspect).await.unwrap(), Released::Released);
-    assert_eq!((agent.sessions(), store.remembered()), (0, (0, 0, 0)), "a suspect claim's session is ended");
+    assert_eq!((agent.sessions(), store.remembered()), (0, (0, 0, 0)), "a suspect session is destroyed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_request_that_comes_after_its_claim_was_released_creates_nothing() {
+async fn acquire_arriving_after_its_release_creates_nothing() {
     let agent = ConsulAgent::start();
     let (link, store) = linked(&agent).await;
     let mine = claim("a");
     let late = link.inject(Fault::HoldRequest, locks);
     begin_and_drop(store.acquire(&mine), &late).await;
     assert_eq!(store.release(&Held::unanswered(&mine)).await.unwrap(), Released::NotHeld);
-    assert_eq!(agent.sessions(), 0, "its session is ended, so that nothing of it can lock");
+    assert_eq!(agent.sessions(), 0, "the session must be destroyed to block late requests");
     late.release();
     late.wait();
     until("the late request", || link.count(locks) == 1).await;
     let next = hold(&store, &claim("a")).await;
     assert_eq!(store.release(&next).await.unwrap(), Released::Released);
     assert_eq!(key(&agent, "a"), "");
-    assert!(store.acquire(&mine).await.is_err(), "it is withdrawn for good");
+    assert!(store.acquire(&mine).await.is_err(), "a withdrawn claim must stay withdrawn");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_release_whose_reply_was_cut_off_is_answered_again_and_its_session_serves_nobody_else() {
+async fn session_is_not_reused_after_a_lost_release_reply() {
     let agent = ConsulAgent::start();
     let (link, store) = linked(&agent).await;
     let held = hold(&store, &claim("a")).await;
@@ -284,16 +283,16 @@ async fn a_release_whose_reply_was_cut_off_is_answered_again_and_its_session_ser
     assert_ne!(
         agent.session_of("app/a/.lock").unwrap(),
         session,
-        "a late release would have freed the next one's"
+        "a late release could free the next holder"
     );
     assert!(matches!(renewed(&store, &next).await, Renewal::Renewed(_)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_locks_are_confirmed_by_sixteen_requests_and_no_session_is_renewed_early() {
+async fn renewing_a_thousand_locks_takes_sixteen_requests() {
     let agent = ConsulAgent::start();
     let (link, store) = linked(&agent).await;
-    // Long enough that a third of it does not pass meanwhile.
+    // A long TTL, so that no session is due for renewal during the test.
     let claims: Vec<_> = (0..1_000)
         .map(|n| {
             Claim::new(Name::new(format!("n{n}")).unwrap(), clock::claim_id(), Duration::from_secs(3600))
@@ -304,7 +303,6 @@ async fn a_thousand_locks_are_confirmed_by_sixteen_requests_and_no_session_is_re
     let answers = store.renew(&held).await;
     assert!(answers.iter().all(|answer| matches!(answer, Ok(Renewal::Renewed(_)))));
     assert_eq!((link.commands().len(), answers.len()), (16, 1_000));
-    // One of them is taken away.
     agent.ask("DELETE", "/v1/kv/app/n7/.lock", "");
     let answers = store.renew(&held).await;
     let lost: Vec<_> = (0..1_000).filter(|at| matches!(answers[*at], Ok(Renewal::Lost))).collect();
@@ -312,7 +310,7 @@ async fn a_thousand_locks_are_confirmed_by_sixteen_requests_and_no_session_is_re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_is_renewed_when_a_third_of_its_ttl_has_passed() {
+async fn session_is_renewed_after_a_third_of_its_ttl() {
     let agent = ConsulAgent::builder().session_ttl_min(Duration::from_secs(1)).start();
     let (link, store) = linked(&agent).await;
     let renewals = |link: &Proxy| link.count(|command| command.contains("/session/renew/"));
@@ -321,17 +319,17 @@ async fn a_session_is_renewed_when_a_third_of_its_ttl_has_passed() {
     assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)));
     assert_eq!(renewals(&link), 0);
     clock::sleep(Duration::from_secs(2)).await;
-    let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("it is held") };
+    let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("the lock should be held") };
     assert!(left > Duration::from_secs(4), "{left:?}");
     assert_eq!(renewals(&link), 1);
     let mut confirm = held;
     confirm.extend = None;
     assert!(matches!(renewed(&store, &confirm).await, Renewal::Renewed(_)));
-    assert_eq!(renewals(&link), 1, "to confirm takes no renewal");
+    assert_eq!(renewals(&link), 1, "confirming must not renew the session");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_destroyed_by_hand_and_a_deleted_key_are_losses_at_the_next_renewal() {
+async fn renewal_detects_a_destroyed_session_or_deleted_key() {
     let (agent, store) = fresh().await;
     for (by_session, is_taken) in [(true, false), (true, true), (false, false), (false, true)] {
         let held = hold(&store, &claim("a")).await;
@@ -356,7 +354,7 @@ async fn a_session_destroyed_by_hand_and_a_deleted_key_are_losses_at_the_next_re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn twenty_waiters_of_a_process_share_one_query_and_one_of_them_tries() {
+async fn waiters_in_one_process_share_a_query_and_try_one_at_a_time() {
     let agent = ConsulAgent::start();
     let holder = connect(&format!("{}/app?lock_delay=0s", agent.url())).await.unwrap();
     let held = hold(&holder, &claim("a")).await;
@@ -382,7 +380,7 @@ async fn twenty_waiters_of_a_process_share_one_query_and_one_of_them_tries() {
         })
         .collect();
     until("the query", || link.count(waits) > 0).await;
-    assert_eq!((link.count(waits), link.count(locks)), (1, 0), "twenty wait");
+    assert_eq!((link.count(waits), link.count(locks)), (1, 0), "the waiters share one query");
     assert_eq!(holder.release(&held).await.unwrap(), Released::Released);
     let mut tokens = Vec::new();
     for waiter in waiters {
@@ -392,11 +390,11 @@ async fn twenty_waiters_of_a_process_share_one_query_and_one_of_them_tries() {
     tokens.sort_unstable();
     assert_eq!(in_order, tokens, "within a process, first come, first served");
     assert!(link.count(locks) <= 40, "{} requests for twenty turns", link.count(locks));
-    until("the seats", || store.remembered().1 == 0).await;
+    until("the waiters to be removed", || store.remembered().1 == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiter_that_goes_leaves_the_turn_to_the_next() {
+async fn cancelled_waiter_passes_its_turn_to_the_next() {
     let (_agent, store) = fresh().await;
     let held = hold(&store, &claim("a")).await;
     let (first, second) = (claim("a").with_queue(true), claim("a").with_queue(true));
@@ -404,16 +402,16 @@ async fn a_waiter_that_goes_leaves_the_turn_to_the_next() {
     let (mut waiting, mut next) = (store.wait_for_grant(&tickets[0]), store.wait_for_grant(&tickets[1]));
     assert!(is_waiting(&mut waiting) && is_waiting(&mut next));
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
-    // It is called, and never tries.
+    // The first waiter is woken but never retries.
     let _ = waiting.await;
-    assert!(is_waiting(&mut next), "both were called");
+    assert!(is_waiting(&mut next), "both waiters were woken");
     assert_eq!(store.release(&Held::queued(&first, 0)).await.unwrap(), Released::NotHeld);
     assert!(clock::timeout_at(clock::now().plus(PATIENCE), next).await.is_some());
     assert!(Some(granted(&store, &second).await.token) > held.token);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_that_lock_delay_keeps_shut_is_waited_for_by_a_timer() {
+async fn waiter_sleeps_through_the_lock_delay() {
     let agent = ConsulAgent::start();
     let delay = Duration::from_secs(3);
     let link = Proxy::start_http(agent.port());
@@ -431,14 +429,14 @@ async fn a_lock_that_lock_delay_keeps_shut_is_waited_for_by_a_timer() {
     let holder = busy(&store, &claim("a")).await;
     assert!(holder.foreign.is_some_and(|text| text.contains("lock-delay")));
     let grant = waiting.await.unwrap();
-    assert!(clock::now().since(lost) >= delay, "Consul keeps it shut for as long as that");
+    assert!(clock::now().since(lost) >= delay, "granted during the lock-delay");
     assert!(Some(grant.token) > held.token);
     let tries = link.count(locks);
-    assert!((3..=5).contains(&tries), "{tries} requests, one of them ours");
+    assert!((3..=5).contains(&tries), "{tries} lock requests, including the test's own");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_is_refused_before_anything_is_sent() {
+async fn invalid_claims_are_rejected_without_a_request() {
     let agent = ConsulAgent::start();
     let (link, store) = linked(&agent).await;
     for ttl in [Duration::from_secs(9), Duration::from_secs(24 * 3600 + 1)] {
@@ -458,7 +456,7 @@ async fn what_cannot_be_is_refused_before_anything_is_sent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_quorum_and_a_ring_that_changes_refuse_it() {
+async fn quorum_and_resizing_ring_reject_consul_nodes() {
     let (_agent, store) = fresh().await;
     let consul: Arc<dyn Store> = store;
     let memory = || Arc::new(MemoryStore::new()) as Arc<dyn Store>;
@@ -470,7 +468,6 @@ async fn a_quorum_and_a_ring_that_changes_refuse_it() {
     let refused = QuorumStore::connect(nodes, tokio::runtime::Handle::current()).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Unsupported, "{refused}");
     let changing = RingStore::new(vec![Node::new(consul.clone()), Node::new(memory()).adding()]);
-    // A memory store has no identity of its own in a ring.
     let refused = changing.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Unsupported, "{refused}");
     let ring = RingStore::new(vec![Node::new(consul), Node::new(memory())]).unwrap();
@@ -478,7 +475,7 @@ async fn a_quorum_and_a_ring_that_changes_refuse_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_right_is_named_and_the_token_never() {
+async fn error_and_doctor_name_the_missing_permission_but_not_the_token() {
     let agent = ConsulAgent::builder().acl().start();
     let write = "key_prefix \"app/\" { policy = \"write\" }";
     let read = "key_prefix \"app/\" { policy = \"read\" }";
@@ -521,7 +518,7 @@ fn everything() -> Query {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listing_shows_each_lock_once_page_by_page_and_no_stranger() {
+async fn paged_listing_shows_each_lock_once_and_skips_foreign_keys() {
     let (agent, store) = fresh().await;
     let names: [&[u8]; 7] = [b"a", b"a/", b"a/b", b"a//b", b"b\xff", b"b%", b"c d"];
     for name in names {
@@ -571,7 +568,7 @@ async fn tls_takes_the_authority_and_a_wrong_scheme_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_that_is_not_there_is_unavailable_and_one_that_hangs_is_given_up() {
+async fn unreachable_agent_is_unavailable() {
     let agent = ConsulAgent::start();
     let (link, store) = linked(&agent).await;
     let held = hold(&store, &claim("a")).await;
@@ -590,7 +587,7 @@ async fn an_agent_that_is_not_there_is_unavailable_and_one_that_hangs_is_given_u
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn several_processes_in_contention_overlap_nowhere_and_all_get_their_turns() {
+async fn contending_clients_never_overlap_and_all_finish() {
     let agent = ConsulAgent::start();
     let url = format!("{}/app?lock_delay=0s", agent.url());
     let (inside, last) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU64::new(0)));
@@ -600,7 +597,7 @@ async fn several_processes_in_contention_overlap_nowhere_and_all_get_their_turns
             let locks = leasehold::connect(&url).await.unwrap();
             for _ in 0..20 {
                 let guard = locks.mutex("a").lock().await.unwrap();
-                assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two are inside");
+                assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two holders at once");
                 let token = guard.fencing_token().get();
                 assert!(last.swap(token, Ordering::SeqCst) < token, "tokens grow");
                 inside.fetch_sub(1, Ordering::SeqCst);
@@ -615,7 +612,7 @@ async fn several_processes_in_contention_overlap_nowhere_and_all_get_their_turns
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_guard_holds_and_tells_its_loss_and_try_lock_leaves_nothing() {
+async fn guard_is_renewed_until_its_session_is_destroyed() {
     let agent = ConsulAgent::builder().session_ttl_min(Duration::from_secs(1)).start();
     let url = format!("{}/app?lock_delay=0s", agent.url());
     let (locks, others) = (leasehold::connect(&url).await.unwrap(), leasehold::connect(&url).await.unwrap());
@@ -625,8 +622,8 @@ async fn a_guard_holds_and_tells_its_loss_and_try_lock_leaves_nothing() {
     for _ in 0..20 {
         assert!(others.mutex("a").ttl(ttl).try_lock().await.unwrap().is_none());
     }
-    assert_eq!(agent.sessions(), before + 1, "all of them tried with one session");
-    // Renewed for longer than Consul keeps a session that is not: twice its TTL.
+    assert_eq!(agent.sessions(), before + 1, "all attempts share one session");
+    // Consul keeps an unrenewed session for up to twice its TTL, so wait longer than that.
     clock::sleep(ttl * 2 + Duration::from_secs(2)).await;
     assert_eq!(guard.status(), Status::Held);
     agent.destroy_session(&agent.session_of("app/a/.lock").unwrap());
@@ -636,7 +633,7 @@ async fn a_guard_holds_and_tells_its_loss_and_try_lock_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_that_is_free_whenever_it_is_asked_who_has_it_is_busy_and_no_error() {
+async fn acquire_that_keeps_losing_the_race_returns_busy() {
     let agent = ConsulAgent::start();
     let direct = connect(&format!("{}/app?lock_delay=0s", agent.url())).await.unwrap();
     let link = Proxy::start_http(agent.port());
@@ -648,7 +645,7 @@ async fn a_lock_that_is_free_whenever_it_is_asked_who_has_it_is_busy_and_no_erro
     let long = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(600));
     let contender = tokio::spawn(async move { store.acquire(&long).await });
     loop {
-        until("the question", || asking.happened()).await;
+        until("the read request", || asking.happened()).await;
         assert_eq!(direct.release(&held).await.unwrap(), Released::Released);
         let trying = link.inject(Fault::HoldRequest, locks);
         asking.release();
@@ -665,23 +662,23 @@ async fn a_lock_that_is_free_whenever_it_is_asked_who_has_it_is_busy_and_no_erro
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_release_that_was_dropped_and_comes_late_frees_no_lock_of_another() {
+async fn late_release_does_not_free_the_next_holder() {
     let agent = ConsulAgent::start();
     let (link, store) = linked(&agent).await;
     let held = hold(&store, &claim("a")).await;
     let late = link.inject(Fault::HoldRequest, releases);
     begin_and_drop(store.release(&held), &late).await;
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
-    // By the same session: it is the write that is compared.
+    // The session is reused, so only the modify index distinguishes the two holders.
     let next = hold(&store, &claim("a")).await;
     assert_eq!(agent.sessions(), 1);
     late.release();
-    assert!(matches!(renewed(&store, &next).await, Renewal::Renewed(_)), "the late release has freed it");
+    assert!(matches!(renewed(&store, &next).await, Renewal::Renewed(_)), "freed by the late release");
     assert_eq!(store.release(&next).await.unwrap(), Released::Released);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_of_another_process_serves_no_other_lock_whoever_gives_it_back() {
+async fn session_used_by_two_processes_is_not_reused() {
     let (agent, first) = fresh().await;
     let second = connect(&format!("{}/app?lock_delay=0s", agent.url())).await.unwrap();
     for (giver, other) in [(&second, &first), (&first, &second)] {

@@ -1,5 +1,5 @@
-//! The store over etcd, verb by verb: leases that are shared and left, claims that another process goes on with, and what it
-//! is not good for.
+//! The `Store` methods against real etcd servers: shared leases, claims taken over by another process,
+//! listings and diagnostics.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
 
 const TTL: Duration = Duration::from_secs(30);
-/// A busy machine may take so long.
+/// A margin for busy machines.
 const GRACE: Duration = Duration::from_secs(10);
 
 async fn over(server: &EtcdServer) -> Arc<EtcdStore> {
@@ -44,7 +44,7 @@ async fn renewed(store: &EtcdStore, held: &Held) -> Renewal {
     store.renew(std::slice::from_ref(held)).await.remove(0).unwrap()
 }
 
-/// The lease that the one key of a name rests on, by the server's own tool.
+/// The lease of a lock's only key, according to `etcdctl`.
 fn lease_of(server: &EtcdServer, name: &str) -> u64 {
     let told = server.etcdctl(&["get", "--prefix", &format!("{name}/"), "--write-out=json"]);
     let lease = told.split("\"lease\":").nth(1).unwrap_or_else(|| panic!("no key: {told}"));
@@ -52,7 +52,7 @@ fn lease_of(server: &EtcdServer, name: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_that_are_renewed_share_a_lease_and_two_claims_of_a_name_never_do() {
+async fn renewed_claims_share_a_lease_unless_they_have_the_same_name() {
     let server = EtcdServer::start();
     let store = over(&server).await;
     let mut held = Vec::new();
@@ -63,10 +63,10 @@ async fn locks_that_are_renewed_share_a_lease_and_two_claims_of_a_name_never_do(
     }
     assert!(held.iter().all(|(_, session)| *session == held[0].1));
     let second = claim("a", TTL).with_renewals(true).with_queue(true);
-    let Ok(Acquired::Queued(ticket)) = store.acquire(&second).await else { panic!("it is held") };
-    assert_ne!(ticket.session, held[0].1, "both would be one key");
+    let Ok(Acquired::Queued(ticket)) = store.acquire(&second).await else { panic!("the lock should be held") };
+    assert_ne!(ticket.session, held[0].1, "the claims would share a key");
     assert_eq!(store.shared_leases(), 2);
-    // A claim that nobody renews is ended by its own lease, and so has one.
+    // An unrenewed claim needs a separate lease so that it can expire.
     let alone = granted(&store, &claim("d", TTL)).await;
     assert!(held.iter().all(|(_, session)| *session != alone.session));
     for (held, _) in &held {
@@ -76,7 +76,7 @@ async fn locks_that_are_renewed_share_a_lease_and_two_claims_of_a_name_never_do(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_claim_that_finds_the_shared_lease_ended_has_all_that_rests_on_it_confirmed_at_once() {
+async fn finding_the_shared_lease_revoked_triggers_revalidation() {
     let server = EtcdServer::start();
     let store = over(&server).await;
     let grant = granted(&store, &claim("a", TTL).with_renewals(true)).await;
@@ -84,27 +84,27 @@ async fn a_claim_that_finds_the_shared_lease_ended_has_all_that_rests_on_it_conf
     let next = granted(&store, &claim("b", TTL).with_renewals(true)).await;
     assert_ne!(next.session, grant.session);
     let told = clock::timeout_at(clock::now().plus(GRACE), store.revalidation_needed()).await;
-    assert!(told.is_some(), "whoever holds a hears of it at its next renewal only");
+    assert!(told.is_some(), "no revalidation was requested");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_claim_whose_renewals_stop_ends_though_its_lease_is_kept_alive_for_others() {
+async fn unrenewed_claim_expires_while_its_lease_stays_alive() {
     let server = EtcdServer::start();
     let store = over(&server).await;
-    // A renewal has a third of it for its answer.
+    // A renewal times out after a third of the TTL.
     let ttl = Duration::from_secs(6);
     let (left, kept) = (claim("left", ttl).with_renewals(true), claim("kept", ttl).with_renewals(true));
     let (left_grant, kept_grant) = (granted(&store, &left).await, granted(&store, &kept).await);
-    assert_eq!(left_grant.session, kept_grant.session, "they share a lease");
+    assert_eq!(left_grant.session, kept_grant.session, "precondition: the lease is shared");
     let held = Held::new(&kept, &kept_grant);
     let latest = clock::now().plus(ttl).plus(store.guarantees().slack).plus(GRACE);
     loop {
-        assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)), "the one that is renewed stays");
+        assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)), "the renewed lock stays held");
         let view = store.inspect(&Query::One(left.name.clone())).await.unwrap().items.remove(0);
         if view.holder.is_none() {
             break;
         }
-        assert!(clock::now() < latest, "nobody renews it, and it is there still: {view:?}");
+        assert!(clock::now() < latest, "the unrenewed lock never expired: {view:?}");
         clock::sleep(ttl / 10).await;
     }
     assert_eq!(renewed(&store, &Held::new(&left, &left_grant)).await, Renewal::Lost);
@@ -112,23 +112,23 @@ async fn a_claim_whose_renewals_stop_ends_though_its_lease_is_kept_alive_for_oth
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_longer_ttl_moves_the_key_to_another_lease_and_keeps_its_token() {
+async fn longer_ttl_moves_the_key_to_another_lease_and_keeps_its_token() {
     let server = EtcdServer::start();
     let store = over(&server).await;
     let mine = claim("a", TTL).with_renewals(true);
     let grant = granted(&store, &mine).await;
     let mut held = Held::new(&mine, &grant);
     held.extend = Some(TTL * 4);
-    let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("it is held") };
+    let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("the lock should be held") };
     assert!(left > TTL * 3 && left <= TTL * 4, "{left:?}");
     assert_ne!(lease_of(&server, "a"), grant.session);
-    let Ok(Acquired::Busy(holder)) = store.acquire(&claim("a", TTL)).await else { panic!("it is held") };
+    let Ok(Acquired::Busy(holder)) = store.acquire(&claim("a", TTL)).await else { panic!("the lock should be held") };
     assert_eq!(holder.token, Some(grant.token));
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_move_to_another_lease_whose_reply_is_lost_leaves_no_lock_on_a_lease_that_nobody_keeps() {
+async fn lock_stays_renewed_after_a_lease_move_with_a_lost_reply() {
     let server = EtcdServer::start();
     let proxy = GrpcProxy::start(server.port());
     let store = over_url(&format!("etcd://127.0.0.1:{}", proxy.port())).await;
@@ -136,7 +136,7 @@ async fn a_move_to_another_lease_whose_reply_is_lost_leaves_no_lock_on_a_lease_t
     let mine = claim("a", ttl).with_renewals(true);
     let grant = granted(&store, &mine).await;
     let mut held = Held::new(&mine, &grant);
-    // The first transaction looks, the second moves the key.
+    // The first transaction reads the key and the second moves it.
     let seen = AtomicUsize::new(0);
     let lost = proxy.inject(Fault::CutBeforeReply, move |message: &Message| {
         message.method == "Txn" && message.has("a/") && seen.fetch_add(1, Ordering::SeqCst) == 1
@@ -144,13 +144,13 @@ async fn a_move_to_another_lease_whose_reply_is_lost_leaves_no_lock_on_a_lease_t
     held.extend = Some(ttl * 2);
     let answer = store.renew(std::slice::from_ref(&held)).await.remove(0);
     assert!(lost.happened() && answer.is_err(), "{answer:?}");
-    assert_ne!(lease_of(&server, "a"), grant.session, "it was done");
+    assert_ne!(lease_of(&server, "a"), grant.session, "precondition: the key was moved");
     held.extend = Some(ttl);
     let began = clock::now();
     while clock::now().since(began) < ttl * 3 {
         let answer = store.renew(std::slice::from_ref(&held)).await.remove(0);
         let since = clock::now().since(began);
-        assert!(!matches!(answer, Ok(Renewal::Lost)), "lost after {since:?}, though renewed all the time");
+        assert!(!matches!(answer, Ok(Renewal::Lost)), "lost after {since:?} despite renewals");
         clock::sleep(Duration::from_millis(300)).await;
     }
     assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)));
@@ -158,7 +158,7 @@ async fn a_move_to_another_lease_whose_reply_is_lost_leaves_no_lock_on_a_lease_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_that_another_process_puts_on_another_lease_is_kept_alive_there() {
+async fn lock_stays_renewed_after_another_process_moves_its_lease() {
     let server = EtcdServer::start();
     let (first, second) = (over(&server).await, over(&server).await);
     let ttl = Duration::from_secs(4);
@@ -173,20 +173,21 @@ async fn a_lock_that_another_process_puts_on_another_lease_is_kept_alive_there()
     while clock::now().since(began) < ttl * 3 {
         let answer = first.renew(std::slice::from_ref(&held)).await.remove(0);
         let since = clock::now().since(began);
-        assert!(!matches!(answer, Ok(Renewal::Lost)), "lost after {since:?}, though renewed all the time");
+        assert!(!matches!(answer, Ok(Renewal::Lost)), "lost after {since:?} despite renewals");
         clock::sleep(Duration::from_millis(300)).await;
     }
     assert_eq!(first.release(&held).await.unwrap(), Released::Released);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_that_locks_of_a_longer_ttl_begin_on_stays_warm_for_the_next() {
+async fn initial_lease_stays_warm_after_its_locks_move_to_a_longer_one() {
     let server = EtcdServer::start();
     let store = over(&server).await;
-    // Kept alive each fifth of it, a lease is good for new claims for a third: between them is more than a second.
+    // A lease is refreshed every fifth of its TTL and accepts new claims for a third of it. This TTL leaves a
+    // margin of over a second.
     let ttl = Duration::from_secs(12);
     let mut held = Vec::new();
-    // One after the other, each later than a lease can be used for that nobody keeps alive.
+    // The claims are far enough apart that an unrefreshed lease could not be reused.
     for name in ["a", "b", "c"] {
         let mine = claim(name, ttl).with_renewals(true);
         let grant = granted(&store, &mine).await;
@@ -197,7 +198,7 @@ async fn a_lease_that_locks_of_a_longer_ttl_begin_on_stays_warm_for_the_next() {
         held.push((longer, grant.session));
         clock::sleep(ttl / 2).await;
     }
-    assert!(held.iter().all(|(_, session)| *session == held[0].1), "a lease for each: {held:?}");
+    assert!(held.iter().all(|(_, session)| *session == held[0].1), "the lease was not reused: {held:?}");
     assert_eq!(store.shared_leases(), 2);
     for (held, _) in &held {
         assert!(matches!(renewed(&store, held).await, Renewal::Renewed(_)));
@@ -205,10 +206,10 @@ async fn a_lease_that_locks_of_a_longer_ttl_begin_on_stays_warm_for_the_next() {
     }
 }
 
-/// Keeps all leases of a server alive behind the stores' backs, as a new leader does.
+/// Refreshes all leases without the stores' knowledge, as a new leader does.
 fn keep_all(server: &EtcdServer) {
     for lease in server.etcdctl(&["lease", "list"]).lines().skip(1) {
-        // One that ends meanwhile is none of ours.
+        // A lease that has just expired does not matter here.
         if let Err(why) = server.try_etcdctl(&["lease", "keep-alive", "--once", lease]) {
             assert!(why.contains("lease not found"), "{why}");
         }
@@ -216,13 +217,13 @@ fn keep_all(server: &EtcdServer) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_presentation_that_arrives_after_its_lease_was_left_makes_no_second_key() {
+async fn late_claim_on_an_abandoned_lease_creates_no_second_key() {
     let server = EtcdServer::start();
     let proxy = GrpcProxy::start(server.port());
     let store = over_url(&format!("etcd://127.0.0.1:{}", proxy.port())).await;
     let ttl = Duration::from_secs(6);
     for name in ["while it is held", "after its release"] {
-        // Whoever queues makes a key behind others, too.
+        // A queueing claim creates its key even if the lock is held.
         let mine = claim(name, ttl).with_queue(true);
         let late = proxy.inject(Fault::HoldRequest, move |message: &Message| {
             message.method == "Txn" && message.has(format!("{name}/"))
@@ -230,7 +231,7 @@ async fn a_presentation_that_arrives_after_its_lease_was_left_makes_no_second_ke
         let began = clock::now();
         let answer = store.acquire(&mine).await;
         assert_eq!(answer.unwrap_err().kind(), ErrorKind::Unknown);
-        // By the store's count its lease is over then, and by the server's it is not.
+        // Wait until the store considers the lease expired while the server does not.
         while clock::now().since(began) < ttl + Duration::from_secs(2) {
             keep_all(&server);
             clock::sleep(Duration::from_millis(200)).await;
@@ -252,35 +253,35 @@ async fn a_presentation_that_arrives_after_its_lease_was_left_makes_no_second_ke
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shorter_renewal_shortens_nothing_on_a_shared_lease_either() {
+async fn shorter_renewal_does_not_shorten_a_shared_lease() {
     let server = EtcdServer::start();
     let store = over(&server).await;
     let mine = claim("a", TTL).with_renewals(true);
     let mut held = Held::new(&mine, &granted(&store, &mine).await);
     held.extend = Some(TTL / 3);
-    let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("it is held") };
+    let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("the lock should be held") };
     assert!(left > TTL / 2 && left <= TTL, "renewing shortened the lease to {left:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_releases_for_another_process_ends_no_lease_of_it() {
+async fn release_by_another_process_does_not_revoke_the_shared_lease() {
     let server = EtcdServer::start();
     let (first, second) = (over(&server).await, over(&server).await);
     let (one, two) = (claim("one", TTL).with_renewals(true), claim("two", TTL).with_renewals(true));
     let (grant, other) = (granted(&first, &one).await, granted(&first, &two).await);
-    assert_eq!(grant.session, other.session, "they share a lease");
+    assert_eq!(grant.session, other.session, "precondition: the lease is shared");
     assert_eq!(second.release(&Held::new(&one, &grant)).await.unwrap(), Released::Released);
     let third = claim("three", TTL);
     let held = Held::new(&third, &granted(&second, &third).await);
     assert_eq!(second.release(&held).await.unwrap(), Released::Released);
-    // Leases end in the background: when that of the third has, that of the other two would have, too.
+    // Leases are revoked in the background. Once the third claim's is gone, the shared one would be too.
     let ended = format!("{:x}", held.session);
-    eventually("a lease ends", || !server.etcdctl(&["lease", "list"]).contains(&ended));
+    eventually("the lease is revoked", || !server.etcdctl(&["lease", "list"]).contains(&ended));
     assert!(matches!(renewed(&first, &Held::new(&two, &other)).await, Renewal::Renewed(_)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_that_is_left_to_its_end_is_kept_alive_by_no_neighbour() {
+async fn detached_lock_leaves_the_shared_lease() {
     let server = EtcdServer::start();
     let store = over(&server).await;
     let (left, kept) = (claim("left", TTL).with_renewals(true), claim("kept", TTL).with_renewals(true));
@@ -289,11 +290,11 @@ async fn a_lock_that_is_left_to_its_end_is_kept_alive_by_no_neighbour() {
     held.binding = Binding::Expiry;
     assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)));
     assert_eq!(lease_of(&server, "kept"), kept.session);
-    assert_ne!(lease_of(&server, "left"), kept.session, "it still rests on the shared lease");
+    assert_ne!(lease_of(&server, "left"), kept.session, "still on the shared lease");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_one_process_holds_another_renews_and_releases_by_its_token() {
+async fn other_process_can_renew_and_release_a_lock() {
     let server = EtcdServer::start();
     let (first, second) = (over(&server).await, over(&server).await);
     let mine = claim("a", TTL);
@@ -308,33 +309,33 @@ async fn what_one_process_holds_another_renews_and_releases_by_its_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_another_process_goes_on_with_is_not_ended_by_who_had_it_first() {
+async fn first_process_does_not_expire_a_lock_that_another_renews() {
     let server = EtcdServer::start();
     let (first, second) = (over(&server).await, over(&server).await);
-    // Each of some two hundred renewals has a third of it for its answer.
+    // Each of about 200 renewals must finish within a third of the TTL.
     let mine = claim("a", Duration::from_secs(10));
     let held = Held::new(&mine, &granted(&first, &mine).await);
-    // For so long and no longer the first remembers what it does not renew.
+    // Keep renewing until the first store has forgotten the claim.
     let began = clock::now();
     while first.remembered() > 0 {
-        assert!(matches!(renewed(&second, &held).await, Renewal::Renewed(_)), "ended under its holder");
-        assert!(clock::now().since(began) < Duration::from_secs(90), "remembered for ever");
+        assert!(matches!(renewed(&second, &held).await, Renewal::Renewed(_)), "lost despite renewals");
+        assert!(clock::now().since(began) < Duration::from_secs(90), "the claim is never forgotten");
         clock::sleep(Duration::from_millis(300)).await;
     }
     let forgotten = clock::now();
     while clock::now().since(forgotten) < Duration::from_secs(2) {
-        assert!(matches!(renewed(&second, &held).await, Renewal::Renewed(_)), "ended under its holder");
+        assert!(matches!(renewed(&second, &held).await, Renewal::Renewed(_)), "lost despite renewals");
         clock::sleep(Duration::from_millis(300)).await;
     }
     assert_eq!(second.release(&held).await.unwrap(), Released::Released);
 }
 
-/// How long a lock takes from its release by one to its grant to the other.
+/// Measures the time from the holder's release to the waiter's grant.
 async fn hand_over(holder: &EtcdStore, waiter: &Arc<EtcdStore>, name: &str) -> Duration {
     let mine = claim(name, TTL);
     let held = Held::new(&mine, &granted(holder, &mine).await);
     let next = claim(name, TTL).with_queue(true);
-    let Ok(Acquired::Queued(ticket)) = waiter.acquire(&next).await else { panic!("it is held") };
+    let Ok(Acquired::Queued(ticket)) = waiter.acquire(&next).await else { panic!("the lock should be held") };
     let waiting = tokio::spawn({
         let waiter = waiter.clone();
         async move { (waiter.wait_for_grant(&ticket).await, clock::now()) }
@@ -349,7 +350,7 @@ async fn hand_over(holder: &EtcdStore, waiter: &Arc<EtcdStore>, name: &str) -> D
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_go_on_when_a_token_of_the_login_has_run_out() {
+async fn watches_keep_working_after_the_auth_token_expires() {
     let mut server = EtcdServer::builder().args(["--auth-token-ttl", "1"]).start();
     server.enable_auth("locks/");
     let url = format!("etcd://{APP}:{APP_PASSWORD}@127.0.0.1:{}/locks", server.port());
@@ -358,19 +359,19 @@ async fn watches_go_on_when_a_token_of_the_login_has_run_out() {
     clock::sleep(Duration::from_secs(5)).await;
     let after = [hand_over(&holder, &waiter, "b").await, hand_over(&holder, &waiter, "c").await];
     println!("handed over in {before:?}, and after the idle time in {after:?}");
-    // Without a watch only the slow look would tell, after some seconds.
+    // Without a watch, the fallback poll would take several seconds.
     assert!(after.iter().all(|after| *after < Duration::from_millis(1500)), "{before:?}, {after:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_store_remembers_nothing_of_what_was_locked_and_waited_for() {
+async fn idle_store_keeps_no_state() {
     let server = EtcdServer::start();
     let store = over(&server).await;
     for round in 0..20 {
         let holder = claim("a", TTL).with_renewals(round % 2 == 0);
         let held = Held::new(&holder, &granted(&store, &holder).await);
         let waiter = claim("a", TTL).with_queue(true).with_renewals(round % 3 == 0);
-        let Ok(Acquired::Queued(ticket)) = store.acquire(&waiter).await else { panic!("it is held") };
+        let Ok(Acquired::Queued(ticket)) = store.acquire(&waiter).await else { panic!("the lock should be held") };
         let waited =
             clock::timeout_at(clock::now().plus(Duration::from_millis(20)), store.wait_for_grant(&ticket))
                 .await;
@@ -387,11 +388,11 @@ async fn an_idle_store_remembers_nothing_of_what_was_locked_and_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_page_of_locks_has_its_names_in_order_and_says_where_to_go_on() {
+async fn paged_listing_is_sorted_by_name() {
     let server = EtcdServer::start();
     let config = EtcdConfig::from_url(&format!("{}/app", server.url())).unwrap();
     let store = EtcdStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
-    // By bytes of the keys `a!` is before `a`, for the slash behind the names counts there.
+    // In key order `a!` precedes `a`, because a slash follows each name.
     let names = ["a", "a!", "a/b", "b", "c"];
     for name in names {
         let _ = granted(&store, &claim(name, TTL)).await;
@@ -419,15 +420,15 @@ async fn a_page_of_locks_has_its_names_in_order_and_says_where_to_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_that_is_handed_over_while_it_is_listed_is_shown_with_its_new_holder() {
+async fn listing_during_a_hand_off_shows_the_new_holder() {
     let server = EtcdServer::start();
     let proxy = GrpcProxy::start(server.port());
     let (store, onlooker) =
         (over(&server).await, over_url(&format!("etcd://127.0.0.1:{}", proxy.port())).await);
     let (first, second) = (claim("a", TTL), claim("a", TTL).with_queue(true));
     let held = Held::new(&first, &granted(&store, &first).await);
-    let Ok(Acquired::Queued(_)) = store.acquire(&second).await else { panic!("it is held") };
-    // The keys are read first, and then the values of those that hold.
+    let Ok(Acquired::Queued(_)) = store.acquire(&second).await else { panic!("the lock should be held") };
+    // A listing reads the keys first and the holders' values afterwards.
     let keys = proxy.inject(Fault::HoldReply, |message: &Message| message.method == "Range");
     let query = Query::Prefix { prefix: Vec::new(), after: None, limit: 10 };
     let listing = tokio::spawn(async move { onlooker.inspect(&query).await });
@@ -440,7 +441,7 @@ async fn a_lock_that_is_handed_over_while_it_is_listed_is_shown_with_its_new_hol
     assert_eq!(view.waiters, 0);
 }
 
-/// What the doctor finds that is not as it should be, but for what is so on this server.
+/// The doctor's warnings and failures, except those of the `ignored` checks.
 async fn complaints(url: &str, but: &[&str]) -> Vec<Finding> {
     let findings = leasehold::diagnose(url).await;
     let checks: Vec<_> = findings.iter().map(|finding| finding.check.as_str()).collect();
@@ -452,7 +453,7 @@ async fn complaints(url: &str, but: &[&str]) -> Vec<Finding> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_doctor_finds_nothing_wrong_with_a_healthy_cluster_and_names_what_is_lacking() {
+async fn doctor_accepts_a_healthy_cluster_and_reports_problems() {
     let cluster = EtcdCluster::start();
     let found = complaints(&cluster.url(), &[]).await;
     assert!(found.is_empty(), "{found:?}");
@@ -478,7 +479,7 @@ async fn the_doctor_finds_nothing_wrong_with_a_healthy_cluster_and_names_what_is
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quorum_refuses_a_store_whose_tokens_are_its_own() {
+async fn quorum_rejects_etcd_nodes() {
     let server = EtcdServer::start();
     let nodes = vec![format!("node={}", server.url()); 3];
     let nodes: Vec<String> =
@@ -491,7 +492,7 @@ async fn a_quorum_refuses_a_store_whose_tokens_are_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_revocation_on_etcd_that_a_full_server_refuses_is_unknown_where_nobody_can_look_whether_it_was_done()
+async fn revocation_on_a_full_server_is_unknown_if_it_cannot_be_verified()
  {
     let server = EtcdServer::builder().args(["--quota-backend-bytes", "2000000"]).start();
     let proxy = GrpcProxy::start(server.port());
@@ -503,13 +504,13 @@ async fn a_revocation_on_etcd_that_a_full_server_refuses_is_unknown_where_nobody
     let write = proxy.inject(Fault::HoldRequest, move |message| message.method == "Txn" && message.has(&id));
     let revoking = tokio::spawn(async move { store.revoke(&held, &by).await });
     write.wait();
-    // Only now: on a server that was full before it is not granted a lease.
+    // Fill the server only now, because a full server grants no lease.
     let filling = "x".repeat(100_000);
     eventually("the server is full", || server.try_etcdctl(&["put", "filling", &filling]).is_err());
     proxy.mute("Range", true);
     proxy.forget();
     write.release();
-    // It was refused, and looks.
+    // After the rejection, the store reads the key to verify the outcome.
     proxy.wait_for(1, |message| message.method == "Range");
     proxy.refuse(true);
     proxy.cut_all();

@@ -1,4 +1,4 @@
-//! What the tests over etcd share: locks by way of links that can be made to fail, and a look behind the store's back.
+//! Shared helpers: connections through fault-injecting proxies, and direct access to the server's keys.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use leasehold::{Guard, Locks};
@@ -9,7 +9,7 @@ use leasehold_chaos::grpc::{GrpcProxy, Message};
 
 use crate::support::bad_days::{connect, lock};
 
-/// One member, a link to it, and locks by way of the link, which has its lease already.
+/// One server and a client that connects through a proxy and already has a lease.
 pub(crate) struct Linked {
     pub(crate) server: EtcdServer,
     pub(crate) proxy: GrpcProxy,
@@ -30,7 +30,7 @@ impl Linked {
     }
 }
 
-/// Three members, a link to each, and locks by way of the links.
+/// Three members and a client that connects to each through a proxy.
 pub(crate) struct Day {
     pub(crate) cluster: EtcdCluster,
     pub(crate) links: Vec<GrpcProxy>,
@@ -47,7 +47,7 @@ impl Day {
         Self { cluster, links, locks, tokens: Tokens::default() }
     }
 
-    /// Locks of somebody who has links of nobody else's.
+    /// Another client, which bypasses the proxies.
     pub(crate) fn others(&self) -> Locks {
         connect(&self.cluster.url())
     }
@@ -58,12 +58,12 @@ pub(crate) fn url_by(links: &[GrpcProxy], parameters: &str) -> String {
     format!("etcd://{}{parameters}", hosts.join(","))
 }
 
-/// Connects, and gets the lease that the locks of the tests will share.
+/// Connects and obtains the lease that the test's locks will share.
 pub(crate) fn warm_up(locks: &Locks) {
     pollster::block_on(lock(&locks.mutex("warm-up")).unlock()).unwrap();
 }
 
-/// The judge of one lock's tokens: whoever gets the lock later has the larger one.
+/// Asserts that the tokens of one lock grow.
 #[derive(Default)]
 pub(crate) struct Tokens(Vec<Hold>);
 
@@ -72,20 +72,19 @@ impl Tokens {
     pub(crate) fn note(&mut self, guard: &Guard) {
         let now = boot_nanos();
         self.0.push(Hold { start: now, end: now, token: guard.fencing_token().get() });
-        assert_eq!(first_token_step_back(&mut self.0), None, "a token that does not grow");
+        assert_eq!(first_token_step_back(&mut self.0), None, "the token did not grow");
     }
 }
 
-/// What stands at one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) key: String,
     pub(crate) created: u64,
-    /// In hex, as it stands in keys; `0` without one.
+    /// In hex, as in key names; `0` if the key has no lease.
     pub(crate) lease: String,
 }
 
-/// All keys that begin so, the oldest first, and the revision of the whole store.
+/// The keys with this prefix, oldest first, and the store's revision.
 pub(crate) fn look(server: &EtcdServer, beginning: &str) -> (Vec<Entry>, u64) {
     let text = server.etcdctl(&["get", beginning, "--prefix", "-w", "fields"]);
     let field = |line: &str, name: &str| Some(line.strip_prefix(&format!("\"{name}\" : "))?.to_owned());
@@ -118,22 +117,21 @@ pub(crate) fn becomes_free(server: &EtcdServer, name: &str) {
     eventually("no key of the lock is left", || keys(server, name).is_empty());
 }
 
-/// Whether it is a transaction about that lock.
+/// Matches a transaction on the lock `name`.
 pub(crate) fn txn(name: &'static str) -> impl Fn(&Message) -> bool + Send + Copy + 'static {
     move |message| message.method == "Txn" && message.has(format!("{name}/"))
 }
 
-/// Whether it presents a claim of that lock: it brings the record.
+/// Matches a claim, which carries the holder's record.
 pub(crate) fn acquires(name: &'static str) -> impl Fn(&Message) -> bool + Send + Copy + 'static {
     move |message| txn(name)(message) && message.has("\"host\"")
 }
 
-/// Whether it gives back that lock, which is held: it knows its key by the record, and a renewal looks without.
+/// Matches the release of a held lock. Unlike a renewal, it compares the record.
 pub(crate) fn releases(name: &'static str) -> impl Fn(&Message) -> bool + Send + Copy + 'static {
     acquires(name)
 }
 
-/// Whether it keeps a lease alive.
 pub(crate) fn keeps_alive(message: &Message) -> bool {
     message.method == "LeaseKeepAlive"
 }

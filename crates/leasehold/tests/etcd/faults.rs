@@ -1,5 +1,5 @@
-//! Bad days of etcd, with real servers: three members behind links, whose leader stops, dies or freezes, whom nobody reaches, who lose
-//! events; leases and keys that go by hand. Whatever happens, a later grant has a larger token.
+//! The public API under etcd faults: failed leaders, partitions, lost events, and manually deleted leases and
+//! keys. Tokens must keep growing throughout.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
@@ -18,21 +18,20 @@ use crate::common::{Day, Linked, Tokens, acquires, becomes_free, keeps_alive, ke
 use crate::support::bad_days::other::Other;
 use crate::support::bad_days::{Waiter, abandon, connect, lock, lock_soon, ms};
 
-/// Waits until a renewal that was sent from now on has been confirmed.
+/// Waits until a renewal sent after this call is confirmed.
 #[track_caller]
 fn renewed(guard: &Guard) {
     let before = guard.valid_until().plus(ms(100));
     eventually("renewed", || guard.valid_until() > before && guard.status() == Status::Held);
 }
 
-/// How it was lost, once it is told, in time.
 #[track_caller]
 fn told(guard: &Guard) -> Loss {
-    eventually("told that it is lost", || guard.status() == Status::Lost);
+    eventually("the loss is reported", || guard.status() == Status::Lost);
     block_on(guard.lost())
 }
 
-/// A lock that is held and has a waiter outlasts what happens to the leader, and goes on from one to the other.
+/// Asserts that a holder and a waiter survive `fault` on the leader, and that the hand-off works afterwards.
 fn outlasts(fault: impl FnOnce(&mut EtcdCluster, usize)) {
     let mut day = Day::start();
     let guard = lock(&day.locks.mutex("a").ttl(ms(20_000)));
@@ -42,7 +41,7 @@ fn outlasts(fault: impl FnOnce(&mut EtcdCluster, usize)) {
     fault(&mut day.cluster, old);
     let new = day.cluster.leader_but(old);
     renewed(&guard);
-    assert!(!waiter.has_ended(), "it waits as long as the lock is held");
+    assert!(!waiter.has_ended(), "the waiter must keep waiting");
     let began = clock::now();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     let next = waiter.guard();
@@ -55,22 +54,22 @@ fn outlasts(fault: impl FnOnce(&mut EtcdCluster, usize)) {
 }
 
 #[test]
-fn a_leader_that_is_stopped_while_a_lock_is_held_costs_nothing() {
+fn lock_survives_a_stopped_leader() {
     outlasts(|cluster, leader| cluster.members[leader].stop());
 }
 
 #[test]
-fn a_leader_that_is_killed_while_a_lock_is_held_costs_nothing() {
+fn lock_survives_a_killed_leader() {
     outlasts(|cluster, leader| cluster.members[leader].kill9());
 }
 
 #[test]
-fn a_leader_that_freezes_while_a_lock_is_held_costs_nothing() {
+fn lock_survives_a_paused_leader() {
     outlasts(|cluster, leader| cluster.members[leader].pause());
 }
 
 #[test]
-fn members_that_are_killed_one_after_the_other_cost_nothing() {
+fn lock_survives_killing_each_member_in_turn() {
     let mut day = Day::start();
     let guard = lock(&day.locks.mutex("a").ttl(ms(20_000)));
     day.tokens.note(&guard);
@@ -85,7 +84,7 @@ fn members_that_are_killed_one_after_the_other_cost_nothing() {
 }
 
 #[test]
-fn without_a_majority_the_guard_is_lost_in_time_and_nobody_else_gets_the_lock_before() {
+fn lock_expires_without_a_majority() {
     let mut day = Day::start();
     let guard = lock(&day.locks.mutex("a").ttl(ms(4_000)));
     day.tokens.note(&guard);
@@ -97,7 +96,7 @@ fn without_a_majority_the_guard_is_lost_in_time_and_nobody_else_gets_the_lock_be
     assert!(error.is_transient(), "{error:?}");
     let until = guard.valid_until();
     assert_eq!(told(&guard), Loss::Expired);
-    assert!(clock::now() >= until && guard.valid_until() >= until, "not before its time");
+    assert!(clock::now() >= until && guard.valid_until() >= until, "the lock expired early");
     day.cluster.members[leader].restart();
     day.cluster.members[second].restart();
     day.cluster.wait_until_healthy();
@@ -108,7 +107,7 @@ fn without_a_majority_the_guard_is_lost_in_time_and_nobody_else_gets_the_lock_be
 }
 
 #[test]
-fn a_client_that_reaches_no_member_loses_before_another_gets_the_lock() {
+fn partitioned_holder_loses_the_lock_before_the_next_grant() {
     let mut day = Day::start();
     let guard = lock(&day.locks.mutex("a").ttl(ms(4_000)));
     day.tokens.note(&guard);
@@ -116,10 +115,10 @@ fn a_client_that_reaches_no_member_loses_before_another_gets_the_lock() {
     let waiter = Waiter::start(&others.mutex("a"));
     day.links.iter().for_each(|link| link.black_hole(true));
     let next = waiter.guard();
-    assert_eq!((guard.status(), guard.remaining()), (Status::Lost, ms(0)), "lost before that moment");
+    assert_eq!((guard.status(), guard.remaining()), (Status::Lost, ms(0)), "lost before the next grant");
     day.tokens.note(&next);
     day.links.iter().for_each(|link| link.black_hole(false));
-    // What was sent meanwhile goes through now: it changes nothing.
+    // The delayed requests arrive now and must have no effect.
     assert_eq!(told(&guard), Loss::Expired);
     renewed(&next);
     assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
@@ -127,7 +126,7 @@ fn a_client_that_reaches_no_member_loses_before_another_gets_the_lock() {
 }
 
 #[test]
-fn a_member_that_cannot_be_reached_is_left_for_another_in_time() {
+fn client_fails_over_from_an_unreachable_member() {
     let mut day = Day::start();
     let guard = lock(&day.locks.mutex("a").ttl(ms(10_000)));
     day.tokens.note(&guard);
@@ -144,7 +143,7 @@ fn a_member_that_cannot_be_reached_is_left_for_another_in_time() {
 }
 
 #[test]
-fn a_dead_member_first_in_the_list_costs_little() {
+fn dead_first_endpoint_barely_delays_connecting() {
     let mut cluster = EtcdCluster::start();
     cluster.members[0].kill9();
     cluster.leader();
@@ -155,7 +154,7 @@ fn a_dead_member_first_in_the_list_costs_little() {
     println!("connected and locked within {waited:?}");
     assert!(waited < ms(3_000), "{waited:?}");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    // One that takes connections and never answers is worse than a dead one.
+    // The harder case: an endpoint that accepts connections but never replies.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let others: Vec<_> =
         cluster.members[1..].iter().map(|member| format!("127.0.0.1:{}", member.port())).collect();
@@ -163,16 +162,16 @@ fn a_dead_member_first_in_the_list_costs_little() {
     let locks = connect(&format!("etcd://{},{}", silent.local_addr().unwrap(), others.join(",")));
     let guard = lock(&locks.mutex("a"));
     let waited = clock::now().since(began);
-    println!("with a silent one within {waited:?}");
+    println!("with a silent endpoint: {waited:?}");
     assert!(waited < ms(8_000), "{waited:?}");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_lease_that_is_revoked_by_hand_is_told_to_every_guard_on_it() {
+fn revoked_lease_is_reported_to_all_its_guards() {
     let Linked { server, proxy: _proxy, locks } = Linked::start();
     let mut tokens = Tokens::default();
-    // Renewed every two seconds: told well before half of the lease is over.
+    // Renewals are two seconds apart, so the loss is reported well within half of the TTL.
     let mutex = |name: &str| locks.mutex(name).ttl(ms(20_000));
     let guards: Vec<_> = ["a", "b", "c"].iter().map(|name| lock(&mutex(name))).collect();
     tokens.note(&guards[0]);
@@ -185,11 +184,11 @@ fn a_lease_that_is_revoked_by_hand_is_told_to_every_guard_on_it() {
         assert_eq!(told(guard), Loss::Removed);
     }
     let waited = clock::now().since(began);
-    println!("told within {waited:?}");
+    println!("loss reported after {waited:?}");
     assert!(waited < ms(8_000), "{waited:?}");
     let next = waiter.guard();
     tokens.note(&next);
-    // The pool makes a new lease.
+    // The pool creates a new lease.
     for name in ["b", "c"] {
         assert_eq!(block_on(lock_soon(&mutex(name)).unlock()).unwrap(), Released::Released);
     }
@@ -202,7 +201,7 @@ fn a_lease_that_is_revoked_by_hand_is_told_to_every_guard_on_it() {
 }
 
 #[test]
-fn a_waiter_whose_lease_is_revoked_by_hand_joins_the_line_again() {
+fn waiter_rejoins_the_queue_after_its_lease_is_revoked() {
     let Linked { server, proxy: _proxy, locks } = Linked::start();
     let mut tokens = Tokens::default();
     let others = connect(&server.url());
@@ -211,17 +210,17 @@ fn a_waiter_whose_lease_is_revoked_by_hand_joins_the_line_again() {
     let waiter = Waiter::start(&locks.mutex("a"));
     let waiting = keys(&server, "a").remove(1);
     server.etcdctl(&["lease", "revoke", &waiting.lease]);
-    eventually("it is in line again", || keys(&server, "a").len() == 2);
+    eventually("the waiter rejoins the queue", || keys(&server, "a").len() == 2);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     let next = waiter.guard();
     tokens.note(&next);
-    assert!(next.fencing_token().get() > waiting.created, "with a key of its own and a later token");
+    assert!(next.fencing_token().get() > waiting.created, "expected a new key with a later token");
     renewed(&next);
     assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_key_that_is_deleted_by_hand_is_told_and_its_neighbours_keep_theirs() {
+fn deleted_key_loses_only_that_lock() {
     let Linked { server, proxy: _proxy, locks } = Linked::start();
     let mut tokens = Tokens::default();
     let mutex = |name: &str| locks.mutex(name).ttl(ms(20_000));
@@ -239,7 +238,7 @@ fn a_key_that_is_deleted_by_hand_is_told_and_its_neighbours_keep_theirs() {
 }
 
 #[test]
-fn a_key_that_somebody_wrote_over_is_no_longer_ours() {
+fn lock_is_lost_when_its_key_is_replaced() {
     let Linked { server, proxy: _proxy, locks } = Linked::start();
     let guard = lock(&locks.mutex("a").ttl(ms(10_000)));
     let key = keys(&server, "a")[0].key.clone();
@@ -247,12 +246,12 @@ fn a_key_that_somebody_wrote_over_is_no_longer_ours() {
     server.etcdctl(&["put", &key, "thief"]);
     assert_eq!(told(&guard), Loss::Removed);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
-    assert_eq!(keys(&server, "a").len(), 1, "what is there now is not ours to delete");
+    assert_eq!(keys(&server, "a").len(), 1, "the foreign key must not be deleted");
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
 }
 
 #[test]
-fn the_release_of_an_expired_lock_deletes_nothing_newer() {
+fn late_release_of_an_expired_lock_leaves_the_next_holder_alone() {
     let Linked { server, proxy, locks } = Linked::start();
     let mut tokens = Tokens::default();
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
@@ -274,7 +273,7 @@ fn the_release_of_an_expired_lock_deletes_nothing_newer() {
 }
 
 #[test]
-fn a_release_on_its_way_leaves_what_somebody_else_put_at_its_key() {
+fn late_release_leaves_a_replaced_key_alone() {
     let Linked { server, proxy, locks } = Linked::start();
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
     let key = keys(&server, "a")[0].key.clone();
@@ -290,7 +289,7 @@ fn a_release_on_its_way_leaves_what_somebody_else_put_at_its_key() {
 }
 
 #[test]
-fn a_compaction_under_a_watch_loses_no_release() {
+fn waiter_sees_a_release_compacted_while_it_was_disconnected() {
     let Linked { server, proxy, locks } = Linked::start();
     let mut tokens = Tokens::default();
     let others = connect(&server.url());
@@ -298,7 +297,7 @@ fn a_compaction_under_a_watch_loses_no_release() {
     tokens.note(&guard);
     let waiter = Waiter::start(&locks.mutex("a"));
     proxy.wait_for(1, |message| message.method == "Watch");
-    // While its watch is gone the history that it would go on from is thrown away, and the release with it.
+    // While the watch is disconnected, compaction discards the release event.
     proxy.refuse(true);
     proxy.cut_all();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
@@ -315,11 +314,11 @@ fn a_compaction_under_a_watch_loses_no_release() {
 }
 
 #[test]
-fn a_watch_that_begins_after_the_release_loses_nothing() {
+fn waiter_sees_a_release_compacted_before_its_watch_started() {
     let Linked { server, proxy, locks } = Linked::start();
     let others = connect(&server.url());
     let guard = lock(&others.mutex("a"));
-    // The order to watch is on its way for so long that the release is history, and thrown away, when it arrives.
+    // Delay the watch request until the release has been compacted.
     let held = proxy.inject(Fault::HoldRequest, |message| message.method == "Watch");
     let waiter = Waiter::start(&locks.mutex("a"));
     held.wait();
@@ -332,7 +331,7 @@ fn a_watch_that_begins_after_the_release_loses_nothing() {
 }
 
 #[test]
-fn an_event_that_gets_lost_costs_a_few_seconds_and_not_the_lock() {
+fn lost_watch_event_only_delays_the_hand_off() {
     let Linked { server, proxy, locks } = Linked::start();
     let mut tokens = Tokens::default();
     let others = connect(&server.url());
@@ -340,22 +339,22 @@ fn an_event_that_gets_lost_costs_a_few_seconds_and_not_the_lock() {
     tokens.note(&guard);
     let waiter = Waiter::start(&locks.mutex("a"));
     proxy.wait_for(1, |message| message.method == "Watch");
-    eventually("it watches", || server.metric("etcd_debugging_mvcc_watcher_total", &[]) > 0.0);
+    eventually("the watch is registered", || server.metric("etcd_debugging_mvcc_watcher_total", &[]) > 0.0);
     proxy.lose(|message| message.method == "Watch" && message.has("a/"));
     let began = clock::now();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     let next = waiter.guard();
     let waited = clock::now().since(began);
     println!("handed over without its event after {waited:?}, {} lost", proxy.lost());
-    // A look of the waiter may have overtaken it.
-    eventually("its event is lost: else this showed nothing", || proxy.lost() > 0);
+    // The waiter's poll may have overtaken the event.
+    eventually("the proxy drops the event", || proxy.lost() > 0);
     assert!(waited < ms(15_000), "{waited:?}");
     tokens.note(&next);
     assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn watches_that_say_nothing_cost_a_few_seconds_and_not_the_lock() {
+fn silent_watch_only_delays_the_hand_off() {
     let Linked { server, proxy, locks } = Linked::start();
     let others = connect(&server.url());
     proxy.mute("Watch", true);
@@ -367,7 +366,7 @@ fn watches_that_say_nothing_cost_a_few_seconds_and_not_the_lock() {
 }
 
 #[test]
-fn a_keep_alive_stream_that_says_nothing_is_made_anew_or_the_guard_is_lost_in_time() {
+fn silent_keep_alive_stream_loses_the_lock_and_recovers() {
     let Linked { server, proxy, locks } = Linked::start();
     let guard = lock(&locks.mutex("a").ttl(ms(4_000)));
     proxy.wait_for(1, keeps_alive);
@@ -378,13 +377,13 @@ fn a_keep_alive_stream_that_says_nothing_is_made_anew_or_the_guard_is_lost_in_ti
     proxy.mute("LeaseKeepAlive", false);
     let next = lock_soon(&others.mutex("a"));
     assert!(next.fencing_token() > guard.fencing_token());
-    // And locks are kept again.
+    // Renewals work again.
     let kept = lock(&locks.mutex("b").ttl(ms(4_000)));
     renewed(&kept);
 }
 
 #[test]
-fn a_lost_reply_of_an_acquire_is_unknown_and_the_lock_is_freed() {
+fn lost_acquire_reply_leaves_nothing() {
     let Linked { server, proxy, locks } = Linked::start();
     let lost = proxy.inject(Fault::CutBeforeReply, acquires("a"));
     let answer = block_on(locks.mutex("a").lock());
@@ -398,7 +397,7 @@ fn a_lost_reply_of_an_acquire_is_unknown_and_the_lock_is_freed() {
 }
 
 #[test]
-fn a_request_that_never_arrived_leaves_nothing() {
+fn lost_acquire_request_leaves_nothing() {
     let Linked { server, proxy, locks } = Linked::start();
     let cut = proxy.inject(Fault::CutBeforeRequest, acquires("a"));
     if let Err(error) = block_on(locks.mutex("a").lock()) {
@@ -410,28 +409,28 @@ fn a_request_that_never_arrived_leaves_nothing() {
 }
 
 #[test]
-fn an_acquire_that_arrives_after_its_release_creates_nothing() {
+fn acquire_arriving_after_its_release_creates_nothing() {
     for version in [Version::V3_4, Version::V3_5] {
         let Linked { server, proxy, locks } = Linked::to(EtcdServer::builder().version(version).start());
         let held = proxy.inject(Fault::HoldRequest, acquires("a"));
-        // Without an answer the claim is presented once more, and that is answered.
+        // The first request times out and the retry succeeds.
         let guard = lock(&locks.mutex("a"));
         held.wait();
         assert_eq!(keys(&server, "a")[0].created, guard.fencing_token().get());
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
         assert_eq!(keys(&server, "a"), []);
         held.release();
-        assert_eq!(keys(&server, "a"), [], "it came too late");
+        assert_eq!(keys(&server, "a"), [], "the late request created a key");
         assert_eq!(block_on(lock_soon(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
     }
 }
 
 #[test]
-fn a_try_lock_that_arrives_after_it_was_dropped_creates_nothing() {
+fn try_lock_arriving_after_it_was_dropped_creates_nothing() {
     let Linked { server, proxy, locks } = Linked::start();
     let held = proxy.inject(Fault::HoldRequest, acquires("a"));
     abandon(block_on_later(&locks), || held.happened());
-    // Waits for what is sent for it.
+    // Closing waits for the background release.
     block_on(locks.close());
     held.release();
     becomes_free(&server, "a");
@@ -444,20 +443,20 @@ fn block_on_later(locks: &Locks) -> impl Future<Output = Option<Guard>> {
 }
 
 #[test]
-fn a_waiter_that_is_dropped_leaves_the_line_and_those_behind_it_move_up() {
+fn dropped_waiter_leaves_the_queue() {
     let Linked { server, proxy, locks } = Linked::start();
     let others = connect(&server.url());
     let guard = lock(&others.mutex("a"));
     let mutex = locks.mutex("a");
     abandon(async move { mutex.lock().await }, || proxy.count(|message| message.method == "Watch") > 0);
     let behind = Waiter::start(&others.mutex("a"));
-    eventually("its key is gone", || keys(&server, "a").len() == 2);
+    eventually("the dropped waiter's key is gone", || keys(&server, "a").len() == 2);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     assert_eq!(block_on(behind.guard().unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_waiter_that_is_killed_delays_the_others_by_a_lease_at_most() {
+fn killed_waiters_delay_the_queue_by_at_most_one_lease() {
     let server = EtcdServer::start();
     let locks = connect(&server.url());
     let guard = lock(&locks.mutex("a"));
@@ -474,13 +473,13 @@ fn a_waiter_that_is_killed_delays_the_others_by_a_lease_at_most() {
     assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
 }
 
-/// Takes the lock over and over, and tells when it was inside for certain.
+/// Locks repeatedly, and returns the periods in which the lock was certainly held.
 fn cycle(locks: &Locks, stop: &AtomicBool, by_hand: &AtomicBool) -> Vec<Hold> {
     let mutex = locks.mutex("a").ttl(ms(6_000));
     let mut holds = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let Ok(Some(guard)) = block_on(mutex.lock_for(ms(2_000))) else {
-            // An error may come at once.
+            // Avoid spinning on immediate errors.
             block_on(clock::sleep(ms(20)));
             continue;
         };
@@ -489,8 +488,8 @@ fn cycle(locks: &Locks, stop: &AtomicBool, by_hand: &AtomicBool) -> Vec<Hold> {
         let end = boot_nanos();
         let sure = guard.remaining() > ms(0);
         let released = block_on(guard.unlock());
-        // What somebody takes away by hand is given to the next before its holder can hear of it, so then only those count who
-        // still had it at the end, as the server says. Before, everybody who trusted his lease.
+        // A manually removed lock is granted again before its holder can know. In that phase only holds
+        // confirmed by their release count. Before it, every hold with a valid lease counts.
         if sure && (!by_hand.load(Ordering::Relaxed) || matches!(released, Ok(Released::Released))) {
             holds.push(Hold { start, end, token });
         }
@@ -498,15 +497,15 @@ fn cycle(locks: &Locks, stop: &AtomicBool, by_hand: &AtomicBool) -> Vec<Hold> {
     holds
 }
 
-/// The revision of the store goes on as the lock goes from one to the next.
+/// Waits for several hand-offs, each of which advances the store's revision.
 fn served(day: &Day) {
     let member = day.cluster.leader();
     let (_, before) = common::look(&day.cluster.members[member], "");
-    eventually("it goes on", || common::look(&day.cluster.members[member], "").1 > before + 40);
+    eventually("the contenders make progress", || common::look(&day.cluster.members[member], "").1 > before + 40);
 }
 
 #[test]
-fn through_a_whole_day_of_faults_nobody_is_inside_together_and_no_token_is_smaller_than_an_earlier_one() {
+fn holds_never_overlap_and_tokens_grow_through_a_series_of_faults() {
     let mut day = Day::start();
     let (stop, by_hand) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     let workers: Vec<_> = (0..4)
@@ -527,7 +526,7 @@ fn through_a_whole_day_of_faults_nobody_is_inside_together_and_no_token_is_small
             3 => day.links.iter().for_each(|link| link.black_hole(true)),
             4 => {
                 for lease in day.cluster.etcdctl(&["lease", "list"]).lines().skip(1) {
-                    // Its own process may have ended it since it was listed: gone is gone.
+                    // The client may have revoked the lease since it was listed.
                     let server = &day.cluster.members[leader];
                     if let Err(why) = server.try_etcdctl(&["lease", "revoke", lease.trim()]) {
                         assert!(why.contains("lease not found"), "{why}");

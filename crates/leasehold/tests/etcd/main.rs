@@ -1,4 +1,4 @@
-//! The store over etcd.
+//! Integration tests of the etcd store.
 
 #[path = "../support/mod.rs"]
 mod support;

@@ -1,5 +1,5 @@
-//! The real `etcdctl lock`, the mutex of etcd's own Go client, and Leasehold exclude each other on one name, both ways and under
-//! contention, and stand in one line.
+//! Leasehold, the real `etcdctl lock` and the mutex of etcd's Go client exclude each other and share one
+//! queue.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::fs::{self, OpenOptions};
@@ -18,15 +18,15 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::common::{Tokens, becomes_free, keys};
 use crate::support::bad_days::{Waiter, connect, lock, lock_soon, ms};
 
-/// `etcdctl lock`, in a process of its own: killed when dropped.
+/// An `etcdctl lock` process, killed on drop.
 struct Etcdctl {
     process: Child,
-    /// Open for as long as it runs: it ends without a word when it cannot print.
+    /// Kept open because `etcdctl` exits silently if it cannot print.
     printed: BufReader<ChildStdout>,
 }
 
 impl Etcdctl {
-    /// Starts it; it holds the lock, once it has it, until it is told to end.
+    /// Starts a process that acquires the lock and holds it until interrupted.
     fn lock(server: &EtcdServer, name: &str, ttl: u32) -> Self {
         let mut command = server.etcdctl_command();
         command.args(["lock", name, "--ttl", &ttl.to_string()]).stdout(Stdio::piped());
@@ -35,7 +35,7 @@ impl Etcdctl {
         Self { process, printed }
     }
 
-    /// Waits until it holds the lock; answers the key that it says it has.
+    /// Waits until the process holds the lock, and returns its key.
     #[track_caller]
     fn held(&mut self) -> String {
         let mut line = String::new();
@@ -43,7 +43,7 @@ impl Etcdctl {
         line.trim_end().to_owned()
     }
 
-    /// Tells it to end as from a terminal, on which it gives the lock back.
+    /// Sends SIGINT, which makes the process release the lock and exit.
     fn end(mut self) {
         kill_process(Pid::from_child(&self.process), Signal::INT).unwrap();
         self.process.wait().unwrap();
@@ -62,14 +62,14 @@ impl Drop for Etcdctl {
     }
 }
 
-/// The revision in which a key was made: what is a token with us.
+/// A key's create revision, which Leasehold uses as the token.
 fn created(server: &EtcdServer, name: &str, key: &str) -> u64 {
     keys(server, name).iter().find(|entry| entry.key == key).unwrap().created
 }
 
 #[track_caller]
 fn in_line(server: &EtcdServer, name: &str, count: usize) {
-    eventually("all are in line", || keys(server, name).len() == count);
+    eventually("all claims are queued", || keys(server, name).len() == count);
 }
 
 fn released(guard: Guard) {
@@ -77,7 +77,7 @@ fn released(guard: Guard) {
 }
 
 #[test]
-fn each_finds_the_lock_of_the_other_busy() {
+fn leasehold_and_etcdctl_exclude_each_other() {
     for version in [Version::V3_4, Version::V3_5] {
         let server = EtcdServer::builder().version(version).start();
         let locks = connect(&server.url());
@@ -102,21 +102,21 @@ fn each_finds_the_lock_of_the_other_busy() {
         assert_eq!((view.holder.unwrap().id, view.waiters), (Some(guard.claim_id()), 1));
         assert!(waiting.process.try_wait().unwrap().is_none());
         released(guard);
-        assert!(waiting.held().starts_with("shared/"), "etcdctl has what we gave back");
+        assert!(waiting.held().starts_with("shared/"), "etcdctl gets the released lock");
         assert!(block_on(locks.mutex("shared").try_lock()).unwrap().is_none());
     }
 }
 
 #[test]
-fn a_lock_of_etcdctl_cannot_be_broken_and_it_keeps_its_place_behind_one_of_ours_that_is() {
+fn etcdctl_keeps_its_position_during_a_break_and_cannot_be_broken() {
     let server = EtcdServer::start();
     let (locks, operator) = (connect(&server.url()), connect(&server.url()));
     let guard = lock(&locks.mutex("shared").ttl(ms(10_000)));
     let mut theirs = Etcdctl::lock(&server, "shared", 10);
     in_line(&server, "shared", 2);
-    // It passes on by itself two seconds after that: all that comes before must be over by then.
+    // The lock passes on automatically two seconds after this delay. The checks must finish before then.
     let broken = operator.break_lock("shared", guard.fencing_token(), "hangs", ms(3_000));
-    let Broken::Broken(broken) = block_on(broken).unwrap() else { panic!("it is held") };
+    let Broken::Broken(broken) = block_on(broken).unwrap() else { panic!("the lock should be held") };
     assert_eq!(block_on(guard.lost()), Loss::Removed);
     assert_eq!(keys(&server, "shared").len(), 2, "etcdctl waits behind the key that it saw");
     assert!(theirs.process.try_wait().unwrap().is_none());
@@ -133,7 +133,7 @@ fn a_lock_of_etcdctl_cannot_be_broken_and_it_keeps_its_place_behind_one_of_ours_
 }
 
 #[test]
-fn they_stand_in_one_line_and_are_served_in_their_order() {
+fn leasehold_and_etcdctl_share_one_fifo_queue() {
     let server = EtcdServer::start();
     let (locks, others) = (connect(&server.url()), connect(&server.url()));
     let mut tokens = Tokens::default();
@@ -166,7 +166,7 @@ fn they_stand_in_one_line_and_are_served_in_their_order() {
 }
 
 #[test]
-fn an_etcdctl_that_is_killed_while_it_holds_or_waits_is_survived() {
+fn waiter_gets_the_lock_after_etcdctl_is_killed() {
     let server = EtcdServer::start();
     let locks = connect(&server.url());
     let mut holder = Etcdctl::lock(&server, "shared", 3);
@@ -180,25 +180,25 @@ fn an_etcdctl_that_is_killed_while_it_holds_or_waits_is_survived() {
     holder.kill9();
     let guard = waiter.guard();
     let waited = clock::now().since(began);
-    println!("past two dead ones after {waited:?}");
+    println!("got past two dead processes after {waited:?}");
     assert!(waited < ms(12_000), "{waited:?}");
     assert!(guard.fencing_token().get() > token);
     assert_eq!(guard.status(), Status::Held);
 
-    // And the other way round: theirs behind one of ours that is gone without a word.
+    // The reverse: `etcdctl` waits behind a holder that never releases.
     let mut theirs = Etcdctl::lock(&server, "shared", 3);
     in_line(&server, "shared", 2);
     let token = block_on(guard.leak()).unwrap();
-    // What is leaked ends with its lease.
+    // A leaked lock expires with its lease.
     let key = theirs.held();
     assert!(created(&server, "shared", &key) > token.get());
 }
 
-/// They contend until one side has followed the other so often, and until they were inside so often in all.
+/// Contention lasts until the lock has changed sides `CHANGES` times and been held `TURNS` times.
 const CHANGES: usize = 10;
 const TURNS: usize = 60;
 
-/// A program over etcd's own Go client, which takes long to build the first time.
+/// Builds the peer that uses etcd's Go client. The first build is slow.
 fn concurrency() -> PathBuf {
     let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/test-tools/peers/concurrency");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/peers/go");
@@ -208,13 +208,13 @@ fn concurrency() -> PathBuf {
     built
 }
 
-/// A process that goes on while there is no file `stop`.
+/// A process that contends until the file `stop` appears.
 struct Contender(Child);
 
 impl Contender {
-    /// `etcdctl lock`, each time anew, with a shell that counts while it is inside.
+    /// Runs `etcdctl lock` in a loop, incrementing a counter under the lock.
     fn etcdctl(server: &EtcdServer, folder: &Path) -> Self {
-        // Alone it counts up; together a count gets lost.
+        // Overlapping holders would lose an increment.
         fs::write(
             folder.join("inside"),
             "cd \"$1\"; n=$(cat counter); sleep 0.001; echo $((n + 1)) >counter; printf t >>turns\n",
@@ -238,7 +238,7 @@ impl Contender {
     }
 }
 
-/// One of ours: counts as the others do, and writes down when it was inside.
+/// Increments the same counter under a Leasehold lock, and returns the holds.
 fn contend(locks: &Locks, folder: &Path) -> Vec<Hold> {
     let mutex = locks.mutex("shared");
     let mut holds = Vec::new();
@@ -283,25 +283,25 @@ fn nobody_is_ever_inside_together(version: Version, peer: fn(&EtcdServer, &Path)
     println!("{} turns, {} of them ours", turns.len(), holds.len());
     assert_eq!(String::from_utf8_lossy(&turns).matches('o').count(), holds.len());
     let counted = fs::read_to_string(folder.path().join("counter")).unwrap();
-    assert_eq!(counted.trim(), turns.len().to_string(), "a count was lost: two were inside together");
+    assert_eq!(counted.trim(), turns.len().to_string(), "overlapping holders lost an update");
     assert_eq!(first_overlap(&mut holds), None);
     assert_eq!(first_token_step_back(&mut holds), None);
     becomes_free(&server, "shared");
 }
 
 #[test]
-fn under_contention_with_etcdctl_no_count_is_lost() {
+fn contention_with_etcdctl_loses_no_update() {
     nobody_is_ever_inside_together(Version::V3_5, Contender::etcdctl);
 }
 
 #[test]
-fn under_contention_with_etcdctl_on_the_older_server_no_count_is_lost() {
+fn contention_with_etcdctl_loses_no_update_on_etcd_3_4() {
     nobody_is_ever_inside_together(Version::V3_4, Contender::etcdctl);
 }
 
-/// `etcdctl lock` is the same code, but for its `TryLock`.
+/// `etcdctl lock` uses the same code, except for `TryLock`.
 #[test]
 #[ignore = "builds etcd's Go client: scripts/test long"]
-fn under_contention_with_the_mutex_of_the_go_client_no_count_is_lost() {
+fn contention_with_the_go_client_loses_no_update() {
     nobody_is_ever_inside_together(Version::V3_5, Contender::concurrency);
 }

@@ -1,4 +1,4 @@
-//! What etcd refuses, and why the user is told so: passwords, rights, tokens of its own that ran out, a full disk.
+//! Requests that etcd rejects: wrong passwords, missing permissions, expired auth tokens and a full database.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use leasehold::{ErrorKind, Guard, Locks, Loss, Owner, Released, Status, clock};
@@ -12,7 +12,7 @@ use crate::common::{Tokens, becomes_free, keys, url_by, warm_up};
 use crate::support::bad_days::{abandon, connect, lock, lock_soon, ms};
 use crate::waiting::{runtime, wait_in_order};
 
-/// A server that asks for passwords, and the URL of the user with the prefix `locks/`.
+/// Starts a server with authentication. Also returns the URL of the user who may access `locks/`.
 fn guarded(builder: leasehold_chaos::etcd::Builder) -> (EtcdServer, String) {
     let mut server = builder.start();
     server.enable_auth("locks/");
@@ -20,18 +20,17 @@ fn guarded(builder: leasehold_chaos::etcd::Builder) -> (EtcdServer, String) {
     (server, url)
 }
 
-/// The URL of the user, by way of these links.
+/// That user's URL through the given proxies.
 fn login_by(links: &[GrpcProxy], parameters: &str) -> String {
     url_by(links, parameters).replacen("etcd://", &format!("etcd://{APP}:{APP_PASSWORD}@"), 1)
 }
 
-/// Has the servers forget the tokens that they gave; connections stay.
+/// Invalidates all auth tokens without closing connections.
 fn forget_tokens(server: &EtcdServer) {
     server.etcdctl(&["auth", "disable"]);
     server.etcdctl(&["auth", "enable"]);
 }
 
-/// Whether it asks for a login.
 fn logs_in(message: &Message) -> bool {
     message.method == "Authenticate"
 }
@@ -44,7 +43,7 @@ fn renewed(guard: &Guard) {
 }
 
 #[test]
-fn a_wrong_password_is_refused_and_never_repeated() {
+fn wrong_password_is_rejected_and_never_printed() {
     let (_server, url) = guarded(EtcdServer::builder());
     for wrong in [
         url.replace(APP_PASSWORD, "opensesame"),
@@ -64,7 +63,7 @@ fn a_wrong_password_is_refused_and_never_repeated() {
 }
 
 #[test]
-fn without_a_user_where_one_is_needed_the_error_says_so() {
+fn missing_user_is_reported() {
     let (server, _) = guarded(EtcdServer::builder());
     let error =
         block_on(async { leasehold::connect(&server.url()).await?.mutex("a").lock().await }).unwrap_err();
@@ -73,7 +72,7 @@ fn without_a_user_where_one_is_needed_the_error_says_so() {
 }
 
 #[test]
-fn a_user_without_rights_is_told_which_lock_it_may_not_have_and_its_others_go_on() {
+fn missing_permission_affects_only_the_locks_it_covers() {
     let (server, url) = guarded(EtcdServer::builder());
     let locks = connect(&url);
     let guard = lock(&locks.mutex("a").ttl(ms(6_000)));
@@ -83,7 +82,7 @@ fn a_user_without_rights_is_told_which_lock_it_may_not_have_and_its_others_go_on
     assert!(error.to_string().contains("permission"), "{error}");
     let before = guard.valid_until();
     eventually("renewed", || guard.valid_until() > before);
-    // With the rights taken away while it is held nobody can look whether the key is still there.
+    // Without the permission, the holder cannot verify that its key still exists.
     server.etcdctl(&["role", "revoke-permission", "locks", "--prefix=true", "locks/"]);
     assert_eq!(block_on(locks.mutex("b").lock()).unwrap_err().kind(), ErrorKind::Rejected);
     assert_eq!(block_on(guard.lost()), Loss::Expired);
@@ -93,7 +92,7 @@ fn a_user_without_rights_is_told_which_lock_it_may_not_have_and_its_others_go_on
 }
 
 #[test]
-fn a_user_with_rights_to_the_keys_of_one_lock_only_can_wait_for_it_and_unlock_it() {
+fn permission_for_a_single_lock_suffices_to_wait_and_unlock() {
     let mut server = EtcdServer::start();
     server.enable_auth("locks/a/");
     let withdrawn = "locks/leasehold:gone/";
@@ -101,7 +100,7 @@ fn a_user_with_rights_to_the_keys_of_one_lock_only_can_wait_for_it_and_unlock_it
     let url = format!("etcd://{APP}:{APP_PASSWORD}@127.0.0.1:{}/locks", server.port());
     let (locks, others) = (connect(&url), connect(&url));
     let runtime = runtime();
-    // With an owner a waiter has a key of its own, and a holder that waited behind eight others has one.
+    // Extra keys are written for a waiter with an owner and for a holder that waited behind eight others.
     for (count, owner) in [(1, Some("me")), (40, None), (12, Some("me"))] {
         let mutex = |locks: &Locks| match owner {
             Some(owner) => locks.mutex("a").owner(&Owner::new(owner)).deadlock_after(ms(50)),
@@ -120,8 +119,8 @@ fn a_user_with_rights_to_the_keys_of_one_lock_only_can_wait_for_it_and_unlock_it
 }
 
 #[test]
-fn a_token_of_etcd_that_ran_out_is_renewed_without_anybody_noticing() {
-    // As short as can be; it is prolonged by use, so the pause must be longer.
+fn expired_auth_token_is_replaced_transparently() {
+    // The minimum TTL. Each use extends a token, so the client must stay idle for longer.
     let (server, url) = guarded(EtcdServer::builder().args(["--auth-token-ttl", "1"]));
     let locks = connect(&url);
     let mut tokens = Tokens::default();
@@ -133,11 +132,11 @@ fn a_token_of_etcd_that_ran_out_is_renewed_without_anybody_noticing() {
     let guard = lock(&locks.mutex("a"));
     tokens.note(&guard);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    assert!(server.calls("Authenticate") > before, "its token had run out: else this showed nothing");
+    assert!(server.calls("Authenticate") > before, "precondition: the auth token expired");
 }
 
 #[test]
-fn a_server_that_forgot_its_tokens_is_logged_in_to_again_and_locks_are_kept() {
+fn client_logs_in_again_after_a_restart_and_keeps_its_locks() {
     for version in [Version::V3_4, Version::V3_5] {
         let (mut server, url) = guarded(EtcdServer::builder().version(version));
         let locks = connect(&url);
@@ -156,20 +155,20 @@ fn a_server_that_forgot_its_tokens_is_logged_in_to_again_and_locks_are_kept() {
 }
 
 #[test]
-fn a_login_that_a_future_asked_for_which_nobody_polls_any_more_is_good_for_all() {
+fn stalled_future_does_not_block_the_login() {
     let (server, _) = guarded(EtcdServer::builder());
     let links = [GrpcProxy::start(server.port())];
     let locks = connect(&login_by(&links, "/locks"));
     let mutex = |name: &str| locks.mutex(name).ttl(ms(20_000));
     let guard = lock(&mutex("a"));
-    // The next renewal is two seconds away then, and so not the first to hear that the token is good no more.
+    // The next renewal is then two seconds away, so the acquire below is first to hit the invalid token.
     renewed(&guard);
     let login = links[0].inject(Fault::HoldRequest, logs_in);
     forget_tokens(&server);
     let stalled = mutex("b");
     let mut stalled = Box::pin(async move { stalled.lock().await });
     abandon(&mut stalled, || login.happened());
-    // Its executor does something else from now on.
+    // The future is not polled again.
     login.release();
     renewed(&guard);
     drop(stalled);
@@ -178,7 +177,7 @@ fn a_login_that_a_future_asked_for_which_nobody_polls_any_more_is_good_for_all()
 }
 
 #[test]
-fn a_member_that_answers_all_but_logins_is_left_for_another() {
+fn client_fails_over_from_a_member_that_ignores_logins() {
     let mut cluster = EtcdCluster::start();
     cluster.enable_auth("locks/");
     let links: Vec<_> = cluster.members.iter().map(|member| GrpcProxy::start(member.port())).collect();
@@ -195,7 +194,7 @@ fn a_member_that_answers_all_but_logins_is_left_for_another() {
 }
 
 #[test]
-fn a_full_server_refuses_new_locks_and_those_that_are_held_are_kept_and_freed() {
+fn full_server_rejects_new_locks_but_renews_and_releases() {
     for version in [Version::V3_4, Version::V3_5] {
         let builder = EtcdServer::builder().version(version);
         let server = builder.args(["--quota-backend-bytes", "2000000"]).start();
@@ -219,7 +218,7 @@ fn a_full_server_refuses_new_locks_and_those_that_are_held_are_kept_and_freed() 
         eventually("renewed on a full server", || guard.valid_until() > before);
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
         assert_eq!(keys(&server, "a"), []);
-        // As its operator would make room.
+        // Free space as an operator would.
         let (_, revision) = common::look(&server, "");
         server.etcdctl(&["compaction", &revision.to_string()]);
         server.etcdctl(&["defrag"]);

@@ -1,4 +1,4 @@
-//! The store over etcd on a real server: what its calls cost, counted, and which keys they leave.
+//! The public API on a healthy etcd server: request counts and stored keys.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::thread;
@@ -12,7 +12,7 @@ use pollster::block_on;
 use crate::common::{Linked, Tokens, becomes_free, keeps_alive, keys, look, url_by, warm_up};
 use crate::support::bad_days::{Waiter, connect, lock, lock_soon, ms};
 
-/// The calls of clients but for those that keep leases, which come when it is time.
+/// The methods called, except for the periodic keep-alives.
 fn calls(proxy: &GrpcProxy) -> Vec<String> {
     proxy.methods().into_iter().filter(|method| method != "LeaseKeepAlive").collect()
 }
@@ -27,7 +27,7 @@ fn lock_and_unlock_cost_one_round_trip_each_on_a_warm_lease() {
             proxy.forget();
             let guard = match way {
                 "lock" => lock(&mutex),
-                _ => block_on(mutex.try_lock()).unwrap().expect("it is free"),
+                _ => block_on(mutex.try_lock()).unwrap().expect("the lock is free"),
             };
             assert_eq!(calls(&proxy), ["Txn"], "{way}");
             assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
@@ -47,7 +47,7 @@ fn try_lock_of_a_busy_lock_writes_nothing() {
     for _ in 0..3 {
         assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
     }
-    assert_eq!(look(&server, ""), before, "the same keys, and not even a revision more");
+    assert_eq!(look(&server, ""), before, "the keys and the revision must not change");
     assert_eq!(calls(&proxy), ["Txn", "Txn", "Txn"]);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
@@ -67,7 +67,7 @@ fn tokens_are_the_create_revisions_of_the_keys() {
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
         assert_eq!(keys(&server, "a"), []);
     }
-    // A waiter has its key, and so its token, from when it joined.
+    // A waiter's key, and therefore its token, is created when it joins the queue.
     let guard = lock(&locks.mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a"));
     let entries = keys(&server, "a");
@@ -81,7 +81,7 @@ fn tokens_are_the_create_revisions_of_the_keys() {
 }
 
 #[test]
-fn a_thousand_held_locks_are_kept_by_one_stream_and_one_message_for_each_lease_and_interval() {
+fn thousand_held_locks_need_one_keep_alive_per_lease_and_interval() {
     let Linked { server, proxy, locks } = Linked::start();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     // Renewed every second.
@@ -103,8 +103,8 @@ fn a_thousand_held_locks_are_kept_by_one_stream_and_one_message_for_each_lease_a
     let (kept, reads) = (proxy.count(keeps_alive), calls(&proxy).len());
     let intervals = usize::try_from(clock::now().since(began).as_millis() / 1_000).unwrap() + 1;
     println!("{leases} leases, {kept} messages and {reads} reads in {intervals} intervals");
-    assert!(kept >= leases * 3, "they are kept");
-    // The warm lease of another TTL may be kept as well, every three seconds.
+    assert!(kept >= leases * 3, "too few keep-alives");
+    // The warm-up lease has another TTL and may also be refreshed, every three seconds.
     assert!(kept <= leases * intervals + intervals / 3 + 1, "{kept} messages in {intervals} intervals");
     assert!(reads <= 10 * intervals, "{reads} reads in {intervals} intervals");
     assert_eq!(server.calls("LeaseKeepAlive"), 1, "streams");
@@ -112,7 +112,7 @@ fn a_thousand_held_locks_are_kept_by_one_stream_and_one_message_for_each_lease_a
 }
 
 #[test]
-fn a_hand_off_wakes_one_waiter() {
+fn hand_off_wakes_one_waiter() {
     let server = EtcdServer::start();
     let holder = connect(&server.url());
     let mut tokens = Tokens::default();
@@ -125,11 +125,11 @@ fn a_hand_off_wakes_one_waiter() {
             (proxy, waiter, locks)
         })
         .collect();
-    // Those that hold it reach the server by their links still.
+    // Keeps the proxies of former waiters alive while they hold the lock.
     let mut served = Vec::new();
     let asks = |proxy: &GrpcProxy| proxy.count(|message| ["Txn", "Range"].contains(&message.method.as_str()));
     for _ in 0..3 {
-        eventually("all watch", || {
+        eventually("all waiters are watching", || {
             server.metric("etcd_debugging_mvcc_watcher_total", &[])
                 >= f64::from(u32::try_from(waiting.len()).unwrap())
         });
@@ -143,10 +143,10 @@ fn a_hand_off_wakes_one_waiter() {
         guard = waiter.guard();
         let looks = asks(&proxy);
         served.push((proxy, locks));
-        assert!(looks <= 2, "the one that is next looks once or twice, not {looks} times");
-        // A herd would be all of them; one or two may be at their slow poll.
+        assert!(looks <= 2, "the next waiter made {looks} reads");
+        // A thundering herd would involve all waiters. One or two reads may be fallback polls.
         let others: usize = waiting.iter().map(|(proxy, ..)| asks(proxy)).sum();
-        assert!(others <= 2, "the others looked {others} times");
+        assert!(others <= 2, "the other waiters made {others} reads");
         let told = server.metric("etcd_debugging_mvcc_events_total", &[]) - events;
         assert!(told <= 1.0, "{told} events went out");
     }
@@ -179,18 +179,18 @@ fn many_waiters_of_a_process_share_one_watch_stream() {
 }
 
 #[test]
-fn a_name_below_another_is_another_lock() {
+fn nested_names_are_distinct_locks() {
     let Linked { server, proxy: _proxy, locks } = Linked::start();
-    // The older key is the child's: it comes first below the other's prefix.
+    // The child's key is older, so it sorts first under the parent's prefix.
     let child = lock(&locks.mutex("a/b"));
-    let parent = block_on(locks.mutex("a").try_lock()).unwrap().expect("nobody has it");
+    let parent = block_on(locks.mutex("a").try_lock()).unwrap().expect("the lock is free");
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
     assert!(block_on(locks.mutex("a/b").try_lock()).unwrap().is_none());
     let waiter = Waiter::start(&locks.mutex("a"));
     let others = Waiter::start(&locks.mutex("a/b"));
     assert_eq!(block_on(parent.unlock()).unwrap(), Released::Released);
     let parent = waiter.guard();
-    assert!(!others.has_ended(), "another lock's release is none of its business");
+    assert!(!others.has_ended(), "woken by the release of another lock");
     assert_eq!(block_on(child.unlock()).unwrap(), Released::Released);
     let child = others.guard();
     assert_eq!(block_on(parent.unlock()).unwrap(), Released::Released);
@@ -199,25 +199,25 @@ fn a_name_below_another_is_another_lock() {
 }
 
 #[test]
-fn keys_below_the_name_that_are_no_leases_are_nobodys_locks() {
+fn keys_that_do_not_end_in_a_lease_id_are_ignored() {
     let Linked { server, proxy: _proxy, locks } = Linked::start();
     for foreign in ["a/", "a/foreign", "a/694d8f3a/x", "a/ 694d8f3a"] {
         server.etcdctl(&["put", foreign, "1"]);
     }
-    let guard = block_on(locks.mutex("a").try_lock()).unwrap().expect("nobody has it");
+    let guard = block_on(locks.mutex("a").try_lock()).unwrap().expect("the lock is free");
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
     let waiter = Waiter::start(&locks.mutex("a"));
     let view = block_on(locks.show("a")).unwrap();
     assert_eq!((view.holder.unwrap().id, view.waiters), (Some(guard.claim_id()), 1));
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
-    assert_eq!(keys(&server, "a").len(), 4, "they are left as they are");
+    assert_eq!(keys(&server, "a").len(), 4, "foreign keys must stay");
 }
 
 #[test]
-fn a_listing_from_the_root_has_the_locks_of_other_prefixes_and_not_what_is_written_about_them() {
+fn root_listing_shows_locks_of_other_prefixes_but_not_their_metadata() {
     let server = EtcdServer::start();
-    // As a holder of `app`'s lock `tenant/42` writes it that has waited in a long queue.
+    // The keys that a holder under the prefix `app` writes after waiting in a long queue.
     for key in ["app/leasehold:holder/tenant/42", "app/leasehold:holder/42"] {
         server.etcdctl(&["put", key, "17/694d8f3a11223344"]);
     }
@@ -232,7 +232,7 @@ fn a_listing_from_the_root_has_the_locks_of_other_prefixes_and_not_what_is_writt
 }
 
 #[test]
-fn what_is_required_of_locks_that_are_not_connected_yet_is_checked_after_their_first_use() {
+fn require_on_a_lazy_connection_fails_until_first_use() {
     let server = EtcdServer::start();
     let locks = Connector::new(server.url()).connect_lazy().unwrap();
     let error = locks.require(Fencing::Strict).unwrap_err();
@@ -244,9 +244,9 @@ fn what_is_required_of_locks_that_are_not_connected_yet_is_checked_after_their_f
 }
 
 #[test]
-fn a_key_that_only_looks_like_a_lease_is_waited_for_until_it_goes() {
+fn foreign_key_without_a_lease_blocks_until_it_is_deleted() {
     let Linked { server, proxy: _proxy, locks } = Linked::start();
-    // As somebody's tool would write it who has forgotten the lease: it never ends by itself.
+    // Written as if by a tool that forgot to attach the lease, so it never expires.
     server.etcdctl(&["put", "a/694d8f3a11223344", ""]);
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
     let holder = block_on(locks.show("a")).unwrap().holder.unwrap();
@@ -257,12 +257,12 @@ fn a_key_that_only_looks_like_a_lease_is_waited_for_until_it_goes() {
 }
 
 #[test]
-fn a_prefix_and_tls_and_a_certificate_of_its_own_are_used() {
+fn prefix_and_client_certificate_are_used() {
     let server = EtcdServer::builder().client_certificates().start();
     let url = server.url().replace("?ca=", "/some/where?ca=");
     let (certificate, key) = (server.certificate(), server.key());
     let error = block_on(async { leasehold::connect(&url).await?.mutex("a").lock().await }).unwrap_err();
-    assert!(error.is_transient(), "nobody without a certificate is let in: {error:?}");
+    assert!(error.is_transient(), "a client certificate is required: {error:?}");
     let locks = connect(&format!("{url}&cert={}&key={}", certificate.display(), key.display()));
     let guard = lock(&locks.mutex("a"));
     assert_eq!(keys(&server, "some/where/a").len(), 1);
@@ -270,7 +270,7 @@ fn a_prefix_and_tls_and_a_certificate_of_its_own_are_used() {
 }
 
 #[test]
-fn a_lock_that_nobody_renews_ends_and_those_beside_it_do_not() {
+fn unrenewed_lock_expires_without_affecting_others() {
     let Linked { server, proxy: _proxy, locks } = Linked::start();
     let mutex = locks.mutex("a").ttl(ms(5_000)).renew(false);
     let kept = lock(&locks.mutex("kept").ttl(ms(5_000)));
@@ -292,7 +292,7 @@ fn a_lock_that_nobody_renews_ends_and_those_beside_it_do_not() {
 }
 
 #[test]
-fn nothing_is_left_at_the_server_after_the_last_handle_is_closed() {
+fn close_leaves_no_keys_or_leases() {
     let server = EtcdServer::start();
     let locks = connect(&server.url());
     let mutex = locks.mutex("a").ttl(ms(6_000));
@@ -303,6 +303,6 @@ fn nothing_is_left_at_the_server_after_the_last_handle_is_closed() {
     drop(mutex);
     block_on(locks.close());
     assert_eq!(look(&server, "").0, []);
-    // At once, or when their time is up.
+    // Leases are either revoked or left to expire.
     eventually("no lease is left", || server.etcdctl(&["lease", "list"]).lines().count() <= 1);
 }

@@ -1,4 +1,4 @@
-//! Waiting over etcd: what it asks of the server, however long the queue is, and what it outlasts.
+//! Waiting on etcd: the load that long queues cause, and the faults that waiters survive.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(crate) fn runtime() -> Runtime {
     Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
 }
 
-/// Tasks that wait for a lock one behind the other; returns when all are in the queue.
+/// Spawns a waiter for each mutex, in order. Returns when all are queued.
 #[track_caller]
 pub(crate) fn wait_in_order(
     runtime: &Runtime,
@@ -29,13 +29,13 @@ pub(crate) fn wait_in_order(
         let told = is_queued.clone();
         let mutex = mutex.on_wait(move |_: &leasehold::Ticket| told.store(true, Ordering::Release));
         let task = runtime.spawn(async move { mutex.lock().await.unwrap() });
-        eventually("it is in the queue", || is_queued.load(Ordering::Acquire));
+        eventually("the waiter is queued", || is_queued.load(Ordering::Acquire));
         task
     };
     mutexes.into_iter().map(start).collect()
 }
 
-/// Whether it asks for all keys of the lock `zz`, which a server reads one by one: the end of their range is `zz0`.
+/// Matches a scan of all keys of the lock `zz`, whose range ends at `zz0`.
 fn reads_queue(message: &Message) -> bool {
     ["Txn", "Range"].contains(&message.method.as_str()) && message.has("zz0")
 }
@@ -58,12 +58,12 @@ fn waiters_read_single_keys_only_while_the_lock_stays_held() {
         }
     };
     let waiting = wait_in_order(&runtime, (0..40).map(with_owner));
-    // By then each has looked for the one before it, also those that joined before the queue was read last.
+    // Give every waiter time to find its predecessor.
     block_on(clock::sleep(ms(9_000)));
     proxy.forget();
     block_on(clock::sleep(ms(9_000)));
     let asked = proxy.count(|message| message.method == "Txn" && message.has("zz/"));
-    assert!(asked >= waiting.len(), "each looks whether an event was lost: {asked}");
+    assert!(asked >= waiting.len(), "every waiter polls for lost events: {asked}");
     let read: Vec<_> =
         proxy.messages().into_iter().filter(reads_queue).map(|message| message.method).collect();
     assert_eq!(read, Vec::<String>::new(), "the queue was read");
@@ -71,7 +71,7 @@ fn waiters_read_single_keys_only_while_the_lock_stays_held() {
     for task in waiting {
         released(runtime.block_on(task).unwrap());
     }
-    eventually("nothing is left of it", || {
+    eventually("all keys of the lock are gone", || {
         look(&server, "")
             .0
             .iter()
@@ -80,7 +80,7 @@ fn waiters_read_single_keys_only_while_the_lock_stays_held() {
 }
 
 #[test]
-fn a_lock_goes_down_a_long_queue_without_a_read_of_the_queue_for_each() {
+fn hand_offs_in_a_long_queue_rarely_read_the_whole_queue() {
     let Linked { server, proxy, locks } = Linked::start();
     let runtime = runtime();
     let held = lock(&connect(&server.url()).mutex("zz"));
@@ -88,7 +88,7 @@ fn a_lock_goes_down_a_long_queue_without_a_read_of_the_queue_for_each() {
     let mutexes = (0..60).map(|number| if number % 2 == 0 { locks.mutex("zz") } else { others.mutex("zz") });
     let waiting = wait_in_order(&runtime, mutexes);
     let order: Vec<_> = keys(&server, "zz").iter().map(|entry| entry.created).collect();
-    // Until each knows the one directly before it.
+    // Give every waiter time to find its predecessor.
     block_on(clock::sleep(ms(9_000)));
     proxy.forget();
     let mut tokens = vec![held.fencing_token().get()];
@@ -107,7 +107,7 @@ fn a_lock_goes_down_a_long_queue_without_a_read_of_the_queue_for_each() {
 }
 
 #[test]
-fn a_waiter_behind_others_that_leave_moves_up_and_loses_nothing() {
+fn waiter_moves_up_when_those_ahead_leave() {
     let Linked { server, proxy: _proxy, locks } = Linked::start();
     let runtime = runtime();
     let held = lock(&locks.mutex("a"));
@@ -116,7 +116,7 @@ fn a_waiter_behind_others_that_leave_moves_up_and_loses_nothing() {
     let last = Waiter::start(&locks.mutex("a"));
     assert_eq!(block_on(locks.show("a")).unwrap().waiters, 41);
     leaving.iter().for_each(JoinHandle::abort);
-    eventually("they have left", || keys(&server, "a").len() == 2);
+    eventually("the cancelled waiters have left", || keys(&server, "a").len() == 2);
     assert!(!last.has_ended());
     released(held);
     released(last.guard());
@@ -124,7 +124,7 @@ fn a_waiter_behind_others_that_leave_moves_up_and_loses_nothing() {
 }
 
 #[test]
-fn a_waiter_outlasts_the_loss_of_the_majority_for_longer_than_its_lease() {
+fn waiter_survives_a_majority_outage_longer_than_its_lease() {
     let mut day = Day::start();
     let held = lock(&day.locks.mutex("a").ttl(ms(4_000)));
     let token = held.fencing_token();
@@ -135,7 +135,7 @@ fn a_waiter_outlasts_the_loss_of_the_majority_for_longer_than_its_lease() {
     day.cluster.members[second].kill9();
     block_on(held.lost());
     block_on(clock::sleep(ms(6_000)));
-    assert!(!waiter.has_ended(), "it gave up");
+    assert!(!waiter.has_ended(), "the waiter gave up");
     day.cluster.members[leader].restart();
     day.cluster.members[second].restart();
     day.cluster.wait_until_healthy();
@@ -145,7 +145,7 @@ fn a_waiter_outlasts_the_loss_of_the_majority_for_longer_than_its_lease() {
 }
 
 #[test]
-fn waiters_outlast_one_election_after_the_other() {
+fn waiters_survive_repeated_elections() {
     let day = Day::start();
     let held = lock(&day.locks.mutex("a").ttl(ms(20_000)));
     let waiters: Vec<_> = (0..3).map(|_| Waiter::start(&day.locks.mutex("a").ttl(ms(20_000)))).collect();
@@ -164,7 +164,7 @@ fn waiters_outlast_one_election_after_the_other() {
 }
 
 #[test]
-fn a_place_behind_the_keys_of_longer_names_counts_the_claims_only() {
+fn queue_position_ignores_keys_of_nested_names() {
     let Linked { server, proxy: _proxy, locks } = Linked::start();
     let runtime = runtime();
     let longer: Vec<_> = (0..12).map(|number| lock(&locks.mutex(format!("a/{number}")))).collect();
@@ -176,7 +176,7 @@ fn a_place_behind_the_keys_of_longer_names_counts_the_claims_only() {
         told.lock().unwrap().get_or_insert((ticket.ahead(), ticket.holder().and_then(|holder| holder.id)));
     });
     let last = runtime.spawn(async move { mutex.lock().await.unwrap() });
-    eventually("it is in the queue", || ahead.lock().unwrap().is_some());
+    eventually("the waiter is queued", || ahead.lock().unwrap().is_some());
     assert_eq!(*ahead.lock().unwrap(), Some((Some(40), Some(held.claim_id()))));
     let full = block_on(locks.mutex("a").max_queue(41).lock()).unwrap_err();
     assert_eq!(full.kind(), ErrorKind::QueueFull, "{full}");
