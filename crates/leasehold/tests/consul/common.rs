@@ -1,31 +1,25 @@
-//! Helpers for tests of the public API: proxied connections, request matchers and a ledger of grants.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+//! Shared helpers: proxied connections, request matchers and a ledger of grants.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex as StdMutex, PoisonError};
+use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leasehold::{Guard, Locks, Mutex, Released, Result};
+use leasehold::stores::consul::{ConsulConfig, ConsulStore};
+use leasehold::{Guard, Locks, Mutex, Result, clock};
 use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_step_back};
 use leasehold_chaos::consul::{ConsulAgent, ConsulCluster};
-use leasehold_chaos::proxy::{Command, Proxy};
+use leasehold_chaos::proxy::{Command, Injected, Proxy};
 use leasehold_chaos::within;
 use pollster::block_on;
+
+use crate::support::bad_days::{connect, lock, unlock};
 
 /// Consul's minimum TTL.
 pub(crate) const TTL: Duration = Duration::from_secs(10);
 
 /// The timeout for session expiry, which can take twice the TTL, with a margin for slow machines.
 pub(crate) const LONG: Duration = Duration::from_secs(90);
-
-pub(crate) fn ms(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
-
-pub(crate) fn connect(url: &str) -> Locks {
-    block_on(leasehold::connect(url)).unwrap()
-}
 
 /// Connects without lock-delay, so that a lost lock is free immediately.
 pub(crate) fn connect_to(agent: &ConsulAgent) -> Locks {
@@ -92,14 +86,14 @@ impl Ledger {
     /// Like [`lock`](Self::lock), but panics after [`LONG`].
     #[track_caller]
     pub(crate) fn lock_soon(&self, mutex: &Mutex) -> Guard {
-        self.noted(self.try_for(mutex).unwrap().expect("the lock is free in time"))
+        self.noted(block_on(mutex.lock_for(LONG)).unwrap().expect("the lock is free in time"))
     }
 
     /// Like [`lock_soon`](Self::lock_soon), but retries transient errors.
     #[track_caller]
     pub(crate) fn lock_at_last(&self, mutex: &Mutex) -> Guard {
         let mut guard = None;
-        within(LONG, "the lock is granted", || match self.try_for(mutex) {
+        within(LONG, "the lock is granted", || match block_on(mutex.lock_for(LONG)) {
             Ok(granted) => {
                 guard = granted;
                 guard.is_some()
@@ -110,11 +104,6 @@ impl Ledger {
             }
         });
         self.noted(guard.unwrap())
-    }
-
-    #[expect(clippy::unused_self, reason = "one way to write it down")]
-    fn try_for(&self, mutex: &Mutex) -> Result<Option<Guard>> {
-        block_on(mutex.lock_for(LONG))
     }
 
     pub(crate) fn noted(&self, guard: Guard) -> Guard {
@@ -139,7 +128,7 @@ impl Ledger {
             let hold = holds.iter_mut().find(|hold| hold.token == token).expect("the grant was recorded");
             hold.end = boot_nanos();
         }
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
     }
 }
 
@@ -187,7 +176,7 @@ impl Waiter {
     pub(crate) fn pass(self) -> u64 {
         let guard = self.0.join().unwrap().unwrap();
         let token = guard.fencing_token().get();
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
         token
     }
 
@@ -197,4 +186,29 @@ impl Waiter {
         within(LONG, "the waiter gets the lock", || self.0.is_finished());
         ledger.noted(self.0.join().unwrap().unwrap())
     }
+}
+
+pub(crate) async fn open_store(url: &str) -> Result<Arc<ConsulStore>> {
+    ConsulStore::connect(ConsulConfig::from_url(url)?, tokio::runtime::Handle::current()).await
+}
+
+/// Drops `work` as soon as the proxy has intercepted its request.
+pub(crate) async fn begin_and_drop(work: impl Future, held: &Injected) {
+    tokio::select! {
+        _ = work => panic!("finished although the proxy holds its request"),
+        () = until("the request", || held.happened()) => {}
+    }
+}
+
+pub(crate) async fn until(what: &str, mut done: impl FnMut() -> bool) {
+    let latest = clock::now().plus(LONG);
+    while !done() {
+        assert!(clock::now() < latest, "waited {LONG:?} for {what}");
+        clock::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// A store with the prefix `app` and no lock-delay.
+pub(crate) async fn store_at(port: u16) -> Arc<ConsulStore> {
+    open_store(&format!("consul://127.0.0.1:{port}/app?lock_delay=0s")).await.unwrap()
 }

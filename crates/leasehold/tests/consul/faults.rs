@@ -1,6 +1,5 @@
 //! The public API under Consul faults: data loss, deleted sessions and keys, elections and lost replies. A
 //! `Ledger` checks that tokens keep growing throughout.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::thread;
 
@@ -11,10 +10,11 @@ use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
 use crate::common::{
-    LONG, Ledger, TTL, Waiter, acquires, cluster, connect, connect_to, key, linked, ms, releases, watches,
+    LONG, Ledger, TTL, Waiter, acquires, cluster, connect_to, key, linked, releases, watches,
 };
 use crate::support::bad_days;
 use crate::support::bad_days::other::{Other, other_role, say};
+use crate::support::bad_days::{connect, lock, ms, unlock};
 use crate::support::own_process::test_path;
 
 #[test]
@@ -22,15 +22,12 @@ fn lock_is_lost_when_the_agent_loses_its_data() {
     let mut agent = ConsulAgent::start();
     let locks = connect_to(&agent);
     // The TTL must outlast the restart, or the loss would be reported as an expiry.
-    let guard = block_on(locks.mutex("a").ttl(ms(60_000)).lock()).unwrap();
+    let guard = lock(&locks.mutex("a").ttl(ms(60_000)));
     agent.restart();
     assert_eq!(block_on(guard.lost()), Loss::Removed);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::NotHeld);
     // Consul has lost its indexes too, so tokens start over, but locking still works.
-    assert_eq!(
-        block_on(Ledger::default().lock_at_last(&locks.mutex("a")).unlock()).unwrap(),
-        Released::Released
-    );
+    unlock(Ledger::default().lock_at_last(&locks.mutex("a")));
 }
 
 #[test]
@@ -429,7 +426,7 @@ fn lock_survives_a_temporary_loss_of_read_permission() {
     };
     rules("key_prefix \"kept\" { policy = \"write\" } session_prefix \"\" { policy = \"write\" }");
     let mut told = None;
-    leasehold_chaos::within(ms(20_000), "the agent sees the new rules", || {
+    within(ms(20_000), "the agent sees the new rules", || {
         told = block_on(guard.extend(ms(60_000))).err();
         told.is_some()
     });
@@ -440,7 +437,7 @@ fn lock_survives_a_temporary_loss_of_read_permission() {
     let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     rules(all);
-    leasehold_chaos::within(ms(20_000), "renewal works again", || block_on(guard.extend(ms(60_000))).is_ok());
+    within(ms(20_000), "renewal works again", || block_on(guard.extend(ms(60_000))).is_ok());
     ledger.unlock(guard);
     ledger.unlock(kept);
 }

@@ -1,6 +1,5 @@
 //! Replies from a load balancer or service mesh must not be mistaken for Consul's. Without a backend it may
 //! return its own page with 200, or 404, which Consul uses for expired sessions and missing keys.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -9,10 +8,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use leasehold::{Error, ErrorKind, Locks, Query, Released, Status};
+use leasehold::{Error, ErrorKind, Locks, Query, Status};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::within;
 use pollster::block_on;
+
+use crate::support::bad_days::{lock, unlock};
 
 const TTL: Duration = Duration::from_secs(20);
 const LONG: Duration = Duration::from_secs(60);
@@ -86,15 +87,15 @@ impl Ingress {
     }
 }
 
+pub(crate) fn before(agent: &ConsulAgent, prefix: &str) -> (Ingress, Locks) {
+    let (ingress, port) = Ingress::start(agent.port());
+    let url = format!("consul://127.0.0.1:{port}/{prefix}?lock_delay=0s");
+    (ingress, block_on(leasehold::connect(&url)).unwrap())
+}
+
 fn pump(mut from: TcpStream, mut to: TcpStream) {
     let _ = std::io::copy(&mut from, &mut to);
     let _ = to.shutdown(Shutdown::Both);
-}
-
-fn before(agent: &ConsulAgent) -> (Ingress, Locks) {
-    let (ingress, port) = Ingress::start(agent.port());
-    let locks = block_on(leasehold::connect(&format!("consul://127.0.0.1:{port}?lock_delay=0s"))).unwrap();
-    (ingress, locks)
 }
 
 #[test]
@@ -104,8 +105,8 @@ fn ingress_reply_neither_loses_nor_renews_a_lock() {
         for (name, status) in [("a", "404 Not Found"), ("b", "200 OK")] {
             let agent = &agent;
             scope.spawn(move || {
-                let (ingress, locks) = before(agent);
-                let guard = block_on(locks.mutex(name).ttl(TTL).lock()).unwrap();
+                let (ingress, locks) = before(agent, "");
+                let guard = lock(&locks.mutex(name).ttl(TTL));
                 let until = guard.valid_until();
                 ingress.strays(Some(("/v1/session/renew", status)));
                 within(LONG, "renewals are intercepted", || ingress.turned_away() >= 3);
@@ -115,7 +116,7 @@ fn ingress_reply_neither_loses_nor_renews_a_lock() {
                 ingress.strays(None);
                 within(LONG, "the lock is renewed", || guard.status() == Status::Held);
                 // A loss is permanent, so this also shows that there was none in between.
-                assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+                unlock(guard);
             });
         }
     });
@@ -124,11 +125,11 @@ fn ingress_reply_neither_loses_nor_renews_a_lock() {
 #[test]
 fn ingress_404_does_not_make_a_lock_look_free() {
     let agent = ConsulAgent::start();
-    let (ingress, locks) = before(&agent);
+    let (ingress, locks) = before(&agent, "");
     let all = Query::Prefix { prefix: Vec::new(), after: None, limit: 10 };
     let list = || block_on(locks.inspect(&all)).map(|page| page.items.len());
     assert_eq!(list().unwrap(), 0, "Consul's own 404 means no locks");
-    let guard = block_on(locks.mutex("a").ttl(TTL).lock()).unwrap();
+    let guard = lock(&locks.mutex("a").ttl(TTL));
     assert_eq!(list().unwrap(), 1);
     for stray in ["/v1/kv", "/v1/txn"] {
         ingress.strays(Some((stray, "404 Not Found")));

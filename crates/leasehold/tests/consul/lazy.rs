@@ -1,5 +1,4 @@
 //! Lazy connections, where Consul's limits are unknown until first use.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::Duration;
 

@@ -1,14 +1,15 @@
 //! Integration tests of the Consul store.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 #[path = "../support/mod.rs"]
 mod support;
 
-mod faults;
-mod lazy;
 mod common;
+mod faults;
+mod ingress;
+mod lazy;
 mod newer_versions;
 mod peers;
 mod requests;
 mod shared_sessions;
 mod store;
-mod ingress;

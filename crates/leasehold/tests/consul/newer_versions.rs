@@ -1,16 +1,16 @@
 //! Simulated restrictions of newer Consul versions: key name validation and rate limits.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::thread;
 use std::time::Duration;
 
 use leasehold::clock;
-use leasehold::{ErrorKind, Locks, Query, Released, Severity};
+use leasehold::{ErrorKind, Locks, Query, Severity};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::within;
 use pollster::block_on;
 
-use super::ingress::Ingress;
+use crate::ingress::before;
+use crate::support::bad_days::{lock, unlock};
 
 const TTL: Duration = Duration::from_secs(20);
 const LONG: Duration = Duration::from_secs(60);
@@ -31,12 +31,6 @@ fn limited(request: &str) -> Option<(&'static str, &'static str)> {
     is_write.then_some(("503 Service Unavailable", why))
 }
 
-fn before(agent: &ConsulAgent, prefix: &str) -> (Ingress, Locks) {
-    let (ingress, port) = Ingress::start(agent.port());
-    let url = format!("consul://127.0.0.1:{port}/{prefix}?lock_delay=0s");
-    (ingress, block_on(leasehold::connect(&url)).unwrap())
-}
-
 fn listed(locks: &Locks, prefix: &str) -> Vec<String> {
     let query = Query::Prefix { prefix: prefix.into(), after: None, limit: 10 };
     block_on(locks.inspect(&query)).unwrap().items.iter().map(|view| view.name.to_string()).collect()
@@ -49,16 +43,16 @@ fn names_rejected_in_paths_can_be_listed_and_waited_for() {
         let (ingress, locks) = before(&agent, prefix);
         ingress.refuses(Some(strict));
         for name in ["job:1", "a b", "50%", "f\u{fc}r"] {
-            let guard = block_on(locks.mutex(name).ttl(TTL).lock()).unwrap();
+            let guard = lock(&locks.mutex(name).ttl(TTL));
             assert_eq!(listed(&locks, &name[..name.len() - 1]), [name], "{prefix}");
             thread::scope(|scope| {
                 let waiter = scope.spawn(|| block_on(locks.mutex(name).ttl(TTL).lock_for(LONG)).unwrap());
                 // A rejected query shows that the thread is waiting.
                 let seen = ingress.turned_away();
                 within(LONG, "the thread is waiting", || ingress.turned_away() > seen);
-                assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+                unlock(guard);
                 let next = waiter.join().unwrap().expect("the lock is free");
-                assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
+                unlock(next);
             });
         }
         assert_eq!(listed(&locks, ""), [""; 0], "{prefix}");
@@ -73,7 +67,7 @@ fn rate_limited_writes_are_retried_with_backoff() {
     let agent = ConsulAgent::start();
     let (ingress, locks) = before(&agent, "");
     // Create a session first.
-    let guard = block_on(locks.mutex("held").ttl(TTL).lock()).unwrap();
+    let guard = lock(&locks.mutex("held").ttl(TTL));
     ingress.refuses(Some(limited));
     let error = block_on(locks.mutex("a").ttl(TTL).try_lock()).unwrap_err();
     assert_eq!((error.kind(), ingress.turned_away()), (ErrorKind::Unavailable, 1), "{error}");
@@ -86,5 +80,5 @@ fn rate_limited_writes_are_retried_with_backoff() {
     assert!((2..=5).contains(&writes), "{writes}");
     ingress.refuses(None);
     let next = block_on(locks.mutex("held").ttl(TTL).lock_for(LONG)).unwrap().expect("the lock is released");
-    assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
+    unlock(next);
 }

@@ -1,5 +1,4 @@
 //! Leasehold and the real `consul lock` exclude each other, also under contention and when either is killed.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::fs;
 use std::path::Path;
@@ -9,9 +8,10 @@ use leasehold_chaos::consul::{ConsulAgent, ConsulLock};
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
-use crate::common::{LONG, Ledger, TTL, Waiter, connect, connect_to, key, ms};
+use crate::common::{LONG, Ledger, TTL, Waiter, connect_to, key};
 use crate::support::bad_days;
 use crate::support::bad_days::other::{Other, other_role, say};
+use crate::support::bad_days::{connect, lock, ms};
 use crate::support::own_process::test_path;
 
 /// Contention lasts until the lock has changed sides `CHANGES` times and been held `TURNS` times.
@@ -46,7 +46,7 @@ fn contend(url: &str, folder: &Path) {
     let mutex = locks.mutex("shared");
     say("ready");
     while !folder.join("stop").exists() {
-        let guard = block_on(mutex.lock()).unwrap();
+        let guard = lock(&mutex);
         inside(folder);
         block_on(guard.unlock()).unwrap();
         // Give `consul lock` a chance: it starts a process for every turn.
@@ -198,7 +198,7 @@ fn waiter_gets_the_lock_after_consul_lock_is_killed() {
 #[test]
 fn consul_lock_gets_the_lock_after_the_holder_is_killed() {
     if let Some(url) = other_role() {
-        let guard = block_on(connect(&url).mutex("a").ttl(TTL).lock()).unwrap();
+        let guard = lock(&connect(&url).mutex("a").ttl(TTL));
         say(&guard.fencing_token().to_string());
         bad_days::other::wait_to_be_told();
         return;

@@ -1,5 +1,4 @@
 //! The public API on a healthy Consul agent: request counts, stored data, and rejected input.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::fs;
 use std::io::{Read, Write};
@@ -9,19 +8,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use leasehold::store::Store;
-use leasehold::stores::consul::{ConsulConfig, ConsulStore};
-use leasehold::{Acquired, Claim, ErrorKind, Fencing, Held, Name, Released, Renewal, Severity, clock};
+use leasehold::{Acquired, Claim, ErrorKind, Fencing, Held, Name, Renewal, Severity, clock};
 use leasehold_chaos::consul::{ConsulAgent, ConsulLock, MASTER_TOKEN};
-use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
+use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 use serde_json::Value;
 
-use crate::common;
 use crate::common::{
-    Ledger, TTL, Waiter, about, acquires, connect, connect_to, creates_session, key, linked, ms, releases,
-    renews, watches,
+    LONG, Ledger, TTL, Waiter, about, acquires, connect_to, creates_session, key, linked, open_store,
+    releases, renews, store_at, watches,
 };
+use crate::support::bad_days::{connect, lock, ms, unlock};
+use crate::support::store_calls::{hold, release};
 
 /// The KV entry of a lock, if it exists.
 fn entry(agent: &ConsulAgent, name: &str) -> Option<Value> {
@@ -145,7 +144,7 @@ fn thousand_held_locks_share_one_session_and_are_checked_in_batches() {
     // locks' schedules take a while to align.
     assert!(a_second <= 15, "{a_second} requests a second for {LOCKS} locks");
     for guard in guards {
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
     }
     assert_eq!(agent.sessions(), 1);
 }
@@ -241,7 +240,7 @@ fn nested_and_unusual_names_are_distinct_locks() {
         assert!(block_on(locks.show(name)).unwrap().holder.is_some(), "{}", String::from_utf8_lossy(name));
     }
     for guard in guards {
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
     }
 }
 
@@ -282,10 +281,10 @@ fn out_of_range_ttl_is_rejected_without_a_request() {
     }
     assert_eq!(proxy.count(about("a")), 0);
     for ttl in [TTL, Duration::from_secs(24 * 3_600)] {
-        let guard = block_on(locks.mutex("a").ttl(ttl).lock()).unwrap();
+        let guard = lock(&locks.mutex("a").ttl(ttl));
         let left = guard.remaining();
         assert!(left <= ttl && left > ttl.mul_f64(0.9), "{left:?} of {ttl:?}");
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
     }
     let promised = locks.guarantees();
     assert_eq!((promised.least_ttl, promised.most_ttl), (TTL, Duration::from_secs(24 * 3_600)));
@@ -296,7 +295,7 @@ fn out_of_range_ttl_is_rejected_without_a_request() {
 fn show_reports_own_and_foreign_holders() {
     let agent = ConsulAgent::start();
     let locks = connect_to(&agent);
-    let guard = block_on(locks.mutex("ours/a").label("nightly").lock()).unwrap();
+    let guard = lock(&locks.mutex("ours/a").label("nightly"));
     let _theirs = ConsulLock::start(&agent, &[], "theirs", "sleep 60");
     eventually("consul lock holds", || agent.session_of(&key("theirs")).is_some());
     let holder = block_on(locks.show("ours/a")).unwrap().holder.unwrap();
@@ -318,11 +317,11 @@ fn acl_token_for_the_prefix_suffices_and_is_never_printed() {
     let token = agent.token("app", rules);
     let url = format!("consul://:{token}@127.0.0.1:{}/app", agent.port());
     let locks = connect(&url);
-    let guard = block_on(locks.mutex("a").lock()).unwrap();
+    let guard = lock(&locks.mutex("a"));
     assert!(agent.session_of("app/a/.lock").is_some(), "the key starts with the prefix");
     let told = format!("{locks:?} {guard:?} {} {:?}", locks.location(), block_on(locks.diagnose()));
     assert!(!told.contains(&token), "{told}");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     let outside =
         block_on(connect(&format!("consul://:{token}@127.0.0.1:{}", agent.port())).mutex("a").lock());
     let error = outside.unwrap_err();
@@ -362,19 +361,25 @@ fn tls_works_and_misconfiguration_is_reported() {
         (shown(agent.ca_certificate()), shown(agent.certificate()), shown(agent.certificate_key()));
     let url = format!("consuls://127.0.0.1:{}", agent.tls_port());
     let locks = connect(&format!("{url}?ca={ca}&cert={cert}&key={key}"));
-    let guard = block_on(locks.mutex("a").lock()).unwrap();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    let guard = lock(&locks.mutex("a"));
+    unlock(guard);
     let folder = tempfile::tempdir().unwrap();
     let no_ca = shown(folder.path().join("no-ca.pem"));
     fs::write(&no_ca, "nothing").unwrap();
-    let plain = format!("consul://127.0.0.1:{}", agent.tls_port());
+    for (wrong, hint) in [
+        (url.clone(), "consuls"),
+        (format!("{url}?ca={ca}"), ""),
+        (format!("consul://127.0.0.1:{}", agent.tls_port()), "write consuls://"),
+        (format!("consuls://127.0.0.1:{}?ca={ca}", agent.port()), "HTTP"),
+    ] {
+        let error = block_on(leasehold::connect(&wrong)).unwrap_err();
+        assert!(matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Rejected), "{wrong}: {error}");
+        assert!(error.to_string().contains(hint), "{wrong}: {error}");
+    }
     for wrong in [
-        url.clone(),
-        format!("{url}?ca={ca}"),
         format!("{url}?ca={no_ca}&cert={cert}&key={key}"),
         format!("{url}?ca={ca}&cert={cert}"),
         format!("{url}?ca=/no/such/file&cert={cert}&key={key}"),
-        plain,
         format!("consuls://127.0.0.1:{}?ca={ca}&cert={cert}&key={key}", agent.port()),
     ] {
         // A store may defer connecting until its first request.
@@ -415,7 +420,7 @@ fn waiting_for_many_names_leaves_connections_for_renewals() {
     let mine = ledger.lock(&locks.mutex("mine").ttl(TTL));
     let waiters: Vec<_> = (0..NAMES).map(|n| Waiter::start(&locks.mutex(format!("lock-{n}")))).collect();
     let before = mine.valid_until();
-    leasehold_chaos::within(common::LONG, "the lock is renewed", || mine.valid_until() > before);
+    within(LONG, "the lock is renewed", || mine.valid_until() > before);
     assert_eq!(mine.status(), leasehold::Status::Held);
     println!("{} connections", others.open_connections());
     for holder in holders {
@@ -466,9 +471,8 @@ async fn session_is_not_reused_after_a_malformed_acquire_reply() {
         "413 Payload Too Large\n",
         "301 Moved Permanently\n",
     ] {
-        let config =
-            ConsulConfig::from_url(&format!("consul://127.0.0.1:{}?lock_delay=0s", garbling(told))).unwrap();
-        let store = ConsulStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
+        let store =
+            open_store(&format!("consul://127.0.0.1:{}?lock_delay=0s", garbling(told))).await.unwrap();
         let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), TTL);
         let error = store.acquire(&claim).await.unwrap_err();
         // The claim keeps its session, so the pool of idle sessions stays empty.
@@ -479,21 +483,8 @@ async fn session_is_not_reused_after_a_malformed_acquire_reply() {
     assert!(bad.is_empty(), "{bad:#?}");
 }
 
-/// A store without lock-delay at that port.
-async fn store_at(port: u16) -> Arc<ConsulStore> {
-    let config = ConsulConfig::from_url(&format!("consul://127.0.0.1:{port}?lock_delay=0s")).unwrap();
-    ConsulStore::connect(config, tokio::runtime::Handle::current()).await.unwrap()
-}
-
 fn claim(name: &str) -> Claim {
     Claim::new(Name::new(name).unwrap(), clock::claim_id(), TTL)
-}
-
-async fn hold(store: &ConsulStore, claim: &Claim) -> Held {
-    match store.acquire(claim).await.unwrap() {
-        Acquired::Granted(grant) => Held::new(claim, &grant),
-        other => panic!("not granted: {other:?}"),
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -554,7 +545,7 @@ async fn reconnecting_waiters_open_a_bounded_number_of_connections() {
     proxy.forget();
     proxy.cut_all();
     // Wait until every waiter has read its key again.
-    let latest = clock::now().plus(common::LONG);
+    let latest = clock::now().plus(LONG);
     let (mut most, mut looked) = (0, 0);
     while looked < NAMES {
         assert!(clock::now() < latest, "only {looked} reads");
@@ -614,7 +605,7 @@ async fn session_of_a_cancelled_acquire_is_reused() {
         assert!(given_up.is_none(), "the session is still being created");
     }
     proxy.delay_replies(Duration::ZERO);
-    leasehold_chaos::within(common::LONG, "the sessions are pooled", || store.remembered().2 == 3);
+    within(LONG, "the sessions are pooled", || store.remembered().2 == 3);
     assert_eq!(agent.sessions(), 3);
     proxy.forget();
     let held = hold(&store, &claim()).await;
@@ -622,8 +613,8 @@ async fn session_of_a_cancelled_acquire_is_reused() {
     // A release by another process also destroys the session.
     let other = store_at(agent.port()).await;
     let before = agent.sessions();
-    assert_eq!(other.release(&held).await.unwrap(), Released::Released);
-    leasehold_chaos::within(common::LONG, "the session is destroyed", || agent.sessions() < before);
+    release(&other, &held).await;
+    within(LONG, "the session is destroyed", || agent.sessions() < before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -631,14 +622,13 @@ async fn session_created_after_the_timeout_is_reused() {
     let agent = ConsulAgent::start();
     let proxy = Proxy::start_http(agent.port());
     let url = format!("consul://127.0.0.1:{}?lock_delay=0s&timeout=2s", proxy.port());
-    let config = ConsulConfig::from_url(&url).unwrap();
-    let store = ConsulStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
+    let store = open_store(&url).await.unwrap();
     let late = proxy.inject(Fault::HoldRequest, creates_session);
     let error = store.acquire(&claim("a")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     clock::sleep(ms(1_500)).await;
     late.release();
-    leasehold_chaos::within(common::LONG, "the session is pooled", || store.remembered().2 == 1);
+    within(LONG, "the session is pooled", || store.remembered().2 == 1);
     assert_eq!(agent.sessions(), 1);
 }
 

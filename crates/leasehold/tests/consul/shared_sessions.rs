@@ -1,21 +1,22 @@
 //! Claims that share a session or a request queue do not interfere with each other.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, poll_immediate};
 use leasehold::store::Store;
-use leasehold::stores::consul::{ConsulConfig, ConsulStore};
-use leasehold::{
-    Acquired, Binding, Claim, ErrorKind, Grant, Held, Name, Query, Released, Renewal, Revoked, Ticket, clock,
-};
+use leasehold::stores::consul::ConsulStore;
+use leasehold::{Acquired, Binding, Claim, ErrorKind, Held, Name, Released, Renewal, Revoked, clock};
 use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::proxy::{Command, Fault, Injected, Proxy};
+use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
-use crate::common::{LONG, Ledger, creates_session, linked, ms, renews};
+use crate::common::{
+    LONG, Ledger, begin_and_drop, creates_session, linked, open_store, renews, store_at, until,
+};
+use crate::support::bad_days::ms;
+use crate::support::store_calls::{granted, hold, queued, release, renewed, view};
 
 const TTL: Duration = Duration::from_secs(30);
 /// The TTL for claims that should expire. The agents are configured to accept it.
@@ -26,11 +27,6 @@ fn claim(name: &str, ttl: Duration) -> Claim {
     Claim::new(Name::new(name).unwrap(), clock::claim_id(), ttl).with_renewals(true)
 }
 
-async fn store_at(port: u16) -> Arc<ConsulStore> {
-    let config = ConsulConfig::from_url(&format!("consul://127.0.0.1:{port}/app?lock_delay=0s")).unwrap();
-    ConsulStore::connect(config, tokio::runtime::Handle::current()).await.unwrap()
-}
-
 async fn fresh() -> (ConsulAgent, Proxy, Arc<ConsulStore>) {
     let agent = ConsulAgent::builder().session_ttl_min(Duration::from_secs(1)).start();
     let link = Proxy::start_http(agent.port());
@@ -38,35 +34,12 @@ async fn fresh() -> (ConsulAgent, Proxy, Arc<ConsulStore>) {
     (agent, link, store)
 }
 
-async fn granted(store: &ConsulStore, claim: &Claim) -> Grant {
-    match store.acquire(claim).await.unwrap() {
-        Acquired::Granted(grant) => grant,
-        other => panic!("not granted: {other:?}"),
-    }
-}
-
-async fn hold(store: &ConsulStore, claim: &Claim) -> Held {
-    Held::new(claim, &granted(store, claim).await)
-}
-
-async fn queued(store: &ConsulStore, claim: &Claim) -> Ticket {
-    match store.acquire(claim).await.unwrap() {
-        Acquired::Queued(ticket) => ticket,
-        other => panic!("not waiting: {other:?}"),
-    }
-}
-
-async fn renewed(store: &ConsulStore, held: &Held) -> Renewal {
-    store.renew(std::slice::from_ref(held)).await.remove(0).unwrap()
-}
-
-async fn is_held(store: &ConsulStore, held: &Held) -> bool {
+async fn is_held(store: &Arc<ConsulStore>, held: &Held) -> bool {
     matches!(renewed(store, held).await, Renewal::Renewed(left) if !left.is_zero())
 }
 
-async fn is_free(store: &ConsulStore, name: &str) -> bool {
-    let query = Query::One(Name::new(name).unwrap());
-    store.inspect(&query).await.unwrap().items.remove(0).holder.is_none()
+async fn is_free(store: &Arc<ConsulStore>, name: &str) -> bool {
+    view(store, &Name::new(name).unwrap()).await.holder.is_none()
 }
 
 fn session_of(agent: &ConsulAgent, name: &str) -> Option<String> {
@@ -106,7 +79,7 @@ async fn renewed_claims_share_a_session_but_still_exclude_each_other() {
     assert_eq!(link.count(creates_session), 3);
     for held in [&one, &two, &alone, &longer] {
         assert!(is_held(&store, held).await);
-        assert_eq!(store.release(held).await.unwrap(), Released::Released);
+        release(&store, held).await;
         assert_eq!(renewed(&store, held).await, Renewal::Lost);
     }
     assert_eq!((agent.sessions(), bars(&agent), store.remembered().0), (3, 0, 0));
@@ -123,7 +96,7 @@ async fn concurrent_claims_create_one_session() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unrenewed_claim_expires_while_its_session_stays_alive() {
     let (agent, _link, store) = fresh().await;
-    let mut until = clock::now().plus(SHORT);
+    let mut deadline = clock::now().plus(SHORT);
     let (left, kept) = (hold(&store, &claim("left", SHORT)).await, hold(&store, &claim("kept", SHORT)).await);
     let latest = clock::now().plus(LONG);
     loop {
@@ -134,14 +107,14 @@ async fn unrenewed_claim_expires_while_its_session_stays_alive() {
         assert!(clock::now() < latest, "the unrenewed lock never expired");
         clock::sleep(ms(100)).await;
     }
-    assert!(clock::now() >= until, "the lock expired early");
+    assert!(clock::now() >= deadline, "the lock expired early");
     assert_eq!(renewed(&store, &left).await, Renewal::Lost);
     assert_eq!(store.release(&left).await.unwrap(), Released::NotHeld);
     // Each renewal extends the individual claim by the requested time.
     let mut short = hold(&store, &claim("left", SHORT)).await;
-    until = clock::now().plus(SHORT);
+    deadline = clock::now().plus(SHORT);
     short.extend = Some(SHORT / 3 * 2);
-    while clock::now() < until.plus(SHORT) {
+    while clock::now() < deadline.plus(SHORT) {
         assert!(is_held(&store, &kept).await);
         assert!(is_held(&store, &short).await);
         clock::sleep(ms(50)).await;
@@ -163,7 +136,7 @@ async fn late_claim_cannot_lock_through_a_shared_session() {
             // Creating and deleting the key restores the state that the late request expects.
             let next = hold(&store, &claim("a", TTL)).await;
             assert_eq!(session_of(&agent, "a").as_ref(), Some(&session));
-            assert_eq!(store.release(&next).await.unwrap(), Released::Released);
+            release(&store, &next).await;
         }
         late.release();
         assert_eq!(session_of(&agent, "a"), None, "the late claim left an orphaned lock");
@@ -187,7 +160,7 @@ async fn claim_with_a_lost_reply_can_be_retried_or_withdrawn() {
             held.suspect = true;
             assert!(is_held(&store, &held).await);
         }
-        assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+        release(&store, &held).await;
         assert_eq!(session_of(&agent, "a"), None);
     }
     assert_eq!((agent.sessions(), store.remembered().0), (1, 0));
@@ -200,13 +173,13 @@ async fn late_release_does_not_free_a_later_hold_of_the_same_session() {
     let session = session_of(&agent, "a");
     let late = link.inject(Fault::HoldRequest, releases);
     begin_and_drop(store.release(&held), &late).await;
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+    release(&store, &held).await;
     let next = hold(&store, &claim("a", TTL)).await;
     assert_eq!(session_of(&agent, "a"), session, "precondition: the session is reused");
     late.release();
     assert!(is_held(&store, &next).await, "freed by the late release");
     assert_eq!(store.release(&held).await.unwrap(), Released::HeldByOther);
-    assert_eq!(store.release(&next).await.unwrap(), Released::Released);
+    release(&store, &next).await;
     assert_eq!(bars(&agent), 0, "no claim went unanswered");
 }
 
@@ -225,7 +198,7 @@ async fn detached_or_extended_lock_leaves_the_shared_session() {
         assert_ne!(own, shared, "still on the shared session");
         assert!(is_held(&store, &held).await && is_held(&store, &kept).await);
         assert_eq!(session_of(&agent, "a").unwrap(), own, "the lock moves only once");
-        assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+        release(&store, &held).await;
     }
     assert_eq!(session_of(&agent, "kept").unwrap(), shared);
 }
@@ -238,19 +211,19 @@ async fn other_process_can_take_over_one_claim_without_affecting_the_session() {
     let shared = session_of(&agent, "kept").unwrap();
     // The second process releases the lock.
     let held = hold(&first, &claim("a", SHORT)).await;
-    assert_eq!(second.release(&held).await.unwrap(), Released::Released);
+    release(&second, &held).await;
     assert_eq!(renewed(&first, &held).await, Renewal::Lost);
     // The second process renews the lock, which moves it to one of that process's sessions.
     let held = hold(&first, &claim("a", SHORT)).await;
     assert!(is_held(&second, &held).await);
     assert_ne!(session_of(&agent, "a").unwrap(), shared);
-    let until = clock::now().plus(SHORT * 2);
-    while clock::now() < until {
+    let deadline = clock::now().plus(SHORT * 2);
+    while clock::now() < deadline {
         assert!(is_held(&second, &held).await, "the first process expired a renewed lock");
         assert!(is_held(&first, &kept).await, "the second process destroyed the shared session");
         clock::sleep(ms(200)).await;
     }
-    assert_eq!(second.release(&held).await.unwrap(), Released::Released);
+    release(&second, &held).await;
     assert!(is_held(&first, &kept).await);
     assert_eq!(session_of(&agent, "kept").unwrap(), shared);
 }
@@ -267,7 +240,7 @@ async fn holds_of_one_session_stay_distinct_when_the_value_is_overwritten() {
     assert_eq!(renewed(&store, &mine).await, Renewal::Lost);
     assert_eq!(store.release(&mine).await.unwrap(), Released::HeldByOther);
     assert!(is_held(&store, &next).await, "freed by the previous holder's release");
-    assert_eq!(store.release(&next).await.unwrap(), Released::Released);
+    release(&store, &next).await;
     assert_eq!(session_of(&agent, "a"), None);
 }
 
@@ -281,13 +254,13 @@ async fn session_with_many_tombstones_is_retired_after_its_last_lock() {
         let cut = link.inject(Fault::CutBeforeReply, locks("a"));
         assert_eq!(store.acquire(&mine).await.unwrap_err().kind(), ErrorKind::Unknown);
         assert!(cut.happened());
-        assert_eq!(store.release(&Held::unanswered(&mine)).await.unwrap(), Released::Released);
+        release(&store, &Held::unanswered(&mine)).await;
     }
     assert_eq!((bars(&agent), agent.sessions()), (64, 1));
     let next = hold(&store, &claim("a", TTL)).await;
     assert_ne!(session_of(&agent, "a").unwrap(), first, "a retired session accepts no claims");
     assert!(is_held(&store, &held).await, "a retired session keeps its locks");
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+    release(&store, &held).await;
     within(LONG, "the session and its tombstones are gone", || agent.sessions() == 1 && bars(&agent) == 0);
     assert!(is_held(&store, &next).await);
 }
@@ -306,11 +279,11 @@ async fn waiter_with_a_lost_first_reply_can_wait_longer_than_its_ttl() {
     let looks = |command: &Command| command.contains("\"get\"") && command.contains("app/a/.lock");
     within(LONG, "the key is read", || link.count(looks) > 0);
     assert!(clock::timeout_at(clock::now().plus(ms(500)), store.wait_for_grant(&ticket)).await.is_none());
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+    release(&store, &held).await;
     let _ = store.wait_for_grant(&ticket).await;
     let mut won = Held::new(&waiter, &granted(&store, &waiter).await);
     won.suspect = true;
-    assert_eq!(store.release(&won).await.unwrap(), Released::Released);
+    release(&store, &won).await;
     assert_eq!((bars(&agent), store.remembered().0), (1, 0));
 }
 
@@ -320,8 +293,7 @@ async fn time_in_the_local_request_queue_does_not_count_as_a_timeout() {
     let agent = ConsulAgent::start();
     let proxy = Proxy::start_http(agent.port());
     let url = format!("consul://127.0.0.1:{}?lock_delay=0s&timeout=3s", proxy.port());
-    let config = ConsulConfig::from_url(&url).unwrap();
-    let store = ConsulStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
+    let store = open_store(&url).await.unwrap();
     let ttl = Duration::from_secs(600);
     let claims: Vec<_> = (0..ASKING).map(|n| claim(&format!("lock-{n}"), ttl)).collect();
     proxy.delay_replies(ms(200));
@@ -393,8 +365,7 @@ async fn retired_session_is_not_destroyed_under_a_starting_claim() {
     let agent = ConsulAgent::start();
     let link = Proxy::start_http(agent.port());
     let url = format!("consul://127.0.0.1:{}/app?lock_delay=0s&timeout=60s", link.port());
-    let config = ConsulConfig::from_url(&url).unwrap();
-    let store = ConsulStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
+    let store = open_store(&url).await.unwrap();
     // A claim may wait a third of its TTL for a session. That must cover the 64 releases below.
     let ttl = TTL * 2;
     let kept = link.inject(Fault::HoldRequest, renews);
@@ -412,9 +383,9 @@ async fn retired_session_is_not_destroyed_under_a_starting_claim() {
     let late = link.inject(Fault::HoldRequest, renews);
     let next = claim("a", ttl);
     let (held, ()) = tokio::join!(hold(&store, &next), async {
-        within_reach(|| late.happened()).await;
+        until("the request", || late.happened()).await;
         for held in &given_up {
-            assert_eq!(store.release(held).await.unwrap(), Released::Released);
+            release(&store, held).await;
         }
         let ends = |command: &Command| command.contains("/v1/session/destroy/");
         let end = link.inject(Fault::HoldRequest, ends);
@@ -437,22 +408,6 @@ async fn retired_session_is_not_destroyed_under_a_starting_claim() {
     assert!(is_held(&store, &other).await);
 }
 
-/// Drops `work` as soon as its request is held.
-async fn begin_and_drop(work: impl Future, held: &Injected) {
-    tokio::select! {
-        _ = work => panic!("the request is held"),
-        () = within_reach(|| held.happened()) => {}
-    }
-}
-
-async fn within_reach(is_there: impl Fn() -> bool) {
-    let latest = clock::now().plus(LONG);
-    while !is_there() {
-        assert!(clock::now() < latest, "it does not come");
-        clock::sleep(ms(20)).await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn remaining_time_is_unknown_when_another_process_renews() {
     let (agent, _link, first) = fresh().await;
@@ -462,8 +417,8 @@ async fn remaining_time_is_unknown_when_another_process_renews() {
     assert!(is_held(&first, &held).await);
     held.binding = Binding::Expiry;
     assert!(is_held(&first, &held).await);
-    let until = clock::now().plus(SHORT + ms(500));
-    while clock::now() < until {
+    let deadline = clock::now().plus(SHORT + ms(500));
+    while clock::now() < deadline {
         assert!(is_held(&second, &held).await);
         let left = left_of(&first, "a").await;
         assert!(left.is_none(), "reported {left:?} although another process renews the lock");
@@ -471,12 +426,11 @@ async fn remaining_time_is_unknown_when_another_process_renews() {
     }
     let left = left_of(&first, "kept").await.unwrap();
     assert!(left > TTL / 2 && left <= TTL, "{left:?}");
-    assert_eq!(first.release(&kept).await.unwrap(), Released::Released);
+    release(&first, &kept).await;
 }
 
-async fn left_of(store: &ConsulStore, name: &str) -> Option<Duration> {
-    let query = Query::One(Name::new(name).unwrap());
-    store.inspect(&query).await.unwrap().items.remove(0).holder.unwrap().remaining
+async fn left_of(store: &Arc<ConsulStore>, name: &str) -> Option<Duration> {
+    view(store, &Name::new(name).unwrap()).await.holder.unwrap().remaining
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -486,7 +440,7 @@ async fn moving_to_a_warm_session_does_not_shorten_the_lease() {
     let alone = Claim::new(Name::new("alone").unwrap(), clock::claim_id(), ttl);
     let held = hold(&store, &alone).await;
     let warm = session_of(&agent, "alone").unwrap();
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+    release(&store, &held).await;
     clock::sleep(ms(3_000)).await;
     let began = clock::now();
     let mine = claim("a", ttl);
@@ -504,8 +458,7 @@ async fn revocation_arriving_after_its_withdrawal_has_no_effect() {
     let agent = ConsulAgent::start();
     let link = Proxy::start_http(agent.port());
     let url = format!("consul://127.0.0.1:{}/app?lock_delay=0s&timeout=3s", link.port());
-    let config = ConsulConfig::from_url(&url).unwrap();
-    let revoker = ConsulStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
+    let revoker = open_store(&url).await.unwrap();
     let store = store_at(agent.port()).await;
     for is_asked_again in [false, true] {
         let held = hold(&store, &claim("a", TTL)).await;
@@ -520,7 +473,7 @@ async fn revocation_arriving_after_its_withdrawal_has_no_effect() {
             tokio::task::block_in_place(|| late.release());
         }
         assert!(is_held(&store, &held).await, "a withdrawn revocation took the lock");
-        assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+        release(&store, &held).await;
     }
     assert_eq!(revoker.remembered().0, 0);
     // A successful revocation is idempotent and is released like any other claim.
@@ -529,7 +482,7 @@ async fn revocation_arriving_after_its_withdrawal_has_no_effect() {
     for _ in 0..2 {
         assert!(matches!(revoker.revoke(&held, &by).await.unwrap(), Revoked::Revoked(_)));
     }
-    assert_eq!(revoker.release(&Held::unanswered(&by)).await.unwrap(), Released::Released);
+    release(&revoker, &Held::unanswered(&by)).await;
     assert_eq!((session_of(&agent, "a"), revoker.remembered().0), (None, 0));
 }
 
@@ -541,7 +494,7 @@ async fn release_defeated_by_concurrent_writes_succeeds_on_retry() {
         async {
             for number in 0..5 {
                 let late = link.inject(Fault::HoldRequest, releases);
-                within_reach(|| late.happened()).await;
+                until("the request", || late.happened()).await;
                 agent.ask("PUT", "/v1/kv/app/a/.lock", &format!("somebody was here {number}"));
                 tokio::task::block_in_place(|| late.release());
             }
@@ -550,7 +503,7 @@ async fn release_defeated_by_concurrent_writes_succeeds_on_retry() {
     );
     assert_eq!(answer.unwrap_err().kind(), ErrorKind::Unavailable);
     assert!(session_of(&agent, "a").is_some(), "precondition: the lock is still held");
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+    release(&store, &held).await;
     assert_eq!((session_of(&agent, "a"), store.remembered().0), (None, 0));
 }
 
@@ -566,7 +519,7 @@ async fn claim_resubmitted_by_another_process_does_not_rely_on_the_original_sess
     let held = Held::new(&mine, &again);
     assert!(is_held(&second, &held).await);
     assert_ne!(session_of(&agent, "a"), session_of(&agent, "kept"));
-    assert_eq!(second.release(&held).await.unwrap(), Released::Released);
+    release(&second, &held).await;
     // A new grant in the second process does not use the first one's session either.
     let mine = claim("b", TTL);
     let _ = granted(&first, &mine).await;

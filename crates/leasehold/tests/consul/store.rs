@@ -1,5 +1,4 @@
 //! The `Store` methods against real Consul agents: requests sent, state left behind, and rejected input.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test may panic")]
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,16 +9,16 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use leasehold::clock;
 use leasehold::store::{Store, Woken};
-use leasehold::stores::consul::{ConsulConfig, ConsulStore};
+use leasehold::stores::consul::ConsulStore;
 use leasehold::stores::memory::MemoryStore;
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{
-    Acquired, Claim, ErrorKind, Grant, Held, Holder, LockView, Name, Query, Released, Renewal, Severity,
-    Status, Ticket,
-};
+use leasehold::{Acquired, Claim, ErrorKind, Grant, Held, Name, Query, Released, Renewal, Severity, Status};
 use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::proxy::{Command, Fault, Injected, Proxy};
+use leasehold_chaos::proxy::{Command, Fault, Proxy};
+
+use crate::common::{begin_and_drop, open_store, store_at, until};
+use crate::support::store_calls::{busy, granted, hold, queued, release, renewed, view};
 
 const TTL: Duration = Duration::from_secs(30);
 /// The timeout for quick operations, generous enough for a busy machine.
@@ -30,47 +29,18 @@ fn claim(name: impl AsRef<[u8]>) -> Claim {
     Claim::new(Name::new(name).unwrap(), clock::claim_id(), TTL)
 }
 
-async fn connect(url: &str) -> leasehold::Result<Arc<ConsulStore>> {
-    ConsulStore::connect(ConsulConfig::from_url(url)?, tokio::runtime::Handle::current()).await
-}
-
 /// A store without lock-delay that connects through a proxy.
 async fn linked(agent: &ConsulAgent) -> (Proxy, Arc<ConsulStore>) {
     let link = Proxy::start_http(agent.port());
-    let store = connect(&format!("consul://127.0.0.1:{}/app?lock_delay=0s", link.port())).await.unwrap();
+    let store = store_at(link.port()).await;
     link.forget();
     (link, store)
 }
 
 async fn fresh() -> (ConsulAgent, Arc<ConsulStore>) {
     let agent = ConsulAgent::start();
-    let store = connect(&format!("{}/app?lock_delay=0s", agent.url())).await.unwrap();
+    let store = store_at(agent.port()).await;
     (agent, store)
-}
-
-async fn granted(store: &ConsulStore, claim: &Claim) -> Grant {
-    match store.acquire(claim).await.unwrap() {
-        Acquired::Granted(grant) => grant,
-        other => panic!("not granted: {other:?}"),
-    }
-}
-
-async fn hold(store: &ConsulStore, claim: &Claim) -> Held {
-    Held::new(claim, &granted(store, claim).await)
-}
-
-async fn busy(store: &ConsulStore, claim: &Claim) -> Holder {
-    match store.acquire(claim).await.unwrap() {
-        Acquired::Busy(holder) => holder,
-        other => panic!("not busy: {other:?}"),
-    }
-}
-
-async fn queued(store: &ConsulStore, claim: &Claim) -> Ticket {
-    match store.acquire(claim).await.unwrap() {
-        Acquired::Queued(ticket) => ticket,
-        other => panic!("not waiting: {other:?}"),
-    }
 }
 
 /// Waits and retries until the claim is granted.
@@ -86,14 +56,6 @@ async fn awaited(store: &ConsulStore, claim: &Claim) -> Grant {
             Acquired::Busy(holder) => panic!("expected to be queued: {holder}"),
         }
     }
-}
-
-async fn renewed(store: &ConsulStore, held: &Held) -> Renewal {
-    store.renew(std::slice::from_ref(held)).await.remove(0).unwrap()
-}
-
-async fn view(store: &ConsulStore, name: &Name) -> LockView {
-    store.inspect(&Query::One(name.clone())).await.unwrap().items.remove(0)
 }
 
 fn locks(command: &Command) -> bool {
@@ -117,28 +79,12 @@ fn is_waiting<F: Future + Unpin>(wait: &mut F) -> bool {
     Pin::new(wait).poll(&mut Context::from_waker(Waker::noop())).is_pending()
 }
 
-/// Drops `work` as soon as the proxy has intercepted its request.
-async fn begin_and_drop(work: impl Future, held: &Injected) {
-    tokio::select! {
-        _ = work => panic!("finished although the proxy holds its request"),
-        () = until("the request", || held.happened()) => {}
-    }
-}
-
-async fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let latest = clock::now().plus(PATIENCE);
-    while !done() {
-        assert!(clock::now() < latest, "waited {PATIENCE:?} for {what}");
-        clock::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_and_unlock_reuse_one_session_and_one_connection() {
     let agent = ConsulAgent::start();
     let (link, store) = linked(&agent).await;
     let first = hold(&store, &claim("a")).await;
-    assert_eq!(store.release(&first).await.unwrap(), Released::Released);
+    release(&store, &first).await;
     assert_eq!(link.commands().len(), 3, "the first lock creates a session: {:?}", link.commands());
     link.forget();
     let mut last = first.token;
@@ -146,7 +92,7 @@ async fn lock_and_unlock_reuse_one_session_and_one_connection() {
         let held = hold(&store, &claim(name)).await;
         assert!(held.token > last);
         last = held.token;
-        assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+        release(&store, &held).await;
     }
     let sent = link.commands();
     assert_eq!((sent.len(), link.count(locks), link.count(releases)), (6, 3, 3), "{sent:?}");
@@ -159,18 +105,14 @@ async fn lock_uses_the_consul_lock_key_and_deletes_it_on_release() {
     let (agent, store) = fresh().await;
     let held = hold(&store, &claim("a/b")).await;
     let entry = key(&agent, "a/b");
-    assert!(
-        entry.contains(&format!("\"Flags\": {LOCK_FLAGS}"))
-            || entry.contains(&format!("\"Flags\":{LOCK_FLAGS}")),
-        "{entry}"
-    );
+    assert!(entry.replace(' ', "").contains(&format!("\"Flags\":{LOCK_FLAGS}")), "{entry}");
     let token = held.token.unwrap();
     assert!(entry.replace(' ', "").contains(&format!("\"ModifyIndex\":{token}")), "{token}: {entry}");
     assert!(agent.session_of("app/a/b/.lock").is_some());
     // A failing health check would invalidate the session while the holder still trusts its lease.
     let session = agent.ask("GET", "/v1/session/list", "");
     assert!(session.contains("leasehold") && !session.contains("serfHealth"), "{session}");
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+    release(&store, &held).await;
     assert_eq!(key(&agent, "a/b"), "");
 }
 
@@ -222,10 +164,10 @@ async fn longer_lease_moves_to_another_session_and_keeps_its_token() {
     let seen = view(&store, &held.name).await;
     assert_eq!((seen.holder.unwrap().token, seen.last_token), (held.token, held.token));
     // A second store stands in for another process.
-    let other = connect(&format!("{}/app?lock_delay=0s", agent.url())).await.unwrap();
+    let other = store_at(agent.port()).await;
     assert_eq!(busy(&other, &claim("a")).await.token, held.token);
     assert!(matches!(renewed(&other, &held).await, Renewal::Renewed(_)));
-    assert_eq!(other.release(&held).await.unwrap(), Released::Released);
+    release(&other, &held).await;
     assert_eq!(renewed(&store, &held).await, Renewal::Lost);
     assert!(hold(&store, &claim("a")).await.token > held.token);
 }
@@ -247,7 +189,7 @@ async fn acquire_retried_after_a_lost_reply_returns_the_same_grant() {
     assert!(before.replace(' ', "").contains(&format!("\"ModifyIndex\":{}", grant.token)));
     let mut suspect = Held::new(&mine, &grant);
     suspect.suspect = true;
-    assert_eq!(store.release(&suspect).await.unwrap(), Released::Released);
+    release(&store, &suspect).await;
     assert_eq!((agent.sessions(), store.remembered()), (0, (0, 0, 0)), "a suspect session is destroyed");
 }
 
@@ -264,7 +206,7 @@ async fn acquire_arriving_after_its_release_creates_nothing() {
     late.wait();
     until("the late request", || link.count(locks) == 1).await;
     let next = hold(&store, &claim("a")).await;
-    assert_eq!(store.release(&next).await.unwrap(), Released::Released);
+    release(&store, &next).await;
     assert_eq!(key(&agent, "a"), "");
     assert!(store.acquire(&mine).await.is_err(), "a withdrawn claim must stay withdrawn");
 }
@@ -342,21 +284,21 @@ async fn renewal_detects_a_destroyed_session_or_deleted_key() {
         if is_taken {
             let other = hold(&store, &other).await;
             assert_eq!(renewed(&store, &held).await, Renewal::Lost);
-            assert_eq!(store.release(&other).await.unwrap(), Released::Released);
+            release(&store, &other).await;
         } else {
             assert_eq!(renewed(&store, &held).await, Renewal::Lost);
         }
         let next = hold(&store, &next).await;
         assert_eq!(renewed(&store, &held).await, Renewal::Lost);
         assert_eq!(store.release(&held).await.unwrap(), Released::HeldByOther);
-        assert_eq!(store.release(&next).await.unwrap(), Released::Released);
+        release(&store, &next).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn waiters_in_one_process_share_a_query_and_try_one_at_a_time() {
     let agent = ConsulAgent::start();
-    let holder = connect(&format!("{}/app?lock_delay=0s", agent.url())).await.unwrap();
+    let holder = store_at(agent.port()).await;
     let held = hold(&holder, &claim("a")).await;
     let (link, store) = linked(&agent).await;
     let claims: Vec<_> = (0..20).map(|_| claim("a").with_queue(true)).collect();
@@ -374,14 +316,14 @@ async fn waiters_in_one_process_share_a_query_and_try_one_at_a_time() {
             tokio::spawn(async move {
                 let _ = store.wait_for_grant(&ticket).await;
                 let grant = awaited(&store, &claim).await;
-                assert_eq!(store.release(&Held::new(&claim, &grant)).await.unwrap(), Released::Released);
+                release(&store, &Held::new(&claim, &grant)).await;
                 grant.token
             })
         })
         .collect();
     until("the query", || link.count(waits) > 0).await;
     assert_eq!((link.count(waits), link.count(locks)), (1, 0), "the waiters share one query");
-    assert_eq!(holder.release(&held).await.unwrap(), Released::Released);
+    release(&holder, &held).await;
     let mut tokens = Vec::new();
     for waiter in waiters {
         tokens.push(waiter.await.unwrap());
@@ -401,7 +343,7 @@ async fn cancelled_waiter_passes_its_turn_to_the_next() {
     let tickets = [queued(&store, &first).await, queued(&store, &second).await];
     let (mut waiting, mut next) = (store.wait_for_grant(&tickets[0]), store.wait_for_grant(&tickets[1]));
     assert!(is_waiting(&mut waiting) && is_waiting(&mut next));
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+    release(&store, &held).await;
     // The first waiter is woken but never retries.
     let _ = waiting.await;
     assert!(is_waiting(&mut next), "both waiters were woken");
@@ -415,7 +357,7 @@ async fn waiter_sleeps_through_the_lock_delay() {
     let agent = ConsulAgent::start();
     let delay = Duration::from_secs(3);
     let link = Proxy::start_http(agent.port());
-    let store = connect(&format!("consul://127.0.0.1:{}/app?lock_delay=3s", link.port())).await.unwrap();
+    let store = open_store(&format!("consul://127.0.0.1:{}/app?lock_delay=3s", link.port())).await.unwrap();
     let held = hold(&store, &claim("a")).await;
     let waiter = claim("a").with_queue(true);
     let waiting = tokio::spawn({
@@ -487,7 +429,7 @@ async fn error_and_doctor_name_the_missing_permission_but_not_the_token() {
         ("no-write", format!("{read} {session}"), "key write"),
     ] {
         let token = token(name, &rules);
-        let store = connect(&at(&token)).await.unwrap();
+        let store = open_store(&at(&token)).await.unwrap();
         let error = store.acquire(&claim("a")).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
         assert!(error.to_string().contains(lacking), "{error}");
@@ -497,18 +439,18 @@ async fn error_and_doctor_name_the_missing_permission_but_not_the_token() {
         assert!(!format!("{error:?} {store:?} {findings:?}").contains(&token));
     }
     let unknown = "00000000-1111-2222-3333-444444444444";
-    let error = match connect(&at(unknown)).await {
+    let error = match open_store(&at(unknown)).await {
         Ok(store) => store.acquire(&claim("a")).await.unwrap_err(),
         Err(error) => error,
     };
     assert_eq!(error.kind(), ErrorKind::Rejected);
     assert!(!format!("{error} {error:?}").contains(unknown));
     let enough = token("enough", &format!("{write} {session}"));
-    let store = connect(&at(&enough)).await.unwrap();
+    let store = open_store(&at(&enough)).await.unwrap();
     let held = hold(&store, &claim("a")).await;
     assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)));
     assert_eq!(store.inspect(&everything()).await.unwrap().items.len(), 1);
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+    release(&store, &held).await;
     let failures = store.diagnose().await.into_iter().filter(|one| one.severity == Severity::Failure);
     assert_eq!(failures.map(|one| one.found).collect::<Vec<_>>(), Vec::<String>::new());
 }
@@ -546,28 +488,6 @@ async fn paged_listing_shows_each_lock_once_and_skips_foreign_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_takes_the_authority_and_a_wrong_scheme_is_told() {
-    let agent = ConsulAgent::builder().client_certificates().start();
-    let (ca, certificate, key) = (agent.ca_certificate(), agent.certificate(), agent.certificate_key());
-    let url = format!("consuls://127.0.0.1:{}", agent.tls_port());
-    let with_ca = format!("{url}?ca={}", ca.display());
-    let full = format!("{with_ca}&cert={}&key={}", certificate.display(), key.display());
-    let store = connect(&full).await.unwrap();
-    let held = hold(&store, &claim("a")).await;
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
-    for (wrong, words) in [
-        (url.clone(), "consuls"),
-        (with_ca, ""),
-        (format!("consul://127.0.0.1:{}", agent.tls_port()), "write consuls://"),
-        (format!("consuls://127.0.0.1:{}?ca={}", agent.port(), ca.display()), "HTTP"),
-    ] {
-        let error = connect(&wrong).await.unwrap_err();
-        assert!(matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Rejected), "{wrong}: {error}");
-        assert!(error.to_string().contains(words), "{wrong}: {error}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn unreachable_agent_is_unavailable() {
     let agent = ConsulAgent::start();
     let (link, store) = linked(&agent).await;
@@ -580,9 +500,10 @@ async fn unreachable_agent_is_unavailable() {
     assert!(answer.is_transient());
     link.refuse(false);
     assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)));
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+    release(&store, &held).await;
     drop(link);
-    let nobody = connect(&format!("consul://127.0.0.1:{}", Proxy::start_http(1).port())).await.unwrap_err();
+    let nobody =
+        open_store(&format!("consul://127.0.0.1:{}", Proxy::start_http(1).port())).await.unwrap_err();
     assert_eq!(nobody.kind(), ErrorKind::Unavailable, "{nobody}");
 }
 
@@ -635,10 +556,10 @@ async fn guard_is_renewed_until_its_session_is_destroyed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn acquire_that_keeps_losing_the_race_returns_busy() {
     let agent = ConsulAgent::start();
-    let direct = connect(&format!("{}/app?lock_delay=0s", agent.url())).await.unwrap();
+    let direct = store_at(agent.port()).await;
     let link = Proxy::start_http(agent.port());
     let url = format!("consul://127.0.0.1:{}/app?lock_delay=0s&timeout=1m", link.port());
-    let store = connect(&url).await.unwrap();
+    let store = open_store(&url).await.unwrap();
     let mut held = hold(&direct, &claim("a")).await;
     let asks = |command: &Command| command.contains("\"get\"");
     let mut asking = link.inject(Fault::HoldRequest, asks);
@@ -646,7 +567,7 @@ async fn acquire_that_keeps_losing_the_race_returns_busy() {
     let contender = tokio::spawn(async move { store.acquire(&long).await });
     loop {
         until("the read request", || asking.happened()).await;
-        assert_eq!(direct.release(&held).await.unwrap(), Released::Released);
+        release(&direct, &held).await;
         let trying = link.inject(Fault::HoldRequest, locks);
         asking.release();
         until("the next try", || trying.happened() || contender.is_finished()).await;
@@ -668,29 +589,29 @@ async fn late_release_does_not_free_the_next_holder() {
     let held = hold(&store, &claim("a")).await;
     let late = link.inject(Fault::HoldRequest, releases);
     begin_and_drop(store.release(&held), &late).await;
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+    release(&store, &held).await;
     // The session is reused, so only the modify index distinguishes the two holders.
     let next = hold(&store, &claim("a")).await;
     assert_eq!(agent.sessions(), 1);
     late.release();
     assert!(matches!(renewed(&store, &next).await, Renewal::Renewed(_)), "freed by the late release");
-    assert_eq!(store.release(&next).await.unwrap(), Released::Released);
+    release(&store, &next).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn session_used_by_two_processes_is_not_reused() {
     let (agent, first) = fresh().await;
-    let second = connect(&format!("{}/app?lock_delay=0s", agent.url())).await.unwrap();
+    let second = store_at(agent.port()).await;
     for (giver, other) in [(&second, &first), (&first, &second)] {
         let held = hold(&first, &claim("a")).await;
         assert!(matches!(renewed(&second, &held).await, Renewal::Renewed(_)), "handed over");
-        assert_eq!(giver.release(&held).await.unwrap(), Released::Released);
+        release(giver, &held).await;
         let next = hold(giver, &claim("b")).await;
         assert_eq!(renewed(other, &held).await, Renewal::Lost);
         assert_eq!(other.release(&held).await.unwrap(), Released::NotHeld);
         let contender = claim("b").with_queue(true);
         let taken = clock::timeout_at(clock::now().plus(TTL / 20), awaited(other, &contender));
         assert!(taken.await.is_none(), "the other lock was freed under its holder");
-        assert_eq!(giver.release(&next).await.unwrap(), Released::Released);
+        release(giver, &next).await;
     }
 }

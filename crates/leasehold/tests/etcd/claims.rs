@@ -1,6 +1,5 @@
 //! The `Store` methods against real etcd servers: shared leases, claims taken over by another process,
 //! listings and diagnostics.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,12 +8,14 @@ use std::time::Duration;
 use leasehold::store::{Store, Woken};
 use leasehold::stores::etcd::{EtcdConfig, EtcdStore};
 use leasehold::{
-    Acquired, Binding, Claim, Connector, ErrorKind, Fencing, Finding, Grant, Held, Name, Query, Released,
-    Renewal, Severity, clock,
+    Acquired, Binding, Claim, Connector, ErrorKind, Fencing, Finding, Held, Name, Query, Released, Renewal,
+    Severity, clock,
 };
 use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdCluster, EtcdServer};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
+
+use crate::support::store_calls::{busy, granted, hold, queued, release, renewed};
 
 const TTL: Duration = Duration::from_secs(30);
 /// A margin for busy machines.
@@ -33,15 +34,15 @@ fn claim(name: &str, ttl: Duration) -> Claim {
     Claim::new(Name::new(name).unwrap(), clock::claim_id(), ttl)
 }
 
-async fn granted(store: &EtcdStore, claim: &Claim) -> Grant {
-    match store.acquire(claim).await {
-        Ok(Acquired::Granted(grant)) => grant,
-        other => panic!("{other:?}"),
+/// Renews for `duration`, tolerating errors but not a loss.
+async fn keep_renewing(store: &EtcdStore, held: &Held, duration: Duration) {
+    let began = clock::now();
+    while clock::now().since(began) < duration {
+        let answer = store.renew(std::slice::from_ref(held)).await.remove(0);
+        let since = clock::now().since(began);
+        assert!(!matches!(answer, Ok(Renewal::Lost)), "lost after {since:?} despite renewals");
+        clock::sleep(Duration::from_millis(300)).await;
     }
-}
-
-async fn renewed(store: &EtcdStore, held: &Held) -> Renewal {
-    store.renew(std::slice::from_ref(held)).await.remove(0).unwrap()
 }
 
 /// The lease of a lock's only key, according to `etcdctl`.
@@ -63,14 +64,14 @@ async fn renewed_claims_share_a_lease_unless_they_have_the_same_name() {
     }
     assert!(held.iter().all(|(_, session)| *session == held[0].1));
     let second = claim("a", TTL).with_renewals(true).with_queue(true);
-    let Ok(Acquired::Queued(ticket)) = store.acquire(&second).await else { panic!("the lock should be held") };
+    let ticket = queued(&store, &second).await;
     assert_ne!(ticket.session, held[0].1, "the claims would share a key");
     assert_eq!(store.shared_leases(), 2);
     // An unrenewed claim needs a separate lease so that it can expire.
     let alone = granted(&store, &claim("d", TTL)).await;
     assert!(held.iter().all(|(_, session)| *session != alone.session));
     for (held, _) in &held {
-        assert_eq!(store.release(held).await.unwrap(), Released::Released);
+        release(&store, held).await;
     }
     assert!(matches!(store.wait_for_grant(&ticket).await, Woken::Granted { .. }));
 }
@@ -122,9 +123,9 @@ async fn longer_ttl_moves_the_key_to_another_lease_and_keeps_its_token() {
     let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("the lock should be held") };
     assert!(left > TTL * 3 && left <= TTL * 4, "{left:?}");
     assert_ne!(lease_of(&server, "a"), grant.session);
-    let Ok(Acquired::Busy(holder)) = store.acquire(&claim("a", TTL)).await else { panic!("the lock should be held") };
+    let holder = busy(&store, &claim("a", TTL)).await;
     assert_eq!(holder.token, Some(grant.token));
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+    release(&store, &held).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -146,15 +147,9 @@ async fn lock_stays_renewed_after_a_lease_move_with_a_lost_reply() {
     assert!(lost.happened() && answer.is_err(), "{answer:?}");
     assert_ne!(lease_of(&server, "a"), grant.session, "precondition: the key was moved");
     held.extend = Some(ttl);
-    let began = clock::now();
-    while clock::now().since(began) < ttl * 3 {
-        let answer = store.renew(std::slice::from_ref(&held)).await.remove(0);
-        let since = clock::now().since(began);
-        assert!(!matches!(answer, Ok(Renewal::Lost)), "lost after {since:?} despite renewals");
-        clock::sleep(Duration::from_millis(300)).await;
-    }
+    keep_renewing(&store, &held, ttl * 3).await;
     assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)));
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+    release(&store, &held).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,14 +164,8 @@ async fn lock_stays_renewed_after_another_process_moves_its_lease() {
     assert!(matches!(renewed(&second, &longer).await, Renewal::Renewed(_)));
     assert_ne!(lease_of(&server, "a"), grant.session);
     let held = Held::new(&mine, &grant);
-    let began = clock::now();
-    while clock::now().since(began) < ttl * 3 {
-        let answer = first.renew(std::slice::from_ref(&held)).await.remove(0);
-        let since = clock::now().since(began);
-        assert!(!matches!(answer, Ok(Renewal::Lost)), "lost after {since:?} despite renewals");
-        clock::sleep(Duration::from_millis(300)).await;
-    }
-    assert_eq!(first.release(&held).await.unwrap(), Released::Released);
+    keep_renewing(&first, &held, ttl * 3).await;
+    release(&first, &held).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -202,7 +191,7 @@ async fn initial_lease_stays_warm_after_its_locks_move_to_a_longer_one() {
     assert_eq!(store.shared_leases(), 2);
     for (held, _) in &held {
         assert!(matches!(renewed(&store, held).await, Renewal::Renewed(_)));
-        assert_eq!(store.release(held).await.unwrap(), Released::Released);
+        release(&store, held).await;
     }
 }
 
@@ -236,16 +225,16 @@ async fn late_claim_on_an_abandoned_lease_creates_no_second_key() {
             keep_all(&server);
             clock::sleep(Duration::from_millis(200)).await;
         }
-        let held = Held::new(&mine, &granted(&store, &mine).await);
+        let held = hold(&store, &mine).await;
         keep_all(&server);
         let keys = || server.etcdctl(&["get", "--prefix", "--keys-only", &format!("{name}/")]);
         let count = |keys: &str| keys.lines().filter(|line| !line.is_empty()).count();
         if name == "while it is held" {
             late.release();
             assert_eq!(count(&keys()), 1, "{}", keys());
-            assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+            release(&store, &held).await;
         } else {
-            assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+            release(&store, &held).await;
             late.release();
         }
         assert_eq!(count(&keys()), 0, "{name}: {}", keys());
@@ -257,7 +246,7 @@ async fn shorter_renewal_does_not_shorten_a_shared_lease() {
     let server = EtcdServer::start();
     let store = over(&server).await;
     let mine = claim("a", TTL).with_renewals(true);
-    let mut held = Held::new(&mine, &granted(&store, &mine).await);
+    let mut held = hold(&store, &mine).await;
     held.extend = Some(TTL / 3);
     let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("the lock should be held") };
     assert!(left > TTL / 2 && left <= TTL, "renewing shortened the lease to {left:?}");
@@ -270,10 +259,10 @@ async fn release_by_another_process_does_not_revoke_the_shared_lease() {
     let (one, two) = (claim("one", TTL).with_renewals(true), claim("two", TTL).with_renewals(true));
     let (grant, other) = (granted(&first, &one).await, granted(&first, &two).await);
     assert_eq!(grant.session, other.session, "precondition: the lease is shared");
-    assert_eq!(second.release(&Held::new(&one, &grant)).await.unwrap(), Released::Released);
+    release(&second, &Held::new(&one, &grant)).await;
     let third = claim("three", TTL);
-    let held = Held::new(&third, &granted(&second, &third).await);
-    assert_eq!(second.release(&held).await.unwrap(), Released::Released);
+    let held = hold(&second, &third).await;
+    release(&second, &held).await;
     // Leases are revoked in the background. Once the third claim's is gone, the shared one would be too.
     let ended = format!("{:x}", held.session);
     eventually("the lease is revoked", || !server.etcdctl(&["lease", "list"]).contains(&ended));
@@ -304,7 +293,7 @@ async fn other_process_can_renew_and_release_a_lock() {
     let stranger = Held::new(&claim("a", TTL), &grant);
     assert_eq!(renewed(&second, &stranger).await, Renewal::Lost);
     assert_eq!(second.release(&stranger).await.unwrap(), Released::HeldByOther);
-    assert_eq!(second.release(&held).await.unwrap(), Released::Released);
+    release(&second, &held).await;
     assert_eq!(renewed(&first, &held).await, Renewal::Lost);
 }
 
@@ -314,7 +303,7 @@ async fn first_process_does_not_expire_a_lock_that_another_renews() {
     let (first, second) = (over(&server).await, over(&server).await);
     // Each of about 200 renewals must finish within a third of the TTL.
     let mine = claim("a", Duration::from_secs(10));
-    let held = Held::new(&mine, &granted(&first, &mine).await);
+    let held = hold(&first, &mine).await;
     // Keep renewing until the first store has forgotten the claim.
     let began = clock::now();
     while first.remembered() > 0 {
@@ -327,25 +316,25 @@ async fn first_process_does_not_expire_a_lock_that_another_renews() {
         assert!(matches!(renewed(&second, &held).await, Renewal::Renewed(_)), "lost despite renewals");
         clock::sleep(Duration::from_millis(300)).await;
     }
-    assert_eq!(second.release(&held).await.unwrap(), Released::Released);
+    release(&second, &held).await;
 }
 
 /// Measures the time from the holder's release to the waiter's grant.
-async fn hand_over(holder: &EtcdStore, waiter: &Arc<EtcdStore>, name: &str) -> Duration {
+async fn hand_over(holder: &Arc<EtcdStore>, waiter: &Arc<EtcdStore>, name: &str) -> Duration {
     let mine = claim(name, TTL);
-    let held = Held::new(&mine, &granted(holder, &mine).await);
+    let held = hold(holder, &mine).await;
     let next = claim(name, TTL).with_queue(true);
-    let Ok(Acquired::Queued(ticket)) = waiter.acquire(&next).await else { panic!("the lock should be held") };
+    let ticket = queued(waiter, &next).await;
     let waiting = tokio::spawn({
         let waiter = waiter.clone();
         async move { (waiter.wait_for_grant(&ticket).await, clock::now()) }
     });
     clock::sleep(Duration::from_secs(1)).await;
     let began = clock::now();
-    assert_eq!(holder.release(&held).await.unwrap(), Released::Released);
+    release(holder, &held).await;
     let (woken, at) = waiting.await.unwrap();
     let Woken::Granted { grant, .. } = woken else { panic!("{woken:?}") };
-    assert_eq!(waiter.release(&Held::new(&next, &grant)).await.unwrap(), Released::Released);
+    release(waiter, &Held::new(&next, &grant)).await;
     at.since(began)
 }
 
@@ -369,9 +358,9 @@ async fn idle_store_keeps_no_state() {
     let store = over(&server).await;
     for round in 0..20 {
         let holder = claim("a", TTL).with_renewals(round % 2 == 0);
-        let held = Held::new(&holder, &granted(&store, &holder).await);
+        let held = hold(&store, &holder).await;
         let waiter = claim("a", TTL).with_queue(true).with_renewals(round % 3 == 0);
-        let Ok(Acquired::Queued(ticket)) = store.acquire(&waiter).await else { panic!("the lock should be held") };
+        let ticket = queued(&store, &waiter).await;
         let waited =
             clock::timeout_at(clock::now().plus(Duration::from_millis(20)), store.wait_for_grant(&ticket))
                 .await;
@@ -381,7 +370,7 @@ async fn idle_store_keeps_no_state() {
             Released::HeldByOther
         );
         assert!(matches!(store.acquire(&claim("a", TTL)).await, Ok(Acquired::Busy(_))));
-        assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+        release(&store, &held).await;
     }
     assert_eq!(store.remembered(), 0);
     assert_eq!(server.etcdctl(&["get", "", "--prefix", "--keys-only"]).trim(), "");
@@ -390,8 +379,7 @@ async fn idle_store_keeps_no_state() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paged_listing_is_sorted_by_name() {
     let server = EtcdServer::start();
-    let config = EtcdConfig::from_url(&format!("{}/app", server.url())).unwrap();
-    let store = EtcdStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
+    let store = over_url(&format!("{}/app", server.url())).await;
     // In key order `a!` precedes `a`, because a slash follows each name.
     let names = ["a", "a!", "a/b", "b", "c"];
     for name in names {
@@ -426,14 +414,14 @@ async fn listing_during_a_hand_off_shows_the_new_holder() {
     let (store, onlooker) =
         (over(&server).await, over_url(&format!("etcd://127.0.0.1:{}", proxy.port())).await);
     let (first, second) = (claim("a", TTL), claim("a", TTL).with_queue(true));
-    let held = Held::new(&first, &granted(&store, &first).await);
-    let Ok(Acquired::Queued(_)) = store.acquire(&second).await else { panic!("the lock should be held") };
+    let held = hold(&store, &first).await;
+    let _ = queued(&store, &second).await;
     // A listing reads the keys first and the holders' values afterwards.
     let keys = proxy.inject(Fault::HoldReply, |message: &Message| message.method == "Range");
     let query = Query::Prefix { prefix: Vec::new(), after: None, limit: 10 };
     let listing = tokio::spawn(async move { onlooker.inspect(&query).await });
     keys.wait();
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
+    release(&store, &held).await;
     keys.release();
     let view = listing.await.unwrap().unwrap().items.remove(0);
     let holder = view.holder.unwrap();
@@ -492,13 +480,12 @@ async fn quorum_rejects_etcd_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn revocation_on_a_full_server_is_unknown_if_it_cannot_be_verified()
- {
+async fn revocation_on_a_full_server_is_unknown_if_it_cannot_be_verified() {
     let server = EtcdServer::builder().args(["--quota-backend-bytes", "2000000"]).start();
     let proxy = GrpcProxy::start(server.port());
     let store = over_url(&format!("etcd://127.0.0.1:{}?timeout=20s", proxy.port())).await;
     let mine = claim("a", TTL).with_renewals(true);
-    let held = Held::new(&mine, &granted(&store, &mine).await);
+    let held = hold(&store, &mine).await;
     let by = claim("a", TTL);
     let id = by.id.to_string();
     let write = proxy.inject(Fault::HoldRequest, move |message| message.method == "Txn" && message.has(&id));

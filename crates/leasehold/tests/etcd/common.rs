@@ -1,13 +1,12 @@
 //! Shared helpers: connections through fault-injecting proxies, and direct access to the server's keys.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-use leasehold::{Guard, Locks};
+use leasehold::{Guard, Locks, Status};
 use leasehold_chaos::checker::{Hold, boot_nanos, first_token_step_back};
 use leasehold_chaos::etcd::{EtcdCluster, EtcdServer};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{GrpcProxy, Message};
 
-use crate::support::bad_days::{connect, lock};
+use crate::support::bad_days::{connect, lock, ms};
 
 /// One server and a client that connects through a proxy and already has a lease.
 pub(crate) struct Linked {
@@ -134,4 +133,16 @@ pub(crate) fn releases(name: &'static str) -> impl Fn(&Message) -> bool + Send +
 
 pub(crate) fn keeps_alive(message: &Message) -> bool {
     message.method == "LeaseKeepAlive"
+}
+
+/// Waits until a renewal sent after this call is confirmed.
+#[track_caller]
+pub(crate) fn renewed(guard: &Guard) {
+    let before = guard.valid_until().plus(ms(100));
+    eventually("renewed", || guard.valid_until() > before && guard.status() == Status::Held);
+}
+
+/// Discards the server's history up to the current revision.
+pub(crate) fn compact(server: &EtcdServer) {
+    server.etcdctl(&["compaction", &look(server, "").1.to_string()]);
 }

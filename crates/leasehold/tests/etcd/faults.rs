@@ -1,6 +1,5 @@
 //! The public API under etcd faults: failed leaders, partitions, lost events, and manually deleted leases and
 //! keys. Tokens must keep growing throughout.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,17 +12,11 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::Fault;
 use pollster::block_on;
 
-use crate::common;
-use crate::common::{Day, Linked, Tokens, acquires, becomes_free, keeps_alive, keys, releases};
+use crate::common::{
+    Day, Linked, Tokens, acquires, becomes_free, compact, keeps_alive, keys, look, releases, renewed,
+};
 use crate::support::bad_days::other::Other;
-use crate::support::bad_days::{Waiter, abandon, connect, lock, lock_soon, ms};
-
-/// Waits until a renewal sent after this call is confirmed.
-#[track_caller]
-fn renewed(guard: &Guard) {
-    let before = guard.valid_until().plus(ms(100));
-    eventually("renewed", || guard.valid_until() > before && guard.status() == Status::Held);
-}
+use crate::support::bad_days::{Waiter, abandon, connect, lock, lock_soon, ms, unlock};
 
 #[track_caller]
 fn told(guard: &Guard) -> Loss {
@@ -43,12 +36,12 @@ fn outlasts(fault: impl FnOnce(&mut EtcdCluster, usize)) {
     renewed(&guard);
     assert!(!waiter.has_ended(), "the waiter must keep waiting");
     let began = clock::now();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     let next = waiter.guard();
     println!("handed over within {:?}", clock::now().since(began));
     day.tokens.note(&next);
     renewed(&next);
-    assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
+    unlock(next);
     becomes_free(&day.cluster.members[new], "a");
     day.tokens.note(&lock_soon(&day.others().mutex("a")));
 }
@@ -79,7 +72,7 @@ fn lock_survives_killing_each_member_in_turn() {
         day.cluster.members[number].restart();
         day.cluster.wait_until_healthy();
     }
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     day.tokens.note(&lock_soon(&day.locks.mutex("a")));
 }
 
@@ -121,7 +114,7 @@ fn partitioned_holder_loses_the_lock_before_the_next_grant() {
     // The delayed requests arrive now and must have no effect.
     assert_eq!(told(&guard), Loss::Expired);
     renewed(&next);
-    assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
+    unlock(next);
     day.tokens.note(&lock_soon(&day.locks.mutex("a")));
 }
 
@@ -138,7 +131,7 @@ fn client_fails_over_from_an_unreachable_member() {
         block_on(free.unlock()).unwrap();
         day.links[number].black_hole(false);
     }
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     day.tokens.note(&waiter.guard());
 }
 
@@ -153,7 +146,7 @@ fn dead_first_endpoint_barely_delays_connecting() {
     let waited = clock::now().since(began);
     println!("connected and locked within {waited:?}");
     assert!(waited < ms(3_000), "{waited:?}");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     // The harder case: an endpoint that accepts connections but never replies.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let others: Vec<_> =
@@ -164,7 +157,7 @@ fn dead_first_endpoint_barely_delays_connecting() {
     let waited = clock::now().since(began);
     println!("with a silent endpoint: {waited:?}");
     assert!(waited < ms(8_000), "{waited:?}");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 #[test]
@@ -190,14 +183,14 @@ fn revoked_lease_is_reported_to_all_its_guards() {
     tokens.note(&next);
     // The pool creates a new lease.
     for name in ["b", "c"] {
-        assert_eq!(block_on(lock_soon(&mutex(name)).unlock()).unwrap(), Released::Released);
+        unlock(lock_soon(&mutex(name)));
     }
     for guard in guards {
         let held = guard.name().to_string() == "a";
         let expected = if held { Released::HeldByOther } else { Released::NotHeld };
         assert_eq!(block_on(guard.unlock()).unwrap(), expected);
     }
-    assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
+    unlock(next);
 }
 
 #[test]
@@ -211,12 +204,12 @@ fn waiter_rejoins_the_queue_after_its_lease_is_revoked() {
     let waiting = keys(&server, "a").remove(1);
     server.etcdctl(&["lease", "revoke", &waiting.lease]);
     eventually("the waiter rejoins the queue", || keys(&server, "a").len() == 2);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     let next = waiter.guard();
     tokens.note(&next);
     assert!(next.fencing_token().get() > waiting.created, "expected a new key with a later token");
     renewed(&next);
-    assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
+    unlock(next);
 }
 
 #[test]
@@ -233,8 +226,8 @@ fn deleted_key_loses_only_that_lock() {
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
     renewed(&next);
     assert_eq!((next.status(), neighbour.status()), (Status::Held, Status::Held));
-    assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(neighbour.unlock()).unwrap(), Released::Released);
+    unlock(next);
+    unlock(neighbour);
 }
 
 #[test]
@@ -269,7 +262,7 @@ fn late_release_of_an_expired_lock_leaves_the_next_holder_alone() {
     assert!(answer.is_err() || answer.as_ref().unwrap() == &Released::HeldByOther, "{answer:?}");
     assert_eq!(keys(&server, "a")[0].created, next.fencing_token().get());
     renewed(&next);
-    assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
+    unlock(next);
 }
 
 #[test]
@@ -300,17 +293,16 @@ fn waiter_sees_a_release_compacted_while_it_was_disconnected() {
     // While the watch is disconnected, compaction discards the release event.
     proxy.refuse(true);
     proxy.cut_all();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     for number in 0..20 {
         server.etcdctl(&["put", "other", &number.to_string()]);
     }
-    let (_, revision) = common::look(&server, "");
-    server.etcdctl(&["compaction", &revision.to_string()]);
+    compact(&server);
     proxy.refuse(false);
     let next = waiter.guard();
     tokens.note(&next);
     renewed(&next);
-    assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
+    unlock(next);
 }
 
 #[test]
@@ -322,12 +314,11 @@ fn waiter_sees_a_release_compacted_before_its_watch_started() {
     let held = proxy.inject(Fault::HoldRequest, |message| message.method == "Watch");
     let waiter = Waiter::start(&locks.mutex("a"));
     held.wait();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     server.etcdctl(&["put", "other", "1"]);
-    let (_, revision) = common::look(&server, "");
-    server.etcdctl(&["compaction", &revision.to_string()]);
+    compact(&server);
     held.release();
-    assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
+    unlock(waiter.guard());
 }
 
 #[test]
@@ -342,7 +333,7 @@ fn lost_watch_event_only_delays_the_hand_off() {
     eventually("the watch is registered", || server.metric("etcd_debugging_mvcc_watcher_total", &[]) > 0.0);
     proxy.lose(|message| message.method == "Watch" && message.has("a/"));
     let began = clock::now();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     let next = waiter.guard();
     let waited = clock::now().since(began);
     println!("handed over without its event after {waited:?}, {} lost", proxy.lost());
@@ -350,7 +341,7 @@ fn lost_watch_event_only_delays_the_hand_off() {
     eventually("the proxy drops the event", || proxy.lost() > 0);
     assert!(waited < ms(15_000), "{waited:?}");
     tokens.note(&next);
-    assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
+    unlock(next);
 }
 
 #[test]
@@ -361,8 +352,8 @@ fn silent_watch_only_delays_the_hand_off() {
     let guard = lock(&others.mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a"));
     proxy.wait_for(1, |message| message.method == "Watch");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
+    unlock(guard);
+    unlock(waiter.guard());
 }
 
 #[test]
@@ -393,7 +384,7 @@ fn lost_acquire_reply_leaves_nothing() {
         Ok(guard) => assert_eq!(keys(&server, "a")[0].created, guard.fencing_token().get()),
     }
     becomes_free(&server, "a");
-    assert_eq!(block_on(lock_soon(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
+    unlock(lock_soon(&locks.mutex("a")));
 }
 
 #[test]
@@ -405,7 +396,7 @@ fn lost_acquire_request_leaves_nothing() {
     }
     assert!(cut.happened());
     becomes_free(&server, "a");
-    assert_eq!(block_on(lock_soon(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
+    unlock(lock_soon(&locks.mutex("a")));
 }
 
 #[test]
@@ -417,11 +408,11 @@ fn acquire_arriving_after_its_release_creates_nothing() {
         let guard = lock(&locks.mutex("a"));
         held.wait();
         assert_eq!(keys(&server, "a")[0].created, guard.fencing_token().get());
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
         assert_eq!(keys(&server, "a"), []);
         held.release();
         assert_eq!(keys(&server, "a"), [], "the late request created a key");
-        assert_eq!(block_on(lock_soon(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
+        unlock(lock_soon(&locks.mutex("a")));
     }
 }
 
@@ -429,17 +420,12 @@ fn acquire_arriving_after_its_release_creates_nothing() {
 fn try_lock_arriving_after_it_was_dropped_creates_nothing() {
     let Linked { server, proxy, locks } = Linked::start();
     let held = proxy.inject(Fault::HoldRequest, acquires("a"));
-    abandon(block_on_later(&locks), || held.happened());
+    abandon(locks.mutex("a").try_lock(), || held.happened());
     // Closing waits for the background release.
     block_on(locks.close());
     held.release();
     becomes_free(&server, "a");
-    assert_eq!(block_on(lock_soon(&connect(&server.url()).mutex("a")).unlock()).unwrap(), Released::Released);
-}
-
-fn block_on_later(locks: &Locks) -> impl Future<Output = Option<Guard>> {
-    let mutex = locks.mutex("a");
-    async move { mutex.try_lock().await.unwrap() }
+    unlock(lock_soon(&connect(&server.url()).mutex("a")));
 }
 
 #[test]
@@ -451,8 +437,8 @@ fn dropped_waiter_leaves_the_queue() {
     abandon(async move { mutex.lock().await }, || proxy.count(|message| message.method == "Watch") > 0);
     let behind = Waiter::start(&others.mutex("a"));
     eventually("the dropped waiter's key is gone", || keys(&server, "a").len() == 2);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(behind.guard().unlock()).unwrap(), Released::Released);
+    unlock(guard);
+    unlock(behind.guard());
 }
 
 #[test]
@@ -465,12 +451,12 @@ fn killed_waiters_delay_the_queue_by_at_most_one_lease() {
     let behind = Waiter::start(&locks.mutex("a"));
     other.kill9();
     let began = clock::now();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     let next = behind.guard();
     let waited = clock::now().since(began);
     println!("past twenty dead waiters after {waited:?}");
     assert!(waited < ms(12_000), "{waited:?}");
-    assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
+    unlock(next);
 }
 
 /// Locks repeatedly, and returns the periods in which the lock was certainly held.
@@ -500,8 +486,8 @@ fn cycle(locks: &Locks, stop: &AtomicBool, by_hand: &AtomicBool) -> Vec<Hold> {
 /// Waits for several hand-offs, each of which advances the store's revision.
 fn served(day: &Day) {
     let member = day.cluster.leader();
-    let (_, before) = common::look(&day.cluster.members[member], "");
-    eventually("the contenders make progress", || common::look(&day.cluster.members[member], "").1 > before + 40);
+    let (_, before) = look(&day.cluster.members[member], "");
+    eventually("the contenders make progress", || look(&day.cluster.members[member], "").1 > before + 40);
 }
 
 #[test]
@@ -534,8 +520,7 @@ fn holds_never_overlap_and_tokens_grow_through_a_series_of_faults() {
                 }
             }
             _ => {
-                let (_, revision) = common::look(&day.cluster.members[leader], "");
-                day.cluster.etcdctl(&["compaction", &revision.to_string()]);
+                compact(&day.cluster.members[leader]);
                 day.cluster.etcdctl(&["del", "a/", "--prefix"]);
             }
         }

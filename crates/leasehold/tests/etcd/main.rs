@@ -1,12 +1,13 @@
 //! Integration tests of the etcd store.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 #[path = "../support/mod.rs"]
 mod support;
 
-mod faults;
 mod claims;
 mod common;
+mod faults;
 mod peers;
-mod store;
 mod rejections;
+mod store;
 mod waiting;

@@ -1,6 +1,5 @@
 //! Leasehold, the real `etcdctl lock` and the mutex of etcd's Go client exclude each other and share one
 //! queue.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::fs::{self, OpenOptions};
 use std::io::{BufRead, BufReader, Write};
@@ -8,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::thread;
 
-use leasehold::{Broken, FencingToken, Guard, Locks, Loss, Released, Status, clock};
+use leasehold::{Broken, FencingToken, Locks, Loss, Released, Status, clock};
 use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_step_back};
 use leasehold_chaos::etcd::{EtcdServer, Version};
 use leasehold_chaos::eventually;
@@ -16,7 +15,7 @@ use pollster::block_on;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::{Tokens, becomes_free, keys};
-use crate::support::bad_days::{Waiter, connect, lock, lock_soon, ms};
+use crate::support::bad_days::{Waiter, connect, lock, lock_soon, ms, unlock};
 
 /// An `etcdctl lock` process, killed on drop.
 struct Etcdctl {
@@ -72,10 +71,6 @@ fn in_line(server: &EtcdServer, name: &str, count: usize) {
     eventually("all claims are queued", || keys(server, name).len() == count);
 }
 
-fn released(guard: Guard) {
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-}
-
 #[test]
 fn leasehold_and_etcdctl_exclude_each_other() {
     for version in [Version::V3_4, Version::V3_5] {
@@ -101,7 +96,7 @@ fn leasehold_and_etcdctl_exclude_each_other() {
         let view = block_on(locks.show("shared")).unwrap();
         assert_eq!((view.holder.unwrap().id, view.waiters), (Some(guard.claim_id()), 1));
         assert!(waiting.process.try_wait().unwrap().is_none());
-        released(guard);
+        unlock(guard);
         assert!(waiting.held().starts_with("shared/"), "etcdctl gets the released lock");
         assert!(block_on(locks.mutex("shared").try_lock()).unwrap().is_none());
     }
@@ -148,20 +143,20 @@ fn leasehold_and_etcdctl_share_one_fifo_queue() {
     let fifth = Waiter::start(&locks.mutex("shared"));
     in_line(&server, "shared", 5);
     let order: Vec<_> = keys(&server, "shared").into_iter().map(|entry| entry.key).collect();
-    released(first);
+    unlock(first);
     assert_eq!(second.held(), order[1]);
     assert!(!third.has_ended() && !fifth.has_ended());
     second.end();
     let third = third.guard();
     tokens.note(&third);
     assert!(!fifth.has_ended());
-    released(third);
+    unlock(third);
     assert_eq!(fourth.held(), order[3]);
     assert!(!fifth.has_ended());
     fourth.end();
     let fifth = fifth.guard();
     tokens.note(&fifth);
-    released(fifth);
+    unlock(fifth);
     becomes_free(&server, "shared");
 }
 
@@ -251,7 +246,7 @@ fn contend(locks: &Locks, folder: &Path) -> Vec<Hold> {
         fs::write(&counter, (before + 1).to_string()).unwrap();
         OpenOptions::new().append(true).open(folder.join("turns")).unwrap().write_all(b"o").unwrap();
         holds.push(Hold { start, end: boot_nanos(), token: guard.fencing_token().get() });
-        released(guard);
+        unlock(guard);
         block_on(clock::sleep(ms(6)));
     }
     holds

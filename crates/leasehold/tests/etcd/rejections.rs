@@ -1,15 +1,13 @@
 //! Requests that etcd rejects: wrong passwords, missing permissions, expired auth tokens and a full database.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
-use leasehold::{ErrorKind, Guard, Locks, Loss, Owner, Released, Status, clock};
+use leasehold::{ErrorKind, Locks, Loss, Owner, Released, Status, clock};
 use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdCluster, EtcdServer, Version};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
 use pollster::block_on;
 
-use crate::common;
-use crate::common::{Tokens, becomes_free, keys, url_by, warm_up};
-use crate::support::bad_days::{abandon, connect, lock, lock_soon, ms};
+use crate::common::{Tokens, becomes_free, compact, keys, renewed, url_by, warm_up};
+use crate::support::bad_days::{abandon, connect, lock, lock_soon, ms, unlock};
 use crate::waiting::{runtime, wait_in_order};
 
 /// Starts a server with authentication. Also returns the URL of the user who may access `locks/`.
@@ -35,13 +33,6 @@ fn logs_in(message: &Message) -> bool {
     message.method == "Authenticate"
 }
 
-/// Waits until it has been renewed from now on.
-#[track_caller]
-fn renewed(guard: &Guard) {
-    let before = guard.valid_until().plus(ms(100));
-    eventually("renewed", || guard.valid_until() > before && guard.status() == Status::Held);
-}
-
 #[test]
 fn wrong_password_is_rejected_and_never_printed() {
     let (_server, url) = guarded(EtcdServer::builder());
@@ -59,7 +50,7 @@ fn wrong_password_is_rejected_and_never_printed() {
     let guard = lock(&locks.mutex("a"));
     let told = format!("{locks:?} {guard:?} {}", locks.location());
     assert!(!told.contains(APP_PASSWORD), "{told}");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 #[test]
@@ -109,7 +100,7 @@ fn permission_for_a_single_lock_suffices_to_wait_and_unlock() {
         let held = lock(&locks.mutex("a"));
         let mutexes = (0..count).map(|number| mutex(if number % 2 == 0 { &locks } else { &others }));
         let waiting = wait_in_order(&runtime, mutexes);
-        assert_eq!(block_on(held.unlock()).unwrap(), Released::Released);
+        unlock(held);
         for task in waiting {
             let guard = runtime.block_on(task).unwrap();
             assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released, "{count} {owner:?}");
@@ -126,12 +117,12 @@ fn expired_auth_token_is_replaced_transparently() {
     let mut tokens = Tokens::default();
     let guard = lock(&locks.mutex("a"));
     tokens.note(&guard);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     let before = server.calls("Authenticate");
     block_on(clock::sleep(ms(4_000)));
     let guard = lock(&locks.mutex("a"));
     tokens.note(&guard);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert!(server.calls("Authenticate") > before, "precondition: the auth token expired");
 }
 
@@ -150,7 +141,7 @@ fn client_logs_in_again_after_a_restart_and_keeps_its_locks() {
         });
         let next = lock_soon(&locks.mutex("b"));
         assert!(next.fencing_token() > guard.fencing_token());
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
     }
 }
 
@@ -172,8 +163,8 @@ fn stalled_future_does_not_block_the_login() {
     login.release();
     renewed(&guard);
     drop(stalled);
-    assert_eq!(block_on(lock_soon(&mutex("b")).unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(lock_soon(&mutex("b")));
+    unlock(guard);
 }
 
 #[test]
@@ -189,8 +180,8 @@ fn client_fails_over_from_a_member_that_ignores_logins() {
     forget_tokens(&cluster.members[0]);
     used.wait_for(1, logs_in);
     renewed(&guard);
-    assert_eq!(block_on(lock_soon(&locks.mutex("b")).unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(lock_soon(&locks.mutex("b")));
+    unlock(guard);
 }
 
 #[test]
@@ -216,16 +207,15 @@ fn full_server_rejects_new_locks_but_renews_and_releases() {
         assert!(error.to_string().to_lowercase().contains("space"), "{error}");
         let before = guard.valid_until();
         eventually("renewed on a full server", || guard.valid_until() > before);
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
         assert_eq!(keys(&server, "a"), []);
         // Free space as an operator would.
-        let (_, revision) = common::look(&server, "");
-        server.etcdctl(&["compaction", &revision.to_string()]);
+        compact(&server);
         server.etcdctl(&["defrag"]);
         server.etcdctl(&["alarm", "disarm"]);
         let next = lock_soon(&locks.mutex("a"));
         tokens.note(&next);
-        assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
+        unlock(next);
         becomes_free(&server, "b");
     }
 }

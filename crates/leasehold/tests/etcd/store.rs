@@ -1,5 +1,4 @@
 //! The public API on a healthy etcd server: request counts and stored keys.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::thread;
 
@@ -10,7 +9,7 @@ use leasehold_chaos::grpc::GrpcProxy;
 use pollster::block_on;
 
 use crate::common::{Linked, Tokens, becomes_free, keeps_alive, keys, look, url_by, warm_up};
-use crate::support::bad_days::{Waiter, connect, lock, lock_soon, ms};
+use crate::support::bad_days::{Waiter, connect, lock, lock_soon, ms, unlock};
 
 /// The methods called, except for the periodic keep-alives.
 fn calls(proxy: &GrpcProxy) -> Vec<String> {
@@ -30,7 +29,7 @@ fn lock_and_unlock_cost_one_round_trip_each_on_a_warm_lease() {
                 _ => block_on(mutex.try_lock()).unwrap().expect("the lock is free"),
             };
             assert_eq!(calls(&proxy), ["Txn"], "{way}");
-            assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+            unlock(guard);
             assert_eq!(calls(&proxy), ["Txn", "Txn"], "unlock after {way}");
         }
     }
@@ -49,7 +48,7 @@ fn try_lock_of_a_busy_lock_writes_nothing() {
     }
     assert_eq!(look(&server, ""), before, "the keys and the revision must not change");
     assert_eq!(calls(&proxy), ["Txn", "Txn", "Txn"]);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 #[test]
@@ -64,7 +63,7 @@ fn tokens_are_the_create_revisions_of_the_keys() {
         assert_eq!(guard.fencing_token().get(), entries[0].created);
         assert_eq!(entries[0].key, format!("a/{}", entries[0].lease), "the key that etcdctl would write");
         tokens.note(&guard);
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
         assert_eq!(keys(&server, "a"), []);
     }
     // A waiter's key, and therefore its token, is created when it joins the queue.
@@ -138,7 +137,7 @@ fn hand_off_wakes_one_waiter() {
         }
         let events = server.metric("etcd_debugging_mvcc_events_total", &[]);
         tokens.note(&guard);
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
         let (proxy, waiter, locks) = waiting.remove(0);
         guard = waiter.guard();
         let looks = asks(&proxy);
@@ -169,12 +168,12 @@ fn many_waiters_of_a_process_share_one_watch_stream() {
     assert_eq!(keys(&server, "a").len(), 11);
     assert!(server.calls("Watch") <= 1, "{} watch streams", server.calls("Watch"));
     for waiter in waiters {
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
         guard = waiter.guard();
     }
     block_on(other.unlock()).unwrap();
     block_on(more.guard().unlock()).unwrap();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert_eq!((keys(&server, "a"), keys(&server, "b")), (vec![], vec![]));
 }
 
@@ -188,13 +187,13 @@ fn nested_names_are_distinct_locks() {
     assert!(block_on(locks.mutex("a/b").try_lock()).unwrap().is_none());
     let waiter = Waiter::start(&locks.mutex("a"));
     let others = Waiter::start(&locks.mutex("a/b"));
-    assert_eq!(block_on(parent.unlock()).unwrap(), Released::Released);
+    unlock(parent);
     let parent = waiter.guard();
     assert!(!others.has_ended(), "woken by the release of another lock");
-    assert_eq!(block_on(child.unlock()).unwrap(), Released::Released);
+    unlock(child);
     let child = others.guard();
-    assert_eq!(block_on(parent.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(child.unlock()).unwrap(), Released::Released);
+    unlock(parent);
+    unlock(child);
     assert_eq!(keys(&server, "a"), []);
 }
 
@@ -209,8 +208,8 @@ fn keys_that_do_not_end_in_a_lease_id_are_ignored() {
     let waiter = Waiter::start(&locks.mutex("a"));
     let view = block_on(locks.show("a")).unwrap();
     assert_eq!((view.holder.unwrap().id, view.waiters), (Some(guard.claim_id()), 1));
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
+    unlock(guard);
+    unlock(waiter.guard());
     assert_eq!(keys(&server, "a").len(), 4, "foreign keys must stay");
 }
 
@@ -239,7 +238,7 @@ fn require_on_a_lazy_connection_fails_until_first_use() {
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     let told = error.to_string();
     assert!(told.contains("use Connector::require") && !told.contains("gives Process"), "{told}");
-    assert_eq!(block_on(lock(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
+    unlock(lock(&locks.mutex("a")));
     locks.require(Fencing::Strict).unwrap();
 }
 
@@ -253,7 +252,7 @@ fn foreign_key_without_a_lease_blocks_until_it_is_deleted() {
     assert!(holder.foreign.is_some() && holder.id.is_none(), "{holder:?}");
     let waiter = Waiter::start(&locks.mutex("a"));
     server.etcdctl(&["del", "a/694d8f3a11223344"]);
-    assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
+    unlock(waiter.guard());
 }
 
 #[test]
@@ -266,7 +265,7 @@ fn prefix_and_client_certificate_are_used() {
     let locks = connect(&format!("{url}&cert={}&key={}", certificate.display(), key.display()));
     let guard = lock(&locks.mutex("a"));
     assert_eq!(keys(&server, "some/where/a").len(), 1);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 #[test]
@@ -286,9 +285,9 @@ fn unrenewed_lock_expires_without_affecting_others() {
     tokens.note(&next);
     assert_eq!(kept.status(), Status::Held);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
-    assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
+    unlock(next);
     becomes_free(&server, "a");
-    assert_eq!(block_on(kept.unlock()).unwrap(), Released::Released);
+    unlock(kept);
 }
 
 #[test]

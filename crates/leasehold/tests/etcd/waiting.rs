@@ -1,10 +1,9 @@
 //! Waiting on etcd: the load that long queues cause, and the faults that waiters survive.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use leasehold::{ErrorKind, Guard, Mutex, Owner, Released, clock};
+use leasehold::{ErrorKind, Guard, Mutex, Owner, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::Message;
 use pollster::block_on;
@@ -12,7 +11,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
 use crate::common::{Day, Linked, becomes_free, keys, look};
-use crate::support::bad_days::{Waiter, connect, lock, ms};
+use crate::support::bad_days::{Waiter, connect, lock, ms, unlock};
 
 pub(crate) fn runtime() -> Runtime {
     Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
@@ -40,10 +39,6 @@ fn reads_queue(message: &Message) -> bool {
     ["Txn", "Range"].contains(&message.method.as_str()) && message.has("zz0")
 }
 
-fn released(guard: Guard) {
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-}
-
 #[test]
 fn waiters_read_single_keys_only_while_the_lock_stays_held() {
     let Linked { server, proxy, locks } = Linked::start();
@@ -67,9 +62,9 @@ fn waiters_read_single_keys_only_while_the_lock_stays_held() {
     let read: Vec<_> =
         proxy.messages().into_iter().filter(reads_queue).map(|message| message.method).collect();
     assert_eq!(read, Vec::<String>::new(), "the queue was read");
-    released(held);
+    unlock(held);
     for task in waiting {
-        released(runtime.block_on(task).unwrap());
+        unlock(runtime.block_on(task).unwrap());
     }
     eventually("all keys of the lock are gone", || {
         look(&server, "")
@@ -92,13 +87,13 @@ fn hand_offs_in_a_long_queue_rarely_read_the_whole_queue() {
     block_on(clock::sleep(ms(9_000)));
     proxy.forget();
     let mut tokens = vec![held.fencing_token().get()];
-    released(held);
+    unlock(held);
     for task in waiting {
         let guard = runtime.block_on(task).unwrap();
         tokens.push(guard.fencing_token().get());
         // Work that takes longer than a write.
         block_on(clock::sleep(ms(20)));
-        released(guard);
+        unlock(guard);
     }
     assert_eq!(tokens, order, "first come, first served");
     let read = proxy.count(reads_queue);
@@ -118,8 +113,8 @@ fn waiter_moves_up_when_those_ahead_leave() {
     leaving.iter().for_each(JoinHandle::abort);
     eventually("the cancelled waiters have left", || keys(&server, "a").len() == 2);
     assert!(!last.has_ended());
-    released(held);
-    released(last.guard());
+    unlock(held);
+    unlock(last.guard());
     becomes_free(&server, "a");
 }
 
@@ -141,7 +136,7 @@ fn waiter_survives_a_majority_outage_longer_than_its_lease() {
     day.cluster.wait_until_healthy();
     let next = waiter.guard();
     assert!(next.fencing_token() > token);
-    released(next);
+    unlock(next);
 }
 
 #[test]
@@ -157,9 +152,9 @@ fn waiters_survive_repeated_elections() {
         day.cluster.wait_until_healthy();
         assert!(waiters.iter().all(|waiter| !waiter.has_ended()));
     }
-    released(held);
+    unlock(held);
     for waiter in waiters {
-        released(waiter.guard());
+        unlock(waiter.guard());
     }
 }
 
@@ -180,10 +175,10 @@ fn queue_position_ignores_keys_of_nested_names() {
     assert_eq!(*ahead.lock().unwrap(), Some((Some(40), Some(held.claim_id()))));
     let full = block_on(locks.mutex("a").max_queue(41).lock()).unwrap_err();
     assert_eq!(full.kind(), ErrorKind::QueueFull, "{full}");
-    released(held);
+    unlock(held);
     for task in waiting.into_iter().chain([last]) {
-        released(runtime.block_on(task).unwrap());
+        unlock(runtime.block_on(task).unwrap());
     }
-    longer.into_iter().for_each(released);
+    longer.into_iter().for_each(unlock);
     becomes_free(&server, "a");
 }

@@ -12,4 +12,5 @@ pub(crate) mod hooked;
 pub(crate) mod own_process;
 pub(crate) mod processes;
 pub(crate) mod redis_server;
+pub(crate) mod store_calls;
 pub(crate) mod yielding;

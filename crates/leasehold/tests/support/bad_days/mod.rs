@@ -11,7 +11,7 @@ use std::task::{Context, Wake, Waker};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leasehold::{Guard, Locks, Mutex, clock};
+use leasehold::{Guard, Locks, Mutex, Released, clock};
 use leasehold_chaos::proxy::{Command, Proxy};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{PATIENCE, eventually, within};
@@ -190,4 +190,10 @@ pub fn abandon<T>(work: impl Future<Output = T>, mut stop: impl FnMut() -> bool)
         assert!(clock::now() < latest, "never came to the point where it is dropped");
         std::thread::park_timeout(ms(5));
     }
+}
+
+/// Unlocks, asserting that the lock was still held.
+#[track_caller]
+pub fn unlock(guard: Guard) {
+    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
