@@ -13,7 +13,7 @@ use leasehold_chaos::proxy::{Command, Injected, Proxy};
 use leasehold_chaos::within;
 use pollster::block_on;
 
-use crate::support::bad_days::{connect, lock, unlock};
+use crate::support::bad_days::{connect, unlock};
 
 /// Consul's minimum TTL.
 pub(crate) const TTL: Duration = Duration::from_secs(10);
@@ -27,7 +27,7 @@ pub(crate) fn connect_to(agent: &ConsulAgent) -> Locks {
 }
 
 /// Connects through a proxy and creates a session in advance.
-pub(crate) fn linked(agent: &ConsulAgent, parameters: &str) -> (Proxy, Locks) {
+pub(crate) fn proxied(agent: &ConsulAgent, parameters: &str) -> (Proxy, Locks) {
     let proxy = Proxy::start_http(agent.port());
     let locks = connect(&format!("consul://127.0.0.1:{}?{parameters}", proxy.port()));
     block_on(block_on(locks.mutex("warm-up").lock()).unwrap().unlock()).unwrap();
@@ -80,18 +80,18 @@ pub(crate) struct Ledger(StdMutex<BTreeMap<String, Vec<Hold>>>);
 impl Ledger {
     #[track_caller]
     pub(crate) fn lock(&self, mutex: &Mutex) -> Guard {
-        self.noted(block_on(mutex.lock()).unwrap())
+        self.record(block_on(mutex.lock()).unwrap())
     }
 
     /// Like [`lock`](Self::lock), but panics after [`LONG`].
     #[track_caller]
     pub(crate) fn lock_soon(&self, mutex: &Mutex) -> Guard {
-        self.noted(block_on(mutex.lock_for(LONG)).unwrap().expect("the lock is free in time"))
+        self.record(block_on(mutex.lock_for(LONG)).unwrap().expect("the lock is free in time"))
     }
 
     /// Like [`lock_soon`](Self::lock_soon), but retries transient errors.
     #[track_caller]
-    pub(crate) fn lock_at_last(&self, mutex: &Mutex) -> Guard {
+    pub(crate) fn lock_with_retries(&self, mutex: &Mutex) -> Guard {
         let mut guard = None;
         within(LONG, "the lock is granted", || match block_on(mutex.lock_for(LONG)) {
             Ok(granted) => {
@@ -103,16 +103,16 @@ impl Ledger {
                 false
             }
         });
-        self.noted(guard.unwrap())
+        self.record(guard.unwrap())
     }
 
-    pub(crate) fn noted(&self, guard: Guard) -> Guard {
-        self.note(&guard.name().to_string(), guard.fencing_token().get(), boot_nanos());
+    pub(crate) fn record(&self, guard: Guard) -> Guard {
+        self.record_token(&guard.name().to_string(), guard.fencing_token().get(), boot_nanos());
         guard
     }
 
     /// Records a grant without a guard, such as one made to another process.
-    pub(crate) fn note(&self, name: &str, token: u64, at: u64) {
+    pub(crate) fn record_token(&self, name: &str, token: u64, at: u64) {
         let hold = Hold { start: at, end: at, token };
         let mut holds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         holds.entry(name.to_owned()).or_default().push(hold);
@@ -159,12 +159,12 @@ pub(crate) struct Waiter(JoinHandle<Result<Guard>>);
 impl Waiter {
     #[track_caller]
     pub(crate) fn start(mutex: &Mutex) -> Self {
-        let (sender, told) = std::sync::mpsc::channel();
+        let (sender, waiting) = std::sync::mpsc::channel();
         let mutex = mutex.clone().on_wait(move |_| {
             let _ = sender.send(());
         });
         let thread = std::thread::spawn(move || block_on(mutex.lock()));
-        told.recv_timeout(leasehold_chaos::PATIENCE).expect("the thread starts waiting");
+        waiting.recv_timeout(leasehold_chaos::PATIENCE).expect("the thread starts waiting");
         Self(thread)
     }
 
@@ -184,7 +184,7 @@ impl Waiter {
     #[track_caller]
     pub(crate) fn guard(self, ledger: &Ledger) -> Guard {
         within(LONG, "the waiter gets the lock", || self.0.is_finished());
-        ledger.noted(self.0.join().unwrap().unwrap())
+        ledger.record(self.0.join().unwrap().unwrap())
     }
 }
 

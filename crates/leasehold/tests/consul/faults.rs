@@ -10,7 +10,7 @@ use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
 use crate::common::{
-    LONG, Ledger, TTL, Waiter, acquires, cluster, connect_to, key, linked, releases, watches,
+    LONG, Ledger, TTL, Waiter, acquires, cluster, connect_to, key, proxied, releases, watches,
 };
 use crate::support::bad_days;
 use crate::support::bad_days::other::{Other, other_role, say};
@@ -27,7 +27,7 @@ fn lock_is_lost_when_the_agent_loses_its_data() {
     assert_eq!(block_on(guard.lost()), Loss::Removed);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::NotHeld);
     // Consul has lost its indexes too, so tokens start over, but locking still works.
-    unlock(Ledger::default().lock_at_last(&locks.mutex("a")));
+    unlock(Ledger::default().lock_with_retries(&locks.mutex("a")));
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn destroyed_session_is_reported_and_the_waiter_observes_the_lock_delay() {
     let ledger = Ledger::default();
     let locks = connect(&format!("{}?lock_delay=4s", agent.url()));
     let guard = ledger.lock(&locks.mutex("a").ttl(TTL));
-    let (proxy, others) = linked(&agent, "lock_delay=4s");
+    let (proxy, others) = proxied(&agent, "lock_delay=4s");
     let waiter = Waiter::start(&others.mutex("a"));
     proxy.wait_for(1, watches("a"));
     proxy.forget();
@@ -95,16 +95,16 @@ fn lock_delay_applies_after_a_loss_but_not_after_a_release() {
     drop(guard);
     eventually("the dropped guard's lock is free at once", || {
         block_on(mutex.try_lock()).unwrap().is_some_and(|guard| {
-            ledger.unlock(ledger.noted(guard));
+            ledger.unlock(ledger.record(guard));
             true
         })
     });
     let _lost = ledger.lock(&mutex);
     agent.destroy_session(&agent.session_of(&key("a")).unwrap());
-    let began = clock::now();
+    let started = clock::now();
     assert!(block_on(mutex.try_lock()).unwrap().is_none(), "the lock is busy during the lock-delay");
     assert!(block_on(mutex.lock_for(ms(1_500))).unwrap().is_none());
-    assert!(clock::now().since(began) < ms(30_000));
+    assert!(clock::now().since(started) < ms(30_000));
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn holder_and_waiter_survive_a_killed_leader() {
     // Repeat with the restarted server as a voter. The holder uses the agent that is never killed.
     cluster.vote_together();
     let stays = connect_to(&cluster.agents[3 - leader - new]);
-    let next = ledger.lock_at_last(&stays.mutex("a").ttl(ms(60_000)));
+    let next = ledger.lock_with_retries(&stays.mutex("a").ttl(ms(60_000)));
     cluster.agents[new].kill9();
     cluster.leader_after(new);
     within(LONG, "held under the third leader", || next.status() == Status::Held);
@@ -177,10 +177,10 @@ fn acquiring_survives_a_paused_leader_without_a_double_grant() {
     cluster.agents[leader].pause();
     // The first attempt may be forwarded to the paused leader and time out.
     match block_on(mutex.lock()) {
-        Ok(guard) => ledger.unlock(ledger.noted(guard)),
+        Ok(guard) => ledger.unlock(ledger.record(guard)),
         Err(error) => assert!(error.is_transient(), "{error}"),
     }
-    let guard = ledger.lock_at_last(&mutex);
+    let guard = ledger.lock_with_retries(&mutex);
     assert_ne!(cluster.leader_after(leader), leader);
     cluster.agents[leader].resume();
     // The old leader now processes the requests it received while paused.
@@ -190,7 +190,7 @@ fn acquiring_survives_a_paused_leader_without_a_double_grant() {
     assert_eq!(guard.status(), Status::Held);
     ledger.unlock(guard);
     let others = connect_to(&cluster.agents[leader]);
-    ledger.unlock(ledger.lock_at_last(&others.mutex("a")));
+    ledger.unlock(ledger.lock_with_retries(&others.mutex("a")));
 }
 
 #[test]
@@ -206,12 +206,12 @@ fn losing_the_majority_expires_locks_and_causes_transient_errors() {
     let error = block_on(locks.mutex("b").lock()).unwrap_err();
     assert!(error.is_transient(), "{error}");
     let findings = block_on(leasehold::diagnose(&cluster.agents[mine].url()));
-    let told = format!("{findings:?}").to_lowercase();
-    assert!(findings.iter().any(|finding| finding.severity == Severity::Failure), "{told}");
-    println!("{told}");
+    let text = format!("{findings:?}").to_lowercase();
+    assert!(findings.iter().any(|finding| finding.severity == Severity::Failure), "{text}");
+    println!("{text}");
     cluster.agents[leader].restart_without_waiting();
     cluster.agents[third].restart_without_waiting();
-    ledger.unlock(ledger.lock_at_last(&locks.mutex("a")));
+    ledger.unlock(ledger.lock_with_retries(&locks.mutex("a")));
 }
 
 #[test]
@@ -239,12 +239,12 @@ fn default_lock_delay_protects_the_holder_when_its_agent_leaves() {
     let mine = (leader + 1) % 3;
     let ledger = Ledger::default();
     // The lock-delay defaults to the TTL.
-    let link = Proxy::start_http(cluster.agents[mine].port());
-    let locks = connect(&format!("consul://127.0.0.1:{}?timeout=3s", link.port()));
+    let proxy = Proxy::start_http(cluster.agents[mine].port());
+    let locks = connect(&format!("consul://127.0.0.1:{}?timeout=3s", proxy.port()));
     let guard = ledger.lock(&locks.mutex("a").ttl(ms(40_000)));
     let waiter = Waiter::start(&connect(&cluster.agents[leader].url()).mutex("a").ttl(ms(60_000)));
     // Keep the holder from learning of the loss through the leaving agent.
-    link.black_hole(true);
+    proxy.black_hole(true);
     let mut leaving = cluster.agents[mine].consul().arg("leave").spawn().unwrap();
     eventually("the session is invalidated", || cluster.agents[leader].session_of(&key("a")).is_none());
     let ended = clock::now();
@@ -260,7 +260,7 @@ fn default_lock_delay_protects_the_holder_when_its_agent_leaves() {
 fn acquire_with_a_lost_reply_is_granted_at_most_once() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
-    let (proxy, locks) = linked(&agent, "lock_delay=0s");
+    let (proxy, locks) = proxied(&agent, "lock_delay=0s");
     let lost = proxy.inject(Fault::CutBeforeReply, acquires("a"));
     let outcome = block_on(locks.mutex("a").lock());
     lost.wait();
@@ -269,7 +269,7 @@ fn acquire_with_a_lost_reply_is_granted_at_most_once() {
             let text = agent.ask("GET", &format!("/v1/kv/{}", key("a")), "");
             let entry = serde_json::from_str::<serde_json::Value>(&text).unwrap();
             assert_eq!(entry[0]["ModifyIndex"].as_u64(), Some(guard.fencing_token().get()), "{entry}");
-            ledger.unlock(ledger.noted(guard));
+            ledger.unlock(ledger.record(guard));
         }
         Err(error) => assert_eq!(error.kind(), ErrorKind::Unknown, "{error}"),
     }
@@ -281,7 +281,7 @@ fn acquire_with_a_lost_reply_is_granted_at_most_once() {
 fn release_with_a_lost_reply_does_not_free_the_next_holder() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
-    let (proxy, locks) = linked(&agent, "lock_delay=0s");
+    let (proxy, locks) = proxied(&agent, "lock_delay=0s");
     let others = connect_to(&agent);
     let guard = ledger.lock(&locks.mutex("a"));
     let lost = proxy.inject(Fault::CutBeforeReply, releases("a"));
@@ -299,7 +299,7 @@ fn release_with_a_lost_reply_does_not_free_the_next_holder() {
 fn acquire_arriving_after_its_claim_was_withdrawn_creates_nothing() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
-    let (proxy, locks) = linked(&agent, "lock_delay=0s");
+    let (proxy, locks) = proxied(&agent, "lock_delay=0s");
     ledger.unlock(ledger.lock(&locks.mutex("a")));
     proxy.forget();
     let late = proxy.inject(Fault::HoldRequest, acquires("a"));
@@ -310,7 +310,7 @@ fn acquire_arriving_after_its_claim_was_withdrawn_creates_nothing() {
     let outcome = acquiring.join().unwrap();
     match outcome {
         // The retry was granted.
-        Ok(guard) => ledger.unlock(ledger.noted(guard)),
+        Ok(guard) => ledger.unlock(ledger.record(guard)),
         Err(error) => assert_eq!(error.kind(), ErrorKind::Unknown, "{error}"),
     }
     // The session may be shared, so the claim is blocked by a tombstone instead.
@@ -324,7 +324,7 @@ fn acquire_arriving_after_its_claim_was_withdrawn_creates_nothing() {
 fn acquire_dropped_before_its_reply_leaves_nothing() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
-    let (proxy, locks) = linked(&agent, "lock_delay=60s");
+    let (proxy, locks) = proxied(&agent, "lock_delay=60s");
     for _ in 0..3 {
         let held = proxy.inject(Fault::HoldReply, acquires("a"));
         let mutex = locks.mutex("a");
@@ -340,7 +340,7 @@ fn acquire_dropped_before_its_reply_leaves_nothing() {
 fn lock_survives_a_short_partition_and_expires_during_a_long_one() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
-    let (proxy, locks) = linked(&agent, "lock_delay=0s&timeout=3s");
+    let (proxy, locks) = proxied(&agent, "lock_delay=0s&timeout=3s");
     let guard = ledger.lock(&locks.mutex("a").ttl(TTL));
     proxy.black_hole(true);
     block_on(clock::sleep(ms(4_000)));
@@ -382,10 +382,10 @@ fn acl_errors_name_the_cause_but_not_the_token() {
         let outcome = block_on(async { leasehold::connect(&url).await?.mutex("a").lock().await.map(drop) });
         let error = outcome.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
-        let told = format!("{error} {error:?}");
+        let text = format!("{error} {error:?}");
         println!("{error}");
-        assert!(words.iter().any(|word| told.contains(word)), "{told} names none of {words:?}");
-        assert!(!told.contains(&token), "{told}");
+        assert!(words.iter().any(|word| text.contains(word)), "{text} names none of {words:?}");
+        assert!(!text.contains(&token), "{text}");
     }
     assert_eq!(agent.session_of(&key("a")), None);
 }
@@ -425,14 +425,14 @@ fn lock_survives_a_temporary_loss_of_read_permission() {
         agent.ask("PUT", &format!("/v1/acl/policy/{id}"), &policy);
     };
     rules("key_prefix \"kept\" { policy = \"write\" } session_prefix \"\" { policy = \"write\" }");
-    let mut told = None;
+    let mut error = None;
     within(ms(20_000), "the agent sees the new rules", || {
-        told = block_on(guard.extend(ms(60_000))).err();
-        told.is_some()
+        error = block_on(guard.extend(ms(60_000))).err();
+        error.is_some()
     });
-    let told = told.unwrap();
-    assert_eq!(told.kind(), ErrorKind::Rejected, "{told}");
-    assert!(told.to_string().contains("key"), "the error must name the permission: {told}");
+    let error = error.unwrap();
+    assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
+    assert!(error.to_string().contains("key"), "the error must name the permission: {error}");
     block_on(kept.extend(ms(60_000))).unwrap();
     let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
@@ -443,15 +443,15 @@ fn lock_survives_a_temporary_loss_of_read_permission() {
 }
 
 /// Locks repeatedly until the stop file appears, recording each hold in the history.
-fn contend(url: &str, folder: &str) {
+fn contend(url: &str, dir: &str) {
     use leasehold_chaos::checker::{History, Hold, boot_nanos};
-    let path = std::path::Path::new(folder).join(std::process::id().to_string());
+    let path = std::path::Path::new(dir).join(std::process::id().to_string());
     let mut history = History::append_to(&path).unwrap();
     let locks = connect(url);
     let mutex = locks.mutex("shared").ttl(ms(60_000));
     say("ready");
     let mut turns = 0;
-    while !std::path::Path::new(folder).with_extension("stop").exists() {
+    while !std::path::Path::new(dir).with_extension("stop").exists() {
         let guard = match block_on(mutex.lock_for(ms(1_000))) {
             Ok(Some(guard)) => guard,
             Ok(None) => continue,
@@ -481,8 +481,8 @@ fn contending_processes_never_overlap_while_leaders_fail() {
         return;
     }
     let (mut cluster, _, _) = cluster();
-    let folder = tempfile::tempdir().unwrap();
-    let histories = folder.path().join("histories");
+    let dir = tempfile::tempdir().unwrap();
+    let histories = dir.path().join("histories");
     std::fs::create_dir(&histories).unwrap();
     let test = test_path!("contending_processes_never_overlap_while_leaders_fail");
     let mut others: Vec<_> = (0..3)
@@ -497,23 +497,23 @@ fn contending_processes_never_overlap_while_leaders_fail() {
         assert_eq!(other.hear(), "ready");
     }
     let turns = || read_histories(&histories).unwrap().len();
-    let go_on = |more: usize| {
+    let wait_for_turns = |more: usize| {
         let before = turns();
         within(LONG, "the contenders make progress", || turns() >= before + more);
     };
-    go_on(50);
+    wait_for_turns(50);
     let first = cluster.leader();
     cluster.agents[first].pause();
     let second = cluster.leader_after(first);
-    go_on(20);
+    wait_for_turns(20);
     cluster.agents[first].resume();
     // Otherwise killing the second leader could leave only one of two voters.
     cluster.vote_together();
     cluster.agents[second].kill9();
     cluster.leader_after(second);
-    go_on(20);
+    wait_for_turns(20);
     cluster.agents[second].restart();
-    go_on(50);
+    wait_for_turns(50);
     std::fs::write(histories.with_extension("stop"), "").unwrap();
     for other in &mut others {
         println!("turns: {}", other.hear());

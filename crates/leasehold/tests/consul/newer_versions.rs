@@ -9,7 +9,7 @@ use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::within;
 use pollster::block_on;
 
-use crate::ingress::before;
+use crate::ingress::behind_ingress;
 use crate::support::bad_days::{lock, unlock};
 
 const TTL: Duration = Duration::from_secs(20);
@@ -40,16 +40,16 @@ fn listed(locks: &Locks, prefix: &str) -> Vec<String> {
 fn names_rejected_in_paths_can_be_listed_and_waited_for() {
     let agent = ConsulAgent::start();
     for prefix in ["", "plain", "with%20blank"] {
-        let (ingress, locks) = before(&agent, prefix);
-        ingress.refuses(Some(strict));
+        let (ingress, locks) = behind_ingress(&agent, prefix);
+        ingress.set_filter(Some(strict));
         for name in ["job:1", "a b", "50%", "f\u{fc}r"] {
             let guard = lock(&locks.mutex(name).ttl(TTL));
             assert_eq!(listed(&locks, &name[..name.len() - 1]), [name], "{prefix}");
             thread::scope(|scope| {
                 let waiter = scope.spawn(|| block_on(locks.mutex(name).ttl(TTL).lock_for(LONG)).unwrap());
                 // A rejected query shows that the thread is waiting.
-                let seen = ingress.turned_away();
-                within(LONG, "the thread is waiting", || ingress.turned_away() > seen);
+                let seen = ingress.intercepted();
+                within(LONG, "the thread is waiting", || ingress.intercepted() > seen);
                 unlock(guard);
                 let next = waiter.join().unwrap().expect("the lock is free");
                 unlock(next);
@@ -65,20 +65,20 @@ fn names_rejected_in_paths_can_be_listed_and_waited_for() {
 #[test]
 fn rate_limited_writes_are_retried_with_backoff() {
     let agent = ConsulAgent::start();
-    let (ingress, locks) = before(&agent, "");
+    let (ingress, locks) = behind_ingress(&agent, "");
     // Create a session first.
     let guard = lock(&locks.mutex("held").ttl(TTL));
-    ingress.refuses(Some(limited));
+    ingress.set_filter(Some(limited));
     let error = block_on(locks.mutex("a").ttl(TTL).try_lock()).unwrap_err();
-    assert_eq!((error.kind(), ingress.turned_away()), (ErrorKind::Unavailable, 1), "{error}");
-    ingress.refuses(Some(limited));
+    assert_eq!((error.kind(), ingress.intercepted()), (ErrorKind::Unavailable, 1), "{error}");
+    ingress.set_filter(Some(limited));
     let error = block_on(guard.unlock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     // The release is retried in the background with exponential backoff.
     block_on(clock::sleep(Duration::from_secs(2)));
-    let writes = ingress.turned_away();
+    let writes = ingress.intercepted();
     assert!((2..=5).contains(&writes), "{writes}");
-    ingress.refuses(None);
+    ingress.set_filter(None);
     let next = block_on(locks.mutex("held").ttl(TTL).lock_for(LONG)).unwrap().expect("the lock is released");
     unlock(next);
 }

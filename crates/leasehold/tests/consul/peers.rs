@@ -19,35 +19,35 @@ const CHANGES: usize = 10;
 const TURNS: usize = 60;
 
 /// The critical section for `consul lock`: increments a counter and detects overlaps.
-fn work(folder: &Path) -> String {
-    let folder = folder.display();
+fn work(dir: &Path) -> String {
+    let dir = dir.display();
     format!(
-        "cd {folder}; mkdir inside || echo theirs >> overlaps; n=$(cat counter); sleep 0.01; \
+        "cd {dir}; mkdir inside || echo theirs >> overlaps; n=$(cat counter); sleep 0.01; \
          echo $((n + 1)) > counter; printf t >> turns; rmdir inside"
     )
 }
 
 /// The same critical section for Leasehold.
-fn inside(folder: &Path) {
-    if fs::create_dir(folder.join("inside")).is_err() {
-        fs::write(folder.join("overlaps"), "ours").unwrap();
+fn inside(dir: &Path) {
+    if fs::create_dir(dir.join("inside")).is_err() {
+        fs::write(dir.join("overlaps"), "ours").unwrap();
     }
-    let counter = folder.join("counter");
+    let counter = dir.join("counter");
     let before: u64 = fs::read_to_string(&counter).unwrap().trim().parse().unwrap();
     block_on(clock::sleep(ms(10)));
     fs::write(&counter, (before + 1).to_string()).unwrap();
-    let mut turns = fs::OpenOptions::new().append(true).open(folder.join("turns")).unwrap();
+    let mut turns = fs::OpenOptions::new().append(true).open(dir.join("turns")).unwrap();
     std::io::Write::write_all(&mut turns, b"o").unwrap();
-    fs::remove_dir(folder.join("inside")).unwrap();
+    fs::remove_dir(dir.join("inside")).unwrap();
 }
 
-fn contend(url: &str, folder: &Path) {
+fn contend(url: &str, dir: &Path) {
     let locks = connect(url);
     let mutex = locks.mutex("shared");
     say("ready");
-    while !folder.join("stop").exists() {
+    while !dir.join("stop").exists() {
         let guard = lock(&mutex);
-        inside(folder);
+        inside(dir);
         block_on(guard.unlock()).unwrap();
         // Give `consul lock` a chance: it starts a process for every turn.
         block_on(clock::sleep(clock::jitter(ms(120))));
@@ -62,25 +62,25 @@ fn contention_with_consul_lock_never_overlaps() {
         return;
     }
     let agent = ConsulAgent::start();
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("counter"), "0").unwrap();
-    fs::write(folder.path().join("turns"), "").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("counter"), "0").unwrap();
+    fs::write(dir.path().join("turns"), "").unwrap();
     let test = test_path!("contention_with_consul_lock_never_overlaps");
     let url = format!("{}?lock_delay=0s", agent.url());
     let mut ours: Vec<_> = (0..2)
         .map(|_| {
             Other::start(test, &url, |command| {
-                command.env("LEASEHOLD_TEST_FOLDER", folder.path());
+                command.env("LEASEHOLD_TEST_FOLDER", dir.path());
             })
         })
         .collect();
     for other in &mut ours {
         assert_eq!(other.hear(), "ready");
     }
-    let stop = folder.path().join("stop");
-    let work = work(folder.path());
+    let stop = dir.path().join("stop");
+    let work = work(dir.path());
     let had_turns = || {
-        let turns = fs::read(folder.path().join("turns")).unwrap();
+        let turns = fs::read(dir.path().join("turns")).unwrap();
         turns.len() >= TURNS && turns.windows(2).filter(|pair| pair[0] != pair[1]).count() >= CHANGES
     };
     std::thread::scope(|scope| {
@@ -98,11 +98,11 @@ fn contention_with_consul_lock_never_overlaps() {
     for other in &mut ours {
         assert_eq!(other.hear(), "done");
     }
-    let turns = fs::read(folder.path().join("turns")).unwrap();
+    let turns = fs::read(dir.path().join("turns")).unwrap();
     let count = |of: &str| String::from_utf8_lossy(&turns).matches(of).count();
     println!("ours {}, consul lock's {}", count("o"), count("t"));
-    assert!(!folder.path().join("overlaps").exists(), "two holders at once");
-    let counted = fs::read_to_string(folder.path().join("counter")).unwrap();
+    assert!(!dir.path().join("overlaps").exists(), "two holders at once");
+    let counted = fs::read_to_string(dir.path().join("counter")).unwrap();
     assert_eq!(counted.trim(), turns.len().to_string(), "a count was lost");
 }
 
@@ -111,20 +111,20 @@ fn consul_lock_waits_for_leasehold() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let locks = connect_to(&agent);
-    let folder = tempfile::tempdir().unwrap();
-    let sign = folder.path().join("in");
+    let dir = tempfile::tempdir().unwrap();
+    let marker = dir.path().join("in");
     let guard = ledger.lock(&locks.mutex("a"));
     let busy = ConsulLock::start(&agent, &["-try", "1s"], "a", "true").end();
     assert!(!busy.success(), "consul lock took a lock that Leasehold has");
     let sessions = agent.sessions();
-    let mut theirs = ConsulLock::start(&agent, &[], "a", &format!("touch {}", sign.display()));
+    let mut theirs = ConsulLock::start(&agent, &[], "a", &format!("touch {}", marker.display()));
     // Once it has a session it is trying to lock. Give it three seconds to get in wrongly.
     eventually("consul lock has a session", || agent.sessions() > sessions || theirs.ended().is_some());
     block_on(clock::sleep(ms(3_000)));
-    assert!(!sign.exists() && theirs.ended().is_none(), "consul lock took a held lock");
+    assert!(!marker.exists() && theirs.ended().is_none(), "consul lock took a held lock");
     assert_eq!(guard.status(), Status::Held);
     ledger.unlock(guard);
-    assert!(theirs.end().success() && sign.exists());
+    assert!(theirs.end().success() && marker.exists());
     ledger.unlock(ledger.lock_soon(&locks.mutex("a")));
 }
 
@@ -133,20 +133,20 @@ fn consul_lock_waits_for_the_break_delay_and_cannot_be_broken() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let (locks, operator) = (connect_to(&agent), connect_to(&agent));
-    let folder = tempfile::tempdir().unwrap();
-    let (sign, go) = (folder.path().join("in"), folder.path().join("go"));
+    let dir = tempfile::tempdir().unwrap();
+    let (marker, go) = (dir.path().join("in"), dir.path().join("go"));
     let guard = ledger.lock(&locks.mutex("a").ttl(ms(30_000)));
-    let command = format!("touch {}; while [ ! -e {} ]; do sleep 0.05; done", sign.display(), go.display());
+    let command = format!("touch {}; while [ ! -e {} ]; do sleep 0.05; done", marker.display(), go.display());
     let mut theirs = ConsulLock::start(&agent, &[], "a", &command);
     let broken = block_on(operator.break_lock("a", guard.fencing_token(), "hangs", ms(1_000))).unwrap();
     let Broken::Broken(broken) = broken else { panic!("expected to break the lock: {broken:?}") };
     assert_eq!(block_on(guard.lost()), Loss::Removed);
-    assert!(!sign.exists() && theirs.ended().is_none(), "consul lock ran during the break delay");
+    assert!(!marker.exists() && theirs.ended().is_none(), "consul lock ran during the break delay");
     assert_eq!(block_on(broken.pass_on()).unwrap(), Released::Released);
-    eventually("consul lock runs its command", || sign.exists());
+    eventually("consul lock runs its command", || marker.exists());
     let session = agent.session_of(&key("a"));
-    let answer = block_on(operator.break_lock("a", guard.fencing_token(), "hangs", ms(0))).unwrap();
-    assert!(matches!(&answer, Broken::HolderChanged(now) if now.foreign.is_some()), "{answer:?}");
+    let reply = block_on(operator.break_lock("a", guard.fencing_token(), "hangs", ms(0))).unwrap();
+    assert!(matches!(&reply, Broken::HolderChanged(now) if now.foreign.is_some()), "{reply:?}");
     assert_eq!(agent.session_of(&key("a")), session);
     fs::write(&go, "").unwrap();
     assert!(theirs.end().success());
@@ -158,16 +158,16 @@ fn leasehold_waits_for_consul_lock() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let locks = connect_to(&agent);
-    let folder = tempfile::tempdir().unwrap();
-    let sign = folder.path().join("go");
-    let command = format!("while [ ! -e {} ]; do sleep 0.05; done", sign.display());
+    let dir = tempfile::tempdir().unwrap();
+    let marker = dir.path().join("go");
+    let command = format!("while [ ! -e {} ]; do sleep 0.05; done", marker.display());
     let theirs = ConsulLock::start(&agent, &[], "a", &command);
     eventually("consul lock holds", || agent.session_of(&key("a")).is_some());
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
     let waiter = Waiter::start(&locks.mutex("a"));
     block_on(clock::sleep(ms(2_000)));
     assert!(!waiter.has_ended(), "Leasehold took a held lock");
-    fs::write(&sign, "").unwrap();
+    fs::write(&marker, "").unwrap();
     let guard = waiter.guard(&ledger);
     assert!(theirs.end().success());
     // The clean-up of `consul lock` must not delete our key.
@@ -207,7 +207,7 @@ fn consul_lock_gets_the_lock_after_the_holder_is_killed() {
     let ledger = Ledger::default();
     let test = test_path!("consul_lock_gets_the_lock_after_the_holder_is_killed");
     let mut ours = Other::start(test, &format!("{}?lock_delay=0s", agent.url()), |_| {});
-    ledger.note("a", ours.hear().parse().unwrap(), leasehold_chaos::checker::boot_nanos());
+    ledger.record_token("a", ours.hear().parse().unwrap(), leasehold_chaos::checker::boot_nanos());
     let theirs = ConsulLock::start(&agent, &[], "a", "true");
     ours.kill9();
     assert!(theirs.end().success());

@@ -16,7 +16,7 @@ use pollster::block_on;
 use serde_json::Value;
 
 use crate::common::{
-    LONG, Ledger, TTL, Waiter, about, acquires, connect_to, creates_session, key, linked, open_store,
+    LONG, Ledger, TTL, Waiter, about, acquires, connect_to, creates_session, key, open_store, proxied,
     releases, renews, store_at, watches,
 };
 use crate::support::bad_days::{connect, lock, ms, unlock};
@@ -24,12 +24,12 @@ use crate::support::store_calls::{hold, release};
 
 /// The KV entry of a lock, if it exists.
 fn entry(agent: &ConsulAgent, name: &str) -> Option<Value> {
-    let answer = agent.call("GET", &format!("/v1/kv/{}", key(name)), "");
-    (answer.status == 200).then(|| serde_json::from_str::<Value>(&answer.body).unwrap()[0].take())
+    let reply = agent.call("GET", &format!("/v1/kv/{}", key(name)), "");
+    (reply.status == 200).then(|| serde_json::from_str::<Value>(&reply.body).unwrap()[0].take())
 }
 
 /// Matches every request except session maintenance.
-fn is_asked_for(command: &Command) -> bool {
+fn is_foreground(command: &Command) -> bool {
     !renews(command) && !creates_session(command)
 }
 
@@ -37,16 +37,16 @@ fn is_asked_for(command: &Command) -> bool {
 fn lock_and_unlock_take_one_request_each_on_a_warm_session() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
-    let (proxy, locks) = linked(&agent, "lock_delay=0s");
+    let (proxy, locks) = proxied(&agent, "lock_delay=0s");
     let mutex = locks.mutex("a");
     let guard = ledger.lock(&mutex);
-    assert_eq!((proxy.count(acquires("a")), proxy.count(is_asked_for)), (1, 1), "{:?}", proxy.commands());
+    assert_eq!((proxy.count(acquires("a")), proxy.count(is_foreground)), (1, 1), "{:?}", proxy.commands());
     ledger.unlock(guard);
-    assert_eq!((proxy.count(releases("a")), proxy.count(is_asked_for)), (1, 2), "{:?}", proxy.commands());
+    assert_eq!((proxy.count(releases("a")), proxy.count(is_foreground)), (1, 2), "{:?}", proxy.commands());
     for _ in 0..20 {
         ledger.unlock(ledger.lock(&mutex));
     }
-    assert_eq!((proxy.count(is_asked_for), proxy.count(creates_session)), (42, 0), "{:?}", proxy.commands());
+    assert_eq!((proxy.count(is_foreground), proxy.count(creates_session)), (42, 0), "{:?}", proxy.commands());
     assert!(entry(&agent, "a").is_none_or(|entry| entry["Session"].is_null()));
 }
 
@@ -56,9 +56,9 @@ fn try_lock_on_a_busy_lock_takes_at_most_two_requests_and_writes_nothing() {
     let ledger = Ledger::default();
     let holder = ledger.lock(&connect_to(&agent).mutex("a"));
     let before = entry(&agent, "a").unwrap();
-    let (proxy, locks) = linked(&agent, "lock_delay=0s");
+    let (proxy, locks) = proxied(&agent, "lock_delay=0s");
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
-    assert!(proxy.count(is_asked_for) <= 2, "{:?}", proxy.commands());
+    assert!(proxy.count(is_foreground) <= 2, "{:?}", proxy.commands());
     assert_eq!(entry(&agent, "a").unwrap(), before);
     ledger.unlock(holder);
 }
@@ -67,7 +67,7 @@ fn try_lock_on_a_busy_lock_takes_at_most_two_requests_and_writes_nothing() {
 fn hand_off_takes_one_request_after_the_blocking_query_returns() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
-    let (proxy, waiting) = linked(&agent, "lock_delay=0s");
+    let (proxy, waiting) = proxied(&agent, "lock_delay=0s");
     let others = connect_to(&agent);
     for _ in 0..5 {
         let holder = ledger.lock(&others.mutex("a"));
@@ -88,7 +88,7 @@ fn waiters_share_one_blocking_query_per_name() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let holder = ledger.lock(&connect_to(&agent).mutex("a"));
-    let (proxy, locks) = linked(&agent, "lock_delay=0s");
+    let (proxy, locks) = proxied(&agent, "lock_delay=0s");
     let mutex = locks.mutex("a").ttl(ms(30_000));
     let waiters: Vec<_> = (0..10).map(|_| Waiter::start(&mutex)).collect();
     proxy.wait_for(1, watches("a"));
@@ -115,13 +115,13 @@ fn thousand_held_locks_share_one_session_and_are_checked_in_batches() {
     const LOCKS: usize = 1_000;
     let ttl = ms(30_000);
     let agent = ConsulAgent::start();
-    let (proxy, locks) = linked(&agent, "lock_delay=0s");
+    let (proxy, locks) = proxied(&agent, "lock_delay=0s");
     let ledger = Ledger::default();
-    let began = clock::now();
+    let started = clock::now();
     let guards: Vec<_> =
         (0..LOCKS).map(|n| ledger.lock(&locks.mutex(format!("lock-{n}")).ttl(ttl))).collect();
-    let took = clock::now().since(began);
-    assert_eq!(proxy.count(is_asked_for).min(LOCKS), LOCKS, "a request each");
+    let took = clock::now().since(started);
+    assert_eq!(proxy.count(is_foreground).min(LOCKS), LOCKS, "a request each");
     assert_eq!(agent.sessions(), 1, "all locks share one session");
     // Skip the checks that follow within a second of each grant.
     block_on(clock::sleep(ms(2_000)));
@@ -132,17 +132,17 @@ fn thousand_held_locks_share_one_session_and_are_checked_in_batches() {
     let (sent, over) = (proxy.commands(), clock::now().since(from));
     assert!(guards.iter().all(|guard| guard.valid_until() > before), "every lock is renewed");
     let renewals = sent.iter().filter(|command| renews(command)).count();
-    let a_second = sent.len() as u128 * 1_000 / over.as_millis();
+    let per_second = sent.len() as u128 * 1_000 / over.as_millis();
     println!(
-        "{LOCKS} locks, taken in {took:?}: {} requests in {over:?}, {a_second} a second, {renewals} of them renewals",
+        "{LOCKS} locks, taken in {took:?}: {} requests in {over:?}, {per_second} a second, {renewals} of them renewals",
         sent.len()
     );
     // The session is renewed every eighth of the TTL.
-    let most = over.as_millis() / (ttl / 8).as_millis() + 2;
-    assert!(renewals as u128 <= most, "{renewals} renewals in {over:?}");
+    let max = over.as_millis() / (ttl / 8).as_millis() + 2;
+    assert!(renewals as u128 <= max, "{renewals} renewals in {over:?}");
     // 16 reads of 64 keys every tenth of the TTL are 5.3 requests per second. The limit is higher because the
     // locks' schedules take a while to align.
-    assert!(a_second <= 15, "{a_second} requests a second for {LOCKS} locks");
+    assert!(per_second <= 15, "{per_second} requests a second for {LOCKS} locks");
     for guard in guards {
         unlock(guard);
     }
@@ -183,15 +183,15 @@ fn lock_delay_defaults_to_the_ttl_capped_at_a_minute() {
         let locks = connect(&format!("{}{parameters}", agent.url()));
         let guard = ledger.lock(&locks.mutex("a").ttl(Duration::from_secs(ttl)));
         let session = agent.session_of(&key("a")).unwrap();
-        let told: Value =
+        let info: Value =
             serde_json::from_str(&agent.ask("GET", &format!("/v1/session/info/{session}"), "")).unwrap();
-        assert_eq!(told[0]["LockDelay"].as_u64(), Some(delay * 1_000_000_000), "{parameters} {ttl}: {told}");
+        assert_eq!(info[0]["LockDelay"].as_u64(), Some(delay * 1_000_000_000), "{parameters} {ttl}: {info}");
         let free = locks.guarantees().free_after(Duration::from_secs(ttl));
         assert!(free >= Duration::from_secs(2 * ttl + delay), "{parameters} {ttl}: {free:?}");
         let found = format!("{:?}", block_on(locks.diagnose()));
-        let is_told =
+        let is_reported =
             found.contains(if parameters.is_empty() { "the TTL of each lock" } else { "leases up to" });
-        assert!(is_told || delay == 0, "{found}");
+        assert!(is_reported || delay == 0, "{found}");
         ledger.unlock(guard);
     }
 }
@@ -270,7 +270,7 @@ fn semaphore_or_foreign_data_at_the_key_is_rejected() {
 #[test]
 fn out_of_range_ttl_is_rejected_without_a_request() {
     let agent = ConsulAgent::start();
-    let (proxy, locks) = linked(&agent, "");
+    let (proxy, locks) = proxied(&agent, "");
     for ttl in [ms(9_000), ms(9_999), Duration::from_secs(25 * 3_600), ms(1)] {
         let error = block_on(locks.mutex("a").ttl(ttl).lock()).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid, "{ttl:?}: {error}");
@@ -319,15 +319,15 @@ fn acl_token_for_the_prefix_suffices_and_is_never_printed() {
     let locks = connect(&url);
     let guard = lock(&locks.mutex("a"));
     assert!(agent.session_of("app/a/.lock").is_some(), "the key starts with the prefix");
-    let told = format!("{locks:?} {guard:?} {} {:?}", locks.location(), block_on(locks.diagnose()));
-    assert!(!told.contains(&token), "{told}");
+    let text = format!("{locks:?} {guard:?} {} {:?}", locks.location(), block_on(locks.diagnose()));
+    assert!(!text.contains(&token), "{text}");
     unlock(guard);
     let outside =
         block_on(connect(&format!("consul://:{token}@127.0.0.1:{}", agent.port())).mutex("a").lock());
     let error = outside.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
-    let told = format!("{error} {error:?}");
-    assert!(told.contains("key") && !told.contains(&token), "{told}");
+    let text = format!("{error} {error:?}");
+    assert!(text.contains("key") && !text.contains(&token), "{text}");
 }
 
 #[test]
@@ -335,14 +335,14 @@ fn doctor_reports_leader_version_and_permissions() {
     let agent = ConsulAgent::builder().acl().start();
     let good = format!("consul://:{MASTER_TOKEN}@127.0.0.1:{}/app", agent.port());
     let findings = block_on(leasehold::diagnose(&good));
-    let told = format!("{findings:?}");
-    assert!(findings.iter().all(|finding| finding.severity < Severity::Failure), "{told}");
-    assert!(told.contains("1.8.7") && told.contains("leader"), "{told}");
+    let text = format!("{findings:?}");
+    assert!(findings.iter().all(|finding| finding.severity < Severity::Failure), "{text}");
+    assert!(text.contains("1.8.7") && text.contains("leader"), "{text}");
     let weak = agent.token("reader", "key_prefix \"\" { policy = \"read\" }");
     let findings = block_on(leasehold::diagnose(&format!("consul://:{weak}@127.0.0.1:{}/app", agent.port())));
-    let told = format!("{findings:?}");
-    assert!(findings.iter().any(|finding| finding.severity == Severity::Failure), "{told}");
-    assert!(told.contains("session") && !told.contains(&weak), "{told}");
+    let text = format!("{findings:?}");
+    assert!(findings.iter().any(|finding| finding.severity == Severity::Failure), "{text}");
+    assert!(text.contains("session") && !text.contains(&weak), "{text}");
     // Consul silently filters unreadable keys from its replies, so they look like missing keys.
     let rules = "session_prefix \"\" { policy = \"write\" } key_prefix \"\" { policy = \"deny\" }";
     let blind = agent.token("blind", rules);
@@ -363,8 +363,8 @@ fn tls_works_and_misconfiguration_is_reported() {
     let locks = connect(&format!("{url}?ca={ca}&cert={cert}&key={key}"));
     let guard = lock(&locks.mutex("a"));
     unlock(guard);
-    let folder = tempfile::tempdir().unwrap();
-    let no_ca = shown(folder.path().join("no-ca.pem"));
+    let dir = tempfile::tempdir().unwrap();
+    let no_ca = shown(dir.path().join("no-ca.pem"));
     fs::write(&no_ca, "nothing").unwrap();
     for (wrong, hint) in [
         (url.clone(), "consuls"),
@@ -432,24 +432,24 @@ fn waiting_for_many_names_leaves_connections_for_renewals() {
 }
 
 /// Starts a fake agent and returns its port. Every transaction gets `reply`: a status line and a body.
-fn garbling(told: &'static str) -> u16 {
+fn fake_agent(reply: &'static str) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
             std::thread::spawn(move || {
-                let mut heard = vec![0; 65_536];
-                while let Ok(length @ 1..) = stream.read(&mut heard) {
-                    let request = String::from_utf8_lossy(&heard[..length]).into_owned();
+                let mut buffer = vec![0; 65_536];
+                while let Ok(length @ 1..) = stream.read(&mut buffer) {
+                    let request = String::from_utf8_lossy(&buffer[..length]).into_owned();
                     let (status, body) = match () {
                         () if request.contains("/v1/status/leader") => ("200 OK", "\"127.0.0.1:8300\""),
                         () if request.contains("/v1/session/create") => ("200 OK", "{\"ID\":\"one\"}"),
-                        () if request.contains("/v1/txn") => told.split_once('\n').unwrap(),
+                        () if request.contains("/v1/txn") => reply.split_once('\n').unwrap(),
                         () => ("200 OK", "{}"),
                     };
-                    let answer = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-                    if stream.write_all(answer.as_bytes()).is_err() {
+                    let reply = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+                    if stream.write_all(reply.as_bytes()).is_err() {
                         return;
                     }
                 }
@@ -462,7 +462,7 @@ fn garbling(told: &'static str) -> u16 {
 #[tokio::test(flavor = "multi_thread")]
 async fn session_is_not_reused_after_a_malformed_acquire_reply() {
     let mut bad = Vec::new();
-    for told in [
+    for reply in [
         "200 OK\nsomething else",
         "200 OK\n{\"Results\":[],\"Errors\":null}",
         "409 Conflict\nsomething else",
@@ -472,12 +472,12 @@ async fn session_is_not_reused_after_a_malformed_acquire_reply() {
         "301 Moved Permanently\n",
     ] {
         let store =
-            open_store(&format!("consul://127.0.0.1:{}?lock_delay=0s", garbling(told))).await.unwrap();
+            open_store(&format!("consul://127.0.0.1:{}?lock_delay=0s", fake_agent(reply))).await.unwrap();
         let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), TTL);
         let error = store.acquire(&claim).await.unwrap_err();
         // The claim keeps its session, so the pool of idle sessions stays empty.
         if error.kind() != ErrorKind::Unknown || store.remembered() != (1, 0, 0) {
-            bad.push(format!("{told}: {error}, {:?}", store.remembered()));
+            bad.push(format!("{reply}: {error}, {:?}", store.remembered()));
         }
     }
     assert!(bad.is_empty(), "{bad:#?}");
@@ -489,7 +489,7 @@ fn claim(name: &str) -> Claim {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewals_do_not_queue_behind_acquires() {
-    const ASKING: usize = 1_000;
+    const CLAIMS: usize = 1_000;
     let agent = ConsulAgent::start();
     let proxy = Proxy::start_http(agent.port());
     let store = store_at(proxy.port()).await;
@@ -497,7 +497,7 @@ async fn renewals_do_not_queue_behind_acquires() {
     proxy.delay_replies(ms(300));
     proxy.forget();
     let is_over = Arc::new(AtomicBool::new(false));
-    let asking: Vec<_> = (0..ASKING)
+    let tasks: Vec<_> = (0..CLAIMS)
         .map(|number| {
             let (store, is_over) = (store.clone(), is_over.clone());
             tokio::spawn(async move {
@@ -514,12 +514,12 @@ async fn renewals_do_not_queue_behind_acquires() {
         .collect();
     proxy.wait_for(200, |_| true);
     for turn in 0..6 {
-        let answer = store.renew(std::slice::from_ref(&held)).await.remove(0);
-        assert!(matches!(answer, Ok(Renewal::Renewed(_))), "at turn {turn}: {answer:?}");
+        let reply = store.renew(std::slice::from_ref(&held)).await.remove(0);
+        assert!(matches!(reply, Ok(Renewal::Renewed(_))), "at turn {turn}: {reply:?}");
         clock::sleep(ms(500)).await;
     }
     is_over.store(true, Ordering::Relaxed);
-    asking.iter().for_each(tokio::task::JoinHandle::abort);
+    tasks.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -545,16 +545,16 @@ async fn reconnecting_waiters_open_a_bounded_number_of_connections() {
     proxy.forget();
     proxy.cut_all();
     // Wait until every waiter has read its key again.
-    let latest = clock::now().plus(LONG);
-    let (mut most, mut looked) = (0, 0);
-    while looked < NAMES {
-        assert!(clock::now() < latest, "only {looked} reads");
-        most = most.max(proxy.open_connections());
-        looked = proxy.count(|command| command.contains("GET") && command.contains("/v1/kv/"));
+    let deadline = clock::now().plus(LONG);
+    let (mut max, mut reads) = (0, 0);
+    while reads < NAMES {
+        assert!(clock::now() < deadline, "only {reads} reads");
+        max = max.max(proxy.open_connections());
+        reads = proxy.count(|command| command.contains("GET") && command.contains("/v1/kv/"));
         clock::sleep(ms(10)).await;
     }
-    println!("{most} connections at most");
-    assert!(most <= 80, "{most} connections");
+    println!("{max} connections at most");
+    assert!(max <= 80, "{max} connections");
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
@@ -568,17 +568,17 @@ fn waiting_works_for_names_with_unprintable_or_unknown_characters() {
         ["a\u{a0}b", "東\u{3000}京", "x\u{ad}y", "\u{1f469}\u{200d}\u{1f4bb}", "\u{e000}", "\u{2028}"];
     for (names, is_pushed) in [(&printed[..], true), (&not_printed[..], true), (&["\u{1fae0}"][..], false)] {
         let guards: Vec<_> = names.iter().map(|name| ledger.lock(&holders.mutex(name))).collect();
-        let (proxy, locks) = linked(&agent, "lock_delay=0s");
+        let (proxy, locks) = proxied(&agent, "lock_delay=0s");
         let waiters: Vec<_> = names.iter().map(|name| Waiter::start(&locks.mutex(name))).collect();
         proxy.wait_for(names.len(), |command| command.contains("index="));
         block_on(clock::sleep(ms(3_000)));
-        let (asked, tried) = (
+        let (queries, tried) = (
             proxy.count(|command| command.contains("/v1/kv/")),
             proxy.count(|command| command.contains("\"lock\"")),
         );
         assert_eq!(tried, names.len(), "a lock that is held is tried once: {:?}", proxy.commands());
         if is_pushed {
-            assert_eq!(asked, names.len(), "one query each: {:?}", proxy.commands());
+            assert_eq!(queries, names.len(), "one query each: {:?}", proxy.commands());
         }
         for guard in guards {
             ledger.unlock(guard);
@@ -601,8 +601,8 @@ async fn session_of_a_cancelled_acquire_is_reused() {
     let claim = || Claim::new(Name::new("a").unwrap(), clock::claim_id(), TTL * 6);
     proxy.delay_replies(ms(3_000));
     for _ in 0..3 {
-        let given_up = clock::timeout_at(clock::now().plus(ms(300)), store.acquire(&claim())).await;
-        assert!(given_up.is_none(), "the session is still being created");
+        let abandoned = clock::timeout_at(clock::now().plus(ms(300)), store.acquire(&claim())).await;
+        assert!(abandoned.is_none(), "the session is still being created");
     }
     proxy.delay_replies(Duration::ZERO);
     within(LONG, "the sessions are pooled", || store.remembered().2 == 3);
@@ -649,14 +649,14 @@ fn unanswered_blocking_query_is_retried() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let holder = ledger.lock(&connect_to(&agent).mutex("a"));
-    let (proxy, locks) = linked(&agent, "lock_delay=0s");
+    let (proxy, locks) = proxied(&agent, "lock_delay=0s");
     let lost = proxy.inject(Fault::HoldRequest, watches("a"));
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(30_000)));
     lost.wait();
     ledger.unlock(holder);
-    let began = clock::now();
+    let started = clock::now();
     let guard = waiter.guard(&ledger);
-    let took = clock::now().since(began);
+    let took = clock::now().since(started);
     println!("noticed after {took:?}");
     // At most 19 s for the query, plus one read.
     assert!(took < Duration::from_secs(25), "{took:?}");

@@ -13,10 +13,10 @@ use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
 use crate::common::{
-    LONG, Ledger, begin_and_drop, creates_session, linked, open_store, renews, store_at, until,
+    LONG, Ledger, begin_and_drop, creates_session, open_store, proxied, renews, store_at, until,
 };
 use crate::support::bad_days::ms;
-use crate::support::store_calls::{granted, hold, queued, release, renewed, view};
+use crate::support::store_calls::{granted, hold, queued, release, renew, view};
 
 const TTL: Duration = Duration::from_secs(30);
 /// The TTL for claims that should expire. The agents are configured to accept it.
@@ -27,15 +27,15 @@ fn claim(name: &str, ttl: Duration) -> Claim {
     Claim::new(Name::new(name).unwrap(), clock::claim_id(), ttl).with_renewals(true)
 }
 
-async fn fresh() -> (ConsulAgent, Proxy, Arc<ConsulStore>) {
+async fn setup() -> (ConsulAgent, Proxy, Arc<ConsulStore>) {
     let agent = ConsulAgent::builder().session_ttl_min(Duration::from_secs(1)).start();
-    let link = Proxy::start_http(agent.port());
-    let store = store_at(link.port()).await;
-    (agent, link, store)
+    let proxy = Proxy::start_http(agent.port());
+    let store = store_at(proxy.port()).await;
+    (agent, proxy, store)
 }
 
 async fn is_held(store: &Arc<ConsulStore>, held: &Held) -> bool {
-    matches!(renewed(store, held).await, Renewal::Renewed(left) if !left.is_zero())
+    matches!(renew(store, held).await, Renewal::Renewed(left) if !left.is_zero())
 }
 
 async fn is_free(store: &Arc<ConsulStore>, name: &str) -> bool {
@@ -46,7 +46,7 @@ fn session_of(agent: &ConsulAgent, name: &str) -> Option<String> {
     agent.session_of(&format!("app/{name}/.lock"))
 }
 
-fn bars(agent: &ConsulAgent) -> usize {
+fn tombstones(agent: &ConsulAgent) -> usize {
     agent.call("GET", "/v1/kv/app/.gone/?keys", "").body.matches(".gone").count()
 }
 
@@ -60,7 +60,7 @@ fn releases(command: &Command) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewed_claims_share_a_session_but_still_exclude_each_other() {
-    let (agent, link, store) = fresh().await;
+    let (agent, proxy, store) = setup().await;
     let (one, two) = (hold(&store, &claim("one", TTL)).await, hold(&store, &claim("two", TTL)).await);
     let session = session_of(&agent, "one").unwrap();
     assert_eq!(session_of(&agent, "two").as_ref(), Some(&session));
@@ -76,26 +76,26 @@ async fn renewed_claims_share_a_session_but_still_exclude_each_other() {
     let (alone, longer) = (hold(&store, &alone).await, hold(&store, &claim("longer", TTL * 2)).await);
     assert_ne!(session_of(&agent, "alone").as_ref(), Some(&session));
     assert_ne!(session_of(&agent, "longer").as_ref(), Some(&session));
-    assert_eq!(link.count(creates_session), 3);
+    assert_eq!(proxy.count(creates_session), 3);
     for held in [&one, &two, &alone, &longer] {
         assert!(is_held(&store, held).await);
         release(&store, held).await;
-        assert_eq!(renewed(&store, held).await, Renewal::Lost);
+        assert_eq!(renew(&store, held).await, Renewal::Lost);
     }
-    assert_eq!((agent.sessions(), bars(&agent), store.remembered().0), (3, 0, 0));
+    assert_eq!((agent.sessions(), tombstones(&agent), store.remembered().0), (3, 0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_claims_create_one_session() {
-    let (agent, link, store) = fresh().await;
+    let (agent, proxy, store) = setup().await;
     let claims: Vec<_> = (0..100).map(|n| claim(&format!("n{n}"), TTL)).collect();
     let granted = join_all(claims.iter().map(|claim| hold(&store, claim))).await;
-    assert_eq!((granted.len(), link.count(creates_session), agent.sessions()), (100, 1, 1));
+    assert_eq!((granted.len(), proxy.count(creates_session), agent.sessions()), (100, 1, 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unrenewed_claim_expires_while_its_session_stays_alive() {
-    let (agent, _link, store) = fresh().await;
+    let (agent, _proxy, store) = setup().await;
     let mut deadline = clock::now().plus(SHORT);
     let (left, kept) = (hold(&store, &claim("left", SHORT)).await, hold(&store, &claim("kept", SHORT)).await);
     let latest = clock::now().plus(LONG);
@@ -108,7 +108,7 @@ async fn unrenewed_claim_expires_while_its_session_stays_alive() {
         clock::sleep(ms(100)).await;
     }
     assert!(clock::now() >= deadline, "the lock expired early");
-    assert_eq!(renewed(&store, &left).await, Renewal::Lost);
+    assert_eq!(renew(&store, &left).await, Renewal::Lost);
     assert_eq!(store.release(&left).await.unwrap(), Released::NotHeld);
     // Each renewal extends the individual claim by the requested time.
     let mut short = hold(&store, &claim("left", SHORT)).await;
@@ -124,12 +124,12 @@ async fn unrenewed_claim_expires_while_its_session_stays_alive() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn late_claim_cannot_lock_through_a_shared_session() {
-    let (agent, link, store) = fresh().await;
+    let (agent, proxy, store) = setup().await;
     let other = hold(&store, &claim("other", TTL)).await;
     let session = session_of(&agent, "other").unwrap();
     for is_taken_meanwhile in [false, true] {
         let mine = claim("a", TTL);
-        let late = link.inject(Fault::HoldRequest, locks("a"));
+        let late = proxy.inject(Fault::HoldRequest, locks("a"));
         begin_and_drop(store.acquire(&mine), &late).await;
         assert_eq!(store.release(&Held::unanswered(&mine)).await.unwrap(), Released::NotHeld);
         if is_taken_meanwhile {
@@ -143,19 +143,19 @@ async fn late_claim_cannot_lock_through_a_shared_session() {
         assert!(store.acquire(&mine).await.is_err(), "a withdrawn claim must stay withdrawn");
     }
     assert!(is_held(&store, &other).await, "other locks of the session must survive");
-    assert_eq!((agent.sessions(), bars(&agent), store.remembered().0), (1, 2, 1));
+    assert_eq!((agent.sessions(), tombstones(&agent), store.remembered().0), (1, 2, 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn claim_with_a_lost_reply_can_be_retried_or_withdrawn() {
-    let (agent, link, store) = fresh().await;
-    for is_asked_again in [true, false] {
+    let (agent, proxy, store) = setup().await;
+    for is_retried in [true, false] {
         let mine = claim("a", TTL);
-        let cut = link.inject(Fault::CutBeforeReply, locks("a"));
+        let cut = proxy.inject(Fault::CutBeforeReply, locks("a"));
         assert_eq!(store.acquire(&mine).await.unwrap_err().kind(), ErrorKind::Unknown);
         assert!(cut.happened() && session_of(&agent, "a").is_some());
         let mut held = Held::unanswered(&mine);
-        if is_asked_again {
+        if is_retried {
             held = Held::new(&mine, &granted(&store, &mine).await);
             held.suspect = true;
             assert!(is_held(&store, &held).await);
@@ -168,10 +168,10 @@ async fn claim_with_a_lost_reply_can_be_retried_or_withdrawn() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn late_release_does_not_free_a_later_hold_of_the_same_session() {
-    let (agent, link, store) = fresh().await;
+    let (agent, proxy, store) = setup().await;
     let held = hold(&store, &claim("a", TTL)).await;
     let session = session_of(&agent, "a");
-    let late = link.inject(Fault::HoldRequest, releases);
+    let late = proxy.inject(Fault::HoldRequest, releases);
     begin_and_drop(store.release(&held), &late).await;
     release(&store, &held).await;
     let next = hold(&store, &claim("a", TTL)).await;
@@ -180,19 +180,19 @@ async fn late_release_does_not_free_a_later_hold_of_the_same_session() {
     assert!(is_held(&store, &next).await, "freed by the late release");
     assert_eq!(store.release(&held).await.unwrap(), Released::HeldByOther);
     release(&store, &next).await;
-    assert_eq!(bars(&agent), 0, "no claim went unanswered");
+    assert_eq!(tombstones(&agent), 0, "no claim went unanswered");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn detached_or_extended_lock_leaves_the_shared_session() {
-    let (agent, _link, store) = fresh().await;
+    let (agent, _proxy, store) = setup().await;
     let kept = hold(&store, &claim("kept", TTL)).await;
     let shared = session_of(&agent, "kept").unwrap();
     for (binding, longer) in [(Binding::Expiry, TTL), (Binding::Process, TTL * 3)] {
         let mut held = hold(&store, &claim("a", TTL)).await;
         assert_eq!(session_of(&agent, "a").as_ref(), Some(&shared));
         (held.binding, held.extend) = (binding, Some(longer));
-        let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("the lock should be held") };
+        let Renewal::Renewed(left) = renew(&store, &held).await else { panic!("the lock should be held") };
         assert!(left <= longer && left > longer / 2, "{left:?}");
         let own = session_of(&agent, "a").unwrap();
         assert_ne!(own, shared, "still on the shared session");
@@ -205,14 +205,14 @@ async fn detached_or_extended_lock_leaves_the_shared_session() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_process_can_take_over_one_claim_without_affecting_the_session() {
-    let (agent, _link, first) = fresh().await;
+    let (agent, _proxy, first) = setup().await;
     let second = store_at(agent.port()).await;
     let kept = hold(&first, &claim("kept", SHORT)).await;
     let shared = session_of(&agent, "kept").unwrap();
     // The second process releases the lock.
     let held = hold(&first, &claim("a", SHORT)).await;
     release(&second, &held).await;
-    assert_eq!(renewed(&first, &held).await, Renewal::Lost);
+    assert_eq!(renew(&first, &held).await, Renewal::Lost);
     // The second process renews the lock, which moves it to one of that process's sessions.
     let held = hold(&first, &claim("a", SHORT)).await;
     assert!(is_held(&second, &held).await);
@@ -230,14 +230,14 @@ async fn other_process_can_take_over_one_claim_without_affecting_the_session() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn holds_of_one_session_stay_distinct_when_the_value_is_overwritten() {
-    let (agent, _link, store) = fresh().await;
+    let (agent, _proxy, store) = setup().await;
     let mine = hold(&store, &claim("a", TTL)).await;
     agent.ask("PUT", "/v1/kv/app/a/.lock", "somebody was here");
     assert!(is_held(&store, &mine).await, "overwriting the value does not change the holder");
     agent.ask("DELETE", "/v1/kv/app/a/.lock", "");
     let next = hold(&store, &claim("a", TTL)).await;
     agent.ask("PUT", "/v1/kv/app/a/.lock", "and again");
-    assert_eq!(renewed(&store, &mine).await, Renewal::Lost);
+    assert_eq!(renew(&store, &mine).await, Renewal::Lost);
     assert_eq!(store.release(&mine).await.unwrap(), Released::HeldByOther);
     assert!(is_held(&store, &next).await, "freed by the previous holder's release");
     release(&store, &next).await;
@@ -246,75 +246,77 @@ async fn holds_of_one_session_stay_distinct_when_the_value_is_overwritten() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn session_with_many_tombstones_is_retired_after_its_last_lock() {
-    let (agent, link, store) = fresh().await;
+    let (agent, proxy, store) = setup().await;
     let held = hold(&store, &claim("held", TTL)).await;
     let first = session_of(&agent, "held").unwrap();
     for _ in 0..64 {
         let mine = claim("a", TTL);
-        let cut = link.inject(Fault::CutBeforeReply, locks("a"));
+        let cut = proxy.inject(Fault::CutBeforeReply, locks("a"));
         assert_eq!(store.acquire(&mine).await.unwrap_err().kind(), ErrorKind::Unknown);
         assert!(cut.happened());
         release(&store, &Held::unanswered(&mine)).await;
     }
-    assert_eq!((bars(&agent), agent.sessions()), (64, 1));
+    assert_eq!((tombstones(&agent), agent.sessions()), (64, 1));
     let next = hold(&store, &claim("a", TTL)).await;
     assert_ne!(session_of(&agent, "a").unwrap(), first, "a retired session accepts no claims");
     assert!(is_held(&store, &held).await, "a retired session keeps its locks");
     release(&store, &held).await;
-    within(LONG, "the session and its tombstones are gone", || agent.sessions() == 1 && bars(&agent) == 0);
+    within(LONG, "the session and its tombstones are gone", || {
+        agent.sessions() == 1 && tombstones(&agent) == 0
+    });
     assert!(is_held(&store, &next).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn waiter_with_a_lost_first_reply_can_wait_longer_than_its_ttl() {
-    let (agent, link, store) = fresh().await;
+    let (agent, proxy, store) = setup().await;
     let held = hold(&store, &claim("a", TTL)).await;
     let waiter = claim("a", SHORT).with_queue(true);
-    let cut = link.inject(Fault::CutBeforeReply, locks("a"));
+    let cut = proxy.inject(Fault::CutBeforeReply, locks("a"));
     assert_eq!(store.acquire(&waiter).await.unwrap_err().kind(), ErrorKind::Unknown);
     assert!(cut.happened());
     let ticket = queued(&store, &waiter).await;
     // Wait until the reaper of unrenewed claims has checked this one.
-    link.forget();
-    let looks = |command: &Command| command.contains("\"get\"") && command.contains("app/a/.lock");
-    within(LONG, "the key is read", || link.count(looks) > 0);
+    proxy.forget();
+    let reads = |command: &Command| command.contains("\"get\"") && command.contains("app/a/.lock");
+    within(LONG, "the key is read", || proxy.count(reads) > 0);
     assert!(clock::timeout_at(clock::now().plus(ms(500)), store.wait_for_grant(&ticket)).await.is_none());
     release(&store, &held).await;
     let _ = store.wait_for_grant(&ticket).await;
     let mut won = Held::new(&waiter, &granted(&store, &waiter).await);
     won.suspect = true;
     release(&store, &won).await;
-    assert_eq!((bars(&agent), store.remembered().0), (1, 0));
+    assert_eq!((tombstones(&agent), store.remembered().0), (1, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn time_in_the_local_request_queue_does_not_count_as_a_timeout() {
-    const ASKING: usize = 600;
+    const CLAIMS: usize = 600;
     let agent = ConsulAgent::start();
     let proxy = Proxy::start_http(agent.port());
     let url = format!("consul://127.0.0.1:{}?lock_delay=0s&timeout=3s", proxy.port());
     let store = open_store(&url).await.unwrap();
     let ttl = Duration::from_secs(600);
-    let claims: Vec<_> = (0..ASKING).map(|n| claim(&format!("lock-{n}"), ttl)).collect();
+    let claims: Vec<_> = (0..CLAIMS).map(|n| claim(&format!("lock-{n}"), ttl)).collect();
     proxy.delay_replies(ms(200));
     // With 24 requests in flight at a time, the last one is queued for longer than the timeout.
-    let began = clock::now();
-    let answers = join_all(claims.iter().map(|claim| store.acquire(claim))).await;
-    let took = clock::now().since(began);
+    let started = clock::now();
+    let replies = join_all(claims.iter().map(|claim| store.acquire(claim))).await;
+    let took = clock::now().since(started);
     assert!(took > ms(3_500), "precondition: queued beyond the timeout: {took:?}");
-    for answer in answers {
-        assert!(matches!(answer, Ok(Acquired::Granted(_))), "{answer:?}");
+    for reply in replies {
+        assert!(matches!(reply, Ok(Acquired::Granted(_))), "{reply:?}");
     }
     // One real timeout fails all queued requests.
     proxy.black_hole(true);
-    let began = clock::now();
-    let claims: Vec<_> = (0..ASKING).map(|n| claim(&format!("late-{n}"), TTL)).collect();
-    let answers = join_all(claims.iter().map(|claim| store.acquire(claim))).await;
-    for answer in answers {
-        let error = answer.unwrap_err();
+    let started = clock::now();
+    let claims: Vec<_> = (0..CLAIMS).map(|n| claim(&format!("late-{n}"), TTL)).collect();
+    let replies = join_all(claims.iter().map(|claim| store.acquire(claim))).await;
+    for reply in replies {
+        let error = reply.unwrap_err();
         assert!(error.is_transient(), "{error}");
     }
-    let took = clock::now().since(began);
+    let took = clock::now().since(started);
     assert!(took < LONG / 3, "{took:?}");
 }
 
@@ -322,7 +324,7 @@ async fn time_in_the_local_request_queue_does_not_count_as_a_timeout() {
 fn destroyed_shared_session_is_reported_to_all_guards_and_replaced() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
-    let (_proxy, locks) = linked(&agent, "lock_delay=0s");
+    let (_proxy, locks) = proxied(&agent, "lock_delay=0s");
     // With this TTL, regular renewals are minutes apart.
     let ttl = Duration::from_secs(3_600);
     let guards: Vec<_> = ["a", "b", "c"].map(|name| ledger.lock(&locks.mutex(name).ttl(ttl))).into();
@@ -343,52 +345,52 @@ fn destroyed_shared_session_is_reported_to_all_guards_and_replaced() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_future_does_not_block_session_creation() {
-    let (agent, link, store) = fresh().await;
-    let late = link.inject(Fault::HoldReply, creates_session);
+    let (agent, proxy, store) = setup().await;
+    let late = proxy.inject(Fault::HoldReply, creates_session);
     let (first, second) = (claim("a", TTL), claim("b", TTL));
     let mut stalled = Box::pin(store.acquire(&first));
     assert!(poll_immediate(stalled.as_mut()).await.is_none());
     late.wait();
     late.release();
-    let begun = clock::now();
+    let started = clock::now();
     let (same, other) = (hold(&store, &second).await, hold(&store, &claim("c", TTL * 2)).await);
     assert!(is_held(&store, &same).await && is_held(&store, &other).await);
-    assert!(clock::now().since(begun) < LONG);
+    assert!(clock::now().since(started) < LONG);
     // The session that the stalled future requested is the shared one.
     let session = session_of(&agent, "b");
     assert!(matches!(stalled.await.unwrap(), Acquired::Granted(_)));
-    assert_eq!((session_of(&agent, "a"), link.count(creates_session)), (session, 2));
+    assert_eq!((session_of(&agent, "a"), proxy.count(creates_session)), (session, 2));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retired_session_is_not_destroyed_under_a_starting_claim() {
     let agent = ConsulAgent::start();
-    let link = Proxy::start_http(agent.port());
-    let url = format!("consul://127.0.0.1:{}/app?lock_delay=0s&timeout=60s", link.port());
+    let proxy = Proxy::start_http(agent.port());
+    let url = format!("consul://127.0.0.1:{}/app?lock_delay=0s&timeout=60s", proxy.port());
     let store = open_store(&url).await.unwrap();
     // A claim may wait a third of its TTL for a session. That must cover the 64 releases below.
     let ttl = TTL * 2;
-    let kept = link.inject(Fault::HoldRequest, renews);
-    let mut given_up = Vec::new();
+    let kept = proxy.inject(Fault::HoldRequest, renews);
+    let mut abandoned = Vec::new();
     for number in 0..64 {
         let mine = claim(&format!("n{number}"), ttl);
-        let _cut = link.inject(Fault::CutBeforeReply, |command| command.contains("\"lock\""));
+        let _cut = proxy.inject(Fault::CutBeforeReply, |command| command.contains("\"lock\""));
         assert_eq!(store.acquire(&mine).await.unwrap_err().kind(), ErrorKind::Unknown);
-        given_up.push(Held::unanswered(&mine));
+        abandoned.push(Held::unanswered(&mine));
     }
     let made = clock::now();
     kept.wait();
     // Let the session go stale, so that the next claim renews it first.
     clock::sleep_until(made.plus(ttl / 6 + ms(100))).await;
-    let late = link.inject(Fault::HoldRequest, renews);
+    let late = proxy.inject(Fault::HoldRequest, renews);
     let next = claim("a", ttl);
     let (held, ()) = tokio::join!(hold(&store, &next), async {
         until("the request", || late.happened()).await;
-        for held in &given_up {
+        for held in &abandoned {
             release(&store, held).await;
         }
         let ends = |command: &Command| command.contains("/v1/session/destroy/");
-        let end = link.inject(Fault::HoldRequest, ends);
+        let end = proxy.inject(Fault::HoldRequest, ends);
         tokio::task::block_in_place(|| kept.release());
         // A faulty reaper would destroy the session now.
         let latest = clock::now().plus(ms(3_000));
@@ -410,7 +412,7 @@ async fn retired_session_is_not_destroyed_under_a_starting_claim() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn remaining_time_is_unknown_when_another_process_renews() {
-    let (agent, _link, first) = fresh().await;
+    let (agent, _proxy, first) = setup().await;
     let second = store_at(agent.port()).await;
     let kept = hold(&first, &claim("kept", TTL)).await;
     let mut held = hold(&first, &claim("a", SHORT)).await;
@@ -420,52 +422,52 @@ async fn remaining_time_is_unknown_when_another_process_renews() {
     let deadline = clock::now().plus(SHORT + ms(500));
     while clock::now() < deadline {
         assert!(is_held(&second, &held).await);
-        let left = left_of(&first, "a").await;
+        let left = remaining(&first, "a").await;
         assert!(left.is_none(), "reported {left:?} although another process renews the lock");
         clock::sleep(ms(300)).await;
     }
-    let left = left_of(&first, "kept").await.unwrap();
+    let left = remaining(&first, "kept").await.unwrap();
     assert!(left > TTL / 2 && left <= TTL, "{left:?}");
     release(&first, &kept).await;
 }
 
-async fn left_of(store: &Arc<ConsulStore>, name: &str) -> Option<Duration> {
+async fn remaining(store: &Arc<ConsulStore>, name: &str) -> Option<Duration> {
     view(store, &Name::new(name).unwrap()).await.holder.unwrap().remaining
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn moving_to_a_warm_session_does_not_shorten_the_lease() {
-    let (agent, _link, store) = fresh().await;
+    let (agent, _proxy, store) = setup().await;
     let ttl = Duration::from_secs(60);
     let alone = Claim::new(Name::new("alone").unwrap(), clock::claim_id(), ttl);
     let held = hold(&store, &alone).await;
     let warm = session_of(&agent, "alone").unwrap();
     release(&store, &held).await;
     clock::sleep(ms(3_000)).await;
-    let began = clock::now();
+    let started = clock::now();
     let mine = claim("a", ttl);
     let grant = granted(&store, &mine).await;
     let mut held = Held::new(&mine, &grant);
     (held.binding, held.extend) = (Binding::Expiry, Some(ttl));
-    let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("the lock should be held") };
+    let Renewal::Renewed(left) = renew(&store, &held).await else { panic!("the lock should be held") };
     assert_eq!(session_of(&agent, "a").unwrap(), warm, "precondition: the session is reused");
-    let ends = clock::now().since(began) + left;
+    let ends = clock::now().since(started) + left;
     assert!(ends >= grant.ttl, "{ends:?} instead of {:?}", grant.ttl);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn revocation_arriving_after_its_withdrawal_has_no_effect() {
     let agent = ConsulAgent::start();
-    let link = Proxy::start_http(agent.port());
-    let url = format!("consul://127.0.0.1:{}/app?lock_delay=0s&timeout=3s", link.port());
+    let proxy = Proxy::start_http(agent.port());
+    let url = format!("consul://127.0.0.1:{}/app?lock_delay=0s&timeout=3s", proxy.port());
     let revoker = open_store(&url).await.unwrap();
     let store = store_at(agent.port()).await;
-    for is_asked_again in [false, true] {
+    for is_retried in [false, true] {
         let held = hold(&store, &claim("a", TTL)).await;
         let by = claim("a", TTL).with_renewals(false);
         let mut late = Vec::new();
-        for _ in 0..=u8::from(is_asked_again) {
-            late.push(link.inject(Fault::HoldRequest, |command| command.contains("\"unlock\"")));
+        for _ in 0..=u8::from(is_retried) {
+            late.push(proxy.inject(Fault::HoldRequest, |command| command.contains("\"unlock\"")));
             assert_eq!(revoker.revoke(&held, &by).await.unwrap_err().kind(), ErrorKind::Unknown);
         }
         assert_eq!(revoker.release(&Held::unanswered(&by)).await.unwrap(), Released::HeldByOther);
@@ -488,12 +490,12 @@ async fn revocation_arriving_after_its_withdrawal_has_no_effect() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn release_defeated_by_concurrent_writes_succeeds_on_retry() {
-    let (agent, link, store) = fresh().await;
+    let (agent, proxy, store) = setup().await;
     let held = hold(&store, &claim("a", TTL)).await;
-    let ((), answer) = tokio::join!(
+    let ((), reply) = tokio::join!(
         async {
             for number in 0..5 {
-                let late = link.inject(Fault::HoldRequest, releases);
+                let late = proxy.inject(Fault::HoldRequest, releases);
                 until("the request", || late.happened()).await;
                 agent.ask("PUT", "/v1/kv/app/a/.lock", &format!("somebody was here {number}"));
                 tokio::task::block_in_place(|| late.release());
@@ -501,7 +503,7 @@ async fn release_defeated_by_concurrent_writes_succeeds_on_retry() {
         },
         store.release(&held)
     );
-    assert_eq!(answer.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(reply.unwrap_err().kind(), ErrorKind::Unavailable);
     assert!(session_of(&agent, "a").is_some(), "precondition: the lock is still held");
     release(&store, &held).await;
     assert_eq!((session_of(&agent, "a"), store.remembered().0), (None, 0));
@@ -509,7 +511,7 @@ async fn release_defeated_by_concurrent_writes_succeeds_on_retry() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn claim_resubmitted_by_another_process_does_not_rely_on_the_original_session() {
-    let (agent, _link, first) = fresh().await;
+    let (agent, _proxy, first) = setup().await;
     let second = store_at(agent.port()).await;
     let mine = claim("a", TTL);
     let grant = granted(&first, &mine).await;

@@ -18,7 +18,7 @@ use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 
 use crate::common::{begin_and_drop, open_store, store_at, until};
-use crate::support::store_calls::{busy, granted, hold, queued, release, renewed, view};
+use crate::support::store_calls::{busy, granted, hold, queued, release, renew, view};
 
 const TTL: Duration = Duration::from_secs(30);
 /// The timeout for quick operations, generous enough for a busy machine.
@@ -30,27 +30,27 @@ fn claim(name: impl AsRef<[u8]>) -> Claim {
 }
 
 /// A store without lock-delay that connects through a proxy.
-async fn linked(agent: &ConsulAgent) -> (Proxy, Arc<ConsulStore>) {
-    let link = Proxy::start_http(agent.port());
-    let store = store_at(link.port()).await;
-    link.forget();
-    (link, store)
+async fn proxied(agent: &ConsulAgent) -> (Proxy, Arc<ConsulStore>) {
+    let proxy = Proxy::start_http(agent.port());
+    let store = store_at(proxy.port()).await;
+    proxy.forget();
+    (proxy, store)
 }
 
-async fn fresh() -> (ConsulAgent, Arc<ConsulStore>) {
+async fn setup() -> (ConsulAgent, Arc<ConsulStore>) {
     let agent = ConsulAgent::start();
     let store = store_at(agent.port()).await;
     (agent, store)
 }
 
 /// Waits and retries until the claim is granted.
-async fn awaited(store: &ConsulStore, claim: &Claim) -> Grant {
-    let latest = clock::now().plus(PATIENCE);
+async fn acquire_waiting(store: &ConsulStore, claim: &Claim) -> Grant {
+    let deadline = clock::now().plus(PATIENCE);
     loop {
         match store.acquire(claim).await.unwrap() {
             Acquired::Granted(grant) => return grant,
             Acquired::Queued(ticket) => {
-                let woken = clock::timeout_at(latest, store.wait_for_grant(&ticket)).await;
+                let woken = clock::timeout_at(deadline, store.wait_for_grant(&ticket)).await;
                 assert!(matches!(woken, Some(Woken::Look)), "{woken:?}");
             }
             Acquired::Busy(holder) => panic!("expected to be queued: {holder}"),
@@ -82,11 +82,11 @@ fn is_waiting<F: Future + Unpin>(wait: &mut F) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_and_unlock_reuse_one_session_and_one_connection() {
     let agent = ConsulAgent::start();
-    let (link, store) = linked(&agent).await;
+    let (proxy, store) = proxied(&agent).await;
     let first = hold(&store, &claim("a")).await;
     release(&store, &first).await;
-    assert_eq!(link.commands().len(), 3, "the first lock creates a session: {:?}", link.commands());
-    link.forget();
+    assert_eq!(proxy.commands().len(), 3, "the first lock creates a session: {:?}", proxy.commands());
+    proxy.forget();
     let mut last = first.token;
     for name in ["a", "b", "a"] {
         let held = hold(&store, &claim(name)).await;
@@ -94,15 +94,15 @@ async fn lock_and_unlock_reuse_one_session_and_one_connection() {
         last = held.token;
         release(&store, &held).await;
     }
-    let sent = link.commands();
-    assert_eq!((sent.len(), link.count(locks), link.count(releases)), (6, 3, 3), "{sent:?}");
+    let sent = proxy.commands();
+    assert_eq!((sent.len(), proxy.count(locks), proxy.count(releases)), (6, 3, 3), "{sent:?}");
     assert_eq!(agent.sessions(), 1, "the session is reused");
-    assert_eq!(link.accepted(), 1, "the connection is reused");
+    assert_eq!(proxy.accepted(), 1, "the connection is reused");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_uses_the_consul_lock_key_and_deletes_it_on_release() {
-    let (agent, store) = fresh().await;
+    let (agent, store) = setup().await;
     let held = hold(&store, &claim("a/b")).await;
     let entry = key(&agent, "a/b");
     assert!(entry.replace(' ', "").contains(&format!("\"Flags\":{LOCK_FLAGS}")), "{entry}");
@@ -118,7 +118,7 @@ async fn lock_uses_the_consul_lock_key_and_deletes_it_on_release() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn consul_lock_key_is_free_without_a_session_and_busy_with_one() {
-    let (agent, store) = fresh().await;
+    let (agent, store) = setup().await;
     agent.ask("PUT", &format!("/v1/kv/app/a/.lock?flags={LOCK_FLAGS}"), "left");
     let before = view(&store, &Name::new("a").unwrap()).await;
     assert!(before.holder.is_none());
@@ -134,7 +134,7 @@ async fn consul_lock_key_is_free_without_a_session_and_busy_with_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn key_with_foreign_flags_is_rejected_and_left_unchanged() {
-    let (agent, store) = fresh().await;
+    let (agent, store) = setup().await;
     for (name, flags, kind) in
         [("a", 0xe0f6_9a2b_aa41_4de0_u64, "semaphore"), ("b", 7, "0x7"), ("c", 0, "0x0")]
     {
@@ -153,12 +153,12 @@ async fn key_with_foreign_flags_is_rejected_and_left_unchanged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn longer_lease_moves_to_another_session_and_keeps_its_token() {
-    let (agent, store) = fresh().await;
+    let (agent, store) = setup().await;
     let held = hold(&store, &claim("a")).await;
     let before = agent.session_of("app/a/.lock").unwrap();
     let mut longer = held.clone();
     longer.extend = Some(TTL * 4);
-    let Renewal::Renewed(left) = renewed(&store, &longer).await else { panic!("the lock should be held") };
+    let Renewal::Renewed(left) = renew(&store, &longer).await else { panic!("the lock should be held") };
     assert!(left > TTL * 3 && left <= TTL * 4, "{left:?}");
     assert_ne!(agent.session_of("app/a/.lock").unwrap(), before);
     let seen = view(&store, &held.name).await;
@@ -166,25 +166,25 @@ async fn longer_lease_moves_to_another_session_and_keeps_its_token() {
     // A second store stands in for another process.
     let other = store_at(agent.port()).await;
     assert_eq!(busy(&other, &claim("a")).await.token, held.token);
-    assert!(matches!(renewed(&other, &held).await, Renewal::Renewed(_)));
+    assert!(matches!(renew(&other, &held).await, Renewal::Renewed(_)));
     release(&other, &held).await;
-    assert_eq!(renewed(&store, &held).await, Renewal::Lost);
+    assert_eq!(renew(&store, &held).await, Renewal::Lost);
     assert!(hold(&store, &claim("a")).await.token > held.token);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acquire_retried_after_a_lost_reply_returns_the_same_grant() {
     let agent = ConsulAgent::start();
-    let (link, store) = linked(&agent).await;
+    let (proxy, store) = proxied(&agent).await;
     let mine = claim("a");
-    let cut = link.inject(Fault::CutBeforeReply, locks);
+    let cut = proxy.inject(Fault::CutBeforeReply, locks);
     assert_eq!(store.acquire(&mine).await.unwrap_err().kind(), ErrorKind::Unknown);
     assert!(cut.happened());
     let before = key(&agent, "a");
-    link.forget();
+    proxy.forget();
     let grant = granted(&store, &mine).await;
-    let asked = link.count(|command| command.contains("\"get\""));
-    assert_eq!((link.count(locks), asked), (1, 1), "expected one failed lock request and one read");
+    let reads = proxy.count(|command| command.contains("\"get\""));
+    assert_eq!((proxy.count(locks), reads), (1, 1), "expected one failed lock request and one read");
     assert_eq!(key(&agent, "a"), before, "a second lock request would have changed the token");
     assert!(before.replace(' ', "").contains(&format!("\"ModifyIndex\":{}", grant.token)));
     let mut suspect = Held::new(&mine, &grant);
@@ -196,15 +196,15 @@ async fn acquire_retried_after_a_lost_reply_returns_the_same_grant() {
 #[tokio::test(flavor = "multi_thread")]
 async fn acquire_arriving_after_its_release_creates_nothing() {
     let agent = ConsulAgent::start();
-    let (link, store) = linked(&agent).await;
+    let (proxy, store) = proxied(&agent).await;
     let mine = claim("a");
-    let late = link.inject(Fault::HoldRequest, locks);
+    let late = proxy.inject(Fault::HoldRequest, locks);
     begin_and_drop(store.acquire(&mine), &late).await;
     assert_eq!(store.release(&Held::unanswered(&mine)).await.unwrap(), Released::NotHeld);
     assert_eq!(agent.sessions(), 0, "the session must be destroyed to block late requests");
     late.release();
     late.wait();
-    until("the late request", || link.count(locks) == 1).await;
+    until("the late request", || proxy.count(locks) == 1).await;
     let next = hold(&store, &claim("a")).await;
     release(&store, &next).await;
     assert_eq!(key(&agent, "a"), "");
@@ -214,10 +214,10 @@ async fn acquire_arriving_after_its_release_creates_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn session_is_not_reused_after_a_lost_release_reply() {
     let agent = ConsulAgent::start();
-    let (link, store) = linked(&agent).await;
+    let (proxy, store) = proxied(&agent).await;
     let held = hold(&store, &claim("a")).await;
     let session = agent.session_of("app/a/.lock").unwrap();
-    let cut = link.inject(Fault::CutBeforeReply, releases);
+    let cut = proxy.inject(Fault::CutBeforeReply, releases);
     assert_eq!(store.release(&held).await.unwrap_err().kind(), ErrorKind::Unknown);
     assert!(cut.happened());
     assert_eq!(store.release(&held).await.unwrap(), Released::NotHeld);
@@ -227,13 +227,13 @@ async fn session_is_not_reused_after_a_lost_release_reply() {
         session,
         "a late release could free the next holder"
     );
-    assert!(matches!(renewed(&store, &next).await, Renewal::Renewed(_)));
+    assert!(matches!(renew(&store, &next).await, Renewal::Renewed(_)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewing_a_thousand_locks_takes_sixteen_requests() {
     let agent = ConsulAgent::start();
-    let (link, store) = linked(&agent).await;
+    let (proxy, store) = proxied(&agent).await;
     // A long TTL, so that no session is due for renewal during the test.
     let claims: Vec<_> = (0..1_000)
         .map(|n| {
@@ -241,38 +241,38 @@ async fn renewing_a_thousand_locks_takes_sixteen_requests() {
         })
         .collect();
     let held = join_all(claims.iter().map(|claim| hold(&store, claim))).await;
-    link.forget();
-    let answers = store.renew(&held).await;
-    assert!(answers.iter().all(|answer| matches!(answer, Ok(Renewal::Renewed(_)))));
-    assert_eq!((link.commands().len(), answers.len()), (16, 1_000));
+    proxy.forget();
+    let replies = store.renew(&held).await;
+    assert!(replies.iter().all(|reply| matches!(reply, Ok(Renewal::Renewed(_)))));
+    assert_eq!((proxy.commands().len(), replies.len()), (16, 1_000));
     agent.ask("DELETE", "/v1/kv/app/n7/.lock", "");
-    let answers = store.renew(&held).await;
-    let lost: Vec<_> = (0..1_000).filter(|at| matches!(answers[*at], Ok(Renewal::Lost))).collect();
+    let replies = store.renew(&held).await;
+    let lost: Vec<_> = (0..1_000).filter(|at| matches!(replies[*at], Ok(Renewal::Lost))).collect();
     assert_eq!(lost, [7]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn session_is_renewed_after_a_third_of_its_ttl() {
     let agent = ConsulAgent::builder().session_ttl_min(Duration::from_secs(1)).start();
-    let (link, store) = linked(&agent).await;
-    let renewals = |link: &Proxy| link.count(|command| command.contains("/session/renew/"));
+    let (proxy, store) = proxied(&agent).await;
+    let renewals = |proxy: &Proxy| proxy.count(|command| command.contains("/session/renew/"));
     let mine = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(6));
     let held = hold(&store, &mine).await;
-    assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)));
-    assert_eq!(renewals(&link), 0);
+    assert!(matches!(renew(&store, &held).await, Renewal::Renewed(_)));
+    assert_eq!(renewals(&proxy), 0);
     clock::sleep(Duration::from_secs(2)).await;
-    let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("the lock should be held") };
+    let Renewal::Renewed(left) = renew(&store, &held).await else { panic!("the lock should be held") };
     assert!(left > Duration::from_secs(4), "{left:?}");
-    assert_eq!(renewals(&link), 1);
+    assert_eq!(renewals(&proxy), 1);
     let mut confirm = held;
     confirm.extend = None;
-    assert!(matches!(renewed(&store, &confirm).await, Renewal::Renewed(_)));
-    assert_eq!(renewals(&link), 1, "confirming must not renew the session");
+    assert!(matches!(renew(&store, &confirm).await, Renewal::Renewed(_)));
+    assert_eq!(renewals(&proxy), 1, "confirming must not renew the session");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewal_detects_a_destroyed_session_or_deleted_key() {
-    let (agent, store) = fresh().await;
+    let (agent, store) = setup().await;
     for (by_session, is_taken) in [(true, false), (true, true), (false, false), (false, true)] {
         let held = hold(&store, &claim("a")).await;
         if by_session {
@@ -283,13 +283,13 @@ async fn renewal_detects_a_destroyed_session_or_deleted_key() {
         let (other, next) = (claim("a"), claim("a"));
         if is_taken {
             let other = hold(&store, &other).await;
-            assert_eq!(renewed(&store, &held).await, Renewal::Lost);
+            assert_eq!(renew(&store, &held).await, Renewal::Lost);
             release(&store, &other).await;
         } else {
-            assert_eq!(renewed(&store, &held).await, Renewal::Lost);
+            assert_eq!(renew(&store, &held).await, Renewal::Lost);
         }
         let next = hold(&store, &next).await;
-        assert_eq!(renewed(&store, &held).await, Renewal::Lost);
+        assert_eq!(renew(&store, &held).await, Renewal::Lost);
         assert_eq!(store.release(&held).await.unwrap(), Released::HeldByOther);
         release(&store, &next).await;
     }
@@ -300,14 +300,14 @@ async fn waiters_in_one_process_share_a_query_and_try_one_at_a_time() {
     let agent = ConsulAgent::start();
     let holder = store_at(agent.port()).await;
     let held = hold(&holder, &claim("a")).await;
-    let (link, store) = linked(&agent).await;
+    let (proxy, store) = proxied(&agent).await;
     let claims: Vec<_> = (0..20).map(|_| claim("a").with_queue(true)).collect();
     let mut tickets = Vec::new();
     for claim in &claims {
         tickets.push(queued(&store, claim).await);
     }
     assert!(tickets.iter().all(|ticket| !ticket.is_queued() && ticket.ahead().is_none()));
-    link.forget();
+    proxy.forget();
     let waiters: Vec<_> = claims
         .iter()
         .zip(tickets)
@@ -315,14 +315,14 @@ async fn waiters_in_one_process_share_a_query_and_try_one_at_a_time() {
             let (store, claim) = (store.clone(), claim.clone());
             tokio::spawn(async move {
                 let _ = store.wait_for_grant(&ticket).await;
-                let grant = awaited(&store, &claim).await;
+                let grant = acquire_waiting(&store, &claim).await;
                 release(&store, &Held::new(&claim, &grant)).await;
                 grant.token
             })
         })
         .collect();
-    until("the query", || link.count(waits) > 0).await;
-    assert_eq!((link.count(waits), link.count(locks)), (1, 0), "the waiters share one query");
+    until("the query", || proxy.count(waits) > 0).await;
+    assert_eq!((proxy.count(waits), proxy.count(locks)), (1, 0), "the waiters share one query");
     release(&holder, &held).await;
     let mut tokens = Vec::new();
     for waiter in waiters {
@@ -331,13 +331,13 @@ async fn waiters_in_one_process_share_a_query_and_try_one_at_a_time() {
     let in_order = tokens.clone();
     tokens.sort_unstable();
     assert_eq!(in_order, tokens, "within a process, first come, first served");
-    assert!(link.count(locks) <= 40, "{} requests for twenty turns", link.count(locks));
+    assert!(proxy.count(locks) <= 40, "{} requests for twenty turns", proxy.count(locks));
     until("the waiters to be removed", || store.remembered().1 == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_waiter_passes_its_turn_to_the_next() {
-    let (_agent, store) = fresh().await;
+    let (_agent, store) = setup().await;
     let held = hold(&store, &claim("a")).await;
     let (first, second) = (claim("a").with_queue(true), claim("a").with_queue(true));
     let tickets = [queued(&store, &first).await, queued(&store, &second).await];
@@ -356,16 +356,16 @@ async fn cancelled_waiter_passes_its_turn_to_the_next() {
 async fn waiter_sleeps_through_the_lock_delay() {
     let agent = ConsulAgent::start();
     let delay = Duration::from_secs(3);
-    let link = Proxy::start_http(agent.port());
-    let store = open_store(&format!("consul://127.0.0.1:{}/app?lock_delay=3s", link.port())).await.unwrap();
+    let proxy = Proxy::start_http(agent.port());
+    let store = open_store(&format!("consul://127.0.0.1:{}/app?lock_delay=3s", proxy.port())).await.unwrap();
     let held = hold(&store, &claim("a")).await;
     let waiter = claim("a").with_queue(true);
     let waiting = tokio::spawn({
         let (store, waiter) = (store.clone(), waiter.clone());
-        async move { awaited(&store, &waiter).await }
+        async move { acquire_waiting(&store, &waiter).await }
     });
-    until("the query", || link.count(waits) > 0).await;
-    link.forget();
+    until("the query", || proxy.count(waits) > 0).await;
+    proxy.forget();
     let lost = clock::now();
     agent.destroy_session(&agent.session_of("app/a/.lock").unwrap());
     let holder = busy(&store, &claim("a")).await;
@@ -373,14 +373,14 @@ async fn waiter_sleeps_through_the_lock_delay() {
     let grant = waiting.await.unwrap();
     assert!(clock::now().since(lost) >= delay, "granted during the lock-delay");
     assert!(Some(grant.token) > held.token);
-    let tries = link.count(locks);
+    let tries = proxy.count(locks);
     assert!((3..=5).contains(&tries), "{tries} lock requests, including the test's own");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_claims_are_rejected_without_a_request() {
     let agent = ConsulAgent::start();
-    let (link, store) = linked(&agent).await;
+    let (proxy, store) = proxied(&agent).await;
     for ttl in [Duration::from_secs(9), Duration::from_secs(24 * 3600 + 1)] {
         let error =
             store.acquire(&Claim::new(Name::new("a").unwrap(), clock::claim_id(), ttl)).await.unwrap_err();
@@ -391,7 +391,7 @@ async fn invalid_claims_are_rejected_without_a_request() {
     assert_eq!(error.kind(), ErrorKind::Unsupported);
     let error = store.acquire(&claim("a").with_record("x".repeat(5000).into())).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
-    assert!(link.commands().is_empty(), "{:?}", link.commands());
+    assert!(proxy.commands().is_empty(), "{:?}", proxy.commands());
     let guarantees = store.guarantees();
     assert!(!guarantees.fifo && !guarantees.takes_ballots);
     assert!(guarantees.free_after(TTL) >= TTL * 2);
@@ -399,7 +399,7 @@ async fn invalid_claims_are_rejected_without_a_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn quorum_and_resizing_ring_reject_consul_nodes() {
-    let (_agent, store) = fresh().await;
+    let (_agent, store) = setup().await;
     let consul: Arc<dyn Store> = store;
     let memory = || Arc::new(MemoryStore::new()) as Arc<dyn Store>;
     let nodes = vec![
@@ -424,7 +424,7 @@ async fn error_and_doctor_name_the_missing_permission_but_not_the_token() {
     let session = "session_prefix \"\" { policy = \"write\" }";
     let token = |name: &str, rules: &str| agent.token(name, rules);
     let at = |token: &str| format!("consul://:{token}@127.0.0.1:{}/app?lock_delay=0s", agent.port());
-    for (name, rules, lacking) in [
+    for (name, rules, missing) in [
         ("no-session", write.to_owned(), "session write"),
         ("no-write", format!("{read} {session}"), "key write"),
     ] {
@@ -432,9 +432,9 @@ async fn error_and_doctor_name_the_missing_permission_but_not_the_token() {
         let store = open_store(&at(&token)).await.unwrap();
         let error = store.acquire(&claim("a")).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
-        assert!(error.to_string().contains(lacking), "{error}");
+        assert!(error.to_string().contains(missing), "{error}");
         let findings = store.diagnose().await;
-        let finding = findings.iter().find(|finding| finding.check == lacking).unwrap();
+        let finding = findings.iter().find(|finding| finding.check == missing).unwrap();
         assert_eq!(finding.severity, Severity::Failure);
         assert!(!format!("{error:?} {store:?} {findings:?}").contains(&token));
     }
@@ -448,7 +448,7 @@ async fn error_and_doctor_name_the_missing_permission_but_not_the_token() {
     let enough = token("enough", &format!("{write} {session}"));
     let store = open_store(&at(&enough)).await.unwrap();
     let held = hold(&store, &claim("a")).await;
-    assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)));
+    assert!(matches!(renew(&store, &held).await, Renewal::Renewed(_)));
     assert_eq!(store.inspect(&everything()).await.unwrap().items.len(), 1);
     release(&store, &held).await;
     let failures = store.diagnose().await.into_iter().filter(|one| one.severity == Severity::Failure);
@@ -461,13 +461,13 @@ fn everything() -> Query {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn paged_listing_shows_each_lock_once_and_skips_foreign_keys() {
-    let (agent, store) = fresh().await;
+    let (agent, store) = setup().await;
     let names: [&[u8]; 7] = [b"a", b"a/", b"a/b", b"a//b", b"b\xff", b"b%", b"c d"];
     for name in names {
         let _ = hold(&store, &claim(name)).await;
     }
-    for stranger in ["app/.lock", "app/plain", "app/x/.lock", "apple/a/.lock", "app/%61/.lock"] {
-        agent.ask("PUT", &format!("/v1/kv/{}", stranger.replace('%', "%25")), "");
+    for foreign in ["app/.lock", "app/plain", "app/x/.lock", "apple/a/.lock", "app/%61/.lock"] {
+        agent.ask("PUT", &format!("/v1/kv/{}", foreign.replace('%', "%25")), "");
     }
     let (mut seen, mut after) = (Vec::new(), None);
     loop {
@@ -490,18 +490,18 @@ async fn paged_listing_shows_each_lock_once_and_skips_foreign_keys() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_agent_is_unavailable() {
     let agent = ConsulAgent::start();
-    let (link, store) = linked(&agent).await;
+    let (proxy, store) = proxied(&agent).await;
     let held = hold(&store, &claim("a")).await;
-    link.refuse(true);
-    link.cut_all();
+    proxy.refuse(true);
+    proxy.cut_all();
     let error = store.acquire(&claim("b")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    let answer = store.renew(std::slice::from_ref(&held)).await.remove(0).unwrap_err();
-    assert!(answer.is_transient());
-    link.refuse(false);
-    assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)));
+    let reply = store.renew(std::slice::from_ref(&held)).await.remove(0).unwrap_err();
+    assert!(reply.is_transient());
+    proxy.refuse(false);
+    assert!(matches!(renew(&store, &held).await, Renewal::Renewed(_)));
     release(&store, &held).await;
-    drop(link);
+    drop(proxy);
     let nobody =
         open_store(&format!("consul://127.0.0.1:{}", Proxy::start_http(1).port())).await.unwrap_err();
     assert_eq!(nobody.kind(), ErrorKind::Unavailable, "{nobody}");
@@ -557,61 +557,61 @@ async fn guard_is_renewed_until_its_session_is_destroyed() {
 async fn acquire_that_keeps_losing_the_race_returns_busy() {
     let agent = ConsulAgent::start();
     let direct = store_at(agent.port()).await;
-    let link = Proxy::start_http(agent.port());
-    let url = format!("consul://127.0.0.1:{}/app?lock_delay=0s&timeout=1m", link.port());
+    let proxy = Proxy::start_http(agent.port());
+    let url = format!("consul://127.0.0.1:{}/app?lock_delay=0s&timeout=1m", proxy.port());
     let store = open_store(&url).await.unwrap();
     let mut held = hold(&direct, &claim("a")).await;
-    let asks = |command: &Command| command.contains("\"get\"");
-    let mut asking = link.inject(Fault::HoldRequest, asks);
+    let is_read = |command: &Command| command.contains("\"get\"");
+    let mut read = proxy.inject(Fault::HoldRequest, is_read);
     let long = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(600));
     let contender = tokio::spawn(async move { store.acquire(&long).await });
     loop {
-        until("the read request", || asking.happened()).await;
+        until("the read request", || read.happened()).await;
         release(&direct, &held).await;
-        let trying = link.inject(Fault::HoldRequest, locks);
-        asking.release();
+        let trying = proxy.inject(Fault::HoldRequest, locks);
+        read.release();
         until("the next try", || trying.happened() || contender.is_finished()).await;
         if contender.is_finished() {
             break;
         }
         held = hold(&direct, &claim("a")).await;
-        asking = link.inject(Fault::HoldRequest, asks);
+        read = proxy.inject(Fault::HoldRequest, is_read);
         trying.release();
     }
-    let answer = contender.await.unwrap();
-    assert!(matches!(&answer, Ok(Acquired::Busy(holder)) if holder.id.is_none()), "{answer:?}");
+    let reply = contender.await.unwrap();
+    assert!(matches!(&reply, Ok(Acquired::Busy(holder)) if holder.id.is_none()), "{reply:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn late_release_does_not_free_the_next_holder() {
     let agent = ConsulAgent::start();
-    let (link, store) = linked(&agent).await;
+    let (proxy, store) = proxied(&agent).await;
     let held = hold(&store, &claim("a")).await;
-    let late = link.inject(Fault::HoldRequest, releases);
+    let late = proxy.inject(Fault::HoldRequest, releases);
     begin_and_drop(store.release(&held), &late).await;
     release(&store, &held).await;
     // The session is reused, so only the modify index distinguishes the two holders.
     let next = hold(&store, &claim("a")).await;
     assert_eq!(agent.sessions(), 1);
     late.release();
-    assert!(matches!(renewed(&store, &next).await, Renewal::Renewed(_)), "freed by the late release");
+    assert!(matches!(renew(&store, &next).await, Renewal::Renewed(_)), "freed by the late release");
     release(&store, &next).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn session_used_by_two_processes_is_not_reused() {
-    let (agent, first) = fresh().await;
+    let (agent, first) = setup().await;
     let second = store_at(agent.port()).await;
-    for (giver, other) in [(&second, &first), (&first, &second)] {
+    for (releaser, other) in [(&second, &first), (&first, &second)] {
         let held = hold(&first, &claim("a")).await;
-        assert!(matches!(renewed(&second, &held).await, Renewal::Renewed(_)), "handed over");
-        release(giver, &held).await;
-        let next = hold(giver, &claim("b")).await;
-        assert_eq!(renewed(other, &held).await, Renewal::Lost);
+        assert!(matches!(renew(&second, &held).await, Renewal::Renewed(_)), "handed over");
+        release(releaser, &held).await;
+        let next = hold(releaser, &claim("b")).await;
+        assert_eq!(renew(other, &held).await, Renewal::Lost);
         assert_eq!(other.release(&held).await.unwrap(), Released::NotHeld);
         let contender = claim("b").with_queue(true);
-        let taken = clock::timeout_at(clock::now().plus(TTL / 20), awaited(other, &contender));
+        let taken = clock::timeout_at(clock::now().plus(TTL / 20), acquire_waiting(other, &contender));
         assert!(taken.await.is_none(), "the other lock was freed under its holder");
-        release(giver, &next).await;
+        release(releaser, &next).await;
     }
 }

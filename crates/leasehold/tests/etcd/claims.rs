@@ -15,17 +15,17 @@ use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdCluster, EtcdServer};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
 
-use crate::support::store_calls::{busy, granted, hold, queued, release, renewed};
+use crate::support::store_calls::{busy, granted, hold, queued, release, renew};
 
 const TTL: Duration = Duration::from_secs(30);
 /// A margin for busy machines.
 const GRACE: Duration = Duration::from_secs(10);
 
-async fn over(server: &EtcdServer) -> Arc<EtcdStore> {
-    over_url(&server.url()).await
+async fn store_for(server: &EtcdServer) -> Arc<EtcdStore> {
+    open_store(&server.url()).await
 }
 
-async fn over_url(url: &str) -> Arc<EtcdStore> {
+async fn open_store(url: &str) -> Arc<EtcdStore> {
     let config = EtcdConfig::from_url(url).unwrap();
     EtcdStore::connect(config, tokio::runtime::Handle::current()).await.unwrap()
 }
@@ -36,26 +36,26 @@ fn claim(name: &str, ttl: Duration) -> Claim {
 
 /// Renews for `duration`, tolerating errors but not a loss.
 async fn keep_renewing(store: &EtcdStore, held: &Held, duration: Duration) {
-    let began = clock::now();
-    while clock::now().since(began) < duration {
-        let answer = store.renew(std::slice::from_ref(held)).await.remove(0);
-        let since = clock::now().since(began);
-        assert!(!matches!(answer, Ok(Renewal::Lost)), "lost after {since:?} despite renewals");
+    let started = clock::now();
+    while clock::now().since(started) < duration {
+        let reply = store.renew(std::slice::from_ref(held)).await.remove(0);
+        let since = clock::now().since(started);
+        assert!(!matches!(reply, Ok(Renewal::Lost)), "lost after {since:?} despite renewals");
         clock::sleep(Duration::from_millis(300)).await;
     }
 }
 
 /// The lease of a lock's only key, according to `etcdctl`.
 fn lease_of(server: &EtcdServer, name: &str) -> u64 {
-    let told = server.etcdctl(&["get", "--prefix", &format!("{name}/"), "--write-out=json"]);
-    let lease = told.split("\"lease\":").nth(1).unwrap_or_else(|| panic!("no key: {told}"));
+    let text = server.etcdctl(&["get", "--prefix", &format!("{name}/"), "--write-out=json"]);
+    let lease = text.split("\"lease\":").nth(1).unwrap_or_else(|| panic!("no key: {text}"));
     lease.chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewed_claims_share_a_lease_unless_they_have_the_same_name() {
     let server = EtcdServer::start();
-    let store = over(&server).await;
+    let store = store_for(&server).await;
     let mut held = Vec::new();
     for name in ["a", "b", "c"] {
         let mine = claim(name, TTL).with_renewals(true);
@@ -79,48 +79,48 @@ async fn renewed_claims_share_a_lease_unless_they_have_the_same_name() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn finding_the_shared_lease_revoked_triggers_revalidation() {
     let server = EtcdServer::start();
-    let store = over(&server).await;
+    let store = store_for(&server).await;
     let grant = granted(&store, &claim("a", TTL).with_renewals(true)).await;
     server.etcdctl(&["lease", "revoke", &format!("{:x}", grant.session)]);
     let next = granted(&store, &claim("b", TTL).with_renewals(true)).await;
     assert_ne!(next.session, grant.session);
-    let told = clock::timeout_at(clock::now().plus(GRACE), store.revalidation_needed()).await;
-    assert!(told.is_some(), "no revalidation was requested");
+    let notified = clock::timeout_at(clock::now().plus(GRACE), store.revalidation_needed()).await;
+    assert!(notified.is_some(), "no revalidation was requested");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unrenewed_claim_expires_while_its_lease_stays_alive() {
     let server = EtcdServer::start();
-    let store = over(&server).await;
+    let store = store_for(&server).await;
     // A renewal times out after a third of the TTL.
     let ttl = Duration::from_secs(6);
     let (left, kept) = (claim("left", ttl).with_renewals(true), claim("kept", ttl).with_renewals(true));
     let (left_grant, kept_grant) = (granted(&store, &left).await, granted(&store, &kept).await);
     assert_eq!(left_grant.session, kept_grant.session, "precondition: the lease is shared");
     let held = Held::new(&kept, &kept_grant);
-    let latest = clock::now().plus(ttl).plus(store.guarantees().slack).plus(GRACE);
+    let deadline = clock::now().plus(ttl).plus(store.guarantees().slack).plus(GRACE);
     loop {
-        assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)), "the renewed lock stays held");
+        assert!(matches!(renew(&store, &held).await, Renewal::Renewed(_)), "the renewed lock stays held");
         let view = store.inspect(&Query::One(left.name.clone())).await.unwrap().items.remove(0);
         if view.holder.is_none() {
             break;
         }
-        assert!(clock::now() < latest, "the unrenewed lock never expired: {view:?}");
+        assert!(clock::now() < deadline, "the unrenewed lock never expired: {view:?}");
         clock::sleep(ttl / 10).await;
     }
-    assert_eq!(renewed(&store, &Held::new(&left, &left_grant)).await, Renewal::Lost);
+    assert_eq!(renew(&store, &Held::new(&left, &left_grant)).await, Renewal::Lost);
     assert_eq!(store.remembered(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn longer_ttl_moves_the_key_to_another_lease_and_keeps_its_token() {
     let server = EtcdServer::start();
-    let store = over(&server).await;
+    let store = store_for(&server).await;
     let mine = claim("a", TTL).with_renewals(true);
     let grant = granted(&store, &mine).await;
     let mut held = Held::new(&mine, &grant);
     held.extend = Some(TTL * 4);
-    let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("the lock should be held") };
+    let Renewal::Renewed(left) = renew(&store, &held).await else { panic!("the lock should be held") };
     assert!(left > TTL * 3 && left <= TTL * 4, "{left:?}");
     assert_ne!(lease_of(&server, "a"), grant.session);
     let holder = busy(&store, &claim("a", TTL)).await;
@@ -132,7 +132,7 @@ async fn longer_ttl_moves_the_key_to_another_lease_and_keeps_its_token() {
 async fn lock_stays_renewed_after_a_lease_move_with_a_lost_reply() {
     let server = EtcdServer::start();
     let proxy = GrpcProxy::start(server.port());
-    let store = over_url(&format!("etcd://127.0.0.1:{}", proxy.port())).await;
+    let store = open_store(&format!("etcd://127.0.0.1:{}", proxy.port())).await;
     let ttl = Duration::from_secs(4);
     let mine = claim("a", ttl).with_renewals(true);
     let grant = granted(&store, &mine).await;
@@ -143,25 +143,25 @@ async fn lock_stays_renewed_after_a_lease_move_with_a_lost_reply() {
         message.method == "Txn" && message.has("a/") && seen.fetch_add(1, Ordering::SeqCst) == 1
     });
     held.extend = Some(ttl * 2);
-    let answer = store.renew(std::slice::from_ref(&held)).await.remove(0);
-    assert!(lost.happened() && answer.is_err(), "{answer:?}");
+    let reply = store.renew(std::slice::from_ref(&held)).await.remove(0);
+    assert!(lost.happened() && reply.is_err(), "{reply:?}");
     assert_ne!(lease_of(&server, "a"), grant.session, "precondition: the key was moved");
     held.extend = Some(ttl);
     keep_renewing(&store, &held, ttl * 3).await;
-    assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)));
+    assert!(matches!(renew(&store, &held).await, Renewal::Renewed(_)));
     release(&store, &held).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_stays_renewed_after_another_process_moves_its_lease() {
     let server = EtcdServer::start();
-    let (first, second) = (over(&server).await, over(&server).await);
+    let (first, second) = (store_for(&server).await, store_for(&server).await);
     let ttl = Duration::from_secs(4);
     let mine = claim("a", ttl).with_renewals(true);
     let grant = granted(&first, &mine).await;
     let mut longer = Held::new(&mine, &grant);
     longer.extend = Some(ttl * 2);
-    assert!(matches!(renewed(&second, &longer).await, Renewal::Renewed(_)));
+    assert!(matches!(renew(&second, &longer).await, Renewal::Renewed(_)));
     assert_ne!(lease_of(&server, "a"), grant.session);
     let held = Held::new(&mine, &grant);
     keep_renewing(&first, &held, ttl * 3).await;
@@ -171,7 +171,7 @@ async fn lock_stays_renewed_after_another_process_moves_its_lease() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn initial_lease_stays_warm_after_its_locks_move_to_a_longer_one() {
     let server = EtcdServer::start();
-    let store = over(&server).await;
+    let store = store_for(&server).await;
     // A lease is refreshed every fifth of its TTL and accepts new claims for a third of it. This TTL leaves a
     // margin of over a second.
     let ttl = Duration::from_secs(12);
@@ -182,7 +182,7 @@ async fn initial_lease_stays_warm_after_its_locks_move_to_a_longer_one() {
         let grant = granted(&store, &mine).await;
         let mut longer = Held::new(&mine, &grant);
         longer.extend = Some(ttl * 4);
-        assert!(matches!(renewed(&store, &longer).await, Renewal::Renewed(_)));
+        assert!(matches!(renew(&store, &longer).await, Renewal::Renewed(_)));
         assert_ne!(lease_of(&server, name), grant.session);
         held.push((longer, grant.session));
         clock::sleep(ttl / 2).await;
@@ -190,13 +190,13 @@ async fn initial_lease_stays_warm_after_its_locks_move_to_a_longer_one() {
     assert!(held.iter().all(|(_, session)| *session == held[0].1), "the lease was not reused: {held:?}");
     assert_eq!(store.shared_leases(), 2);
     for (held, _) in &held {
-        assert!(matches!(renewed(&store, held).await, Renewal::Renewed(_)));
+        assert!(matches!(renew(&store, held).await, Renewal::Renewed(_)));
         release(&store, held).await;
     }
 }
 
 /// Refreshes all leases without the stores' knowledge, as a new leader does.
-fn keep_all(server: &EtcdServer) {
+fn refresh_all_leases(server: &EtcdServer) {
     for lease in server.etcdctl(&["lease", "list"]).lines().skip(1) {
         // A lease that has just expired does not matter here.
         if let Err(why) = server.try_etcdctl(&["lease", "keep-alive", "--once", lease]) {
@@ -209,7 +209,7 @@ fn keep_all(server: &EtcdServer) {
 async fn late_claim_on_an_abandoned_lease_creates_no_second_key() {
     let server = EtcdServer::start();
     let proxy = GrpcProxy::start(server.port());
-    let store = over_url(&format!("etcd://127.0.0.1:{}", proxy.port())).await;
+    let store = open_store(&format!("etcd://127.0.0.1:{}", proxy.port())).await;
     let ttl = Duration::from_secs(6);
     for name in ["while it is held", "after its release"] {
         // A queueing claim creates its key even if the lock is held.
@@ -217,16 +217,16 @@ async fn late_claim_on_an_abandoned_lease_creates_no_second_key() {
         let late = proxy.inject(Fault::HoldRequest, move |message: &Message| {
             message.method == "Txn" && message.has(format!("{name}/"))
         });
-        let began = clock::now();
-        let answer = store.acquire(&mine).await;
-        assert_eq!(answer.unwrap_err().kind(), ErrorKind::Unknown);
+        let started = clock::now();
+        let reply = store.acquire(&mine).await;
+        assert_eq!(reply.unwrap_err().kind(), ErrorKind::Unknown);
         // Wait until the store considers the lease expired while the server does not.
-        while clock::now().since(began) < ttl + Duration::from_secs(2) {
-            keep_all(&server);
+        while clock::now().since(started) < ttl + Duration::from_secs(2) {
+            refresh_all_leases(&server);
             clock::sleep(Duration::from_millis(200)).await;
         }
         let held = hold(&store, &mine).await;
-        keep_all(&server);
+        refresh_all_leases(&server);
         let keys = || server.etcdctl(&["get", "--prefix", "--keys-only", &format!("{name}/")]);
         let count = |keys: &str| keys.lines().filter(|line| !line.is_empty()).count();
         if name == "while it is held" {
@@ -244,18 +244,18 @@ async fn late_claim_on_an_abandoned_lease_creates_no_second_key() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shorter_renewal_does_not_shorten_a_shared_lease() {
     let server = EtcdServer::start();
-    let store = over(&server).await;
+    let store = store_for(&server).await;
     let mine = claim("a", TTL).with_renewals(true);
     let mut held = hold(&store, &mine).await;
     held.extend = Some(TTL / 3);
-    let Renewal::Renewed(left) = renewed(&store, &held).await else { panic!("the lock should be held") };
+    let Renewal::Renewed(left) = renew(&store, &held).await else { panic!("the lock should be held") };
     assert!(left > TTL / 2 && left <= TTL, "renewing shortened the lease to {left:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn release_by_another_process_does_not_revoke_the_shared_lease() {
     let server = EtcdServer::start();
-    let (first, second) = (over(&server).await, over(&server).await);
+    let (first, second) = (store_for(&server).await, store_for(&server).await);
     let (one, two) = (claim("one", TTL).with_renewals(true), claim("two", TTL).with_renewals(true));
     let (grant, other) = (granted(&first, &one).await, granted(&first, &two).await);
     assert_eq!(grant.session, other.session, "precondition: the lease is shared");
@@ -266,18 +266,18 @@ async fn release_by_another_process_does_not_revoke_the_shared_lease() {
     // Leases are revoked in the background. Once the third claim's is gone, the shared one would be too.
     let ended = format!("{:x}", held.session);
     eventually("the lease is revoked", || !server.etcdctl(&["lease", "list"]).contains(&ended));
-    assert!(matches!(renewed(&first, &Held::new(&two, &other)).await, Renewal::Renewed(_)));
+    assert!(matches!(renew(&first, &Held::new(&two, &other)).await, Renewal::Renewed(_)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn detached_lock_leaves_the_shared_lease() {
     let server = EtcdServer::start();
-    let store = over(&server).await;
+    let store = store_for(&server).await;
     let (left, kept) = (claim("left", TTL).with_renewals(true), claim("kept", TTL).with_renewals(true));
     let (grant, kept) = (granted(&store, &left).await, granted(&store, &kept).await);
     let mut held = Held::new(&left, &grant);
     held.binding = Binding::Expiry;
-    assert!(matches!(renewed(&store, &held).await, Renewal::Renewed(_)));
+    assert!(matches!(renew(&store, &held).await, Renewal::Renewed(_)));
     assert_eq!(lease_of(&server, "kept"), kept.session);
     assert_ne!(lease_of(&server, "left"), kept.session, "still on the shared lease");
 }
@@ -285,42 +285,42 @@ async fn detached_lock_leaves_the_shared_lease() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_process_can_renew_and_release_a_lock() {
     let server = EtcdServer::start();
-    let (first, second) = (over(&server).await, over(&server).await);
+    let (first, second) = (store_for(&server).await, store_for(&server).await);
     let mine = claim("a", TTL);
     let grant = granted(&first, &mine).await;
     let held = Held::new(&mine, &grant);
-    assert!(matches!(renewed(&second, &held).await, Renewal::Renewed(left) if left <= TTL && left > TTL / 2));
-    let stranger = Held::new(&claim("a", TTL), &grant);
-    assert_eq!(renewed(&second, &stranger).await, Renewal::Lost);
-    assert_eq!(second.release(&stranger).await.unwrap(), Released::HeldByOther);
+    assert!(matches!(renew(&second, &held).await, Renewal::Renewed(left) if left <= TTL && left > TTL / 2));
+    let other_claim = Held::new(&claim("a", TTL), &grant);
+    assert_eq!(renew(&second, &other_claim).await, Renewal::Lost);
+    assert_eq!(second.release(&other_claim).await.unwrap(), Released::HeldByOther);
     release(&second, &held).await;
-    assert_eq!(renewed(&first, &held).await, Renewal::Lost);
+    assert_eq!(renew(&first, &held).await, Renewal::Lost);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_process_does_not_expire_a_lock_that_another_renews() {
     let server = EtcdServer::start();
-    let (first, second) = (over(&server).await, over(&server).await);
+    let (first, second) = (store_for(&server).await, store_for(&server).await);
     // Each of about 200 renewals must finish within a third of the TTL.
     let mine = claim("a", Duration::from_secs(10));
     let held = hold(&first, &mine).await;
     // Keep renewing until the first store has forgotten the claim.
-    let began = clock::now();
+    let started = clock::now();
     while first.remembered() > 0 {
-        assert!(matches!(renewed(&second, &held).await, Renewal::Renewed(_)), "lost despite renewals");
-        assert!(clock::now().since(began) < Duration::from_secs(90), "the claim is never forgotten");
+        assert!(matches!(renew(&second, &held).await, Renewal::Renewed(_)), "lost despite renewals");
+        assert!(clock::now().since(started) < Duration::from_secs(90), "the claim is never forgotten");
         clock::sleep(Duration::from_millis(300)).await;
     }
     let forgotten = clock::now();
     while clock::now().since(forgotten) < Duration::from_secs(2) {
-        assert!(matches!(renewed(&second, &held).await, Renewal::Renewed(_)), "lost despite renewals");
+        assert!(matches!(renew(&second, &held).await, Renewal::Renewed(_)), "lost despite renewals");
         clock::sleep(Duration::from_millis(300)).await;
     }
     release(&second, &held).await;
 }
 
 /// Measures the time from the holder's release to the waiter's grant.
-async fn hand_over(holder: &Arc<EtcdStore>, waiter: &Arc<EtcdStore>, name: &str) -> Duration {
+async fn time_hand_off(holder: &Arc<EtcdStore>, waiter: &Arc<EtcdStore>, name: &str) -> Duration {
     let mine = claim(name, TTL);
     let held = hold(holder, &mine).await;
     let next = claim(name, TTL).with_queue(true);
@@ -330,12 +330,12 @@ async fn hand_over(holder: &Arc<EtcdStore>, waiter: &Arc<EtcdStore>, name: &str)
         async move { (waiter.wait_for_grant(&ticket).await, clock::now()) }
     });
     clock::sleep(Duration::from_secs(1)).await;
-    let began = clock::now();
+    let started = clock::now();
     release(holder, &held).await;
     let (woken, at) = waiting.await.unwrap();
     let Woken::Granted { grant, .. } = woken else { panic!("{woken:?}") };
     release(waiter, &Held::new(&next, &grant)).await;
-    at.since(began)
+    at.since(started)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -343,10 +343,10 @@ async fn watches_keep_working_after_the_auth_token_expires() {
     let mut server = EtcdServer::builder().args(["--auth-token-ttl", "1"]).start();
     server.enable_auth("locks/");
     let url = format!("etcd://{APP}:{APP_PASSWORD}@127.0.0.1:{}/locks", server.port());
-    let (holder, waiter) = (over_url(&url).await, over_url(&url).await);
-    let before = hand_over(&holder, &waiter, "a").await;
+    let (holder, waiter) = (open_store(&url).await, open_store(&url).await);
+    let before = time_hand_off(&holder, &waiter, "a").await;
     clock::sleep(Duration::from_secs(5)).await;
-    let after = [hand_over(&holder, &waiter, "b").await, hand_over(&holder, &waiter, "c").await];
+    let after = [time_hand_off(&holder, &waiter, "b").await, time_hand_off(&holder, &waiter, "c").await];
     println!("handed over in {before:?}, and after the idle time in {after:?}");
     // Without a watch, the fallback poll would take several seconds.
     assert!(after.iter().all(|after| *after < Duration::from_millis(1500)), "{before:?}, {after:?}");
@@ -355,7 +355,7 @@ async fn watches_keep_working_after_the_auth_token_expires() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_store_keeps_no_state() {
     let server = EtcdServer::start();
-    let store = over(&server).await;
+    let store = store_for(&server).await;
     for round in 0..20 {
         let holder = claim("a", TTL).with_renewals(round % 2 == 0);
         let held = hold(&store, &holder).await;
@@ -379,7 +379,7 @@ async fn idle_store_keeps_no_state() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paged_listing_is_sorted_by_name() {
     let server = EtcdServer::start();
-    let store = over_url(&format!("{}/app", server.url())).await;
+    let store = open_store(&format!("{}/app", server.url())).await;
     // In key order `a!` precedes `a`, because a slash follows each name.
     let names = ["a", "a!", "a/b", "b", "c"];
     for name in names {
@@ -411,15 +411,15 @@ async fn paged_listing_is_sorted_by_name() {
 async fn listing_during_a_hand_off_shows_the_new_holder() {
     let server = EtcdServer::start();
     let proxy = GrpcProxy::start(server.port());
-    let (store, onlooker) =
-        (over(&server).await, over_url(&format!("etcd://127.0.0.1:{}", proxy.port())).await);
+    let (store, observer) =
+        (store_for(&server).await, open_store(&format!("etcd://127.0.0.1:{}", proxy.port())).await);
     let (first, second) = (claim("a", TTL), claim("a", TTL).with_queue(true));
     let held = hold(&store, &first).await;
     let _ = queued(&store, &second).await;
     // A listing reads the keys first and the holders' values afterwards.
     let keys = proxy.inject(Fault::HoldReply, |message: &Message| message.method == "Range");
     let query = Query::Prefix { prefix: Vec::new(), after: None, limit: 10 };
-    let listing = tokio::spawn(async move { onlooker.inspect(&query).await });
+    let listing = tokio::spawn(async move { observer.inspect(&query).await });
     keys.wait();
     release(&store, &held).await;
     keys.release();
@@ -430,22 +430,25 @@ async fn listing_during_a_hand_off_shows_the_new_holder() {
 }
 
 /// The doctor's warnings and failures, except those of the `ignored` checks.
-async fn complaints(url: &str, but: &[&str]) -> Vec<Finding> {
+async fn problems(url: &str, ignored: &[&str]) -> Vec<Finding> {
     let findings = leasehold::diagnose(url).await;
     let checks: Vec<_> = findings.iter().map(|finding| finding.check.as_str()).collect();
     for check in ["reach", "version", "leader", "database", "members", "alarms", "round trip", "rights"] {
         assert!(checks.contains(&check), "{check} is missing: {findings:?}");
     }
     let is_bad = |finding: &Finding| finding.severity >= Severity::Warning;
-    findings.into_iter().filter(|finding| is_bad(finding) && !but.contains(&finding.check.as_str())).collect()
+    findings
+        .into_iter()
+        .filter(|finding| is_bad(finding) && !ignored.contains(&finding.check.as_str()))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn doctor_accepts_a_healthy_cluster_and_reports_problems() {
     let cluster = EtcdCluster::start();
-    let found = complaints(&cluster.url(), &[]).await;
+    let found = problems(&cluster.url(), &[]).await;
     assert!(found.is_empty(), "{found:?}");
-    let single = complaints(&cluster.members[0].url(), &[]).await;
+    let single = problems(&cluster.members[0].url(), &[]).await;
     assert!(matches!(&single[..], [finding] if finding.check == "members"), "{single:?}");
 
     let mut server = EtcdServer::start();
@@ -453,7 +456,7 @@ async fn doctor_accepts_a_healthy_cluster_and_reports_problems() {
     let with =
         |login: &str, prefix: &str| server.url().replace("etcd://", &format!("etcd://{login}@")) + prefix;
     for login in ["root:open", "app:hunter2"] {
-        let found = complaints(&with(login, "/app"), &["members"]).await;
+        let found = problems(&with(login, "/app"), &["members"]).await;
         assert!(found.is_empty(), "{login}: {found:?}");
         let found = leasehold::diagnose(&with(login, "/app")).await;
         let alarms = found.iter().find(|finding| finding.check == "alarms").unwrap();
@@ -483,7 +486,7 @@ async fn quorum_rejects_etcd_nodes() {
 async fn revocation_on_a_full_server_is_unknown_if_it_cannot_be_verified() {
     let server = EtcdServer::builder().args(["--quota-backend-bytes", "2000000"]).start();
     let proxy = GrpcProxy::start(server.port());
-    let store = over_url(&format!("etcd://127.0.0.1:{}?timeout=20s", proxy.port())).await;
+    let store = open_store(&format!("etcd://127.0.0.1:{}?timeout=20s", proxy.port())).await;
     let mine = claim("a", TTL).with_renewals(true);
     let held = hold(&store, &mine).await;
     let by = claim("a", TTL);

@@ -9,20 +9,20 @@ use leasehold_chaos::grpc::{GrpcProxy, Message};
 use crate::support::bad_days::{connect, lock, ms};
 
 /// One server and a client that connects through a proxy and already has a lease.
-pub(crate) struct Linked {
+pub(crate) struct ProxiedServer {
     pub(crate) server: EtcdServer,
     pub(crate) proxy: GrpcProxy,
     pub(crate) locks: Locks,
 }
 
-impl Linked {
+impl ProxiedServer {
     pub(crate) fn start() -> Self {
         Self::to(EtcdServer::start())
     }
 
     pub(crate) fn to(server: EtcdServer) -> Self {
         let proxy = GrpcProxy::start(server.port());
-        let locks = connect(&url_by(std::slice::from_ref(&proxy), ""));
+        let locks = connect(&url_via(std::slice::from_ref(&proxy), ""));
         warm_up(&locks);
         proxy.forget();
         Self { server, proxy, locks }
@@ -30,30 +30,30 @@ impl Linked {
 }
 
 /// Three members and a client that connects to each through a proxy.
-pub(crate) struct Day {
+pub(crate) struct ProxiedCluster {
     pub(crate) cluster: EtcdCluster,
-    pub(crate) links: Vec<GrpcProxy>,
+    pub(crate) proxies: Vec<GrpcProxy>,
     pub(crate) locks: Locks,
     pub(crate) tokens: Tokens,
 }
 
-impl Day {
+impl ProxiedCluster {
     pub(crate) fn start() -> Self {
         let cluster = EtcdCluster::start();
-        let links: Vec<_> = cluster.members.iter().map(|member| GrpcProxy::start(member.port())).collect();
-        let locks = connect(&url_by(&links, ""));
+        let proxies: Vec<_> = cluster.members.iter().map(|member| GrpcProxy::start(member.port())).collect();
+        let locks = connect(&url_via(&proxies, ""));
         warm_up(&locks);
-        Self { cluster, links, locks, tokens: Tokens::default() }
+        Self { cluster, proxies, locks, tokens: Tokens::default() }
     }
 
     /// Another client, which bypasses the proxies.
-    pub(crate) fn others(&self) -> Locks {
+    pub(crate) fn direct_client(&self) -> Locks {
         connect(&self.cluster.url())
     }
 }
 
-pub(crate) fn url_by(links: &[GrpcProxy], parameters: &str) -> String {
-    let hosts: Vec<_> = links.iter().map(|link| format!("127.0.0.1:{}", link.port())).collect();
+pub(crate) fn url_via(proxies: &[GrpcProxy], parameters: &str) -> String {
+    let hosts: Vec<_> = proxies.iter().map(|proxy| format!("127.0.0.1:{}", proxy.port())).collect();
     format!("etcd://{}{parameters}", hosts.join(","))
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct Tokens(Vec<Hold>);
 
 impl Tokens {
     #[track_caller]
-    pub(crate) fn note(&mut self, guard: &Guard) {
+    pub(crate) fn record(&mut self, guard: &Guard) {
         let now = boot_nanos();
         self.0.push(Hold { start: now, end: now, token: guard.fencing_token().get() });
         assert_eq!(first_token_step_back(&mut self.0), None, "the token did not grow");
@@ -84,8 +84,8 @@ pub(crate) struct Entry {
 }
 
 /// The keys with this prefix, oldest first, and the store's revision.
-pub(crate) fn look(server: &EtcdServer, beginning: &str) -> (Vec<Entry>, u64) {
-    let text = server.etcdctl(&["get", beginning, "--prefix", "-w", "fields"]);
+pub(crate) fn scan(server: &EtcdServer, prefix: &str) -> (Vec<Entry>, u64) {
+    let text = server.etcdctl(&["get", prefix, "--prefix", "-w", "fields"]);
     let field = |line: &str, name: &str| Some(line.strip_prefix(&format!("\"{name}\" : "))?.to_owned());
     let (mut entries, mut revision) = (Vec::new(), 0);
     for line in text.lines() {
@@ -108,11 +108,11 @@ pub(crate) fn look(server: &EtcdServer, beginning: &str) -> (Vec<Entry>, u64) {
 
 /// The keys of one lock.
 pub(crate) fn keys(server: &EtcdServer, name: &str) -> Vec<Entry> {
-    look(server, &format!("{name}/")).0
+    scan(server, &format!("{name}/")).0
 }
 
 #[track_caller]
-pub(crate) fn becomes_free(server: &EtcdServer, name: &str) {
+pub(crate) fn wait_until_free(server: &EtcdServer, name: &str) {
     eventually("no key of the lock is left", || keys(server, name).is_empty());
 }
 
@@ -137,12 +137,12 @@ pub(crate) fn keeps_alive(message: &Message) -> bool {
 
 /// Waits until a renewal sent after this call is confirmed.
 #[track_caller]
-pub(crate) fn renewed(guard: &Guard) {
+pub(crate) fn wait_for_renewal(guard: &Guard) {
     let before = guard.valid_until().plus(ms(100));
     eventually("renewed", || guard.valid_until() > before && guard.status() == Status::Held);
 }
 
 /// Discards the server's history up to the current revision.
 pub(crate) fn compact(server: &EtcdServer) {
-    server.etcdctl(&["compaction", &look(server, "").1.to_string()]);
+    server.etcdctl(&["compaction", &scan(server, "").1.to_string()]);
 }

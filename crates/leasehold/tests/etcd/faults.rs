@@ -13,126 +13,127 @@ use leasehold_chaos::grpc::Fault;
 use pollster::block_on;
 
 use crate::common::{
-    Day, Linked, Tokens, acquires, becomes_free, compact, keeps_alive, keys, look, releases, renewed,
+    ProxiedCluster, ProxiedServer, Tokens, acquires, compact, keeps_alive, keys, releases, scan,
+    wait_for_renewal, wait_until_free,
 };
 use crate::support::bad_days::other::Other;
 use crate::support::bad_days::{Waiter, abandon, connect, lock, lock_soon, ms, unlock};
 
 #[track_caller]
-fn told(guard: &Guard) -> Loss {
+fn wait_for_loss(guard: &Guard) -> Loss {
     eventually("the loss is reported", || guard.status() == Status::Lost);
     block_on(guard.lost())
 }
 
 /// Asserts that a holder and a waiter survive `fault` on the leader, and that the hand-off works afterwards.
-fn outlasts(fault: impl FnOnce(&mut EtcdCluster, usize)) {
-    let mut day = Day::start();
-    let guard = lock(&day.locks.mutex("a").ttl(ms(20_000)));
-    day.tokens.note(&guard);
-    let waiter = Waiter::start(&day.locks.mutex("a").ttl(ms(20_000)));
-    let old = day.cluster.leader();
-    fault(&mut day.cluster, old);
-    let new = day.cluster.leader_but(old);
-    renewed(&guard);
+fn survives(fault: impl FnOnce(&mut EtcdCluster, usize)) {
+    let mut env = ProxiedCluster::start();
+    let guard = lock(&env.locks.mutex("a").ttl(ms(20_000)));
+    env.tokens.record(&guard);
+    let waiter = Waiter::start(&env.locks.mutex("a").ttl(ms(20_000)));
+    let old = env.cluster.leader();
+    fault(&mut env.cluster, old);
+    let new = env.cluster.leader_but(old);
+    wait_for_renewal(&guard);
     assert!(!waiter.has_ended(), "the waiter must keep waiting");
-    let began = clock::now();
+    let started = clock::now();
     unlock(guard);
     let next = waiter.guard();
-    println!("handed over within {:?}", clock::now().since(began));
-    day.tokens.note(&next);
-    renewed(&next);
+    println!("handed over within {:?}", clock::now().since(started));
+    env.tokens.record(&next);
+    wait_for_renewal(&next);
     unlock(next);
-    becomes_free(&day.cluster.members[new], "a");
-    day.tokens.note(&lock_soon(&day.others().mutex("a")));
+    wait_until_free(&env.cluster.members[new], "a");
+    env.tokens.record(&lock_soon(&env.direct_client().mutex("a")));
 }
 
 #[test]
 fn lock_survives_a_stopped_leader() {
-    outlasts(|cluster, leader| cluster.members[leader].stop());
+    survives(|cluster, leader| cluster.members[leader].stop());
 }
 
 #[test]
 fn lock_survives_a_killed_leader() {
-    outlasts(|cluster, leader| cluster.members[leader].kill9());
+    survives(|cluster, leader| cluster.members[leader].kill9());
 }
 
 #[test]
 fn lock_survives_a_paused_leader() {
-    outlasts(|cluster, leader| cluster.members[leader].pause());
+    survives(|cluster, leader| cluster.members[leader].pause());
 }
 
 #[test]
 fn lock_survives_killing_each_member_in_turn() {
-    let mut day = Day::start();
-    let guard = lock(&day.locks.mutex("a").ttl(ms(20_000)));
-    day.tokens.note(&guard);
+    let mut env = ProxiedCluster::start();
+    let guard = lock(&env.locks.mutex("a").ttl(ms(20_000)));
+    env.tokens.record(&guard);
     for number in 0..3 {
-        day.cluster.members[number].kill9();
-        renewed(&guard);
-        day.cluster.members[number].restart();
-        day.cluster.wait_until_healthy();
+        env.cluster.members[number].kill9();
+        wait_for_renewal(&guard);
+        env.cluster.members[number].restart();
+        env.cluster.wait_until_healthy();
     }
     unlock(guard);
-    day.tokens.note(&lock_soon(&day.locks.mutex("a")));
+    env.tokens.record(&lock_soon(&env.locks.mutex("a")));
 }
 
 #[test]
 fn lock_expires_without_a_majority() {
-    let mut day = Day::start();
-    let guard = lock(&day.locks.mutex("a").ttl(ms(4_000)));
-    day.tokens.note(&guard);
-    let leader = day.cluster.leader();
-    day.cluster.members[leader].kill9();
-    let second = day.cluster.leader_but(leader);
-    day.cluster.members[second].kill9();
-    let error = block_on(day.locks.mutex("b").lock()).unwrap_err();
+    let mut env = ProxiedCluster::start();
+    let guard = lock(&env.locks.mutex("a").ttl(ms(4_000)));
+    env.tokens.record(&guard);
+    let leader = env.cluster.leader();
+    env.cluster.members[leader].kill9();
+    let second = env.cluster.leader_but(leader);
+    env.cluster.members[second].kill9();
+    let error = block_on(env.locks.mutex("b").lock()).unwrap_err();
     assert!(error.is_transient(), "{error:?}");
     let until = guard.valid_until();
-    assert_eq!(told(&guard), Loss::Expired);
+    assert_eq!(wait_for_loss(&guard), Loss::Expired);
     assert!(clock::now() >= until && guard.valid_until() >= until, "the lock expired early");
-    day.cluster.members[leader].restart();
-    day.cluster.members[second].restart();
-    day.cluster.wait_until_healthy();
-    let next = lock_soon(&day.others().mutex("a"));
-    day.tokens.note(&next);
+    env.cluster.members[leader].restart();
+    env.cluster.members[second].restart();
+    env.cluster.wait_until_healthy();
+    let next = lock_soon(&env.direct_client().mutex("a"));
+    env.tokens.record(&next);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
     assert_eq!(next.status(), Status::Held);
 }
 
 #[test]
 fn partitioned_holder_loses_the_lock_before_the_next_grant() {
-    let mut day = Day::start();
-    let guard = lock(&day.locks.mutex("a").ttl(ms(4_000)));
-    day.tokens.note(&guard);
-    let others = day.others();
+    let mut env = ProxiedCluster::start();
+    let guard = lock(&env.locks.mutex("a").ttl(ms(4_000)));
+    env.tokens.record(&guard);
+    let others = env.direct_client();
     let waiter = Waiter::start(&others.mutex("a"));
-    day.links.iter().for_each(|link| link.black_hole(true));
+    env.proxies.iter().for_each(|proxy| proxy.black_hole(true));
     let next = waiter.guard();
     assert_eq!((guard.status(), guard.remaining()), (Status::Lost, ms(0)), "lost before the next grant");
-    day.tokens.note(&next);
-    day.links.iter().for_each(|link| link.black_hole(false));
+    env.tokens.record(&next);
+    env.proxies.iter().for_each(|proxy| proxy.black_hole(false));
     // The delayed requests arrive now and must have no effect.
-    assert_eq!(told(&guard), Loss::Expired);
-    renewed(&next);
+    assert_eq!(wait_for_loss(&guard), Loss::Expired);
+    wait_for_renewal(&next);
     unlock(next);
-    day.tokens.note(&lock_soon(&day.locks.mutex("a")));
+    env.tokens.record(&lock_soon(&env.locks.mutex("a")));
 }
 
 #[test]
 fn client_fails_over_from_an_unreachable_member() {
-    let mut day = Day::start();
-    let guard = lock(&day.locks.mutex("a").ttl(ms(10_000)));
-    day.tokens.note(&guard);
-    let waiter = Waiter::start(&day.locks.mutex("a"));
+    let mut env = ProxiedCluster::start();
+    let guard = lock(&env.locks.mutex("a").ttl(ms(10_000)));
+    env.tokens.record(&guard);
+    let waiter = Waiter::start(&env.locks.mutex("a"));
     for number in 0..3 {
-        day.links[number].black_hole(true);
-        renewed(&guard);
-        let free = lock_soon(&day.locks.mutex("b"));
+        env.proxies[number].black_hole(true);
+        wait_for_renewal(&guard);
+        let free = lock_soon(&env.locks.mutex("b"));
         block_on(free.unlock()).unwrap();
-        day.links[number].black_hole(false);
+        env.proxies[number].black_hole(false);
     }
     unlock(guard);
-    day.tokens.note(&waiter.guard());
+    env.tokens.record(&waiter.guard());
 }
 
 #[test]
@@ -140,10 +141,10 @@ fn dead_first_endpoint_barely_delays_connecting() {
     let mut cluster = EtcdCluster::start();
     cluster.members[0].kill9();
     cluster.leader();
-    let began = clock::now();
+    let started = clock::now();
     let locks = connect(&cluster.url());
     let guard = lock(&locks.mutex("a"));
-    let waited = clock::now().since(began);
+    let waited = clock::now().since(started);
     println!("connected and locked within {waited:?}");
     assert!(waited < ms(3_000), "{waited:?}");
     unlock(guard);
@@ -151,10 +152,10 @@ fn dead_first_endpoint_barely_delays_connecting() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let others: Vec<_> =
         cluster.members[1..].iter().map(|member| format!("127.0.0.1:{}", member.port())).collect();
-    let began = clock::now();
+    let started = clock::now();
     let locks = connect(&format!("etcd://{},{}", silent.local_addr().unwrap(), others.join(",")));
     let guard = lock(&locks.mutex("a"));
-    let waited = clock::now().since(began);
+    let waited = clock::now().since(started);
     println!("with a silent endpoint: {waited:?}");
     assert!(waited < ms(8_000), "{waited:?}");
     unlock(guard);
@@ -162,25 +163,25 @@ fn dead_first_endpoint_barely_delays_connecting() {
 
 #[test]
 fn revoked_lease_is_reported_to_all_its_guards() {
-    let Linked { server, proxy: _proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     let mut tokens = Tokens::default();
     // Renewals are two seconds apart, so the loss is reported well within half of the TTL.
     let mutex = |name: &str| locks.mutex(name).ttl(ms(20_000));
     let guards: Vec<_> = ["a", "b", "c"].iter().map(|name| lock(&mutex(name))).collect();
-    tokens.note(&guards[0]);
+    tokens.record(&guards[0]);
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(30_000)));
     let lease = keys(&server, "a")[0].lease.clone();
     assert_eq!(keys(&server, "b")[0].lease, lease, "locks of one TTL share a lease");
-    let began = clock::now();
+    let started = clock::now();
     server.etcdctl(&["lease", "revoke", &lease]);
     for guard in &guards {
-        assert_eq!(told(guard), Loss::Removed);
+        assert_eq!(wait_for_loss(guard), Loss::Removed);
     }
-    let waited = clock::now().since(began);
+    let waited = clock::now().since(started);
     println!("loss reported after {waited:?}");
     assert!(waited < ms(8_000), "{waited:?}");
     let next = waiter.guard();
-    tokens.note(&next);
+    tokens.record(&next);
     // The pool creates a new lease.
     for name in ["b", "c"] {
         unlock(lock_soon(&mutex(name)));
@@ -195,36 +196,36 @@ fn revoked_lease_is_reported_to_all_its_guards() {
 
 #[test]
 fn waiter_rejoins_the_queue_after_its_lease_is_revoked() {
-    let Linked { server, proxy: _proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     let mut tokens = Tokens::default();
     let others = connect(&server.url());
     let guard = lock(&others.mutex("a"));
-    tokens.note(&guard);
+    tokens.record(&guard);
     let waiter = Waiter::start(&locks.mutex("a"));
     let waiting = keys(&server, "a").remove(1);
     server.etcdctl(&["lease", "revoke", &waiting.lease]);
     eventually("the waiter rejoins the queue", || keys(&server, "a").len() == 2);
     unlock(guard);
     let next = waiter.guard();
-    tokens.note(&next);
+    tokens.record(&next);
     assert!(next.fencing_token().get() > waiting.created, "expected a new key with a later token");
-    renewed(&next);
+    wait_for_renewal(&next);
     unlock(next);
 }
 
 #[test]
 fn deleted_key_loses_only_that_lock() {
-    let Linked { server, proxy: _proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     let mut tokens = Tokens::default();
     let mutex = |name: &str| locks.mutex(name).ttl(ms(20_000));
     let (guard, neighbour) = (lock(&mutex("a")), lock(&mutex("b")));
-    tokens.note(&guard);
+    tokens.record(&guard);
     server.etcdctl(&["del", &keys(&server, "a")[0].key]);
-    assert_eq!(told(&guard), Loss::Removed);
+    assert_eq!(wait_for_loss(&guard), Loss::Removed);
     let next = lock_soon(&mutex("a"));
-    tokens.note(&next);
+    tokens.record(&next);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
-    renewed(&next);
+    wait_for_renewal(&next);
     assert_eq!((next.status(), neighbour.status()), (Status::Held, Status::Held));
     unlock(next);
     unlock(neighbour);
@@ -232,12 +233,12 @@ fn deleted_key_loses_only_that_lock() {
 
 #[test]
 fn lock_is_lost_when_its_key_is_replaced() {
-    let Linked { server, proxy: _proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     let guard = lock(&locks.mutex("a").ttl(ms(10_000)));
     let key = keys(&server, "a")[0].key.clone();
     server.etcdctl(&["del", &key]);
     server.etcdctl(&["put", &key, "thief"]);
-    assert_eq!(told(&guard), Loss::Removed);
+    assert_eq!(wait_for_loss(&guard), Loss::Removed);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
     assert_eq!(keys(&server, "a").len(), 1, "the foreign key must not be deleted");
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
@@ -245,10 +246,10 @@ fn lock_is_lost_when_its_key_is_replaced() {
 
 #[test]
 fn late_release_of_an_expired_lock_leaves_the_next_holder_alone() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let mut tokens = Tokens::default();
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
-    tokens.note(&guard);
+    tokens.record(&guard);
     let lease = keys(&server, "a")[0].lease.clone();
     let held = proxy.inject(Fault::HoldRequest, releases("a"));
     let unlocking = thread::spawn(move || block_on(guard.unlock()));
@@ -256,18 +257,18 @@ fn late_release_of_an_expired_lock_leaves_the_next_holder_alone() {
     server.etcdctl(&["lease", "revoke", &lease]);
     let others = connect(&server.url());
     let next = lock_soon(&others.mutex("a"));
-    tokens.note(&next);
+    tokens.record(&next);
     held.release();
-    let answer = unlocking.join().unwrap();
-    assert!(answer.is_err() || answer.as_ref().unwrap() == &Released::HeldByOther, "{answer:?}");
+    let reply = unlocking.join().unwrap();
+    assert!(reply.is_err() || reply.as_ref().unwrap() == &Released::HeldByOther, "{reply:?}");
     assert_eq!(keys(&server, "a")[0].created, next.fencing_token().get());
-    renewed(&next);
+    wait_for_renewal(&next);
     unlock(next);
 }
 
 #[test]
 fn late_release_leaves_a_replaced_key_alone() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
     let key = keys(&server, "a")[0].key.clone();
     let held = proxy.inject(Fault::HoldRequest, releases("a"));
@@ -276,18 +277,18 @@ fn late_release_leaves_a_replaced_key_alone() {
     server.etcdctl(&["del", &key]);
     server.etcdctl(&["put", &key, "thief"]);
     held.release();
-    let answer = unlocking.join().unwrap();
-    assert!(!matches!(answer, Ok(Released::Released)), "{answer:?}");
+    let reply = unlocking.join().unwrap();
+    assert!(!matches!(reply, Ok(Released::Released)), "{reply:?}");
     assert_eq!(server.etcdctl(&["get", &key, "--print-value-only"]), "thief");
 }
 
 #[test]
 fn waiter_sees_a_release_compacted_while_it_was_disconnected() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let mut tokens = Tokens::default();
     let others = connect(&server.url());
     let guard = lock(&others.mutex("a"));
-    tokens.note(&guard);
+    tokens.record(&guard);
     let waiter = Waiter::start(&locks.mutex("a"));
     proxy.wait_for(1, |message| message.method == "Watch");
     // While the watch is disconnected, compaction discards the release event.
@@ -300,14 +301,14 @@ fn waiter_sees_a_release_compacted_while_it_was_disconnected() {
     compact(&server);
     proxy.refuse(false);
     let next = waiter.guard();
-    tokens.note(&next);
-    renewed(&next);
+    tokens.record(&next);
+    wait_for_renewal(&next);
     unlock(next);
 }
 
 #[test]
 fn waiter_sees_a_release_compacted_before_its_watch_started() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let others = connect(&server.url());
     let guard = lock(&others.mutex("a"));
     // Delay the watch request until the release has been compacted.
@@ -323,30 +324,30 @@ fn waiter_sees_a_release_compacted_before_its_watch_started() {
 
 #[test]
 fn lost_watch_event_only_delays_the_hand_off() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let mut tokens = Tokens::default();
     let others = connect(&server.url());
     let guard = lock(&others.mutex("a"));
-    tokens.note(&guard);
+    tokens.record(&guard);
     let waiter = Waiter::start(&locks.mutex("a"));
     proxy.wait_for(1, |message| message.method == "Watch");
     eventually("the watch is registered", || server.metric("etcd_debugging_mvcc_watcher_total", &[]) > 0.0);
     proxy.lose(|message| message.method == "Watch" && message.has("a/"));
-    let began = clock::now();
+    let started = clock::now();
     unlock(guard);
     let next = waiter.guard();
-    let waited = clock::now().since(began);
+    let waited = clock::now().since(started);
     println!("handed over without its event after {waited:?}, {} lost", proxy.lost());
     // The waiter's poll may have overtaken the event.
     eventually("the proxy drops the event", || proxy.lost() > 0);
     assert!(waited < ms(15_000), "{waited:?}");
-    tokens.note(&next);
+    tokens.record(&next);
     unlock(next);
 }
 
 #[test]
 fn silent_watch_only_delays_the_hand_off() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let others = connect(&server.url());
     proxy.mute("Watch", true);
     let guard = lock(&others.mutex("a"));
@@ -358,51 +359,52 @@ fn silent_watch_only_delays_the_hand_off() {
 
 #[test]
 fn silent_keep_alive_stream_loses_the_lock_and_recovers() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let guard = lock(&locks.mutex("a").ttl(ms(4_000)));
     proxy.wait_for(1, keeps_alive);
     proxy.mute("LeaseKeepAlive", true);
     let others = connect(&server.url());
-    told(&guard);
+    wait_for_loss(&guard);
     assert_eq!((guard.status(), guard.remaining()), (Status::Lost, ms(0)));
     proxy.mute("LeaseKeepAlive", false);
     let next = lock_soon(&others.mutex("a"));
     assert!(next.fencing_token() > guard.fencing_token());
     // Renewals work again.
     let kept = lock(&locks.mutex("b").ttl(ms(4_000)));
-    renewed(&kept);
+    wait_for_renewal(&kept);
 }
 
 #[test]
 fn lost_acquire_reply_leaves_nothing() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let lost = proxy.inject(Fault::CutBeforeReply, acquires("a"));
-    let answer = block_on(locks.mutex("a").lock());
+    let reply = block_on(locks.mutex("a").lock());
     assert!(lost.happened());
-    match answer {
+    match reply {
         Err(error) => assert_eq!(error.kind(), ErrorKind::Unknown, "{error}"),
         Ok(guard) => assert_eq!(keys(&server, "a")[0].created, guard.fencing_token().get()),
     }
-    becomes_free(&server, "a");
+    wait_until_free(&server, "a");
     unlock(lock_soon(&locks.mutex("a")));
 }
 
 #[test]
 fn lost_acquire_request_leaves_nothing() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let cut = proxy.inject(Fault::CutBeforeRequest, acquires("a"));
     if let Err(error) = block_on(locks.mutex("a").lock()) {
         assert!(error.is_transient(), "{error}");
     }
     assert!(cut.happened());
-    becomes_free(&server, "a");
+    wait_until_free(&server, "a");
     unlock(lock_soon(&locks.mutex("a")));
 }
 
 #[test]
 fn acquire_arriving_after_its_release_creates_nothing() {
     for version in [Version::V3_4, Version::V3_5] {
-        let Linked { server, proxy, locks } = Linked::to(EtcdServer::builder().version(version).start());
+        let ProxiedServer { server, proxy, locks } =
+            ProxiedServer::to(EtcdServer::builder().version(version).start());
         let held = proxy.inject(Fault::HoldRequest, acquires("a"));
         // The first request times out and the retry succeeds.
         let guard = lock(&locks.mutex("a"));
@@ -418,19 +420,19 @@ fn acquire_arriving_after_its_release_creates_nothing() {
 
 #[test]
 fn try_lock_arriving_after_it_was_dropped_creates_nothing() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let held = proxy.inject(Fault::HoldRequest, acquires("a"));
     abandon(locks.mutex("a").try_lock(), || held.happened());
     // Closing waits for the background release.
     block_on(locks.close());
     held.release();
-    becomes_free(&server, "a");
+    wait_until_free(&server, "a");
     unlock(lock_soon(&connect(&server.url()).mutex("a")));
 }
 
 #[test]
 fn dropped_waiter_leaves_the_queue() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let others = connect(&server.url());
     let guard = lock(&others.mutex("a"));
     let mutex = locks.mutex("a");
@@ -450,17 +452,17 @@ fn killed_waiters_delay_the_queue_by_at_most_one_lease() {
     other.wait_in_line("a", 4_000, 20, "pass");
     let behind = Waiter::start(&locks.mutex("a"));
     other.kill9();
-    let began = clock::now();
+    let started = clock::now();
     unlock(guard);
     let next = behind.guard();
-    let waited = clock::now().since(began);
+    let waited = clock::now().since(started);
     println!("past twenty dead waiters after {waited:?}");
     assert!(waited < ms(12_000), "{waited:?}");
     unlock(next);
 }
 
 /// Locks repeatedly, and returns the periods in which the lock was certainly held.
-fn cycle(locks: &Locks, stop: &AtomicBool, by_hand: &AtomicBool) -> Vec<Hold> {
+fn contend(locks: &Locks, stop: &AtomicBool, manual_removal: &AtomicBool) -> Vec<Hold> {
     let mutex = locks.mutex("a").ttl(ms(6_000));
     let mut holds = Vec::new();
     while !stop.load(Ordering::Relaxed) {
@@ -476,7 +478,7 @@ fn cycle(locks: &Locks, stop: &AtomicBool, by_hand: &AtomicBool) -> Vec<Hold> {
         let released = block_on(guard.unlock());
         // A manually removed lock is granted again before its holder can know. In that phase only holds
         // confirmed by their release count. Before it, every hold with a valid lease counts.
-        if sure && (!by_hand.load(Ordering::Relaxed) || matches!(released, Ok(Released::Released))) {
+        if sure && (!manual_removal.load(Ordering::Relaxed) || matches!(released, Ok(Released::Released))) {
             holds.push(Hold { start, end, token });
         }
     }
@@ -484,58 +486,58 @@ fn cycle(locks: &Locks, stop: &AtomicBool, by_hand: &AtomicBool) -> Vec<Hold> {
 }
 
 /// Waits for several hand-offs, each of which advances the store's revision.
-fn served(day: &Day) {
-    let member = day.cluster.leader();
-    let (_, before) = look(&day.cluster.members[member], "");
-    eventually("the contenders make progress", || look(&day.cluster.members[member], "").1 > before + 40);
+fn wait_for_progress(env: &ProxiedCluster) {
+    let member = env.cluster.leader();
+    let (_, before) = scan(&env.cluster.members[member], "");
+    eventually("the contenders make progress", || scan(&env.cluster.members[member], "").1 > before + 40);
 }
 
 #[test]
 fn holds_never_overlap_and_tokens_grow_through_a_series_of_faults() {
-    let mut day = Day::start();
-    let (stop, by_hand) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    let mut env = ProxiedCluster::start();
+    let (stop, manual_removal) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     let workers: Vec<_> = (0..4)
         .map(|number| {
-            let locks = if number < 2 { day.locks.clone() } else { day.others() };
-            let (stop, by_hand) = (Arc::clone(&stop), Arc::clone(&by_hand));
-            thread::spawn(move || cycle(&locks, &stop, &by_hand))
+            let locks = if number < 2 { env.locks.clone() } else { env.direct_client() };
+            let (stop, manual_removal) = (Arc::clone(&stop), Arc::clone(&manual_removal));
+            thread::spawn(move || contend(&locks, &stop, &manual_removal))
         })
         .collect();
-    served(&day);
+    wait_for_progress(&env);
     for fault in 0..6 {
-        let leader = day.cluster.leader();
-        by_hand.store(fault >= 4, Ordering::Relaxed);
+        let leader = env.cluster.leader();
+        manual_removal.store(fault >= 4, Ordering::Relaxed);
         match fault {
-            0 => day.cluster.members[leader].stop(),
-            1 => day.cluster.members[leader].kill9(),
-            2 => day.cluster.members[leader].pause(),
-            3 => day.links.iter().for_each(|link| link.black_hole(true)),
+            0 => env.cluster.members[leader].stop(),
+            1 => env.cluster.members[leader].kill9(),
+            2 => env.cluster.members[leader].pause(),
+            3 => env.proxies.iter().for_each(|proxy| proxy.black_hole(true)),
             4 => {
-                for lease in day.cluster.etcdctl(&["lease", "list"]).lines().skip(1) {
+                for lease in env.cluster.etcdctl(&["lease", "list"]).lines().skip(1) {
                     // The client may have revoked the lease since it was listed.
-                    let server = &day.cluster.members[leader];
+                    let server = &env.cluster.members[leader];
                     if let Err(why) = server.try_etcdctl(&["lease", "revoke", lease.trim()]) {
                         assert!(why.contains("lease not found"), "{why}");
                     }
                 }
             }
             _ => {
-                compact(&day.cluster.members[leader]);
-                day.cluster.etcdctl(&["del", "a/", "--prefix"]);
+                compact(&env.cluster.members[leader]);
+                env.cluster.etcdctl(&["del", "a/", "--prefix"]);
             }
         }
         if fault < 3 {
-            day.cluster.leader_but(leader);
+            env.cluster.leader_but(leader);
             if fault == 2 {
-                day.cluster.members[leader].resume();
+                env.cluster.members[leader].resume();
             } else {
-                day.cluster.members[leader].restart();
+                env.cluster.members[leader].restart();
             }
         }
-        day.cluster.wait_until_healthy();
-        served(&day);
-        day.links.iter().for_each(|link| link.black_hole(false));
-        served(&day);
+        env.cluster.wait_until_healthy();
+        wait_for_progress(&env);
+        env.proxies.iter().for_each(|proxy| proxy.black_hole(false));
+        wait_for_progress(&env);
     }
     stop.store(true, Ordering::Relaxed);
     let mut holds: Vec<_> = workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect();

@@ -14,7 +14,7 @@ use leasehold_chaos::eventually;
 use pollster::block_on;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::common::{Tokens, becomes_free, keys};
+use crate::common::{Tokens, keys, wait_until_free};
 use crate::support::bad_days::{Waiter, connect, lock, lock_soon, ms, unlock};
 
 /// An `etcdctl lock` process, killed on drop.
@@ -67,7 +67,7 @@ fn created(server: &EtcdServer, name: &str, key: &str) -> u64 {
 }
 
 #[track_caller]
-fn in_line(server: &EtcdServer, name: &str, count: usize) {
+fn wait_for_keys(server: &EtcdServer, name: &str, count: usize) {
     eventually("all claims are queued", || keys(server, name).len() == count);
 }
 
@@ -92,7 +92,7 @@ fn leasehold_and_etcdctl_exclude_each_other() {
         assert!(guard.fencing_token().get() > token);
 
         let mut waiting = Etcdctl::lock(&server, "shared", 10);
-        in_line(&server, "shared", 2);
+        wait_for_keys(&server, "shared", 2);
         let view = block_on(locks.show("shared")).unwrap();
         assert_eq!((view.holder.unwrap().id, view.waiters), (Some(guard.claim_id()), 1));
         assert!(waiting.process.try_wait().unwrap().is_none());
@@ -108,7 +108,7 @@ fn etcdctl_keeps_its_position_during_a_break_and_cannot_be_broken() {
     let (locks, operator) = (connect(&server.url()), connect(&server.url()));
     let guard = lock(&locks.mutex("shared").ttl(ms(10_000)));
     let mut theirs = Etcdctl::lock(&server, "shared", 10);
-    in_line(&server, "shared", 2);
+    wait_for_keys(&server, "shared", 2);
     // The lock passes on automatically two seconds after this delay. The checks must finish before then.
     let broken = operator.break_lock("shared", guard.fencing_token(), "hangs", ms(3_000));
     let Broken::Broken(broken) = block_on(broken).unwrap() else { panic!("the lock should be held") };
@@ -119,12 +119,12 @@ fn etcdctl_keeps_its_position_during_a_break_and_cannot_be_broken() {
     let key = theirs.held();
     let token = FencingToken::new(created(&server, "shared", &key));
     assert!(token > guard.fencing_token());
-    let answer = block_on(operator.break_lock("shared", token, "hangs", ms(0))).unwrap();
-    let Broken::HolderChanged(holder) = answer else { panic!("{answer:?}") };
+    let reply = block_on(operator.break_lock("shared", token, "hangs", ms(0))).unwrap();
+    let Broken::HolderChanged(holder) = reply else { panic!("{reply:?}") };
     assert!(holder.foreign.is_some() && holder.token == Some(token), "{holder:?}");
     assert_eq!(created(&server, "shared", &key), token.get());
     theirs.end();
-    becomes_free(&server, "shared");
+    wait_until_free(&server, "shared");
 }
 
 #[test]
@@ -133,31 +133,31 @@ fn leasehold_and_etcdctl_share_one_fifo_queue() {
     let (locks, others) = (connect(&server.url()), connect(&server.url()));
     let mut tokens = Tokens::default();
     let first = lock(&locks.mutex("shared"));
-    tokens.note(&first);
+    tokens.record(&first);
     let mut second = Etcdctl::lock(&server, "shared", 10);
-    in_line(&server, "shared", 2);
+    wait_for_keys(&server, "shared", 2);
     let third = Waiter::start(&others.mutex("shared"));
-    in_line(&server, "shared", 3);
+    wait_for_keys(&server, "shared", 3);
     let mut fourth = Etcdctl::lock(&server, "shared", 10);
-    in_line(&server, "shared", 4);
+    wait_for_keys(&server, "shared", 4);
     let fifth = Waiter::start(&locks.mutex("shared"));
-    in_line(&server, "shared", 5);
+    wait_for_keys(&server, "shared", 5);
     let order: Vec<_> = keys(&server, "shared").into_iter().map(|entry| entry.key).collect();
     unlock(first);
     assert_eq!(second.held(), order[1]);
     assert!(!third.has_ended() && !fifth.has_ended());
     second.end();
     let third = third.guard();
-    tokens.note(&third);
+    tokens.record(&third);
     assert!(!fifth.has_ended());
     unlock(third);
     assert_eq!(fourth.held(), order[3]);
     assert!(!fifth.has_ended());
     fourth.end();
     let fifth = fifth.guard();
-    tokens.note(&fifth);
+    tokens.record(&fifth);
     unlock(fifth);
-    becomes_free(&server, "shared");
+    wait_until_free(&server, "shared");
 }
 
 #[test]
@@ -168,13 +168,13 @@ fn waiter_gets_the_lock_after_etcdctl_is_killed() {
     let key = holder.held();
     let token = created(&server, "shared", &key);
     let between = Etcdctl::lock(&server, "shared", 3);
-    in_line(&server, "shared", 2);
+    wait_for_keys(&server, "shared", 2);
     let waiter = Waiter::start(&locks.mutex("shared").ttl(ms(6_000)));
-    let began = clock::now();
+    let started = clock::now();
     between.kill9();
     holder.kill9();
     let guard = waiter.guard();
-    let waited = clock::now().since(began);
+    let waited = clock::now().since(started);
     println!("got past two dead processes after {waited:?}");
     assert!(waited < ms(12_000), "{waited:?}");
     assert!(guard.fencing_token().get() > token);
@@ -182,7 +182,7 @@ fn waiter_gets_the_lock_after_etcdctl_is_killed() {
 
     // The reverse: `etcdctl` waits behind a holder that never releases.
     let mut theirs = Etcdctl::lock(&server, "shared", 3);
-    in_line(&server, "shared", 2);
+    wait_for_keys(&server, "shared", 2);
     let token = block_on(guard.leak()).unwrap();
     // A leaked lock expires with its lease.
     let key = theirs.held();
@@ -208,10 +208,10 @@ struct Contender(Child);
 
 impl Contender {
     /// Runs `etcdctl lock` in a loop, incrementing a counter under the lock.
-    fn etcdctl(server: &EtcdServer, folder: &Path) -> Self {
+    fn etcdctl(server: &EtcdServer, dir: &Path) -> Self {
         // Overlapping holders would lose an increment.
         fs::write(
-            folder.join("inside"),
+            dir.join("inside"),
             "cd \"$1\"; n=$(cat counter); sleep 0.001; echo $((n + 1)) >counter; printf t >>turns\n",
         )
         .unwrap();
@@ -219,32 +219,32 @@ impl Contender {
         let script = r#"while [ ! -e "$2/stop" ]; do "$1" lock shared --ttl 10 -- sh "$2/inside" "$2" || exit 1; done"#;
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "--", "sh", "-c", script, "contender"]);
-        command.arg(etcdctl.get_program()).arg(folder);
+        command.arg(etcdctl.get_program()).arg(dir);
         command.envs(etcdctl.get_envs().filter_map(|(name, value)| Some((name, value?))));
         Self(command.spawn().unwrap())
     }
 
     /// The mutex of etcd's Go client.
-    fn concurrency(server: &EtcdServer, folder: &Path) -> Self {
+    fn concurrency(server: &EtcdServer, dir: &Path) -> Self {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "--"]).arg(concurrency());
-        command.args(["contend", &server.port().to_string(), "shared"]).arg(folder).stdout(Stdio::null());
+        command.args(["contend", &server.port().to_string(), "shared"]).arg(dir).stdout(Stdio::null());
         Self(command.spawn().unwrap())
     }
 }
 
 /// Increments the same counter under a Leasehold lock, and returns the holds.
-fn contend(locks: &Locks, folder: &Path) -> Vec<Hold> {
+fn contend(locks: &Locks, dir: &Path) -> Vec<Hold> {
     let mutex = locks.mutex("shared");
     let mut holds = Vec::new();
-    while !folder.join("stop").exists() {
+    while !dir.join("stop").exists() {
         let guard = lock(&mutex);
         let start = boot_nanos();
-        let counter = folder.join("counter");
+        let counter = dir.join("counter");
         let before: u64 = fs::read_to_string(&counter).unwrap().trim().parse().unwrap();
         block_on(clock::sleep(ms(1)));
         fs::write(&counter, (before + 1).to_string()).unwrap();
-        OpenOptions::new().append(true).open(folder.join("turns")).unwrap().write_all(b"o").unwrap();
+        OpenOptions::new().append(true).open(dir.join("turns")).unwrap().write_all(b"o").unwrap();
         holds.push(Hold { start, end: boot_nanos(), token: guard.fencing_token().get() });
         unlock(guard);
         block_on(clock::sleep(ms(6)));
@@ -252,24 +252,24 @@ fn contend(locks: &Locks, folder: &Path) -> Vec<Hold> {
     holds
 }
 
-fn nobody_is_ever_inside_together(version: Version, peer: fn(&EtcdServer, &Path) -> Contender) {
+fn assert_mutual_exclusion(version: Version, peer: fn(&EtcdServer, &Path) -> Contender) {
     let server = EtcdServer::builder().version(version).start();
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("counter"), "0").unwrap();
-    fs::write(folder.path().join("turns"), "").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("counter"), "0").unwrap();
+    fs::write(dir.path().join("turns"), "").unwrap();
     let ours: Vec<_> = (0..2)
         .map(|_| {
-            let (locks, folder) = (connect(&server.url()), folder.path().to_owned());
-            thread::spawn(move || contend(&locks, &folder))
+            let (locks, dir) = (connect(&server.url()), dir.path().to_owned());
+            thread::spawn(move || contend(&locks, &dir))
         })
         .collect();
-    let theirs: Vec<_> = (0..2).map(|_| peer(&server, folder.path())).collect();
-    let turns = || fs::read(folder.path().join("turns")).unwrap();
+    let theirs: Vec<_> = (0..2).map(|_| peer(&server, dir.path())).collect();
+    let turns = || fs::read(dir.path().join("turns")).unwrap();
     leasehold_chaos::within(2 * leasehold_chaos::PATIENCE, "both sides have their turns", || {
         let turns = turns();
         turns.len() >= TURNS && turns.windows(2).filter(|pair| pair[0] != pair[1]).count() >= CHANGES
     });
-    fs::write(folder.path().join("stop"), "").unwrap();
+    fs::write(dir.path().join("stop"), "").unwrap();
     let mut holds: Vec<_> = ours.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
     for Contender(mut peer) in theirs {
         assert!(peer.wait().unwrap().success());
@@ -277,26 +277,26 @@ fn nobody_is_ever_inside_together(version: Version, peer: fn(&EtcdServer, &Path)
     let turns = turns();
     println!("{} turns, {} of them ours", turns.len(), holds.len());
     assert_eq!(String::from_utf8_lossy(&turns).matches('o').count(), holds.len());
-    let counted = fs::read_to_string(folder.path().join("counter")).unwrap();
+    let counted = fs::read_to_string(dir.path().join("counter")).unwrap();
     assert_eq!(counted.trim(), turns.len().to_string(), "overlapping holders lost an update");
     assert_eq!(first_overlap(&mut holds), None);
     assert_eq!(first_token_step_back(&mut holds), None);
-    becomes_free(&server, "shared");
+    wait_until_free(&server, "shared");
 }
 
 #[test]
 fn contention_with_etcdctl_loses_no_update() {
-    nobody_is_ever_inside_together(Version::V3_5, Contender::etcdctl);
+    assert_mutual_exclusion(Version::V3_5, Contender::etcdctl);
 }
 
 #[test]
 fn contention_with_etcdctl_loses_no_update_on_etcd_3_4() {
-    nobody_is_ever_inside_together(Version::V3_4, Contender::etcdctl);
+    assert_mutual_exclusion(Version::V3_4, Contender::etcdctl);
 }
 
 /// `etcdctl lock` uses the same code, except for `TryLock`.
 #[test]
 #[ignore = "builds etcd's Go client: scripts/test long"]
 fn contention_with_the_go_client_loses_no_update() {
-    nobody_is_ever_inside_together(Version::V3_5, Contender::concurrency);
+    assert_mutual_exclusion(Version::V3_5, Contender::concurrency);
 }

@@ -6,12 +6,12 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
 use pollster::block_on;
 
-use crate::common::{Tokens, becomes_free, compact, keys, renewed, url_by, warm_up};
+use crate::common::{Tokens, compact, keys, url_via, wait_for_renewal, wait_until_free, warm_up};
 use crate::support::bad_days::{abandon, connect, lock, lock_soon, ms, unlock};
 use crate::waiting::{runtime, wait_in_order};
 
 /// Starts a server with authentication. Also returns the URL of the user who may access `locks/`.
-fn guarded(builder: leasehold_chaos::etcd::Builder) -> (EtcdServer, String) {
+fn start_with_auth(builder: leasehold_chaos::etcd::Builder) -> (EtcdServer, String) {
     let mut server = builder.start();
     server.enable_auth("locks/");
     let url = format!("etcd://{APP}:{APP_PASSWORD}@127.0.0.1:{}/locks", server.port());
@@ -19,12 +19,12 @@ fn guarded(builder: leasehold_chaos::etcd::Builder) -> (EtcdServer, String) {
 }
 
 /// That user's URL through the given proxies.
-fn login_by(links: &[GrpcProxy], parameters: &str) -> String {
-    url_by(links, parameters).replacen("etcd://", &format!("etcd://{APP}:{APP_PASSWORD}@"), 1)
+fn login_url_via(proxies: &[GrpcProxy], parameters: &str) -> String {
+    url_via(proxies, parameters).replacen("etcd://", &format!("etcd://{APP}:{APP_PASSWORD}@"), 1)
 }
 
 /// Invalidates all auth tokens without closing connections.
-fn forget_tokens(server: &EtcdServer) {
+fn invalidate_auth_tokens(server: &EtcdServer) {
     server.etcdctl(&["auth", "disable"]);
     server.etcdctl(&["auth", "enable"]);
 }
@@ -35,7 +35,7 @@ fn logs_in(message: &Message) -> bool {
 
 #[test]
 fn wrong_password_is_rejected_and_never_printed() {
-    let (_server, url) = guarded(EtcdServer::builder());
+    let (_server, url) = start_with_auth(EtcdServer::builder());
     for wrong in [
         url.replace(APP_PASSWORD, "opensesame"),
         url.replace(APP, "nobody").replace(APP_PASSWORD, "opensesame"),
@@ -43,19 +43,19 @@ fn wrong_password_is_rejected_and_never_printed() {
         let error =
             block_on(async { leasehold::connect(&wrong).await?.mutex("a").lock().await }).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
-        let told = format!("{error} {error:?}");
-        assert!(!told.contains("opensesame"), "{told}");
+        let text = format!("{error} {error:?}");
+        assert!(!text.contains("opensesame"), "{text}");
     }
     let locks = connect(&url);
     let guard = lock(&locks.mutex("a"));
-    let told = format!("{locks:?} {guard:?} {}", locks.location());
-    assert!(!told.contains(APP_PASSWORD), "{told}");
+    let text = format!("{locks:?} {guard:?} {}", locks.location());
+    assert!(!text.contains(APP_PASSWORD), "{text}");
     unlock(guard);
 }
 
 #[test]
 fn missing_user_is_reported() {
-    let (server, _) = guarded(EtcdServer::builder());
+    let (server, _) = start_with_auth(EtcdServer::builder());
     let error =
         block_on(async { leasehold::connect(&server.url()).await?.mutex("a").lock().await }).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
@@ -64,7 +64,7 @@ fn missing_user_is_reported() {
 
 #[test]
 fn missing_permission_affects_only_the_locks_it_covers() {
-    let (server, url) = guarded(EtcdServer::builder());
+    let (server, url) = start_with_auth(EtcdServer::builder());
     let locks = connect(&url);
     let guard = lock(&locks.mutex("a").ttl(ms(6_000)));
     let elsewhere = connect(&url.replace("/locks", "/elsewhere"));
@@ -112,16 +112,16 @@ fn permission_for_a_single_lock_suffices_to_wait_and_unlock() {
 #[test]
 fn expired_auth_token_is_replaced_transparently() {
     // The minimum TTL. Each use extends a token, so the client must stay idle for longer.
-    let (server, url) = guarded(EtcdServer::builder().args(["--auth-token-ttl", "1"]));
+    let (server, url) = start_with_auth(EtcdServer::builder().args(["--auth-token-ttl", "1"]));
     let locks = connect(&url);
     let mut tokens = Tokens::default();
     let guard = lock(&locks.mutex("a"));
-    tokens.note(&guard);
+    tokens.record(&guard);
     unlock(guard);
     let before = server.calls("Authenticate");
     block_on(clock::sleep(ms(4_000)));
     let guard = lock(&locks.mutex("a"));
-    tokens.note(&guard);
+    tokens.record(&guard);
     unlock(guard);
     assert!(server.calls("Authenticate") > before, "precondition: the auth token expired");
 }
@@ -129,7 +129,7 @@ fn expired_auth_token_is_replaced_transparently() {
 #[test]
 fn client_logs_in_again_after_a_restart_and_keeps_its_locks() {
     for version in [Version::V3_4, Version::V3_5] {
-        let (mut server, url) = guarded(EtcdServer::builder().version(version));
+        let (mut server, url) = start_with_auth(EtcdServer::builder().version(version));
         let locks = connect(&url);
         let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
         // Tokens are kept in memory only.
@@ -147,21 +147,21 @@ fn client_logs_in_again_after_a_restart_and_keeps_its_locks() {
 
 #[test]
 fn stalled_future_does_not_block_the_login() {
-    let (server, _) = guarded(EtcdServer::builder());
-    let links = [GrpcProxy::start(server.port())];
-    let locks = connect(&login_by(&links, "/locks"));
+    let (server, _) = start_with_auth(EtcdServer::builder());
+    let proxies = [GrpcProxy::start(server.port())];
+    let locks = connect(&login_url_via(&proxies, "/locks"));
     let mutex = |name: &str| locks.mutex(name).ttl(ms(20_000));
     let guard = lock(&mutex("a"));
     // The next renewal is then two seconds away, so the acquire below is first to hit the invalid token.
-    renewed(&guard);
-    let login = links[0].inject(Fault::HoldRequest, logs_in);
-    forget_tokens(&server);
+    wait_for_renewal(&guard);
+    let login = proxies[0].inject(Fault::HoldRequest, logs_in);
+    invalidate_auth_tokens(&server);
     let stalled = mutex("b");
     let mut stalled = Box::pin(async move { stalled.lock().await });
     abandon(&mut stalled, || login.happened());
     // The future is not polled again.
     login.release();
-    renewed(&guard);
+    wait_for_renewal(&guard);
     drop(stalled);
     unlock(lock_soon(&mutex("b")));
     unlock(guard);
@@ -171,15 +171,15 @@ fn stalled_future_does_not_block_the_login() {
 fn client_fails_over_from_a_member_that_ignores_logins() {
     let mut cluster = EtcdCluster::start();
     cluster.enable_auth("locks/");
-    let links: Vec<_> = cluster.members.iter().map(|member| GrpcProxy::start(member.port())).collect();
-    let locks = connect(&login_by(&links, "/locks"));
+    let proxies: Vec<_> = cluster.members.iter().map(|member| GrpcProxy::start(member.port())).collect();
+    let locks = connect(&login_url_via(&proxies, "/locks"));
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
-    let used = links.iter().find(|link| link.count(|message| message.method == "Txn") > 0).unwrap();
+    let used = proxies.iter().find(|proxy| proxy.count(|message| message.method == "Txn") > 0).unwrap();
     used.mute("Authenticate", true);
     used.forget();
-    forget_tokens(&cluster.members[0]);
+    invalidate_auth_tokens(&cluster.members[0]);
     used.wait_for(1, logs_in);
-    renewed(&guard);
+    wait_for_renewal(&guard);
     unlock(lock_soon(&locks.mutex("b")));
     unlock(guard);
 }
@@ -193,7 +193,7 @@ fn full_server_rejects_new_locks_but_renews_and_releases() {
         warm_up(&locks);
         let mut tokens = Tokens::default();
         let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
-        tokens.note(&guard);
+        tokens.record(&guard);
         let filling = "x".repeat(100_000);
         eventually("the server is full", || server.try_etcdctl(&["put", "filling", &filling]).is_err());
         assert!(server.etcdctl(&["alarm", "list"]).contains("NOSPACE"));
@@ -214,8 +214,8 @@ fn full_server_rejects_new_locks_but_renews_and_releases() {
         server.etcdctl(&["defrag"]);
         server.etcdctl(&["alarm", "disarm"]);
         let next = lock_soon(&locks.mutex("a"));
-        tokens.note(&next);
+        tokens.record(&next);
         unlock(next);
-        becomes_free(&server, "b");
+        wait_until_free(&server, "b");
     }
 }

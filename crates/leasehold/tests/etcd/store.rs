@@ -8,7 +8,7 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::GrpcProxy;
 use pollster::block_on;
 
-use crate::common::{Linked, Tokens, becomes_free, keeps_alive, keys, look, url_by, warm_up};
+use crate::common::{ProxiedServer, Tokens, keeps_alive, keys, scan, url_via, wait_until_free, warm_up};
 use crate::support::bad_days::{Waiter, connect, lock, lock_soon, ms, unlock};
 
 /// The methods called, except for the periodic keep-alives.
@@ -19,41 +19,41 @@ fn calls(proxy: &GrpcProxy) -> Vec<String> {
 #[test]
 fn lock_and_unlock_cost_one_round_trip_each_on_a_warm_lease() {
     for version in [Version::V3_4, Version::V3_5] {
-        let Linked { server: _server, proxy, locks } =
-            Linked::to(EtcdServer::builder().version(version).start());
+        let ProxiedServer { server: _server, proxy, locks } =
+            ProxiedServer::to(EtcdServer::builder().version(version).start());
         let mutex = locks.mutex("a");
-        for way in ["lock", "try_lock"] {
+        for method in ["lock", "try_lock"] {
             proxy.forget();
-            let guard = match way {
+            let guard = match method {
                 "lock" => lock(&mutex),
                 _ => block_on(mutex.try_lock()).unwrap().expect("the lock is free"),
             };
-            assert_eq!(calls(&proxy), ["Txn"], "{way}");
+            assert_eq!(calls(&proxy), ["Txn"], "{method}");
             unlock(guard);
-            assert_eq!(calls(&proxy), ["Txn", "Txn"], "unlock after {way}");
+            assert_eq!(calls(&proxy), ["Txn", "Txn"], "unlock after {method}");
         }
     }
 }
 
 #[test]
 fn try_lock_of_a_busy_lock_writes_nothing() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let others = connect(&server.url());
     let guard = lock(&others.mutex("a").ttl(ms(60_000)));
     warm_up(&locks);
-    let before = look(&server, "");
+    let before = scan(&server, "");
     proxy.forget();
     for _ in 0..3 {
         assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
     }
-    assert_eq!(look(&server, ""), before, "the keys and the revision must not change");
+    assert_eq!(scan(&server, ""), before, "the keys and the revision must not change");
     assert_eq!(calls(&proxy), ["Txn", "Txn", "Txn"]);
     unlock(guard);
 }
 
 #[test]
 fn tokens_are_the_create_revisions_of_the_keys() {
-    let Linked { server, proxy: _proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     let mut tokens = Tokens::default();
     for round in 0..5 {
         server.etcdctl(&["put", "other", &round.to_string()]);
@@ -62,7 +62,7 @@ fn tokens_are_the_create_revisions_of_the_keys() {
         assert_eq!(entries.len(), 1, "{entries:?}");
         assert_eq!(guard.fencing_token().get(), entries[0].created);
         assert_eq!(entries[0].key, format!("a/{}", entries[0].lease), "the key that etcdctl would write");
-        tokens.note(&guard);
+        tokens.record(&guard);
         unlock(guard);
         assert_eq!(keys(&server, "a"), []);
     }
@@ -72,16 +72,16 @@ fn tokens_are_the_create_revisions_of_the_keys() {
     let entries = keys(&server, "a");
     let last = entries.iter().map(|entry| entry.created).max().unwrap();
     assert_eq!(entries.len(), 2);
-    tokens.note(&guard);
+    tokens.record(&guard);
     block_on(guard.unlock()).unwrap();
     let next = waiter.guard();
-    tokens.note(&next);
+    tokens.record(&next);
     assert_eq!(next.fencing_token().get(), last);
 }
 
 #[test]
 fn thousand_held_locks_need_one_keep_alive_per_lease_and_interval() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     // Renewed every second.
     let tasks: Vec<_> = (0..1_000)
@@ -92,15 +92,15 @@ fn thousand_held_locks_need_one_keep_alive_per_lease_and_interval() {
         .collect();
     let guards: Vec<Guard> = tasks.into_iter().map(|task| runtime.block_on(task).unwrap()).collect();
     let used: std::collections::BTreeSet<_> =
-        look(&server, "lock-").0.into_iter().map(|entry| entry.lease).collect();
+        scan(&server, "lock-").0.into_iter().map(|entry| entry.lease).collect();
     let leases = used.len();
     assert!(leases <= 2, "{leases} leases for a thousand locks of one TTL");
     proxy.wait_for(1, keeps_alive);
-    let began = clock::now();
+    let started = clock::now();
     proxy.forget();
     block_on(clock::sleep(ms(6_000)));
     let (kept, reads) = (proxy.count(keeps_alive), calls(&proxy).len());
-    let intervals = usize::try_from(clock::now().since(began).as_millis() / 1_000).unwrap() + 1;
+    let intervals = usize::try_from(clock::now().since(started).as_millis() / 1_000).unwrap() + 1;
     println!("{leases} leases, {kept} messages and {reads} reads in {intervals} intervals");
     assert!(kept >= leases * 3, "too few keep-alives");
     // The warm-up lease has another TTL and may also be refreshed, every three seconds.
@@ -119,14 +119,15 @@ fn hand_off_wakes_one_waiter() {
     let mut waiting: Vec<_> = (0..8)
         .map(|_| {
             let proxy = GrpcProxy::start(server.port());
-            let locks = connect(&url_by(std::slice::from_ref(&proxy), ""));
+            let locks = connect(&url_via(std::slice::from_ref(&proxy), ""));
             let waiter = Waiter::start(&locks.mutex("a"));
             (proxy, waiter, locks)
         })
         .collect();
     // Keeps the proxies of former waiters alive while they hold the lock.
     let mut served = Vec::new();
-    let asks = |proxy: &GrpcProxy| proxy.count(|message| ["Txn", "Range"].contains(&message.method.as_str()));
+    let count_reads =
+        |proxy: &GrpcProxy| proxy.count(|message| ["Txn", "Range"].contains(&message.method.as_str()));
     for _ in 0..3 {
         eventually("all waiters are watching", || {
             server.metric("etcd_debugging_mvcc_watcher_total", &[])
@@ -136,31 +137,31 @@ fn hand_off_wakes_one_waiter() {
             proxy.forget();
         }
         let events = server.metric("etcd_debugging_mvcc_events_total", &[]);
-        tokens.note(&guard);
+        tokens.record(&guard);
         unlock(guard);
         let (proxy, waiter, locks) = waiting.remove(0);
         guard = waiter.guard();
-        let looks = asks(&proxy);
+        let reads = count_reads(&proxy);
         served.push((proxy, locks));
-        assert!(looks <= 2, "the next waiter made {looks} reads");
+        assert!(reads <= 2, "the next waiter made {reads} reads");
         // A thundering herd would involve all waiters. One or two reads may be fallback polls.
-        let others: usize = waiting.iter().map(|(proxy, ..)| asks(proxy)).sum();
+        let others: usize = waiting.iter().map(|(proxy, ..)| count_reads(proxy)).sum();
         assert!(others <= 2, "the other waiters made {others} reads");
-        let told = server.metric("etcd_debugging_mvcc_events_total", &[]) - events;
-        assert!(told <= 1.0, "{told} events went out");
+        let sent = server.metric("etcd_debugging_mvcc_events_total", &[]) - events;
+        assert!(sent <= 1.0, "{sent} events were sent");
     }
     for (proxy, waiter, locks) in waiting {
-        tokens.note(&guard);
+        tokens.record(&guard);
         block_on(guard.unlock()).unwrap();
         guard = waiter.guard();
         served.push((proxy, locks));
     }
-    tokens.note(&guard);
+    tokens.record(&guard);
 }
 
 #[test]
 fn many_waiters_of_a_process_share_one_watch_stream() {
-    let Linked { server, proxy: _proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     let mut guard = lock(&locks.mutex("a"));
     let waiters: Vec<_> = (0..10).map(|_| Waiter::start(&locks.mutex("a"))).collect();
     let other = lock(&locks.mutex("b"));
@@ -179,7 +180,7 @@ fn many_waiters_of_a_process_share_one_watch_stream() {
 
 #[test]
 fn nested_names_are_distinct_locks() {
-    let Linked { server, proxy: _proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     // The child's key is older, so it sorts first under the parent's prefix.
     let child = lock(&locks.mutex("a/b"));
     let parent = block_on(locks.mutex("a").try_lock()).unwrap().expect("the lock is free");
@@ -199,7 +200,7 @@ fn nested_names_are_distinct_locks() {
 
 #[test]
 fn keys_that_do_not_end_in_a_lease_id_are_ignored() {
-    let Linked { server, proxy: _proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     for foreign in ["a/", "a/foreign", "a/694d8f3a/x", "a/ 694d8f3a"] {
         server.etcdctl(&["put", foreign, "1"]);
     }
@@ -236,15 +237,15 @@ fn require_on_a_lazy_connection_fails_until_first_use() {
     let locks = Connector::new(server.url()).connect_lazy().unwrap();
     let error = locks.require(Fencing::Strict).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    let told = error.to_string();
-    assert!(told.contains("use Connector::require") && !told.contains("gives Process"), "{told}");
+    let text = error.to_string();
+    assert!(text.contains("use Connector::require") && !text.contains("gives Process"), "{text}");
     unlock(lock(&locks.mutex("a")));
     locks.require(Fencing::Strict).unwrap();
 }
 
 #[test]
 fn foreign_key_without_a_lease_blocks_until_it_is_deleted() {
-    let Linked { server, proxy: _proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     // Written as if by a tool that forgot to attach the lease, so it never expires.
     server.etcdctl(&["put", "a/694d8f3a11223344", ""]);
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
@@ -270,23 +271,23 @@ fn prefix_and_client_certificate_are_used() {
 
 #[test]
 fn unrenewed_lock_expires_without_affecting_others() {
-    let Linked { server, proxy: _proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     let mutex = locks.mutex("a").ttl(ms(5_000)).renew(false);
     let kept = lock(&locks.mutex("kept").ttl(ms(5_000)));
     let mut tokens = Tokens::default();
     let guard = lock(&mutex);
-    tokens.note(&guard);
+    tokens.record(&guard);
     let waiter = {
         let mutex = locks.mutex("a");
         thread::spawn(move || lock_soon(&mutex))
     };
     block_on(guard.lost());
     let next = waiter.join().unwrap();
-    tokens.note(&next);
+    tokens.record(&next);
     assert_eq!(kept.status(), Status::Held);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
     unlock(next);
-    becomes_free(&server, "a");
+    wait_until_free(&server, "a");
     unlock(kept);
 }
 
@@ -301,7 +302,7 @@ fn close_leaves_no_keys_or_leases() {
     block_on(waiter.guard().unlock()).unwrap();
     drop(mutex);
     block_on(locks.close());
-    assert_eq!(look(&server, "").0, []);
+    assert_eq!(scan(&server, "").0, []);
     // Leases are either revoked or left to expire.
     eventually("no lease is left", || server.etcdctl(&["lease", "list"]).lines().count() <= 1);
 }

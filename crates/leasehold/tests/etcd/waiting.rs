@@ -10,7 +10,7 @@ use pollster::block_on;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
-use crate::common::{Day, Linked, becomes_free, keys, look};
+use crate::common::{ProxiedCluster, ProxiedServer, keys, scan, wait_until_free};
 use crate::support::bad_days::{Waiter, connect, lock, ms, unlock};
 
 pub(crate) fn runtime() -> Runtime {
@@ -25,8 +25,8 @@ pub(crate) fn wait_in_order(
 ) -> Vec<JoinHandle<Guard>> {
     let start = |mutex: Mutex| {
         let is_queued = Arc::new(AtomicBool::new(false));
-        let told = is_queued.clone();
-        let mutex = mutex.on_wait(move |_: &leasehold::Ticket| told.store(true, Ordering::Release));
+        let shared = is_queued.clone();
+        let mutex = mutex.on_wait(move |_: &leasehold::Ticket| shared.store(true, Ordering::Release));
         let task = runtime.spawn(async move { mutex.lock().await.unwrap() });
         eventually("the waiter is queued", || is_queued.load(Ordering::Acquire));
         task
@@ -41,7 +41,7 @@ fn reads_queue(message: &Message) -> bool {
 
 #[test]
 fn waiters_read_single_keys_only_while_the_lock_stays_held() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let runtime = runtime();
     let held = lock(&connect(&server.url()).mutex("zz").owner(&Owner::new("holder")));
     let with_owner = |number: usize| {
@@ -57,8 +57,8 @@ fn waiters_read_single_keys_only_while_the_lock_stays_held() {
     block_on(clock::sleep(ms(9_000)));
     proxy.forget();
     block_on(clock::sleep(ms(9_000)));
-    let asked = proxy.count(|message| message.method == "Txn" && message.has("zz/"));
-    assert!(asked >= waiting.len(), "every waiter polls for lost events: {asked}");
+    let polls = proxy.count(|message| message.method == "Txn" && message.has("zz/"));
+    assert!(polls >= waiting.len(), "every waiter polls for lost events: {polls}");
     let read: Vec<_> =
         proxy.messages().into_iter().filter(reads_queue).map(|message| message.method).collect();
     assert_eq!(read, Vec::<String>::new(), "the queue was read");
@@ -67,7 +67,7 @@ fn waiters_read_single_keys_only_while_the_lock_stays_held() {
         unlock(runtime.block_on(task).unwrap());
     }
     eventually("all keys of the lock are gone", || {
-        look(&server, "")
+        scan(&server, "")
             .0
             .iter()
             .all(|entry| !entry.key.contains("zz/") && !entry.key.contains("leasehold:"))
@@ -76,7 +76,7 @@ fn waiters_read_single_keys_only_while_the_lock_stays_held() {
 
 #[test]
 fn hand_offs_in_a_long_queue_rarely_read_the_whole_queue() {
-    let Linked { server, proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let runtime = runtime();
     let held = lock(&connect(&server.url()).mutex("zz"));
     let others = connect(&server.url());
@@ -98,12 +98,12 @@ fn hand_offs_in_a_long_queue_rarely_read_the_whole_queue() {
     assert_eq!(tokens, order, "first come, first served");
     let read = proxy.count(reads_queue);
     assert!(read <= 5, "the queue was read {read} times for 30 hand-offs");
-    becomes_free(&server, "zz");
+    wait_until_free(&server, "zz");
 }
 
 #[test]
 fn waiter_moves_up_when_those_ahead_leave() {
-    let Linked { server, proxy: _proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     let runtime = runtime();
     let held = lock(&locks.mutex("a"));
     let others = connect(&server.url());
@@ -115,25 +115,25 @@ fn waiter_moves_up_when_those_ahead_leave() {
     assert!(!last.has_ended());
     unlock(held);
     unlock(last.guard());
-    becomes_free(&server, "a");
+    wait_until_free(&server, "a");
 }
 
 #[test]
 fn waiter_survives_a_majority_outage_longer_than_its_lease() {
-    let mut day = Day::start();
-    let held = lock(&day.locks.mutex("a").ttl(ms(4_000)));
+    let mut env = ProxiedCluster::start();
+    let held = lock(&env.locks.mutex("a").ttl(ms(4_000)));
     let token = held.fencing_token();
-    let waiter = Waiter::start(&day.locks.mutex("a").ttl(ms(4_000)));
-    let leader = day.cluster.leader();
-    day.cluster.members[leader].kill9();
-    let second = day.cluster.leader_but(leader);
-    day.cluster.members[second].kill9();
+    let waiter = Waiter::start(&env.locks.mutex("a").ttl(ms(4_000)));
+    let leader = env.cluster.leader();
+    env.cluster.members[leader].kill9();
+    let second = env.cluster.leader_but(leader);
+    env.cluster.members[second].kill9();
     block_on(held.lost());
     block_on(clock::sleep(ms(6_000)));
     assert!(!waiter.has_ended(), "the waiter gave up");
-    day.cluster.members[leader].restart();
-    day.cluster.members[second].restart();
-    day.cluster.wait_until_healthy();
+    env.cluster.members[leader].restart();
+    env.cluster.members[second].restart();
+    env.cluster.wait_until_healthy();
     let next = waiter.guard();
     assert!(next.fencing_token() > token);
     unlock(next);
@@ -141,15 +141,15 @@ fn waiter_survives_a_majority_outage_longer_than_its_lease() {
 
 #[test]
 fn waiters_survive_repeated_elections() {
-    let day = Day::start();
-    let held = lock(&day.locks.mutex("a").ttl(ms(20_000)));
-    let waiters: Vec<_> = (0..3).map(|_| Waiter::start(&day.locks.mutex("a").ttl(ms(20_000)))).collect();
+    let env = ProxiedCluster::start();
+    let held = lock(&env.locks.mutex("a").ttl(ms(20_000)));
+    let waiters: Vec<_> = (0..3).map(|_| Waiter::start(&env.locks.mutex("a").ttl(ms(20_000)))).collect();
     for _ in 0..3 {
-        let leader = day.cluster.leader();
-        day.cluster.members[leader].pause();
-        day.cluster.leader_but(leader);
-        day.cluster.members[leader].resume();
-        day.cluster.wait_until_healthy();
+        let leader = env.cluster.leader();
+        env.cluster.members[leader].pause();
+        env.cluster.leader_but(leader);
+        env.cluster.members[leader].resume();
+        env.cluster.wait_until_healthy();
         assert!(waiters.iter().all(|waiter| !waiter.has_ended()));
     }
     unlock(held);
@@ -160,15 +160,15 @@ fn waiters_survive_repeated_elections() {
 
 #[test]
 fn queue_position_ignores_keys_of_nested_names() {
-    let Linked { server, proxy: _proxy, locks } = Linked::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     let runtime = runtime();
     let longer: Vec<_> = (0..12).map(|number| lock(&locks.mutex(format!("a/{number}")))).collect();
     let held = lock(&locks.mutex("a"));
     let waiting = wait_in_order(&runtime, (0..40).map(|_| locks.mutex("a")));
     let ahead = Arc::new(std::sync::Mutex::new(None));
-    let told = ahead.clone();
+    let shared = ahead.clone();
     let mutex = locks.mutex("a").on_wait(move |ticket: &leasehold::Ticket| {
-        told.lock().unwrap().get_or_insert((ticket.ahead(), ticket.holder().and_then(|holder| holder.id)));
+        shared.lock().unwrap().get_or_insert((ticket.ahead(), ticket.holder().and_then(|holder| holder.id)));
     });
     let last = runtime.spawn(async move { mutex.lock().await.unwrap() });
     eventually("the waiter is queued", || ahead.lock().unwrap().is_some());
@@ -180,5 +180,5 @@ fn queue_position_ignores_keys_of_nested_names() {
         unlock(runtime.block_on(task).unwrap());
     }
     longer.into_iter().for_each(unlock);
-    becomes_free(&server, "a");
+    wait_until_free(&server, "a");
 }

@@ -30,7 +30,7 @@ pub(crate) async fn queued(store: &Arc<impl Store>, claim: &Claim) -> Ticket {
     }
 }
 
-pub(crate) async fn renewed(store: &Arc<impl Store>, held: &Held) -> Renewal {
+pub(crate) async fn renew(store: &Arc<impl Store>, held: &Held) -> Renewal {
     store.renew(std::slice::from_ref(held)).await.remove(0).unwrap()
 }
 
