@@ -3,30 +3,17 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod batching;
+mod capabilities;
 mod cluster;
-mod differences;
+mod errors;
 mod holder;
-mod link;
-mod moves;
+mod network;
 mod outage;
 mod peers;
 mod release_1;
 mod replicas;
 mod restarts;
 mod sentinel;
-mod sentinel_again;
-mod sentinel_churn;
-mod sentinel_disputes;
-mod sentinel_stale;
-mod shards;
 mod store;
-mod together;
-mod trouble;
-mod waiting_churn;
-mod waiting_counts;
-mod waiting_dead;
-mod waiting_edges;
-mod waiting_far;
-mod waiting_keys;
-mod waiting_link;
-mod waiting_processes;
+mod waiting;

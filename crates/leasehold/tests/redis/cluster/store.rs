@@ -603,7 +603,7 @@ fn the_guarantees_are_the_least_of_all_masters_and_doctor_names_each() {
 
 #[test]
 fn the_rights_that_the_page_of_the_cluster_lists_are_enough_and_each_is_missed() {
-    let page = include_str!("../../../../docs/stores/cluster.md");
+    let page = include_str!("../../../../../docs/stores/cluster.md");
     let line = page.lines().find(|line| line.starts_with("ACL SETUSER ")).unwrap().replace("PASSWORD", "pw");
     let cluster = Cluster::without_replicas(&[]);
     let everywhere = |command: &str| {

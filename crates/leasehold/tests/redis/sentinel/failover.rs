@@ -424,9 +424,9 @@ fn rights<'a>(page: &'a str, beginning: &str) -> &'a str {
 #[test]
 fn the_rights_in_the_docs_suffice() {
     let servers =
-        rights(include_str!("../../../../docs/stores/redis.md"), "ACL SETUSER locks on >PASSWORD ~lock:*");
+        rights(include_str!("../../../../../docs/stores/redis.md"), "ACL SETUSER locks on >PASSWORD ~lock:*");
     let sentinels =
-        rights(include_str!("../../../../docs/stores/sentinel.md"), "ACL SETUSER watch on >PASSWORD");
+        rights(include_str!("../../../../../docs/stores/sentinel.md"), "ACL SETUSER watch on >PASSWORD");
     let user = format!("locks on >hunter2 ~lock:* {servers} +role +wait");
     let words = ["--user".to_owned()].into_iter().chain(user.split_whitespace().map(str::to_owned));
     let mut deployment =

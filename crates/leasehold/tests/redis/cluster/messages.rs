@@ -343,7 +343,7 @@ fn connections_for_messages_that_break_again_and_again_delay_nobody_by_more_than
 
 #[test]
 fn who_may_not_use_messages_of_a_shard_is_called_by_plain_ones_and_doctor_says_why() {
-    let page = include_str!("../../../../docs/stores/cluster.md");
+    let page = include_str!("../../../../../docs/stores/cluster.md");
     let line = page.lines().find(|line| line.starts_with("ACL SETUSER ")).unwrap().replace("PASSWORD", "pw");
     let cluster = Cluster::without_replicas(&[]);
     let everywhere = |command: &str| {

@@ -1,0 +1,5 @@
+//! Redis Cluster.
+
+mod messages;
+mod migration;
+mod store;

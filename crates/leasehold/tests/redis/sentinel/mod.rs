@@ -1,0 +1,7 @@
+//! A master with replicas, monitored by Sentinel.
+
+mod churn;
+mod disagreement;
+mod failover;
+mod reused_claims;
+mod stale_data;

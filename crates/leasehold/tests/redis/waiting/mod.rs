@@ -1,0 +1,10 @@
+//! The queue of waiters on a single server.
+
+mod churn;
+mod cost;
+mod dead_waiters;
+mod edge_cases;
+mod keys;
+mod latency;
+mod network;
+mod processes;
