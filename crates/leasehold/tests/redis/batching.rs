@@ -1,4 +1,4 @@
-//! How claims and releases reach a Redis server: alone at once, and together in few commands.
+//! A single claim or release is sent immediately. Concurrent ones are batched into few commands.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test may panic")]
 
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use pollster::block_on;
 use crate::support::redis_server::{Server, calls, claim, cmd, fresh, hold, store};
 
 #[test]
-fn a_command_that_goes_alone_leaves_on_the_thread_of_who_calls() {
+fn single_command_is_sent_on_the_calling_thread() {
     let server = Server::start(&[]);
     let proxy = Proxy::start(server.port);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -24,13 +24,13 @@ fn a_command_that_goes_alone_leaves_on_the_thread_of_who_calls() {
     let store = runtime.block_on(RedisStore::connect(config, runtime.handle().clone())).unwrap();
     let held = runtime.block_on(hold(&store, &claim("a")));
     proxy.forget();
-    // From here on nothing runs where the connection lives.
+    // From here on, the connection's runtime is idle.
     let mut releasing = Box::pin(store.release(&held));
     assert!(releasing.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     proxy.wait_for(1, Command::is_script);
-    // The answer is heard there.
+    // Reading the reply needs the runtime.
     assert_eq!(runtime.block_on(releasing).unwrap(), Released::Released);
-    // Without a runtime nobody hears one, and whoever waits is told.
+    // Shutting the runtime down fails the pending request.
     let mine = claim("b");
     let mut acquiring = Box::pin(store.acquire(&mine));
     assert!(acquiring.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
@@ -40,26 +40,26 @@ fn a_command_that_goes_alone_leaves_on_the_thread_of_who_calls() {
 }
 
 #[test]
-fn of_two_releases_that_go_together_one_released() {
+fn only_one_of_two_batched_releases_succeeds() {
     let (_server, store) = fresh();
     block_on(async {
         let mut held = Vec::new();
         for number in 0..40 {
             held.push(hold(&store, &claim(format!("n{number}"))).await);
         }
-        // So many at once share commands, and most pairs the same one.
+        // With this many in flight, most pairs land in the same command.
         let twice = held.iter().flat_map(|held| [store.release(held), store.release(held)]);
-        let answers = join_all(twice).await;
-        for pair in answers.chunks(2) {
+        let replies = join_all(twice).await;
+        for pair in replies.chunks(2) {
             let mut pair = [pair[0].clone().unwrap(), pair[1].clone().unwrap()];
-            pair.sort_by_key(|answer| *answer != Released::Released);
+            pair.sort_by_key(|reply| *reply != Released::Released);
             assert_eq!(pair, [Released::Released, Released::NotHeld]);
         }
     });
 }
 
 #[test]
-fn a_renewal_that_asks_for_little_costs_the_others_of_its_batch_no_answer() {
+fn short_renewal_does_not_time_out_the_rest_of_its_batch() {
     let (server, store) = fresh();
     let mut raw = server.raw();
     block_on(async {
@@ -67,29 +67,29 @@ fn a_renewal_that_asks_for_little_costs_the_others_of_its_batch_no_answer() {
         let long = hold(&store, &claim("long")).await;
         short.extend = Some(Duration::from_millis(10));
         cmd::<()>(&mut raw, &[b"CLIENT", b"PAUSE", b"200"]);
-        let answers = store.renew(&[short, long]).await;
-        assert!(matches!(answers[1], Ok(Renewal::Renewed(_))), "{answers:?}");
+        let replies = store.renew(&[short, long]).await;
+        assert!(matches!(replies[1], Ok(Renewal::Renewed(_))), "{replies:?}");
     });
 }
 
-/// 215 claims; with records and TTLs of their own, which must not change places, or alike.
-fn a_crowd(each_its_own: bool, gone: Claim) -> Vec<Claim> {
+/// Builds 215 claims. With `distinct`, records and TTLs differ, which exposes any mix-up within a batch.
+fn mixed_claims(distinct: bool, gone: Claim) -> Vec<Claim> {
     let twin = claim("twin");
     let mut claims: Vec<Claim> = (0..200).map(|number| claim(format!("n{number}"))).collect();
-    if each_its_own {
+    if distinct {
         for (number, claim) in (1..).zip(&mut claims) {
             claim.record = format!("{{\"pid\":{number}}}").into();
             claim.ttl = Duration::from_secs(1_000 * number);
         }
     }
     claims.extend([claim("list"), claim("foreign"), gone, twin.clone(), twin]);
-    // Ten for one name: exactly one may have it.
+    // Ten claims for one name, of which exactly one may win.
     claims.extend((0..10).map(|_| claim("one")));
     claims
 }
 
-/// What becomes of claims of which none is answered until all are ready.
-async fn presented_together(
+/// Submits all claims while the server is frozen, so that they are batched.
+async fn submit_batched(
     server: &Server,
     store: &Arc<RedisStore>,
     claims: Vec<Claim>,
@@ -118,7 +118,7 @@ async fn presented_together(
 }
 
 #[test]
-fn claims_that_go_together_get_each_its_own_answer() {
+fn batched_claims_get_individual_results() {
     let (server, store) = fresh();
     let mut raw = server.raw();
     cmd::<i64>(&mut raw, &[b"RPUSH", b"list", b"x"]);
@@ -129,9 +129,9 @@ fn claims_that_go_together_get_each_its_own_answer() {
         let outcomes = runtime.block_on(async {
             let gone = claim("gone");
             let _ = store.release(&Held::unanswered(&gone)).await.unwrap();
-            presented_together(&server, &store, a_crowd(round > 0, gone)).await
+            submit_batched(&server, &store, mixed_claims(round > 0, gone)).await
         });
-        assert!(calls(&mut raw, "evalsha") - before < 60, "215 claims go in few commands");
+        assert!(calls(&mut raw, "evalsha") - before < 60, "the claims are batched");
         let (mut tokens, mut ones, mut held) = (Vec::new(), 0, Vec::new());
         for (outcome, claim) in outcomes {
             match (claim.name.as_bytes(), outcome) {
@@ -168,13 +168,13 @@ fn claims_that_go_together_get_each_its_own_answer() {
             }
             released
         });
-        // Of the twins, one release ended the lock and the other found it free.
+        // The duplicate claim's second release finds the lock free.
         assert_eq!(released, 202, "round {round}");
     }
 }
 
 #[test]
-fn a_command_refused_as_a_whole_costs_only_whom_it_concerns() {
+fn rejected_batch_fails_only_the_offending_claim() {
     let server = Server::start(&[]);
     let mut raw = server.raw();
     cmd::<()>(&mut raw, &[b"ACL", b"SETUSER", b"u", b"on", b">p", b"~ok*", b"~leasehold:*", b"+@all"]);

@@ -1,4 +1,4 @@
-//! What servers differ in is found by trying or asking for it, never by their version.
+//! Server capabilities are detected by probing, never from the version number.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -12,9 +12,10 @@ async fn connect(server: &RedisServer, user: &str) -> Locks {
     leasehold::connect(&server.url().replace("//", &format!("//{user}"))).await.unwrap()
 }
 
-/// A server with a user `app` that has all rights but these, and the start of a URL that logs in as that user.
-fn without(rights: &str) -> (RedisServer, &'static str) {
-    let server = RedisServer::builder().user(&format!("app on >secret ~* &* +@all {rights}")).start();
+/// Starts a server whose user `app` has all permissions, modified by `permissions`. Also returns the URL's login
+/// part.
+fn without(permissions: &str) -> (RedisServer, &'static str) {
+    let server = RedisServer::builder().user(&format!("app on >secret ~* &* +@all {permissions}")).start();
     (server, "app:secret@")
 }
 
@@ -29,7 +30,7 @@ fn calls(server: &RedisServer, command: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn a_server_that_forbids_scripts_says_which_right_or_command_is_lacking() {
+async fn forbidden_scripts_report_the_missing_permission_or_command() {
     let cases = [
         ("evalsha", without("-evalsha"), "has not the right"),
         ("eval", without("-eval"), "has not the right"),
@@ -53,33 +54,33 @@ async fn a_server_that_forbids_scripts_says_which_right_or_command_is_lacking() 
 }
 
 #[tokio::test]
-async fn where_waiters_cannot_be_called_they_ask_again_and_nobody_stands_in_line() {
+async fn waiters_poll_when_push_messages_are_unavailable() {
     let cases = [
         ("RESP3", renamed("HELLO")),
         ("SUBSCRIBE", renamed("SUBSCRIBE")),
         ("SUBSCRIBE", without("-subscribe")),
         ("SUBSCRIBE", without("resetchannels")),
     ];
-    for (lacking, (server, user)) in cases {
+    for (missing, (server, user)) in cases {
         let (holders, waiters) = (connect(&server, user).await, connect(&server, user).await);
-        assert!(!waiters.guarantees().fifo, "{lacking}");
+        assert!(!waiters.guarantees().fifo, "{missing}");
         let guard = holders.mutex("a").lock().await.unwrap();
         let before = calls(&server, "evalsha");
         let waiter = tokio::spawn(async move { waiters.mutex("a").lock_for(Duration::from_secs(60)).await });
         let server = std::sync::Arc::new(server);
         let asked = server.clone();
-        let asks = move || eventually("the waiter asked again", || calls(&asked, "evalsha") >= before + 3);
+        let asks = move || eventually("the waiter polls", || calls(&asked, "evalsha") >= before + 3);
         tokio::task::spawn_blocking(asks).await.unwrap();
-        assert_eq!(server.cli(&["KEYS", "leasehold:*queue*"]), "", "{lacking}");
+        assert_eq!(server.cli(&["KEYS", "leasehold:*queue*"]), "", "{missing}");
         guard.unlock().await.unwrap();
-        assert!(waiter.await.unwrap().unwrap().is_some(), "{lacking}");
+        assert!(waiter.await.unwrap().unwrap().is_some(), "{missing}");
         let findings = holders.diagnose().await;
-        assert!(findings.iter().any(|finding| finding.found.contains(lacking)), "{lacking}: {findings:#?}");
+        assert!(findings.iter().any(|finding| finding.found.contains(missing)), "{missing}: {findings:#?}");
     }
 }
 
 #[tokio::test]
-async fn a_waiter_that_loses_the_right_to_messages_asks_again_instead() {
+async fn waiter_polls_after_losing_the_permission_to_subscribe() {
     let (server, user) = without("+ping");
     let locks = connect(&server, user).await;
     let guard = leasehold::connect(&server.url()).await.unwrap().mutex("a").lock().await.unwrap();
@@ -88,18 +89,18 @@ async fn a_waiter_that_loses_the_right_to_messages_asks_again_instead() {
     let server = std::sync::Arc::new(server);
     let there = server.clone();
     let cut = move || {
-        eventually("it waits", || !there.cli(&["KEYS", "leasehold:*queue*"]).is_empty());
+        eventually("the waiter is queued", || !there.cli(&["KEYS", "leasehold:*queue*"]).is_empty());
         assert_eq!(there.cli(&["ACL", "SETUSER", "app", "-subscribe"]), "OK");
         there.cli(&["CLIENT", "KILL", "USER", "app"]);
     };
     tokio::task::spawn_blocking(cut).await.unwrap();
     guard.unlock().await.unwrap();
     let got = clock::timeout_at(clock::now().plus(Duration::from_secs(15)), waiter).await;
-    drop(got.expect("long before its TTL has passed").unwrap().unwrap());
+    drop(got.expect("the lock is acquired well within the TTL").unwrap().unwrap());
 }
 
 #[tokio::test]
-async fn who_wants_no_line_has_none_and_is_told_so() {
+async fn queue_can_be_disabled_in_the_url() {
     let server = RedisServer::start();
     let locks = leasehold::connect(&format!("{}?line=no", server.url())).await.unwrap();
     assert!(!locks.guarantees().fifo);
@@ -112,20 +113,20 @@ async fn who_wants_no_line_has_none_and_is_told_so() {
 }
 
 #[tokio::test]
-async fn the_newer_protocol_cannot_be_forbidden_to_a_user() {
+async fn acl_cannot_disable_resp3() {
     let (server, user) = without("-hello");
-    assert!(connect(&server, user).await.guarantees().fifo, "HELLO is asked for no right");
+    assert!(connect(&server, user).await.guarantees().fifo, "HELLO needs no permission");
 }
 
 #[tokio::test]
-async fn the_doctor_tells_which_extras_a_server_has_by_asking_for_them() {
+async fn doctor_probes_for_optional_commands() {
     let extras = async |builder: Builder, user: &str| {
         let server = builder.start();
         let findings = connect(&server, user).await.diagnose().await;
         findings.into_iter().find(|finding| finding.check == "extras").unwrap().found
     };
     let push = "messages on the command connection (RESP3)";
-    // It calls itself Redis 7.2.4 where it is asked for its version.
+    // Valkey reports its version as Redis 7.2.4.
     let newest = RedisServer::builder().program("valkey-9");
     assert_eq!(extras(newest, "").await, format!("{push}, WAIT, WAITAOF, DELIFEQ"));
     let newer = RedisServer::builder().program("redis-8");

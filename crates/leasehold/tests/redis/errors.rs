@@ -1,4 +1,4 @@
-//! The Redis store on bad days: rights, memory, roles, restarts, silence.
+//! Errors and diagnostics of the Redis store: permissions, TLS, memory, roles, restarts and timeouts.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test may panic")]
 
 use std::sync::Arc;
@@ -29,7 +29,7 @@ async fn granted(store: &RedisStore, claim: &Claim) -> Grant {
     }
 }
 
-async fn refused(store: &RedisStore, name: &str, kind: ErrorKind, part: &str) -> Error {
+async fn assert_fails(store: &RedisStore, name: &str, kind: ErrorKind, part: &str) -> Error {
     let error = store.acquire(&claim(name)).await.unwrap_err();
     assert_eq!(error.kind(), kind, "{error}");
     assert!(error.to_string().contains(part), "{error}");
@@ -54,7 +54,7 @@ fn found<'a>(findings: &'a [Finding], check: &str) -> &'a Finding {
 }
 
 #[test]
-fn a_healthy_server_has_nothing_to_complain_of_and_keeps_no_trace() {
+fn diagnosing_a_healthy_server_gives_no_warnings_and_leaves_no_keys() {
     let server = Server::start(&["--appendonly", "yes"]);
     block_on(async {
         let store = store(&server.url()).await.unwrap();
@@ -79,16 +79,16 @@ fn a_healthy_server_has_nothing_to_complain_of_and_keeps_no_trace() {
 }
 
 #[test]
-fn a_server_that_is_not_there_is_told_at_once() {
+fn dead_server_is_reported_as_unavailable() {
     let mut server = Server::start(&[]);
     block_on(async {
         let store = store(&server.url()).await.unwrap();
         let held = Held::new(&claim("a"), &granted(&store, &claim("a")).await);
         server.kill();
-        // The connection is seen to be dead, or breaks under the first call; after that nothing is sent.
+        // The first call may still be sent on the dead connection. Later calls are not.
         let first = store.acquire(&claim("b")).await.unwrap_err();
         assert!(first.is_transient(), "{first}");
-        refused(&store, "b", ErrorKind::Unavailable, "connect").await;
+        assert_fails(&store, "b", ErrorKind::Unavailable, "connect").await;
         assert_eq!(store.release(&held).await.unwrap_err().kind(), ErrorKind::Unavailable);
         assert_eq!(store.renew(&[held]).await[0].clone().unwrap_err().kind(), ErrorKind::Unavailable);
         let findings = store.diagnose().await;
@@ -102,7 +102,7 @@ fn a_server_that_is_not_there_is_told_at_once() {
 }
 
 #[test]
-fn a_restart_is_a_new_session_and_an_old_snapshot_costs_no_token_order() {
+fn restart_from_an_old_snapshot_starts_a_new_session_with_larger_tokens() {
     let mut server = Server::start(&[]);
     block_on(async {
         let store = store(&server.url()).await.unwrap();
@@ -136,7 +136,7 @@ fn a_restart_is_a_new_session_and_an_old_snapshot_costs_no_token_order() {
 }
 
 #[test]
-fn calls_of_many_threads_share_one_redial() {
+fn concurrent_calls_share_one_reconnect() {
     let server = Server::start(&[]);
     block_on(async {
         let store = store(&server.url()).await.unwrap();
@@ -177,47 +177,47 @@ fn calls_of_many_threads_share_one_redial() {
     });
 }
 
-/// How late an answer may be that a timer gives, on a busy machine.
+/// How late a timeout may fire on a busy machine.
 const SLACK: Duration = Duration::from_millis(1_250);
 
 #[test]
-fn in_a_crowd_before_a_silent_server_each_is_told_at_its_own_time() {
+fn queued_requests_time_out_individually() {
     let server = Server::start(&[]);
     let timeout = Duration::from_secs(4);
     let url = format!("{}?timeout={}ms", server.url(), timeout.as_millis());
-    let crowd = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    crowd.block_on(async {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    runtime.block_on(async {
         let store = store(&url).await.unwrap();
         granted(&store, &claim("first")).await;
         server.freeze(true);
-        // More than go out at once, spread over half of the time: most of them wait in the queue. Each third has little
-        // patience, a third of its TTL, behind others that have more.
+        // Send more claims than can be in flight, spread over half the timeout. Every third has a shorter
+        // timeout (a third of its TTL) than the claims queued before it.
         let mut waiting = Vec::new();
         for number in 0..100 {
             let (store, mut claim) = (store.clone(), claim(&format!("crowd-{number}")));
             if number % 3 == 0 {
                 claim.ttl = Duration::from_millis(1_500);
             }
-            let patience = timeout.min(claim.ttl / 3);
+            let limit = timeout.min(claim.ttl / 3);
             waiting.push(tokio::spawn(async move {
-                let began = clock::now();
+                let started = clock::now();
                 let error = store.acquire(&claim).await.unwrap_err();
-                (error, clock::now().since(began), patience)
+                (error, clock::now().since(started), limit)
             }));
             clock::sleep(timeout / 200).await;
         }
         for one in waiting {
-            let (error, took, patience) = one.await.unwrap();
+            let (error, took, limit) = one.await.unwrap();
             assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
             assert!(error.to_string().contains("no answer came in time"), "{error}");
-            assert!(took >= patience && took < patience + SLACK, "{took:?} instead of {patience:?}");
+            assert!(took >= limit && took < limit + SLACK, "{took:?} instead of {limit:?}");
         }
         server.freeze(false);
     });
 }
 
 #[test]
-fn a_silent_server_costs_one_timeout_and_its_connection_is_given_up() {
+fn silent_server_causes_a_timeout_and_a_reconnect() {
     let server = Server::start(&[]);
     block_on(async {
         let store = store(&format!("{}?timeout=2s", server.url())).await.unwrap();
@@ -230,9 +230,9 @@ fn a_silent_server_costs_one_timeout_and_its_connection_is_given_up() {
         let start = clock::now();
         assert!(store.acquire(&short).await.unwrap_err().is_transient());
         assert!(clock::now().since(start) < Duration::from_millis(1_500), "a third of the TTL is 10 ms");
-        // In time the connection is given up, and nothing more is sent into it.
+        // Eventually the connection is abandoned and no more requests are sent on it.
         while store.acquire(&claim("c")).await.unwrap_err().kind() != ErrorKind::Unavailable {
-            assert!(clock::now().since(start) < Duration::from_secs(20), "the connection is never given up");
+            assert!(clock::now().since(start) < Duration::from_secs(20), "the connection was never abandoned");
         }
         server.freeze(false);
         let released = loop {
@@ -241,7 +241,7 @@ fn a_silent_server_costs_one_timeout_and_its_connection_is_given_up() {
                 Err(error) => assert!(error.is_transient(), "{error}"),
             }
         };
-        // The server ran the late claim before the release, or will refuse it.
+        // The server either ran the late claim before the release or will reject it.
         assert_ne!(released, Released::HeldByOther);
         assert_eq!(store.acquire(&mine).await.unwrap_err().kind(), ErrorKind::Rejected);
         assert!(granted(&store, &claim("a")).await.session > 1);
@@ -249,7 +249,7 @@ fn a_silent_server_costs_one_timeout_and_its_connection_is_given_up() {
 }
 
 #[test]
-fn a_store_whose_runtime_is_gone_says_so() {
+fn store_reports_that_its_runtime_has_shut_down() {
     let server = Server::start(&[]);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let config = RedisConfig::from_url(&server.url()).unwrap();
@@ -257,19 +257,19 @@ fn a_store_whose_runtime_is_gone_says_so() {
     drop(runtime);
     block_on(async {
         assert!(store.acquire(&claim("a")).await.unwrap_err().is_transient());
-        refused(&store, "a", ErrorKind::Unavailable, "runtime").await;
+        assert_fails(&store, "a", ErrorKind::Unavailable, "runtime").await;
     });
 }
 
-/// What docs/stores/redis.md tells people to grant.
-fn documented_rights() -> String {
+/// The ACL command recommended in docs/stores/redis.md.
+fn documented_acl() -> String {
     let page = include_str!("../../../../docs/stores/redis.md");
     let line = page.lines().find(|line| line.starts_with("ACL SETUSER ")).expect("the page has the line");
     line.to_owned()
 }
 
-/// Each of them is needed for a lock or for waiting.
-const RIGHTS: [&str; 28] = [
+/// The commands needed for locking and waiting.
+const PERMISSIONS: [&str; 28] = [
     "evalsha",
     "eval",
     "set",
@@ -300,33 +300,33 @@ const RIGHTS: [&str; 28] = [
     "unsubscribe",
 ];
 
-/// One claim gives up its place in line, another is handed the lock and gives it back.
-async fn waits_and_is_handed(store: &RedisStore, held: &Held) {
+/// Queues two claims: the first leaves the queue, and the second is handed the lock and releases it.
+async fn exercise_queue(store: &RedisStore, held: &Held) {
     let joined = async || {
         let mut mine = claim("a");
         mine.queue = true;
         match store.acquire(&mine).await.unwrap() {
             Acquired::Queued(ticket) => (mine, ticket),
-            other => panic!("not in line: {other:?}"),
+            other => panic!("not queued: {other:?}"),
         }
     };
     let (gone, ticket) = joined().await;
     let (mine, my_ticket) = joined().await;
     assert_eq!(my_ticket.ahead(), Some(1));
-    let place = Held::queued(&gone, ticket.session);
-    assert_eq!(store.release(&place).await.unwrap(), Released::HeldByOther);
+    let queued = Held::queued(&gone, ticket.session);
+    assert_eq!(store.release(&queued).await.unwrap(), Released::HeldByOther);
     assert_eq!(store.release(held).await.unwrap(), Released::Released);
     let Woken::Granted { grant, .. } = store.wait_for_grant(&my_ticket).await else {
-        panic!("not handed over")
+        panic!("no hand-off")
     };
     assert_eq!(store.release(&Held::new(&mine, &grant)).await.unwrap(), Released::Released);
 }
 
 #[test]
-fn the_documented_rights_suffice_and_none_can_be_left_out() {
+fn documented_permissions_are_sufficient_and_necessary() {
     let server = Server::start(&["--appendonly", "yes"]);
     let mut raw = server.raw();
-    let line = documented_rights().replace(">PASSWORD", ">hunter2");
+    let line = documented_acl().replace(">PASSWORD", ">hunter2");
     cmd::<()>(&mut raw, &line);
     let name = line.split(' ').nth(2).unwrap().to_owned();
     let url = format!("redis://{name}:hunter2@127.0.0.1:{}?prefix=lock:", server.port);
@@ -337,44 +337,44 @@ fn the_documented_rights_suffice_and_none_can_be_left_out() {
         assert_eq!(store.renew(std::slice::from_ref(&held)).await[0].clone().unwrap(), Renewal::Renewed(TTL));
         let all = Query::Prefix { prefix: Vec::new(), after: None, limit: 10 };
         assert_eq!(store.inspect(&all).await.unwrap().items.len(), 1);
-        waits_and_is_handed(&store, &held).await;
+        exercise_queue(&store, &held).await;
         store.fence().set(b"lock:data", b"x", held.token.unwrap()).await.unwrap().unwrap();
         let findings = store.diagnose().await;
         assert!(worst(&findings) <= Severity::Note, "{findings:#?}");
         assert_eq!(found(&findings, "login").found, format!("user {name}"));
 
-        // First: a user that loses its channels loses the connections that listen to them.
+        // Channels come first, because revoking them closes the user's subscribed connections.
         cmd::<()>(&mut raw, &format!("ACL SETUSER {name} resetchannels"));
-        let deaf = self::store(&url).await.unwrap();
-        assert!(deaf.diagnose().await.iter().any(|finding| finding.found.contains("channels leasehold:*")));
-        assert!(!deaf.guarantees().fifo, "who cannot be called does not wait in line");
+        let no_channels = self::store(&url).await.unwrap();
+        assert!(no_channels.diagnose().await.iter().any(|finding| finding.found.contains("channels leasehold:*")));
+        assert!(!no_channels.guarantees().fifo, "a queue needs push messages");
         cmd::<()>(&mut raw, &format!("ACL SETUSER {name} &leasehold:*"));
         let store = self::store(&url).await.unwrap();
-        for right in RIGHTS {
-            cmd::<()>(&mut raw, &format!("ACL SETUSER {name} -{right}"));
+        for permission in PERMISSIONS {
+            cmd::<()>(&mut raw, &format!("ACL SETUSER {name} -{permission}"));
             let findings = store.diagnose().await;
-            let lacking: Vec<_> = findings
+            let missing: Vec<_> = findings
                 .iter()
                 .filter(|finding| finding.check == "rights")
                 .map(|finding| &finding.found)
                 .collect();
-            assert!(lacking[0].to_lowercase().contains(&format!("lacking: {right}")), "{right}: {lacking:?}");
+            assert!(missing[0].to_lowercase().contains(&format!("lacking: {permission}")), "{permission}: {missing:?}");
             assert_eq!(found(&findings, "rights").severity, Severity::Failure);
-            if matches!(right, "evalsha" | "set" | "get" | "time") {
-                let error = refused(&store, "a", ErrorKind::Rejected, &name).await;
+            if matches!(permission, "evalsha" | "set" | "get" | "time") {
+                let error = assert_fails(&store, "a", ErrorKind::Rejected, &name).await;
                 assert!(error.to_string().contains("right"), "{error}");
                 assert!(!format!("{error:?}").contains("hunter2"));
             }
-            cmd::<()>(&mut raw, &format!("ACL SETUSER {name} +{right}"));
+            cmd::<()>(&mut raw, &format!("ACL SETUSER {name} +{permission}"));
         }
         cmd::<()>(&mut raw, &format!("ACL SETUSER {name} resetkeys ~other:*"));
-        refused(&store, "a", ErrorKind::Rejected, &name).await;
+        assert_fails(&store, "a", ErrorKind::Rejected, &name).await;
         assert!(store.diagnose().await.iter().any(|finding| finding.found.contains("leasehold:*")));
     });
 }
 
 #[test]
-fn a_wrong_login_is_refused_without_showing_the_password() {
+fn wrong_login_is_rejected_without_revealing_the_password() {
     let server = Server::start(&["--requirepass", "right-secret"]);
     block_on(async {
         for (login, part) in [(":hunter2@", "login"), ("nobody:hunter2@", "nobody"), ("", "login")] {
@@ -402,7 +402,7 @@ fn a_wrong_login_is_refused_without_showing_the_password() {
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "one walk over all ways to trust, on one server")]
-fn tls_trusts_the_given_authority_and_no_other() {
+fn tls_trusts_only_the_given_authority() {
     let folder = Arc::new(tempfile::tempdir().unwrap());
     let path = folder.path();
     for authority in ["ca", "other"] {
@@ -492,7 +492,7 @@ fn tls_trusts_the_given_authority_and_no_other() {
         assert!(error.to_string().contains("none.crt"), "{error}");
         std::fs::write(path.join("empty.crt"), "nothing").unwrap();
         assert!(store(&url("127.0.0.1", "empty.crt")).await.is_err());
-        // A server that speaks no TLS.
+        // This port does not speak TLS.
         assert!(
             store(&format!("rediss://127.0.0.1:{}?timeout=1s", server.port))
                 .await
@@ -503,7 +503,7 @@ fn tls_trusts_the_given_authority_and_no_other() {
 }
 
 #[test]
-fn a_unix_socket_and_a_database_number() {
+fn unix_socket_and_database_number_are_supported() {
     let folder = Arc::new(tempfile::tempdir().unwrap());
     let socket = folder.path().join("s.sock");
     let server = Server::start_in(&folder, &["--unixsocket", socket.to_str().unwrap()]);
@@ -522,7 +522,7 @@ fn a_unix_socket_and_a_database_number() {
 }
 
 #[test]
-fn a_server_without_hello_is_spoken_to_in_the_older_protocol() {
+fn server_without_hello_falls_back_to_resp2() {
     let server = Server::start(&["--appendonly", "yes", "--rename-command", "HELLO", ""]);
     block_on(async {
         let store = store(&server.url()).await.unwrap();
@@ -536,7 +536,7 @@ fn a_server_without_hello_is_spoken_to_in_the_older_protocol() {
 }
 
 #[test]
-fn a_full_memory_refuses_new_locks_and_lets_go_of_old_ones() {
+fn out_of_memory_rejects_acquire_but_allows_renew_and_release() {
     let server = Server::start(&[]);
     block_on(async {
         let store = store(&server.url()).await.unwrap();
@@ -544,7 +544,7 @@ fn a_full_memory_refuses_new_locks_and_lets_go_of_old_ones() {
         let mut held = Held::new(&mine, &granted(&store, &mine).await);
         let mut raw = server.raw();
         cmd::<()>(&mut raw, "CONFIG SET maxmemory 1");
-        refused(&store, "b", ErrorKind::Rejected, "maxmemory").await;
+        assert_fails(&store, "b", ErrorKind::Rejected, "maxmemory").await;
         held.extend = Some(TTL * 2);
         assert_eq!(
             store.renew(std::slice::from_ref(&held)).await[0].clone().unwrap(),
@@ -560,19 +560,19 @@ fn a_full_memory_refuses_new_locks_and_lets_go_of_old_ones() {
 }
 
 #[test]
-fn a_replica_is_named_and_takes_no_locks() {
+fn replica_rejects_locks_and_is_diagnosed() {
     let master = Server::start(&[]);
     let replica = Server::start(&["--replicaof", &format!("127.0.0.1 {}", master.port)]);
     block_on(async {
         let store = store(&replica.url()).await.unwrap();
         assert!(store.guarantees().lost_at_failover);
-        refused(&store, "a", ErrorKind::Unavailable, "replica").await;
+        assert_fails(&store, "a", ErrorKind::Unavailable, "replica").await;
         assert_eq!(found(&store.diagnose().await, "role").severity, Severity::Failure);
     });
 }
 
 #[test]
-fn a_server_with_too_many_clients_says_what_to_do() {
+fn too_many_clients_gives_an_actionable_error() {
     let server = Server::start(&["--maxclients", "2"]);
     let _clients = [server.raw(), server.raw()];
     let error = block_on(store(&server.url())).unwrap_err();
@@ -581,7 +581,7 @@ fn a_server_with_too_many_clients_says_what_to_do() {
 }
 
 #[test]
-fn a_server_that_loads_or_runs_somebodys_script_is_unavailable() {
+fn loading_or_busy_server_is_unavailable() {
     let folder = Arc::new(tempfile::tempdir().unwrap());
     {
         let server = Server::start_in(&folder, &["--enable-debug-command", "yes"]);
@@ -593,7 +593,7 @@ fn a_server_that_loads_or_runs_somebodys_script_is_unavailable() {
     let loading = Server::start_until("Loading RDB", &folder, &slow);
     block_on(async {
         let store = store(&loading.url()).await.unwrap();
-        refused(&store, "a", ErrorKind::Unavailable, "loading").await;
+        assert_fails(&store, "a", ErrorKind::Unavailable, "loading").await;
     });
 
     let busy = Server::start(&["--lua-time-limit", "5"]);
@@ -619,12 +619,12 @@ fn a_server_that_loads_or_runs_somebodys_script_is_unavailable() {
 }
 
 #[test]
-fn the_guard_at_a_key_turns_a_stale_holder_away() {
+fn fenced_set_rejects_a_stale_holder() {
     let server = Server::start(&[]);
     block_on(async {
         let store = store(&server.url()).await.unwrap();
         let stale = granted(&store, &claim("a")).await.token;
-        // Its lease ends, of which it hears nothing.
+        // The first holder loses the lock without noticing.
         cmd::<i64>(&mut server.raw(), "DEL a");
         let newer = granted(&store, &claim("a")).await.token;
         for key in [&b"data"[..], b"d{a}ta", b"d}a{ta"] {
@@ -640,7 +640,7 @@ fn the_guard_at_a_key_turns_a_stale_holder_away() {
             let left: i64 = redis::cmd("PTTL").arg(key).query(&mut raw).unwrap();
             assert!(left > 0);
         }
-        // Any client can run the script by itself.
+        // Any client can run the script directly.
         let mut raw = server.raw();
         let mut run = |token: &str| {
             let mut call = redis::cmd("EVAL");
@@ -658,7 +658,7 @@ fn the_guard_at_a_key_turns_a_stale_holder_away() {
 }
 
 #[test]
-fn without_the_right_to_publish_waiters_ask_again_and_get_the_lock() {
+fn waiters_poll_without_the_permission_to_publish() {
     let server = Server::start(&[]);
     let mut raw = server.raw();
     cmd::<()>(&mut raw, "ACL SETUSER mute on >pw ~* &* +@all -publish");

@@ -1,4 +1,4 @@
-//! Bad days of the holder: its process ends at once or goes by a wrong clock; its runtime is gone.
+//! Faults in the holder's process: an abrupt exit, a wrong clock, a runtime that is blocked or shut down.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use leasehold::{Released, Status};
@@ -12,9 +12,9 @@ use crate::support::bad_days::{connect, linked, lock, ms, releases, renews};
 use crate::support::own_process::test_path;
 
 #[test]
-fn a_guard_dropped_as_the_last_act_of_a_process_is_released() {
+fn guard_dropped_just_before_exit_is_released() {
     if let Some(url) = other_role() {
-        // However slow the server is just then, it is waited for.
+        // Long enough for a slow server.
         let connector = leasehold::Connector::new(url).close_timeout(ms(20_000));
         let guard = lock(&block_on(connector.connect()).unwrap().mutex("a"));
         say("locked");
@@ -23,7 +23,7 @@ fn a_guard_dropped_as_the_last_act_of_a_process_is_released() {
         std::process::exit(0);
     }
     let server = RedisServer::start();
-    let test = test_path!("a_guard_dropped_as_the_last_act_of_a_process_is_released");
+    let test = test_path!("guard_dropped_just_before_exit_is_released");
     let mut other = Other::start(test, &server.url(), |_| {});
     assert_eq!((other.hear(), server.cli(&["EXISTS", "a"])), ("locked".to_owned(), "1".to_owned()));
     other.tell();
@@ -32,30 +32,30 @@ fn a_guard_dropped_as_the_last_act_of_a_process_is_released() {
 }
 
 #[test]
-fn a_client_with_a_wrong_wall_clock_locks_as_any_other() {
+fn wrong_client_wall_clock_does_not_affect_locking() {
     if let Some(url) = other_role() {
         let guard = lock(&connect(&url).mutex("a").ttl(ms(20_000)));
-        let true_to_it = |remaining| (ms(10_000)..ms(20_000)).contains(&remaining);
-        say(&format!("{:?} {}", guard.status(), true_to_it(guard.remaining())));
+        let is_plausible = |remaining| (ms(10_000)..ms(20_000)).contains(&remaining);
+        say(&format!("{:?} {}", guard.status(), is_plausible(guard.remaining())));
         wait_to_be_told();
-        say(&format!("{:?} {}", guard.status(), true_to_it(guard.remaining())));
+        say(&format!("{:?} {}", guard.status(), is_plausible(guard.remaining())));
         eventually("confirmed", || guard.status() == Status::Held);
-        say(&format!("{} {:?}", true_to_it(guard.remaining()), block_on(guard.unlock())));
+        say(&format!("{} {:?}", is_plausible(guard.remaining()), block_on(guard.unlock())));
         return;
     }
     let (_server, proxy, _locks) = linked();
     let url = format!("{}?timeout=20s", proxy.url());
     let folder = tempfile::tempdir().unwrap();
     let clock = WallClock::new(folder.path());
-    for (at_first, then, seen) in [
-        // A clock that runs ahead looks like a machine that was paused: unsure until confirmed. One that goes back does not.
+    for (initial_offset, then, seen) in [
+        // A forward step looks like a suspended machine and needs revalidation. A backward step does not.
         (-3_600_000_000, 0, "Unsure true"),
         (3_600_000_000, 0, "Held true"),
     ] {
-        clock.set_offset(at_first);
-        // An answer between the step and the look at what it did would confirm the lock.
+        clock.set_offset(initial_offset);
+        // A renewal between the clock step and the status check would confirm the lock.
         let renewal = proxy.inject(Fault::HoldRequest, renews("a"));
-        let test = test_path!("a_client_with_a_wrong_wall_clock_locks_as_any_other");
+        let test = test_path!("wrong_client_wall_clock_does_not_affect_locking");
         let mut other = Other::start(test, &url, |command| clock.give_to(command));
         assert_eq!(other.hear(), "Held true");
         renewal.wait();
@@ -68,7 +68,7 @@ fn a_client_with_a_wrong_wall_clock_locks_as_any_other() {
 }
 
 #[test]
-fn guards_outlive_the_runtime_they_were_made_on() {
+fn guards_outlive_the_runtime_that_created_them() {
     let (server, proxy, locks) = linked();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let guards = ["a", "b"].map(|name| {
@@ -86,7 +86,7 @@ fn guards_outlive_the_runtime_they_were_made_on() {
     assert_eq!((proxy.count(releases("b")), server.cli(&["EXISTS", "a", "b"])), (1, "0".to_owned()));
 }
 
-/// Memory of this process that is really there, in bytes.
+/// The resident set size of this process, in bytes.
 fn resident() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
@@ -96,7 +96,7 @@ fn resident() -> usize {
 #[test]
 fn ten_thousand_held_locks_take_less_than_two_kib_each() {
     const LOCKS: usize = 10_000;
-    // All at once takes longer on a busy machine than a wait may last.
+    // Progress is reported in parts, or the parent would time out on a busy machine.
     const PARTS: usize = 5;
     if let Some(url) = other_role() {
         let locks = connect(&url);
@@ -104,7 +104,7 @@ fn ten_thousand_held_locks_take_less_than_two_kib_each() {
             (from..to).map(|n| lock(&locks.mutex(format!("lock-{n}")).ttl(ms(20_000)))).collect()
         };
         let few = take(0, 100);
-        // A whole round of renewals before and after, so that their buffers count too.
+        // Wait for a round of renewals before each measurement, to include their buffers.
         let renewed = |guard: &leasehold::Guard| block_on(guard.changed());
         renewed(few.last().unwrap());
         let before = resident();
@@ -130,7 +130,7 @@ fn ten_thousand_held_locks_take_less_than_two_kib_each() {
 }
 
 #[test]
-fn a_blocked_executor_costs_no_lock() {
+fn blocked_executor_does_not_lose_the_lock() {
     let (_server, proxy, locks) = linked();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -143,7 +143,7 @@ fn a_blocked_executor_costs_no_lock() {
 }
 
 #[test]
-fn a_lock_released_by_its_handle_leaves_no_tombstone() {
+fn release_by_handle_leaves_no_tombstone() {
     let server = RedisServer::start();
     let handle = block_on(lock(&connect(&server.url()).mutex("a")).hand_over()).unwrap();
     assert_eq!(block_on(connect(&server.url()).release(&handle)).unwrap(), Released::Released);

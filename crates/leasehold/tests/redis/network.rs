@@ -1,4 +1,4 @@
-//! Bad days of the link: replies and requests that are lost, late or cut, with the whole library over a real server.
+//! Network faults between the library and a real server: lost or late requests and replies, cut connections.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
@@ -17,9 +17,9 @@ use crate::support::bad_days::{
 use crate::support::own_process::test_path;
 
 #[test]
-fn a_lock_and_its_unlock_are_two_commands_and_two_round_trips() {
+fn lock_and_unlock_take_two_commands_and_two_round_trips() {
     let (_server, proxy, locks) = linked();
-    // However long it is held here, no renewal is sent.
+    // Renewals would add to the count.
     let mutex = locks.mutex("a").ttl(ms(10_000)).renew(false);
     for round in 1..=20 {
         let guard = lock(&mutex);
@@ -27,7 +27,7 @@ fn a_lock_and_its_unlock_are_two_commands_and_two_round_trips() {
         assert_eq!((proxy.commands().len(), proxy.round_trips()), (2 * round, 2 * round as u64));
     }
     assert_eq!(proxy.accepted(), 1, "all on one connection");
-    // Dropping instead of unlocking, and finding it busy, cost no more.
+    // A failed `try_lock` and a dropped guard also cost one command each.
     proxy.forget();
     let guard = lock(&mutex);
     assert!(block_on(mutex.try_lock()).unwrap().is_none());
@@ -37,7 +37,7 @@ fn a_lock_and_its_unlock_are_two_commands_and_two_round_trips() {
 }
 
 #[test]
-fn a_free_lock_and_its_unlock_are_six_calls_in_the_scripts() {
+fn uncontended_lock_and_unlock_make_six_calls_inside_scripts() {
     const ROUNDS: usize = 20;
     let (server, _proxy, locks) = linked();
     let mutex = locks.mutex("a").ttl(ms(10_000)).renew(false);
@@ -52,38 +52,38 @@ fn a_free_lock_and_its_unlock_are_six_calls_in_the_scripts() {
         is_ours.then(|| rest.split(',').next().unwrap().parse().unwrap())
     };
     let calls: usize = stats.lines().filter_map(calls).sum();
-    // One of the grants may begin a new period, in which the last token is kept for another day.
+    // One grant may start a new retention period, which extends the last token's expiry by a day.
     assert!((6 * ROUNDS..6 * ROUNDS + 5).contains(&calls), "{calls} calls: {stats}");
 }
 
 #[test]
-fn an_acquire_whose_reply_was_cut_off_is_granted_by_presenting_it_again() {
+fn acquire_with_a_lost_reply_is_resent_and_granted_once() {
     let (server, proxy, locks) = linked();
     let cut = proxy.inject(Fault::CutBeforeReply, acquires("a"));
     let guard = lock(&locks.mutex("a"));
     cut.wait();
     assert_eq!(proxy.count(acquires("a")), 2);
     assert_eq!(guard.status(), Status::Held);
-    // One grant, not two: the token is the one that the unanswered presentation wrote.
+    // The token is the one that the first request wrote.
     assert_eq!(server.cli(&["GET", "leasehold:{a}:fence:a"]), guard.fencing_token().to_string());
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     assert_eq!(server.cli(&["EXISTS", "a"]), "0");
 }
 
 #[test]
-fn an_acquire_that_never_gets_an_answer_is_unknown_and_is_freed() {
+fn unanswered_acquire_fails_as_unknown_and_is_released() {
     let (server, proxy, locks) = linked();
     let cuts: Vec<_> = (0..3).map(|_| proxy.inject(Fault::CutBeforeReply, acquires("a"))).collect();
     let error = block_on(locks.mutex("a").lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
-    assert!(error.to_string().contains("lock a"), "it names the lock: {error}");
+    assert!(error.to_string().contains("lock a"), "the error names the lock: {error}");
     assert!(cuts.iter().all(leasehold_chaos::proxy::Injected::happened));
     eventually("the lock is freed in the background", || server.cli(&["EXISTS", "a"]) == "0");
     assert_eq!(block_on(lock(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_connection_cut_before_the_server_saw_the_acquire_costs_nothing() {
+fn lost_acquire_request_is_resent() {
     let (_server, proxy, locks) = linked();
     let cut = proxy.inject(Fault::CutBeforeRequest, acquires("a"));
     assert_eq!(block_on(lock(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
@@ -91,21 +91,21 @@ fn a_connection_cut_before_the_server_saw_the_acquire_costs_nothing() {
 }
 
 #[test]
-fn a_release_whose_reply_was_cut_off_frees_the_lock_and_is_asked_again() {
+fn release_with_a_lost_reply_frees_the_lock_and_fails_as_unknown() {
     let (server, proxy, locks) = linked();
     let guard = lock(&locks.mutex("a"));
     let cut = proxy.inject(Fault::CutBeforeReply, releases("a"));
-    // The second answer is that nobody holds it: whether the first request freed it nobody can say.
+    // The retry finds the lock free and cannot tell whether the first request released it.
     match block_on(guard.unlock()) {
         Err(error) => assert_eq!(error.kind(), ErrorKind::Unknown, "{error}"),
-        Ok(answer) => panic!("{answer:?} claims to know what nobody can know"),
+        Ok(reply) => panic!("expected an unknown outcome, got {reply:?}"),
     }
     assert!(cut.happened());
     assert_eq!(server.cli(&["EXISTS", "a"]), "0");
 }
 
 #[test]
-fn a_release_that_was_never_sent_is_sent_again_on_a_new_connection() {
+fn lost_release_request_is_resent_on_a_new_connection() {
     let (server, proxy, locks) = linked();
     let guard = lock(&locks.mutex("a"));
     let cut = proxy.inject(Fault::CutBeforeRequest, releases("a"));
@@ -115,22 +115,22 @@ fn a_release_that_was_never_sent_is_sent_again_on_a_new_connection() {
 }
 
 #[test]
-fn a_late_acquire_creates_nothing_after_its_claim_was_given_up() {
+fn late_acquire_has_no_effect_after_cancellation() {
     let (server, proxy, locks) = linked();
     let late = proxy.inject(Fault::HoldRequest, acquires("a"));
     let mutex = locks.mutex("a");
     abandon(mutex.lock(), || late.happened());
-    // The connection dies with the request still on its way, and the claim is released on another.
+    // The connection breaks with the request in flight, so the claim is released on a new one.
     late.cut_client();
     block_on(locks.close());
     assert_eq!(proxy.count(releases("a")), 1);
     late.release();
-    assert_eq!(server.cli(&["EXISTS", "a"]), "0", "the late request took the lock for nobody");
+    assert_eq!(server.cli(&["EXISTS", "a"]), "0", "the late request left an orphaned lock");
     assert_eq!(block_on(lock(&mutex).unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_late_acquire_creates_nothing_after_the_claim_was_granted_again_and_unlocked() {
+fn late_acquire_has_no_effect_after_unlock() {
     let (server, proxy, locks) = linked();
     let late = proxy.inject(Fault::HoldRequest, acquires("a"));
     let mutex = locks.mutex("a");
@@ -138,14 +138,14 @@ fn a_late_acquire_creates_nothing_after_the_claim_was_granted_again_and_unlocked
     late.wait();
     late.cut_client();
     let guard = waiter.join().unwrap();
-    assert_eq!(proxy.count(acquires("a")), 2, "presented again on a new connection");
+    assert_eq!(proxy.count(acquires("a")), 2, "the claim is resent on a new connection");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     late.release();
-    assert_eq!(server.cli(&["EXISTS", "a"]), "0", "the late request took the lock for nobody");
+    assert_eq!(server.cli(&["EXISTS", "a"]), "0", "the late request left an orphaned lock");
 }
 
 #[test]
-fn a_late_acquire_creates_nothing_after_a_guard_that_heard_of_its_loss_was_dropped() {
+fn late_acquire_has_no_effect_after_a_lost_guard_is_dropped() {
     let (server, proxy, locks) = linked();
     let late = proxy.inject(Fault::HoldRequest, acquires("a"));
     let mutex = locks.mutex("a").ttl(ms(2_000));
@@ -158,11 +158,11 @@ fn a_late_acquire_creates_nothing_after_a_guard_that_heard_of_its_loss_was_dropp
     drop(guard);
     block_on(locks.close());
     late.release();
-    assert_eq!(server.cli(&["EXISTS", "a"]), "0", "the late request took the lock for nobody");
+    assert_eq!(server.cli(&["EXISTS", "a"]), "0", "the late request left an orphaned lock");
 }
 
 #[test]
-fn a_late_renewal_brings_nothing_back() {
+fn late_renewal_does_not_recreate_the_lock() {
     let (server, proxy, locks) = linked();
     let guard = lock(&locks.mutex("a").ttl(ms(6_000)));
     let late = proxy.inject(Fault::HoldRequest, renews("a"));
@@ -176,7 +176,7 @@ fn a_late_renewal_brings_nothing_back() {
 }
 
 #[test]
-fn an_acquire_dropped_while_its_reply_is_on_the_way_leaves_nothing() {
+fn acquire_cancelled_before_its_reply_leaves_nothing() {
     let (server, proxy, locks) = linked();
     let held = proxy.inject(Fault::HoldReply, acquires("a"));
     abandon(locks.mutex("a").lock(), || held.happened() && server.cli(&["EXISTS", "a"]) == "1");
@@ -186,7 +186,7 @@ fn an_acquire_dropped_while_its_reply_is_on_the_way_leaves_nothing() {
 }
 
 #[test]
-fn an_unlock_dropped_while_its_reply_is_on_the_way_still_frees() {
+fn unlock_cancelled_before_its_reply_still_releases() {
     let (server, proxy, locks) = linked();
     let guard = lock(&locks.mutex("a"));
     let held = proxy.inject(Fault::HoldReply, releases("a"));
@@ -197,11 +197,11 @@ fn an_unlock_dropped_while_its_reply_is_on_the_way_still_frees() {
 }
 
 #[test]
-fn one_renewal_without_an_answer_makes_unsure_and_the_next_answer_sure() {
+fn unanswered_renewal_makes_the_guard_unsure_until_the_next_reply() {
     let (_server, proxy, locks) = linked();
     let guard = lock(&locks.mutex("a").ttl(ms(3_000)));
     let cut = proxy.inject(Fault::CutBeforeReply, renews("a"));
-    // The renewal after the cut one is held back, so that the state between the two can be seen.
+    // Hold back the following renewal to observe the status in between.
     let next = proxy.inject_nth(1, Fault::HoldReply, move |command| renews("a")(command));
     cut.wait();
     next.wait();
@@ -210,12 +210,12 @@ fn one_renewal_without_an_answer_makes_unsure_and_the_next_answer_sure() {
     let changed = guard.changed();
     next.release();
     block_on(changed);
-    eventually("sure again", || guard.status() == Status::Held);
-    assert!(guard.valid_until() > until, "and renewed");
+    eventually("the lock is confirmed", || guard.status() == Status::Held);
+    assert!(guard.valid_until() > until, "the lease was extended");
 }
 
 #[test]
-fn a_black_hole_is_a_loss_told_before_the_server_grants_anew() {
+fn black_hole_reports_the_loss_before_the_next_grant() {
     let (server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=1s");
     let guard = lock(&locks.mutex("a").ttl(ms(3_000)));
     let other = connect(&server.url()).mutex("a");
@@ -226,15 +226,15 @@ fn a_black_hole_is_a_loss_told_before_the_server_grants_anew() {
     };
     let second = lock_soon(&other);
     let granted = clock::now();
-    let (loss, told) = watcher.join().unwrap();
+    let (loss, notified) = watcher.join().unwrap();
     assert_eq!((loss, guard.status(), guard.remaining()), (Loss::Expired, Status::Lost, ms(0)));
     assert!(
         guard.valid_until() < granted,
-        "the first could be trusted only while the second was not granted"
+        "the first lease expires before the second grant"
     );
-    assert!(told < granted.plus(ms(2_000)), "and the watcher was not left waiting");
+    assert!(notified < granted.plus(ms(2_000)), "the loss is reported promptly");
     assert!(second.fencing_token() > guard.fencing_token());
-    // The link heals with the old renewals in it: they change nothing for the new holder.
+    // The delayed renewals now arrive and must not affect the new holder.
     proxy.black_hole(false);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
     assert_eq!(second.status(), Status::Held);
@@ -242,22 +242,22 @@ fn a_black_hole_is_a_loss_told_before_the_server_grants_anew() {
 }
 
 #[test]
-fn a_short_black_hole_costs_no_lock() {
+fn short_black_hole_does_not_lose_the_lock() {
     let (_server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=1s");
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
-    // Two renewals in a row find nobody, then a new connection does.
+    // Two renewals in a row time out, then one succeeds on a new connection.
     proxy.black_hole(true);
     proxy.wait_for(1, renews("a"));
     eventually("unsure", || guard.status() == Status::Unsure);
     let accepted = proxy.accepted();
-    eventually("the silent connection is given up", || proxy.accepted() > accepted);
+    eventually("the silent connection is replaced", || proxy.accepted() > accepted);
     proxy.black_hole(false);
-    eventually("sure again", || guard.status() == Status::Held);
+    eventually("the lock is confirmed", || guard.status() == Status::Held);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_refused_connection_fails_fast_at_the_first_look_and_is_ridden_out_while_waiting() {
+fn refused_connection_fails_new_claims_but_not_waiters() {
     let (server, proxy, locks) = linked();
     let holder = lock(&connect(&server.url()).mutex("a"));
     let mutex = locks.mutex("a").ttl(ms(10_000)).retry(Retry::constant(ms(20)));
@@ -269,8 +269,8 @@ fn a_refused_connection_fails_fast_at_the_first_look_and_is_ridden_out_while_wai
     proxy.refuse(true);
     proxy.cut_all();
     eventually("the connection is cut", || proxy.open_connections() == 0);
-    // A request that went by the connection as it was cut may have been done.
-    eventually("it is known that there is no connection", || {
+    // A request sent just as the connection was cut fails as `Unknown` instead.
+    eventually("the store notices the disconnect", || {
         block_on(mutex.try_lock()).unwrap_err().kind() == ErrorKind::Unavailable
     });
     block_on(holder.unlock()).unwrap();
@@ -279,10 +279,10 @@ fn a_refused_connection_fails_fast_at_the_first_look_and_is_ridden_out_while_wai
 }
 
 #[test]
-fn after_a_known_unlock_nothing_is_sent_for_the_lock() {
+fn nothing_is_sent_for_a_lock_after_its_release() {
     let (_server, proxy, locks) = linked();
     for forget in [false, true] {
-        // An extension whose reply is on the way when the guard is unlocked is the hard case.
+        // The hard case is a renewal still in flight at the unlock.
         let guard = lock(&locks.mutex("a").ttl(ms(3_000)));
         proxy.wait_for(1, renews("a"));
         if forget {
@@ -292,7 +292,7 @@ fn after_a_known_unlock_nothing_is_sent_for_the_lock() {
             assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
         }
         proxy.forget();
-        // Three renewals of another lock are the proof that time for several of this one has passed.
+        // Three renewals of another lock show that several intervals have passed.
         let other = lock(&locks.mutex("b").ttl(ms(3_000)));
         proxy.wait_for(3, renews("b"));
         block_on(other.unlock()).unwrap();
@@ -303,7 +303,7 @@ fn after_a_known_unlock_nothing_is_sent_for_the_lock() {
 }
 
 #[test]
-fn a_storm_of_cuts_breaks_no_exclusion_and_leaves_nothing() {
+fn repeated_connection_faults_keep_exclusion_and_leave_nothing() {
     const NAMES: usize = 4;
     const TASKS: usize = 64;
     const FAULTS: usize = 60;
@@ -325,7 +325,7 @@ fn a_storm_of_cuts_breaks_no_exclusion_and_leaves_nothing() {
                             inside[task % NAMES].fetch_sub(1, Ordering::SeqCst);
                             assert!(Some(guard.fencing_token()) > last, "the token grew");
                             (granted, last) = (granted + 1, Some(guard.fencing_token()));
-                            // One in four lets the drop do it.
+                            // Every fourth guard is dropped instead of unlocked.
                             if granted % 4 == 0 {
                                 drop(guard);
                             } else if let Err(error) = guard.unlock().await {
@@ -344,7 +344,7 @@ fn a_storm_of_cuts_breaks_no_exclusion_and_leaves_nothing() {
         let hit = proxy.inject_nth(1 + number % 7, fault, leasehold_chaos::proxy::Command::is_script);
         hit.wait();
         if fault == Fault::HoldRequest {
-            // It arrives when the client has long gone on: what comes until then comes over another connection.
+            // Deliver the request only after the client has moved on to a new connection.
             hit.cut_client();
             proxy.forget();
             proxy.wait_for(3, leasehold_chaos::proxy::Command::is_script);
@@ -352,12 +352,12 @@ fn a_storm_of_cuts_breaks_no_exclusion_and_leaves_nothing() {
         }
     }
     stop.store(true, Ordering::Relaxed);
-    // Far less than the TTL: a lock that was taken for nobody would hold them up.
+    // Far less than the TTL, so an orphaned lock causes a timeout.
     let deadline = clock::now().plus(leasehold_chaos::PATIENCE);
     let mut granted = 0;
     for task in tasks {
         let ended = runtime.block_on(clock::timeout_at(deadline, task));
-        granted += ended.expect("no lock stays behind").unwrap();
+        granted += ended.expect("no lock is orphaned").unwrap();
     }
     assert!(granted > FAULTS as u64, "{granted} grants");
     block_on(locks.close());
@@ -367,7 +367,7 @@ fn a_storm_of_cuts_breaks_no_exclusion_and_leaves_nothing() {
 }
 
 #[test]
-fn ten_thousand_held_locks_cost_one_command_per_hundred_and_interval() {
+fn ten_thousand_locks_are_renewed_in_batches_of_a_hundred() {
     const LOCKS: usize = 10_000;
     let (_server, proxy, locks) = linked();
     let guards: Vec<_> =
@@ -375,14 +375,15 @@ fn ten_thousand_held_locks_cost_one_command_per_hundred_and_interval() {
     let is_renewal = |command: &leasehold_chaos::proxy::Command| {
         command.is_script() && command.args.iter().any(|arg| arg.starts_with(b"leasehold:index:"))
     };
-    // The first renewals bring all of them into step; then a whole interval is looked at, by the server's own word.
+    // The first renewals align the schedules. After that, one full interval is measured at the proxy.
     let renewed = |commands: &[leasehold_chaos::proxy::Command]| -> usize {
         let keys = |command: &leasehold_chaos::proxy::Command| -> usize {
             String::from_utf8_lossy(&command.args[2]).parse::<usize>().unwrap() - 1
         };
         commands.iter().filter(|command| is_renewal(command)).map(keys).sum()
     };
-    // Not what was renewed while the others were being locked: on a slow machine that is twice as many before the last has had a renewal.
+    // Ignore renewals made during set-up: on a slow machine they reach the count before the last lock is
+    // renewed.
     proxy.forget();
     eventually("all were renewed twice", || renewed(&proxy.commands()) >= 2 * LOCKS);
     proxy.forget();
@@ -390,21 +391,21 @@ fn ten_thousand_held_locks_cost_one_command_per_hundred_and_interval() {
     let commands = proxy.commands();
     let (count, keys) = (commands.iter().filter(|command| is_renewal(command)).count(), renewed(&commands));
     assert!(count * 100 <= keys + 100 * 2, "{count} commands for {keys} renewals");
-    // On a busy machine some answers take longer than an interval.
+    // On a busy machine, some replies take longer than an interval.
     eventually("all are held", || guards.iter().all(|guard| guard.status() == Status::Held));
     drop(guards);
     block_on(locks.close());
 }
 
 #[test]
-fn a_lease_counts_from_before_the_request_was_sent() {
+fn lease_counts_from_before_the_request_was_sent() {
     let (_server, proxy, locks) = linked();
     let late = ms(600);
     proxy.delay_replies(late);
     let mutex = locks.mutex("a").ttl(ms(30_000));
     let before = clock::now();
     let guard = lock(&mutex.clone().renew(false));
-    // The answer came so late; of the lease that much had gone by then.
+    // The reply's delay is deducted from the lease.
     assert!(guard.valid_until() < before.plus(ms(30_000)), "{:?}", guard.remaining());
     assert!(guard.remaining() + late < ms(30_000));
     let sent = clock::now();
@@ -413,22 +414,22 @@ fn a_lease_counts_from_before_the_request_was_sent() {
     proxy.delay_replies(ms(0));
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 
-    // The same for what the keeper renews.
+    // The same applies to background renewals.
     proxy.delay_replies(late);
     let guard = lock(&locks.mutex("b").ttl(ms(6_000)));
     let first = guard.valid_until();
-    eventually("a renewal that was answered late", || guard.valid_until() > first);
+    eventually("a delayed renewal completes", || guard.valid_until() > first);
     assert!(guard.remaining() + late < ms(6_000), "{:?}", guard.remaining());
 }
 
 #[test]
-fn a_password_in_the_environment_may_end_with_a_line_break() {
+fn password_from_the_environment_may_end_with_a_newline() {
     if let Some(url) = other_role() {
         say(&format!("{:?}", block_on(lock(&connect(&url).mutex("a")).unlock())));
         return;
     }
     let server = RedisServer::builder().requirepass("s3cret").start();
-    let test = test_path!("a_password_in_the_environment_may_end_with_a_line_break");
+    let test = test_path!("password_from_the_environment_may_end_with_a_newline");
     let url = format!("redis://127.0.0.1:{}", server.port());
     let mut other = Other::start(test, &url, |command| {
         command.env("LEASEHOLD_REDIS_PASSWORD", "s3cret\r\n");

@@ -1,4 +1,4 @@
-//! Bad days of the server: killed, restarted, emptied, frozen, out of memory, off its clock; with the whole library.
+//! Server faults as seen through the public API: crashes, restarts, data loss, full memory and clock steps.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::thread;
@@ -13,39 +13,39 @@ use crate::support::bad_days::{
     Waiter, acquires, connect, linked, linked_to, lock, lock_soon, ms, renews, warm_up,
 };
 
-fn lasting() -> RedisServer {
+fn durable_server() -> RedisServer {
     RedisServer::builder().args(["--appendonly", "yes", "--appendfsync", "always"]).start()
 }
 
 #[test]
-fn a_server_that_forgets_and_restarts_while_a_lock_is_held_makes_it_lost_and_tokens_grow() {
+fn restart_without_persistence_loses_the_lock_and_tokens_still_grow() {
     let mut server = RedisServer::start();
     let locks = connect(&server.url());
     let guard = lock(&locks.mutex("a"));
     server.restart();
     assert_eq!(block_on(guard.lost()), Loss::Removed);
     let next = lock_soon(&locks.mutex("a"));
-    assert!(next.fencing_token() > guard.fencing_token(), "though the counter is gone");
+    assert!(next.fencing_token() > guard.fencing_token(), "tokens grow even though the counter was lost");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
     assert_eq!(next.status(), Status::Held);
 }
 
 #[test]
-fn a_connection_that_was_replaced_has_every_lock_confirmed_at_once() {
+fn reconnect_revalidates_locks_immediately() {
     let (mut server, proxy, locks) = linked();
-    // Renewed every six minutes, after the first look.
+    // After the first renewal, the next is due in six minutes.
     let guard = lock(&locks.mutex("a").ttl(ms(3_600_000)));
     proxy.wait_for(1, renews("a"));
     server.restart();
-    let began = clock::now();
+    let started = clock::now();
     assert_eq!(block_on(guard.lost()), Loss::Removed);
-    let waited = clock::now().since(began);
+    let waited = clock::now().since(started);
     assert!(waited < ms(5_000), "it took {waited:?}");
 }
 
 #[test]
-fn a_server_killed_with_the_acquire_in_its_hands_is_unknown_and_then_free() {
-    let (mut server, proxy, locks) = linked_to(lasting(), "");
+fn server_crash_during_acquire_fails_as_unknown_and_is_cleaned_up() {
+    let (mut server, proxy, locks) = linked_to(durable_server(), "");
     let held = proxy.inject(Fault::HoldReply, acquires("a"));
     let mutex = locks.mutex("a");
     let acquiring = thread::spawn(move || block_on(mutex.lock()));
@@ -56,13 +56,13 @@ fn a_server_killed_with_the_acquire_in_its_hands_is_unknown_and_then_free() {
     let error = acquiring.join().unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
     server.restart();
-    assert_eq!(server.cli(&["EXISTS", "a"]), "1", "the grant was written down before the kill");
+    assert_eq!(server.cli(&["EXISTS", "a"]), "1", "the grant was persisted before the crash");
     proxy.refuse(false);
-    eventually("the keeper frees it", || server.cli(&["EXISTS", "a"]) == "0");
+    eventually("the keeper releases the lock", || server.cli(&["EXISTS", "a"]) == "0");
 }
 
 #[test]
-fn flushing_the_scripts_costs_one_more_command() {
+fn scripts_are_reloaded_after_a_flush() {
     let (server, proxy, locks) = linked();
     let guard = lock(&locks.mutex("a").ttl(ms(5_000)));
     server.cli(&["SCRIPT", "FLUSH"]);
@@ -76,12 +76,12 @@ fn flushing_the_scripts_costs_one_more_command() {
 }
 
 #[test]
-fn flushing_all_data_is_told_within_one_renewal_and_the_next_token_grows() {
+fn flushall_is_reported_within_one_renewal_and_tokens_still_grow() {
     let (server, proxy, locks) = linked();
     let mutex = locks.mutex("a").ttl(ms(20_000));
     let renewal = proxy.inject(Fault::HoldRequest, renews("a"));
     let guard = lock(&mutex);
-    // One is on its way when it happens.
+    // Flush while a renewal is in flight.
     renewal.wait();
     server.cli(&["FLUSHALL"]);
     renewal.release();
@@ -93,7 +93,7 @@ fn flushing_all_data_is_told_within_one_renewal_and_the_next_token_grows() {
 }
 
 #[test]
-fn a_server_that_cannot_save_refuses_everything_and_the_guard_is_lost_in_time() {
+fn failed_snapshot_rejects_claims_and_the_guard_expires() {
     let server = RedisServer::builder().args(["--enable-protected-configs", "yes"]).start();
     let locks = connect(&server.url());
     let guard = lock(&locks.mutex("a").ttl(ms(2_000)));
@@ -113,7 +113,7 @@ fn a_server_that_cannot_save_refuses_everything_and_the_guard_is_lost_in_time() 
 }
 
 #[test]
-fn an_old_snapshot_lowers_no_token() {
+fn tokens_grow_after_restoring_an_old_snapshot() {
     let mut server = RedisServer::start();
     let locks = connect(&server.url());
     let mutex = locks.mutex("a");
@@ -131,13 +131,13 @@ fn an_old_snapshot_lowers_no_token() {
     assert_eq!(
         server.cli(&["GET", "leasehold:{a}:fence:a"]),
         old.to_string(),
-        "the server is back in the past"
+        "the old snapshot was restored"
     );
     assert!(lock_soon(&mutex).fencing_token() > last);
 }
 
 #[test]
-fn a_wall_clock_of_the_server_that_steps_back_lowers_no_token() {
+fn tokens_grow_when_the_server_clock_steps_back() {
     let server = RedisServer::builder().own_clock().start();
     let locks = connect(&server.url());
     let mut last = FencingToken::new(0);
@@ -151,7 +151,7 @@ fn a_wall_clock_of_the_server_that_steps_back_lowers_no_token() {
 }
 
 #[test]
-fn a_wall_clock_of_the_server_that_steps_forward_ends_leases_and_the_guard_is_told() {
+fn forward_step_of_the_server_clock_is_reported_as_a_loss() {
     let server = RedisServer::builder().own_clock().start();
     let locks = connect(&server.url());
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
@@ -161,7 +161,7 @@ fn a_wall_clock_of_the_server_that_steps_forward_ends_leases_and_the_guard_is_to
 }
 
 #[test]
-fn a_full_server_refuses_new_locks_and_keeps_those_that_are_held() {
+fn full_server_rejects_new_locks_and_keeps_held_ones() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
     let guard = lock(&locks.mutex("a").ttl(ms(5_000)));
@@ -178,7 +178,7 @@ fn a_full_server_refuses_new_locks_and_keeps_those_that_are_held() {
 }
 
 #[test]
-fn a_server_that_became_a_replica_refuses_and_the_guard_is_lost_in_time() {
+fn demoted_master_rejects_claims_and_the_guard_is_lost() {
     let master = RedisServer::start();
     let server = RedisServer::start();
     let locks = connect(&server.url());
@@ -186,28 +186,28 @@ fn a_server_that_became_a_replica_refuses_and_the_guard_is_lost_in_time() {
     server.cli(&["REPLICAOF", "127.0.0.1", &master.port().to_string()]);
     let error = block_on(locks.mutex("b").lock()).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Rejected | ErrorKind::Unavailable), "{error:?}");
-    assert!(error.to_string().to_lowercase().contains("replica"), "it says why: {error}");
+    assert!(error.to_string().to_lowercase().contains("replica"), "the error gives the cause: {error}");
     block_on(guard.lost());
     assert_eq!(guard.status(), Status::Lost);
 }
 
 #[test]
-fn a_name_that_leads_to_the_next_master_is_dialled_anew_though_nobody_cuts_the_connection() {
+fn demoted_master_triggers_rate_limited_reconnects() {
     let next = RedisServer::start();
     let (old, proxy, locks) = linked();
     old.cli(&["REPLICAOF", "127.0.0.1", &next.port().to_string()]);
-    let (before, began) = (proxy.accepted(), clock::now());
+    let (before, started) = (proxy.accepted(), clock::now());
     for _ in 0..100 {
-        assert!(block_on(locks.mutex("a").try_lock()).is_err(), "the name leads to the old one still");
+        assert!(block_on(locks.mutex("a").try_lock()).is_err(), "the address still points to the old master");
     }
-    let (dials, seconds) = (proxy.accepted() - before, clock::now().since(began).as_secs());
-    assert!(dials <= seconds + 1, "not for each command: {dials} dials in {seconds} s");
+    let (dials, seconds) = (proxy.accepted() - before, clock::now().since(started).as_secs());
+    assert!(dials <= seconds + 1, "{dials} reconnects in {seconds} s");
     proxy.set_upstream(next.port());
-    eventually("the next master grants it", || matches!(block_on(locks.mutex("a").try_lock()), Ok(Some(_))));
+    eventually("the new master grants the lock", || matches!(block_on(locks.mutex("a").try_lock()), Ok(Some(_))));
 }
 
 #[test]
-fn rights_taken_away_while_held_are_told_and_the_guard_is_lost_in_time() {
+fn revoked_permissions_are_reported_and_the_guard_expires() {
     let server = RedisServer::builder().user("app on >hunter2 ~* &* +@all").start();
     let locks = connect(&format!("redis://app:hunter2@127.0.0.1:{}", server.port()));
     warm_up(&locks);
@@ -215,17 +215,17 @@ fn rights_taken_away_while_held_are_told_and_the_guard_is_lost_in_time() {
     server.cli(&["ACL", "SETUSER", "app", "-eval", "-evalsha"]);
     let error = block_on(locks.mutex("b").lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
-    let told = format!("{error} {error:?} {locks:?} {guard:?}");
-    assert!(!told.contains("hunter2"), "{told}");
+    let text = format!("{error} {error:?} {locks:?} {guard:?}");
+    assert!(!text.contains("hunter2"), "{text}");
     assert_eq!(block_on(guard.lost()), Loss::Expired);
 }
 
 #[test]
-fn a_lock_without_rights_costs_its_neighbours_nothing() {
+fn forbidden_lock_does_not_affect_others_in_its_batch() {
     let server = RedisServer::builder().user("app on >hunter2 ~* &* +@all").start();
     let locks = connect(&format!("redis://app:hunter2@127.0.0.1:{}", server.port()));
     warm_up(&locks);
-    // Renewals of these two go in one command, and so may claims that are ready together.
+    // These two are renewed in one command. Concurrent claims may also share one.
     let (mine, theirs) = (locks.mutex("mine").ttl(ms(4_000)), locks.mutex("theirs").ttl(ms(4_000)));
     let (kept, forbidden) = (lock(&mine), lock(&theirs));
     server.cli(&["ACL", "SETUSER", "app", "resetkeys", "~mine*", "~leasehold:*"]);
@@ -241,14 +241,14 @@ fn a_lock_without_rights_costs_its_neighbours_nothing() {
         })
         .collect();
     for (n, claim) in claims.into_iter().enumerate() {
-        let answer = runtime.block_on(claim).unwrap();
-        assert_eq!(answer.is_ok(), n % 8 != 0, "{n}: {answer:?}");
+        let reply = runtime.block_on(claim).unwrap();
+        assert_eq!(reply.is_ok(), n % 8 != 0, "{n}: {reply:?}");
     }
     assert_eq!(block_on(kept.unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn what_stands_at_the_key_is_respected_and_never_touched() {
+fn foreign_keys_are_never_modified() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
     server.cli(&["HSET", "hash", "field", "1"]);
@@ -256,22 +256,22 @@ fn what_stands_at_the_key_is_respected_and_never_touched() {
     for name in ["hash", "list"] {
         let error = block_on(locks.mutex(name).lock()).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
-        assert!(error.to_string().contains(name), "it names the type: {error}");
+        assert!(error.to_string().contains(name), "the error names the type: {error}");
     }
-    // Another library's lock: waited for, and shown as what it is; ours again when it goes.
+    // Another library's lock is shown as foreign and can be acquired once it expires.
     server.cli(&["SET", "foreign", "d2f3a1\u{1b}[31m", "PX", "4000"]);
     let holder = block_on(locks.show("foreign")).unwrap().holder.unwrap();
     assert!(holder.foreign.unwrap().starts_with("d2f3a1\\u{1b}"));
     assert!(block_on(locks.mutex("foreign").try_lock()).unwrap().is_none());
     assert_eq!(block_on(lock_soon(&locks.mutex("foreign")).unlock()).unwrap(), Released::Released);
-    // A key without any end, as some libraries write it, is never taken.
+    // Some libraries write keys without an expiry. Such a lock is never taken over.
     server.cli(&["SET", "endless", "1"]);
     assert!(block_on(locks.mutex("endless").lock_for(ms(100))).unwrap().is_none());
     assert_eq!(server.cli(&["GET", "endless"]), "1");
 }
 
 #[test]
-fn a_value_that_replaced_ours_is_left_alone_by_renewal_and_unlock() {
+fn renewal_and_unlock_leave_an_overwritten_key_alone() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
     let guard = lock(&locks.mutex("a").ttl(ms(5_000)));
@@ -279,7 +279,7 @@ fn a_value_that_replaced_ours_is_left_alone_by_renewal_and_unlock() {
     assert_eq!(block_on(guard.lost()), Loss::Removed);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
     assert_eq!((server.cli(&["GET", "a"]), server.cli(&["PTTL", "a"])), ("thief".into(), "-1".into()));
-    // So too a key of another type.
+    // The same applies to a key of another type.
     let guard = lock(&locks.mutex("b").ttl(ms(5_000)));
     server.cli(&["DEL", "b"]);
     server.cli(&["RPUSH", "b", "1"]);
@@ -289,7 +289,7 @@ fn a_value_that_replaced_ours_is_left_alone_by_renewal_and_unlock() {
 }
 
 #[test]
-fn bad_names_and_ttls_are_refused_before_anything_is_sent() {
+fn invalid_names_and_ttls_are_rejected_before_anything_is_sent() {
     let (_server, proxy, locks) = linked();
     let long = vec![b'x'; 10 << 20];
     for name in [&b""[..], b"leasehold:{a}:fence:a", &long] {
@@ -350,7 +350,7 @@ fn look_alike_names_are_different_locks() {
 }
 
 #[test]
-fn urls_that_lead_nowhere_say_so() {
+fn invalid_and_unreachable_urls_give_clear_errors() {
     let port = leasehold_chaos::servers::free_port();
     let refused = |url: &str| block_on(leasehold::connect(url)).map(|_: Locks| ()).unwrap_err();
     for (url, kind) in [
@@ -380,7 +380,7 @@ fn urls_that_lead_nowhere_say_so() {
 }
 
 #[test]
-fn a_server_that_has_no_room_for_clients_is_ridden_out_by_a_waiter() {
+fn waiter_survives_the_server_reaching_maxclients() {
     let (server, proxy, locks) = linked();
     let holder = lock(&connect(&server.url()).mutex("a").ttl(ms(60_000)));
     let mutex = locks.mutex("a").ttl(ms(20_000)).retry(Retry::constant(ms(20)));
@@ -390,15 +390,15 @@ fn a_server_that_has_no_room_for_clients_is_ridden_out_by_a_waiter() {
     admin.call(&["CONFIG", "SET", "maxclients", "1"]).unwrap();
     proxy.cut_all();
     let accepted = proxy.accepted();
-    eventually("turned away a few times", || proxy.accepted() >= accepted + 3);
+    eventually("several connections are rejected", || proxy.accepted() >= accepted + 3);
     admin.call(&["CONFIG", "SET", "maxclients", "1000"]).unwrap();
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     assert_eq!(block_on(waiter.join().unwrap().unlock()).unwrap(), Released::Released);
 }
 
-/// What a server behind one address answers in the moment of a failover, or while its replica restarts.
+/// A server behind a fixed address returns these errors during a failover or while its replica restarts.
 #[test]
-fn waiters_outlast_a_server_that_refuses_writes_for_a_moment() {
+fn waiter_survives_temporarily_rejected_writes() {
     fn lacks_replicas(server: &RedisServer, lacks: bool) {
         server.cli(&["CONFIG", "SET", "min-replicas-to-write", if lacks { "1" } else { "0" }]);
     }
@@ -412,7 +412,7 @@ fn waiters_outlast_a_server_that_refuses_writes_for_a_moment() {
         let waiter = Waiter::start(&connect(&server.url()).mutex("a").ttl(ms(3_000)));
         refuse(&server, true);
         let errors = || server.cli(&["INFO", "errorstats"]).matches(&format!("errorstat_{what}:")).count();
-        eventually("a waiter was refused", || errors() == 1);
+        eventually("a refresh is rejected", || errors() == 1);
         assert!(block_on(connect(&server.url()).mutex("b").try_lock()).unwrap_err().is_transient(), "{what}");
         refuse(&server, false);
         assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released, "{what}");

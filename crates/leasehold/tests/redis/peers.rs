@@ -1,5 +1,5 @@
-//! Other libraries' locks and ours exclude each other on one key, both ways and under contention: the real libraries, each in
-//! a small program of its own under `peers/`, against a real server.
+//! Leasehold and other lock libraries exclude each other. Each library runs in a small program under
+//! `peers/`, against a real server.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -13,15 +13,15 @@ use leasehold::{Locks, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 
-/// They contend until one side has followed the other so often, and until they were inside so often in all.
+/// Contention lasts until the lock has changed sides `CHANGES` times and been held `TURNS` times.
 const CHANGES: usize = 10;
 const TURNS: usize = 100;
 
-fn here(path: &str) -> PathBuf {
+fn peer_source(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/peers").join(path)
 }
 
-/// Something that `scripts/install-test-tools` makes.
+/// The path of a tool installed by `scripts/install-test-tools`.
 fn tool(path: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/test-tools").join(path);
     assert!(path.exists(), "{} is missing: run scripts/install-test-tools", path.display());
@@ -30,14 +30,14 @@ fn tool(path: &str) -> PathBuf {
 
 fn python(program: &str) -> Command {
     let mut command = Command::new(tool("python/bin/python"));
-    command.arg("-B").arg(here("python").join(program));
+    command.arg("-B").arg(peer_source("python").join(program));
     command
 }
 
 fn node(program: &str) -> Command {
     let modules = tool("node/node_modules");
     let mut command = Command::new("node");
-    command.env("NODE_PATH", modules).arg(here("node").join(program));
+    command.env("NODE_PATH", modules).arg(peer_source("node").join(program));
     command
 }
 
@@ -49,12 +49,12 @@ fn rslock() -> PathBuf {
     path
 }
 
-/// Runs a peer that looks at the lock once, and keeps it if it gets it.
+/// Runs a peer that tries the lock once and does not release it. Returns whether it succeeded.
 fn takes(mut peer: Command, server: &RedisServer, name: &str) -> bool {
     let out = peer.args(["try", &server.port().to_string(), name]).output().unwrap();
     assert!(out.status.success(), "{peer:?}: {}", String::from_utf8_lossy(&out.stderr));
-    let answer = String::from_utf8(out.stdout).unwrap();
-    answer.trim().parse().unwrap_or_else(|_| panic!("{peer:?} said {answer:?}"))
+    let reply = String::from_utf8(out.stdout).unwrap();
+    reply.trim().parse().unwrap_or_else(|_| panic!("{peer:?} printed {reply:?}"))
 }
 
 /// A peer that contends for the lock.
@@ -64,7 +64,8 @@ struct Contender {
 }
 
 impl Contender {
-    /// Starts it so that it ends with this thread, the test's: some libraries try for ever once their server is gone.
+    /// Ties the peer's lifetime to the test thread, because some libraries retry forever once the server is
+    /// gone.
     fn start(peer: &Command, server: &RedisServer, folder: &Path) -> Self {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "--"]).arg(peer.get_program()).args(peer.get_args());
@@ -78,10 +79,10 @@ impl Contender {
     }
 
     fn line(&mut self) -> String {
-        self.lines.next().expect("the peer says something; why not, it printed above").unwrap()
+        self.lines.next().expect("the peer exited early; see its output above").unwrap()
     }
 
-    /// How often it was inside.
+    /// Waits for the peer to exit and returns how often it held the lock.
     fn end(mut self) -> u64 {
         let count = self.line().parse().unwrap();
         assert!(self.process.wait().unwrap().success());
@@ -89,8 +90,8 @@ impl Contender {
     }
 }
 
-/// Counts up as the peers do: a count is lost unless the holder is alone.
-async fn inside(folder: &Path) {
+/// Increments the counter non-atomically, as the peers do, so that overlapping holders lose an update.
+async fn increment(folder: &Path) {
     let counter = folder.join("counter");
     let before: u64 = fs::read_to_string(&counter).unwrap().parse().unwrap();
     clock::sleep(Duration::from_millis(1)).await;
@@ -98,13 +99,13 @@ async fn inside(folder: &Path) {
     OpenOptions::new().append(true).open(folder.join("turns")).unwrap().write_all(b"o").unwrap();
 }
 
-/// Contends for the lock as the peers do, with a pause after each turn, and tells how often it was inside.
+/// Takes the lock repeatedly, pausing after each turn. Returns the number of turns.
 async fn contend(locks: Locks, folder: PathBuf, pause: Duration) -> u64 {
     let mutex = locks.mutex("shared");
     let mut count = 0;
     while !folder.join("stop").exists() {
         let guard = mutex.lock().await.unwrap();
-        inside(&folder).await;
+        increment(&folder).await;
         guard.unlock().await.unwrap();
         count += 1;
         clock::sleep(pause).await;
@@ -112,25 +113,25 @@ async fn contend(locks: Locks, folder: PathBuf, pause: Duration) -> u64 {
     count
 }
 
-/// Each finds the lock of the other busy, and ours says of theirs that it is another library's.
-async fn each_finds_the_others(peer: &dyn Fn() -> Command, prefix: &str) {
+/// Asserts that each side finds the other's lock busy, and that Leasehold shows the peer's lock as foreign.
+async fn assert_mutually_busy(peer: &dyn Fn() -> Command, prefix: &str) {
     let server = RedisServer::start();
     let locks = leasehold::connect(&format!("{}?prefix={prefix}", server.url())).await.unwrap();
     let guard = locks.mutex("shared").lock().await.unwrap();
-    assert!(!takes(peer(), &server, "shared"), "it took a lock that Leasehold has");
-    assert!(!guard.ttl().await.unwrap().is_zero(), "and left it alone");
+    assert!(!takes(peer(), &server, "shared"), "the peer took a lock held by Leasehold");
+    assert!(!guard.ttl().await.unwrap().is_zero(), "the lock is still held");
     guard.unlock().await.unwrap();
 
-    assert!(takes(peer(), &server, "shared"), "it takes what Leasehold gave back");
-    assert!(locks.mutex("shared").try_lock().await.unwrap().is_none(), "Leasehold took a lock that it has");
+    assert!(takes(peer(), &server, "shared"), "the peer takes the released lock");
+    assert!(locks.mutex("shared").try_lock().await.unwrap().is_none(), "Leasehold took a lock held by the peer");
     let holder = locks.show("shared").await.unwrap().holder.unwrap();
     assert!(holder.foreign.is_some() && holder.id.is_none(), "{holder:?}");
     assert!(holder.remaining.is_some_and(|left| left > Duration::from_secs(20)), "{holder:?}");
-    assert!(!takes(peer(), &server, "shared"), "what was there a moment before is there still");
+    assert!(!takes(peer(), &server, "shared"), "the peer's lock is still held");
 }
 
-/// Two of theirs and some of ours take turns at one lock, and no count is lost.
-async fn nobody_is_ever_inside_together(
+/// Runs two peers and `tasks` Leasehold tasks against one lock, and asserts that no update is lost.
+async fn assert_no_lost_updates(
     peer: &dyn Fn() -> Command,
     parameters: &str,
     tasks: usize,
@@ -150,7 +151,7 @@ async fn nobody_is_ever_inside_together(
         turns.len() >= TURNS && turns.windows(2).filter(|pair| pair[0] != pair[1]).count() >= CHANGES
     };
     let watch =
-        move || eventually("both sides have their turns while the other wants it too", both_had_turns);
+        move || eventually("both sides get turns under contention", both_had_turns);
     tokio::task::spawn_blocking(watch).await.unwrap();
     fs::write(folder.path().join("stop"), "").unwrap();
     let mut ours = 0;
@@ -171,16 +172,16 @@ macro_rules! peer {
             use super::*;
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn each_finds_the_lock_of_the_other_busy() {
-                each_finds_the_others(&|| $command, $prefix).await;
+            async fn each_side_finds_the_others_lock_busy() {
+                assert_mutually_busy(&|| $command, $prefix).await;
             }
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn under_contention_no_count_is_lost() {
+            async fn no_update_is_lost_under_contention() {
                 let prefix = concat!("prefix=", $prefix);
-                // As long as somebody of ours is in line the lock goes from one of ours to the next.
+                // Without a pause the queue never empties, and hand-offs would starve the peers.
                 let pause = Duration::from_millis(6);
-                nobody_is_ever_inside_together(&|| $command, prefix, 2, pause).await;
+                assert_no_lost_updates(&|| $command, prefix, 2, pause).await;
             }
         }
     };
@@ -194,16 +195,15 @@ peer!(redislock, "", Command::new(tool("peers/redislock")));
 peer!(redsync, "", Command::new(tool("peers/redsync")));
 peer!(rslock, "", Command::new(rslock()));
 
-/// A crowd of ours that always wants the lock, and would keep it among itself if it stood in line.
+/// With a queue, these tasks would pass the lock among themselves forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_line_others_get_their_turns_beside_a_busy_crowd() {
+async fn peers_are_not_starved_when_the_queue_is_disabled() {
     let peer = || python("redis_py.py");
-    nobody_is_ever_inside_together(&peer, "line=no", 6, Duration::ZERO).await;
+    assert_no_lost_updates(&peer, "line=no", 6, Duration::ZERO).await;
 }
 
-/// A release by redis-py with the value of somebody else leaves ours alone.
 #[tokio::test]
-async fn a_release_that_is_not_the_holders_frees_nothing() {
+async fn peer_cannot_release_a_lock_it_does_not_hold() {
     let server = RedisServer::start();
     let locks = leasehold::connect(&server.url()).await.unwrap();
     let guard = locks.mutex("shared").lock().await.unwrap();

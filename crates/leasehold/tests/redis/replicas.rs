@@ -13,17 +13,17 @@ use pollster::block_on;
 
 use crate::support::bad_days::{Waiter, abandon, connect, linked, linked_to, lock, lock_soon, ms, renews};
 
-/// A master and two replicas that are linked to it, and locks on the master.
-fn followed() -> (RedisServer, [RedisServer; 2], Locks) {
-    followed_on(&default_program())
+/// Starts a master with two online replicas and connects to the master.
+fn replicated_master() -> (RedisServer, [RedisServer; 2], Locks) {
+    replicated_master_of(&default_program())
 }
 
-/// The same of another kind of server.
-fn followed_on(program: &str) -> (RedisServer, [RedisServer; 2], Locks) {
+/// Like [`replicated_master`], with the given server program.
+fn replicated_master_of(program: &str) -> (RedisServer, [RedisServer; 2], Locks) {
     let builder = || RedisServer::builder().program(program);
     let master = builder().start();
     let replicas = [(); 2].map(|()| builder().replica_of(master.port()).start());
-    eventually("the replicas are linked", || {
+    eventually("the replicas are online", || {
         master.cli(&["INFO", "replication"]).matches("state=online").count() == 2
     });
     let locks = connect(&master.url());
@@ -34,23 +34,23 @@ fn has(server: &RedisServer, name: &str) -> bool {
     server.cli(&["EXISTS", name]) == "1"
 }
 
-fn refused(mutex: &Mutex) -> Error {
-    block_on(mutex.lock()).expect_err("it is refused")
+fn lock_error(mutex: &Mutex) -> Error {
+    block_on(mutex.lock()).expect_err("locking fails")
 }
 
-fn waits(command: &Command) -> bool {
+fn is_wait(command: &Command) -> bool {
     command.name().starts_with("WAIT")
 }
 
 #[test]
-fn a_grant_says_how_many_replicas_have_it_and_they_do() {
-    let (_master, replicas, locks) = followed();
+fn grant_reports_how_many_replicas_have_it() {
+    let (_master, replicas, locks) = replicated_master();
     for round in 0..20 {
         let mutex = locks.mutex("a").replicas(2, ms(5_000));
         let guard = lock(&mutex);
         assert_eq!(guard.replicas(), Some(2));
         assert!(replicas.iter().all(|replica| has(replica, "a")), "round {round}");
-        // So has one that was handed over.
+        // A hand-off is replicated too.
         let waiter = Waiter::start(&mutex);
         let token = guard.fencing_token();
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
@@ -62,109 +62,109 @@ fn a_grant_says_how_many_replicas_have_it_and_they_do() {
         assert!(guard.fencing_token() > token);
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     }
-    assert_eq!(lock(&locks.mutex("b")).replicas(), None, "who does not ask is not told");
-    // Enough is enough: nobody waits for more than was asked for.
+    assert_eq!(lock(&locks.mutex("b")).replicas(), None, "replication was not requested");
+    // The wait ends as soon as the requested number of replicas has acknowledged.
     replicas[0].pause();
-    let began = clock::now();
+    let started = clock::now();
     let guard = lock(&locks.mutex("c").require_replicas(1, ms(9_000)));
     assert_eq!(guard.replicas(), Some(1));
-    assert!(clock::now().since(began) < ms(5_000));
+    assert!(clock::now().since(started) < ms(5_000));
 }
 
 #[test]
-fn a_shortfall_is_told_or_refused_as_asked_and_holds_up_nobody_else() {
-    let (master, replicas, locks) = followed();
+fn too_few_replicas_are_reported_or_rejected_without_blocking_other_locks() {
+    let (master, replicas, locks) = replicated_master();
     replicas[0].pause();
-    let began = clock::now();
+    let started = clock::now();
     let kept = lock(&locks.mutex("kept").replicas(2, ms(1_500)));
     assert_eq!(kept.replicas(), Some(1));
-    assert!(clock::now().since(began) >= ms(1_500), "it waited");
+    assert!(clock::now().since(started) >= ms(1_500), "the full timeout elapsed");
     assert!(has(&master, "kept") && has(&replicas[1], "kept"));
 
-    let error = refused(&locks.mutex("refused").require_replicas(2, ms(1_500)));
+    let error = lock_error(&locks.mutex("refused").require_replicas(2, ms(1_500)));
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("1 of the 2 replicas"), "{error}");
-    assert!(!has(&master, "refused"), "it was given back");
+    assert!(!has(&master, "refused"), "the lock is released");
 
-    // The wait blocks the connection it runs on, and that is not the others'.
+    // WAIT blocks its connection, so it must not run on the shared one.
     let slow = locks.mutex("slow").replicas(2, ms(9_000));
     let slow = thread::spawn(move || lock(&slow).replicas());
-    eventually("the slow one waits", || {
+    eventually("WAIT is blocked", || {
         has(&master, "slow") && master.cli(&["INFO", "clients"]).contains("blocked_clients:1")
     });
-    let began = clock::now();
+    let started = clock::now();
     for n in 0..50 {
         assert_eq!(block_on(lock(&locks.mutex(format!("quick-{n}"))).unlock()).unwrap(), Released::Released);
     }
-    // Blocked, the first would have waited for its time-out of two seconds.
-    let took = clock::now().since(began);
-    assert!(!slow.is_finished() && took < ms(1_500), "all of them were quicker: {took:?}");
+    // On a blocked connection, the first lock would have hit its two-second timeout.
+    let took = clock::now().since(started);
+    assert!(!slow.is_finished() && took < ms(1_500), "other locks were delayed: {took:?}");
     replicas[0].resume();
     assert_eq!(slow.join().unwrap(), Some(2));
     assert_eq!(block_on(kept.unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_third_of_the_ttl_is_the_longest_wait() {
+fn replica_wait_is_limited_to_a_third_of_the_ttl() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
-    let began = clock::now();
+    let started = clock::now();
     let guard = lock(&locks.mutex("a").ttl(ms(6_000)).renew(false).replicas(1, ms(60_000)));
-    let waited = clock::now().since(began);
-    assert_eq!(guard.replicas(), Some(0), "it has none");
+    let waited = clock::now().since(started);
+    assert_eq!(guard.replicas(), Some(0), "the server has no replicas");
     assert!(waited >= ms(2_000) && waited < ms(5_600), "{waited:?}");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_dial_that_hangs_does_not_outlast_the_lease() {
+fn hanging_connect_does_not_outlast_the_lease() {
     let (_server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=20s");
     let held = proxy.inject(Fault::HoldRequest, |command: &Command| command.name() == "HELLO");
-    let began = clock::now();
+    let started = clock::now();
     let guard = lock(&locks.mutex("a").ttl(ms(6_000)).renew(false).replicas(1, ms(100)));
-    let waited = clock::now().since(began);
-    assert_eq!(guard.replicas(), Some(0), "nobody was asked");
+    let waited = clock::now().since(started);
+    assert_eq!(guard.replicas(), Some(0), "WAIT was never sent");
     assert!(held.happened() && waited < ms(5_000), "{waited:?}");
     assert_ne!(guard.status(), Status::Lost);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn the_end_of_a_connection_on_which_replicas_were_waited_for_disturbs_nobody() {
+fn closed_replica_wait_connection_triggers_no_revalidation() {
     let (server, proxy, locks) = linked();
     let guard = lock(&locks.mutex("a").ttl(ms(3_600_000)));
-    // The first look; the next is due in six minutes, unless something happens.
+    // After the first renewal, the next is due in six minutes.
     block_on(guard.changed());
     assert_eq!(proxy.count(renews("a")), 1);
     let waited = lock(&locks.mutex("b").replicas(1, ms(20)));
     assert_eq!(block_on(waited.unlock()).unwrap(), Released::Released);
     let clients = server.cli(&["CLIENT", "LIST"]);
-    let aside = clients.lines().find(|line| line.contains("cmd=wait")).expect("it is kept");
-    let id = aside.split(' ').find_map(|word| word.strip_prefix("id=")).unwrap();
+    let wait_connection = clients.lines().find(|line| line.contains("cmd=wait")).expect("the connection is pooled");
+    let id = wait_connection.split(' ').find_map(|word| word.strip_prefix("id=")).unwrap();
     assert_eq!(server.cli(&["CLIENT", "KILL", "ID", id]), "1");
-    eventually("one connection only is left", || proxy.open_connections() == 1);
+    eventually("only one connection is left", || proxy.open_connections() == 1);
     for n in 0..100 {
         assert_eq!(block_on(lock(&locks.mutex(format!("n{n}"))).unlock()).unwrap(), Released::Released);
     }
-    assert_eq!(proxy.count(renews("a")), 1, "its own connection is as it was");
+    assert_eq!(proxy.count(renews("a")), 1, "the lock was not revalidated");
     assert_eq!((proxy.accepted(), block_on(guard.unlock()).unwrap()), (2, Released::Released));
 }
 
 #[test]
-fn a_wait_given_up_leaves_nothing() {
-    let (master, replicas, locks) = followed();
+fn cancelled_replica_wait_leaves_nothing() {
+    let (master, replicas, locks) = replicated_master();
     replicas.iter().for_each(RedisServer::pause);
     let mutex = locks.mutex("a").require_replicas(2, ms(9_000));
     abandon(mutex.lock(), || {
         has(&master, "a") && master.cli(&["INFO", "clients"]).contains("blocked_clients:1")
     });
-    eventually("it is given back", || !has(&master, "a"));
-    eventually("and waited for by nobody", || master.cli(&["INFO", "clients"]).contains("blocked_clients:0"));
+    eventually("the lock is released", || !has(&master, "a"));
+    eventually("no client is blocked", || master.cli(&["INFO", "clients"]).contains("blocked_clients:0"));
     assert_eq!(block_on(lock_soon(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_lock_that_vanished_before_the_wait_is_an_error() {
+fn lock_deleted_before_the_replica_wait_is_lost() {
     let (server, proxy, locks) = linked();
     let mutex = locks.mutex("a").replicas(1, ms(2_000));
     let held = proxy.inject(Fault::HoldRequest, |command: &Command| {
@@ -177,25 +177,25 @@ fn a_lock_that_vanished_before_the_wait_is_an_error() {
     held.release();
     let error = locking.join().unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
-    assert!(!has(&server, "a"), "nothing was made of it anew");
+    assert!(!has(&server, "a"), "the lock was not recreated");
 }
 
 #[test]
-fn who_does_not_ask_pays_nothing() {
+fn replication_costs_nothing_unless_requested() {
     let (_server, proxy, locks) = linked();
     for _ in 0..3 {
         assert_eq!(block_on(lock(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
     }
-    assert_eq!((proxy.count(waits), proxy.accepted()), (0, 1));
+    assert_eq!((proxy.count(is_wait), proxy.accepted()), (0, 1));
     for _ in 0..3 {
         let guard = lock(&locks.mutex("a").replicas(1, ms(20)));
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     }
-    assert_eq!((proxy.count(waits), proxy.accepted()), (3, 2), "one connection more, for all of them");
+    assert_eq!((proxy.count(is_wait), proxy.accepted()), (3, 2), "all waits share one extra connection");
 }
 
 #[test]
-fn many_who_wait_at_once_share_a_few_connections() {
+fn concurrent_replica_waits_share_a_few_connections() {
     let (_server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=20s");
     let waiting: Vec<_> = (0..40)
         .map(|n| {
@@ -207,52 +207,51 @@ fn many_who_wait_at_once_share_a_few_connections() {
         let guard = guard.join().unwrap();
         assert_eq!((guard.replicas(), block_on(guard.unlock()).unwrap()), (Some(0), Released::Released));
     }
-    assert_eq!(proxy.count(waits), 40, "each had its turn");
+    assert_eq!(proxy.count(is_wait), 40, "one WAIT per lock");
     let dialled = proxy.accepted() - 1;
     assert!((2..=16).contains(&dialled), "{dialled} connections");
 }
 
 #[test]
-fn what_a_store_cannot_do_it_refuses_and_gives_the_lock_back() {
+fn stores_without_replicas_reject_the_option_and_release_the_lock() {
     let memory = Locks::over(Arc::new(MemoryStore::new())).unwrap();
     let folder = tempfile::tempdir().unwrap();
     let sqlite = connect(&format!("sqlite:{}", folder.path().join("locks.db").display()));
     for locks in [&memory, &sqlite] {
         for mutex in [locks.mutex("a").replicas(1, ms(100)), locks.mutex("a").require_replicas(1, ms(100))] {
-            let error = refused(&mutex);
+            let error = lock_error(&mutex);
             assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
         }
-        assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_some(), "it was given back");
+        assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_some(), "the lock is released");
         for mutex in [locks.mutex("a").replicas(0, ms(100)), locks.mutex("a").replicas(1, ms(0))] {
-            assert_eq!(refused(&mutex).kind(), ErrorKind::Invalid);
+            assert_eq!(lock_error(&mutex).kind(), ErrorKind::Invalid);
         }
     }
 }
 
 #[test]
-fn disks_are_waited_for_where_the_server_can() {
-    let mut can = 0;
+fn replicas_on_disk_works_where_waitaof_exists() {
+    let mut supported = 0;
     for program in [&[default_program().as_str()], &NEWER[..]].concat() {
-        let (master, replicas, locks) = followed_on(program);
+        let (master, replicas, locks) = replicated_master_of(program);
         for server in [&master, &replicas[0], &replicas[1]] {
             assert_eq!(server.cli(&["CONFIG", "SET", "appendonly", "yes"]), "OK");
         }
         let mutex = locks.mutex("a").require_replicas(2, ms(9_000)).replicas_on_disk(true);
-        // Known by the command, not by a version.
         if master.cli(&["COMMAND", "INFO", "WAITAOF"]).to_lowercase().contains("waitaof") {
-            can += 1;
+            supported += 1;
             assert_eq!(lock(&mutex).replicas(), Some(2), "{program}");
-            // A replica that keeps nothing on a disk is none that has it there.
+            // A replica without persistence does not count.
             assert_eq!(replicas[0].cli(&["CONFIG", "SET", "appendonly", "no"]), "OK");
-            // The other one writes to its disk once a second, and says so once a second.
+            // The other replica syncs once a second and reports once a second.
             let guard = lock(&locks.mutex("b").replicas(2, ms(4_000)).replicas_on_disk(true));
             assert_eq!(guard.replicas(), Some(1), "{program}");
         } else {
-            let error = refused(&mutex);
+            let error = lock_error(&mutex);
             assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
             assert!(error.to_string().contains("WAITAOF"), "{error}");
         }
-        eventually("it is given back", || !has(&master, "a"));
+        eventually("the lock is released", || !has(&master, "a"));
     }
-    assert!(can >= NEWER.len(), "{can} servers could");
+    assert!(supported >= NEWER.len(), "only {supported} servers support WAITAOF");
 }

@@ -1,5 +1,5 @@
-//! One lock, wanted by many all the time, while its servers are killed and started again, or follow each other, again and again:
-//! five times each, or as often as `LEASEHOLD_TEST_RESTARTS` says.
+//! Constant contention for one lock during repeated restarts and failovers. `LEASEHOLD_TEST_RESTARTS` sets
+//! the number of rounds (default 5).
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::Duration;
@@ -15,8 +15,8 @@ use crate::support::contest::{Contest, url_of};
 const CLIENTS: usize = 4;
 const NAME: &str = "restarts";
 const TTL: Duration = Duration::from_secs(2);
-/// Holds that are waited for before and after each bad day.
-const SOME: usize = 5;
+/// The number of holds to wait for before and after each fault.
+const HOLDS: usize = 5;
 
 fn rounds() -> usize {
     std::env::var("LEASEHOLD_TEST_RESTARTS").map_or(5, |text| text.parse().unwrap())
@@ -30,29 +30,29 @@ fn writes(server: &RedisServer) -> usize {
 }
 
 #[test]
-fn nodes_of_a_quorum_that_keep_their_data_are_killed_and_come_back() {
+fn quorum_survives_repeated_restarts_of_durable_nodes() {
     let durable = ["--appendonly", "yes", "--appendfsync", "always"];
     let mut servers: Vec<_> = (0..5).map(|_| RedisServer::builder().args(durable).start()).collect();
     let urls: Vec<_> = servers.iter().map(RedisServer::url).collect();
     let contest = Contest::start(&vec![url_of(&urls); CLIENTS], NAME, TTL);
-    contest.goes_on(SOME);
+    contest.goes_on(HOLDS);
     for round in 0..rounds() {
-        // Every third time a whole minority.
+        // Every third round kills the largest possible minority.
         let dead = if round % 3 == 2 { vec![round % 5, (round + 2) % 5] } else { vec![round % 5] };
         for number in &dead {
             servers[*number].kill9();
         }
-        contest.goes_on(SOME);
+        contest.goes_on(HOLDS);
         for number in dead {
             servers[number].restart();
-            eventually("it takes part again", || writes(&servers[number]) > 4 * CLIENTS);
+            eventually("the node is used again", || writes(&servers[number]) > 4 * CLIENTS);
         }
-        contest.goes_on(SOME);
+        contest.goes_on(HOLDS);
     }
     println!("{} holds over {} restarts", contest.judge(), rounds());
 }
 
-/// Whether that is how a node sees another: as the master of some slots, or as a replica.
+/// Whether `by` sees `node` as a master with slots or, if `as_master` is false, as a replica.
 fn is_seen(by: &RedisServer, node: &RedisServer, as_master: bool) -> bool {
     let (here, role) = (format!("127.0.0.1:{}@", node.port()), if as_master { "master" } else { "slave" });
     let nodes = by.cli(&["CLUSTER", "NODES"]);
@@ -62,22 +62,22 @@ fn is_seen(by: &RedisServer, node: &RedisServer, as_master: bool) -> bool {
 }
 
 #[test]
-fn masters_of_a_cluster_hand_over_to_their_replicas() {
+fn cluster_survives_repeated_manual_failovers() {
     let cluster = Cluster::start();
     let home = cluster.home(NAME);
     let pair = [&cluster.nodes[home], &cluster.nodes[home + 3]];
     let witness = &cluster.nodes[(home + 1) % 3];
     let contest = Contest::start(&vec![cluster.url(); CLIENTS], NAME, TTL);
-    contest.goes_on(SOME);
+    contest.goes_on(HOLDS);
     for round in 0..rounds() {
         let (old, next) = (pair[round % 2], pair[(round + 1) % 2]);
-        // Who asks before the others have taken in the last change, or voted a moment ago, asks in vain.
+        // A failover fails if the other nodes have just voted or have not yet seen the previous one.
         let asked = (0..5).find(|_| {
-            eventually("the replica is in step, and known for one", || {
+            eventually("the replica is in sync and known to its master", || {
                 next.cli(&["INFO", "replication"]).contains("master_link_status:up")
                     && is_seen(old, next, false)
             });
-            // Nothing is lost, for the old master stops writing first.
+            // No data is lost, because the old master stops writing first.
             assert_eq!(next.cli(&["CLUSTER", "FAILOVER"]), "OK");
             let until = clock::now().plus(Duration::from_secs(8));
             while clock::now() < until && !is_seen(witness, next, true) {
@@ -86,7 +86,7 @@ fn masters_of_a_cluster_hand_over_to_their_replicas() {
             is_seen(witness, next, true)
         });
         asked.expect("the replica takes over");
-        contest.goes_on(SOME);
+        contest.goes_on(HOLDS);
     }
     println!("{} holds over {} failovers", contest.judge(), rounds());
 }

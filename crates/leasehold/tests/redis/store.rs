@@ -25,7 +25,7 @@ async fn busy(store: &RedisStore, claim: &Claim) -> Holder {
 }
 
 #[test]
-fn one_holder_and_the_same_claim_again_is_the_same_grant() {
+fn lock_is_exclusive_and_acquire_is_idempotent() {
     let (_server, store) = fresh();
     block_on(async {
         let record = Record { host: "h".into(), pid: 7, label: Some("why".into()), ..Record::default() };
@@ -44,7 +44,7 @@ fn one_holder_and_the_same_claim_again_is_the_same_grant() {
 }
 
 #[test]
-fn release_says_which_case_it_was_and_touches_nobody_elses() {
+fn release_reports_the_outcome_and_leaves_other_holders_alone() {
     let (_server, store) = fresh();
     block_on(async {
         let mine = hold(&store, &claim("a")).await;
@@ -58,11 +58,11 @@ fn release_says_which_case_it_was_and_touches_nobody_elses() {
 }
 
 #[test]
-fn a_lock_ends_with_its_ttl_and_the_next_token_is_larger() {
+fn lock_expires_after_its_ttl_and_the_next_token_is_larger() {
     let (_server, store) = fresh();
     block_on(async {
         let mut short = claim("a");
-        // Its answer must come within a third of that.
+        // The reply must arrive within a third of the TTL.
         short.ttl = Duration::from_secs(4);
         let first = hold(&store, &short).await;
         let second = claim("a");
@@ -104,7 +104,7 @@ fn renewing_never_shortens_and_never_creates() {
             Renewal::Renewed(TTL * 2)
         );
         let mut raw = server.raw();
-        // Without an expiry it is ours still, and confirming must not end it.
+        // A key without an expiry is still held, and confirming must not expire it.
         cmd::<i64>(&mut raw, &[b"PERSIST", b"a"]);
         held.extend = None;
         assert!(matches!(store.renew(std::slice::from_ref(&held)).await[0], Ok(Renewal::Renewed(_))));
@@ -118,7 +118,7 @@ fn renewing_never_shortens_and_never_creates() {
 }
 
 #[test]
-fn a_mixed_batch_of_250_gets_each_its_own_answer() {
+fn mixed_batch_of_renewals_gets_individual_results() {
     let (server, store) = fresh();
     block_on(async {
         let mut batch = Vec::new();
@@ -142,18 +142,18 @@ fn a_mixed_batch_of_250_gets_each_its_own_answer() {
             }
         }
         let before = calls(&mut raw, "evalsha") + calls(&mut raw, "eval");
-        let answers = store.renew(&batch).await;
-        let told: Vec<_> = answers
+        let replies = store.renew(&batch).await;
+        let actual: Vec<_> = replies
             .iter()
-            .map(|answer| match answer {
+            .map(|reply| match reply {
                 Ok(Renewal::Renewed(TTL)) => "renewed",
                 Ok(Renewal::Lost) => "lost",
                 Err(error) if error.kind() == ErrorKind::Invalid => "invalid",
                 other => panic!("{other:?}"),
             })
             .collect();
-        assert_eq!(told, expected);
-        // One command for each hundred, and as many again the first time, when the server did not know the script.
+        assert_eq!(actual, expected);
+        // One command per hundred locks, sent twice the first time because the script is not loaded yet.
         assert_eq!(calls(&mut raw, "evalsha") + calls(&mut raw, "eval") - before, 6);
         store.renew(&batch).await;
         assert_eq!(calls(&mut raw, "evalsha") + calls(&mut raw, "eval") - before, 9);
@@ -161,9 +161,8 @@ fn a_mixed_batch_of_250_gets_each_its_own_answer() {
     });
 }
 
-/// How often the server was sent that command.
 #[test]
-fn a_lock_and_its_release_are_one_command_each() {
+fn acquire_and_release_take_one_command_each() {
     let (server, store) = fresh();
     block_on(async {
         let warm = hold(&store, &claim("warm")).await;
@@ -177,7 +176,7 @@ fn a_lock_and_its_release_are_one_command_each() {
 }
 
 #[test]
-fn a_withdrawn_claim_is_never_granted_however_late_it_comes() {
+fn withdrawn_claim_is_never_granted() {
     let (server, store) = fresh();
     block_on(async {
         let mut late = claim("a");
@@ -188,7 +187,8 @@ fn a_withdrawn_claim_is_never_granted_however_late_it_comes() {
         assert!(error.to_string().contains("withdrawn"), "{error}");
         granted(&store, &claim("a")).await;
 
-        // A claim of which a presentation went unanswered leaves one as well; a clean release does not, by whatever connection.
+        // A claim with an unanswered request also leaves a tombstone. A clean release does not, on any
+        // connection.
         let mut mine = hold(&store, &claim("b")).await;
         mine.suspect = true;
         assert_eq!(store.release(&mine).await.unwrap(), Released::Released);
@@ -236,7 +236,7 @@ fn other_libraries_and_leasehold_exclude_each_other() {
 }
 
 #[test]
-fn a_key_of_another_type_is_an_error_and_stays_as_it_is() {
+fn key_of_another_type_is_an_error_and_is_not_modified() {
     let (server, store) = fresh();
     block_on(async {
         let mut raw = server.raw();
@@ -264,7 +264,7 @@ fn a_key_of_another_type_is_an_error_and_stays_as_it_is() {
 }
 
 #[test]
-fn tokens_grow_over_every_loss_and_over_a_clock_that_steps_back() {
+fn tokens_grow_despite_data_loss_and_clock_steps() {
     let (server, store) = fresh();
     block_on(async {
         let mut raw = server.raw();
@@ -285,7 +285,7 @@ fn tokens_grow_over_every_loss_and_over_a_clock_that_steps_back() {
             }
             let _ = store.release(&held).await.unwrap();
         }
-        // As if the clock had stood a year ahead: the next is one more, exactly.
+        // Simulate a clock that was a year ahead: tokens then grow by exactly one.
         let ahead = last.get() + 365 * 86_400 * 1_000_000;
         cmd::<()>(&mut raw, &[b"SET", &fence, ahead.to_string().as_bytes()]);
         for more in 1..4 {
@@ -295,7 +295,7 @@ fn tokens_grow_over_every_loss_and_over_a_clock_that_steps_back() {
         }
         assert_eq!(cmd::<u64>(&mut raw, &[b"GET", &fence]), ahead + 3);
         let kept: i64 = cmd(&mut raw, &[b"PTTL", &fence]);
-        // Until the clock has caught up, and the usual time after that.
+        // The token is kept until the clock catches up, plus the usual retention.
         let year = 365 * 86_400_000;
         assert!(kept > year + 86_400_000 && kept <= year + 90_000_000, "{kept}");
         let usual = claim("c");
@@ -315,24 +315,24 @@ fn tokens_grow_over_every_loss_and_over_a_clock_that_steps_back() {
 }
 
 #[test]
-fn a_last_token_is_remembered_for_a_day_after_the_last_grant() {
+fn last_token_is_kept_for_a_day_after_the_last_grant() {
     let (server, store) = fresh();
     block_on(async {
         let mut raw = server.raw();
         let last = granted(&store, &claim("other")).await.token.get();
         let minute = 60 * 1_000_000;
-        let wishes: [(u64, Option<u64>); 3] = [
+        let cases: [(u64, Option<u64>); 3] = [
             // Granted seventeen minutes ago, and again now.
             (17 * minute, None),
-            // Granted just now, and again with a token that is proposed by who has a clock that is ahead.
+            // Granted just now, and again with a ballot from a client whose clock is ahead.
             (0, Some(17 * minute)),
             (0, Some(59 * minute)),
         ];
-        for (name, (ago, ahead)) in ["a", "b", "c"].into_iter().zip(wishes) {
+        for (name, (ago, ahead)) in ["a", "b", "c"].into_iter().zip(cases) {
             let mut mine = claim(name);
             let fence = key_names(b"", &mine.name, mine.id).unwrap().fence;
             let before = (last - ago).to_string();
-            // As if the day of that one were almost over.
+            // The previous token's retention is almost over.
             cmd::<()>(&mut raw, &[b"SET", &fence, before.as_bytes(), b"PX", b"3600000"]);
             if let Some(ahead) = ahead {
                 mine = mine.with_ballot(FencingToken::new(last + ahead));
@@ -343,7 +343,7 @@ fn a_last_token_is_remembered_for_a_day_after_the_last_grant() {
             }
             let kept: i64 = cmd(&mut raw, &[b"PTTL", &fence]);
             assert!(kept > 86_400_000, "{name}: {kept}");
-            // What has the lock may propose a larger token for it.
+            // The holder may raise its token.
             cmd::<i64>(&mut raw, &[b"PEXPIRE", &fence, b"3600000"]);
             let raised = token + 1;
             let mine = mine.with_ballot(FencingToken::new(raised));
@@ -355,7 +355,7 @@ fn a_last_token_is_remembered_for_a_day_after_the_last_grant() {
 }
 
 #[test]
-fn an_old_token_is_not_taken_where_only_a_tombstone_was_noted_since_the_last_one_was_forgotten() {
+fn old_ballot_is_not_accepted_when_only_a_tombstone_is_recorded() {
     let (_server, store) = fresh();
     block_on(async {
         let now = granted(&store, &claim("other")).await.token.get();
@@ -367,7 +367,7 @@ fn an_old_token_is_not_taken_where_only_a_tombstone_was_noted_since_the_last_one
 }
 
 #[test]
-fn names_of_every_kind_never_collide_under_every_prefix() {
+fn unusual_names_never_collide_under_any_prefix() {
     let (server, _) = fresh();
     let names: Vec<&[u8]> = vec![
         b"a",
@@ -397,8 +397,8 @@ fn names_of_every_kind_never_collide_under_every_prefix() {
             for name in &names {
                 tokens.push(hold(&store, &claim(name)).await);
             }
-            let answers = store.renew(&tokens).await;
-            assert!(answers.iter().all(|answer| matches!(answer, Ok(Renewal::Renewed(_)))));
+            let replies = store.renew(&tokens).await;
+            assert!(replies.iter().all(|reply| matches!(reply, Ok(Renewal::Renewed(_)))));
             let query = Query::Prefix { prefix: Vec::new(), after: None, limit: 500 };
             let page = store.inspect(&query).await.unwrap();
             let mut sorted = names.clone();
@@ -422,7 +422,7 @@ fn names_of_every_kind_never_collide_under_every_prefix() {
 }
 
 #[test]
-fn a_ttl_out_of_range_is_refused_before_anything_is_sent() {
+fn out_of_range_ttl_or_oversized_record_is_invalid() {
     let (server, store) = fresh();
     block_on(async {
         for ttl in
@@ -442,7 +442,7 @@ fn a_ttl_out_of_range_is_refused_before_anything_is_sent() {
 }
 
 #[test]
-fn inspection_tells_what_is_held_right_now() {
+fn inspect_reports_current_holders() {
     let (server, store) = fresh();
     block_on(async {
         let mine = claim("a/1").with_record(Record { host: "h".into(), ..Record::default() }.encode().into());
@@ -464,7 +464,7 @@ fn inspection_tells_what_is_held_right_now() {
             let names: Vec<String> = page.items.iter().map(|view| view.name.to_string()).collect();
             (names, page.next.map(|name| name.to_string()))
         };
-        // Listed from its first renewal on.
+        // A lock is listed only after its first renewal.
         assert_eq!(list("", None, 10).await.0, Vec::<String>::new());
         let mut all = vec![held];
         for name in ["a/3", "a/2", "b", "c"] {
@@ -481,7 +481,7 @@ fn inspection_tells_what_is_held_right_now() {
         assert_eq!(list("", None, 10).await.0, ["a/1", "a/2", "b", "c"]);
         let page = store.inspect(&Query::Prefix { prefix: "c".into(), after: None, limit: 1 }).await.unwrap();
         assert_eq!(page.items[0].holder.as_ref().unwrap().foreign.as_deref(), Some("foreign"));
-        // What has ended leaves the index when somebody looks.
+        // Listing removes expired entries from the index.
         cmd::<i64>(&mut raw, &[b"ZADD", b"leasehold:index:", b"1", b"old"]);
         assert_eq!(list("", None, 10).await.0.len(), 4);
         assert_eq!(cmd::<Option<f64>>(&mut raw, &[b"ZSCORE", b"leasehold:index:", b"old"]), None);
@@ -500,7 +500,7 @@ impl MapInto for Vec<&str> {
 }
 
 #[test]
-fn slots_are_the_ones_of_a_real_cluster() {
+fn all_keys_of_a_lock_hash_to_the_same_cluster_slot() {
     let server = Server::start(&["--cluster-enabled", "yes"]);
     let mut raw = server.raw();
     let alphabet = [b'{', b'}', b'a', b'b', b'{', b'}', b'\n', 0xff];
@@ -518,24 +518,24 @@ fn slots_are_the_ones_of_a_real_cluster() {
 }
 
 #[test]
-fn the_guarantees_are_what_the_server_is_set_to() {
-    let look = |arguments: &[&str]| {
+fn guarantees_reflect_the_server_configuration() {
+    let guarantees = |arguments: &[&str]| {
         let server = Server::start(arguments);
         block_on(store(&server.url())).unwrap().guarantees()
     };
-    let plain = look(&[]);
+    let plain = guarantees(&[]);
     assert_eq!((plain.fencing, plain.persistence), (Fencing::TimeFloor, Persistence::None));
     assert_eq!((plain.may_evict, plain.lost_at_failover, plain.fifo), (false, false, true));
-    assert!(!look(&["--rename-command", "HELLO", ""]).fifo, "who cannot be called does not wait in line");
+    assert!(!guarantees(&["--rename-command", "HELLO", ""]).fifo, "a queue needs push messages");
     assert!(plain.server.contains("Redis ") || plain.server.contains("Valkey "), "{}", plain.server);
-    assert_eq!(look(&["--appendonly", "yes"]).persistence, Persistence::Log);
-    assert_eq!(look(&["--appendonly", "yes", "--appendfsync", "always"]).persistence, Persistence::Durable);
-    assert_eq!(look(&["--save", "60 1"]).persistence, Persistence::Snapshot);
-    assert!(look(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]).may_evict);
+    assert_eq!(guarantees(&["--appendonly", "yes"]).persistence, Persistence::Log);
+    assert_eq!(guarantees(&["--appendonly", "yes", "--appendfsync", "always"]).persistence, Persistence::Durable);
+    assert_eq!(guarantees(&["--save", "60 1"]).persistence, Persistence::Snapshot);
+    assert!(guarantees(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]).may_evict);
 }
 
 #[test]
-fn a_release_whose_tombstone_could_not_be_written_is_no_known_answer() {
+fn release_fails_if_its_tombstone_cannot_be_written() {
     let (server, store) = fresh();
     let mut raw = server.raw();
     let mine = claim("a");

@@ -1,5 +1,5 @@
-//! How waiters of a cluster are called: by messages that stay in the shard, over a connection that may break, in a slot that may
-//! move, and by plain ones where there are no others.
+//! Push messages in a cluster: sharded Pub/Sub, broken connections, channels whose slot moves, and the
+//! fallback to plain Pub/Sub.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,27 +15,27 @@ use pollster::block_on;
 use crate::support::bad_days::{Waiter, connect, entries, in_line, lock, ms};
 
 const TTL: Duration = Duration::from_secs(30);
-/// The last slot of the first of three masters: its waiters are called there.
-const HOME: u16 = 5460;
+/// The first master's last slot, which holds the channels of its waiters.
+const CHANNEL_SLOT: u16 = 5460;
 
-/// The channels of the shard by which processes are called at a node.
+/// The shard channels with subscribers at `node`.
 fn channels(cluster: &Cluster, node: usize) -> Vec<String> {
     let channels = cluster.nodes[node].cli(&["PUBSUB", "SHARDCHANNELS", "leasehold:shard:*"]);
     channels.lines().map(str::to_owned).collect()
 }
 
-/// Whether all in line for the lock at that node are called by a channel that somebody listens to there.
-fn all_can_be_called(cluster: &Cluster, node: usize, name: &str, count: usize) -> bool {
+/// Whether the lock has `count` waiters at `node`, each subscribed to its channel there.
+fn all_subscribed(cluster: &Cluster, node: usize, name: &str, count: usize) -> bool {
     let channels = channels(cluster, node);
     let entries = entries(&cluster.nodes[node], name);
     let is_known = |entry: &String| channels.iter().any(|channel| entry.contains(channel));
     entries.len() == count && entries.iter().all(is_known)
 }
 
-/// A name whose slot is of the first master, and far from those in which its waiters are called.
-fn name_apart(cluster: &Cluster, beginning: &str) -> String {
-    let names = (0..).map(|number| cluster.name_at(0, &format!("{beginning}{number}-")));
-    names.into_iter().find(|name| cluster.slot(name.as_bytes()) + 200 < HOME).unwrap()
+/// A lock name on the first master whose slot is far from those used for channels.
+fn name_apart(cluster: &Cluster, prefix: &str) -> String {
+    let names = (0..).map(|number| cluster.name_at(0, &format!("{prefix}{number}-")));
+    names.into_iter().find(|name| cluster.slot(name.as_bytes()) + 200 < CHANNEL_SLOT).unwrap()
 }
 
 /// Each gets the lock in turn, and gives it back.
@@ -52,7 +52,7 @@ fn pass_on(holder: Guard, waiters: impl IntoIterator<Item = Waiter>) {
 }
 
 #[track_caller]
-fn assert_nobody_listens(cluster: &Cluster) {
+fn assert_no_subscribers(cluster: &Cluster) {
     eventually("nobody listens any more", || {
         cluster.nodes.iter().filter(|node| node.is_running()).all(|node| {
             node.cli(&["PUBSUB", "CHANNELS"]).is_empty() && node.cli(&["PUBSUB", "SHARDCHANNELS"]).is_empty()
@@ -61,16 +61,16 @@ fn assert_nobody_listens(cluster: &Cluster) {
 }
 
 #[test]
-fn a_hand_over_sends_nothing_over_the_bus_but_to_the_replica() {
+fn hand_off_message_stays_within_the_shard() {
     let cluster = Cluster::start();
     let name = cluster.name_at(1, "quiet-");
     let locks = [connect(&cluster.url()), connect(&cluster.url())];
     let mut holder = lock(&locks[0].mutex(&name).ttl(TTL));
     let waiter = Waiter::start(&locks[1].mutex(&name).ttl(TTL));
-    eventually("what it tried before it waited has arrived", || {
+    eventually("the waiter's probe message has arrived", || {
         cluster.bus("publishshard") == cluster.calls(1, "spublish")
     });
-    let (plain, of_shard, calls) =
+    let (plain, sharded, calls) =
         (cluster.bus("publish"), cluster.bus("publishshard"), cluster.calls(1, "spublish"));
     assert_eq!(plain, 0);
     let mut next = waiter;
@@ -79,67 +79,67 @@ fn a_hand_over_sends_nothing_over_the_bus_but_to_the_replica() {
         holder = next.guard();
         next = Waiter::start(&locks[number % 2].mutex(&name).ttl(TTL));
     }
-    // One more for each of the two processes, which tries it before the first wait.
-    let called = cluster.calls(1, "spublish") - calls;
-    assert!((20..=22).contains(&called), "{called}");
-    eventually("each to the one replica", || cluster.bus("publishshard") - of_shard == called);
-    assert_eq!(cluster.bus("publish"), 0, "nothing to all nodes");
+    // Each process may also send one probe before its first wait.
+    let published = cluster.calls(1, "spublish") - calls;
+    assert!((20..=22).contains(&published), "{published}");
+    eventually("each message goes to one replica", || cluster.bus("publishshard") - sharded == published);
+    assert_eq!(cluster.bus("publish"), 0, "nothing is broadcast");
     pass_on(holder, [next]);
-    assert_nobody_listens(&cluster);
+    assert_no_subscribers(&cluster);
 }
 
 #[test]
-fn a_hand_over_in_a_cluster_costs_two_commands_and_no_others_while_somebody_waits() {
+fn contended_lock_in_a_cluster_costs_two_commands() {
     let cluster = Cluster::behind_links();
     let name = cluster.name_at(0, "counted-");
     let locks = [connect(&cluster.url()), connect(&cluster.url())];
     let mut holder = lock(&locks[0].mutex(&name).ttl(TTL).renew(false));
     let mut waiter = Waiter::start(&locks[1].mutex(&name).ttl(TTL).renew(false));
-    // Both have waited once, so that both can be called.
+    // Let each process wait once, so that both are subscribed.
     for locks in &locks {
         block_on(holder.unlock()).unwrap();
         holder = waiter.guard();
         waiter = Waiter::start(&locks.mutex(&name).ttl(TTL).renew(false));
     }
-    let link = &cluster.links[0];
-    link.forget();
+    let proxy = &cluster.links[0];
+    proxy.forget();
     for number in 0..20 {
         block_on(holder.unlock()).unwrap();
         holder = waiter.guard();
         waiter = Waiter::start(&locks[number % 2].mutex(&name).ttl(TTL).renew(false));
     }
-    let (scripts, all) = (link.count(Command::is_script), link.count(|_| true));
-    // A refresh every three seconds, and a question to the connection for messages, if it takes that long.
+    let (scripts, all) = (proxy.count(Command::is_script), proxy.count(|_| true));
+    // A slow run adds a refresh every three seconds and health checks of the message connection.
     assert!((40..=48).contains(&scripts), "{scripts}");
     assert!(all <= scripts + 8, "{all} commands, {scripts} of them scripts");
-    assert_eq!(link.messages().len(), 20, "each of one claim");
+    assert_eq!(proxy.messages().len(), 20, "one message per hand-off");
     pass_on(holder, [waiter]);
 }
 
 #[test]
-fn the_slot_in_which_waiters_are_called_moves_and_they_are_called_in_another() {
+fn waiters_resubscribe_when_their_channel_slot_moves() {
     let cluster = Cluster::without_replicas(&[]);
     let name = name_apart(&cluster, "recalled-");
     let new = || connect(&cluster.url()).mutex(&name).ttl(TTL);
     let holder = lock(&new());
     let waiters: Vec<_> = (0..3).map(|_| Waiter::start(&new())).collect();
-    // On a busy machine one may begin before its connection for messages is there.
-    eventually("all can be called", || all_can_be_called(&cluster, 0, &name, 3));
+    // On a busy machine, a waiter may join before its message connection is ready.
+    eventually("the waiters are subscribed", || all_subscribed(&cluster, 0, &name, 3));
     let before = channels(&cluster, 0);
-    assert!(before.iter().all(|channel| cluster.slot(channel.as_bytes()) == HOME), "{before:?}");
-    cluster.give(HOME, 0, 1);
-    // Nobody asks for anything: that the subscription ended is enough.
-    eventually("they are called in another slot", || all_can_be_called(&cluster, 0, &name, 3));
+    assert!(before.iter().all(|channel| cluster.slot(channel.as_bytes()) == CHANNEL_SLOT), "{before:?}");
+    cluster.give(CHANNEL_SLOT, 0, 1);
+    // The end of the subscription alone triggers this.
+    eventually("the waiters subscribe in another slot", || all_subscribed(&cluster, 0, &name, 3));
     let after = channels(&cluster, 0);
-    assert!(after.iter().all(|channel| cluster.slot(channel.as_bytes()) == HOME - 1), "{after:?}");
-    let called = cluster.calls(0, "spublish");
+    assert!(after.iter().all(|channel| cluster.slot(channel.as_bytes()) == CHANNEL_SLOT - 1), "{after:?}");
+    let published = cluster.calls(0, "spublish");
     pass_on(holder, waiters);
-    assert_eq!(cluster.calls(0, "spublish") - called, 3, "each was called");
-    assert_nobody_listens(&cluster);
+    assert_eq!(cluster.calls(0, "spublish") - published, 3, "one message per waiter");
+    assert_no_subscribers(&cluster);
 }
 
 #[test]
-fn slots_of_channels_that_were_moved_before_anybody_waited_fail_no_lock_whose_own_slot_stayed() {
+fn waiting_works_when_channel_slots_moved_beforehand() {
     const GONE: u16 = 8;
     let cluster = Cluster::without_replicas(&[]);
     let everywhere =
@@ -149,23 +149,23 @@ fn slots_of_channels_that_were_moved_before_anybody_waited_fail_no_lock_whose_ow
     let name = name_apart(&cluster, "stayed-");
     let (one, two) = (connect(&url), connect(&url));
     let holder = lock(&one.mutex(&name).ttl(TTL));
-    // Nobody can be asked for the map from now on: each slot is found gone by itself.
+    // Without the slot map, the client must discover each moved slot separately.
     everywhere(&["ACL", "SETUSER", "mapless", "-cluster|slots"]);
-    (HOME + 1 - GONE..=HOME).for_each(|slot| cluster.give(slot, 0, 1));
+    (CHANNEL_SLOT + 1 - GONE..=CHANNEL_SLOT).for_each(|slot| cluster.give(slot, 0, 1));
     let waiter = Waiter::start(&two.mutex(&name).ttl(TTL));
-    eventually("it can be called", || channels(&cluster, 0).len() == 1);
+    eventually("the waiter is subscribed", || channels(&cluster, 0).len() == 1);
     let channels = channels(&cluster, 0);
-    assert!(channels.len() == 1 && cluster.slot(channels[0].as_bytes()) == HOME - GONE, "{channels:?}");
+    assert!(channels.len() == 1 && cluster.slot(channels[0].as_bytes()) == CHANNEL_SLOT - GONE, "{channels:?}");
     pass_on(holder, [waiter]);
 }
 
 #[test]
-fn waiters_are_called_in_the_only_slot_of_a_node_and_where_it_goes() {
+fn waiters_follow_the_only_slot_of_a_node() {
     let cluster = Cluster::without_replicas(&[]);
     let name = cluster.name_at(0, "only-");
     let slot = cluster.slot(name.as_bytes());
     // The first node has the lock's slot and no other.
-    let others = (0..=HOME).filter(|other| *other != slot).map(|other| other.to_string());
+    let others = (0..=CHANNEL_SLOT).filter(|other| *other != slot).map(|other| other.to_string());
     let others: Vec<_> = others.collect();
     let with = |verb: &'static str| -> Vec<&str> {
         ["CLUSTER", verb].into_iter().chain(others.iter().map(String::as_str)).collect()
@@ -174,28 +174,28 @@ fn waiters_are_called_in_the_only_slot_of_a_node_and_where_it_goes() {
     assert_eq!(cluster.nodes[2].cli(&with("ADDSLOTS")), "OK");
     let owned =
         || cluster.nodes.iter().all(|node| node.cli(&["CLUSTER", "INFO"]).contains("cluster_slots_ok:16384"));
-    eventually("all know who has them", owned);
+    eventually("all nodes know the new owner", owned);
     cluster.wait_until_ok();
     let new = || connect(&cluster.url()).mutex(&name).ttl(ms(6_000));
     let holder = lock(&new());
     let waiters: Vec<_> = (0..3).map(|_| Waiter::start(&new())).collect();
-    assert!(all_can_be_called(&cluster, 0, &name, 3));
+    assert!(all_subscribed(&cluster, 0, &name, 3));
     assert!(channels(&cluster, 0).iter().all(|channel| cluster.slot(channel.as_bytes()) == slot));
-    // The first node has none then, and becomes a replica by itself.
+    // Left without slots, the first node turns itself into a replica.
     cluster.begin_move(slot, 0, 1);
     cluster.move_keys(slot, 0, 1, |_| true);
     let id = cluster.nodes[1].cli(&["CLUSTER", "MYID"]);
     for node in [1, 2] {
         assert_eq!(cluster.nodes[node].cli(&["CLUSTER", "SETSLOT", &slot.to_string(), "NODE", &id]), "OK");
     }
-    eventually("they can be called at the other node", || all_can_be_called(&cluster, 1, &name, 3));
-    assert_eq!(in_line(&cluster.nodes[1], &name), 3, "nobody stands in line twice");
+    eventually("the waiters subscribe at the new node", || all_subscribed(&cluster, 1, &name, 3));
+    assert_eq!(in_line(&cluster.nodes[1], &name), 3, "no waiter is queued twice");
     pass_on(holder, waiters);
-    assert_nobody_listens(&cluster);
+    assert_no_subscribers(&cluster);
 }
 
 #[test]
-fn a_connection_for_messages_that_breaks_is_made_anew_and_no_waiter_is_lost() {
+fn broken_message_connection_is_replaced_without_losing_waiters() {
     let cluster = Cluster::without_replicas(&[]);
     let name = cluster.name_at(0, "broken-");
     let new = || connect(&cluster.url()).mutex(&name).ttl(TTL);
@@ -203,7 +203,7 @@ fn a_connection_for_messages_that_breaks_is_made_anew_and_no_waiter_is_lost() {
     let mut waiters: Vec<_> = (0..3).map(|_| Waiter::start(&new())).collect();
     let before = channels(&cluster, 0);
     assert_eq!(cluster.nodes[0].cli(&["CLIENT", "KILL", "TYPE", "pubsub"]), "3");
-    eventually("all can be called again", || all_can_be_called(&cluster, 0, &name, 3));
+    eventually("the waiters resubscribe", || all_subscribed(&cluster, 0, &name, 3));
     let sorted = |mut channels: Vec<String>| {
         channels.sort();
         channels
@@ -211,10 +211,11 @@ fn a_connection_for_messages_that_breaks_is_made_anew_and_no_waiter_is_lost() {
     assert_eq!(
         sorted(channels(&cluster, 0)),
         sorted(before),
-        "by the same channels: nobody had to join anew"
+        "the channels are unchanged, so no waiter had to rejoin"
     );
-    assert_eq!(holder.status(), Status::Held, "who holds has nothing to do with it");
-    // Just after it is handed over, and just before: who cannot be called at that moment is passed over, and keeps its place.
+    assert_eq!(holder.status(), Status::Held, "the holder is unaffected");
+    // Disconnect just before and after each hand-off. An unreachable waiter is skipped but keeps its
+    // position.
     while !waiters.is_empty() {
         assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
         cluster.nodes[0].cli(&["CLIENT", "KILL", "TYPE", "pubsub"]);
@@ -225,11 +226,11 @@ fn a_connection_for_messages_that_breaks_is_made_anew_and_no_waiter_is_lost() {
         cluster.nodes[0].cli(&["CLIENT", "KILL", "TYPE", "pubsub"]);
     }
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    assert_nobody_listens(&cluster);
+    assert_no_subscribers(&cluster);
 }
 
 #[test]
-fn a_grant_whose_message_comes_late_over_its_own_connection_is_not_given_back() {
+fn late_hand_off_message_does_not_release_the_grant() {
     let cluster = Cluster::behind_links();
     let name = cluster.name_at(0, "late-");
     let new = || connect(&cluster.url()).mutex(&name).ttl(ms(3_000));
@@ -238,11 +239,11 @@ fn a_grant_whose_message_comes_late_over_its_own_connection_is_not_given_back() 
     let held = cluster.links[0].inject_push(PushFault::Hold, |_| true);
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     held.wait();
-    // The next look, a second later at most, tells it; the answer overtakes the message.
+    // The next refresh, within a second, reports the grant before the message arrives.
     let guard = waiter.guard();
     let value = cluster.nodes[0].cli(&["GET", &name]);
     held.release();
-    eventually("the message has gone through", || cluster.links[0].messages().len() == 1);
+    eventually("the message is delivered", || cluster.links[0].messages().len() == 1);
     // Three renewals later it is still held by the same grant.
     cluster.links[0].forget();
     let renews =
@@ -253,49 +254,49 @@ fn a_grant_whose_message_comes_late_over_its_own_connection_is_not_given_back() 
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
 
-struct Over<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// Passes a lock on among processes while `trouble` goes on, for six seconds and until it says that it was enough; the longest
-/// that one waited.
-fn passed_through(cluster: &Cluster, name: &str, mut trouble: impl FnMut() -> bool) -> Duration {
+/// Passes a lock between processes while calling `inject_fault` repeatedly, for at least six seconds and until it
+/// returns `true`. Returns the longest wait.
+fn contend_during(cluster: &Cluster, name: &str, mut inject_fault: impl FnMut() -> bool) -> Duration {
     const PROCESSES: usize = 4;
-    /// How often it is passed on from one trouble to the next.
+    /// The number of hand-offs between faults.
     const BETWEEN: u64 = 20;
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     let (inside, longest, done) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
     std::thread::scope(|scope| {
         for _ in 0..PROCESSES {
             let locks: Locks = connect(&cluster.url());
-            let (over, inside, longest, done) = (&over, &inside, &longest, &done);
+            let (stop, inside, longest, done) = (&stop, &inside, &longest, &done);
             scope.spawn(move || {
                 let mutex = locks.mutex(name).ttl(TTL);
-                while !over.load(Ordering::Relaxed) {
-                    let began = clock::now();
+                while !stop.load(Ordering::Relaxed) {
+                    let started = clock::now();
                     let guard = block_on(mutex.lock()).unwrap();
-                    let waited = u64::try_from(clock::now().since(began).as_millis()).unwrap();
+                    let waited = u64::try_from(clock::now().since(started).as_millis()).unwrap();
                     longest.fetch_max(waited, Ordering::Relaxed);
-                    assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two are inside");
+                    assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two holders");
                     done.fetch_add(1, Ordering::Relaxed);
                     assert_eq!(inside.fetch_sub(1, Ordering::SeqCst), 1);
                     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
                 }
             });
         }
-        // Also if it fails: the others must not go on for ever.
-        let _over = Over(&over);
-        let (began, mut limit) = (clock::now(), PATIENCE);
-        while clock::now().since(began) < limit {
+        // Stops the workers even after a panic.
+        let _stop = StopOnDrop(&stop);
+        let (started, mut limit) = (clock::now(), PATIENCE);
+        while clock::now().since(started) < limit {
             let before = done.load(Ordering::Relaxed);
-            if trouble() {
+            if inject_fault() {
                 limit = ms(6_000);
             }
-            eventually("it goes on", || done.load(Ordering::Relaxed) > before + BETWEEN);
+            eventually("the workers make progress", || done.load(Ordering::Relaxed) > before + BETWEEN);
         }
     });
     let longest = Duration::from_millis(longest.into_inner());
@@ -304,12 +305,12 @@ fn passed_through(cluster: &Cluster, name: &str, mut trouble: impl FnMut() -> bo
 }
 
 #[test]
-fn slots_of_channels_that_move_again_and_again_delay_nobody_by_more_than_a_look() {
+fn repeatedly_moving_channel_slots_delays_waiters_by_at_most_two_refreshes() {
     let cluster = Cluster::without_replicas(&[]);
     let name = name_apart(&cluster, "churned-");
     let mut gone = Vec::new();
-    let longest = passed_through(&cluster, &name, || {
-        // Whichever it is that somebody is called in goes away.
+    let longest = contend_during(&cluster, &name, || {
+        // Move whichever slot currently holds a channel.
         let slot = channels(&cluster, 0).first().map(|channel| cluster.slot(channel.as_bytes()));
         if let Some(slot) = slot.filter(|slot| !gone.contains(slot)) {
             cluster.give(slot, 0, 1);
@@ -318,17 +319,18 @@ fn slots_of_channels_that_move_again_and_again_delay_nobody_by_more_than_a_look(
         gone.len() > 3
     });
     assert!(gone.len() > 3, "{gone:?}");
-    // At most two refreshes, three seconds apart. A waiter that gets no messages leaves the queue after 7.5 seconds.
+    // Refreshes are three seconds apart. An unreachable waiter leaves the queue after 7.5 seconds.
     assert!(longest < ms(6_500), "{longest:?}");
-    assert_nobody_listens(&cluster);
+    assert_no_subscribers(&cluster);
 }
 
 #[test]
-fn connections_for_messages_that_break_again_and_again_delay_nobody_by_more_than_a_look() {
+fn repeatedly_broken_message_connections_delay_waiters_by_at_most_two_refreshes() {
     let cluster = Cluster::without_replicas(&[]);
     let name = cluster.name_at(0, "cut-");
-    let longest = passed_through(&cluster, &name, || {
-        // Not the connection for commands, which also receives messages while there is no other: an acquire fails after three broken connections.
+    let longest = contend_during(&cluster, &name, || {
+        // Spare the command connection, which receives messages as a fallback: an acquire fails after three
+        // broken connections.
         for client in cluster.nodes[0].cli(&["CLIENT", "LIST", "TYPE", "pubsub"]).lines() {
             let value = |key: &str| client.split(' ').find_map(|field| field.strip_prefix(key)).unwrap();
             if value("ssub=") != "0" {
@@ -338,11 +340,11 @@ fn connections_for_messages_that_break_again_and_again_delay_nobody_by_more_than
         true
     });
     assert!(longest < ms(6_500), "{longest:?}");
-    assert_nobody_listens(&cluster);
+    assert_no_subscribers(&cluster);
 }
 
 #[test]
-fn who_may_not_use_messages_of_a_shard_is_called_by_plain_ones_and_doctor_says_why() {
+fn missing_shard_permissions_fall_back_to_plain_messages_and_doctor_says_why() {
     let page = include_str!("../../../../../docs/stores/cluster.md");
     let line = page.lines().find(|line| line.starts_with("ACL SETUSER ")).unwrap().replace("PASSWORD", "pw");
     let cluster = Cluster::without_replicas(&[]);
@@ -362,10 +364,10 @@ fn who_may_not_use_messages_of_a_shard_is_called_by_plain_ones_and_doctor_says_w
     let locks = connect(&url);
     let found = calls(&locks);
     assert!(found.len() == 3 && found.iter().all(|(_, found)| found == "messages of the shard"), "{found:?}");
-    for right in ["ssubscribe", "spublish", "pubsub|shardnumsub"] {
-        // The processes of the round before may not have left yet.
-        assert_nobody_listens(&cluster);
-        everywhere(&format!("ACL SETUSER locks -{right}"));
+    for permission in ["ssubscribe", "spublish", "pubsub|shardnumsub"] {
+        // The previous round's processes may still be subscribed.
+        assert_no_subscribers(&cluster);
+        everywhere(&format!("ACL SETUSER locks -{permission}"));
         let (locks, other) = (connect(&url), connect(&url));
         assert!(locks.guarantees().fifo);
         let holder = lock(&locks.mutex("a").ttl(TTL));
@@ -374,20 +376,20 @@ fn who_may_not_use_messages_of_a_shard_is_called_by_plain_ones_and_doctor_says_w
         assert_eq!(
             home.cli(&["PUBSUB", "CHANNELS", "leasehold:node:*"]).lines().count(),
             2,
-            "without {right}"
+            "without {permission}"
         );
-        assert!(home.cli(&["PUBSUB", "SHARDCHANNELS"]).is_empty(), "without {right}");
+        assert!(home.cli(&["PUBSUB", "SHARDCHANNELS"]).is_empty(), "without {permission}");
         let before = cluster.bus("publish");
         pass_on(holder, waiters);
         eventually("two messages, to two other nodes each", || cluster.bus("publish") - before == 4);
         let found = calls(&locks);
-        let is_told = |(severity, found): &(Severity, String)| {
+        let is_reported = |(severity, found): &(Severity, String)| {
             *severity == Severity::Note && found.contains("plain") && found.contains("NOPERM")
         };
-        assert!(found.len() == 3 && found.iter().all(is_told), "{right}: {found:?}");
-        everywhere(&format!("ACL SETUSER locks +{right}"));
+        assert!(found.len() == 3 && found.iter().all(is_reported), "{permission}: {found:?}");
+        everywhere(&format!("ACL SETUSER locks +{permission}"));
     }
-    // Without this one they are messages of the shard all the same.
+    // Sharded messages work without SUNSUBSCRIBE.
     everywhere("ACL SETUSER locks -sunsubscribe");
     let locks = [connect(&url), connect(&url)];
     let holder = lock(&locks[0].mutex("a").ttl(TTL));
@@ -395,21 +397,21 @@ fn who_may_not_use_messages_of_a_shard_is_called_by_plain_ones_and_doctor_says_w
     assert_eq!(channels(&cluster, cluster.home("lock:a")).len(), 1);
     pass_on(holder, [waiter]);
     let found = calls(&locks[0]);
-    let is_told = |(_, found): &(Severity, String)| {
+    let is_reported = |(_, found): &(Severity, String)| {
         found.starts_with("messages of the shard, whose end cannot be asked for") && found.contains("NOPERM")
     };
-    assert!(found.len() == 3 && found.iter().all(is_told), "{found:?}");
+    assert!(found.len() == 3 && found.iter().all(is_reported), "{found:?}");
     everywhere("ACL SETUSER locks +sunsubscribe");
-    // And the other way round.
+    // They also work without plain SUBSCRIBE.
     everywhere("ACL SETUSER locks -subscribe");
     let (locks, other) = (connect(&url), connect(&url));
-    assert!(locks.guarantees().fifo, "it can be called all the same");
+    assert!(locks.guarantees().fifo, "the queue is still used");
     let holder = lock(&locks.mutex("a").ttl(TTL));
     pass_on(holder, [Waiter::start(&other.mutex("a").ttl(TTL))]);
 }
 
 #[test]
-fn processes_that_are_called_in_different_ways_stand_in_one_line() {
+fn sharded_and_plain_subscribers_share_one_queue() {
     let cluster = Cluster::without_replicas(&[]);
     let everywhere =
         |command: &[&str]| cluster.nodes.iter().for_each(|node| assert_eq!(node.cli(command), "OK"));
@@ -422,15 +424,15 @@ fn processes_that_are_called_in_different_ways_stand_in_one_line() {
     let waiters: Vec<_> =
         [false, true, false, true].into_iter().map(|is_old| Waiter::start(&new(is_old))).collect();
     assert_eq!(in_line(&cluster.nodes[2], &name), 4);
-    eventually("each can be called", || channels(&cluster, 2).len() == 2);
-    let (plain, of_shard) = (cluster.calls(2, "publish"), cluster.calls(2, "spublish"));
+    eventually("the waiters are subscribed", || channels(&cluster, 2).len() == 2);
+    let (plain, sharded) = (cluster.calls(2, "publish"), cluster.calls(2, "spublish"));
     pass_on(holder, waiters);
-    assert_eq!((cluster.calls(2, "publish") - plain, cluster.calls(2, "spublish") - of_shard), (2, 2));
-    assert_nobody_listens(&cluster);
+    assert_eq!((cluster.calls(2, "publish") - plain, cluster.calls(2, "spublish") - sharded), (2, 2));
+    assert_no_subscribers(&cluster);
 }
 
 #[test]
-fn a_node_without_room_for_a_second_connection_calls_by_plain_messages_until_there_is_some() {
+fn node_at_maxclients_uses_plain_messages_until_it_has_capacity() {
     let cluster = Cluster::without_replicas(&[]);
     let name = cluster.name_at(0, "full-");
     let (one, two) = (connect(&cluster.url()), connect(&cluster.url()));
@@ -442,28 +444,28 @@ fn a_node_without_room_for_a_second_connection_calls_by_plain_messages_until_the
         .lines()
         .find_map(|line| line.strip_prefix("connected_clients:")?.trim().parse().ok())
         .unwrap();
-    // Those of the bus count, too: two to each of the others.
+    // Cluster bus connections count too: two per other node.
     assert_eq!(ask(&["CONFIG", "SET", "maxclients", &(clients + 4).to_string()]), "OK");
-    let began = clock::now();
+    let started = clock::now();
     let waiter = Waiter::start(&two.mutex(&name).ttl(TTL));
-    assert!(ask(&["PUBSUB", "CHANNELS"]).starts_with("leasehold:node:"), "it waits in line all the same");
-    // Whoever waits next, when nobody has for a while, is not kept by another try.
-    let turned_away = |stats: String| {
+    assert!(ask(&["PUBSUB", "CHANNELS"]).starts_with("leasehold:node:"), "the waiter uses a plain channel");
+    // The next waiter after an idle period is not delayed by another connection attempt.
+    let rejected = |stats: String| {
         let count =
             stats.lines().find_map(|line| line.strip_prefix("rejected_connections:")?.trim().parse().ok());
         count.unwrap_or(0_u64)
     };
-    let before = turned_away(ask(&["INFO", "stats"]));
+    let before = rejected(ask(&["INFO", "stats"]));
     assert!(before > 0);
     pass_on(holder, [waiter]);
-    eventually("nobody waits any more", || ask(&["PUBSUB", "CHANNELS"]).is_empty());
+    eventually("no subscribers are left", || ask(&["PUBSUB", "CHANNELS"]).is_empty());
     let holder = lock(&one.mutex(&name).ttl(TTL));
     let waiter = Waiter::start(&two.mutex(&name).ttl(TTL));
-    let after = turned_away(ask(&["INFO", "stats"]));
-    assert!(clock::now().since(began) < ms(10_000), "too slow to tell");
+    let after = rejected(ask(&["INFO", "stats"]));
+    assert!(clock::now().since(started) < ms(10_000), "the test ran too slowly to be conclusive");
     assert_eq!(after, before, "no second connection was tried");
     assert_eq!(ask(&["CONFIG", "SET", "maxclients", "10000"]), "OK");
-    eventually("it is called as others are", || all_can_be_called(&cluster, 0, &name, 1));
+    eventually("the waiter switches to a shard channel", || all_subscribed(&cluster, 0, &name, 1));
     pass_on(holder, [waiter]);
-    assert_nobody_listens(&cluster);
+    assert_no_subscribers(&cluster);
 }

@@ -1,4 +1,4 @@
-//! What is asked of a cluster about a slot that is on its way, its keys being at their new node already.
+//! Slots that migrate between nodes while their locks are held or waited for.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
@@ -30,36 +30,36 @@ async fn granted(store: &dyn Store, claim: &Claim) -> Held {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replicas_of_a_lock_whose_slot_is_on_its_way_are_waited_for() {
+async fn replicas_are_awaited_while_the_slot_migrates() {
     let cluster = Cluster::start();
     let store = store(&cluster).await;
     let name = cluster.name_at(0, "moving-");
     let slot = cluster.slot(name.as_bytes());
     let mut held = granted(&*store, &claim(&name)).await;
     held.extend = Some(TTL);
-    let wish = Replication::new(1, ms(5_000));
+    let replication = Replication::new(1, ms(5_000));
     cluster.begin_move(slot, 0, 1);
-    assert_eq!(store.replicate(&held, &wish).await.unwrap(), 1, "it is where it was");
+    assert_eq!(store.replicate(&held, &replication).await.unwrap(), 1, "the keys have not moved yet");
     assert!(cluster.move_keys(slot, 0, 1, |_| true) >= 2);
     let asked = cluster.errors("ASK");
-    assert_eq!(store.replicate(&held, &wish).await.unwrap(), 1);
-    assert!(cluster.errors("ASK") > asked, "the slot was on its way");
+    assert_eq!(store.replicate(&held, &replication).await.unwrap(), 1);
+    assert!(cluster.errors("ASK") > asked, "the request was redirected");
     let too_many = Replication::new(9, ms(2_000));
-    assert_eq!(store.replicate(&held, &too_many).await.unwrap(), 1, "a shortfall is told as ever");
+    assert_eq!(store.replicate(&held, &too_many).await.unwrap(), 1, "the actual count is reported");
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
     cluster.end_move(slot, 1);
-    let gone = store.replicate(&held, &wish).await;
+    let gone = store.replicate(&held, &replication).await;
     assert_eq!(gone.unwrap_err().kind(), leasehold::ErrorKind::Lost);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_an_owner_waits_is_known_while_the_slot_of_that_is_on_its_way() {
+async fn waits_of_an_owner_are_tracked_while_its_slot_migrates() {
     let cluster = Cluster::without_replicas(&[]);
     let store = store(&cluster).await;
     let owner = cluster.name_at(0, "leasehold:owner::unit-").split_off("leasehold:owner::".len());
     let slot = cluster.slot(format!("leasehold:owner::{owner}").as_bytes());
     let record: Arc<str> = Record { owner: Some(owner.clone()), ..Record::default() }.encode().into();
-    // Each lives at another node, in a slot that stays.
+    // The locks are on two other nodes, in slots that do not move.
     let names = [cluster.name_at(1, "one-"), cluster.name_at(2, "two-")];
     let mut tickets: Vec<Ticket> = Vec::new();
     for name in &names {
@@ -80,5 +80,5 @@ async fn where_an_owner_waits_is_known_while_the_slot_of_that_is_on_its_way() {
     assert_eq!(waits().await, 1);
     store.announce(&tickets[1], &owner).await.unwrap();
     assert_eq!(waits().await, 2);
-    assert_eq!(cluster.errors("MOVED"), 0, "nobody was sent back");
+    assert_eq!(cluster.errors("MOVED"), 0, "no request was redirected back");
 }

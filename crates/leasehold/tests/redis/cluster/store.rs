@@ -1,4 +1,4 @@
-//! A real cluster and its bad days: slots that move under held locks and waiters, masters that die, a map that is stale.
+//! The cluster store against a real cluster: routing, failover, login, listing and diagnosis.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
@@ -20,11 +20,11 @@ use crate::support::bad_days::{Waiter, acquires, connect, entries, in_line, lock
 
 const TTL: Duration = Duration::from_secs(30);
 
-fn side(name: &str, kind: &str) -> String {
+fn side_key(name: &str, kind: &str) -> String {
     format!("leasehold:{{{name}}}:{kind}:{name}")
 }
 
-/// The scripts of the common way are known everywhere, and each node is dialled.
+/// Connects to every master and loads the common scripts there.
 fn warm_up(locks: &Locks, cluster: &Cluster) {
     for master in 0..3 {
         let guard = lock(&locks.mutex(cluster.name_at(master, "warm-up-")));
@@ -39,7 +39,7 @@ fn is_script(command: &Command) -> bool {
 
 /// No process listens to anything any more, at any node.
 #[track_caller]
-fn assert_nobody_listens(cluster: &Cluster) {
+fn assert_no_subscribers(cluster: &Cluster) {
     eventually("nobody listens any more", || {
         cluster.nodes.iter().filter(|node| node.is_running()).all(|node| {
             node.cli(&["PUBSUB", "CHANNELS"]).is_empty() && node.cli(&["PUBSUB", "SHARDCHANNELS"]).is_empty()
@@ -64,27 +64,27 @@ async fn granted(store: &ClusterStore, claim: &Claim) -> Held {
 }
 
 #[test]
-fn in_steady_state_a_lock_costs_two_commands_at_the_right_node() {
+fn lock_costs_two_commands_at_the_right_node() {
     let cluster = Cluster::behind_links();
     let locks = connect(&cluster.url());
     warm_up(&locks, &cluster);
     cluster.links.iter().for_each(leasehold_chaos::proxy::Proxy::forget);
     for number in 0..30 {
-        // Not renewed, however long it is held here.
+        // Renewals would add to the count.
         let mutex = locks.mutex(format!("steady-{number}")).ttl(ms(10_000)).renew(false);
         block_on(lock(&mutex).unlock()).unwrap();
     }
-    let counts: Vec<_> = cluster.links.iter().map(|link| link.count(is_script)).collect();
+    let counts: Vec<_> = cluster.links.iter().map(|proxy| proxy.count(is_script)).collect();
     assert_eq!(counts.iter().sum::<usize>(), 60, "{counts:?}");
-    assert!(counts.iter().all(|count| *count > 0), "every node has its part: {counts:?}");
-    assert_eq!(cluster.links.iter().map(|link| link.count(|_| true)).sum::<usize>(), 60, "and nothing else");
+    assert!(counts.iter().all(|count| *count > 0), "every node is used: {counts:?}");
+    assert_eq!(cluster.links.iter().map(|proxy| proxy.count(|_| true)).sum::<usize>(), 60, "only scripts are sent");
     for code in ["MOVED", "ASK", "CROSSSLOT"] {
         assert_eq!(cluster.errors(code), 0, "{code}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_hundred_renewals_of_a_node_are_sent_before_the_first_is_answered() {
+async fn renewals_for_one_node_are_pipelined() {
     let cluster = Cluster::behind_links();
     let store = store(&cluster).await;
     let mut held = Vec::new();
@@ -92,34 +92,34 @@ async fn three_hundred_renewals_of_a_node_are_sent_before_the_first_is_answered(
         held.push(granted(&store, &claim(&cluster.name_at(0, &format!("many-{number}-")))).await);
     }
     let _ = store.renew(&held[..1]).await;
-    let link = &cluster.links[0];
-    // What writes the index has no claim in it.
+    let proxy = &cluster.links[0];
+    // Excludes the script that writes the index, which carries no claim.
     let renews =
         |command: &Command| command.is_script() && command.args.iter().any(|arg| arg.starts_with(b"lh1:"));
     let slots: std::collections::BTreeSet<_> =
         held.iter().map(|held| cluster.slot(held.name.as_bytes())).collect();
     assert!(slots.len() > 250, "{}", slots.len());
-    link.forget();
-    let first = link.inject(Fault::HoldReply, renews);
+    proxy.forget();
+    let first = proxy.inject(Fault::HoldReply, renews);
     let renewing = tokio::spawn({
         let (store, held) = (store.clone(), held.clone());
         async move { store.renew(&held).await }
     });
-    // All of them arrive while nothing was answered yet.
-    link.wait_for(slots.len(), renews);
+    // All requests arrive while the first reply is still held back.
+    proxy.wait_for(slots.len(), renews);
     first.release();
-    let answers = renewing.await.unwrap();
-    assert!(answers.iter().all(|answer| matches!(answer, Ok(Renewal::Renewed(left)) if *left == TTL)));
-    assert_eq!(link.count(renews), slots.len(), "one call for each slot");
+    let replies = renewing.await.unwrap();
+    assert!(replies.iter().all(|reply| matches!(reply, Ok(Renewal::Renewed(left)) if *left == TTL)));
+    assert_eq!(proxy.count(renews), slots.len(), "one call for each slot");
     assert_eq!(cluster.errors("CROSSSLOT") + cluster.errors("MOVED"), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn claims_that_are_ready_together_share_a_command_only_within_a_slot() {
+async fn concurrent_claims_are_batched_only_within_a_slot() {
     let cluster = Cluster::behind_links();
     let store = store(&cluster).await;
-    let of = |beginning: &str| {
-        let names: Vec<_> = (0..200).map(|number| format!("{beginning}{number}")).collect();
+    let of = |prefix: &str| {
+        let names: Vec<_> = (0..200).map(|number| format!("{prefix}{number}")).collect();
         async {
             let mut tasks = tokio::task::JoinSet::new();
             for name in names {
@@ -135,26 +135,26 @@ async fn claims_that_are_ready_together_share_a_command_only_within_a_slot() {
         }
     };
     tokio::join!(of("spread"), of("{together}"));
-    let is_of_one = |command: &Command| {
+    let is_same_slot = |command: &Command| {
         command.is_script() && command.args.iter().any(|arg| arg.starts_with(b"{together}"))
     };
-    let sent: usize = cluster.links.iter().map(|link| link.count(is_of_one)).sum();
+    let sent: usize = cluster.links.iter().map(|proxy| proxy.count(is_same_slot)).sum();
     assert!(sent < 300, "400 claims and releases of one slot took {sent} commands");
     assert_eq!(cluster.errors("CROSSSLOT"), 0);
 }
 
 #[test]
-fn slots_given_to_another_node_are_found_and_their_map_is_asked_for_once() {
+fn moved_slots_are_found_with_one_slot_map_refresh() {
     let cluster = Cluster::without_replicas(&[]);
     let locks = connect(&cluster.url());
     let names: Vec<_> = (0..20).map(|number| cluster.name_at(0, &format!("given-{number}-"))).collect();
-    // Not renewed: a renewal would find out where they are.
+    // A renewal would discover the move too early.
     let guards: Vec<_> =
         names.iter().map(|name| lock(&locks.mutex(name).ttl(ms(10_000)).renew(false))).collect();
     for name in &names {
         cluster.give(cluster.slot(name.as_bytes()), 0, 1);
     }
-    let asked = || -> u64 {
+    let map_requests = || -> u64 {
         let of = |node: &RedisServer| {
             let stats = node.cli(&["INFO", "commandstats"]);
             let line = stats
@@ -164,26 +164,26 @@ fn slots_given_to_another_node_are_found_and_their_map_is_asked_for_once() {
         };
         cluster.nodes.iter().map(of).sum()
     };
-    let before = asked();
+    let before = map_requests();
     let (mut guards, mut moved) = (guards.into_iter(), 0);
     assert_eq!(block_on(guards.next().unwrap().unlock()).unwrap(), Released::Released);
-    eventually("the map is asked for", || asked() > before);
+    eventually("the slot map is requested", || map_requests() > before);
     for guard in guards {
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
         moved += 1;
     }
     assert_eq!(moved, 19);
-    // The first, and perhaps one more before the map was taken in.
+    // The first release is redirected, as are any sent before the new map is applied.
     assert!((1..=10).contains(&cluster.errors("MOVED")), "{}", cluster.errors("MOVED"));
     let so_far = cluster.errors("MOVED");
     for name in &names {
         block_on(lock(&locks.mutex(name)).unlock()).unwrap();
     }
-    assert_eq!(cluster.errors("MOVED"), so_far, "the map is known");
+    assert_eq!(cluster.errors("MOVED"), so_far, "the slot map is up to date");
 }
 
 #[test]
-fn a_lock_whose_slot_is_on_its_way_is_kept_refused_to_others_and_released() {
+fn lock_in_a_migrating_slot_stays_exclusive_and_can_be_released() {
     let cluster = Cluster::without_replicas(&[]);
     let (locks, others) = (connect(&cluster.url()), connect(&cluster.url()));
     let name = cluster.name_at(0, "moving-");
@@ -196,8 +196,8 @@ fn a_lock_whose_slot_is_on_its_way_is_kept_refused_to_others_and_released() {
     assert!(cluster.move_keys(slot, 0, 2, |_| true) >= 2);
     block_on(guard.extend(TTL)).unwrap();
     assert!(block_on(others.mutex(&name).try_lock()).unwrap().is_none());
-    assert!(cluster.errors("ASK") >= 2, "it was asked for where it is");
-    assert_eq!(cluster.errors("MOVED"), 0, "the map stays as it is");
+    assert!(cluster.errors("ASK") >= 2, "requests were redirected");
+    assert_eq!(cluster.errors("MOVED"), 0, "ASK does not change the slot map");
     let token = guard.fencing_token();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     cluster.end_move(slot, 2);
@@ -207,35 +207,35 @@ fn a_lock_whose_slot_is_on_its_way_is_kept_refused_to_others_and_released() {
 }
 
 #[test]
-fn a_lock_whose_keys_are_partly_moved_is_waited_for_a_moment_and_then_unavailable() {
+fn partly_migrated_lock_is_retried_and_then_unavailable() {
     let cluster = Cluster::without_replicas(&[]);
     let (locks, others) = (connect(&cluster.url()), connect(&cluster.url()));
     let name = cluster.name_at(0, "parted-");
     let slot = cluster.slot(name.as_bytes());
     let guard = lock(&locks.mutex(&name));
     cluster.begin_move(slot, 0, 1);
-    let fence = side(&name, "fence");
+    let fence = side_key(&name, "fence");
     assert_eq!(cluster.move_keys(slot, 0, 1, |key| key == fence), 1);
     let error = block_on(others.mutex(&name).try_lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.to_string().contains("moving") && error.to_string().contains(&name), "{error}");
     let tried = cluster.errors("TRYAGAIN");
-    assert!(tried >= 3, "it was tried again: {tried}");
-    // One key at a time, what is held can be kept and given back.
+    assert!(tried >= 3, "the request was retried: {tried}");
+    // A held lock can still be renewed and released, which needs only one key at a time.
     block_on(guard.extend(TTL)).unwrap();
     let trying = std::thread::spawn({
         let mutex = connect(&format!("{}?timeout=20s", cluster.url())).mutex(&name);
         move || block_on(mutex.try_lock())
     });
-    eventually("it tries", || cluster.errors("TRYAGAIN") > tried + 3);
+    eventually("the claim is retried", || cluster.errors("TRYAGAIN") > tried + 3);
     cluster.move_keys(slot, 0, 1, |_| true);
     cluster.end_move(slot, 1);
-    assert!(trying.join().unwrap().unwrap().is_none(), "busy is an answer, once the keys are together");
+    assert!(trying.join().unwrap().unwrap().is_none(), "the lock is busy once all keys have moved");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn waiters_of_a_slot_that_moves_keep_their_places_and_are_called_at_the_new_node() {
+fn waiters_keep_their_positions_when_the_slot_moves() {
     let cluster = Cluster::without_replicas(&[]);
     let name = cluster.name_at(0, "line-");
     let slot = cluster.slot(name.as_bytes());
@@ -244,19 +244,19 @@ fn waiters_of_a_slot_that_moves_keep_their_places_and_are_called_at_the_new_node
     let waiters: Vec<_> = (0..3).map(|_| Waiter::start(&new())).collect();
     cluster.give(slot, 0, 1);
     assert_eq!(in_line(&cluster.nodes[1], &name), 3);
-    // Each comes by itself, and listens at the new node only.
-    eventually("they listen at the new node", || {
+    // The waiters discover the move unprompted.
+    eventually("the waiters subscribe at the new node", || {
         let channels = cluster.nodes[1].cli(&["PUBSUB", "SHARDCHANNELS", "leasehold:shard:*"]);
         channels.lines().count() == 3
     });
-    eventually("the line has them as they are called now", || {
+    eventually("the queue entries name the new channels", || {
         let line = entries(&cluster.nodes[1], &name).join("\n");
         let channels = cluster.nodes[1].cli(&["PUBSUB", "SHARDCHANNELS"]);
         channels.lines().all(|channel| line.contains(channel))
     });
-    assert_eq!(in_line(&cluster.nodes[1], &name), 3, "nobody stands in line twice");
+    assert_eq!(in_line(&cluster.nodes[1], &name), 3, "no waiter is queued twice");
     let mut last = holder.fencing_token();
-    let began = clock::now();
+    let started = clock::now();
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     for waiter in waiters {
         let guard = waiter.guard();
@@ -264,40 +264,40 @@ fn waiters_of_a_slot_that_moves_keep_their_places_and_are_called_at_the_new_node
         last = guard.fencing_token();
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     }
-    // Called, not found at a look two seconds later.
-    assert!(clock::now().since(began) < ms(1_800), "{:?}", clock::now().since(began));
+    // Hand-offs arrive by push message. A refresh would take two seconds.
+    assert!(clock::now().since(started) < ms(1_800), "{:?}", clock::now().since(started));
     eventually("nothing is left", || {
-        cluster.nodes[1].cli(&["EXISTS", &name, &side(&name, "queue"), &side(&name, "alive")]) == "0"
+        cluster.nodes[1].cli(&["EXISTS", &name, &side_key(&name, "queue"), &side_key(&name, "alive")]) == "0"
     });
-    assert_nobody_listens(&cluster);
+    assert_no_subscribers(&cluster);
 }
 
 #[test]
-fn a_message_for_one_who_listens_elsewhere_is_not_sent_and_not_believed() {
+fn waiter_subscribed_at_the_old_node_is_not_handed_the_lock() {
     let cluster = Cluster::without_replicas(&[]);
     let name = cluster.name_at(0, "elsewhere-");
     let slot = cluster.slot(name.as_bytes());
     let holder = lock(&connect(&cluster.url()).mutex(&name).ttl(TTL));
-    // It is heard of every three seconds; until then it listens at the old node only.
+    // The waiter stays subscribed at the old node until its next refresh, in three seconds.
     let waiter = Waiter::start(&connect(&cluster.url()).mutex(&name).ttl(TTL));
     cluster.begin_move(slot, 0, 1);
     cluster.move_keys(slot, 0, 1, |_| true);
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     cluster.end_move(slot, 1);
-    // It cannot be reached where the lock is now, and a message would reach it all the same, by way of the other node.
+    // The new node sees no subscriber, although a message could still reach the waiter through the old node.
     let other = connect(&cluster.url());
-    let guard = block_on(other.mutex(&name).try_lock()).unwrap().expect("nobody in line can be called yet");
+    let guard = block_on(other.mutex(&name).try_lock()).unwrap().expect("no waiter is reachable yet");
     let token = guard.fencing_token();
-    eventually("the waiter comes to the new node, and waits", || {
+    eventually("the waiter subscribes at the new node", || {
         !cluster.nodes[1].cli(&["PUBSUB", "SHARDCHANNELS"]).is_empty()
     });
-    assert!(!waiter.has_ended(), "two have the lock");
+    assert!(!waiter.has_ended(), "two holders");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     assert!(waiter.guard().fencing_token() > token);
 }
 
 #[test]
-fn waiters_get_the_lock_though_it_is_released_while_the_slot_is_on_its_way() {
+fn waiters_get_a_lock_released_during_migration() {
     let cluster = Cluster::without_replicas(&[]);
     let name = cluster.name_at(0, "on-its-way-");
     let slot = cluster.slot(name.as_bytes());
@@ -308,12 +308,12 @@ fn waiters_get_the_lock_though_it_is_released_while_the_slot_is_on_its_way() {
     cluster.move_keys(slot, 0, 2, |_| true);
     let token = holder.fencing_token();
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    // A lock that is free is not granted while its slot is on its way: nobody could tell where its last token is.
+    // A free lock is not granted during migration, because its last token could be on either node.
     let tried = cluster.errors("TRYAGAIN");
-    eventually("they ask for it", || cluster.errors("TRYAGAIN") > tried + 2);
+    eventually("the waiters retry", || cluster.errors("TRYAGAIN") > tried + 2);
     assert!(!first.has_ended() && !second.has_ended());
     cluster.end_move(slot, 2);
-    // Whoever is there first: the other cannot be called yet.
+    // The order is undefined: the first waiter to reach the new node wins.
     let (mut waiters, mut last) = (vec![first, second], token);
     while !waiters.is_empty() {
         let next = || waiters.iter().position(Waiter::has_ended);
@@ -324,57 +324,57 @@ fn waiters_get_the_lock_though_it_is_released_while_the_slot_is_on_its_way() {
         last = guard.fencing_token();
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     }
-    assert_nobody_listens(&cluster);
+    assert_no_subscribers(&cluster);
 }
 
-/// Waits until the replica of a master has that key.
-fn replicated(cluster: &Cluster, master: usize) {
+/// Waits until the replica of `master` has caught up.
+fn wait_for_replica(cluster: &Cluster, master: usize) {
     let offset = |node: &RedisServer, key: &str| {
         let info = node.cli(&["INFO", "replication"]);
         info.lines().find_map(|line| line.strip_prefix(key)?.trim().parse::<u64>().ok()).unwrap_or(0)
     };
     let sent = offset(&cluster.nodes[master], "master_repl_offset:");
-    eventually("the replica has it", || offset(&cluster.nodes[master + 3], "slave_repl_offset:") >= sent);
+    eventually("the replica catches up", || offset(&cluster.nodes[master + 3], "slave_repl_offset:") >= sent);
 }
 
-/// Waits until no node takes that dead master for one any more. (Who comes may ask any node for the map, and fails fast at a
-/// master that is dead.)
-fn forgotten(cluster: &Cluster, master: usize) {
+/// Waits until no node lists the dead master. A new client may fetch the slot map from any node, and fails
+/// fast if the map names a dead master.
+fn wait_until_forgotten(cluster: &Cluster, master: usize) {
     let dead = format!("127.0.0.1\n{}", cluster.nodes[master].port());
-    eventually("every node knows it", || {
+    eventually("no node lists the dead master", || {
         let mut running = cluster.nodes.iter().filter(|node| node.is_running());
         running.all(|node| !node.cli(&["CLUSTER", "SLOTS"]).contains(&dead))
     });
 }
 
 #[test]
-fn a_lock_is_kept_over_the_death_of_its_master_and_confirmed_at_the_new_one() {
+fn replicated_lock_survives_failover() {
     let mut cluster = Cluster::start();
     let name = cluster.name_at(0, "kept-");
     let locks = connect(&cluster.url());
-    // Renewed every six minutes, after the first look.
+    // After the first renewal, the next is due in six minutes.
     let guard = lock(&locks.mutex(&name).ttl(ms(3_600_000)));
     block_on(guard.extend(ms(3_600_000))).unwrap();
-    replicated(&cluster, 0);
-    // Nobody takes over before the doubt was seen.
+    wait_for_replica(&cluster, 0);
+    // Delay the failover until `Unsure` has been observed.
     assert_eq!(cluster.nodes[3].cli(&["CONFIG", "SET", "cluster-replica-no-failover", "yes"]), "OK");
     cluster.nodes[0].kill9();
-    // Nobody asks for anything: the broken connection is enough.
-    eventually("it is doubted", || guard.status() == Status::Unsure);
+    // The broken connection alone triggers revalidation.
+    eventually("the guard is unsure", || guard.status() == Status::Unsure);
     assert_eq!(cluster.nodes[3].cli(&["CONFIG", "SET", "cluster-replica-no-failover", "no"]), "OK");
-    eventually("it is confirmed at the new master", || guard.status() == Status::Held);
-    forgotten(&cluster, 0);
+    eventually("the new master confirms the lock", || guard.status() == Status::Held);
+    wait_until_forgotten(&cluster, 0);
     assert!(block_on(connect(&cluster.url()).mutex(&name).try_lock()).unwrap().is_none());
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     assert_eq!(cluster.nodes[3].cli(&["EXISTS", &name]), "0");
 }
 
 #[test]
-fn a_lock_that_its_replica_never_saw_is_lost_and_told_at_once() {
+fn unreplicated_lock_is_reported_lost_after_failover() {
     let mut cluster = Cluster::start();
     let name = cluster.name_at(0, "lost-");
     let locks = connect(&cluster.url());
-    // From now on the replica cannot log in, and hears nothing more.
+    // A wrong password stops replication.
     cluster.nodes[3].cli(&["CONFIG", "SET", "masterauth", "nonsense"]);
     cluster.nodes[0].cli(&["CLIENT", "KILL", "TYPE", "replica"]);
     eventually("the replica is behind", || {
@@ -384,27 +384,27 @@ fn a_lock_that_its_replica_never_saw_is_lost_and_told_at_once() {
     let token = guard.fencing_token();
     cluster.nodes[0].kill9();
     assert_eq!(block_on(guard.lost()), Loss::Removed);
-    forgotten(&cluster, 0);
+    wait_until_forgotten(&cluster, 0);
     let next = lock_soon(&connect(&cluster.url()).mutex(&name));
-    assert!(next.fencing_token() > token, "though the counter is gone with its master");
+    assert!(next.fencing_token() > token, "tokens grow even though the counter was lost");
     assert!(locks.guarantees().lost_at_failover);
 }
 
 #[test]
-fn waiters_whose_master_dies_keep_their_order_at_the_new_one() {
+fn waiters_keep_their_order_after_failover() {
     let mut cluster = Cluster::start();
     let name = cluster.name_at(1, "order-");
     let new = || connect(&cluster.url()).mutex(&name);
     let holder = lock(&new());
     let waiters: Vec<_> = (0..3).map(|_| Waiter::start(&new())).collect();
-    replicated(&cluster, 1);
+    wait_for_replica(&cluster, 1);
     cluster.nodes[1].kill9();
     eventually("the replica is master", || cluster.nodes[4].cli(&["ROLE"]).starts_with("master"));
     cluster.wait_until_ok();
-    eventually("they listen at the new master", || {
+    eventually("the waiters subscribe at the new master", || {
         cluster.nodes[4].cli(&["PUBSUB", "SHARDCHANNELS", "leasehold:shard:*"]).lines().count() == 3
     });
-    assert_eq!(in_line(&cluster.nodes[4], &name), 3, "nobody stands in line twice");
+    assert_eq!(in_line(&cluster.nodes[4], &name), 3, "no waiter is queued twice");
     eventually("the holder's lock is confirmed", || holder.status() == Status::Held);
     let mut last = holder.fencing_token();
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
@@ -414,20 +414,20 @@ fn waiters_whose_master_dies_keep_their_order_at_the_new_one() {
         last = guard.fencing_token();
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     }
-    assert_nobody_listens(&cluster);
+    assert_no_subscribers(&cluster);
 }
 
 #[test]
-fn a_master_that_gives_way_to_its_replica_costs_neither_lock_nor_place() {
+fn manual_failover_keeps_the_lock_and_the_queue() {
     let cluster = Cluster::start();
     let name = cluster.name_at(2, "gives-way-");
     let new = || connect(&cluster.url()).mutex(&name).ttl(ms(6_000));
     let holder = lock(&new());
     let waiters: Vec<_> = (0..2).map(|_| Waiter::start(&new())).collect();
-    // All connections stay, and the old master is a replica now.
+    // The old master becomes a replica without closing any connection.
     assert_eq!(cluster.nodes[5].cli(&["CLUSTER", "FAILOVER"]), "OK");
     eventually("the replica is master", || cluster.nodes[5].cli(&["ROLE"]).starts_with("master"));
-    eventually("the waiters listen there", || {
+    eventually("the waiters subscribe at the new master", || {
         cluster.nodes[5].cli(&["PUBSUB", "SHARDCHANNELS", "leasehold:shard:*"]).lines().count() == 2
     });
     block_on(holder.extend(ms(6_000))).unwrap();
@@ -440,11 +440,11 @@ fn a_master_that_gives_way_to_its_replica_costs_neither_lock_nor_place() {
         last = guard.fencing_token();
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     }
-    assert_nobody_listens(&cluster);
+    assert_no_subscribers(&cluster);
 }
 
 #[test]
-fn a_cluster_that_speaks_tls_is_reached_by_it_at_every_node() {
+fn tls_is_used_for_every_node() {
     let cluster = Cluster::with_tls();
     let locks = connect(&cluster.tls_url());
     for master in 0..3 {
@@ -454,11 +454,11 @@ fn a_cluster_that_speaks_tls_is_reached_by_it_at_every_node() {
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     }
     let untrusted = cluster.tls_url().split_once('?').unwrap().0.to_owned();
-    assert!(block_on(leasehold::connect(&untrusted)).is_err(), "the certificate is looked at");
+    assert!(block_on(leasehold::connect(&untrusted)).is_err(), "the certificate is verified");
 }
 
 #[test]
-fn a_cluster_that_is_down_says_so_and_serves_again_when_it_is_whole() {
+fn cluster_down_is_reported_and_locking_resumes_after_recovery() {
     let mut cluster = Cluster::without_replicas(&[]);
     let locks = connect(&cluster.url());
     let (here, there) = (cluster.name_at(0, "here-"), cluster.name_at(1, "there-"));
@@ -466,7 +466,7 @@ fn a_cluster_that_is_down_says_so_and_serves_again_when_it_is_whole() {
     cluster.nodes[1].kill9();
     let error = block_on(locks.mutex(&there).try_lock()).unwrap_err();
     assert!(error.is_transient(), "{error}");
-    eventually("the others give up on it", || {
+    eventually("the other nodes detect the failure", || {
         cluster.nodes[0].cli(&["CLUSTER", "INFO"]).contains("cluster_state:fail")
     });
     let error = block_on(locks.mutex(&here).try_lock()).unwrap_err();
@@ -482,26 +482,26 @@ fn a_cluster_that_is_down_says_so_and_serves_again_when_it_is_whole() {
     cluster.nodes[1].restart();
     cluster.wait_until_ok();
     block_on(lock_soon(&locks.mutex(&there)).unlock()).unwrap();
-    eventually("what was held meanwhile is confirmed", || guard.status() == Status::Held);
+    eventually("the held lock is confirmed", || guard.status() == Status::Held);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn one_node_of_a_url_is_enough_and_one_that_is_down_is_passed_over() {
+fn one_reachable_seed_node_is_enough() {
     let cluster = Cluster::without_replicas(&[]);
     let last = cluster.url().rsplit_once(',').unwrap().1.to_owned();
-    let nobody = leasehold_chaos::servers::free_port();
-    let locks = connect(&format!("redis+cluster://127.0.0.1:{nobody},{last}?prefix=app:"));
+    let unused_port = leasehold_chaos::servers::free_port();
+    let locks = connect(&format!("redis+cluster://127.0.0.1:{unused_port},{last}?prefix=app:"));
     for master in 0..3 {
         let name = cluster.name_at(master, "se{}eded}-");
         block_on(lock(&locks.mutex(name)).unlock()).unwrap();
     }
-    let error = block_on(leasehold::connect(&format!("redis+cluster://127.0.0.1:{nobody}"))).unwrap_err();
+    let error = block_on(leasehold::connect(&format!("redis+cluster://127.0.0.1:{unused_port}"))).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
 }
 
 #[test]
-fn a_wrong_password_and_a_server_that_is_no_cluster_are_refused_clearly() {
+fn wrong_password_or_url_scheme_gives_a_clear_error() {
     let cluster = Cluster::with_password("s3cret");
     let hosts = cluster.url().split_once("://").unwrap().1.to_owned();
     let error = block_on(leasehold::connect(&format!("redis+cluster://:hunter2@{hosts}"))).unwrap_err();
@@ -522,7 +522,7 @@ fn a_wrong_password_and_a_server_that_is_no_cluster_are_refused_clearly() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_held_is_listed_from_every_node_also_after_slots_moved() {
+async fn listing_covers_all_nodes_even_after_slots_move() {
     let cluster = Cluster::without_replicas(&[]);
     let store = store(&cluster).await;
     let names: Vec<_> = (0..3).map(|master| cluster.name_at(master, "listed-")).collect();
@@ -541,12 +541,12 @@ async fn what_is_held_is_listed_from_every_node_also_after_slots_moved() {
         }
     };
     let listed = async || {
-        let latest = clock::now().plus(leasehold_chaos::PATIENCE);
-        // The index is written just after the renewal was answered.
+        let deadline = clock::now().plus(leasehold_chaos::PATIENCE);
+        // The index is written shortly after the renewal returns.
         loop {
             let _ = store.renew(&held).await;
             let (found, _) = list(10, None).await;
-            if found.len() == 3 || clock::now() > latest {
+            if found.len() == 3 || clock::now() > deadline {
                 return found;
             }
         }
@@ -557,10 +557,10 @@ async fn what_is_held_is_listed_from_every_node_also_after_slots_moved() {
     let (page, next) = list(2, None).await;
     assert_eq!((&page[..], next.as_deref()), (&sorted[..2], Some(&*sorted[1])));
     assert_eq!(list(2, Some(&sorted[1])).await, (sorted[2..].to_vec(), None));
-    // The first slot of the first node goes, and with it its index.
+    // A node's index lives in its first slot, so this moves the index too.
     cluster.give(0, 0, 1);
     cluster.give(cluster.slot(names[0].as_bytes()), 0, 2);
-    // An answer all the same, though the map is an old one; where a node has another first slot its list begins anew.
+    // Listing works despite the stale map. A node whose first slot changed starts a new index.
     assert_eq!(list(10, None).await.0, names[..1]);
     assert_eq!(listed().await, sorted);
     for held in &held {
@@ -570,7 +570,7 @@ async fn what_is_held_is_listed_from_every_node_also_after_slots_moved() {
 }
 
 #[test]
-fn the_guarantees_are_the_least_of_all_masters_and_doctor_names_each() {
+fn guarantees_are_the_weakest_of_all_masters_and_doctor_names_each() {
     let cluster = Cluster::start();
     let locks = connect(&cluster.url());
     let plain = locks.guarantees();
@@ -594,15 +594,15 @@ fn the_guarantees_are_the_least_of_all_masters_and_doctor_names_each() {
     assert_eq!((weakest.persistence, weakest.may_evict), (Persistence::None, true));
     let findings = block_on(locks.diagnose());
     let warned = findings.iter().filter(|found| found.severity == Severity::Warning);
-    let (forgetful, warned): (Vec<_>, Vec<_>) =
+    let (volatile, warned): (Vec<_>, Vec<_>) =
         warned.partition(|found| found.check.starts_with("persistence"));
-    assert_eq!(forgetful.len(), 1, "{forgetful:?}");
-    let place = format!("eviction policy of 127.0.0.1:{}", cluster.nodes[2].port());
-    assert!(matches!(warned[..], [found] if found.check == place), "{warned:?}");
+    assert_eq!(volatile.len(), 1, "{volatile:?}");
+    let check = format!("eviction policy of 127.0.0.1:{}", cluster.nodes[2].port());
+    assert!(matches!(warned[..], [found] if found.check == check), "{warned:?}");
 }
 
 #[test]
-fn the_rights_that_the_page_of_the_cluster_lists_are_enough_and_each_is_missed() {
+fn documented_cluster_permissions_are_sufficient_and_necessary() {
     let page = include_str!("../../../../../docs/stores/cluster.md");
     let line = page.lines().find(|line| line.starts_with("ACL SETUSER ")).unwrap().replace("PASSWORD", "pw");
     let cluster = Cluster::without_replicas(&[]);
@@ -617,7 +617,7 @@ fn the_rights_that_the_page_of_the_cluster_lists_are_enough_and_each_is_missed()
     let holder = lock(&locks.mutex("a"));
     block_on(holder.extend(TTL)).unwrap();
     let waiter = Waiter::start(&locks.mutex("a"));
-    // Also what a slot on its way needs.
+    // Migration needs additional permissions.
     let slot = cluster.slot(b"lock:a");
     let from = cluster.home("lock:a");
     cluster.begin_move(slot, from, (from + 1) % 3);
@@ -626,22 +626,22 @@ fn the_rights_that_the_page_of_the_cluster_lists_are_enough_and_each_is_missed()
     cluster.end_move(slot, (from + 1) % 3);
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
-    let lacking = || -> Vec<_> {
+    let missing = || -> Vec<_> {
         let findings = block_on(locks.diagnose()).into_iter();
         findings.filter(|found| found.severity == Severity::Failure).map(|found| found.found).collect()
     };
-    assert_eq!(lacking(), [""; 0]);
-    for right in ["lset", "asking", "pubsub|numsub", "cluster|info", "publish", "hget"] {
-        everywhere(&format!("ACL SETUSER locks -{right}"));
-        let shown = right.replace('|', " ").to_uppercase();
-        let found = lacking();
-        assert!(found.len() >= 3 && found.iter().all(|found| found.contains(&shown)), "{right}: {found:?}");
-        everywhere(&format!("ACL SETUSER locks +{right}"));
+    assert_eq!(missing(), [""; 0]);
+    for permission in ["lset", "asking", "pubsub|numsub", "cluster|info", "publish", "hget"] {
+        everywhere(&format!("ACL SETUSER locks -{permission}"));
+        let shown = permission.replace('|', " ").to_uppercase();
+        let found = missing();
+        assert!(found.len() >= 3 && found.iter().all(|found| found.contains(&shown)), "{permission}: {found:?}");
+        everywhere(&format!("ACL SETUSER locks +{permission}"));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waits_given_up_and_waits_that_moved_leave_nothing_remembered() {
+async fn cancelled_and_migrated_waits_leave_no_state() {
     let cluster = Cluster::without_replicas(&[]);
     let store = store(&cluster).await;
     let name = cluster.name_at(0, "given-up-");
@@ -652,16 +652,16 @@ async fn waits_given_up_and_waits_that_moved_leave_nothing_remembered() {
     }
     let slot = cluster.slot(name.as_bytes());
     cluster.begin_move(slot, 0, 1);
-    let fence = side(&name, "fence");
+    let fence = side_key(&name, "fence");
     assert_eq!(cluster.move_keys(slot, 0, 1, |key| key == fence), 1);
-    // Who asks meanwhile learns nothing, and still stands in line.
+    // A claim resubmitted during the migration fails but stays queued.
     let error = store.acquire(&waiters[0]).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     cluster.move_keys(slot, 0, 1, |_| true);
     cluster.end_move(slot, 1);
-    for (place, waiter) in waiters.iter().enumerate() {
-        let Acquired::Queued(ticket) = store.acquire(waiter).await.unwrap() else { panic!("it waits") };
-        assert_eq!(ticket.ahead(), Some(place as u64), "it keeps its place");
+    for (position, waiter) in waiters.iter().enumerate() {
+        let Acquired::Queued(ticket) = store.acquire(waiter).await.unwrap() else { panic!("not queued") };
+        assert_eq!(ticket.ahead(), Some(position as u64), "the position is unchanged");
     }
     assert_eq!(in_line(&cluster.nodes[1], &name), 20);
     for waiter in &waiters {
@@ -670,13 +670,13 @@ async fn waits_given_up_and_waits_that_moved_leave_nothing_remembered() {
     assert_eq!(in_line(&cluster.nodes[1], &name), 0);
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
     tokio::task::block_in_place(|| {
-        eventually("nothing is remembered of them", || store.remembered() == 0);
-        assert_nobody_listens(&cluster);
+        eventually("no state is left", || store.remembered() == 0);
+        assert_no_subscribers(&cluster);
     });
 }
 
 #[test]
-fn an_acquire_whose_reply_was_cut_off_in_a_cluster_is_presented_again_and_never_granted_twice() {
+fn cluster_acquire_with_a_lost_reply_is_resent_and_granted_once() {
     let cluster = Cluster::behind_links();
     let locks = connect(&cluster.url());
     warm_up(&locks, &cluster);
@@ -684,7 +684,7 @@ fn an_acquire_whose_reply_was_cut_off_in_a_cluster_is_presented_again_and_never_
     let cut = cluster.links[1].inject(Fault::CutBeforeReply, acquires(name));
     let guard = lock(&locks.mutex(name));
     cut.wait();
-    assert_eq!(cluster.links[1].count(acquires(name)), 2, "once more, by the same claim");
+    assert_eq!(cluster.links[1].count(acquires(name)), 2, "the claim is resent once");
     assert_eq!(guard.status(), Status::Held);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     assert_eq!(cluster.nodes[1].cli(&["EXISTS", name]), "0");

@@ -1,6 +1,6 @@
-//! Processes of release 1 and of this one wait for the same lock, as they do while a new version is being deployed.
+//! Processes of release 1 and of the current release wait for the same lock, as in a rolling deployment.
 //!
-//! The scripts beside this file are those of release 1, with which its processes go on calling the server.
+//! The scripts in this directory are a frozen copy of those in release 1.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::Duration;
@@ -21,14 +21,14 @@ const REFRESH: &str = concat!(include_str!("line.lua"), include_str!("refresh.lu
 const FENCE: &str = "leasehold:{a}:fence:a";
 
 /// A process of release 1, with one claim at a time for the lock `a`.
-struct Old {
+struct OldProcess {
     commands: Connection,
     messages: Connection,
     channel: String,
     claim: String,
 }
 
-impl Old {
+impl OldProcess {
     fn new(server: &RedisServer, number: usize) -> Self {
         let connect = || redis::Client::open(server.url()).unwrap().get_connection().unwrap();
         let channel = format!("leasehold:push:{number:032x}");
@@ -38,55 +38,55 @@ impl Old {
         Self { commands, messages, channel, claim: String::new() }
     }
 
-    fn present(&mut self, wish: &str) -> Value {
+    fn submit(&mut self, queue_args: &str) -> Value {
         self.claim = clock::claim_id().to_string();
         let script = Script::new(ACQUIRE);
         let mut call = script.key("a");
         call.key(FENCE).arg(format!("lh1:{}:", self.claim)).arg("{}").arg(30_000);
-        if !wish.is_empty() {
-            call.arg(wish);
+        if !queue_args.is_empty() {
+            call.arg(queue_args);
         }
         call.invoke(&mut self.commands).unwrap()
     }
 
     /// Takes the lock, which is free.
     fn take(&mut self) {
-        assert!(matches!(self.present(""), Value::Int(_) | Value::BulkString(_)), "it was free");
+        assert!(matches!(self.submit(""), Value::Int(_) | Value::BulkString(_)), "the lock is free");
     }
 
     /// Whether a claim that does not wait gets the lock.
-    fn tries(&mut self) -> bool {
-        !matches!(self.present(""), Value::Array(_))
+    fn try_lock(&mut self) -> bool {
+        !matches!(self.submit(""), Value::Array(_))
     }
 
     /// Joins the queue.
-    fn joins(&mut self) {
-        let wish = format!("1 {} 7500 1 -", self.channel);
-        let answer = self.present(&wish);
-        assert!(matches!(&answer, Value::Array(parts) if parts.len() == 4), "{answer:?}");
+    fn enqueue(&mut self) {
+        let queue_args = format!("1 {} 7500 1 -", self.channel);
+        let reply = self.submit(&queue_args);
+        assert!(matches!(&reply, Value::Array(parts) if parts.len() == 4), "{reply:?}");
     }
 
     /// Waits for the message that hands it the lock.
-    fn hears(&mut self) {
+    fn wait_for_grant(&mut self) {
         let message = self.messages.recv_response().unwrap();
         let shown = format!("{message:?}");
         assert!(shown.contains(&self.claim), "{shown}");
     }
 
-    fn releases(&mut self) {
+    fn release(&mut self) {
         let owner = format!("lh1:{}:", self.claim);
-        let answer: i64 =
+        let reply: i64 =
             Script::new(RELEASE).key("a").key(FENCE).arg(owner).invoke(&mut self.commands).unwrap();
-        assert_eq!(answer, 1, "it had the lock");
+        assert_eq!(reply, 1, "the claim held the lock");
     }
 
-    /// Says that it is alive, as it does every three seconds; whether its claim still waits.
-    fn refreshes(&mut self) -> bool {
+    /// Sends the periodic refresh. Returns whether the claim is still queued.
+    fn refresh(&mut self) -> bool {
         let script = Script::new(REFRESH);
         let mut call = script.key("a");
         call.key(FENCE).arg(&self.channel).arg(7_500).arg(1).arg(&self.claim);
-        let answer: Vec<Value> = call.invoke(&mut self.commands).unwrap();
-        answer[2] != Value::Int(-1)
+        let reply: Vec<Value> = call.invoke(&mut self.commands).unwrap();
+        reply[2] != Value::Int(-1)
     }
 }
 
@@ -94,57 +94,57 @@ fn unlock(guard: Guard) {
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
 
-/// Each process of this release has one claim.
+/// Starts a waiter of the current release on a separate connection.
 fn waiter(server: &RedisServer) -> Waiter {
     Waiter::start(&connect(&server.url()).mutex("a"))
 }
 
-/// The grants come by messages, and not by refreshes, which are three seconds apart.
+/// Asserts that `work` is fast enough to have used push messages. Refreshes are three seconds apart.
 fn soon<T>(what: &str, work: impl FnOnce() -> T) -> T {
-    let began = clock::now();
+    let started = clock::now();
     let done = work();
-    let took = clock::now().since(began);
+    let took = clock::now().since(started);
     assert!(took < Duration::from_secs(2), "{what}: {took:?}");
     done
 }
 
 #[test]
-fn waiters_of_both_releases_get_the_lock_in_the_order_of_arrival() {
+fn waiters_of_both_releases_get_the_lock_in_arrival_order() {
     let server = RedisServer::start();
-    let mut old = [1, 2, 3].map(|number| Old::new(&server, number));
+    let mut old = [1, 2, 3].map(|number| OldProcess::new(&server, number));
     old[0].take();
-    old[1].joins();
-    // Only the first of these goes to the list in which the old ones are.
+    old[1].enqueue();
+    // Only the first of these also appears in the list that release 1 uses.
     let (first, second) = (waiter(&server), waiter(&server));
-    old[2].joins();
+    old[2].enqueue();
     let third = waiter(&server);
     assert_eq!(in_line(&server, "a"), 5);
-    assert!(old[1].refreshes() && old[2].refreshes());
+    assert!(old[1].refresh() && old[2].refresh());
     soon("all are served", || {
-        old[0].releases();
-        old[1].hears();
-        old[1].releases();
+        old[0].release();
+        old[1].wait_for_grant();
+        old[1].release();
         let guard = first.guard();
         assert!(!second.has_ended() && !third.has_ended());
         unlock(guard);
         let guard = second.guard();
         assert!(!third.has_ended());
         unlock(guard);
-        old[2].hears();
-        old[2].releases();
+        old[2].wait_for_grant();
+        old[2].release();
         unlock(third.guard());
     });
     assert_no_line(&server, "a");
 }
 
 #[test]
-fn a_waiter_that_an_old_process_hands_the_lock_to_hands_it_on() {
+fn hand_offs_continue_after_one_by_release_1() {
     let server = RedisServer::start();
-    let mut old = Old::new(&server, 1);
+    let mut old = OldProcess::new(&server, 1);
     old.take();
     let waiters: Vec<_> = (0..5).map(|_| waiter(&server)).collect();
     soon("all are served", || {
-        old.releases();
+        old.release();
         for waiter in waiters {
             unlock(waiter.guard());
         }
@@ -153,7 +153,7 @@ fn a_waiter_that_an_old_process_hands_the_lock_to_hands_it_on() {
 }
 
 #[test]
-fn a_claim_that_is_released_twice_in_one_command_ends_no_other_hold() {
+fn duplicate_release_in_one_command_does_not_affect_the_next_holder() {
     const RELEASE: &str = concat!(
         include_str!("../../../src/stores/redis/release_plain.lua"),
         include_str!("../../../src/stores/redis/queue.lua"),
@@ -161,10 +161,10 @@ fn a_claim_that_is_released_twice_in_one_command_ends_no_other_hold() {
     );
     for marks in [["", "h"], ["h", ""], ["h", "h"], ["w", "h"]] {
         let server = RedisServer::start();
-        let mut old = Old::new(&server, 1);
+        let mut old = OldProcess::new(&server, 1);
         old.take();
         let (first, second) = (waiter(&server), waiter(&server));
-        old.releases();
+        old.release();
         let guard = first.guard();
         let owner = server.cli(&["GET", "a"])[..36].to_owned();
         let script = Script::new(RELEASE);
@@ -176,53 +176,53 @@ fn a_claim_that_is_released_twice_in_one_command_ends_no_other_hold() {
         call.invoke::<Value>(&mut old.commands).unwrap();
         assert_ne!(block_on(guard.unlock()).unwrap(), Released::Released);
         let next = second.guard();
-        assert!(!old.tries(), "{marks:?}: it is held");
+        assert!(!old.try_lock(), "{marks:?}: the lock is still held");
         unlock(next);
     }
 }
 
 #[test]
-fn an_old_claim_that_does_not_wait_passes_nobody() {
+fn try_lock_of_release_1_does_not_overtake_waiters() {
     let server = RedisServer::start();
-    let (mut holder, mut hasty) = (Old::new(&server, 1), Old::new(&server, 2));
+    let (mut holder, mut newcomer) = (OldProcess::new(&server, 1), OldProcess::new(&server, 2));
     holder.take();
     let waiters: Vec<_> = (0..3).map(|_| waiter(&server)).collect();
-    holder.releases();
+    holder.release();
     for waiter in waiters {
         let guard = waiter.guard();
-        assert!(!hasty.tries());
+        assert!(!newcomer.try_lock());
         unlock(guard);
     }
     assert_no_line(&server, "a");
-    assert!(hasty.tries());
+    assert!(newcomer.try_lock());
 }
 
 #[test]
-fn old_processes_that_come_back_at_once_starve_no_waiter() {
+fn rejoining_processes_of_release_1_do_not_starve_waiters() {
     let server = RedisServer::start();
-    let mut old = [1, 2].map(|number| Old::new(&server, number));
+    let mut old = [1, 2].map(|number| OldProcess::new(&server, number));
     old[0].take();
     let locks: Vec<Locks> = (0..4).map(|_| connect(&server.url())).collect();
     let mut waiters: Vec<_> = locks.iter().map(|locks| Waiter::start(&locks.mutex("a"))).collect();
     let mut turns = 0;
-    // The one that has the lock releases it when the other waits, and waits again.
+    // Each old process releases the lock once the other is queued, and then rejoins.
     while !waiters.is_empty() {
         let (one, other) = old.split_at_mut(1);
-        other[0].joins();
-        one[0].releases();
+        other[0].enqueue();
+        one[0].release();
         while let Some(at) = (!served(&server, &other[0])).then(|| served_waiter(&mut waiters)) {
             unlock(waiters.remove(at).guard());
         }
-        other[0].hears();
+        other[0].wait_for_grant();
         old.swap(0, 1);
         turns += 1;
         assert!(turns <= 8, "{} still wait", waiters.len());
     }
-    old[0].releases();
+    old[0].release();
     assert_no_line(&server, "a");
 }
 
-fn served(server: &RedisServer, old: &Old) -> bool {
+fn served(server: &RedisServer, old: &OldProcess) -> bool {
     server.cli(&["GET", "a"]).contains(&old.claim)
 }
 
@@ -232,18 +232,18 @@ fn served_waiter(waiters: &mut [Waiter]) -> usize {
 }
 
 #[test]
-fn a_waiter_joins_a_queue_of_old_processes_that_died() {
+fn dead_waiters_of_release_1_are_skipped() {
     let server = RedisServer::start();
-    let mut holder = Old::new(&server, 1);
+    let mut holder = OldProcess::new(&server, 1);
     holder.take();
     for number in 2..12 {
-        Old::new(&server, number).joins();
+        OldProcess::new(&server, number).enqueue();
     }
     let waiter = waiter(&server);
     assert_eq!(in_line(&server, "a"), 11);
-    // Their connections are closed, so nobody is told; they keep their places, since they may come back.
-    soon("the living one is served", || {
-        holder.releases();
+    // Disconnected waiters are skipped but keep their positions, since they may reconnect.
+    soon("the live waiter is served", || {
+        holder.release();
         unlock(waiter.guard());
     });
     let mutex = connect(&server.url()).mutex("a").ttl(ms(10_000));

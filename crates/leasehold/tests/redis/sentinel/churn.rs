@@ -1,5 +1,5 @@
-//! One lock, wanted by many all the time, while its master is killed, frozen or replaced again and again: three times, or as
-//! often as `LEASEHOLD_TEST_FAILOVERS` says.
+//! Constant contention for one lock while the master is repeatedly killed, frozen or demoted.
+//! `LEASEHOLD_TEST_FAILOVERS` sets the number of rounds (default 3).
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,31 +16,31 @@ use crate::support::bad_days::{connect, ms};
 
 const WORKERS: usize = 4;
 const NAME: &str = "churn";
-/// How long after a promotion an old holder may not know yet that its lock is lost. (Nothing can be promised before: the lock may
-/// have died with the master.)
-const TOLD_WITHIN: u64 = 2_000_000_000;
-/// How soon after a promotion a lock can be had.
-const SERVES_WITHIN: u64 = 1_000_000_000;
-/// How long at most nobody has it from then on: half a TTL, for a claim that is over and has it costs nearly a whole one.
-const LONGEST_PAUSE: u64 = 5_000_000_000;
-/// Longer than any wait may last.
-const LONGEST_WAIT: u64 = 20_000;
+/// How long after a promotion a holder may be unaware of its loss, in nanoseconds. Exclusion is not
+/// guaranteed until then, because the lock may have been lost with the master.
+const MAX_NOTIFY_DELAY: u64 = 2_000_000_000;
+/// The maximum time from a promotion to the next grant, in nanoseconds.
+const MAX_GRANT_DELAY: u64 = 1_000_000_000;
+/// The maximum gap between later grants: half a TTL, since an orphaned lock would cost almost a full one.
+const MAX_GAP: u64 = 5_000_000_000;
+/// The timeout for one wait, in milliseconds.
+const MAX_WAIT: u64 = 20_000;
 
-/// A failover: from the master's bad day until its last holders must have heard of it.
+/// The time from a master's failure until all of its holders must have been notified.
 #[derive(Debug)]
 struct Window {
     kind: &'static str,
-    began: u64,
+    started: u64,
     promoted: u64,
 }
 
 impl Window {
     fn ends(&self) -> u64 {
-        self.promoted + TOLD_WITHIN
+        self.promoted + MAX_NOTIFY_DELAY
     }
 
     fn holds(&self, at: u64) -> bool {
-        (self.began..self.ends()).contains(&at)
+        (self.started..self.ends()).contains(&at)
     }
 }
 
@@ -49,9 +49,9 @@ fn work(url: &str, holds: &Mutex<Vec<Hold>>, stop: &AtomicBool) {
     let mutex = locks.mutex(NAME).ttl(ms(10_000));
     let mut turn = 0_u64;
     while !stop.load(Ordering::Relaxed) {
-        let latest = clock::now().plus(ms(LONGEST_WAIT));
-        let answer = block_on(clock::timeout_at(latest, mutex.lock()));
-        let guard = match answer.expect("no wait is for ever") {
+        let deadline = clock::now().plus(ms(MAX_WAIT));
+        let reply = block_on(clock::timeout_at(deadline, mutex.lock()));
+        let guard = match reply.expect("the wait finishes") {
             Ok(guard) => guard,
             Err(error) => {
                 assert!(error.is_transient(), "{error}");
@@ -61,7 +61,7 @@ fn work(url: &str, holds: &Mutex<Vec<Hold>>, stop: &AtomicBool) {
         };
         let start = boot_nanos();
         block_on(clock::sleep(clock::jitter(ms(20))));
-        // Only a lease that still stands proves anything of the time until now.
+        // A hold only counts if its lease is still valid.
         if !guard.remaining().is_zero() {
             let hold = Hold { start, end: boot_nanos(), token: guard.fencing_token().get() };
             holds.lock().unwrap().push(hold);
@@ -75,11 +75,11 @@ fn work(url: &str, holds: &Mutex<Vec<Hold>>, stop: &AtomicBool) {
     }
 }
 
-/// One failover, after which all is as it was but for who is the master.
+/// Causes one failover and then restores the old master as a replica.
 fn fail_over(deployment: &mut Deployment, number: usize) -> Window {
     deployment.settle();
     let old = deployment.master();
-    let began = boot_nanos();
+    let started = boot_nanos();
     let (kind, promoted) = match number % 3 {
         0 => {
             deployment.servers[old].kill9();
@@ -102,21 +102,21 @@ fn fail_over(deployment: &mut Deployment, number: usize) -> Window {
     if kind == "killed" {
         deployment.revive(old);
     }
-    Window { kind, began, promoted }
+    Window { kind, started, promoted }
 }
 
-/// The longest time from one hold to the next, between a promotion and the next master's bad day. (An old master that wakes up may
-/// serve those who have not left it yet: that somebody held the lock once says little.)
-fn longest_pause(holds: &[Hold], window: &Window, windows: &[Window]) -> u64 {
-    let ends = windows.iter().map(|other| other.began).filter(|began| *began > window.promoted).min();
+/// The longest gap between holds from a promotion to the next failure. A single hold proves little, because a
+/// resumed old master may still serve clients that have not switched.
+fn longest_gap(holds: &[Hold], window: &Window, windows: &[Window]) -> u64 {
+    let ends = windows.iter().map(|other| other.started).filter(|started| *started > window.promoted).min();
     let ends = ends.or_else(|| holds.last().map(|hold| hold.start)).unwrap_or(window.promoted);
     let starts = holds.iter().map(|hold| hold.start).filter(|start| (window.promoted..ends).contains(start));
     let moments: Vec<_> = starts.chain([ends]).collect();
     moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0)
 }
 
-/// No two at once and no token that falls back, but for those who could not know yet.
-fn judge(holds: &mut [Hold], windows: &[Window]) {
+/// Asserts that holds never overlap and tokens grow, except within failover windows.
+fn check_history(holds: &mut [Hold], windows: &[Window]) {
     holds.sort_by_key(|hold| hold.start);
     let (mut last_end, mut last_token, mut unsure, mut overlaps) = (0, 0, 0, 0);
     for hold in holds.iter() {
@@ -131,25 +131,25 @@ fn judge(holds: &mut [Hold], windows: &[Window]) {
     println!("{} holds, {unsure} of them around a failover, {overlaps} overlaps there", holds.len());
     for window in windows {
         let first = holds.iter().map(|hold| hold.start).find(|start| *start >= window.promoted);
-        let waited = first.expect("somebody got it") - window.promoted;
+        let waited = first.expect("the lock was granted after the promotion") - window.promoted;
         println!(
-            "master {}: promoted after {} ms, and {} us later somebody held the lock",
+            "master {}: promoted after {} ms, first grant {} us later",
             window.kind,
-            (window.promoted - window.began) / 1_000_000,
+            (window.promoted - window.started) / 1_000_000,
             waited / 1_000
         );
-        assert!(waited < SERVES_WITHIN, "{waited} ns after the promotion: {window:?}");
-        let pause = longest_pause(holds, window, windows);
-        println!("  and then never longer than {} us nobody did", pause / 1_000);
+        assert!(waited < MAX_GRANT_DELAY, "{waited} ns after the promotion: {window:?}");
+        let pause = longest_gap(holds, window, windows);
+        println!("  longest gap after that: {} us", pause / 1_000);
         assert!(
-            pause < LONGEST_PAUSE,
-            "nobody held it for {pause} ns, some time after the promotion: {window:?}"
+            pause < MAX_GAP,
+            "no grant for {pause} ns after the promotion: {window:?}"
         );
     }
 }
 
 #[test]
-fn failover_after_failover_tokens_grow_and_nobody_waits_for_ever() {
+fn repeated_failovers_keep_tokens_growing_and_waiters_progressing() {
     let rounds = std::env::var("LEASEHOLD_TEST_FAILOVERS").map_or(3, |text| text.parse().unwrap());
     let mut deployment = Deployment::start();
     let url = deployment.url();
@@ -160,14 +160,14 @@ fn failover_after_failover_tokens_grow_and_nobody_waits_for_ever() {
             thread::spawn(move || work(&url, &holds, &stop))
         })
         .collect();
-    eventually("all work", || holds.lock().unwrap().len() > 100);
+    eventually("the workers are running", || holds.lock().unwrap().len() > 100);
     let windows: Vec<_> = (0..rounds).map(|number| fail_over(&mut deployment, number)).collect();
     stop.store(true, Ordering::Relaxed);
     for worker in workers {
         worker.join().unwrap();
     }
-    judge(&mut holds.lock().unwrap(), &windows);
-    // What may be left is what the new master does not know to be over, and it ends by itself.
+    check_history(&mut holds.lock().unwrap(), &windows);
+    // Keys whose removal the new master missed may remain, but they must expire.
     let master = &deployment.servers[deployment.master()];
     eventually("the lock is free", || master.cli(&["EXISTS", NAME]) == "0");
     for key in master.cli(&["KEYS", "*"]).lines() {

@@ -1,4 +1,4 @@
-//! Bad days of a master with sentinels: killed, frozen, behind, come back, or not to be found.
+//! Failover under Sentinel, and errors in discovering the master.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::{Duration, Instant};
@@ -11,18 +11,18 @@ use pollster::block_on;
 
 use crate::support::bad_days::{Waiter, assert_no_line, connect, lock, lock_soon, ms};
 
-/// How soon after the promotion a holder knows how it stands.
-const TOLD_WITHIN: Duration = Duration::from_secs(2);
-/// How soon after the promotion a lock can be had.
-const SERVES_WITHIN: Duration = Duration::from_secs(1);
+/// The maximum time from a promotion until a holder knows its status.
+const MAX_NOTIFY_DELAY: Duration = Duration::from_secs(2);
+/// The maximum time from a promotion until a lock can be acquired.
+const MAX_GRANT_DELAY: Duration = Duration::from_secs(1);
 
 fn now() -> Instant {
     #[expect(clippy::disallowed_methods, reason = "compared with moments that the deployment tells")]
     Instant::now()
 }
 
-fn failed(url: &str) -> Error {
-    block_on(leasehold::connect(url)).expect_err("nothing can be locked there")
+fn connect_error(url: &str) -> Error {
+    block_on(leasehold::connect(url)).expect_err("connecting fails")
 }
 
 /// Waits until every replica has what was written for the lock.
@@ -32,31 +32,31 @@ fn replicated(deployment: &Deployment, name: &str) {
     });
 }
 
-/// Makes every replica one that has not heard of the last writes about a lock.
+/// Simulates replication lag by deleting the lock's keys on every replica.
 fn fall_behind(deployment: &Deployment, name: &str) {
     let master = deployment.master();
     for (number, server) in deployment.servers.iter().enumerate() {
         if number != master {
             server.cli(&["CONFIG", "SET", "replica-read-only", "no"]);
-            let side = |kind: &str| format!("leasehold:{{{name}}}:{kind}:{name}");
-            server.cli(&["DEL", name, &side("fence"), &side("queue"), &side("alive")]);
+            let side_key = |kind: &str| format!("leasehold:{{{name}}}:{kind}:{name}");
+            server.cli(&["DEL", name, &side_key("fence"), &side_key("queue"), &side_key("alive")]);
             server.cli(&["CONFIG", "SET", "replica-read-only", "yes"]);
         }
     }
 }
 
-/// Returns when the guard has been confirmed since it was valid until `before`, which was after the old master's last word; and
-/// says how long after `since` that was seen.
-fn confirmed(guard: &Guard, before: clock::Instant, since: Instant) -> Duration {
+/// Waits until the lease extends beyond `before`, its expiry when the old master stopped. Returns the time
+/// elapsed since `since`.
+fn wait_until_confirmed(guard: &Guard, before: clock::Instant, since: Instant) -> Duration {
     eventually("the lock is confirmed by the new master", || {
         guard.valid_until() > before && guard.status() == Status::Held
     });
     now() - since
 }
 
-/// Takes and gives back a lock, trying again while it cannot; returns its token, and when that was.
+/// Locks and unlocks, retrying transient errors. Returns the token and the time of the grant.
 fn cycle(locks: &Locks, name: &str) -> (u64, Instant) {
-    let latest = now() + leasehold_chaos::PATIENCE;
+    let deadline = now() + leasehold_chaos::PATIENCE;
     loop {
         match block_on(locks.mutex(name).lock_for(ms(5_000))) {
             Ok(Some(guard)) => {
@@ -67,13 +67,13 @@ fn cycle(locks: &Locks, name: &str) -> (u64, Instant) {
             Ok(None) => {}
             Err(error) => assert!(error.is_transient(), "{error}"),
         }
-        assert!(now() < latest, "no lock can be had");
+        assert!(now() < deadline, "timed out acquiring the lock");
         block_on(clock::sleep(ms(5)));
     }
 }
 
 #[test]
-fn a_held_lock_that_the_replica_had_survives_the_masters_death() {
+fn replicated_lock_survives_a_master_crash() {
     let mut deployment = Deployment::start();
     let (locks, others) = (connect(&deployment.url()), connect(&deployment.url()));
     assert!(locks.guarantees().lost_at_failover);
@@ -83,12 +83,12 @@ fn a_held_lock_that_the_replica_had_survives_the_masters_death() {
     deployment.servers[old].kill9();
     let before = guard.valid_until();
     let (new, promoted) = deployment.promoted(old);
-    let waited = confirmed(&guard, before, promoted);
+    let waited = wait_until_confirmed(&guard, before, promoted);
     println!("confirmed {waited:?} after the promotion");
-    assert!(waited < TOLD_WITHIN, "{waited:?}");
+    assert!(waited < MAX_NOTIFY_DELAY, "{waited:?}");
     assert!(block_on(others.mutex("a").try_lock()).unwrap().is_none());
     assert_eq!(deployment.servers[new].cli(&["EXISTS", "a"]), "1");
-    // The old master comes back, at first as a master, with nothing: nobody goes there.
+    // The old master restarts empty and briefly acts as a master. No client may use it.
     deployment.revive(old);
     let token = guard.fencing_token().get();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
@@ -96,17 +96,17 @@ fn a_held_lock_that_the_replica_had_survives_the_masters_death() {
     eventually("the old master is a replica", || deployment.is_replica(old));
     assert!(cycle(&locks, "a").0 > token);
     let commands = deployment.servers[old].cli(&["INFO", "commandstats"]);
-    assert!(!commands.contains("cmdstat_eval"), "it was asked: {commands}");
+    assert!(!commands.contains("cmdstat_eval"), "the old master was used: {commands}");
 }
 
 #[test]
-fn a_held_lock_that_the_replica_had_not_is_told_lost_after_the_promotion() {
+fn unreplicated_lock_is_reported_lost_after_the_promotion() {
     let mut deployment = Deployment::start();
     let (locks, others) = (connect(&deployment.url()), connect(&deployment.url()));
-    // Renewed every six minutes: it hears of the loss because another server took over, and from nothing else.
+    // Renewals are six minutes apart, so only the failover can reveal the loss.
     let guard = lock(&locks.mutex("a").ttl(ms(3_600_000)));
-    let first_look = guard.changed();
-    block_on(first_look);
+    let first_renewal = guard.changed();
+    block_on(first_renewal);
     replicated(&deployment, "a");
     fall_behind(&deployment, "a");
     let old = deployment.master();
@@ -114,16 +114,16 @@ fn a_held_lock_that_the_replica_had_not_is_told_lost_after_the_promotion() {
     let (_, promoted) = deployment.promoted(old);
     assert_eq!(block_on(guard.lost()), Loss::Removed);
     let waited = now() - promoted;
-    println!("told {waited:?} after the promotion");
-    assert!(waited < TOLD_WITHIN, "{waited:?}");
+    println!("loss reported {waited:?} after the promotion");
+    assert!(waited < MAX_NOTIFY_DELAY, "{waited:?}");
     let (token, when) = cycle(&others, "a");
     println!("taken {:?} after the promotion", when - promoted);
-    assert!(token > guard.fencing_token().get(), "though the counter was behind");
+    assert!(token > guard.fencing_token().get(), "tokens grow even though the counter was stale");
     let _ = block_on(guard.unlock());
 }
 
 #[test]
-fn who_waits_while_the_master_dies_is_served_by_the_next() {
+fn waiters_get_the_lock_from_the_new_master() {
     for behind in [false, true] {
         let mut deployment = Deployment::start();
         let (locks, others) = (connect(&deployment.url()), connect(&deployment.url()));
@@ -132,7 +132,7 @@ fn who_waits_while_the_master_dies_is_served_by_the_next() {
         replicated(&deployment, "a");
         let old = deployment.master();
         if behind {
-            // The line is forgotten, and the hold too.
+            // Loses both the lock and its queue.
             fall_behind(&deployment, "a");
         }
         deployment.servers[old].kill9();
@@ -141,11 +141,11 @@ fn who_waits_while_the_master_dies_is_served_by_the_next() {
         if behind {
             assert_eq!(block_on(guard.lost()), Loss::Removed);
             let waited = now() - promoted;
-            assert!(waited < TOLD_WITHIN, "{waited:?}");
+            assert!(waited < MAX_NOTIFY_DELAY, "{waited:?}");
         } else {
-            let waited = confirmed(&guard, before, promoted);
-            assert!(waited < TOLD_WITHIN, "{waited:?}");
-            assert!(waiters.iter().all(|waiter| !waiter.has_ended()), "it is held by another");
+            let waited = wait_until_confirmed(&guard, before, promoted);
+            assert!(waited < MAX_NOTIFY_DELAY, "{waited:?}");
+            assert!(waiters.iter().all(|waiter| !waiter.has_ended()), "the lock is still held");
         }
         let mut token = guard.fencing_token();
         let released = block_on(guard.unlock()).unwrap();
@@ -164,7 +164,7 @@ fn who_waits_while_the_master_dies_is_served_by_the_next() {
 }
 
 #[test]
-fn a_frozen_master_is_left_for_the_next_and_not_believed_when_it_wakes() {
+fn frozen_master_is_abandoned_and_ignored_when_it_resumes() {
     let deployment = Deployment::start();
     let (locks, others) = (connect(&deployment.url()), connect(&deployment.url()));
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
@@ -173,31 +173,31 @@ fn a_frozen_master_is_left_for_the_next_and_not_believed_when_it_wakes() {
     deployment.servers[old].pause();
     let before = guard.valid_until();
     let (new, promoted) = deployment.promoted(old);
-    // The connection to the frozen one is open still: only the sentinels tell.
-    let waited = confirmed(&guard, before, promoted);
+    // The connection to the frozen master stays open, so only the sentinels reveal the failover.
+    let waited = wait_until_confirmed(&guard, before, promoted);
     let (_, when) = cycle(&others, "b");
     let served = when.saturating_duration_since(promoted);
     println!("confirmed {waited:?} and serving {served:?} after the promotion");
-    assert!(waited < TOLD_WITHIN && served < SERVES_WITHIN, "{waited:?} {served:?}");
+    assert!(waited < MAX_NOTIFY_DELAY && served < MAX_GRANT_DELAY, "{waited:?} {served:?}");
     deployment.servers[old].resume();
     let token = guard.fencing_token().get();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     assert!(cycle(&others, "a").0 > token);
-    eventually("the old master is a replica of the new", || deployment.is_replica(old));
+    eventually("the old master is a replica", || deployment.is_replica(old));
     assert_eq!(deployment.servers[new].cli(&["EXISTS", "a"]), "0");
     assert!(cycle(&locks, "a").0 > token);
 }
 
 #[test]
-fn a_master_that_steps_down_is_left_at_once() {
+fn clients_switch_promptly_after_a_manual_failover() {
     let deployment = Deployment::start();
-    // Some ask sentinels that have not heard of it yet, and which name the old one for a moment.
+    // Some clients will query a sentinel that still names the old master.
     let all = [(); 6].map(|()| connect(&deployment.url()));
     let locks = &all[0];
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
     replicated(&deployment, "a");
     let old = deployment.master();
-    // Both run on, and for a moment both call themselves master.
+    // Both servers keep running, and both briefly act as master.
     let new = deployment.fail_over();
     let promoted = now();
     for locks in &all {
@@ -215,16 +215,16 @@ fn a_master_that_steps_down_is_left_at_once() {
     }
     let moved = now() - promoted;
     println!("moved {moved:?} after the promotion");
-    assert!(moved < SERVES_WITHIN, "{moved:?}");
+    assert!(moved < MAX_GRANT_DELAY, "{moved:?}");
     let before = guard.valid_until();
-    confirmed(&guard, before, promoted);
+    wait_until_confirmed(&guard, before, promoted);
     assert_ne!(old, new);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    assert_eq!(deployment.servers[new].cli(&["EXISTS", "a"]), "0", "it was given back there");
+    assert_eq!(deployment.servers[new].cli(&["EXISTS", "a"]), "0", "the lock is released on the new master");
 }
 
 #[test]
-fn without_any_sentinel_held_locks_go_on_and_connecting_says_what_each_said() {
+fn losing_all_sentinels_keeps_held_locks_but_fails_new_connections() {
     let mut deployment = Deployment::start();
     let url = deployment.url();
     let locks = connect(&url);
@@ -235,9 +235,9 @@ fn without_any_sentinel_held_locks_go_on_and_connecting_says_what_each_said() {
         guard.valid_until() > before.plus(ms(4_000)) && guard.status() == Status::Held
     });
     assert_eq!(block_on(lock(&locks.mutex("b")).unlock()).unwrap(), Released::Released);
-    let began = now();
-    let error = failed(&url);
-    assert!(now() - began < ms(1_500), "it failed fast: {:?}", now() - began);
+    let started = now();
+    let error = connect_error(&url);
+    assert!(now() - started < ms(1_500), "connecting fails fast: {:?}", now() - started);
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     for sentinel in &deployment.sentinels {
         assert!(error.to_string().contains(&format!("127.0.0.1:{}", sentinel.port())), "{error}");
@@ -246,15 +246,15 @@ fn without_any_sentinel_held_locks_go_on_and_connecting_says_what_each_said() {
 }
 
 #[test]
-fn a_sentinel_that_does_not_answer_costs_nobody_anything() {
+fn unresponsive_sentinel_causes_no_delay() {
     let mut deployment = Deployment::start();
     let ports: Vec<_> = deployment.sentinels.iter().map(RedisServer::port).collect();
-    // The first is frozen and the second is nobody: the third is heard.
+    // The first sentinel is frozen and the second does not exist, so only the third replies.
     deployment.sentinels[0].pause();
     let url = url_by(&[ports[0], free_port(), ports[2]]);
-    let began = now();
+    let started = now();
     let locks = connect(&url);
-    let took = now() - began;
+    let took = now() - started;
     println!("connected in {took:?}");
     assert!(took < ms(1_000), "{took:?}");
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
@@ -266,19 +266,19 @@ fn a_sentinel_that_does_not_answer_costs_nobody_anything() {
         eventually("a sentinel names another master", || deployment.master_by(2) != old);
         now()
     };
-    let waited = confirmed(&guard, before, promoted);
+    let waited = wait_until_confirmed(&guard, before, promoted);
     println!("confirmed {waited:?} after the promotion");
-    assert!(waited < TOLD_WITHIN, "{waited:?}");
+    assert!(waited < MAX_NOTIFY_DELAY, "{waited:?}");
     deployment.sentinels[0].resume();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_wrong_login_or_name_is_told_with_what_to_do_about_it() {
+fn wrong_login_or_master_name_gives_an_actionable_error() {
     let deployment = Layout::default().sentinel_password("hunter2").start();
     let url = deployment.url();
     for wrong in [url.clone(), format!("{url}?sentinel_password=hunter3")] {
-        let error = failed(&wrong);
+        let error = connect_error(&wrong);
         assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
         let text = format!("{error} {error:?}");
         assert!(text.contains("sentinel_password") && !text.contains("hunter"), "{text}");
@@ -296,30 +296,30 @@ fn a_wrong_login_or_name_is_told_with_what_to_do_about_it() {
         assert!(!text.contains("hunter"), "{text}");
     }
     let stranger = url.replace(MASTER, "theirmaster") + "?sentinel_password=hunter2";
-    let error = failed(&stranger);
+    let error = connect_error(&stranger);
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert!(error.to_string().contains("no master of the name theirmaster"), "{error}");
-    // What listens there is no sentinel.
-    let error = failed(&url_by(&[deployment.servers[0].port()]));
+    // This port belongs to a server, not a sentinel.
+    let error = connect_error(&url_by(&[deployment.servers[0].port()]));
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert!(error.to_string().contains("is it a sentinel?"), "{error}");
 }
 
 #[test]
-fn a_replica_that_sentinels_call_the_master_is_not_believed() {
+fn replica_reported_as_master_is_not_used() {
     let deployment = Deployment::start();
     let replica = (deployment.master() + 1) % 3;
     let port = deployment.servers[replica].port();
-    // A sentinel that has it wrong, with nobody to correct it.
+    // A misconfigured sentinel with no peers to correct it.
     let lone = Layout::default().sentinels(1).watching(port);
-    let error = failed(&url_by(&[lone.port()]));
+    let error = connect_error(&url_by(&[lone.port()]));
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("no master but says slave"), "{error}");
-    // One that knows better is enough.
+    // One correct sentinel is enough.
     let locks = connect(&url_by(&[lone.port(), deployment.sentinels[0].port()]));
     let guard = lock_soon(&locks.mutex("a"));
     assert_eq!(deployment.servers[deployment.master()].cli(&["EXISTS", "a"]), "1");
-    // The connection may be given up just now, as the sentinels that meet hear of each other's epochs.
+    // The connection may be replaced at this point, as the sentinels discover each other's epochs.
     match block_on(guard.unlock()) {
         Ok(released) => assert_eq!(released, Released::Released),
         Err(error) => assert_eq!(error.kind(), ErrorKind::Unknown, "{error}"),
@@ -327,7 +327,7 @@ fn a_replica_that_sentinels_call_the_master_is_not_believed() {
 }
 
 #[test]
-fn the_doctor_looks_at_sentinels_replicas_and_clocks() {
+fn doctor_checks_sentinels_replicas_and_clocks() {
     let mut deployment = Layout::default().own_clocks().start();
     let replica = (deployment.master() + 1) % 3;
     let port = deployment.servers[replica].port();
@@ -354,7 +354,7 @@ fn the_doctor_looks_at_sentinels_replicas_and_clocks() {
     // With one sentinel left of three there is no quorum.
     deployment.sentinels[1].kill9();
     deployment.sentinels[2].kill9();
-    eventually("the last one has noticed", || {
+    eventually("the last sentinel notices", || {
         deployment.sentinels[0].cli(&["SENTINEL", "CKQUORUM", MASTER]).starts_with("NOQUORUM")
     });
     let findings = block_on(leasehold::diagnose(&deployment.url()));
@@ -367,7 +367,7 @@ fn the_doctor_looks_at_sentinels_replicas_and_clocks() {
 }
 
 #[test]
-fn a_master_that_has_too_few_replicas_for_a_write_makes_waiters_wait() {
+fn waiters_survive_a_master_with_too_few_replicas() {
     let deployment = Layout::default().args(["--min-replicas-to-write", "2"]).start();
     let locks = connect(&deployment.url());
     let master = &deployment.servers[deployment.master()];
@@ -377,20 +377,20 @@ fn a_master_that_has_too_few_replicas_for_a_write_makes_waiters_wait() {
         (0..3).filter(|number| *number != deployment.master()).map(|n| &deployment.servers[n]).collect();
     assert_eq!(master.cli(&["CONFIG", "SET", "min-replicas-max-lag", "1"]), "OK");
     replicas[0].pause();
-    eventually("it refuses writes", || master.cli(&["SET", "x", "1"]).starts_with("NOREPLICAS"));
-    let error = block_on(locks.mutex("b").lock()).expect_err("it takes no writes");
+    eventually("the master rejects writes", || master.cli(&["SET", "x", "1"]).starts_with("NOREPLICAS"));
+    let error = block_on(locks.mutex("b").lock()).expect_err("the master rejects writes");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("NOREPLICAS"), "{error}");
     replicas[0].resume();
-    // They report once a second, so that a lag of one may be one of two for a moment.
+    // Replicas report once a second, so a healthy one can briefly exceed a limit of one second.
     assert_eq!(master.cli(&["CONFIG", "SET", "min-replicas-max-lag", "10"]), "OK");
-    eventually("it takes writes again", || master.cli(&["SET", "x", "1"]) == "OK");
+    eventually("the master accepts writes again", || master.cli(&["SET", "x", "1"]) == "OK");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_release_that_the_new_master_has_not_heard_of_is_made_good_there() {
+fn unreplicated_release_is_repeated_on_the_new_master() {
     let mut deployment = Deployment::start();
     let locks = connect(&deployment.url());
     let guard = lock(&locks.mutex("a").ttl(ms(3_600_000)));
@@ -400,8 +400,8 @@ fn a_release_that_the_new_master_has_not_heard_of_is_made_good_there() {
     let old = deployment.master();
     for (number, server) in deployment.servers.iter().enumerate() {
         if number != old {
-            eventually("it heard of the release", || server.cli(&["EXISTS", "a"]) == "0");
-            // And now it has not.
+            eventually("the release is replicated", || server.cli(&["EXISTS", "a"]) == "0");
+            // Undo the release on the replica.
             server.cli(&["CONFIG", "SET", "replica-read-only", "no"]);
             assert_eq!(server.cli(&["SET", "a", &value, "PX", "3600000"]), "OK");
             server.cli(&["CONFIG", "SET", "replica-read-only", "yes"]);
@@ -409,24 +409,24 @@ fn a_release_that_the_new_master_has_not_heard_of_is_made_good_there() {
     }
     deployment.servers[old].kill9();
     let (new, promoted) = deployment.promoted(old);
-    eventually("it is free", || deployment.servers[new].cli(&["EXISTS", "a"]) == "0");
+    eventually("the lock is free", || deployment.servers[new].cli(&["EXISTS", "a"]) == "0");
     let waited = now() - promoted;
     println!("free {waited:?} after the promotion");
-    assert!(waited < SERVES_WITHIN, "{waited:?}");
+    assert!(waited < MAX_GRANT_DELAY, "{waited:?}");
 }
 
-/// The rights that a page tells people to grant, from the line that begins so.
-fn rights<'a>(page: &'a str, beginning: &str) -> &'a str {
-    let line = page.lines().find(|line| line.starts_with(beginning)).expect("the page has the line");
-    line.strip_prefix(beginning).unwrap_or_default()
+/// The permissions on the line of `page` that starts with `prefix`.
+fn permissions<'a>(page: &'a str, prefix: &str) -> &'a str {
+    let line = page.lines().find(|line| line.starts_with(prefix)).expect("the page has the line");
+    line.strip_prefix(prefix).unwrap_or_default()
 }
 
 #[test]
-fn the_rights_in_the_docs_suffice() {
+fn documented_sentinel_permissions_are_sufficient() {
     let servers =
-        rights(include_str!("../../../../../docs/stores/redis.md"), "ACL SETUSER locks on >PASSWORD ~lock:*");
+        permissions(include_str!("../../../../../docs/stores/redis.md"), "ACL SETUSER locks on >PASSWORD ~lock:*");
     let sentinels =
-        rights(include_str!("../../../../../docs/stores/sentinel.md"), "ACL SETUSER watch on >PASSWORD");
+        permissions(include_str!("../../../../../docs/stores/sentinel.md"), "ACL SETUSER watch on >PASSWORD");
     let user = format!("locks on >hunter2 ~lock:* {servers} +role +wait");
     let words = ["--user".to_owned()].into_iter().chain(user.split_whitespace().map(str::to_owned));
     let mut deployment =
@@ -448,8 +448,8 @@ fn the_rights_in_the_docs_suffice() {
     deployment.servers[old].kill9();
     let before = guard.valid_until();
     let (_, promoted) = deployment.promoted(old);
-    let waited = confirmed(&guard, before, promoted);
-    assert!(waited < TOLD_WITHIN, "{waited:?}");
+    let waited = wait_until_confirmed(&guard, before, promoted);
+    assert!(waited < MAX_NOTIFY_DELAY, "{waited:?}");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
 }

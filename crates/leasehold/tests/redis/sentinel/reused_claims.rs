@@ -1,4 +1,5 @@
-//! Claims that are released and then presented again, as stores made of others do: they were over, and live again.
+//! Quorum and ring resubmit claims that they have released. The clean-up after a failover must leave those
+//! alone.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use tokio::runtime::Handle;
 
 use crate::support::bad_days::{Waiter, ms};
 
-/// Longer than any patience here.
+/// Longer than any timeout in these tests.
 const TTL: Duration = Duration::from_secs(60);
 
 async fn store(deployment: &Deployment) -> Arc<RedisStore> {
@@ -37,39 +38,39 @@ async fn granted(store: &dyn Store, claim: &Claim) -> Held {
 }
 
 async fn busy(store: &dyn Store, claim: &Claim) {
-    let answer = store.acquire(claim).await;
-    assert!(matches!(answer, Ok(Acquired::Busy(_))), "{answer:?}");
+    let reply = store.acquire(claim).await;
+    assert!(matches!(reply, Ok(Acquired::Busy(_))), "{reply:?}");
 }
 
 fn value(claim: &Claim) -> String {
     format!("lh1:{}", claim.id)
 }
 
-/// Another claim of this process waits for the lock, looks at who has it several times, and the lock stays with `holder`; which then is
-/// released by `store`, and goes to who waits.
-async fn stays_while_somebody_looks(
-    there: Arc<RedisStore>,
+/// Asserts that `holder` keeps the lock while a waiter in the same process refreshes several times, and that
+/// the waiter gets the lock once `store` releases it.
+async fn assert_survives_refreshes(
+    redis: Arc<RedisStore>,
     master: &RedisServer,
     store: &dyn Store,
     holder: &Held,
 ) {
     let name = std::str::from_utf8(holder.name.as_bytes()).unwrap();
     let before = master.cli(&["GET", name]);
-    let waiter = Waiter::start(&Locks::over(there).unwrap().mutex(name).ttl(ms(3_000)));
-    let heard = || master.cli(&["HVALS", &format!("leasehold:{{{name}}}:alive:{name}")]);
-    for look in 0..5 {
-        let last = heard();
-        eventually("it looks again", || heard() != last || waiter.has_ended());
-        assert!(!waiter.has_ended(), "two hold it, after look {look}");
+    let waiter = Waiter::start(&Locks::over(redis).unwrap().mutex(name).ttl(ms(3_000)));
+    let liveness = || master.cli(&["HVALS", &format!("leasehold:{{{name}}}:alive:{name}")]);
+    for round in 0..5 {
+        let last = liveness();
+        eventually("the waiter refreshes", || liveness() != last || waiter.has_ended());
+        assert!(!waiter.has_ended(), "two holders after refresh {round}");
     }
-    // The lock's value may bear the mark of a line by now.
+    // The rest of the value may now carry the queue marker.
     assert_eq!(master.cli(&["GET", name])[..36], before[..36]);
     assert_eq!(store.release(holder).await.unwrap(), Released::Released);
     let _ = waiter.guard();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_claim_that_was_released_and_holds_again_is_not_given_back_when_it_is_seen() {
+async fn reacquired_claim_is_not_released_by_a_waiters_refresh() {
     let deployment = Deployment::start();
     let store = store(&deployment).await;
     let claim = claim("a");
@@ -77,16 +78,16 @@ async fn a_claim_that_was_released_and_holds_again_is_not_given_back_when_it_is_
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
     let held = granted(&*store, &claim).await;
     let master = &deployment.servers[deployment.master()];
-    stays_while_somebody_looks(store.clone(), master, &*store, &held).await;
+    assert_survives_refreshes(store.clone(), master, &*store, &held).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_quorum_that_wins_after_a_defeat_keeps_its_node_with_sentinels() {
+async fn quorum_claim_that_wins_on_retry_keeps_its_sentinel_node() {
     let deployment = Deployment::start();
-    let there = store(&deployment).await;
+    let redis = store(&deployment).await;
     let others = [(); 2].map(|()| Arc::new(MemoryStore::new()));
     let nodes = vec![
-        NodeSource::over("there", there.clone()),
+        NodeSource::over("there", redis.clone()),
         NodeSource::over("one", others[0].clone()),
         NodeSource::over("two", others[1].clone()),
     ];
@@ -95,18 +96,18 @@ async fn a_quorum_that_wins_after_a_defeat_keeps_its_node_with_sentinels() {
     let theirs = [granted(&*others[0], &other).await, granted(&*others[1], &other).await];
     busy(&*quorum, &mine).await;
     let master = &deployment.servers[deployment.master()];
-    eventually("the defeat is given back", || master.cli(&["GET", "a"]).is_empty());
-    eventually("and forgotten", || quorum.remembered() == 0);
+    eventually("the partial grant is released", || master.cli(&["GET", "a"]).is_empty());
+    eventually("no state is left", || quorum.remembered() == 0);
     for (node, held) in others.iter().zip(&theirs) {
         assert_eq!(node.release(held).await.unwrap(), Released::Released);
     }
     let held = granted(&*quorum, &mine).await;
-    eventually("the node has it under the same id", || master.cli(&["GET", "a"]).starts_with(&value(&mine)));
-    stays_while_somebody_looks(there, master, &*quorum, &held).await;
+    eventually("the node grants the same claim again", || master.cli(&["GET", "a"]).starts_with(&value(&mine)));
+    assert_survives_refreshes(redis, master, &*quorum, &held).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_on_the_move_that_had_to_wait_for_its_new_place_outlives_a_failover_at_the_old_one() {
+async fn retried_claim_on_a_migrating_ring_survives_failover_of_the_old_node() {
     let deployment = Deployment::start();
     let old = store(&deployment).await;
     let new = Arc::new(MemoryStore::new());
@@ -116,7 +117,7 @@ async fn a_lock_on_the_move_that_had_to_wait_for_its_new_place_outlives_a_failov
         Node::new(Arc::new(MemoryStore::new())).named("third"),
     ])
     .unwrap();
-    // A name that comes from the one and goes to the other: the third has nothing to do with it.
+    // Find a name that moves from `old` to `new`.
     let mut names = (0..).map(|number| claim(&format!("name-{number}")));
     let (mine, held) = loop {
         let mine = names.next().unwrap();
@@ -133,17 +134,17 @@ async fn a_lock_on_the_move_that_had_to_wait_for_its_new_place_outlives_a_failov
     assert_eq!(ring.release(&held).await.unwrap(), Released::Released);
     let name = std::str::from_utf8(mine.name.as_bytes()).unwrap();
     let theirs = granted(&*new, &claim(name)).await;
-    // The old place is taken, found to be for nothing, and given back.
+    // The old node grants the claim, the new node is busy, and the grant is released.
     let mine = claim(name);
     busy(&ring, &mine).await;
     assert_eq!(new.release(&theirs).await.unwrap(), Released::Released);
     let held = granted(&ring, &mine).await;
 
-    // Another lock, which was given back, and of which the next master has not heard.
+    // A second lock, whose release the next master will have missed.
     let over = granted(&*old, &claim("over")).await;
     let left = deployment.servers[deployment.master()].cli(&["GET", "over"]);
     assert_eq!(old.release(&over).await.unwrap(), Released::Released);
-    eventually("the replicas have the one and not the other", || {
+    eventually("the replicas have only the held lock", || {
         deployment.servers.iter().all(|server| {
             server.cli(&["GET", name]).starts_with(&value(&mine)) && server.cli(&["GET", "over"]).is_empty()
         })
@@ -155,10 +156,10 @@ async fn a_lock_on_the_move_that_had_to_wait_for_its_new_place_outlives_a_failov
         replica.cli(&["CONFIG", "SET", "replica-read-only", "yes"]);
     }
     let next = &deployment.servers[deployment.fail_over()];
-    eventually("what is over was looked for on the next master, and given back", || {
+    eventually("the stale lock is released on the new master", || {
         next.cli(&["GET", "over"]).is_empty() && old.remembered() == 0
     });
-    assert!(next.cli(&["GET", name]).starts_with(&value(&mine)), "what is held was given back");
+    assert!(next.cli(&["GET", name]).starts_with(&value(&mine)), "the held lock was released too");
     let renewed = ring.renew(std::slice::from_ref(&held)).await.pop().unwrap();
     assert!(matches!(renewed, Ok(Renewal::Renewed(_))), "{renewed:?}");
 }

@@ -1,4 +1,4 @@
-//! A new master whose data are old: what it takes for held or in line is over, and must keep nobody waiting.
+//! A new master with stale data: claims that were already released must not block anyone.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::{Duration, Instant};
@@ -11,21 +11,21 @@ use pollster::block_on;
 
 use crate::support::bad_days::{Waiter, assert_no_line, connect, in_line, lock, ms};
 
-/// What a claim that is over would keep the lock for, if nobody gave it back: longer than any patience here.
+/// Longer than any timeout in these tests, so that expiry cannot hide an orphaned lock.
 const TTL: u64 = 60_000;
-/// How soon after the promotion the lock can be had, with much room for a slow machine.
-const SERVES_WITHIN: Duration = Duration::from_secs(8);
+/// The maximum time from a promotion to a grant, with a wide margin for slow machines.
+const MAX_GRANT_DELAY: Duration = Duration::from_secs(8);
 
 fn now() -> Instant {
     #[expect(clippy::disallowed_methods, reason = "compared with moments that the deployment tells")]
     Instant::now()
 }
 
-/// All that a server knew of a lock at some moment.
+/// A snapshot of one lock's keys.
 #[derive(Debug)]
-struct Known {
+struct Snapshot {
     value: String,
-    /// Each key, for how long it lasts in milliseconds, and what it holds, as the server writes it down.
+    /// Each key with its TTL in milliseconds and its `DUMP` payload.
     keys: Vec<(String, i64, Vec<u8>)>,
 }
 
@@ -42,8 +42,8 @@ fn keys_of(server: &RedisServer, name: &str) -> Vec<String> {
     keys
 }
 
-impl Known {
-    fn by(server: &RedisServer, name: &str) -> Self {
+impl Snapshot {
+    fn take(server: &RedisServer, name: &str) -> Self {
         let read = |key: String| {
             let dump: Option<Vec<u8>> = ask(server, &[b"DUMP", key.as_bytes()]);
             let left = ask::<i64>(server, &[b"PTTL", key.as_bytes()]).max(0);
@@ -53,8 +53,8 @@ impl Known {
         Self { value: server.cli(&["GET", name]), keys }
     }
 
-    /// Makes every replica one that has heard of nothing since.
-    fn is_all_that_replicas_know(&self, deployment: &Deployment, name: &str) {
+    /// Rolls every replica back to this snapshot.
+    fn restore_on_replicas(&self, deployment: &Deployment, name: &str) {
         let master = deployment.master();
         let replicas = deployment.servers.iter().enumerate().filter(|(number, _)| *number != master);
         for (_, server) in replicas {
@@ -73,19 +73,19 @@ impl Known {
 
 fn replicated(deployment: &Deployment, name: &str) {
     eventually("the replicas know the same", || {
-        let known = deployment.servers[deployment.master()].cli(&["GET", name]);
-        deployment.servers.iter().all(|server| server.cli(&["GET", name]) == known)
+        let snapshot = deployment.servers[deployment.master()].cli(&["GET", name]);
+        deployment.servers.iter().all(|server| server.cli(&["GET", name]) == snapshot)
     });
 }
 
-/// Kills the master; returns who is the next, and when that was seen.
+/// Kills the master. Returns the new master and when its promotion was observed.
 fn promoted(deployment: &mut Deployment) -> (usize, Instant) {
     let old = deployment.master();
     deployment.servers[old].kill9();
     deployment.promoted(old)
 }
 
-/// Takes the lock, trying again while the store cannot be reached, and asserts that it comes soon after `since`.
+/// Takes the lock, retrying transient errors, and asserts that this succeeds soon after `since`.
 fn served_soon(locks: &Locks, name: &str, since: Instant) -> Guard {
     loop {
         match block_on(locks.mutex(name).ttl(ms(TTL)).lock_for(ms(500))) {
@@ -96,38 +96,38 @@ fn served_soon(locks: &Locks, name: &str, since: Instant) -> Guard {
             Ok(None) => {}
             Err(error) => assert!(error.is_transient(), "{error}"),
         }
-        assert!(now() - since < SERVES_WITHIN, "nobody can have it");
+        assert!(now() - since < MAX_GRANT_DELAY, "timed out acquiring the lock");
         block_on(clock::sleep(ms(5)));
     }
 }
 
 #[test]
-fn what_was_given_back_unheard_is_given_back_on_the_next_master() {
+fn release_that_found_nothing_is_repeated_on_the_new_master() {
     let mut deployment = Deployment::start();
     let (locks, others) = (connect(&deployment.url()), connect(&deployment.url()));
     let guard = lock(&locks.mutex("a").ttl(ms(TTL)));
     let master = &deployment.servers[deployment.master()];
-    let known = Known::by(master, "a");
-    // As if a master that was frozen had run an earlier release, the answer to which nobody waited for, when it woke.
+    let snapshot = Snapshot::take(master, "a");
+    // Simulates a frozen master that resumed and ran an earlier, timed-out release.
     master.cli(&["DEL", "a"]);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::NotHeld);
     replicated(&deployment, "a");
-    known.is_all_that_replicas_know(&deployment, "a");
+    snapshot.restore_on_replicas(&deployment, "a");
     let (new, since) = promoted(&mut deployment);
     assert_eq!(block_on(served_soon(&others, "a", since).unlock()).unwrap(), Released::Released);
     assert_no_line(&deployment.servers[new], "a");
 }
 
 #[test]
-fn what_was_given_back_is_given_back_on_every_master_that_follows() {
+fn release_is_repeated_after_every_failover() {
     let mut deployment = Deployment::start();
     let (locks, others) = (connect(&deployment.url()), connect(&deployment.url()));
     let guard = lock(&locks.mutex("a").ttl(ms(TTL)));
-    let known = Known::by(&deployment.servers[deployment.master()], "a");
+    let snapshot = Snapshot::take(&deployment.servers[deployment.master()], "a");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     for _ in 0..2 {
         replicated(&deployment, "a");
-        known.is_all_that_replicas_know(&deployment, "a");
+        snapshot.restore_on_replicas(&deployment, "a");
         let old = deployment.master();
         let (new, since) = promoted(&mut deployment);
         assert_eq!(block_on(served_soon(&others, "a", since).unlock()).unwrap(), Released::Released);
@@ -139,47 +139,47 @@ fn what_was_given_back_is_given_back_on_every_master_that_follows() {
 }
 
 #[test]
-fn a_grant_to_a_claim_that_is_over_is_found_by_the_next_look_without_its_message() {
+fn refresh_finds_a_grant_to_a_released_claim() {
     let deployment = Deployment::start();
     let (locks, others) = (connect(&deployment.url()), connect(&deployment.url()));
     let guard = lock(&locks.mutex("a").ttl(ms(TTL)));
     let master = &deployment.servers[deployment.master()];
-    let known = Known::by(master, "a");
+    let snapshot = Snapshot::take(master, "a");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     let holder = lock(&others.mutex("a").ttl(ms(TTL)));
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(TTL)));
-    // As an old line would have it, if the message was lost.
-    master.cli(&["SET", "a", &known.value, "PX", &TTL.to_string()]);
+    // Simulates a hand-off from a stale queue whose push message was lost.
+    master.cli(&["SET", "a", &snapshot.value, "PX", &TTL.to_string()]);
     let since = now();
     let guard = waiter.guard();
     println!("served {:?} later", now() - since);
-    assert!(now() - since < SERVES_WITHIN, "{:?}", now() - since);
+    assert!(now() - since < MAX_GRANT_DELAY, "{:?}", now() - since);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     assert_ne!(block_on(holder.unlock()).unwrap(), Released::Released);
     assert_no_line(master, "a");
 }
 
 #[test]
-fn an_old_line_of_claims_that_are_over_keeps_nobody_waiting() {
+fn stale_queue_of_released_claims_does_not_block_waiters() {
     let mut deployment = Deployment::start();
     let all = [(); 4].map(|()| connect(&deployment.url()));
     let take = |number: usize| lock(&all[number].mutex("a").ttl(ms(TTL)));
     let wait = |number: usize| Waiter::start(&all[number].mutex("a").ttl(ms(TTL)));
     let first = take(0);
     let waiters: Vec<_> = (1..4).map(wait).collect();
-    let known = Known::by(&deployment.servers[deployment.master()], "a");
+    let snapshot = Snapshot::take(&deployment.servers[deployment.master()], "a");
     assert_eq!(in_line(&deployment.servers[deployment.master()], "a"), 3);
     assert_eq!(block_on(first.unlock()).unwrap(), Released::Released);
     for waiter in waiters {
         assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
     }
-    // All those are over; the same processes wait again, by other claims.
+    // The same processes wait again with new claims.
     let holder = take(0);
     let waiters: Vec<_> = (1..4).map(wait).collect();
     replicated(&deployment, "a");
-    known.is_all_that_replicas_know(&deployment, "a");
+    snapshot.restore_on_replicas(&deployment, "a");
     let (new, since) = promoted(&mut deployment);
-    eventually("the holder is told", || holder.status() == Status::Lost);
+    eventually("the holder is notified", || holder.status() == Status::Lost);
     let mut left = waiters;
     while !left.is_empty() {
         eventually("one of those who wait gets it", || left.iter().any(Waiter::has_ended));
@@ -187,6 +187,6 @@ fn an_old_line_of_claims_that_are_over_keeps_nobody_waiting() {
         println!("served {:?} after the promotion", now() - since);
         assert_eq!(block_on(left.remove(next).guard().unlock()).unwrap(), Released::Released);
     }
-    assert!(now() - since < SERVES_WITHIN, "{:?}", now() - since);
+    assert!(now() - since < MAX_GRANT_DELAY, "{:?}", now() - since);
     assert_no_line(&deployment.servers[new], "a");
 }

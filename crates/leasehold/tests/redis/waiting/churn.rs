@@ -1,5 +1,5 @@
-//! Everything at once: many processes that arrive, wait, give up, hold and die, for ten seconds, or as many as
-//! `LEASEHOLD_TEST_CHURN_SECONDS` says.
+//! A stress test in which many processes wait, cancel, hold and get killed. `LEASEHOLD_TEST_CHURN_SECONDS`
+//! sets the duration (default 10).
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::path::{Path, PathBuf};
@@ -20,12 +20,13 @@ const PROCESSES: usize = 6;
 const TASKS: usize = 8;
 const NAMES: usize = 2;
 const TTL: u64 = 1_000;
-/// Longer than any wait may last: with a killing each half second, of which each costs a lease and a bit at the most.
-const LONGEST_WAIT: Duration = Duration::from_secs(20);
-/// Set for the processes that this test starts: the store, the folder of the histories, when to stop.
+/// The timeout for one wait. A process is killed every half second, and each kill costs about a lease at
+/// most.
+const MAX_WAIT: Duration = Duration::from_secs(20);
+/// Passes the URL, the history directory and the end time to worker processes.
 const WORKER: &str = "LEASEHOLD_TEST_CHURN";
 
-/// What a worker process does; no test of its own.
+/// The entry point of worker processes. Does nothing when run as a test.
 #[test]
 fn worker() {
     let Ok(task) = std::env::var(WORKER) else { return };
@@ -44,7 +45,7 @@ fn worker() {
     });
 }
 
-/// A number below `limit`, by the seam's randomness.
+/// A random number below `limit`.
 fn random(limit: u64) -> u64 {
     u64::try_from(clock::jitter(ms(limit)).as_millis()).unwrap().min(limit - 1)
 }
@@ -56,10 +57,10 @@ async fn churn(locks: Locks, folder: PathBuf, task: usize, until: clock::Instant
     let mut history = History::append_to(&path).unwrap();
     let mutex = locks.mutex(format!("churn-{name}")).ttl(ms(TTL));
     while clock::now() < until {
-        if let Some(guard) = arrive(&mutex).await {
+        if let Some(guard) = lock_randomly(&mutex).await {
             let start = boot_nanos();
             clock::sleep(clock::jitter(ms(3))).await;
-            // Only a lease that still stands proves anything of the time until now.
+            // A hold only counts if its lease is still valid.
             if let Some(end) = (!guard.remaining().is_zero()).then(boot_nanos) {
                 history.record(Hold { start, end, token: guard.fencing_token().get() }).unwrap();
             }
@@ -72,18 +73,18 @@ async fn churn(locks: Locks, folder: PathBuf, task: usize, until: clock::Instant
     }
 }
 
-/// Waits for the lock in one way or another; every way must end.
-async fn arrive(mutex: &Mutex) -> Option<Guard> {
-    let began = clock::now();
-    let patient = clock::now().plus(LONGEST_WAIT);
+/// Tries to take the lock by a randomly chosen method.
+async fn lock_randomly(mutex: &Mutex) -> Option<Guard> {
+    let started = clock::now();
+    let deadline = clock::now().plus(MAX_WAIT);
     let guard = match random(4) {
         0 => mutex.lock_for(clock::jitter(ms(100))).await,
-        1 => match clock::timeout_at(began.plus(clock::jitter(ms(50))), mutex.lock()).await {
+        1 => match clock::timeout_at(started.plus(clock::jitter(ms(50))), mutex.lock()).await {
             Some(guard) => guard.map(Some),
             None => Ok(None),
         },
         2 => mutex.try_lock().await,
-        _ => clock::timeout_at(patient, mutex.lock()).await.expect("no wake-up is lost").map(Some),
+        _ => clock::timeout_at(deadline, mutex.lock()).await.expect("no wake-up is lost").map(Some),
     };
     guard.unwrap_or_else(|error| {
         assert!(error.is_transient(), "{error}");
@@ -110,14 +111,14 @@ fn start(url: &str, folder: &Path, until: u64) -> Child {
         .unwrap()
 }
 
-/// Runs the workers, one of them being killed every half second; returns the holds of each lock.
+/// Runs the workers, killing one every half second. Returns the holds of each lock.
 fn run(url: &str, span: Duration) -> Vec<Vec<Hold>> {
     let folder = tempfile::tempdir().unwrap();
     (0..NAMES).for_each(|name| std::fs::create_dir(folder.path().join(name.to_string())).unwrap());
     let until = boot_nanos() + u64::try_from(span.as_nanos()).unwrap();
     let mut workers = Workers((0..PROCESSES).map(|_| start(url, folder.path(), until)).collect());
     let (mut killed, mut victim) = (0, 0);
-    // None is killed near the end, so that all that is left behind by then was left by the living.
+    // Stop killing before the end, so that any leftover keys are due to live workers.
     while boot_nanos() + 3_000_000_000 < until {
         pollster::block_on(clock::sleep(ms(500)));
         let child = &mut workers.0[victim % PROCESSES];
@@ -134,10 +135,10 @@ fn run(url: &str, span: Duration) -> Vec<Vec<Hold>> {
     (0..NAMES).map(|name| read_histories(&folder.path().join(name.to_string())).unwrap()).collect()
 }
 
-/// Zero overlap, and tokens that grow with time.
-fn judge(holds: &mut [Hold], span: Duration) {
+/// Asserts that holds never overlap and tokens grow.
+fn check_history(holds: &mut [Hold], span: Duration) {
     println!("{} holds", holds.len());
-    assert!(holds.len() as u64 > 5 * span.as_secs(), "only {} holds: nothing was tried", holds.len());
+    assert!(holds.len() as u64 > 5 * span.as_secs(), "only {} holds, too few to be conclusive", holds.len());
     assert_eq!(first_overlap(holds), None);
     assert_eq!(first_token_step_back(holds), None);
 }
@@ -148,14 +149,13 @@ fn span() -> Duration {
 }
 
 #[test]
-fn churn_on_redis_overlaps_nowhere_loses_no_wait_and_leaves_nothing() {
+fn churn_causes_no_overlap_lost_wakeup_or_leftover_keys() {
     let server = RedisServer::start();
     for holds in &mut run(&server.url(), span()) {
-        judge(holds, span());
+        check_history(holds, span());
     }
-    // What may be left: the last tokens, tombstones (each an hour long), the index of who holds what; nothing of a line, no
-    // lock, no subscription.
-    eventually("locks and lines are gone", || {
+    // Only last tokens, tombstones (for an hour) and the index may remain.
+    eventually("locks and queues are gone", || {
         let keys = server.cli(&["KEYS", "*"]);
         keys.lines().all(|key| {
             key == "leasehold:index:" || key.contains("}:fence:churn-") || key.contains("}:gone:churn-")

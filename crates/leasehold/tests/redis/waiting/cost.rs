@@ -1,4 +1,4 @@
-//! What waiting costs, counted at a link that all processes share.
+//! The cost of waiting, counted at a proxy that all processes share.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use crate::support::bad_days::{
     Waiter, about, acquires, assert_no_line, connect, in_line, linked, lock, ms, refreshes, releases,
 };
 
-/// A server, a link to it, and ten processes that go by that link, with so many waiters each for lock `a`.
-fn ten_wait(server: &RedisServer, each: usize) -> (Proxy, Vec<Other>) {
+/// Starts a proxy and ten processes behind it, each with `each` waiters for the lock `a`.
+fn ten_waiting_processes(server: &RedisServer, each: usize) -> (Proxy, Vec<Other>) {
     let proxy = Proxy::start(server.port());
     let mut others: Vec<_> = (0..10).map(|_| Other::waiting(&proxy.url())).collect();
     for other in &mut others {
@@ -29,15 +29,15 @@ fn ten_wait(server: &RedisServer, each: usize) -> (Proxy, Vec<Other>) {
 }
 
 #[test]
-fn a_lock_that_had_a_line_costs_two_commands_again() {
+fn lock_costs_two_commands_again_after_its_queue_empties() {
     let (server, proxy, locks) = linked();
     let holder = lock(&locks.mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a"));
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
     assert_no_line(&server, "a");
-    // The end of the calls is a command, a second later; so is a renewal of what is held for long.
-    eventually("nobody is called any more", || server.cli(&["PUBSUB", "CHANNELS"]).is_empty());
+    // Keep the UNSUBSCRIBE, which follows a second later, and renewals out of the count.
+    eventually("no subscribers are left", || server.cli(&["PUBSUB", "CHANNELS"]).is_empty());
     proxy.forget();
     let mutex = locks.mutex("a").ttl(ms(10_000)).renew(false);
     for round in 1..=20 {
@@ -47,10 +47,10 @@ fn a_lock_that_had_a_line_costs_two_commands_again() {
 }
 
 #[test]
-fn a_hand_over_is_one_command_and_wakes_one_waiter() {
+fn hand_off_takes_one_command_and_wakes_one_waiter() {
     let server = RedisServer::start();
     let holder = lock(&connect(&server.url()).mutex("a"));
-    let (proxy, mut others) = ten_wait(&server, 10);
+    let (proxy, mut others) = ten_waiting_processes(&server, 10);
     let released = clock::now();
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     for other in &mut others {
@@ -61,65 +61,65 @@ fn a_hand_over_is_one_command_and_wakes_one_waiter() {
     let took = clock::now().since(released);
     proxy.wait_for(100, releases("a"));
     assert_no_line(&server, "a");
-    let (all, told) = (proxy.count(about("a")), proxy.messages().len());
-    println!("100 hand-overs in {took:?}: {all} commands, {told} messages");
-    assert_eq!(told, 100, "as many woken as granted");
+    let (all, messages) = (proxy.count(about("a")), proxy.messages().len());
+    println!("100 hand-offs in {took:?}: {all} commands, {messages} messages");
+    assert_eq!(messages, 100, "one message per grant");
     assert_eq!((proxy.count(releases("a")), proxy.count(acquires("a"))), (100, 0));
-    assert!(all <= 200, "{all} commands for 100 hand-overs");
-    assert!(took < ms(10_000), "by messages, not by refreshes: {took:?}");
+    assert!(all <= 200, "{all} commands for 100 hand-offs");
+    assert!(took < ms(10_000), "hand-offs do not wait for refreshes: {took:?}");
 }
 
 #[test]
-fn waiters_of_a_process_that_joined_one_by_one_get_the_lock_without_a_refresh() {
+fn consecutive_waiters_of_one_process_need_no_refresh() {
     let (server, proxy, locks) = linked();
     let mut holder = lock(&connect(&server.url()).mutex("a"));
     let waiters: Vec<_> = (0..10).map(|_| Waiter::start(&locks.mutex("a"))).collect();
     proxy.forget();
-    let began = clock::now();
+    let started = clock::now();
     for waiter in waiters {
         assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
         holder = waiter.guard();
     }
     let refreshed = proxy.count(refreshes("a"));
-    let due = usize::try_from(clock::now().since(began).as_secs() / 3).unwrap() + 1;
+    let due = usize::try_from(clock::now().since(started).as_secs() / 3).unwrap() + 1;
     assert!(refreshed <= due, "{refreshed} refreshes");
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_thousand_waiters_behind_a_holder_that_renews_cost_less_than_a_command_a_second_and_process() {
+fn thousand_waiters_cost_under_one_command_per_second_per_process() {
     let server = RedisServer::start();
-    // Renewed every 200 ms: no look may be planned by how much of its lease is left.
+    // A short lease, renewed every 200 ms, must not make the waiters poll more often.
     let holder = lock(&connect(&server.url()).mutex("a").ttl(ms(2_000)));
-    let (proxy, _others) = ten_wait(&server, 100);
+    let (proxy, _others) = ten_waiting_processes(&server, 100);
     let seconds = std::env::var("LEASEHOLD_TEST_WAIT_SECONDS").ok().map_or(10, |text| text.parse().unwrap());
     block_on(clock::sleep(ms(seconds * 1_000)));
-    let (all, told) = (proxy.commands().len(), proxy.messages().len());
-    println!("1,000 waiters in 10 processes, {seconds} s: {all} commands, {told} messages");
-    assert!(all as u64 >= seconds, "they are kept in line: {all}");
+    let (all, messages) = (proxy.commands().len(), proxy.messages().len());
+    println!("1,000 waiters in 10 processes, {seconds} s: {all} commands, {messages} messages");
+    assert!(all as u64 >= seconds, "the waiters are refreshed: {all}");
     assert!((all as u64) < 10 * seconds, "{all} commands in {seconds} s of 10 processes");
-    assert_eq!((proxy.count(refreshes("a")), told), (all, 0), "and nothing else");
+    assert_eq!((proxy.count(refreshes("a")), messages), (all, 0), "only refreshes are sent");
     assert_eq!(in_line(&server, "a"), 1_000);
     drop(holder);
 }
 
 #[test]
-fn a_holder_killed_before_a_thousand_waiters_is_followed_at_the_expiry() {
+fn first_of_a_thousand_waiters_gets_the_lock_when_a_killed_holder_expires() {
     let server = RedisServer::start();
     let mut holder = Other::waiting(&server.url());
     holder.hold("a", ms(3_000));
-    let (proxy, mut others) = ten_wait(&server, 100);
+    let (proxy, mut others) = ten_waiting_processes(&server, 100);
     holder.kill9();
     let left: u64 = server.cli(&["PTTL", "a"]).parse().unwrap();
     let expiry = clock::now().plus(ms(left));
-    // From a little before the expiry on, so that nothing of the time after it is left out.
+    // Start counting just before the expiry.
     block_on(clock::sleep_until(clock::now().plus(ms(left - 10))));
     proxy.forget();
     let (_, since) = others[0].hear_hold();
     let commands = proxy.commands();
     let granted = clock::Instant::since_boot(std::time::Duration::from_nanos(since));
     let late = granted.since(expiry);
-    // The first holder's own release follows its grant.
+    // Stop counting at the new holder's release.
     let until = commands.iter().position(releases("a")).unwrap_or(commands.len());
     println!("held {late:?} after the expiry, {until} commands");
     assert!(late < ms(500), "{late:?}");
@@ -137,7 +137,7 @@ fn a_holder_killed_before_a_thousand_waiters_is_followed_at_the_expiry() {
 }
 
 #[test]
-fn a_thousand_waits_given_up_at_once_leave_nothing() {
+fn cancelling_a_thousand_waits_leaves_nothing() {
     const WAITERS: usize = 1_000;
     let server = RedisServer::start();
     let proxy = Proxy::start(server.port());
@@ -158,21 +158,21 @@ fn a_thousand_waits_given_up_at_once_leave_nothing() {
             runtime.spawn(async move { mutex.lock().await.map(drop) })
         })
         .collect();
-    eventually("all know that they are in line", || joined.load(Ordering::SeqCst) >= WAITERS);
+    eventually("all waiters have joined", || joined.load(Ordering::SeqCst) >= WAITERS);
     assert_eq!(in_line(&server, "a"), WAITERS);
     assert!(store.remembered() >= WAITERS);
     assert_eq!(server.cli(&["PUBSUB", "CHANNELS"]).lines().count(), 1);
     proxy.forget();
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
-    eventually("nobody is in line", || in_line(&server, "a") == 0);
+    eventually("the queue is empty", || in_line(&server, "a") == 0);
     drop((mutex, tasks));
-    eventually("nothing of them is remembered here", || store.remembered() == 0);
-    eventually("nor subscribed", || server.cli(&["PUBSUB", "CHANNELS"]).is_empty());
+    eventually("no state is left", || store.remembered() == 0);
+    eventually("no subscribers are left", || server.cli(&["PUBSUB", "CHANNELS"]).is_empty());
     let all = proxy.commands().len();
     println!("{WAITERS} waits given up: {all} commands");
     assert!(all <= 150, "{all} commands");
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     assert_no_line(&server, "a");
     let gone = server.cli(&["KEYS", "*:gone:*"]).lines().count();
-    assert_eq!(gone, 0, "no tombstones: every answer had come");
+    assert_eq!(gone, 0, "answered claims need no tombstones");
 }

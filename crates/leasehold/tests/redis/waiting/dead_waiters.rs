@@ -12,10 +12,10 @@ use pollster::block_on;
 
 use crate::support::bad_days::{Waiter, assert_no_line, connect, in_line, lock, ms};
 
-/// More than two calls of a script take out.
+/// More than two script calls can remove.
 const DEAD: usize = 1_200;
 
-/// Claims of a process whose connection then closes.
+/// Queues `DEAD` claims and closes their connection.
 fn many_join_and_die(server: &RedisServer) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -23,36 +23,36 @@ fn many_join_and_die(server: &RedisServer) {
         let store = RedisStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
         for _ in 0..DEAD {
             let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(30));
-            let answer = store.acquire(&claim.with_queue(true)).await.unwrap();
-            assert!(matches!(answer, Acquired::Queued(_)), "{answer:?}");
+            let reply = store.acquire(&claim.with_queue(true)).await.unwrap();
+            assert!(matches!(reply, Acquired::Queued(_)), "{reply:?}");
         }
     });
 }
 
 #[test]
-fn the_living_are_served_at_once_in_their_order() {
+fn live_waiters_behind_many_dead_ones_are_served_promptly_in_order() {
     let server = RedisServer::start();
     let (here, there) = (connect(&server.url()), connect(&server.url()));
     let holder = lock(&here.mutex("a"));
     many_join_and_die(&server);
     eventually("their connection is closed", || server.cli(&["PUBSUB", "CHANNELS"]).is_empty());
-    // The second one is of the process that releases the lock.
+    // The second waiter is in the holder's process.
     let waiters =
         [Waiter::start(&there.mutex("a")), Waiter::start(&here.mutex("a")), Waiter::start(&there.mutex("a"))];
     assert_eq!(in_line(&server, "a"), DEAD + waiters.len());
-    let began = clock::now();
+    let started = clock::now();
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    // The process may end now.
-    assert_ne!(server.cli(&["GET", "a"]), "", "handed over before the release is answered");
+    // The releasing process may exit at this point.
+    assert_ne!(server.cli(&["GET", "a"]), "", "the hand-off precedes the reply");
     let mut last = None;
     for waiter in waiters {
         let guard = waiter.guard();
-        // Held for longer than a message takes, so that the release finds all that happened meanwhile.
+        // Outlast any message in flight, so that the release sees its effects.
         block_on(clock::sleep(ms(20)));
         assert!(last < Some(guard.fencing_token()), "in the order of arrival");
         last = Some(guard.fencing_token());
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     }
-    assert!(clock::now().since(began) < ms(1_000), "{:?}", clock::now().since(began));
+    assert!(clock::now().since(started) < ms(1_000), "{:?}", clock::now().since(started));
     assert_no_line(&server, "a");
 }

@@ -1,4 +1,4 @@
-//! Edges of the line on Redis: states that a crowd, a short outage or a dead process leaves behind.
+//! Unusual queue states caused by heavy contention, short outages and dead processes.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::mpsc::channel;
@@ -18,20 +18,20 @@ use crate::support::bad_days::{
 const QUEUE: &str = "leasehold:{a}:queue:a";
 const ALIVE: &str = "leasehold:{a}:alive:a";
 const FENCE: &str = "leasehold:{a}:fence:a";
-const STRANGER: &str = "leasehold:push:stranger";
-const STRANGERS_CLAIM: &str = "0123456789abcdef0123456789abcdef";
+const OTHER_CHANNEL: &str = "leasehold:push:stranger";
+const OTHER_CLAIM: &str = "0123456789abcdef0123456789abcdef";
 
-/// Puts a waiter of another process in the line of `a`.
-fn stranger_joins(server: &RedisServer, is_heard: bool) {
-    let entry = format!("1 {STRANGERS_CLAIM} {STRANGER} 30000 1 1700000000000000 {{}}");
+/// Adds another process's waiter to the queue of `a`, with a recent refresh if `is_alive`.
+fn enqueue_other(server: &RedisServer, is_alive: bool) {
+    let entry = format!("1 {OTHER_CLAIM} {OTHER_CHANNEL} 30000 1 1700000000000000 {{}}");
     server.cli(&["RPUSH", QUEUE, &entry]);
-    if is_heard {
+    if is_alive {
         let time = server.cli(&["TIME"]);
         let (seconds, micros) = time.split_once(char::is_whitespace).unwrap();
         server.cli(&[
             "HSET",
             ALIVE,
-            &format!("p{STRANGER}"),
+            &format!("p{OTHER_CHANNEL}"),
             &format!("{seconds}{:0>6} 60000 1", micros.trim()),
         ]);
     }
@@ -42,21 +42,21 @@ fn stranger_joins(server: &RedisServer, is_heard: bool) {
     }
 }
 
-/// A process that waits already, so that its next claims join a line by their first presentation.
-fn one_who_waits_elsewhere(server: &RedisServer) -> (Locks, leasehold::Guard, Waiter) {
+/// A process that is already subscribed, so that its next claims join a queue with their first request.
+fn subscribed_process(server: &RedisServer) -> (Locks, leasehold::Guard, Waiter) {
     let locks = connect(&server.url());
     let elsewhere = lock(&connect(&server.url()).mutex("elsewhere"));
     let waiter = Waiter::start(&locks.mutex("elsewhere"));
     (locks, elsewhere, waiter)
 }
 
-/// Whom the lock's value names.
+/// The claim id stored in the lock's value.
 fn holder(server: &RedisServer) -> String {
     server.cli(&["GET", "a"]).chars().skip(4).take(32).collect()
 }
 
 #[test]
-fn a_short_ttl_that_joins_costs_the_others_of_its_process_no_place() {
+fn short_ttl_does_not_expire_other_waiters_of_the_process() {
     let server = RedisServer::start();
     let held = lock(&connect(&server.url()).mutex("a"));
     let locks = connect(&server.url());
@@ -64,38 +64,38 @@ fn a_short_ttl_that_joins_costs_the_others_of_its_process_no_place() {
     let _short = Waiter::start(&locks.mutex("a").ttl(ms(3_000)));
     let other = Waiter::start(&connect(&server.url()).mutex("a"));
     let joined = clock::now();
-    eventually("longer than the short one counts as alive", || clock::now().since(joined) > ms(2_700));
+    eventually("the short waiter's liveness period passes", || clock::now().since(joined) > ms(2_700));
     assert_eq!(block_on(held.unlock()).unwrap(), Released::Released);
-    eventually("one of them has it", || first.has_ended() || other.has_ended());
-    assert!(first.has_ended() && !other.has_ended(), "the first in line was passed over");
+    eventually("a waiter gets the lock", || first.has_ended() || other.has_ended());
+    assert!(first.has_ended() && !other.has_ended(), "the first waiter was skipped");
 }
 
 #[test]
-fn a_claim_that_joins_while_the_free_lock_goes_to_the_first_stands_in_line_once() {
+fn claim_that_triggers_a_hand_off_is_queued_once() {
     let server = RedisServer::start();
-    let (locks, _elsewhere, _waiter) = one_who_waits_elsewhere(&server);
-    let mut ears = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
-    let mut ears = ears.as_pubsub();
-    ears.subscribe(STRANGER).unwrap();
-    stranger_joins(&server, true);
+    let (locks, _elsewhere, _waiter) = subscribed_process(&server);
+    let mut subscriber = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
+    let mut subscriber = subscriber.as_pubsub();
+    subscriber.subscribe(OTHER_CHANNEL).unwrap();
+    enqueue_other(&server, true);
     let _late = Waiter::start(&locks.mutex("a"));
-    assert_eq!(holder(&server), STRANGERS_CLAIM);
+    assert_eq!(holder(&server), OTHER_CLAIM);
     assert_eq!(in_line(&server, "a"), 1, "{}", server.cli(&["LRANGE", QUEUE, "0", "-1"]));
 }
 
 #[test]
-fn a_lease_that_begins_as_a_hand_over_is_lengthened_where_nobody_renews_it() {
+fn handed_off_lease_is_extended_when_renewal_is_disabled() {
     let server = RedisServer::start();
-    let (locks, _elsewhere, _waiter) = one_who_waits_elsewhere(&server);
-    // One who is not heard of any more: the claim that finds it is handed the lock by its own presentation.
-    stranger_joins(&server, false);
+    let (locks, _elsewhere, _waiter) = subscribed_process(&server);
+    // A claim that finds only a dead waiter gets the lock as a hand-off within its own request.
+    enqueue_other(&server, false);
     let guard = lock_soon(&locks.mutex("a").ttl(ms(60_000)).renew(false));
     assert!(guard.remaining() > ms(50_000), "{:?}", guard.remaining());
 }
 
-/// Has `a` taken by a store, and given back so often at the same moment once `meanwhile` has been done. How many of the releases
-/// say that it was they, and the token that it had.
-fn released_at_once(server: &RedisServer, meanwhile: impl FnOnce()) -> (usize, FencingToken) {
+/// Takes `a`, runs `meanwhile`, and then releases the claim many times concurrently. Returns the number of
+/// successful releases and the claim's token.
+fn release_concurrently(server: &RedisServer, meanwhile: impl FnOnce()) -> (usize, FencingToken) {
     const AT_ONCE: usize = 60;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let store = runtime
@@ -110,7 +110,7 @@ fn released_at_once(server: &RedisServer, meanwhile: impl FnOnce()) -> (usize, F
     };
     meanwhile();
     let released = runtime.block_on(async {
-        // Two go alone; what comes while they are under way goes together.
+        // The first two requests are sent alone. Those made while they are in flight are batched.
         let others: Vec<_> = (0..2)
             .map(|_| {
                 let store = store.clone();
@@ -137,14 +137,14 @@ fn released_at_once(server: &RedisServer, meanwhile: impl FnOnce()) -> (usize, F
 }
 
 #[test]
-fn releases_of_one_claim_that_go_together_hand_over_once() {
+fn batched_duplicate_releases_hand_off_once() {
     let server = RedisServer::start();
     let processes = [(); 4].map(|()| connect(&server.url()));
     let mut waiters = Vec::new();
-    let (released, mut last) = released_at_once(&server, || {
+    let (released, mut last) = release_concurrently(&server, || {
         waiters.extend(processes.iter().map(|locks| Waiter::start(&locks.mutex("a"))));
     });
-    assert_eq!((released, in_line(&server, "a")), (1, 3), "more than one was handed the lock");
+    assert_eq!((released, in_line(&server, "a")), (1, 3), "more than one hand-off");
     for waiter in waiters {
         let guard = waiter.guard();
         assert!(guard.fencing_token() > last);
@@ -154,14 +154,14 @@ fn releases_of_one_claim_that_go_together_hand_over_once() {
 }
 
 #[test]
-fn releases_that_go_together_delete_no_lock_that_one_of_them_handed_over() {
+fn batched_duplicate_releases_do_not_delete_a_handed_off_lock() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
     let mut waiter = None;
-    let (released, last) = released_at_once(&server, || {
+    let (released, last) = release_concurrently(&server, || {
         waiter = Some(Waiter::start(&locks.mutex("a")));
-        // As many of the dead before it as one hand-over looks at: the next would find it.
-        let dead = format!("1 {STRANGERS_CLAIM} {STRANGER} 30000 1 1700000000000000 {{}}");
+        // Prepend as many dead entries as one hand-off scans, so that only the next one reaches the waiter.
+        let dead = format!("1 {OTHER_CLAIM} {OTHER_CHANNEL} 30000 1 1700000000000000 {{}}");
         let mut push = vec!["LPUSH", QUEUE];
         push.resize(1_002, &dead);
         assert_eq!(server.cli(&push), "1001");
@@ -173,25 +173,25 @@ fn releases_that_go_together_delete_no_lock_that_one_of_them_handed_over() {
 }
 
 #[test]
-fn a_line_that_is_full_of_the_dead_is_not_full() {
+fn dead_waiters_do_not_count_towards_the_queue_limit() {
     let server = RedisServer::start();
-    let (locks, _elsewhere, _waiter) = one_who_waits_elsewhere(&server);
-    stranger_joins(&server, false);
+    let (locks, _elsewhere, _waiter) = subscribed_process(&server);
+    enqueue_other(&server, false);
     let held = lock_soon(&locks.mutex("a").max_queue(0));
-    stranger_joins(&server, false);
+    enqueue_other(&server, false);
     let mutex = locks.mutex("a").max_queue(1);
     let next = Waiter::start(&mutex);
     assert_eq!(in_line(&server, "a"), 1);
     let error = block_on(mutex.lock()).unwrap_err();
-    assert_eq!(error.kind(), leasehold::ErrorKind::QueueFull, "of the living: {error}");
+    assert_eq!(error.kind(), leasehold::ErrorKind::QueueFull, "live waiters count: {error}");
     assert_eq!(block_on(held.unlock()).unwrap(), Released::Released);
     assert_eq!(block_on(next.guard().unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_full_line_is_not_read_for_each_whom_it_turns_away() {
+fn full_queue_is_not_scanned_for_every_rejected_claim() {
     let server = RedisServer::start();
-    let (locks, _elsewhere, _waiter) = one_who_waits_elsewhere(&server);
+    let (locks, _elsewhere, _waiter) = subscribed_process(&server);
     let _held = lock(&locks.mutex("a"));
     let _first = Waiter::start(&connect(&server.url()).mutex("a"));
     let reads = || -> u64 {
@@ -199,26 +199,26 @@ fn a_full_line_is_not_read_for_each_whom_it_turns_away() {
         let line = stats.lines().find_map(|line| line.strip_prefix("cmdstat_zrangebyscore:calls="));
         line.map_or(0, |line| line.split(',').next().unwrap().parse().unwrap())
     };
-    let (mutex, before, began) = (locks.mutex("a").max_queue(1), reads(), clock::now());
+    let (mutex, before, started) = (locks.mutex("a").max_queue(1), reads(), clock::now());
     for _ in 0..100 {
         assert_eq!(block_on(mutex.lock()).unwrap_err().kind(), leasehold::ErrorKind::QueueFull);
     }
-    let (read, seconds) = (reads() - before, clock::now().since(began).as_secs());
-    // Once a second, and now and then for who waits elsewhere.
+    let (read, seconds) = (reads() - before, clock::now().since(started).as_secs());
+    // One scan per second, plus occasional ones for the waiter on the other lock.
     assert!(read <= 2 * (seconds + 2), "{read} times in {seconds} s");
 }
 
 #[test]
-fn a_late_claim_to_join_creates_nothing_after_the_lock_was_had_and_unlocked() {
+fn late_request_to_join_has_no_effect_after_unlock() {
     let (server, proxy, locks) = linked_to(RedisServer::start(), "");
     let held = lock(&connect(&server.url()).mutex("a"));
-    // The first presentation finds it busy; the second is to join the line.
+    // The first request finds the lock busy, and the second joins the queue.
     let late = proxy.inject_nth(2, Fault::HoldRequest, acquires("a"));
     let mutex = locks.mutex("a");
     let waiter = std::thread::spawn(move || lock(&mutex));
     late.wait();
     late.cut_client();
-    eventually("it waits by a new connection", || in_line(&server, "a") == 1);
+    eventually("the waiter joins on a new connection", || in_line(&server, "a") == 1);
     assert_eq!(block_on(held.unlock()).unwrap(), Released::Released);
     let guard = waiter.join().unwrap();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
@@ -229,31 +229,31 @@ fn a_late_claim_to_join_creates_nothing_after_the_lock_was_had_and_unlocked() {
     let before = calls();
     late.release();
     eventually("the server has run the late request", || calls() != before);
-    assert_eq!(server.cli(&["EXISTS", "a"]), "0", "the late request took the lock for nobody");
+    assert_eq!(server.cli(&["EXISTS", "a"]), "0", "the late request left an orphaned lock");
     assert_no_line(&server, "a");
 }
 
 #[test]
-fn a_single_waiter_who_was_not_listening_is_not_passed_over_once_it_listens() {
+fn skipped_waiter_gets_the_lock_once_it_subscribes() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
     let held = lock(&locks.mutex("a"));
-    stranger_joins(&server, true);
+    enqueue_other(&server, true);
     assert_eq!(block_on(held.unlock()).unwrap(), Released::Released);
     assert_eq!((server.cli(&["EXISTS", "a"]), in_line(&server, "a")), ("0".to_owned(), 1));
-    let mut ears = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
-    let mut ears = ears.as_pubsub();
-    ears.subscribe(STRANGER).unwrap();
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none(), "it is the turn of who waits");
-    assert_eq!(holder(&server), STRANGERS_CLAIM);
+    let mut subscriber = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
+    let mut subscriber = subscriber.as_pubsub();
+    subscriber.subscribe(OTHER_CHANNEL).unwrap();
+    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none(), "the waiter has priority");
+    assert_eq!(holder(&server), OTHER_CLAIM);
 }
 
 #[test]
-fn a_line_of_the_dead_does_not_end_under_who_joins_it() {
+fn joining_extends_the_expiry_of_the_queue() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
     let _held = lock(&locks.mutex("a"));
-    stranger_joins(&server, true);
+    enqueue_other(&server, true);
     server.cli(&["PEXPIRE", QUEUE, "2000"]);
     server.cli(&["PEXPIRE", ALIVE, "2000"]);
     let _waiter = Waiter::start(&connect(&server.url()).mutex("a"));
@@ -264,7 +264,7 @@ fn a_line_of_the_dead_does_not_end_under_who_joins_it() {
 }
 
 #[test]
-fn a_line_that_is_never_empty_forgets_the_processes_that_have_left_it() {
+fn busy_queue_forgets_processes_that_left() {
     let server = RedisServer::start();
     let mut held = lock(&connect(&server.url()).mutex("a"));
     let mut next = Waiter::start(&connect(&server.url()).mutex("a"));
@@ -280,29 +280,29 @@ fn a_line_that_is_never_empty_forgets_the_processes_that_have_left_it() {
 }
 
 #[test]
-fn a_connection_that_was_given_up_is_made_good_for_at_once() {
+fn waiter_resubscribes_immediately_after_a_silent_connection_is_replaced() {
     let (server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=1s");
     let held = lock(&connect(&server.url()).mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a"));
     proxy.forget();
     proxy.black_hole(true);
-    // Somebody else's command finds out: first that there is no answer, then that there is no life.
+    // Unrelated requests time out until the connection is considered dead.
     let before = proxy.accepted();
-    eventually("it dials anew", || {
+    eventually("the store reconnects", || {
         block_on(locks.mutex("b").try_lock()).is_err() && proxy.accepted() > before
     });
     proxy.black_hole(false);
-    eventually("it is connected", || block_on(locks.mutex("b").try_lock()).is_ok());
+    eventually("the store is connected", || block_on(locks.mutex("b").try_lock()).is_ok());
     let connected = clock::now();
     proxy.wait_for(1, subscribes);
     let silent = clock::now().since(connected);
-    assert!(silent < ms(500), "not only when it is next heard of: {silent:?}");
+    assert!(silent < ms(500), "resubscribing waited for a refresh: {silent:?}");
     assert_eq!(block_on(held.unlock()).unwrap(), Released::Released);
     assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn claims_that_a_busy_server_refused_are_forgotten() {
+fn claims_rejected_by_a_busy_server_leave_no_state() {
     const TRIES: usize = 20;
     let server = RedisServer::builder().args(["--lua-time-limit", "1"]).start();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
@@ -333,7 +333,7 @@ fn claims_that_a_busy_server_refused_are_forgotten() {
     }
     server.cli(&["SCRIPT", "KILL"]);
     script.join().unwrap();
-    // With the line of `b` they go, once nobody counts as waiting there.
-    eventually("nothing is remembered of them", || store.remembered() <= before);
+    // The claims are dropped with the local state for `b` once it has no waiters.
+    eventually("no state is left", || store.remembered() <= before);
     waits.abort();
 }

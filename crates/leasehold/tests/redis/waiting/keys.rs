@@ -1,5 +1,5 @@
-//! Bad days of the keys behind a line of waiters: deleted, flushed, of another type or version, another library's; and of
-//! the server that keeps them: restarted, out of memory.
+//! Waiting when the keys are deleted, corrupted or written by another library, and when the server restarts
+//! or runs out of memory.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use leasehold::{ErrorKind, Guard, Locks, Loss, Released, Status, clock};
@@ -16,14 +16,14 @@ const ALIVE: &str = "leasehold:{a}:alive:a";
 const ORDER: &str = "leasehold:{a}:order:a";
 const FENCE: &str = "leasehold:{a}:fence:a";
 
-/// A holder, and one waiter of each of two other processes, in this order, each with a TTL of 9 s.
-fn two_wait(server: &RedisServer) -> (Guard, Waiter, Waiter) {
+/// A holder and two waiters in separate processes, each with a TTL of 9 s.
+fn holder_and_two_waiters(server: &RedisServer) -> (Guard, Waiter, Waiter) {
     let holder = lock(&connect(&server.url()).mutex("a").ttl(ms(9_000)));
     let waiter = || Waiter::start(&connect(&server.url()).mutex("a").ttl(ms(9_000)));
     (holder, waiter(), waiter())
 }
 
-/// Both get the lock, the first one first; returns after how long the first had it.
+/// Asserts that both get the lock in order. Returns how long the first waited.
 #[track_caller]
 fn both_in_turn(first: Waiter, second: Waiter) -> std::time::Duration {
     let asked = clock::now();
@@ -39,9 +39,9 @@ fn both_in_turn(first: Waiter, second: Waiter) -> std::time::Duration {
 }
 
 #[test]
-fn a_lock_deleted_by_hand_goes_to_the_first_in_line() {
+fn manually_deleted_lock_goes_to_the_first_waiter() {
     let server = RedisServer::start();
-    let (holder, first, second) = two_wait(&server);
+    let (holder, first, second) = holder_and_two_waiters(&server);
     server.cli(&["DEL", "a"]);
     let waited = both_in_turn(first, second);
     assert!(waited < ms(4_500), "a third of the TTL of 9 s: {waited:?}");
@@ -51,9 +51,9 @@ fn a_lock_deleted_by_hand_goes_to_the_first_in_line() {
 }
 
 #[test]
-fn a_lock_released_by_another_librarys_script_goes_to_the_first_in_line() {
+fn lock_released_by_another_library_goes_to_the_first_waiter() {
     let server = RedisServer::start();
-    let (_holder, first, second) = two_wait(&server);
+    let (_holder, first, second) = holder_and_two_waiters(&server);
     let value = server.cli(&["GET", "a"]);
     let compare_and_delete =
         "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0";
@@ -64,28 +64,27 @@ fn a_lock_released_by_another_librarys_script_goes_to_the_first_in_line() {
 }
 
 #[test]
-fn the_entry_of_a_waiter_is_kept_for_as_long_as_it_waits() {
+fn waiter_entry_is_extended_while_it_waits() {
     let server = RedisServer::start();
-    let (holder, first, second) = two_wait(&server);
+    let (holder, first, second) = holder_and_two_waiters(&server);
     let entry = format!("leasehold:{{a}}:waiter:a:{}", server.cli(&["ZRANGE", ORDER, "0", "-1"]));
     let left = || server.cli(&["PTTL", &entry]).parse::<i64>().unwrap();
-    // It lasts a minute, and is extended in four seconds of every sixteen.
-    eventually("a refresh mostly leaves it alone", || left() < 50_000);
-    eventually("it is kept for another minute", || left() > 55_000);
+    // The entry lasts a minute and is extended only during four of every sixteen seconds.
+    eventually("most refreshes do not extend the entry", || left() < 50_000);
+    eventually("the entry is extended", || left() > 55_000);
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     both_in_turn(first, second);
     assert_no_line(&server, "a");
 }
 
 #[test]
-fn waiters_whose_data_was_flushed_join_again_by_themselves() {
+fn waiters_rejoin_after_flushall() {
     let server = RedisServer::start();
-    let (holder, first, second) = two_wait(&server);
+    let (holder, first, second) = holder_and_two_waiters(&server);
     let token = holder.fencing_token();
     server.cli(&["FLUSHALL"]);
     let flushed = clock::now();
     assert_eq!(block_on(holder.lost()), Loss::Removed);
-    // In which order they come back is up to them.
     let mut waiters = [Some(first), Some(second)];
     let mut last = token;
     for _ in 0..2 {
@@ -99,12 +98,12 @@ fn waiters_whose_data_was_flushed_join_again_by_themselves() {
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     }
     let waited = clock::now().since(flushed);
-    assert!(waited < ms(9_000), "without waiting for any lease to end: {waited:?}");
+    assert!(waited < ms(9_000), "no lease had to expire: {waited:?}");
     assert_no_line(&server, "a");
 }
 
 #[test]
-fn another_librarys_lock_is_waited_for_with_few_commands_and_passes_on_in_order() {
+fn foreign_lock_is_polled_with_backoff_and_passed_on_in_order() {
     let (server, proxy, locks) = linked();
     assert_eq!(server.cli(&["SET", "a", "somebody", "NX", "PX", "600000"]), "OK");
     let mutex = |locks: &Locks| locks.mutex("a").ttl(ms(30_000)).max_queue(2);
@@ -112,18 +111,18 @@ fn another_librarys_lock_is_waited_for_with_few_commands_and_passes_on_in_order(
     let second = Waiter::start(&mutex(&connect(&server.url())));
     let error = block_on(mutex(&connect(&server.url())).lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::QueueFull, "{error}");
-    // The first looks with back-off, 10 ms at first and 500 ms in the end.
+    // The first waiter polls, backing off from 10 ms to 500 ms.
     let start = clock::now();
     proxy.wait_for(12, refreshes("a"));
     proxy.forget();
     let settled = clock::now();
     proxy.wait_for(8, refreshes("a"));
     let (eight, twelve) = (clock::now().since(settled), settled.since(start));
-    println!("first 12 looks in {twelve:?}, next 8 in {eight:?}");
-    assert!(eight > ms(7 * 250), "at most one look every 250 ms: {eight:?}");
+    println!("first 12 polls in {twelve:?}, next 8 in {eight:?}");
+    assert!(eight > ms(7 * 250), "at most one poll every 250 ms: {eight:?}");
     let others = proxy.count(|command| about("a")(command) && !refreshes("a")(command));
-    assert_eq!(others, 0, "and nothing else");
-    assert_eq!(server.cli(&["GET", "a"]), "somebody", "left as it was");
+    assert_eq!(others, 0, "only refreshes are sent");
+    assert_eq!(server.cli(&["GET", "a"]), "somebody", "the foreign value is unchanged");
     server.cli(&["DEL", "a"]);
     let waited = both_in_turn(first, second);
     assert!(waited < ms(1_000), "{waited:?}");
@@ -131,7 +130,7 @@ fn another_librarys_lock_is_waited_for_with_few_commands_and_passes_on_in_order(
 }
 
 #[test]
-fn another_librarys_lock_that_expires_passes_on_in_order() {
+fn expired_foreign_lock_is_passed_on_in_order() {
     let (server, _proxy, locks) = linked();
     let taken = clock::now();
     assert_eq!(server.cli(&["SET", "a", "somebody", "NX", "PX", "1500"]), "OK");
@@ -139,13 +138,13 @@ fn another_librarys_lock_that_expires_passes_on_in_order() {
     let second = Waiter::start(&connect(&server.url()).mutex("a"));
     both_in_turn(first, second);
     let waited = clock::now().since(taken);
-    // One who goes by nothing but being heard of looks after three seconds.
+    // A waiter that relied on regular refreshes would take three seconds.
     assert!((ms(1_500)..ms(2_900)).contains(&waited), "{waited:?}");
     assert_no_line(&server, "a");
 }
 
 #[test]
-fn a_server_that_remembers_and_restarts_keeps_the_line() {
+fn queue_survives_a_restart_with_persistence() {
     let server = RedisServer::builder().args(["--appendonly", "yes", "--appendfsync", "always"]).start();
     let (mut server, proxy, locks) = linked_to(server, "");
     let direct = connect(&server.url());
@@ -153,7 +152,7 @@ fn a_server_that_remembers_and_restarts_keeps_the_line() {
     let first = Waiter::start(&locks.mutex("a"));
     let second = Waiter::start(&direct.mutex("a"));
     server.restart();
-    eventually("both can be called again", || {
+    eventually("both waiters resubscribe", || {
         server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 2 && in_line(&server, "a") == 2
     });
     assert!(proxy.count(about("a")) > 0);
@@ -164,9 +163,9 @@ fn a_server_that_remembers_and_restarts_keeps_the_line() {
 }
 
 #[test]
-fn a_server_that_forgets_and_restarts_is_joined_anew() {
+fn waiters_rejoin_after_a_restart_without_persistence() {
     let mut server = RedisServer::start();
-    let (holder, first, second) = two_wait(&server);
+    let (holder, first, second) = holder_and_two_waiters(&server);
     let token = holder.fencing_token();
     server.restart();
     assert_eq!(block_on(holder.lost()), Loss::Removed);
@@ -180,19 +179,19 @@ fn a_server_that_forgets_and_restarts_is_joined_anew() {
 }
 
 #[test]
-fn an_entry_of_an_unknown_version_keeps_its_place_and_holds_up_nobody() {
+fn entry_of_an_unknown_version_is_kept_and_skipped() {
     let server = RedisServer::start();
     let holder = lock(&connect(&server.url()).mutex("a"));
-    let stranger = "2 something new";
-    server.cli(&["LPUSH", QUEUE, stranger]);
+    let unknown_entry = "2 something new";
+    server.cli(&["LPUSH", QUEUE, unknown_entry]);
     let waiter = Waiter::start(&connect(&server.url()).mutex("a"));
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     let guard = waiter.guard();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     assert_eq!((server.cli(&["EXISTS", "a"]), server.cli(&["LRANGE", QUEUE, "0", "-1"])), {
-        ("0".to_owned(), stranger.to_owned())
+        ("0".to_owned(), unknown_entry.to_owned())
     });
-    // Nor does it keep anybody from the lock from now on.
+    // The entry does not block later claims either.
     let locks = connect(&server.url());
     let guard = block_on(locks.mutex("a").try_lock()).unwrap().expect("free");
     let next = Waiter::start(&locks.mutex("a"));
@@ -202,9 +201,9 @@ fn an_entry_of_an_unknown_version_keeps_its_place_and_holds_up_nobody() {
 }
 
 #[test]
-fn messages_that_make_no_sense_are_left_alone() {
+fn malformed_messages_are_ignored() {
     let server = RedisServer::start();
-    let (holder, first, second) = two_wait(&server);
+    let (holder, first, second) = holder_and_two_waiters(&server);
     let entry = server.cli(&["LINDEX", QUEUE, "0"]);
     let claim = entry.split(' ').nth(1).unwrap();
     for channel in server.cli(&["PUBSUB", "CHANNELS"]).lines() {
@@ -212,15 +211,15 @@ fn messages_that_make_no_sense_are_left_alone() {
             assert_eq!(server.cli(&["PUBLISH", channel, message]), "1");
         }
     }
-    // Of our version, but about a presentation that there never was: at most a hint.
+    // A well-formed message about a request that was never sent is at most a hint.
     let forged = format!("1 {claim} 9000000000000000 3000 999999 a");
     assert_eq!(server.cli(&["PUBLISH", entry.split(' ').nth(2).unwrap(), &forged]), "1");
     assert_eq!(in_line(&server, "a"), 2);
-    // The next refresh of both was answered after all that.
-    let heard = server.cli(&["HVALS", ALIVE]);
-    eventually("both were heard of again", || {
+    // Replies to the next refreshes arrive after those messages.
+    let liveness = server.cli(&["HVALS", ALIVE]);
+    eventually("both waiters refresh", || {
         let now = server.cli(&["HVALS", ALIVE]);
-        heard.lines().all(|line| !now.contains(line))
+        liveness.lines().all(|line| !now.contains(line))
     });
     assert!(!first.has_ended() && !second.has_ended() && holder.status() == Status::Held);
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
@@ -229,7 +228,7 @@ fn messages_that_make_no_sense_are_left_alone() {
 }
 
 #[test]
-fn side_keys_of_another_type_are_typed_errors_and_the_lock_is_still_released() {
+fn side_key_of_another_type_rejects_claims_but_allows_release() {
     for key in [QUEUE, ALIVE, ORDER, FENCE] {
         let server = RedisServer::start();
         let holder = lock(&connect(&server.url()).mutex("a"));
@@ -242,19 +241,19 @@ fn side_keys_of_another_type_are_typed_errors_and_the_lock_is_still_released() {
         joined.recv_timeout(leasehold_chaos::PATIENCE).unwrap();
         server.cli(&["DEL", key]);
         server.cli(&["SADD", key, "x"]);
-        // Whoever comes now is told; so are, by their next refresh, those who wait.
+        // New claims fail immediately, and waiters at their next refresh.
         let error = block_on(waiting.clone().lock()).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Rejected, "{key}: {error}");
         assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released, "{key}");
-        assert_eq!(server.cli(&["TYPE", key]), "set", "{key} is left as it is");
+        assert_eq!(server.cli(&["TYPE", key]), "set", "{key} is unchanged");
         match waiter.join().unwrap() {
             Err(error) => assert_eq!(error.kind(), ErrorKind::Rejected, "{key}: {error}"),
             Ok(guard) => {
-                let guard = guard.unwrap_or_else(|| panic!("{key}: it waited for nothing"));
+                let guard = guard.unwrap_or_else(|| panic!("{key}: the waiter timed out"));
                 assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released, "{key}");
             }
         }
-        // As the error advises: the other of the two would else stay for the minute of its retention.
+        // Delete all queue keys, as the error advises. The others would otherwise linger for a minute.
         server.cli(&["DEL", key, QUEUE, ALIVE, ORDER]);
         assert_eq!(block_on(lock(&waiting).unlock()).unwrap(), Released::Released, "{key}");
         assert_no_line(&server, "a");
@@ -262,18 +261,18 @@ fn side_keys_of_another_type_are_typed_errors_and_the_lock_is_still_released() {
 }
 
 #[test]
-fn a_full_server_hands_the_lock_over_and_tells_newcomers() {
+fn full_server_hands_off_but_rejects_new_claims() {
     let (server, _proxy, locks) = linked();
     let holder = lock(&connect(&server.url()).mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(3_000)));
     server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
-    // A hand-over makes room before it needs any.
+    // A hand-off frees memory before it allocates any.
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     let guard = waiter.guard();
     let error = block_on(locks.mutex("b").lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     let error = block_on(connect(&server.url()).mutex("a").lock()).unwrap_err();
-    assert!(error.to_string().contains("memory"), "nobody can be put in line: {error}");
+    assert!(error.to_string().contains("memory"), "joining the queue fails: {error}");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
     assert_eq!(block_on(lock(&locks.mutex("a")).unlock()).unwrap(), Released::Released);

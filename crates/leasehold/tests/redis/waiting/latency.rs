@@ -1,4 +1,4 @@
-//! Many waiters of one process whose server is far away.
+//! Many waiters in one process, on a high-latency connection.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::support::bad_days::{Waiter, about, acquires, in_line, linked_to, lock, ms, refreshes};
 
-/// One thread runs all tasks, so that what they send is ready at the same moment.
+/// A single-threaded runtime, so that the requests of all tasks become ready together.
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-/// Adds a waiter, and counts it as soon as it asks for the lock.
+/// Spawns a waiter that increments `asked` when it starts.
 fn wait_for(runtime: &Runtime, mutex: &Mutex, asked: &Arc<AtomicUsize>) {
     let (mutex, asked) = (mutex.clone(), asked.clone());
     runtime.spawn(async move {
@@ -27,11 +27,11 @@ fn wait_for(runtime: &Runtime, mutex: &Mutex, asked: &Arc<AtomicUsize>) {
 }
 
 #[test]
-fn waiters_are_refreshed_though_their_commands_together_take_longer_than_one_may() {
+fn refresh_may_span_several_commands_that_together_exceed_the_timeout() {
     let (server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=200ms");
     let _holder = lock(&locks.mutex("a"));
     let _waiter = Waiter::start(&locks.mutex("a"));
-    // The server learns the script by the first refresh.
+    // The first refresh loads the script.
     proxy.wait_for(2, refreshes("a"));
     let runtime = runtime();
     for count in (101..=501).step_by(100) {
@@ -45,16 +45,16 @@ fn waiters_are_refreshed_though_their_commands_together_take_longer_than_one_may
     proxy.delay_replies(ms(60));
     proxy.forget();
     proxy.wait_for(1, refreshes("a"));
-    let began = clock::now();
+    let started = clock::now();
     // Six commands for 501 claims, and then nothing until the next refresh.
     proxy.wait_for(7, refreshes("a"));
-    let passed = clock::now().since(began);
+    let passed = clock::now().since(started);
     assert!(passed > ms(1_500), "refreshed again after {passed:?}");
-    assert_eq!(proxy.count(acquires("a")), 0, "nobody had to join again");
+    assert_eq!(proxy.count(acquires("a")), 0, "no waiter had to rejoin");
 }
 
 #[test]
-fn a_crowd_that_joins_one_queue_delays_no_other_lock() {
+fn burst_of_waiters_does_not_delay_other_locks() {
     let (server, proxy, locks) = linked_to(RedisServer::start(), "");
     let _holder = lock(&locks.mutex("a"));
     let _waiters: Vec<_> = (0..20).map(|_| Waiter::start(&locks.mutex("a"))).collect();
@@ -72,8 +72,8 @@ fn a_crowd_that_joins_one_queue_delays_no_other_lock() {
         locks.mutex("b").lock().await.unwrap()
     });
     let waited = proxy.commands().iter().position(acquires("b")).unwrap() - before;
-    assert!(waited < 40, "it waited for {waited} commands of the crowd");
-    eventually("all wait", || {
+    assert!(waited < 40, "the lock waited behind {waited} commands");
+    eventually("all waiters are queued", || {
         runtime.block_on(clock::sleep(ms(10)));
         in_line(&server, "a") == 1_020
     });

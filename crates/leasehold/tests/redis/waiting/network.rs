@@ -1,5 +1,5 @@
-//! Bad days of a waiter's link: the connection cut, messages lost or late, a whole host gone silent, a wait given up in
-//! the moment of the hand-over.
+//! Network faults while waiting: cut connections, lost or late messages, a silent host, and cancellation
+//! during a hand-off.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::task::{Context, Waker};
@@ -20,7 +20,7 @@ use crate::support::bad_days::{
 };
 
 #[test]
-fn a_connection_cut_while_waiting_is_made_anew_and_the_order_stays() {
+fn waiters_keep_their_order_after_a_reconnect() {
     let (server, proxy, locks) = linked();
     let (direct, second_process) = (connect(&server.url()), connect(&server.url()));
     let holder = lock(&direct.mutex("a"));
@@ -32,10 +32,10 @@ fn a_connection_cut_while_waiting_is_made_anew_and_the_order_stays() {
     proxy.cut_all();
     proxy.wait_for(1, subscribes);
     proxy.wait_for(1, refreshes("a"));
-    let anew = clock::now().since(cut);
-    assert!(anew < ms(1_500), "at once, not when it is next heard of: {anew:?}");
-    eventually("both processes can be called", || server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 2);
-    assert_eq!((in_line(&server, "a"), proxy.count(acquires("a"))), (3, 0), "nobody had to join again");
+    let took = clock::now().since(cut);
+    assert!(took < ms(1_500), "reconnecting waited for a refresh: {took:?}");
+    eventually("both processes are subscribed", || server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 2);
+    assert_eq!((in_line(&server, "a"), proxy.count(acquires("a"))), (3, 0), "no waiter had to rejoin");
     let mut last = holder.fencing_token();
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     for waiter in waiters {
@@ -48,16 +48,16 @@ fn a_connection_cut_while_waiting_is_made_anew_and_the_order_stays() {
 }
 
 #[test]
-fn one_who_began_to_wait_and_is_polled_no_more_keeps_no_other_out_of_the_line() {
+fn stalled_future_does_not_keep_other_waiters_from_joining() {
     let (server, proxy, locks) = linked();
     let others = connect(&server.url());
     let _held = lock(&others.mutex("a"));
     let holder = lock(&others.mutex("b"));
-    // So that it is left alone while it has no answer yet.
+    // The delay ensures that polling stops before the reply arrives.
     proxy.delay_replies(ms(300));
     let mutex = locks.mutex("a");
     let mut begun = Box::pin(mutex.lock());
-    eventually("it has asked to be called", || {
+    eventually("SUBSCRIBE is sent", || {
         assert!(begun.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         proxy.count(subscribes) > 0
     });
@@ -69,7 +69,7 @@ fn one_who_began_to_wait_and_is_polled_no_more_keeps_no_other_out_of_the_line() 
 }
 
 #[test]
-fn who_begins_to_wait_has_an_answer_in_time_though_the_runtime_of_the_connection_stands_still() {
+fn joining_times_out_when_the_connections_runtime_is_stalled() {
     let server = RedisServer::start();
     let _held = lock(&connect(&server.url()).mutex("a"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -78,14 +78,14 @@ fn who_begins_to_wait_has_an_answer_in_time_though_the_runtime_of_the_connection
     let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), ms(30_000)).with_queue(true);
     let mut asked = store.acquire(&claim);
     assert!(asked.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-    // It hears that the lock is busy. What it asks for next, so as to be called, nobody does any more.
+    // Run long enough to receive the busy reply. The subscription that follows is never driven.
     runtime.block_on(clock::sleep(ms(500)));
-    let answer = block_on(clock::timeout_at(clock::now().plus(ms(10_000)), asked));
-    assert!(answer.is_some(), "it waits for ever");
+    let reply = block_on(clock::timeout_at(clock::now().plus(ms(10_000)), asked));
+    assert!(reply.is_some(), "the acquire hangs");
 }
 
 #[test]
-fn a_lost_message_is_found_by_the_next_refresh() {
+fn refresh_recovers_from_a_lost_message() {
     let (server, proxy, locks) = linked();
     let holder = lock(&connect(&server.url()).mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(6_000)));
@@ -94,7 +94,7 @@ fn a_lost_message_is_found_by_the_next_refresh() {
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     let released = clock::now();
     lost.wait();
-    assert!(block_on(connect(&server.url()).mutex("a").try_lock()).unwrap().is_none(), "it is the waiter's");
+    assert!(block_on(connect(&server.url()).mutex("a").try_lock()).unwrap().is_none(), "the waiter holds the lock");
     let guard = waiter.guard();
     let waited = clock::now().since(released);
     assert!(waited < ms(3_500), "within a third of its TTL of 6 s, and not by expiry: {waited:?}");
@@ -105,7 +105,7 @@ fn a_lost_message_is_found_by_the_next_refresh() {
 }
 
 #[test]
-fn a_late_message_takes_no_lock_from_whom_a_refresh_told_before() {
+fn late_message_does_not_release_a_grant_found_by_refresh() {
     let (server, proxy, locks) = linked();
     let holder = lock(&connect(&server.url()).mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(6_000)));
@@ -114,35 +114,35 @@ fn a_late_message_takes_no_lock_from_whom_a_refresh_told_before() {
     late.wait();
     let guard = waiter.guard();
     assert_eq!(guard.status(), Status::Held);
-    // Longer than the lease that was handed over: the keeper has renewed it meanwhile.
+    // Outlast the handed-off lease, which the keeper renews in the meantime.
     let until = guard.valid_until();
     eventually("renewed", || clock::now() > until && guard.status() == Status::Held);
     late.release();
-    // An answer to something that is sent after the message came shows what the message did.
+    // Requests sent after the message arrived show its effect.
     assert!(block_on(guard.extend(ms(6_000))).is_ok(), "{:?}", guard.status());
     assert!(block_on(locks.mutex("b").try_lock()).unwrap().is_some());
-    assert!(block_on(guard.ttl()).unwrap() > ms(0), "the late message let the lock go");
+    assert!(block_on(guard.ttl()).unwrap() > ms(0), "the late message released the lock");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
 
 #[test]
-fn a_message_later_than_its_lease_is_not_believed() {
-    // The connection is not given up before its message comes.
+fn message_for_an_expired_grant_is_ignored() {
+    // The long timeout keeps the connection open until the message arrives.
     let (server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=20s");
     let direct = connect(&server.url());
     let holder = lock(&direct.mutex("a"));
     let first = Waiter::start(&locks.mutex("a").ttl(ms(6_000)));
     let second = Waiter::start(&direct.mutex("a").ttl(ms(6_000)));
-    // Nothing of the first goes through any more, in either direction.
+    // Cut off the first waiter in both directions.
     proxy.black_hole(true);
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     let released = clock::now();
     let guard = second.guard();
     let waited = clock::now().since(released);
     assert!(waited < ms(6_000 + 2_800), "one lease in total: {waited:?}");
-    // Now comes the message of a grant that has ended.
+    // Deliver the message for the expired grant.
     proxy.black_hole(false);
-    eventually("it waits anew", || in_line(&server, "a") == 1);
+    eventually("the first waiter rejoins", || in_line(&server, "a") == 1);
     assert!(!first.has_ended() && guard.status() == Status::Held);
     let token = guard.fencing_token();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
@@ -153,11 +153,11 @@ fn a_message_later_than_its_lease_is_not_believed() {
 }
 
 #[test]
-fn a_silent_host_with_a_hundred_waiters_costs_one_lease_in_total() {
+fn silent_host_with_a_hundred_waiters_costs_one_lease_in_total() {
     const TTL: u64 = 4_000;
     let server = RedisServer::start();
     let proxy = Proxy::start(server.port());
-    // The connection is not given up before its messages come.
+    // The long timeout keeps the connection open until the messages arrive.
     let silent_url = format!("{}?timeout=20s", proxy.url());
     let (direct, mut silent) = (connect(&server.url()), Other::waiting(&silent_url));
     let holder = lock(&direct.mutex("a"));
@@ -173,11 +173,11 @@ fn a_silent_host_with_a_hundred_waiters_costs_one_lease_in_total() {
     assert!(waited < ms(TTL + TTL / 2), "{waited:?}");
     let start = boot_nanos();
     proxy.black_hole(false);
-    eventually("the silent ones are back in line", || in_line(&server, "a") > 0);
+    eventually("the silent waiters rejoin", || in_line(&server, "a") > 0);
     let end = boot_nanos();
     assert_eq!(guard.status(), Status::Held);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    // Each ends, and none of them believed the grant that it slept through.
+    // Every wait finishes, and none acts on the expired grant.
     for _ in 0..100 {
         let said = silent.hear();
         if let Some(held) = said.strip_prefix("held ") {
@@ -191,15 +191,15 @@ fn a_silent_host_with_a_hundred_waiters_costs_one_lease_in_total() {
 }
 
 #[test]
-fn a_wait_given_up_in_the_moment_of_the_hand_over_leaks_nothing() {
+fn wait_cancelled_during_the_hand_off_leaks_nothing() {
     const RACES: usize = 25;
     let (server, proxy, locks) = linked();
     let (holders, nexts) = (connect(&server.url()), connect(&server.url()));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let (mut raced, mut plain, mut rounds) = (0, 0, 0);
-    let latest = clock::now().plus(leasehold_chaos::PATIENCE);
+    let deadline = clock::now().plus(leasehold_chaos::PATIENCE);
     while raced < RACES || plain < RACES {
-        assert!(clock::now() < latest, "{rounds} rounds, {raced} raced, {plain} did not");
+        assert!(clock::now() < deadline, "{rounds} rounds, {raced} raced, {plain} did not");
         rounds += 1;
         let holder = lock(&holders.mutex("a"));
         let (sender, joined) = std::sync::mpsc::channel();
@@ -219,7 +219,7 @@ fn a_wait_given_up_in_the_moment_of_the_hand_over_leaks_nothing() {
             waiter.abort();
             unlocking
         };
-        let given_up = match runtime.block_on(waiter) {
+        let cancelled = match runtime.block_on(waiter) {
             Ok(guard) => {
                 assert_eq!(block_on(guard.unwrap().unlock()).unwrap(), Released::Released);
                 false
@@ -227,17 +227,17 @@ fn a_wait_given_up_in_the_moment_of_the_hand_over_leaks_nothing() {
             Err(_) => true,
         };
         assert_eq!(runtime.block_on(unlocking).unwrap().unwrap(), Released::Released);
-        // The TTL is 30 s: a lock that was left with the one who gave up would be noticed.
+        // A lock left with the cancelled waiter would block this for its TTL of 30 s.
         let asked = clock::now();
         let guard = next.map_or_else(|| lock_soon(&nexts.mutex("a")), Waiter::guard);
         assert!(clock::now().since(asked) < ms(5_000));
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-        match (given_up, proxy.messages().is_empty()) {
+        match (cancelled, proxy.messages().is_empty()) {
             (true, false) => raced += 1,
             (true, true) => plain += 1,
             _ => {}
         }
     }
-    println!("{rounds} rounds: {raced} given up after the hand-over, {plain} before it");
+    println!("{rounds} rounds: {raced} cancelled after the hand-off, {plain} before it");
     assert_no_line(&server, "a");
 }

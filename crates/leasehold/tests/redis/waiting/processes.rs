@@ -1,4 +1,4 @@
-//! Bad days of a waiter's process: killed, stopped, off its clock; and the order of arrival over many processes.
+//! Waiters whose process is killed, stopped or has a wrong clock, and arrival order across processes.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use leasehold::{Released, Status, clock};
@@ -12,7 +12,7 @@ use crate::support::bad_days::other::{self, Other};
 use crate::support::bad_days::{Waiter, assert_no_line, connect, in_line, lock, ms};
 
 #[test]
-fn the_first_in_line_killed_is_passed_over_at_once() {
+fn killed_waiter_is_skipped_immediately() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
     let holder = lock(&locks.mutex("a"));
@@ -20,16 +20,16 @@ fn the_first_in_line_killed_is_passed_over_at_once() {
     first.wait_in_line("a", 30_000, 3, "hold");
     let next = Waiter::start(&locks.mutex("a"));
     first.kill9();
-    eventually("the server knows", || server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 1);
+    eventually("the server notices the disconnect", || server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 1);
     let released = clock::now();
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     let guard = next.guard();
     let waited = clock::now().since(released);
     println!("behind three killed waiters: {waited:?}");
-    assert!(waited < ms(1_000), "nobody listens there, and the server knows: {waited:?}");
+    assert!(waited < ms(1_000), "unsubscribed waiters cause no delay: {waited:?}");
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    // The dead keep their places only for as long as their process counts as alive.
-    eventually("the line is gone", || {
+    // Dead waiters keep their positions until their process's liveness entry expires.
+    eventually("the queue is empty", || {
         block_on(locks.mutex("a").try_lock()).unwrap().is_some() && in_line(&server, "a") == 0
     });
     block_on(locks.close());
@@ -37,7 +37,7 @@ fn the_first_in_line_killed_is_passed_over_at_once() {
 }
 
 #[test]
-fn the_first_in_line_killed_with_the_grant_on_its_way_costs_one_lease() {
+fn waiter_killed_during_the_hand_off_costs_one_lease() {
     const TTL: u64 = 6_000;
     let server = RedisServer::start();
     let locks = connect(&server.url());
@@ -45,7 +45,7 @@ fn the_first_in_line_killed_with_the_grant_on_its_way_costs_one_lease() {
     let mut first = Other::waiting(&server.url());
     first.wait_in_line("a", TTL, 3, "hold");
     let next = Waiter::start(&locks.mutex("a").ttl(ms(TTL)));
-    // Stopped, it takes nothing in any more; killed, it never will.
+    // A stopped process stays subscribed but does not read the message.
     first.signal(Signal::STOP);
     let released = clock::now();
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
@@ -60,7 +60,7 @@ fn the_first_in_line_killed_with_the_grant_on_its_way_costs_one_lease() {
 }
 
 #[test]
-fn a_waiter_stopped_past_its_grant_believes_nothing_old() {
+fn resumed_waiter_ignores_its_expired_grant() {
     const TTL: u64 = 4_000;
     let server = RedisServer::start();
     let locks = connect(&server.url());
@@ -71,9 +71,9 @@ fn a_waiter_stopped_past_its_grant_believes_nothing_old() {
     first.signal(Signal::STOP);
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
     let guard = next.guard();
-    // The message of its ended grant is the first thing that it sees.
+    // On resuming, the process first reads the message for its expired grant.
     first.signal(Signal::CONT);
-    eventually("it waits anew", || in_line(&server, "a") == 1);
+    eventually("the waiter rejoins", || in_line(&server, "a") == 1);
     assert_eq!((first.heard_meanwhile(), guard.status()), (Vec::<String>::new(), Status::Held));
     let token = guard.fencing_token().get();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
@@ -84,7 +84,7 @@ fn a_waiter_stopped_past_its_grant_believes_nothing_old() {
 }
 
 #[test]
-fn a_waiter_stopped_with_the_lock_just_handed_over_is_lost_at_the_first_look() {
+fn waiter_stopped_after_the_hand_off_sees_the_loss_on_resuming() {
     const TTL: u64 = 4_000;
     let server = RedisServer::start();
     let locks = connect(&server.url());
@@ -105,14 +105,14 @@ fn a_waiter_stopped_with_the_lock_just_handed_over_is_lost_at_the_first_look() {
 }
 
 #[test]
-fn a_waiter_with_a_wrong_wall_clock_waits_and_holds_as_any_other() {
+fn wrong_wall_clock_does_not_affect_waiting() {
     const HOUR: i64 = 3_600_000_000;
     let server = RedisServer::start();
     let locks = connect(&server.url());
     let folder = tempfile::tempdir().unwrap();
     let wall_clock = WallClock::new(folder.path());
-    for (at_first, then) in [(-HOUR, 0), (HOUR, 0), (0, HOUR), (0, -HOUR), (HOUR, HOUR)] {
-        wall_clock.set_offset(at_first);
+    for (initial_offset, then) in [(-HOUR, 0), (HOUR, 0), (0, HOUR), (0, -HOUR), (HOUR, HOUR)] {
+        wall_clock.set_offset(initial_offset);
         let holder = lock(&locks.mutex("a"));
         let mut other = Other::start(other::SERVE, &server.url(), |command| wall_clock.give_to(command));
         assert_eq!(other.hear(), "ready");
@@ -123,12 +123,12 @@ fn a_waiter_with_a_wrong_wall_clock_waits_and_holds_as_any_other() {
         assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
         assert!(other.hear_hold().0 > token);
         let waited = clock::now().since(released);
-        assert!(waited < ms(3_000), "called, not found by expiry: {waited:?}");
+        assert!(waited < ms(3_000), "the grant arrives by push message: {waited:?}");
         other.order("confirm");
         let said = other.hear();
-        // A clock that ran ahead looks like a machine that was paused: unsure until confirmed.
-        let expected = if then > at_first { "Unsure Held" } else { "Held Held" };
-        assert!(said == expected || said == "Held Held", "{at_first} {then}: {said}");
+        // A forward step looks like a suspended machine and needs revalidation.
+        let expected = if then > initial_offset { "Unsure Held" } else { "Held Held" };
+        assert!(said == expected || said == "Held Held", "{initial_offset} {then}: {said}");
         other.order("unlock");
         assert_eq!(other.hear(), "Held Ok(Released)");
     }
@@ -136,14 +136,14 @@ fn a_waiter_with_a_wrong_wall_clock_waits_and_holds_as_any_other() {
 }
 
 #[test]
-fn fifty_waiters_of_five_processes_are_served_in_the_order_of_arrival() {
+fn fifty_waiters_in_five_processes_are_served_in_arrival_order() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
     let holder = lock(&locks.mutex("a"));
     let mut others: Vec<_> = (0..5).map(|_| Other::waiting(&server.url())).collect();
     for round in 0..10 {
         for other in 0..5 {
-            // Not the same order in every round.
+            // Vary the order between rounds.
             others[(other * 2 + round) % 5].wait_in_line("a", 30_000, 1, "pass");
         }
     }
@@ -154,9 +154,9 @@ fn fifty_waiters_of_five_processes_are_served_in_the_order_of_arrival() {
     let mut last = (0, 0);
     for round in 0..10 {
         for other in 0..5 {
-            // Within a process they are alike: each process's own are told in the order of its turns.
+            // Each process reports its holds in the order they were granted.
             let hold = holds[(other * 2 + round) % 5].remove(0);
-            assert!(hold.0 > last.0 && hold.1 > last.1, "round {round}, place {other}");
+            assert!(hold.0 > last.0 && hold.1 > last.1, "round {round}, position {other}");
             last = hold;
         }
     }
