@@ -1,5 +1,4 @@
 //! A single claim or release is sent immediately. Concurrent ones are batched into few commands.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test may panic")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,20 +7,20 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use leasehold::store::Store;
-use leasehold::stores::redis::{RedisConfig, RedisStore};
+use leasehold::stores::redis::RedisStore;
 use leasehold::{Acquired, Claim, ErrorKind, Held, Released, Renewal};
 use leasehold_chaos::proxy::{Command, Proxy};
 use pollster::block_on;
 
+use crate::helpers::{current_thread, store_on};
 use crate::support::redis_server::{Server, calls, claim, cmd, fresh, hold, store};
 
 #[test]
 fn single_command_is_sent_on_the_calling_thread() {
     let server = Server::start(&[]);
     let proxy = Proxy::start(server.port);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let config = RedisConfig::from_url(&proxy.url()).unwrap();
-    let store = runtime.block_on(RedisStore::connect(config, runtime.handle().clone())).unwrap();
+    let runtime = current_thread();
+    let store = store_on(&runtime, &proxy.url());
     let held = runtime.block_on(hold(&store, &claim("a")));
     proxy.forget();
     // From here on, the connection's runtime is idle.

@@ -1,12 +1,12 @@
 //! Server capabilities are detected by probing, never from the version number.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::time::Duration;
 
 use leasehold::{ErrorKind, Locks, Severity, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::{Builder, RedisServer};
+
+use crate::helpers::call_count;
 
 async fn connect(server: &RedisServer, user: &str) -> Locks {
     leasehold::connect(&server.url().replace("//", &format!("//{user}"))).await.unwrap()
@@ -21,12 +21,6 @@ fn without(permissions: &str) -> (RedisServer, &'static str) {
 
 fn renamed(command: &str) -> (RedisServer, &'static str) {
     (RedisServer::builder().args(["--rename-command", command, ""]).start(), "")
-}
-
-fn calls(server: &RedisServer, command: &str) -> u64 {
-    let stats = server.cli(&["INFO", "commandstats"]);
-    let line = stats.lines().find_map(|line| line.strip_prefix(&format!("cmdstat_{command}:calls=")));
-    line.map_or(0, |line| line.split(',').next().unwrap().parse().unwrap())
 }
 
 #[tokio::test]
@@ -65,11 +59,11 @@ async fn waiters_poll_when_push_messages_are_unavailable() {
         let (holders, waiters) = (connect(&server, user).await, connect(&server, user).await);
         assert!(!waiters.guarantees().fifo, "{missing}");
         let guard = holders.mutex("a").lock().await.unwrap();
-        let before = calls(&server, "evalsha");
+        let before = call_count(&server, "evalsha");
         let waiter = tokio::spawn(async move { waiters.mutex("a").lock_for(Duration::from_secs(60)).await });
         let server = std::sync::Arc::new(server);
         let asked = server.clone();
-        let asks = move || eventually("the waiter polls", || calls(&asked, "evalsha") >= before + 3);
+        let asks = move || eventually("the waiter polls", || call_count(&asked, "evalsha") >= before + 3);
         tokio::task::spawn_blocking(asks).await.unwrap();
         assert_eq!(server.cli(&["KEYS", "leasehold:*queue*"]), "", "{missing}");
         guard.unlock().await.unwrap();

@@ -1,5 +1,4 @@
 //! Errors and diagnostics of the Redis store: permissions, TLS, memory, roles, restarts and timeouts.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test may panic")]
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,27 +6,15 @@ use std::time::Duration;
 use leasehold::clock;
 use leasehold::store::{Store, Woken};
 use leasehold::stores::redis::{FENCED_SET, RedisConfig, RedisStore};
-use leasehold::{
-    Acquired, Claim, FencingToken, Finding, Grant, Held, Name, Query, Released, Renewal, Severity,
-};
+use leasehold::{Acquired, FencingToken, Finding, Grant, Held, Query, Released, Renewal, Severity};
 use leasehold::{Error, ErrorKind};
 use pollster::block_on;
 
+use crate::helpers::{multi_thread, renew, store_on};
 use crate::support::redis_server;
-use crate::support::redis_server::{Server, openssl, store};
+use crate::support::redis_server::{Server, claim, granted, hold, openssl, store};
 
 const TTL: Duration = Duration::from_secs(30);
-
-fn claim(name: &str) -> Claim {
-    Claim::new(Name::new(name).unwrap(), clock::claim_id(), TTL)
-}
-
-async fn granted(store: &RedisStore, claim: &Claim) -> Grant {
-    match store.acquire(claim).await.unwrap() {
-        Acquired::Granted(grant) => grant,
-        other => panic!("not granted: {other:?}"),
-    }
-}
 
 async fn assert_fails(store: &RedisStore, name: &str, kind: ErrorKind, part: &str) -> Error {
     let error = store.acquire(&claim(name)).await.unwrap_err();
@@ -130,7 +117,7 @@ fn restart_from_an_old_snapshot_starts_a_new_session_with_larger_tokens() {
         assert!(again.token > last);
         assert!(again.session > grant.session);
         let held = Held::new(&held, &grant);
-        assert_eq!(store.renew(std::slice::from_ref(&held)).await[0].clone().unwrap(), Renewal::Lost);
+        assert_eq!(renew(&*store, &held).await, Renewal::Lost);
         assert_eq!(store.release(&held).await.unwrap(), Released::NotHeld);
     });
 }
@@ -158,7 +145,7 @@ fn concurrent_calls_share_one_reconnect() {
                     let store = &store;
                     scope.spawn(move || {
                         block_on(async {
-                            let mine = claim(&format!("n{number}"));
+                            let mine = claim(format!("n{number}"));
                             loop {
                                 match store.acquire(&mine).await {
                                     Ok(Acquired::Granted(grant)) => return grant,
@@ -185,7 +172,7 @@ fn queued_requests_time_out_individually() {
     let server = Server::start(&[]);
     let timeout = Duration::from_secs(4);
     let url = format!("{}?timeout={}ms", server.url(), timeout.as_millis());
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = multi_thread(2);
     runtime.block_on(async {
         let store = store(&url).await.unwrap();
         granted(&store, &claim("first")).await;
@@ -194,7 +181,7 @@ fn queued_requests_time_out_individually() {
         // timeout (a third of its TTL) than the claims queued before it.
         let mut waiting = Vec::new();
         for number in 0..100 {
-            let (store, mut claim) = (store.clone(), claim(&format!("crowd-{number}")));
+            let (store, mut claim) = (store.clone(), claim(format!("crowd-{number}")));
             if number % 3 == 0 {
                 claim.ttl = Duration::from_millis(1_500);
             }
@@ -232,7 +219,10 @@ fn silent_server_causes_a_timeout_and_a_reconnect() {
         assert!(clock::now().since(start) < Duration::from_millis(1_500), "a third of the TTL is 10 ms");
         // Eventually the connection is abandoned and no more requests are sent on it.
         while store.acquire(&claim("c")).await.unwrap_err().kind() != ErrorKind::Unavailable {
-            assert!(clock::now().since(start) < Duration::from_secs(20), "the connection was never abandoned");
+            assert!(
+                clock::now().since(start) < Duration::from_secs(20),
+                "the connection was never abandoned"
+            );
         }
         server.freeze(false);
         let released = loop {
@@ -251,9 +241,8 @@ fn silent_server_causes_a_timeout_and_a_reconnect() {
 #[test]
 fn store_reports_that_its_runtime_has_shut_down() {
     let server = Server::start(&[]);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let config = RedisConfig::from_url(&server.url()).unwrap();
-    let store = block_on(RedisStore::connect(config, runtime.handle().clone())).unwrap();
+    let runtime = multi_thread(1);
+    let store = store_on(&runtime, &server.url());
     drop(runtime);
     block_on(async {
         assert!(store.acquire(&claim("a")).await.unwrap_err().is_transient());
@@ -316,9 +305,7 @@ async fn exercise_queue(store: &RedisStore, held: &Held) {
     let queued = Held::queued(&gone, ticket.session);
     assert_eq!(store.release(&queued).await.unwrap(), Released::HeldByOther);
     assert_eq!(store.release(held).await.unwrap(), Released::Released);
-    let Woken::Granted { grant, .. } = store.wait_for_grant(&my_ticket).await else {
-        panic!("no hand-off")
-    };
+    let Woken::Granted { grant, .. } = store.wait_for_grant(&my_ticket).await else { panic!("no hand-off") };
     assert_eq!(store.release(&Held::new(&mine, &grant)).await.unwrap(), Released::Released);
 }
 
@@ -333,8 +320,8 @@ fn documented_permissions_are_sufficient_and_necessary() {
     block_on(async {
         let store = store(&url).await.unwrap();
         let mine = claim("a");
-        let held = Held::new(&mine, &granted(&store, &mine).await);
-        assert_eq!(store.renew(std::slice::from_ref(&held)).await[0].clone().unwrap(), Renewal::Renewed(TTL));
+        let held = hold(&store, &mine).await;
+        assert_eq!(renew(&*store, &held).await, Renewal::Renewed(TTL));
         let all = Query::Prefix { prefix: Vec::new(), after: None, limit: 10 };
         assert_eq!(store.inspect(&all).await.unwrap().items.len(), 1);
         exercise_queue(&store, &held).await;
@@ -346,7 +333,9 @@ fn documented_permissions_are_sufficient_and_necessary() {
         // Channels come first, because revoking them closes the user's subscribed connections.
         cmd::<()>(&mut raw, &format!("ACL SETUSER {name} resetchannels"));
         let no_channels = self::store(&url).await.unwrap();
-        assert!(no_channels.diagnose().await.iter().any(|finding| finding.found.contains("channels leasehold:*")));
+        assert!(
+            no_channels.diagnose().await.iter().any(|finding| finding.found.contains("channels leasehold:*"))
+        );
         assert!(!no_channels.guarantees().fifo, "a queue needs push messages");
         cmd::<()>(&mut raw, &format!("ACL SETUSER {name} &leasehold:*"));
         let store = self::store(&url).await.unwrap();
@@ -358,7 +347,10 @@ fn documented_permissions_are_sufficient_and_necessary() {
                 .filter(|finding| finding.check == "rights")
                 .map(|finding| &finding.found)
                 .collect();
-            assert!(missing[0].to_lowercase().contains(&format!("lacking: {permission}")), "{permission}: {missing:?}");
+            assert!(
+                missing[0].to_lowercase().contains(&format!("lacking: {permission}")),
+                "{permission}: {missing:?}"
+            );
             assert_eq!(found(&findings, "rights").severity, Severity::Failure);
             if matches!(permission, "evalsha" | "set" | "get" | "time") {
                 let error = assert_fails(&store, "a", ErrorKind::Rejected, &name).await;
@@ -401,82 +393,22 @@ fn wrong_login_is_rejected_without_revealing_the_password() {
 }
 
 #[test]
-#[expect(clippy::too_many_lines, reason = "one walk over all ways to trust, on one server")]
 fn tls_trusts_only_the_given_authority() {
     let folder = Arc::new(tempfile::tempdir().unwrap());
     let path = folder.path();
-    for authority in ["ca", "other"] {
-        let (key, cert) = (format!("{authority}.key"), format!("{authority}.crt"));
-        let arguments = [
-            "req",
-            "-x509",
-            "-newkey",
-            "ec",
-            "-pkeyopt",
-            "ec_paramgen_curve:prime256v1",
-            "-nodes",
-            "-days",
-            "2",
-        ];
-        openssl(
-            path,
-            &[&arguments[..], &["-keyout", &key, "-out", &cert, "-subj", "/CN=Authority"]].concat(),
-        );
+    let run = |command: &str| openssl(path, &command.split(' ').collect::<Vec<_>>());
+    let request = "req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
+    for name in ["ca", "other"] {
+        run(&format!("{request} -x509 -days 2 -keyout {name}.key -out {name}.crt -subj /CN=Authority"));
     }
-    openssl(
-        path,
-        &[
-            "req",
-            "-newkey",
-            "ec",
-            "-pkeyopt",
-            "ec_paramgen_curve:prime256v1",
-            "-nodes",
-            "-keyout",
-            "server.key",
-            "-out",
-            "server.csr",
-            "-subj",
-            "/CN=localhost",
-        ],
-    );
+    run(&format!("{request} -keyout server.key -out server.csr -subj /CN=localhost"));
     std::fs::write(path.join("names"), "subjectAltName=DNS:localhost,IP:127.0.0.1\n").unwrap();
-    openssl(
-        path,
-        &[
-            "x509",
-            "-req",
-            "-in",
-            "server.csr",
-            "-CA",
-            "ca.crt",
-            "-CAkey",
-            "ca.key",
-            "-CAcreateserial",
-            "-days",
-            "2",
-            "-extfile",
-            "names",
-            "-out",
-            "server.crt",
-        ],
-    );
-    let port = leasehold_chaos::servers::free_port().to_string();
-    let server = Server::start_in(
-        &folder,
-        &[
-            "--tls-port",
-            &port,
-            "--tls-auth-clients",
-            "no",
-            "--tls-cert-file",
-            "server.crt",
-            "--tls-key-file",
-            "server.key",
-            "--tls-ca-cert-file",
-            "ca.crt",
-        ],
-    );
+    let authority = "-CA ca.crt -CAkey ca.key -CAcreateserial";
+    run(&format!("x509 -req -in server.csr {authority} -days 2 -extfile names -out server.crt"));
+    let port = leasehold_chaos::servers::free_port();
+    let files = "--tls-cert-file server.crt --tls-key-file server.key --tls-ca-cert-file ca.crt";
+    let options = format!("--tls-port {port} --tls-auth-clients no {files}");
+    let server = Server::start_in(&folder, &options.split(' ').collect::<Vec<_>>());
     let url = |host: &str, ca: &str| format!("rediss://{host}:{port}?ca={}", path.join(ca).display());
     block_on(async {
         for host in ["127.0.0.1", "localhost"] {
@@ -527,8 +459,8 @@ fn server_without_hello_falls_back_to_resp2() {
     block_on(async {
         let store = store(&server.url()).await.unwrap();
         let mine = claim("a");
-        let held = Held::new(&mine, &granted(&store, &mine).await);
-        assert_eq!(store.renew(std::slice::from_ref(&held)).await[0].clone().unwrap(), Renewal::Renewed(TTL));
+        let held = hold(&store, &mine).await;
+        assert_eq!(renew(&*store, &held).await, Renewal::Renewed(TTL));
         assert_eq!(store.inspect(&Query::One(mine.name.clone())).await.unwrap().items.len(), 1);
         assert_eq!(store.release(&held).await.unwrap(), Released::Released);
         assert!(worst(&store.diagnose().await) <= Severity::Note);
@@ -541,15 +473,12 @@ fn out_of_memory_rejects_acquire_but_allows_renew_and_release() {
     block_on(async {
         let store = store(&server.url()).await.unwrap();
         let mine = claim("a");
-        let mut held = Held::new(&mine, &granted(&store, &mine).await);
+        let mut held = hold(&store, &mine).await;
         let mut raw = server.raw();
         cmd::<()>(&mut raw, "CONFIG SET maxmemory 1");
         assert_fails(&store, "b", ErrorKind::Rejected, "maxmemory").await;
         held.extend = Some(TTL * 2);
-        assert_eq!(
-            store.renew(std::slice::from_ref(&held)).await[0].clone().unwrap(),
-            Renewal::Renewed(TTL * 2)
-        );
+        assert_eq!(renew(&*store, &held).await, Renewal::Renewed(TTL * 2));
         held.suspect = true;
         assert_eq!(store.release(&held).await.unwrap(), Released::Released);
         assert_eq!(cmd::<i64>(&mut raw, "EXISTS a b"), 0);

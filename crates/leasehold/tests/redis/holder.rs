@@ -1,5 +1,4 @@
 //! Faults in the holder's process: an abrupt exit, a wrong clock, a runtime that is blocked or shut down.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use leasehold::{Released, Status};
 use leasehold_chaos::proxy::Fault;
@@ -7,6 +6,7 @@ use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{eventually, wall_clock::WallClock};
 use pollster::block_on;
 
+use crate::helpers::{current_thread, unlock};
 use crate::support::bad_days::other::{Other, other_role, say, wait_to_be_told};
 use crate::support::bad_days::{connect, linked, lock, ms, releases, renews};
 use crate::support::own_process::test_path;
@@ -80,7 +80,7 @@ fn guards_outlive_the_runtime_that_created_them() {
     proxy.wait_for(5, renews("a"));
     let [a, b] = guards;
     assert_eq!((a.status(), b.status()), (Status::Held, Status::Held));
-    assert_eq!(block_on(a.unlock()).unwrap(), Released::Released);
+    unlock(a);
     drop(b);
     block_on(locks.close());
     assert_eq!((proxy.count(releases("b")), server.cli(&["EXISTS", "a", "b"])), (1, "0".to_owned()));
@@ -132,7 +132,7 @@ fn ten_thousand_held_locks_take_less_than_two_kib_each() {
 #[test]
 fn blocked_executor_does_not_lose_the_lock() {
     let (_server, proxy, locks) = linked();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = current_thread();
     runtime.block_on(async {
         let guard = locks.mutex("a").ttl(ms(3_000)).lock().await.unwrap();
         // Blocks the only thread of this runtime for at least twenty renewals, nearly twice the TTL.

@@ -1,4 +1,5 @@
 //! One Redis or Valkey server, with Sentinel, with replicas, and as a cluster.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -7,6 +8,7 @@ mod batching;
 mod capabilities;
 mod cluster;
 mod errors;
+mod helpers;
 mod holder;
 mod network;
 mod outage;

@@ -1,15 +1,15 @@
 //! Network faults between the library and a real server: lost or late requests and replies, cut connections.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use leasehold::{ErrorKind, Loss, Released, Retry, Status, clock};
-use leasehold_chaos::proxy::Fault;
+use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::{eventually, servers::RedisServer};
 use pollster::block_on;
 
+use crate::helpers::{multi_thread, unlock};
 use crate::support::bad_days::other::{Other, other_role, say};
 use crate::support::bad_days::{
     abandon, about, acquires, connect, linked, linked_to, lock, lock_soon, ms, releases, renews,
@@ -23,7 +23,7 @@ fn lock_and_unlock_take_two_commands_and_two_round_trips() {
     let mutex = locks.mutex("a").ttl(ms(10_000)).renew(false);
     for round in 1..=20 {
         let guard = lock(&mutex);
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
         assert_eq!((proxy.commands().len(), proxy.round_trips()), (2 * round, 2 * round as u64));
     }
     assert_eq!(proxy.accepted(), 1, "all on one connection");
@@ -41,7 +41,7 @@ fn uncontended_lock_and_unlock_make_six_calls_inside_scripts() {
     const ROUNDS: usize = 20;
     let (server, _proxy, locks) = linked();
     let mutex = locks.mutex("a").ttl(ms(10_000)).renew(false);
-    let cycle = || assert_eq!(block_on(lock(&mutex).unlock()).unwrap(), Released::Released);
+    let cycle = || unlock(lock(&mutex));
     cycle();
     server.cli(&["CONFIG", "RESETSTAT"]);
     (0..ROUNDS).for_each(|_| cycle());
@@ -66,7 +66,7 @@ fn acquire_with_a_lost_reply_is_resent_and_granted_once() {
     assert_eq!(guard.status(), Status::Held);
     // The token is the one that the first request wrote.
     assert_eq!(server.cli(&["GET", "leasehold:{a}:fence:a"]), guard.fencing_token().to_string());
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert_eq!(server.cli(&["EXISTS", "a"]), "0");
 }
 
@@ -79,14 +79,14 @@ fn unanswered_acquire_fails_as_unknown_and_is_released() {
     assert!(error.to_string().contains("lock a"), "the error names the lock: {error}");
     assert!(cuts.iter().all(leasehold_chaos::proxy::Injected::happened));
     eventually("the lock is freed in the background", || server.cli(&["EXISTS", "a"]) == "0");
-    assert_eq!(block_on(lock(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
+    unlock(lock(&locks.mutex("a")));
 }
 
 #[test]
 fn lost_acquire_request_is_resent() {
     let (_server, proxy, locks) = linked();
     let cut = proxy.inject(Fault::CutBeforeRequest, acquires("a"));
-    assert_eq!(block_on(lock(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
+    unlock(lock(&locks.mutex("a")));
     assert!(cut.happened());
 }
 
@@ -109,7 +109,7 @@ fn lost_release_request_is_resent_on_a_new_connection() {
     let (server, proxy, locks) = linked();
     let guard = lock(&locks.mutex("a"));
     let cut = proxy.inject(Fault::CutBeforeRequest, releases("a"));
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert!(cut.happened());
     assert_eq!(server.cli(&["EXISTS", "a"]), "0");
 }
@@ -126,7 +126,7 @@ fn late_acquire_has_no_effect_after_cancellation() {
     assert_eq!(proxy.count(releases("a")), 1);
     late.release();
     assert_eq!(server.cli(&["EXISTS", "a"]), "0", "the late request left an orphaned lock");
-    assert_eq!(block_on(lock(&mutex).unlock()).unwrap(), Released::Released);
+    unlock(lock(&mutex));
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn late_acquire_has_no_effect_after_unlock() {
     late.cut_client();
     let guard = waiter.join().unwrap();
     assert_eq!(proxy.count(acquires("a")), 2, "the claim is resent on a new connection");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     late.release();
     assert_eq!(server.cli(&["EXISTS", "a"]), "0", "the late request left an orphaned lock");
 }
@@ -228,17 +228,14 @@ fn black_hole_reports_the_loss_before_the_next_grant() {
     let granted = clock::now();
     let (loss, notified) = watcher.join().unwrap();
     assert_eq!((loss, guard.status(), guard.remaining()), (Loss::Expired, Status::Lost, ms(0)));
-    assert!(
-        guard.valid_until() < granted,
-        "the first lease expires before the second grant"
-    );
+    assert!(guard.valid_until() < granted, "the first lease expires before the second grant");
     assert!(notified < granted.plus(ms(2_000)), "the loss is reported promptly");
     assert!(second.fencing_token() > guard.fencing_token());
     // The delayed renewals now arrive and must not affect the new holder.
     proxy.black_hole(false);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
     assert_eq!(second.status(), Status::Held);
-    assert_eq!(block_on(second.unlock()).unwrap(), Released::Released);
+    unlock(second);
 }
 
 #[test]
@@ -253,7 +250,7 @@ fn short_black_hole_does_not_lose_the_lock() {
     eventually("the silent connection is replaced", || proxy.accepted() > accepted);
     proxy.black_hole(false);
     eventually("the lock is confirmed", || guard.status() == Status::Held);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 #[test]
@@ -275,7 +272,7 @@ fn refused_connection_fails_new_claims_but_not_waiters() {
     });
     block_on(holder.unlock()).unwrap();
     proxy.refuse(false);
-    assert_eq!(block_on(waiter.join().unwrap().unlock()).unwrap(), Released::Released);
+    unlock(waiter.join().unwrap());
 }
 
 #[test]
@@ -289,7 +286,7 @@ fn nothing_is_sent_for_a_lock_after_its_release() {
             drop(guard);
             eventually("released", || proxy.count(releases("a")) == 1);
         } else {
-            assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+            unlock(guard);
         }
         proxy.forget();
         // Three renewals of another lock show that several intervals have passed.
@@ -310,7 +307,7 @@ fn repeated_connection_faults_keep_exclusion_and_leave_nothing() {
     let (server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=400ms");
     let stop = Arc::new(AtomicBool::new(false));
     let inside: Arc<[AtomicU64; NAMES]> = Arc::default();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = multi_thread(2);
     let tasks: Vec<_> = (0..TASKS)
         .map(|task| {
             let (stop, inside) = (stop.clone(), inside.clone());
@@ -341,13 +338,13 @@ fn repeated_connection_faults_keep_exclusion_and_leave_nothing() {
         .collect();
     for number in 0..FAULTS {
         let fault = [Fault::CutBeforeReply, Fault::HoldRequest, Fault::CutBeforeRequest][number % 3];
-        let hit = proxy.inject_nth(1 + number % 7, fault, leasehold_chaos::proxy::Command::is_script);
+        let hit = proxy.inject_nth(1 + number % 7, fault, Command::is_script);
         hit.wait();
         if fault == Fault::HoldRequest {
             // Deliver the request only after the client has moved on to a new connection.
             hit.cut_client();
             proxy.forget();
-            proxy.wait_for(3, leasehold_chaos::proxy::Command::is_script);
+            proxy.wait_for(3, Command::is_script);
             hit.release();
         }
     }
@@ -372,12 +369,12 @@ fn ten_thousand_locks_are_renewed_in_batches_of_a_hundred() {
     let (_server, proxy, locks) = linked();
     let guards: Vec<_> =
         (0..LOCKS).map(|n| lock(&locks.mutex(format!("lock-{n}")).ttl(ms(20_000)))).collect();
-    let is_renewal = |command: &leasehold_chaos::proxy::Command| {
+    let is_renewal = |command: &Command| {
         command.is_script() && command.args.iter().any(|arg| arg.starts_with(b"leasehold:index:"))
     };
     // The first renewals align the schedules. After that, one full interval is measured at the proxy.
-    let renewed = |commands: &[leasehold_chaos::proxy::Command]| -> usize {
-        let keys = |command: &leasehold_chaos::proxy::Command| -> usize {
+    let renewed = |commands: &[Command]| -> usize {
+        let keys = |command: &Command| -> usize {
             String::from_utf8_lossy(&command.args[2]).parse::<usize>().unwrap() - 1
         };
         commands.iter().filter(|command| is_renewal(command)).map(keys).sum()
@@ -412,7 +409,7 @@ fn lease_counts_from_before_the_request_was_sent() {
     let left = block_on(guard.extend(ms(60_000))).unwrap();
     assert!(left + late < ms(60_000) && guard.valid_until() < sent.plus(ms(60_000)), "{left:?}");
     proxy.delay_replies(ms(0));
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 
     // The same applies to background renewals.
     proxy.delay_replies(late);

@@ -1,5 +1,4 @@
 //! Server faults as seen through the public API: crashes, restarts, data loss, full memory and clock steps.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::thread;
 
@@ -9,6 +8,7 @@ use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use crate::helpers::unlock;
 use crate::support::bad_days::{
     Waiter, acquires, connect, linked, linked_to, lock, lock_soon, ms, renews, warm_up,
 };
@@ -70,9 +70,9 @@ fn scripts_are_reloaded_after_a_flush() {
     proxy.wait_for(3, renews("a"));
     assert_eq!(guard.status(), Status::Held);
     server.cli(&["SCRIPT", "FLUSH"]);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     server.cli(&["SCRIPT", "FLUSH"]);
-    assert_eq!(block_on(lock(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
+    unlock(lock(&locks.mutex("a")));
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn failed_snapshot_rejects_claims_and_the_guard_expires() {
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert_eq!(block_on(guard.lost()), Loss::Expired);
     assert_eq!(server.cli(&["CONFIG", "SET", "save", ""]), "OK");
-    assert_eq!(block_on(lock_soon(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
+    unlock(lock_soon(&locks.mutex("a")));
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn tokens_grow_when_the_server_clock_steps_back() {
         let guard = lock_soon(&locks.mutex("a"));
         assert!(guard.fencing_token() > last, "clock off by {offset} us");
         last = guard.fencing_token();
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
     }
 }
 
@@ -172,9 +172,9 @@ fn full_server_rejects_new_locks_and_keeps_held_ones() {
     // Renewals write no new key: a held lock survives a full server.
     let before = guard.valid_until();
     eventually("renewed on a full server", || guard.valid_until() > before);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
-    assert_eq!(block_on(lock(&locks.mutex("b")).unlock()).unwrap(), Released::Released);
+    unlock(lock(&locks.mutex("b")));
 }
 
 #[test]
@@ -203,7 +203,9 @@ fn demoted_master_triggers_rate_limited_reconnects() {
     let (dials, seconds) = (proxy.accepted() - before, clock::now().since(started).as_secs());
     assert!(dials <= seconds + 1, "{dials} reconnects in {seconds} s");
     proxy.set_upstream(next.port());
-    eventually("the new master grants the lock", || matches!(block_on(locks.mutex("a").try_lock()), Ok(Some(_))));
+    eventually("the new master grants the lock", || {
+        matches!(block_on(locks.mutex("a").try_lock()), Ok(Some(_)))
+    });
 }
 
 #[test]
@@ -244,7 +246,7 @@ fn forbidden_lock_does_not_affect_others_in_its_batch() {
         let reply = runtime.block_on(claim).unwrap();
         assert_eq!(reply.is_ok(), n % 8 != 0, "{n}: {reply:?}");
     }
-    assert_eq!(block_on(kept.unlock()).unwrap(), Released::Released);
+    unlock(kept);
 }
 
 #[test]
@@ -263,7 +265,7 @@ fn foreign_keys_are_never_modified() {
     let holder = block_on(locks.show("foreign")).unwrap().holder.unwrap();
     assert!(holder.foreign.unwrap().starts_with("d2f3a1\\u{1b}"));
     assert!(block_on(locks.mutex("foreign").try_lock()).unwrap().is_none());
-    assert_eq!(block_on(lock_soon(&locks.mutex("foreign")).unlock()).unwrap(), Released::Released);
+    unlock(lock_soon(&locks.mutex("foreign")));
     // Some libraries write keys without an expiry. Such a lock is never taken over.
     server.cli(&["SET", "endless", "1"]);
     assert!(block_on(locks.mutex("endless").lock_for(ms(100))).unwrap().is_none());
@@ -308,7 +310,7 @@ fn invalid_names_and_ttls_are_rejected_before_anything_is_sent() {
     let year = ms(365 * 24 * 3_600_000);
     let guard = lock(&locks.mutex("a").ttl(year));
     assert!(guard.remaining() > year.mul_f64(0.98) && guard.remaining() < year);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 #[test]
@@ -345,7 +347,7 @@ fn look_alike_names_are_different_locks() {
         assert!(block_on(locks.mutex(name).try_lock()).unwrap().is_none(), "{}", Name::new(name).unwrap());
     }
     for guard in guards {
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
     }
 }
 
@@ -392,8 +394,8 @@ fn waiter_survives_the_server_reaching_maxclients() {
     let accepted = proxy.accepted();
     eventually("several connections are rejected", || proxy.accepted() >= accepted + 3);
     admin.call(&["CONFIG", "SET", "maxclients", "1000"]).unwrap();
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(waiter.join().unwrap().unlock()).unwrap(), Released::Released);
+    unlock(holder);
+    unlock(waiter.join().unwrap());
 }
 
 /// A server behind a fixed address returns these errors during a failover or while its replica restarts.

@@ -1,8 +1,6 @@
 //! Leasehold and other lock libraries exclude each other. Each library runs in a small program under
 //! `peers/`, against a real server.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::fs::{self, OpenOptions};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -123,7 +121,10 @@ async fn assert_mutually_busy(peer: &dyn Fn() -> Command, prefix: &str) {
     guard.unlock().await.unwrap();
 
     assert!(takes(peer(), &server, "shared"), "the peer takes the released lock");
-    assert!(locks.mutex("shared").try_lock().await.unwrap().is_none(), "Leasehold took a lock held by the peer");
+    assert!(
+        locks.mutex("shared").try_lock().await.unwrap().is_none(),
+        "Leasehold took a lock held by the peer"
+    );
     let holder = locks.show("shared").await.unwrap().holder.unwrap();
     assert!(holder.foreign.is_some() && holder.id.is_none(), "{holder:?}");
     assert!(holder.remaining.is_some_and(|left| left > Duration::from_secs(20)), "{holder:?}");
@@ -131,12 +132,7 @@ async fn assert_mutually_busy(peer: &dyn Fn() -> Command, prefix: &str) {
 }
 
 /// Runs two peers and `tasks` Leasehold tasks against one lock, and asserts that no update is lost.
-async fn assert_no_lost_updates(
-    peer: &dyn Fn() -> Command,
-    parameters: &str,
-    tasks: usize,
-    pause: Duration,
-) {
+async fn assert_no_lost_updates(peer: &dyn Fn() -> Command, parameters: &str, tasks: usize, pause: Duration) {
     let server = RedisServer::start();
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("counter"), "0").unwrap();
@@ -150,8 +146,7 @@ async fn assert_no_lost_updates(
         let turns = fs::read(path.join("turns")).unwrap();
         turns.len() >= TURNS && turns.windows(2).filter(|pair| pair[0] != pair[1]).count() >= CHANGES
     };
-    let watch =
-        move || eventually("both sides get turns under contention", both_had_turns);
+    let watch = move || eventually("both sides get turns under contention", both_had_turns);
     tokio::task::spawn_blocking(watch).await.unwrap();
     fs::write(folder.path().join("stop"), "").unwrap();
     let mut ours = 0;

@@ -1,5 +1,4 @@
 //! Grants that replicas acknowledge.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
 use std::thread;
@@ -11,6 +10,7 @@ use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::{NEWER, RedisServer, default_program};
 use pollster::block_on;
 
+use crate::helpers::{has_key, unlock};
 use crate::support::bad_days::{Waiter, abandon, connect, linked, linked_to, lock, lock_soon, ms, renews};
 
 /// Starts a master with two online replicas and connects to the master.
@@ -30,10 +30,6 @@ fn replicated_master_of(program: &str) -> (RedisServer, [RedisServer; 2], Locks)
     (master, replicas, locks)
 }
 
-fn has(server: &RedisServer, name: &str) -> bool {
-    server.cli(&["EXISTS", name]) == "1"
-}
-
 fn lock_error(mutex: &Mutex) -> Error {
     block_on(mutex.lock()).expect_err("locking fails")
 }
@@ -49,18 +45,18 @@ fn grant_reports_how_many_replicas_have_it() {
         let mutex = locks.mutex("a").replicas(2, ms(5_000));
         let guard = lock(&mutex);
         assert_eq!(guard.replicas(), Some(2));
-        assert!(replicas.iter().all(|replica| has(replica, "a")), "round {round}");
+        assert!(replicas.iter().all(|replica| has_key(replica, "a")), "round {round}");
         // A hand-off is replicated too.
         let waiter = Waiter::start(&mutex);
         let token = guard.fencing_token();
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
         let guard = waiter.guard();
         assert_eq!(guard.replicas(), Some(2));
         for replica in &replicas {
             assert!(replica.cli(&["GET", "a"]).contains(&guard.claim_id().to_string()), "round {round}");
         }
         assert!(guard.fencing_token() > token);
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
     }
     assert_eq!(lock(&locks.mutex("b")).replicas(), None, "replication was not requested");
     // The wait ends as soon as the requested number of replicas has acknowledged.
@@ -79,29 +75,29 @@ fn too_few_replicas_are_reported_or_rejected_without_blocking_other_locks() {
     let kept = lock(&locks.mutex("kept").replicas(2, ms(1_500)));
     assert_eq!(kept.replicas(), Some(1));
     assert!(clock::now().since(started) >= ms(1_500), "the full timeout elapsed");
-    assert!(has(&master, "kept") && has(&replicas[1], "kept"));
+    assert!(has_key(&master, "kept") && has_key(&replicas[1], "kept"));
 
     let error = lock_error(&locks.mutex("refused").require_replicas(2, ms(1_500)));
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("1 of the 2 replicas"), "{error}");
-    assert!(!has(&master, "refused"), "the lock is released");
+    assert!(!has_key(&master, "refused"), "the lock is released");
 
     // WAIT blocks its connection, so it must not run on the shared one.
     let slow = locks.mutex("slow").replicas(2, ms(9_000));
     let slow = thread::spawn(move || lock(&slow).replicas());
     eventually("WAIT is blocked", || {
-        has(&master, "slow") && master.cli(&["INFO", "clients"]).contains("blocked_clients:1")
+        has_key(&master, "slow") && master.cli(&["INFO", "clients"]).contains("blocked_clients:1")
     });
     let started = clock::now();
     for n in 0..50 {
-        assert_eq!(block_on(lock(&locks.mutex(format!("quick-{n}"))).unlock()).unwrap(), Released::Released);
+        unlock(lock(&locks.mutex(format!("quick-{n}"))));
     }
     // On a blocked connection, the first lock would have hit its two-second timeout.
     let took = clock::now().since(started);
     assert!(!slow.is_finished() && took < ms(1_500), "other locks were delayed: {took:?}");
     replicas[0].resume();
     assert_eq!(slow.join().unwrap(), Some(2));
-    assert_eq!(block_on(kept.unlock()).unwrap(), Released::Released);
+    unlock(kept);
 }
 
 #[test]
@@ -113,7 +109,7 @@ fn replica_wait_is_limited_to_a_third_of_the_ttl() {
     let waited = clock::now().since(started);
     assert_eq!(guard.replicas(), Some(0), "the server has no replicas");
     assert!(waited >= ms(2_000) && waited < ms(5_600), "{waited:?}");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 #[test]
@@ -126,7 +122,7 @@ fn hanging_connect_does_not_outlast_the_lease() {
     assert_eq!(guard.replicas(), Some(0), "WAIT was never sent");
     assert!(held.happened() && waited < ms(5_000), "{waited:?}");
     assert_ne!(guard.status(), Status::Lost);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 #[test]
@@ -137,14 +133,15 @@ fn closed_replica_wait_connection_triggers_no_revalidation() {
     block_on(guard.changed());
     assert_eq!(proxy.count(renews("a")), 1);
     let waited = lock(&locks.mutex("b").replicas(1, ms(20)));
-    assert_eq!(block_on(waited.unlock()).unwrap(), Released::Released);
+    unlock(waited);
     let clients = server.cli(&["CLIENT", "LIST"]);
-    let wait_connection = clients.lines().find(|line| line.contains("cmd=wait")).expect("the connection is pooled");
+    let wait_connection =
+        clients.lines().find(|line| line.contains("cmd=wait")).expect("the connection is pooled");
     let id = wait_connection.split(' ').find_map(|word| word.strip_prefix("id=")).unwrap();
     assert_eq!(server.cli(&["CLIENT", "KILL", "ID", id]), "1");
     eventually("only one connection is left", || proxy.open_connections() == 1);
     for n in 0..100 {
-        assert_eq!(block_on(lock(&locks.mutex(format!("n{n}"))).unlock()).unwrap(), Released::Released);
+        unlock(lock(&locks.mutex(format!("n{n}"))));
     }
     assert_eq!(proxy.count(renews("a")), 1, "the lock was not revalidated");
     assert_eq!((proxy.accepted(), block_on(guard.unlock()).unwrap()), (2, Released::Released));
@@ -156,11 +153,11 @@ fn cancelled_replica_wait_leaves_nothing() {
     replicas.iter().for_each(RedisServer::pause);
     let mutex = locks.mutex("a").require_replicas(2, ms(9_000));
     abandon(mutex.lock(), || {
-        has(&master, "a") && master.cli(&["INFO", "clients"]).contains("blocked_clients:1")
+        has_key(&master, "a") && master.cli(&["INFO", "clients"]).contains("blocked_clients:1")
     });
-    eventually("the lock is released", || !has(&master, "a"));
+    eventually("the lock is released", || !has_key(&master, "a"));
     eventually("no client is blocked", || master.cli(&["INFO", "clients"]).contains("blocked_clients:0"));
-    assert_eq!(block_on(lock_soon(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
+    unlock(lock_soon(&locks.mutex("a")));
 }
 
 #[test]
@@ -177,19 +174,19 @@ fn lock_deleted_before_the_replica_wait_is_lost() {
     held.release();
     let error = locking.join().unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
-    assert!(!has(&server, "a"), "the lock was not recreated");
+    assert!(!has_key(&server, "a"), "the lock was not recreated");
 }
 
 #[test]
 fn replication_costs_nothing_unless_requested() {
     let (_server, proxy, locks) = linked();
     for _ in 0..3 {
-        assert_eq!(block_on(lock(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
+        unlock(lock(&locks.mutex("a")));
     }
     assert_eq!((proxy.count(is_wait), proxy.accepted()), (0, 1));
     for _ in 0..3 {
         let guard = lock(&locks.mutex("a").replicas(1, ms(20)));
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
     }
     assert_eq!((proxy.count(is_wait), proxy.accepted()), (3, 2), "all waits share one extra connection");
 }
@@ -251,7 +248,7 @@ fn replicas_on_disk_works_where_waitaof_exists() {
             assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
             assert!(error.to_string().contains("WAITAOF"), "{error}");
         }
-        eventually("the lock is released", || !has(&master, "a"));
+        eventually("the lock is released", || !has_key(&master, "a"));
     }
     assert!(supported >= NEWER.len(), "only {supported} servers support WAITAOF");
 }

@@ -1,6 +1,5 @@
 //! Constant contention for one lock during repeated restarts and failovers. `LEASEHOLD_TEST_RESTARTS` sets
 //! the number of rounds (default 5).
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use crate::helpers::call_count;
 use crate::support::contest::{Contest, url_of};
 
 const CLIENTS: usize = 4;
@@ -20,13 +20,6 @@ const HOLDS: usize = 5;
 
 fn rounds() -> usize {
     std::env::var("LEASEHOLD_TEST_RESTARTS").map_or(5, |text| text.parse().unwrap())
-}
-
-/// How often a server has written a lock or a fence since it was started.
-fn writes(server: &RedisServer) -> usize {
-    let stats = server.cli(&["INFO", "commandstats"]);
-    let count = stats.lines().find_map(|line| line.strip_prefix("cmdstat_set:calls=")?.split(',').next());
-    count.map_or(0, |count| count.parse().unwrap())
 }
 
 #[test]
@@ -45,7 +38,7 @@ fn quorum_survives_repeated_restarts_of_durable_nodes() {
         contest.goes_on(HOLDS);
         for number in dead {
             servers[number].restart();
-            eventually("the node is used again", || writes(&servers[number]) > 4 * CLIENTS);
+            eventually("the node is used again", || call_count(&servers[number], "set") > 4 * CLIENTS as u64);
         }
         contest.goes_on(HOLDS);
     }

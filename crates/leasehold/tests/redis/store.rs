@@ -1,5 +1,4 @@
 //! The Redis store against real servers: the clauses of the contract.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test may panic")]
 
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use leasehold::{
 };
 use pollster::block_on;
 
+use crate::helpers::renew;
 use crate::support::redis_server::{Server, calls, claim, cmd, fresh, granted, hold, store};
 
 const TTL: Duration = Duration::from_secs(30);
@@ -50,10 +50,10 @@ fn release_reports_the_outcome_and_leaves_other_holders_alone() {
         let mine = hold(&store, &claim("a")).await;
         let other = Held::new(&claim("a"), &granted(&store, &claim("b")).await);
         assert_eq!(store.release(&other).await.unwrap(), Released::HeldByOther);
-        assert_eq!(store.renew(std::slice::from_ref(&mine)).await[0].clone().unwrap(), Renewal::Renewed(TTL));
+        assert_eq!(renew(&*store, &mine).await, Renewal::Renewed(TTL));
         assert_eq!(store.release(&mine).await.unwrap(), Released::Released);
         assert_eq!(store.release(&mine).await.unwrap(), Released::NotHeld);
-        assert_eq!(store.renew(std::slice::from_ref(&mine)).await[0].clone().unwrap(), Renewal::Lost);
+        assert_eq!(renew(&*store, &mine).await, Renewal::Lost);
     });
 }
 
@@ -77,7 +77,7 @@ fn lock_expires_after_its_ttl_and_the_next_token_is_larger() {
         };
         assert!(token > first.token.unwrap());
         assert_eq!(store.release(&first).await.unwrap(), Released::HeldByOther);
-        assert_eq!(store.renew(&[first]).await[0].clone().unwrap(), Renewal::Lost);
+        assert_eq!(renew(&*store, &first).await, Renewal::Lost);
     });
 }
 
@@ -87,22 +87,13 @@ fn renewing_never_shortens_and_never_creates() {
     block_on(async {
         let mut held = hold(&store, &claim("a")).await;
         held.extend = Some(Duration::from_secs(1));
-        let Renewal::Renewed(left) = store.renew(std::slice::from_ref(&held)).await[0].clone().unwrap()
-        else {
-            panic!()
-        };
+        let Renewal::Renewed(left) = renew(&*store, &held).await else { panic!() };
         assert!(left > TTL / 2, "{left:?}");
         held.extend = None;
-        let Renewal::Renewed(left) = store.renew(std::slice::from_ref(&held)).await[0].clone().unwrap()
-        else {
-            panic!()
-        };
+        let Renewal::Renewed(left) = renew(&*store, &held).await else { panic!() };
         assert!(left > TTL / 2 && left <= TTL, "{left:?}");
         held.extend = Some(TTL * 2);
-        assert_eq!(
-            store.renew(std::slice::from_ref(&held)).await[0].clone().unwrap(),
-            Renewal::Renewed(TTL * 2)
-        );
+        assert_eq!(renew(&*store, &held).await, Renewal::Renewed(TTL * 2));
         let mut raw = server.raw();
         // A key without an expiry is still held, and confirming must not expire it.
         cmd::<i64>(&mut raw, &[b"PERSIST", b"a"]);
@@ -110,9 +101,9 @@ fn renewing_never_shortens_and_never_creates() {
         assert!(matches!(store.renew(std::slice::from_ref(&held)).await[0], Ok(Renewal::Renewed(_))));
         assert_eq!(cmd::<i64>(&mut raw, &[b"PTTL", b"a"]), -1);
         held.extend = Some(TTL);
-        assert_eq!(store.renew(std::slice::from_ref(&held)).await[0].clone().unwrap(), Renewal::Renewed(TTL));
+        assert_eq!(renew(&*store, &held).await, Renewal::Renewed(TTL));
         cmd::<i64>(&mut raw, &[b"DEL", b"a"]);
-        assert_eq!(store.renew(std::slice::from_ref(&held)).await[0].clone().unwrap(), Renewal::Lost);
+        assert_eq!(renew(&*store, &held).await, Renewal::Lost);
         assert_eq!(cmd::<i64>(&mut raw, &[b"EXISTS", b"a"]), 0);
     });
 }
@@ -281,7 +272,7 @@ fn tokens_grow_despite_data_loss_and_clock_steps() {
                 _ => {}
             }
             if round == 0 {
-                assert_eq!(store.renew(std::slice::from_ref(&held)).await[0].clone().unwrap(), Renewal::Lost);
+                assert_eq!(renew(&*store, &held).await, Renewal::Lost);
             }
             let _ = store.release(&held).await.unwrap();
         }
@@ -471,10 +462,13 @@ fn inspect_reports_current_holders() {
             all.push(hold(&store, &claim(name)).await);
         }
         let _ = store.renew(&all).await;
-        assert_eq!(list("", None, 10).await, (vec!["a/1", "a/2", "a/3", "b", "c"].map_into(), None));
+        assert_eq!(
+            list("", None, 10).await,
+            (["a/1", "a/2", "a/3", "b", "c"].map(String::from).to_vec(), None)
+        );
         assert_eq!(list("a/", None, 10).await.0, ["a/1", "a/2", "a/3"]);
-        assert_eq!(list("", None, 2).await, (vec!["a/1", "a/2"].map_into(), Some("a/2".into())));
-        assert_eq!(list("", Some("a/2"), 3).await, (vec!["a/3", "b", "c"].map_into(), None));
+        assert_eq!(list("", None, 2).await, (["a/1", "a/2"].map(String::from).to_vec(), Some("a/2".into())));
+        assert_eq!(list("", Some("a/2"), 3).await, (["a/3", "b", "c"].map(String::from).to_vec(), None));
         let _ = store.release(&all[1]).await.unwrap();
         let mut raw = server.raw();
         cmd::<()>(&mut raw, &[b"SET", b"c", b"foreign", b"PX", b"9000"]);
@@ -487,16 +481,6 @@ fn inspect_reports_current_holders() {
         assert_eq!(cmd::<Option<f64>>(&mut raw, &[b"ZSCORE", b"leasehold:index:", b"old"]), None);
         assert!(cmd::<i64>(&mut raw, &[b"PTTL", b"leasehold:index:"]) > 0);
     });
-}
-
-trait MapInto {
-    fn map_into(self) -> Vec<String>;
-}
-
-impl MapInto for Vec<&str> {
-    fn map_into(self) -> Vec<String> {
-        self.into_iter().map(str::to_owned).collect()
-    }
 }
 
 #[test]
@@ -529,7 +513,10 @@ fn guarantees_reflect_the_server_configuration() {
     assert!(!guarantees(&["--rename-command", "HELLO", ""]).fifo, "a queue needs push messages");
     assert!(plain.server.contains("Redis ") || plain.server.contains("Valkey "), "{}", plain.server);
     assert_eq!(guarantees(&["--appendonly", "yes"]).persistence, Persistence::Log);
-    assert_eq!(guarantees(&["--appendonly", "yes", "--appendfsync", "always"]).persistence, Persistence::Durable);
+    assert_eq!(
+        guarantees(&["--appendonly", "yes", "--appendfsync", "always"]).persistence,
+        Persistence::Durable
+    );
     assert_eq!(guarantees(&["--save", "60 1"]).persistence, Persistence::Snapshot);
     assert!(guarantees(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]).may_evict);
 }

@@ -1,17 +1,18 @@
 //! Push messages in a cluster: sharded Pub/Sub, broken connections, channels whose slot moves, and the
 //! fallback to plain Pub/Sub.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use leasehold::{Guard, Locks, Released, Severity, Status, clock};
+use leasehold::{Locks, Severity, Status, clock};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::proxy::{Command, PushFault};
 use leasehold_chaos::resp::Client;
 use leasehold_chaos::{PATIENCE, eventually};
 use pollster::block_on;
 
+use super::helpers::{assert_no_subscribers, documented_acl, on_all_nodes};
+use crate::helpers::{next_guard, serve_in_order, unlock};
 use crate::support::bad_days::{Waiter, connect, entries, in_line, lock, ms};
 
 const TTL: Duration = Duration::from_secs(30);
@@ -38,28 +39,6 @@ fn name_apart(cluster: &Cluster, prefix: &str) -> String {
     names.into_iter().find(|name| cluster.slot(name.as_bytes()) + 200 < CHANNEL_SLOT).unwrap()
 }
 
-/// Each gets the lock in turn, and gives it back.
-#[track_caller]
-fn pass_on(holder: Guard, waiters: impl IntoIterator<Item = Waiter>) {
-    let mut last = holder.fencing_token();
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    for waiter in waiters {
-        let guard = waiter.guard();
-        assert!(guard.fencing_token() > last, "in the order of arrival");
-        last = guard.fencing_token();
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    }
-}
-
-#[track_caller]
-fn assert_no_subscribers(cluster: &Cluster) {
-    eventually("nobody listens any more", || {
-        cluster.nodes.iter().filter(|node| node.is_running()).all(|node| {
-            node.cli(&["PUBSUB", "CHANNELS"]).is_empty() && node.cli(&["PUBSUB", "SHARDCHANNELS"]).is_empty()
-        })
-    });
-}
-
 #[test]
 fn hand_off_message_stays_within_the_shard() {
     let cluster = Cluster::start();
@@ -84,7 +63,7 @@ fn hand_off_message_stays_within_the_shard() {
     assert!((20..=22).contains(&published), "{published}");
     eventually("each message goes to one replica", || cluster.bus("publishshard") - sharded == published);
     assert_eq!(cluster.bus("publish"), 0, "nothing is broadcast");
-    pass_on(holder, [next]);
+    serve_in_order(holder, [next]);
     assert_no_subscribers(&cluster);
 }
 
@@ -113,7 +92,7 @@ fn contended_lock_in_a_cluster_costs_two_commands() {
     assert!((40..=48).contains(&scripts), "{scripts}");
     assert!(all <= scripts + 8, "{all} commands, {scripts} of them scripts");
     assert_eq!(proxy.messages().len(), 20, "one message per hand-off");
-    pass_on(holder, [waiter]);
+    serve_in_order(holder, [waiter]);
 }
 
 #[test]
@@ -133,7 +112,7 @@ fn waiters_resubscribe_when_their_channel_slot_moves() {
     let after = channels(&cluster, 0);
     assert!(after.iter().all(|channel| cluster.slot(channel.as_bytes()) == CHANNEL_SLOT - 1), "{after:?}");
     let published = cluster.calls(0, "spublish");
-    pass_on(holder, waiters);
+    serve_in_order(holder, waiters);
     assert_eq!(cluster.calls(0, "spublish") - published, 3, "one message per waiter");
     assert_no_subscribers(&cluster);
 }
@@ -142,21 +121,22 @@ fn waiters_resubscribe_when_their_channel_slot_moves() {
 fn waiting_works_when_channel_slots_moved_beforehand() {
     const GONE: u16 = 8;
     let cluster = Cluster::without_replicas(&[]);
-    let everywhere =
-        |command: &[&str]| cluster.nodes.iter().for_each(|node| assert_eq!(node.cli(command), "OK"));
-    everywhere(&["ACL", "SETUSER", "mapless", "on", ">pw", "~*", "&*", "+@all"]);
+    on_all_nodes(&cluster, "ACL SETUSER mapless on >pw ~* &* +@all");
     let url = format!("redis+cluster://mapless:pw@{}", cluster.url().split_once("://").unwrap().1);
     let name = name_apart(&cluster, "stayed-");
     let (one, two) = (connect(&url), connect(&url));
     let holder = lock(&one.mutex(&name).ttl(TTL));
     // Without the slot map, the client must discover each moved slot separately.
-    everywhere(&["ACL", "SETUSER", "mapless", "-cluster|slots"]);
+    on_all_nodes(&cluster, "ACL SETUSER mapless -cluster|slots");
     (CHANNEL_SLOT + 1 - GONE..=CHANNEL_SLOT).for_each(|slot| cluster.give(slot, 0, 1));
     let waiter = Waiter::start(&two.mutex(&name).ttl(TTL));
     eventually("the waiter is subscribed", || channels(&cluster, 0).len() == 1);
     let channels = channels(&cluster, 0);
-    assert!(channels.len() == 1 && cluster.slot(channels[0].as_bytes()) == CHANNEL_SLOT - GONE, "{channels:?}");
-    pass_on(holder, [waiter]);
+    assert!(
+        channels.len() == 1 && cluster.slot(channels[0].as_bytes()) == CHANNEL_SLOT - GONE,
+        "{channels:?}"
+    );
+    serve_in_order(holder, [waiter]);
 }
 
 #[test]
@@ -190,7 +170,7 @@ fn waiters_follow_the_only_slot_of_a_node() {
     }
     eventually("the waiters subscribe at the new node", || all_subscribed(&cluster, 1, &name, 3));
     assert_eq!(in_line(&cluster.nodes[1], &name), 3, "no waiter is queued twice");
-    pass_on(holder, waiters);
+    serve_in_order(holder, waiters);
     assert_no_subscribers(&cluster);
 }
 
@@ -217,15 +197,12 @@ fn broken_message_connection_is_replaced_without_losing_waiters() {
     // Disconnect just before and after each hand-off. An unreachable waiter is skipped but keeps its
     // position.
     while !waiters.is_empty() {
-        assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+        unlock(holder);
         cluster.nodes[0].cli(&["CLIENT", "KILL", "TYPE", "pubsub"]);
-        let next = || waiters.iter().position(Waiter::has_ended);
-        eventually("one of them has it", || next().is_some());
-        let at = next().unwrap();
-        holder = waiters.swap_remove(at).guard();
+        holder = next_guard(&mut waiters);
         cluster.nodes[0].cli(&["CLIENT", "KILL", "TYPE", "pubsub"]);
     }
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     assert_no_subscribers(&cluster);
 }
 
@@ -237,7 +214,7 @@ fn late_hand_off_message_does_not_release_the_grant() {
     let holder = lock(&new());
     let waiter = Waiter::start(&new());
     let held = cluster.links[0].inject_push(PushFault::Hold, |_| true);
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     held.wait();
     // The next refresh, within a second, reports the grant before the message arrives.
     let guard = waiter.guard();
@@ -251,7 +228,7 @@ fn late_hand_off_message_does_not_release_the_grant() {
     cluster.links[0].wait_for(3, renews);
     assert_eq!(guard.status(), Status::Held);
     assert_eq!(cluster.nodes[0].cli(&["GET", &name]), value);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 struct StopOnDrop<'a>(&'a AtomicBool);
@@ -284,7 +261,7 @@ fn contend_during(cluster: &Cluster, name: &str, mut inject_fault: impl FnMut() 
                     assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two holders");
                     done.fetch_add(1, Ordering::Relaxed);
                     assert_eq!(inside.fetch_sub(1, Ordering::SeqCst), 1);
-                    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+                    unlock(guard);
                 }
             });
         }
@@ -345,14 +322,8 @@ fn repeatedly_broken_message_connections_delay_waiters_by_at_most_two_refreshes(
 
 #[test]
 fn missing_shard_permissions_fall_back_to_plain_messages_and_doctor_says_why() {
-    let page = include_str!("../../../../../docs/stores/cluster.md");
-    let line = page.lines().find(|line| line.starts_with("ACL SETUSER ")).unwrap().replace("PASSWORD", "pw");
     let cluster = Cluster::without_replicas(&[]);
-    let everywhere = |command: &str| {
-        let words: Vec<_> = command.split(' ').collect();
-        cluster.nodes.iter().for_each(|node| assert_eq!(node.cli(&words), "OK", "{command}"));
-    };
-    everywhere(&line);
+    on_all_nodes(&cluster, &documented_acl());
     let url = format!("redis+cluster://locks:pw@{}?prefix=lock:", cluster.url().split_once("://").unwrap().1);
     let calls = |locks: &Locks| -> Vec<_> {
         let findings = block_on(locks.diagnose()).into_iter();
@@ -367,7 +338,7 @@ fn missing_shard_permissions_fall_back_to_plain_messages_and_doctor_says_why() {
     for permission in ["ssubscribe", "spublish", "pubsub|shardnumsub"] {
         // The previous round's processes may still be subscribed.
         assert_no_subscribers(&cluster);
-        everywhere(&format!("ACL SETUSER locks -{permission}"));
+        on_all_nodes(&cluster, &format!("ACL SETUSER locks -{permission}"));
         let (locks, other) = (connect(&url), connect(&url));
         assert!(locks.guarantees().fifo);
         let holder = lock(&locks.mutex("a").ttl(TTL));
@@ -380,42 +351,40 @@ fn missing_shard_permissions_fall_back_to_plain_messages_and_doctor_says_why() {
         );
         assert!(home.cli(&["PUBSUB", "SHARDCHANNELS"]).is_empty(), "without {permission}");
         let before = cluster.bus("publish");
-        pass_on(holder, waiters);
+        serve_in_order(holder, waiters);
         eventually("two messages, to two other nodes each", || cluster.bus("publish") - before == 4);
         let found = calls(&locks);
         let is_reported = |(severity, found): &(Severity, String)| {
             *severity == Severity::Note && found.contains("plain") && found.contains("NOPERM")
         };
         assert!(found.len() == 3 && found.iter().all(is_reported), "{permission}: {found:?}");
-        everywhere(&format!("ACL SETUSER locks +{permission}"));
+        on_all_nodes(&cluster, &format!("ACL SETUSER locks +{permission}"));
     }
     // Sharded messages work without SUNSUBSCRIBE.
-    everywhere("ACL SETUSER locks -sunsubscribe");
+    on_all_nodes(&cluster, "ACL SETUSER locks -sunsubscribe");
     let locks = [connect(&url), connect(&url)];
     let holder = lock(&locks[0].mutex("a").ttl(TTL));
     let waiter = Waiter::start(&locks[1].mutex("a").ttl(TTL));
     assert_eq!(channels(&cluster, cluster.home("lock:a")).len(), 1);
-    pass_on(holder, [waiter]);
+    serve_in_order(holder, [waiter]);
     let found = calls(&locks[0]);
     let is_reported = |(_, found): &(Severity, String)| {
         found.starts_with("messages of the shard, whose end cannot be asked for") && found.contains("NOPERM")
     };
     assert!(found.len() == 3 && found.iter().all(is_reported), "{found:?}");
-    everywhere("ACL SETUSER locks +sunsubscribe");
+    on_all_nodes(&cluster, "ACL SETUSER locks +sunsubscribe");
     // They also work without plain SUBSCRIBE.
-    everywhere("ACL SETUSER locks -subscribe");
+    on_all_nodes(&cluster, "ACL SETUSER locks -subscribe");
     let (locks, other) = (connect(&url), connect(&url));
     assert!(locks.guarantees().fifo, "the queue is still used");
     let holder = lock(&locks.mutex("a").ttl(TTL));
-    pass_on(holder, [Waiter::start(&other.mutex("a").ttl(TTL))]);
+    serve_in_order(holder, [Waiter::start(&other.mutex("a").ttl(TTL))]);
 }
 
 #[test]
 fn sharded_and_plain_subscribers_share_one_queue() {
     let cluster = Cluster::without_replicas(&[]);
-    let everywhere =
-        |command: &[&str]| cluster.nodes.iter().for_each(|node| assert_eq!(node.cli(command), "OK"));
-    everywhere(&["ACL", "SETUSER", "old", "on", ">pw", "~*", "&*", "+@all", "-ssubscribe"]);
+    on_all_nodes(&cluster, "ACL SETUSER old on >pw ~* &* +@all -ssubscribe");
     let old = format!("redis+cluster://old:pw@{}", cluster.url().split_once("://").unwrap().1);
     let name = cluster.name_at(2, "mixed-");
     let own = cluster.url();
@@ -426,7 +395,7 @@ fn sharded_and_plain_subscribers_share_one_queue() {
     assert_eq!(in_line(&cluster.nodes[2], &name), 4);
     eventually("the waiters are subscribed", || channels(&cluster, 2).len() == 2);
     let (plain, sharded) = (cluster.calls(2, "publish"), cluster.calls(2, "spublish"));
-    pass_on(holder, waiters);
+    serve_in_order(holder, waiters);
     assert_eq!((cluster.calls(2, "publish") - plain, cluster.calls(2, "spublish") - sharded), (2, 2));
     assert_no_subscribers(&cluster);
 }
@@ -457,7 +426,7 @@ fn node_at_maxclients_uses_plain_messages_until_it_has_capacity() {
     };
     let before = rejected(ask(&["INFO", "stats"]));
     assert!(before > 0);
-    pass_on(holder, [waiter]);
+    serve_in_order(holder, [waiter]);
     eventually("no subscribers are left", || ask(&["PUBSUB", "CHANNELS"]).is_empty());
     let holder = lock(&one.mutex(&name).ttl(TTL));
     let waiter = Waiter::start(&two.mutex(&name).ttl(TTL));
@@ -466,6 +435,6 @@ fn node_at_maxclients_uses_plain_messages_until_it_has_capacity() {
     assert_eq!(after, before, "no second connection was tried");
     assert_eq!(ask(&["CONFIG", "SET", "maxclients", "10000"]), "OK");
     eventually("the waiter switches to a shard channel", || all_subscribed(&cluster, 0, &name, 1));
-    pass_on(holder, [waiter]);
+    serve_in_order(holder, [waiter]);
     assert_no_subscribers(&cluster);
 }

@@ -1,5 +1,6 @@
 //! Redis Cluster.
 
+mod helpers;
 mod messages;
 mod migration;
 mod store;

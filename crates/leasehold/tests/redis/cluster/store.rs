@@ -1,14 +1,10 @@
 //! The cluster store against a real cluster: routing, failover, login, listing and diagnosis.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold::store::Store;
-use leasehold::stores::redis::{ClusterConfig, ClusterStore};
 use leasehold::{
-    Acquired, Claim, ErrorKind, Held, Locks, Loss, Name, Persistence, Query, Released, Renewal, Severity,
-    Status, clock,
+    ErrorKind, Locks, Loss, Name, Persistence, Query, Released, Renewal, Severity, Status, clock,
 };
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
@@ -16,13 +12,12 @@ use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::support::bad_days::{Waiter, acquires, connect, entries, in_line, lock, lock_soon, ms};
+use super::helpers::{assert_no_subscribers, documented_acl, on_all_nodes, store};
+use crate::helpers::{acquire_free, serve_in_order, unlock};
+use crate::support::bad_days::{Waiter, acquires, connect, in_line, lock, lock_soon, ms};
+use crate::support::redis_server::claim;
 
 const TTL: Duration = Duration::from_secs(30);
-
-fn side_key(name: &str, kind: &str) -> String {
-    format!("leasehold:{{{name}}}:{kind}:{name}")
-}
 
 /// Connects to every master and loads the common scripts there.
 fn warm_up(locks: &Locks, cluster: &Cluster) {
@@ -30,36 +25,6 @@ fn warm_up(locks: &Locks, cluster: &Cluster) {
         let guard = lock(&locks.mutex(cluster.name_at(master, "warm-up-")));
         block_on(guard.extend(ms(60_000))).unwrap();
         block_on(guard.unlock()).unwrap();
-    }
-}
-
-fn is_script(command: &Command) -> bool {
-    command.is_script()
-}
-
-/// No process listens to anything any more, at any node.
-#[track_caller]
-fn assert_no_subscribers(cluster: &Cluster) {
-    eventually("nobody listens any more", || {
-        cluster.nodes.iter().filter(|node| node.is_running()).all(|node| {
-            node.cli(&["PUBSUB", "CHANNELS"]).is_empty() && node.cli(&["PUBSUB", "SHARDCHANNELS"]).is_empty()
-        })
-    });
-}
-
-async fn store(cluster: &Cluster) -> Arc<ClusterStore> {
-    let config = ClusterConfig::from_url(&cluster.url()).unwrap().with_timeout(ms(2_000)).unwrap();
-    ClusterStore::connect(config, tokio::runtime::Handle::current()).await.unwrap()
-}
-
-fn claim(name: &str) -> Claim {
-    Claim::new(Name::new(name).unwrap(), clock::claim_id(), TTL)
-}
-
-async fn granted(store: &ClusterStore, claim: &Claim) -> Held {
-    match store.acquire(claim).await {
-        Ok(Acquired::Granted(grant)) => Held::new(claim, &grant),
-        other => panic!("{other:?}"),
     }
 }
 
@@ -74,10 +39,14 @@ fn lock_costs_two_commands_at_the_right_node() {
         let mutex = locks.mutex(format!("steady-{number}")).ttl(ms(10_000)).renew(false);
         block_on(lock(&mutex).unlock()).unwrap();
     }
-    let counts: Vec<_> = cluster.links.iter().map(|proxy| proxy.count(is_script)).collect();
+    let counts: Vec<_> = cluster.links.iter().map(|proxy| proxy.count(Command::is_script)).collect();
     assert_eq!(counts.iter().sum::<usize>(), 60, "{counts:?}");
     assert!(counts.iter().all(|count| *count > 0), "every node is used: {counts:?}");
-    assert_eq!(cluster.links.iter().map(|proxy| proxy.count(|_| true)).sum::<usize>(), 60, "only scripts are sent");
+    assert_eq!(
+        cluster.links.iter().map(|proxy| proxy.count(|_| true)).sum::<usize>(),
+        60,
+        "only scripts are sent"
+    );
     for code in ["MOVED", "ASK", "CROSSSLOT"] {
         assert_eq!(cluster.errors(code), 0, "{code}");
     }
@@ -89,7 +58,7 @@ async fn renewals_for_one_node_are_pipelined() {
     let store = store(&cluster).await;
     let mut held = Vec::new();
     for number in 0..300 {
-        held.push(granted(&store, &claim(&cluster.name_at(0, &format!("many-{number}-")))).await);
+        held.push(acquire_free(&*store, &claim(cluster.name_at(0, &format!("many-{number}-")))).await);
     }
     let _ = store.renew(&held[..1]).await;
     let proxy = &cluster.links[0];
@@ -125,7 +94,7 @@ async fn concurrent_claims_are_batched_only_within_a_slot() {
             for name in names {
                 let store = store.clone();
                 tasks.spawn(async move {
-                    let held = granted(&store, &claim(&name)).await;
+                    let held = acquire_free(&*store, &claim(&name)).await;
                     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
                 });
             }
@@ -141,190 +110,6 @@ async fn concurrent_claims_are_batched_only_within_a_slot() {
     let sent: usize = cluster.links.iter().map(|proxy| proxy.count(is_same_slot)).sum();
     assert!(sent < 300, "400 claims and releases of one slot took {sent} commands");
     assert_eq!(cluster.errors("CROSSSLOT"), 0);
-}
-
-#[test]
-fn moved_slots_are_found_with_one_slot_map_refresh() {
-    let cluster = Cluster::without_replicas(&[]);
-    let locks = connect(&cluster.url());
-    let names: Vec<_> = (0..20).map(|number| cluster.name_at(0, &format!("given-{number}-"))).collect();
-    // A renewal would discover the move too early.
-    let guards: Vec<_> =
-        names.iter().map(|name| lock(&locks.mutex(name).ttl(ms(10_000)).renew(false))).collect();
-    for name in &names {
-        cluster.give(cluster.slot(name.as_bytes()), 0, 1);
-    }
-    let map_requests = || -> u64 {
-        let of = |node: &RedisServer| {
-            let stats = node.cli(&["INFO", "commandstats"]);
-            let line = stats
-                .lines()
-                .find_map(|line| line.strip_prefix("cmdstat_cluster|slots:calls=")?.split(',').next());
-            line.map_or(0, |count| count.parse().unwrap())
-        };
-        cluster.nodes.iter().map(of).sum()
-    };
-    let before = map_requests();
-    let (mut guards, mut moved) = (guards.into_iter(), 0);
-    assert_eq!(block_on(guards.next().unwrap().unlock()).unwrap(), Released::Released);
-    eventually("the slot map is requested", || map_requests() > before);
-    for guard in guards {
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-        moved += 1;
-    }
-    assert_eq!(moved, 19);
-    // The first release is redirected, as are any sent before the new map is applied.
-    assert!((1..=10).contains(&cluster.errors("MOVED")), "{}", cluster.errors("MOVED"));
-    let so_far = cluster.errors("MOVED");
-    for name in &names {
-        block_on(lock(&locks.mutex(name)).unlock()).unwrap();
-    }
-    assert_eq!(cluster.errors("MOVED"), so_far, "the slot map is up to date");
-}
-
-#[test]
-fn lock_in_a_migrating_slot_stays_exclusive_and_can_be_released() {
-    let cluster = Cluster::without_replicas(&[]);
-    let (locks, others) = (connect(&cluster.url()), connect(&cluster.url()));
-    let name = cluster.name_at(0, "moving-");
-    let slot = cluster.slot(name.as_bytes());
-    let guard = lock(&locks.mutex(&name));
-    cluster.begin_move(slot, 0, 2);
-    // Nothing has moved yet.
-    block_on(guard.extend(TTL)).unwrap();
-    assert!(block_on(others.mutex(&name).try_lock()).unwrap().is_none());
-    assert!(cluster.move_keys(slot, 0, 2, |_| true) >= 2);
-    block_on(guard.extend(TTL)).unwrap();
-    assert!(block_on(others.mutex(&name).try_lock()).unwrap().is_none());
-    assert!(cluster.errors("ASK") >= 2, "requests were redirected");
-    assert_eq!(cluster.errors("MOVED"), 0, "ASK does not change the slot map");
-    let token = guard.fencing_token();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    cluster.end_move(slot, 2);
-    let next = lock_soon(&others.mutex(&name));
-    assert!(next.fencing_token() > token);
-    assert_eq!(cluster.nodes[2].cli(&["EXISTS", &name]), "1");
-}
-
-#[test]
-fn partly_migrated_lock_is_retried_and_then_unavailable() {
-    let cluster = Cluster::without_replicas(&[]);
-    let (locks, others) = (connect(&cluster.url()), connect(&cluster.url()));
-    let name = cluster.name_at(0, "parted-");
-    let slot = cluster.slot(name.as_bytes());
-    let guard = lock(&locks.mutex(&name));
-    cluster.begin_move(slot, 0, 1);
-    let fence = side_key(&name, "fence");
-    assert_eq!(cluster.move_keys(slot, 0, 1, |key| key == fence), 1);
-    let error = block_on(others.mutex(&name).try_lock()).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unavailable);
-    assert!(error.to_string().contains("moving") && error.to_string().contains(&name), "{error}");
-    let tried = cluster.errors("TRYAGAIN");
-    assert!(tried >= 3, "the request was retried: {tried}");
-    // A held lock can still be renewed and released, which needs only one key at a time.
-    block_on(guard.extend(TTL)).unwrap();
-    let trying = std::thread::spawn({
-        let mutex = connect(&format!("{}?timeout=20s", cluster.url())).mutex(&name);
-        move || block_on(mutex.try_lock())
-    });
-    eventually("the claim is retried", || cluster.errors("TRYAGAIN") > tried + 3);
-    cluster.move_keys(slot, 0, 1, |_| true);
-    cluster.end_move(slot, 1);
-    assert!(trying.join().unwrap().unwrap().is_none(), "the lock is busy once all keys have moved");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-}
-
-#[test]
-fn waiters_keep_their_positions_when_the_slot_moves() {
-    let cluster = Cluster::without_replicas(&[]);
-    let name = cluster.name_at(0, "line-");
-    let slot = cluster.slot(name.as_bytes());
-    let new = || connect(&cluster.url()).mutex(&name).ttl(ms(6_000));
-    let holder = lock(&new());
-    let waiters: Vec<_> = (0..3).map(|_| Waiter::start(&new())).collect();
-    cluster.give(slot, 0, 1);
-    assert_eq!(in_line(&cluster.nodes[1], &name), 3);
-    // The waiters discover the move unprompted.
-    eventually("the waiters subscribe at the new node", || {
-        let channels = cluster.nodes[1].cli(&["PUBSUB", "SHARDCHANNELS", "leasehold:shard:*"]);
-        channels.lines().count() == 3
-    });
-    eventually("the queue entries name the new channels", || {
-        let line = entries(&cluster.nodes[1], &name).join("\n");
-        let channels = cluster.nodes[1].cli(&["PUBSUB", "SHARDCHANNELS"]);
-        channels.lines().all(|channel| line.contains(channel))
-    });
-    assert_eq!(in_line(&cluster.nodes[1], &name), 3, "no waiter is queued twice");
-    let mut last = holder.fencing_token();
-    let started = clock::now();
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    for waiter in waiters {
-        let guard = waiter.guard();
-        assert!(guard.fencing_token() > last, "in the order of arrival");
-        last = guard.fencing_token();
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    }
-    // Hand-offs arrive by push message. A refresh would take two seconds.
-    assert!(clock::now().since(started) < ms(1_800), "{:?}", clock::now().since(started));
-    eventually("nothing is left", || {
-        cluster.nodes[1].cli(&["EXISTS", &name, &side_key(&name, "queue"), &side_key(&name, "alive")]) == "0"
-    });
-    assert_no_subscribers(&cluster);
-}
-
-#[test]
-fn waiter_subscribed_at_the_old_node_is_not_handed_the_lock() {
-    let cluster = Cluster::without_replicas(&[]);
-    let name = cluster.name_at(0, "elsewhere-");
-    let slot = cluster.slot(name.as_bytes());
-    let holder = lock(&connect(&cluster.url()).mutex(&name).ttl(TTL));
-    // The waiter stays subscribed at the old node until its next refresh, in three seconds.
-    let waiter = Waiter::start(&connect(&cluster.url()).mutex(&name).ttl(TTL));
-    cluster.begin_move(slot, 0, 1);
-    cluster.move_keys(slot, 0, 1, |_| true);
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    cluster.end_move(slot, 1);
-    // The new node sees no subscriber, although a message could still reach the waiter through the old node.
-    let other = connect(&cluster.url());
-    let guard = block_on(other.mutex(&name).try_lock()).unwrap().expect("no waiter is reachable yet");
-    let token = guard.fencing_token();
-    eventually("the waiter subscribes at the new node", || {
-        !cluster.nodes[1].cli(&["PUBSUB", "SHARDCHANNELS"]).is_empty()
-    });
-    assert!(!waiter.has_ended(), "two holders");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    assert!(waiter.guard().fencing_token() > token);
-}
-
-#[test]
-fn waiters_get_a_lock_released_during_migration() {
-    let cluster = Cluster::without_replicas(&[]);
-    let name = cluster.name_at(0, "on-its-way-");
-    let slot = cluster.slot(name.as_bytes());
-    let new = || connect(&cluster.url()).mutex(&name).ttl(ms(3_000));
-    let holder = lock(&new());
-    let (first, second) = (Waiter::start(&new()), Waiter::start(&new()));
-    cluster.begin_move(slot, 0, 2);
-    cluster.move_keys(slot, 0, 2, |_| true);
-    let token = holder.fencing_token();
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    // A free lock is not granted during migration, because its last token could be on either node.
-    let tried = cluster.errors("TRYAGAIN");
-    eventually("the waiters retry", || cluster.errors("TRYAGAIN") > tried + 2);
-    assert!(!first.has_ended() && !second.has_ended());
-    cluster.end_move(slot, 2);
-    // The order is undefined: the first waiter to reach the new node wins.
-    let (mut waiters, mut last) = (vec![first, second], token);
-    while !waiters.is_empty() {
-        let next = || waiters.iter().position(Waiter::has_ended);
-        eventually("one of them has it", || next().is_some());
-        let at = next().unwrap();
-        let guard = waiters.swap_remove(at).guard();
-        assert!(guard.fencing_token() > last && !waiters.iter().any(Waiter::has_ended));
-        last = guard.fencing_token();
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    }
-    assert_no_subscribers(&cluster);
 }
 
 /// Waits until the replica of `master` has caught up.
@@ -365,7 +150,7 @@ fn replicated_lock_survives_failover() {
     eventually("the new master confirms the lock", || guard.status() == Status::Held);
     wait_until_forgotten(&cluster, 0);
     assert!(block_on(connect(&cluster.url()).mutex(&name).try_lock()).unwrap().is_none());
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert_eq!(cluster.nodes[3].cli(&["EXISTS", &name]), "0");
 }
 
@@ -406,14 +191,7 @@ fn waiters_keep_their_order_after_failover() {
     });
     assert_eq!(in_line(&cluster.nodes[4], &name), 3, "no waiter is queued twice");
     eventually("the holder's lock is confirmed", || holder.status() == Status::Held);
-    let mut last = holder.fencing_token();
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    for waiter in waiters {
-        let guard = waiter.guard();
-        assert!(guard.fencing_token() > last);
-        last = guard.fencing_token();
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    }
+    serve_in_order(holder, waiters);
     assert_no_subscribers(&cluster);
 }
 
@@ -432,14 +210,7 @@ fn manual_failover_keeps_the_lock_and_the_queue() {
     });
     block_on(holder.extend(ms(6_000))).unwrap();
     assert_eq!(in_line(&cluster.nodes[5], &name), 2);
-    let mut last = holder.fencing_token();
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    for waiter in waiters {
-        let guard = waiter.guard();
-        assert!(guard.fencing_token() > last);
-        last = guard.fencing_token();
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    }
+    serve_in_order(holder, waiters);
     assert_no_subscribers(&cluster);
 }
 
@@ -451,7 +222,7 @@ fn tls_is_used_for_every_node() {
         let name = cluster.name_at(master, "tls-");
         let guard = lock(&locks.mutex(&name));
         assert_eq!(cluster.nodes[master].cli(&["EXISTS", &name]), "1");
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
     }
     let untrusted = cluster.tls_url().split_once('?').unwrap().0.to_owned();
     assert!(block_on(leasehold::connect(&untrusted)).is_err(), "the certificate is verified");
@@ -483,7 +254,7 @@ fn cluster_down_is_reported_and_locking_resumes_after_recovery() {
     cluster.wait_until_ok();
     block_on(lock_soon(&locks.mutex(&there)).unlock()).unwrap();
     eventually("the held lock is confirmed", || guard.status() == Status::Held);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 #[test]
@@ -496,7 +267,8 @@ fn one_reachable_seed_node_is_enough() {
         let name = cluster.name_at(master, "se{}eded}-");
         block_on(lock(&locks.mutex(name)).unlock()).unwrap();
     }
-    let error = block_on(leasehold::connect(&format!("redis+cluster://127.0.0.1:{unused_port}"))).unwrap_err();
+    let error =
+        block_on(leasehold::connect(&format!("redis+cluster://127.0.0.1:{unused_port}"))).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
 }
 
@@ -528,7 +300,7 @@ async fn listing_covers_all_nodes_even_after_slots_move() {
     let names: Vec<_> = (0..3).map(|master| cluster.name_at(master, "listed-")).collect();
     let mut held = Vec::new();
     for name in &names {
-        held.push(granted(&store, &claim(name)).await);
+        held.push(acquire_free(&*store, &claim(name)).await);
     }
     let list = |limit, after: Option<&str>| {
         let after = after.map(|name| Name::new(name).unwrap());
@@ -603,14 +375,8 @@ fn guarantees_are_the_weakest_of_all_masters_and_doctor_names_each() {
 
 #[test]
 fn documented_cluster_permissions_are_sufficient_and_necessary() {
-    let page = include_str!("../../../../../docs/stores/cluster.md");
-    let line = page.lines().find(|line| line.starts_with("ACL SETUSER ")).unwrap().replace("PASSWORD", "pw");
     let cluster = Cluster::without_replicas(&[]);
-    let everywhere = |command: &str| {
-        let words: Vec<_> = command.split(' ').collect();
-        cluster.nodes.iter().for_each(|node| assert_eq!(node.cli(&words), "OK", "{command}"));
-    };
-    everywhere(&line);
+    on_all_nodes(&cluster, &documented_acl());
     let hosts = cluster.url().split_once("://").unwrap().1.to_owned();
     let locks = connect(&format!("redis+cluster://locks:pw@{hosts}?prefix=lock:"));
     assert!(locks.guarantees().fifo);
@@ -624,55 +390,23 @@ fn documented_cluster_permissions_are_sufficient_and_necessary() {
     cluster.move_keys(slot, from, (from + 1) % 3, |_| true);
     block_on(holder.extend(TTL)).unwrap();
     cluster.end_move(slot, (from + 1) % 3);
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
+    unlock(holder);
+    unlock(waiter.guard());
     let missing = || -> Vec<_> {
         let findings = block_on(locks.diagnose()).into_iter();
         findings.filter(|found| found.severity == Severity::Failure).map(|found| found.found).collect()
     };
     assert_eq!(missing(), [""; 0]);
     for permission in ["lset", "asking", "pubsub|numsub", "cluster|info", "publish", "hget"] {
-        everywhere(&format!("ACL SETUSER locks -{permission}"));
+        on_all_nodes(&cluster, &format!("ACL SETUSER locks -{permission}"));
         let shown = permission.replace('|', " ").to_uppercase();
         let found = missing();
-        assert!(found.len() >= 3 && found.iter().all(|found| found.contains(&shown)), "{permission}: {found:?}");
-        everywhere(&format!("ACL SETUSER locks +{permission}"));
+        assert!(
+            found.len() >= 3 && found.iter().all(|found| found.contains(&shown)),
+            "{permission}: {found:?}"
+        );
+        on_all_nodes(&cluster, &format!("ACL SETUSER locks +{permission}"));
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cancelled_and_migrated_waits_leave_no_state() {
-    let cluster = Cluster::without_replicas(&[]);
-    let store = store(&cluster).await;
-    let name = cluster.name_at(0, "given-up-");
-    let held = granted(&store, &claim(&name)).await;
-    let waiters: Vec<_> = (0..20).map(|_| claim(&name).with_queue(true)).collect();
-    for waiter in &waiters {
-        assert!(matches!(store.acquire(waiter).await.unwrap(), Acquired::Queued(_)));
-    }
-    let slot = cluster.slot(name.as_bytes());
-    cluster.begin_move(slot, 0, 1);
-    let fence = side_key(&name, "fence");
-    assert_eq!(cluster.move_keys(slot, 0, 1, |key| key == fence), 1);
-    // A claim resubmitted during the migration fails but stays queued.
-    let error = store.acquire(&waiters[0]).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    cluster.move_keys(slot, 0, 1, |_| true);
-    cluster.end_move(slot, 1);
-    for (position, waiter) in waiters.iter().enumerate() {
-        let Acquired::Queued(ticket) = store.acquire(waiter).await.unwrap() else { panic!("not queued") };
-        assert_eq!(ticket.ahead(), Some(position as u64), "the position is unchanged");
-    }
-    assert_eq!(in_line(&cluster.nodes[1], &name), 20);
-    for waiter in &waiters {
-        assert_eq!(store.release(&Held::queued(waiter, 0)).await.unwrap(), Released::HeldByOther);
-    }
-    assert_eq!(in_line(&cluster.nodes[1], &name), 0);
-    assert_eq!(store.release(&held).await.unwrap(), Released::Released);
-    tokio::task::block_in_place(|| {
-        eventually("no state is left", || store.remembered() == 0);
-        assert_no_subscribers(&cluster);
-    });
 }
 
 #[test]
@@ -686,6 +420,6 @@ fn cluster_acquire_with_a_lost_reply_is_resent_and_granted_once() {
     cut.wait();
     assert_eq!(cluster.links[1].count(acquires(name)), 2, "the claim is resent once");
     assert_eq!(guard.status(), Status::Held);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert_eq!(cluster.nodes[1].cli(&["EXISTS", name]), "0");
 }

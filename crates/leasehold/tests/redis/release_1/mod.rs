@@ -1,16 +1,16 @@
 //! Processes of release 1 and of the current release wait for the same lock, as in a rolling deployment.
 //!
 //! The scripts in this directory are a frozen copy of those in release 1.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::Duration;
 
-use leasehold::{Guard, Locks, Released, clock};
+use leasehold::{Locks, Released, clock};
+use leasehold_chaos::PATIENCE;
 use leasehold_chaos::servers::RedisServer;
-use leasehold_chaos::{PATIENCE, eventually};
 use pollster::block_on;
 use redis::{Connection, Script, Value};
 
+use crate::helpers::{next_guard, unlock};
 use crate::support::bad_days::{Waiter, assert_no_line, connect, in_line, lock, ms};
 
 const ACQUIRE: &str =
@@ -88,10 +88,6 @@ impl OldProcess {
         let reply: Vec<Value> = call.invoke(&mut self.commands).unwrap();
         reply[2] != Value::Int(-1)
     }
-}
-
-fn unlock(guard: Guard) {
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
 
 /// Starts a waiter of the current release on a separate connection.
@@ -210,8 +206,8 @@ fn rejoining_processes_of_release_1_do_not_starve_waiters() {
         let (one, other) = old.split_at_mut(1);
         other[0].enqueue();
         one[0].release();
-        while let Some(at) = (!served(&server, &other[0])).then(|| served_waiter(&mut waiters)) {
-            unlock(waiters.remove(at).guard());
+        while !served(&server, &other[0]) {
+            unlock(next_guard(&mut waiters));
         }
         other[0].wait_for_grant();
         old.swap(0, 1);
@@ -224,11 +220,6 @@ fn rejoining_processes_of_release_1_do_not_starve_waiters() {
 
 fn served(server: &RedisServer, old: &OldProcess) -> bool {
     server.cli(&["GET", "a"]).contains(&old.claim)
-}
-
-fn served_waiter(waiters: &mut [Waiter]) -> usize {
-    eventually("a waiter has the lock", || waiters.iter().any(Waiter::has_ended));
-    waiters.iter().position(Waiter::has_ended).unwrap()
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Constant contention for one lock while the master is repeatedly killed, frozen or demoted.
 //! `LEASEHOLD_TEST_FAILOVERS` sets the number of rounds (default 3).
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,6 +11,7 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::sentinel::Deployment;
 use pollster::block_on;
 
+use crate::helpers::assert_all_keys_expire;
 use crate::support::bad_days::{connect, ms};
 
 const WORKERS: usize = 4;
@@ -141,10 +141,7 @@ fn check_history(holds: &mut [Hold], windows: &[Window]) {
         assert!(waited < MAX_GRANT_DELAY, "{waited} ns after the promotion: {window:?}");
         let pause = longest_gap(holds, window, windows);
         println!("  longest gap after that: {} us", pause / 1_000);
-        assert!(
-            pause < MAX_GAP,
-            "no grant for {pause} ns after the promotion: {window:?}"
-        );
+        assert!(pause < MAX_GAP, "no grant for {pause} ns after the promotion: {window:?}");
     }
 }
 
@@ -170,8 +167,5 @@ fn repeated_failovers_keep_tokens_growing_and_waiters_progressing() {
     // Keys whose removal the new master missed may remain, but they must expire.
     let master = &deployment.servers[deployment.master()];
     eventually("the lock is free", || master.cli(&["EXISTS", NAME]) == "0");
-    for key in master.cli(&["KEYS", "*"]).lines() {
-        // One that has ended since it was listed has -2.
-        assert_ne!(master.cli(&["PTTL", key]), "-1", "{key} stays for ever");
-    }
+    assert_all_keys_expire(master);
 }

@@ -1,5 +1,4 @@
 //! Sentinels that disagree about the master, or whose epochs the client may not read.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::Duration;
 
@@ -9,21 +8,18 @@ use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
+use crate::helpers::has_key;
 use crate::support::bad_days::{connect, lock, ms};
 
 /// Longer than a majority must persist to be followed, including query time.
 const SETTLED_WITHIN: Duration = Duration::from_secs(30);
-
-fn has(server: &RedisServer, name: &str) -> bool {
-    server.cli(&["EXISTS", name]) == "1"
-}
 
 /// Whether new locks go to `server`.
 fn locks_at(locks: &Locks, server: &RedisServer) -> bool {
     let mutex = locks.mutex("probe").ttl(ms(2_000));
     match block_on(mutex.try_lock()) {
         Ok(Some(guard)) => {
-            let there = has(server, "probe");
+            let there = has_key(server, "probe");
             let _ = block_on(guard.unlock());
             there
         }
@@ -48,7 +44,7 @@ fn frozen_master_is_abandoned_without_permission_to_read_epochs() {
     let deployment = Layout::default().sentinel_user(rule).start();
     let locks = connect(&format!("{}?sentinel_user=watch&sentinel_password=hunter3", deployment.url()));
     let guard = long_hold(&locks, "a");
-    eventually("the replicas have the lock", || deployment.servers.iter().all(|server| has(server, "a")));
+    eventually("the replicas have the lock", || deployment.servers.iter().all(|server| has_key(server, "a")));
     let (old, before) = (deployment.master(), guard.valid_until());
     deployment.servers[old].pause();
     let (new, _) = deployment.promoted(old);
@@ -86,7 +82,7 @@ fn majority_eventually_overrides_a_leftover_higher_epoch() {
             let outcome: Result<_, Error> = block_on(locks.mutex("b").ttl(ms(60_000)).try_lock());
             outcome.is_ok_and(|guard| {
                 let guard = guard.expect("the lock is free");
-                assert!(has(master, "b"), "the lock is on the majority's master");
+                assert!(has_key(master, "b"), "the lock is on the majority's master");
                 block_on(guard.unlock()).is_ok()
             })
         });
@@ -106,7 +102,7 @@ fn clients_leave_the_minority_side_of_a_partition() {
     larger.sentinels.iter().for_each(RedisServer::pause);
     let locks = connect(&url_by(&ports));
     let guard = long_hold(&locks, "a");
-    assert!(has(&smaller, "a"));
+    assert!(has_key(&smaller, "a"));
     larger.sentinels.iter().for_each(RedisServer::resume);
     let started = clock::now();
     eventually("the holder is notified", || guard.status() == Status::Lost);

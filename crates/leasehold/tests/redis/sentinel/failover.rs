@@ -1,5 +1,4 @@
 //! Failover under Sentinel, and errors in discovering the master.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::{Duration, Instant};
 
@@ -9,6 +8,8 @@ use leasehold_chaos::sentinel::{Deployment, Layout, MASTER, url_by};
 use leasehold_chaos::servers::{RedisServer, free_port};
 use pollster::block_on;
 
+use super::helpers::{edit_replicas, now, wait_for_replicas};
+use crate::helpers::{serve_in_any_order, side_key, unlock};
 use crate::support::bad_days::{Waiter, assert_no_line, connect, lock, lock_soon, ms};
 
 /// The maximum time from a promotion until a holder knows its status.
@@ -16,33 +17,16 @@ const MAX_NOTIFY_DELAY: Duration = Duration::from_secs(2);
 /// The maximum time from a promotion until a lock can be acquired.
 const MAX_GRANT_DELAY: Duration = Duration::from_secs(1);
 
-fn now() -> Instant {
-    #[expect(clippy::disallowed_methods, reason = "compared with moments that the deployment tells")]
-    Instant::now()
-}
-
 fn connect_error(url: &str) -> Error {
     block_on(leasehold::connect(url)).expect_err("connecting fails")
 }
 
-/// Waits until every replica has what was written for the lock.
-fn replicated(deployment: &Deployment, name: &str) {
-    eventually("the replicas have the lock", || {
-        deployment.servers.iter().all(|server| server.cli(&["EXISTS", name]) == "1")
-    });
-}
-
 /// Simulates replication lag by deleting the lock's keys on every replica.
 fn fall_behind(deployment: &Deployment, name: &str) {
-    let master = deployment.master();
-    for (number, server) in deployment.servers.iter().enumerate() {
-        if number != master {
-            server.cli(&["CONFIG", "SET", "replica-read-only", "no"]);
-            let side_key = |kind: &str| format!("leasehold:{{{name}}}:{kind}:{name}");
-            server.cli(&["DEL", name, &side_key("fence"), &side_key("queue"), &side_key("alive")]);
-            server.cli(&["CONFIG", "SET", "replica-read-only", "yes"]);
-        }
-    }
+    let [fence, queue, alive] = ["fence", "queue", "alive"].map(|kind| side_key(name, kind));
+    edit_replicas(deployment, |replica| {
+        replica.cli(&["DEL", name, &fence, &queue, &alive]);
+    });
 }
 
 /// Waits until the lease extends beyond `before`, its expiry when the old master stopped. Returns the time
@@ -78,7 +62,7 @@ fn replicated_lock_survives_a_master_crash() {
     let (locks, others) = (connect(&deployment.url()), connect(&deployment.url()));
     assert!(locks.guarantees().lost_at_failover);
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
-    replicated(&deployment, "a");
+    wait_for_replicas(&deployment, "a");
     let old = deployment.master();
     deployment.servers[old].kill9();
     let before = guard.valid_until();
@@ -91,7 +75,7 @@ fn replicated_lock_survives_a_master_crash() {
     // The old master restarts empty and briefly acts as a master. No client may use it.
     deployment.revive(old);
     let token = guard.fencing_token().get();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert!(cycle(&others, "a").0 > token);
     eventually("the old master is a replica", || deployment.is_replica(old));
     assert!(cycle(&locks, "a").0 > token);
@@ -107,7 +91,7 @@ fn unreplicated_lock_is_reported_lost_after_the_promotion() {
     let guard = lock(&locks.mutex("a").ttl(ms(3_600_000)));
     let first_renewal = guard.changed();
     block_on(first_renewal);
-    replicated(&deployment, "a");
+    wait_for_replicas(&deployment, "a");
     fall_behind(&deployment, "a");
     let old = deployment.master();
     deployment.servers[old].kill9();
@@ -129,7 +113,7 @@ fn waiters_get_the_lock_from_the_new_master() {
         let (locks, others) = (connect(&deployment.url()), connect(&deployment.url()));
         let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
         let waiters: Vec<_> = (0..3).map(|_| Waiter::start(&others.mutex("a").ttl(ms(20_000)))).collect();
-        replicated(&deployment, "a");
+        wait_for_replicas(&deployment, "a");
         let old = deployment.master();
         if behind {
             // Loses both the lock and its queue.
@@ -147,18 +131,10 @@ fn waiters_get_the_lock_from_the_new_master() {
             assert!(waited < MAX_NOTIFY_DELAY, "{waited:?}");
             assert!(waiters.iter().all(|waiter| !waiter.has_ended()), "the lock is still held");
         }
-        let mut token = guard.fencing_token();
+        let token = guard.fencing_token();
         let released = block_on(guard.unlock()).unwrap();
         assert_eq!(released == Released::Released, !behind, "{released:?}");
-        let mut left = waiters;
-        while !left.is_empty() {
-            eventually("one of those who wait gets it", || left.iter().any(Waiter::has_ended));
-            let next = left.iter().position(Waiter::has_ended).unwrap();
-            let guard = left.remove(next).guard();
-            assert!(guard.fencing_token() > token);
-            token = guard.fencing_token();
-            block_on(guard.unlock()).unwrap();
-        }
+        serve_in_any_order(token, waiters);
         assert_no_line(&deployment.servers[new], "a");
     }
 }
@@ -168,7 +144,7 @@ fn frozen_master_is_abandoned_and_ignored_when_it_resumes() {
     let deployment = Deployment::start();
     let (locks, others) = (connect(&deployment.url()), connect(&deployment.url()));
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
-    replicated(&deployment, "a");
+    wait_for_replicas(&deployment, "a");
     let old = deployment.master();
     deployment.servers[old].pause();
     let before = guard.valid_until();
@@ -181,7 +157,7 @@ fn frozen_master_is_abandoned_and_ignored_when_it_resumes() {
     assert!(waited < MAX_NOTIFY_DELAY && served < MAX_GRANT_DELAY, "{waited:?} {served:?}");
     deployment.servers[old].resume();
     let token = guard.fencing_token().get();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert!(cycle(&others, "a").0 > token);
     eventually("the old master is a replica", || deployment.is_replica(old));
     assert_eq!(deployment.servers[new].cli(&["EXISTS", "a"]), "0");
@@ -195,7 +171,7 @@ fn clients_switch_promptly_after_a_manual_failover() {
     let all = [(); 6].map(|()| connect(&deployment.url()));
     let locks = &all[0];
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
-    replicated(&deployment, "a");
+    wait_for_replicas(&deployment, "a");
     let old = deployment.master();
     // Both servers keep running, and both briefly act as master.
     let new = deployment.fail_over();
@@ -219,7 +195,7 @@ fn clients_switch_promptly_after_a_manual_failover() {
     let before = guard.valid_until();
     wait_until_confirmed(&guard, before, promoted);
     assert_ne!(old, new);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert_eq!(deployment.servers[new].cli(&["EXISTS", "a"]), "0", "the lock is released on the new master");
 }
 
@@ -234,7 +210,7 @@ fn losing_all_sentinels_keeps_held_locks_but_fails_new_connections() {
     eventually("renewed on the old connection, for longer than its TTL", || {
         guard.valid_until() > before.plus(ms(4_000)) && guard.status() == Status::Held
     });
-    assert_eq!(block_on(lock(&locks.mutex("b")).unlock()).unwrap(), Released::Released);
+    unlock(lock(&locks.mutex("b")));
     let started = now();
     let error = connect_error(&url);
     assert!(now() - started < ms(1_500), "connecting fails fast: {:?}", now() - started);
@@ -242,7 +218,7 @@ fn losing_all_sentinels_keeps_held_locks_but_fails_new_connections() {
     for sentinel in &deployment.sentinels {
         assert!(error.to_string().contains(&format!("127.0.0.1:{}", sentinel.port())), "{error}");
     }
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 #[test]
@@ -258,7 +234,7 @@ fn unresponsive_sentinel_causes_no_delay() {
     println!("connected in {took:?}");
     assert!(took < ms(1_000), "{took:?}");
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
-    replicated(&deployment, "a");
+    wait_for_replicas(&deployment, "a");
     let old = deployment.master_by(2);
     deployment.servers[old].kill9();
     let before = guard.valid_until();
@@ -270,7 +246,7 @@ fn unresponsive_sentinel_causes_no_delay() {
     println!("confirmed {waited:?} after the promotion");
     assert!(waited < MAX_NOTIFY_DELAY, "{waited:?}");
     deployment.sentinels[0].resume();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 #[test]
@@ -290,7 +266,7 @@ fn wrong_login_or_master_name_gives_an_actionable_error() {
         format!("{url}?sentinel_password_file={}", file.path().display()),
     ] {
         let locks = connect(&right);
-        assert_eq!(block_on(lock(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
+        unlock(lock(&locks.mutex("a")));
         assert_eq!(&*locks.location(), url);
         let text = format!("{locks:?}");
         assert!(!text.contains("hunter"), "{text}");
@@ -385,8 +361,8 @@ fn waiters_survive_a_master_with_too_few_replicas() {
     // Replicas report once a second, so a healthy one can briefly exceed a limit of one second.
     assert_eq!(master.cli(&["CONFIG", "SET", "min-replicas-max-lag", "10"]), "OK");
     eventually("the master accepts writes again", || master.cli(&["SET", "x", "1"]) == "OK");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
+    unlock(guard);
+    unlock(waiter.guard());
 }
 
 #[test]
@@ -394,19 +370,15 @@ fn unreplicated_release_is_repeated_on_the_new_master() {
     let mut deployment = Deployment::start();
     let locks = connect(&deployment.url());
     let guard = lock(&locks.mutex("a").ttl(ms(3_600_000)));
-    replicated(&deployment, "a");
+    wait_for_replicas(&deployment, "a");
     let value = deployment.servers[deployment.master()].cli(&["GET", "a"]);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     let old = deployment.master();
-    for (number, server) in deployment.servers.iter().enumerate() {
-        if number != old {
-            eventually("the release is replicated", || server.cli(&["EXISTS", "a"]) == "0");
-            // Undo the release on the replica.
-            server.cli(&["CONFIG", "SET", "replica-read-only", "no"]);
-            assert_eq!(server.cli(&["SET", "a", &value, "PX", "3600000"]), "OK");
-            server.cli(&["CONFIG", "SET", "replica-read-only", "yes"]);
-        }
-    }
+    wait_for_replicas(&deployment, "a");
+    // Undo the release on the replicas.
+    edit_replicas(&deployment, |replica| {
+        assert_eq!(replica.cli(&["SET", "a", &value, "PX", "3600000"]), "OK");
+    });
     deployment.servers[old].kill9();
     let (new, promoted) = deployment.promoted(old);
     eventually("the lock is free", || deployment.servers[new].cli(&["EXISTS", "a"]) == "0");
@@ -423,8 +395,10 @@ fn permissions<'a>(page: &'a str, prefix: &str) -> &'a str {
 
 #[test]
 fn documented_sentinel_permissions_are_sufficient() {
-    let servers =
-        permissions(include_str!("../../../../../docs/stores/redis.md"), "ACL SETUSER locks on >PASSWORD ~lock:*");
+    let servers = permissions(
+        include_str!("../../../../../docs/stores/redis.md"),
+        "ACL SETUSER locks on >PASSWORD ~lock:*",
+    );
     let sentinels =
         permissions(include_str!("../../../../../docs/stores/sentinel.md"), "ACL SETUSER watch on >PASSWORD");
     let user = format!("locks on >hunter2 ~lock:* {servers} +role +wait");
@@ -450,6 +424,6 @@ fn documented_sentinel_permissions_are_sufficient() {
     let (_, promoted) = deployment.promoted(old);
     let waited = wait_until_confirmed(&guard, before, promoted);
     assert!(waited < MAX_NOTIFY_DELAY, "{waited:?}");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
+    unlock(guard);
+    unlock(waiter.guard());
 }

@@ -3,5 +3,6 @@
 mod churn;
 mod disagreement;
 mod failover;
+mod helpers;
 mod reused_claims;
 mod stale_data;

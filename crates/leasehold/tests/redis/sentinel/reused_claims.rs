@@ -1,6 +1,5 @@
 //! Quorum and ring resubmit claims that they have released. The clean-up after a failover must leave those
 //! alone.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +15,8 @@ use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
 use tokio::runtime::Handle;
 
+use super::helpers::edit_replicas;
+use crate::helpers::acquire_free;
 use crate::support::bad_days::{Waiter, ms};
 
 /// Longer than any timeout in these tests.
@@ -28,13 +29,6 @@ async fn store(deployment: &Deployment) -> Arc<RedisStore> {
 /// A claim that does not wait.
 fn claim(name: &str) -> Claim {
     Claim::new(Name::new(name).unwrap(), clock::claim_id(), TTL)
-}
-
-async fn granted(store: &dyn Store, claim: &Claim) -> Held {
-    match store.acquire(claim).await {
-        Ok(Acquired::Granted(grant)) => Held::new(claim, &grant),
-        other => panic!("{other:?}"),
-    }
 }
 
 async fn busy(store: &dyn Store, claim: &Claim) {
@@ -74,9 +68,9 @@ async fn reacquired_claim_is_not_released_by_a_waiters_refresh() {
     let deployment = Deployment::start();
     let store = store(&deployment).await;
     let claim = claim("a");
-    let held = granted(&*store, &claim).await;
+    let held = acquire_free(&*store, &claim).await;
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
-    let held = granted(&*store, &claim).await;
+    let held = acquire_free(&*store, &claim).await;
     let master = &deployment.servers[deployment.master()];
     assert_survives_refreshes(store.clone(), master, &*store, &held).await;
 }
@@ -93,7 +87,7 @@ async fn quorum_claim_that_wins_on_retry_keeps_its_sentinel_node() {
     ];
     let quorum = QuorumStore::connect(nodes, Handle::current()).await.unwrap();
     let (mine, other) = (claim("a"), claim("a"));
-    let theirs = [granted(&*others[0], &other).await, granted(&*others[1], &other).await];
+    let theirs = [acquire_free(&*others[0], &other).await, acquire_free(&*others[1], &other).await];
     busy(&*quorum, &mine).await;
     let master = &deployment.servers[deployment.master()];
     eventually("the partial grant is released", || master.cli(&["GET", "a"]).is_empty());
@@ -101,8 +95,10 @@ async fn quorum_claim_that_wins_on_retry_keeps_its_sentinel_node() {
     for (node, held) in others.iter().zip(&theirs) {
         assert_eq!(node.release(held).await.unwrap(), Released::Released);
     }
-    let held = granted(&*quorum, &mine).await;
-    eventually("the node grants the same claim again", || master.cli(&["GET", "a"]).starts_with(&value(&mine)));
+    let held = acquire_free(&*quorum, &mine).await;
+    eventually("the node grants the same claim again", || {
+        master.cli(&["GET", "a"]).starts_with(&value(&mine))
+    });
     assert_survives_refreshes(redis, master, &*quorum, &held).await;
 }
 
@@ -121,7 +117,7 @@ async fn retried_claim_on_a_migrating_ring_survives_failover_of_the_old_node() {
     let mut names = (0..).map(|number| claim(&format!("name-{number}")));
     let (mine, held) = loop {
         let mine = names.next().unwrap();
-        let held = granted(&ring, &mine).await;
+        let held = acquire_free(&ring, &mine).await;
         let is_there = async |store: &dyn Store| {
             let page = store.inspect(&leasehold::Query::One(mine.name.clone())).await.unwrap();
             page.items[0].holder.is_some()
@@ -133,15 +129,15 @@ async fn retried_claim_on_a_migrating_ring_survives_failover_of_the_old_node() {
     };
     assert_eq!(ring.release(&held).await.unwrap(), Released::Released);
     let name = std::str::from_utf8(mine.name.as_bytes()).unwrap();
-    let theirs = granted(&*new, &claim(name)).await;
+    let theirs = acquire_free(&*new, &claim(name)).await;
     // The old node grants the claim, the new node is busy, and the grant is released.
     let mine = claim(name);
     busy(&ring, &mine).await;
     assert_eq!(new.release(&theirs).await.unwrap(), Released::Released);
-    let held = granted(&ring, &mine).await;
+    let held = acquire_free(&ring, &mine).await;
 
     // A second lock, whose release the next master will have missed.
-    let over = granted(&*old, &claim("over")).await;
+    let over = acquire_free(&*old, &claim("over")).await;
     let left = deployment.servers[deployment.master()].cli(&["GET", "over"]);
     assert_eq!(old.release(&over).await.unwrap(), Released::Released);
     eventually("the replicas have only the held lock", || {
@@ -149,12 +145,9 @@ async fn retried_claim_on_a_migrating_ring_survives_failover_of_the_old_node() {
             server.cli(&["GET", name]).starts_with(&value(&mine)) && server.cli(&["GET", "over"]).is_empty()
         })
     });
-    let master = deployment.master();
-    for (_, replica) in deployment.servers.iter().enumerate().filter(|(number, _)| *number != master) {
-        replica.cli(&["CONFIG", "SET", "replica-read-only", "no"]);
+    edit_replicas(&deployment, |replica| {
         replica.cli(&["SET", "over", &left, "PX", "60000"]);
-        replica.cli(&["CONFIG", "SET", "replica-read-only", "yes"]);
-    }
+    });
     let next = &deployment.servers[deployment.fail_over()];
     eventually("the stale lock is released on the new master", || {
         next.cli(&["GET", "over"]).is_empty() && old.remembered() == 0

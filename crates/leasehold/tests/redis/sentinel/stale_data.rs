@@ -1,5 +1,4 @@
 //! A new master with stale data: claims that were already released must not block anyone.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::{Duration, Instant};
 
@@ -9,17 +8,14 @@ use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use super::helpers::{edit_replicas, now, wait_for_replicas};
+use crate::helpers::{serve_in_any_order, unlock};
 use crate::support::bad_days::{Waiter, assert_no_line, connect, in_line, lock, ms};
 
 /// Longer than any timeout in these tests, so that expiry cannot hide an orphaned lock.
 const TTL: u64 = 60_000;
 /// The maximum time from a promotion to a grant, with a wide margin for slow machines.
 const MAX_GRANT_DELAY: Duration = Duration::from_secs(8);
-
-fn now() -> Instant {
-    #[expect(clippy::disallowed_methods, reason = "compared with moments that the deployment tells")]
-    Instant::now()
-}
 
 /// A snapshot of one lock's keys.
 #[derive(Debug)]
@@ -55,27 +51,16 @@ impl Snapshot {
 
     /// Rolls every replica back to this snapshot.
     fn restore_on_replicas(&self, deployment: &Deployment, name: &str) {
-        let master = deployment.master();
-        let replicas = deployment.servers.iter().enumerate().filter(|(number, _)| *number != master);
-        for (_, server) in replicas {
-            server.cli(&["CONFIG", "SET", "replica-read-only", "no"]);
+        edit_replicas(deployment, |server| {
             for key in keys_of(server, name) {
                 server.cli(&["DEL", &key]);
             }
             for (key, left, dump) in &self.keys {
                 ask::<()>(server, &[b"RESTORE", key.as_bytes(), left.to_string().as_bytes(), dump]);
             }
-            server.cli(&["CONFIG", "SET", "replica-read-only", "yes"]);
             assert_eq!(server.cli(&["GET", name]), self.value);
-        }
+        });
     }
-}
-
-fn replicated(deployment: &Deployment, name: &str) {
-    eventually("the replicas know the same", || {
-        let snapshot = deployment.servers[deployment.master()].cli(&["GET", name]);
-        deployment.servers.iter().all(|server| server.cli(&["GET", name]) == snapshot)
-    });
 }
 
 /// Kills the master. Returns the new master and when its promotion was observed.
@@ -111,10 +96,10 @@ fn release_that_found_nothing_is_repeated_on_the_new_master() {
     // Simulates a frozen master that resumed and ran an earlier, timed-out release.
     master.cli(&["DEL", "a"]);
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::NotHeld);
-    replicated(&deployment, "a");
+    wait_for_replicas(&deployment, "a");
     snapshot.restore_on_replicas(&deployment, "a");
     let (new, since) = promoted(&mut deployment);
-    assert_eq!(block_on(served_soon(&others, "a", since).unlock()).unwrap(), Released::Released);
+    unlock(served_soon(&others, "a", since));
     assert_no_line(&deployment.servers[new], "a");
 }
 
@@ -124,13 +109,13 @@ fn release_is_repeated_after_every_failover() {
     let (locks, others) = (connect(&deployment.url()), connect(&deployment.url()));
     let guard = lock(&locks.mutex("a").ttl(ms(TTL)));
     let snapshot = Snapshot::take(&deployment.servers[deployment.master()], "a");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     for _ in 0..2 {
-        replicated(&deployment, "a");
+        wait_for_replicas(&deployment, "a");
         snapshot.restore_on_replicas(&deployment, "a");
         let old = deployment.master();
         let (new, since) = promoted(&mut deployment);
-        assert_eq!(block_on(served_soon(&others, "a", since).unlock()).unwrap(), Released::Released);
+        unlock(served_soon(&others, "a", since));
         assert_no_line(&deployment.servers[new], "a");
         deployment.revive(old);
         deployment.settle();
@@ -145,7 +130,7 @@ fn refresh_finds_a_grant_to_a_released_claim() {
     let guard = lock(&locks.mutex("a").ttl(ms(TTL)));
     let master = &deployment.servers[deployment.master()];
     let snapshot = Snapshot::take(master, "a");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     let holder = lock(&others.mutex("a").ttl(ms(TTL)));
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(TTL)));
     // Simulates a hand-off from a stale queue whose push message was lost.
@@ -154,7 +139,7 @@ fn refresh_finds_a_grant_to_a_released_claim() {
     let guard = waiter.guard();
     println!("served {:?} later", now() - since);
     assert!(now() - since < MAX_GRANT_DELAY, "{:?}", now() - since);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert_ne!(block_on(holder.unlock()).unwrap(), Released::Released);
     assert_no_line(master, "a");
 }
@@ -169,24 +154,18 @@ fn stale_queue_of_released_claims_does_not_block_waiters() {
     let waiters: Vec<_> = (1..4).map(wait).collect();
     let snapshot = Snapshot::take(&deployment.servers[deployment.master()], "a");
     assert_eq!(in_line(&deployment.servers[deployment.master()], "a"), 3);
-    assert_eq!(block_on(first.unlock()).unwrap(), Released::Released);
+    unlock(first);
     for waiter in waiters {
-        assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
+        unlock(waiter.guard());
     }
     // The same processes wait again with new claims.
     let holder = take(0);
     let waiters: Vec<_> = (1..4).map(wait).collect();
-    replicated(&deployment, "a");
+    wait_for_replicas(&deployment, "a");
     snapshot.restore_on_replicas(&deployment, "a");
     let (new, since) = promoted(&mut deployment);
     eventually("the holder is notified", || holder.status() == Status::Lost);
-    let mut left = waiters;
-    while !left.is_empty() {
-        eventually("one of those who wait gets it", || left.iter().any(Waiter::has_ended));
-        let next = left.iter().position(Waiter::has_ended).unwrap();
-        println!("served {:?} after the promotion", now() - since);
-        assert_eq!(block_on(left.remove(next).guard().unlock()).unwrap(), Released::Released);
-    }
+    serve_in_any_order(holder.fencing_token(), waiters);
     assert!(now() - since < MAX_GRANT_DELAY, "{:?}", now() - since);
     assert_no_line(&deployment.servers[new], "a");
 }

@@ -1,6 +1,5 @@
 //! A stress test in which many processes wait, cancel, hold and get killed. `LEASEHOLD_TEST_CHURN_SECONDS`
 //! sets the duration (default 10).
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -13,6 +12,7 @@ use leasehold_chaos::checker::{
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 
+use crate::helpers::{assert_all_keys_expire, multi_thread};
 use crate::support::bad_days::ms;
 use crate::support::own_process::{self, test_path};
 
@@ -31,7 +31,7 @@ const WORKER: &str = "LEASEHOLD_TEST_CHURN";
 fn worker() {
     let Ok(task) = std::env::var(WORKER) else { return };
     let [url, folder, until] = task.split('|').collect::<Vec<_>>().try_into().unwrap();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = multi_thread(2);
     let until = clock::Instant::since_boot(Duration::from_nanos(until.parse().unwrap()));
     runtime.block_on(async {
         let locks = leasehold::connect(url).await.unwrap();
@@ -161,9 +161,6 @@ fn churn_causes_no_overlap_lost_wakeup_or_leftover_keys() {
             key == "leasehold:index:" || key.contains("}:fence:churn-") || key.contains("}:gone:churn-")
         })
     });
-    for key in server.cli(&["KEYS", "*"]).lines() {
-        // One that has ended since it was listed has -2.
-        assert_ne!(server.cli(&["PTTL", key]), "-1", "{key} stays for ever");
-    }
+    assert_all_keys_expire(&server);
     assert_eq!(server.cli(&["PUBSUB", "CHANNELS"]), "");
 }

@@ -1,16 +1,15 @@
 //! The cost of waiting, counted at a proxy that all processes share.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use leasehold::stores::redis::{RedisConfig, RedisStore};
-use leasehold::{Locks, Released, clock};
+use leasehold::{Locks, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Proxy};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use crate::helpers::{multi_thread, store_on, unlock};
 use crate::support::bad_days::other::Other;
 use crate::support::bad_days::{
     Waiter, about, acquires, assert_no_line, connect, in_line, linked, lock, ms, refreshes, releases,
@@ -33,15 +32,15 @@ fn lock_costs_two_commands_again_after_its_queue_empties() {
     let (server, proxy, locks) = linked();
     let holder = lock(&locks.mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a"));
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
+    unlock(holder);
+    unlock(waiter.guard());
     assert_no_line(&server, "a");
     // Keep the UNSUBSCRIBE, which follows a second later, and renewals out of the count.
     eventually("no subscribers are left", || server.cli(&["PUBSUB", "CHANNELS"]).is_empty());
     proxy.forget();
     let mutex = locks.mutex("a").ttl(ms(10_000)).renew(false);
     for round in 1..=20 {
-        assert_eq!(block_on(lock(&mutex).unlock()).unwrap(), Released::Released);
+        unlock(lock(&mutex));
         assert_eq!((proxy.count(about("a")), proxy.count(acquires("a"))), (2 * round, round));
     }
 }
@@ -52,7 +51,7 @@ fn hand_off_takes_one_command_and_wakes_one_waiter() {
     let holder = lock(&connect(&server.url()).mutex("a"));
     let (proxy, mut others) = ten_waiting_processes(&server, 10);
     let released = clock::now();
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     for other in &mut others {
         for _ in 0..10 {
             other.hear_hold();
@@ -77,13 +76,13 @@ fn consecutive_waiters_of_one_process_need_no_refresh() {
     proxy.forget();
     let started = clock::now();
     for waiter in waiters {
-        assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+        unlock(holder);
         holder = waiter.guard();
     }
     let refreshed = proxy.count(refreshes("a"));
     let due = usize::try_from(clock::now().since(started).as_secs() / 3).unwrap() + 1;
     assert!(refreshed <= due, "{refreshed} refreshes");
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
 }
 
 #[test]
@@ -141,12 +140,11 @@ fn cancelling_a_thousand_waits_leaves_nothing() {
     const WAITERS: usize = 1_000;
     let server = RedisServer::start();
     let proxy = Proxy::start(server.port());
-    let driver = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let config = RedisConfig::from_url(&proxy.url()).unwrap();
-    let store = block_on(RedisStore::connect(config, driver.handle().clone())).unwrap();
+    let driver = multi_thread(1);
+    let store = store_on(&driver, &proxy.url());
     let locks = Locks::over(store.clone()).unwrap();
     let holder = lock(&connect(&server.url()).mutex("a"));
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let runtime = multi_thread(1);
     let joined = Arc::new(AtomicUsize::new(0));
     let counted = joined.clone();
     let mutex = Arc::new(locks.mutex("a").on_wait(move |_| {
@@ -171,7 +169,7 @@ fn cancelling_a_thousand_waits_leaves_nothing() {
     let all = proxy.commands().len();
     println!("{WAITERS} waits given up: {all} commands");
     assert!(all <= 150, "{all} commands");
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     assert_no_line(&server, "a");
     let gone = server.cli(&["KEYS", "*:gone:*"]).lines().count();
     assert_eq!(gone, 0, "answered claims need no tombstones");

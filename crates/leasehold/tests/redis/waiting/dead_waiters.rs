@@ -1,15 +1,15 @@
 //! Waiters behind large numbers of claims whose processes are gone.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::Duration;
 
 use leasehold::store::Store;
 use leasehold::stores::redis::{RedisConfig, RedisStore};
-use leasehold::{Acquired, Claim, Name, Released, clock};
+use leasehold::{Acquired, Claim, Name, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use crate::helpers::{current_thread, unlock};
 use crate::support::bad_days::{Waiter, assert_no_line, connect, in_line, lock, ms};
 
 /// More than two script calls can remove.
@@ -17,7 +17,7 @@ const DEAD: usize = 1_200;
 
 /// Queues `DEAD` claims and closes their connection.
 fn many_join_and_die(server: &RedisServer) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = current_thread();
     runtime.block_on(async {
         let config = RedisConfig::from_url(&server.url()).unwrap();
         let store = RedisStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
@@ -41,7 +41,7 @@ fn live_waiters_behind_many_dead_ones_are_served_promptly_in_order() {
         [Waiter::start(&there.mutex("a")), Waiter::start(&here.mutex("a")), Waiter::start(&there.mutex("a"))];
     assert_eq!(in_line(&server, "a"), DEAD + waiters.len());
     let started = clock::now();
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     // The releasing process may exit at this point.
     assert_ne!(server.cli(&["GET", "a"]), "", "the hand-off precedes the reply");
     let mut last = None;
@@ -51,7 +51,7 @@ fn live_waiters_behind_many_dead_ones_are_served_promptly_in_order() {
         block_on(clock::sleep(ms(20)));
         assert!(last < Some(guard.fencing_token()), "in the order of arrival");
         last = Some(guard.fencing_token());
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
     }
     assert!(clock::now().since(started) < ms(1_000), "{:?}", clock::now().since(started));
     assert_no_line(&server, "a");

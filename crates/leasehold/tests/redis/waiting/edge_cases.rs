@@ -1,18 +1,17 @@
 //! Unusual queue states caused by heavy contention, short outages and dead processes.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::mpsc::channel;
 
 use leasehold::store::Store;
-use leasehold::stores::redis::{RedisConfig, RedisStore};
 use leasehold::{Claim, FencingToken, Held, Locks, Name, Released, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use crate::helpers::{call_count, current_thread, multi_thread, store_on, unlock};
 use crate::support::bad_days::{
-    Waiter, acquires, assert_no_line, connect, in_line, linked_to, lock, lock_soon, ms, subscribes,
+    Waiter, acquires, assert_no_line, connect, in_line, linked, linked_to, lock, lock_soon, ms, subscribes,
 };
 
 const QUEUE: &str = "leasehold:{a}:queue:a";
@@ -65,7 +64,7 @@ fn short_ttl_does_not_expire_other_waiters_of_the_process() {
     let other = Waiter::start(&connect(&server.url()).mutex("a"));
     let joined = clock::now();
     eventually("the short waiter's liveness period passes", || clock::now().since(joined) > ms(2_700));
-    assert_eq!(block_on(held.unlock()).unwrap(), Released::Released);
+    unlock(held);
     eventually("a waiter gets the lock", || first.has_ended() || other.has_ended());
     assert!(first.has_ended() && !other.has_ended(), "the first waiter was skipped");
 }
@@ -97,13 +96,8 @@ fn handed_off_lease_is_extended_when_renewal_is_disabled() {
 /// successful releases and the claim's token.
 fn release_concurrently(server: &RedisServer, meanwhile: impl FnOnce()) -> (usize, FencingToken) {
     const AT_ONCE: usize = 60;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let store = runtime
-        .block_on(RedisStore::connect(
-            RedisConfig::from_url(&server.url()).unwrap(),
-            runtime.handle().clone(),
-        ))
-        .unwrap();
+    let runtime = current_thread();
+    let store = store_on(&runtime, &server.url());
     let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), ms(30_000));
     let leasehold::Acquired::Granted(grant) = runtime.block_on(store.acquire(&claim)).unwrap() else {
         panic!()
@@ -149,7 +143,7 @@ fn batched_duplicate_releases_hand_off_once() {
         let guard = waiter.guard();
         assert!(guard.fencing_token() > last);
         last = guard.fencing_token();
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
     }
 }
 
@@ -169,7 +163,7 @@ fn batched_duplicate_releases_do_not_delete_a_handed_off_lock() {
     assert_eq!(released, 1);
     let guard = waiter.unwrap().guard();
     assert!(guard.fencing_token() > last);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 #[test]
@@ -184,8 +178,8 @@ fn dead_waiters_do_not_count_towards_the_queue_limit() {
     assert_eq!(in_line(&server, "a"), 1);
     let error = block_on(mutex.lock()).unwrap_err();
     assert_eq!(error.kind(), leasehold::ErrorKind::QueueFull, "live waiters count: {error}");
-    assert_eq!(block_on(held.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(next.guard().unlock()).unwrap(), Released::Released);
+    unlock(held);
+    unlock(next.guard());
 }
 
 #[test]
@@ -194,11 +188,7 @@ fn full_queue_is_not_scanned_for_every_rejected_claim() {
     let (locks, _elsewhere, _waiter) = subscribed_process(&server);
     let _held = lock(&locks.mutex("a"));
     let _first = Waiter::start(&connect(&server.url()).mutex("a"));
-    let reads = || -> u64 {
-        let stats = server.cli(&["INFO", "commandstats"]);
-        let line = stats.lines().find_map(|line| line.strip_prefix("cmdstat_zrangebyscore:calls="));
-        line.map_or(0, |line| line.split(',').next().unwrap().parse().unwrap())
-    };
+    let reads = || call_count(&server, "zrangebyscore");
     let (mutex, before, started) = (locks.mutex("a").max_queue(1), reads(), clock::now());
     for _ in 0..100 {
         assert_eq!(block_on(mutex.lock()).unwrap_err().kind(), leasehold::ErrorKind::QueueFull);
@@ -210,7 +200,7 @@ fn full_queue_is_not_scanned_for_every_rejected_claim() {
 
 #[test]
 fn late_request_to_join_has_no_effect_after_unlock() {
-    let (server, proxy, locks) = linked_to(RedisServer::start(), "");
+    let (server, proxy, locks) = linked();
     let held = lock(&connect(&server.url()).mutex("a"));
     // The first request finds the lock busy, and the second joins the queue.
     let late = proxy.inject_nth(2, Fault::HoldRequest, acquires("a"));
@@ -219,13 +209,10 @@ fn late_request_to_join_has_no_effect_after_unlock() {
     late.wait();
     late.cut_client();
     eventually("the waiter joins on a new connection", || in_line(&server, "a") == 1);
-    assert_eq!(block_on(held.unlock()).unwrap(), Released::Released);
+    unlock(held);
     let guard = waiter.join().unwrap();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    let calls = || {
-        let stats = server.cli(&["INFO", "commandstats"]);
-        stats.lines().find(|line| line.starts_with("cmdstat_evalsha:")).map(ToOwned::to_owned)
-    };
+    unlock(guard);
+    let calls = || call_count(&server, "evalsha");
     let before = calls();
     late.release();
     eventually("the server has run the late request", || calls() != before);
@@ -239,7 +226,7 @@ fn skipped_waiter_gets_the_lock_once_it_subscribes() {
     let locks = connect(&server.url());
     let held = lock(&locks.mutex("a"));
     enqueue_other(&server, true);
-    assert_eq!(block_on(held.unlock()).unwrap(), Released::Released);
+    unlock(held);
     assert_eq!((server.cli(&["EXISTS", "a"]), in_line(&server, "a")), ("0".to_owned(), 1));
     let mut subscriber = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
     let mut subscriber = subscriber.as_pubsub();
@@ -270,7 +257,7 @@ fn busy_queue_forgets_processes_that_left() {
     let mut next = Waiter::start(&connect(&server.url()).mutex("a"));
     for _ in 0..5 {
         let last = Waiter::start(&connect(&server.url()).mutex("a"));
-        assert_eq!(block_on(held.unlock()).unwrap(), Released::Released);
+        unlock(held);
         (held, next) = (next.guard(), last);
         assert_eq!((server.cli(&["HLEN", ALIVE]), in_line(&server, "a")), ("1".to_owned(), 1));
         let left: u64 = server.cli(&["PTTL", ALIVE]).parse().unwrap();
@@ -297,21 +284,16 @@ fn waiter_resubscribes_immediately_after_a_silent_connection_is_replaced() {
     proxy.wait_for(1, subscribes);
     let silent = clock::now().since(connected);
     assert!(silent < ms(500), "resubscribing waited for a refresh: {silent:?}");
-    assert_eq!(block_on(held.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
+    unlock(held);
+    unlock(waiter.guard());
 }
 
 #[test]
 fn claims_rejected_by_a_busy_server_leave_no_state() {
     const TRIES: usize = 20;
     let server = RedisServer::builder().args(["--lua-time-limit", "1"]).start();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let store = runtime
-        .block_on(RedisStore::connect(
-            RedisConfig::from_url(&server.url()).unwrap(),
-            runtime.handle().clone(),
-        ))
-        .unwrap();
+    let runtime = multi_thread(1);
+    let store = store_on(&runtime, &server.url());
     let locks = Locks::over(store.clone()).unwrap();
     let _held = lock(&connect(&server.url()).mutex("a"));
     let (sender, joined) = channel();

@@ -1,12 +1,12 @@
 //! Waiting when the keys are deleted, corrupted or written by another library, and when the server restarts
 //! or runs out of memory.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use leasehold::{ErrorKind, Guard, Locks, Loss, Released, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use crate::helpers::{serve_in_any_order, unlock};
 use crate::support::bad_days::{
     Waiter, about, assert_no_line, connect, in_line, linked, linked_to, lock, ms, refreshes,
 };
@@ -31,10 +31,10 @@ fn both_in_turn(first: Waiter, second: Waiter) -> std::time::Duration {
     let waited = clock::now().since(asked);
     let token = guard.fencing_token();
     assert!(!second.has_ended());
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     let guard = second.guard();
     assert!(guard.fencing_token() > token);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     waited
 }
 
@@ -72,7 +72,7 @@ fn waiter_entry_is_extended_while_it_waits() {
     // The entry lasts a minute and is extended only during four of every sixteen seconds.
     eventually("most refreshes do not extend the entry", || left() < 50_000);
     eventually("the entry is extended", || left() > 55_000);
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     both_in_turn(first, second);
     assert_no_line(&server, "a");
 }
@@ -85,18 +85,7 @@ fn waiters_rejoin_after_flushall() {
     server.cli(&["FLUSHALL"]);
     let flushed = clock::now();
     assert_eq!(block_on(holder.lost()), Loss::Removed);
-    let mut waiters = [Some(first), Some(second)];
-    let mut last = token;
-    for _ in 0..2 {
-        let next = || waiters.iter().position(|waiter| waiter.as_ref().is_some_and(Waiter::has_ended));
-        eventually("one of them has it", || next().is_some());
-        let next = next().unwrap();
-        let guard = waiters[next].take().unwrap().guard();
-        assert!(guard.fencing_token() > last);
-        assert!(waiters.iter().flatten().all(|other| !other.has_ended()), "only one of them");
-        last = guard.fencing_token();
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    }
+    serve_in_any_order(token, vec![first, second]);
     let waited = clock::now().since(flushed);
     assert!(waited < ms(9_000), "no lease had to expire: {waited:?}");
     assert_no_line(&server, "a");
@@ -157,7 +146,7 @@ fn queue_survives_a_restart_with_persistence() {
     });
     assert!(proxy.count(about("a")) > 0);
     assert_ne!(holder.status(), Status::Lost);
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     both_in_turn(first, second);
     assert_no_line(&server, "a");
 }
@@ -169,12 +158,7 @@ fn waiters_rejoin_after_a_restart_without_persistence() {
     let token = holder.fencing_token();
     server.restart();
     assert_eq!(block_on(holder.lost()), Loss::Removed);
-    eventually("one of them has it", || first.has_ended() || second.has_ended());
-    let (one, other) = if first.has_ended() { (first, second) } else { (second, first) };
-    let guard = one.guard();
-    assert!(guard.fencing_token() > token && !other.has_ended());
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(other.guard().unlock()).unwrap(), Released::Released);
+    serve_in_any_order(token, vec![first, second]);
     assert_no_line(&server, "a");
 }
 
@@ -185,9 +169,9 @@ fn entry_of_an_unknown_version_is_kept_and_skipped() {
     let unknown_entry = "2 something new";
     server.cli(&["LPUSH", QUEUE, unknown_entry]);
     let waiter = Waiter::start(&connect(&server.url()).mutex("a"));
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     let guard = waiter.guard();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert_eq!((server.cli(&["EXISTS", "a"]), server.cli(&["LRANGE", QUEUE, "0", "-1"])), {
         ("0".to_owned(), unknown_entry.to_owned())
     });
@@ -195,8 +179,8 @@ fn entry_of_an_unknown_version_is_kept_and_skipped() {
     let locks = connect(&server.url());
     let guard = block_on(locks.mutex("a").try_lock()).unwrap().expect("free");
     let next = Waiter::start(&locks.mutex("a"));
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(next.guard().unlock()).unwrap(), Released::Released);
+    unlock(guard);
+    unlock(next.guard());
     assert_eq!(server.cli(&["EXISTS", "a"]), "0");
 }
 
@@ -222,7 +206,7 @@ fn malformed_messages_are_ignored() {
         liveness.lines().all(|line| !now.contains(line))
     });
     assert!(!first.has_ended() && !second.has_ended() && holder.status() == Status::Held);
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     both_in_turn(first, second);
     assert_no_line(&server, "a");
 }
@@ -267,14 +251,14 @@ fn full_server_hands_off_but_rejects_new_claims() {
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(3_000)));
     server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
     // A hand-off frees memory before it allocates any.
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     let guard = waiter.guard();
     let error = block_on(locks.mutex("b").lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     let error = block_on(connect(&server.url()).mutex("a").lock()).unwrap_err();
     assert!(error.to_string().contains("memory"), "joining the queue fails: {error}");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
-    assert_eq!(block_on(lock(&locks.mutex("a")).unlock()).unwrap(), Released::Released);
+    unlock(lock(&locks.mutex("a")));
     assert_no_line(&server, "a");
 }

@@ -1,5 +1,4 @@
 //! Many waiters in one process, on a high-latency connection.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,14 +7,10 @@ use leasehold::{Mutex, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 
-use crate::support::bad_days::{Waiter, about, acquires, in_line, linked_to, lock, ms, refreshes};
-
-/// A single-threaded runtime, so that the requests of all tasks become ready together.
-fn runtime() -> Runtime {
-    Builder::new_current_thread().enable_all().build().unwrap()
-}
+use crate::helpers::current_thread;
+use crate::support::bad_days::{Waiter, about, acquires, in_line, linked, linked_to, lock, ms, refreshes};
 
 /// Spawns a waiter that increments `asked` when it starts.
 fn wait_for(runtime: &Runtime, mutex: &Mutex, asked: &Arc<AtomicUsize>) {
@@ -33,7 +28,7 @@ fn refresh_may_span_several_commands_that_together_exceed_the_timeout() {
     let _waiter = Waiter::start(&locks.mutex("a"));
     // The first refresh loads the script.
     proxy.wait_for(2, refreshes("a"));
-    let runtime = runtime();
+    let runtime = current_thread();
     for count in (101..=501).step_by(100) {
         (0..100).for_each(|_| wait_for(&runtime, &locks.mutex("a"), &Arc::default()));
         runtime.block_on(async {
@@ -55,10 +50,10 @@ fn refresh_may_span_several_commands_that_together_exceed_the_timeout() {
 
 #[test]
 fn burst_of_waiters_does_not_delay_other_locks() {
-    let (server, proxy, locks) = linked_to(RedisServer::start(), "");
+    let (server, proxy, locks) = linked();
     let _holder = lock(&locks.mutex("a"));
     let _waiters: Vec<_> = (0..20).map(|_| Waiter::start(&locks.mutex("a"))).collect();
-    let runtime = runtime();
+    let runtime = current_thread();
     proxy.delay_replies(ms(10));
     proxy.forget();
     let asked = Arc::default();

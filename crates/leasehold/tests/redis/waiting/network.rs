@@ -1,11 +1,9 @@
 //! Network faults while waiting: cut connections, lost or late messages, a silent host, and cancellation
 //! during a hand-off.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::task::{Context, Waker};
 
 use leasehold::store::Store;
-use leasehold::stores::redis::{RedisConfig, RedisStore};
 use leasehold::{Claim, Name, Released, Status, clock};
 use leasehold_chaos::checker::boot_nanos;
 use leasehold_chaos::eventually;
@@ -13,6 +11,7 @@ use leasehold_chaos::proxy::{Proxy, PushFault};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use crate::helpers::{current_thread, multi_thread, serve_in_order, store_on, unlock};
 use crate::support::bad_days::other::Other;
 use crate::support::bad_days::{
     Waiter, acquires, assert_no_line, connect, in_line, linked, linked_to, lock, lock_soon, ms, refreshes,
@@ -36,14 +35,7 @@ fn waiters_keep_their_order_after_a_reconnect() {
     assert!(took < ms(1_500), "reconnecting waited for a refresh: {took:?}");
     eventually("both processes are subscribed", || server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 2);
     assert_eq!((in_line(&server, "a"), proxy.count(acquires("a"))), (3, 0), "no waiter had to rejoin");
-    let mut last = holder.fencing_token();
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    for waiter in waiters {
-        let guard = waiter.guard();
-        assert!(guard.fencing_token() > last, "in order");
-        last = guard.fencing_token();
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
-    }
+    serve_in_order(holder, waiters);
     assert_no_line(&server, "a");
 }
 
@@ -63,8 +55,8 @@ fn stalled_future_does_not_keep_other_waiters_from_joining() {
     });
     proxy.delay_replies(ms(0));
     let waiter = Waiter::start(&locks.mutex("b"));
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
-    assert_eq!(block_on(waiter.guard().unlock()).unwrap(), Released::Released);
+    unlock(holder);
+    unlock(waiter.guard());
     drop(begun);
 }
 
@@ -72,9 +64,8 @@ fn stalled_future_does_not_keep_other_waiters_from_joining() {
 fn joining_times_out_when_the_connections_runtime_is_stalled() {
     let server = RedisServer::start();
     let _held = lock(&connect(&server.url()).mutex("a"));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let config = RedisConfig::from_url(&server.url()).unwrap();
-    let store = runtime.block_on(RedisStore::connect(config, runtime.handle().clone())).unwrap();
+    let runtime = current_thread();
+    let store = store_on(&runtime, &server.url());
     let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), ms(30_000)).with_queue(true);
     let mut asked = store.acquire(&claim);
     assert!(asked.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
@@ -91,16 +82,19 @@ fn refresh_recovers_from_a_lost_message() {
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(6_000)));
     let lost = proxy.inject_push(PushFault::Drop, |_| true);
     let token = holder.fencing_token();
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     let released = clock::now();
     lost.wait();
-    assert!(block_on(connect(&server.url()).mutex("a").try_lock()).unwrap().is_none(), "the waiter holds the lock");
+    assert!(
+        block_on(connect(&server.url()).mutex("a").try_lock()).unwrap().is_none(),
+        "the waiter holds the lock"
+    );
     let guard = waiter.guard();
     let waited = clock::now().since(released);
     assert!(waited < ms(3_500), "within a third of its TTL of 6 s, and not by expiry: {waited:?}");
     assert!(guard.fencing_token() > token);
     assert_eq!((guard.status(), proxy.messages().len()), (Status::Held, 1));
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert_no_line(&server, "a");
 }
 
@@ -110,7 +104,7 @@ fn late_message_does_not_release_a_grant_found_by_refresh() {
     let holder = lock(&connect(&server.url()).mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(6_000)));
     let late = proxy.inject_push(PushFault::Hold, |_| true);
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     late.wait();
     let guard = waiter.guard();
     assert_eq!(guard.status(), Status::Held);
@@ -122,7 +116,7 @@ fn late_message_does_not_release_a_grant_found_by_refresh() {
     assert!(block_on(guard.extend(ms(6_000))).is_ok(), "{:?}", guard.status());
     assert!(block_on(locks.mutex("b").try_lock()).unwrap().is_some());
     assert!(block_on(guard.ttl()).unwrap() > ms(0), "the late message released the lock");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
 }
 
 #[test]
@@ -135,7 +129,7 @@ fn message_for_an_expired_grant_is_ignored() {
     let second = Waiter::start(&direct.mutex("a").ttl(ms(6_000)));
     // Cut off the first waiter in both directions.
     proxy.black_hole(true);
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     let released = clock::now();
     let guard = second.guard();
     let waited = clock::now().since(released);
@@ -145,10 +139,10 @@ fn message_for_an_expired_grant_is_ignored() {
     eventually("the first waiter rejoins", || in_line(&server, "a") == 1);
     assert!(!first.has_ended() && guard.status() == Status::Held);
     let token = guard.fencing_token();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     let guard = first.guard();
     assert!(guard.fencing_token() > token);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert_no_line(&server, "a");
 }
 
@@ -165,7 +159,7 @@ fn silent_host_with_a_hundred_waiters_costs_one_lease_in_total() {
     let waiter = Waiter::start(&direct.mutex("a").ttl(ms(TTL)));
     assert_eq!(in_line(&server, "a"), 101);
     proxy.black_hole(true);
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     let released = clock::now();
     let guard = waiter.guard();
     let waited = clock::now().since(released);
@@ -176,7 +170,7 @@ fn silent_host_with_a_hundred_waiters_costs_one_lease_in_total() {
     eventually("the silent waiters rejoin", || in_line(&server, "a") > 0);
     let end = boot_nanos();
     assert_eq!(guard.status(), Status::Held);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     // Every wait finishes, and none acts on the expired grant.
     for _ in 0..100 {
         let said = silent.hear();
@@ -195,7 +189,7 @@ fn wait_cancelled_during_the_hand_off_leaks_nothing() {
     const RACES: usize = 25;
     let (server, proxy, locks) = linked();
     let (holders, nexts) = (connect(&server.url()), connect(&server.url()));
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = multi_thread(2);
     let (mut raced, mut plain, mut rounds) = (0, 0, 0);
     let deadline = clock::now().plus(leasehold_chaos::PATIENCE);
     while raced < RACES || plain < RACES {
@@ -221,7 +215,7 @@ fn wait_cancelled_during_the_hand_off_leaks_nothing() {
         };
         let cancelled = match runtime.block_on(waiter) {
             Ok(guard) => {
-                assert_eq!(block_on(guard.unwrap().unlock()).unwrap(), Released::Released);
+                unlock(guard.unwrap());
                 false
             }
             Err(_) => true,
@@ -231,7 +225,7 @@ fn wait_cancelled_during_the_hand_off_leaks_nothing() {
         let asked = clock::now();
         let guard = next.map_or_else(|| lock_soon(&nexts.mutex("a")), Waiter::guard);
         assert!(clock::now().since(asked) < ms(5_000));
-        assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+        unlock(guard);
         match (cancelled, proxy.messages().is_empty()) {
             (true, false) => raced += 1,
             (true, true) => plain += 1,

@@ -1,13 +1,13 @@
 //! Waiters whose process is killed, stopped or has a wrong clock, and arrival order across processes.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
-use leasehold::{Released, Status, clock};
+use leasehold::{Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::wall_clock::WallClock;
 use pollster::block_on;
 use rustix::process::Signal;
 
+use crate::helpers::unlock;
 use crate::support::bad_days::other::{self, Other};
 use crate::support::bad_days::{Waiter, assert_no_line, connect, in_line, lock, ms};
 
@@ -20,14 +20,16 @@ fn killed_waiter_is_skipped_immediately() {
     first.wait_in_line("a", 30_000, 3, "hold");
     let next = Waiter::start(&locks.mutex("a"));
     first.kill9();
-    eventually("the server notices the disconnect", || server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 1);
+    eventually("the server notices the disconnect", || {
+        server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 1
+    });
     let released = clock::now();
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     let guard = next.guard();
     let waited = clock::now().since(released);
     println!("behind three killed waiters: {waited:?}");
     assert!(waited < ms(1_000), "unsubscribed waiters cause no delay: {waited:?}");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     // Dead waiters keep their positions until their process's liveness entry expires.
     eventually("the queue is empty", || {
         block_on(locks.mutex("a").try_lock()).unwrap().is_some() && in_line(&server, "a") == 0
@@ -48,14 +50,14 @@ fn waiter_killed_during_the_hand_off_costs_one_lease() {
     // A stopped process stays subscribed but does not read the message.
     first.signal(Signal::STOP);
     let released = clock::now();
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     assert_eq!(in_line(&server, "a"), 3, "the first was handed the lock");
     first.kill9();
     let guard = next.guard();
     let waited = clock::now().since(released);
     println!("behind a waiter killed with the grant, TTL {TTL} ms: {waited:?}");
     assert!((ms(TTL - 100)..ms(TTL + TTL / 3 + 200)).contains(&waited), "{waited:?}");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert_no_line(&server, "a");
 }
 
@@ -69,14 +71,14 @@ fn resumed_waiter_ignores_its_expired_grant() {
     first.wait_in_line("a", TTL, 1, "hold");
     let next = Waiter::start(&locks.mutex("a").ttl(ms(TTL)));
     first.signal(Signal::STOP);
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     let guard = next.guard();
     // On resuming, the process first reads the message for its expired grant.
     first.signal(Signal::CONT);
     eventually("the waiter rejoins", || in_line(&server, "a") == 1);
     assert_eq!((first.heard_meanwhile(), guard.status()), (Vec::<String>::new(), Status::Held));
     let token = guard.fencing_token().get();
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert!(first.hear_hold().0 > token);
     first.order("unlock");
     assert_eq!(first.hear(), "Held Ok(Released)");
@@ -92,7 +94,7 @@ fn waiter_stopped_after_the_hand_off_sees_the_loss_on_resuming() {
     let mut first = Other::waiting(&server.url());
     first.wait_in_line("a", TTL, 1, "hold");
     let next = Waiter::start(&locks.mutex("a").ttl(ms(TTL)));
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     let (token, _) = first.hear_hold();
     first.signal(Signal::STOP);
     let guard = next.guard();
@@ -100,7 +102,7 @@ fn waiter_stopped_after_the_hand_off_sees_the_loss_on_resuming() {
     first.order("unlock");
     first.signal(Signal::CONT);
     assert_eq!(first.hear(), "Lost Ok(HeldByOther)");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+    unlock(guard);
     assert_no_line(&server, "a");
 }
 
@@ -120,7 +122,7 @@ fn wrong_wall_clock_does_not_affect_waiting() {
         wall_clock.set_offset(then);
         let token = holder.fencing_token().get();
         let released = clock::now();
-        assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+        unlock(holder);
         assert!(other.hear_hold().0 > token);
         let waited = clock::now().since(released);
         assert!(waited < ms(3_000), "the grant arrives by push message: {waited:?}");
@@ -148,7 +150,7 @@ fn fifty_waiters_in_five_processes_are_served_in_arrival_order() {
         }
     }
     assert_eq!(in_line(&server, "a"), 50);
-    assert_eq!(block_on(holder.unlock()).unwrap(), Released::Released);
+    unlock(holder);
     let mut holds: Vec<Vec<_>> =
         others.iter_mut().map(|other| (0..10).map(|_| other.hear_hold()).collect()).collect();
     let mut last = (0, 0);

@@ -1,0 +1,99 @@
+//! Helpers shared by the Redis tests.
+
+use std::sync::Arc;
+
+use leasehold::store::Store;
+use leasehold::stores::redis::{RedisConfig, RedisStore};
+use leasehold::{Acquired, Claim, FencingToken, Guard, Held, Released, Renewal};
+use leasehold_chaos::eventually;
+use leasehold_chaos::servers::RedisServer;
+use pollster::block_on;
+use tokio::runtime::{Builder, Runtime};
+
+use crate::support::bad_days::Waiter;
+
+pub(crate) fn current_thread() -> Runtime {
+    Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+pub(crate) fn multi_thread(workers: usize) -> Runtime {
+    Builder::new_multi_thread().worker_threads(workers).enable_all().build().unwrap()
+}
+
+/// Connects a store whose connection runs on `runtime`.
+pub(crate) fn store_on(runtime: &Runtime, url: &str) -> Arc<RedisStore> {
+    let config = RedisConfig::from_url(url).unwrap();
+    runtime.block_on(RedisStore::connect(config, runtime.handle().clone())).unwrap()
+}
+
+/// Acquires a lock that must be free.
+pub(crate) async fn acquire_free(store: &dyn Store, claim: &Claim) -> Held {
+    match store.acquire(claim).await {
+        Ok(Acquired::Granted(grant)) => Held::new(claim, &grant),
+        other => panic!("not granted: {other:?}"),
+    }
+}
+
+pub(crate) async fn renew(store: &dyn Store, held: &Held) -> Renewal {
+    store.renew(std::slice::from_ref(held)).await.remove(0).unwrap()
+}
+
+/// Unlocks, and asserts that the lock was still held.
+#[track_caller]
+pub(crate) fn unlock(guard: Guard) {
+    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
+}
+
+/// Unlocks `holder`, and asserts that the waiters get the lock in order.
+#[track_caller]
+pub(crate) fn serve_in_order(mut holder: Guard, waiters: impl IntoIterator<Item = Waiter>) {
+    for waiter in waiters {
+        let last = holder.fencing_token();
+        unlock(holder);
+        holder = waiter.guard();
+        assert!(holder.fencing_token() > last, "tokens grow in arrival order");
+    }
+    unlock(holder);
+}
+
+/// Asserts that the waiters get the lock one at a time, with tokens that grow from `last`.
+#[track_caller]
+pub(crate) fn serve_in_any_order(mut last: FencingToken, mut waiters: Vec<Waiter>) {
+    while !waiters.is_empty() {
+        let guard = next_guard(&mut waiters);
+        assert!(guard.fencing_token() > last, "tokens grow");
+        assert!(!waiters.iter().any(Waiter::has_ended), "two holders");
+        last = guard.fencing_token();
+        unlock(guard);
+    }
+}
+
+/// Removes the next waiter to get the lock and returns its guard.
+#[track_caller]
+pub(crate) fn next_guard(waiters: &mut Vec<Waiter>) -> Guard {
+    eventually("a waiter gets the lock", || waiters.iter().any(Waiter::has_ended));
+    waiters.remove(waiters.iter().position(Waiter::has_ended).unwrap()).guard()
+}
+
+pub(crate) fn side_key(name: &str, kind: &str) -> String {
+    format!("leasehold:{{{name}}}:{kind}:{name}")
+}
+
+pub(crate) fn has_key(server: &RedisServer, key: &str) -> bool {
+    server.cli(&["EXISTS", key]) == "1"
+}
+
+/// How often the server has run `command` since it started.
+pub(crate) fn call_count(server: &RedisServer, command: &str) -> u64 {
+    let stats = server.cli(&["INFO", "commandstats"]);
+    let line = stats.lines().find_map(|line| line.strip_prefix(&format!("cmdstat_{command}:calls=")));
+    line.map_or(0, |line| line.split(',').next().unwrap().parse().unwrap())
+}
+
+#[track_caller]
+pub(crate) fn assert_all_keys_expire(server: &RedisServer) {
+    for key in server.cli(&["KEYS", "*"]).lines() {
+        // A key that has expired since it was listed gives -2.
+        assert_ne!(server.cli(&["PTTL", key]), "-1", "{key} never expires");
+    }
+}
