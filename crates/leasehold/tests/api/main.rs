@@ -6,7 +6,7 @@ mod support;
 mod blocking_in_async;
 mod connect;
 mod conversions;
-mod deadlock_looks;
+mod deadlock;
 mod exits;
 mod explanations;
 mod faulty_store;
