@@ -1,8 +1,5 @@
-//! Connecting, given up at every await: no thread, no connection, no task is left.
+//! A cancelled or failed `connect` leaks no thread, connection or task.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +8,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 
-/// The names of this process's threads that begin with `leasehold-keep`.
+/// The number of keeper threads. The kernel truncates their name.
 fn keepers() -> usize {
     std::fs::read_dir("/proc/self/task")
         .unwrap()
@@ -24,21 +21,21 @@ fn connections(server: &RedisServer) -> usize {
     server.cli(&["CLIENT", "LIST"]).matches("id=").count()
 }
 
-struct Called(AtomicBool);
+struct WakeFlag(AtomicBool);
 
-impl Wake for Called {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::SeqCst);
     }
 }
 
-/// Polls so often, each time when it was asked for, and drops. True if it was ready before.
+/// Polls `work` up to `polls` times, each after a wake-up, then drops it. Returns whether it completed.
 fn drop_after(polls: usize, work: impl Future) -> bool {
-    let called = Arc::new(Called(AtomicBool::new(true)));
-    let waker = Waker::from(called.clone());
+    let woken = Arc::new(WakeFlag(AtomicBool::new(true)));
+    let waker = Waker::from(woken.clone());
     let mut work = pin!(work);
     for _ in 0..polls {
-        eventually("the future asks to be polled", || called.0.swap(false, Ordering::SeqCst));
+        eventually("the future is woken", || woken.0.swap(false, Ordering::SeqCst));
         if let Poll::Ready(_done) = work.as_mut().poll(&mut Context::from_waker(&waker)) {
             return true;
         }
@@ -47,23 +44,16 @@ fn drop_after(polls: usize, work: impl Future) -> bool {
 }
 
 #[test]
-fn connecting_given_up_or_failed_leaves_no_thread_and_no_connection() {
+fn cancelled_or_failed_connect_leaks_no_thread_or_connection() {
     let server = RedisServer::start();
     let (threads, before) = (keepers(), connections(&server));
     let url = server.url();
-    let mut ended = false;
-    for polls in 0..30 {
-        if drop_after(polls, leasehold::connect(&url)) {
-            ended = true;
-            break;
-        }
-    }
-    assert!(ended, "never polled to the end");
-    // Nor does one that fails. (In one test: both count the threads of this process.)
-    let nobody = format!("redis://127.0.0.1:{}", leasehold_chaos::servers::free_port());
+    assert!((0..30).any(|polls| drop_after(polls, leasehold::connect(&url))), "connect never completed");
+    // Both cases share one test because both count the threads of this process.
+    let unreachable = format!("redis://127.0.0.1:{}", leasehold_chaos::servers::free_port());
     for _ in 0..20 {
-        assert!(pollster::block_on(leasehold::connect(&nobody)).is_err());
+        assert!(pollster::block_on(leasehold::connect(&unreachable)).is_err());
     }
-    eventually("the threads end", || keepers() == threads);
+    eventually("the threads exit", || keepers() == threads);
     eventually("the connections are closed", || connections(&server) == before);
 }

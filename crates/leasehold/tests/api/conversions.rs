@@ -1,5 +1,4 @@
-//! What a Rust user expects of small types: text, numbers and JSON.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Conversions of the small public types to text, numbers and JSON.
 
 use std::sync::Arc;
 
@@ -11,7 +10,7 @@ use leasehold::{
 use leasehold_chaos::servers::RedisServer;
 
 #[tokio::test]
-async fn a_look_at_a_lock_is_json() {
+async fn lock_view_serializes_to_json() {
     let locks = connect("memory:").await.unwrap();
     let guard = locks.mutex("a\n\u{e4}").label("why").lock().await.unwrap();
     let view = serde_json::to_value(locks.show("a\n\u{e4}").await.unwrap()).unwrap();
@@ -26,7 +25,7 @@ async fn a_look_at_a_lock_is_json() {
 }
 
 #[test]
-fn small_types_are_shown_and_converted() {
+fn small_types_display_and_convert() {
     assert_eq!(
         [Status::Held, Status::Unsure, Status::Lost].map(|each| each.to_string()),
         ["held", "unsure", "lost"]
@@ -40,7 +39,7 @@ fn small_types_are_shown_and_converted() {
 }
 
 #[tokio::test]
-async fn keys_are_anything_that_can_be_shown() {
+async fn keys_can_be_any_display_type() {
     let keys = KeyedLocks::in_memory().unwrap();
     let token = keys.acquire("a").await.unwrap();
     assert_eq!(keys.release_only(String::from("a"), token).await.unwrap(), Released::Released);
@@ -56,7 +55,7 @@ async fn keys_are_anything_that_can_be_shown() {
 }
 
 #[tokio::test]
-async fn a_connected_redis_has_its_fence() {
+async fn connected_redis_store_provides_a_fence() {
     let server = RedisServer::start();
     let lazy = Connector::new(server.url()).connect_lazy().unwrap();
     assert!(lazy.store::<RedisStore>().is_none(), "not connected yet");

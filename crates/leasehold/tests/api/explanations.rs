@@ -1,44 +1,30 @@
-//! Who gives up says why: who had the lock, since when, and how the wait went; and what that costs.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
+//! The error after an unsuccessful wait describes the holder and the wait, at the cost of one read.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use leasehold::store::Store as _;
-use leasehold::{ErrorKind, Locks, Name, Query, Retry};
+use leasehold::{ErrorKind, Retry};
 
+use crate::common::{memory, ms, until, view_of};
 use crate::gated::Gated;
 
-fn ms(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
-
-async fn waiters(store: &Gated) -> u64 {
-    let query = Query::One(Name::new("a").unwrap());
-    store.memory.inspect(&query).await.unwrap().items[0].waiters
-}
-
 #[tokio::test]
-async fn a_wait_that_failed_is_explained_for_one_more_look_and_nothing_else_is() {
-    let store = Gated::open();
-    let locks = Locks::over(store.clone()).unwrap();
-    let looks = || store.inspects.load(Ordering::SeqCst);
+async fn only_a_failed_wait_costs_a_read_for_its_explanation() {
+    let (store, locks) = Gated::open();
+    let reads = || store.inspects.load(Ordering::SeqCst);
     let mutex = locks.mutex("a").label("night\u{1b}ly");
     let guard = mutex.lock().await.unwrap();
     assert!(mutex.try_lock().await.unwrap().is_none());
     assert!(mutex.lock_for(ms(5)).await.unwrap().is_none());
     let error = mutex.clone().retry(Retry::never()).lock().await.unwrap_err().to_string();
-    assert_eq!(looks(), 0, "{error}");
+    assert_eq!(reads(), 0, "{error}");
     let other = tokio::spawn({
         let mutex = mutex.clone();
         async move { mutex.lock().await.unwrap().unlock().await.unwrap() }
     });
-    while waiters(&store).await == 0 {
-        tokio::task::yield_now().await;
-    }
+    until("the task is queued", || async { view_of(&store.memory, "a").await.waiters > 0 }).await;
     let error = mutex.clone().max_wait(ms(20)).lock().await.unwrap_err();
-    assert_eq!((error.kind(), looks()), (ErrorKind::Busy, 1));
-    let said = error.to_string();
+    assert_eq!((error.kind(), reads()), (ErrorKind::Busy, 1));
+    let message = error.to_string();
     let token = format!("token {}", guard.fencing_token());
     for part in [
         "held by ",
@@ -51,22 +37,22 @@ async fn a_wait_that_failed_is_explained_for_one_more_look_and_nothing_else_is()
         "lock a",
         "on memory:",
     ] {
-        assert!(said.contains(part), "{part}: {said}");
+        assert!(message.contains(part), "{part}: {message}");
     }
     drop(guard);
     other.await.unwrap();
-    // Who gets the lock pays nothing.
+    // A successful acquisition reads nothing.
     mutex.lock().await.unwrap().unlock().await.unwrap();
-    assert_eq!(looks(), 1);
+    assert_eq!(reads(), 1);
 }
 
 #[tokio::test]
-async fn a_set_that_gave_up_names_the_lock_and_its_holder() {
-    let locks = Locks::over(Gated::open()).unwrap();
+async fn set_that_times_out_names_the_lock_and_its_holder() {
+    let (_store, locks) = memory();
     let guard = locks.mutex("b").label("why").lock().await.unwrap();
     let error = locks.all(["a", "b", "c"]).max_wait(ms(20)).lock().await.unwrap_err();
-    let said = error.to_string();
-    assert_eq!(error.name().map(ToString::to_string).as_deref(), Some("b"), "{said}");
+    let message = error.to_string();
+    assert_eq!(error.name().map(ToString::to_string).as_deref(), Some("b"), "{message}");
     let token = format!("\"why\", token {}", guard.fencing_token());
-    assert!(said.contains(&token) && said.contains("; waited "), "{said}");
+    assert!(message.contains(&token) && message.contains("; waited "), "{message}");
 }

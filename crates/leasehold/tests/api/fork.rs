@@ -1,11 +1,8 @@
-//! A process that forks after it took a lock: its children are processes of their own.
-
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
+//! A process that forks after using the library: parent and child must not interfere with each other.
 
 use std::collections::HashSet;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use leasehold::store::Store;
 use leasehold::stores::redis::{RedisConfig, RedisStore};
@@ -13,44 +10,40 @@ use leasehold::stores::sqlite::{Options, SqliteStore};
 use leasehold::{Claim, Name, clock};
 use pollster::block_on;
 
-use crate::support::own_process::{self, test_path};
+use crate::common::{ms, this_test};
+use crate::support::own_process::{self};
 
-const ROLE: &str = "LEASEHOLD_TEST_FORK";
+const OUTPUT: &str = "LEASEHOLD_TEST_FORK";
 
-fn preload(folder: &Path) -> std::path::PathBuf {
-    std::fs::write(folder.join("fork.c"), include_str!("../../../leasehold-chaos/src/fork.c")).unwrap();
+fn preload(dir: &Path) -> std::path::PathBuf {
+    std::fs::write(dir.join("fork.c"), include_str!("../../../leasehold-chaos/src/fork.c")).unwrap();
     let compiler = Command::new("cc")
         .args(["-shared", "-fPIC", "-fno-builtin", "-o", "fork.so", "fork.c"])
-        .current_dir(folder)
+        .current_dir(dir)
         .output()
         .unwrap_or_else(|error| panic!("cc: {error}: apt-get install -y gcc libc6-dev"));
     assert!(compiler.status.success(), "cc: {}", String::from_utf8_lossy(&compiler.stderr));
-    folder.join("fork.so")
+    dir.join("fork.so")
 }
 
-/// Runs this test program's `test` again, with a working [`fork`]; gives back the lines that its processes wrote.
-fn forking(test: &str) -> Vec<String> {
-    forking_with(test, &[])
-}
-
-/// As [`forking`], with more in the environment.
-fn forking_with(test: &str, environment: &[(&str, &str)]) -> Vec<String> {
-    let folder = tempfile::tempdir().unwrap();
-    let said = folder.path().join("said");
+/// Runs `test` in a new process in which [`fork`] works. Returns the lines that parent and child reported.
+fn run_forking(test: &str, environment: &[(&str, &str)]) -> Vec<String> {
+    let dir = tempfile::tempdir().unwrap();
+    let output = dir.path().join("said");
     let status = own_process::again(test)
-        .env("LD_PRELOAD", preload(folder.path()))
-        .env(ROLE, &said)
+        .env("LD_PRELOAD", preload(dir.path()))
+        .env(OUTPUT, &output)
         .envs(environment.iter().copied())
         .stdout(Stdio::null())
         .status()
         .unwrap();
     assert!(status.success());
-    std::fs::read_to_string(&said).unwrap().lines().map(ToOwned::to_owned).collect()
+    std::fs::read_to_string(&output).unwrap().lines().map(ToOwned::to_owned).collect()
 }
 
-/// In a forking program: a thread that is alone in calling this library, as `main` is.
-fn role() -> Option<std::path::PathBuf> {
-    std::env::var_os(ROLE).map(Into::into)
+/// The file to report to, in a process started by [`run_forking`].
+fn output_file() -> Option<std::path::PathBuf> {
+    std::env::var_os(OUTPUT).map(Into::into)
 }
 
 /// Forks once all other threads are asleep: a mutex that one of them holds would stay locked in the child.
@@ -60,95 +53,92 @@ fn fork() {
         let states = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
         states.filter(|stat| !stat.contains(") S ")).count() == 1
     });
+    // The preloaded library turns this call into a fork.
     let _ = std::os::unix::process::parent_id();
 }
 
-fn say(said: &Path, line: &str) {
+fn report(output: &Path, line: &str) {
     use std::io::Write;
-    let mut file = std::fs::OpenOptions::new().append(true).create(true).open(said).unwrap();
+    let mut file = std::fs::OpenOptions::new().append(true).create(true).open(output).unwrap();
     file.write_all(format!("{line}\n").as_bytes()).unwrap();
 }
 
-/// Waits until the other process has said its line too, without any timer of the library.
-fn until_both_spoke(said: &Path) {
-    // The file is gone as soon as the test has read both.
-    while std::fs::read_to_string(said).is_ok_and(|said| said.lines().count() < 2) {
-        #[expect(clippy::disallowed_methods, reason = "the library's own timers are what is tested")]
-        std::thread::sleep(Duration::from_millis(5));
+/// Exits once both processes have reported.
+fn exit_together(output: &Path) -> ! {
+    // The test deletes the file as soon as it has read both lines.
+    while std::fs::read_to_string(output).is_ok_and(|output| output.lines().count() < 2) {
+        #[expect(clippy::disallowed_methods, reason = "the library's timers are under test")]
+        std::thread::sleep(ms(5));
     }
+    std::process::exit(0)
 }
 
-/// Waits until the other process has said its line, which goes on without any thread of this one's.
-fn until_the_child_spoke(said: &Path) {
-    while std::fs::read_to_string(said).unwrap_or_default().is_empty() {
-        #[expect(clippy::disallowed_methods, reason = "the process that is waited for has no runtime")]
-        std::thread::sleep(Duration::from_millis(5));
+fn wait_for_child(output: &Path) {
+    while std::fs::read_to_string(output).unwrap_or_default().is_empty() {
+        #[expect(clippy::disallowed_methods, reason = "the library's timers are under test")]
+        std::thread::sleep(ms(5));
     }
 }
 
 #[test]
-fn a_forked_process_makes_claim_ids_of_its_own() {
-    if let Some(said) = role() {
+fn forked_child_generates_different_claim_ids() {
+    if let Some(output) = output_file() {
         let _ = clock::claim_id();
         fork();
-        say(&said, &clock::claim_id().to_string());
-        until_both_spoke(&said);
-        std::process::exit(0);
+        report(&output, &clock::claim_id().to_string());
+        exit_together(&output);
     }
-    let said = forking(test_path!("a_forked_process_makes_claim_ids_of_its_own"));
-    assert_eq!(said.len(), 2);
-    // The second half: in the first one is the moment too, which differs in any case.
-    let drawn: HashSet<_> = said.iter().map(|id| &id[16..]).collect();
-    assert_eq!(drawn.len(), 2, "the same claim twice is two holders: {said:?}");
+    let output = run_forking(this_test!(), &[]);
+    assert_eq!(output.len(), 2);
+    // Compare the random halves: the first half contains a timestamp, which differs anyway.
+    let random: HashSet<_> = output.iter().map(|id| &id[16..]).collect();
+    assert_eq!(random.len(), 2, "equal ids would allow two holders: {output:?}");
 }
 
 #[test]
-fn a_forked_process_has_timers_of_its_own() {
-    if let Some(said) = role() {
-        // The clock's thread is at work before.
-        block_on(clock::sleep(Duration::from_millis(1)));
+fn timers_work_in_a_forked_child() {
+    if let Some(output) = output_file() {
+        // Start the timer thread before forking.
+        block_on(clock::sleep(ms(1)));
         fork();
-        block_on(clock::sleep(Duration::from_millis(20)));
-        say(&said, "woke");
-        until_both_spoke(&said);
-        std::process::exit(0);
+        block_on(clock::sleep(ms(20)));
+        report(&output, "woke");
+        exit_together(&output);
     }
-    assert_eq!(forking(test_path!("a_forked_process_has_timers_of_its_own")).len(), 2);
+    assert_eq!(run_forking(this_test!(), &[]).len(), 2);
 }
 
 #[test]
-fn a_forked_process_sends_nothing_over_the_connection_of_its_parent() {
+fn forked_child_sends_nothing_on_the_parents_connection() {
     const SERVER: &str = "LEASEHOLD_TEST_FORK_SERVER";
-    if let Some(said) = role() {
+    if let Some(output) = output_file() {
         let url = std::env::var(SERVER).unwrap();
         let locks = block_on(leasehold::connect(&format!("{url}?timeout=500ms"))).unwrap();
         let parent = std::process::id();
         fork();
         if std::process::id() == parent {
-            // Not before the other has tried: its request would have been answered here.
-            until_the_child_spoke(&said);
+            // The child goes first: the reply to a request from it would arrive here.
+            wait_for_child(&output);
             let guard = block_on(locks.mutex("parent").try_lock()).unwrap().unwrap();
             assert_eq!(block_on(guard.unlock()).unwrap(), leasehold::Released::Released);
-            say(&said, "parent: locked and unlocked");
+            report(&output, "parent: locked and unlocked");
         } else {
             let outcome = block_on(locks.mutex("child").try_lock());
-            say(&said, &format!("child: {:?}", outcome.map_err(|error| error.kind())));
+            report(&output, &format!("child: {:?}", outcome.map_err(|error| error.kind())));
         }
-        until_both_spoke(&said);
-        std::process::exit(0);
+        exit_together(&output);
     }
     let server = leasehold_chaos::servers::RedisServer::start();
     let proxy = leasehold_chaos::proxy::Proxy::start(server.port());
-    let test = test_path!("a_forked_process_sends_nothing_over_the_connection_of_its_parent");
-    let said = forking_with(test, &[(SERVER, &proxy.url())]);
-    assert_eq!(said, ["child: Err(Unknown)", "parent: locked and unlocked"]);
+    let output = run_forking(this_test!(), &[(SERVER, &proxy.url())]);
+    assert_eq!(output, ["child: Err(Unknown)", "parent: locked and unlocked"]);
     assert_eq!(proxy.count(|command| command.mentions("child")), 0);
 }
 
 #[test]
-fn a_forked_process_that_drops_its_store_leaves_the_parent_its_connection() {
+fn dropping_a_store_in_a_forked_child_keeps_the_parents_connection() {
     const SERVER: &str = "LEASEHOLD_TEST_FORK_STORE";
-    if let Some(said) = role() {
+    if let Some(output) = output_file() {
         let config = RedisConfig::from_url(&std::env::var(SERVER).unwrap()).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let handle = runtime.handle().clone();
@@ -157,42 +147,38 @@ fn a_forked_process_that_drops_its_store_leaves_the_parent_its_connection() {
         let parent = std::process::id();
         fork();
         if std::process::id() == parent {
-            until_the_child_spoke(&said);
+            wait_for_child(&output);
             let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), leasehold::DEFAULT_TTL);
             let outcome = block_on(store.acquire(&claim)).map(|_| "answered");
-            say(&said, &format!("parent: {:?}", outcome.map_err(|error| error.kind())));
+            report(&output, &format!("parent: {:?}", outcome.map_err(|error| error.kind())));
         } else {
             drop(store);
-            say(&said, "child: dropped");
+            report(&output, "child: dropped");
         }
-        until_both_spoke(&said);
-        std::process::exit(0);
+        exit_together(&output);
     }
     let server = leasehold_chaos::servers::RedisServer::start();
     let url = format!("redis://127.0.0.1:{}?timeout=500ms", server.port());
-    let test = test_path!("a_forked_process_that_drops_its_store_leaves_the_parent_its_connection");
-    assert_eq!(forking_with(test, &[(SERVER, &url)]), ["child: dropped", "parent: Ok(\"answered\")"]);
+    assert_eq!(run_forking(this_test!(), &[(SERVER, &url)]), ["child: dropped", "parent: Ok(\"answered\")"]);
 }
 
 #[test]
-fn a_forked_process_does_not_keep_the_gate_of_a_database_that_its_parent_closed() {
-    if let Some(said) = role() {
-        let path = said.with_file_name("locks.db");
+fn forked_child_does_not_block_a_database_that_the_parent_closed() {
+    if let Some(output) = output_file() {
+        let path = output.with_file_name("locks.db");
         let open = || SqliteStore::open(&path, &Options::default());
         let store = open().unwrap();
         let parent = std::process::id();
         fork();
         if std::process::id() == parent {
             drop(store);
-            say(&said, &format!("{:?}", open().map(drop).map_err(|error| error.kind())));
+            report(&output, &format!("{:?}", open().map(drop).map_err(|error| error.kind())));
         } else {
-            say(&said, "Ok(())");
-            // The copy of a store has no thread that would end.
+            report(&output, "Ok(())");
+            // The child's copy of the store has no worker thread to join.
             std::mem::forget(store);
         }
-        until_both_spoke(&said);
-        std::process::exit(0);
+        exit_together(&output);
     }
-    let test = test_path!("a_forked_process_does_not_keep_the_gate_of_a_database_that_its_parent_closed");
-    assert_eq!(forking(test), ["Ok(())", "Ok(())"]);
+    assert_eq!(run_forking(this_test!(), &[]), ["Ok(())", "Ok(())"]);
 }

@@ -1,35 +1,42 @@
-//! A store in memory whose looks are counted, and whose renewals can be held back.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+//! A memory store that counts reads and can hold back renewals.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use leasehold::store::Store;
 use leasehold::stores::memory::MemoryStore;
-use leasehold::{Held, LockView, Page, Query, Renewal, Result};
+use leasehold::{Held, LockView, Locks, Page, Query, Renewal, Result};
 use tokio::sync::Semaphore;
 
+use crate::common::{locks_over, until_true};
 use crate::support::hooked::{Hooked, Hooks};
 
-/// A store in memory, behind a gate.
 #[derive(Debug)]
 pub(crate) struct Gated {
     pub(crate) memory: MemoryStore,
     pub(crate) inspects: AtomicUsize,
-    /// Renewals go through while it has permits.
+    /// Renewals proceed while a permit is available.
     pub(crate) renewals: Semaphore,
-    /// Renewals that have begun.
-    pub(crate) begun: AtomicUsize,
+    pub(crate) renewals_started: AtomicUsize,
 }
 
 impl Gated {
-    pub(crate) fn open() -> Arc<Hooked<Self>> {
-        Arc::new(Hooked(Self {
+    pub(crate) fn open() -> (Arc<Hooked<Self>>, Locks) {
+        locks_over(Hooked(Self {
             memory: MemoryStore::new(),
             inspects: AtomicUsize::new(0),
             renewals: Semaphore::new(1),
-            begun: AtomicUsize::new(0),
+            renewals_started: AtomicUsize::new(0),
         }))
+    }
+
+    /// Blocks renewals until a permit is added.
+    pub(crate) async fn block_renewals(&self) {
+        self.renewals.acquire().await.unwrap().forget();
+    }
+
+    pub(crate) async fn wait_for_renewal(&self) {
+        until_true("a renewal is in flight", || self.renewals_started.load(Ordering::SeqCst) > 0).await;
     }
 }
 
@@ -39,7 +46,7 @@ impl Hooks for Gated {
         &self.memory
     }
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        self.begun.fetch_add(1, Ordering::SeqCst);
+        self.renewals_started.fetch_add(1, Ordering::SeqCst);
         let _permit = self.renewals.acquire().await;
         self.memory.renew(held).await
     }

@@ -1,5 +1,4 @@
-//! A store that keeps nothing: what is seen over it is ours.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+//! A store that keeps no locks, so that any state a test observes is the library's.
 
 use std::fs;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use leasehold::{
     Released, Renewal, Result, Ticket,
 };
 
-/// Grants whatever is asked; the number is the last token.
+/// Grants every claim. The field is the last token.
 #[derive(Debug, Default)]
 pub(crate) struct Granting(pub(crate) AtomicU64);
 
@@ -32,7 +31,7 @@ impl Store for Granting {
         Ok(Released::NotHeld)
     }
     async fn inspect(&self, _: &Query) -> Result<Page<LockView>> {
-        Err(Error::new(ErrorKind::Unsupported, "there is nothing to see"))
+        Err(Error::new(ErrorKind::Unsupported, "nothing is stored"))
     }
     fn guarantees(&self) -> Guarantees {
         Guarantees::strict("granting")

@@ -1,7 +1,5 @@
-//! The keyed face: locks by key, without guards.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! The keyed API: locks by key, without guards.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,19 +16,16 @@ use leasehold::{
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 
+use crate::common::{ms, secs};
 use crate::granting::Granting;
 use crate::support::hooked::{Hooked, Hooks};
-
-fn ms(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
 
 fn keyed() -> KeyedLocks {
     KeyedLocks::in_memory().unwrap()
 }
 
 #[tokio::test]
-async fn what_is_injected_locks_by_anything_that_can_be_shown() {
+async fn injected_keyed_mutex_locks_by_formatted_key() {
     let locks: Arc<dyn KeyedMutex> = Arc::new(keyed().tries(2, ms(10)));
     let tenant = 7;
     let first = locks.acquire(format_args!("tenant:{tenant}")).await.unwrap();
@@ -50,16 +45,16 @@ async fn what_is_injected_locks_by_anything_that_can_be_shown() {
 }
 
 #[tokio::test]
-async fn by_default_a_key_is_locked_for_a_minute_and_waited_for_five_seconds() {
+async fn default_ttl_is_a_minute_and_default_wait_five_seconds() {
     let server = RedisServer::start();
     let locks = connect(&server.url()).await.unwrap();
     let (one, other) = (KeyedLocks::new(&locks), KeyedLocks::new(&connect(&server.url()).await.unwrap()));
     one.acquire(format_args!("k")).await.unwrap();
     let left: u64 = server.cli(&["PTTL", "k"]).parse().unwrap();
     assert!((55_000..=60_000).contains(&left), "{left}");
-    let began = clock::now();
+    let start = clock::now();
     let busy = other.acquire(format_args!("k")).await.unwrap_err();
-    let waited = clock::now().since(began);
+    let waited = clock::now().since(start);
     assert!(waited >= ms(4_700) && waited < ms(9_000), "{waited:?}");
     assert!(busy.to_string().contains("tried for 20 times, 250ms apart"), "{busy}");
     one.release(format_args!("k")).await.unwrap();
@@ -67,7 +62,7 @@ async fn by_default_a_key_is_locked_for_a_minute_and_waited_for_five_seconds() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_number_of_tasks_use_one_key_and_no_two_are_inside_together() {
+async fn tasks_sharing_a_key_exclude_each_other() {
     let locks: Arc<dyn KeyedMutex> = Arc::new(keyed().tries(2_000, ms(5)));
     let counter = Arc::new(AtomicU64::new(0));
     let tasks: Vec<_> = (0..64)
@@ -89,92 +84,87 @@ async fn any_number_of_tasks_use_one_key_and_no_two_are_inside_together() {
 }
 
 #[tokio::test]
-async fn a_late_release_with_a_token_spares_the_next_hold() {
+async fn release_with_a_stale_token_leaves_the_next_hold_intact() {
     let world = World::new();
     let locks = KeyedLocks::new(&world.locks()).ttl(ms(50));
-    let old = locks.acquire(format_args!("k")).await.unwrap();
+    let old = locks.acquire("k").await.unwrap();
     world.advance(ms(80)).await;
-    let new = locks.acquire(format_args!("k")).await.unwrap();
-    assert_eq!(locks.release_only(format_args!("k"), old).await.unwrap(), Released::NotHeld);
-    assert_eq!(locks.release_only(format_args!("k"), new).await.unwrap(), Released::Released);
+    let new = locks.acquire("k").await.unwrap();
+    assert_eq!(locks.release_only("k", old).await.unwrap(), Released::NotHeld);
+    assert_eq!(locks.release_only("k", new).await.unwrap(), Released::Released);
 }
 
 #[tokio::test]
-async fn a_hold_lasts_as_long_as_it_is_extended_or_renewed() {
+async fn key_stays_locked_while_extended_or_renewed() {
     let world = World::new();
     let keyed = || KeyedLocks::new(&world.locks()).ttl(ms(60)).tries(1, ms(1));
     let locks = keyed();
-    locks.acquire(format_args!("k")).await.unwrap();
-    let left = locks.extend(format_args!("k"), Duration::from_secs(60)).await.unwrap();
-    assert!(left > Duration::from_secs(50));
+    locks.acquire("k").await.unwrap();
+    let left = locks.extend("k", secs(60)).await.unwrap();
+    assert!(left > secs(50));
     world.advance(ms(100)).await;
-    assert_eq!(locks.acquire(format_args!("k")).await.unwrap_err().kind(), ErrorKind::Busy);
-    assert_eq!(locks.release(format_args!("k")).await.unwrap(), Released::Released);
-    let lost = locks.extend(format_args!("k"), ms(60)).await.unwrap_err();
+    assert_eq!(locks.acquire("k").await.unwrap_err().kind(), ErrorKind::Busy);
+    assert_eq!(locks.release("k").await.unwrap(), Released::Released);
+    let lost = locks.extend("k", ms(60)).await.unwrap_err();
     assert_eq!(lost.kind(), ErrorKind::Lost);
 
     let renewed = keyed().renew_for(ms(600));
-    renewed.acquire(format_args!("k")).await.unwrap();
+    renewed.acquire("k").await.unwrap();
     world.advance(ms(200)).await;
     assert_eq!(renewed.len(), 1, "renewed");
-    assert_eq!(renewed.acquire(format_args!("k")).await.unwrap_err().kind(), ErrorKind::Busy);
+    assert_eq!(renewed.acquire("k").await.unwrap_err().kind(), ErrorKind::Busy);
     world.advance(ms(500)).await;
-    assert!(renewed.is_empty(), "the longest hold is over");
+    assert!(renewed.is_empty(), "the maximum hold has passed");
 }
 
 #[tokio::test]
-async fn deadlocks_of_owners_are_found_and_reported() {
+async fn deadlock_between_keyed_owners_is_reported() {
     let locks = keyed();
     let (one, other) = (locks.owner(&Owner::new("one")), locks.owner(&Owner::new("other")));
-    one.acquire(format_args!("a")).await.unwrap();
-    other.acquire(format_args!("b")).await.unwrap();
+    one.acquire("a").await.unwrap();
+    other.acquire("b").await.unwrap();
     let (first, second) = tokio::join!(
         async {
-            let answer = one.acquire(format_args!("b")).await;
-            one.release(format_args!("a")).await.unwrap();
-            answer
+            let reply = one.acquire("b").await;
+            one.release("a").await.unwrap();
+            reply
         },
         async {
-            let answer = other.acquire(format_args!("a")).await;
-            other.release(format_args!("b")).await.unwrap();
-            answer
+            let reply = other.acquire("a").await;
+            other.release("b").await.unwrap();
+            reply
         }
     );
-    let (failed, got): (Vec<_>, Vec<_>) = [first, second].into_iter().partition(Result::is_err);
-    assert_eq!((failed.len(), got.len()), (1, 1));
+    let (failed, outcome): (Vec<_>, Vec<_>) = [first, second].into_iter().partition(Result::is_err);
+    assert_eq!((failed.len(), outcome.len()), (1, 1));
     let error = failed.into_iter().next().unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Deadlock, "{error}");
 }
 
 #[tokio::test]
-async fn an_acquire_that_is_dropped_at_any_await_leaves_nothing() {
+async fn cancelled_keyed_acquire_leaves_nothing_behind() {
     let locks = keyed().tries(1, ms(1));
     for polls in 1..6 {
-        let mut acquiring = locks.acquire(format_args!("k"));
-        let mut done = false;
-        for _ in 0..polls {
-            done = acquiring.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready();
-            if done {
-                break;
-            }
-        }
+        let mut acquiring = locks.acquire("k");
+        let mut cx = Context::from_waker(Waker::noop());
+        let done = (0..polls).any(|_| acquiring.as_mut().poll(&mut cx).is_ready());
         drop(acquiring);
         if done {
-            assert_eq!(locks.release(format_args!("k")).await.unwrap(), Released::Released);
+            assert_eq!(locks.release("k").await.unwrap(), Released::Released);
         }
         let patient = locks.clone().tries(200, ms(10));
-        patient.acquire(format_args!("k")).await.unwrap();
-        patient.release(format_args!("k")).await.unwrap();
+        patient.acquire("k").await.unwrap();
+        patient.release("k").await.unwrap();
         assert!(locks.is_empty());
     }
 }
 
-/// Two grants of one key of which the first is told late: by then it has ended, and another task has the key.
+/// Delays the reply to the first grant until the key has been granted a second time.
 #[derive(Debug, Default)]
-struct Late(Granting);
+struct DelayedFirstGrant(Granting);
 
 #[async_trait]
-impl Hooks for Late {
+impl Hooks for DelayedFirstGrant {
     fn inner(&self) -> &dyn Store {
         &self.0
     }
@@ -191,42 +181,41 @@ impl Hooks for Late {
 }
 
 #[tokio::test]
-async fn a_hold_that_ended_before_it_could_be_told_is_lost_and_the_next_one_stays() {
-    let locks = KeyedLocks::new(&Locks::over(Arc::new(Hooked(Late::default()))).unwrap());
-    // Of another TTL: not in one line with the first.
+async fn superseded_grant_is_lost_and_does_not_replace_the_newer_one() {
+    let locks = KeyedLocks::new(&Locks::over(Arc::new(Hooked(DelayedFirstGrant::default()))).unwrap());
+    // A different TTL keeps the two out of the same local queue.
     let others = locks.clone().ttl(ms(50_000));
-    let (late, next) = tokio::join!(locks.acquire(format_args!("k")), others.acquire(format_args!("k")));
+    let (late, next) = tokio::join!(locks.acquire("k"), others.acquire("k"));
     let error = late.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
     assert!(error.to_string().contains("`k`") || error.to_string().contains('k'), "{error}");
-    assert_eq!(locks.len(), 1, "the next one stays");
-    assert!(locks.extend(format_args!("k"), ms(50_000)).await.unwrap() > Duration::ZERO);
+    assert_eq!(locks.len(), 1, "the newer hold remains");
+    assert!(locks.extend("k", ms(50_000)).await.unwrap() > Duration::ZERO);
     assert_eq!(next.unwrap(), FencingToken::new(2));
 }
 
 #[test]
-fn dropping_the_last_handle_releases_what_is_held() {
+fn dropping_the_last_handle_releases_all_keys() {
     let server = RedisServer::start();
     let locks = leasehold::blocking::connect(&server.url()).unwrap();
     {
         let keyed = KeyedLocks::new(&pollster::block_on(connect(&server.url())).unwrap());
-        pollster::block_on(keyed.acquire(format_args!("k"))).unwrap();
+        pollster::block_on(keyed.acquire("k")).unwrap();
         assert!(locks.mutex("k").try_lock().unwrap().is_none());
     }
-    eventually("it was released", || locks.show("k").unwrap().holder.is_none());
+    eventually("the key is released", || locks.show("k").unwrap().holder.is_none());
 }
 
-/// The future is `Send`, whatever the key was made of.
 #[test]
-fn its_futures_can_be_spawned() {
-    fn spawned<T>(_: impl Future<Output = T> + Send) {}
+fn futures_are_send_even_if_the_key_is_not() {
+    fn assert_send<T>(_: impl Future<Output = T> + Send) {}
     let locks = keyed();
     let key = std::rc::Rc::new("not Send");
-    spawned(locks.acquire(format_args!("{key}")));
+    assert_send(locks.acquire(format_args!("{key}")));
     let mut future: Pin<Box<dyn Future<Output = Result<Released>> + Send + '_>> =
         locks.release(format_args!("{key}"));
-    let Poll::Ready(answer) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) else {
-        panic!("nothing is asked for what is not held");
+    let Poll::Ready(reply) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) else {
+        panic!("releasing a key that is not held needs no request");
     };
-    assert_eq!(answer.unwrap(), Released::NotHeld);
+    assert_eq!(reply.unwrap(), Released::NotHeld);
 }

@@ -1,12 +1,7 @@
-//! Passing a lock on within the process: who gets it, with what token, and what becomes of it on bad days.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Hand-offs within a process (`Fairness::LocalFirst`): order, tokens, and behaviour under faults.
 
-use std::future::Future;
-use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
@@ -15,59 +10,38 @@ use leasehold::{
 };
 use leasehold_chaos::servers::RedisServer;
 
-use crate::support::yielding::Yielding;
-
-fn ms(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
-
-fn memory() -> (Arc<MemoryStore>, Locks) {
-    let store = Arc::new(MemoryStore::new());
-    let locks = Locks::over(store.clone()).unwrap();
-    (store, locks)
-}
+use crate::common::{in_time, memory, ms, secs, started, until, until_true};
+use crate::support::yielding::{Yielding, drop_after};
 
 fn local(locks: &Locks, max: u32) -> Mutex {
     locks.mutex("a").fairness(Fairness::LocalFirst { max })
 }
 
-/// Without the renewals: these come with the time that passes.
+/// Excludes renewals, whose number depends on timing.
 fn calls(store: &MemoryStore) -> u64 {
     [Verb::Acquire, Verb::Release].into_iter().map(|verb| store.calls(verb)).sum()
 }
 
-async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut() -> F) {
-    let latest = clock::now().plus(Duration::from_secs(10));
-    while !holds().await {
-        assert!(clock::now() < latest, "did not come about: {what}");
-        clock::sleep(ms(2)).await;
-    }
-}
-
 async fn until_free(locks: &Locks) {
-    until("nobody holds it or waits", || async {
+    until("there is no holder or waiter", || async {
         let view = locks.show("a").await.unwrap();
         view.holder.is_none() && view.waiters == 0
     })
     .await;
 }
 
-async fn until_in_line(locks: &Locks, waiters: u64) {
-    until("they wait at the store", || async { locks.show("a").await.unwrap().waiters == waiters }).await;
+async fn until_queued(locks: &Locks, waiters: u64) {
+    until("the waiters are queued", || async { locks.show("a").await.unwrap().waiters == waiters }).await;
 }
 
-type Waiting = Pin<Box<dyn Future<Output = leasehold::Result<Guard>> + Send>>;
-
-/// A waiter that was polled once, and so has its place.
-fn waiter(mutex: &Mutex) -> Waiting {
+/// A waiter that has been polled once, and so has joined the queue.
+fn waiter(mutex: &Mutex) -> impl Future<Output = leasehold::Result<Guard>> + use<> {
     let mutex = mutex.clone();
-    let mut waiting: Waiting = Box::pin(async move { mutex.lock().await });
-    assert!(waiting.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending(), "it has to wait");
-    waiting
+    started(async move { mutex.lock().await })
 }
 
 #[tokio::test]
-async fn a_crowd_in_one_process_asks_the_store_for_one_hold_in_sixty() {
+async fn local_contention_costs_one_store_call_per_sixty_holds() {
     let (store, locks) = memory();
     let last = Arc::new(AtomicU64::new(0));
     let tasks: Vec<_> = (0..128)
@@ -78,7 +52,7 @@ async fn a_crowd_in_one_process_asks_the_store_for_one_hold_in_sixty() {
                     let guard = mutex.lock().await.unwrap();
                     let token = guard.fencing_token().get();
                     assert!(last.swap(token, Ordering::SeqCst) < token);
-                    // The store answers without an await: the others come to wait now.
+                    // The memory store never yields, so let the other tasks queue up.
                     tokio::task::yield_now().await;
                     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
                 }
@@ -93,8 +67,8 @@ async fn a_crowd_in_one_process_asks_the_store_for_one_hold_in_sixty() {
     until_free(&locks).await;
 }
 
-/// Two processes, as it were, of several tasks each: never two inside, and tokens that only grow.
-async fn crowds(locks: [Locks; 2], fairness: [Fairness; 2], rounds: usize) {
+/// Two simulated processes with eight tasks each. Checks mutual exclusion and increasing tokens.
+async fn contend(locks: [Locks; 2], fairness: [Fairness; 2], rounds: usize) {
     let inside = Arc::new(AtomicUsize::new(0));
     let last = Arc::new(AtomicU64::new(0));
     let tasks = locks.iter().zip(fairness).flat_map(|(locks, fairness)| {
@@ -124,55 +98,52 @@ async fn crowds(locks: [Locks; 2], fairness: [Fairness; 2], rounds: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn crowds_exclude_each_other_and_tokens_grow() {
+async fn contending_processes_exclude_each_other_and_tokens_grow() {
     let (store, locks) = memory();
     let other = Locks::over(store.clone()).unwrap();
     let first = Fairness::LocalFirst { max: 3 };
-    crowds([locks.clone(), other.clone()], [first, first], 40).await;
-    crowds([locks, other], [first, Fairness::Fifo], 40).await;
+    contend([locks.clone(), other.clone()], [first, first], 40).await;
+    contend([locks, other], [first, Fairness::Fifo], 40).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn crowds_over_redis_exclude_each_other_and_tokens_grow() {
+async fn contending_processes_on_redis_exclude_each_other_and_tokens_grow() {
     let server = RedisServer::start();
     let one = leasehold::connect(&server.url()).await.unwrap();
     let two = leasehold::connect(&server.url()).await.unwrap();
     let first = Fairness::LocalFirst { max: 5 };
-    crowds([one.clone(), two.clone()], [first, first], 100).await;
-    others_get_their_turn(&one, &two).await;
+    contend([one.clone(), two.clone()], [first, first], 100).await;
+    assert_remote_waiter_is_served(&one, &two).await;
 }
 
-/// Five wait in one process and one in another: that one gets it after two passes, whoever came first.
-async fn others_get_their_turn(here: &Locks, there: &Locks) {
+/// With five local waiters, a waiter in another process gets the lock after two local hand-offs.
+async fn assert_remote_waiter_is_served(here: &Locks, there: &Locks) {
     let mutex = local(here, 2);
     let guard = mutex.lock().await.unwrap();
     let order = Arc::new(std::sync::Mutex::new(Vec::new()));
-    let wait = |mutex: Mutex, who: &'static str| {
+    let wait = |mutex: Mutex, process: &'static str| {
         let order = order.clone();
         tokio::spawn(async move {
             let guard = mutex.lock().await.unwrap();
-            order.lock().unwrap().push((who, guard.fencing_token(), guard.claim_id()));
+            order.lock().unwrap().push((process, guard.fencing_token(), guard.claim_id()));
             guard.unlock().await.unwrap();
         })
     };
-    let mut tasks = vec![];
-    for _ in 0..5 {
-        tasks.push(wait(mutex.clone(), "here"));
-    }
+    let mut tasks: Vec<_> = (0..5).map(|_| wait(mutex.clone(), "here")).collect();
     tasks.push(wait(there.mutex("a"), "there"));
-    until_in_line(here, 1).await;
+    until_queued(here, 1).await;
     let (first, token) = (guard.claim_id(), guard.fencing_token().get());
     let seen = here.show("a").await.unwrap();
     assert_eq!(seen.holder.unwrap().token, Some(guard.fencing_token()));
-    // Not every store says so while it is held, but none may say less.
+    // A store that reports the last token of a held lock must include the reserved block.
     assert!(seen.last_token.is_none_or(|last| last.get() >= token + 2), "{:?}", seen.last_token);
     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
     for task in tasks {
         task.await.unwrap();
     }
     let order = order.lock().unwrap().clone();
-    let who: Vec<_> = order.iter().map(|(who, ..)| *who).collect();
-    assert_eq!(who, ["here", "here", "there", "here", "here", "here"]);
+    let process: Vec<_> = order.iter().map(|(process, ..)| *process).collect();
+    assert_eq!(process, ["here", "here", "there", "here", "here", "here"]);
     let block: Vec<_> = order[..2].iter().map(|(_, token, id)| (token.get(), *id)).collect();
     assert_eq!(block, [(token + 1, first), (token + 2, first)]);
     assert!(order.is_sorted_by(|one, next| one.1 < next.1), "{order:?}");
@@ -181,13 +152,13 @@ async fn others_get_their_turn(here: &Locks, there: &Locks) {
 }
 
 #[tokio::test]
-async fn others_get_their_turn_after_so_many_passes() {
+async fn other_processes_get_the_lock_after_max_hand_offs() {
     let (store, locks) = memory();
-    others_get_their_turn(&locks, &Locks::over(store).unwrap()).await;
+    assert_remote_waiter_is_served(&locks, &Locks::over(store).unwrap()).await;
 }
 
 #[tokio::test]
-async fn what_differs_in_its_terms_is_not_passed_on() {
+async fn no_local_hand_off_between_different_options() {
     let (store, locks) = memory();
     let mutex = local(&locks, 9);
     let one = locks.mutex("a");
@@ -206,26 +177,26 @@ async fn what_differs_in_its_terms_is_not_passed_on() {
         guard.unlock().await.unwrap();
         assert_ne!(waiting.await.unwrap().claim_id(), id, "{other:?}");
     }
-    // Another handle of the same terms shares.
+    // Options that only affect waiting may differ.
     let guard = mutex.lock().await.unwrap();
     let (id, before) = (guard.claim_id(), calls(&store));
     let waiting = waiter(&local(&locks, 9).retry(Retry::constant(ms(5))).max_wait(ms(9_000)).max_queue(1));
     guard.unlock().await.unwrap();
     let guard = waiting.await.unwrap();
     assert_eq!((guard.claim_id(), calls(&store)), (id, before));
-    // And a lock that is not renewed, or a maximum of none, is in order of arrival.
+    // Without renewal, or with `max: 0`, every waiter queues at the store.
     for mutex in [local(&locks, 9).renew(false).ttl(ms(21_000)), local(&locks, 0)] {
         drop(mutex.try_lock().await.unwrap());
         let first = waiter(&mutex);
         let second = waiter(&mutex);
-        until_in_line(&locks, 2).await;
+        until_queued(&locks, 2).await;
         drop((first, second));
-        until_in_line(&locks, 0).await;
+        until_queued(&locks, 0).await;
     }
 }
 
 #[tokio::test]
-async fn a_try_takes_no_part_and_a_short_patience_gets_nothing() {
+async fn try_lock_and_timed_out_waiters_get_no_local_hand_off() {
     let (store, locks) = memory();
     let mutex = local(&locks, 9);
     let guard = mutex.lock().await.unwrap();
@@ -234,9 +205,9 @@ async fn a_try_takes_no_part_and_a_short_patience_gets_nothing() {
     assert!(mutex.lock_for(ms(20)).await.unwrap().is_none());
     let few = mutex.clone().retry(Retry::constant(ms(5)).at_most(3));
     assert_eq!(few.lock().await.unwrap_err().kind(), ErrorKind::Busy);
-    assert_eq!(store.calls(Verb::Acquire), 1, "they waited here");
+    assert_eq!(store.calls(Verb::Acquire), 1, "the waiters queued locally");
     guard.unlock().await.unwrap();
-    // It is on its way to the waiter, and nobody's to try for.
+    // The lock is reserved for the waiter.
     assert!(mutex.try_lock().await.unwrap().is_none());
     let guard = waiting.await.unwrap();
     assert_eq!(guard.claim_id(), id);
@@ -245,22 +216,22 @@ async fn a_try_takes_no_part_and_a_short_patience_gets_nothing() {
     let id = tried.claim_id();
     let waiting = waiter(&mutex);
     tried.unlock().await.unwrap();
-    assert_ne!(waiting.await.unwrap().claim_id(), id, "what was tried for is not passed on");
+    assert_ne!(waiting.await.unwrap().claim_id(), id, "a lock from try_lock is not handed off locally");
 }
 
 #[tokio::test]
-async fn who_tells_why_it_still_waits_here_gives_up_no_sooner_for_it() {
+async fn logging_a_long_local_wait_does_not_shorten_it() {
     let world = World::new();
-    // One try more, a minute after the first. Why it waits is told after 10, 20 and 40 seconds.
+    // One retry, after a minute. The wait is logged after 10, 20 and 40 seconds.
     let mutex = local(&world.locks(), 9).retry(Retry::constant(ms(60_000)).at_most(1));
     let _held = mutex.lock().await.unwrap();
-    let began = world.now();
+    let start = world.now();
     let error = world.until(mutex.lock()).await.unwrap_err();
-    assert_eq!((error.kind(), world.now().since(began)), (ErrorKind::Busy, ms(60_000)));
+    assert_eq!((error.kind(), world.now().since(start)), (ErrorKind::Busy, ms(60_000)));
 }
 
 #[tokio::test]
-async fn who_passed_it_on_does_not_hear_what_the_next_holder_is_asked() {
+async fn previous_holder_does_not_see_a_release_request_to_the_next() {
     let (_store, locks) = memory();
     let mutex = local(&locks, 9);
     let first = mutex.lock().await.unwrap();
@@ -270,26 +241,11 @@ async fn who_passed_it_on_does_not_hear_what_the_next_holder_is_asked() {
     let second = waiting.await.unwrap();
     assert!(matches!(locks.ask("a", "the month is over").await.unwrap(), Asked::Asked(_)));
     assert_eq!(second.asked().await.why(), "the month is over");
-    assert!(clock::timeout_at(clock::now().plus(ms(50)), asked).await.is_none(), "it has nothing to give up");
-}
-
-/// Polls a future so often and drops it.
-async fn drop_after(polls: usize, work: impl Future<Output = ()>) {
-    let mut work = pin!(work);
-    let mut left = polls;
-    std::future::poll_fn(|cx: &mut Context<'_>| {
-        if left == 0 {
-            return Poll::Ready(());
-        }
-        left -= 1;
-        cx.waker().wake_by_ref();
-        work.as_mut().poll(cx)
-    })
-    .await;
+    assert!(clock::timeout_at(clock::now().plus(ms(50)), asked).await.is_none());
 }
 
 #[tokio::test]
-async fn whoever_is_dropped_at_any_await_keeps_it_from_nobody() {
+async fn task_cancelled_at_any_await_blocks_no_other() {
     let store = Arc::new(MemoryStore::new());
     let locks = Locks::over(Yielding::over(&store)).unwrap();
     let mutex = local(&locks, 2);
@@ -305,7 +261,7 @@ async fn whoever_is_dropped_at_any_await_keeps_it_from_nobody() {
     };
     for polls in 0..24 {
         for others in 0..12 {
-            // The dropped one first, and so the front, and then amid the others.
+            // Cancel a task at the head of the local queue, then one in the middle.
             tokio::join!(drop_after(polls, cycle()), cycle(), drop_after(others, dropping()), cycle());
             tokio::join!(dropping(), drop_after(polls, cycle()), drop_after(others, cycle()), dropping());
             tokio::join!(drop_after(polls, cycle()), drop_after(others, cycle()));
@@ -315,25 +271,26 @@ async fn whoever_is_dropped_at_any_await_keeps_it_from_nobody() {
 }
 
 #[tokio::test]
-async fn when_the_front_is_dropped_the_next_one_claims_it() {
+async fn next_waiter_queues_at_the_store_when_the_head_is_cancelled() {
     let (store, locks) = memory();
     let there = Locks::over(store).unwrap().mutex("a").lock().await.unwrap();
     let mutex = local(&locks, 9);
-    let (front, mut next) = (waiter(&mutex), waiter(&mutex));
-    let waits = || async { locks.show("a").await.unwrap().queue.first().map(|waiter| waiter.id) };
-    until_in_line(&locks, 1).await;
-    let first = waits().await;
-    drop(front);
-    assert!(next.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-    until("the next one waits there", || async { waits().await.is_some_and(|id| Some(id) != first) }).await;
-    until_in_line(&locks, 1).await;
+    let (head, next) = (waiter(&mutex), waiter(&mutex));
+    let head_id = || async { locks.show("a").await.unwrap().queue.first().map(|waiter| waiter.id) };
+    until_queued(&locks, 1).await;
+    let first = head_id().await;
+    drop(head);
+    let next = started(next);
+    until("the next waiter is queued", || async { head_id().await.is_some_and(|id| Some(id) != first) })
+        .await;
+    until_queued(&locks, 1).await;
     there.unlock().await.unwrap();
     let guard = next.await.unwrap();
     assert_ne!(Some(guard.claim_id()), first);
 }
 
 #[tokio::test]
-async fn what_was_passed_to_one_who_went_goes_on_to_the_next() {
+async fn hand_off_to_a_cancelled_waiter_moves_on_to_the_next() {
     let (store, locks) = memory();
     let mutex = local(&locks, 9);
     let guard = mutex.lock().await.unwrap();
@@ -342,16 +299,16 @@ async fn what_was_passed_to_one_who_went_goes_on_to_the_next() {
     drop(waiting.remove(1));
     drop(guard);
     drop(waiting.remove(0));
-    let got = waiting.remove(0).await.unwrap();
-    assert_eq!((got.claim_id(), calls(&store)), (id, before), "nobody asked the store");
-    drop(got);
+    let outcome = waiting.remove(0).await.unwrap();
+    assert_eq!((outcome.claim_id(), calls(&store)), (id, before), "no call to the store");
+    drop(outcome);
     drop(waiting);
     until_free(&locks).await;
     assert_eq!(store.calls(Verb::Release), 1);
 }
 
 #[tokio::test]
-async fn a_lost_lock_is_not_passed_on() {
+async fn lost_lock_is_not_handed_off() {
     let (store, locks) = memory();
     let mutex = local(&locks, 9).ttl(ms(5_000));
     for unlocked in [true, false] {
@@ -372,31 +329,31 @@ async fn a_lost_lock_is_not_passed_on() {
 }
 
 #[tokio::test]
-async fn an_unsure_lock_is_given_back_to_the_store() {
+async fn unsure_lock_is_released_to_the_store() {
     let (store, locks) = memory();
     let mutex = local(&locks, 9).ttl(ms(2_000));
     let guard = mutex.lock().await.unwrap();
     let id = guard.claim_id();
     let waiting = waiter(&mutex);
     store.inject(Verb::Renew, std::iter::repeat_n(Fault::LoseRequest, 1000));
-    until("unsure", || async { guard.status() == Status::Unsure }).await;
+    until_true("the guard is unsure", || guard.status() == Status::Unsure).await;
     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
     assert_ne!(waiting.await.unwrap().claim_id(), id);
 }
 
 #[tokio::test]
-async fn renewal_goes_on_over_many_passes() {
+async fn renewal_continues_across_hand_offs() {
     let (store, locks) = memory();
     let mutex = local(&locks, 900_000).ttl(ms(2_000));
-    let ends = clock::now().plus(ms(8_000));
+    let deadline = clock::now().plus(ms(8_000));
     let tasks: Vec<_> = (0..4)
         .map(|_| {
             let mutex = mutex.clone();
             tokio::spawn(async move {
                 let mut seen = Vec::new();
-                while clock::now() < ends {
+                while clock::now() < deadline {
                     let guard = mutex.lock().await.unwrap();
-                    // The work under the lock: with so many holds a second the block grows to be used for longer than a TTL.
+                    // At this rate the token block grows until one claim outlives its TTL.
                     clock::sleep(ms(5)).await;
                     assert_eq!(guard.status(), Status::Held);
                     seen.push((guard.fencing_token(), guard.claim_id(), clock::now()));
@@ -414,13 +371,9 @@ async fn renewal_goes_on_over_many_passes() {
     let longest =
         seen.chunk_by(|one, next| one.1 == next.1).map(|claim| claim[claim.len() - 1].2.since(claim[0].2));
     let longest = longest.max().unwrap();
-    assert!(
-        longest > ms(2_400),
-        "{longest:?} is the longest that a claim was passed on, in {} holds",
-        seen.len()
-    );
+    assert!(longest > ms(2_400), "the longest claim lasted {longest:?}, in {} holds", seen.len());
     assert!(store.calls(Verb::Renew) >= 10, "{} renewals", store.calls(Verb::Renew));
-    // And for one who keeps what was passed to him.
+    // Renewal also continues for a holder that keeps the lock after a hand-off.
     let guard = mutex.lock().await.unwrap();
     let waiting = waiter(&mutex);
     guard.unlock().await.unwrap();
@@ -432,11 +385,11 @@ async fn renewal_goes_on_over_many_passes() {
 }
 
 #[tokio::test]
-async fn the_maximum_hold_is_that_of_each_holder() {
+async fn max_hold_applies_to_each_holder_separately() {
     let world = World::new();
     let mutex = local(&world.locks(), 16).ttl(ms(700)).max_hold(ms(700));
     let mut guard = mutex.lock().await.unwrap();
-    let (id, began) = (guard.claim_id(), world.now());
+    let (id, start) = (guard.claim_id(), world.now());
     for _ in 0..16 {
         let waiting = waiter(&mutex);
         world.until(guard.changed()).await;
@@ -445,17 +398,17 @@ async fn the_maximum_hold_is_that_of_each_holder() {
         guard = waiting.await.unwrap();
         assert_eq!(guard.claim_id(), id);
     }
-    let all = world.now().since(began);
-    assert!(all > ms(700), "no longer than one hold may last: {all:?}");
+    let all = world.now().since(start);
+    assert!(all > ms(700), "the holds together must exceed max_hold: {all:?}");
     assert_eq!(world.until(guard.lost()).await, Loss::MaxHold);
 }
 
 #[tokio::test]
-async fn a_loss_concerns_who_has_it_then() {
+async fn loss_is_reported_only_to_the_current_holder() {
     let (store, locks) = memory();
     let mutex = local(&locks, 9).ttl(ms(3_000));
     let first = mutex.lock().await.unwrap();
-    // In this order: it may be renewed in between.
+    // The order matters: a renewal may happen in between.
     let (known_end, lost) = (first.valid_until(), first.lost());
     let waiting = waiter(&mutex);
     first.unlock().await.unwrap();
@@ -465,30 +418,30 @@ async fn a_loss_concerns_who_has_it_then() {
     assert_eq!(second.lost().await, Loss::Removed);
     let (loss, when) = lost.await.unwrap();
     assert_eq!(loss, Loss::Expired);
-    assert!(when >= known_end, "not before its lease would have ended");
+    assert!(when >= known_end, "reported before the lease would have expired");
 }
 
 #[tokio::test]
-async fn a_waiter_that_is_not_polled_holds_up_other_processes_for_one_lease() {
+async fn unpolled_waiter_blocks_other_processes_for_one_lease() {
     let (store, locks) = memory();
     let mutex = local(&locks, 9).ttl(ms(300));
     let guard = mutex.lock().await.unwrap();
     let id = guard.claim_id();
-    let forgotten = waiter(&mutex);
+    let unpolled = waiter(&mutex);
     let there = Locks::over(store.clone()).unwrap().mutex("a");
-    let began = clock::now();
+    let start = clock::now();
     guard.unlock().await.unwrap();
-    let other = there.lock_for(Duration::from_secs(10)).await.unwrap().expect("got it");
-    let waited = clock::now().since(began);
+    let other = there.lock_for(secs(10)).await.unwrap().expect("the lease expires");
+    let waited = clock::now().since(start);
     assert!(waited < ms(3_000), "{waited:?}");
     other.unlock().await.unwrap();
-    // It is no guard of what was lost that the forgotten one gets.
-    let guard = forgotten.await.unwrap();
+    // The unpolled waiter gets a new grant, not the expired one.
+    let guard = unpolled.await.unwrap();
     assert!(guard.claim_id() != id && guard.status() == Status::Held);
 }
 
 #[tokio::test]
-async fn a_leaked_lock_is_not_passed_on() {
+async fn leaked_lock_is_not_handed_off() {
     let store = Yielding::over(&Arc::new(MemoryStore::new()));
     let locks = Locks::over(store.clone()).unwrap();
     let mutex = local(&locks, 9).ttl(ms(2_000));
@@ -499,34 +452,32 @@ async fn a_leaked_lock_is_not_passed_on() {
     assert_eq!(locks.show("a").await.unwrap().holder.unwrap().id, Some(id));
     let guard = waiting.await.unwrap();
     assert_ne!(guard.claim_id(), id);
-    // Nor one whose leaking was dropped midway: nobody renews it any more.
+    // The same holds for a cancelled `leak`, which has already stopped renewal.
     let (id, waiting) = (guard.claim_id(), waiter(&mutex));
     store.silent.store(true, Ordering::SeqCst);
-    let mut leak = Box::pin(guard.leak());
-    assert!(leak.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-    drop(leak);
+    drop(started(guard.leak()));
     store.silent.store(false, Ordering::SeqCst);
     assert_ne!(waiting.await.unwrap().claim_id(), id);
 }
 
 #[tokio::test]
-async fn an_outage_fails_those_who_come_then_and_not_those_who_wait() {
+async fn outage_fails_new_callers_but_not_waiters() {
     let store = Arc::new(MemoryStore::new());
     let locks = Locks::over(Yielding::over(&store)).unwrap();
     let mutex = local(&locks, 1);
     store.inject(Verb::Acquire, [Fault::Refuse]);
-    let comers: Vec<_> = (0..3).map(|_| waiter(&mutex)).collect();
-    for comer in comers {
-        assert_eq!(comer.await.unwrap_err().kind(), ErrorKind::Unavailable);
+    let callers: Vec<_> = (0..3).map(|_| waiter(&mutex)).collect();
+    for caller in callers {
+        assert_eq!(caller.await.unwrap_err().kind(), ErrorKind::Unavailable);
     }
-    assert_eq!(store.calls(Verb::Acquire), 1, "the silence of the store was asked for once");
+    assert_eq!(store.calls(Verb::Acquire), 1, "one failed request fails them all");
     let guard = mutex.lock().await.unwrap();
     let (one, two) = (waiter(&mutex), waiter(&mutex));
     store.inject(Verb::Acquire, [Fault::Refuse, Fault::LoseRequest, Fault::Refuse]);
     guard.unlock().await.unwrap();
     one.await.unwrap().unlock().await.unwrap();
     two.await.unwrap().unlock().await.unwrap();
-    // What the store refuses for good each one is told himself.
+    // Every caller gets a permanent error.
     let bad = mutex.ttl(ms(1));
     let (one, two) = (bad.lock(), bad.lock());
     let (one, two) = tokio::join!(one, two);
@@ -534,30 +485,28 @@ async fn an_outage_fails_those_who_come_then_and_not_those_who_wait() {
 }
 
 #[tokio::test]
-async fn one_who_waited_here_until_the_time_was_up_is_told_busy() {
+async fn local_waiter_that_times_out_gets_busy() {
     let store = Yielding::over(&Arc::new(MemoryStore::new()));
     let locks = Locks::over(store.clone()).unwrap();
     let mutex = local(&locks, 1);
     let guard = mutex.lock().await.unwrap();
     let one = waiter(&mutex);
-    let mut two = Box::pin(mutex.lock_for(ms(200)));
-    assert!(two.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    let two = started(mutex.lock_for(ms(200)));
     guard.unlock().await.unwrap();
     store.silent.store(true, Ordering::SeqCst);
     one.await.unwrap().unlock().await.unwrap();
-    assert!(two.await.unwrap().is_none(), "the store did not answer, but the lock was busy before");
-    let unheard = mutex.lock_for(ms(50)).await.unwrap_err();
-    assert_eq!(unheard.kind(), ErrorKind::Unknown);
+    assert!(two.await.unwrap().is_none(), "the store did not reply, but the lock was busy before");
+    let unanswered = mutex.lock_for(ms(50)).await.unwrap_err();
+    assert_eq!(unanswered.kind(), ErrorKind::Unknown);
 }
 
 #[tokio::test]
-async fn work_runs_under_a_lock_that_is_passed_on() {
+async fn run_works_with_local_hand_offs() {
     let (store, locks) = memory();
     let mutex = local(&locks, 9);
     let mut tokens = Vec::new();
-    let runs = (0..5).map(|_| mutex.run(async |held| held.fencing_token().get())).collect::<Vec<_>>();
-    for run in runs.into_iter().map(Box::pin).collect::<Vec<_>>() {
-        tokens.push(run.await.unwrap());
+    for _ in 0..5 {
+        tokens.push(mutex.run(async |held| held.fencing_token().get()).await.unwrap());
     }
     assert!(tokens.is_sorted_by(|one, next| one < next));
     let before = store.calls(Verb::Acquire);
@@ -576,7 +525,7 @@ async fn work_runs_under_a_lock_that_is_passed_on() {
 }
 
 #[test]
-fn threads_pass_it_on_too() {
+fn blocking_threads_hand_off_locally() {
     let (store, locks) = memory();
     let locks = leasehold::blocking::Locks::from(locks);
     let inside = AtomicUsize::new(0);
@@ -587,7 +536,7 @@ fn threads_pass_it_on_too() {
                 for _ in 0..50 {
                     let guard = mutex.lock().unwrap();
                     assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0);
-                    // The others come to wait now.
+                    // Let the other threads queue up.
                     pollster::block_on(clock::sleep(ms(1)));
                     inside.fetch_sub(1, Ordering::SeqCst);
                     assert_eq!(guard.unlock().unwrap(), Released::Released);
@@ -599,17 +548,17 @@ fn threads_pass_it_on_too() {
 }
 
 #[tokio::test]
-async fn a_unit_of_work_that_waits_for_itself_is_found() {
+async fn owner_waiting_for_itself_is_a_deadlock() {
     let (_store, locks) = memory();
     let owner = leasehold::Owner::new("transfer");
     let mutex = local(&locks, 10).owner(&owner).deadlock_after(ms(50));
     let _guard = mutex.lock().await.unwrap();
-    let again = clock::timeout_at(clock::now().plus(ms(10_000)), mutex.lock()).await.expect("it is told");
+    let again = in_time("the deadlock error", mutex.lock()).await;
     assert_eq!(again.unwrap_err().kind(), ErrorKind::Deadlock);
 }
 
 #[tokio::test]
-async fn what_is_handed_over_has_the_token_of_the_guard_also_where_it_was_passed_on() {
+async fn handle_carries_the_guards_token_after_a_local_hand_off() {
     let (store, locks) = memory();
     let mutex = local(&locks, 10);
     let first = mutex.lock().await.unwrap();
@@ -617,9 +566,9 @@ async fn what_is_handed_over_has_the_token_of_the_guard_also_where_it_was_passed
     first.unlock().await.unwrap();
     let guard = next.await.unwrap();
     let (token, calls_before) = (guard.fencing_token(), store.calls(Verb::Acquire));
-    assert_eq!(calls_before, 1, "it was passed on");
+    assert_eq!(calls_before, 1, "the hand-off was local");
     let text = guard.hand_over().await.unwrap().to_string();
-    // Another process reads it.
+    // Another process takes over.
     let handle: leasehold::Handle = text.parse().unwrap();
     assert_eq!(handle.fencing_token(), token);
     let there = Locks::over(store.clone()).unwrap();

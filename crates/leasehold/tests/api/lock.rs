@@ -1,45 +1,22 @@
-//! Keeper, guard and mutex over the strict memory store: the bad days that need no server.
-
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
+//! Mutex, guard and keeper over the memory store, including the faults that need no server.
 
 use std::collections::HashSet;
-use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::task::{Context, Waker};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use leasehold::store::Store;
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
-use leasehold::{ErrorKind, FencingToken, Locks, Loss, Query, Released, Retry, Status, clock};
+use leasehold::{ErrorKind, FencingToken, Locks, Loss, Released, Retry, Status, clock};
 
+use crate::common::{holder_of, locks_over, memory, ms, secs, spawn_lock, started, until, until_true};
 use crate::gated::Gated;
 use crate::support::hooked::{Hooked, Hooks};
 use crate::support::yielding::{Yielding, drop_after};
 
-fn ms(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
-
-fn memory() -> (Arc<MemoryStore>, Locks) {
-    let store = Arc::new(MemoryStore::new());
-    let locks = Locks::over(store.clone()).unwrap();
-    (store, locks)
-}
-
-async fn holder_of(store: &MemoryStore, name: &str) -> Option<leasehold::ClaimId> {
-    let query = Query::One(leasehold::Name::new(name).unwrap());
-    store.inspect(&query).await.unwrap().items.remove(0).holder.and_then(|holder| holder.id)
-}
-
-/// Waits for a condition that the keeper brings about, by looking, for ten seconds at most.
-async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut() -> F) {
-    let latest = clock::now().plus(Duration::from_secs(10));
-    while !holds().await {
-        assert!(clock::now() < latest, "did not come about: {what}");
-        clock::sleep(ms(2)).await;
-    }
+async fn until_free(store: &MemoryStore, name: &str) {
+    until("the lock is free", || async { holder_of(store, name).await.is_none() }).await;
 }
 
 #[tokio::test]
@@ -48,16 +25,16 @@ async fn lock_try_lock_lock_for_unlock() {
     let mutex = locks.mutex("a").label("why").metadata("k", "v");
     let guard = mutex.lock().await.unwrap();
     assert_eq!(guard.status(), Status::Held);
-    assert!(guard.remaining() > Duration::from_secs(29) && guard.remaining() < Duration::from_secs(30));
+    assert!(guard.remaining() > secs(29) && guard.remaining() < secs(30));
     assert!(mutex.try_lock().await.unwrap().is_none());
     assert!(mutex.lock_for(ms(30)).await.unwrap().is_none());
-    assert_eq!(locks.show("a").await.unwrap().waiters, 0, "it has left the line before it says so");
+    assert_eq!(locks.show("a").await.unwrap().waiters, 0, "a waiter leaves the queue before returning");
     let busy = mutex.clone().retry(Retry::constant(ms(1)).at_most(3)).lock().await.unwrap_err();
     assert_eq!(busy.kind(), ErrorKind::Busy);
-    assert!(busy.to_string().contains("\"why\""), "it says who: {busy}");
+    assert!(busy.to_string().contains("\"why\""), "the holder is not named: {busy}");
     let first = guard.fencing_token();
     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
-    // Those who gave up just now have left the line: the lock is handed to none of them.
+    // The waiters that gave up have left the queue, so none of them gets the lock.
     let guard = mutex.try_lock().await.unwrap().unwrap();
     assert!(guard.fencing_token() > first);
     let view = locks.show("a").await.unwrap();
@@ -67,7 +44,7 @@ async fn lock_try_lock_lock_for_unlock() {
 }
 
 #[tokio::test]
-async fn bad_input_is_refused_before_any_io() {
+async fn invalid_input_is_rejected_before_any_io() {
     let (store, locks) = memory();
     for name in [String::new(), "leasehold:x".into(), "x".repeat(10 << 20)] {
         let error = locks.mutex(&name).lock().await.unwrap_err();
@@ -82,40 +59,38 @@ async fn bad_input_is_refused_before_any_io() {
     let error = locks.mutex("a").metadata("k", "v".repeat(5000)).lock().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
     assert_eq!(store.calls(Verb::Acquire), 0);
-    let year = locks.mutex("a").ttl(Duration::from_secs(365 * 24 * 3600)).lock().await.unwrap();
-    assert!(year.remaining() > Duration::from_secs(300 * 24 * 3600));
+    let year = locks.mutex("a").ttl(secs(365 * 24 * 3600)).lock().await.unwrap();
+    assert!(year.remaining() > secs(300 * 24 * 3600));
     let bytes = locks.mutex(b"\xff\xfe\x00").lock().await.unwrap();
     assert_eq!(bytes.name().as_bytes(), b"\xff\xfe\x00");
     assert_eq!(bytes.extend(Duration::MAX).await.unwrap_err().kind(), ErrorKind::Invalid);
 }
 
 #[tokio::test]
-async fn a_guard_is_renewed_and_an_unrenewed_one_ends() {
+async fn renewed_guard_stays_held_and_unrenewed_guard_expires() {
     let (store, locks) = memory();
     let kept = locks.mutex("kept").ttl(ms(2_000)).lock().await.unwrap();
-    let left_alone = locks.mutex("alone").ttl(ms(2_000)).renew(false).lock().await.unwrap();
-    let loss = left_alone.lost().await;
+    let unrenewed = locks.mutex("alone").ttl(ms(2_000)).renew(false).lock().await.unwrap();
+    let loss = unrenewed.lost().await;
     assert_eq!(loss, Loss::Expired);
-    assert_eq!(left_alone.status(), Status::Lost);
-    assert_eq!(left_alone.remaining(), Duration::ZERO);
-    // Told before the store gave it away: nobody else can have it in this moment.
-    until("the store frees it", || async { holder_of(&store, "alone").await.is_none() }).await;
+    assert_eq!(unrenewed.status(), Status::Lost);
+    assert_eq!(unrenewed.remaining(), Duration::ZERO);
+    until_free(&store, "alone").await;
     assert_eq!(kept.status(), Status::Held);
-    assert_eq!(left_alone.unlock().await.unwrap(), Released::NotHeld);
+    assert_eq!(unrenewed.unlock().await.unwrap(), Released::NotHeld);
     assert_eq!(kept.unlock().await.unwrap(), Released::Released);
 }
 
 #[tokio::test]
-async fn a_loss_is_told_before_the_store_can_grant_anew() {
-    // Its time stands when the loss is told: between that and the end at the store are a few milliseconds.
+async fn loss_is_reported_before_the_store_can_grant_again() {
+    // Simulated time, because the store frees the lock only milliseconds after the loss is reported.
     let world = World::new();
     let (store, locks) = (world.store(), world.locks());
     for _ in 0..5 {
         let guard = locks.mutex("a").ttl(ms(300)).lock().await.unwrap();
-        // From now on the store is gone for this holder.
         store.inject(Verb::Renew, std::iter::repeat_n(Fault::LoseRequest, 1000));
         world.until(guard.lost()).await;
-        assert_eq!(holder_of(store, "a").await, Some(guard.claim_id()), "told too late");
+        assert_eq!(holder_of(store, "a").await, Some(guard.claim_id()), "reported too late");
         drop(guard);
         world.settle().await;
         assert_eq!(holder_of(store, "a").await, None);
@@ -123,11 +98,11 @@ async fn a_loss_is_told_before_the_store_can_grant_anew() {
 }
 
 #[tokio::test]
-async fn one_failed_renewal_makes_a_guard_unsure_and_the_next_answer_sure() {
+async fn guard_is_unsure_from_a_failed_renewal_until_the_next_succeeds() {
     let world = World::new();
     let guard = world.locks().mutex("a").ttl(ms(2_000)).lock().await.unwrap();
     world.store().inject(Verb::Renew, [Fault::LoseReply]);
-    // A renewal comes each 200 ms, and the next try 25 ms after one that failed.
+    // Renewals are 200 ms apart; a failed one is retried after 25 ms.
     let mut seen = vec![guard.status()];
     for _ in 0..60 {
         world.advance(ms(10)).await;
@@ -139,13 +114,13 @@ async fn one_failed_renewal_makes_a_guard_unsure_and_the_next_answer_sure() {
 }
 
 #[tokio::test]
-async fn removed_by_somebody_means_lost_within_one_renewal() {
+async fn removed_lock_is_reported_lost_at_the_next_renewal() {
     let (store, locks) = memory();
     let guard = locks.mutex("a").ttl(ms(10_000)).lock().await.unwrap();
     let token = guard.fencing_token();
     store.forget_everything();
     assert_eq!(guard.lost().await, Loss::Removed);
-    assert!(clock::now() < guard.valid_until(), "noticed by renewing, not by time");
+    assert!(clock::now() < guard.valid_until(), "detected by renewal, not by expiry");
     let next = locks.mutex("a").lock().await.unwrap();
     assert!(next.fencing_token() > token);
     assert_eq!(guard.unlock().await.unwrap(), Released::HeldByOther);
@@ -153,13 +128,13 @@ async fn removed_by_somebody_means_lost_within_one_renewal() {
 }
 
 #[tokio::test]
-async fn what_is_handed_over_and_not_renewed_lasts_its_ttl_though_the_first_request_for_it_gets_lost() {
+async fn unrenewed_lock_gets_its_full_ttl_after_a_hand_off_despite_a_lost_request() {
     let world = World::new();
     let first = world.locks().mutex("a").lock().await.unwrap();
     let long = world.locks().mutex("a").ttl(ms(60_000)).renew(false);
     let waiting = tokio::spawn(async move { long.lock().await.unwrap() });
     world.settle().await;
-    // It is handed 30 s, and asks for the rest at once.
+    // The hand-off grants 30 s; the new holder immediately requests the rest.
     world.store().inject(Verb::Renew, [Fault::LoseRequest]);
     first.unlock().await.unwrap();
     let guard = world.until(waiting).await.unwrap();
@@ -171,12 +146,12 @@ async fn what_is_handed_over_and_not_renewed_lasts_its_ttl_though_the_first_requ
 }
 
 #[tokio::test]
-async fn the_maximum_hold_ends_a_hold_that_is_renewed() {
+async fn max_hold_ends_a_renewed_lock() {
     let world = World::new();
     let guard = world.locks().mutex("a").ttl(ms(200)).max_hold(ms(500)).lock().await.unwrap();
-    let began = world.now();
+    let start = world.now();
     let loss = world.until(guard.lost()).await;
-    let held = world.now().since(began);
+    let held = world.now().since(start);
     assert_eq!(loss, Loss::MaxHold, "after {held:?} {guard:?}");
     assert!(held >= ms(400) && held <= ms(500), "{held:?}");
     world.advance(ms(100)).await;
@@ -189,179 +164,157 @@ async fn extend_ttl_and_changed() {
     let guard = locks.mutex("a").ttl(ms(10_000)).renew(false).lock().await.unwrap();
     let changed = guard.changed();
     assert!(guard.ttl().await.unwrap() <= ms(10_000));
-    let left = guard.extend(Duration::from_secs(60)).await.unwrap();
+    let left = guard.extend(secs(60)).await.unwrap();
     changed.await;
-    assert!(left > Duration::from_secs(58) && guard.remaining() > Duration::from_secs(58));
-    assert!(guard.extend(ms(100)).await.unwrap() > Duration::from_secs(50), "never shortens");
-    assert!(guard.ttl().await.unwrap() > Duration::from_secs(50));
+    assert!(left > secs(58) && guard.remaining() > secs(58));
+    assert!(guard.extend(ms(100)).await.unwrap() > secs(50), "never shortens");
+    assert!(guard.ttl().await.unwrap() > secs(50));
 }
 
 #[tokio::test]
-async fn a_leaked_lock_stays_until_its_ttl() {
+async fn leaked_lock_stays_until_its_ttl() {
     let (store, locks) = memory();
     let guard = locks.mutex("a").ttl(ms(2_000)).lock().await.unwrap();
     let id = guard.claim_id();
     guard.leak().await.unwrap();
     drop(locks);
-    assert_eq!(holder_of(&store, "a").await, Some(id));
+    assert_eq!(holder_of(&*store, "a").await, Some(id));
     let renewals = store.calls(Verb::Renew);
-    until("ends by itself", || async { holder_of(&store, "a").await.is_none() }).await;
-    assert_eq!(store.calls(Verb::Renew), renewals, "nobody renews it");
+    until_free(&store, "a").await;
+    assert_eq!(store.calls(Verb::Renew), renewals, "a leaked lock is not renewed");
 }
 
-struct Work(Arc<AtomicU64>, World);
+/// Records whether the lock was still held when the work was dropped.
+struct Work(Arc<AtomicBool>, World);
+
 impl Drop for Work {
     fn drop(&mut self) {
-        // Still held while the work is being stopped.
         let held = pollster::block_on(holder_of(self.1.store(), "a")).is_some();
-        self.0.store(u64::from(held) + 1, Ordering::SeqCst);
+        self.0.store(held, Ordering::SeqCst);
     }
 }
 
 #[tokio::test]
 async fn run_releases_after_the_work_and_stops_work_that_lost_its_lock() {
-    // Its time stands while the work is stopped, a few milliseconds before the store frees the lock.
+    // Simulated time, because the store frees the lock only milliseconds after the work is cancelled.
     let world = World::new();
     let mutex = world.locks().mutex("a").ttl(ms(300));
     assert!(mutex.run(async |held| held.fencing_token()).await.unwrap().get() > 0);
     assert_eq!(holder_of(world.store(), "a").await, None);
 
-    let dropped_at = Arc::new(AtomicU64::new(0));
+    let dropped_in_time = Arc::new(AtomicBool::new(false));
     world.store().inject(Verb::Renew, std::iter::repeat_n(Fault::LoseRequest, 1000));
-    let work = Work(dropped_at.clone(), world.clone());
+    let work = Work(dropped_in_time.clone(), world.clone());
     let stopped = mutex.run(async move |_held| {
         let _work = work;
         std::future::pending::<()>().await;
     });
     let error = world.until(stopped).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Lost);
-    assert_eq!(dropped_at.load(Ordering::SeqCst), 2, "1: dropped after the lease had ended, 0: never");
+    assert!(dropped_in_time.load(Ordering::SeqCst));
 }
 
 #[tokio::test]
-async fn a_result_reached_after_the_loss_is_an_error() {
+async fn result_computed_after_a_loss_is_an_error() {
     let (store, locks) = memory();
     let error = locks.mutex("a").run(async |_held| store.forget_everything()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Lost);
 }
 
-/// Every async function of the face, dropped after every number of polls it can have, leaves nothing behind.
 #[tokio::test]
 async fn dropping_any_future_at_any_await_leaves_nothing() {
-    type Face = fn(leasehold::Mutex) -> std::pin::Pin<Box<dyn Future<Output = ()>>>;
     let store = Arc::new(MemoryStore::new());
     let locks = Locks::over(Yielding::over(&store)).unwrap();
     let mutex = locks.mutex("a").retry(Retry::constant(ms(1)));
-    let faces: [(&str, Face); 8] = [
-        ("lock", |m| Box::pin(async move { drop(m.lock().await.unwrap()) })),
-        ("try_lock", |m| Box::pin(async move { drop(m.try_lock().await.unwrap()) })),
-        ("lock_for", |m| Box::pin(async move { drop(m.lock_for(ms(60_000)).await.unwrap()) })),
-        ("run", |m| Box::pin(async move { m.run(async |_| tokio::task::yield_now().await).await.unwrap() })),
-        ("unlock", |m| {
-            Box::pin(async move {
-                let _ = m.lock().await.unwrap().unlock().await.unwrap();
-            })
-        }),
-        ("extend", |m| {
-            Box::pin(async move {
-                let _ = m.lock().await.unwrap().extend(ms(90_000)).await.unwrap();
-            })
-        }),
-        ("ttl", |m| {
-            Box::pin(async move {
-                let _ = m.lock().await.unwrap().ttl().await.unwrap();
-            })
-        }),
-        ("lost", |m| {
-            Box::pin(async move {
-                let _ = m.lock().await.unwrap().lost().await;
-            })
-        }),
-    ];
-    for (name, face) in faces {
-        let mut ended = false;
-        // What is done on the keeper's thread takes as many as that thread takes time.
+    let call = async |method| match method {
+        "lock" => drop(mutex.lock().await.unwrap()),
+        "try_lock" => drop(mutex.try_lock().await.unwrap()),
+        "lock_for" => drop(mutex.lock_for(ms(60_000)).await.unwrap()),
+        "run" => mutex.run(async |_| tokio::task::yield_now().await).await.unwrap(),
+        "unlock" => _ = mutex.lock().await.unwrap().unlock().await.unwrap(),
+        "extend" => _ = mutex.lock().await.unwrap().extend(ms(90_000)).await.unwrap(),
+        "ttl" => _ = mutex.lock().await.unwrap().ttl().await.unwrap(),
+        "lost" => _ = mutex.lock().await.unwrap().lost().await,
+        _ => unreachable!(),
+    };
+    for name in ["lock", "try_lock", "lock_for", "run", "unlock", "extend", "ttl", "lost"] {
+        let mut completed = false;
+        // Work on the keeper's thread takes an unpredictable number of polls.
         for polls in (0..60).chain((6..22).map(|doubled| 1_usize << doubled)) {
-            if polls >= 60 && (ended || name == "lost") {
+            if polls >= 60 && (completed || name == "lost") {
                 break;
             }
-            ended |= drop_after(polls, face(mutex.clone())).await;
-            until(name, || async { holder_of(&store, "a").await.is_none() }).await;
+            completed |= drop_after(polls, Box::pin(call(name))).await;
+            until(&format!("{name} has cleaned up"), || async { holder_of(&*store, "a").await.is_none() })
+                .await;
         }
-        assert!(ended || name == "lost", "{name} was never polled to its end");
+        assert!(completed || name == "lost", "{name} never completed");
     }
     locks.close().await;
 }
 
 #[tokio::test]
-async fn a_dropped_leak_is_a_release() {
-    let store = Gated::open();
-    let locks = Locks::over(store.clone()).unwrap();
+async fn cancelled_leak_releases_the_lock() {
+    let (store, locks) = Gated::open();
     let guard = locks.mutex("a").lock().await.unwrap();
-    // Its last renewal is not answered before it is dropped.
-    store.renewals.acquire().await.unwrap().forget();
-    let mut leak = Box::pin(guard.leak());
-    assert!(leak.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-    drop(leak);
-    until("free", || async { holder_of(&store.memory, "a").await.is_none() }).await;
+    // Cancel while the final renewal is in flight.
+    store.block_renewals().await;
+    drop(started(guard.leak()));
+    until_free(&store.memory, "a").await;
 }
 
 #[tokio::test]
-async fn a_lost_reply_is_resolved_by_presenting_again() {
+async fn lost_reply_is_resolved_by_resending_the_claim() {
     let (store, locks) = memory();
     store.inject(Verb::Acquire, [Fault::LoseReply]);
-    let guard =
-        locks.mutex("a").try_lock().await.unwrap().expect("granted, though the first answer was lost");
+    let guard = locks.mutex("a").try_lock().await.unwrap().expect("granted despite the lost reply");
     assert_eq!(store.calls(Verb::Acquire), 2);
-    assert_eq!(holder_of(&store, "a").await, Some(guard.claim_id()));
+    assert_eq!(holder_of(&*store, "a").await, Some(guard.claim_id()));
     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
 }
 
 #[tokio::test]
-async fn an_acquire_that_was_never_answered_is_released_in_the_background() {
+async fn unanswered_acquire_is_released_in_the_background() {
     let (store, locks) = memory();
     store.inject(Verb::Acquire, [Fault::LoseReply, Fault::LoseRequest, Fault::LoseRequest]);
     let error = locks.mutex("a").try_lock().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unknown);
-    until("freed", || async { holder_of(&store, "a").await.is_none() }).await;
+    until_free(&store, "a").await;
 }
 
 #[tokio::test]
-async fn a_late_acquire_creates_nothing_after_its_claim_was_given_up() {
+async fn late_acquire_of_an_abandoned_claim_has_no_effect() {
     let (store, locks) = memory();
     store.inject(Verb::Acquire, [Fault::Late, Fault::LoseRequest, Fault::LoseRequest]);
     assert!(locks.mutex("a").try_lock().await.is_err());
     locks.clone().close().await;
     store.deliver_late();
-    assert_eq!(holder_of(&store, "a").await, None);
+    assert_eq!(holder_of(&*store, "a").await, None);
 
-    // The same when the claim was granted at the second presentation and unlocked.
+    // The same holds if the claim was granted on the second attempt and then released.
     store.inject(Verb::Acquire, [Fault::Late]);
     let guard = locks.mutex("a").try_lock().await.unwrap().unwrap();
     guard.unlock().await.unwrap();
     store.deliver_late();
-    assert_eq!(holder_of(&store, "a").await, None);
+    assert_eq!(holder_of(&*store, "a").await, None);
 }
 
 #[tokio::test]
-async fn an_unavailable_store_fails_fast_and_is_ridden_out_while_waiting() {
+async fn outage_fails_a_new_caller_at_once_but_not_a_waiter() {
     let (store, locks) = memory();
     store.inject(Verb::Acquire, [Fault::Refuse]);
     assert_eq!(locks.mutex("a").lock().await.unwrap_err().kind(), ErrorKind::Unavailable);
     let guard = locks.mutex("a").lock().await.unwrap();
-    let waiter = tokio::spawn({
-        let mutex = locks.mutex("a").retry(Retry::constant(ms(1)));
-        async move { mutex.lock().await }
-    });
+    let waiter = spawn_lock(locks.mutex("a").retry(Retry::constant(ms(1))));
     let seen = store.calls(Verb::Acquire);
-    until("it waits", || async { store.calls(Verb::Acquire) > seen + 2 }).await;
+    until_true("the waiter polls", || store.calls(Verb::Acquire) > seen + 2).await;
     store.inject(Verb::Acquire, [Fault::Refuse, Fault::LoseReply, Fault::LoseRequest, Fault::LoseRequest]);
     guard.unlock().await.unwrap();
     assert_eq!(waiter.await.unwrap().unwrap().unlock().await.unwrap(), Released::Released);
 }
 
 #[tokio::test]
-async fn an_unlock_whose_answer_was_lost_is_asked_again_and_goes_on_in_the_background() {
+async fn unanswered_unlock_is_retried_and_continues_in_the_background() {
     let (store, locks) = memory();
     let guard = locks.mutex("a").lock().await.unwrap();
     store.inject(Verb::Release, [Fault::LoseRequest]);
@@ -369,16 +322,16 @@ async fn an_unlock_whose_answer_was_lost_is_asked_again_and_goes_on_in_the_backg
 
     let guard = locks.mutex("a").lock().await.unwrap();
     store.inject(Verb::Release, [Fault::LoseReply]);
-    assert_eq!(guard.unlock().await.unwrap_err().kind(), ErrorKind::Unknown, "ours or not, nobody can say");
+    assert_eq!(guard.unlock().await.unwrap_err().kind(), ErrorKind::Unknown);
 
     let guard = locks.mutex("a").lock().await.unwrap();
     store.inject(Verb::Release, [Fault::LoseRequest, Fault::LoseRequest, Fault::LoseRequest]);
     assert!(guard.unlock().await.is_err());
-    until("freed", || async { holder_of(&store, "a").await.is_none() }).await;
+    until_free(&store, "a").await;
 }
 
 #[tokio::test]
-async fn after_a_known_unlock_nothing_is_sent_for_the_claim() {
+async fn nothing_is_sent_after_a_confirmed_unlock() {
     let (store, locks) = memory();
     for _ in 0..20 {
         let guard = locks.mutex("a").ttl(ms(20)).lock().await.unwrap();
@@ -391,7 +344,7 @@ async fn after_a_known_unlock_nothing_is_sent_for_the_claim() {
 }
 
 #[tokio::test]
-async fn a_store_that_grants_less_than_asked_is_believed() {
+async fn granted_ttl_overrides_the_requested_one() {
     let (store, locks) = memory();
     store.grant_at_most(ms(400));
     let guard = locks.mutex("a").renew(false).lock().await.unwrap();
@@ -400,17 +353,17 @@ async fn a_store_that_grants_less_than_asked_is_believed() {
 }
 
 #[test]
-fn guards_outlive_the_runtime_that_made_them_and_a_blocked_one_costs_no_lock() {
+fn guard_survives_a_dropped_runtime_and_a_blocked_thread() {
     let (store, locks) = memory();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mutex = locks.mutex("a").ttl(ms(1_500));
     let guard = runtime.block_on(mutex.lock()).unwrap();
     drop(runtime);
-    // The only thread of the user is blocked for several TTLs.
+    // Block the application's only thread for several TTLs.
     pollster::block_on(clock::sleep(ms(4_000)));
     assert_eq!(guard.status(), Status::Held);
     drop(guard);
-    pollster::block_on(until("freed", || async { holder_of(&store, "a").await.is_none() }));
+    pollster::block_on(until_free(&store, "a"));
 }
 
 #[test]
@@ -426,28 +379,28 @@ fn dropping_the_last_handle_waits_for_the_release() {
             drop(guard);
             drop(locks);
         }
-        assert_eq!(pollster::block_on(holder_of(&store, "a")), None, "released when the drop returned");
+        assert_eq!(pollster::block_on(holder_of(&*store, "a")), None, "released when the drop returned");
     }
 }
 
 #[test]
-fn the_wait_of_the_last_drop_is_bounded() {
+fn dropping_the_last_handle_waits_for_a_bounded_time() {
     let (store, locks) = memory();
     store.inject(Verb::Release, std::iter::repeat_n(Fault::LoseRequest, 10_000));
     drop(pollster::block_on(locks.mutex("a").lock()).unwrap());
-    let began = clock::now();
+    let start = clock::now();
     drop(locks);
-    let waited = clock::now().since(began);
-    assert!(waited >= ms(450) && waited < Duration::from_secs(10), "{waited:?}");
+    let waited = clock::now().since(start);
+    assert!(waited >= ms(450) && waited < secs(10), "{waited:?}");
 }
 
 #[tokio::test]
-async fn a_panic_under_the_lock_releases_it() {
+async fn panic_under_the_lock_releases_it() {
     let (store, locks) = memory();
     let mutex = locks.mutex("a");
     let task = tokio::spawn(async move { mutex.run(async |_| panic!("on purpose")).await });
     assert!(task.await.unwrap_err().is_panic());
-    until("freed", || async { holder_of(&store, "a").await.is_none() }).await;
+    until_free(&store, "a").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -477,71 +430,72 @@ async fn many_tasks_never_overlap_and_every_token_is_larger() {
     }
 }
 
-/// Counts the calls of `renew` and what they carry.
-#[derive(Debug)]
-struct Counting(MemoryStore, AtomicU64, std::sync::Mutex<HashSet<leasehold::ClaimId>>);
+#[derive(Debug, Default)]
+struct Counting {
+    memory: MemoryStore,
+    batches: AtomicU64,
+    renewed: std::sync::Mutex<HashSet<leasehold::ClaimId>>,
+}
 
 #[async_trait::async_trait]
 impl Hooks for Counting {
     fn inner(&self) -> &dyn Store {
-        &self.0
+        &self.memory
     }
     async fn renew(&self, held: &[leasehold::Held]) -> Vec<leasehold::Result<leasehold::Renewal>> {
-        self.1.fetch_add(1, Ordering::SeqCst);
-        self.2.lock().unwrap().extend(held.iter().map(|held| held.id));
-        self.0.renew(held).await
+        self.batches.fetch_add(1, Ordering::SeqCst);
+        self.renewed.lock().unwrap().extend(held.iter().map(|held| held.id));
+        self.memory.renew(held).await
     }
 }
 
 #[tokio::test]
-async fn locks_of_one_ttl_are_renewed_together() {
-    let store =
-        Arc::new(Hooked(Counting(MemoryStore::new(), AtomicU64::new(0), std::sync::Mutex::default())));
-    let locks = Locks::over(store.clone()).unwrap();
-    let began = clock::now();
+async fn locks_with_equal_ttl_are_renewed_in_batches() {
+    let (store, locks) = locks_over(Hooked(Counting::default()));
+    let start = clock::now();
     let mut guards = Vec::new();
     for n in 0..1000 {
-        guards.push(locks.mutex(format!("n{n}")).ttl(Duration::from_secs(5)).lock().await.unwrap());
+        guards.push(locks.mutex(format!("n{n}")).ttl(secs(5)).lock().await.unwrap());
     }
-    until("all renewed", || async { store.2.lock().unwrap().len() == 1000 }).await;
-    // One for each interval that has begun by now, however long it took to take them.
-    let (calls, took) = (store.1.load(Ordering::SeqCst), clock::now().since(began));
+    until_true("all are renewed", || store.renewed.lock().unwrap().len() == 1000).await;
+    // Allow one batch per elapsed renewal interval.
+    let (calls, took) = (store.batches.load(Ordering::SeqCst), clock::now().since(start));
     let intervals = took.as_millis() / 500;
     assert!(u128::from(calls) <= 3 + intervals, "{calls} batches for 1000 locks in {took:?}");
 }
 
 #[tokio::test]
-async fn a_policy_of_zero_waits_neither_panics_nor_spins() {
+async fn zero_retry_delay_neither_panics_nor_spins() {
     let (store, locks) = memory();
     let guard = locks.mutex("a").lock().await.unwrap();
     let zero = locks.mutex("a").retry(Retry::constant(Duration::ZERO));
     assert!(zero.lock_for(ms(1_000)).await.unwrap().is_none());
-    let asked = store.calls(Verb::Acquire);
-    assert!((3..=1_002).contains(&asked), "{asked} tries in a second");
+    let attempts = store.calls(Verb::Acquire);
+    assert!((3..=1_002).contains(&attempts), "{attempts} tries in a second");
     let _ = guard.unlock().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_waiter_is_told_its_place_once_as_long_as_nothing_changes() {
+async fn on_wait_is_called_once_while_nothing_changes() {
     let (_store, locks) = memory();
     let _held = locks.mutex("a").lock().await.unwrap();
-    let told = Arc::new(AtomicU64::new(0));
-    let count = told.clone();
+    let calls = Arc::new(AtomicU64::new(0));
+    let count = calls.clone();
     let mutex = locks.mutex("a").on_wait(move |_| {
         count.fetch_add(1, Ordering::SeqCst);
     });
     assert!(mutex.lock_for(ms(500)).await.unwrap().is_none());
-    assert_eq!(told.load(Ordering::SeqCst), 1, "looks and the retry policy are no news");
+    assert_eq!(calls.load(Ordering::SeqCst), 1, "polls and retries are not reported");
 }
 
 #[tokio::test]
-async fn a_finite_policy_lasts_its_time_however_often_the_store_wakes_its_waiter() {
+async fn spurious_wake_ups_do_not_shorten_a_finite_retry_policy() {
     let (store, locks) = memory();
     let _held = locks.mutex("a").lock().await.unwrap();
     let mutex = locks.mutex("a").retry(Retry::constant(ms(50)).at_most(10));
-    let began = clock::now();
+    let start = clock::now();
     assert_eq!(mutex.lock().await.unwrap_err().kind(), ErrorKind::Busy);
-    let waited = clock::now().since(began);
+    let waited = clock::now().since(start);
     assert!(waited >= ms(490), "ten waits of 50 ms were over after {waited:?}");
-    assert!(store.calls(Verb::Acquire) > 12, "it was woken more often than it was to try");
+    assert!(store.calls(Verb::Acquire) > 12, "there were no spurious wake-ups");
 }

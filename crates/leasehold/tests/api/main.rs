@@ -1,9 +1,11 @@
-//! What users call: locks, guards, keys and sets, with what they report, over stores in memory.
+//! The public API (locks, guards, keys, sets, metrics and spans), mostly over the memory store.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 #[path = "../support/mod.rs"]
 mod support;
 
 mod blocking_in_async;
+mod common;
 mod connect;
 mod conversions;
 mod deadlock;
@@ -21,7 +23,6 @@ mod local_first;
 mod lock;
 mod log_listener;
 mod metrics;
-mod names;
 mod outages;
 mod set;
 mod sizes;

@@ -1,9 +1,9 @@
-//! What is counted and measured: all of it documented, each thing once, under the labels that were promised.
-#![allow(clippy::unwrap_used, clippy::float_cmp, reason = "a test may panic, and these floats are whole")]
+//! Metrics: every one is documented, has the documented labels, and counts each event once.
+#![allow(clippy::float_cmp, reason = "the values are whole numbers")]
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use leasehold::observe::{self, METRICS, Metric};
@@ -14,44 +14,42 @@ use metrics::{
     SharedString, Unit,
 };
 
+use crate::common::{isolate, ms, spawn_lock, until_true};
 use crate::gated::Gated;
-use crate::support::own_process::{is_alone, test_path};
 
-/// All that was ever told to the recorder of this process.
+/// Everything recorded in this process.
 #[derive(Debug, Default)]
-struct Book {
+struct Registry {
     values: Mutex<BTreeMap<String, f64>>,
-    /// Of histograms, the least and the largest value.
+    /// The minimum and maximum of each histogram.
     extremes: Mutex<BTreeMap<String, (f64, f64)>>,
     described: Mutex<BTreeMap<String, String>>,
-    wrong: Mutex<Vec<String>>,
+    violations: Mutex<Vec<String>>,
 }
 
-/// Whether the recorder panics at the lock `boom`.
-static BREAKS: AtomicBool = AtomicBool::new(false);
+/// Makes the recorder panic for the lock `boom`.
+static PANICS: AtomicBool = AtomicBool::new(false);
 
-static BOOK: OnceLock<&'static Book> = OnceLock::new();
+struct TestRecorder(&'static Registry);
 
-struct Scribe(&'static Book);
+struct Series(&'static Registry, String);
 
-struct Line(&'static Book, String);
-
-impl Line {
+impl Series {
     fn add(&self, difference: f64) {
         *self.0.values.lock().unwrap().entry(self.1.clone()).or_default() += difference;
     }
 }
 
-impl CounterFn for Line {
+impl CounterFn for Series {
     fn increment(&self, value: u64) {
         self.add(f64::from(u32::try_from(value).unwrap()));
     }
     fn absolute(&self, _: u64) {
-        self.0.wrong.lock().unwrap().push(format!("{} was set", self.1));
+        self.0.violations.lock().unwrap().push(format!("{} was set", self.1));
     }
 }
 
-impl GaugeFn for Line {
+impl GaugeFn for Series {
     fn increment(&self, value: f64) {
         self.add(value);
     }
@@ -59,51 +57,51 @@ impl GaugeFn for Line {
         self.add(-value);
     }
     fn set(&self, _: f64) {
-        self.0.wrong.lock().unwrap().push(format!("{} was set", self.1));
+        self.0.violations.lock().unwrap().push(format!("{} was set", self.1));
     }
 }
 
-impl HistogramFn for Line {
+impl HistogramFn for Series {
     fn record(&self, value: f64) {
         self.add(1.0);
         let mut extremes = self.0.extremes.lock().unwrap();
-        let (least, most) = extremes.entry(self.1.clone()).or_insert((value, value));
-        (*least, *most) = (least.min(value), most.max(value));
+        let (min, max) = extremes.entry(self.1.clone()).or_insert((value, value));
+        (*min, *max) = (min.min(value), max.max(value));
     }
 }
 
-impl Scribe {
-    /// The line of that key; what is not documented is written down as wrong.
-    fn line(&self, key: &Key, kind: observe::Kind) -> Arc<Line> {
+impl TestRecorder {
+    /// Returns the series for `key`, and records a violation if it is undocumented.
+    fn series(&self, key: &Key, kind: observe::Kind) -> Arc<Series> {
         let labels: Vec<_> = key.labels().map(|label| (label.key(), label.value())).collect();
-        assert!(!BREAKS.load(Ordering::SeqCst) || !labels.contains(&("lock", "boom")), "broken on purpose");
+        assert!(!PANICS.load(Ordering::SeqCst) || !labels.contains(&("lock", "boom")), "broken on purpose");
         let is_documented = METRICS.iter().any(|metric| {
             metric.name == key.name()
                 && metric.kind == kind
-                && labels.iter().all(|label| is_promised(metric, label))
+                && labels.iter().all(|label| is_documented_label(metric, label))
                 && labels.len() > usize::from(metric.label.is_some())
         });
         if !is_documented {
-            self.0.wrong.lock().unwrap().push(format!("{key:?} is not documented"));
+            self.0.violations.lock().unwrap().push(format!("{key:?} is not documented"));
         }
-        Arc::new(Line(self.0, shown(key.name(), &labels)))
+        Arc::new(Series(self.0, series_name(key.name(), &labels)))
     }
 }
 
-fn is_promised(metric: &Metric, (key, value): &(&str, &str)) -> bool {
+fn is_documented_label(metric: &Metric, (key, value): &(&str, &str)) -> bool {
     match *key {
         observe::STORE_LABEL | observe::LOCK_LABEL => true,
         key => metric.label.is_some_and(|(label, values)| label == key && values.contains(value)),
     }
 }
 
-fn shown(name: &str, labels: &[(&str, &str)]) -> String {
+fn series_name(name: &str, labels: &[(&str, &str)]) -> String {
     let mut labels: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     labels.sort();
     format!("{name} {}", labels.join(" "))
 }
 
-impl Recorder for Scribe {
+impl Recorder for TestRecorder {
     fn describe_counter(&self, name: KeyName, _: Option<Unit>, help: SharedString) {
         self.0.described.lock().unwrap().insert(name.as_str().into(), help.into_owned());
     }
@@ -115,38 +113,37 @@ impl Recorder for Scribe {
         self.describe_counter(name, unit, help);
     }
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        Counter::from_arc(self.line(key, observe::Kind::Counter))
+        Counter::from_arc(self.series(key, observe::Kind::Counter))
     }
     fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        Gauge::from_arc(self.line(key, observe::Kind::Gauge))
+        Gauge::from_arc(self.series(key, observe::Kind::Gauge))
     }
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        Histogram::from_arc(self.line(key, observe::Kind::Histogram))
+        Histogram::from_arc(self.series(key, observe::Kind::Histogram))
     }
 }
 
-fn book() -> &'static Book {
-    BOOK.get_or_init(|| {
-        let book: &'static Book = Box::leak(Box::default());
-        metrics::set_global_recorder(Scribe(book)).unwrap_or_else(|_| panic!("another recorder is there"));
-        book
-    })
+fn install_recorder() -> &'static Registry {
+    let registry: &'static Registry = Box::leak(Box::default());
+    metrics::set_global_recorder(TestRecorder(registry))
+        .unwrap_or_else(|_| panic!("a recorder is already installed"));
+    registry
 }
 
-impl Book {
+impl Registry {
     fn value(&self, name: &str, labels: &[(&str, &str)]) -> f64 {
-        self.values.lock().unwrap().get(&shown(name, labels)).copied().unwrap_or_default()
+        self.values.lock().unwrap().get(&series_name(name, labels)).copied().unwrap_or_default()
     }
 
-    /// Of a lock in memory that has its name as its label.
+    /// The value for one lock in the memory store.
     fn of(&self, name: &str, lock: &str, label: Option<(&str, &str)>) -> f64 {
         let mut labels = vec![("store", "memory"), ("lock", lock)];
         labels.extend(label);
         self.value(name, &labels)
     }
 
-    fn is_in_order(&self) {
-        assert_eq!(self.wrong.lock().unwrap().clone(), [""; 0]);
+    fn assert_valid(&self) {
+        assert_eq!(self.violations.lock().unwrap().clone(), [""; 0]);
     }
 
     fn result(&self, name: &str, lock: &str, result: &str) -> f64 {
@@ -154,36 +151,19 @@ impl Book {
     }
 }
 
-fn ms(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
-
-/// A store of its own, whose locks are labelled by their names.
-fn memory() -> (&'static Book, Arc<MemoryStore>, Locks) {
-    let book = book();
+/// A memory store whose metrics are labelled by lock name.
+fn setup() -> (&'static Registry, Arc<MemoryStore>, Locks) {
+    let registry = install_recorder();
     let store = Arc::new(MemoryStore::new());
     let locks = Locks::over(store.clone()).unwrap().metric_labels(1000, |name| Some(name.to_string()));
-    (book, store, locks)
-}
-
-/// Waits for what comes from another thread.
-async fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
-    for _ in 0..3000 {
-        if is_so() {
-            return;
-        }
-        leasehold::clock::sleep(ms(10)).await;
-    }
-    panic!("never: {what}");
+    (registry, store, locks)
 }
 
 #[tokio::test]
-async fn each_end_of_an_acquisition_is_counted_once_and_measured() {
-    if !is_alone(test_path!("each_end_of_an_acquisition_is_counted_once_and_measured")) {
-        return;
-    }
-    let (book, store, locks) = memory();
-    let mutex = locks.mutex("ends");
+async fn each_acquisition_outcome_is_counted_once_and_timed() {
+    isolate!();
+    let (registry, store, locks) = setup();
+    let mutex = locks.mutex("outcomes");
     let guard = mutex.lock().await.unwrap();
     assert!(mutex.try_lock().await.unwrap().is_none());
     mutex.clone().retry(Retry::never()).lock().await.unwrap_err();
@@ -191,9 +171,9 @@ async fn each_end_of_an_acquisition_is_counted_once_and_measured() {
     mutex.clone().max_wait(ms(20)).lock().await.unwrap_err();
     let waiter = Box::pin(mutex.lock());
     let until = leasehold::clock::now().plus(ms(20));
-    assert!(leasehold::clock::timeout_at(until, waiter).await.is_none(), "it is held");
-    let refused = mutex.clone().max_queue(0).lock().await.unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::QueueFull);
+    assert!(leasehold::clock::timeout_at(until, waiter).await.is_none(), "the lock is held");
+    let rejected = mutex.clone().max_queue(0).lock().await.unwrap_err();
+    assert_eq!(rejected.kind(), ErrorKind::QueueFull);
     store.inject(Verb::Acquire, [Fault::Refuse]);
     assert_eq!(mutex.try_lock().await.unwrap_err().kind(), ErrorKind::Unavailable);
     mutex.clone().ttl(Duration::ZERO).lock().await.unwrap_err();
@@ -209,134 +189,123 @@ async fn each_end_of_an_acquisition_is_counted_once_and_measured() {
         ("deadlock", 0.0),
     ];
     for (result, count) in expected {
-        assert_eq!(book.result(observe::ACQUISITIONS, "ends", result), count, "{result}");
-        assert_eq!(book.result(observe::WAIT, "ends", result), count, "{result}");
+        assert_eq!(registry.result(observe::ACQUISITIONS, "outcomes", result), count, "{result}");
+        assert_eq!(registry.result(observe::WAIT, "outcomes", result), count, "{result}");
     }
-    let waits = book.extremes.lock().unwrap().clone();
-    // Not the least: the patience of `lock_for` begins a moment before the wait that is measured.
-    let (_, most) =
-        waits[&shown(observe::WAIT, &[("store", "memory"), ("lock", "ends"), ("result", "timeout")])];
-    assert!(most >= 0.02, "{most}");
-    assert_eq!(book.of(observe::WAITERS, "ends", None), 0.0);
-    eventually("it is released", || book.result(observe::RELEASES, "ends", "released") == 1.0).await;
-    book.is_in_order();
+    let waits = registry.extremes.lock().unwrap().clone();
+    // The minimum can be lower: the timeout of `lock_for` starts just before the measurement.
+    let (_, max) = waits
+        [&series_name(observe::WAIT, &[("store", "memory"), ("lock", "outcomes"), ("result", "timeout")])];
+    assert!(max >= 0.02, "{max}");
+    assert_eq!(registry.of(observe::WAITERS, "outcomes", None), 0.0);
+    until_true("the lock is released", || registry.result(observe::RELEASES, "outcomes", "released") == 1.0)
+        .await;
+    registry.assert_valid();
 }
 
 #[tokio::test]
-async fn a_deadlock_is_counted_with_who_gave_way() {
-    if !is_alone(test_path!("a_deadlock_is_counted_with_who_gave_way")) {
-        return;
-    }
-    let (book, _store, locks) = memory();
+async fn deadlock_is_counted_for_the_victim() {
+    isolate!();
+    let (registry, _store, locks) = setup();
     let (one, two) = (Owner::new("one"), Owner::new("two"));
     let _a = locks.mutex("da").owner(&one).lock().await.unwrap();
     let _b = locks.mutex("db").owner(&two).lock().await.unwrap();
     let first = locks.mutex("db").owner(&one).deadlock_after(ms(50));
-    let waiting = tokio::spawn(async move { first.lock().await });
-    eventually("it waits", || book.of(observe::WAITERS, "db", None) == 1.0).await;
+    let waiting = spawn_lock(first);
+    until_true("the first owner waits", || registry.of(observe::WAITERS, "db", None) == 1.0).await;
     let error = locks.mutex("da").owner(&two).deadlock_after(ms(50)).lock().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Deadlock);
-    assert_eq!(book.result(observe::ACQUISITIONS, "da", "deadlock"), 1.0);
+    assert_eq!(registry.result(observe::ACQUISITIONS, "da", "deadlock"), 1.0);
     waiting.abort();
     waiting.await.unwrap_err();
-    assert_eq!(book.result(observe::ACQUISITIONS, "db", "cancelled"), 1.0);
-    assert_eq!(book.of(observe::WAITERS, "db", None), 0.0);
-    book.is_in_order();
+    assert_eq!(registry.result(observe::ACQUISITIONS, "db", "cancelled"), 1.0);
+    assert_eq!(registry.of(observe::WAITERS, "db", None), 0.0);
+    registry.assert_valid();
 }
 
 #[tokio::test]
-async fn gauges_go_up_and_down_and_hand_offs_are_told_apart() {
-    if !is_alone(test_path!("gauges_go_up_and_down_and_hand_offs_are_told_apart")) {
-        return;
-    }
-    let (book, _store, locks) = memory();
-    let held = || book.of(observe::HELD, "line", None);
-    let waiters = || book.of(observe::WAITERS, "line", None);
-    let hand_offs = |by| book.of(observe::HAND_OFFS, "line", Some(("by", by)));
-    let mutex = locks.mutex("line").fairness(Fairness::LocalFirst { max: 10 });
-    let plain = locks.mutex("line");
+async fn gauges_track_holders_and_waiters_and_hand_offs_are_counted_by_kind() {
+    isolate!();
+    let (registry, _store, locks) = setup();
+    let held = || registry.of(observe::HELD, "queue", None);
+    let waiters = || registry.of(observe::WAITERS, "queue", None);
+    let hand_offs = |by| registry.of(observe::HAND_OFFS, "queue", Some(("by", by)));
+    let mutex = locks.mutex("queue").fairness(Fairness::LocalFirst { max: 10 });
+    let plain = locks.mutex("queue");
     let guard = mutex.lock().await.unwrap();
     assert_eq!((held(), waiters()), (1.0, 0.0));
-    let wait = |mutex: &leasehold::Mutex| {
-        let mutex = mutex.clone();
-        tokio::spawn(async move { mutex.lock().await.unwrap() })
-    };
-    let here = wait(&mutex);
-    eventually("one waits here", || waiters() == 1.0).await;
-    let there = wait(&plain);
-    eventually("one waits at the store", || waiters() == 2.0).await;
+    let here = spawn_lock(mutex);
+    until_true("one task waits locally", || waiters() == 1.0).await;
+    let there = spawn_lock(plain);
+    until_true("one task waits at the store", || waiters() == 2.0).await;
     guard.unlock().await.unwrap();
-    let guard = here.await.unwrap();
+    let guard = here.await.unwrap().unwrap();
     assert_eq!((hand_offs("process"), hand_offs("store"), held(), waiters()), (1.0, 0.0, 1.0, 1.0));
     guard.unlock().await.unwrap();
-    let guard = there.await.unwrap();
+    let guard = there.await.unwrap().unwrap();
     assert_eq!((hand_offs("process"), hand_offs("store"), held(), waiters()), (1.0, 1.0, 1.0, 0.0));
     guard.leak().await.unwrap();
-    assert_eq!((held(), book.of(observe::HOLD, "line", None)), (0.0, 3.0));
-    assert_eq!(book.result(observe::ACQUISITIONS, "line", "granted"), 3.0);
-    // Passing on within the process and leaving it are no releases.
-    assert_eq!(book.result(observe::RELEASES, "line", "released"), 1.0);
-    book.is_in_order();
+    assert_eq!((held(), registry.of(observe::HOLD, "queue", None)), (0.0, 3.0));
+    assert_eq!(registry.result(observe::ACQUISITIONS, "queue", "granted"), 3.0);
+    // Neither a local hand-off nor a leak counts as a release.
+    assert_eq!(registry.result(observe::RELEASES, "queue", "released"), 1.0);
+    registry.assert_valid();
 }
 
 #[tokio::test]
-async fn renewals_and_losses_are_counted_by_what_became_of_them() {
-    if !is_alone(test_path!("renewals_and_losses_are_counted_by_what_became_of_them")) {
-        return;
-    }
-    let (book, store, locks) = memory();
-    let lost = |lock, reason| book.of(observe::LOST, lock, Some(("reason", reason)));
+async fn renewals_and_losses_are_counted_by_outcome() {
+    isolate!();
+    let (registry, store, locks) = setup();
+    let lost = |lock, reason| registry.of(observe::LOST, lock, Some(("reason", reason)));
     let guard = locks.mutex("renewed").ttl(ms(3_000)).lock().await.unwrap();
-    eventually("renewed", || book.result(observe::RENEWALS, "renewed", "renewed") >= 2.0).await;
+    until_true("renewed", || registry.result(observe::RENEWALS, "renewed", "renewed") >= 2.0).await;
     store.inject(Verb::Renew, [Fault::Refuse]);
-    eventually("failed once", || book.result(observe::RENEWALS, "renewed", "failed") == 1.0).await;
-    let margins = book.extremes.lock().unwrap()
-        [&shown(observe::RENEWAL_MARGIN, &[("store", "memory"), ("lock", "renewed")])];
+    until_true("a renewal fails", || registry.result(observe::RENEWALS, "renewed", "failed") == 1.0).await;
+    let margins = registry.extremes.lock().unwrap()
+        [&series_name(observe::RENEWAL_MARGIN, &[("store", "memory"), ("lock", "renewed")])];
     assert!(margins.0 > 0.0 && margins.1 < 3.0, "{margins:?}");
     store.forget_everything();
     assert_eq!(guard.lost().await, Loss::Removed);
-    eventually("told", || lost("renewed", "removed") == 1.0).await;
-    assert_eq!(book.result(observe::RENEWALS, "renewed", "lost"), 1.0);
+    until_true("the loss is counted", || lost("renewed", "removed") == 1.0).await;
+    assert_eq!(registry.result(observe::RENEWALS, "renewed", "lost"), 1.0);
     guard.unlock().await.unwrap();
-    assert_eq!(book.result(observe::RELEASES, "renewed", "not_held"), 1.0);
+    assert_eq!(registry.result(observe::RELEASES, "renewed", "not_held"), 1.0);
 
     let guard = locks.mutex("short").ttl(ms(300)).max_hold(ms(100)).lock().await.unwrap();
     assert_eq!(guard.lost().await, Loss::MaxHold);
-    // Also if nobody else had the time to find it.
+    // The loss counts even if the guard is dropped before the keeper notices it.
     drop(guard);
-    eventually("it is told, by whoever found it first", || lost("short", "max_hold") == 1.0).await;
+    until_true("the loss is counted", || lost("short", "max_hold") == 1.0).await;
     let guard = locks.mutex("late").ttl(ms(100)).renew(false).lock().await.unwrap();
     assert_eq!(guard.lost().await, Loss::Expired);
     drop(guard);
     for (lock, reason) in [("renewed", "removed"), ("short", "max_hold"), ("late", "expired")] {
         assert_eq!(lost(lock, reason), 1.0, "{lock}");
     }
-    book.is_in_order();
+    registry.assert_valid();
 }
 
 #[tokio::test]
-async fn labels_and_recorders_that_panic_cost_no_lock_and_the_keeper_chooses_no_label() {
-    if !is_alone(test_path!("labels_and_recorders_that_panic_cost_no_lock_and_the_keeper_chooses_no_label")) {
-        return;
-    }
-    let book = book();
-    let choosers = Arc::new(Mutex::new(Vec::new()));
-    let seen = choosers.clone();
+async fn panicking_labeller_or_recorder_loses_no_lock() {
+    isolate!();
+    let registry = install_recorder();
+    let threads = Arc::new(Mutex::new(Vec::new()));
+    let seen = threads.clone();
     let locks = Locks::over(Arc::new(MemoryStore::new())).unwrap().metric_labels(1000, move |name| {
-        let chooser = std::thread::current().name().map(str::to_owned);
-        seen.lock().unwrap_or_else(PoisonError::into_inner).push(chooser);
+        let thread = std::thread::current().name().map(str::to_owned);
+        seen.lock().unwrap_or_else(PoisonError::into_inner).push(thread);
         assert_ne!(name.to_string(), "bad", "broken on purpose");
         Some(name.to_string())
     });
-    // All of one batch; and one more that nobody renews, whose end the keeper finds by itself.
+    // These locks are renewed in one batch.
     let mut guards = Vec::new();
     for name in ["bad", "good1", "boom", "good2", "good3"] {
         guards.push(locks.mutex(name).ttl(ms(2000)).lock().await.unwrap());
     }
-    BREAKS.store(true, Ordering::SeqCst);
-    let renewals = |lock| book.result(observe::RENEWALS, lock, "renewed");
+    PANICS.store(true, Ordering::SeqCst);
+    let renewals = |lock| registry.result(observe::RENEWALS, lock, "renewed");
     let before = ["good1", "good2", "good3", "other"].map(renewals);
-    eventually("all are renewed for longer than a lease", || {
+    until_true("all are renewed for longer than a lease", || {
         let now = ["good1", "good2", "good3", "other"].map(renewals);
         before.iter().zip(now).all(|(before, now)| now >= before + 15.0)
     })
@@ -344,36 +313,35 @@ async fn labels_and_recorders_that_panic_cost_no_lock_and_the_keeper_chooses_no_
     for guard in &guards {
         assert_ne!(guard.status(), leasehold::Status::Lost, "{guard:?}");
     }
-    BREAKS.store(false, Ordering::SeqCst);
+    PANICS.store(false, Ordering::SeqCst);
     for guard in guards {
         guard.unlock().await.unwrap();
     }
-    // The loss that the keeper tells of itself, and the release behind a drop.
+    // Also panic while the keeper reports a loss and releases a dropped guard.
     let lost = locks.mutex("boom").ttl(ms(11_000)).max_hold(ms(1500)).lock().await.unwrap();
-    BREAKS.store(true, Ordering::SeqCst);
+    PANICS.store(true, Ordering::SeqCst);
     assert_eq!(lost.lost().await, Loss::MaxHold);
     drop(lost);
     let after = locks.mutex("good1").ttl(ms(2000)).lock().await.unwrap();
     let (before, limit) = (renewals("good1"), 3.0);
-    eventually("the keeper goes on", || renewals("good1") >= before + limit).await;
+    until_true("renewals continue", || renewals("good1") >= before + limit).await;
     drop(after);
-    eventually("it is released", || book.result(observe::RELEASES, "good1", "released") == 2.0).await;
-    BREAKS.store(false, Ordering::SeqCst);
-    assert_eq!(book.result(observe::ACQUISITIONS, "other", "granted"), 1.0);
-    let choosers = choosers.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    assert_eq!(choosers.len(), 7, "once for each acquisition: {choosers:?}");
-    assert!(!choosers.contains(&Some("leasehold-keeper".into())), "{choosers:?}");
-    book.is_in_order();
+    until_true("the lock is released", || registry.result(observe::RELEASES, "good1", "released") == 2.0)
+        .await;
+    PANICS.store(false, Ordering::SeqCst);
+    assert_eq!(registry.result(observe::ACQUISITIONS, "other", "granted"), 1.0);
+    let threads = threads.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    assert_eq!(threads.len(), 7, "once for each acquisition: {threads:?}");
+    assert!(!threads.contains(&Some("leasehold-keeper".into())), "{threads:?}");
+    registry.assert_valid();
 }
 
 #[tokio::test]
-async fn a_loss_that_nobody_looked_at_is_told_and_what_is_lost_is_not_held() {
-    if !is_alone(test_path!("a_loss_that_nobody_looked_at_is_told_and_what_is_lost_is_not_held")) {
-        return;
-    }
-    let (book, store, locks) = memory();
-    let lost = |lock, reason| book.of(observe::LOST, lock, Some(("reason", reason)));
-    let held = |lock| book.of(observe::HELD, lock, None);
+async fn unobserved_loss_is_counted_and_lowers_the_held_gauge() {
+    isolate!();
+    let (registry, store, locks) = setup();
+    let lost = |lock, reason| registry.of(observe::LOST, lock, Some(("reason", reason)));
+    let held = |lock| registry.of(observe::HELD, lock, None);
     let guard = locks.mutex("unseen").ttl(ms(100)).renew(false).lock().await.unwrap();
     leasehold::clock::sleep_until(guard.valid_until()).await;
     drop(guard);
@@ -381,69 +349,62 @@ async fn a_loss_that_nobody_looked_at_is_told_and_what_is_lost_is_not_held() {
     let guard = locks.mutex("taken").ttl(ms(3000)).lock().await.unwrap();
     assert_eq!(held("taken"), 1.0);
     store.forget_everything();
-    eventually("the loss is told", || lost("taken", "removed") == 1.0).await;
+    until_true("the loss is counted", || lost("taken", "removed") == 1.0).await;
     assert_eq!(held("taken"), 0.0);
     drop(guard);
-    assert_eq!((held("taken"), book.of(observe::HOLD, "taken", None)), (0.0, 1.0));
-    book.is_in_order();
+    assert_eq!((held("taken"), registry.of(observe::HOLD, "taken", None)), (0.0, 1.0));
+    registry.assert_valid();
 }
 
 #[tokio::test]
-async fn a_lease_that_the_maximum_hold_ends_says_nothing_of_the_margin() {
-    if !is_alone(test_path!("a_lease_that_the_maximum_hold_ends_says_nothing_of_the_margin")) {
-        return;
-    }
-    let (book, _store, locks) = memory();
+async fn lease_capped_by_max_hold_records_no_margin() {
+    isolate!();
+    let (registry, _store, locks) = setup();
     let guard = locks.mutex("capped").ttl(ms(2000)).max_hold(ms(1500)).lock().await.unwrap();
-    eventually("renewed", || book.result(observe::RENEWALS, "capped", "renewed") >= 2.0).await;
+    until_true("renewed", || registry.result(observe::RENEWALS, "capped", "renewed") >= 2.0).await;
     drop(guard);
-    assert_eq!(book.of(observe::RENEWAL_MARGIN, "capped", None), 0.0);
-    book.is_in_order();
+    assert_eq!(registry.of(observe::RENEWAL_MARGIN, "capped", None), 0.0);
+    registry.assert_valid();
 }
 
 #[tokio::test]
-async fn a_loss_during_a_renewal_that_is_not_answered_is_counted_once() {
-    if !is_alone(test_path!("a_loss_during_a_renewal_that_is_not_answered_is_counted_once")) {
-        return;
-    }
-    let book = book();
-    let store = Gated::open();
-    let locks = Locks::over(store.clone()).unwrap();
-    let lost = || book.value(observe::LOST, &[("store", "memory"), ("reason", "expired")]);
+async fn loss_during_an_unanswered_renewal_is_counted_once() {
+    isolate!();
+    let registry = install_recorder();
+    let (store, locks) = Gated::open();
+    let lost = || registry.value(observe::LOST, &[("store", "memory"), ("reason", "expired")]);
     let permit = store.renewals.acquire().await.unwrap();
     let guard = locks.mutex("a").ttl(ms(300)).lock().await.unwrap();
-    eventually("a renewal is under way", || store.begun.load(Ordering::SeqCst) == 1).await;
+    store.wait_for_renewal().await;
     assert_eq!(guard.lost().await, Loss::Expired);
     drop(permit);
-    eventually("told", || lost() == 1.0).await;
+    until_true("the loss is counted", || lost() == 1.0).await;
     drop(guard);
-    eventually("released", || {
-        let answers = ["released", "not_held"];
-        let count = |result| book.value(observe::RELEASES, &[("store", "memory"), ("result", result)]);
-        answers.into_iter().map(count).sum::<f64>() == 1.0
+    until_true("released", || {
+        let replies = ["released", "not_held"];
+        let count = |result| registry.value(observe::RELEASES, &[("store", "memory"), ("result", result)]);
+        replies.into_iter().map(count).sum::<f64>() == 1.0
     })
     .await;
     assert_eq!(lost(), 1.0);
-    book.is_in_order();
+    registry.assert_valid();
 }
 
 #[tokio::test]
-async fn what_is_documented_is_described_and_nothing_else_is_told() {
-    if !is_alone(test_path!("what_is_documented_is_described_and_nothing_else_is_told")) {
-        return;
-    }
-    let (book, _store, locks) = memory();
+async fn exactly_the_documented_metrics_are_described() {
+    isolate!();
+    let (registry, _store, locks) = setup();
     locks.mutex("plain").lock().await.unwrap().unlock().await.unwrap();
-    let described = book.described.lock().unwrap().clone();
+    let described = registry.described.lock().unwrap().clone();
     let documented: BTreeMap<_, _> =
         METRICS.iter().map(|metric| (metric.name.to_owned(), metric.help.to_owned())).collect();
     assert_eq!(described, documented);
-    // Without labels of locks the store is all that is told.
+    // By default, lock names are not used as labels.
     let plain = Locks::over(Arc::new(MemoryStore::new())).unwrap();
-    let granted = || book.value(observe::ACQUISITIONS, &[("store", "memory"), ("result", "granted")]);
+    let granted = || registry.value(observe::ACQUISITIONS, &[("store", "memory"), ("result", "granted")]);
     let before = granted();
     plain.mutex("tenant:7").lock().await.unwrap().unlock().await.unwrap();
     assert!(granted() > before);
-    assert!(!book.values.lock().unwrap().keys().any(|key| key.contains("tenant:7")));
-    book.is_in_order();
+    assert!(!registry.values.lock().unwrap().keys().any(|key| key.contains("tenant:7")));
+    registry.assert_valid();
 }

@@ -1,12 +1,5 @@
-//! Several locks at once, all or nothing; and stripes.
+//! Lock sets (all or nothing) and stripes.
 
-#![allow(
-    clippy::disallowed_methods,
-    clippy::unwrap_used,
-    reason = "a test may panic, and measures with its own clock"
-)]
-
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,25 +8,16 @@ use leasehold::store::Store;
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
 use leasehold::{
-    Acquired, Claim, Error, ErrorKind, Fairness, Guard, Held, Locks, Loss, MAX_STRIPES, Name, Owner, Query,
+    Acquired, Claim, Error, ErrorKind, Fairness, Guard, Held, Locks, Loss, MAX_STRIPES, Owner, Query,
     Released, Retry, Status, clock, connect,
 };
 use leasehold_chaos::servers::RedisServer;
 
+use crate::common::{memory, ms, secs, spawn_lock, until, view_of};
 use crate::support::hooked::{Hooked, Hooks};
 use crate::support::yielding::{Yielding, drop_after};
 
-fn ms(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
-
-fn memory() -> (Arc<MemoryStore>, Locks) {
-    let store = Arc::new(MemoryStore::new());
-    let locks = Locks::over(store.clone()).unwrap();
-    (store, locks)
-}
-
-/// The names that are held, and whether anybody waits for one of these.
+/// The names of all locks in use, separated by spaces.
 async fn held(store: &dyn Store) -> String {
     let query = Query::Prefix { prefix: vec![], after: None, limit: 2_000 };
     let views = store.inspect(&query).await.unwrap().items;
@@ -41,19 +25,11 @@ async fn held(store: &dyn Store) -> String {
 }
 
 async fn waiters(store: &dyn Store, name: &str) -> u64 {
-    store.inspect(&Query::One(Name::new(name).unwrap())).await.unwrap().items[0].waiters
-}
-
-async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut() -> F) {
-    let latest = clock::now().plus(Duration::from_secs(20));
-    while !holds().await {
-        assert!(clock::now() < latest, "did not come about: {what}");
-        clock::sleep(ms(2)).await;
-    }
+    view_of(store, name).await.waiters
 }
 
 #[tokio::test]
-async fn all_are_taken_in_the_order_asked_each_once_and_given_back_together() {
+async fn set_keeps_the_requested_order_drops_duplicates_and_releases_together() {
     let (store, locks) = memory();
     let set = locks.all(["c", "a", "c", "b", "a"]).label("why");
     let guards = set.lock().await.unwrap();
@@ -63,24 +39,24 @@ async fn all_are_taken_in_the_order_asked_each_once_and_given_back_together() {
     assert_eq!(guards.fencing_tokens(), tokens);
     assert_eq!(held(&*store).await, "a b c");
     assert_eq!(guards.status(), Status::Held);
-    let least = guards.guards().iter().map(Guard::valid_until).min().unwrap();
-    assert_eq!(guards.valid_until(), least);
-    assert!(guards.remaining() > Duration::from_secs(29) && guards.remaining() < Duration::from_secs(30));
+    let earliest = guards.guards().iter().map(Guard::valid_until).min().unwrap();
+    assert_eq!(guards.valid_until(), earliest);
+    assert!(guards.remaining() > secs(29) && guards.remaining() < secs(30));
     let record = locks.show("b").await.unwrap().holder.unwrap().record.unwrap();
     assert_eq!(record.label.as_deref(), Some("why"));
     assert!(set.try_lock().await.unwrap().is_none());
     assert!(guards.extend(ms(90_000)).await.unwrap() > ms(80_000));
-    let answers = guards.unlock().await;
-    let names: Vec<_> = answers.iter().map(|(name, _)| name.to_string()).collect();
+    let replies = guards.unlock().await;
+    let names: Vec<_> = replies.iter().map(|(name, _)| name.to_string()).collect();
     assert_eq!(names, ["c", "a", "b"]);
-    assert!(answers.iter().all(|(_, answer)| matches!(answer, Ok(Released::Released))), "{answers:?}");
+    assert!(replies.iter().all(|(_, reply)| matches!(reply, Ok(Released::Released))), "{replies:?}");
     assert_eq!(held(&*store).await, "");
     drop(set.try_lock().await.unwrap().unwrap());
-    until("dropping releases", || async { held(&*store).await.is_empty() }).await;
+    until("the dropped set is released", || async { held(&*store).await.is_empty() }).await;
 }
 
 #[tokio::test]
-async fn bad_sets_and_stripes_are_refused_before_any_io() {
+async fn invalid_sets_and_stripes_are_rejected_before_any_io() {
     let (store, locks) = memory();
     let none: [&str; 0] = [];
     let error = locks.all(none).lock().await.unwrap_err();
@@ -97,12 +73,12 @@ async fn bad_sets_and_stripes_are_refused_before_any_io() {
 }
 
 #[tokio::test]
-async fn a_busy_set_leaves_nothing_behind() {
+async fn busy_set_leaves_nothing_behind() {
     let (store, locks) = memory();
     let _busy = locks.mutex("m").lock().await.unwrap();
     let set = locks.all(["z", "a", "m"]);
     assert!(set.try_lock().await.unwrap().is_none());
-    assert_eq!(held(&*store).await, "m", "given back by the time it says so");
+    assert_eq!(held(&*store).await, "m", "released before try_lock returns");
     assert!(set.lock_for(ms(50)).await.unwrap().is_none());
     assert_eq!((held(&*store).await.as_str(), waiters(&*store, "m").await), ("m", 0));
     for set in [set.clone().retry(Retry::never()), set.clone().max_wait(ms(50))] {
@@ -113,7 +89,7 @@ async fn a_busy_set_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn who_waits_holds_smaller_names_only() {
+async fn waiting_set_holds_only_smaller_names() {
     let (store, locks) = memory();
     let busy = locks.all(["c", "e"]).lock().await.unwrap().into_guards();
     let set = locks.all(["f", "e", "d", "c", "b", "a"]);
@@ -121,7 +97,7 @@ async fn who_waits_holds_smaller_names_only() {
     let mut busy = busy.into_iter();
     for (next, kept) in [("c", "a b c e"), ("e", "a b c d e")] {
         until(next, || async { waiters(&*store, next).await == 1 && held(&*store).await == kept }).await;
-        assert!(locks.mutex("f").try_lock().await.unwrap().is_some(), "what comes later is left to others");
+        assert!(locks.mutex("f").try_lock().await.unwrap().is_some(), "larger names stay free");
         until("f is free", || async { !held(&*store).await.contains('f') }).await;
         assert_eq!(busy.next().unwrap().unlock().await.unwrap(), Released::Released);
     }
@@ -131,21 +107,21 @@ async fn who_waits_holds_smaller_names_only() {
 }
 
 #[tokio::test]
-async fn what_is_lost_while_another_is_waited_for_is_taken_anew() {
+async fn lock_lost_while_waiting_for_another_is_reacquired() {
     let (store, locks) = memory();
     let busy = locks.mutex("b").lock().await.unwrap();
     let set = locks.all(["a", "b", "c"]).ttl(ms(2_000)).renew(false);
     let waiter = tokio::spawn(async move { set.lock().await.unwrap() });
-    until("it holds a and waits", || async { waiters(&*store, "b").await == 1 }).await;
+    until("the set waits for b", || async { waiters(&*store, "b").await == 1 }).await;
     let first = locks.show("a").await.unwrap().holder.unwrap().token.unwrap();
-    until("its lease is over", || async { held(&*store).await == "b" }).await;
+    until("a expires", || async { held(&*store).await == "b" }).await;
     assert_eq!(busy.unlock().await.unwrap(), Released::Released);
     let guards = waiter.await.unwrap();
     assert_eq!(guards.status(), Status::Held);
     assert!(guards.fencing_tokens()[0] > first);
 }
 
-/// Answers for c, once it was asked for before, only when nobody has a.
+/// Delays the second claim for `c` until `a` is free.
 #[derive(Debug)]
 struct SlowAtC(Arc<MemoryStore>, AtomicUsize);
 
@@ -156,22 +132,22 @@ impl Hooks for SlowAtC {
     }
     async fn acquire(&self, claim: &Claim) -> leasehold::Result<Acquired> {
         if claim.name.as_bytes() == b"c" && self.1.fetch_add(1, Ordering::AcqRel) == 1 {
-            until("a is over", || async { !held(&*self.0).await.contains('a') }).await;
+            until("a expires", || async { !held(&*self.0).await.contains('a') }).await;
         }
         self.0.acquire(claim).await
     }
 }
 
 #[tokio::test]
-async fn what_is_lost_during_the_last_look_is_taken_anew_too() {
+async fn lock_lost_during_the_last_attempt_is_reacquired() {
     let store = Arc::new(MemoryStore::new());
     let locks = Locks::over(Arc::new(Hooked(SlowAtC(store.clone(), AtomicUsize::new(0))))).unwrap();
     let busy = locks.mutex("b").lock().await.unwrap();
     let set = locks.all(["a", "b", "c"]).ttl(ms(3_000)).renew(false);
     let waiter = tokio::spawn(async move { set.lock().await.unwrap() });
-    until("it holds a and waits", || async { waiters(&*store, "b").await == 1 }).await;
+    until("the set waits for b", || async { waiters(&*store, "b").await == 1 }).await;
     let first = locks.show("a").await.unwrap().holder.unwrap().token.unwrap();
-    // So that the lease of b ends well after that of a.
+    // Make the lease of b expire well after that of a.
     clock::sleep(ms(1_500)).await;
     assert_eq!(busy.unlock().await.unwrap(), Released::Released);
     let guards = waiter.await.unwrap();
@@ -180,13 +156,13 @@ async fn what_is_lost_during_the_last_look_is_taken_anew_too() {
 }
 
 #[tokio::test]
-async fn an_error_at_one_gives_all_back() {
+async fn error_on_one_lock_releases_all() {
     let (store, locks) = memory();
     store.inject(Verb::Acquire, [Fault::Refuse]);
     let error = locks.all(["a", "b", "c"]).lock().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert_eq!(held(&*store).await, "");
-    // Behind a wait too.
+    // The same holds for an error while queueing.
     let busy = locks.mutex("b").lock().await.unwrap();
     let set = locks.all(["a", "b", "c"]).max_queue(0);
     let error = set.lock().await.unwrap_err();
@@ -196,11 +172,11 @@ async fn an_error_at_one_gives_all_back() {
 }
 
 #[tokio::test]
-async fn the_first_loss_is_told_with_its_name_and_stops_the_work() {
+async fn first_loss_is_reported_by_name_and_cancels_the_work() {
     let (store, locks) = memory();
     let guards = locks.all(["b", "a"]).ttl(ms(5_000)).lock().await.unwrap();
     let (watch, lost) = (guards.changed(), guards.lost());
-    // One of them is taken away behind its holder's back.
+    // Remove one lock without its holder's knowledge.
     let taken = &guards.guards()[0];
     let claim = Claim::new(taken.name().clone(), taken.claim_id(), ms(500));
     assert_eq!(store.release(&Held::queued(&claim, 0)).await.unwrap(), Released::Released);
@@ -209,8 +185,8 @@ async fn the_first_loss_is_told_with_its_name_and_stops_the_work() {
     assert_eq!((name.to_string().as_str(), loss), ("b", Loss::Removed));
     assert_eq!(guards.guards()[1].status(), Status::Held);
     assert_eq!((guards.status(), guards.remaining()), (Status::Lost, Duration::ZERO));
-    let answers: Vec<_> = guards.unlock().await.into_iter().map(|(_, answer)| answer.unwrap()).collect();
-    assert_eq!(answers, [Released::NotHeld, Released::Released]);
+    let replies: Vec<_> = guards.unlock().await.into_iter().map(|(_, reply)| reply.unwrap()).collect();
+    assert_eq!(replies, [Released::NotHeld, Released::Released]);
 
     let set = locks.all(["d", "c"]).ttl(ms(500));
     assert_eq!(set.run(async |held| held.guards().len()).await.unwrap(), 2);
@@ -227,12 +203,12 @@ async fn the_first_loss_is_told_with_its_name_and_stops_the_work() {
 async fn dropping_a_set_at_any_await_leaves_nothing() {
     let store = Arc::new(MemoryStore::new());
     let locks = Locks::over(Yielding::over(&store)).unwrap();
-    // One that is free, and one that has to be waited for and comes free meanwhile.
+    // Once with all locks free, once with a lock that is released during the wait.
     for busy in [None, Some("b")] {
-        let mut ended = 0;
-        // The lock that it waits for is released on the keeper's thread, which may take its time.
+        let mut completed = 0;
+        // The keeper's thread releases the blocker, which takes an unpredictable number of polls.
         for polls in (0..120).chain((7..22).map(|doubled| 1_usize << doubled)) {
-            if polls >= 120 && ended > 0 {
+            if polls >= 120 && completed > 0 {
                 break;
             }
             let blocker = match busy {
@@ -247,28 +223,28 @@ async fn dropping_a_set_at_any_await_leaves_nothing() {
                     }
                     drop(blocker);
                 });
-                for (_, answer) in guards.unwrap().unlock().await {
-                    answer.unwrap();
+                for (_, reply) in guards.unwrap().unlock().await {
+                    reply.unwrap();
                 }
             };
-            ended += usize::from(drop_after(polls, work).await);
+            completed += usize::from(drop_after(polls, work).await);
             until("all free", || async {
                 held(&*store).await.is_empty() && waiters(&*store, "b").await == 0
             })
             .await;
         }
-        assert!((1..120).contains(&ended), "{ended} of 120 were polled to their end");
+        assert!((1..120).contains(&completed), "{completed} of 120 completed");
     }
     locks.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn overlapping_sets_in_any_order_neither_block_each_other_nor_starve() {
+async fn overlapping_sets_neither_deadlock_nor_starve() {
     let server = RedisServer::start();
     let mut tasks = Vec::new();
-    let inside: Arc<[std::sync::atomic::AtomicU32; 6]> = Arc::default();
+    let inside: Arc<[AtomicUsize; 6]> = Arc::default();
     for worker in 0..8_u64 {
-        // Two processes, as far as the store can tell.
+        // To the store, each worker is a separate process.
         let locks = connect(&server.url()).await.unwrap();
         let inside = inside.clone();
         tasks.push(tokio::spawn(async move {
@@ -282,18 +258,14 @@ async fn overlapping_sets_in_any_order_neither_block_each_other_nor_starve() {
                 names.truncate(2 + shift % 4);
                 let guards = locks.all(names.iter().map(|n| format!("lock-{n}"))).lock().await.unwrap();
                 for n in &names {
-                    assert_eq!(
-                        inside[*n].fetch_add(1, std::sync::atomic::Ordering::SeqCst),
-                        0,
-                        "two are inside {n}"
-                    );
+                    assert_eq!(inside[*n].fetch_add(1, Ordering::SeqCst), 0, "two holders of {n}");
                 }
                 tokio::task::yield_now().await;
                 for n in &names {
-                    inside[*n].fetch_sub(1, std::sync::atomic::Ordering::SeqCst);
+                    inside[*n].fetch_sub(1, Ordering::SeqCst);
                 }
-                for (name, answer) in guards.unlock().await {
-                    assert_eq!(answer.unwrap(), Released::Released, "{name}");
+                for (name, reply) in guards.unlock().await {
+                    assert_eq!(reply.unwrap(), Released::Released, "{name}");
                 }
             }
         }));
@@ -303,18 +275,18 @@ async fn overlapping_sets_in_any_order_neither_block_each_other_nor_starve() {
             task.await.unwrap();
         }
     };
-    let done = clock::timeout_at(clock::now().plus(Duration::from_secs(120)), all).await;
-    assert!(done.is_some(), "somebody waits for ever: {}", server.cli(&["KEYS", "*"]));
+    let done = clock::timeout_at(clock::now().plus(secs(120)), all).await;
+    assert!(done.is_some(), "somebody waits for ever: {}", server.cli(&["KEYS", "a worker is stuck: {}"]));
 }
 
 #[tokio::test]
-async fn a_set_beside_a_lock_that_is_held_can_wait_in_a_circle_and_is_found() {
+async fn deadlock_between_a_set_and_a_held_lock_is_detected() {
     let (store, locks) = memory();
     let [one, other] = ["one", "other"].map(Owner::new);
     let z = locks.mutex("z").owner(&one).lock().await.unwrap();
     let set = locks.all(["a", "z"]).owner(&other);
     let waiting = tokio::spawn(async move { set.lock().await.map(drop) });
-    until("it has a and waits for z", || async { waiters(&*store, "z").await == 1 }).await;
+    until("the set waits for z", || async { waiters(&*store, "z").await == 1 }).await;
     let error = locks.all(["b", "a"]).owner(&one).deadlock_after(ms(20)).lock().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Deadlock);
     assert_eq!(held(&*store).await, "a z", "b was not kept");
@@ -323,23 +295,20 @@ async fn a_set_beside_a_lock_that_is_held_can_wait_in_a_circle_and_is_found() {
 }
 
 #[tokio::test]
-async fn sets_and_locks_passed_on_within_the_process_exclude_each_other() {
+async fn sets_and_local_hand_offs_exclude_each_other() {
     let (store, locks) = memory();
     let local = locks.mutex("a").fairness(Fairness::LocalFirst { max: 100 });
     let first = local.lock().await.unwrap();
-    let next = {
-        let local = local.clone();
-        tokio::spawn(async move { local.lock().await.unwrap() })
-    };
+    let next = spawn_lock(local.clone());
     let set = {
         let set = locks.all(["a", "b"]);
         tokio::spawn(async move { set.lock().await.unwrap() })
     };
-    until("the set stands in line", || async { waiters(&*store, "a").await == 1 }).await;
+    until("the set is queued", || async { waiters(&*store, "a").await == 1 }).await;
     let token = first.fencing_token();
     assert_eq!(first.unlock().await.unwrap(), Released::Released);
-    let second = next.await.unwrap();
-    assert_eq!(second.fencing_token().get(), token.get() + 1, "passed on, the set still waits");
+    let second = next.await.unwrap().unwrap();
+    assert_eq!(second.fencing_token().get(), token.get() + 1, "a local hand-off overtakes the set");
     assert_eq!(second.unlock().await.unwrap(), Released::Released);
     let guards = set.await.unwrap();
     assert!(guards.fencing_tokens()[0] > token);
@@ -347,20 +316,20 @@ async fn sets_and_locks_passed_on_within_the_process_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn a_set_of_stripes_that_are_passed_on_within_the_process_is_passed_none() {
+async fn set_of_stripes_gets_no_local_hand_off() {
     let (store, locks) = memory();
     let stripes = locks.striped("a", 1).options(|each| each.fairness(Fairness::LocalFirst { max: 100 }));
     let first = stripes.stripe_for("one").lock().await.unwrap();
     let set = stripes.all_for(["one", "other"]);
     let waiting = tokio::spawn(async move { set.lock().await.unwrap() });
-    until("the set stands in line", || async { waiters(&*store, "a:0").await == 1 }).await;
+    until("the set is queued", || async { waiters(&*store, "a:0").await == 1 }).await;
     let id = first.claim_id();
     assert_eq!(first.unlock().await.unwrap(), Released::Released);
     assert_ne!(waiting.await.unwrap().guards()[0].claim_id(), id);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_thousand_free_names_are_a_few_commands() {
+async fn a_thousand_free_names_take_few_commands() {
     let server = RedisServer::start();
     let locks = connect(&server.url()).await.unwrap();
     let calls = || {
@@ -372,15 +341,15 @@ async fn a_thousand_free_names_are_a_few_commands() {
     let guards = locks.all((0..1000).map(|n| format!("n{n}"))).ttl(ms(60_000)).lock().await.unwrap();
     let taken = calls() - before;
     assert_eq!(guards.guards().len(), 1000);
-    assert!(guards.unlock().await.iter().all(|(_, answer)| matches!(answer, Ok(Released::Released))));
+    assert!(guards.unlock().await.iter().all(|(_, reply)| matches!(reply, Ok(Released::Released))));
     let released = calls() - before - taken;
-    println!("1,000 names: {taken} commands to take them, {released} to give them back");
+    println!("1,000 names: {taken} commands to acquire, {released} to release");
     assert!((1..=100).contains(&taken) && (1..=100).contains(&released), "{taken} and {released}");
     assert_eq!(server.cli(&["EVAL", "return #redis.call('KEYS', 'n*')", "0"]).trim(), "0");
 }
 
 #[tokio::test]
-async fn keys_of_one_stripe_exclude_each_other_and_several_are_taken_at_once() {
+async fn keys_of_one_stripe_exclude_each_other_and_share_a_guard() {
     let (store, locks) = memory();
     let coupons = locks.striped("coupon", 16).options(|each| each.label("redeem"));
     let others: Vec<_> = (0..1000).map(|n| format!("key {n}")).collect();
@@ -398,14 +367,14 @@ async fn keys_of_one_stripe_exclude_each_other_and_several_are_taken_at_once() {
 }
 
 #[test]
-fn the_blocking_face_has_the_same_names() {
+fn blocking_api_has_sets_and_stripes() {
     let locks = leasehold::blocking::connect("memory:").unwrap();
     let set = locks.all(["b", "a", "b"]).ttl(ms(10_000)).label("why");
     let guards = set.lock().unwrap();
     assert!(set.try_lock().unwrap().is_none() && set.lock_for(ms(10)).unwrap().is_none());
     assert_eq!((guards.fencing_tokens().len(), guards.status()), (2, Status::Held));
     assert!(guards.remaining() < ms(10_000));
-    assert!(guards.unlock().iter().all(|(_, answer)| matches!(answer, Ok(Released::Released))));
+    assert!(guards.unlock().iter().all(|(_, reply)| matches!(reply, Ok(Released::Released))));
     assert_eq!(set.run(|held| held.fencing_tokens().len()).unwrap(), 2);
     let error = set.clone().ttl(ms(50)).renew(false).run(leasehold::blocking::GuardSet::lost).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Lost);
@@ -414,99 +383,92 @@ fn the_blocking_face_has_the_same_names() {
     assert!(guard.name().to_string().starts_with("s:") && striped.stripes() == 2);
 }
 
-/// A set that waits for `a`, which somebody has, and will ask for `b` when it has it.
-async fn waiting_set(store: &Arc<MemoryStore>, locks: &Locks, ttl: Duration) -> (Guard, Taking) {
-    let first = locks.mutex("a").lock().await.unwrap();
-    let set = locks.all(["a", "b", "c"]).ttl(ttl);
-    let taking = tokio::spawn(async move { set.lock().await.map(|guards| guards.fencing_tokens().len()) });
-    until("it waits", || async { waiters(&**store, "a").await == 1 }).await;
-    (first, taking)
-}
-
-type Taking = tokio::task::JoinHandle<leasehold::Result<usize>>;
-
 #[tokio::test]
-async fn a_set_that_waits_rides_out_an_outage_as_one_lock_does() {
+async fn waiting_set_survives_a_short_outage() {
     for faults in [1, 7] {
         let (store, locks) = memory();
-        let (first, taking) = waiting_set(&store, &locks, ms(30_000)).await;
-        // Each look at `b` and `c` is two calls: the store is away for some looks, or for a part of one.
+        let first = locks.mutex("a").lock().await.unwrap();
+        let set = locks.all(["a", "b", "c"]);
+        let acquiring =
+            tokio::spawn(async move { set.lock().await.map(|guards| guards.fencing_tokens().len()) });
+        until("the set is queued", || async { waiters(&*store, "a").await == 1 }).await;
+        // An attempt on `b` and `c` is two calls, so the outage covers part of one attempt or several.
         store.inject(Verb::Acquire, std::iter::repeat_n(Fault::Refuse, faults));
         first.unlock().await.unwrap();
-        assert_eq!(taking.await.unwrap().unwrap(), 3, "after {faults} faults");
-        until("all is given back", || async { held(&*store).await.is_empty() }).await;
+        assert_eq!(acquiring.await.unwrap().unwrap(), 3, "after {faults} faults");
+        until("all are released", || async { held(&*store).await.is_empty() }).await;
     }
 }
 
 #[tokio::test]
-async fn a_set_gives_up_after_an_outage_of_half_a_minute_and_at_once_at_its_first_look() {
+async fn outage_fails_a_waiting_set_after_thirty_seconds_and_a_new_one_at_once() {
     let world = World::new();
     let locks = world.locks();
     let first = locks.mutex("a").lock().await.unwrap();
     let set = locks.all(["a", "b", "c"]).ttl(ms(700));
-    let taking = tokio::spawn(async move { set.lock().await.map(|guards| guards.fencing_tokens().len()) });
+    let acquiring = tokio::spawn(async move { set.lock().await.map(|guards| guards.fencing_tokens().len()) });
     world.settle().await;
     world.store().inject(Verb::Acquire, std::iter::repeat_n(Fault::Refuse, 100_000));
-    let began = world.now();
+    let start = world.now();
     first.unlock().await.unwrap();
-    assert_eq!(world.until(taking).await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
-    assert!(world.now().since(began) >= ms(30_000), "{:?}", world.now().since(began));
+    assert_eq!(world.until(acquiring).await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
+    assert!(world.now().since(start) >= ms(30_000), "{:?}", world.now().since(start));
     world.settle().await;
-    assert_eq!(held(world.store()).await, "", "all is given back");
+    assert_eq!(held(world.store()).await, "", "all are released");
 
     let (store, locks) = memory();
     store.inject(Verb::Acquire, [Fault::Refuse]);
     assert_eq!(locks.all(["a", "b"]).lock().await.unwrap_err().kind(), ErrorKind::Unavailable);
-    assert_eq!(store.calls(Verb::Acquire), 2, "each once");
+    assert_eq!(store.calls(Verb::Acquire), 2, "one request per lock");
 }
 
-/// Answers whoever looks, and nobody who would wait: a master that takes no writes, a connection for waiters that is not had.
+/// Fails only claims that would queue, like a read-only master or a broken connection for push messages.
 #[derive(Debug)]
-struct WithoutWaiters(Arc<MemoryStore>);
+struct QueueUnavailable(Arc<MemoryStore>);
 
 #[async_trait::async_trait]
-impl Hooks for WithoutWaiters {
+impl Hooks for QueueUnavailable {
     fn inner(&self) -> &dyn Store {
         &*self.0
     }
     async fn acquire(&self, claim: &Claim) -> leasehold::Result<Acquired> {
         if claim.queue {
-            return Err(Error::new(ErrorKind::Unavailable, "nobody can wait here"));
+            return Err(Error::new(ErrorKind::Unavailable, "cannot queue"));
         }
         self.0.acquire(claim).await
     }
 }
 
 #[tokio::test]
-async fn a_set_gives_up_after_half_a_minute_where_looks_are_answered_and_waits_are_not() {
+async fn set_gives_up_after_thirty_seconds_if_only_queueing_fails() {
     let (store, others) = memory();
-    let locks = Locks::over(Arc::new(Hooked(WithoutWaiters(store.clone())))).unwrap();
+    let locks = Locks::over(Arc::new(Hooked(QueueUnavailable(store.clone())))).unwrap();
     let busy = others.mutex("b").lock().await.unwrap();
-    let began = clock::now();
+    let start = clock::now();
     let set = locks.all(["a", "b", "c"]).ttl(ms(500));
-    let ended = clock::timeout_at(began.plus(Duration::from_secs(90)), set.lock()).await;
-    let error = ended.expect("it goes on for ever").unwrap_err();
+    let completed = clock::timeout_at(start.plus(secs(90)), set.lock()).await;
+    let error = completed.expect("the set never gave up").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    assert!(clock::now().since(began) >= ms(30_000), "ridden out for as long as an outage may last");
+    assert!(clock::now().since(start) >= ms(30_000), "gave up too early");
     assert_eq!(held(&*store).await, "b");
     drop(busy);
 }
 
 #[tokio::test]
-async fn a_set_whose_time_is_up_in_an_outage_has_waited_in_vain() {
+async fn waiting_set_that_times_out_during_an_outage_is_busy() {
     let (store, locks) = memory();
     let first = locks.mutex("a").lock().await.unwrap();
     let set = locks.all(["a", "b"]);
-    let taking = tokio::spawn(async move { set.lock_for(ms(4_000)).await.map(|guards| guards.is_some()) });
-    until("it waits", || async { waiters(&*store, "a").await == 1 }).await;
+    let acquiring = tokio::spawn(async move { set.lock_for(ms(4_000)).await.map(|guards| guards.is_some()) });
+    until("the set is queued", || async { waiters(&*store, "a").await == 1 }).await;
     store.inject(Verb::Acquire, std::iter::repeat_n(Fault::Refuse, 100_000));
     first.unlock().await.unwrap();
-    assert!(!taking.await.unwrap().unwrap());
-    until("all is given back", || async { held(&*store).await.is_empty() }).await;
+    assert!(!acquiring.await.unwrap().unwrap());
+    until("all are released", || async { held(&*store).await.is_empty() }).await;
 }
 
 #[tokio::test]
-async fn no_time_to_wait_is_one_look() {
+async fn zero_max_wait_makes_one_attempt() {
     let locks = Locks::over(Yielding::over(&Arc::new(MemoryStore::new()))).unwrap();
     let mutex = locks.mutex("a").max_wait(Duration::ZERO);
     let guard = mutex.lock().await.unwrap();

@@ -1,9 +1,7 @@
-//! Spans and events: their names and fields, what they follow from, and what never stands in them.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
+//! Spans and events: their names, fields and links, and the absence of secrets.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
 
 use leasehold::observe::{ACQUIRE_SPAN, HOLD_SPAN, TARGET};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
@@ -13,12 +11,12 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-use crate::support::own_process::{is_alone, test_path};
+use crate::common::{isolate, memory, ms, until_true};
 use crate::support::redis_server;
 
-/// What a span or an event said.
+/// A recorded span or event.
 #[derive(Clone, Debug, Default)]
-struct Said {
+struct Entry {
     name: String,
     level: Option<Level>,
     target: String,
@@ -29,7 +27,7 @@ struct Said {
     closed: bool,
 }
 
-impl Visit for Said {
+impl Visit for Entry {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         if field.name() == "message" {
             self.name = format!("{value:?}");
@@ -42,7 +40,7 @@ impl Visit for Said {
     }
 }
 
-impl Said {
+impl Entry {
     fn of(metadata: &Metadata<'_>) -> Self {
         Self {
             name: metadata.name().into(),
@@ -61,120 +59,98 @@ impl Said {
     }
 }
 
-/// All spans, by their numbers from 1 on, and all events of this process.
+/// All spans and events of this process. A span's id is its index plus one.
 #[derive(Debug, Default)]
 struct Log {
-    spans: Mutex<Vec<Said>>,
-    events: Mutex<Vec<Said>>,
+    spans: Mutex<Vec<Entry>>,
+    events: Mutex<Vec<Entry>>,
 }
 
-static LOG: OnceLock<Arc<Log>> = OnceLock::new();
+struct LogSubscriber(Arc<Log>);
 
-struct Listener(Arc<Log>);
-
-impl Listener {
-    fn change(&self, span: &Id, change: impl FnOnce(&mut Said)) {
-        let place = usize::try_from(span.into_u64()).unwrap() - 1;
-        change(&mut self.0.spans.lock().unwrap()[place]);
+impl LogSubscriber {
+    fn change(&self, span: &Id, change: impl FnOnce(&mut Entry)) {
+        let index = usize::try_from(span.into_u64()).unwrap() - 1;
+        change(&mut self.0.spans.lock().unwrap()[index]);
     }
 }
 
-impl Subscriber for Listener {
+impl Subscriber for LogSubscriber {
     fn enabled(&self, _: &Metadata<'_>) -> bool {
         true
     }
     fn new_span(&self, attributes: &Attributes<'_>) -> Id {
-        let mut said = Said::of(attributes.metadata());
-        attributes.record(&mut said);
-        said.parent = attributes.parent().map(Id::into_u64);
-        said.handles = 1;
+        let mut entry = Entry::of(attributes.metadata());
+        attributes.record(&mut entry);
+        entry.parent = attributes.parent().map(Id::into_u64);
+        entry.handles = 1;
         let mut spans = self.0.spans.lock().unwrap();
-        spans.push(said);
+        spans.push(entry);
         Id::from_u64(u64::try_from(spans.len()).unwrap())
     }
     fn record(&self, span: &Id, record: &Record<'_>) {
-        self.change(span, |said| record.record(said));
+        self.change(span, |entry| record.record(entry));
     }
     fn record_follows_from(&self, span: &Id, follows: &Id) {
-        // Some subscribers panic if it is not.
-        self.change(follows, |said| assert!(!said.closed, "it is still there"));
-        self.change(span, |said| said.follows.push(follows.into_u64()));
+        // Some subscribers panic on a link to a closed span.
+        self.change(follows, |entry| assert!(!entry.closed, "link to a closed span"));
+        self.change(span, |entry| entry.follows.push(follows.into_u64()));
     }
     fn event(&self, event: &Event<'_>) {
-        let mut said = Said::of(event.metadata());
-        event.record(&mut said);
-        said.parent = event.parent().map(Id::into_u64);
-        self.0.events.lock().unwrap().push(said);
+        let mut entry = Entry::of(event.metadata());
+        event.record(&mut entry);
+        entry.parent = event.parent().map(Id::into_u64);
+        self.0.events.lock().unwrap().push(entry);
     }
     fn enter(&self, _: &Id) {}
     fn exit(&self, _: &Id) {}
     fn try_close(&self, span: Id) -> bool {
         let mut is_last = false;
-        self.change(&span, |said| {
-            said.handles -= 1;
-            is_last = said.handles == 0;
-            said.closed |= is_last;
+        self.change(&span, |entry| {
+            entry.handles -= 1;
+            is_last = entry.handles == 0;
+            entry.closed |= is_last;
         });
         is_last
     }
     fn clone_span(&self, span: &Id) -> Id {
-        self.change(span, |said| {
-            assert!(!said.closed, "a span that is over is not taken up again");
-            said.handles += 1;
+        self.change(span, |entry| {
+            assert!(!entry.closed, "clone of a closed span");
+            entry.handles += 1;
         });
         span.clone()
     }
 }
 
-fn log() -> Arc<Log> {
-    LOG.get_or_init(|| {
-        let log = Arc::new(Log::default());
-        tracing::subscriber::set_global_default(Listener(log.clone())).unwrap();
-        log
-    })
-    .clone()
+fn install_log() -> Arc<Log> {
+    let log = Arc::new(Log::default());
+    tracing::subscriber::set_global_default(LogSubscriber(log.clone())).unwrap();
+    log
 }
 
 impl Log {
-    /// The spans of that name about that lock, each with its number.
-    fn spans(&self, name: &str, lock: &str) -> Vec<(u64, Said)> {
+    /// The spans called `name` for `lock`, with their ids.
+    fn spans(&self, name: &str, lock: &str) -> Vec<(u64, Entry)> {
         let spans = self.spans.lock().unwrap().clone();
         (1..).zip(spans).filter(|(_, span)| span.name == name && span.get("lock") == lock).collect()
     }
 
-    fn events(&self, name: &str, lock: &str) -> Vec<Said> {
+    fn events(&self, name: &str, lock: &str) -> Vec<Entry> {
         let events = self.events.lock().unwrap().clone();
         events.into_iter().filter(|event| event.name == name && event.get("lock") == lock).collect()
     }
 }
 
-fn ms(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
-
-fn memory() -> (Arc<Log>, Arc<MemoryStore>, Locks) {
-    let log = log();
-    let store = Arc::new(MemoryStore::new());
-    let locks = Locks::over(store.clone()).unwrap();
+fn setup() -> (Arc<Log>, Arc<MemoryStore>, Locks) {
+    let log = install_log();
+    let (store, locks) = memory();
     (log, store, locks)
 }
 
-async fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
-    for _ in 0..3000 {
-        if is_so() {
-            return;
-        }
-        leasehold::clock::sleep(ms(10)).await;
-    }
-    panic!("never: {what}");
-}
-
 #[tokio::test]
-async fn an_acquisition_and_its_hold_are_spans_with_the_stated_fields() {
-    if !is_alone(test_path!("an_acquisition_and_its_hold_are_spans_with_the_stated_fields")) {
-        return;
-    }
-    let (log, _store, locks) = memory();
+async fn acquire_and_hold_spans_have_the_documented_fields() {
+    isolate!();
+    let (log, _store, locks) = setup();
     let guard = locks.mutex("s\n").lock().await.unwrap();
     let (token, claim) = (guard.fencing_token().to_string(), guard.claim_id().to_string());
     let acquired = log.spans(ACQUIRE_SPAN, "s\\u{a}");
@@ -188,7 +164,7 @@ async fn an_acquisition_and_its_hold_are_spans_with_the_stated_fields() {
         (acquire.get("store"), acquire.level, &*acquire.target),
         ("memory:", Some(Level::INFO), TARGET)
     );
-    assert!(acquire.closed, "it ends with the grant, not with the hold");
+    assert!(acquire.closed, "the span closes at the grant");
     let holds = log.spans(HOLD_SPAN, "s\\u{a}");
     let [(_, hold)] = &holds[..] else { panic!("{holds:?}") };
     assert_eq!(hold.keys(), ["claim", "lock", "store", "token"]);
@@ -198,35 +174,33 @@ async fn an_acquisition_and_its_hold_are_spans_with_the_stated_fields() {
     let hold = log.spans(HOLD_SPAN, "s\\u{a}").remove(0).1;
     assert_eq!(hold.keys(), ["claim", "held_ms", "lock", "outcome", "store", "token"]);
     assert_eq!((hold.get("outcome"), hold.closed), ("unlocked", true));
-    let told = ["acquired", "released"].map(|name| log.events(name, "s\\u{a}").len());
-    assert_eq!(told, [1, 1]);
+    let counts = ["acquired", "released"].map(|name| log.events(name, "s\\u{a}").len());
+    assert_eq!(counts, [1, 1]);
     assert!(locks.mutex("").lock().await.is_err());
-    let refused = log.spans(ACQUIRE_SPAN, "?");
-    assert_eq!(refused[0].1.get("outcome"), "invalid");
+    let rejected = log.spans(ACQUIRE_SPAN, "?");
+    assert_eq!(rejected[0].1.get("outcome"), "invalid");
 }
 
-/// Has a task wait for it until it is seen to.
+/// Spawns a waiter and returns once its span exists.
 async fn waiter(log: &Log, mutex: &Lock) -> tokio::task::JoinHandle<leasehold::Guard> {
     let name = mutex.name().unwrap().to_string();
-    let begun = log.spans(ACQUIRE_SPAN, &name).len();
-    let of_task = mutex.clone();
-    let waiting = tokio::spawn(async move { of_task.lock().await.unwrap() });
-    eventually("it has begun", || log.spans(ACQUIRE_SPAN, &name).len() > begun).await;
+    let before = log.spans(ACQUIRE_SPAN, &name).len();
+    let mutex = mutex.clone();
+    let waiting = tokio::spawn(async move { mutex.lock().await.unwrap() });
+    until_true("the span exists", || log.spans(ACQUIRE_SPAN, &name).len() > before).await;
     waiting
 }
 
 #[tokio::test]
-async fn the_span_of_a_waiter_follows_from_the_hold_that_it_waited_for() {
-    if !is_alone(test_path!("the_span_of_a_waiter_follows_from_the_hold_that_it_waited_for")) {
-        return;
-    }
-    let (log, _store, locks) = memory();
+async fn waiter_span_follows_from_the_hold_it_waited_for() {
+    isolate!();
+    let (log, _store, locks) = setup();
     let mutex = locks.mutex("waited").label("w\u{1b}hy");
     let guard = mutex.lock().await.unwrap();
     let (token, claim) = (guard.fencing_token().to_string(), guard.claim_id().to_string());
     let hold = log.spans(HOLD_SPAN, "waited")[0].0;
     let waiting = waiter(&log, &mutex).await;
-    eventually("it is linked", || log.spans(ACQUIRE_SPAN, "waited")[1].1.follows == [hold]).await;
+    until_true("the span is linked", || log.spans(ACQUIRE_SPAN, "waited")[1].1.follows == [hold]).await;
     guard.unlock().await.unwrap();
     let next = waiting.await.unwrap();
     let span = log.spans(ACQUIRE_SPAN, "waited").remove(1).1;
@@ -236,12 +210,12 @@ async fn the_span_of_a_waiter_follows_from_the_hold_that_it_waited_for() {
     assert_eq!(log.events("acquired", "waited")[1].get("handed"), "true");
     drop(next);
 
-    // The same within the process, where it is passed on.
+    // The same holds for a local hand-off.
     let mutex = locks.mutex("passed").fairness(Fairness::LocalFirst { max: 3 });
     let guard = mutex.lock().await.unwrap();
     let waiting = waiter(&log, &mutex).await;
     let (hold, _) = log.spans(HOLD_SPAN, "passed").remove(0);
-    // It stands in line in the same poll in which its span begins, once the lock around this is free.
+    // The waiter joins the queue in the poll that creates its span.
     tokio::task::yield_now().await;
     guard.unlock().await.unwrap();
     drop(waiting.await.unwrap());
@@ -253,26 +227,24 @@ async fn the_span_of_a_waiter_follows_from_the_hold_that_it_waited_for() {
 }
 
 #[tokio::test]
-async fn what_happens_to_a_hold_is_told_within_its_span() {
-    if !is_alone(test_path!("what_happens_to_a_hold_is_told_within_its_span")) {
-        return;
-    }
-    let (log, store, locks) = memory();
-    let guard = locks.mutex("told").ttl(ms(3000)).lock().await.unwrap();
-    let hold = Some(log.spans(HOLD_SPAN, "told")[0].0);
+async fn events_of_a_hold_belong_to_its_span() {
+    isolate!();
+    let (log, store, locks) = setup();
+    let guard = locks.mutex("job").ttl(ms(3000)).lock().await.unwrap();
+    let hold = Some(log.spans(HOLD_SPAN, "job")[0].0);
     store.inject(Verb::Renew, [Fault::Refuse]);
-    eventually("it failed", || !log.events("renewal failed, trying again", "told").is_empty()).await;
+    until_true("a renewal fails", || !log.events("renewal failed, trying again", "job").is_empty()).await;
     store.forget_everything();
     guard.lost().await;
-    eventually("it is told", || !log.events("lock lost", "told").is_empty()).await;
-    let failed = log.events("renewal failed, trying again", "told").remove(0);
+    until_true("the loss is logged", || !log.events("lock lost", "job").is_empty()).await;
+    let failed = log.events("renewal failed, trying again", "job").remove(0);
     assert_eq!((failed.keys(), failed.parent), (vec!["error", "lock", "margin_ms", "token"], hold));
-    let lost = log.events("lock lost", "told");
+    let lost = log.events("lock lost", "job");
     assert_eq!((lost.len(), lost[0].keys(), lost[0].parent), (1, vec!["lock", "loss", "token"], hold));
     assert_eq!((lost[0].level, &*lost[0].target), (Some(Level::WARN), TARGET));
     guard.unlock().await.unwrap();
 
-    // Refused until less than half of the lease is left.
+    // Renewals fail until less than half of the lease is left.
     let world = World::new();
     let guard = world.locks().mutex("late").ttl(ms(3000)).lock().await.unwrap();
     world.store().inject(Verb::Renew, vec![Fault::Refuse; 8]);
@@ -280,7 +252,7 @@ async fn what_happens_to_a_hold_is_told_within_its_span() {
     let late = log.events("renewed late", "late").remove(0);
     assert_eq!((late.keys(), late.get("ttl_ms")), (vec!["lock", "margin_ms", "token", "ttl_ms"], "3000"));
     drop(guard);
-    // Granted for little is not late: what counts is what was granted.
+    // Lateness is relative to the granted TTL, not the requested one.
     store.grant_at_most(ms(4000));
     let guard = locks.mutex("little").ttl(ms(100_000)).lock().await.unwrap();
     guard.extend(ms(100_000)).await.unwrap();
@@ -289,11 +261,9 @@ async fn what_happens_to_a_hold_is_told_within_its_span() {
 }
 
 #[tokio::test]
-async fn who_waits_for_long_says_why_and_who_gives_up_too() {
-    if !is_alone(test_path!("who_waits_for_long_says_why_and_who_gives_up_too")) {
-        return;
-    }
-    let (log, world) = (log(), World::new());
+async fn long_waits_and_timeouts_log_the_reason() {
+    isolate!();
+    let (log, world) = (install_log(), World::new());
     let locks = world.locks();
     let guard = locks.mutex("slow").label("stuck").lock().await.unwrap();
     let waiting = world.until(locks.mutex("slow").tell_after(ms(20)).lock_for(ms(400))).await.unwrap();
@@ -312,7 +282,7 @@ async fn who_waits_for_long_says_why_and_who_gives_up_too() {
         );
         assert!(why.ends_with("next in line"), "{why}");
     }
-    // Not by who does not wait, nor by who waits a little.
+    // `try_lock` logs neither event, and a short wait logs no progress.
     assert!(locks.mutex("slow").try_lock().await.unwrap().is_none());
     assert_eq!(log.events("gave up waiting", "slow").len(), 1);
     assert!(world.until(locks.mutex("slow").lock_for(ms(20))).await.unwrap().is_none());
@@ -321,11 +291,9 @@ async fn who_waits_for_long_says_why_and_who_gives_up_too() {
 }
 
 #[tokio::test]
-async fn no_password_is_in_what_is_told() {
-    if !is_alone(test_path!("no_password_is_in_what_is_told")) {
-        return;
-    }
-    let log = log();
+async fn spans_and_events_contain_no_password() {
+    isolate!();
+    let log = install_log();
     let server = redis_server::Server::start(&["--requirepass", "s3cret-w0rd"]);
     let url = format!("redis://:s3cret-w0rd@127.0.0.1:{}", server.port);
     let locks = leasehold::connect(&url).await.unwrap();
@@ -336,5 +304,5 @@ async fn no_password_is_in_what_is_told() {
     let spans = log.spans(ACQUIRE_SPAN, "secret");
     assert_eq!((spans.len(), spans[0].1.get("store")), (2, &*format!("redis://127.0.0.1:{}", server.port)));
     let all = format!("{:?} {:?}", log.spans.lock().unwrap(), log.events.lock().unwrap());
-    assert!(!all.contains("s3cret-w0rd"), "it is told");
+    assert!(!all.contains("s3cret-w0rd"), "the password was logged");
 }

@@ -1,5 +1,4 @@
-//! `leasehold::testing` as its users see it: code that locks, tested without waiting for real time and without luck.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! `leasehold::testing` from a user's point of view: deterministic tests that do not wait for real time.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,13 +10,11 @@ use leasehold::{
     ErrorKind, FencingToken, KeyedLocks, KeyedMutex, Locks, Loss, Owner, RENEWALS_PER_TTL, Released, Status,
 };
 
+use crate::common::{ms, secs, spawn_lock, started};
+
 const TTL: Duration = leasehold::DEFAULT_TTL;
 
-fn secs(count: u64) -> Duration {
-    Duration::from_secs(count)
-}
-
-/// The code under test: a resource that refuses older tokens, and somebody who writes to it under a lock.
+/// A resource that rejects stale fencing tokens.
 #[derive(Default)]
 struct Bill {
     written: StdMutex<Vec<&'static str>>,
@@ -35,7 +32,7 @@ impl Bill {
 }
 
 #[tokio::test]
-async fn an_hour_passes_in_a_moment_and_each_renewal_comes_at_its_time() {
+async fn advancing_an_hour_runs_every_renewal_on_schedule() {
     let world = World::new();
     let guard = world.locks().mutex("bill").lock().await.unwrap();
     let before = world.now();
@@ -51,36 +48,36 @@ async fn an_hour_passes_in_a_moment_and_each_renewal_comes_at_its_time() {
 }
 
 #[tokio::test]
-async fn nothing_happens_while_the_test_does_not_say_so() {
+async fn simulated_time_passes_only_when_advanced() {
     let world = World::new();
-    let guard = world.locks().mutex("bill").ttl(Duration::from_millis(10)).lock().await.unwrap();
-    // Real time, many times the lease: it is not the time that counts.
-    leasehold::clock::sleep(Duration::from_millis(100)).await;
+    let guard = world.locks().mutex("bill").ttl(ms(10)).lock().await.unwrap();
+    // Real time has no effect on the lease.
+    leasehold::clock::sleep(ms(100)).await;
     assert_eq!((guard.status(), world.store().calls(Verb::Renew)), (Status::Held, 0));
-    world.advance(Duration::from_millis(10)).await;
+    world.advance(ms(10)).await;
     assert_eq!(guard.status(), Status::Held);
     assert!(world.store().calls(Verb::Renew) > 5, "renewed within its ten milliseconds");
 }
 
 #[tokio::test]
-async fn a_stopped_process_loses_its_lock_and_its_late_write_is_refused() {
+async fn paused_process_loses_its_lock_and_its_late_write_is_rejected() {
     let world = World::new();
     let (here, there) = (world.locks(), world.locks());
     let bill = Bill::default();
-    let stopped = here.mutex("bill").lock().await.unwrap();
+    let paused = here.mutex("bill").lock().await.unwrap();
     world.pause(&here);
     let next = world.until(there.mutex("bill").lock()).await.unwrap();
     assert!(bill.write(next.fencing_token(), "the next"));
     world.resume(&here);
-    assert!(!bill.write(stopped.fencing_token(), "too late"));
+    assert!(!bill.write(paused.fencing_token(), "too late"));
     assert_eq!(*bill.written.lock().unwrap(), ["the next"]);
-    assert_eq!((stopped.status(), stopped.lost().await), (Status::Lost, Loss::Expired));
-    assert_eq!(stopped.unlock().await.unwrap(), Released::HeldByOther);
+    assert_eq!((paused.status(), paused.lost().await), (Status::Lost, Loss::Expired));
+    assert_eq!(paused.unlock().await.unwrap(), Released::HeldByOther);
     assert_eq!(next.status(), Status::Held);
 }
 
 #[tokio::test]
-async fn a_process_that_goes_on_in_time_keeps_its_lock() {
+async fn process_that_resumes_in_time_keeps_its_lock() {
     let world = World::new();
     let locks = world.locks();
     let guard = locks.mutex("bill").lock().await.unwrap();
@@ -94,7 +91,7 @@ async fn a_process_that_goes_on_in_time_keeps_its_lock() {
 }
 
 #[tokio::test]
-async fn a_holder_that_is_told_nothing_is_lost_by_the_clock_before_the_next_one_has_it() {
+async fn partitioned_holder_expires_before_the_next_grant() {
     let world = World::new();
     let (here, there) = (world.locks(), world.locks());
     let guard = here.mutex("bill").lock().await.unwrap();
@@ -117,7 +114,7 @@ async fn a_holder_that_is_told_nothing_is_lost_by_the_clock_before_the_next_one_
 }
 
 #[tokio::test]
-async fn a_lock_that_is_taken_away_stops_the_work_under_it() {
+async fn losing_a_lock_cancels_the_work_under_it() {
     let world = World::new();
     let locks = world.locks();
     let reached = Arc::new(AtomicU64::new(0));
@@ -137,22 +134,22 @@ async fn a_lock_that_is_taken_away_stops_the_work_under_it() {
     let then = world.now();
     assert!(world.lose("bill"));
     assert_eq!(world.until(work).await.unwrap(), (ErrorKind::Lost, then), "at once");
-    assert!(!world.lose("bill"), "nobody has it");
+    assert!(!world.lose("bill"), "the lock is already free");
 }
 
 #[tokio::test]
-async fn waiters_of_several_processes_are_served_in_order_each_at_its_time() {
+async fn waiters_of_several_processes_are_served_in_order_and_on_time() {
     let world = World::new();
     let processes: Vec<Locks> = (0..4).map(|_| world.locks()).collect();
     let first = processes[0].mutex("bill").lock().await.unwrap();
-    let begin = world.now();
+    let start = world.now();
     let served = Arc::new(StdMutex::new(Vec::new()));
     let mut tasks = Vec::new();
     for (number, locks) in processes.iter().enumerate().skip(1) {
         let (bill, served, time) = (locks.mutex("bill").max_hold(secs(10)), served.clone(), world.clone());
         tasks.push(tokio::spawn(async move {
             let guard = bill.lock().await.unwrap();
-            served.lock().unwrap().push((number, time.now().since(begin)));
+            served.lock().unwrap().push((number, time.now().since(start)));
             guard.lost().await
         }));
         world.settle().await;
@@ -170,17 +167,17 @@ async fn waiters_of_several_processes_are_served_in_order_each_at_its_time() {
     assert_eq!(served[0].1, secs(100));
     assert!(
         served[1].1 <= secs(110) && served[2].1 <= secs(120),
-        "each when the one before had ended: {served:?}"
+        "each is served when the previous hold ends: {served:?}"
     );
 }
 
 #[tokio::test]
-async fn each_run_of_a_test_is_as_the_one_before() {
+async fn runs_are_deterministic() {
     let run = async || {
         let world = World::new();
         let (here, there) = (world.locks(), world.locks());
         let mut history = Vec::new();
-        let begin = world.now();
+        let start = world.now();
         let guard = here.mutex("bill").lock().await.unwrap();
         world.advance(secs(7)).await;
         world.pause(&here);
@@ -188,7 +185,7 @@ async fn each_run_of_a_test_is_as_the_one_before() {
         for guard in [&guard, &next] {
             history.push((guard.fencing_token().get(), guard.remaining()));
         }
-        history.push((world.store().calls(Verb::Renew), world.now().since(begin)));
+        history.push((world.store().calls(Verb::Renew), world.now().since(start)));
         history
     };
     let first = run().await;
@@ -198,7 +195,7 @@ async fn each_run_of_a_test_is_as_the_one_before() {
 }
 
 #[tokio::test]
-async fn worlds_in_one_process_do_not_disturb_each_other() {
+async fn worlds_are_independent() {
     let (one, other) = (World::new(), World::new());
     let (held, kept) =
         (one.locks().mutex("bill").lock().await.unwrap(), other.locks().mutex("bill").lock().await.unwrap());
@@ -209,14 +206,11 @@ async fn worlds_in_one_process_do_not_disturb_each_other() {
 }
 
 #[tokio::test]
-async fn an_outage_is_told_at_once_and_ridden_out_by_who_waits() {
+async fn simulated_outage_fails_new_callers_but_not_waiters() {
     let world = World::new();
     let (here, there) = (world.locks(), world.locks());
     let guard = here.mutex("bill").lock().await.unwrap();
-    let waiting = tokio::spawn({
-        let bill = there.mutex("bill");
-        async move { bill.lock().await.unwrap().fencing_token() }
-    });
+    let waiting = spawn_lock(there.mutex("bill"));
     world.settle().await;
     world.unavailable(true);
     assert_eq!(here.mutex("other").lock().await.unwrap_err().kind(), ErrorKind::Unavailable);
@@ -227,11 +221,11 @@ async fn an_outage_is_told_at_once_and_ridden_out_by_who_waits() {
     assert_eq!(guard.status(), Status::Held);
     let token = guard.fencing_token();
     guard.unlock().await.unwrap();
-    assert!(world.until(waiting).await.unwrap() > token);
+    assert!(world.until(waiting).await.unwrap().unwrap().fencing_token() > token);
 }
 
 #[tokio::test]
-async fn an_acquisition_whose_answers_get_lost_leaves_nothing_behind() {
+async fn acquisition_with_lost_replies_leaves_nothing_behind() {
     let world = World::new();
     let locks = world.locks();
     world.store().inject(Verb::Acquire, [Fault::LoseReply; 3]);
@@ -242,7 +236,7 @@ async fn an_acquisition_whose_answers_get_lost_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn data_that_is_lost_is_told_and_the_lock_can_be_had_again() {
+async fn data_loss_is_reported_and_frees_the_lock() {
     let world = World::new();
     let locks = world.locks();
     let guard = locks.mutex("bill").lock().await.unwrap();
@@ -254,7 +248,7 @@ async fn data_that_is_lost_is_told_and_the_lock_can_be_had_again() {
 }
 
 #[tokio::test]
-async fn a_deadlock_is_found_after_its_second() {
+async fn deadlock_is_detected_after_one_second() {
     let world = World::new();
     let locks = world.locks();
     let (one, other) = (Owner::new("one"), Owner::new("other"));
@@ -264,8 +258,8 @@ async fn a_deadlock_is_found_after_its_second() {
         let b = locks.mutex("b").owner(&one);
         async move { b.lock().await.map(drop) }
     });
-    // So that it is clear which of them closes the circle.
-    world.advance(Duration::from_millis(1)).await;
+    // Make sure that `other` is the one to close the cycle.
+    world.advance(ms(1)).await;
     let before = world.now();
     let error = world.until(locks.mutex("a").owner(&other).lock()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Deadlock);
@@ -273,14 +267,14 @@ async fn a_deadlock_is_found_after_its_second() {
     drop((a, waits));
 }
 
-/// A service as users of the keyed face write it.
+/// A typical service built on the keyed API.
 struct Settings {
     locks: Arc<dyn KeyedMutex>,
     values: StdMutex<HashMap<u32, u32>>,
 }
 
 impl Settings {
-    async fn raise(&self, tenant: u32) -> leasehold::Result<u32> {
+    async fn increment(&self, tenant: u32) -> leasehold::Result<u32> {
         let acquired = self.locks.acquire(format_args!("tenant:{tenant}:settings"));
         acquired.await?;
         let old = self.values.lock().unwrap().get(&tenant).copied().unwrap_or_default();
@@ -293,7 +287,7 @@ impl Settings {
 }
 
 #[tokio::test]
-async fn a_service_over_the_keyed_face_loses_no_update_and_gives_up_as_it_says() {
+async fn keyed_service_loses_no_update_and_times_out_as_documented() {
     let world = World::new();
     let [one, other] = [(); 2].map(|()| KeyedLocks::new(&world.locks()));
     let settings = Arc::new(Settings { locks: Arc::new(one), values: StdMutex::default() });
@@ -301,7 +295,7 @@ async fn a_service_over_the_keyed_face_loses_no_update_and_gives_up_as_it_says()
         .map(|_| {
             tokio::spawn({
                 let settings = settings.clone();
-                async move { settings.raise(7).await.unwrap() }
+                async move { settings.increment(7).await.unwrap() }
             })
         })
         .collect();
@@ -310,18 +304,18 @@ async fn a_service_over_the_keyed_face_loses_no_update_and_gives_up_as_it_says()
         world.until(task).await.unwrap();
     }
     assert_eq!(settings.values.lock().unwrap()[&7], 20);
-    // Another process forgot to release it: five seconds of tries, and a minute until it is free by itself.
+    // Another process never releases the key: callers retry for five seconds, and it expires after a minute.
     other.acquire(format_args!("tenant:7:settings")).await.unwrap();
     let before = world.now();
-    assert_eq!(world.until(settings.raise(7)).await.unwrap_err().kind(), ErrorKind::Busy);
+    assert_eq!(world.until(settings.increment(7)).await.unwrap_err().kind(), ErrorKind::Busy);
     let waited = world.now().since(before);
-    assert!(waited >= Duration::from_millis(4_750) && waited <= secs(5), "{waited:?}");
+    assert!(waited >= ms(4_750) && waited <= secs(5), "{waited:?}");
     world.advance(secs(60)).await;
-    assert_eq!(world.until(settings.raise(7)).await.unwrap(), 21);
+    assert_eq!(world.until(settings.increment(7)).await.unwrap(), 21);
 }
 
 #[test]
-fn threads_without_async_are_waited_for_too() {
+fn advance_waits_for_blocking_threads() {
     let world = World::new();
     let locks = leasehold::blocking::Locks::from(world.locks());
     let guard = locks.mutex("bill").max_hold(secs(45)).lock().unwrap();
@@ -337,7 +331,7 @@ fn threads_without_async_are_waited_for_too() {
 }
 
 #[test]
-fn a_thread_that_is_slow_to_look_is_waited_for_before_time_goes_on() {
+fn advance_waits_for_a_thread_that_polls_slowly() {
     let world = World::new();
     let locks = world.locks();
     let first = pollster::block_on(locks.mutex("bill").max_hold(secs(10)).lock()).unwrap();
@@ -346,7 +340,7 @@ fn a_thread_that_is_slow_to_look_is_waited_for_before_time_goes_on() {
             let bill = locks.mutex("bill");
             let mut wait = std::pin::pin!(bill.lock());
             let slowly = std::future::poll_fn(|cx| {
-                pollster::block_on(leasehold::clock::sleep(Duration::from_millis(30)));
+                pollster::block_on(leasehold::clock::sleep(ms(30)));
                 wait.as_mut().poll(cx)
             });
             let guard = pollster::block_on(slowly).unwrap();
@@ -356,15 +350,15 @@ fn a_thread_that_is_slow_to_look_is_waited_for_before_time_goes_on() {
             std::thread::yield_now();
         }
         world.blocking_advance(secs(100));
-        // Tokens tell in microseconds when the lock was granted, whatever the thread is at afterwards.
+        // A token is the time of the grant in microseconds, however late the thread sees it.
         let waited = waiting.join().unwrap().get() - first.fencing_token().get();
-        assert!(waited <= 10_000_000, "when the first had ended, and not {waited} us later");
+        assert!(waited <= 10_000_000, "granted only after {waited} us");
     });
     assert_eq!(first.status(), Status::Lost);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tasks_on_other_threads_are_waited_for_too() {
+async fn advance_waits_for_tasks_on_other_threads() {
     let world = World::new();
     let locks = world.locks();
     let first = locks.mutex("bill").max_hold(secs(10)).lock().await.unwrap();
@@ -385,91 +379,81 @@ async fn tasks_on_other_threads_are_waited_for_too() {
 }
 
 #[tokio::test]
-async fn a_future_that_nobody_polls_any_more_holds_up_no_world() {
+async fn unpolled_future_does_not_block_advance() {
     let world = World::new();
     let guard = world.locks().mutex("bill").renew(false).lock().await.unwrap();
-    let mut lost = Box::pin(guard.lost());
-    assert!(is_pending(&mut lost));
+    let lost = started(guard.lost());
     let before = world.now();
     world.advance(secs(60)).await;
     assert_eq!((world.now().since(before), guard.status()), (secs(60), Status::Lost));
     assert_eq!(lost.await, Loss::Expired);
 }
 
-/// Polls it once, for nobody.
-fn is_pending(future: &mut (impl Future + Unpin)) -> bool {
-    let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
-    std::pin::Pin::new(future).poll(&mut cx).is_pending()
-}
-
 #[tokio::test]
 #[should_panic(expected = "locks of this world")]
-async fn locks_of_another_world_are_refused() {
+async fn locks_of_another_world_are_rejected() {
     let world = World::new();
     World::new().pause(&world.locks());
 }
 
 #[tokio::test]
 #[should_panic(expected = "the work has not ended")]
-async fn work_that_nothing_can_end_is_no_endless_test() {
+async fn until_panics_if_the_work_can_never_complete() {
     let world = World::new();
     world.until(std::future::pending::<()>()).await;
 }
 
 #[tokio::test]
-async fn what_the_work_awaits_outside_of_the_world_is_given_a_moment_before_time_goes_on() {
+async fn until_allows_brief_real_waits_before_advancing() {
     let mut undisturbed = 0;
     for _ in 0..20 {
         let world = World::new();
         let _kept = world.locks().mutex("other").lock().await.unwrap();
-        let (bill, begin) = (world.locks().mutex("bill"), world.now());
+        let (bill, start) = (world.locks().mutex("bill"), world.now());
         let work = bill.run(async |_| {
             for _ in 0..5 {
                 leasehold::clock::sleep(Duration::from_micros(100)).await;
             }
         });
-        if world.until(work).await.is_ok() && world.now() == begin {
+        if world.until(work).await.is_ok() && world.now() == start {
             undisturbed += 1;
         }
     }
-    assert!(undisturbed > 0, "time ran away from each of twenty");
+    assert!(undisturbed > 0, "time advanced in all twenty runs");
 }
 
 #[tokio::test]
-async fn work_outside_of_a_world_in_which_nobody_sleeps_is_waited_for() {
+async fn until_waits_for_real_work_if_no_timer_is_pending() {
     let world = World::new();
-    let begin = world.now();
-    world.until(leasehold::clock::sleep(Duration::from_millis(50))).await;
-    assert_eq!(world.now(), begin);
+    let start = world.now();
+    world.until(leasehold::clock::sleep(ms(50))).await;
+    assert_eq!(world.now(), start);
 }
 
 #[tokio::test]
-async fn who_gives_up_is_told_by_the_clock_of_the_world_how_long_it_was_held() {
+async fn busy_error_reports_the_hold_in_simulated_time() {
     let world = World::new();
     let [one, other] = [(); 2].map(|()| KeyedLocks::new(&world.locks()));
     other.acquire(format_args!("tenant:{}", 17)).await.unwrap();
-    let begin = world.now();
+    let start = world.now();
     let error = world.until(one.acquire(format_args!("tenant:{}", 17))).await.unwrap_err();
-    let held = format!("held for about {:.1?}", world.now().since(begin));
+    let held = format!("held for about {:.1?}", world.now().since(start));
     assert!(error.to_string().contains(&held), "{held}: {error}");
 }
 
 #[tokio::test]
-async fn tries_during_an_outage_come_at_the_same_times_in_each_run() {
+async fn retries_during_an_outage_are_deterministic() {
     let run = async || {
         let world = World::new();
         let (here, there) = (world.locks(), world.locks());
-        let begin = world.now();
+        let start = world.now();
         let _held = here.mutex("bill").renew(false).lock().await.unwrap();
-        let waiting = tokio::spawn({
-            let bill = there.mutex("bill");
-            async move { bill.lock().await.unwrap().fencing_token() }
-        });
+        let waiting = spawn_lock(there.mutex("bill"));
         world.settle().await;
         world.unavailable(true);
         world.advance(secs(31)).await;
         world.unavailable(false);
-        (world.until(waiting).await.unwrap(), world.now().since(begin))
+        (world.until(waiting).await.unwrap().unwrap().fencing_token(), world.now().since(start))
     };
     let first = run().await;
     for _ in 0..5 {
@@ -478,66 +462,57 @@ async fn tries_during_an_outage_come_at_the_same_times_in_each_run() {
 }
 
 #[tokio::test]
-async fn a_waiter_that_is_forgotten_with_everything_else_looks_again_at_once() {
+async fn waiter_retries_immediately_after_data_loss() {
     let world = World::new();
     let (here, there) = (world.locks(), world.locks());
     let _held = here.mutex("bill").lock().await.unwrap();
-    let waiting = tokio::spawn({
-        let bill = there.mutex("bill");
-        async move { bill.lock().await.unwrap().fencing_token() }
-    });
+    let waiting = spawn_lock(there.mutex("bill"));
     world.settle().await;
     let then = world.now();
     world.forget_everything();
-    world.until(waiting).await.unwrap();
-    assert_eq!(world.now(), then, "it is free");
+    drop(world.until(waiting).await.unwrap().unwrap());
+    assert_eq!(world.now(), then);
 }
 
 #[tokio::test]
-async fn who_waits_behind_one_that_is_stopped_waits_for_its_lease_and_not_for_the_one_before() {
+async fn waiter_behind_a_paused_waiter_waits_only_for_that_lease() {
     let world = World::new();
-    let [here, stopped, there] = [(); 3].map(|()| world.locks());
+    let [here, paused, there] = [(); 3].map(|()| world.locks());
     let first = here.mutex("bill").ttl(secs(300)).renew(false).lock().await.unwrap();
-    let mut waiting = [&stopped, &there].map(|locks| {
-        let bill = locks.mutex("bill").ttl(secs(10)).tell_after(secs(3600));
-        Some(async move { bill.lock().await.unwrap().fencing_token() })
-    });
-    let second = tokio::spawn(waiting[0].take().unwrap());
+    let wait = |locks: &Locks| spawn_lock(locks.mutex("bill").ttl(secs(10)).tell_after(secs(3600)));
+    let second = wait(&paused);
     world.settle().await;
-    let third = tokio::spawn(waiting[1].take().unwrap());
+    let third = wait(&there);
     world.settle().await;
-    world.pause(&stopped);
-    let begin = world.now();
+    world.pause(&paused);
+    let start = world.now();
     first.unlock().await.unwrap();
-    world.until(third).await.unwrap();
-    assert_eq!(world.now().since(begin), secs(10), "when what was handed to the second had ended");
+    drop(world.until(third).await.unwrap().unwrap());
+    assert_eq!(world.now().since(start), secs(10), "the lease of the paused waiter");
     second.abort();
 }
 
 #[tokio::test]
 #[should_panic(expected = "World::resume")]
-async fn what_a_stopped_process_is_asked_for_is_no_endless_test() {
+async fn awaiting_a_paused_process_panics_instead_of_hanging() {
     let world = World::new();
     let locks = world.locks();
     let guard = locks.mutex("bill").lock().await.unwrap();
     world.pause(&locks);
     world.advance(secs(60)).await;
-    // Not for ever, whatever becomes of it.
-    let latest = leasehold::clock::now().plus(secs(60));
-    let _ = leasehold::clock::timeout_at(latest, guard.unlock()).await;
+    // Bounds the test if the panic never comes.
+    let deadline = leasehold::clock::now().plus(secs(60));
+    let _ = leasehold::clock::timeout_at(deadline, guard.unlock()).await;
 }
 
 #[tokio::test]
-async fn what_a_stopped_process_is_asked_for_is_done_when_it_goes_on() {
+async fn call_on_a_paused_process_completes_after_resume() {
     let world = World::new();
     let locks = world.locks();
     world.pause(&locks);
-    let asked = tokio::spawn({
-        let bill = locks.mutex("bill");
-        async move { bill.lock().await.unwrap().status() }
-    });
+    let waiting = spawn_lock(locks.mutex("bill"));
     world.advance(secs(60)).await;
-    assert!(!asked.is_finished());
+    assert!(!waiting.is_finished());
     world.resume(&locks);
-    assert_eq!(asked.await.unwrap(), Status::Held);
+    assert_eq!(waiting.await.unwrap().unwrap().status(), Status::Held);
 }

@@ -1,4 +1,4 @@
-//! URLs of stores, as they come out of settings: random ones are read or refused, and no password is ever shown.
+//! Store URLs: arbitrary input is parsed or rejected, and no message reveals a password.
 
 use fastrand::Rng;
 use leasehold::{Connector, ErrorKind};
@@ -17,7 +17,7 @@ const SCHEMES: [&str; 11] = [
     "consuls",
 ];
 
-/// What a URL is made of, and what gets into one by mistake.
+/// URL fragments, and text that ends up in URLs by mistake.
 const PIECES: [&str; 40] = [
     "://",
     ":",
@@ -65,10 +65,10 @@ fn one_of<T: Copy>(random: &mut Rng, all: &[T]) -> T {
     all[random.usize(..all.len())]
 }
 
-/// Up to `most` of these characters.
-fn some_of(random: &mut Rng, letters: &str, most: usize) -> String {
+/// Up to `max` random characters from `letters`.
+fn some_of(random: &mut Rng, letters: &str, max: usize) -> String {
     let letters: Vec<char> = letters.chars().collect();
-    (0..random.usize(..=most)).map(|_| one_of(random, &letters)).collect()
+    (0..random.usize(..=max)).map(|_| one_of(random, &letters)).collect()
 }
 
 /// Every byte percent-encoded.
@@ -76,8 +76,8 @@ fn encoded(text: &str) -> String {
     text.bytes().fold(String::new(), |encoded, byte| encoded + &format!("%{byte:02X}"))
 }
 
-/// What a URL is said to be: its location, or why it is refused.
-fn told(url: &str) -> String {
+/// The URL's location, or the error that rejects it.
+fn describe(url: &str) -> String {
     match Connector::new(url).location() {
         Ok(location) => location.to_string(),
         Err(error) => format!("{error} {error:?}"),
@@ -85,21 +85,21 @@ fn told(url: &str) -> String {
 }
 
 #[test]
-fn any_text_is_read_or_refused() {
+fn arbitrary_text_is_parsed_or_rejected() {
     let mut random = Rng::with_seed(1);
     for _ in 0..20_000 {
         let mut url = if random.bool() { one_of(&mut random, &SCHEMES).to_owned() } else { String::new() };
         for _ in 0..random.usize(0..12) {
             if random.u8(0..8) == 0 { url.push(random.char(..)) } else { url += one_of(&mut random, &PIECES) }
         }
-        told(&url);
+        describe(&url);
     }
 }
 
 #[test]
-fn a_password_is_in_no_message_whatever_characters_it_has() {
+fn errors_never_reveal_a_password() {
     let mut random = Rng::with_seed(2);
-    let mut refused = 0;
+    let mut rejected = 0;
     for _ in 0..20_000 {
         let scheme = one_of(&mut random, &SCHEMES);
         let between = [(); 3].map(|()| some_of(&mut random, "/?#@&=:%,7+ ", 2));
@@ -110,18 +110,18 @@ fn a_password_is_in_no_message_whatever_characters_it_has() {
         let tails = ["", "/0", "/main", "/x/y", "?prefix=a", "?prefix=a@b", "?nonsense=1", ",b", ":x"];
         let tail = one_of(&mut random, &tails);
         let url = format!("{scheme}://{user}:{first}xyzzy{second}plugh{third}@host{tail}");
-        // Some of these are URLs all the same, of another host.
+        // Some of these are valid URLs, with a different host.
         if let Err(error) = Connector::new(&url).location() {
-            let told = format!("{error} {error:?}");
-            assert!(!told.contains("xyzzy") && !told.contains("plugh"), "{url}: {told}");
-            refused += 1;
+            let message = format!("{error} {error:?}");
+            assert!(!message.contains("xyzzy") && !message.contains("plugh"), "{url}: {message}");
+            rejected += 1;
         }
     }
-    assert!(refused > 5_000, "{refused}");
+    assert!(rejected > 5_000, "{rejected}");
 }
 
 #[test]
-fn parts_of_a_url_come_out_as_they_went_in() {
+fn url_parts_round_trip() {
     let mut random = Rng::with_seed(3);
     for _ in 0..2_000 {
         let host = format!("h{}", some_of(&mut random, "abcxyz09", 8));
@@ -154,14 +154,14 @@ fn parts_of_a_url_come_out_as_they_went_in() {
             ),
         ] {
             let nested = format!("ring:?node={}", encoded(&url));
-            assert_eq!(told(&nested), format!("ring:?node={location}"), "{url}");
-            assert_eq!(told(&url), location, "{url}");
+            assert_eq!(describe(&nested), format!("ring:?node={location}"), "{url}");
+            assert_eq!(describe(&url), location, "{url}");
         }
     }
 }
 
 #[test]
-fn a_character_that_nobody_sees_is_named_and_not_removed() {
+fn invisible_character_is_named_instead_of_trimmed() {
     for url in [
         "sqlite:/a.db",
         "sqlite:",
@@ -186,21 +186,21 @@ fn a_character_that_nobody_sees_is_named_and_not_removed() {
             ("'", "quotation mark"),
             ("\u{feff}", "U+FEFF"),
         ] {
-            let mut spoilt = vec![format!("{url}{character}"), format!("{character}{url}")];
+            let mut malformed = vec![format!("{url}{character}"), format!("{character}{url}")];
             if url.starts_with("ring") {
-                spoilt.push(format!("{url}{}", encoded(character)));
+                malformed.push(format!("{url}{}", encoded(character)));
             }
-            for spoilt in spoilt {
-                let error = Connector::new(&spoilt).location().expect_err(&spoilt);
+            for malformed in malformed {
+                let error = Connector::new(&malformed).location().expect_err(&malformed);
                 assert_eq!(error.kind(), ErrorKind::Invalid);
-                assert!(error.to_string().contains(name), "{spoilt:?}: {error}");
+                assert!(error.to_string().contains(name), "{malformed:?}: {error}");
             }
         }
     }
 }
 
 #[test]
-fn a_part_that_begins_with_a_space_names_no_other_locks() {
+fn part_with_a_leading_or_trailing_space_is_rejected() {
     for url in ["sqlite: /tmp/a.db", "etcd://h/ app", "etcd://h/a /b", "consul://h/ app", "redis:// h"] {
         let error = Connector::new(url).location().expect_err(url);
         assert_eq!(error.kind(), ErrorKind::Invalid);
@@ -213,12 +213,12 @@ fn a_part_that_begins_with_a_space_names_no_other_locks() {
         ("consul://h/my app", "consul://h:8500/my app"),
         ("consul://h/%20app", "consul://h:8500/ app"),
     ] {
-        assert_eq!(told(url), location);
+        assert_eq!(describe(url), location);
     }
 }
 
 #[test]
-fn what_was_probably_meant_is_said() {
+fn errors_suggest_the_likely_fix() {
     for (url, part) in [
         ("127.0.0.1:6379", "did you mean redis://127.0.0.1:6379?"),
         ("db.example:7000", "did you mean redis://db.example:7000?"),
@@ -231,7 +231,7 @@ fn what_was_probably_meant_is_said() {
         ("host", "try redis://"),
         ("mysql://host", "no store has the scheme mysql:"),
     ] {
-        let told = told(url);
-        assert!(told.contains(part) && !told.contains("Wc90"), "{url}: {told}");
+        let message = describe(url);
+        assert!(message.contains(part) && !message.contains("Wc90"), "{url}: {message}");
     }
 }

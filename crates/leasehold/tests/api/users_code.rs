@@ -1,144 +1,99 @@
-//! Code of the user's that panics where this library calls it: wakers, and listeners to what is told. It costs no lock, and nobody else
-//! notices.
+//! User code that panics when the library calls it (wakers and log subscribers) affects no lock and no other
+//! caller.
 
-#![allow(
-    clippy::disallowed_methods,
-    clippy::unwrap_used,
-    reason = "a test may panic, and measures with its own clock"
-)]
-
-use std::fmt::Debug;
-use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use leasehold::stores::memory::{Fault, MemoryStore, Verb};
+use leasehold::stores::memory::{Fault, Verb};
 use leasehold::stores::sqlite::{Options, SqliteStore};
-use leasehold::{KeyedLocks, Locks, Released, Status, clock};
+use leasehold::{KeyedLocks, Locks, Released, clock};
+use leasehold_chaos::eventually;
 use pollster::block_on;
-use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
 
-use crate::support::own_process::{is_alone, test_path};
+use crate::common::{assert_renewed_for, isolate, memory, ms, secs};
 
-const TTL: Duration = Duration::from_secs(2);
+const TTL: Duration = secs(2);
 
-fn ms(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
-
-fn memory() -> (Arc<MemoryStore>, Locks) {
-    let store = Arc::new(MemoryStore::new());
-    let locks = Locks::over(store.clone()).unwrap();
-    (store, locks)
-}
-
-/// What `work` gives; it must not take for ever, and no clock that may be dead is asked.
+/// Runs `work` with a timeout that does not depend on the library's timer thread, which may have died.
 fn within<T: Send + 'static>(what: &str, work: impl Future<Output = T> + Send + 'static) -> T {
     let (sender, outcome) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(block_on(work)));
-    outcome.recv_timeout(ms(20_000)).unwrap_or_else(|_| panic!("does not end: {what}"))
+    outcome.recv_timeout(ms(20_000)).unwrap_or_else(|_| panic!("timed out waiting for {what}"))
 }
 
-/// As the executor of a small program does whose queue is full.
-struct Panics;
+/// Panics like the waker of a simple executor whose queue is full.
+struct PanickingWaker;
 
-impl Wake for Panics {
+impl Wake for PanickingWaker {
     fn wake(self: Arc<Self>) {
         panic!("too many tasks queued");
     }
 }
 
-/// Polls `work` once, by such an executor, and then never again. `None` if it was done at once.
-fn begun<F: Future>(work: F) -> Option<Pin<Box<F>>> {
+/// Polls `work` once with a panicking waker. Returns `None` if it completed.
+fn try_start<F: Future>(work: F) -> Option<Pin<Box<F>>> {
     let mut work = Box::pin(work);
-    let waker = Waker::from(Arc::new(Panics));
+    let waker = Waker::from(Arc::new(PanickingWaker));
     let is_pending = matches!(work.as_mut().poll(&mut Context::from_waker(&waker)), Poll::Pending);
     is_pending.then_some(work)
 }
 
-fn begin<F: Future>(work: F) -> Pin<Box<F>> {
-    begun(work).expect("it waits for something")
+fn start<F: Future>(work: F) -> Pin<Box<F>> {
+    try_start(work).expect("the future is pending")
 }
 
-/// Renewed for two more TTLs, which takes the clock and the keeper.
-fn is_kept(guard: leasehold::Guard) {
-    let until = guard.valid_until().plus(2 * TTL);
-    let kept = within("it is renewed", async move {
-        while guard.valid_until() < until && guard.status() != Status::Lost {
-            guard.changed().await;
-        }
-        guard.status()
-    });
-    assert_eq!(kept, Status::Held);
+/// Renewal needs both the timer thread and the keeper.
+fn assert_renewed(guard: leasehold::Guard) {
+    within("renewals", async move { assert_renewed_for(&guard, 2 * TTL).await });
 }
 
 #[test]
-fn a_waker_that_panics_stops_no_clock() {
+fn timer_thread_survives_a_panicking_waker() {
     let (_store, locks) = memory();
     let guard = block_on(locks.mutex("a").ttl(TTL).lock()).unwrap();
-    let foreign = begin(clock::sleep(ms(100)));
+    let panicking = start(clock::sleep(ms(100)));
     within("a sleep", clock::sleep(ms(200)));
-    is_kept(guard);
-    drop(foreign);
+    assert_renewed(guard);
+    drop(panicking);
 }
 
 #[test]
-fn a_waker_that_panics_when_a_guard_changes_ends_no_keeper_and_keeps_nobody_else_from_being_told() {
+fn keeper_survives_a_panicking_waker_and_notifies_the_others() {
     let (_store, locks) = memory();
     let [one, other] = ["a", "b"].map(|name| block_on(locks.mutex(name).ttl(TTL).lock()).unwrap());
-    let foreign = [begin(one.lost()), begin(one.lost())];
-    let told = one.changed();
-    // The next renewal is told at once, and not when the lease would be over.
-    within("the news of a renewal", told);
+    let panicking = [start(one.lost()), start(one.lost())];
+    let changed = one.changed();
+    // The notification comes with the next renewal, not when the lease would expire.
+    within("the notification", changed);
     assert!(one.remaining() > TTL / 2, "{:?} left", one.remaining());
-    is_kept(other);
-    is_kept(one);
-    drop(foreign);
+    assert_renewed(other);
+    assert_renewed(one);
+    drop(panicking);
 }
 
 #[test]
-fn a_waker_that_panics_ends_no_thread_of_a_lock_database() {
-    let folder = tempfile::tempdir().unwrap();
-    let url = format!("sqlite:{}", folder.path().join("locks.db").display());
+fn sqlite_worker_survives_a_panicking_waker() {
+    let dir = tempfile::tempdir().unwrap();
+    let url = format!("sqlite:{}", dir.path().join("locks.db").display());
     let locks = within("the connection", async move { leasehold::connect(&url).await }).unwrap();
     let mutexes: Vec<_> = (0..100).map(|number| locks.mutex(format!("a:{number}"))).collect();
-    // Some answers come before they are waited for.
-    let foreign: Vec<_> = mutexes.iter().filter_map(|mutex| begun(mutex.lock())).collect();
-    assert!(!foreign.is_empty());
+    // Some replies arrive before the first poll returns.
+    let panicking: Vec<_> = mutexes.iter().filter_map(|mutex| try_start(mutex.lock())).collect();
+    assert!(!panicking.is_empty());
     let next = locks.mutex("b").ttl(TTL);
-    let guard = within("the next answer", async move { next.lock().await }).unwrap();
-    is_kept(guard);
-    drop(foreign);
+    let guard = within("the next reply", async move { next.lock().await }).unwrap();
+    assert_renewed(guard);
+    drop(panicking);
 }
 
-/// A listener that panics at each of these.
-struct Listener;
+/// Panics on every event, and whenever a span is updated, exited or closed.
+struct PanickingSubscriber;
 
-const PANICS_AT: [&str; 7] = [
-    "acquired",
-    "released",
-    "extended",
-    "release failed, trying again",
-    "a key that was not released has ended",
-    "lock lost",
-    "the next in line will find out by itself",
-];
-
-struct Message(String);
-
-impl Visit for Message {
-    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        if field.name() == "message" {
-            self.0 = format!("{value:?}");
-        }
-    }
-}
-
-impl Subscriber for Listener {
+impl Subscriber for PanickingSubscriber {
     fn enabled(&self, _: &Metadata<'_>) -> bool {
         true
     }
@@ -146,42 +101,37 @@ impl Subscriber for Listener {
         Id::from_u64(1)
     }
     fn record(&self, _: &Id, _: &Record<'_>) {
-        panic!("the listener does not like a record");
+        panic!("injected panic in record");
     }
     fn record_follows_from(&self, _: &Id, _: &Id) {
-        panic!("the listener does not like what follows");
+        panic!("injected panic in record_follows_from");
     }
-    fn event(&self, event: &Event<'_>) {
-        let mut message = Message(String::new());
-        event.record(&mut message);
-        assert!(!PANICS_AT.contains(&message.0.as_str()), "the listener does not like {:?}", message.0);
+    fn event(&self, _: &Event<'_>) {
+        panic!("injected panic in event");
     }
     fn enter(&self, _: &Id) {}
     fn exit(&self, _: &Id) {
-        panic!("the listener does not like an end");
+        panic!("injected panic in exit");
     }
     fn try_close(&self, _: Id) -> bool {
-        panic!("the listener does not like to see one go");
+        panic!("injected panic in try_close");
     }
 }
 
-fn with_a_listener_that_panics() {
-    static ONCE: Once = Once::new();
-    ONCE.call_once(|| tracing::subscriber::set_global_default(Listener).unwrap());
+fn install_subscriber() {
+    tracing::subscriber::set_global_default(PanickingSubscriber).unwrap();
 }
 
 #[test]
-fn a_listener_that_panics_at_a_grant_leaves_no_lock_that_nobody_holds() {
-    if !is_alone(test_path!("a_listener_that_panics_at_a_grant_leaves_no_lock_that_nobody_holds")) {
-        return;
-    }
-    with_a_listener_that_panics();
+fn panicking_subscriber_orphans_no_lock() {
+    isolate!();
+    install_subscriber();
     let (store, locks) = memory();
     let guard = block_on(locks.mutex("a").ttl(TTL).lock()).unwrap();
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     drop(block_on(locks.mutex("a").lock()).unwrap());
-    // And where it is lost that is known, and nobody renews it.
+    // A loss is still reported.
     let guard = block_on(locks.mutex("b").ttl(TTL).renew(false).lock()).unwrap();
     within("the loss", guard.lost());
     drop(guard);
@@ -190,11 +140,9 @@ fn a_listener_that_panics_at_a_grant_leaves_no_lock_that_nobody_holds() {
 }
 
 #[test]
-fn a_listener_that_panics_at_a_release_that_failed_does_not_end_the_tries() {
-    if !is_alone(test_path!("a_listener_that_panics_at_a_release_that_failed_does_not_end_the_tries")) {
-        return;
-    }
-    with_a_listener_that_panics();
+fn panicking_subscriber_does_not_stop_release_retries() {
+    isolate!();
+    install_subscriber();
     let (store, locks) = memory();
     let guard = block_on(locks.mutex("a").lock()).unwrap();
     store.inject(Verb::Release, [Fault::Refuse; 3]);
@@ -205,13 +153,11 @@ fn a_listener_that_panics_at_a_release_that_failed_does_not_end_the_tries() {
 }
 
 #[test]
-fn a_listener_that_panics_ends_no_thread_of_a_lock_database() {
-    if !is_alone(test_path!("a_listener_that_panics_ends_no_thread_of_a_lock_database")) {
-        return;
-    }
-    with_a_listener_that_panics();
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("locks.db");
+fn sqlite_worker_survives_a_panicking_subscriber() {
+    isolate!();
+    install_subscriber();
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("locks.db");
     let [here, there] = [(); 2].map(|()| {
         let store = SqliteStore::open(&path, &Options::default()).unwrap();
         Locks::over(Arc::new(store)).unwrap()
@@ -219,20 +165,13 @@ fn a_listener_that_panics_ends_no_thread_of_a_lock_database() {
     let guard = block_on(here.mutex("a").lock()).unwrap();
     let next = there.mutex("a");
     let next = std::thread::spawn(move || block_on(next.lock()));
-    // Without its bell who waits cannot be called, and that is told.
-    let bell = || {
-        let mut files = std::fs::read_dir(folder.path().join("locks.db-live")).unwrap().map(Result::unwrap);
+    // Without its wake pipe the waiter cannot be notified, which the worker logs.
+    let wake_pipe = || {
+        let mut files = std::fs::read_dir(dir.path().join("locks.db-live")).unwrap().map(Result::unwrap);
         files.find(|file| file.path().extension().is_some_and(|end| end == "bell"))
     };
-    let latest = clock::now().plus(ms(20_000));
-    let bell = loop {
-        if let Some(bell) = bell() {
-            break bell;
-        }
-        assert!(clock::now() < latest, "nobody waits");
-        std::thread::sleep(ms(5));
-    };
-    std::fs::remove_file(bell.path()).unwrap();
+    eventually("the waiter has a wake pipe", || wake_pipe().is_some());
+    std::fs::remove_file(wake_pipe().unwrap().path()).unwrap();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     let next = within("the wait", async move { next.join().unwrap() }).unwrap();
     assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
@@ -240,26 +179,19 @@ fn a_listener_that_panics_ends_no_thread_of_a_lock_database() {
 }
 
 #[test]
-fn a_listener_that_panics_leaves_the_table_of_keys_as_it_is_told_and_swept() {
-    if !is_alone(test_path!("a_listener_that_panics_leaves_the_table_of_keys_as_it_is_told_and_swept")) {
-        return;
-    }
-    with_a_listener_that_panics();
+fn key_table_and_sweeper_survive_a_panicking_subscriber() {
+    isolate!();
+    install_subscriber();
     let (store, locks) = memory();
     let keys = KeyedLocks::new(&locks).ttl(ms(1_500));
-    // The thread that sweeps goes on for this one.
+    // This key keeps the sweeper thread running.
     block_on(keys.clone().ttl(ms(600_000)).acquire(format_args!("stays"))).unwrap();
-    // Dropped by the thread that sweeps, one after the other.
+    // The second round shows that the sweeper survived the first.
     for count in 1..=2 {
         let token = block_on(keys.acquire(format_args!("a"))).unwrap();
         let left = block_on(keys.extend(format_args!("a"), ms(2_000))).unwrap();
         assert!(token.get() > 0 && left < ms(2_000));
-        let swept = || store.calls(Verb::Release) >= count;
-        let latest = clock::now().plus(ms(20_000));
-        while !swept() {
-            assert!(clock::now() < latest, "what has ended is not swept, {count}");
-            std::thread::sleep(ms(5));
-        }
+        eventually("the expired key is swept", || store.calls(Verb::Release) >= count);
     }
     block_on(keys.acquire(format_args!("a"))).unwrap();
     assert_eq!(block_on(keys.release(format_args!("a"))).unwrap(), Released::Released);
