@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
-use super::database::Database;
-use super::{files, lifeline, open};
+use super::connection::Database;
+use super::{files, liveness, open};
 use crate::types::{Finding, Result, Severity};
 
 /// Less free disk space than this is worth a warning.
@@ -189,7 +189,7 @@ fn boot(database: &Database) -> Finding {
 
 fn liveness(database: &Database) -> Finding {
     const CHECK: &str = "liveness";
-    let stores = lifeline::count(&database.path).unwrap_or(0);
+    let stores = liveness::count(&database.path).unwrap_or(0);
     if database.lifelines.in_place() {
         let meaning = "locks of a killed process pass on at once";
         let found = format!("{stores} stores open at most, {}", waiters(database));

@@ -6,9 +6,9 @@ use std::time::Duration;
 use rusqlite::{OptionalExtension, Row};
 
 use super::boot::{Boot, micros};
-use super::database::{Transaction, failure};
-use super::lifeline::{Life, LifelineId};
-use super::verbs::{Award, Lock};
+use super::connection::{Transaction, failure};
+use super::liveness::{Life, LifelineId};
+use super::transaction::{Award, Lock};
 use crate::clock;
 use crate::store::{HAND_OFF_TTL, alive_for};
 use crate::types::{

@@ -6,19 +6,19 @@
 //! `bell` is how another process wakes them, `lifeline` tells who is dead, `open` and `files` refuse what is no database of
 //! ours, `ownership` decides who may use the files.
 
-mod bell;
+mod wake_pipe;
 mod boot;
-mod database;
+mod connection;
 mod diagnose;
 mod files;
-mod inspect;
-mod lifeline;
+mod list;
+mod liveness;
 mod line;
 mod open;
 mod ownership;
-mod room;
-mod rounds;
-mod verbs;
+mod waiting;
+mod monitor;
+mod transaction;
 mod worker;
 
 use std::fs::File;
@@ -34,8 +34,8 @@ use crate::types::{
     Acquired, Claim, Error, ErrorKind, Fencing, Finding, Guarantees, Held, LockView, MAX_RECORD_BYTES, Page,
     Persistence, Query, Released, Renewal, Result, Revoked, Ticket,
 };
-use database::Database;
-use room::Room;
+use connection::Database;
+use waiting::Room;
 use worker::Worker;
 #[doc(hidden)]
 pub use worker::wait_until_closed;
@@ -260,7 +260,7 @@ impl Store for SqliteStore {
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
         let query = query.clone();
-        self.worker.look(move |database| inspect::inspect(database, &query)).await?
+        self.worker.look(move |database| list::inspect(database, &query)).await?
     }
 
     fn guarantees(&self) -> Guarantees {

@@ -12,8 +12,8 @@ use pollster::block_on;
 use rusqlite::{Connection, OpenFlags};
 
 use super::boot::Boot;
-use super::database::{Database, Gate, failure, with_cause};
-use super::lifeline::Lifelines;
+use super::connection::{Database, Gate, failure, with_cause};
+use super::liveness::Lifelines;
 use super::{Options, files};
 use crate::clock;
 use crate::types::{Error, ErrorKind, Result};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::database::Database;
+use super::connection::Database;
 use super::{Options, open};
 use crate::clock;
 use crate::clock::task::catch_panic;

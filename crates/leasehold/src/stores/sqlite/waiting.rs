@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::lifeline::LifelineId;
+use super::liveness::LifelineId;
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, alive_for};
 use crate::types::{Claim, ClaimId, Grant, Name, Ticket};

@@ -4,10 +4,10 @@ use std::collections::HashMap;
 
 use rusqlite::{OptionalExtension, Params, Row};
 
-use super::database::{Database, failure, with_cause};
-use super::lifeline::{Life, LifelineId};
+use super::connection::{Database, failure, with_cause};
+use super::liveness::{Life, LifelineId};
 use super::line::{PLACES, Place, WAITS};
-use super::verbs::{LOCK_COLUMNS, Lock};
+use super::transaction::{LOCK_COLUMNS, Lock};
 use crate::types::{Holder, LockView, Name, Page, Query, Result, Waiter};
 
 /// Rows read at a time; most of them may be of locks that are free by now.

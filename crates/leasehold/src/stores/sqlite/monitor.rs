@@ -16,12 +16,12 @@ use std::time::Duration;
 
 use rusqlite::OptionalExtension;
 
-use super::bell::{self, Bell};
-use super::database::{Database, execute, failure};
-use super::lifeline::{Life, LifelineId};
+use super::wake_pipe::{self, Bell};
+use super::connection::{Database, execute, failure};
+use super::liveness::{Life, LifelineId};
 use super::line::Handed;
-use super::room::{Lane, Waiting};
-use super::verbs::{Hold, LOCK_COLUMNS, Lock};
+use super::waiting::{Lane, Waiting};
+use super::transaction::{Hold, LOCK_COLUMNS, Lock};
 use super::worker::Job;
 use crate::clock::task::catch_panic;
 use crate::clock::{self, Instant, Now, Sleep};
@@ -200,7 +200,7 @@ impl Database {
         for handed in handed {
             if handed.lifeline == own {
                 self.rounds.local.push(handed);
-            } else if let Err(error) = bell::ring(&self.lifelines.bell(handed.lifeline), handed.claim) {
+            } else if let Err(error) = wake_pipe::ring(&self.lifelines.bell(handed.lifeline), handed.claim) {
                 let name = &handed.name;
                 tell(|| tracing::debug!(lock = %name, %error, "the next in line will find out by itself"));
             }

@@ -13,11 +13,11 @@ use rusqlite::{Connection, ErrorCode, OptionalExtension};
 
 use super::boot::{Boot, micros};
 use super::files::{self, Identity};
-use super::lifeline::{LifelineId, Lifelines};
+use super::liveness::{LifelineId, Lifelines};
 use super::line::Handed;
-use super::room::Room;
-use super::rounds::Rounds;
-use super::verbs::{BY_WALL_CLOCK, TOMBSTONE};
+use super::waiting::Room;
+use super::monitor::Rounds;
+use super::transaction::{BY_WALL_CLOCK, TOMBSTONE};
 use crate::clock;
 use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 use rusqlite::{OptionalExtension, Row};
 
 use super::boot::{Boot, micros};
-use super::database::{Transaction, failure};
-use super::lifeline::{Life, LifelineId};
+use super::connection::{Transaction, failure};
+use super::liveness::{Life, LifelineId};
 use crate::clock;
 use crate::types::{
     Acquired, Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Held, Holder, Name, Record,
