@@ -1,4 +1,4 @@
-//! The reference store: one process, and the strictest. On demand it does the worst that the contract allows.
+//! The in-memory store: the engine within one process, with fault injection.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,32 +7,30 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::Notify;
 
+use super::engine::{self, Change, Hold, Outcome, Position, TOMBSTONE_TTL};
 use crate::clock::{Clock, Instant, Now};
-use crate::store::{HAND_OFF_TTL, Store, Woken, alive_for, check_ttl};
+use crate::store::{Store, Woken, alive_for, check_ttl};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Fencing, FencingToken, Finding, Grant, Guarantees, Held,
-    Holder, LockView, Name, Page, Persistence, Query, Record, Released, Renewal, Result, Revoked, Severity,
-    Ticket, Waiter, ballot_over,
+    LockView, Name, Page, Persistence, Query, Record, Released, Renewal, Result, Revoked, Severity, Ticket,
+    Waiter,
 };
 
-/// A verb of the store, to aim a fault at.
+/// The operation that a fault applies to.
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> leasehold::Result<()> {
 /// use leasehold::stores::memory::{MemoryStore, Verb};
 /// assert_eq!(MemoryStore::new().calls(Verb::Acquire), 0);
-/// # Ok(()) }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[expect(missing_docs, reason = "the verbs of `Store`, by name")]
+#[expect(missing_docs, reason = "named after the methods of `Store`")]
 pub enum Verb {
     Acquire,
     Renew,
     Release,
 }
 
-/// What goes wrong with one call.
+/// A failure of one call.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -47,19 +45,19 @@ pub enum Verb {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The request gets lost: nothing is done, and the caller hears nothing.
+    /// The request is lost, so nothing happens.
     LoseRequest,
-    /// The request is done, and the answer gets lost.
+    /// The request takes effect, but the reply is lost.
     LoseReply,
-    /// The caller hears nothing; the request is done when [`MemoryStore::deliver_late`] is called.
+    /// The call fails, and the request takes effect at the next [`MemoryStore::deliver_late`].
     Late,
-    /// The store says at once that it cannot be reached.
+    /// The store is unreachable.
     Refuse,
 }
 
-/// Locks in the memory of this process, for tests and as the reference of the contract.
+/// Locks in the memory of this process, for tests and as the reference for other stores.
 ///
-/// Each `MemoryStore` is a store of its own; share it in an `Arc`. Tokens grow within its life only.
+/// Each `MemoryStore` is independent; share one through an `Arc`. Tokens grow only during its lifetime.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -76,18 +74,18 @@ pub struct MemoryStore {
     clock: Clock,
 }
 
-/// Names that nobody holds or waits for are forgotten when there are twice as many as were left the last time, and so many.
-const LEAST_SWEPT: usize = 64;
+/// Unused names are not swept until there are this many names.
+const MIN_SWEEP: usize = 64;
 
 #[derive(Debug, Default)]
 struct State {
     clock: Clock,
     locks: BTreeMap<Name, Entry>,
-    /// No token of a name that was forgotten is larger.
+    /// The largest token of any swept name.
     floor: u64,
-    /// How many names there may be until the next sweep.
+    /// The number of names that triggers the next sweep.
     sweep_at: usize,
-    gone: HashMap<ClaimId, Instant>,
+    tombstones: HashMap<ClaimId, Instant>,
     faults: HashMap<Verb, VecDeque<Fault>>,
     late: Vec<Late>,
     grant_at_most: Option<Duration>,
@@ -104,37 +102,59 @@ enum Late {
 #[derive(Debug, Default)]
 struct Entry {
     last_token: u64,
-    hold: Option<Hold>,
-    line: VecDeque<Place>,
+    lease: Option<Lease>,
+    queue: VecDeque<Queued>,
 }
 
 #[derive(Debug)]
-struct Hold {
-    id: ClaimId,
-    token: FencingToken,
-    until: Instant,
-    since: Duration,
-    record: Arc<str>,
-    /// What was granted, and when the claim had last been presented by then.
-    ttl: Duration,
+struct Lease {
+    /// As of the grant.
+    hold: Hold,
+    expires: Instant,
+    /// The last submission of the claim before the grant.
     sent: Now,
 }
 
-/// A place in line.
 #[derive(Debug)]
-struct Place {
+struct Queued {
     claim: Claim,
     since: Duration,
-    /// When the claim was last presented.
-    heard: Now,
-    /// Waits for this claim, as long as somebody does.
-    bell: Arc<Notify>,
+    /// The last submission of the claim.
+    sent: Now,
+    /// Shared with `wait_for_grant` while that runs.
+    wake: Arc<Notify>,
 }
 
-impl Place {
-    /// Whether anybody may still be there to take the lock.
-    fn is_alive(&self, now: Instant) -> bool {
-        Arc::strong_count(&self.bell) > 1 || self.heard.boot.plus(alive_for(self.claim.ttl)) > now
+/// One lock's queue as the engine reads it.
+struct QueueView<'a> {
+    queue: &'a VecDeque<Queued>,
+    tombstones: &'a HashMap<ClaimId, Instant>,
+    now: Instant,
+}
+
+impl engine::Queue for QueueView<'_> {
+    type Entry = Now;
+
+    fn waiters(&self) -> impl Iterator<Item = Result<engine::Waiter<Now>>> {
+        self.queue.iter().map(|Queued { claim, sent, wake, .. }| {
+            Ok(engine::Waiter {
+                claim: claim.id,
+                ttl: claim.ttl,
+                tokens: claim.tokens,
+                record: claim.record.clone(),
+                is_alive: Arc::strong_count(wake) > 1 || sent.boot.plus(alive_for(claim.ttl)) > self.now,
+                entry: *sent,
+            })
+        })
+    }
+
+    fn position(&self, claim: ClaimId) -> Result<Position> {
+        let found = self.queue.iter().position(|queued| queued.claim.id == claim);
+        Ok(Position { ahead: found.unwrap_or(self.queue.len()), is_queued: found.is_some() })
+    }
+
+    fn has_tombstone(&self, claim: ClaimId) -> Result<bool> {
+        Ok(self.tombstones.get(&claim).is_some_and(|expires| *expires > self.now))
     }
 }
 
@@ -150,46 +170,17 @@ impl MemoryStore {
         Self::by(Clock::default())
     }
 
-    /// An empty store that goes by this clock.
     pub(crate) fn by(clock: Clock) -> Self {
         let state = State { clock: clock.clone(), ..State::default() };
         Self { state: Mutex::new(state), location: Arc::from("memory:"), clock }
     }
 
-    /// Makes the next calls of `verb` go wrong, one fault each, in order.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # use std::sync::Arc;
-    /// use leasehold::{Locks, stores::memory::{Fault, MemoryStore, Verb}};
-    /// let store = Arc::new(MemoryStore::new());
-    /// store.inject(Verb::Acquire, [Fault::LoseReply]);
-    /// let _guard = Locks::over(store.clone())?.mutex("bill").lock().await?; // presented once more
-    /// assert_eq!(store.calls(Verb::Acquire), 2);
-    /// # Ok(()) }
-    /// ```
+    /// Makes the next calls of `verb` fail, with one fault each.
     pub fn inject(&self, verb: Verb, faults: impl IntoIterator<Item = Fault>) {
         self.state().faults.entry(verb).or_default().extend(faults);
     }
 
-    /// Does what [`Fault::Late`] held back, in the order it was sent.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # use std::time::Duration;
-    /// # use leasehold::{Acquired, Claim, Held, Name, store::Store, stores::memory::MemoryStore};
-    /// # let store = MemoryStore::new();
-    /// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
-    /// use leasehold::stores::memory::{Fault, Verb};
-    /// store.inject(Verb::Acquire, [Fault::Late]);
-    /// assert!(store.acquire(&claim).await.is_err());
-    /// store.deliver_late();
-    /// let page = store.inspect(&leasehold::Query::One(claim.name)).await?;
-    /// assert_eq!(page.items[0].holder.as_ref().unwrap().id, Some(claim.id));
-    /// # Ok(()) }
-    /// ```
+    /// Executes the requests that [`Fault::Late`] held back, in order.
     pub fn deliver_late(&self) {
         let mut state = self.state();
         for late in std::mem::take(&mut state.late) {
@@ -201,50 +192,33 @@ impl MemoryStore {
         }
     }
 
-    /// Grants and renews for no longer than this, whatever is asked.
+    /// Caps the TTL of every grant and renewal.
     pub fn grant_at_most(&self, ttl: Duration) {
         self.state().grant_at_most = Some(ttl);
     }
 
-    /// Forgets every lock and token, as a server does that lost its data. Who waits looks again.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # use std::time::Duration;
-    /// # use leasehold::{Acquired, Claim, Held, Name, store::Store, stores::memory::MemoryStore};
-    /// # let store = MemoryStore::new();
-    /// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
-    /// store.acquire(&claim).await?;
-    /// store.forget_everything();
-    /// let other = Claim::new(claim.name.clone(), leasehold::clock::claim_id(), claim.ttl);
-    /// assert!(matches!(store.acquire(&other).await?, Acquired::Granted(_)));
-    /// # Ok(()) }
-    /// ```
+    /// Forgets all locks and tokens, like a server that lost its data. Waiters submit their claims again.
     pub fn forget_everything(&self) {
         let forgotten = {
             let mut state = self.state();
             state.floor = 0;
             std::mem::take(&mut state.locks)
         };
-        forgotten.values().for_each(Entry::ring);
+        forgotten.values().for_each(Entry::wake_all);
     }
 
-    /// Has no fault come any more.
     pub(crate) fn without_faults(&self) {
         self.state().faults.clear();
     }
 
-    /// Takes a lock from its holder, who is not told, and gives it to the next in line, as if its key were deleted by hand. False if nobody
-    /// holds it.
+    /// Passes a lock to the next waiter without notifying its holder, as if its key were deleted. Returns
+    /// false if it was not held.
     pub fn lose(&self, name: &Name) -> bool {
         let mut state = self.state();
-        let was_held = state.live(name).is_some();
-        if let Some(entry) = state.locks.get_mut(name).filter(|_| was_held) {
-            entry.hold = None;
-        }
-        let now = self.clock.look();
-        state.advance(name, None, now);
+        let lease = state.locks.get_mut(name).and_then(|entry| entry.lease.take());
+        let was_held = lease.is_some_and(|lease| lease.expires > self.clock.now());
+        #[expect(clippy::redundant_closure_for_method_calls, reason = "generic over a lifetime")]
+        let _ = state.step(name, |lock| lock.advance());
         was_held
     }
 
@@ -258,10 +232,10 @@ impl MemoryStore {
     }
 
     fn unknown(&self, name: &Name) -> Error {
-        Error::new(ErrorKind::Unknown, "the answer got lost").on_store(&self.location).for_name(name)
+        Error::new(ErrorKind::Unknown, "the reply was lost").on_store(&self.location).for_name(name)
     }
 
-    /// One call of `verb`: `work` is what it does, `late` how to do it later.
+    /// Runs `work`, subject to the next fault. `late` captures the request for later delivery.
     fn call<T>(
         &self,
         verb: Verb,
@@ -290,228 +264,137 @@ impl MemoryStore {
 }
 
 impl State {
-    fn granted(&self, asked: Duration) -> Duration {
-        self.grant_at_most.map_or(asked, |most| asked.min(most))
-    }
-
-    /// The hold of `name`, if it has not ended.
-    fn live(&mut self, name: &Name) -> Option<&mut Hold> {
-        let now = self.clock.now();
-        self.locks.get_mut(name)?.hold.as_mut().filter(|hold| hold.until > now)
-    }
-
     fn acquire(&mut self, claim: &Claim) -> Result<Acquired> {
+        self.step(&claim.name, |lock| lock.acquire(claim))
+    }
+
+    fn renew(&mut self, held: &Held) -> Result<Renewal> {
+        self.step(&held.name, |lock| Ok(lock.renew(held)))
+    }
+
+    fn release(&mut self, held: &Held) -> Result<Released> {
+        self.step(&held.name, |lock| lock.release(held))
+    }
+
+    /// Loads a lock, lets the engine decide, and applies its changes.
+    fn step<'c, T>(
+        &mut self,
+        name: &Name,
+        decide: impl FnOnce(&engine::State<QueueView<'_>>) -> Result<Outcome<'c, T, Now>>,
+    ) -> Result<T> {
         let now = self.clock.look();
-        self.gone.retain(|_, until| *until > now.boot);
-        self.advance(&claim.name, Some(claim), now);
-        let last = self.locks.get(&claim.name).map_or(0, |entry| entry.last_token);
-        if self.live(&claim.name).is_some_and(|hold| hold.id == claim.id)
-            && let Some(ballot) = ballot_over(claim, last, now.wall)
-        {
-            self.raise(claim, ballot);
+        let mut new = Entry { last_token: self.floor, ..Entry::default() };
+        let entry = self.locks.get_mut(name).unwrap_or(&mut new);
+        let lock = engine::State {
+            wall: now.wall,
+            max_ttl: self.grant_at_most.unwrap_or(Duration::MAX),
+            last_token: entry.last_token,
+            hold: entry.hold(now.boot),
+            queue: QueueView { queue: &entry.queue, tombstones: &self.tombstones, now: now.boot },
+        };
+        let (reply, changes) = decide(&lock).map_err(|error| error.for_name(name))?;
+        let has_new_holder =
+            changes.iter().any(|it| matches!(it, Change::Grant { .. } | Change::HandOff { .. }));
+        for change in changes {
+            entry.apply(change, now, &mut self.tombstones);
         }
-        if let Some(hold) = self.live(&claim.name) {
-            if hold.id == claim.id {
-                let ttl = hold.until.since(now.boot);
-                return Ok(Acquired::Granted(Grant { token: hold.token, ttl, session: 0 }));
-            }
-            let holder = hold.view(now.boot);
-            return if claim.queue { self.line_up(claim, holder, now) } else { Ok(Acquired::Busy(holder)) };
+        // On a test clock, waiters sleep until the expiry that they last saw.
+        if has_new_holder && self.clock.as_moved().is_some() {
+            entry.wake_all();
         }
-        self.refuse_the_gone(claim)?;
-        Ok(Acquired::Granted(self.grant(claim, claim.ttl, now)))
+        if new.lease.is_some() {
+            self.sweep(now.boot);
+            self.locks.insert(name.clone(), new);
+        }
+        Ok(reply)
     }
 
-    /// Makes what the claim proposes the token of its hold.
-    fn raise(&mut self, claim: &Claim, ballot: FencingToken) {
-        let Some(entry) = self.locks.get_mut(&claim.name) else { return };
-        entry.last_token = ballot.get() + u64::from(claim.tokens.max(1)) - 1;
-        if let Some(hold) = &mut entry.hold {
-            hold.token = ballot;
-        }
-    }
-
-    fn refuse_the_gone(&self, claim: &Claim) -> Result<()> {
-        if !self.gone.contains_key(&claim.id) {
-            return Ok(());
-        }
-        let what = "this claim was withdrawn before its request arrived";
-        Err(Error::new(ErrorKind::Rejected, what).for_name(&claim.name))
-    }
-
-    fn grant(&mut self, claim: &Claim, ttl: Duration, sent: Now) -> Grant {
-        let ttl = self.granted(ttl);
-        self.sweep();
-        let unseen = Entry { last_token: self.floor, ..Entry::default() };
-        let entry = self.locks.entry(claim.name.clone()).or_insert(unseen);
-        let now = self.clock.look();
-        let micros = u64::try_from(now.wall.as_micros()).unwrap_or(FencingToken::MAX);
-        let usual = (entry.last_token + 1).max(micros).min(FencingToken::MAX);
-        let first = ballot_over(claim, entry.last_token, now.wall).map_or(usual, FencingToken::get);
-        entry.last_token = (first + u64::from(claim.tokens.max(1)) - 1).min(FencingToken::MAX);
-        let token = FencingToken::new(first);
-        let (until, since) = (now.boot.plus(ttl), now.wall);
-        entry.hold =
-            Some(Hold { id: claim.id, token, until, since, record: claim.record.clone(), ttl, sent });
-        Grant { token, ttl, session: 0 }
-    }
-
-    /// Forgets the names that nobody holds or waits for, now and then: each costs its share of one look.
-    fn sweep(&mut self) {
-        if self.locks.len() < self.sweep_at.max(LEAST_SWEPT) {
+    /// Forgets unused names whenever the number of names has doubled.
+    fn sweep(&mut self, now: Instant) {
+        if self.locks.len() < self.sweep_at.max(MIN_SWEEP) {
             return;
         }
-        let (now, floor) = (self.clock.now(), &mut self.floor);
         self.locks.retain(|_, entry| {
-            let is_used = !entry.line.is_empty() || entry.hold.as_ref().is_some_and(|hold| hold.until > now);
+            let is_used = !entry.queue.is_empty() || entry.live(now).is_some();
             if !is_used {
-                *floor = (*floor).max(entry.last_token);
+                self.floor = self.floor.max(entry.last_token);
             }
             is_used
         });
         self.sweep_at = self.locks.len() * 2;
     }
-
-    fn line_up(&mut self, claim: &Claim, holder: Holder, now: Now) -> Result<Acquired> {
-        self.refuse_the_gone(claim)?;
-        let line = &mut self.locks.entry(claim.name.clone()).or_default().line;
-        let ahead = match line.iter_mut().position(|place| place.claim.id == claim.id) {
-            Some(ahead) => {
-                line[ahead].heard = now;
-                ahead
-            }
-            None if claim.queue_limit.is_some_and(|limit| line.len() >= limit as usize) => {
-                return Err(Error::new(
-                    ErrorKind::QueueFull,
-                    format!("{} wait in line already, as many as this mutex allows", line.len()),
-                )
-                .for_name(&claim.name));
-            }
-            None => {
-                let (claim, bell) = (claim.clone(), Arc::default());
-                line.push_back(Place { claim, since: now.wall, heard: now, bell });
-                line.len() - 1
-            }
-        };
-        Ok(Acquired::Queued(Ticket::new(claim).with_ahead(ahead as u64).with_holder(Some(holder))))
-    }
-
-    /// Hands the lock, if it is free, to the first in line who lives. `asking` lives for certain.
-    fn advance(&mut self, name: &Name, asking: Option<&Claim>, now: Now) {
-        if self.live(name).is_some() {
-            return;
-        }
-        let Some(entry) = self.locks.get_mut(name) else { return };
-        entry.hold = None;
-        while let Some(place) = entry.line.pop_front() {
-            if asking.is_none_or(|asking| asking.id != place.claim.id) && !place.is_alive(now.boot) {
-                continue;
-            }
-            self.grant(&place.claim, place.claim.ttl.min(HAND_OFF_TTL), place.heard);
-            place.bell.notify_one();
-            self.tell_of_the_new_end(name);
-            return;
-        }
-    }
-
-    /// Those in line by a clock that a test moves sleep until the end of the hold that they saw: now it ends at another time.
-    fn tell_of_the_new_end(&self, name: &Name) {
-        if self.clock.as_moved().is_some()
-            && let Some(entry) = self.locks.get(name)
-        {
-            entry.ring();
-        }
-    }
-
-    fn renew(&mut self, held: &Held) -> Renewal {
-        let now = self.clock.now();
-        let extension = held.extend.map(|ttl| self.granted(ttl));
-        let Some(hold) = self
-            .live(&held.name)
-            .filter(|hold| hold.id == held.id && held.token.is_none_or(|token| token == hold.token))
-        else {
-            return Renewal::Lost;
-        };
-        if let Some(ttl) = extension {
-            hold.until = hold.until.max(now.plus(ttl));
-        }
-        Renewal::Renewed(hold.until.since(now))
-    }
-
-    fn revoke(&mut self, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.refuse_the_gone(by)?;
-        let now = self.clock.now();
-        match self.live(&held.name) {
-            None => return Ok(Revoked::NotHeld),
-            // Asked again, its answer having been lost.
-            Some(hold) if hold.id == by.id => return Ok(Revoked::Revoked(hold.until.since(now))),
-            Some(hold) if hold.id != held.id || held.token.is_some_and(|token| token != hold.token) => {
-                return Ok(Revoked::HeldByOther);
-            }
-            Some(_) => {}
-        }
-        let ttl = self.grant(by, by.ttl, self.clock.look()).ttl;
-        self.tell_of_the_new_end(&held.name);
-        Ok(Revoked::Revoked(ttl))
-    }
-
-    fn release(&mut self, held: &Held) -> Released {
-        let now = self.clock.look();
-        if held.suspect {
-            self.gone.insert(held.id, now.boot.plus(Duration::from_secs(3600)));
-        }
-        if held.waiting
-            && let Some(entry) = self.locks.get_mut(&held.name)
-        {
-            entry.line.retain(|place| place.claim.id != held.id);
-        }
-        match self.live(&held.name) {
-            None => Released::NotHeld,
-            Some(hold) if hold.id != held.id => Released::HeldByOther,
-            Some(_) => {
-                if let Some(entry) = self.locks.get_mut(&held.name) {
-                    entry.hold = None;
-                }
-                self.advance(&held.name, None, now);
-                Released::Released
-            }
-        }
-    }
-}
-
-impl Hold {
-    fn view(&self, now: Instant) -> Holder {
-        Holder {
-            id: Some(self.id),
-            token: Some(self.token),
-            remaining: Some(self.until.since(now)),
-            since_unix_micros: u64::try_from(self.since.as_micros()).ok(),
-            record: Record::decode(self.record.as_bytes()),
-            foreign: None,
-        }
-    }
 }
 
 impl Entry {
-    /// Wakes all in line.
-    fn ring(&self) {
-        self.line.iter().for_each(|place| place.bell.notify_one());
+    fn live(&self, now: Instant) -> Option<&Lease> {
+        self.lease.as_ref().filter(|lease| lease.expires > now)
     }
 
-    /// Without the queue: each record in it would have to be parsed.
+    fn hold(&self, now: Instant) -> Option<Hold> {
+        self.live(now).map(|lease| Hold { remaining: lease.expires.since(now), ..lease.hold.clone() })
+    }
+
+    fn apply(&mut self, change: Change<'_, Now>, now: Now, tombstones: &mut HashMap<ClaimId, Instant>) {
+        let lease = |hold: Hold, sent| Some(Lease { expires: now.boot.plus(hold.remaining), hold, sent });
+        match change {
+            Change::Grant { hold, last_token, .. } => {
+                (self.lease, self.last_token) = (lease(hold, now), last_token);
+            }
+            // The waiter was woken when it was dequeued, and sees this once the store is unlocked.
+            Change::HandOff { hold, last_token, entry: sent } => {
+                (self.lease, self.last_token) = (lease(hold, sent), last_token);
+            }
+            Change::RaiseToken { token, last_token } => {
+                if let Some(lease) = &mut self.lease {
+                    (lease.hold.token, self.last_token) = (token, last_token);
+                }
+            }
+            Change::Renew { extend_to, .. } => {
+                if let (Some(lease), Some(ttl)) = (&mut self.lease, extend_to) {
+                    lease.expires = now.boot.plus(ttl);
+                }
+            }
+            Change::Clear => self.lease = None,
+            Change::Enqueue(claim) => match self.queue.iter_mut().find(|it| it.claim.id == claim.id) {
+                Some(queued) => queued.sent = now,
+                None => self.queue.push_back(Queued {
+                    claim: claim.clone(),
+                    since: now.wall,
+                    sent: now,
+                    wake: Arc::default(),
+                }),
+            },
+            Change::Dequeue(claim) => {
+                let position = self.queue.iter().position(|it| it.claim.id == claim);
+                if let Some(queued) = position.and_then(|at| self.queue.remove(at)) {
+                    queued.wake.notify_one();
+                }
+            }
+            Change::Tombstone(claim) => {
+                tombstones.retain(|_, expires| *expires > now.boot);
+                tombstones.insert(claim, now.boot.plus(TOMBSTONE_TTL));
+            }
+        }
+    }
+
+    fn wake_all(&self) {
+        self.queue.iter().for_each(|queued| queued.wake.notify_one());
+    }
+
+    /// Omits the queue, whose records would all have to be parsed.
     fn view(&self, name: &Name, now: Instant) -> LockView {
         LockView {
             now_unix_micros: None,
             name: name.clone(),
-            holder: self.hold.as_ref().filter(|hold| hold.until > now).map(|hold| hold.view(now)),
+            holder: self.hold(now).map(|hold| hold.view()),
             last_token: Some(FencingToken::new(self.last_token)),
-            waiters: self.line.len() as u64,
+            waiters: self.queue.len() as u64,
             queue: Vec::new(),
         }
     }
 }
 
-impl Place {
+impl Queued {
     fn view(&self) -> Waiter {
         let since = u64::try_from(self.since.as_micros()).ok();
         Waiter::new(self.claim.id, since, Record::decode(self.claim.record.as_bytes()))
@@ -532,24 +415,26 @@ impl Store for MemoryStore {
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         let waiting = {
             let state = self.state();
-            state.locks.get(&ticket.name).and_then(|Entry { line, hold, .. }| {
-                let place = line.iter().find(|place| place.claim.id == ticket.id)?;
-                let end = hold.as_ref().map_or(Instant::since_boot(Duration::ZERO), |hold| hold.until);
-                Some((place.bell.clone(), end))
+            state.locks.get(&ticket.name).and_then(|Entry { queue, lease, .. }| {
+                let queued = queue.iter().find(|queued| queued.claim.id == ticket.id)?;
+                let end = lease.as_ref().map_or(Instant::since_boot(Duration::ZERO), |it| it.expires);
+                Some((queued.wake.clone(), end))
             })
         };
-        if let Some((bell, end)) = waiting {
+        if let Some((wake, end)) = waiting {
             let until = match self.clock.as_moved() {
-                // As early as the contract allows: at any time.
+                // The contract allows a wake-up at any time.
                 None => self.clock.now().plus(self.clock.jitter(Duration::from_millis(20))),
                 Some(_) => end,
             };
-            let _ = self.clock.timeout_at(until, bell.notified()).await;
+            let _ = self.clock.timeout_at(until, wake.notified()).await;
         }
-        match self.state().live(&ticket.name).filter(|hold| hold.id == ticket.id) {
-            Some(hold) => {
-                let grant = Grant { token: hold.token, ttl: hold.ttl, session: 0 };
-                Woken::Granted { grant, sent: hold.sent }
+        let state = self.state();
+        let lease = state.locks.get(&ticket.name).and_then(|entry| entry.live(self.clock.now()));
+        match lease.filter(|lease| lease.hold.claim == ticket.id) {
+            Some(Lease { hold, sent, .. }) => {
+                let grant = Grant { token: hold.token, ttl: hold.remaining, session: 0 };
+                Woken::Granted { grant, sent: *sent }
             }
             None => Woken::Look,
         }
@@ -558,23 +443,20 @@ impl Store for MemoryStore {
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
         held.iter()
             .map(|held| {
-                self.call(
-                    Verb::Renew,
-                    &held.name,
-                    || Late::Renew(held.clone()),
-                    |state| Ok(state.renew(held)),
-                )
+                self.call(Verb::Renew, &held.name, || Late::Renew(held.clone()), |state| state.renew(held))
             })
             .collect()
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        self.call(Verb::Release, &held.name, || Late::Release(held.clone()), |state| Ok(state.release(held)))
+        self.call(Verb::Release, &held.name, || Late::Release(held.clone()), |state| state.release(held))
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         check_ttl(&self.guarantees(), by.ttl).map_err(|error| error.on_store(&self.location))?;
-        self.state().revoke(held, by).map_err(|error| error.on_store(&self.location))
+        self.state()
+            .step(&held.name, |lock| lock.revoke(held, by))
+            .map_err(|error| error.on_store(&self.location))
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
@@ -582,7 +464,7 @@ impl Store for MemoryStore {
         let now = self.clock.now();
         let (prefix, after, limit) = match query {
             Query::One(name) => {
-                let queue = |entry: &Entry| entry.line.iter().map(Place::view).collect();
+                let queue = |entry: &Entry| entry.queue.iter().map(Queued::view).collect();
                 let view = state.locks.get(name);
                 let view = view.map(|entry| LockView { queue: queue(entry), ..entry.view(name, now) });
                 return Ok(Page {
@@ -592,7 +474,7 @@ impl Store for MemoryStore {
             }
             Query::Waits { owner } => {
                 let own = |entry: &Entry| {
-                    entry.line.iter().filter(|place| place.belongs_to(owner)).map(Place::view).collect()
+                    entry.queue.iter().filter(|queued| queued.belongs_to(owner)).map(Queued::view).collect()
                 };
                 let views = state
                     .locks
@@ -636,7 +518,7 @@ impl Store for MemoryStore {
             "store",
             Severity::Warning,
             "locks in the memory of this process",
-            "nobody outside of this process is excluded: for tests only",
+            "other processes are not excluded: use it for tests only",
         )]
     }
 
@@ -661,28 +543,28 @@ mod tests {
     }
 
     #[test]
-    fn names_that_nobody_holds_or_waits_for_are_forgotten_and_their_tokens_grow_on() {
+    fn unused_names_are_forgotten_and_their_tokens_keep_growing() {
         let store = MemoryStore::new();
         let (kept, _) = take(&store, "kept", LONG);
         let (old, grant) = take(&store, "old", LONG);
-        // As after a clock that was ahead.
+        // As if the clock had been an hour ahead.
         let ahead = grant.token.get() + 3_600_000_000;
         store.state().locks.get_mut(&old.name).unwrap().last_token = ahead;
         assert_eq!(block_on(store.release(&Held::new(&old, &grant))).unwrap(), Released::Released);
         for number in 0..10_000 {
-            // Every other one is left to its end.
+            // Every other lock is left to expire.
             let ttl = Duration::from_millis(if number % 2 == 0 { 3_600_000 } else { 10 });
             let (claim, grant) = take(&store, &number.to_string(), ttl);
             if number % 2 == 0 {
                 block_on(store.release(&Held::new(&claim, &grant))).unwrap();
             }
         }
-        let most = store.state().locks.len();
-        assert!(most < 5_000, "{most} names are remembered");
+        let count = store.state().locks.len();
+        assert!(count < 5_000, "{count} names are remembered");
         let waiting = Claim::new(kept.name.clone(), clock::claim_id(), LONG).with_queue(true);
         assert!(
             matches!(block_on(store.acquire(&waiting)).unwrap(), Acquired::Queued(_)),
-            "it is held still"
+            "it is still held"
         );
         assert!(!store.state().locks.contains_key(&old.name));
         assert!(take(&store, "old", LONG).1.token.get() > ahead);

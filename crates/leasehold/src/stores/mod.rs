@@ -2,6 +2,8 @@
 
 #[cfg(feature = "consul")]
 pub mod consul;
+#[cfg_attr(not(feature = "sqlite"), expect(dead_code, reason = "only SQLite binds holds to processes"))]
+mod engine;
 #[cfg(feature = "etcd-plain")]
 pub mod etcd;
 pub(crate) mod lazy;

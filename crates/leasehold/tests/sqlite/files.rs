@@ -1,4 +1,4 @@
-//! The files of the embedded store: modes, paths, and every bad file.
+//! The files of the embedded store: modes, paths, migrations and unusable files.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -13,23 +13,10 @@ use leasehold::stores::sqlite::{Options, SqliteStore, default_path};
 use leasehold::{Acquired, Binding, Claim, Finding, Held, Name, Query, Released, Renewal, Severity};
 use leasehold::{Error, ErrorKind};
 use pollster::block_on;
-use tempfile::TempDir;
 
-const LONG: Duration = Duration::from_secs(3600);
-/// Far more than a slow machine needs, so that what never happens fails and does not hang.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::common::{LONG, execute, open, temp_path, until};
 
-fn place() -> (TempDir, PathBuf) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("locks.db");
-    (folder, path)
-}
-
-fn open(path: &Path) -> SqliteStore {
-    SqliteStore::open(path, &Options::default()).unwrap()
-}
-
-fn refusal(path: &Path) -> Error {
+fn open_error(path: &Path) -> Error {
     let error = SqliteStore::open(path, &Options::default()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert!(error.advice().is_some(), "{error}");
@@ -52,10 +39,6 @@ fn is_busy(store: &SqliteStore, name: &str) -> bool {
     matches!(block_on(store.acquire(&claim(name))).unwrap(), Acquired::Busy(_))
 }
 
-fn change(path: &Path, sql: &str) {
-    rusqlite::Connection::open(path).unwrap().execute_batch(sql).unwrap();
-}
-
 fn mode(path: impl AsRef<Path>) -> u32 {
     fs::metadata(path).unwrap().mode() & 0o7777
 }
@@ -64,67 +47,57 @@ fn beside(path: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(format!("{}{suffix}", path.display()))
 }
 
-/// Waits for an event that has no signal of its own.
-#[track_caller]
-fn until(mut done: impl FnMut() -> bool) {
-    let start = clock::now();
-    while !done() {
-        assert!(clock::now().since(start) < PATIENCE, "it does not happen");
-        block_on(clock::sleep(Duration::from_millis(5)));
-    }
-}
-
 #[test]
 fn every_file_is_private() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("deep/er/locks.db");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("deep/er/locks.db");
     let store = open(&path);
     let _held = take(&store, &claim("a"));
     let live = beside(&path, "-live");
-    for private in [path.parent().unwrap(), &folder.path().join("deep"), &live] {
+    for private in [path.parent().unwrap(), &directory.path().join("deep"), &live] {
         assert_eq!(mode(private), 0o700, "{}", private.display());
     }
     for suffix in ["", "-wal", "-shm", "-gate"] {
         assert_eq!(mode(beside(&path, suffix)), 0o600, "{suffix}");
     }
-    let lifelines: Vec<_> = fs::read_dir(&live).unwrap().map(|entry| entry.unwrap().path()).collect();
-    assert_eq!(lifelines.len(), 1);
-    assert_eq!(mode(&lifelines[0]), 0o600);
+    let liveness_files: Vec<_> = fs::read_dir(&live).unwrap().map(|entry| entry.unwrap().path()).collect();
+    assert_eq!(liveness_files.len(), 1);
+    assert_eq!(mode(&liveness_files[0]), 0o600);
     assert_eq!(&*store.location(), format!("sqlite:{}", fs::canonicalize(&path).unwrap().display()));
     assert!(default_path().unwrap().ends_with(".local/state/leasehold/locks.db"));
 }
 
-/// The owner of a database could otherwise have root, working on it, open and give away any file.
+/// Otherwise the owner of a database could make root open any file and change its owner.
 #[test]
-fn a_link_in_place_of_a_file_beside_the_database_is_refused() {
-    for (suffix, target) in [("-gate", "file"), ("-live", "folder")] {
-        let (folder, path) = place();
+fn symlink_beside_the_database_is_rejected() {
+    for (suffix, target) in [("-gate", "file"), ("-live", "directory")] {
+        let (directory, path) = temp_path();
         drop(open(&path));
-        let target = folder.path().join(target);
-        fs::write(folder.path().join("file"), "").unwrap();
-        fs::create_dir(folder.path().join("folder")).unwrap();
+        let target = directory.path().join(target);
+        fs::write(directory.path().join("file"), "").unwrap();
+        fs::create_dir(directory.path().join("directory")).unwrap();
         let aside = beside(&path, suffix);
         until(|| fs::remove_file(&aside).is_ok() || fs::remove_dir(&aside).is_ok());
         symlink(&target, &aside).unwrap();
-        // Only root can give away; everybody is refused.
+        // Only root can change the owner, but the link is rejected for every user.
         let _ = std::os::unix::fs::chown(&path, Some(12_345), Some(12_345));
         let owner = fs::metadata(&target).unwrap().uid();
-        let error = refusal(&path);
+        let error = open_error(&path);
         assert!(error.to_string().contains(suffix), "{error}");
         assert_eq!(fs::metadata(&target).unwrap().uid(), owner);
     }
 }
 
 #[test]
-fn a_store_that_ends_leaves_nothing_but_the_database_and_the_gate() {
-    let (folder, path) = place();
+fn dropped_store_leaves_only_the_database_and_the_gate() {
+    let (directory, path) = temp_path();
     let store = open(&path);
     let held = take(&store, &claim("a"));
     assert_eq!(block_on(store.release(&held)).unwrap(), Released::Released);
     drop(store);
-    // The drop waits for a while only, and a slow machine may take longer.
+    // Dropping waits only briefly for the cleanup.
     let left = || {
-        let mut names: Vec<_> = fs::read_dir(folder.path())
+        let mut names: Vec<_> = fs::read_dir(directory.path())
             .unwrap()
             .map(|e| e.unwrap().file_name().into_string().unwrap())
             .collect();
@@ -135,40 +108,40 @@ fn a_store_that_ends_leaves_nothing_but_the_database_and_the_gate() {
 }
 
 #[test]
-fn other_files_are_refused_and_left_as_they_are() {
-    let (folder, path) = place();
-    let foreign = folder.path().join("foreign.db");
-    change(
+fn foreign_files_are_rejected_and_left_untouched() {
+    let (directory, path) = temp_path();
+    let foreign = directory.path().join("foreign.db");
+    execute(
         &foreign,
         "PRAGMA journal_mode = WAL; CREATE TABLE orders (id INTEGER); INSERT INTO orders VALUES (1)",
     );
-    let text = folder.path().join("text");
+    let text = directory.path().join("text");
     fs::write(&text, "#!/bin/sh\necho no database, and longer than the header of one\n".repeat(40)).unwrap();
-    let short = folder.path().join("short");
+    let short = directory.path().join("short");
     fs::write(&short, "x").unwrap();
     for (file, reason) in
         [(&foreign, "another program"), (&text, "not a database"), (&short, "not a database")]
     {
         let before = fs::read(file).unwrap();
-        let error = refusal(file);
+        let error = open_error(file);
         assert!(error.to_string().contains(reason), "{error}");
         assert_eq!(fs::read(file).unwrap(), before);
         assert!(!beside(file, "-gate").exists() && !beside(file, "-live").exists());
     }
-    // Nor is it touched where a gate was left beside it.
-    let late = folder.path().join("late.db");
-    change(&late, "CREATE TABLE orders (id INTEGER)");
+    // Even with a leftover gate beside it.
+    let late = directory.path().join("late.db");
+    execute(&late, "CREATE TABLE orders (id INTEGER)");
     fs::write(beside(&late, "-gate"), "").unwrap();
     let before = fs::read(&late).unwrap();
-    assert!(refusal(&late).to_string().contains("another program"));
+    assert!(open_error(&late).to_string().contains("another program"));
     assert_eq!(fs::read(&late).unwrap(), before, "its journal mode is as it was");
     drop(open(&path));
-    change(&path, "PRAGMA user_version = 3");
-    let error = refusal(&path);
+    execute(&path, "PRAGMA user_version = 3");
+    let error = open_error(&path);
     assert!(error.to_string().contains("newer"), "{error}");
 }
 
-/// What the first version wrote, word for word.
+/// Schema version 1, verbatim.
 const FIRST_SCHEMA: &str = "
     PRAGMA journal_mode = WAL;
     CREATE TABLE locks (
@@ -191,14 +164,14 @@ const FIRST_SCHEMA: &str = "
 ";
 
 #[test]
-fn a_database_of_the_first_version_is_brought_up_to_date_in_place() {
-    let (_folder, path) = place();
-    change(&path, FIRST_SCHEMA);
-    // A hold of that version, by a claim that is bound to nothing, and a claim that was withdrawn.
+fn schema_version_1_is_migrated_in_place() {
+    let (_directory, path) = temp_path();
+    execute(&path, FIRST_SCHEMA);
+    // An unbound hold and a tombstone, as version 1 wrote them.
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap().trim().replace('-', "");
     let far = i64::MAX / 2;
     let (old, gone) = (claim("old").with_binding(Binding::Expiry), claim("new"));
-    change(
+    execute(
         &path,
         &format!(
             "INSERT INTO locks VALUES (CAST('old' AS BLOB), 77, x'{}', x'{boot}', {far}, NULL, 5, '{{}}');
@@ -211,7 +184,7 @@ fn a_database_of_the_first_version_is_brought_up_to_date_in_place() {
     let held = take(&stores[0], &old);
     assert_eq!(held.token.map(leasehold::FencingToken::get), Some(77), "the same claim has its grant");
     assert_eq!(block_on(stores[0].acquire(&gone)).unwrap_err().kind(), ErrorKind::Rejected);
-    // And it has a line now.
+    // Queueing now works.
     let next = claim("old").with_queue(true);
     let waiting = block_on(stores[1].acquire(&next)).unwrap();
     assert!(matches!(&waiting, Acquired::Queued(ticket) if ticket.ahead() == Some(0)), "{waiting:?}");
@@ -219,15 +192,15 @@ fn a_database_of_the_first_version_is_brought_up_to_date_in_place() {
     assert!(take(&stores[1], &next).token > held.token);
 }
 
-/// The release before the column `began` was there opens the file too, and goes on working with it while others add the column.
+/// Release 1 keeps working with the file while a newer release adds the column `began`.
 #[test]
-fn claims_of_a_release_that_knows_one_column_less_count_in_containers_too() {
-    let (_folder, path) = place();
+fn holds_of_release_1_are_respected_across_containers() {
+    let (_directory, path) = temp_path();
     drop(open(&path));
-    change(&path, "ALTER TABLE locks DROP COLUMN began");
+    execute(&path, "ALTER TABLE locks DROP COLUMN began");
     let older = rusqlite::Connection::open(&path).unwrap();
     older.busy_timeout(Duration::from_secs(10)).unwrap();
-    // Word for word what it writes.
+    // The statement of release 1, verbatim.
     let mut grant = older
         .prepare(
             "INSERT INTO locks (name, token, claim, boot, expires, lifeline, granted, record, line, spare) \
@@ -237,10 +210,10 @@ fn claims_of_a_release_that_knows_one_column_less_count_in_containers_too() {
         )
         .unwrap();
     let store = open(&path);
-    // Granted by this release before the machine was restarted: the older one leaves what it wrote in that column.
+    // A grant from before a reboot, whose `began` release 1 does not overwrite.
     let again = "in a container, again";
     assert_eq!(block_on(store.release(&take(&store, &claim(again)))).unwrap(), Released::Released);
-    change(&path, "UPDATE locks SET began = began - 86400000000");
+    execute(&path, "UPDATE locks SET began = began - 86400000000");
     let now = clock::look();
     let micros = |span: Duration| i64::try_from(span.as_micros()).unwrap();
     let expires = micros(now.boot.after_boot()) + 60_000_000;
@@ -259,11 +232,11 @@ fn claims_of_a_release_that_knows_one_column_less_count_in_containers_too() {
     assert!(!is_busy(&store, "before the machine was restarted"));
 }
 
-/// Releases that took such URLs made files of these names.
+/// Release 1 accepted such URLs and created such files.
 #[test]
-fn a_file_with_a_carriage_return_in_its_name_keeps_its_locks_when_it_is_renamed_as_the_error_says() {
-    let (folder, path) = place();
-    let old = folder.path().join("old.db\r");
+fn file_named_with_a_carriage_return_keeps_its_locks_when_renamed() {
+    let (directory, path) = temp_path();
+    let old = directory.path().join("old.db\r");
     let claim = claim("a").with_binding(Binding::Expiry);
     assert!(matches!(block_on(open(&old).acquire(&claim)).unwrap(), Acquired::Granted(_)));
     let error = block_on(leasehold::connect(&format!("sqlite:{}", old.display()))).unwrap_err().to_string();
@@ -274,22 +247,22 @@ fn a_file_with_a_carriage_return_in_its_name_keeps_its_locks_when_it_is_renamed_
 }
 
 #[test]
-fn what_is_no_plain_file_is_refused() {
-    let (folder, path) = place();
-    assert!(refusal(folder.path()).to_string().contains("folder"));
-    symlink("nowhere", folder.path().join("dangling")).unwrap();
-    assert!(refusal(&folder.path().join("dangling")).to_string().contains("nowhere"));
-    let pipe = folder.path().join("pipe");
+fn only_regular_files_are_accepted() {
+    let (directory, path) = temp_path();
+    assert!(open_error(directory.path()).to_string().contains("directory"));
+    symlink("nowhere", directory.path().join("dangling")).unwrap();
+    assert!(open_error(&directory.path().join("dangling")).to_string().contains("dangling symbolic"));
+    let pipe = directory.path().join("pipe");
     assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
-    assert!(refusal(&pipe).to_string().contains("regular"));
-    fs::write(folder.path().join("file"), "").unwrap();
-    let _ = refusal(&folder.path().join("file/below.db"));
+    assert!(open_error(&pipe).to_string().contains("regular"));
+    fs::write(directory.path().join("file"), "").unwrap();
+    let _ = open_error(&directory.path().join("file/below.db"));
     drop(open(&path));
-    fs::hard_link(&path, folder.path().join("second")).unwrap();
-    assert!(refusal(&path).to_string().contains("hard link"));
+    fs::hard_link(&path, directory.path().join("second")).unwrap();
+    assert!(open_error(&path).to_string().contains("hard link"));
     let empty = SqliteStore::open(Path::new(""), &Options::default()).unwrap_err();
     assert_eq!(empty.kind(), ErrorKind::Invalid);
-    let missing = folder.path().join("missing.db");
+    let missing = directory.path().join("missing.db");
     let error = SqliteStore::open(&missing, &Options::default().with_create(false)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected);
     assert!(!missing.exists());
@@ -297,22 +270,22 @@ fn what_is_no_plain_file_is_refused() {
 
 #[test]
 fn two_paths_to_one_file_are_one_database() {
-    let (folder, path) = place();
+    let (directory, path) = temp_path();
     let store = open(&path);
     let _held = take(&store, &claim("a"));
-    let link = folder.path().join("link.db");
+    let link = directory.path().join("link.db");
     symlink(&path, &link).unwrap();
-    fs::create_dir(folder.path().join("sub")).unwrap();
-    let detour = folder.path().join("sub/.././locks.db");
+    fs::create_dir(directory.path().join("sub")).unwrap();
+    let detour = directory.path().join("sub/.././locks.db");
     for other in [link, detour] {
         assert!(is_busy(&open(&other), "a"), "{}", other.display());
     }
-    assert!(!beside(&folder.path().join("link.db"), "-gate").exists());
+    assert!(!beside(&directory.path().join("link.db"), "-gate").exists());
 }
 
 #[test]
-fn a_damaged_database_is_refused() {
-    let (_folder, path) = place();
+fn damaged_database_is_rejected() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
     for number in 0..200 {
         let _held = take(&store, &claim(&number.to_string()));
@@ -326,7 +299,7 @@ fn a_damaged_database_is_refused() {
     header[..16].fill(b'?');
     for damaged in [&garbled[..], &whole[..5000], &header[..]] {
         fs::write(&path, damaged).unwrap();
-        let _ = refusal(&path);
+        let _ = open_error(&path);
         assert!(fs::read(&path).unwrap() == damaged, "it was changed");
     }
     fs::write(&path, whole).unwrap();
@@ -335,12 +308,12 @@ fn a_damaged_database_is_refused() {
 }
 
 #[test]
-fn a_database_that_vanished_is_no_second_database() {
+fn deleted_or_replaced_database_fails_every_request() {
     for suffix in ["", "-wal"] {
-        let (folder, path) = place();
+        let (directory, path) = temp_path();
         let store = open(&path);
         let held = take(&store, &claim("a").with_binding(Binding::Expiry));
-        let (file, aside) = (beside(&path, suffix), folder.path().join("aside"));
+        let (file, aside) = (beside(&path, suffix), directory.path().join("aside"));
         fs::rename(&file, &aside).unwrap();
         let errors = || {
             [
@@ -364,15 +337,15 @@ fn a_database_that_vanished_is_no_second_database() {
         assert!(findings.iter().any(|found| found.severity == Severity::Failure && found.check == "reach"));
         fs::rename(&aside, &file).unwrap();
         let back = block_on(store.release(&held)).unwrap();
-        assert_eq!(back, Released::Released, "back in its place it works on");
+        assert_eq!(back, Released::Released, "it works once restored");
     }
 }
 
 #[test]
-fn an_operator_is_told_what_is_found() {
-    let (_folder, path) = place();
+fn diagnose_reports_every_check() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
-    // In a container the file of a test lies in an overlay, which is warned of.
+    // In a container the file is on an overlay, which gets a warning.
     let is_ours = |found: &Finding| found.found != "overlayfs";
     let found = || block_on(store.diagnose()).into_iter().filter(is_ours);
     let worst = || found().max_by_key(|found| found.severity).unwrap();
@@ -398,31 +371,30 @@ fn an_operator_is_told_what_is_found() {
 }
 
 #[test]
-fn a_gate_that_nobody_opens_is_told_and_not_waited_at_for_ever() {
-    let (_folder, path) = place();
+fn try_lock_times_out_at_a_blocked_gate() {
+    let (_directory, path) = temp_path();
     let locks = leasehold::Locks::over(std::sync::Arc::new(open(&path))).unwrap();
-    // As a process does that was stopped in the middle of a transaction.
+    // Like a process that is stopped in mid-transaction.
     let gate = fs::File::open(beside(&path, "-gate")).unwrap();
     gate.lock().unwrap();
     let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
-    // It never came to its turn, and so nothing of it was done, nor will be.
+    // The request never started.
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.to_string().contains("gate"), "{error}");
     gate.unlock().unwrap();
-    assert!(block_on(locks.mutex("a").lock()).is_ok(), "and goes on when it opens");
+    assert!(block_on(locks.mutex("a").lock()).is_ok(), "it works once the gate is free");
 }
 
-/// Whether somebody waits for the lock on this gate.
-fn is_waited_at(gate: &fs::File) -> bool {
+fn has_waiter(gate: &fs::File) -> bool {
     let inode = format!(":{} ", gate.metadata().unwrap().ino());
     let locks = fs::read_to_string("/proc/locks").unwrap();
     locks.lines().any(|line| line.contains("-> FLOCK") && line.contains(&inode))
 }
 
 #[test]
-fn a_database_that_another_process_is_making_on_a_slow_disk_is_waited_for() {
-    let (_folder, path) = place();
-    // As a process does that switches a new file to its log: SQLite locks the file for as long as the disk takes.
+fn opening_waits_while_another_process_creates_the_database() {
+    let (_directory, path) = temp_path();
+    // SQLite locks a new file while it switches it to WAL mode.
     let maker = rusqlite::Connection::open(&path).unwrap();
     let gate = fs::File::create(beside(&path, "-gate")).unwrap();
     gate.lock().unwrap();
@@ -431,32 +403,32 @@ fn a_database_that_another_process_is_making_on_a_slow_disk_is_waited_for() {
         let path = path.clone();
         move || drop(open(&path))
     });
-    until(|| is_waited_at(&gate));
+    until(|| has_waiter(&gate));
     maker.execute_batch("ROLLBACK").unwrap();
     gate.unlock().unwrap();
     opening.join().unwrap();
 }
 
 #[test]
-fn a_database_is_closed_in_a_turn_at_its_gate() {
-    let (_folder, path) = place();
+fn database_is_closed_with_the_gate_held() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let _ = take(&store, &claim("a"));
-    let lifeline = fs::read_dir(beside(&path, "-live")).unwrap().next().unwrap().unwrap().path();
+    let liveness_file = fs::read_dir(beside(&path, "-live")).unwrap().next().unwrap().unwrap().path();
     let gate = fs::File::open(beside(&path, "-gate")).unwrap();
     gate.lock().unwrap();
     drop(store);
-    // The last one to close the file locks it for as long as the disk takes: nobody may be looking at it by then.
-    until(|| is_waited_at(&gate));
+    // The last connection to close locks the file, so no other may be reading it.
+    until(|| has_waiter(&gate));
     assert!(beside(&path, "-wal").exists(), "it is open");
-    assert!(fs::File::open(lifeline).unwrap().try_lock().is_ok(), "its locks have passed on all the same");
+    assert!(fs::File::open(liveness_file).unwrap().try_lock().is_ok(), "its locks are already free");
     gate.unlock().unwrap();
     until(|| !beside(&path, "-wal").exists());
 }
 
 #[test]
-fn a_database_that_is_replaced_while_its_opening_waits_is_no_second_database() {
-    let (folder, path) = place();
+fn opening_fails_if_the_database_is_replaced_meanwhile() {
+    let (directory, path) = temp_path();
     drop(open(&path));
     let gate = fs::File::open(beside(&path, "-gate")).unwrap();
     gate.lock().unwrap();
@@ -464,8 +436,8 @@ fn a_database_that_is_replaced_while_its_opening_waits_is_no_second_database() {
         let path = path.clone();
         move || SqliteStore::open(&path, &Options::default())
     });
-    until(|| is_waited_at(&gate));
-    let aside = folder.path().join("aside");
+    until(|| has_waiter(&gate));
+    let aside = directory.path().join("aside");
     fs::rename(&path, &aside).unwrap();
     fs::copy(&aside, &path).unwrap();
     gate.unlock().unwrap();

@@ -3,8 +3,9 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod common;
 mod files;
 mod gate;
-mod line;
 mod processes;
+mod queue;
 mod store;

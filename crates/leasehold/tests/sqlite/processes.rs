@@ -1,7 +1,7 @@
-//! The embedded store between processes: killed, stopped, in containers, on full and read-only disks.
+//! The embedded store across processes: killed, stopped, in containers, on full and read-only disks.
 //!
-//! The other processes are this same test program, told by its environment to be [`another_process`]. Namespaces are made
-//! with `unshare` of util-linux; where that is not allowed the tests fail and say so.
+//! The child processes are this program running [`another_process`]. The tests need permission to create
+//! namespaces with `unshare`.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs;
@@ -19,26 +19,15 @@ use pollster::block_on;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::common::{LONG, open, temp_path};
 use crate::support::own_process::test_path;
 use crate::support::processes::{PATIENCE, Process, say};
-
-const LONG: Duration = Duration::from_secs(3600);
-
-fn place() -> (TempDir, PathBuf) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("locks.db");
-    (folder, path)
-}
-
-fn open(path: &Path) -> SqliteStore {
-    SqliteStore::open(path, &Options::default()).unwrap()
-}
 
 fn claim(name: &str, ttl: Duration) -> Claim {
     Claim::new(Name::new(name).unwrap(), clock::claim_id(), ttl)
 }
 
-/// Presents a new claim of `a`: the grant, or `None` if it is busy.
+/// Submits a new claim for `a`.
 fn attempt(store: &SqliteStore) -> Option<Grant> {
     match block_on(store.acquire(&claim("a", LONG))).unwrap() {
         Acquired::Granted(grant) => Some(grant),
@@ -46,7 +35,6 @@ fn attempt(store: &SqliteStore) -> Option<Grant> {
     }
 }
 
-/// Waits for an event that has no signal of its own.
 #[track_caller]
 fn attempt_until_granted(store: &SqliteStore) -> Grant {
     let start = clock::now();
@@ -59,10 +47,9 @@ fn attempt_until_granted(store: &SqliteStore) -> Grant {
     }
 }
 
-/// The test that is the other process of these tests.
 const OTHER: &str = test_path!("another_process");
 
-/// What the other processes do; in the test run itself there is no task and nothing to do.
+/// The entry point of the child processes. Does nothing when run as a test.
 #[test]
 fn another_process() {
     let Ok(task) = std::env::var("LEASEHOLD_TEST_TASK") else { return };
@@ -94,9 +81,10 @@ fn hold(path: &Path, ttl: Duration, with_child: bool) {
         other => return say(&format!("{other:?}")),
     }
     if with_child {
-        let lifeline = store.liveness_file().unwrap().try_clone().unwrap();
+        let liveness_file = store.liveness_file().unwrap().try_clone().unwrap();
         #[expect(clippy::zombie_processes, reason = "the test kills it after this process is dead")]
-        let child = Command::new("sleep").arg("1000").stdin(lifeline).stderr(Stdio::null()).spawn().unwrap();
+        let child =
+            Command::new("sleep").arg("1000").stdin(liveness_file).stderr(Stdio::null()).spawn().unwrap();
         say(&child.id().to_string());
     }
     let _ = std::io::stdin().read_line(&mut String::new());
@@ -122,7 +110,7 @@ fn count(path: &Path) {
     say("counted");
 }
 
-/// Takes locks until the disk is full, and then gives one back.
+/// Takes locks until the disk is full, then reports whether the first is still held.
 fn fill(path: &Path) {
     let store = open(path);
     let record: std::sync::Arc<str> = format!("{{\"label\":\"{}\"}}", "x".repeat(4000)).into();
@@ -137,7 +125,7 @@ fn fill(path: &Path) {
     say(if view.items[0].holder.is_some() { "still held" } else { "lost" });
 }
 
-/// Says what a store that is open finds on a full disk, and what one that is opened then.
+/// Fills the disk, then prints the failed checks and the error of a claim.
 fn fill_and_diagnose(path: &Path) {
     let store = open(path);
     let mut rest = fs::File::create(path.with_extension("rest")).unwrap();
@@ -157,16 +145,16 @@ fn leave(path: &Path, ttl: Duration) {
 }
 
 #[test]
-fn a_killed_holders_lock_passes_on_at_once() {
-    let (folder, path) = place();
+fn killed_holders_lock_is_free_immediately() {
+    let (directory, path) = temp_path();
     let store = open(&path);
     let mut holder = Process::start(OTHER, "hold", &path, LONG);
     let token = holder.token();
     assert!(attempt(&store).is_none());
     holder.kill();
     assert!(attempt(&store).expect("it is dead").token > token);
-    // Its file is cleared away by the next that opens.
-    let live = || fs::read_dir(folder.path().join("locks.db-live")).unwrap().count();
+    // The next store to open removes the dead process's file.
+    let live = || fs::read_dir(directory.path().join("locks.db-live")).unwrap().count();
     assert_eq!(live(), 2);
     let _third = open(&path);
     assert_eq!(live(), 2, "ours, the third's, and not that of the dead");
@@ -174,21 +162,21 @@ fn a_killed_holders_lock_passes_on_at_once() {
 
 #[test]
 fn a_stopped_holder_keeps_its_lock_until_its_ttl_and_not_longer() {
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let (before, ttl) = (clock::now(), Duration::from_secs(2));
     let mut holder = Process::start(OTHER, "hold", &path, ttl);
     let token = holder.token();
     holder.signal(Signal::STOP);
     let grant = attempt_until_granted(&store);
-    assert!(clock::now().since(before) >= ttl, "it passed on early");
+    assert!(clock::now().since(before) >= ttl, "it was freed early");
     assert!(grant.token > token);
     holder.signal(Signal::CONT);
 }
 
 #[test]
-fn a_lock_passes_on_only_when_the_whole_family_is_dead() {
-    let (_folder, path) = place();
+fn lock_stays_held_until_the_holders_child_is_dead_too() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let mut holder = Process::start(OTHER, "hold with child", &path, LONG);
     let _token = holder.token();
@@ -196,13 +184,13 @@ fn a_lock_passes_on_only_when_the_whole_family_is_dead() {
     holder.kill();
     assert!(attempt(&store).is_none(), "the child lives");
     kill_process(child, Signal::KILL).unwrap();
-    // It is nobody's child here, so its end has no signal for us.
+    // It is not our child, so we cannot wait for its exit.
     let _ = attempt_until_granted(&store);
 }
 
-/// Four processes count to 200; between the start of the first two and of the others `meanwhile` is done.
+/// Four processes count to 200. `meanwhile` runs after the first two have started.
 fn count_together(meanwhile: impl FnOnce(&Path)) {
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     let file = path.with_extension("count");
     fs::write(&file, "0").unwrap();
     let mut all: Vec<_> = (0..2).map(|_| Process::start(OTHER, "count", &path, LONG)).collect();
@@ -215,12 +203,12 @@ fn count_together(meanwhile: impl FnOnce(&Path)) {
 }
 
 #[test]
-fn processes_are_never_inside_together() {
+fn processes_exclude_each_other() {
     count_together(|_| ());
 }
 
 #[test]
-fn without_one_gate_they_are_not_inside_together_either() {
+fn processes_exclude_each_other_after_the_gate_is_deleted() {
     count_together(|path| {
         let gate = path.with_file_name("locks.db-gate");
         let start = clock::now();
@@ -232,9 +220,9 @@ fn without_one_gate_they_are_not_inside_together_either() {
 }
 
 #[test]
-fn processes_that_make_the_database_together_make_one() {
+fn processes_can_create_the_database_concurrently() {
     for _ in 0..5 {
-        let (_folder, path) = place();
+        let (_directory, path) = temp_path();
         let mut all: Vec<_> = (0..8).map(|_| Process::start(OTHER, "open", &path, LONG)).collect();
         for process in &mut all {
             assert_eq!(process.line(), "opened");
@@ -245,7 +233,7 @@ fn processes_that_make_the_database_together_make_one() {
 #[test]
 fn containers_with_their_own_pids_exclude_each_other() {
     let container = ["unshare", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"];
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     let mut first = Process::start_in(&container, OTHER, "hold", &path, LONG);
     let token = first.token();
     let mut second = Process::start_in(&container, OTHER, "hold", &path, LONG);
@@ -257,7 +245,7 @@ fn containers_with_their_own_pids_exclude_each_other() {
 
 #[test]
 fn containers_with_their_own_clock_agree_on_the_time_left() {
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     for offset in ["1000000", "-50"] {
         let container =
             ["unshare", "--map-root-user", "--time", "--boottime", offset, "--fork", "--kill-child"];
@@ -274,57 +262,57 @@ fn containers_with_their_own_clock_agree_on_the_time_left() {
     }
 }
 
-/// Runs `task` on a small disk of its own, made by `mounts` on the folder `$0`.
+/// Runs `task` on a private disk, which the script `mounts` mounts at `$0`.
 fn on_a_disk(mounts: &str, task: &str) -> (TempDir, Process) {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let script = format!("set -e; {mounts}; exec \"$@\"");
-    let at = folder.path().to_str().unwrap().to_owned();
+    let at = directory.path().to_str().unwrap().to_owned();
     let wrapper = ["unshare", "--map-root-user", "--mount", "sh", "-c", &script, &at];
-    let process = Process::start_in(&wrapper, OTHER, task, &folder.path().join("locks.db"), LONG);
-    (folder, process)
+    let process = Process::start_in(&wrapper, OTHER, task, &directory.path().join("locks.db"), LONG);
+    (directory, process)
 }
 
 #[test]
 fn a_full_disk_is_a_clear_error_and_takes_no_lock_away() {
-    let (_folder, mut process) = on_a_disk("mount -t tmpfs -o size=2m tmpfs \"$0\"", "fill");
+    let (_directory, mut process) = on_a_disk("mount -t tmpfs -o size=2m tmpfs \"$0\"", "fill");
     let error = process.line();
     assert!(error.starts_with("Rejected") && error.contains("the disk is full"), "{error}");
     assert_eq!(process.line(), "still held");
-    let (_folder, mut process) = on_a_disk("mount -t tmpfs -o size=4k tmpfs \"$0\"", "open");
+    let (_directory, mut process) = on_a_disk("mount -t tmpfs -o size=4k tmpfs \"$0\"", "open");
     let error = process.line();
     assert!(error.starts_with("Rejected") && error.contains("full"), "{error}");
 }
 
 #[test]
-fn a_full_disk_is_found_by_who_looks_for_faults_and_named_with_the_file() {
-    let (folder, mut process) = on_a_disk("mount -t tmpfs -o size=2m tmpfs \"$0\"", "fill and diagnose");
+fn diagnose_reports_a_full_disk_and_names_the_file() {
+    let (directory, mut process) = on_a_disk("mount -t tmpfs -o size=2m tmpfs \"$0\"", "fill and diagnose");
     let (found, error) = (process.line(), process.line());
-    let file = folder.path().join("locks.db").display().to_string();
+    let file = directory.path().join("locks.db").display().to_string();
     assert!(found.starts_with("round trip: "), "{found}");
-    for said in [found, error] {
-        assert!(said.contains("No space left on device") && said.contains(&file), "{said}");
+    for text in [found, error] {
+        assert!(text.contains("No space left on device") && text.contains(&file), "{text}");
     }
 }
 
 #[test]
 fn a_read_only_disk_is_a_clear_error() {
     let empty = "mount -t tmpfs tmpfs \"$0\"; mount -o remount,bind,ro \"$0\"";
-    let (_folder, mut process) = on_a_disk(empty, "open");
+    let (_directory, mut process) = on_a_disk(empty, "open");
     let error = process.line();
     assert!(error.starts_with("Rejected") && error.contains("Read-only file system"), "{error}");
 
-    let (source, path) = place();
+    let (source, path) = temp_path();
     drop(open(&path));
     let copied = format!(
         "mount -t tmpfs tmpfs \"$0\"; cp {} \"$0\"; mount -o remount,bind,ro \"$0\"",
         source.path().join("locks.db").display()
     );
-    let (_folder, mut process) = on_a_disk(&copied, "open");
+    let (_directory, mut process) = on_a_disk(&copied, "open");
     let error = process.line();
     assert!(error.starts_with("Rejected") && error.contains("writ"), "{error}");
 }
 
-/// Starts a process in a container that sees a boot id of its own, on the one kernel, as LXC and systemd-nspawn do it.
+/// Starts a process with its own boot id, as LXC and systemd-nspawn do.
 fn with_its_own_boot_id(task: &str, path: &Path, ttl: Duration) -> Process {
     let boot_id = path.with_file_name("boot_id");
     fs::write(&boot_id, "00112233-4455-6677-8899-aabbccddeeff\n").unwrap();
@@ -334,25 +322,25 @@ fn with_its_own_boot_id(task: &str, path: &Path, ttl: Duration) -> Process {
 }
 
 #[test]
-fn a_claim_bound_to_no_process_counts_for_containers_with_their_own_boot_id_until_its_ttl() {
-    let (_folder, path) = place();
+fn unbound_hold_is_respected_across_boot_ids_until_it_expires() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let (before, ttl) = (clock::now(), Duration::from_secs(3));
     let token = with_its_own_boot_id("leave", &path, ttl).token();
     assert!(attempt(&store).is_none(), "it is held in the container");
     let unbound = attempt_until_granted(&store);
-    assert!(clock::now().since(before) >= ttl, "it passed on early");
+    assert!(clock::now().since(before) >= ttl, "it was freed early");
     assert!(unbound.token > token);
     drop(store);
     let mut process = Process::start(OTHER, "leave", &path, LONG);
     let _token = process.token();
-    let said = with_its_own_boot_id("leave", &path, LONG).line();
-    assert!(said.starts_with("Busy"), "it is held on the host: {said}");
+    let text = with_its_own_boot_id("leave", &path, LONG).line();
+    assert!(text.starts_with("Busy"), "it is held on the host: {text}");
 }
 
 #[test]
-fn a_container_that_is_told_another_boot_respects_a_living_holder() {
-    let (_folder, path) = place();
+fn live_holder_is_respected_across_boot_ids() {
+    let (_directory, path) = temp_path();
     let mut holder = with_its_own_boot_id("hold", &path, LONG);
     let token = holder.token();
     let store = open(&path);
@@ -364,11 +352,11 @@ fn a_container_that_is_told_another_boot_respects_a_living_holder() {
 }
 
 #[test]
-fn a_database_bound_by_itself_into_another_folder_is_refused() {
-    // Its log and its gate would be others than those beside the original: two holders of every lock.
-    let (folder, path) = place();
+fn database_mounted_without_its_directory_is_rejected() {
+    // It would get a second log and gate, so every lock could have two holders.
+    let (directory, path) = temp_path();
     drop(open(&path));
-    let elsewhere = folder.path().join("elsewhere");
+    let elsewhere = directory.path().join("elsewhere");
     fs::create_dir(&elsewhere).unwrap();
     let bound = elsewhere.join("locks.db");
     fs::write(&bound, "").unwrap();

@@ -1,11 +1,10 @@
-//! The embedded store within one process: the verbs, and what is kept of them.
+//! The embedded store within one process: its operations, and the rows they leave.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs;
 use std::future::Future;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
@@ -18,21 +17,9 @@ use leasehold::{
     Query, Record, Released, Renewal,
 };
 use pollster::block_on;
-use tempfile::TempDir;
 
-const LONG: Duration = Duration::from_secs(3600);
-/// Far more than a slow machine needs, so that what never happens fails and does not hang.
-const PATIENCE: Duration = Duration::from_secs(60);
-
-fn place() -> (TempDir, PathBuf) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("locks.db");
-    (folder, path)
-}
-
-fn open(path: &Path) -> SqliteStore {
-    SqliteStore::open(path, &Options::default()).unwrap()
-}
+use crate::common::{LONG, execute, open, temp_path, until};
+use crate::support::processes::PATIENCE;
 
 fn claim(text: impl AsRef<[u8]>, ttl: Duration) -> Claim {
     Claim::new(Name::new(text).unwrap(), clock::claim_id(), ttl)
@@ -66,23 +53,9 @@ fn show(store: &SqliteStore, text: &str) -> LockView {
     block_on(store.inspect(&Query::One(Name::new(text).unwrap()))).unwrap().items.remove(0)
 }
 
-/// Waits for an event that has no signal of its own.
-#[track_caller]
-fn until(mut done: impl FnMut() -> bool) {
-    let start = clock::now();
-    while !done() {
-        assert!(clock::now().since(start) < PATIENCE, "it does not happen");
-        block_on(clock::sleep(Duration::from_millis(5)));
-    }
-}
-
-fn change(path: &Path, sql: &str) {
-    rusqlite::Connection::open(path).unwrap().execute_batch(sql).unwrap();
-}
-
 #[test]
-fn a_claim_is_granted_once_and_others_are_told_who_holds_it() {
-    let (_folder, path) = place();
+fn claim_is_granted_once_and_others_see_its_record() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let record = Record { host: "here".into(), pid: 7, label: Some("why".into()), ..Record::default() };
     let first = claim("a", LONG).with_record(record.encode().into());
@@ -103,7 +76,7 @@ fn a_claim_is_granted_once_and_others_are_told_who_holds_it() {
 
 #[test]
 fn an_expired_lease_is_lost_for_good() {
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let first = claim("a", Duration::from_millis(20));
     let grant = granted(&store, &first);
@@ -122,7 +95,7 @@ fn an_expired_lease_is_lost_for_good() {
 
 #[test]
 fn renewing_extends_and_confirms_and_never_shortens() {
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let first = claim("a", LONG);
     let mut held = Held::new(&first, &granted(&store, &first));
@@ -156,7 +129,7 @@ fn renewing_extends_and_confirms_and_never_shortens() {
 
 #[test]
 fn a_withdrawn_claim_is_never_granted_again() {
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let first = claim("a", LONG);
     let grant = granted(&store, &first);
@@ -167,7 +140,7 @@ fn a_withdrawn_claim_is_never_granted_again() {
     assert_eq!(release(&store, &Held::unanswered(&late)), Released::NotHeld);
     let waiting = claim("c", LONG).with_queue(true);
     assert_eq!(release(&store, &Held::unanswered(&waiting)), Released::NotHeld);
-    // Another process learns of it too.
+    // The tombstones apply to other processes too.
     let other = open(&path);
     for withdrawn in [&first, &late, &waiting] {
         let error = block_on(other.acquire(withdrawn)).unwrap_err();
@@ -176,16 +149,16 @@ fn a_withdrawn_claim_is_never_granted_again() {
         assert!(granted(&store, &claim(withdrawn.name.as_bytes(), LONG)).token >= grant.token);
     }
     drop((store, other));
-    // An hour later no request of then can be under way.
-    change(&path, "UPDATE withdrawn SET until = 0; UPDATE locks SET claim = NULL, lifeline = NULL");
+    // As if the tombstones had expired.
+    execute(&path, "UPDATE withdrawn SET until = 0; UPDATE locks SET claim = NULL, lifeline = NULL");
     let _ = granted(&open(&path), &late);
 }
 
 #[test]
-fn a_request_that_nobody_waits_for_any_more_is_not_run() {
-    let (folder, path) = place();
+fn cancelled_request_is_not_run() {
+    let (directory, path) = temp_path();
     let store = open(&path);
-    let gate = fs::OpenOptions::new().write(true).open(folder.path().join("locks.db-gate")).unwrap();
+    let gate = fs::OpenOptions::new().write(true).open(directory.path().join("locks.db-gate")).unwrap();
     gate.lock().unwrap();
     let inode = format!(":{} ", gate.metadata().unwrap().ino());
     let is_waiting = |line: &str| line.contains("-> FLOCK") && line.contains(&inode);
@@ -193,7 +166,7 @@ fn a_request_that_nobody_waits_for_any_more_is_not_run() {
     for gone in &claims {
         let mut asking = Box::pin(store.acquire(gone));
         assert!(asking.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-        // The first has come as far as the gate, the others wait behind it.
+        // The first request blocks at the gate, and the others queue behind it.
         until(|| fs::read_to_string("/proc/locks").unwrap().lines().any(is_waiting));
     }
     gate.unlock().unwrap();
@@ -203,12 +176,12 @@ fn a_request_that_nobody_waits_for_any_more_is_not_run() {
 }
 
 #[test]
-fn requests_made_at_once_write_a_page_once_and_not_once_each() {
-    let (folder, path) = place();
+fn concurrent_requests_share_page_writes() {
+    let (directory, path) = temp_path();
     let store = open(&path);
-    let gate = fs::OpenOptions::new().write(true).open(folder.path().join("locks.db-gate")).unwrap();
+    let gate = fs::OpenOptions::new().write(true).open(directory.path().join("locks.db-gate")).unwrap();
     gate.lock().unwrap();
-    let log = || fs::metadata(folder.path().join("locks.db-wal")).unwrap().len();
+    let log = || fs::metadata(directory.path().join("locks.db-wal")).unwrap().len();
     let before = log();
     let claims: Vec<Claim> = (0..20).map(|number| claim(format!("lock {number}"), LONG)).collect();
     let mut asking: Vec<_> = claims.iter().map(|claim| store.acquire(claim)).collect();
@@ -218,7 +191,7 @@ fn requests_made_at_once_write_a_page_once_and_not_once_each() {
     gate.unlock().unwrap();
     let answers: Vec<_> = asking.into_iter().map(|one| block_on(one).unwrap()).collect();
     assert!(answers.iter().all(|answer| matches!(answer, Acquired::Granted(_))), "{answers:?}");
-    // A page and 24 bytes about it.
+    // A page and its 24-byte frame header.
     let pages = (log() - before) / 4120;
     assert!(pages <= 5, "{pages} pages for 20 requests");
     let other = open(&path);
@@ -228,8 +201,8 @@ fn requests_made_at_once_write_a_page_once_and_not_once_each() {
 }
 
 #[test]
-fn a_dropped_store_passes_its_locks_on_but_not_those_bound_to_nothing() {
-    let (_folder, path) = place();
+fn dropping_a_store_frees_only_its_bound_locks() {
+    let (_directory, path) = temp_path();
     let (first, second) = (open(&path), open(&path));
     let names = ["bound", "detached", "unbound"];
     let claims = names.map(|name| {
@@ -247,18 +220,18 @@ fn a_dropped_store_passes_its_locks_on_but_not_those_bound_to_nothing() {
     let _ = granted(&second, &claim("bound", LONG));
     let _ = busy(&second, &claim("detached", LONG));
     let _ = busy(&second, &claim("unbound", LONG));
-    assert_eq!(release(&second, &helds[2]), Released::Released, "whoever has the claim may release it");
+    assert_eq!(release(&second, &helds[2]), Released::Released, "the claim is enough to release it");
     assert_eq!(release(&second, &helds[1]), Released::Released);
 }
 
 #[test]
-fn a_lifeline_that_is_missing_is_no_proof_of_death() {
-    let (folder, path) = place();
+fn missing_liveness_file_does_not_free_a_lock() {
+    let (directory, path) = temp_path();
     let (first, second) = (open(&path), open(&path));
     let lost = claim("a", Duration::from_millis(700));
     let before = clock::now();
     let _ = granted(&first, &lost);
-    for entry in fs::read_dir(folder.path().join("locks.db-live")).unwrap() {
+    for entry in fs::read_dir(directory.path().join("locks.db-live")).unwrap() {
         fs::remove_file(entry.unwrap().path()).unwrap();
     }
     drop(first);
@@ -273,7 +246,7 @@ fn a_lifeline_that_is_missing_is_no_proof_of_death() {
 
 #[test]
 fn names_are_any_bytes_and_are_listed_in_order() {
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let mut names: Vec<Vec<u8>> =
         ["a", "A", "а", "a ", " a", "a\0", "á", "a\u{301}", "{a}", "a{}", "a/b", "%", "'"]
@@ -309,8 +282,8 @@ fn names_are_any_bytes_and_are_listed_in_order() {
 }
 
 #[test]
-fn a_listing_passes_over_many_locks_that_ended() {
-    let (_folder, path) = place();
+fn listing_skips_many_expired_locks() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
     for number in 0..600 {
         let _ = granted(&store, &claim(format!("old-{number:03}"), Duration::from_millis(10)));
@@ -325,8 +298,8 @@ fn a_listing_passes_over_many_locks_that_ended() {
 }
 
 #[test]
-fn a_ttl_out_of_bounds_is_refused_before_anything_is_done() {
-    let (_folder, path) = place();
+fn invalid_ttl_or_record_is_rejected_before_any_write() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let promised = store.guarantees();
     assert_eq!(promised.fencing, Fencing::TimeFloor);
@@ -348,15 +321,15 @@ fn a_ttl_out_of_bounds_is_refused_before_anything_is_done() {
 }
 
 #[test]
-fn a_claim_of_another_boot_counts_until_its_ttl_has_passed_by_the_wall_clock() {
-    let (_folder, path) = place();
+fn hold_from_another_boot_expires_by_the_wall_clock() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let unbound = claim("a", LONG).with_binding(Binding::Expiry);
     let grant = granted(&store, &unbound);
     let since_boot = clock::now().after_boot().as_micros() + 60_000_000;
-    // A container that is told a boot id of its own, and a boot of the machine that lasted for years longer than this one.
+    // A container with its own boot id, and an earlier boot that lasted years longer than this one.
     for (years, earlier) in [(0, 0), (1_000_000_000_000_000_i64, since_boot)] {
-        change(
+        execute(
             &path,
             &format!(
                 "UPDATE locks SET boot = randomblob(16), expires = expires + {years}, began = began - {years}, \
@@ -368,48 +341,47 @@ fn a_claim_of_another_boot_counts_until_its_ttl_has_passed_by_the_wall_clock() {
         let held = Held::new(&unbound, &grant);
         assert!(matches!(renew(&store, &held), Renewal::Renewed(left) if left <= LONG && left > LONG / 2));
     }
-    change(&path, &format!("UPDATE locks SET began = began - {}", LONG.as_micros()));
+    execute(&path, &format!("UPDATE locks SET began = began - {}", LONG.as_micros()));
     assert!(show(&store, "a").holder.is_none());
     assert_eq!(renew(&store, &Held::new(&unbound, &grant)), Renewal::Lost);
     assert!(granted(&store, &claim("a", LONG)).token > grant.token);
 }
 
-/// What a run of `--once-per` leaves beside the lock says for a day, or for a month, that it is done.
+/// The records of `--once-per` are notes, and must last for up to a month.
 #[test]
-fn a_note_outlives_the_boot_and_ends_by_the_wall_clock() {
-    let (_folder, path) = place();
+fn note_survives_a_reboot_and_expires_by_the_wall_clock() {
+    let (_directory, path) = temp_path();
     let locks = block_on(leasehold::connect(&format!("sqlite:{}", path.display()))).unwrap();
     let write = |kind: &str, text: &str, keep: Duration| {
         let record = Record { label: Some(text.into()), ..Record::default() };
         block_on(locks.write_note("a", kind, &record, keep)).unwrap();
     };
     let read = |kind: &str| block_on(locks.note("a", kind)).unwrap();
-    let said = |kind: &str| read(kind).and_then(|note| note.record.label);
+    let text = |kind: &str| read(kind).and_then(|note| note.record.label);
     write("done", "on Monday", LONG);
     write("over", "soon", Duration::from_millis(500));
-    let other_boot = || change(&path, "UPDATE locks SET boot = randomblob(16) WHERE boot <> zeroblob(16)");
-    // The clock of the next boot begins anew, and reaches any number in time.
+    let other_boot = || execute(&path, "UPDATE locks SET boot = randomblob(16) WHERE boot <> zeroblob(16)");
     other_boot();
-    assert_eq!(said("done").as_deref(), Some("on Monday"));
+    assert_eq!(text("done").as_deref(), Some("on Monday"));
     let left = read("done").unwrap().remaining.unwrap();
     assert!(left <= LONG && left > LONG / 2, "{left:?}");
-    let patience = clock::now().plus(PATIENCE);
+    let deadline = clock::now().plus(PATIENCE);
     while read("over").is_some() {
-        assert!(clock::now() < patience, "it does not end");
+        assert!(clock::now() < deadline, "it does not end");
         block_on(clock::sleep(Duration::from_millis(20)));
     }
-    // It is written over and erased as any other.
+    // It can still be overwritten and erased.
     write("done", "on Tuesday", LONG);
     other_boot();
-    assert_eq!(said("done").as_deref(), Some("on Tuesday"));
+    assert_eq!(text("done").as_deref(), Some("on Tuesday"));
     block_on(locks.erase_note("a", "done")).unwrap();
-    assert_eq!(said("done"), None);
+    assert_eq!(text("done"), None);
 }
 
 #[test]
-fn tokens_go_on_growing_from_a_stale_copy_and_when_the_clock_went_back() {
-    let (folder, path) = place();
-    let copy = folder.path().join("copy");
+fn tokens_grow_after_a_restore_and_after_the_clock_goes_back() {
+    let (directory, path) = temp_path();
+    let copy = directory.path().join("copy");
     let take = || {
         let store = open(&path);
         let claim = claim("a", LONG);
@@ -425,16 +397,16 @@ fn tokens_go_on_growing_from_a_stale_copy_and_when_the_clock_went_back() {
     assert!(after > last, "the copy knew only the first");
     // As if the wall clock had been a year ahead at the last grant.
     let ahead = after.get() + 365 * 24 * 3_600_000_000;
-    change(&path, &format!("UPDATE locks SET token = {ahead}"));
+    execute(&path, &format!("UPDATE locks SET token = {ahead}"));
     assert_eq!(take(), FencingToken::new(ahead + 1));
-    change(&path, &format!("UPDATE locks SET token = {}", FencingToken::MAX));
+    execute(&path, &format!("UPDATE locks SET token = {}", FencingToken::MAX));
     let error = block_on(open(&path).acquire(&claim("a", LONG))).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
 }
 
 #[test]
 fn old_tokens_and_tombstones_are_forgotten_and_held_ones_are_not() {
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let held = claim("held", LONG);
     let _ = granted(&store, &held);
@@ -449,25 +421,25 @@ fn old_tokens_and_tombstones_are_forgotten_and_held_ones_are_not() {
     write("kept");
     write("over");
     // As if the wall clock had moved on since.
-    change(
+    execute(
         &path,
         "UPDATE locks SET expires = expires - 7200000000 WHERE name = CAST('leasehold:note:4:over:a' AS BLOB)",
     );
-    change(&path, "UPDATE locks SET token = 1; UPDATE withdrawn SET until = 0");
+    execute(&path, "UPDATE locks SET token = 1; UPDATE withdrawn SET until = 0");
     let count = || -> i64 {
         let connection = rusqlite::Connection::open(&path).unwrap();
         let sql = "SELECT (SELECT count(*) FROM locks) + (SELECT count(*) FROM withdrawn)";
         connection.query_row(sql, [], |row| row.get(0)).unwrap()
     };
-    let mut presented = 0;
+    let mut submitted = 0;
     while count() > 2 {
         for _ in 0..256 {
             assert_eq!(granted(&store, &held).token, FencingToken::new(1), "what is held stays");
         }
-        presented += 256;
-        assert!(presented < 10_000, "{} rows are left", count());
+        submitted += 256;
+        assert!(submitted < 10_000, "{} rows are left", count());
     }
-    // A round or two more, in which what is kept is looked at again.
+    // A few more cleanup passes over the remaining rows.
     for _ in 0..1024 {
         let _ = granted(&store, &held);
     }
@@ -475,12 +447,12 @@ fn old_tokens_and_tombstones_are_forgotten_and_held_ones_are_not() {
     assert!(block_on(locks.note("a", "kept")).unwrap().is_some());
 }
 
-/// More than a task of tokio's may do before it has to give way, which it cannot while it blocks.
+/// Exceeds the budget after which a tokio task must yield, which it cannot do while blocking.
 const MORE_THAN_A_BUDGET: usize = 200;
 
 #[tokio::test]
-async fn a_task_opens_the_file_more_often_than_its_budget_lasts() {
-    let (_folder, path) = place();
+async fn opening_in_a_task_outlasts_its_budget() {
+    let (_directory, path) = temp_path();
     let opened = tokio::spawn(async move {
         for nth in 0..MORE_THAN_A_BUDGET {
             SqliteStore::open(&path, &Options::default()).unwrap_or_else(|error| panic!("{nth}: {error}"));
@@ -490,8 +462,8 @@ async fn a_task_opens_the_file_more_often_than_its_budget_lasts() {
 }
 
 #[tokio::test]
-async fn a_task_uses_the_blocking_face_more_often_than_its_budget_lasts() {
-    let (_folder, path) = place();
+async fn blocking_api_in_a_task_outlasts_its_budget() {
+    let (_directory, path) = temp_path();
     let used = tokio::spawn(async move {
         let locks = leasehold::blocking::connect(&format!("sqlite:{}", path.display())).unwrap();
         let mutex = locks.mutex("a").label("budget");

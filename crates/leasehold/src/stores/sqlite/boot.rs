@@ -1,4 +1,4 @@
-//! The clock that all processes of this machine share: the boot-time clock, and which boot it counts.
+//! The boot-time clock that all processes of this machine share, and the id of the current boot.
 
 use std::fs;
 use std::time::Duration;
@@ -9,16 +9,14 @@ use crate::types::{Error, ErrorKind, Result};
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const TIME_OFFSETS: &str = "/proc/self/timens_offsets";
 
-/// This boot of this machine, and how far this process's boot-time clock is off the machine's.
 #[derive(Clone, Debug)]
 pub(super) struct Boot {
     id: [u8; 16],
-    /// Microseconds that a time namespace (a container's) adds to the clock.
+    /// Microseconds that a container's time namespace adds to the clock.
     offset: i64,
 }
 
 impl Boot {
-    /// Reads it from the kernel.
     pub(super) fn read() -> Result<Self> {
         let unreadable = || {
             Error::new(ErrorKind::Unsupported, format!("the id of this boot cannot be read from {BOOT_ID}"))
@@ -26,17 +24,16 @@ impl Boot {
         };
         let text = fs::read_to_string(BOOT_ID).map_err(|e| unreadable().caused_by(e))?;
         let id = parse_boot_id(&text).ok_or_else(unreadable)?;
-        // Kernels without time namespaces have no such file: their clocks are never off.
+        // Kernels without time namespaces have neither this file nor an offset.
         let offset = fs::read_to_string(TIME_OFFSETS).map_or(0, |text| parse_boot_offset(&text));
         Ok(Self { id, offset })
     }
 
-    /// The id as rows keep it.
     pub(super) fn id(&self) -> &[u8; 16] {
         &self.id
     }
 
-    /// Microseconds since the machine booted, the same number for every process in whatever container.
+    /// Microseconds since the machine booted, the same in every container.
     pub(super) fn now(&self) -> i64 {
         micros(clock::now().after_boot()).saturating_sub(self.offset)
     }
@@ -47,7 +44,6 @@ impl Boot {
     }
 }
 
-/// A duration in whole microseconds.
 pub(super) fn micros(span: Duration) -> i64 {
     i64::try_from(span.as_micros()).unwrap_or(i64::MAX)
 }

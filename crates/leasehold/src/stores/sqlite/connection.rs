@@ -1,151 +1,94 @@
-//! The open database of one store: its connection, the gate before it, and the transactions, in which each verb is done or not at all.
+//! The open database. Requests of one turn at the gate share a transaction; each is atomic.
 
 use std::collections::HashSet;
 use std::error::Error as _;
-use std::fs::File;
-use std::io;
-use std::ops::Deref;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rusqlite::{Connection, ErrorCode, OptionalExtension};
+use rusqlite::Connection;
 
 use super::boot::{Boot, micros};
-use super::files::{self, Identity};
-use super::liveness::{LifelineId, Lifelines};
-use super::line::Handed;
-use super::waiting::Room;
-use super::monitor::Rounds;
-use super::transaction::{BY_WALL_CLOCK, TOMBSTONE};
+use super::error::{failure, with_cause};
+use super::files::Identity;
+use super::gate::Gate;
+use super::liveness::{ProcessId, Processes};
+use super::schedule::Schedule;
+use super::transaction::{HandOff, Transaction};
+use super::waiting::Waiters;
 use crate::clock;
 use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 
-/// How long a name's last token is kept after its grant. Older ones are overtaken by the wall clock anyway.
+/// How long a free lock's last token is kept. By then the wall clock has overtaken it.
 const TOKEN_RETENTION: Duration = Duration::from_secs(24 * 3600);
-/// How many requests pass between two steps of cleaning up, and how many rows one step looks at.
-const TIDY_EVERY: u32 = 256;
-const TIDY_STEP: i64 = 128;
-/// The most steps that an opening does to clear the dead away: a millisecond or two.
+/// Requests between two cleanup steps.
+const CLEANUP_INTERVAL: u32 = 256;
+/// Bounds the cleanup on opening to a millisecond or two.
 const SWEEP_STEPS: usize = 32;
 
-/// The file whose kernel lock is a turn with the database. Freed when it is dropped: to close it would not do where a forked process has a
-/// copy.
-#[derive(Debug)]
-pub(super) struct Gate(File);
-
-impl Gate {
-    pub(super) fn new(file: File) -> Self {
-        Self(file)
-    }
-
-    /// Waits for its turn.
-    fn pass(&self) -> io::Result<()> {
-        loop {
-            match self.0.lock() {
-                // A signal handler of the program may interrupt the wait.
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                done => return done,
-            }
-        }
-    }
-}
-
-impl Deref for Gate {
-    type Target = File;
-
-    fn deref(&self) -> &File {
-        &self.0
-    }
-}
-
-impl Drop for Gate {
-    fn drop(&mut self) {
-        let _ = self.0.unlock();
-    }
-}
-
-/// What a worker thread works with.
+/// The state of the worker thread.
 #[derive(Debug)]
 pub(super) struct Database {
     pub(super) connection: Connection,
     pub(super) path: PathBuf,
     pub(super) location: Arc<str>,
     pub(super) boot: Boot,
-    pub(super) lifelines: Lifelines,
+    pub(super) processes: Processes,
     gate: Gate,
     identity: Identity,
-    entered: bool,
-    /// Whether a transaction is open.
-    begun: bool,
-    /// Why what requests did in this turn was undone.
-    undone: Option<Error>,
-    /// Whether something was ever undone of which `bound` may not know.
+    has_gate: bool,
+    in_transaction: bool,
+    /// Set when SQLite rolled back the whole shared transaction.
+    aborted: Option<Error>,
+    /// Whether a rollback may have left `bound` out of date.
     in_doubt: bool,
-    /// Requests since the last step of cleaning up.
+    /// Requests since the last cleanup step.
     requests: u32,
-    /// Where the last step of cleaning up stopped.
-    tidied_to: Vec<u8>,
-    /// Processes whose holds this round of cleaning up clears, and then their files.
-    doomed: Vec<LifelineId>,
-    /// Locks bound to our own lifeline, as far as we know: while there are none its file can go.
+    /// The name at which the last cleanup step stopped.
+    cleaned_to: Vec<u8>,
+    /// The processes whose rows, and then files, the current cleanup pass removes.
+    dead: Vec<ProcessId>,
+    /// The locks bound to this process. Its liveness file must stay while there are any.
     pub(super) bound: HashSet<Name>,
-    /// Handed on by the transaction under way.
-    pub(super) handed: Vec<Handed>,
-    /// Those who do not wait any more once it is committed.
+    /// The hand-offs of the open transaction.
+    pub(super) hand_offs: Vec<HandOff>,
+    /// The claims that stop waiting when the open transaction commits.
     pub(super) left: Vec<(Name, ClaimId)>,
-    /// Those who wait through this store, and what is done for them.
-    pub(super) room: Arc<Room>,
-    pub(super) rounds: Rounds,
-}
-
-/// What a verb sees inside its transaction.
-#[derive(Debug)]
-pub(super) struct Transaction<'a> {
-    pub(super) connection: &'a Connection,
-    pub(super) boot: &'a Boot,
-    pub(super) lifelines: &'a Lifelines,
-    /// Microseconds of the boot-time clock when it began.
-    pub(super) now: i64,
-    /// Locks bound to our own lifeline.
-    pub(super) bound: &'a mut HashSet<Name>,
-    /// Those who wait through our own store.
-    pub(super) room: &'a Room,
-    /// What was handed on, to be told after the commit.
-    pub(super) handed: &'a mut Vec<Handed>,
+    pub(super) waiters: Arc<Waiters>,
+    pub(super) schedule: Schedule,
 }
 
 impl Database {
-    /// Puts the parts together. `gate` is locked: a turn at it has begun.
+    /// `gate` must be locked.
     pub(super) fn new(
         connection: Connection,
         path: PathBuf,
         location: Arc<str>,
         boot: Boot,
-        lifelines: Lifelines,
+        processes: Processes,
         gate: Gate,
     ) -> Self {
-        let identity = Identity::note(&path);
+        let identity = Identity::of(&path);
         Self {
             connection,
             path,
             location,
             boot,
-            lifelines,
+            processes,
             gate,
             identity,
-            entered: true,
-            begun: false,
-            undone: None,
+            has_gate: true,
+            in_transaction: false,
+            aborted: None,
             in_doubt: false,
             requests: 0,
-            tidied_to: Vec::new(),
-            doomed: Vec::new(),
+            cleaned_to: Vec::new(),
+            dead: Vec::new(),
             bound: HashSet::new(),
-            handed: Vec::new(),
+            hand_offs: Vec::new(),
             left: Vec::new(),
-            room: Arc::default(),
-            rounds: Rounds::default(),
+            waiters: Arc::default(),
+            schedule: Schedule::default(),
         }
     }
 
@@ -154,40 +97,37 @@ impl Database {
         self.identity.verify().map_err(|e| e.on_store(&self.location))
     }
 
-    /// Takes this process's turn at the gate, unless it has it.
-    ///
-    /// SQLite's own lock is a race of sleepers that one of eight processes can lose for seconds; the kernel hands a file
-    /// lock on to who waits.
+    /// Takes the gate, unless this process already has it.
     pub(super) fn enter(&mut self) -> Result<()> {
-        if self.entered {
+        if self.has_gate {
             return Ok(());
         }
-        self.gate.pass().map_err(|error| {
-            Error::new(ErrorKind::Unavailable, "the gate of the lock database cannot be passed")
+        self.gate.take().map_err(|error| {
+            Error::new(ErrorKind::Unavailable, "cannot lock the gate file of the database")
                 .caused_by(error)
                 .on_store(&self.location)
         })?;
-        self.entered = true;
+        self.has_gate = true;
         Ok(())
     }
 
-    /// Ends this process's turn, if it has it.
+    /// Releases the gate, if this process has it.
     pub(super) fn leave(&mut self) {
-        if !self.entered {
+        if !self.has_gate {
             return;
         }
-        debug_assert!(!self.begun, "whoever leaves has committed");
-        if self.requests >= TIDY_EVERY {
+        debug_assert!(!self.in_transaction, "commit before releasing the gate");
+        if self.requests >= CLEANUP_INTERVAL {
             self.requests = 0;
-            // Cleaning up is nobody's request: if it cannot be done now, it is done another time.
-            let _ = self.tidy();
+            // A failed cleanup is retried later.
+            let _ = self.clean_up();
         }
-        self.entered = false;
-        // Cannot fail for an open file; were it to, closing the file at the end frees the gate.
+        self.has_gate = false;
+        // This cannot fail for an open file, and closing the file frees the gate anyway.
         let _ = self.gate.unlock();
     }
 
-    /// Runs `work` in a transaction of its own: all of it is done, or nothing.
+    /// Runs `work` and commits it.
     pub(super) fn transaction<T>(
         &mut self,
         work: impl FnOnce(&mut Transaction<'_>) -> Result<T>,
@@ -197,76 +137,76 @@ impl Database {
         Ok(done)
     }
 
-    /// Runs `work` as a part of the transaction that the requests of one turn share: all of it is done, or nothing.
+    /// Runs `work` atomically within the shared transaction, which writes each page only once.
     ///
-    /// Nobody may hear of it before [`commit`](Self::commit). Many requests write a page once in this way, and not once each.
+    /// The result must not be reported before [`commit`](Self::commit).
     pub(super) fn request<T>(&mut self, work: impl FnOnce(&mut Transaction<'_>) -> Result<T>) -> Result<T> {
-        if let Some(error) = &self.undone {
+        if let Some(error) = &self.aborted {
             return Err(error.clone());
         }
         self.enter()?;
-        let is_first = !self.begun;
+        let is_first = !self.in_transaction;
         if is_first {
             self.verify()?;
         }
         self.requests += 1;
         let begin = if is_first { "BEGIN IMMEDIATE" } else { "SAVEPOINT request" };
-        let handed_before = self.handed.len();
+        let earlier_hand_offs = self.hand_offs.len();
         if let Err(error) = execute(&self.connection, begin) {
-            return Err(self.undo(is_first, handed_before, error));
+            return Err(self.undo(is_first, earlier_hand_offs, error));
         }
-        self.begun = true;
+        self.in_transaction = true;
         let mut transaction = Transaction {
             connection: &self.connection,
             boot: &self.boot,
-            lifelines: &self.lifelines,
+            processes: &self.processes,
             now: self.boot.now(),
             bound: &mut self.bound,
-            room: &self.room,
-            handed: &mut self.handed,
+            waiters: &self.waiters,
+            hand_offs: &mut self.hand_offs,
         };
         let mut done = work(&mut transaction);
         if !is_first {
             done = done.and_then(|out| execute(&self.connection, "RELEASE request").map(|()| out));
         }
-        done.map_err(|error| self.undo(is_first, handed_before, error))
+        done.map_err(|error| self.undo(is_first, earlier_hand_offs, error))
     }
 
-    /// Undoes a request that failed. SQLite may have undone those before it too: a full disk is such an error.
-    fn undo(&mut self, is_first: bool, handed_before: usize, error: Error) -> Error {
-        // Else it is an answer: this claim was withdrawn, that line is full.
+    /// Rolls back a failed request. After some errors, such as a full disk, SQLite has rolled back the
+    /// earlier requests too.
+    fn undo(&mut self, is_first: bool, earlier_hand_offs: usize, error: Error) -> Error {
+        // Errors without a source come from the engine, before anything was changed.
         self.in_doubt |= error.source().is_some();
         let error = with_cause(error, &self.path).on_store(&self.location);
-        self.handed.truncate(handed_before);
+        self.hand_offs.truncate(earlier_hand_offs);
         let done = |sql| execute(&self.connection, sql).is_ok();
         if !is_first && done("ROLLBACK TO request") && done("RELEASE request") {
             return error;
         }
         self.roll_back();
-        self.begun = false;
+        self.in_transaction = false;
         if !is_first {
-            let what = "a request made at the same moment failed, and SQLite undid this one with it";
-            let undone = Error::new(ErrorKind::Unavailable, what).caused_by(error.clone());
-            self.undone = Some(undone.on_store(&self.location));
+            let what = "SQLite rolled this request back because another in its batch failed";
+            let aborted = Error::new(ErrorKind::Unavailable, what).caused_by(error.clone());
+            self.aborted = Some(aborted.on_store(&self.location));
         }
         error
     }
 
     fn roll_back(&self) {
         if !self.connection.is_autocommit() {
-            // If this fails too the next BEGIN says so.
+            // If this fails, the next BEGIN reports it.
             let _ = execute(&self.connection, "ROLLBACK");
         }
     }
 
-    /// Ends the transaction that requests share, if there is one. From here on what they did counts; after an error, nothing
-    /// of it does.
+    /// Commits the shared transaction, if one is open. After an error, none of its requests took effect.
     pub(super) fn commit(&mut self) -> Result<()> {
-        let (handed, left) = (std::mem::take(&mut self.handed), std::mem::take(&mut self.left));
-        if let Some(error) = self.undone.take() {
+        let (hand_offs, left) = (std::mem::take(&mut self.hand_offs), std::mem::take(&mut self.left));
+        if let Some(error) = self.aborted.take() {
             return Err(error);
         }
-        if !std::mem::take(&mut self.begun) {
+        if !std::mem::take(&mut self.in_transaction) {
             return Ok(());
         }
         if let Err(error) = execute(&self.connection, "COMMIT") {
@@ -275,138 +215,59 @@ impl Database {
             return Err(with_cause(error, &self.path).on_store(&self.location));
         }
         for (name, claim) in left {
-            self.room.leave(&name, claim);
+            self.waiters.leave(&name, claim);
         }
-        if !handed.is_empty() {
-            self.ring(handed);
+        if !hand_offs.is_empty() {
+            self.notify(hand_offs);
         }
         Ok(())
     }
 
-    /// One step of a round through all names: forgets old tokens and tombstones, and clears the dead away.
+    /// One step of a cleanup pass over all names.
     ///
-    /// The dead are looked for at the beginning of a round only, so that at its end no row of theirs is left.
-    fn tidy(&mut self) -> Result<()> {
-        let after = std::mem::take(&mut self.tidied_to);
+    /// Dead processes are collected only at the start of a pass, so that by its end all their rows are gone.
+    fn clean_up(&mut self) -> Result<()> {
+        let after = std::mem::take(&mut self.cleaned_to);
         if after.is_empty() {
-            self.doomed = self.lifelines.dead();
+            self.dead = self.processes.dead();
         }
-        let doomed = std::mem::take(&mut self.doomed);
+        let dead = std::mem::take(&mut self.dead);
         let oldest = micros(clock::wall().saturating_sub(TOKEN_RETENTION));
-        // If it fails, the round ends here and buries nobody.
-        self.tidied_to = self.transaction(|transaction| transaction.tidy(&after, oldest, &doomed))?;
-        if self.tidied_to.is_empty() {
-            for id in doomed {
-                self.lifelines.bury(id);
+        // An error ends the pass before any liveness file is removed.
+        self.cleaned_to = self.transaction(|transaction| transaction.clean_up(&after, oldest, &dead))?;
+        if self.cleaned_to.is_empty() {
+            for id in dead {
+                self.processes.remove_files(id);
             }
         } else {
-            self.doomed = doomed;
+            self.dead = dead;
         }
         Ok(())
     }
 
-    /// Clears the dead away, as far as some steps go; the rest is done between requests. For the opening, which has its turn at
-    /// the gate. If it cannot be done the first request meets the same error and reports it.
+    /// Runs a few cleanup steps on opening, with the gate held. Errors are left for the first request to
+    /// report.
     pub(super) fn sweep(&mut self) {
         for _ in 0..SWEEP_STEPS {
-            if self.tidy().is_err() || self.doomed.is_empty() {
+            if self.clean_up().is_err() || self.dead.is_empty() {
                 break;
             }
         }
     }
 
-    /// Leaves nothing behind that can be cleared away, and closes the database: the end of the store. `closing` is called when only the
-    /// disk is waited for.
-    pub(super) fn retire(mut self, closing: impl FnOnce()) {
-        // What is bound to it may be kept by a child; whoever finds all of them dead clears it away.
+    /// Cleans up and closes the database. Calls `closing` when only disk I/O remains.
+    pub(super) fn close(mut self, closing: impl FnOnce()) {
+        // A child may still hold locks through the liveness file; another process removes it later.
         if self.stop_waiting() && self.bound.is_empty() && !self.in_doubt {
-            self.lifelines.bury(self.lifelines.id());
+            self.processes.remove_files(self.processes.id());
         }
-        // What is bound to it passes on from here on, however long the gate is waited for.
-        drop(self.lifelines);
-        // The last one to close the file locks it for as long as the disk takes, which others wait for at the gate. If that cannot
-        // be passed, the file is closed all the same.
-        let _ = self.gate.pass();
+        // Free our locks now, however long the gate takes.
+        drop(self.processes);
+        // The last connection to close locks the file for a checkpoint. Other processes should wait for that
+        // at the gate, but we close even without it.
+        let _ = self.gate.take();
         closing();
         drop(self.connection);
-    }
-}
-
-impl Transaction<'_> {
-    /// One step of cleaning up, from the name `after` on; says where the next one begins.
-    ///
-    /// A token is at least the wall clock of its grant in microseconds, so it tells its own age, and a token made anew
-    /// after it was forgotten is larger.
-    fn tidy(&mut self, after: &[u8], oldest: i64, doomed: &[LifelineId]) -> Result<Vec<u8>> {
-        if after.is_empty() {
-            for id in doomed {
-                self.forget_waiters(*id)?;
-            }
-        }
-        let (last, waited_for) =
-            self.tidy_locks(after, oldest, doomed).map_err(|e| failure("clean up", e))?;
-        for name in waited_for.iter().filter_map(|name| Name::new(name).ok()) {
-            self.hand_on(&name)?;
-        }
-        Ok(last)
-    }
-
-    /// The part of a step that looks at no line; gives the name where it ended, and the locks for which somebody waits.
-    fn tidy_locks(
-        &self,
-        after: &[u8],
-        oldest: i64,
-        doomed: &[LifelineId],
-    ) -> rusqlite::Result<(Vec<u8>, Vec<Vec<u8>>)> {
-        let last: Option<Vec<u8>> = self
-            .connection
-            .prepare_cached(
-                "SELECT name FROM (SELECT name FROM locks WHERE name > ?1 ORDER BY name LIMIT ?2) \
-                 ORDER BY name DESC LIMIT 1",
-            )?
-            .query_row((after, TIDY_STEP), |row| row.get(0))
-            .optional()?;
-        let mut waited_for = Vec::new();
-        if let Some(last) = &last {
-            for id in doomed {
-                self.connection
-                    .prepare_cached(
-                        "UPDATE locks SET claim = NULL, lifeline = NULL, record = NULL \
-                         WHERE name > ?1 AND name <= ?2 AND lifeline = ?3 AND line = 0",
-                    )?
-                    .execute((after, last, id.as_bytes()))?;
-            }
-            waited_for = self
-                .connection
-                .prepare_cached("SELECT name FROM locks WHERE name > ?1 AND name <= ?2 AND line <> 0")?
-                .query_map((after, last), |row| row.get(0))?
-                .collect::<rusqlite::Result<_>>()?;
-            self.connection
-                .prepare_cached(
-                    "DELETE FROM locks WHERE name > ?1 AND name <= ?2 AND token < ?3 AND line = 0 \
-                     AND (claim IS NULL OR CASE boot WHEN ?4 THEN expires <= ?5 WHEN ?6 THEN expires <= ?7 \
-                     ELSE expires <= ?7 - ifnull(began, ?8) AND (lifeline IS NULL OR expires <= ?5) END)",
-                )?
-                .execute((
-                    after,
-                    last,
-                    oldest,
-                    self.boot.id(),
-                    self.now,
-                    &BY_WALL_CLOCK,
-                    micros(clock::wall()),
-                    self.boot.began(),
-                ))?;
-        }
-        // Those of containers with a boot id of their own go by the same clock: one that lasts for longer than any can is
-        // of an earlier boot of the machine.
-        self.connection
-            .prepare_cached(
-                "DELETE FROM withdrawn WHERE claim IN \
-                 (SELECT claim FROM withdrawn WHERE until <= ?1 OR (boot <> ?2 AND until > ?3) LIMIT ?4)",
-            )?
-            .execute((self.now, self.boot.id(), self.now.saturating_add(micros(TOMBSTONE)), TIDY_STEP))?;
-        Ok((last.unwrap_or_default(), waited_for))
     }
 }
 
@@ -415,48 +276,7 @@ pub(super) fn execute(connection: &Connection, sql: &str) -> Result<()> {
         .prepare_cached(sql)
         .and_then(|mut statement| statement.execute([]))
         .map(drop)
-        .map_err(|e| failure("run a transaction", e))
-}
-
-/// An error of SQLite as the caller should take it.
-pub(super) fn failure(doing: &str, source: rusqlite::Error) -> Error {
-    use ErrorKind::{Rejected, Unavailable, Unknown};
-    let (kind, advice) = match source.sqlite_error_code() {
-        Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => {
-            (Unavailable, "another program has the lock database open and locked")
-        }
-        Some(ErrorCode::OutOfMemory) => (Unavailable, "the machine is out of memory"),
-        Some(ErrorCode::DiskFull) => (Rejected, "the disk is full: free some space"),
-        Some(ErrorCode::ReadOnly | ErrorCode::PermissionDenied | ErrorCode::CannotOpen) => {
-            (Rejected, "the database, its folder and the files beside it must be writable")
-        }
-        Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => (
-            Rejected,
-            "the file is damaged or no database: stop the programs that use it, move it away with the files beside it, \
-             and a new one is made",
-        ),
-        Some(ErrorCode::SystemIoFailure) => (Unknown, "the disk or file system failed: see the system's log"),
-        _ => (Rejected, "this is a fault of Leasehold or of the file"),
-    };
-    Error::new(kind, format!("the lock database failed to {doing}")).caused_by(source).advise(advice)
-}
-
-/// The error with the cause that the system gives, if nothing can be written beside the database at `path`: of a full disk or a file
-/// size limit SQLite often says no more than "disk I/O error".
-pub(super) fn with_cause(error: Error, path: &Path) -> Error {
-    use ErrorCode::{CannotOpen, DiskFull, PermissionDenied, ReadOnly, SystemIoFailure};
-    let source = error.cause().and_then(|cause| cause.downcast_ref::<rusqlite::Error>());
-    let code = source.and_then(rusqlite::Error::sqlite_error_code);
-    if !matches!(code, Some(CannotOpen | DiskFull | PermissionDenied | ReadOnly | SystemIoFailure)) {
-        return error;
-    }
-    match files::check_writable(path) {
-        Ok(()) => error,
-        Err(cause) => {
-            let advice = files::advice(&cause);
-            error.caused_by(cause).advise(advice)
-        }
-    }
+        .map_err(|e| failure("run a transaction on", e))
 }
 
 #[cfg(test)]
@@ -466,16 +286,14 @@ mod tests {
     use crate::types::{Acquired, Claim, Held, Released};
 
     fn database() -> (tempfile::TempDir, Database) {
-        let folder = tempfile::tempdir().unwrap();
-        let database = open::open(&folder.path().join("db"), &Options::default(), &|| true).unwrap();
-        (folder, database)
+        let directory = tempfile::tempdir().unwrap();
+        let database = open::open(&directory.path().join("db"), &Options::default(), &|| true).unwrap();
+        (directory, database)
     }
 
     fn write(database: &mut Database, name: &str, length: usize) -> Result<()> {
         let sql = "INSERT INTO locks (name, token, record) VALUES (?1, 1, ?2)";
-        database.request(|transaction| {
-            transaction.run("write", sql, (name.as_bytes(), "x".repeat(length))).map(drop)
-        })
+        database.request(|transaction| transaction.write(sql, (name.as_bytes(), "x".repeat(length))))
     }
 
     fn names(database: &Database) -> Vec<String> {
@@ -485,15 +303,11 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_fails_undoes_itself_and_not_those_beside_it() {
-        let (_folder, mut database) = database();
+    fn failed_request_rolls_back_only_itself() {
+        let (_directory, mut database) = database();
         let fail = |database: &mut Database, name: &str| {
             let failed = database.request(|transaction| {
-                transaction.run(
-                    "write",
-                    "INSERT INTO locks (name, token) VALUES (?1, 1)",
-                    [name.as_bytes()],
-                )?;
+                transaction.write("INSERT INTO locks (name, token) VALUES (?1, 1)", [name.as_bytes()])?;
                 Err::<(), _>(Error::invalid("no"))
             });
             assert_eq!(failed.unwrap_err().kind(), ErrorKind::Invalid);
@@ -508,14 +322,14 @@ mod tests {
         assert_eq!(names(&database), ["a", "b"]);
     }
 
-    /// As if the disk had no more space than this.
-    fn most_pages(database: &Database, pages: i64) {
+    /// Simulates a full disk.
+    fn limit_pages(database: &Database, pages: i64) {
         database.connection.pragma_update_and_check(None, "max_page_count", pages, |_| Ok(())).unwrap();
     }
 
     #[test]
-    fn whoever_waited_and_is_granted_the_lock_keeps_his_seat_until_that_is_committed() {
-        let (_folder, mut database) = database();
+    fn waiter_stays_registered_until_its_grant_is_committed() {
+        let (_directory, mut database) = database();
         let claim = || {
             let name = Name::new("a").unwrap();
             Claim::new(name, clock::claim_id(), Duration::from_secs(30)).with_queue(true)
@@ -527,23 +341,23 @@ mod tests {
         assert!(matches!(database.acquire(&next, clock::look()).unwrap(), Acquired::Queued(_)));
         assert_eq!(database.release(&Held::new(&first, &grant)).unwrap(), Released::Released);
         database.commit().unwrap();
-        let is_seated = |database: &Database| database.room.find(&next.name, next.id).is_some();
-        most_pages(&database, 1);
+        let is_registered = |database: &Database| database.waiters.find(&next.name, next.id).is_some();
+        limit_pages(&database, 1);
         assert!(matches!(database.acquire(&next, clock::look()).unwrap(), Acquired::Granted(_)));
         assert!(write(&mut database, "b", 100_000).is_err());
         assert!(database.commit().is_err());
-        assert!(is_seated(&database), "nobody told him that he has it");
+        assert!(is_registered(&database), "the grant was never reported");
         assert!(matches!(database.acquire(&next, clock::look()).unwrap(), Acquired::Granted(_)));
         database.commit().unwrap();
-        assert!(!is_seated(&database));
+        assert!(!is_registered(&database));
     }
 
     #[test]
-    fn requests_that_sqlite_undoes_with_one_that_fails_are_not_said_to_be_done() {
-        let (_folder, mut database) = database();
+    fn requests_rolled_back_with_a_failed_one_fail_too() {
+        let (_directory, mut database) = database();
         write(&mut database, "a", 1).unwrap();
         database.commit().unwrap();
-        most_pages(&database, 1);
+        limit_pages(&database, 1);
         write(&mut database, "b", 1).unwrap();
         assert!(write(&mut database, "c", 100_000).unwrap_err().to_string().contains("the disk is full"));
         assert!(database.connection.is_autocommit(), "SQLite has undone everything");
@@ -551,7 +365,7 @@ mod tests {
         let error = database.commit().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "alone it may fit: {error}");
         assert_eq!(names(&database), ["a"]);
-        most_pages(&database, 1_000_000);
+        limit_pages(&database, 1_000_000);
         write(&mut database, "e", 100_000).unwrap();
         database.commit().unwrap();
         assert_eq!(names(&database), ["a", "e"]);

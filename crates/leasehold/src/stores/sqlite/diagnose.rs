@@ -1,17 +1,17 @@
-//! Looks the database over for an operator, and says what each finding means for a lock.
+//! The checks of `leasehold doctor`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use super::connection::Database;
-use super::{files, liveness, open};
+use super::{files, liveness, schema};
 use crate::types::{Finding, Result, Severity};
 
 /// Less free disk space than this is worth a warning.
-const LITTLE_SPACE: u64 = 64 << 20;
+const LOW_SPACE: u64 = 64 << 20;
 
-/// All that can be found out without a request of its own.
+/// The checks that need no write.
 pub(super) fn diagnose(database: &Database) -> Vec<Finding> {
     vec![
         files_in_place(database),
@@ -40,7 +40,7 @@ pub(super) fn round_trip(outcome: Result<Duration>) -> Finding {
             Severity::Failure,
             error.to_string(),
             "if a process that uses the file is stopped (SIGSTOP, Ctrl-Z, a debugger) in the middle of a request, or the \
-             disk hangs, nobody gets a lock until it goes on or is killed",
+             disk hangs, nobody gets a lock until it resumes or is killed",
         ),
         Err(error) => {
             Finding::new(CHECK, Severity::Failure, error.to_string(), "requests for locks fail like this")
@@ -56,7 +56,7 @@ fn files_in_place(database: &Database) -> Finding {
             "reach",
             Severity::Failure,
             error.to_string(),
-            "programs that start now would use another file than those that run: restart all of them",
+            "programs that start now would use a different file from those already running: restart all of them",
         ),
     }
 }
@@ -65,31 +65,30 @@ fn file_system(database: &Database) -> Finding {
     const CHECK: &str = "file system";
     match files::file_system_magic(&database.path) {
         Ok(magic) => {
-            let (severity, meaning) = who_meets_there(magic);
+            let (severity, meaning) = assess_file_system(magic);
             Finding::new(CHECK, severity, files::file_system_name(magic), meaning)
         }
         Err(error) => Finding::new(
             CHECK,
             Severity::Warning,
             error.to_string(),
-            "whether the file is local could not be seen",
+            "cannot determine whether the file is local",
         ),
     }
 }
 
-/// What the file system with this magic number means for a database on it.
-fn who_meets_there(magic: u32) -> (Severity, &'static str) {
+fn assess_file_system(magic: u32) -> (Severity, &'static str) {
     if files::network_file_system(magic).is_some() {
         let meaning =
             "another machine could write the same file, and kernel locks do not reach it: locks do not hold";
         return (Severity::Failure, meaning);
     }
     if files::is_overlay(magic) {
-        let meaning = "most likely that of a container, which shares it with no other: two containers that open this path both get \
-                       the lock. Mount a folder that all of them share, or use a lock server";
+        let meaning = "probably private to this container: two containers that open this path both get \
+                       the lock. Mount a directory that all of them share, or use a lock server";
         return (Severity::Warning, meaning);
     }
-    let meaning = "local: every process on this machine that opens this path meets in it, containers that share the folder too";
+    let meaning = "local: shared by all processes that open this path, and by containers that mount it";
     (Severity::Good, meaning)
 }
 
@@ -114,9 +113,7 @@ fn file_mode(database: &Database) -> Finding {
             format!("{mode:04o}"),
             "other users can read or change who holds a lock: chmod 600",
         ),
-        Err(error) => {
-            Finding::new(CHECK, Severity::Failure, error.to_string(), "the file cannot be looked at")
-        }
+        Err(error) => Finding::new(CHECK, Severity::Failure, error.to_string(), "the file is not accessible"),
     }
 }
 
@@ -127,8 +124,8 @@ fn journal_mode(database: &Database) -> Finding {
             CHECK,
             Severity::Good,
             mode,
-            "a killed process loses nothing; a power cut may lose the last moments, which end with the boot anyway, \
-             and tokens go on growing by the clock",
+            "a killed process loses nothing; a power cut may lose the latest grants, which a reboot ends anyway, \
+             and tokens keep growing with the clock",
         ),
         Ok(mode) => Finding::new(
             CHECK,
@@ -145,9 +142,9 @@ fn journal_mode(database: &Database) -> Finding {
 fn integrity(database: &Database) -> Finding {
     const CHECK: &str = "integrity";
     const MEANING: &str = "locks cannot be trusted: stop the programs that use the file, move it away with the files \
-                           beside it, and a new one is made";
-    match open::quick_check(&database.connection) {
-        Ok(found) if found == "ok" => Finding::new(CHECK, Severity::Good, found, "the file is sound"),
+                           beside it, and a new one will be created";
+    match schema::quick_check(&database.connection) {
+        Ok(found) if found == "ok" => Finding::new(CHECK, Severity::Good, found, "the file is intact"),
         Ok(found) => Finding::new(CHECK, Severity::Failure, found, MEANING),
         Err(error) => Finding::new(CHECK, Severity::Failure, error.to_string(), MEANING),
     }
@@ -158,7 +155,7 @@ fn free_space(database: &Database) -> Finding {
     match files::free_bytes(&database.path) {
         Ok(bytes) => {
             let found = format!("{} MiB", bytes >> 20);
-            if bytes < LITTLE_SPACE {
+            if bytes < LOW_SPACE {
                 let meaning = "on a full disk no lock is granted, renewed or released: free some space";
                 Finding::new(CHECK, Severity::Warning, found, meaning)
             } else {
@@ -171,7 +168,7 @@ fn free_space(database: &Database) -> Finding {
             }
         }
         Err(error) => {
-            Finding::new(CHECK, Severity::Warning, error.to_string(), "free space could not be seen")
+            Finding::new(CHECK, Severity::Warning, error.to_string(), "cannot determine the free space")
         }
     }
 }
@@ -183,15 +180,15 @@ fn boot(database: &Database) -> Finding {
         Severity::Good,
         id,
         "leases are counted by this machine's boot-time clock: a restart of the machine frees the locks of its processes, a \
-         step of the wall clock none",
+         change of the wall clock does not",
     )
 }
 
 fn liveness(database: &Database) -> Finding {
     const CHECK: &str = "liveness";
     let stores = liveness::count(&database.path).unwrap_or(0);
-    if database.lifelines.in_place() {
-        let meaning = "locks of a killed process pass on at once";
+    if database.processes.in_place() {
+        let meaning = "locks of a killed process are freed immediately";
         let found = format!("{stores} stores open at most, {}", waiters(database));
         return Finding::new(CHECK, Severity::Good, found, meaning);
     }
@@ -199,14 +196,14 @@ fn liveness(database: &Database) -> Finding {
         CHECK,
         Severity::Warning,
         "this process's file is missing",
-        "somebody removed it: if this process is killed its locks pass on at the end of their TTL only",
+        "it was removed: if this process is killed, its locks stay held until they expire",
     )
 }
 
-/// How many claims stand in line, those of the dead that nobody has met yet among them.
+/// Includes dead waiters that have not been removed yet.
 fn waiters(database: &Database) -> String {
     let count = database.connection.query_row("SELECT count(*) FROM queue", [], |row| row.get::<_, i64>(0));
-    count.map_or_else(|_| "waiters not known".into(), |count| format!("{count} waiters in line"))
+    count.map_or_else(|_| "waiters not known".into(), |count| format!("{count} waiters"))
 }
 
 #[cfg(test)]
@@ -214,10 +211,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_overlay_is_warned_of_since_each_container_has_its_own() {
-        let severity = |magic| who_meets_there(magic).0;
+    fn overlay_file_system_gets_a_warning() {
+        let severity = |magic| assess_file_system(magic).0;
         assert_eq!(severity(0x794c_7630), Severity::Warning);
-        assert!(who_meets_there(0x794c_7630).1.contains("Mount a folder"));
+        assert!(assess_file_system(0x794c_7630).1.contains("Mount a directory"));
         assert_eq!(severity(0xef53), Severity::Good);
         assert_eq!(severity(0x6969), Severity::Failure);
     }

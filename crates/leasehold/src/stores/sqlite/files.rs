@@ -1,4 +1,4 @@
-//! The files on disk: where the database lies, whether it may lie there, and whether it is still the one that was opened.
+//! Locates, validates and creates the files of a database, and detects when they are replaced.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Access, access};
 use rustix::process::{Resource, getrlimit};
 
-use super::ownership::{self, PRIVATE_FILE, PRIVATE_FOLDER, match_database};
+use super::ownership::{self, PRIVATE_DIRECTORY, PRIVATE_FILE, match_database};
 use crate::clock;
 use crate::types::{Error, ErrorKind, Result};
 
-/// No SQLite database that holds anything has fewer bytes.
+/// The size of the smallest non-empty SQLite database.
 const SMALLEST_DATABASE: u64 = 512;
 
-/// File systems on which another machine can write the same file: kernel locks and shared memory do not reach it.
+/// Another machine can write to these, and kernel locks and shared memory do not extend to it.
 const NETWORK_FILE_SYSTEMS: &[(u32, &str)] = &[
     (0x6969, "nfs"),
     (0x517b, "smb"),
@@ -42,10 +42,10 @@ const NETWORK_FILE_SYSTEMS: &[(u32, &str)] = &[
     (0x7c7c_6673, "prl_fs"),
 ];
 
-/// What containers have their root on, each one of its own.
+/// The root file system of a container, which no other container shares.
 const OVERLAY: u32 = 0x794c_7630;
 
-/// The file systems that people meet, by the number that `statfs` gives, for showing.
+/// Display names, by `statfs` magic number.
 const LOCAL_FILE_SYSTEMS: &[(u32, &str)] = &[
     (0xef53, "ext4"),
     (0x5846_5342, "xfs"),
@@ -64,44 +64,40 @@ fn named(table: &[(u32, &'static str)], magic: u32) -> Option<&'static str> {
     table.iter().find(|(number, _)| *number == magic).map(|(_, name)| *name)
 }
 
-/// The name of the network file system with this magic number of `statfs`; `None` for one that is local.
 pub(super) fn network_file_system(magic: u32) -> Option<&'static str> {
     named(NETWORK_FILE_SYSTEMS, magic)
 }
 
-/// Whether this is the magic number of an overlay.
 pub(super) fn is_overlay(magic: u32) -> bool {
     magic == OVERLAY
 }
 
-/// A name for the file system with this magic number, for people.
 pub(super) fn file_system_name(magic: u32) -> String {
     network_file_system(magic)
         .or_else(|| named(LOCAL_FILE_SYSTEMS, magic))
         .map_or_else(|| format!("number {magic:#x}"), ToOwned::to_owned)
 }
 
-/// The magic number of the file system that `path` lies on.
 pub(super) fn file_system_magic(path: &Path) -> io::Result<u32> {
     let found = rustix::fs::statfs(path)?;
-    // The field is signed or not and 32 or 64 bits wide, by architecture; the number is its low 32 bits.
+    // Width and signedness depend on the architecture; the number is in the low 32 bits.
     Ok(u32::try_from(i128::from(found.f_type) & 0xffff_ffff).unwrap_or_default())
 }
 
-/// Bytes that an ordinary user may still write to the file system of `path`.
+/// The space available to an ordinary user.
 pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
     let found = rustix::fs::statvfs(path)?;
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// `path` with something put after its last character.
+/// Appends `suffix` to the file name.
 pub(super) fn beside(path: &Path, suffix: &str) -> PathBuf {
     let mut longer = OsString::from(path);
     longer.push(suffix);
     longer.into()
 }
 
-fn refused(what: &str, path: &Path) -> Error {
+fn rejected(what: &str, path: &Path) -> Error {
     Error::new(ErrorKind::Rejected, format!("{what}: {}", path.display()))
 }
 
@@ -110,23 +106,23 @@ pub(super) fn advice(cause: &io::Error) -> &'static str {
     match cause.kind() {
         io::ErrorKind::PermissionDenied => ownership::ADVICE,
         io::ErrorKind::ReadOnlyFilesystem => "give a path on a file system that can be written",
-        io::ErrorKind::StorageFull => "the disk is full: free some space, or give another path",
-        io::ErrorKind::QuotaExceeded => "the quota is used up: free some space, or give another path",
+        io::ErrorKind::StorageFull => "the disk is full: free some space, or use another path",
+        io::ErrorKind::QuotaExceeded => "the quota is used up: free some space, or use another path",
         io::ErrorKind::FileTooLarge => "raise the file size limit of this process (ulimit -f)",
-        io::ErrorKind::NotFound => "the path does not exist and was not to be created",
-        _ => "give another path",
+        io::ErrorKind::NotFound => "the path does not exist and creating it is disabled",
+        _ => "use another path",
     }
 }
 
 fn unusable(path: &Path, source: io::Error) -> Error {
     let advice = advice(&source);
-    refused("the lock database cannot be used", path).caused_by(source).advise(advice)
+    rejected("the lock database cannot be used", path).caused_by(source).advise(advice)
 }
 
 /// More than SQLite adds to a file at once: the index of its log grows by 32 KiB.
 const PROBE: usize = 64 << 10;
 
-/// Fails, as the system does, if this process cannot write to the database at `path` or to new files beside it.
+/// Returns the system's error if this process cannot write to the database or to new files beside it.
 ///
 /// The database itself is not opened: closing it would drop SQLite's own locks on it.
 pub(super) fn check_writable(path: &Path) -> io::Result<()> {
@@ -144,62 +140,64 @@ pub(super) fn check_writable(path: &Path) -> io::Result<()> {
     written
 }
 
-/// Finds the one true path of the database, making its folder if need be, and refuses what can be no database of ours.
+/// Returns the canonical path of the database, creating the file if allowed. Rejects unsuitable files.
 ///
-/// Every name of one file must lead to one path, since the files beside it are found by that path.
+/// All names of a file must resolve to one path, because the files beside it are derived from the path.
 pub(super) fn resolve(path: &Path, create: bool) -> Result<PathBuf> {
     if path.as_os_str().is_empty() {
         return Err(Error::invalid("the path of the lock database is empty"));
     }
     let path = std::path::absolute(path).map_err(|e| unusable(path, e))?;
-    refuse_network(&path)?;
+    reject_network(&path)?;
     match fs::metadata(&path) {
         Ok(found) => {
-            refuse_non_files(&path, &found)?;
-            fs::canonicalize(&path).map_err(|e| unusable(&path, e)).and_then(refuse_mounted_alone)
+            reject_non_files(&path, &found)?;
+            fs::canonicalize(&path).map_err(|e| unusable(&path, e)).and_then(reject_file_mount)
         }
         Err(e) if e.kind() != io::ErrorKind::NotFound || !create => Err(unusable(&path, e)),
         Err(_) if fs::symlink_metadata(&path).is_ok_and(|found| found.is_symlink()) => {
-            Err(refused("the lock database is a symbolic link that leads nowhere", &path)
-                .advise("mend or remove the link"))
+            Err(rejected("the lock database is a dangling symbolic link", &path)
+                .advise("fix or remove the link"))
         }
         Err(_) => create_database(&path),
     }
 }
 
-fn refuse_non_files(path: &Path, found: &Metadata) -> Result<()> {
+fn reject_non_files(path: &Path, found: &Metadata) -> Result<()> {
     if found.is_dir() {
-        return Err(refused("the lock database is a folder", path).advise("give the path of a file in it"));
+        return Err(
+            rejected("the lock database is a directory", path).advise("give the path of a file in it")
+        );
     }
     if !found.is_file() {
-        return Err(refused("the lock database is no regular file", path).advise("give another path"));
+        return Err(rejected("the lock database is not a regular file", path).advise("use another path"));
     }
     if (1..SMALLEST_DATABASE).contains(&found.len()) {
-        // SQLite would take it for an empty database and write over it.
-        return Err(refused("the file is not a database", path)
-            .advise("it was left as it is: give the path of a file of Leasehold's own"));
+        // SQLite would treat it as empty and overwrite it.
+        return Err(rejected("the file is not a database", path)
+            .advise("it was left untouched: use a separate file for Leasehold"));
     }
     if found.nlink() > 1 {
-        // The write-ahead log is found by the name: two names would be two databases in one file.
-        return Err(refused("the lock database has several names (hard links)", path)
+        // Each name would get its own write-ahead log.
+        return Err(rejected("the lock database has several names (hard links)", path)
             .advise("remove all but one of them"));
     }
     Ok(())
 }
 
-/// Refuses a file that is mounted by itself, as by `docker run -v /srv/locks.db:/locks.db`: its log and its gate would
-/// be others here than there, and each lock would have two holders.
-fn refuse_mounted_alone(path: PathBuf) -> Result<PathBuf> {
-    // Where no such list is, there are no such mounts.
+/// Rejects a file mounted without its directory, as by `docker run -v /srv/locks.db:/locks.db`. Each side
+/// would have its own log and gate, and a lock could have two holders.
+fn reject_file_mount(path: PathBuf) -> Result<PathBuf> {
+    // A system without this list has no such mounts.
     let mounts = fs::read("/proc/self/mountinfo").unwrap_or_default();
     if mount_points(&mounts).any(|point| point == path.as_os_str().as_bytes()) {
-        return Err(refused("the lock database is mounted here by itself, without its folder", &path)
-            .advise("mount its folder: the files beside it must be the same for everybody"));
+        return Err(rejected("the lock database is mounted here by itself, without its directory", &path)
+            .advise("mount its directory: the files beside it must be shared too"));
     }
     Ok(path)
 }
 
-/// The fifth word of each line, where blanks and the like stand as octal numbers: `\040`.
+/// The fifth field of each line, with octal escapes such as `\040` decoded.
 fn mount_points(mounts: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     mounts.split(|byte| *byte == b'\n').filter_map(|line| {
         let mut rest = line.split(|byte| *byte == b' ').nth(4)?;
@@ -216,13 +214,13 @@ fn mount_points(mounts: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     })
 }
 
-fn refuse_network(path: &Path) -> Result<()> {
+fn reject_network(path: &Path) -> Result<()> {
     let existing = path.ancestors().find(|ancestor| fs::metadata(ancestor).is_ok()).unwrap_or(Path::new("/"));
     let magic = file_system_magic(existing).map_err(|e| unusable(existing, e))?;
     match network_file_system(magic) {
         None => Ok(()),
-        Some(name) => Err(refused(
-            &format!("the lock database would lie on a network file system ({name})"),
+        Some(name) => Err(rejected(
+            &format!("the lock database is on a network file system ({name})"),
             path,
         )
         .advise(
@@ -233,13 +231,12 @@ fn refuse_network(path: &Path) -> Result<()> {
 }
 
 fn create_database(path: &Path) -> Result<PathBuf> {
-    let (Some(folder), Some(file)) = (path.parent(), path.file_name()) else {
-        return Err(refused("the lock database has no file name", path).advise("give the path of a file"));
+    let (Some(directory), Some(file)) = (path.parent(), path.file_name()) else {
+        return Err(rejected("the lock database has no file name", path).advise("give the path of a file"));
     };
-    let opened = ownership::make_folders(folder).map_err(|e| unusable(folder, e))?;
-    let path = fs::canonicalize(folder).map_err(|e| unusable(folder, e))?.join(file);
-    // Opened here only if it is new: closing a file that SQLite has open elsewhere in this process would drop
-    // SQLite's own locks on it.
+    let opened = ownership::create_directories(directory).map_err(|e| unusable(directory, e))?;
+    let path = fs::canonicalize(directory).map_err(|e| unusable(directory, e))?.join(file);
+    // Open it only if it is new: closing a file drops the locks that SQLite has on it in this process.
     match opened.create_database(file) {
         Ok(()) => Ok(path),
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(path),
@@ -247,7 +244,7 @@ fn create_database(path: &Path) -> Result<PathBuf> {
     }
 }
 
-/// Opens, or makes, a file beside the database that only its users can open.
+/// Opens or creates a file that only the database's users can access.
 pub(super) fn open_private(path: &Path, database: &Metadata) -> Result<File> {
     let file = OpenOptions::new()
         .read(true)
@@ -255,71 +252,70 @@ pub(super) fn open_private(path: &Path, database: &Metadata) -> Result<File> {
         .create(true)
         .truncate(false)
         .mode(PRIVATE_FILE)
-        .custom_flags(no_link())
+        .custom_flags(no_follow())
         .open(path)
         .map_err(|e| unusable(path, e))?;
     match_database(&file, database);
     Ok(file)
 }
 
-/// Makes a private file that must be new.
+/// Like `open_private`, but fails if the file exists.
 pub(super) fn create_private(path: &Path, database: &Metadata) -> Result<File> {
     let file = OpenOptions::new()
         .read(true)
         .write(true)
         .create_new(true)
         .mode(PRIVATE_FILE)
-        .custom_flags(no_link())
+        .custom_flags(no_follow())
         .open(path)
         .map_err(|e| unusable(path, e))?;
     match_database(&file, database);
     Ok(file)
 }
 
-/// Makes a private pipe with a name, which must be new, and opens it.
+/// Creates a private FIFO.
 ///
-/// For reading and writing: so a reader never sees its end, and a writer whose reader is gone gets no signal.
+/// It is opened for reading and writing, so that readers never see EOF and writers never get SIGPIPE.
 pub(super) fn create_pipe(path: &Path, database: &Metadata) -> io::Result<File> {
     rustix::fs::mkfifoat(rustix::fs::CWD, path, rustix::fs::Mode::from_raw_mode(PRIVATE_FILE))?;
-    let pipe = OpenOptions::new().read(true).write(true).custom_flags(no_link()).open(path)?;
+    let pipe = OpenOptions::new().read(true).write(true).custom_flags(no_follow()).open(path)?;
     match_database(&pipe, database);
     Ok(pipe)
 }
 
-/// Opens a pipe that another process made, to write into it without ever waiting.
+/// Opens another process's FIFO for non-blocking writes.
 pub(super) fn open_pipe(path: &Path) -> io::Result<File> {
     let flags = rustix::fs::OFlags::NONBLOCK | rustix::fs::OFlags::NOFOLLOW;
     let flags = flags.bits().cast_signed();
     let pipe = OpenOptions::new().read(true).write(true).custom_flags(flags).open(path)?;
     if !pipe.metadata()?.file_type().is_fifo() {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is no pipe"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a pipe"));
     }
     Ok(pipe)
 }
 
-/// Makes a private folder, unless it is there.
-pub(super) fn private_folder(path: &Path, database: &Metadata) -> Result<()> {
-    match DirBuilder::new().mode(PRIVATE_FOLDER).create(path) {
+/// Creates a private directory, unless it exists.
+pub(super) fn private_directory(path: &Path, database: &Metadata) -> Result<()> {
+    match DirBuilder::new().mode(PRIVATE_DIRECTORY).create(path) {
         Ok(()) => {}
-        Err(e) if e.kind() == io::ErrorKind::AlreadyExists && is_folder(path) => {}
+        Err(e) if e.kind() == io::ErrorKind::AlreadyExists && is_directory(path) => {}
         Err(e) => return Err(unusable(path, e)),
     }
-    let folder = OpenOptions::new().read(true).custom_flags(no_link()).open(path);
-    match_database(&folder.map_err(|e| unusable(path, e))?, database);
+    let directory = OpenOptions::new().read(true).custom_flags(no_follow()).open(path);
+    match_database(&directory.map_err(|e| unusable(path, e))?, database);
     Ok(())
 }
 
-/// The flag of `open` that refuses a symbolic link: its owner could make root open, and hand over, any file.
-fn no_link() -> i32 {
+/// `O_NOFOLLOW`: with a symbolic link, a user could make root open any file and change its owner.
+fn no_follow() -> i32 {
     rustix::fs::OFlags::NOFOLLOW.bits().cast_signed()
 }
 
-/// Whether a folder is there, and no link to one.
-fn is_folder(path: &Path) -> bool {
+/// Does not follow links.
+fn is_directory(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|found| found.is_dir())
 }
 
-/// Which file a path led to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Inode {
     device: u64,
@@ -332,15 +328,14 @@ impl Inode {
     }
 }
 
-/// The files of the open database, to notice when somebody deletes or replaces them under us.
+/// Detects when the files of the open database are deleted or replaced.
 ///
-/// SQLite would go on with files that nobody else can reach any more: a second database, without a word.
+/// SQLite would silently continue with files that no other process can reach.
 #[derive(Debug)]
 pub(super) struct Identity(Vec<(PathBuf, Option<Inode>)>);
 
 impl Identity {
-    /// Notes the files of the database at `path`, which is open.
-    pub(super) fn note(path: &Path) -> Self {
+    pub(super) fn of(path: &Path) -> Self {
         let files = [path.to_owned(), beside(path, "-wal"), beside(path, "-shm")];
         Self(
             files
@@ -351,17 +346,16 @@ impl Identity {
         )
     }
 
-    /// Fails if a path leads to another file now, or to none.
     pub(super) fn verify(&self) -> Result<()> {
         for (path, noted) in &self.0 {
             let found = Inode::of(path);
             if found.is_none() || found != *noted {
                 let how = if found.is_some() { "replaced" } else { "deleted" };
-                return Err(refused(
+                return Err(rejected(
                     &format!("a file of the lock database was {how} while it was open"),
                     path,
                 )
-                .advise("locks held in it protect nothing any more: restart the programs that use it"));
+                .advise("locks held in it no longer protect anything: restart the programs that use it"));
             }
         }
         Ok(())
@@ -373,7 +367,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_mount_point_is_read_as_the_kernel_writes_it_and_no_list_is_too_odd() {
+    fn random_mount_points_round_trip_and_garbage_does_not_panic() {
         let mut random = fastrand::Rng::with_seed(0xf11e_5eed);
         let bytes = b" \\\t\n/0123a\xff";
         for _ in 0..5_000 {
@@ -397,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn network_file_systems_are_known_by_their_numbers() {
+    fn network_file_systems_are_recognised() {
         for (magic, name) in [
             (0x6969, "nfs"),
             (0x517b, "smb"),
@@ -427,21 +421,21 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_a_real_file_system_is_read() {
+    fn magic_number_is_read_from_the_system() {
         assert_eq!(file_system_magic(Path::new("/proc")).unwrap(), 0x9fa0);
     }
 
     #[test]
-    fn a_deleted_and_a_replaced_file_are_noticed() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("db");
+    fn deleted_and_replaced_files_are_detected() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("db");
         for suffix in ["", "-wal", "-shm"] {
             fs::write(beside(&path, suffix), "x").unwrap();
         }
-        let identity = Identity::note(&path);
+        let identity = Identity::of(&path);
         identity.verify().unwrap();
         for suffix in ["", "-wal", "-shm"] {
-            let (file, aside) = (beside(&path, suffix), folder.path().join("aside"));
+            let (file, aside) = (beside(&path, suffix), directory.path().join("aside"));
             fs::rename(&file, &aside).unwrap();
             assert!(identity.verify().unwrap_err().to_string().contains("deleted"), "{suffix}");
             fs::copy(&aside, &file).unwrap();

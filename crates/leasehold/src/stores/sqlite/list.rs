@@ -1,101 +1,81 @@
-//! Looking: who holds what, for people and tools. Passes no gate and holds nobody up.
+//! Lists holders and waiters. Reads bypass the gate, so they block no other process.
 
 use std::collections::HashMap;
 
-use rusqlite::{OptionalExtension, Params, Row};
+use rusqlite::{Params, Row};
 
-use super::connection::{Database, failure, with_cause};
-use super::liveness::{Life, LifelineId};
-use super::line::{PLACES, Place, WAITS};
-use super::transaction::{LOCK_COLUMNS, Lock};
+use super::connection::Database;
+use super::error::with_cause;
+use super::liveness::{Liveness, ProcessId};
+use super::rows::{LOCK_COLUMNS, LockRow, QueueRow, query_all, query_one};
 use crate::types::{Holder, LockView, Name, Page, Query, Result, Waiter};
 
-/// Rows read at a time; most of them may be of locks that are free by now.
+/// Rows per query. Many of them may have expired.
 const CHUNK: usize = 256;
 
-/// Answers a query about the locks of `database`.
 pub(super) fn inspect(database: &Database, query: &Query) -> Result<Page<LockView>> {
     database.verify()?;
-    let mut look = Look { database, seen: HashMap::new() };
+    let mut reader = Reader { database, seen: HashMap::new() };
     match query {
-        Query::One(name) => Ok(Page { items: vec![look.one(name)?], next: None }),
-        Query::Waits { owner } => look.waits(owner),
-        Query::Prefix { prefix, after, limit } => look.list(prefix, after.as_ref(), *limit),
+        Query::One(name) => Ok(Page { items: vec![reader.one(name)?], next: None }),
+        Query::Waits { owner } => reader.waits(owner),
+        Query::Prefix { prefix, after, limit } => reader.list(prefix, after.as_ref(), *limit),
     }
     .map_err(|e: crate::types::Error| with_cause(e, &database.path).on_store(&database.location))
 }
 
-struct Look<'a> {
+struct Reader<'a> {
     database: &'a Database,
-    /// Lifelines looked at already: a process with a thousand locks is asked once.
-    seen: HashMap<LifelineId, Life>,
+    /// Checks each process once, however many locks it holds.
+    seen: HashMap<ProcessId, Liveness>,
 }
 
-impl Look<'_> {
+impl Reader<'_> {
     fn one(&mut self, name: &Name) -> Result<LockView> {
         let mut view = self.view(name)?;
         if view.waiters > 0 {
-            view.queue = self.line(name)?;
+            view.queue = self.queue(name)?;
             view.waiters = view.queue.len() as u64;
         }
         Ok(view)
     }
 
-    /// A lock without its line, of which only the length is told: with those who are gone.
+    /// A lock without its queue. The waiter count includes dead waiters.
     fn view(&mut self, name: &Name) -> Result<LockView> {
         let sql = format!(
             "SELECT {LOCK_COLUMNS}, (SELECT count(*) FROM queue WHERE queue.name = ?1) FROM locks WHERE name = ?1"
         );
-        let lock = self
-            .database
-            .connection
-            .prepare_cached(&sql)
-            .and_then(|mut statement| {
-                let read = |row: &Row<'_>| Ok((Lock::read(row)?, row.get::<_, i64>(11)?));
-                statement.query_row([name.as_bytes()], read).optional()
-            })
-            .map_err(|e| failure("look a lock up", e))?;
+        let read = |row: &Row<'_>| Ok((LockRow::read(row)?, row.get::<_, i64>(11)?));
+        let lock = query_one(&self.database.connection, &sql, [name.as_bytes()], read)?;
         let mut view = LockView::free(name.clone());
         if let Some((lock, waiters)) = lock {
             view.holder = self.holder(&lock);
-            view.last_token = Some(lock.token);
+            view.last_token = Some(lock.last_token);
             view.waiters = waiters.cast_unsigned();
         }
         Ok(view)
     }
 
-    /// Who waits for a lock, in order; not those who are known to be gone.
-    fn line(&mut self, name: &Name) -> Result<Vec<Waiter>> {
-        let places: Vec<Place> = self
-            .database
-            .connection
-            .prepare_cached(PLACES)
-            .and_then(|mut statement| statement.query_map([name.as_bytes()], Place::read)?.collect())
-            .map_err(|e| failure("read a line", e))?;
-        Ok(places.iter().filter(|place| self.lives(place)).map(Place::show).collect())
+    /// The live waiters, in order.
+    fn queue(&mut self, name: &Name) -> Result<Vec<Waiter>> {
+        let entries = QueueRow::all(&self.database.connection, name)?;
+        Ok(entries.iter().filter(|entry| self.is_alive(entry)).map(QueueRow::view).collect())
     }
 
-    /// The locks that a claim of `owner` waits for, each with its own places in line.
+    /// The locks that `owner` waits for, each with that owner's queue entries.
     ///
-    /// A thousand waiters with owners ask this a thousand times in three seconds, so no record of the others is read: the
-    /// database looks for the owner's text as it stands in a record.
+    /// Every waiter with an owner calls this regularly, so SQL filters the records by text and only the
+    /// matches are parsed.
     fn waits(&mut self, owner: &str) -> Result<Page<LockView>> {
         let as_written = format!("\"owner\":{}", serde_json::Value::from(owner));
-        let rows: Vec<(Vec<u8>, Place)> = self
-            .database
-            .connection
-            .prepare_cached(WAITS)
-            .and_then(|mut statement| {
-                statement.query_map([as_written], |row| Ok((row.get(10)?, Place::read(row)?)))?.collect()
-            })
-            .map_err(|e| failure("read the lines", e))?;
-        let is_its = |waiter: &Waiter| {
+        let rows = QueueRow::containing(&self.database.connection, &as_written)?;
+        let is_owners = |waiter: &Waiter| {
             waiter.record.as_ref().and_then(|record| record.owner.as_deref()) == Some(owner)
         };
         let mut items: Vec<LockView> = Vec::new();
-        for (name, place) in rows {
-            let waiter = place.show();
-            let (true, true, Ok(name)) = (is_its(&waiter), self.lives(&place), Name::new(name)) else {
+        for (name, entry) in rows {
+            let waiter = entry.view();
+            let (true, true, Ok(name)) = (is_owners(&waiter), self.is_alive(&entry), Name::new(name)) else {
                 continue;
             };
             if items.last().is_none_or(|view| view.name != name) {
@@ -106,10 +86,10 @@ impl Look<'_> {
         Ok(Page { items, next: None })
     }
 
-    fn lives(&mut self, place: &Place) -> bool {
-        let Database { boot, lifelines, .. } = self.database;
-        let life = *self.seen.entry(place.lifeline).or_insert_with(|| lifelines.life(place.lifeline));
-        place.lives(boot, boot.now(), life)
+    fn is_alive(&mut self, entry: &QueueRow) -> bool {
+        let Database { boot, processes, .. } = self.database;
+        let liveness = *self.seen.entry(entry.process).or_insert_with(|| processes.liveness(entry.process));
+        entry.is_alive(boot, boot.now(), liveness)
     }
 
     fn list(&mut self, prefix: &[u8], after: Option<&Name>, limit: usize) -> Result<Page<LockView>> {
@@ -128,14 +108,14 @@ impl Look<'_> {
                     let next = items.last().map(|view| view.name.clone());
                     return Ok(Page { items, next });
                 }
-                // A row with a name that is none is nobody's of ours.
+                // Leasehold never writes an invalid name.
                 let Some(name) = Name::stored(&lock.name).filter(|name| name.is_listed_under(prefix)) else {
                     continue;
                 };
                 let mut view = LockView::free(name);
-                (view.holder, view.last_token) = (Some(holder), Some(lock.token));
-                if lock.line {
-                    view.waiters = self.line(&view.name)?.len() as u64;
+                (view.holder, view.last_token) = (Some(holder), Some(lock.last_token));
+                if lock.may_have_waiters {
+                    view.waiters = self.queue(&view.name)?.len() as u64;
                 }
                 items.push(view);
             }
@@ -146,34 +126,30 @@ impl Look<'_> {
     }
 
     /// The next rows with a hold whose names begin with `prefix` and come after `after`.
-    fn chunk(&self, prefix: &[u8], after: &[u8]) -> Result<Vec<Lock>> {
+    fn chunk(&self, prefix: &[u8], after: &[u8]) -> Result<Vec<LockRow>> {
         match successor(prefix) {
             Some(end) => self.read("AND name < ?3", (prefix, after, end)),
             None => self.read("", (prefix, after)),
         }
     }
 
-    fn read(&self, bound: &str, values: impl Params) -> Result<Vec<Lock>> {
+    fn read(&self, bound: &str, values: impl Params) -> Result<Vec<LockRow>> {
         let sql = format!(
             "SELECT {LOCK_COLUMNS} FROM locks WHERE name >= ?1 AND name > ?2 {bound} AND claim IS NOT NULL \
              ORDER BY name LIMIT {CHUNK}"
         );
-        self.database
-            .connection
-            .prepare_cached(&sql)
-            .and_then(|mut statement| statement.query_map(values, Lock::read)?.collect())
-            .map_err(|e| failure("list locks", e))
+        query_all(&self.database.connection, &sql, values, LockRow::read)
     }
 
-    fn holder(&mut self, lock: &Lock) -> Option<Holder> {
-        let Database { boot, lifelines, .. } = self.database;
+    fn holder(&mut self, lock: &LockRow) -> Option<Holder> {
+        let Database { boot, processes, .. } = self.database;
         let now = boot.now();
-        let hold = lock.live(boot, now, |id| *self.seen.entry(id).or_insert_with(|| lifelines.life(id)));
-        hold.map(|hold| hold.show(boot, now))
+        let hold = lock.live(boot, now, |id| *self.seen.entry(id).or_insert_with(|| processes.liveness(id)));
+        hold.map(|hold| hold.at(boot, now).view())
     }
 }
 
-/// The first bytes after all that begin with `prefix`; `None` if nothing comes after them.
+/// The smallest byte string above all that start with `prefix`, if there is one.
 fn successor(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
     let mut end = prefix[..=last].to_vec();
@@ -186,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_successor_of_a_prefix_bounds_it() {
+    fn successor_bounds_the_prefix() {
         assert_eq!(successor(b"ab"), Some(b"ac".to_vec()));
         assert_eq!(successor(b"a\xff\xff"), Some(b"b".to_vec()));
         assert_eq!(successor(b"\xff"), None);

@@ -1,158 +1,74 @@
-//! The rounds that a store makes for those who wait through it: keeps their places alive, finds what was handed to them,
-//! and hands on a lock whose holder died or let it expire.
+//! Background work for this store's waiters: refreshes them, detects hand-offs, and advances a queue whose
+//! holder died or expired.
 //!
-//! They are made on the store's own thread, when the bell rings, when an alarm of the clock is due, and never while nobody
-//! waits. All waiters together cost one write in three seconds, and ten times a second a look at whether a few processes
-//! before them still live, which touches no database.
+//! It runs on the worker thread, and only while there are waiters. Together they cost one write every three
+//! seconds, and ten checks per second of a few liveness files.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
-use std::future::Future;
-use std::pin::Pin;
-use std::sync::mpsc::Sender;
-use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, Wake, Waker};
+use std::sync::Arc;
 use std::time::Duration;
 
-use rusqlite::OptionalExtension;
-
-use super::wake_pipe::{self, Bell};
-use super::connection::{Database, execute, failure};
-use super::liveness::{Life, LifelineId};
-use super::line::Handed;
-use super::waiting::{Lane, Waiting};
-use super::transaction::{Hold, LOCK_COLUMNS, Lock};
-use super::worker::Job;
+use super::connection::{Database, execute};
+use super::liveness::{Liveness, ProcessId};
+use super::rows::{HoldRow, LockRow, query_all};
+use super::schedule::Event;
+use super::transaction::HandOff;
+use super::waiting::{LocalWaiter, LockWaiters};
+use super::wake_pipe::{self, WakePipe};
 use crate::clock::task::catch_panic;
-use crate::clock::{self, Instant, Now, Sleep};
+use crate::clock::{self, Instant, Now};
 use crate::store::{HAND_OFF_TTL, refresh_interval};
 use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Name, Released, Result, Ticket};
 
-/// How long after a claim joined a line its surroundings are looked at; most waits are over by then.
-const SETTLE: Duration = Duration::from_millis(50);
-/// How often the processes before ours are looked at.
-const WATCH: Duration = Duration::from_millis(100);
-/// How many places from the head others are watched: were the first ones to be dead or stopped, these step in.
+/// The delay before a new waiter's lock is first polled. Most waits are over by then.
+const FIRST_POLL: Duration = Duration::from_millis(50);
+/// How often the processes ahead of us are checked for liveness.
+const WATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// This many waiters at the head watch those ahead, in case the first ones are dead or stopped.
 const WATCHERS: usize = 8;
-/// By how much later each place looks whether the lease before it has ended.
+/// Each position checks for the holder's expiry this much later than the one ahead.
 const STAGGER: Duration = Duration::from_millis(20);
-/// The bell hangs on for so long when nobody waits any more.
+/// How long the wake pipe outlives the last waiter.
 const LINGER: Duration = Duration::from_secs(1);
-/// Rounds are never closer together than this, and after one that failed.
-const LEAST_GAP: Duration = Duration::from_millis(2);
+/// The minimum time between two ticks.
+const MIN_GAP: Duration = Duration::from_millis(2);
 const FAILURE_GAP: Duration = Duration::from_secs(1);
 
-/// What the rounds of one store are about.
-#[derive(Debug)]
-pub(super) struct Rounds {
-    caller: Weak<Sender<Job>>,
-    bell: Option<Bell>,
-    /// Whether a bell was tried to be hung since somebody last waited.
-    bell_tried: bool,
-    alarm: Option<(Instant, Sleep)>,
-    next: Instant,
-    refresh_at: Instant,
-    watch_at: Instant,
-    idle_since: Option<Instant>,
-    /// Whether there may be rows of ours in the tables of waiters.
-    has_waited: bool,
-    /// Handed to our own, to be told when the gate is free again.
-    local: Vec<Handed>,
-}
-
-impl Default for Rounds {
-    fn default() -> Self {
-        Self {
-            caller: Weak::new(),
-            bell: None,
-            bell_tried: false,
-            alarm: None,
-            next: Instant::FAR,
-            refresh_at: Instant::FAR,
-            watch_at: Instant::FAR,
-            idle_since: None,
-            has_waited: false,
-            local: Vec::new(),
-        }
-    }
-}
-
-impl Rounds {
-    /// By `caller` the thread is called to its rounds.
-    pub(super) fn call_by(&mut self, caller: Weak<Sender<Job>>) {
-        self.caller = caller;
-    }
-
-    /// Nobody waits any more: no bell, no alarm.
-    fn rest(&mut self) {
-        self.bell = None;
-        self.bell_tried = false;
-        self.alarm = None;
-        (self.next, self.refresh_at, self.watch_at) = (Instant::FAR, Instant::FAR, Instant::FAR);
-        self.idle_since = None;
-    }
-
-    /// Sets the alarm, unless it goes off early enough.
-    fn arm(&mut self) {
-        if self.next == Instant::FAR || self.alarm.as_ref().is_some_and(|(at, _)| *at <= self.next) {
-            return;
-        }
-        let call = Arc::new(Call(self.caller.clone()));
-        let waker = Waker::from(call.clone());
-        let mut sleep = clock::sleep_until(self.next);
-        match Pin::new(&mut sleep).poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(()) => call.wake(),
-            Poll::Pending => {}
-        }
-        self.alarm = Some((self.next, sleep));
-    }
-}
-
-/// Calls the store's thread to its rounds.
-struct Call(Weak<Sender<Job>>);
-
-impl Wake for Call {
-    fn wake(self: Arc<Self>) {
-        call(&self.0, Database::make_rounds);
-    }
-}
-
-fn call(caller: &Weak<Sender<Job>>, work: impl FnOnce(&mut Database) + Send + 'static) {
-    let job = Job::Apart(Box::new(move |database| {
-        work(database);
-        None
-    }));
-    // A store that has ended has nobody who waits.
-    let _ = caller.upgrade().map(|jobs| jobs.send(job));
-}
-
-/// Tells a listener of the user's, which may panic: every lock of the store depends on this thread.
-fn tell(event: impl FnOnce()) {
+/// A subscriber may panic, and all locks of the store depend on this thread.
+fn log(event: impl FnOnce()) {
     catch_panic(event);
 }
 
-/// What a look at one lock found.
-struct Sight {
-    hold: Option<Hold>,
-    /// The line: whose claim, and of which process.
-    line: Vec<(ClaimId, LifelineId)>,
-    /// Whether it is to be handed on.
+/// The state of one lock.
+struct Snapshot {
+    hold: Option<HoldRow>,
+    /// Each waiting claim and its process.
+    queue: Vec<(ClaimId, ProcessId)>,
+    /// Whether the lock has waiters but no holder.
     is_free: bool,
 }
 
 impl Database {
-    /// Presents a claim that was sent at `sent`, and gives it a seat if it has to wait.
+    pub(super) fn handle(&mut self, event: Event) {
+        match event {
+            Event::Timer => self.tick(),
+            Event::HandedOff(claims) => self.on_wake(&claims),
+        }
+    }
+
+    /// Submits a claim that was sent at `sent`, and registers it if it has to wait.
     pub(super) fn acquire(&mut self, claim: &Claim, sent: Now) -> Result<Acquired> {
         let answer = self.request(|transaction| transaction.acquire(claim))?;
         match &answer {
-            Acquired::Queued(ticket) => self.seat(claim, ticket, sent),
+            Acquired::Queued(ticket) => self.register(claim, ticket, sent),
             _ if claim.queue => self.left.push((claim.name.clone(), claim.id)),
             _ => {}
         }
         Ok(answer)
     }
 
-    /// Gives a lock back, or a place in line.
+    /// Releases a lock or leaves its queue.
     pub(super) fn release(&mut self, held: &Held) -> Result<Released> {
         let answer = self.request(|transaction| transaction.release(held))?;
         if held.waiting {
@@ -161,307 +77,308 @@ impl Database {
         Ok(answer)
     }
 
-    fn seat(&mut self, claim: &Claim, ticket: &Ticket, sent: Now) {
+    fn register(&mut self, claim: &Claim, ticket: &Ticket, sent: Now) {
         let now = clock::now();
-        // What it was handed earlier in this turn has ended, or it would not stand in line: told now, it would count anew.
-        self.handed.retain(|handed| handed.claim != claim.id);
+        // The claim is queued again, so any earlier hand-off to it has expired and must not be reported.
+        self.hand_offs.retain(|it| it.claim != claim.id);
         self.left.retain(|(_, left)| *left != claim.id);
-        self.rounds.local.retain(|handed| handed.claim != claim.id);
-        let look_at = now.plus(SETTLE.min(refresh_interval(claim.ttl)));
-        self.room.seat(claim, ticket, sent, look_at);
-        let rounds = &mut self.rounds;
-        rounds.has_waited = true;
-        rounds.idle_since = None;
-        rounds.refresh_at = rounds.refresh_at.min(now.plus(refresh_interval(claim.ttl)));
-        rounds.next = rounds.next.min(look_at);
-        if !rounds.bell_tried {
-            self.hang_bell();
+        self.schedule.local.retain(|it| it.claim != claim.id);
+        let poll_at = now.plus(FIRST_POLL.min(refresh_interval(claim.ttl)));
+        self.waiters.register(claim, ticket, sent, poll_at);
+        let schedule = &mut self.schedule;
+        schedule.has_waited = true;
+        schedule.idle_since = None;
+        schedule.refresh_at = schedule.refresh_at.min(now.plus(refresh_interval(claim.ttl)));
+        schedule.next = schedule.next.min(poll_at);
+        if !schedule.pipe_attempted {
+            self.create_pipe();
         }
     }
 
-    fn hang_bell(&mut self) {
-        let caller = self.rounds.caller.clone();
-        let rung = move |claims: Vec<ClaimId>| call(&caller, move |database| database.hear(&claims));
-        let path = self.lifelines.bell(self.lifelines.id());
-        // The old one goes first: it has the same place.
-        self.rounds.bell = None;
-        self.rounds.bell_tried = true;
-        match fs::metadata(&self.path).and_then(|found| Bell::hang(path, &found, rung)) {
-            Ok(bell) => self.rounds.bell = Some(bell),
+    fn create_pipe(&mut self) {
+        let events = self.schedule.events.clone();
+        let on_wake = move |claims: Vec<ClaimId>| events.0(Event::HandedOff(claims));
+        let path = self.processes.pipe_path(self.processes.id());
+        // Dropping the old pipe removes the path, so it must go first.
+        self.schedule.wake_pipe = None;
+        self.schedule.pipe_attempted = true;
+        match fs::metadata(&self.path).and_then(|found| WakePipe::create(path, &found, on_wake)) {
+            Ok(wake_pipe) => self.schedule.wake_pipe = Some(wake_pipe),
             Err(error) => {
-                tell(|| tracing::debug!(%error, "no bell can be hung: waiters look from time to time"));
+                log(|| tracing::debug!(%error, "cannot create the wake pipe; waiters will poll"));
             }
         }
     }
 
-    /// Tells those whom a transaction handed a lock, after its commit.
-    pub(super) fn ring(&mut self, handed: Vec<Handed>) {
-        let own = self.lifelines.id();
-        for handed in handed {
-            if handed.lifeline == own {
-                self.rounds.local.push(handed);
-            } else if let Err(error) = wake_pipe::ring(&self.lifelines.bell(handed.lifeline), handed.claim) {
-                let name = &handed.name;
-                tell(|| tracing::debug!(lock = %name, %error, "the next in line will find out by itself"));
+    /// Notifies the receivers of committed hand-offs.
+    pub(super) fn notify(&mut self, hand_offs: Vec<HandOff>) {
+        let own = self.processes.id();
+        for hand_off in hand_offs {
+            if hand_off.process == own {
+                self.schedule.local.push(hand_off);
+            } else if let Err(error) =
+                wake_pipe::notify(&self.processes.pipe_path(hand_off.process), hand_off.claim)
+            {
+                let name = &hand_off.name;
+                log(|| tracing::debug!(lock = %name, %error, "cannot wake the next waiter"));
             }
         }
     }
 
-    /// What is left to do when the gate is free again.
-    pub(super) fn settle(&mut self) {
-        for Handed { name, claim, token, ttl, .. } in std::mem::take(&mut self.rounds.local) {
-            if let Some(waiting) = self.room.find(&name, claim) {
+    /// Runs after the gate is released.
+    pub(super) fn finish_turn(&mut self) {
+        for HandOff { name, claim, token, ttl, .. } in std::mem::take(&mut self.schedule.local) {
+            if let Some(waiting) = self.waiters.find(&name, claim) {
                 waiting.grant(Grant { token, ttl, session: 0 });
             }
         }
-        self.rounds.arm();
+        self.schedule.arm();
     }
 
-    /// The bell was rung for these claims: tells those that hold their lock by now. It needs no turn at the gate.
-    fn hear(&mut self, claims: &[ClaimId]) {
-        let rung: Vec<(Name, Arc<Waiting>)> = {
-            let lanes = self.room.lanes();
-            let lanes: Vec<(&Name, &Lane)> = lanes.iter().collect();
-            let find = |claim| lanes.iter().find_map(|(name, lane)| Some((*name, lane.waiting.get(claim)?)));
+    /// Reports the grant to each of these claims that now holds its lock. Bypasses the gate.
+    fn on_wake(&mut self, claims: &[ClaimId]) {
+        let on_wake: Vec<(Name, Arc<LocalWaiter>)> = {
+            let by_lock = self.waiters.by_lock();
+            let by_lock: Vec<(&Name, &LockWaiters)> = by_lock.iter().collect();
+            let find =
+                |claim| by_lock.iter().find_map(|(name, group)| Some((*name, group.waiting.get(claim)?)));
             claims.iter().filter_map(find).map(|(name, waiting)| (name.clone(), waiting.clone())).collect()
         };
-        for (name, waiting) in rung {
+        for (name, waiting) in on_wake {
             match self.hold(&name, &mut HashMap::new()) {
-                Ok(Some(hold)) if hold.claim == waiting.claim.id => self.take_over(&name, &hold, &waiting),
+                Ok(Some(hold)) if hold.claim == waiting.claim.id => self.accept(&name, &hold, &waiting),
                 Ok(_) => {}
                 Err(error) => {
-                    tell(|| tracing::debug!(%error, "a ring of the bell could not be looked into"));
+                    log(|| tracing::debug!(%error, "cannot check a hand-off"));
                 }
             }
         }
     }
 
-    /// One of ours was handed a lock.
-    fn take_over(&mut self, name: &Name, hold: &Hold, waiting: &Waiting) {
-        if hold.lifeline == Some(self.lifelines.id()) {
+    /// Accepts a hand-off to one of our waiters.
+    fn accept(&mut self, name: &Name, hold: &HoldRow, waiting: &LocalWaiter) {
+        if hold.process == Some(self.processes.id()) {
             self.bound.insert(name.clone());
         }
         let ttl = waiting.claim.ttl.min(HAND_OFF_TTL);
         waiting.grant(Grant { token: hold.token, ttl, session: 0 });
     }
 
-    /// One round: does what is due, and plans the next.
-    fn make_rounds(&mut self) {
+    /// Does what is due and schedules the next tick.
+    fn tick(&mut self) {
         let now = clock::now();
-        self.rounds.alarm = None;
-        if self.room.lanes().is_empty() {
-            let until = self.rounds.idle_since.get_or_insert(now).plus(LINGER);
-            self.rounds.next = until;
+        self.schedule.timer = None;
+        if self.waiters.by_lock().is_empty() {
+            let until = self.schedule.idle_since.get_or_insert(now).plus(LINGER);
+            self.schedule.next = until;
             if now >= until {
-                self.rounds.rest();
+                self.schedule.stop();
             }
             return;
         }
-        self.rounds.idle_since = None;
-        let done = self.look_after(now);
+        self.schedule.idle_since = None;
+        let done = self.run_due(now);
         if let Err(error) = &done {
-            tell(|| tracing::debug!(%error, "the places in line could not be kept"));
-            self.room.tell_all_to_look();
+            log(|| tracing::debug!(%error, "cannot refresh the waiters"));
+            self.waiters.retry_all();
         }
-        let rounds = &mut self.rounds;
-        let looks = self.room.lanes().values().map(|lane| lane.look_at).min().unwrap_or(Instant::FAR);
-        let gap = if done.is_ok() { LEAST_GAP } else { FAILURE_GAP };
-        rounds.next = looks.min(rounds.refresh_at).min(rounds.watch_at).max(clock::now().plus(gap));
+        let schedule = &mut self.schedule;
+        let poll_at =
+            self.waiters.by_lock().values().map(|group| group.poll_at).min().unwrap_or(Instant::FAR);
+        let gap = if done.is_ok() { MIN_GAP } else { FAILURE_GAP };
+        schedule.next = poll_at.min(schedule.refresh_at).min(schedule.watch_at).max(clock::now().plus(gap));
     }
 
-    fn look_after(&mut self, now: Instant) -> Result<()> {
-        let is_refresh = now >= self.rounds.refresh_at;
+    fn run_due(&mut self, now: Instant) -> Result<()> {
+        let is_refresh = now >= self.schedule.refresh_at;
         if is_refresh {
             self.refresh(now)?;
         }
-        if now >= self.rounds.watch_at {
+        if now >= self.schedule.watch_at {
             self.watch(now);
         }
-        let due = |lane: &Lane| lane.look_at <= now;
+        let due = |group: &LockWaiters| group.poll_at <= now;
         let due: Vec<Name> = {
-            let lanes = self.room.lanes();
-            lanes.iter().filter(|(_, lane)| due(lane)).map(|(name, _)| name.clone()).collect()
+            let by_lock = self.waiters.by_lock();
+            by_lock.iter().filter(|(_, group)| due(group)).map(|(name, _)| name.clone()).collect()
         };
-        if due.is_empty() { Ok(()) } else { self.survey(&due, is_refresh) }
+        if due.is_empty() { Ok(()) } else { self.poll(&due, is_refresh) }
     }
 
-    /// Tells the others that this process lives, and gives up the places that nobody waits at. Everything is looked at then.
+    /// Marks this process as alive and withdraws abandoned claims.
     fn refresh(&mut self, now: Instant) -> Result<()> {
-        let abandoned = self.gather(now);
-        if !self.rounds.bell.as_ref().is_some_and(Bell::in_place) {
-            self.hang_bell();
+        let abandoned = self.begin_refresh(now);
+        if !self.schedule.wake_pipe.as_ref().is_some_and(WakePipe::in_place) {
+            self.create_pipe();
         }
-        self.give_up(&abandoned, true)
+        self.withdraw(&abandoned, true)
     }
 
-    /// Has everything looked at, plans the next refresh, and marks those who are to be given up.
-    fn gather(&mut self, now: Instant) -> Vec<Claim> {
+    /// Makes every lock due for polling, schedules the next refresh, and returns the abandoned claims.
+    fn begin_refresh(&mut self, now: Instant) -> Vec<Claim> {
         let (mut every, mut abandoned) = (Duration::MAX, Vec::new());
-        for lane in self.room.lanes().values_mut() {
-            lane.look_at = now;
-            for waiting in lane.waiting.values() {
+        for group in self.waiters.by_lock().values_mut() {
+            group.poll_at = now;
+            for waiting in group.waiting.values() {
                 every = every.min(refresh_interval(waiting.claim.ttl));
-                if waiting.give_up_if_abandoned(now) {
+                if waiting.withdraw_if_abandoned(now) {
                     abandoned.push(waiting.claim.clone());
                 }
             }
         }
-        self.rounds.refresh_at = now.plus(every);
+        self.schedule.refresh_at = now.plus(every);
         abandoned
     }
 
-    /// Gives up places that were marked, and what was handed to them, and says, if asked to, that this process lives.
-    fn give_up(&mut self, claims: &[Claim], and_mark: bool) -> Result<()> {
+    /// Releases abandoned claims, including any lock handed to them.
+    fn withdraw(&mut self, claims: &[Claim], mark_alive: bool) -> Result<()> {
         self.transaction(|transaction| {
-            if and_mark {
-                transaction.mark_heard()?;
+            if mark_alive {
+                transaction.mark_alive()?;
             }
-            transaction.give_up(claims)
+            transaction.withdraw(claims)
         })?;
         for claim in claims {
-            self.room.leave(&claim.name, claim.id);
+            self.waiters.leave(&claim.name, claim.id);
         }
         Ok(())
     }
 
-    /// Looks whether the processes before ours still live. The database is not touched.
+    /// Checks whether the processes ahead of us are alive, without reading the database.
     fn watch(&mut self, now: Instant) {
-        let mut seen: HashMap<LifelineId, bool> = HashMap::new();
+        let mut seen: HashMap<ProcessId, bool> = HashMap::new();
         let mut watched = false;
-        for lane in self.room.lanes().values_mut() {
-            for id in &lane.watched {
+        for group in self.waiters.by_lock().values_mut() {
+            for id in &group.watched {
                 watched = true;
-                if *seen.entry(*id).or_insert_with(|| self.lifelines.is_dead(*id)) {
-                    lane.look_at = now;
+                if *seen.entry(*id).or_insert_with(|| self.processes.is_dead(*id)) {
+                    group.poll_at = now;
                 }
             }
         }
-        self.rounds.watch_at = if watched { now.plus(WATCH) } else { Instant::FAR };
+        self.schedule.watch_at = if watched { now.plus(WATCH_INTERVAL) } else { Instant::FAR };
     }
 
-    /// Looks at these locks, tells our waiters what was found (a place in line only if `tell` says so), and hands on what is
-    /// free. Passes no gate unless something is to be done.
-    fn survey(&mut self, names: &[Name], tell: bool) -> Result<()> {
+    /// Reads these locks, updates our waiters, and hands off the free ones. Takes the gate only to write.
+    fn poll(&mut self, names: &[Name], report_position: bool) -> Result<()> {
         self.verify()?;
         let before = clock::look();
-        let sights = self.sights(names)?;
-        let mut lost = Vec::new();
-        for (name, sight) in names.iter().zip(&sights) {
-            self.report(name, sight, before, tell, &mut lost);
+        let snapshots = self.snapshots(names)?;
+        let mut abandoned = Vec::new();
+        for (name, snapshot) in names.iter().zip(&snapshots) {
+            self.report(name, snapshot, before, report_position, &mut abandoned);
         }
-        let free: Vec<&Name> =
-            names.iter().zip(&sights).filter(|(_, sight)| sight.is_free).map(|(name, _)| name).collect();
+        let free: Vec<&Name> = names
+            .iter()
+            .zip(&snapshots)
+            .filter(|(_, snapshot)| snapshot.is_free)
+            .map(|(name, _)| name)
+            .collect();
         if !free.is_empty() {
-            self.transaction(|transaction| free.iter().try_for_each(|name| transaction.hand_on(name)))?;
+            self.transaction(|transaction| free.iter().try_for_each(|name| transaction.advance(name)))?;
         }
-        if lost.is_empty() { Ok(()) } else { self.give_up(&lost, false) }
+        if abandoned.is_empty() { Ok(()) } else { self.withdraw(&abandoned, false) }
     }
 
-    /// What is seen of these locks at one moment.
-    fn sights(&self, names: &[Name]) -> Result<Vec<Sight>> {
-        let mut lives = HashMap::new();
+    /// Reads these locks in one transaction.
+    fn snapshots(&self, names: &[Name]) -> Result<Vec<Snapshot>> {
+        let mut checked = HashMap::new();
         execute(&self.connection, "BEGIN")?;
-        let sights = names.iter().map(|name| self.sight(name, &mut lives)).collect();
+        let snapshots = names.iter().map(|name| self.snapshot(name, &mut checked)).collect();
         execute(&self.connection, "COMMIT")?;
-        sights
+        snapshots
     }
 
-    fn sight(&self, name: &Name, lives: &mut HashMap<LifelineId, Life>) -> Result<Sight> {
-        let hold = self.hold(name, lives)?;
-        let read = || {
-            let mut line = Vec::new();
-            let mut statement = self
-                .connection
-                .prepare_cached("SELECT claim, lifeline FROM queue WHERE name = ?1 ORDER BY seq")?;
-            let mut rows = statement.query([name.as_bytes()])?;
-            while let Some(row) = rows.next()? {
-                let Some(process) = LifelineId::from_bytes(row.get_ref(1)?.as_blob()?) else { continue };
-                line.push((ClaimId::from_bytes(row.get(0)?), process));
-            }
-            Ok(line)
-        };
-        let line: Vec<_> = read().map_err(|e| failure("read a line", e))?;
-        let is_free = hold.is_none() && !line.is_empty();
-        Ok(Sight { hold, line, is_free })
+    fn snapshot(&self, name: &Name, checked: &mut HashMap<ProcessId, Liveness>) -> Result<Snapshot> {
+        let hold = self.hold(name, checked)?;
+        let sql = "SELECT claim, lifeline FROM queue WHERE name = ?1 ORDER BY seq";
+        let rows = query_all(&self.connection, sql, [name.as_bytes()], |row| {
+            let claim = ClaimId::from_bytes(row.get(0)?);
+            Ok(ProcessId::from_bytes(row.get_ref(1)?.as_blob()?).map(|process| (claim, process)))
+        })?;
+        let queue: Vec<_> = rows.into_iter().flatten().collect();
+        let is_free = hold.is_none() && !queue.is_empty();
+        Ok(Snapshot { hold, queue, is_free })
     }
 
-    /// Who holds a lock now.
-    fn hold(&self, name: &Name, lives: &mut HashMap<LifelineId, Life>) -> Result<Option<Hold>> {
-        let find = format!("SELECT {LOCK_COLUMNS} FROM locks WHERE name = ?1");
-        let lock = self
-            .connection
-            .prepare_cached(&find)
-            .and_then(|mut statement| statement.query_row([name.as_bytes()], Lock::read).optional())
-            .map_err(|e| failure("look a lock up", e))?;
-        let life = |id| *lives.entry(id).or_insert_with(|| self.lifelines.life(id));
-        Ok(lock.and_then(|lock| lock.into_live(&self.boot, self.boot.now(), life)))
+    fn hold(&self, name: &Name, checked: &mut HashMap<ProcessId, Liveness>) -> Result<Option<HoldRow>> {
+        let lock = LockRow::find(&self.connection, name)?;
+        let liveness = |id| *checked.entry(id).or_insert_with(|| self.processes.liveness(id));
+        Ok(lock.and_then(|lock| lock.hold).filter(|hold| hold.is_live(&self.boot, self.boot.now(), liveness)))
     }
 
-    /// Tells our waiters for one lock what was seen; adds those to `lost` whom nobody waits for any more.
-    fn report(&mut self, name: &Name, sight: &Sight, before: Now, tell: bool, lost: &mut Vec<Claim>) {
+    /// Updates our waiters for one lock. Adds to `abandoned` an abandoned claim that was handed the lock.
+    fn report(
+        &mut self,
+        name: &Name,
+        snapshot: &Snapshot,
+        before: Now,
+        report_position: bool,
+        abandoned: &mut Vec<Claim>,
+    ) {
         let now = self.boot.now();
-        let places: HashMap<ClaimId, usize> =
-            sight.line.iter().enumerate().map(|(place, (claim, _))| (*claim, place)).collect();
+        let positions: HashMap<ClaimId, usize> =
+            snapshot.queue.iter().enumerate().map(|(position, (claim, _))| (*claim, position)).collect();
         let mut first = usize::MAX;
-        for waiting in self.room.waiting_for(name) {
+        for waiting in self.waiters.waiting_for(name) {
             let id = waiting.claim.id;
-            if let Some(hold) = sight.hold.as_ref().filter(|hold| hold.claim == id) {
-                if waiting.give_up_if_abandoned(before.boot) {
-                    lost.push(waiting.claim.clone());
+            if let Some(hold) = snapshot.hold.as_ref().filter(|hold| hold.claim == id) {
+                if waiting.withdraw_if_abandoned(before.boot) {
+                    abandoned.push(waiting.claim.clone());
                 } else {
-                    self.take_over(name, hold, &waiting);
+                    self.accept(name, hold, &waiting);
                 }
-            } else if let Some(place) = places.get(&id) {
-                first = first.min(*place);
-                let holder = sight.hold.as_ref().map(|hold| hold.show(&self.boot, now));
-                let ticket = Ticket::new(&waiting.claim).with_ahead(*place as u64).with_holder(holder);
-                waiting.place(ticket, before, tell);
+            } else if let Some(position) = positions.get(&id) {
+                first = first.min(*position);
+                let holder = snapshot.hold.as_ref().map(|hold| hold.at(&self.boot, now).view());
+                let ticket = Ticket::new(&waiting.claim).with_ahead(*position as u64).with_holder(holder);
+                waiting.set_position(ticket, before, report_position);
             } else {
-                waiting.tell_to_look();
+                waiting.request_retry();
             }
         }
-        let room = self.room.clone();
-        if let Some(lane) = room.lanes().get_mut(name) {
-            self.plan(lane, sight, first);
+        let waiters = self.waiters.clone();
+        if let Some(group) = waiters.by_lock().get_mut(name) {
+            self.plan(group, snapshot, first);
         }
     }
 
-    /// When to look at a lock again of which our first waiter has the place `first`, and whose death to watch for.
-    fn plan(&mut self, lane: &mut Lane, sight: &Sight, first: usize) {
+    /// Decides when to poll a lock again and which processes to watch. `first` is our best position.
+    fn plan(&mut self, group: &mut LockWaiters, snapshot: &Snapshot, first: usize) {
         let now = clock::now();
-        lane.look_at = match &sight.hold {
+        group.poll_at = match &snapshot.hold {
             Some(hold) if first != usize::MAX => {
                 let later = STAGGER.saturating_mul(u32::try_from(first).unwrap_or(u32::MAX));
-                now.plus(hold.remaining(&self.boot, self.boot.now())).plus(LEAST_GAP).plus(later)
+                now.plus(hold.remaining(&self.boot, self.boot.now())).plus(MIN_GAP).plus(later)
             }
-            // Somebody has it in a moment, whom we do not know yet; or none of ours stands in line any more.
-            _ => now.plus(SETTLE),
+            // A hand-off is imminent, or none of our claims is queued any more.
+            _ => now.plus(FIRST_POLL),
         };
-        lane.watched.clear();
+        group.watched.clear();
         if first >= WATCHERS {
             return;
         }
-        let own = self.lifelines.id();
-        let holder = sight.hold.as_ref().and_then(|hold| hold.lifeline);
-        let before_us = sight.line[..first].iter().map(|(_, process)| *process);
-        let others: HashSet<LifelineId> = before_us.chain(holder).filter(|id| *id != own).collect();
-        // One that is dead already, and stands in line, is met when it would be its turn.
-        lane.watched.extend(others.into_iter().filter(|id| !self.lifelines.is_dead(*id)));
-        if !lane.watched.is_empty() {
-            self.rounds.watch_at = self.rounds.watch_at.min(now.plus(WATCH));
+        let own = self.processes.id();
+        let holder = snapshot.hold.as_ref().and_then(|hold| hold.process);
+        let before_us = snapshot.queue[..first].iter().map(|(_, process)| *process);
+        let others: HashSet<ProcessId> = before_us.chain(holder).filter(|id| *id != own).collect();
+        // Waiters that are already dead are skipped at the hand-off.
+        group.watched.extend(others.into_iter().filter(|id| !self.processes.is_dead(*id)));
+        if !group.watched.is_empty() {
+            self.schedule.watch_at = self.schedule.watch_at.min(now.plus(WATCH_INTERVAL));
         }
     }
 
-    /// Ends all waiting at the end of the store; false if something of it may be left.
+    /// Withdraws all waiters of this store. Returns false if rows may remain.
     pub(super) fn stop_waiting(&mut self) -> bool {
-        self.rounds.rest();
-        if !self.rounds.has_waited {
+        self.schedule.stop();
+        if !self.schedule.has_waited {
             return true;
         }
-        let claims: Vec<Claim> = self.room.everybody().iter().map(|waiting| waiting.claim.clone()).collect();
+        let claims: Vec<Claim> = self.waiters.all().iter().map(|waiting| waiting.claim.clone()).collect();
         let done = self.transaction(|transaction| {
-            transaction.give_up(&claims)?;
-            transaction.leave_all_lines()
+            transaction.withdraw(&claims)?;
+            transaction.forget_waiters(transaction.processes.id())
         });
         self.leave();
         done.is_ok()
@@ -471,18 +388,20 @@ impl Database {
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
 
     use super::super::{Options, open};
     use super::*;
     use crate::store::Woken;
 
-    /// A turn at the gate that takes longer than a lease: on a slow disk, or in a process that was stopped in it. It may have one
-    /// transaction or, with a round in between, several.
+    /// A turn at the gate can outlast a lease: on a slow disk, or if the process is stopped. It may consist
+    /// of one transaction or several.
     #[test]
-    fn a_lock_handed_and_lost_within_one_turn_is_not_told_to_its_claim_that_waits_again() {
+    fn hand_off_that_expired_within_one_turn_is_not_reported() {
         for has_several in [false, true] {
-            let folder = tempfile::tempdir().unwrap();
-            let mut database = open::open(&folder.path().join("db"), &Options::default(), &|| true).unwrap();
+            let directory = tempfile::tempdir().unwrap();
+            let mut database =
+                open::open(&directory.path().join("db"), &Options::default(), &|| true).unwrap();
             let claim = |seconds| {
                 let claim =
                     Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(seconds));
@@ -503,18 +422,18 @@ mod tests {
                 panic!("two hold it")
             };
             database.commit().unwrap();
-            database.settle();
+            database.finish_turn();
             let woken =
-                pin!(database.room.wait_for_grant(&ticket)).poll(&mut Context::from_waker(Waker::noop()));
+                pin!(database.waiters.wait_for_grant(&ticket)).poll(&mut Context::from_waker(Waker::noop()));
             assert!(woken.is_pending(), "{woken:?}");
         }
     }
 
-    /// Its task was kept busy for longer than a waiter counts as alive, and comes back while the store waits for the gate.
+    /// The waiter's task stalls until it counts as abandoned, and resumes while the store waits for the gate.
     #[test]
-    fn a_claim_that_is_given_up_and_comes_back_before_its_release_is_told_no_grant() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut database = open::open(&folder.path().join("db"), &Options::default(), &|| true).unwrap();
+    fn abandoned_claim_that_resumes_before_its_release_gets_no_grant() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut database = open::open(&directory.path().join("db"), &Options::default(), &|| true).unwrap();
         let claim = || {
             let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(30));
             claim.with_queue(true)
@@ -528,18 +447,21 @@ mod tests {
         };
         assert_eq!(database.release(&Held::new(&first, &grant)).unwrap(), Released::Released);
         database.commit().unwrap();
-        database.settle();
-        let abandoned = database.gather(clock::now().plus(Duration::from_secs(60)));
+        database.finish_turn();
+        let abandoned = database.begin_refresh(clock::now().plus(Duration::from_secs(60)));
         assert_eq!(abandoned.iter().map(|claim| claim.id).collect::<Vec<_>>(), [late.id]);
-        let room = database.room.clone();
-        let mut woken = pin!(room.wait_for_grant(&ticket));
-        let told = woken.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-        // A round meanwhile that sees its hold tells it no more than that.
-        database.survey(std::slice::from_ref(&late.name), true).unwrap();
-        let again = pin!(room.wait_for_grant(&ticket)).poll(&mut Context::from_waker(Waker::noop()));
-        database.give_up(&abandoned, true).unwrap();
+        let waiters = database.waiters.clone();
+        let mut woken = pin!(waiters.wait_for_grant(&ticket));
+        let first_poll = woken.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        // Polling sees the hold, but must not report it either.
+        database.poll(std::slice::from_ref(&late.name), true).unwrap();
+        let again = pin!(waiters.wait_for_grant(&ticket)).poll(&mut Context::from_waker(Waker::noop()));
+        database.withdraw(&abandoned, true).unwrap();
         database.leave();
-        assert!(matches!(told, Poll::Ready(Woken::Look)), "{told:?}, and then it is given to somebody else");
+        assert!(
+            matches!(first_poll, Poll::Ready(Woken::Look)),
+            "{first_poll:?}, and then it is given to somebody else"
+        );
         assert!(matches!(again, Poll::Ready(Woken::Look)), "{again:?}");
         let next = claim();
         assert!(matches!(database.acquire(&next, clock::look()).unwrap(), Acquired::Granted(_)));

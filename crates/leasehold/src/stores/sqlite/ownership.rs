@@ -1,6 +1,6 @@
-//! Who owns the files of a database, and who else may use them. Write access to them is the right to take every lock.
+//! Ownership and permissions of a database's files. Write access to them allows taking any lock.
 //!
-//! Owners and modes are changed through open files, never by path: a user could redirect a path while root works on it.
+//! Owners and modes are changed through descriptors: a user could redirect a path while root works on it.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
@@ -12,33 +12,33 @@ use rustix::fs::{Mode, OFlags, mkdirat, openat};
 use rustix::io::Errno;
 
 pub(super) const PRIVATE_FILE: u32 = 0o600;
-pub(super) const PRIVATE_FOLDER: u32 = 0o700;
+pub(super) const PRIVATE_DIRECTORY: u32 = 0o700;
 /// The mode of a database that a group shares.
 pub(super) const GROUP_FILE: u32 = 0o660;
 
 /// What to do when permission is denied.
-pub(super) const ADVICE: &str = "give another path; to share locks between users, keep the file in a folder of their group: \
+pub(super) const ADVICE: &str = "use another path; to share locks between users, keep the file in a directory of their group: \
                                  install -d -g GROUP -m 2770 /var/lib/leasehold";
 
-/// The folder of a new database.
-pub(super) struct Folder {
+/// The directory of a new database.
+pub(super) struct Directory {
     handle: File,
-    /// The home that it is in, if root creates the database for that home's owner.
+    /// The enclosing home directory, if root creates the database for its owner.
     home: Option<Metadata>,
 }
 
-/// Makes a folder and its missing parents. What root makes in another user's `HOME` (`sudo -E`) belongs to that user.
-pub(super) fn make_folders(path: &Path) -> io::Result<Folder> {
-    let Some((home, below)) = in_anothers_home(path) else {
-        DirBuilder::new().recursive(true).mode(PRIVATE_FOLDER).create(path)?;
-        // A folder may be writable without being readable.
+/// Creates a directory and its parents. In another user's `HOME` (`sudo -E`), they belong to that user.
+pub(super) fn create_directories(path: &Path) -> io::Result<Directory> {
+    let Some((home, below)) = in_foreign_home(path) else {
+        DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY).create(path)?;
+        // A directory can be writable without being readable.
         let handle = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?.into();
-        return Ok(Folder { handle, home: None });
+        return Ok(Directory { handle, home: None });
     };
     let mut handle = File::open(home)?;
     let home = handle.metadata()?;
     for name in &below {
-        let made = mkdirat(&handle, name, Mode::from_raw_mode(PRIVATE_FOLDER));
+        let made = mkdirat(&handle, name, Mode::from_raw_mode(PRIVATE_DIRECTORY));
         if made != Err(Errno::EXIST) {
             made?;
         }
@@ -46,14 +46,14 @@ pub(super) fn make_folders(path: &Path) -> io::Result<Folder> {
             openat(&handle, name, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?
                 .into();
         if made.is_ok() {
-            give(&handle, &home);
+            copy_owner(&handle, &home);
         }
     }
-    Ok(Folder { handle, home: Some(home) })
+    Ok(Directory { handle, home: Some(home) })
 }
 
-/// `HOME` and the way from there to `path`, without links, if this is root and that is the home of another user.
-fn in_anothers_home(path: &Path) -> Option<(PathBuf, PathBuf)> {
+/// If root is running with another user's `HOME`: that directory, and the canonical `path` relative to it.
+fn in_foreign_home(path: &Path) -> Option<(PathBuf, PathBuf)> {
     let home = fs::canonicalize(std::env::home_dir()?).ok()?;
     if !rustix::process::geteuid().is_root() || fs::metadata(&home).ok()?.uid() == 0 {
         return None;
@@ -64,8 +64,9 @@ fn in_anothers_home(path: &Path) -> Option<(PathBuf, PathBuf)> {
     below.components().all(|part| matches!(part, Component::Normal(_))).then_some((home, below))
 }
 
-impl Folder {
-    /// Creates an empty database. It is private, unless the folder is set up for a group: set-group-ID, writable by the group, and not sticky.
+impl Directory {
+    /// Creates an empty database. It is private unless the directory is set up for a group: set-group-ID,
+    /// group-writable and not sticky.
     pub(super) fn create_database(&self, name: &OsStr) -> io::Result<()> {
         let is_for_group = self.handle.metadata()?.mode() & 0o3020 == 0o2020;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -73,20 +74,20 @@ impl Folder {
         if is_for_group {
             file.set_permissions(Permissions::from_mode(GROUP_FILE))?;
         } else if let Some(home) = &self.home {
-            give(&file, home);
+            copy_owner(&file, home);
         }
         Ok(())
     }
 }
 
-/// Opens a file or folder beside the database to all who can write the database, as far as this process may. A file with a second name is
-/// left alone, since it may be anything.
+/// Gives every user who can write the database access to this file or directory, where permitted. Skips a
+/// file with hard links, which could be any file.
 pub(super) fn match_database(file: &File, database: &Metadata) {
     let Some(found) = file.metadata().ok().filter(|found| found.is_dir() || found.nlink() == 1) else {
         return;
     };
     if (found.uid(), found.gid()) != (database.uid(), database.gid()) {
-        give(file, database);
+        copy_owner(file, database);
     }
     let mut write = database.mode() & 0o022;
     if write == 0o020 && !file.metadata().is_ok_and(|now| now.gid() == database.gid()) {
@@ -100,8 +101,8 @@ pub(super) fn match_database(file: &File, database: &Metadata) {
     }
 }
 
-/// Sets owner and group to those of another file. Only root can change the owner; a member can change the group.
-fn give(file: &File, like: &Metadata) {
+/// Copies owner and group from another file. Only root can change the owner.
+fn copy_owner(file: &File, like: &Metadata) {
     let _ =
         fchown(file, Some(like.uid()), Some(like.gid())).or_else(|_| fchown(file, None, Some(like.gid())));
 }

@@ -1,439 +1,313 @@
-//! The verbs, each inside one transaction.
+//! Runs the engine within a transaction: loads a lock, and writes the changes that the engine returns.
 
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use rusqlite::{OptionalExtension, Row};
+use rusqlite::{Connection, Params};
 
 use super::boot::{Boot, micros};
-use super::connection::{Transaction, failure};
-use super::liveness::{Life, LifelineId};
+use super::error::failure;
+use super::liveness::{ProcessId, Processes};
+use super::rows::{BY_WALL_CLOCK, HoldRow, LockRow, QueueRow, query_one};
+use super::waiting::Waiters;
 use crate::clock;
+use crate::stores::engine::{Change, Hold, Outcome, Position, Queue, State, TOMBSTONE_TTL, Waiter};
 use crate::types::{
-    Acquired, Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Held, Holder, Name, Record,
-    Released, Renewal, Result, Revoked, ballot_over,
+    Acquired, Binding, Claim, ClaimId, FencingToken, Held, Name, Released, Renewal, Result, Revoked,
 };
 
-/// How long a withdrawn claim is remembered, so that a request still under way creates nothing.
-pub(super) const TOMBSTONE: Duration = Duration::from_secs(3600);
-
-/// Stands in place of a boot's id where a hold goes by the wall clock: a note, which is to outlive the boot.
-pub(super) const BY_WALL_CLOCK: [u8; 16] = [0; 16];
-
-/// The columns that [`Lock::read`] reads, in its order.
-pub(super) const LOCK_COLUMNS: &str =
-    "name, token, claim, boot, expires, lifeline, granted, record, line, spare, began";
-
-/// A row of the table of locks.
 #[derive(Debug)]
-pub(super) struct Lock {
-    pub(super) name: Vec<u8>,
-    /// The last token of the last grant.
-    pub(super) token: FencingToken,
-    /// Whether somebody may stand in line.
-    pub(super) line: bool,
-    hold: Option<Hold>,
+pub(super) struct Transaction<'a> {
+    pub(super) connection: &'a Connection,
+    pub(super) boot: &'a Boot,
+    pub(super) processes: &'a Processes,
+    /// The start of the request, in microseconds on the boot-time clock.
+    pub(super) now: i64,
+    /// The locks bound to this process.
+    pub(super) bound: &'a mut HashSet<Name>,
+    pub(super) waiters: &'a Waiters,
+    /// Reported after the commit.
+    pub(super) hand_offs: &'a mut Vec<HandOff>,
 }
 
-/// The part of the row that says who has it.
 #[derive(Debug)]
-pub(super) struct Hold {
+pub(super) struct HandOff {
+    pub(super) name: Name,
     pub(super) claim: ClaimId,
-    /// The first token of the grant.
+    pub(super) process: ProcessId,
     pub(super) token: FencingToken,
-    /// During which boot it was granted, or [`BY_WALL_CLOCK`].
-    boot: Vec<u8>,
-    /// When its lease ends, in microseconds of the clock by which it goes.
-    expires: i64,
-    /// The wall clock, in microseconds, at which that boot began. Older releases do not write it: then it is missing, or that of an
-    /// earlier grant.
-    began: Option<i64>,
-    pub(super) lifeline: Option<LifelineId>,
-    granted: i64,
-    record: String,
-}
-
-/// What a grant gives, and to whom.
-#[derive(Debug)]
-pub(super) struct Award<'a> {
-    pub(super) claim: ClaimId,
     pub(super) ttl: Duration,
-    /// The process that it is bound to.
-    pub(super) lifeline: Option<LifelineId>,
-    pub(super) tokens: u32,
-    /// The token that the claim proposes, if it is to be taken.
-    pub(super) ballot: Option<FencingToken>,
-    pub(super) record: &'a str,
-    /// Whether somebody may stand in line still.
-    pub(super) line: bool,
 }
 
-impl Lock {
-    pub(super) fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
-        let claim: Option<[u8; 16]> = row.get(2)?;
-        let token = row.get::<_, i64>(1)?.cast_unsigned();
-        let hold = match claim {
-            None => None,
-            Some(claim) => Some(Hold {
-                claim: ClaimId::from_bytes(claim),
-                token: FencingToken::new(token.saturating_sub(row.get::<_, i64>(9)?.cast_unsigned())),
-                boot: row.get(3)?,
-                expires: row.get(4)?,
-                began: row.get(10)?,
-                lifeline: row.get::<_, Option<Vec<u8>>>(5)?.as_deref().and_then(LifelineId::from_bytes),
-                granted: row.get(6)?,
-                record: row.get(7)?,
-            }),
-        };
-        Ok(Self { name: row.get(0)?, token: FencingToken::new(token), line: row.get(8)?, hold })
-    }
-
-    /// The hold if it still counts: not expired, its process not known to be dead.
-    ///
-    /// LXC and systemd-nspawn give each container a boot id of its own. A process that lives is of this boot, whatever it was
-    /// told, and counts by the same clock. Of any other hold of another boot only the wall clock tells when it ends.
-    pub(super) fn live(&self, boot: &Boot, now: i64, life: impl FnOnce(LifelineId) -> Life) -> Option<&Hold> {
-        self.hold.as_ref().filter(|hold| hold.counts(boot, now, life))
-    }
-
-    /// The same hold, for keeps.
-    pub(super) fn into_live(
-        self,
-        boot: &Boot,
-        now: i64,
-        life: impl FnOnce(LifelineId) -> Life,
-    ) -> Option<Hold> {
-        self.hold.filter(|hold| hold.counts(boot, now, life))
-    }
-}
-
-impl Hold {
-    fn counts(&self, boot: &Boot, now: i64, life: impl FnOnce(LifelineId) -> Life) -> bool {
-        let has_expired = self.expires <= self.by_its_clock(boot, now);
-        if self.boot == BY_WALL_CLOCK || (has_expired && self.boot == boot.id()) {
-            return !has_expired;
-        }
-        match self.lifeline.map_or(Life::Unknown, life) {
-            Life::Dead => false,
-            Life::Alive => self.expires > now,
-            Life::Unknown => !has_expired,
-        }
-    }
-
-    /// What the clock says by which it goes, where the boot-time clock says `now`.
-    fn by_its_clock(&self, boot: &Boot, now: i64) -> i64 {
-        if self.boot == boot.id() {
-            return now;
-        }
-        let wall = micros(clock::wall());
-        if self.boot == BY_WALL_CLOCK {
-            return wall;
-        }
-        // A hold that was granted since this machine booted is a container's, and goes by the same clock.
-        let began = if self.granted >= boot.began() { Some(boot.began()) } else { self.began };
-        began.map_or(i64::MAX, |began| wall.saturating_sub(began))
-    }
-
-    pub(super) fn remaining(&self, boot: &Boot, now: i64) -> Duration {
-        let left = self.expires.saturating_sub(self.by_its_clock(boot, now));
-        Duration::from_micros(u64::try_from(left).unwrap_or(0))
-    }
-
-    /// The hold as onlookers see it.
-    pub(super) fn show(&self, boot: &Boot, now: i64) -> Holder {
-        Holder {
-            id: Some(self.claim),
-            token: Some(self.token),
-            remaining: Some(self.remaining(boot, now)),
-            since_unix_micros: u64::try_from(self.granted).ok(),
-            record: Record::decode(self.record.as_bytes()),
-            foreign: None,
-        }
-    }
+/// One lock during a request.
+struct Lock<'a> {
+    transaction: &'a Transaction<'a>,
+    name: &'a Name,
+    /// The hold as loaded, live or not.
+    stored: Option<HoldRow>,
+    may_have_waiters: bool,
+    /// The process that the live hold is bound to.
+    bound_to: Option<ProcessId>,
 }
 
 impl Transaction<'_> {
-    pub(super) fn find(&self, name: &Name) -> Result<Option<Lock>> {
-        const FIND: &str = "SELECT name, token, claim, boot, expires, lifeline, granted, record, line, spare, \
-             began FROM locks WHERE name = ?1";
-        self.connection
-            .prepare_cached(FIND)
-            .and_then(|mut statement| statement.query_row([name.as_bytes()], Lock::read).optional())
-            .map_err(|e| failure("look a lock up", e))
+    pub(super) fn acquire(&mut self, claim: &Claim) -> Result<Acquired> {
+        self.step(&claim.name, |state| state.acquire(claim))
     }
 
-    pub(super) fn live<'l>(&self, lock: &'l Lock) -> Option<&'l Hold> {
-        lock.live(self.boot, self.now, |id| self.lifelines.life(id))
+    pub(super) fn renew(&mut self, held: &Held) -> Result<Renewal> {
+        self.step(&held.name, |state| Ok(state.renew(held)))
     }
 
-    /// Remembers whether the hold of `name` is bound to our own lifeline.
-    fn note(&mut self, name: &Name, hold: Option<&Hold>) {
-        let own = self.lifelines.id();
-        self.note_bound(name, hold.is_some_and(|hold| hold.lifeline == Some(own)));
+    pub(super) fn revoke(&mut self, held: &Held, by: &Claim) -> Result<Revoked> {
+        self.step(&held.name, |state| state.revoke(held, by))
     }
 
-    pub(super) fn note_bound(&mut self, name: &Name, bound: bool) {
-        if bound {
+    pub(super) fn release(&mut self, held: &Held) -> Result<Released> {
+        self.step(&held.name, |state| state.release(held))
+    }
+
+    /// Hands a free lock to its next waiter.
+    pub(super) fn advance(&mut self, name: &Name) -> Result<()> {
+        self.step(name, |state| {
+            // A program of schema version 1 deletes old rows of `locks` even if they have waiters.
+            state.queue.may_have_waiters = true;
+            state.advance()
+        })
+    }
+
+    /// Removes claims from their queues, and releases any lock handed to them.
+    pub(super) fn withdraw(&mut self, claims: &[Claim]) -> Result<()> {
+        claims.iter().try_for_each(|claim| self.release(&Held::queued(claim, 0)).map(drop))
+    }
+
+    fn step<'c, T>(
+        &mut self,
+        name: &Name,
+        decide: impl FnOnce(&mut State<Lock<'_>>) -> Result<Outcome<'c, T, QueueRow>>,
+    ) -> Result<T> {
+        let mut state = self.load(name)?;
+        let (reply, changes) = decide(&mut state).map_err(|error| error.for_name(name))?;
+        let mut hand_offs = Vec::new();
+        for change in changes {
+            state.queue.apply(change, &mut hand_offs)?;
+        }
+        if state.queue.bound_to == Some(self.processes.id()) {
             self.bound.insert(name.clone());
         } else {
             self.bound.remove(name);
         }
+        self.hand_offs.extend(hand_offs);
+        Ok(reply)
     }
 
-    pub(super) fn run(&self, doing: &str, sql: &str, values: impl rusqlite::Params) -> Result<usize> {
-        self.connection
-            .prepare_cached(sql)
-            .and_then(|mut statement| statement.execute(values))
-            .map_err(|e| failure(doing, e))
+    fn load<'a>(&'a self, name: &'a Name) -> Result<State<Lock<'a>>> {
+        let row = LockRow::find(self.connection, name)?;
+        let live =
+            row.as_ref().and_then(|row| row.live(self.boot, self.now, |id| self.processes.liveness(id)));
+        Ok(State {
+            wall: clock::wall(),
+            max_ttl: Duration::MAX,
+            last_token: row.as_ref().map_or(0, |row| row.last_token.get()),
+            hold: live.map(|hold| hold.at(self.boot, self.now)),
+            queue: Lock {
+                transaction: self,
+                name,
+                bound_to: live.and_then(|hold| hold.process),
+                may_have_waiters: row.as_ref().is_some_and(|row| row.may_have_waiters),
+                stored: row.and_then(|row| row.hold),
+            },
+        })
     }
 
-    fn bound_to(&self, binding: Binding) -> Option<LifelineId> {
-        match binding {
-            Binding::Process => Some(self.lifelines.id()),
-            Binding::Expiry => None,
-        }
+    /// Keeps all waiters of this process alive.
+    pub(super) fn mark_alive(&self) -> Result<()> {
+        self.write(
+            "INSERT INTO waiting (lifeline, boot, heard) VALUES (?1, ?2, ?3) \
+             ON CONFLICT (lifeline) DO UPDATE SET boot = ?2, heard = ?3",
+            (self.processes.id().as_bytes(), self.boot.id(), self.now),
+        )
     }
 
-    /// Writes something that means nothing, as a check that anything can be written.
+    pub(super) fn forget_waiters(&self, process: ProcessId) -> Result<()> {
+        self.write("DELETE FROM queue WHERE lifeline = ?1", [process.as_bytes()])?;
+        self.write("DELETE FROM waiting WHERE lifeline = ?1", [process.as_bytes()])
+    }
+
+    /// Checks that the database is writable.
     pub(super) fn try_write(&self) -> Result<()> {
-        let sql = "INSERT INTO withdrawn (claim, boot, until) VALUES (?1, ?2, ?3)";
-        self.run("be written", sql, (clock::claim_id().as_bytes(), self.boot.id(), self.now)).map(drop)
+        self.write_tombstone(clock::claim_id(), Duration::ZERO)
     }
 
-    /// Presents a claim. A lock whose hold has ended goes to the first in line, whoever asks.
-    pub(super) fn acquire(&mut self, claim: &Claim) -> Result<Acquired> {
-        self.refuse_the_withdrawn(claim)?;
-        let lock = loop {
-            let lock = self.find(&claim.name)?;
-            let Some(row) = &lock else { break None };
-            if let Some(hold) = self.live(row) {
-                if hold.claim == claim.id {
-                    let ttl = hold.remaining(self.boot, self.now);
-                    let token = self.raised(claim, row.token)?.unwrap_or(hold.token);
-                    return Ok(Acquired::Granted(Grant { token, ttl, session: 0 }));
-                }
-                let holder = hold.show(self.boot, self.now);
-                return if claim.queue {
-                    self.line_up(claim, row, holder)
+    fn write_tombstone(&self, claim: ClaimId, ttl: Duration) -> Result<()> {
+        self.write(
+            "INSERT OR REPLACE INTO withdrawn (claim, boot, until) VALUES (?1, ?2, ?3)",
+            (claim.as_bytes(), self.boot.id(), self.now.saturating_add(micros(ttl))),
+        )
+    }
+
+    pub(super) fn write(&self, sql: &str, values: impl Params) -> Result<()> {
+        let statement = self.connection.prepare_cached(sql);
+        statement.and_then(|mut it| it.execute(values)).map(drop).map_err(|e| failure("write to", e))
+    }
+
+    fn process_for(&self, binding: Binding) -> Option<ProcessId> {
+        (binding == Binding::Process).then(|| self.processes.id())
+    }
+}
+
+impl Queue for Lock<'_> {
+    type Entry = QueueRow;
+
+    fn waiters(&self) -> impl Iterator<Item = Result<Waiter<QueueRow>>> {
+        let Transaction { connection, boot, processes, now, waiters, .. } = *self.transaction;
+        let mut cursor = self.may_have_waiters.then_some(i64::MIN);
+        let mut checked = HashMap::new();
+        std::iter::from_fn(move || {
+            let row = QueueRow::after(connection, self.name, cursor.take()?).transpose()?;
+            Some(row.map(|row| {
+                cursor = Some(row.seq);
+                let is_alive = if row.process == processes.id() {
+                    waiters.is_awaited(self.name, row.claim, clock::now())
                 } else {
-                    Ok(Acquired::Busy(holder))
+                    let liveness =
+                        checked.entry(row.process).or_insert_with(|| processes.liveness(row.process));
+                    row.is_alive(boot, now, *liveness)
                 };
-            }
-            // Nobody comes before those who wait.
-            if !row.line || !self.advance(&claim.name, Some(row.token), Some(claim))? {
-                break lock;
-            }
-        };
-        let award = Award {
-            claim: claim.id,
-            ttl: claim.ttl,
-            lifeline: self.bound_to(claim.binding),
-            tokens: claim.tokens,
-            ballot: ballot_over(claim, lock.as_ref().map_or(0, |lock| lock.token.get()), clock::wall()),
-            record: &claim.record,
-            line: false,
-        };
-        let token = self.grant(&claim.name, lock.map(|lock| lock.token), &award)?;
-        Ok(Acquired::Granted(Grant { token, ttl: claim.ttl, session: 0 }))
+                Waiter {
+                    claim: row.claim,
+                    ttl: row.ttl,
+                    tokens: row.tokens,
+                    record: row.record.clone(),
+                    is_alive,
+                    entry: row,
+                }
+            }))
+        })
     }
 
-    fn refuse_the_withdrawn(&self, claim: &Claim) -> Result<()> {
-        if !self.is_withdrawn(claim.id)? {
-            return Ok(());
+    fn position(&self, claim: ClaimId) -> Result<Position> {
+        let (connection, name) = (self.transaction.connection, self.name.as_bytes());
+        let sql = "SELECT seq FROM queue WHERE name = ?1 AND claim = ?2";
+        let seq: Option<i64> = query_one(connection, sql, (name, claim.as_bytes()), |row| row.get(0))?;
+        let sql = "SELECT count(*) FROM queue WHERE name = ?1 AND seq < ?2";
+        let ahead: Option<u32> =
+            query_one(connection, sql, (name, seq.unwrap_or(i64::MAX)), |row| row.get(0))?;
+        Ok(Position { ahead: ahead.unwrap_or(0) as usize, is_queued: seq.is_some() })
+    }
+
+    fn has_tombstone(&self, claim: ClaimId) -> Result<bool> {
+        let Transaction { connection, boot, now, .. } = *self.transaction;
+        let sql = "SELECT 1 FROM withdrawn WHERE claim = ?1 AND boot = ?2 AND until > ?3";
+        Ok(query_one(connection, sql, (claim.as_bytes(), boot.id(), now), |_| Ok(()))?.is_some())
+    }
+}
+
+impl Lock<'_> {
+    fn apply(&mut self, change: Change<'_, QueueRow>, hand_offs: &mut Vec<HandOff>) -> Result<()> {
+        let (transaction, name) = (self.transaction, self.name.as_bytes());
+        match change {
+            Change::Grant { hold, last_token, binding } => {
+                self.write_hold(&hold, last_token, transaction.process_for(binding))
+            }
+            Change::HandOff { hold, last_token, entry } => {
+                let Hold { claim, token, remaining: ttl, .. } = hold;
+                hand_offs.push(HandOff {
+                    name: self.name.clone(),
+                    claim,
+                    process: entry.process,
+                    token,
+                    ttl,
+                });
+                self.write_hold(&hold, last_token, entry.bound.then_some(entry.process))
+            }
+            Change::RaiseToken { token, last_token } => transaction.write(
+                "UPDATE locks SET token = ?2, spare = ?3 WHERE name = ?1",
+                (name, last_token.cast_signed(), (last_token - token.get()).cast_signed()),
+            ),
+            Change::Renew { extend_to, binding } => self.renew(extend_to, transaction.process_for(binding)),
+            Change::Clear if self.stored.is_none() && !self.may_have_waiters => Ok(()),
+            Change::Clear => {
+                (self.bound_to, self.may_have_waiters) = (None, false);
+                transaction.write(
+                    "UPDATE locks SET claim = NULL, lifeline = NULL, record = NULL, line = 0 WHERE name = ?1",
+                    [name],
+                )
+            }
+            Change::Enqueue(claim) => self.enqueue(claim),
+            Change::Dequeue(claim) => transaction
+                .write("DELETE FROM queue WHERE name = ?1 AND claim = ?2", (name, claim.as_bytes())),
+            Change::Tombstone(claim) => transaction.write_tombstone(claim, TOMBSTONE_TTL),
         }
-        Err(Error::new(ErrorKind::Rejected, "this claim was withdrawn")
-            .for_name(&claim.name)
-            .advise("claim the lock anew"))
     }
 
-    /// Makes what the claim proposes the token of its hold, if it is larger than `last`.
-    fn raised(&self, claim: &Claim, last: FencingToken) -> Result<Option<FencingToken>> {
-        let Some(ballot) = ballot_over(claim, last.get(), clock::wall()) else { return Ok(None) };
-        let spare = u64::from(claim.tokens.max(1)) - 1;
-        let sql = "UPDATE locks SET token = ?2, spare = ?3 WHERE name = ?1";
-        let values = (claim.name.as_bytes(), (ballot.get() + spare).cast_signed(), spare.cast_signed());
-        self.run("raise a lock's token", sql, values)?;
-        Ok(Some(ballot))
-    }
-
-    /// Writes a hold, whatever stood there; gives its first token.
-    pub(super) fn grant(
-        &mut self,
-        name: &Name,
-        last: Option<FencingToken>,
-        award: &Award<'_>,
-    ) -> Result<FencingToken> {
-        let unix = clock::wall();
-        let wall = u64::try_from(unix.as_micros()).unwrap_or(u64::MAX);
-        let (boot, now, began) = if name.is_of_note() && award.lifeline.is_none() {
-            (&BY_WALL_CLOCK, micros(unix), None)
+    fn write_hold(&mut self, hold: &Hold, last_token: u64, process: Option<ProcessId>) -> Result<()> {
+        let Transaction { boot, now, .. } = *self.transaction;
+        let (boot, now, began) = if self.name.is_of_note() && process.is_none() {
+            (&BY_WALL_CLOCK, micros(hold.since), None)
         } else {
-            (self.boot.id(), self.now, Some(self.boot.began()))
+            (boot.id(), now, Some(boot.began()))
         };
-        let spare = u64::from(award.tokens.max(1)) - 1;
-        let token = award.ballot.or_else(|| next_token(last, wall, spare)).ok_or_else(|| {
-            Error::new(ErrorKind::Rejected, "the fencing tokens of this lock are used up")
-                .advise("the machine's clock is centuries ahead: set it right, and use another name")
-                .for_name(name)
-        })?;
-        self.run(
-            "grant a lock",
-            "INSERT INTO locks (name, token, claim, boot, expires, lifeline, granted, record, line, spare, began) \
+        self.bound_to = process;
+        self.transaction.write(
+            "INSERT INTO locks \
+             (name, token, claim, boot, expires, lifeline, granted, record, line, spare, began) \
              VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11) \
-             ON CONFLICT (name) DO UPDATE SET token = ?2, claim = ?3, boot = ?4, expires = ?5, lifeline = ?6, \
-             granted = ?7, record = ?8, line = ?9, spare = ?10, began = ?11",
+             ON CONFLICT (name) DO UPDATE SET token = ?2, claim = ?3, boot = ?4, expires = ?5, \
+             lifeline = ?6, granted = ?7, record = ?8, line = ?9, spare = ?10, began = ?11",
             (
-                name.as_bytes(),
-                (token.get() + spare).cast_signed(),
-                award.claim.as_bytes(),
+                self.name.as_bytes(),
+                last_token.cast_signed(),
+                hold.claim.as_bytes(),
                 boot,
-                now.saturating_add(micros(award.ttl)),
-                award.lifeline.as_ref().map(LifelineId::as_bytes),
-                wall.cast_signed(),
-                award.record,
-                award.line,
-                spare.cast_signed(),
+                now.saturating_add(micros(hold.remaining)),
+                process.as_ref().map(ProcessId::as_bytes),
+                micros(hold.since),
+                &*hold.record,
+                self.may_have_waiters,
+                (last_token - hold.token.get()).cast_signed(),
                 began,
             ),
+        )
+    }
+
+    fn renew(&mut self, extend_to: Option<Duration>, process: Option<ProcessId>) -> Result<()> {
+        let Transaction { boot, now, .. } = *self.transaction;
+        let Some(row) = self.stored.as_ref().filter(|row| extend_to.is_some() || row.process != process)
+        else {
+            return Ok(());
+        };
+        let expires =
+            extend_to.map_or(row.expires, |ttl| row.own_time(boot, now).saturating_add(micros(ttl)));
+        // The wall clock may have been set since the grant.
+        let began = if row.boot == boot.id() { Some(boot.began()) } else { row.began };
+        self.bound_to = process;
+        self.transaction.write(
+            "UPDATE locks SET expires = max(expires, ?2), lifeline = ?3, began = ?4 WHERE name = ?1",
+            (self.name.as_bytes(), expires, process.as_ref().map(ProcessId::as_bytes), began),
+        )
+    }
+
+    fn enqueue(&self, claim: &Claim) -> Result<()> {
+        let (transaction, name) = (self.transaction, self.name.as_bytes());
+        transaction.write(
+            "INSERT INTO queue (name, claim, lifeline, bound, ttl, tokens, since, record) \
+             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8) \
+             ON CONFLICT (name, claim) DO UPDATE SET lifeline = ?3 WHERE lifeline <> ?3",
+            (
+                name,
+                claim.id.as_bytes(),
+                transaction.processes.id().as_bytes(),
+                claim.binding == Binding::Process,
+                micros(claim.ttl),
+                claim.tokens.max(1),
+                micros(clock::wall()),
+                &*claim.record,
+            ),
         )?;
-        self.note_bound(name, award.lifeline == Some(self.lifelines.id()));
-        Ok(token)
-    }
-
-    /// Extends, or only confirms, one hold.
-    pub(super) fn renew(&mut self, held: &Held) -> Result<Renewal> {
-        let lock = self.find(&held.name)?;
-        let live = lock.as_ref().and_then(|lock| self.live(lock));
-        let is_this_grant =
-            |row: &&Hold| row.claim == held.id && held.token.is_none_or(|token| token == row.token);
-        let Some(row) = live.filter(is_this_grant) else {
-            self.note(&held.name, live);
-            return Ok(Renewal::Lost);
-        };
-        let now = row.by_its_clock(self.boot, self.now);
-        let asked = held.extend.map_or(i64::MIN, |span| now.saturating_add(micros(span)));
-        let expires = row.expires.max(asked);
-        let lifeline = self.bound_to(held.binding);
-        if expires != row.expires || lifeline != row.lifeline {
-            // The wall clock may have been set since.
-            let began = if row.boot == self.boot.id() { Some(self.boot.began()) } else { row.began };
-            self.run(
-                "renew a lock",
-                "UPDATE locks SET expires = ?2, lifeline = ?3, began = ?4 WHERE name = ?1",
-                (held.name.as_bytes(), expires, lifeline.as_ref().map(LifelineId::as_bytes), began),
-            )?;
+        if !self.may_have_waiters {
+            transaction.write("UPDATE locks SET line = 1 WHERE name = ?1", [name])?;
         }
-        self.note_bound(&held.name, held.binding == Binding::Process);
-        Ok(Renewal::Renewed(Duration::from_micros(expires.saturating_sub(now).unsigned_abs())))
-    }
-
-    /// Takes a lock from the grant that has it, for `by` to have.
-    pub(super) fn revoke(&mut self, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.refuse_the_withdrawn(by)?;
-        let Some(lock) = self.find(&held.name)? else { return Ok(Revoked::NotHeld) };
-        let Some(row) = self.live(&lock) else { return Ok(Revoked::NotHeld) };
-        if row.claim == by.id {
-            // Asked again, its answer having been lost.
-            return Ok(Revoked::Revoked(row.remaining(self.boot, self.now)));
-        }
-        if row.claim != held.id || held.token.is_some_and(|token| token != row.token) {
-            return Ok(Revoked::HeldByOther);
-        }
-        let award = Award {
-            claim: by.id,
-            ttl: by.ttl,
-            lifeline: self.bound_to(by.binding),
-            tokens: by.tokens,
-            ballot: ballot_over(by, lock.token.get(), clock::wall()),
-            record: &by.record,
-            line: lock.line,
-        };
-        self.grant(&held.name, Some(lock.token), &award)?;
-        Ok(Revoked::Revoked(by.ttl))
-    }
-
-    /// Gives a lock back.
-    pub(super) fn release(&mut self, held: &Held) -> Result<Released> {
-        if held.suspect {
-            self.run(
-                "remember a withdrawn claim",
-                "INSERT OR REPLACE INTO withdrawn (claim, boot, until) VALUES (?1, ?2, ?3)",
-                (held.id.as_bytes(), self.boot.id(), self.now.saturating_add(micros(TOMBSTONE))),
-            )?;
-        }
-        if held.waiting {
-            self.leave_line(&held.name, held.id)?;
-        }
-        let Some(lock) = self.find(&held.name)? else { return Ok(Released::NotHeld) };
-        let live = self.live(&lock);
-        let answer = match live {
-            None => Released::NotHeld,
-            Some(row) if row.claim == held.id => Released::Released,
-            Some(_) => {
-                self.note(&held.name, live);
-                return Ok(Released::HeldByOther);
-            }
-        };
-        self.note_bound(&held.name, false);
-        if lock.line {
-            if !self.advance(&held.name, Some(lock.token), None)? {
-                self.clear(&held.name)?;
-            }
-            return Ok(answer);
-        }
-        self.run(
-            "release a lock",
-            "UPDATE locks SET claim = NULL, lifeline = NULL, record = NULL WHERE name = ?1 AND claim = ?2",
-            (held.name.as_bytes(), held.id.as_bytes()),
-        )?;
-        Ok(answer)
-    }
-
-    /// Writes down that nobody holds a lock and nobody stands in line.
-    pub(super) fn clear(&self, name: &Name) -> Result<()> {
-        let sql = "UPDATE locks SET claim = NULL, lifeline = NULL, record = NULL, line = 0 WHERE name = ?1";
-        self.run("free a lock", sql, [name.as_bytes()])?;
-        Ok(())
-    }
-
-    fn is_withdrawn(&self, id: ClaimId) -> Result<bool> {
-        self.connection
-            .prepare_cached(
-                "SELECT EXISTS(SELECT 1 FROM withdrawn WHERE claim = ?1 AND boot = ?2 AND until > ?3)",
-            )
-            .and_then(|mut statement| {
-                statement.query_row((id.as_bytes(), self.boot.id(), self.now), |row| row.get(0))
-            })
-            .map_err(|e| failure("look a claim up", e))
-    }
-}
-
-/// The first token after `last`, so that `spare` more fit after it: larger, and at least the wall clock in microseconds. So a
-/// counter that was lost or set back (a power cut, an old backup) is overtaken, and a clock that went back lowers nothing.
-/// `None` past 2^53.
-fn next_token(last: Option<FencingToken>, wall_micros: u64, spare: u64) -> Option<FencingToken> {
-    let after_last = last.map_or(1, |last| last.get().saturating_add(1));
-    let token = after_last.max(wall_micros);
-    (token.saturating_add(spare) <= FencingToken::MAX).then(|| FencingToken::new(token))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_token_is_larger_than_the_last_and_not_before_the_clock() {
-        let token =
-            |last: Option<u64>, wall| next_token(last.map(FencingToken::new), wall, 0).map(FencingToken::get);
-        assert_eq!(token(None, 1_000), Some(1_000));
-        assert_eq!(token(Some(5), 1_000), Some(1_000));
-        assert_eq!(token(Some(1_000), 1_000), Some(1_001));
-        assert_eq!(token(Some(9_000), 1_000), Some(9_001), "the clock went back");
-        assert_eq!(token(None, 0), Some(1));
-        assert_eq!(token(Some(FencingToken::MAX - 1), 0), Some(FencingToken::MAX));
-        assert_eq!(token(Some(FencingToken::MAX), 0), None);
-        assert_eq!(token(None, u64::MAX), None);
-        let last = Some(FencingToken::new(FencingToken::MAX - 3));
-        assert_eq!(next_token(last, 0, 2).map(FencingToken::get), Some(FencingToken::MAX - 2));
-        assert_eq!(next_token(last, 0, 3), None, "a block that does not fit");
+        transaction.mark_alive()
     }
 }

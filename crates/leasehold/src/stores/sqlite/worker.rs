@@ -3,28 +3,28 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
 use super::connection::Database;
+use super::schedule::Events;
 use super::{Options, open};
 use crate::clock;
 use crate::clock::task::catch_panic;
 use crate::types::{Error, ErrorKind, LIMITS, Result};
 
-/// How many requests one turn at the gate may serve: what other processes wait is bounded by this.
-const TURN: usize = 32;
-/// How long whoever opens, asks or looks waits for an answer: what a disk or a queue of other processes may take, and no more.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How long a store that is dropped waits for its files to be put in order.
-const FAREWELL: Duration = Duration::from_millis(100);
-/// How long a process that ends waits for the disk. The last one to close the file moves the log into it; a process that ends before that
-/// leaves the log behind.
-const CLOSING: Duration = Duration::from_secs(5);
+/// Requests per turn at the gate, which bounds how long other processes wait.
+const MAX_BATCH: usize = 32;
+/// Long enough for a slow disk or a queue of processes at the gate.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long dropping a store waits for the thread to clean up.
+const DROP_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long an exiting process waits for the final checkpoint. Exiting earlier leaves the log behind.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many databases this process has open, and how many of them only the disk keeps from being closed.
+/// This process's open databases, and how many of them wait only for the disk to close.
 static OPEN: Mutex<Open> = Mutex::new(Open { all: 0, closing: 0 });
 static CLOSED: Condvar = Condvar::new();
 
@@ -34,37 +34,36 @@ struct Open {
     closing: usize,
 }
 
-fn change(change: impl FnOnce(&mut Open)) {
-    change(&mut OPEN.lock().unwrap_or_else(PoisonError::into_inner));
+fn update_counts(update_counts: impl FnOnce(&mut Open)) {
+    update_counts(&mut OPEN.lock().unwrap_or_else(PoisonError::into_inner));
     CLOSED.notify_all();
 }
 
-/// Waits until the databases are closed whose stores were dropped: no longer than the disk takes, nor for one that is in use. For the end
-/// of a process, whose threads end with it.
+/// Waits until the databases of dropped stores are closed, but not for one still in use. Call it before
+/// exiting, which would kill their threads.
 #[doc(hidden)]
 pub fn wait_until_closed() {
     let open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
-    let waited = CLOSED.wait_timeout_while(open, FAREWELL, |open| open.closing < open.all);
-    let (open, late) = waited.unwrap_or_else(PoisonError::into_inner);
-    if !late.timed_out() {
-        drop(CLOSED.wait_timeout_while(open, CLOSING, |open| open.all > 0));
+    let waited = CLOSED.wait_timeout_while(open, DROP_TIMEOUT, |open| open.closing < open.all);
+    let (open, timed_out) = waited.unwrap_or_else(PoisonError::into_inner);
+    if !timed_out.timed_out() {
+        drop(CLOSED.wait_timeout_while(open, CLOSE_TIMEOUT, |open| open.all > 0));
     }
 }
 
-/// What the thread is to do.
-pub(super) enum Job {
-    /// It shares a transaction with those beside it, and is answered once that is committed.
+enum Job {
+    /// Shares a transaction with its neighbours, and is answered after the commit.
     Request(Work),
-    /// It sees only what is committed: a look, or a round.
-    Apart(Work),
+    /// Sees only committed data: a read, or the monitor.
+    Standalone(Work),
 }
 
-/// It finds out itself whether anybody still waits for its answer, and gives back how to answer.
-pub(super) type Work = Box<dyn FnOnce(&mut Database) -> Option<Answer> + Send>;
-/// Takes whether what was done is committed.
-pub(super) type Answer = Box<dyn FnOnce(Result<()>) + Send>;
+/// Returns `None` if no caller waits for a reply.
+type Work = Box<dyn FnOnce(&mut Database) -> Option<Responder> + Send>;
+/// Sends the reply, given the result of the commit.
+type Responder = Box<dyn FnOnce(Result<()>) + Send>;
 
-/// The handle of the thread. Dropping it lets the thread finish what was asked and end.
+/// A handle to the thread. Once it is dropped, the thread finishes its pending jobs and exits.
 #[derive(Debug)]
 pub(super) struct Worker {
     jobs: Option<Arc<Sender<Job>>>,
@@ -73,82 +72,81 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// Starts the thread, which opens the database; waits for that, and gives back what `look` saw in it.
+    /// Starts the thread, waits until it has opened the database, and returns the result of `read`.
     ///
     /// # Cancel safety
-    /// Dropped, or at its end of time, it has the thread end as soon as it can.
+    /// If this is dropped or times out, the thread exits as soon as it can.
     ///
     /// # Errors
-    /// Those of the opening, and `Unavailable` if it takes longer than five seconds.
+    /// Those of opening, and `Unavailable` after five seconds.
     pub(super) async fn start<T: Send + 'static>(
         path: PathBuf,
         options: Options,
-        look: impl FnOnce(&Database) -> T + Send + 'static,
+        read: impl FnOnce(&Database) -> T + Send + 'static,
     ) -> Result<(Self, T)> {
-        let asked = open::location(&path);
+        let location = open::location(&path);
         let (jobs, inbox) = channel();
         let jobs = Arc::new(jobs);
-        let caller = Arc::downgrade(&jobs);
+        let events = events_to(Arc::downgrade(&jobs));
         let (opened, answer) = oneshot::channel();
-        let (farewell, ended) = channel::<()>();
+        let (exiting, ended) = channel::<()>();
         let work = move || {
             let mut database = match open::open(&path, &options, &|| !opened.is_closed()) {
                 Ok(database) => database,
                 Err(error) => return drop(opened.send(Err(error))),
             };
-            change(|open| open.all += 1);
-            database.rounds.call_by(caller);
-            let seen = (look(&database), database.location.clone());
+            update_counts(|open| open.all += 1);
+            database.schedule.events = events;
+            let seen = (read(&database), database.location.clone());
             if opened.send(Ok(seen)).is_ok() {
                 serve(&mut database, &inbox);
             }
-            database.retire(|| change(|open| open.closing += 1));
-            change(|open| (open.all, open.closing) = (open.all - 1, open.closing - 1));
-            drop(farewell);
+            database.close(|| update_counts(|open| open.closing += 1));
+            update_counts(|open| (open.all, open.closing) = (open.all - 1, open.closing - 1));
+            drop(exiting);
         };
         std::thread::Builder::new().name("leasehold-sqlite".into()).spawn(work).map_err(|e| {
             Error::new(ErrorKind::Unavailable, "the thread of the lock database could not be started")
                 .caused_by(e)
                 .advise(LIMITS)
         })?;
-        let answer = clock::timeout_at(clock::now().plus(PATIENCE), answer).await;
-        let answer = answer.ok_or_else(|| late(ErrorKind::Unavailable, "be opened", &asked))?;
+        let answer = clock::timeout_at(clock::now().plus(TIMEOUT), answer).await;
+        let answer = answer.ok_or_else(|| timed_out(ErrorKind::Unavailable, "opening", &location))?;
         let (seen, location) = answer.unwrap_or_else(|_| Err(ended_early()))?;
         Ok((Self { jobs: Some(jobs), ended: Mutex::new(ended), location }, seen))
     }
 
-    /// Has the thread do `work` without a turn at the gate and waits for its answer: for looking.
+    /// Runs read-only `work` on the thread, bypassing the gate.
     ///
     /// # Errors
-    /// `Unavailable` if no answer came in five seconds: the thread may stand at the gate for somebody else.
-    pub(super) async fn look<T: Send + 'static>(
+    /// `Unavailable` after five seconds: an earlier request may be stuck at the gate.
+    pub(super) async fn read<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Database) -> T + Send + 'static,
     ) -> Result<T> {
         let (reply, answer) = oneshot::channel();
-        self.send(Job::Apart(Box::new(move |database| {
-            (!reply.is_closed()).then(|| answer_with(reply, Ok(work(database))))
+        self.send(Job::Standalone(Box::new(move |database| {
+            (!reply.is_closed()).then(|| responder(reply, Ok(work(database))))
         })))?;
-        match clock::timeout_at(clock::now().plus(PATIENCE), answer).await {
+        match clock::timeout_at(clock::now().plus(TIMEOUT), answer).await {
             Some(answer) => answer.unwrap_or_else(|_| Err(ended_early())),
-            None => Err(late(ErrorKind::Unavailable, "be looked at", &self.location)),
+            None => Err(timed_out(ErrorKind::Unavailable, "reading", &self.location)),
         }
     }
 
-    /// Has the thread do `work`, a request, in its turn at the gate and waits for its answer.
+    /// Runs `work` on the thread, with the gate held.
     ///
     /// # Cancel safety
-    /// Dropped before its turn came, nothing is done; dropped later, all of it.
+    /// If this is dropped before `work` starts, it never runs; otherwise it completes.
     ///
     /// # Errors
-    /// Those of `work`. If no answer came in five seconds, `Unavailable` if nothing of it was begun, and nothing will be, and
-    /// `Unknown` otherwise.
+    /// Those of `work`. After five seconds, `Unknown` if it has started, or `Unavailable` if it never will.
     pub(super) async fn transact<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Database) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (reply, answer) = oneshot::channel();
-        // Set by whoever comes first: the thread that begins it, or the caller whose time is over.
+        // Set by the thread when it starts or by the caller when it times out, whichever is first.
         let decided = Arc::new(AtomicBool::new(false));
         let begun = decided.clone();
         self.send(Job::Request(Box::new(move |database| {
@@ -156,18 +154,18 @@ impl Worker {
                 return None;
             }
             let entered = database.enter();
-            // The wait for the turn may have been long.
+            // Waiting for the gate may have taken long.
             if reply.is_closed() || begun.swap(true, Ordering::AcqRel) {
                 return None;
             }
-            Some(answer_with(reply, entered.and_then(|()| work(database))))
+            Some(responder(reply, entered.and_then(|()| work(database))))
         })))?;
-        if let Some(answer) = clock::timeout_at(clock::now().plus(PATIENCE), answer).await {
+        if let Some(answer) = clock::timeout_at(clock::now().plus(TIMEOUT), answer).await {
             return answer.unwrap_or_else(|_| Err(ended_early()));
         }
         let is_begun = decided.swap(true, Ordering::AcqRel);
         let kind = if is_begun { ErrorKind::Unknown } else { ErrorKind::Unavailable };
-        Err(late(kind, "be asked", &self.location))
+        Err(timed_out(kind, "writing to", &self.location))
     }
 
     fn send(&self, job: Job) -> Result<()> {
@@ -178,12 +176,22 @@ impl Worker {
     }
 }
 
-/// The time was over before the database at `location` could do it.
-fn late(kind: ErrorKind, what: &str, location: &Arc<str>) -> Error {
+fn events_to(jobs: Weak<Sender<Job>>) -> Events {
+    Events(Arc::new(move |event| {
+        let job = Job::Standalone(Box::new(move |database| {
+            database.handle(event);
+            None
+        }));
+        // A dropped store has no waiters.
+        let _ = jobs.upgrade().map(|jobs| jobs.send(job));
+    }))
+}
+
+fn timed_out(kind: ErrorKind, what: &str, location: &Arc<str>) -> Error {
     let gate = location.strip_prefix("sqlite:").unwrap_or_default();
-    Error::new(kind, format!("the lock database did not answer in time to {what}"))
+    Error::new(kind, format!("timed out {what} the lock database"))
         .advise(format!(
-            "a program that is stopped or frozen may stand in its gate, or the disk hangs: `fuser -v '{gate}-gate'` names the \
+            "a stopped program may be holding it, or the disk hangs: `fuser -v '{gate}-gate'` lists the \
              programs that have it open"
         ))
         .on_store(location)
@@ -193,49 +201,49 @@ fn ended_early() -> Error {
     Error::new(ErrorKind::Unknown, "the thread of the lock database ended in the middle of a request")
 }
 
-fn answer_with<T: Send + 'static>(reply: oneshot::Sender<Result<T>>, outcome: Result<T>) -> Answer {
+fn responder<T: Send + 'static>(reply: oneshot::Sender<Result<T>>, outcome: Result<T>) -> Responder {
     Box::new(move |committed| {
-        // A caller that went while it was done does not know the outcome, as the contract says.
+        // The caller may be gone; the contract leaves the outcome unknown then.
         let _ = reply.send(outcome.and_then(|outcome| committed.map(|()| outcome)));
     })
 }
 
-/// Serves requests until every handle is gone, some of them in each turn at the gate.
+/// Serves jobs in batches until the handle is dropped.
 fn serve(database: &mut Database, inbox: &Receiver<Job>) {
-    let (mut answers, mut open) = (Vec::with_capacity(TURN), Vec::with_capacity(TURN));
+    let (mut ready, mut open) = (Vec::with_capacity(MAX_BATCH), Vec::with_capacity(MAX_BATCH));
     while let Ok(first) = inbox.recv() {
-        let others = inbox.try_iter().take(TURN - 1);
+        let others = inbox.try_iter().take(MAX_BATCH - 1);
         for job in std::iter::once(first).chain(others) {
             match job {
                 Job::Request(work) => open.extend(work(database)),
-                Job::Apart(work) => {
-                    commit(database, &mut open, &mut answers);
-                    answers.extend(work(database).map(|answer| (answer, Ok(()))));
+                Job::Standalone(work) => {
+                    commit(database, &mut open, &mut ready);
+                    ready.extend(work(database).map(|answer| (answer, Ok(()))));
                 }
             }
         }
-        commit(database, &mut open, &mut answers);
+        commit(database, &mut open, &mut ready);
         database.leave();
-        // Only now: a process that is stopped as soon as it has its answer must not be stopped at the gate.
-        // Whoever awaits one may be woken in a way that panics.
-        for (answer, committed) in answers.drain(..) {
+        // Reply only now, so that a process stopped right after its reply does not hold the gate. A caller's
+        // waker may panic.
+        for (answer, committed) in ready.drain(..) {
             catch_panic(|| answer(committed));
         }
-        database.settle();
+        database.finish_turn();
     }
 }
 
-/// Commits what the requests with these answers did; the answers can be given then.
-fn commit(database: &mut Database, open: &mut Vec<Answer>, answers: &mut Vec<(Answer, Result<()>)>) {
+/// Commits the `open` requests and moves their replies to `ready`.
+fn commit(database: &mut Database, open: &mut Vec<Responder>, ready: &mut Vec<(Responder, Result<()>)>) {
     let committed = database.commit();
-    answers.extend(open.drain(..).map(|answer| (answer, committed.clone())));
+    ready.extend(open.drain(..).map(|answer| (answer, committed.clone())));
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
         self.jobs = None;
-        // Ordinarily a millisecond. A program that ends meanwhile leaves files, which the next opening puts in order.
+        // Usually a millisecond. If the program exits first, the next one to open the file cleans up.
         let ended = self.ended.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let _ = ended.recv_timeout(FAREWELL);
+        let _ = ended.recv_timeout(DROP_TIMEOUT);
     }
 }

@@ -1,5 +1,4 @@
-//! The line of waiters of the embedded store, over processes: in order, woken without polling, with killed and stopped
-//! processes in it.
+//! The embedded store's queue across processes: order, wake-ups, killed and stopped waiters.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs;
@@ -9,33 +8,21 @@ use std::time::Duration;
 
 use leasehold::clock;
 use leasehold::store::{HAND_OFF_TTL, Store, Woken};
-use leasehold::stores::sqlite::{Options, SqliteStore};
+use leasehold::stores::sqlite::SqliteStore;
 use leasehold::{
     Acquired, Claim, Grant, Held, LockView, Locks, Name, Query, Released, Renewal, Status, Ticket,
 };
 use pollster::block_on;
 use rustix::process::Signal;
-use tempfile::TempDir;
 
+use crate::common::{LONG, open, temp_path, until};
 use crate::support::own_process::test_path;
 use crate::support::processes::{PATIENCE, Process, say};
 
-const LONG: Duration = Duration::from_secs(3600);
-/// Long enough that the first look around after joining the line is over: what comes then is found by a ring or by the
-/// slow rounds only.
+/// Outlasts a new waiter's first poll. Later hand-offs are found only by the pipe or by a refresh.
 const SETTLED: Duration = Duration::from_millis(300);
-/// Less than the rounds of waiters with a long TTL are apart, and far more than a wake-up takes.
+/// Shorter than the refresh interval, and far longer than a wake-up.
 const SOON: Duration = Duration::from_secs(2);
-
-fn place() -> (TempDir, PathBuf) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("locks.db");
-    (folder, path)
-}
-
-fn open(path: &Path) -> SqliteStore {
-    SqliteStore::open(path, &Options::default()).unwrap()
-}
 
 fn claim(ttl: Duration) -> Claim {
     Claim::new(Name::new("a").unwrap(), clock::claim_id(), ttl).with_queue(true)
@@ -51,26 +38,25 @@ fn take(store: &SqliteStore) -> Held {
 }
 
 #[track_caller]
-fn give_back(store: &SqliteStore, held: &Held) {
+fn release(store: &SqliteStore, held: &Held) {
     assert_eq!(block_on(store.release(held)).unwrap(), Released::Released);
 }
 
-/// Presents the claim, which must have to wait.
+/// Submits a claim that must queue.
 #[track_caller]
 fn ticket(store: &SqliteStore, claim: &Claim) -> Ticket {
     match block_on(store.acquire(claim)).unwrap() {
         Acquired::Queued(ticket) => ticket,
-        other => panic!("not in line: {other:?}"),
+        other => panic!("not queued: {other:?}"),
     }
 }
 
-/// The same; says how many are ahead.
+/// Returns the number of waiters ahead.
 #[track_caller]
-fn line_up(store: &SqliteStore, claim: &Claim) -> u64 {
+fn enqueue(store: &SqliteStore, claim: &Claim) -> u64 {
     ticket(store, claim).ahead().unwrap()
 }
 
-/// Waits with a ticket, and then as long as it takes.
 async fn wait_on(store: &SqliteStore, claim: &Claim, mut ticket: Ticket) -> Grant {
     loop {
         match store.wait_for_grant(&ticket).await {
@@ -81,7 +67,7 @@ async fn wait_on(store: &SqliteStore, claim: &Claim, mut ticket: Ticket) -> Gran
     }
 }
 
-/// Stops a process, but not in the middle of a request: then it would stand in the gate.
+/// Stops a process at a moment when it does not hold the gate.
 fn freeze(process: &Process, path: &Path) {
     let gate = fs::File::open(format!("{}-gate", path.display())).unwrap();
     gate.lock().unwrap();
@@ -102,37 +88,26 @@ async fn wait(store: &SqliteStore, claim: &Claim) -> Grant {
                     return grant;
                 }
             }
-            other @ Acquired::Busy(_) => panic!("it is to queue: {other:?}"),
+            other @ Acquired::Busy(_) => panic!("expected to queue: {other:?}"),
         }
     }
 }
 
 #[track_caller]
 fn wait_for(store: &SqliteStore, claim: &Claim) -> Grant {
-    let patient = clock::timeout_at(clock::now().plus(PATIENCE), wait(store, claim));
-    block_on(patient).expect("it is never granted")
+    let bounded = clock::timeout_at(clock::now().plus(PATIENCE), wait(store, claim));
+    block_on(bounded).expect("it is never granted")
 }
 
 fn show(store: &SqliteStore) -> LockView {
     block_on(store.inspect(&Query::One(Name::new("a").unwrap()))).unwrap().items.remove(0)
 }
 
-/// Waits for an event that has no signal of its own.
-#[track_caller]
-fn until(mut done: impl FnMut() -> bool) {
-    let start = clock::now();
-    while !done() {
-        assert!(clock::now().since(start) < PATIENCE, "it does not happen");
-        block_on(clock::sleep(Duration::from_millis(5)));
-    }
-}
-
 fn pause(span: Duration) {
     block_on(clock::sleep(span));
 }
 
-/// The bells beside the database.
-fn bells(path: &Path) -> Vec<PathBuf> {
+fn wake_pipes(path: &Path) -> Vec<PathBuf> {
     let live = fs::read_dir(format!("{}-live", path.display())).unwrap();
     let files = live.map(|entry| entry.unwrap().path());
     files.filter(|file| file.extension().is_some_and(|end| end == "bell")).collect()
@@ -142,10 +117,9 @@ fn count(path: &Path, sql: &str) -> i64 {
     rusqlite::Connection::open(path).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
 }
 
-/// The test that is the other process of these tests.
 const OTHER: &str = test_path!("another_process");
 
-/// What the other processes do; in the test run itself there is no task and nothing to do.
+/// The entry point of the child processes. Does nothing when run as a test.
 #[test]
 fn another_process() {
     let Ok(task) = std::env::var("LEASEHOLD_TEST_TASK") else { return };
@@ -162,10 +136,10 @@ fn another_process() {
         "wait" => {
             let store = open(&path);
             let claim = claim(ttl);
-            say(&format!("ahead {}", line_up(&store, &claim)));
+            say(&format!("ahead {}", enqueue(&store, &claim)));
             let grant = wait_for(&store, &claim);
             say(&format!("held {}", grant.token));
-            give_back(&store, &Held::new(&claim, &grant));
+            release(&store, &Held::new(&claim, &grant));
         }
         "guard" => guard(&path, ttl),
         "hundred" => hundred(&path, ttl),
@@ -173,7 +147,7 @@ fn another_process() {
     }
 }
 
-/// Takes the lock as a user does, and then tells how it stands whenever it is asked.
+/// Takes the lock, then prints the guard's status for each line of input.
 fn guard(path: &Path, ttl: Duration) {
     let locks = Locks::over(Arc::new(open(path))).unwrap();
     say("ready");
@@ -184,7 +158,7 @@ fn guard(path: &Path, ttl: Duration) {
     }
 }
 
-/// A hundred waiters, each of which takes the lock when it is its turn.
+/// Queues a hundred waiters.
 fn hundred(path: &Path, ttl: Duration) {
     let store = Arc::new(open(path));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -199,11 +173,11 @@ fn hundred(path: &Path, ttl: Duration) {
                 tokio::spawn(async move {
                     let grant = wait_on(&store, &claim, ticket).await;
                     say(&format!("held {}", grant.token));
-                    // Never given back: it ends by its TTL.
+                    // Left to expire.
                 })
             })
             .collect();
-        say("in line");
+        say("queued");
         for waiter in waiters {
             waiter.await.unwrap();
         }
@@ -211,8 +185,8 @@ fn hundred(path: &Path, ttl: Duration) {
 }
 
 #[test]
-fn the_order_of_arrival_holds_over_processes() {
-    let (_folder, path) = place();
+fn processes_are_served_in_order_of_arrival() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let held = take(&store);
     let mut waiters = Vec::new();
@@ -222,32 +196,32 @@ fn the_order_of_arrival_holds_over_processes() {
         waiters.push(waiter);
     }
     let mine = claim(LONG);
-    assert_eq!(line_up(&store, &mine), 4);
+    assert_eq!(enqueue(&store, &mine), 4);
     assert_eq!((show(&store).waiters, show(&store).queue.len()), (5, 5));
-    assert!(bells(&path).len() >= 5, "one for each process that waits");
+    assert!(wake_pipes(&path).len() >= 5, "one for each process that waits");
     let mut last = held.token.unwrap();
     pause(SETTLED);
     let before = clock::now();
-    give_back(&store, &held);
-    // Not one by one to their end: dropped, a process is killed, and this is about those who give back.
+    release(&store, &held);
+    // By reference: dropping a process would kill it before it releases.
     for waiter in &mut waiters {
         let token = waiter.token();
         assert!(token > last, "{token} after {last}");
         last = token;
     }
     assert!(wait_for(&store, &mine).token > last);
-    assert!(clock::now().since(before) < SOON, "nobody was woken, the slow rounds found it");
+    assert!(clock::now().since(before) < SOON, "nobody was woken, a refresh found it");
 }
 
 #[test]
-fn a_handed_lease_is_short_at_first_and_counts_from_before_it_was_handed() {
-    let (_folder, path) = place();
+fn handed_off_lease_is_short_and_counts_from_before_the_hand_off() {
+    let (_directory, path) = temp_path();
     let (store, other) = (open(&path), open(&path));
     let held = take(&store);
     let mine = claim(LONG);
     let ticket = ticket(&other, &mine);
-    give_back(&store, &held);
-    // It asks a while after it was handed the lock.
+    release(&store, &held);
+    // The waiter notices the hand-off late.
     pause(SETTLED);
     let Woken::Granted { grant, sent } = block_on(other.wait_for_grant(&ticket)) else {
         panic!("not granted")
@@ -260,8 +234,8 @@ fn a_handed_lease_is_short_at_first_and_counts_from_before_it_was_handed() {
 }
 
 #[test]
-fn a_killed_holders_lock_goes_to_a_waiter_that_nobody_rings() {
-    let (_folder, path) = place();
+fn waiter_gets_the_lock_after_holder_is_killed() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let mut holder = Process::start(OTHER, "hold", &path, LONG);
     let token = holder.token();
@@ -270,24 +244,24 @@ fn a_killed_holders_lock_goes_to_a_waiter_that_nobody_rings() {
     pause(SETTLED);
     holder.kill();
     let before = clock::now();
-    let patient = clock::timeout_at(clock::now().plus(PATIENCE), store.wait_for_grant(&ticket));
-    match block_on(patient) {
+    let bounded = clock::timeout_at(clock::now().plus(PATIENCE), store.wait_for_grant(&ticket));
+    match block_on(bounded) {
         Some(Woken::Granted { grant, .. }) => assert!(grant.token > token),
         other => panic!("{other:?}"),
     }
-    assert!(clock::now().since(before) < SOON, "only the slow rounds found it");
+    assert!(clock::now().since(before) < SOON, "only a refresh found it");
 }
 
 #[test]
-fn a_waiter_steps_in_when_holder_and_next_in_line_are_killed() {
-    let (_folder, path) = place();
+fn second_waiter_gets_the_lock_after_holder_and_first_are_killed() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let mut holder = Process::start(OTHER, "hold", &path, LONG);
     let _token = holder.token();
     let mut next = Process::start(OTHER, "wait", &path, LONG);
     assert_eq!(next.line(), "ahead 0");
     let mine = claim(LONG);
-    assert_eq!(line_up(&store, &mine), 1);
+    assert_eq!(enqueue(&store, &mine), 1);
     let waiting = std::thread::scope(|scope| {
         let waiting = scope.spawn(|| wait_for(&store, &mine));
         next.kill();
@@ -295,81 +269,81 @@ fn a_waiter_steps_in_when_holder_and_next_in_line_are_killed() {
         waiting.join().unwrap()
     });
     assert_eq!(show(&store).holder.unwrap().token, Some(waiting.token));
-    assert_eq!(count(&path, "SELECT count(*) FROM queue"), 0, "the dead one was taken out of line");
+    assert_eq!(count(&path, "SELECT count(*) FROM queue"), 0, "the dead one was dequeued");
 }
 
 #[test]
-fn without_a_bell_the_rounds_find_what_was_handed_over() {
-    for folder_in_its_place in [false, true] {
-        let (_folder, path) = place();
+fn polling_finds_a_hand_off_without_a_wake_pipe() {
+    for block_path in [false, true] {
+        let (_directory, path) = temp_path();
         let store = open(&path);
         let held = take(&store);
         let mut waiter = Process::start(OTHER, "wait", &path, LONG);
         assert_eq!(waiter.line(), "ahead 0");
-        until(|| !bells(&path).is_empty());
-        for bell in bells(&path) {
-            fs::remove_file(&bell).unwrap();
-            if folder_in_its_place {
-                fs::create_dir(&bell).unwrap();
+        until(|| !wake_pipes(&path).is_empty());
+        for pipe in wake_pipes(&path) {
+            fs::remove_file(&pipe).unwrap();
+            if block_path {
+                fs::create_dir(&pipe).unwrap();
             }
         }
-        give_back(&store, &held);
+        release(&store, &held);
         assert!(waiter.token() > held.token.unwrap());
     }
 }
 
 #[test]
-fn a_bell_reaches_into_a_container() {
+fn wake_pipe_reaches_into_a_container() {
     let container = ["unshare", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"];
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let held = take(&store);
     let mut waiter = Process::start_in(&container, OTHER, "wait", &path, LONG);
     assert_eq!(waiter.line(), "ahead 0");
-    until(|| !bells(&path).is_empty());
+    until(|| !wake_pipes(&path).is_empty());
     pause(SETTLED);
     let before = clock::now();
-    give_back(&store, &held);
+    release(&store, &held);
     assert!(waiter.token() > held.token.unwrap());
-    assert!(clock::now().since(before) < SOON, "only the slow rounds found it");
+    assert!(clock::now().since(before) < SOON, "only a refresh found it");
 }
 
 #[test]
 fn a_stopped_process_with_a_hundred_waiters_costs_one_lease() {
-    // The first of them must count as there until the last has joined the line.
+    // The first waiter must stay alive until the last has queued.
     let ttl = Duration::from_secs(3);
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let held = take(&store);
     let mut crowd = Process::start(OTHER, "hundred", &path, ttl);
-    assert_eq!(crowd.line(), "in line");
+    assert_eq!(crowd.line(), "queued");
     assert_eq!(show(&store).waiters, 100);
     let mine = claim(LONG);
-    assert_eq!(line_up(&store, &mine), 100);
+    assert_eq!(enqueue(&store, &mine), 100);
     freeze(&crowd, &path);
     let before = clock::now();
-    give_back(&store, &held);
+    release(&store, &held);
     let grant = wait_for(&store, &mine);
     let took = clock::now().since(before);
     assert!(took < 10 * ttl, "{took:?}: it cost several leases");
-    // It goes on and finds that it lost its places; it takes nothing until it is given back, and is served then.
+    // After resuming, its waiters queue again.
     crowd.signal(Signal::CONT);
     until(|| show(&store).waiters >= 99);
     assert_eq!(show(&store).holder.unwrap().token, Some(grant.token));
-    give_back(&store, &Held::new(&mine, &grant));
-    assert!(crowd.token() > grant.token, "one believed a grant that had ended");
+    release(&store, &Held::new(&mine, &grant));
+    assert!(crowd.token() > grant.token, "a waiter accepted an expired grant");
 }
 
 #[test]
-fn a_guard_that_was_stopped_past_its_lease_says_lost() {
+fn guard_stopped_past_its_lease_reports_lost() {
     let ttl = Duration::from_secs(1);
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let held = take(&store);
     let mut guard = Process::start(OTHER, "guard", &path, ttl);
     assert_eq!(guard.line(), "ready");
     until(|| show(&store).waiters == 1);
-    give_back(&store, &held);
+    release(&store, &held);
     let token = guard.token();
     freeze(&guard, &path);
     let mine = claim(LONG);
@@ -383,7 +357,7 @@ fn a_guard_that_was_stopped_past_its_lease_says_lost() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_waiters_cancelled_at_once_leave_nothing() {
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     let store = Arc::new(open(&path));
     let locks = Locks::over(store.clone()).unwrap();
     let guard = locks.mutex("a").try_lock().await.unwrap().unwrap();
@@ -413,8 +387,8 @@ async fn a_thousand_waiters_cancelled_at_once_leave_nothing() {
 }
 
 #[test]
-fn those_who_wait_write_nothing_but_one_row_now_and_then_and_nobody_writes_nothing() {
-    let (_folder, path) = place();
+fn waiters_share_one_write_per_refresh_and_an_idle_store_writes_nothing() {
+    let (_directory, path) = temp_path();
     let store = Arc::new(open(&path));
     let held = take(&store);
     let ttl = Duration::from_secs(3);
@@ -431,7 +405,7 @@ fn those_who_wait_write_nothing_but_one_row_now_and_then_and_nobody_writes_nothi
         .collect();
     let watcher = rusqlite::Connection::open(&path).unwrap();
     let version = || -> i64 { watcher.query_row("PRAGMA data_version", [], |row| row.get(0)).unwrap() };
-    // Each change of the number is one commit of somebody else, or several that came together.
+    // Each change stands for at least one commit by another connection.
     let commits = |span: Duration| {
         let (start, mut last, mut commits) = (clock::now(), version(), 0);
         while clock::now().since(start) < span {
@@ -445,29 +419,29 @@ fn those_who_wait_write_nothing_but_one_row_now_and_then_and_nobody_writes_nothi
     // A third of the TTL apart: five in five seconds.
     let seen = commits(Duration::from_secs(5));
     assert!((1..=6).contains(&seen), "{seen} commits");
-    assert_eq!(show(&store).waiters, 100, "and they are all in line still");
+    assert_eq!(show(&store).waiters, 100, "all are still queued");
     for waiter in &waiting {
         waiter.abort();
     }
     for claim in &claims {
         block_on(store.release(&Held::queued(claim, 0))).unwrap();
     }
-    until(|| bells(&path).is_empty());
+    until(|| wake_pipes(&path).is_empty());
     assert_eq!(commits(Duration::from_millis(700)), 0, "nobody waits");
-    give_back(&store, &held);
+    release(&store, &held);
 }
 
 #[test]
-fn what_is_handed_to_one_who_has_gone_is_passed_on() {
-    let (_folder, path) = place();
+fn hand_off_to_an_abandoned_claim_is_passed_on() {
+    let (_directory, path) = temp_path();
     let (store, other) = (open(&path), open(&path));
     let held = take(&store);
-    // Presented, and never waited for: it counts as there for a while, and its process lives and waits for other things.
+    // Submitted but never awaited, by a process that stays alive.
     let gone = claim(LONG);
-    assert_eq!(line_up(&other, &gone), 0);
+    assert_eq!(enqueue(&other, &gone), 0);
     let mine = claim(LONG);
-    assert_eq!(line_up(&store, &mine), 1);
-    give_back(&store, &held);
+    assert_eq!(enqueue(&store, &mine), 1);
+    release(&store, &held);
     assert_eq!(show(&store).holder.unwrap().id, Some(gone.id), "it was handed over");
     let before = clock::now();
     let _grant = wait_for(&store, &mine);
@@ -475,57 +449,57 @@ fn what_is_handed_to_one_who_has_gone_is_passed_on() {
 }
 
 #[test]
-fn a_claim_that_nobody_waits_for_is_taken_out_of_line_by_its_own_process() {
-    let (_folder, path) = place();
+fn abandoned_claim_is_dequeued_by_its_own_process() {
+    let (_directory, path) = temp_path();
     let (store, other) = (open(&path), open(&path));
     let _held = take(&store);
     let (gone, mine) = (claim(Duration::from_millis(1500)), claim(Duration::from_secs(3)));
-    assert_eq!((line_up(&other, &gone), line_up(&other, &mine)), (0, 1));
-    let patience = clock::now().plus(Duration::from_secs(6));
+    assert_eq!((enqueue(&other, &gone), enqueue(&other, &mine)), (0, 1));
+    let deadline = clock::now().plus(Duration::from_secs(6));
     std::thread::scope(|scope| {
-        scope.spawn(|| assert!(block_on(clock::timeout_at(patience, wait(&other, &mine))).is_none()));
-        // The process lives and is heard of, for the other's sake.
+        scope.spawn(|| assert!(block_on(clock::timeout_at(deadline, wait(&other, &mine))).is_none()));
+        // The other claim keeps the process refreshed.
         until(|| count(&path, "SELECT count(*) FROM queue") == 1);
         assert_eq!(show(&store).queue[0].id, mine.id);
     });
 }
 
 #[test]
-fn a_store_that_is_dropped_leaves_the_line() {
-    let (_folder, path) = place();
+fn dropped_store_leaves_the_queue() {
+    let (_directory, path) = temp_path();
     let (store, other) = (open(&path), open(&path));
     let held = take(&store);
     let gone = claim(LONG);
-    assert_eq!(line_up(&other, &gone), 0);
+    assert_eq!(enqueue(&other, &gone), 0);
     drop(other);
     until(|| show(&store).waiters == 0);
-    until(|| bells(&path).is_empty());
-    give_back(&store, &held);
+    until(|| wake_pipes(&path).is_empty());
+    release(&store, &held);
     assert!(show(&store).holder.is_none());
     let tables = "SELECT (SELECT count(*) FROM queue) + (SELECT count(*) FROM waiting)";
     until(|| count(&path, tables) == 0);
 }
 
 #[test]
-fn the_rows_and_the_bell_of_a_killed_waiter_are_cleared_away() {
-    let (_folder, path) = place();
+fn rows_and_pipe_of_a_killed_waiter_are_removed() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let held = take(&store);
     let mut waiter = Process::start(OTHER, "wait", &path, LONG);
     assert_eq!(waiter.line(), "ahead 0");
-    until(|| bells(&path).len() == 1);
+    until(|| wake_pipes(&path).len() == 1);
     waiter.kill();
     assert_eq!(show(&store).waiters, 0, "the dead are not shown");
     let _third = open(&path);
-    assert!(bells(&path).is_empty());
+    assert!(wake_pipes(&path).is_empty());
     assert_eq!(count(&path, "SELECT (SELECT count(*) FROM queue) + (SELECT count(*) FROM waiting)"), 0);
-    give_back(&store, &held);
+    release(&store, &held);
     assert!(take(&store).token > held.token);
 }
 
 #[test]
-fn a_line_that_is_full_of_the_dead_is_not_full() {
-    let (_folder, path) = place();
+fn dead_waiters_do_not_fill_the_queue() {
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let _held = take(&store);
     let mut waiter = Process::start(OTHER, "wait", &path, LONG);
@@ -533,60 +507,60 @@ fn a_line_that_is_full_of_the_dead_is_not_full() {
     let mine = claim(LONG).with_queue_limit(1);
     assert_eq!(block_on(store.acquire(&mine)).unwrap_err().kind(), leasehold::ErrorKind::QueueFull);
     waiter.kill();
-    assert_eq!(line_up(&store, &mine), 0);
+    assert_eq!(enqueue(&store, &mine), 0);
 }
 
 #[test]
-fn nobody_comes_before_those_who_wait() {
-    let (_folder, path) = place();
+fn try_lock_does_not_jump_the_queue() {
+    let (_directory, path) = temp_path();
     let (store, other) = (open(&path), open(&path));
     let brief = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_millis(1500));
     let Acquired::Granted(first) = block_on(store.acquire(&brief)).unwrap() else { panic!("busy") };
     let mine = claim(LONG);
-    assert_eq!(line_up(&other, &mine), 0);
+    assert_eq!(enqueue(&other, &mine), 0);
     pause(brief.ttl);
-    // The lease has ended; a passer-by who tries hands the lock on, and is told who has it now.
-    let passer_by = claim(LONG).with_queue(false);
-    let mut busy = block_on(store.acquire(&passer_by)).unwrap();
+    // The lease has expired. A newcomer triggers the hand-off and sees the new holder.
+    let newcomer = claim(LONG).with_queue(false);
+    let mut busy = block_on(store.acquire(&newcomer)).unwrap();
     if let Acquired::Busy(holder) = &busy
         && holder.id == Some(brief.id)
     {
-        busy = block_on(store.acquire(&passer_by)).unwrap();
+        busy = block_on(store.acquire(&newcomer)).unwrap();
     }
-    let Acquired::Busy(holder) = busy else { panic!("it came before its turn") };
+    let Acquired::Busy(holder) = busy else { panic!("it jumped the queue") };
     assert_eq!(holder.id, Some(mine.id));
     assert!(holder.token > Some(first.token));
     assert_eq!(wait_for(&other, &mine).token, holder.token.unwrap());
 }
 
 #[test]
-fn a_line_whose_lock_was_forgotten_by_the_first_version_goes_on() {
-    let (_folder, path) = place();
+fn queue_survives_when_schema_version_1_deletes_its_lock() {
+    let (_directory, path) = temp_path();
     let (store, other) = (open(&path), open(&path));
     let held = take(&store);
     let (first, second) = (claim(LONG), claim(LONG));
     let tickets = [ticket(&other, &first), ticket(&other, &second)];
     pause(SETTLED);
-    // What a program of schema version 1 does when it gives back a lock that it has had for a day, and cleans up.
+    // Version 1 deletes the row after releasing a lock that it held for a day.
     rusqlite::Connection::open(&path).unwrap().execute("DELETE FROM locks", []).unwrap();
     let mut last = held.token;
     for (claim, ticket) in [first, second].iter().zip(tickets) {
-        let patient = clock::timeout_at(clock::now().plus(PATIENCE), wait_on(&other, claim, ticket));
-        let grant = block_on(patient).expect("it is never granted");
+        let bounded = clock::timeout_at(clock::now().plus(PATIENCE), wait_on(&other, claim, ticket));
+        let grant = block_on(bounded).expect("it is never granted");
         assert!(Some(grant.token) > last);
         last = Some(grant.token);
-        give_back(&other, &Held::new(claim, &grant));
+        release(&other, &Held::new(claim, &grant));
     }
 }
 
 #[test]
 fn waits_of_an_owner_are_found() {
-    let (_folder, path) = place();
+    let (_directory, path) = temp_path();
     let store = open(&path);
     let record = |owner: &str| -> Arc<str> { format!("{{\"owner\":\"{owner}\"}}").into() };
     let held = take(&store);
     let (mine, theirs) = (claim(LONG).with_record(record("me")), claim(LONG).with_record(record("you")));
-    assert_eq!((line_up(&store, &mine), line_up(&store, &theirs)), (0, 1));
+    assert_eq!((enqueue(&store, &mine), enqueue(&store, &theirs)), (0, 1));
     let waits = |owner: &str| block_on(store.inspect(&Query::Waits { owner: owner.into() })).unwrap().items;
     let found = waits("me");
     assert_eq!(found.len(), 1);

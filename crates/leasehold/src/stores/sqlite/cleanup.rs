@@ -1,0 +1,96 @@
+//! Deletes old tokens, expired tombstones and the rows of dead processes, a few at a time.
+
+use rusqlite::OptionalExtension;
+
+use super::boot::micros;
+use super::error::failure;
+use super::liveness::ProcessId;
+use super::rows::BY_WALL_CLOCK;
+use super::transaction::Transaction;
+use crate::clock;
+use crate::stores::engine::TOMBSTONE_TTL;
+use crate::types::{Name, Result};
+
+const ROWS_PER_STEP: i64 = 128;
+
+impl Transaction<'_> {
+    /// Cleans the next rows after the name `after`, and returns the last name (empty at the end).
+    ///
+    /// A token is at least the time of its grant in microseconds. It therefore shows its own age, and a token
+    /// issued after the row is deleted is larger.
+    pub(super) fn clean_up(&mut self, after: &[u8], oldest: i64, dead: &[ProcessId]) -> Result<Vec<u8>> {
+        if after.is_empty() {
+            for id in dead {
+                self.forget_waiters(*id)?;
+            }
+        }
+        let (last, waited_for) = self.clean_locks(after, oldest, dead).map_err(|e| failure("clean up", e))?;
+        for name in waited_for.iter().filter_map(|name| Name::new(name).ok()) {
+            self.advance(&name)?;
+        }
+        Ok(last)
+    }
+
+    /// Cleans the locks without waiters. Returns the last name, and the locks that have waiters.
+    fn clean_locks(
+        &self,
+        after: &[u8],
+        oldest: i64,
+        dead: &[ProcessId],
+    ) -> rusqlite::Result<(Vec<u8>, Vec<Vec<u8>>)> {
+        let last: Option<Vec<u8>> = self
+            .connection
+            .prepare_cached(
+                "SELECT name FROM (SELECT name FROM locks WHERE name > ?1 ORDER BY name LIMIT ?2) \
+                 ORDER BY name DESC LIMIT 1",
+            )?
+            .query_row((after, ROWS_PER_STEP), |row| row.get(0))
+            .optional()?;
+        let mut waited_for = Vec::new();
+        if let Some(last) = &last {
+            for id in dead {
+                self.connection
+                    .prepare_cached(
+                        "UPDATE locks SET claim = NULL, lifeline = NULL, record = NULL \
+                         WHERE name > ?1 AND name <= ?2 AND lifeline = ?3 AND line = 0",
+                    )?
+                    .execute((after, last, id.as_bytes()))?;
+            }
+            waited_for = self
+                .connection
+                .prepare_cached("SELECT name FROM locks WHERE name > ?1 AND name <= ?2 AND line <> 0")?
+                .query_map((after, last), |row| row.get(0))?
+                .collect::<rusqlite::Result<_>>()?;
+            self.connection
+                .prepare_cached(
+                    "DELETE FROM locks WHERE name > ?1 AND name <= ?2 AND token < ?3 AND line = 0 \
+                     AND (claim IS NULL OR CASE boot WHEN ?4 THEN expires <= ?5 WHEN ?6 THEN expires <= ?7 \
+                     ELSE expires <= ?7 - ifnull(began, ?8) AND (lifeline IS NULL OR expires <= ?5) END)",
+                )?
+                .execute((
+                    after,
+                    last,
+                    oldest,
+                    self.boot.id(),
+                    self.now,
+                    &BY_WALL_CLOCK,
+                    micros(clock::wall()),
+                    self.boot.began(),
+                ))?;
+        }
+        // Containers with their own boot id share our clock. A tombstone that outlasts the maximum is
+        // therefore from an earlier boot.
+        self.connection
+            .prepare_cached(
+                "DELETE FROM withdrawn WHERE claim IN \
+                 (SELECT claim FROM withdrawn WHERE until <= ?1 OR (boot <> ?2 AND until > ?3) LIMIT ?4)",
+            )?
+            .execute((
+                self.now,
+                self.boot.id(),
+                self.now.saturating_add(micros(TOMBSTONE_TTL)),
+                ROWS_PER_STEP,
+            ))?;
+        Ok((last.unwrap_or_default(), waited_for))
+    }
+}

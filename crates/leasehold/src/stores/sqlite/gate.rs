@@ -1,0 +1,123 @@
+//! A kernel lock that gives each process its turn to write.
+//!
+//! SQLite's own lock makes processes sleep and retry, so one of them can starve for seconds.
+
+use std::collections::BTreeSet;
+use std::fs::{File, TryLockError};
+use std::io;
+use std::ops::Deref;
+use std::os::unix::fs::MetadataExt;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use pollster::block_on;
+
+use super::error::unusable_file;
+use crate::clock;
+use crate::types::{Error, ErrorKind, Result};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Unlocked explicitly on drop: closing is not enough if a forked process has a copy of the descriptor.
+#[derive(Debug)]
+pub(super) struct Gate(File);
+
+impl Gate {
+    pub(super) fn new(file: File) -> Self {
+        Self(file)
+    }
+
+    /// Blocks until this process has the gate.
+    pub(super) fn take(&self) -> io::Result<()> {
+        loop {
+            match self.0.lock() {
+                // A signal handler can interrupt the wait.
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                done => return done,
+            }
+        }
+    }
+}
+
+impl Deref for Gate {
+    type Target = File;
+
+    fn deref(&self) -> &File {
+        &self.0
+    }
+}
+
+impl Drop for Gate {
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
+    }
+}
+
+/// Takes the gate in order to open the database, or gives up once `is_wanted` returns false.
+///
+/// One thread per process blocks in the kernel, and the others poll. Polling alone starves at a busy gate.
+/// Blocking cannot be cancelled, so it would leak a thread per attempt while a stopped process holds the
+/// gate.
+pub(super) fn take_for_opening(gate: &File, is_wanted: &dyn Fn() -> bool) -> Result<()> {
+    loop {
+        match gate.try_lock() {
+            Ok(()) => return Ok(()),
+            Err(TryLockError::WouldBlock) => {}
+            Err(TryLockError::Error(error)) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(TryLockError::Error(error)) => return Err(unusable_file(error)),
+        }
+        if let Some(_permit) = BlockingPermit::take(gate)? {
+            block_for(gate, is_wanted)?;
+            if is_wanted() {
+                return Ok(());
+            }
+            // This cannot fail for an open file, and closing the file frees the gate anyway.
+            let _ = gate.unlock();
+            return Err(cancelled());
+        }
+        if !is_wanted() {
+            return Err(cancelled());
+        }
+        block_on(clock::sleep(POLL_INTERVAL + clock::jitter(POLL_INTERVAL)));
+    }
+}
+
+fn block_for(gate: &File, is_wanted: &dyn Fn() -> bool) -> Result<()> {
+    while let Err(error) = gate.lock() {
+        // A signal handler can interrupt the wait.
+        if error.kind() != io::ErrorKind::Interrupted {
+            return Err(unusable_file(error));
+        }
+        if !is_wanted() {
+            return Err(cancelled());
+        }
+    }
+    Ok(())
+}
+
+fn cancelled() -> Error {
+    Error::new(ErrorKind::Unavailable, "opening the lock database was cancelled")
+}
+
+/// Permits one opening thread per process to block on a gate.
+struct BlockingPermit(GateId);
+
+/// Process, device and inode. A forked child inherits the permits but not the threads that hold them.
+type GateId = (u32, u64, u64);
+
+static PERMITS: Mutex<BTreeSet<GateId>> = Mutex::new(BTreeSet::new());
+
+impl BlockingPermit {
+    fn take(gate: &File) -> Result<Option<Self>> {
+        let found = gate.metadata().map_err(unusable_file)?;
+        let id = (std::process::id(), found.dev(), found.ino());
+        let mut permits = PERMITS.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(permits.insert(id).then(|| Self(id)))
+    }
+}
+
+impl Drop for BlockingPermit {
+    fn drop(&mut self) {
+        PERMITS.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
+    }
+}

@@ -1,0 +1,231 @@
+//! Reads rows of `locks` and `queue`, and decides whether they are still live.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rusqlite::{Connection, OptionalExtension, Params, Row};
+
+use super::boot::{Boot, micros};
+use super::error::failure;
+use super::liveness::{Liveness, ProcessId};
+use crate::clock;
+use crate::store::alive_for;
+use crate::stores::engine::Hold;
+use crate::types::{ClaimId, FencingToken, Name, Record, Result, Waiter};
+
+/// The boot id of a note, which expires by the wall clock so that it survives a reboot.
+pub(super) const BY_WALL_CLOCK: [u8; 16] = [0; 16];
+
+/// The columns that [`LockRow::read`] expects.
+pub(super) const LOCK_COLUMNS: &str =
+    "name, token, claim, boot, expires, lifeline, granted, record, line, spare, began";
+
+/// A query for [`QueueRow::read`].
+macro_rules! select_waiters {
+    ($condition:literal) => {
+        concat!(
+            "SELECT q.seq, q.claim, q.lifeline, q.bound, q.ttl, q.tokens, q.since, q.record, w.boot, \
+             w.heard, q.name FROM queue q LEFT JOIN waiting w ON w.lifeline = q.lifeline WHERE ",
+            $condition
+        )
+    };
+}
+
+pub(super) fn query_one<T>(
+    connection: &Connection,
+    sql: &str,
+    values: impl Params,
+    read: impl FnOnce(&Row<'_>) -> rusqlite::Result<T>,
+) -> Result<Option<T>> {
+    let statement = connection.prepare_cached(sql);
+    statement.and_then(|mut it| it.query_row(values, read).optional()).map_err(|e| failure("read", e))
+}
+
+pub(super) fn query_all<T>(
+    connection: &Connection,
+    sql: &str,
+    values: impl Params,
+    read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+) -> Result<Vec<T>> {
+    let statement = connection.prepare_cached(sql);
+    statement.and_then(|mut it| it.query_map(values, read)?.collect()).map_err(|e| failure("read", e))
+}
+
+#[derive(Debug)]
+pub(super) struct LockRow {
+    pub(super) name: Vec<u8>,
+    pub(super) last_token: FencingToken,
+    pub(super) may_have_waiters: bool,
+    /// May have expired, or belong to a dead process.
+    pub(super) hold: Option<HoldRow>,
+}
+
+/// The holder's columns, which `schema` describes.
+#[derive(Debug)]
+pub(super) struct HoldRow {
+    pub(super) claim: ClaimId,
+    /// The first token of the grant.
+    pub(super) token: FencingToken,
+    pub(super) boot: Vec<u8>,
+    pub(super) expires: i64,
+    /// Release 1 does not write this, so it can be missing or left over from an earlier grant.
+    pub(super) began: Option<i64>,
+    pub(super) process: Option<ProcessId>,
+    granted: i64,
+    record: Arc<str>,
+}
+
+impl LockRow {
+    pub(super) fn find(connection: &Connection, name: &Name) -> Result<Option<Self>> {
+        query_one(
+            connection,
+            &format!("SELECT {LOCK_COLUMNS} FROM locks WHERE name = ?1"),
+            [name.as_bytes()],
+            Self::read,
+        )
+    }
+
+    pub(super) fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
+        let token = row.get::<_, i64>(1)?.cast_unsigned();
+        let hold = match row.get(2)? {
+            None => None,
+            Some(claim) => Some(HoldRow {
+                claim: ClaimId::from_bytes(claim),
+                token: FencingToken::new(token.saturating_sub(row.get::<_, i64>(9)?.cast_unsigned())),
+                boot: row.get(3)?,
+                expires: row.get(4)?,
+                began: row.get(10)?,
+                process: row.get::<_, Option<Vec<u8>>>(5)?.as_deref().and_then(ProcessId::from_bytes),
+                granted: row.get(6)?,
+                record: row.get(7)?,
+            }),
+        };
+        Ok(Self {
+            name: row.get(0)?,
+            last_token: FencingToken::new(token),
+            may_have_waiters: row.get(8)?,
+            hold,
+        })
+    }
+
+    pub(super) fn live(
+        &self,
+        boot: &Boot,
+        now: i64,
+        liveness: impl FnOnce(ProcessId) -> Liveness,
+    ) -> Option<&HoldRow> {
+        self.hold.as_ref().filter(|hold| hold.is_live(boot, now, liveness))
+    }
+}
+
+impl HoldRow {
+    /// Whether the hold has not expired and its process is not known to be dead.
+    ///
+    /// LXC and systemd-nspawn give each container its own boot id, so a running process shares our clock
+    /// whatever its id. Any other hold from another boot can only be judged by the wall clock.
+    pub(super) fn is_live(
+        &self,
+        boot: &Boot,
+        now: i64,
+        liveness: impl FnOnce(ProcessId) -> Liveness,
+    ) -> bool {
+        let has_expired = self.expires <= self.own_time(boot, now);
+        if self.boot == BY_WALL_CLOCK || (has_expired && self.boot == boot.id()) {
+            return !has_expired;
+        }
+        match self.process.map_or(Liveness::Unknown, liveness) {
+            Liveness::Dead => false,
+            Liveness::Alive => self.expires > now,
+            Liveness::Unknown => !has_expired,
+        }
+    }
+
+    /// Converts `now` to the clock that `expires` refers to.
+    pub(super) fn own_time(&self, boot: &Boot, now: i64) -> i64 {
+        if self.boot == boot.id() {
+            return now;
+        }
+        let wall = micros(clock::wall());
+        if self.boot == BY_WALL_CLOCK {
+            return wall;
+        }
+        // A hold granted since this machine booted comes from a container, which shares our clock.
+        let began = if self.granted >= boot.began() { Some(boot.began()) } else { self.began };
+        began.map_or(i64::MAX, |began| wall.saturating_sub(began))
+    }
+
+    pub(super) fn remaining(&self, boot: &Boot, now: i64) -> Duration {
+        let left = self.expires.saturating_sub(self.own_time(boot, now));
+        Duration::from_micros(u64::try_from(left).unwrap_or(0))
+    }
+
+    pub(super) fn at(&self, boot: &Boot, now: i64) -> Hold {
+        Hold {
+            claim: self.claim,
+            token: self.token,
+            remaining: self.remaining(boot, now),
+            since: Duration::from_micros(u64::try_from(self.granted).unwrap_or(0)),
+            record: self.record.clone(),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct QueueRow {
+    pub(super) seq: i64,
+    pub(super) claim: ClaimId,
+    pub(super) process: ProcessId,
+    pub(super) bound: bool,
+    pub(super) ttl: Duration,
+    pub(super) tokens: u32,
+    since: i64,
+    pub(super) record: Arc<str>,
+    /// The boot and time of its process's last refresh.
+    refreshed: Option<(Vec<u8>, i64)>,
+}
+
+impl QueueRow {
+    pub(super) fn all(connection: &Connection, name: &Name) -> Result<Vec<Self>> {
+        query_all(connection, select_waiters!("q.name = ?1 ORDER BY q.seq"), [name.as_bytes()], Self::read)
+    }
+
+    /// The first waiter behind `seq`.
+    pub(super) fn after(connection: &Connection, name: &Name, seq: i64) -> Result<Option<Self>> {
+        let sql = select_waiters!("q.name = ?1 AND q.seq > ?2 ORDER BY q.seq LIMIT 1");
+        query_one(connection, sql, (name.as_bytes(), seq), Self::read)
+    }
+
+    /// All waiters whose record contains `text`, with the names of their locks.
+    pub(super) fn containing(connection: &Connection, text: &str) -> Result<Vec<(Vec<u8>, Self)>> {
+        let sql = select_waiters!("instr(q.record, ?1) > 0 ORDER BY q.name, q.seq");
+        query_all(connection, sql, [text], |row| Ok((row.get(10)?, Self::read(row)?)))
+    }
+
+    fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
+        let process: Vec<u8> = row.get(2)?;
+        let broken = || rusqlite::Error::InvalidColumnType(2, "lifeline".into(), rusqlite::types::Type::Blob);
+        Ok(Self {
+            seq: row.get(0)?,
+            claim: ClaimId::from_bytes(row.get(1)?),
+            process: ProcessId::from_bytes(&process).ok_or_else(broken)?,
+            bound: row.get(3)?,
+            ttl: Duration::from_micros(u64::try_from(row.get::<_, i64>(4)?).unwrap_or(0)),
+            tokens: row.get(5)?,
+            since: row.get(6)?,
+            record: row.get(7)?,
+            refreshed: Option::zip(row.get(8)?, row.get(9)?),
+        })
+    }
+
+    /// Requires a recent refresh, so that a stopped process is not handed the lock again and again.
+    pub(super) fn is_alive(&self, boot: &Boot, now: i64, liveness: Liveness) -> bool {
+        let Some((its_boot, refreshed)) = &self.refreshed else { return false };
+        let may_run =
+            if its_boot == boot.id() { liveness != Liveness::Dead } else { liveness == Liveness::Alive };
+        may_run && refreshed.saturating_add(micros(alive_for(self.ttl))) > now
+    }
+
+    pub(super) fn view(&self) -> Waiter {
+        Waiter::new(self.claim, u64::try_from(self.since).ok(), Record::decode(self.record.as_bytes()))
+    }
+}
