@@ -11,3 +11,4 @@ mod deadlock;
 mod revoking;
 mod revoking_strict;
 mod tls;
+mod traces;
