@@ -1,9 +1,9 @@
-# `just` lists what there is. `just verify` is what CI runs.
+# `just` lists the recipes. `just verify` is what CI runs.
 
 _list:
     @just --list --unsorted
 
-# Lints, and the tests that need no server: for while you work.
+# Lints, and the tests that need no server.
 quick:
     scripts/test quick
 
@@ -28,7 +28,7 @@ conformance STORE="":
 book:
     scripts/build-book
 
-# What we measure, as ratios within one run.
+# The benchmarks.
 bench:
     cargo run --profile bench -p leasehold-bench --bin redis
     cargo run --profile bench -p leasehold-bench --bin sqlite
