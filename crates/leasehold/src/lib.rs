@@ -128,6 +128,7 @@ pub use acquire::retry::Retry;
 pub use api::guard::Guard;
 pub use api::locks::Locks;
 pub use api::mutex::Mutex;
+pub use api::options::LockOptions;
 pub use api::set::{GuardSet, MutexSet};
 pub use api::url::{Connector, connect};
 pub use api::{blocking, keyed};

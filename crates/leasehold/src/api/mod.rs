@@ -5,7 +5,7 @@ pub(crate) mod guard;
 pub mod keyed;
 pub(crate) mod locks;
 pub(crate) mod mutex;
-mod options;
+pub(crate) mod options;
 pub(crate) mod set;
 mod striped;
 pub(crate) mod url;

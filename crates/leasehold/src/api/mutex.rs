@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use crate::acquire::local_queue::{Entered, Holding, Line, Lines, Terms, Turn};
 use crate::acquire::retry::Retry;
-use crate::acquire::waiting::{self, Ended, OUTAGE_STEP, Patience, Watcher};
+use crate::acquire::waiting::{self, Ended, OUTAGE_STEP, Patience};
 use crate::api::guard::Guard;
-use crate::api::options::Settings;
+use crate::api::options::{LockOptions, option_methods};
 use crate::clock::task::shielded;
 use crate::clock::{self, Clock, Instant};
 use crate::keeper::Keeper;
@@ -18,7 +18,7 @@ use crate::store::lease::Status;
 use crate::store::{HAND_OFF_TTL, check_ttl};
 use crate::types::{
     Claim, Error, ErrorKind, Fairness, Held, Holder, InvalidName, MAX_RECORD_BYTES, Name, Owner, Query,
-    Record, Released, Replication, Result, Ticket,
+    Record, Released, Replication, Result,
 };
 
 /// How long one whose time is up waits to hear whether the store can be reached.
@@ -43,7 +43,7 @@ const MAX_PASSES: u32 = 999_999;
 pub struct Mutex {
     keeper: Arc<Keeper>,
     name: std::result::Result<Name, InvalidName>,
-    settings: Arc<Settings>,
+    options: Arc<LockOptions>,
     /// The encoded record, made once from the settings.
     record: Arc<OnceLock<Result<Arc<str>>>>,
     lines: Arc<Lines>,
@@ -57,8 +57,8 @@ impl Mutex {
         lines: Arc<Lines>,
         name: std::result::Result<Name, InvalidName>,
     ) -> Self {
-        let settings = Arc::default();
-        Self { keeper, name, settings, record: Arc::default(), lines, line: OnceLock::new() }
+        let options = Arc::default();
+        Self { keeper, name, options, record: Arc::default(), lines, line: OnceLock::new() }
     }
 
     /// The same options for another name.
@@ -68,22 +68,22 @@ impl Mutex {
 
     /// How it tries again.
     pub(crate) fn policy(&self) -> &Retry {
-        &self.settings.retry
+        &self.options.retry
     }
 
     /// The longest time to wait for it, if that is limited.
     pub(crate) fn longest_wait(&self) -> Option<Duration> {
-        self.settings.max_wait
+        self.options.max_wait
     }
 
     /// For how long a waiter outlasts an outage.
     pub(crate) fn longest_outage(&self) -> Duration {
-        waiting::longest_outage(self.settings.ttl)
+        waiting::longest_outage(self.options.ttl)
     }
 
     /// Whether a store that cannot be reached is waited for.
     pub(crate) fn waits_for_store(&self) -> bool {
-        self.settings.wait_for_store
+        self.options.wait_for_store
     }
 
     /// The clock that it goes by.
@@ -96,241 +96,14 @@ impl Mutex {
         self.keeper.store().location()
     }
 
-    fn with(mut self, change: impl FnOnce(&mut Settings)) -> Self {
-        change(Arc::make_mut(&mut self.settings));
+    pub(super) fn configure(mut self, change: impl FnOnce(&mut LockOptions)) -> Self {
+        change(Arc::make_mut(&mut self.options));
         self.record = Arc::default();
         self.line = OnceLock::new();
         self
     }
 
-    /// Sets how long the lock outlives the last renewal: what a crash of the holder costs the others, at most.
-    ///
-    /// # Default
-    /// 30 s, renewed every 3 s: ten renewals may fail before the lock is lost. Each store has a least and a most
-    /// ([`Guarantees`](crate::Guarantees)); a TTL outside of them is an error when locking, before any I/O.
-    #[must_use]
-    pub fn ttl(self, ttl: Duration) -> Self {
-        self.with(|settings| settings.ttl = ttl)
-    }
-
-    /// Sets whether the keeper renews the lock in the background while the guard lives.
-    ///
-    /// # Default
-    /// True, since work that takes longer than expected is the common accident. Without it the lock ends after one TTL.
-    #[must_use]
-    pub fn renew(self, renew: bool) -> Self {
-        self.with(|settings| settings.renew = renew)
-    }
-
-    /// Sets the longest time that one hold may last, however often it is renewed: the guard is then lost
-    /// ([`Loss::MaxHold`](crate::Loss::MaxHold)) and the store frees the lock. Where a lock is passed on within the process
-    /// ([`Fairness::LocalFirst`]), each holder has this time.
-    ///
-    /// # Default
-    /// None: a stuck holder that still runs keeps its lock.
-    #[must_use]
-    pub fn max_hold(self, limit: Duration) -> Self {
-        self.with(|settings| settings.max_hold = Some(limit))
-    }
-
-    /// Says why the lock is taken. It counts for the 4 KiB of [`metadata`](Self::metadata).
-    ///
-    /// # Default
-    /// None.
-    #[must_use]
-    pub fn label(self, label: impl Into<String>) -> Self {
-        self.with(|settings| settings.label = Some(label.into()))
-    }
-
-    /// Adds something else to be shown with the lock. All of it together is limited to 4 KiB: what is longer is an error when locking, before any I/O.
-    ///
-    /// # Default
-    /// None.
-    #[must_use]
-    pub fn metadata(self, key: impl Into<String>, value: impl Into<String>) -> Self {
-        self.with(|settings| drop(settings.metadata.insert(key.into(), value.into())))
-    }
-
-    /// Sets how a waiter spaces its tries where the store cannot wake it, and when it gives up. Where it stands in line
-    /// it needs no tries; a policy that ends then ends the wait when its last try would have been due.
-    ///
-    /// # Default
-    /// [`Retry::default`]: 4 ms to 256 ms, exponential with full jitter, without end.
-    #[must_use]
-    pub fn retry(self, retry: Retry) -> Self {
-        self.with(|settings| settings.retry = retry)
-    }
-
-    /// Sets the longest time to wait for the lock: [`lock`](Self::lock) then fails with `Busy`, and
-    /// [`lock_for`](Self::lock_for) gives `None`. Zero: it is looked at once, and not waited for. A time that is shorter than the store takes
-    /// to answer ends in `Unknown`, also if the lock is free.
-    ///
-    /// # Default
-    /// None: it waits as long as the retry policy goes.
-    #[must_use]
-    pub fn max_wait(self, limit: Duration) -> Self {
-        self.with(|settings| settings.max_wait = Some(limit))
-    }
-
-    /// Sets whether a store that cannot be reached is waited for like a busy lock: for as long as [`lock_for`](Self::lock_for),
-    /// [`max_wait`](Self::max_wait) and the [`retry`](Self::retry) policy allow, which without any of them is for ever. If it still cannot be reached when
-    /// that time is over, the error says so. [`try_lock`](Self::try_lock) does not wait for it either way.
-    ///
-    /// # Default
-    /// False: locking fails at once with [`ErrorKind::Unavailable`]. A waiter that found the lock busy outlasts an outage of 30 s, or of
-    /// one TTL if that is longer.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # use std::time::Duration;
-    /// # let locks = leasehold::connect("memory:").await?;
-    /// let nightly = locks.mutex("nightly").wait_for_store(true); // also if the server restarts just now
-    /// let Some(_guard) = nightly.lock_for(Duration::from_secs(60)).await? else {
-    ///     return Ok(()); // somebody else has it
-    /// };
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn wait_for_store(self, wait: bool) -> Self {
-        self.with(|settings| settings.wait_for_store = wait)
-    }
-
-    /// Sets how many may wait in line: one more is refused with [`ErrorKind::QueueFull`]. On stores without a line
-    /// ([`Guarantees::fifo`](crate::Guarantees)) it has no effect.
-    ///
-    /// # Default
-    /// None: the line is as long as it gets.
-    #[must_use]
-    pub fn max_queue(self, limit: u32) -> Self {
-        self.with(|settings| settings.max_queue = Some(limit))
-    }
-
-    /// Sets whom to tell where a waiter stands: once when it has joined the line, and when the store says so again
-    /// (every few seconds at most). It is called in the waiter's task: let it be quick.
-    ///
-    /// # Default
-    /// Nobody.
-    #[must_use]
-    pub fn on_wait(self, tell: impl Fn(&Ticket) + Send + Sync + 'static) -> Self {
-        self.with(|settings| settings.watcher = Some(Watcher(Arc::new(tell))))
-    }
-
-    /// Says which unit of work locks it: it is shown to others, and the lock takes part in deadlock detection. Where units
-    /// of work, in any number of processes, wait for each other in a circle, the one that was the last to wait gets
-    /// [`ErrorKind::Deadlock`] with the whole circle spelled out; its claim is withdrawn, and the others go on as soon as it
-    /// releases what it holds.
-    ///
-    /// It needs a store with a line ([`Guarantees::fifo`](crate::Guarantees)): a waiter that only polls cannot be seen by
-    /// others. Who has an owner stands in that line, whatever the [`fairness`](Self::fairness) is. Circles over several stores are not seen either, and waits for something else than a lock are not known.
-    ///
-    /// # Default
-    /// None: each claim is its own owner and takes no part.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// use leasehold::{ErrorKind, Owner};
-    ///
-    /// let locks = leasehold::connect("memory:").await?;
-    /// # async fn transfer(locks: &leasehold::Locks, from: &str, to: &str) -> leasehold::Result<u32> {
-    /// let mut tries = 0;
-    /// loop {
-    ///     tries += 1;
-    ///     let owner = Owner::new(format!("transfer from {from} to {to}"));
-    ///     let _from = locks.mutex(from).owner(&owner).lock().await?;
-    ///     match locks.mutex(to).owner(&owner).lock().await {
-    ///         Ok(_to) => return Ok(tries), // both are held: do the work
-    ///         // Somebody transfers the other way round. Letting go of `from` lets them go on.
-    ///         Err(error) if error.kind() == ErrorKind::Deadlock => continue,
-    ///         Err(error) => return Err(error),
-    ///     }
-    /// }
-    /// # }
-    /// # transfer(&locks, "a", "b").await?;
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn owner(self, owner: &Owner) -> Self {
-        self.with(|settings| settings.owner = Some(owner.clone()))
-    }
-
-    /// Sets how long a waiter with an [`owner`](Self::owner) stands in line before it looks for a deadlock; while it waits
-    /// on, it looks again every three seconds. `Duration::MAX`: never; then a circle in which it was the last to wait
-    /// stays.
-    ///
-    /// # Default
-    /// 1 s: few waits are so long, and those that are shorter cost nothing. A look reads the waits of the owners that it
-    /// leads to, one request each, 64 owners at most, and a circle is read twice.
-    #[must_use]
-    pub fn deadlock_after(self, wait: Duration) -> Self {
-        self.with(|settings| settings.deadlock_after = wait)
-    }
-
-    /// Sets how long a waiter waits before an event says why it still does (`still waiting`, with who has the lock and where the
-    /// waiter stands: [`observe`](crate::observe)), then at twice the time, and so on. It asks the store nothing for that.
-    ///
-    /// # Default
-    /// 10 s.
-    #[must_use]
-    pub fn tell_after(self, wait: Duration) -> Self {
-        self.with(|settings| settings.tell_after = wait)
-    }
-
-    /// Sets who is next when several wait: see [`Fairness`], with what each promises and what it costs.
-    ///
-    /// # Default
-    /// [`Fairness::Fifo`]: nobody is overtaken.
-    #[must_use]
-    pub fn fairness(self, fairness: Fairness) -> Self {
-        self.with(|settings| settings.fairness = fairness)
-    }
-
-    /// Waits after each grant, also one that was handed over, until `count` replicas of the store have acknowledged it, or the
-    /// time is up (never more than a third of the TTL). The lock is held either way; [`Guard::replicas`] says how many it were.
-    ///
-    /// It makes it less likely that a failover forgets the lock, and proves nothing: the replica that is promoted may be another
-    /// one, a lock can be forgotten together with its replica's memory, and later renewals are not waited for. Only a resource
-    /// that checks the [`fencing token`](Guard::fencing_token) is safe.
-    ///
-    /// # Default
-    /// None is waited for, and nothing is spent on it.
-    ///
-    /// # Errors
-    /// Told by the first use: `Invalid` for none or no time, `Unsupported` on a store that has no replicas (all but Redis), `Lost`
-    /// if the lock was gone before they were waited for. The lock is then given back.
-    ///
-    /// # Round trips
-    /// One more for each grant, on a connection of its own, and one dial for each of those that wait at the same time.
-    #[must_use]
-    pub fn replicas(self, count: u32, timeout: Duration) -> Self {
-        self.with(|settings| settings.wait_for(count, timeout, false))
-    }
-
-    /// As [`replicas`](Self::replicas), but refuses a lock that fewer have acknowledged in time, or of which that is not known: it
-    /// is given back, and locking fails with `Unavailable` (or `Unknown`).
-    ///
-    /// # Default
-    /// Not required.
-    #[must_use]
-    pub fn require_replicas(self, count: u32, timeout: Duration) -> Self {
-        self.with(|settings| settings.wait_for(count, timeout, true))
-    }
-
-    /// Sets whether the replicas that are waited for must have the lock on their disks too, which takes as long as their
-    /// disks do. It needs a server with `WAITAOF` (Redis 7.2, Valkey), and replicas with an append-only file. It follows
-    /// [`replicas`](Self::replicas) or [`require_replicas`](Self::require_replicas); without them it has no effect.
-    ///
-    /// # Default
-    /// False: memory will do.
-    #[must_use]
-    pub fn replicas_on_disk(self, on_disk: bool) -> Self {
-        self.with(|settings| {
-            if let Some((wish, _)) = &mut settings.replicas {
-                wish.on_disk = on_disk;
-            }
-        })
-    }
+    option_methods!(common, fairness, options);
 
     /// The name of the lock.
     ///
@@ -353,7 +126,7 @@ impl Mutex {
     /// # Round trips
     /// One if the lock is free. An error after a wait tells who has the lock, for which one more is taken, 250 ms at most.
     pub async fn lock(&self) -> Result<Guard> {
-        match self.acquire(Some(&self.settings.retry), Instant::FAR).await? {
+        match self.acquire(Some(&self.options.retry), Instant::FAR).await? {
             Ok(guard) => Ok(guard),
             Err(gave_up) => {
                 // Boxed, for what is rare must not make the common case carry its room.
@@ -415,7 +188,7 @@ impl Mutex {
             return self.try_lock().await;
         }
         let deadline = self.clock().now().plus(patience);
-        Ok(self.acquire(Some(&self.settings.retry), deadline).await?.ok())
+        Ok(self.acquire(Some(&self.options.retry), deadline).await?.ok())
     }
 
     /// Waits for the lock, runs `work` under it, and releases it after the work has ended.
@@ -456,7 +229,7 @@ impl Mutex {
         retry: Option<&Retry>,
         deadline: Instant,
     ) -> Result<std::result::Result<Guard, GaveUp>> {
-        let (name, Settings { ttl, tell_after, max_wait, .. }) = (self.name.as_ref().ok(), &*self.settings);
+        let (name, LockOptions { ttl, tell_after, max_wait, .. }) = (self.name.as_ref().ok(), &*self.options);
         // No time to wait is one look, which takes what it takes.
         let retry = retry.filter(|_| *max_wait != Some(Duration::ZERO));
         let mut attempt = self.keeper.observer().attempt(name, *ttl, retry.is_some(), *tell_after);
@@ -504,7 +277,7 @@ impl Mutex {
         match line.enter(self.clock(), retry, deadline, attempt).await? {
             Entered::Passed(holding) => Ok(Ok(Guard::new(holding))),
             Entered::Over => {
-                if self.settings.wait_for_store {
+                if self.options.wait_for_store {
                     self.is_reached().await?;
                 }
                 Ok(Err(None))
@@ -512,8 +285,7 @@ impl Mutex {
             Entered::Turn(turn) => match self.claim_in_turn(retry, deadline, &turn, attempt).await {
                 Ok(claimed) => Ok(claimed.map(|holding| Guard::new(holding.shared_with(turn)))),
                 Err(error) => {
-                    if error.is_transient() && self.clock().now() < deadline && !self.settings.wait_for_store
-                    {
+                    if error.is_transient() && self.clock().now() < deadline && !self.options.wait_for_store {
                         turn.fail(&error);
                     }
                     Err(error)
@@ -547,7 +319,7 @@ impl Mutex {
         loop {
             match self.claim(Some(retry), deadline, turn.tokens(), attempt).await {
                 // It has waited for the store already.
-                Err(error) if self.settings.wait_for_store => return Err(error),
+                Err(error) if self.options.wait_for_store => return Err(error),
                 Err(error) if turn.was_awaited() && error.is_transient() && self.clock().now() < until => {
                     self.clock().sleep_until(self.clock().now().plus(OUTAGE_STEP).min(until)).await;
                 }
@@ -569,13 +341,13 @@ impl Mutex {
         tokens: u32,
         attempt: &Attempt<'_>,
     ) -> Result<std::result::Result<Holding, Option<Holder>>> {
-        let mut claim = Claim::new(self.name.clone()?, clock::claim_id(), self.settings.ttl)
+        let mut claim = Claim::new(self.name.clone()?, clock::claim_id(), self.options.ttl)
             .with_record(self.record.get_or_init(|| self.encode_record()).clone()?)
             .with_tokens(tokens)
-            .with_renewals(self.settings.renew);
+            .with_renewals(self.options.renew);
         claim.queue = retry.is_some();
-        claim.queue_limit = self.settings.max_queue;
-        if let Some((wish, _)) = self.settings.replicas
+        claim.queue_limit = self.options.max_queue;
+        if let Some((wish, _)) = self.options.replicas
             && (wish.replicas == 0 || wish.timeout < Duration::from_millis(1))
         {
             let what = "to wait for replicas takes one at least, and a millisecond at least";
@@ -583,16 +355,16 @@ impl Mutex {
         }
         let guarantees = self.keeper.store().guarantees();
         check_ttl(&guarantees, claim.ttl).map_err(|bad| self.tell(bad))?;
-        if let Some(limit) = self.settings.max_hold {
+        if let Some(limit) = self.options.max_hold {
             // A holder that is stuck does not give the lock back: the store must free it.
             claim.ttl = claim.ttl.min(limit.max(guarantees.least_ttl));
         }
-        let Settings { watcher, owner, deadlock_after, .. } = &*self.settings;
+        let LockOptions { watcher, owner, deadlock_after, .. } = &*self.options;
         let owner = owner.as_ref().map(|owner| (owner, *deadlock_after));
         let patience = Patience {
             retry,
             deadline,
-            waits_for_store: self.settings.wait_for_store,
+            waits_for_store: self.options.wait_for_store,
             watcher: watcher.as_ref(),
             owner,
             attempt,
@@ -610,7 +382,7 @@ impl Mutex {
         match ended {
             Ended::Busy(holder) => Ok(Err(holder)),
             Ended::Won(won) => {
-                let Settings { renew, max_hold, .. } = *self.settings;
+                let LockOptions { renew, max_hold, .. } = *self.options;
                 let cell = self.keeper.keep(&claim, &won.grant, won.sent, renew, max_hold, won.suspect);
                 // First of all: from here on it is released, whatever panics.
                 let holding = Holding::new(self.keeper.clone(), cell, won.grant.token);
@@ -624,7 +396,7 @@ impl Mutex {
                     let held = Held { extend: Some(claim.ttl), ..holding.cell().held().clone() };
                     let _ = Box::pin(self.keeper.renew_now(holding.cell(), held)).await;
                 }
-                if let Some((wish, is_required)) = self.settings.replicas {
+                if let Some((wish, is_required)) = self.options.replicas {
                     let lease = won.grant.ttl.min(claim.ttl);
                     return Box::pin(self.replicated(holding, wish, is_required, lease)).await.map(Ok);
                 }
@@ -674,7 +446,7 @@ impl Mutex {
         if let Some(line) = self.line.get() {
             return Ok(Some(line.clone()));
         }
-        let passes = match self.settings.fairness {
+        let passes = match self.options.fairness {
             Fairness::LocalFirst { max } => max.min(MAX_PASSES),
             Fairness::Fifo => 0,
         };
@@ -682,18 +454,18 @@ impl Mutex {
         // others to be kept; and each holder needs a token of its own.
         let guarantees = self.keeper.store().guarantees();
         // A unit of work that waits for itself is found in the store's line, and only there.
-        let is_fifo = passes == 0 || !self.settings.renew || self.settings.owner.is_some();
+        let is_fifo = passes == 0 || !self.options.renew || self.options.owner.is_some();
         if is_fifo || !guarantees.fifo || !guarantees.takes_ballots {
             return Ok(None);
         }
         let terms = Terms {
             name: self.name.clone()?,
             record: self.record.get_or_init(|| self.encode_record()).clone()?,
-            ttl: self.settings.ttl,
-            max_hold: self.settings.max_hold,
-            replicas: self.settings.replicas,
+            ttl: self.options.ttl,
+            max_hold: self.options.max_hold,
+            replicas: self.options.replicas,
             passes,
-            wait_for_store: self.settings.wait_for_store,
+            wait_for_store: self.options.wait_for_store,
         };
         let line = self.lines.line(terms);
         Ok(Some(self.line.get_or_init(|| line).clone()))
@@ -701,9 +473,9 @@ impl Mutex {
 
     fn encode_record(&self) -> Result<Arc<str>> {
         let record = Record {
-            owner: self.settings.owner.as_ref().map(Owner::to_string),
-            label: self.settings.label.clone(),
-            metadata: self.settings.metadata.clone(),
+            owner: self.options.owner.as_ref().map(Owner::to_string),
+            label: self.options.label.clone(),
+            metadata: self.options.metadata.clone(),
             ..Record::of_this_process()
         };
         let text = record.encode();

@@ -1,4 +1,6 @@
-//! The options of a mutex.
+//! The options of a lock, declared once for every type that has them.
+//!
+//! To add an option, add a field with its default, and a method to `option_methods!`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,14 +10,23 @@ use crate::acquire::waiting::Watcher;
 use crate::store::lease::DEFAULT_TTL;
 use crate::types::{Fairness, Owner, Replication};
 
-/// How long a waiter with an owner waits before it looks for a deadlock.
-const DEFAULT_DEADLOCK_AFTER: Duration = Duration::from_secs(1);
-/// How long a waiter waits before it says why.
-const DEFAULT_TELL_AFTER: Duration = Duration::from_secs(10);
-
-/// How a lock is taken and held.
+/// How a lock is acquired and held.
+///
+/// [`Mutex`](crate::Mutex), [`MutexSet`](crate::MutexSet) and their [`blocking`](crate::blocking) versions
+/// have the same builder methods. Use this type to share options between locks, or to build them before
+/// connecting. Invalid values are reported when locking.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// let options = leasehold::LockOptions::new().ttl(Duration::from_secs(10)).label("nightly billing");
+/// let locks = leasehold::blocking::connect("memory:")?;
+/// let _one = locks.mutex("bill").options(options.clone()).lock()?;
+/// let _both = locks.all(["a", "b"]).options(options).lock()?;
+/// # Ok::<(), leasehold::Error>(())
+/// ```
 #[derive(Clone, Debug)]
-pub(super) struct Settings {
+pub struct LockOptions {
     pub(super) ttl: Duration,
     pub(super) renew: bool,
     pub(super) max_hold: Option<Duration>,
@@ -30,19 +41,11 @@ pub(super) struct Settings {
     pub(super) deadlock_after: Duration,
     pub(super) tell_after: Duration,
     pub(super) fairness: Fairness,
-    /// And whether they are required.
+    /// The replication to wait for, and whether it is required.
     pub(super) replicas: Option<(Replication, bool)>,
 }
 
-impl Settings {
-    /// Waits for so many replicas after each grant.
-    pub(super) fn wait_for(&mut self, count: u32, timeout: Duration, is_required: bool) {
-        let on_disk = self.replicas.is_some_and(|(wish, _)| wish.on_disk);
-        self.replicas = Some((Replication::new(count, timeout).on_disk(on_disk), is_required));
-    }
-}
-
-impl Default for Settings {
+impl Default for LockOptions {
     fn default() -> Self {
         Self {
             ttl: DEFAULT_TTL,
@@ -56,10 +59,247 @@ impl Default for Settings {
             max_queue: None,
             watcher: None,
             owner: None,
-            deadlock_after: DEFAULT_DEADLOCK_AFTER,
-            tell_after: DEFAULT_TELL_AFTER,
+            deadlock_after: Duration::from_secs(1),
+            tell_after: Duration::from_secs(10),
             fairness: Fairness::Fifo,
             replicas: None,
         }
+    }
+}
+
+/// Expands to builder methods, in the `impl` of a type with `fn configure(self, FnOnce(&mut LockOptions))`.
+///
+/// The arguments select groups: `common`, `fairness` (not for sets) and `options` (not for `LockOptions`).
+macro_rules! option_methods {
+    (common) => {
+        /// Sets how long the lock outlives its last renewal, and thus how long a crashed holder can block
+        /// others. A TTL outside the store's range ([`Guarantees`](crate::Guarantees)) is an error when
+        /// locking, before any I/O.
+        ///
+        /// # Default
+        /// 30 s, renewed every 3 s: the lock is lost after ten failed renewals.
+        #[must_use = "this returns the changed value"]
+        pub fn ttl(self, ttl: Duration) -> Self {
+            self.configure(|options| options.ttl = ttl)
+        }
+
+        /// Sets whether the lock is renewed in the background while its guard lives. Without renewal it
+        /// expires after one TTL.
+        ///
+        /// # Default
+        /// True, because work often takes longer than expected.
+        #[must_use = "this returns the changed value"]
+        pub fn renew(self, renew: bool) -> Self {
+            self.configure(|options| options.renew = renew)
+        }
+
+        /// Limits how long the lock can be held, regardless of renewals. The guard is then lost
+        /// ([`Loss::MaxHold`](crate::Loss::MaxHold)) and the store frees the lock. With
+        /// [`Fairness::LocalFirst`](crate::Fairness::LocalFirst) the limit applies to each holder.
+        ///
+        /// # Default
+        /// No limit: a stuck holder keeps the lock while its process runs.
+        #[must_use = "this returns the changed value"]
+        pub fn max_hold(self, limit: Duration) -> Self {
+            self.configure(|options| options.max_hold = Some(limit))
+        }
+
+        /// Describes why the lock is held. Counts towards the 4 KiB of [`metadata`](Self::metadata).
+        ///
+        /// # Default
+        /// None.
+        #[must_use = "this returns the changed value"]
+        pub fn label(self, label: impl Into<String>) -> Self {
+            self.configure(|options| options.label = Some(label.into()))
+        }
+
+        /// Adds a key and value to show with the lock. More than 4 KiB in total is an error when locking,
+        /// before any I/O.
+        ///
+        /// # Default
+        /// None.
+        #[must_use = "this returns the changed value"]
+        pub fn metadata(self, key: impl Into<String>, value: impl Into<String>) -> Self {
+            self.configure(|options| drop(options.metadata.insert(key.into(), value.into())))
+        }
+
+        /// Sets how often a waiter polls a store that cannot wake it, and when it gives up. A queued waiter
+        /// does not poll, but still gives up when the policy's last attempt would have been due.
+        ///
+        /// # Default
+        /// Exponential back-off from 4 ms to 256 ms with full jitter, forever.
+        #[must_use = "this returns the changed value"]
+        pub fn retry(self, retry: $crate::Retry) -> Self {
+            self.configure(|options| options.retry = retry)
+        }
+
+        /// Limits the wait for the lock: `lock` then fails with `Busy`, and `lock_for` returns `None`. Zero
+        /// means a single attempt. Any other limit shorter than the store's response time results in
+        /// `Unknown`, even if the lock is free.
+        ///
+        /// # Default
+        /// No limit other than the [`retry`](Self::retry) policy.
+        #[must_use = "this returns the changed value"]
+        pub fn max_wait(self, limit: Duration) -> Self {
+            self.configure(|options| options.max_wait = Some(limit))
+        }
+
+        /// Sets whether to wait for an unreachable store as for a busy lock: forever, unless `lock_for`,
+        /// [`max_wait`](Self::max_wait) or the [`retry`](Self::retry) policy sets a limit. If the store is
+        /// still unreachable then, the error says so. `try_lock` never waits.
+        ///
+        /// # Default
+        /// False: locking fails immediately with [`Unavailable`](crate::ErrorKind::Unavailable). A waiter
+        /// that has found the lock busy tolerates an outage of 30 s or one TTL, whichever is longer.
+        #[must_use = "this returns the changed value"]
+        pub fn wait_for_store(self, wait: bool) -> Self {
+            self.configure(|options| options.wait_for_store = wait)
+        }
+
+        /// Fails with [`QueueFull`](crate::ErrorKind::QueueFull) if `limit` waiters are already queued. Has
+        /// no effect on stores without a queue ([`Guarantees::fifo`](crate::Guarantees)).
+        ///
+        /// # Default
+        /// No limit.
+        #[must_use = "this returns the changed value"]
+        pub fn max_queue(self, limit: u32) -> Self {
+            self.configure(|options| options.max_queue = Some(limit))
+        }
+
+        /// Sets a callback that receives the waiter's position: on joining the queue, and whenever the store
+        /// reports it again (at most every few seconds). It runs in the waiter's task, so keep it short.
+        ///
+        /// # Default
+        /// None.
+        #[must_use = "this returns the changed value"]
+        pub fn on_wait(self, callback: impl Fn(&$crate::types::Ticket) + Send + Sync + 'static) -> Self {
+            self.configure(|options| options.watcher = Some($crate::acquire::waiting::Watcher(std::sync::Arc::new(callback))))
+        }
+
+        /// Names the unit of work that takes the lock, which shows it to others and enables deadlock
+        /// detection. If owners in any number of processes wait for each other in a cycle, the last one to
+        /// start waiting gets [`Deadlock`](crate::ErrorKind::Deadlock) with a description of the cycle. Its
+        /// claim is withdrawn, and the others continue once it releases its locks.
+        ///
+        /// Detection needs a store with a queue ([`Guarantees::fifo`](crate::Guarantees)), because a polling
+        /// waiter is invisible to others. A claim with an owner always joins that queue, regardless of
+        /// [`Fairness`](crate::Fairness). Cycles that span stores or involve waits for anything but a lock
+        /// are not detected.
+        ///
+        /// # Default
+        /// None: the claim takes no part in deadlock detection.
+        #[must_use = "this returns the changed value"]
+        pub fn owner(self, owner: &$crate::types::Owner) -> Self {
+            self.configure(|options| options.owner = Some(owner.clone()))
+        }
+
+        /// Sets how long a waiter with an [`owner`](Self::owner) is queued before it checks for a deadlock.
+        /// It then checks every 3 s. With `Duration::MAX` it never checks, and a cycle that it closes remains.
+        ///
+        /// # Default
+        /// 1 s, so that most waits cost nothing. A check takes one request for each owner it reaches (at most
+        /// 64), and reads a cycle twice.
+        #[must_use = "this returns the changed value"]
+        pub fn deadlock_after(self, wait: Duration) -> Self {
+            self.configure(|options| options.deadlock_after = wait)
+        }
+
+        /// Sets when a waiter first logs `still waiting`, with the holder and its own position (see
+        /// [`observe`](crate::observe)). The event repeats whenever the wait has doubled, and costs no request.
+        ///
+        /// # Default
+        /// 10 s.
+        #[must_use = "this returns the changed value"]
+        pub fn tell_after(self, wait: Duration) -> Self {
+            self.configure(|options| options.tell_after = wait)
+        }
+
+        /// Waits after each grant or hand-off until `count` replicas have acknowledged it, for at most
+        /// `timeout` or a third of the TTL. The lock is held either way, and
+        /// [`Guard::replicas`](crate::Guard::replicas) returns the number of acknowledgements.
+        ///
+        /// This makes a failover less likely to lose the lock, but guarantees nothing: another replica may be
+        /// promoted, a replica may lose its memory, and renewals do not wait. Only a resource that checks the
+        /// [fencing token](crate::Guard::fencing_token) is safe.
+        ///
+        /// # Default
+        /// No waiting, and no cost.
+        ///
+        /// # Errors
+        /// Reported when locking, and the lock is released: `Invalid` for a count or timeout of zero,
+        /// `Unsupported` on stores other than Redis, `Lost` if the lock was gone before the wait began.
+        ///
+        /// # Round trips
+        /// One more per grant. Each concurrent wait opens a dedicated connection.
+        #[must_use = "this returns the changed value"]
+        pub fn replicas(self, count: u32, timeout: Duration) -> Self {
+            self.configure(|options| options.set_replicas(count, timeout, false))
+        }
+
+        /// Like [`replicas`](Self::replicas), but releases the lock and fails with `Unavailable` (or
+        /// `Unknown`) unless `count` replicas are known to have acknowledged it in time.
+        ///
+        /// # Default
+        /// Not required.
+        #[must_use = "this returns the changed value"]
+        pub fn require_replicas(self, count: u32, timeout: Duration) -> Self {
+            self.configure(|options| options.set_replicas(count, timeout, true))
+        }
+
+        /// Sets whether replicas must also write the lock to disk before they count. Needs `WAITAOF` (Redis
+        /// 7.2, Valkey) and replicas with an append-only file. Has an effect only when called after
+        /// [`replicas`](Self::replicas) or [`require_replicas`](Self::require_replicas).
+        ///
+        /// # Default
+        /// False.
+        #[must_use = "this returns the changed value"]
+        pub fn replicas_on_disk(self, on_disk: bool) -> Self {
+            self.configure(|options| {
+                if let Some((replication, _)) = &mut options.replicas {
+                    replication.on_disk = on_disk;
+                }
+            })
+        }
+    };
+    (fairness) => {
+        /// Sets which waiter gets the lock next; see [`Fairness`](crate::Fairness). Sets of locks ignore it.
+        ///
+        /// # Default
+        /// `Fifo`: no waiter is overtaken.
+        #[must_use = "this returns the changed value"]
+        pub fn fairness(self, fairness: $crate::types::Fairness) -> Self {
+            self.configure(|options| options.fairness = fairness)
+        }
+    };
+    (options) => {
+        /// Replaces all options, including those set earlier.
+        #[must_use = "this returns the changed value"]
+        pub fn options(self, options: LockOptions) -> Self {
+            self.configure(|current| *current = options)
+        }
+    };
+    ($first:ident, $($rest:ident),+) => {
+        option_methods!($first);
+        option_methods!($($rest),+);
+    };
+}
+pub(super) use option_methods;
+
+impl LockOptions {
+    /// Returns the default options.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    option_methods!(common, fairness);
+
+    fn configure(mut self, change: impl FnOnce(&mut Self)) -> Self {
+        change(&mut self);
+        self
+    }
+
+    pub(super) fn set_replicas(&mut self, count: u32, timeout: Duration, is_required: bool) {
+        let on_disk = self.replicas.is_some_and(|(replication, _)| replication.on_disk);
+        self.replicas = Some((Replication::new(count, timeout).on_disk(on_disk), is_required));
     }
 }

@@ -18,12 +18,11 @@ use crate::acquire::retry::Retry;
 use crate::acquire::waiting::OUTAGE_STEP;
 use crate::api::guard::Guard;
 use crate::api::mutex::{Mutex, unless_lost};
+use crate::api::options::{LockOptions, option_methods};
 use crate::clock::Instant;
 use crate::observe::GaveUp;
 use crate::store::lease::{Loss, Status};
-use crate::types::{
-    Error, ErrorKind, Fairness, FencingToken, InvalidName, Name, Owner, Released, Result, Ticket,
-};
+use crate::types::{Error, ErrorKind, Fairness, FencingToken, InvalidName, Name, Released, Result};
 
 /// The most names in a set.
 const MAX_NAMES: usize = 65_536;
@@ -32,12 +31,13 @@ const GIVING_BACK: Duration = Duration::from_millis(100);
 
 /// A handle on several locks, to be taken together: all or nothing. Made by [`Locks::all`](crate::Locks::all); no I/O.
 ///
-/// It has the options of a [`Mutex`], which hold for each of the locks, except [`fairness`](Mutex::fairness): a set asks
-/// the store for each lock, and is passed none within the process.
+/// The options of a [`Mutex`] apply to each lock of the set, with two exceptions.
+/// [`max_wait`](Self::max_wait) limits the total wait. [`fairness`](Mutex::fairness) does not apply: a set
+/// always acquires its locks from the store.
 ///
 /// **No deadlock among sets**, in whatever order their names were given: a set that waits holds only names that are smaller,
 /// byte for byte, than the one that it waits for. Who holds a lock already and then takes a set breaks that rule and may
-/// wait in a circle; give it an [`Owner`], and it is found, though not on a quorum, which has no line to see it by. What a
+/// wait in a circle; give it an [`Owner`](crate::Owner), and it is found, though not on a quorum, which has no line to see it by. What a
 /// set keeps while it waits is renewed; what is lost meanwhile is taken anew.
 ///
 /// ```
@@ -73,89 +73,10 @@ impl MutexSet {
         Self { template: template.fairness(Fairness::Fifo), names }
     }
 
-    fn with(self, change: impl FnOnce(Mutex) -> Mutex) -> Self {
-        Self { template: change(self.template), ..self }
-    }
+    option_methods!(common, options);
 
-    /// As [`Mutex::ttl`].
-    pub fn ttl(self, ttl: Duration) -> Self {
-        self.with(|each| each.ttl(ttl))
-    }
-
-    /// As [`Mutex::renew`]. A set that waits for longer than a TTL then takes what it held before anew.
-    pub fn renew(self, renew: bool) -> Self {
-        self.with(|each| each.renew(renew))
-    }
-
-    /// As [`Mutex::max_hold`], for each lock from its own grant on: a set that waits for longer takes what it held before
-    /// anew.
-    pub fn max_hold(self, limit: Duration) -> Self {
-        self.with(|each| each.max_hold(limit))
-    }
-
-    /// As [`Mutex::label`].
-    pub fn label(self, label: impl Into<String>) -> Self {
-        self.with(|each| each.label(label))
-    }
-
-    /// As [`Mutex::metadata`].
-    pub fn metadata(self, key: impl Into<String>, value: impl Into<String>) -> Self {
-        self.with(|each| each.metadata(key, value))
-    }
-
-    /// As [`Mutex::retry`]. The policy begins anew for each lock that is waited for.
-    pub fn retry(self, retry: Retry) -> Self {
-        self.with(|each| each.retry(retry))
-    }
-
-    /// As [`Mutex::max_wait`], for all of them together.
-    pub fn max_wait(self, limit: Duration) -> Self {
-        self.with(|each| each.max_wait(limit))
-    }
-
-    /// As [`Mutex::wait_for_store`].
-    pub fn wait_for_store(self, wait: bool) -> Self {
-        self.with(|each| each.wait_for_store(wait))
-    }
-
-    /// As [`Mutex::max_queue`], for each line.
-    pub fn max_queue(self, limit: u32) -> Self {
-        self.with(|each| each.max_queue(limit))
-    }
-
-    /// As [`Mutex::on_wait`]; the ticket says which lock is waited for.
-    pub fn on_wait(self, tell: impl Fn(&Ticket) + Send + Sync + 'static) -> Self {
-        self.with(|each| each.on_wait(tell))
-    }
-
-    /// As [`Mutex::owner`].
-    pub fn owner(self, owner: &Owner) -> Self {
-        self.with(|each| each.owner(owner))
-    }
-
-    /// As [`Mutex::deadlock_after`].
-    pub fn deadlock_after(self, wait: Duration) -> Self {
-        self.with(|each| each.deadlock_after(wait))
-    }
-
-    /// As [`Mutex::tell_after`], for each lock that is waited for.
-    pub fn tell_after(self, wait: Duration) -> Self {
-        self.with(|each| each.tell_after(wait))
-    }
-
-    /// As [`Mutex::replicas`], for each lock.
-    pub fn replicas(self, count: u32, timeout: Duration) -> Self {
-        self.with(|each| each.replicas(count, timeout))
-    }
-
-    /// As [`Mutex::require_replicas`], for each lock.
-    pub fn require_replicas(self, count: u32, timeout: Duration) -> Self {
-        self.with(|each| each.require_replicas(count, timeout))
-    }
-
-    /// As [`Mutex::replicas_on_disk`].
-    pub fn replicas_on_disk(self, on_disk: bool) -> Self {
-        self.with(|each| each.replicas_on_disk(on_disk))
+    pub(super) fn configure(self, change: impl FnOnce(&mut LockOptions)) -> Self {
+        Self { template: self.template.configure(change).fairness(Fairness::Fifo), ..self }
     }
 
     /// The names, each once, in the order asked.

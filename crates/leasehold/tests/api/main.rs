@@ -23,6 +23,7 @@ mod local_first;
 mod lock;
 mod log_listener;
 mod metrics;
+mod options;
 mod outages;
 mod set;
 mod sizes;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::{Guard, block_on};
-use crate::acquire::retry::Retry;
+use crate::api::options::{LockOptions, option_methods};
 use crate::store::lease::Status;
-use crate::types::{Error, ErrorKind, Fairness, Owner, Released, Result, Ticket};
+use crate::types::{Error, ErrorKind, Released, Result};
 
 /// A handle on one named lock; see [`leasehold::Mutex`](crate::Mutex).
 ///
@@ -20,106 +20,10 @@ use crate::types::{Error, ErrorKind, Fairness, Owner, Released, Result, Ticket};
 pub struct Mutex(pub(super) crate::Mutex);
 
 impl Mutex {
-    /// As [`Mutex::ttl`](crate::Mutex::ttl).
-    #[must_use]
-    pub fn ttl(self, ttl: Duration) -> Self {
-        Self(self.0.ttl(ttl))
-    }
+    option_methods!(common, fairness, options);
 
-    /// As [`Mutex::renew`](crate::Mutex::renew).
-    #[must_use]
-    pub fn renew(self, renew: bool) -> Self {
-        Self(self.0.renew(renew))
-    }
-
-    /// As [`Mutex::max_hold`](crate::Mutex::max_hold).
-    #[must_use]
-    pub fn max_hold(self, limit: Duration) -> Self {
-        Self(self.0.max_hold(limit))
-    }
-
-    /// As [`Mutex::label`](crate::Mutex::label).
-    #[must_use]
-    pub fn label(self, label: impl Into<String>) -> Self {
-        Self(self.0.label(label))
-    }
-
-    /// As [`Mutex::metadata`](crate::Mutex::metadata).
-    #[must_use]
-    pub fn metadata(self, key: impl Into<String>, value: impl Into<String>) -> Self {
-        Self(self.0.metadata(key, value))
-    }
-
-    /// As [`Mutex::retry`](crate::Mutex::retry).
-    #[must_use]
-    pub fn retry(self, retry: Retry) -> Self {
-        Self(self.0.retry(retry))
-    }
-
-    /// As [`Mutex::max_wait`](crate::Mutex::max_wait).
-    #[must_use]
-    pub fn max_wait(self, limit: Duration) -> Self {
-        Self(self.0.max_wait(limit))
-    }
-
-    /// As [`Mutex::wait_for_store`](crate::Mutex::wait_for_store).
-    #[must_use]
-    pub fn wait_for_store(self, wait: bool) -> Self {
-        Self(self.0.wait_for_store(wait))
-    }
-
-    /// As [`Mutex::max_queue`](crate::Mutex::max_queue).
-    #[must_use]
-    pub fn max_queue(self, limit: u32) -> Self {
-        Self(self.0.max_queue(limit))
-    }
-
-    /// As [`Mutex::on_wait`](crate::Mutex::on_wait).
-    #[must_use]
-    pub fn on_wait(self, tell: impl Fn(&Ticket) + Send + Sync + 'static) -> Self {
-        Self(self.0.on_wait(tell))
-    }
-
-    /// As [`Mutex::owner`](crate::Mutex::owner).
-    #[must_use]
-    pub fn owner(self, owner: &Owner) -> Self {
-        Self(self.0.owner(owner))
-    }
-
-    /// As [`Mutex::tell_after`](crate::Mutex::tell_after).
-    #[must_use]
-    pub fn tell_after(self, wait: Duration) -> Self {
-        Self(self.0.tell_after(wait))
-    }
-
-    /// As [`Mutex::deadlock_after`](crate::Mutex::deadlock_after).
-    #[must_use]
-    pub fn deadlock_after(self, wait: Duration) -> Self {
-        Self(self.0.deadlock_after(wait))
-    }
-
-    /// As [`Mutex::fairness`](crate::Mutex::fairness).
-    #[must_use]
-    pub fn fairness(self, fairness: Fairness) -> Self {
-        Self(self.0.fairness(fairness))
-    }
-
-    /// As [`Mutex::replicas`](crate::Mutex::replicas).
-    #[must_use]
-    pub fn replicas(self, count: u32, timeout: Duration) -> Self {
-        Self(self.0.replicas(count, timeout))
-    }
-
-    /// As [`Mutex::require_replicas`](crate::Mutex::require_replicas).
-    #[must_use]
-    pub fn require_replicas(self, count: u32, timeout: Duration) -> Self {
-        Self(self.0.require_replicas(count, timeout))
-    }
-
-    /// As [`Mutex::replicas_on_disk`](crate::Mutex::replicas_on_disk).
-    #[must_use]
-    pub fn replicas_on_disk(self, on_disk: bool) -> Self {
-        Self(self.0.replicas_on_disk(on_disk))
+    fn configure(self, change: impl FnOnce(&mut LockOptions)) -> Self {
+        Self(self.0.configure(change))
     }
 
     /// Waits for the lock.

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::{Guard, block_on};
-use crate::acquire::retry::Retry;
+use crate::api::options::{LockOptions, option_methods};
 use crate::clock::Instant;
 use crate::store::lease::{Loss, Status};
-use crate::types::{Error, ErrorKind, FencingToken, Name, Owner, Released, Result, Ticket};
+use crate::types::{Error, ErrorKind, FencingToken, Name, Released, Result};
 
 /// A handle on several locks, to be taken together; see [`leasehold::MutexSet`](crate::MutexSet).
 ///
@@ -21,69 +21,10 @@ use crate::types::{Error, ErrorKind, FencingToken, Name, Owner, Released, Result
 pub struct MutexSet(pub(super) crate::MutexSet);
 
 impl MutexSet {
-    /// As [`MutexSet::ttl`](crate::MutexSet::ttl).
-    pub fn ttl(self, ttl: Duration) -> Self {
-        Self(self.0.ttl(ttl))
-    }
+    option_methods!(common, options);
 
-    /// As [`MutexSet::renew`](crate::MutexSet::renew).
-    pub fn renew(self, renew: bool) -> Self {
-        Self(self.0.renew(renew))
-    }
-
-    /// As [`MutexSet::max_hold`](crate::MutexSet::max_hold).
-    pub fn max_hold(self, limit: Duration) -> Self {
-        Self(self.0.max_hold(limit))
-    }
-
-    /// As [`MutexSet::label`](crate::MutexSet::label).
-    pub fn label(self, label: impl Into<String>) -> Self {
-        Self(self.0.label(label))
-    }
-
-    /// As [`MutexSet::metadata`](crate::MutexSet::metadata).
-    pub fn metadata(self, key: impl Into<String>, value: impl Into<String>) -> Self {
-        Self(self.0.metadata(key, value))
-    }
-
-    /// As [`MutexSet::retry`](crate::MutexSet::retry).
-    pub fn retry(self, retry: Retry) -> Self {
-        Self(self.0.retry(retry))
-    }
-
-    /// As [`MutexSet::max_wait`](crate::MutexSet::max_wait).
-    pub fn max_wait(self, limit: Duration) -> Self {
-        Self(self.0.max_wait(limit))
-    }
-
-    /// As [`MutexSet::wait_for_store`](crate::MutexSet::wait_for_store).
-    pub fn wait_for_store(self, wait: bool) -> Self {
-        Self(self.0.wait_for_store(wait))
-    }
-
-    /// As [`MutexSet::max_queue`](crate::MutexSet::max_queue).
-    pub fn max_queue(self, limit: u32) -> Self {
-        Self(self.0.max_queue(limit))
-    }
-
-    /// As [`MutexSet::on_wait`](crate::MutexSet::on_wait).
-    pub fn on_wait(self, tell: impl Fn(&Ticket) + Send + Sync + 'static) -> Self {
-        Self(self.0.on_wait(tell))
-    }
-
-    /// As [`MutexSet::owner`](crate::MutexSet::owner).
-    pub fn owner(self, owner: &Owner) -> Self {
-        Self(self.0.owner(owner))
-    }
-
-    /// As [`MutexSet::tell_after`](crate::MutexSet::tell_after).
-    pub fn tell_after(self, wait: Duration) -> Self {
-        Self(self.0.tell_after(wait))
-    }
-
-    /// As [`MutexSet::deadlock_after`](crate::MutexSet::deadlock_after).
-    pub fn deadlock_after(self, wait: Duration) -> Self {
-        Self(self.0.deadlock_after(wait))
+    fn configure(self, change: impl FnOnce(&mut LockOptions)) -> Self {
+        Self(self.0.configure(change))
     }
 
     /// Waits until all of them are held.
