@@ -1,4 +1,4 @@
-//! A store that is connected when it is first needed, and again if that failed.
+//! A store that connects on first use and retries after a failure.
 
 use std::fmt;
 use std::fs::File;
@@ -18,25 +18,23 @@ use crate::types::{
 
 type Opening = Pin<Box<dyn Future<Output = Result<Arc<dyn Store>>> + Send>>;
 
-/// What opens the store.
 type Open = Box<dyn Fn() -> Opening + Send + Sync>;
 
-/// An attempt to open it; `None` while it goes on.
+/// The result of a connection attempt, or `None` while it is in progress.
 type Attempt = watch::Receiver<Option<Result<Arc<dyn Store>>>>;
 
-/// See the [module](self).
 pub(crate) struct LazyStore {
     location: Arc<str>,
     open: Open,
     store: OnceLock<Arc<dyn Store>>,
     runtime: Handle,
-    /// The last attempt: all calls that come meanwhile share it.
+    /// The latest attempt, shared by all calls made while it runs.
     attempt: Mutex<Option<Attempt>>,
     opened: Notify,
 }
 
 impl LazyStore {
-    /// The store at `location` (a URL without secrets), opened by `open` on `runtime`.
+    /// Creates a store that `open` will connect on `runtime`. `location` must not contain secrets.
     pub(crate) fn new(
         location: Arc<str>,
         runtime: Handle,
@@ -63,14 +61,14 @@ impl LazyStore {
     async fn connect(&self) -> Result<&Arc<dyn Store>> {
         let mut attempt = self.attempt();
         let outcome = attempt.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
-        let ended = || Error::new(ErrorKind::Unavailable, "the runtime that was to connect has ended");
+        let ended = || Error::new(ErrorKind::Unavailable, "the runtime shut down while connecting");
         let opened = outcome.unwrap_or_else(|| Err(ended().on_store(&self.location)))?;
         let store = self.store.get_or_init(|| opened);
         self.opened.notify_waiters();
         Ok(store)
     }
 
-    /// The attempt under way, or a new one. It goes on whether or not its callers are polled.
+    /// Returns the current attempt or starts a new one. It runs even if its callers are not polled.
     fn attempt(&self) -> Attempt {
         let mut last = self.attempt.lock().unwrap_or_else(PoisonError::into_inner);
         let has_failed = |attempt: &Attempt| match &*attempt.borrow() {
@@ -126,8 +124,8 @@ impl Store for LazyStore {
         }
     }
 
-    async fn replicate(&self, held: &Held, wish: &Replication) -> Result<u32> {
-        self.store().await?.replicate(held, wish).await
+    async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
+        self.store().await?.replicate(held, replication).await
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
@@ -165,15 +163,15 @@ impl Store for LazyStore {
         self.store.get().is_some()
     }
 
-    /// Until it is connected, the least that a store may promise; which TTLs it takes, it says when it is asked for a lock.
+    /// Reports the weakest guarantees until connected. TTL limits are left for `acquire` to enforce.
     fn guarantees(&self) -> Guarantees {
         if let Some(store) = self.store.get() {
             return store.guarantees();
         }
-        let mut least = Guarantees::strict("not connected yet");
-        (least.fencing, least.persistence) = (Fencing::Process, Persistence::Unknown);
-        (least.takes_ballots, least.knows_waiters) = (false, false);
-        least
+        let mut weakest = Guarantees::strict("not connected yet");
+        (weakest.fencing, weakest.persistence) = (Fencing::Process, Persistence::Unknown);
+        (weakest.takes_ballots, weakest.knows_waiters) = (false, false);
+        weakest
     }
 
     fn location(&self) -> Arc<str> {
@@ -184,7 +182,7 @@ impl Store for LazyStore {
         match self.store().await {
             Ok(store) => store.diagnose().await,
             Err(error) => {
-                let meaning = "nobody can take a lock there now";
+                let meaning = "no locks can be acquired on this store";
                 vec![Finding::new("connect", Severity::Failure, error.to_string(), meaning)]
             }
         }

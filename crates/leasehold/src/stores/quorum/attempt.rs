@@ -1,7 +1,8 @@
-//! What is known of a claim at each node, and the table of all claims.
+//! The state of one attempt to acquire a lock, for each node.
 //!
-//! After a defeat some of a claim's requests and releases may still be under way. So that they can do no harm to what comes
-//! later, each further attempt goes to the nodes under an id of its own, made from the claim's and the attempt's number.
+//! Requests and releases of a failed attempt may still be in flight when the claim is retried. So that they
+//! cannot affect the retry, each attempt uses a distinct id, derived from the claim's id and the attempt's
+//! number.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,17 +17,17 @@ use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Held, Released, Result, Ticket,
 };
 
-/// How long a claim that may be presented again, or released, is remembered after its lease.
-const REMEMBERED: Duration = Duration::from_secs(60);
-/// How long one that stands in line is remembered, if nobody asks how it stands.
-const IN_LINE: Duration = Duration::from_secs(3600);
-/// How much later than we know a lease may end at a node: a renewal is some time on its way.
-const BEYOND: Duration = Duration::from_secs(1);
-/// From so many claims on those that have ended are looked for.
-const SWEEP_FROM: usize = 256;
+/// How long a claim is tracked after its lease expires, in case it is resubmitted or released.
+const RETENTION: Duration = Duration::from_secs(60);
+/// How long a queued claim is tracked without any activity.
+const QUEUED_RETENTION: Duration = Duration::from_secs(3600);
+/// How much later than calculated a lease may expire on a node, because requests take time to arrive.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
+/// The minimum table size at which expired entries are removed.
+const MIN_SWEEP_SIZE: usize = 256;
 
-/// The id under which an attempt of a claim goes to the nodes: the claim's own for the first, number 0.
-pub(super) fn node_id(id: ClaimId, number: u64) -> ClaimId {
+/// The id that the nodes see for attempt `number` of a claim. Attempt 0 uses the claim's id.
+pub(super) fn attempt_id(id: ClaimId, number: u64) -> ClaimId {
     let mut bytes = *id.as_bytes();
     for (byte, change) in bytes[8..].iter_mut().zip(number.to_be_bytes()) {
         *byte ^= change;
@@ -34,50 +35,50 @@ pub(super) fn node_id(id: ClaimId, number: u64) -> ClaimId {
     ClaimId::from_bytes(bytes)
 }
 
-/// What a node has of an attempt, as far as is known.
+/// What is known about an attempt on one node.
 #[derive(Clone, Copy, Debug, Default)]
-struct Place {
-    /// The token and session of its grant.
+struct NodeState {
+    /// The token and session of the grant.
     hold: Option<(FencingToken, u64)>,
-    /// Until when it may be kept there, by the renewals that were asked for: longer than the claim's TTL if it was extended.
+    /// The latest expiry requested by a renewal. After an extension, this can be more than one TTL away.
     kept_until: Option<Instant>,
-    /// Presentations under way.
-    asked: u32,
-    /// Presentations begun: an answer to one that is not the last says nothing of what is there now, but that it was granted.
-    begun: u32,
-    /// Whether a presentation went unanswered.
+    /// The number of acquire requests in flight.
+    in_flight: u32,
+    /// The number of acquire requests started. Only the reply to the latest can show that a grant is gone.
+    sent: u32,
+    /// Whether an acquire request went unanswered.
     suspect: bool,
-    /// The session on which it was put in line.
-    line: Option<u64>,
-    /// Whether somebody else had it there when the node last said.
+    /// The session in which the attempt was queued.
+    queue_session: Option<u64>,
+    /// Whether the node last reported another holder.
     by_other: bool,
 }
 
-impl Place {
+impl NodeState {
     fn is_clear(&self) -> bool {
-        self.hold.is_none() && self.asked == 0 && !self.suspect && self.line.is_none()
+        self.hold.is_none() && self.in_flight == 0 && !self.suspect && self.queue_session.is_none()
     }
 }
 
-/// How an attempt is presented to a node.
+/// How an attempt is submitted to a node.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Way {
-    /// To be granted with this token, or not at all.
-    Proposing(FencingToken),
-    /// To stand in line if somebody has it, where no more than so many do.
-    InLine(Option<u32>),
+pub(super) enum Request {
+    /// Propose this token, without queueing.
+    Propose(FencingToken),
+    /// Queue if the lock is busy, subject to this queue limit.
+    Enqueue(Option<u32>),
 }
 
-/// One attempt to get a lock, and the hold that may come of it.
+/// One attempt to acquire a lock, and the resulting hold.
 #[derive(Debug)]
 pub(super) struct Attempt {
     /// The claim as the nodes see it.
     claim: Claim,
     pub(super) number: u64,
-    places: Mutex<Vec<Place>>,
+    states: Mutex<Vec<NodeState>>,
     settled: Notify,
-    /// Whether it was forbidden for good somewhere, so that it cannot be presented again.
-    forbidden: AtomicBool,
+    /// Whether any node may have a tombstone for this attempt, which prevents resubmitting it.
+    tombstone: AtomicBool,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -87,238 +88,239 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Attempt {
     fn new(claim: &Claim, number: u64, nodes: usize) -> Arc<Self> {
         let mut claim = claim.clone().with_queue(false);
-        claim.id = node_id(claim.id, number);
+        claim.id = attempt_id(claim.id, number);
         claim.ballot = None;
-        let places = Mutex::new(vec![Place::default(); nodes]);
-        Arc::new(Self { claim, number, places, settled: Notify::new(), forbidden: AtomicBool::new(false) })
+        let states = Mutex::new(vec![NodeState::default(); nodes]);
+        Arc::new(Self { claim, number, states, settled: Notify::new(), tombstone: AtomicBool::new(false) })
     }
 
-    fn places(&self) -> MutexGuard<'_, Vec<Place>> {
-        lock(&self.places)
+    fn states(&self) -> MutexGuard<'_, Vec<NodeState>> {
+        lock(&self.states)
     }
 
     pub(super) fn ttl(&self) -> Duration {
         self.claim.ttl
     }
 
-    /// The nodes at which something of it may be, or come to be.
+    /// The nodes that may have a grant or queue entry for this attempt, now or once a request arrives.
     pub(super) fn involved(&self) -> Vec<usize> {
-        self.such(|place| !place.is_clear())
+        self.nodes_where(|state| !state.is_clear())
     }
 
-    /// At how many nodes somebody else had the lock, `involved` left out: these say themselves how it stands.
-    pub(super) fn elsewhere(&self, involved: &[usize]) -> usize {
-        self.such(|place| place.by_other).iter().filter(|index| !involved.contains(index)).count()
+    /// The number of nodes that reported another holder. Excludes `involved`, whose release replies count
+    /// instead.
+    pub(super) fn busy_count(&self, involved: &[usize]) -> usize {
+        self.nodes_where(|state| state.by_other).iter().filter(|index| !involved.contains(index)).count()
     }
 
-    /// Whether some node refuses it for good.
-    pub(super) fn is_forbidden(&self) -> bool {
-        self.forbidden.load(Ordering::Acquire)
+    pub(super) fn has_tombstone(&self) -> bool {
+        self.tombstone.load(Ordering::Acquire)
     }
 
-    /// The nodes that have nothing of it.
+    /// The complement of [`involved`](Self::involved).
     pub(super) fn lacking(&self) -> Vec<usize> {
-        self.such(Place::is_clear)
+        self.nodes_where(NodeState::is_clear)
     }
 
-    /// The nodes at which it can be presented anew, since they do not hold for it as far as is known.
+    /// The nodes with no known grant, queue entry or request in flight.
     pub(super) fn to_top_up(&self) -> Vec<usize> {
-        self.such(|place| place.hold.is_none() && place.asked == 0 && place.line.is_none())
+        self.nodes_where(|state| {
+            state.hold.is_none() && state.in_flight == 0 && state.queue_session.is_none()
+        })
     }
 
-    fn such(&self, is: impl Fn(&Place) -> bool) -> Vec<usize> {
-        self.places().iter().enumerate().filter(|(_, place)| is(place)).map(|(index, _)| index).collect()
+    fn nodes_where(&self, is: impl Fn(&NodeState) -> bool) -> Vec<usize> {
+        self.states().iter().enumerate().filter(|(_, state)| is(state)).map(|(index, _)| index).collect()
     }
 
-    /// Whether no presentation is under way at any node: a release then waits for none.
+    /// Whether no acquire request is in flight, so that no release has to wait for one.
     pub(super) fn is_settled(&self) -> bool {
-        self.such(|place| place.asked > 0).is_empty()
+        self.nodes_where(|state| state.in_flight > 0).is_empty()
     }
 
-    /// What to renew at a node, if it holds there.
+    /// The renewal to send to a node, if it has a grant. Records the requested expiry.
     pub(super) fn renewable(&self, index: usize, held: &Held) -> Option<Held> {
-        let mut places = self.places();
-        let place = &mut places[index];
-        let (token, session) = place.hold?;
-        place.kept_until = place.kept_until.max(held.extend.map(|extend| clock::now().plus(extend)));
+        let mut states = self.states();
+        let state = &mut states[index];
+        let (token, session) = state.hold?;
+        state.kept_until = state.kept_until.max(held.extend.map(|extend| clock::now().plus(extend)));
         Some(Held { id: self.claim.id, token: Some(token), session, ..held.clone() })
     }
 
-    /// What to release at a node, if anything of it may be there.
+    /// The release to send to a node, if it is involved.
     fn releasable(&self, index: usize) -> Option<Held> {
-        let place = self.places()[index];
-        if place.is_clear() {
+        let state = self.states()[index];
+        if state.is_clear() {
             return None;
         }
         let mut held = Held::unanswered(&self.claim);
-        held.token = place.hold.map(|(token, _)| token);
-        held.session = place.hold.map(|(_, session)| session).or(place.line).unwrap_or(0);
-        held.suspect = place.suspect;
-        held.waiting = place.line.is_some();
+        held.token = state.hold.map(|(token, _)| token);
+        held.session = state.hold.map(|(_, session)| session).or(state.queue_session).unwrap_or(0);
+        held.suspect = state.suspect;
+        held.waiting = state.queue_session.is_some();
         Some(held)
     }
 
-    /// Takes note that a node lost it, or gave back what it had.
-    pub(super) fn cleared(&self, index: usize, token: Option<FencingToken>) {
-        let mut places = self.places();
-        let place = &mut places[index];
-        if token.is_none() || place.hold.map(|(token, _)| token) == token {
-            place.hold = None;
+    /// Records that a node lost the grant with `token` or, for `None`, that the attempt was released there.
+    pub(super) fn clear(&self, index: usize, token: Option<FencingToken>) {
+        let mut states = self.states();
+        let state = &mut states[index];
+        if token.is_none() || state.hold.map(|(token, _)| token) == token {
+            state.hold = None;
         }
         if token.is_none() {
-            (place.suspect, place.line) = (false, None);
+            (state.suspect, state.queue_session) = (false, None);
         }
     }
 
-    /// Takes note of what a node granted.
-    pub(super) fn granted(&self, index: usize, grant: &Grant) {
-        let mut places = self.places();
-        places[index].hold = Some((grant.token, grant.session));
-        places[index].line = None;
+    pub(super) fn record_grant(&self, index: usize, grant: &Grant) {
+        let mut states = self.states();
+        states[index].hold = Some((grant.token, grant.session));
+        states[index].queue_session = None;
     }
 
-    /// Waits until no presentation is under way at a node.
-    async fn quiet(&self, index: usize) {
+    /// Waits until no acquire request to the node is in flight.
+    async fn wait_until_settled(&self, index: usize) {
         loop {
             let settled = self.settled.notified();
             tokio::pin!(settled);
             settled.as_mut().enable();
-            if self.places()[index].asked == 0 {
+            if self.states()[index].in_flight == 0 {
                 return;
             }
             settled.await;
         }
     }
 
-    /// Presents it at one node.
-    pub(super) fn present(
+    /// Submits the attempt to one node. The request counts as in flight even before the future is polled.
+    pub(super) fn submit(
         self: &Arc<Self>,
         node: &Arc<Node>,
-        way: Way,
+        request: Request,
     ) -> impl Future<Output = Result<Acquired>> + Send + 'static + use<> {
-        let (asking, node) = (Asking::begin(self, node.index), node.clone());
+        let (in_flight, node) = (InFlight::begin(self, node.index), node.clone());
         let mut claim = self.claim.clone();
-        match way {
-            Way::Proposing(ballot) => claim.ballot = Some(ballot),
-            Way::InLine(limit) => (claim.queue, claim.queue_limit) = (true, limit),
+        match request {
+            Request::Propose(ballot) => claim.ballot = Some(ballot),
+            Request::Enqueue(limit) => (claim.queue, claim.queue_limit) = (true, limit),
         }
         async move {
-            let answer = node.acquire(&claim).await;
-            asking.answered(&answer);
-            answer
+            let reply = node.acquire(&claim).await;
+            in_flight.answered(&reply);
+            reply
         }
     }
 
-    /// Gives back what one node has of it, once no presentation is under way there. A node that cannot be told now is told
-    /// when it is back, if that is before `until`, or before the end of a lease that was extended.
-    pub(super) fn give_back(
+    /// Releases the attempt on one node, once no acquire request to it is in flight. If that fails, or the
+    /// node is set aside and `force` is false, the release is deferred until `until` or the end of an
+    /// extended lease.
+    pub(super) fn release(
         self: &Arc<Self>,
         node: &Arc<Node>,
         until: Instant,
-        at_once: bool,
+        force: bool,
     ) -> impl Future<Output = Result<Released>> + Send + 'static + use<> {
         let (attempt, node) = (self.clone(), node.clone());
         async move {
-            attempt.quiet(node.index).await;
+            attempt.wait_until_settled(node.index).await;
             let Some(mut held) = attempt.releasable(node.index) else {
-                let by_other = attempt.places()[node.index].by_other;
+                let by_other = attempt.states()[node.index].by_other;
                 return Ok(if by_other { Released::HeldByOther } else { Released::NotHeld });
             };
-            let answer = if at_once || node.is_in_service() {
+            let reply = if force || node.is_in_service() {
                 node.release(&held).await
             } else {
                 Err(Error::new(ErrorKind::Unavailable, "set aside"))
             };
-            if held.suspect || answer.is_err() {
-                attempt.forbidden.store(true, Ordering::Release);
+            if held.suspect || reply.is_err() {
+                attempt.tombstone.store(true, Ordering::Release);
             }
-            if answer.is_err() {
+            if reply.is_err() {
                 held.suspect = true;
-                let kept_until = attempt.places()[node.index].kept_until;
-                node.tell_later(held, kept_until.map_or(until, |end| until.max(end.plus(BEYOND))));
+                let kept_until = attempt.states()[node.index].kept_until;
+                node.defer_release(held, kept_until.map_or(until, |end| until.max(end.plus(EXPIRY_MARGIN))));
             }
-            attempt.cleared(node.index, None);
-            answer
+            attempt.clear(node.index, None);
+            reply
         }
     }
 }
 
-/// A presentation under way at one node. Dropped without an answer, nobody knows.
-struct Asking {
+/// An acquire request in flight. Dropping it without a reply marks the node's state as suspect.
+struct InFlight {
     attempt: Arc<Attempt>,
     index: usize,
-    /// Which presentation at that node it is.
+    /// The sequence number among requests to this node.
     number: u32,
     is_answered: bool,
 }
 
-impl Asking {
+impl InFlight {
     fn begin(attempt: &Arc<Attempt>, index: usize) -> Self {
-        let mut places = attempt.places();
-        let place = &mut places[index];
-        place.asked += 1;
-        place.begun += 1;
-        Self { attempt: attempt.clone(), index, number: place.begun, is_answered: false }
+        let mut states = attempt.states();
+        let state = &mut states[index];
+        state.in_flight += 1;
+        state.sent += 1;
+        Self { attempt: attempt.clone(), index, number: state.sent, is_answered: false }
     }
 
-    fn answered(mut self, answer: &Result<Acquired>) {
+    fn answered(mut self, reply: &Result<Acquired>) {
         self.is_answered = true;
-        let mut places = self.attempt.places();
-        let place = &mut places[self.index];
-        let is_last = place.begun == self.number;
-        match answer {
+        let mut states = self.attempt.states();
+        let state = &mut states[self.index];
+        let is_last = state.sent == self.number;
+        match reply {
             Ok(Acquired::Granted(grant)) => {
-                // It may be heard after the answer to a later presentation, which has raised the token.
-                if place.hold.is_none_or(|(token, _)| token <= grant.token) {
-                    place.hold = Some((grant.token, grant.session));
+                // The reply to a later request may already have raised the token.
+                if state.hold.is_none_or(|(token, _)| token <= grant.token) {
+                    state.hold = Some((grant.token, grant.session));
                 }
-                (place.line, place.by_other) = (None, false);
+                (state.queue_session, state.by_other) = (None, false);
             }
-            Ok(Acquired::Busy(_)) if is_last => (place.hold, place.by_other) = (None, true),
+            Ok(Acquired::Busy(_)) if is_last => (state.hold, state.by_other) = (None, true),
             Ok(Acquired::Queued(ticket)) => {
                 if is_last {
-                    (place.hold, place.by_other) = (None, true);
+                    (state.hold, state.by_other) = (None, true);
                 }
-                place.line = Some(ticket.session);
-                place.suspect |= ticket.ahead().is_none();
+                state.queue_session = Some(ticket.session);
+                state.suspect |= ticket.ahead().is_none();
             }
-            Err(error) if error.kind() == ErrorKind::Unknown => place.suspect = true,
+            Err(error) if error.kind() == ErrorKind::Unknown => state.suspect = true,
             Ok(Acquired::Busy(_)) | Err(_) => {}
         }
     }
 }
 
-impl Drop for Asking {
+impl Drop for InFlight {
     fn drop(&mut self) {
-        let mut places = self.attempt.places();
-        let place = &mut places[self.index];
-        place.asked -= 1;
-        place.suspect |= !self.is_answered;
-        drop(places);
+        let mut states = self.attempt.states();
+        let state = &mut states[self.index];
+        state.in_flight -= 1;
+        state.suspect |= !self.is_answered;
+        drop(states);
         self.attempt.settled.notify_waiters();
     }
 }
 
-/// How a claim stands.
 #[derive(Clone, Debug)]
 enum Phase {
-    /// Being presented.
+    /// Being submitted.
     Open,
-    /// Won: the token, and until when it is valid.
+    /// Granted with this token, and valid until this instant.
     Held(FencingToken, Instant),
-    /// In line at one node.
-    Line(usize, Box<Ticket>),
-    /// Handed over by that node, and not presented to the others since.
-    Handed(usize),
-    /// Given up; what is left of it is being given back, and it may be presented again.
-    Over,
-    /// Released by who made it: the same, and it will not be presented again.
+    /// Queued at this node.
+    Queued(usize, Box<Ticket>),
+    /// Handed the lock by this node, and not yet resubmitted to the others.
+    HandedOff(usize),
+    /// Failed and being released. The claim may be resubmitted.
+    Abandoned,
+    /// Being released by the caller. The claim will not be resubmitted.
     Released,
 }
 
 impl Phase {
-    fn is_over(&self) -> bool {
-        matches!(self, Self::Over | Self::Released)
+    fn is_finished(&self) -> bool {
+        matches!(self, Self::Abandoned | Self::Released)
     }
 }
 
@@ -326,25 +328,25 @@ impl Phase {
 struct Entry {
     attempt: Arc<Attempt>,
     phase: Phase,
-    ends: Instant,
+    expires: Instant,
 }
 
-/// How a presentation begins.
+/// The state from which a call to `acquire` starts.
 #[derive(Debug)]
-pub(super) struct Begun {
+pub(super) struct Start {
     pub(super) attempt: Arc<Attempt>,
-    /// The token of the hold that it has already.
+    /// The token, if the claim already holds the lock.
     pub(super) token: Option<FencingToken>,
-    /// The node where it stands in line, or that handed the lock to it.
-    pub(super) line: Option<usize>,
+    /// The node where the claim is queued, or that handed it the lock.
+    pub(super) queue_node: Option<usize>,
     pub(super) was_handed: bool,
-    /// An earlier attempt, to be given back.
+    /// An earlier attempt that the caller must release.
     pub(super) replaced: Option<Arc<Attempt>>,
 }
 
-/// All claims of this store that hold, wait or are being given back.
+/// All claims that are being submitted, held, queued or being released.
 #[derive(Debug, Default)]
-pub(super) struct Table(Mutex<Entries>);
+pub(super) struct ClaimTable(Mutex<Entries>);
 
 #[derive(Debug, Default)]
 struct Entries {
@@ -354,8 +356,8 @@ struct Entries {
 
 impl Entries {
     fn sweep(&mut self, now: Instant) {
-        if self.by_claim.len() >= self.sweep_at.max(SWEEP_FROM) {
-            self.by_claim.retain(|_, entry| entry.ends > now);
+        if self.by_claim.len() >= self.sweep_at.max(MIN_SWEEP_SIZE) {
+            self.by_claim.retain(|_, entry| entry.expires > now);
             self.sweep_at = self.by_claim.len() * 2;
         }
     }
@@ -365,103 +367,108 @@ impl Entries {
     }
 }
 
-impl Table {
-    /// How many claims it remembers.
+impl ClaimTable {
     pub(super) fn len(&self) -> usize {
         lock(&self.0).by_claim.len()
     }
 
-    /// The attempt with which a claim is presented now: the one that holds or waits, or a new one.
-    pub(super) fn begin(&self, claim: &Claim, nodes: usize, now: Instant) -> Begun {
+    /// Resumes the claim's current attempt if it is still usable, and starts a new one otherwise.
+    pub(super) fn begin(&self, claim: &Claim, nodes: usize, now: Instant) -> Start {
         let mut entries = lock(&self.0);
         entries.sweep(now);
-        let ends = now.plus(claim.ttl).plus(REMEMBERED);
-        let mut begun = Begun {
+        let expires = now.plus(claim.ttl).plus(RETENTION);
+        let mut start = Start {
             attempt: Attempt::new(claim, 0, nodes),
             token: None,
-            line: None,
+            queue_node: None,
             was_handed: false,
             replaced: None,
         };
         if let Some(entry) = entries.by_claim.get(&claim.id) {
             let same = match &entry.phase {
-                // A presentation that was dropped half way may have had it forbidden somewhere.
-                Phase::Open => !entry.attempt.is_forbidden(),
-                Phase::Held(token, valid) => {
-                    begun.token = Some(*token);
-                    *valid > now
+                // A cancelled call may have left a tombstone.
+                Phase::Open => !entry.attempt.has_tombstone(),
+                Phase::Held(token, valid_until) => {
+                    start.token = Some(*token);
+                    *valid_until > now
                 }
-                Phase::Line(node, _) => {
-                    begun.line = Some(*node);
+                Phase::Queued(node, _) => {
+                    start.queue_node = Some(*node);
                     true
                 }
-                Phase::Handed(node) => {
-                    (begun.line, begun.was_handed) = (Some(*node), true);
+                Phase::HandedOff(node) => {
+                    (start.queue_node, start.was_handed) = (Some(*node), true);
                     true
                 }
-                Phase::Over | Phase::Released => false,
+                Phase::Abandoned | Phase::Released => false,
             };
             if same {
-                begun.attempt = entry.attempt.clone();
+                start.attempt = entry.attempt.clone();
             } else {
-                begun.token = None;
-                begun.attempt = Attempt::new(claim, entry.attempt.number + 1, nodes);
-                begun.replaced = Some(entry.attempt.clone());
+                start.token = None;
+                start.attempt = Attempt::new(claim, entry.attempt.number + 1, nodes);
+                start.replaced = Some(entry.attempt.clone());
             }
         }
-        let entry = Entry { attempt: begun.attempt.clone(), phase: Phase::Open, ends };
+        let entry = Entry { attempt: start.attempt.clone(), phase: Phase::Open, expires };
         entries.by_claim.insert(claim.id, entry);
-        begun
+        start
     }
 
-    /// Another attempt of the same claim, in the place of `attempt`, which is to be given back.
+    /// Replaces `attempt`, which the caller must release, with a new one.
     pub(super) fn begin_again(&self, claim: &Claim, attempt: &Attempt, nodes: usize) -> Arc<Attempt> {
         let next = Attempt::new(claim, attempt.number + 1, nodes);
-        let ends = clock::now().plus(claim.ttl).plus(REMEMBERED);
-        let entry = Entry { attempt: next.clone(), phase: Phase::Open, ends };
+        let expires = clock::now().plus(claim.ttl).plus(RETENTION);
+        let entry = Entry { attempt: next.clone(), phase: Phase::Open, expires };
         lock(&self.0).by_claim.insert(claim.id, entry);
         next
     }
 
-    /// Takes note that an attempt has won; false if it was released meanwhile.
-    pub(super) fn won(
+    /// Returns `false` if the attempt was released in the meantime.
+    pub(super) fn mark_held(
         &self,
         id: ClaimId,
         attempt: &Arc<Attempt>,
         token: FencingToken,
-        valid: Instant,
+        valid_until: Instant,
     ) -> bool {
         let mut entries = lock(&self.0);
-        let Some(entry) = entries.entry(id, attempt).filter(|entry| !entry.phase.is_over()) else {
+        let Some(entry) = entries.entry(id, attempt).filter(|entry| !entry.phase.is_finished()) else {
             return false;
         };
-        entry.phase = Phase::Held(token, valid);
-        entry.ends = valid.plus(REMEMBERED);
+        entry.phase = Phase::Held(token, valid_until);
+        entry.expires = valid_until.plus(RETENTION);
         true
     }
 
-    /// Takes note that an attempt stands in line; false if it was released meanwhile.
-    pub(super) fn in_line(&self, id: ClaimId, attempt: &Arc<Attempt>, node: usize, ticket: Ticket) -> bool {
+    /// Returns `false` if the attempt was released in the meantime.
+    pub(super) fn mark_queued(
+        &self,
+        id: ClaimId,
+        attempt: &Arc<Attempt>,
+        node: usize,
+        ticket: Ticket,
+    ) -> bool {
         let mut entries = lock(&self.0);
-        let Some(entry) = entries.entry(id, attempt).filter(|entry| !entry.phase.is_over()) else {
+        let Some(entry) = entries.entry(id, attempt).filter(|entry| !entry.phase.is_finished()) else {
             return false;
         };
-        entry.phase = Phase::Line(node, Box::new(ticket));
-        entry.ends = clock::now().plus(IN_LINE);
+        entry.phase = Phase::Queued(node, Box::new(ticket));
+        entry.expires = clock::now().plus(QUEUED_RETENTION);
         true
     }
 
-    /// Where a claim stands in line.
-    pub(super) fn line(&self, id: ClaimId) -> Option<(Arc<Attempt>, usize, Ticket)> {
+    /// The attempt, node and ticket of a queued claim. Extends the entry's retention.
+    pub(super) fn queued(&self, id: ClaimId) -> Option<(Arc<Attempt>, usize, Ticket)> {
         let mut entries = lock(&self.0);
         let entry = entries.by_claim.get_mut(&id)?;
-        let Phase::Line(node, ticket) = &entry.phase else { return None };
-        entry.ends = clock::now().plus(IN_LINE);
+        let Phase::Queued(node, ticket) = &entry.phase else { return None };
+        entry.expires = clock::now().plus(QUEUED_RETENTION);
         Some((entry.attempt.clone(), *node, (**ticket).clone()))
     }
 
-    /// Takes note that the node where it stands in line handed the lock to a claim; `None` if it does not wait any more.
-    pub(super) fn handed(
+    /// Records a hand-off by `node`, if the attempt is still queued.
+    pub(super) fn mark_handed_off(
         &self,
         id: ClaimId,
         attempt: &Arc<Attempt>,
@@ -470,14 +477,14 @@ impl Table {
     ) -> Option<()> {
         let mut entries = lock(&self.0);
         let entry = entries.entry(id, attempt)?;
-        if matches!(entry.phase, Phase::Line(..)) {
-            attempt.granted(node, grant);
-            entry.phase = Phase::Handed(node);
+        if matches!(entry.phase, Phase::Queued(..)) {
+            attempt.record_grant(node, grant);
+            entry.phase = Phase::HandedOff(node);
         }
         Some(())
     }
 
-    /// The attempt that holds for a claim, and its token; `None` if this store does not know the claim as a holder.
+    /// The attempt and token of a claim that holds its lock through this store.
     pub(super) fn held(&self, id: ClaimId) -> Option<(Arc<Attempt>, FencingToken)> {
         match lock(&self.0).by_claim.get(&id)? {
             Entry { attempt, phase: Phase::Held(token, _), .. } => Some((attempt.clone(), *token)),
@@ -485,7 +492,8 @@ impl Table {
         }
     }
 
-    /// Lengthens a hold, and calls `while_valid` if it is one still: nothing can release it meanwhile.
+    /// Records a renewal. If the hold is still valid, calls `while_valid` with the table locked, which
+    /// excludes a concurrent release.
     pub(super) fn renewed(
         &self,
         id: ClaimId,
@@ -495,38 +503,37 @@ impl Table {
     ) {
         let mut entries = lock(&self.0);
         let Some(entry) = entries.entry(id, attempt) else { return };
-        if let Phase::Held(token, valid) = &mut entry.phase {
-            *valid = until;
-            entry.ends = until.plus(REMEMBERED);
+        if let Phase::Held(token, valid_until) = &mut entry.phase {
+            *valid_until = until;
+            entry.expires = until.plus(RETENTION);
             if until > clock::now() {
                 while_valid(*token);
             }
         }
     }
 
-    /// Ends an attempt, so that it is given back.
-    pub(super) fn over(&self, id: ClaimId, attempt: &Arc<Attempt>) {
+    pub(super) fn mark_abandoned(&self, id: ClaimId, attempt: &Arc<Attempt>) {
         if let Some(entry) = lock(&self.0).entry(id, attempt) {
-            entry.phase = Phase::Over;
+            entry.phase = Phase::Abandoned;
         }
     }
 
-    /// Ends whatever a claim has, so that it is given back; `None` if nothing is known of it.
-    pub(super) fn end(&self, id: ClaimId) -> Option<Arc<Attempt>> {
+    /// Marks a claim as released and returns its attempt, or `None` if it is unknown.
+    pub(super) fn mark_released(&self, id: ClaimId) -> Option<Arc<Attempt>> {
         let mut entries = lock(&self.0);
         let entry = entries.by_claim.get_mut(&id)?;
         entry.phase = Phase::Released;
         Some(entry.attempt.clone())
     }
 
-    /// Forgets a claim of which nothing is left anywhere. One that may be presented again stays known for a while if it
-    /// could not use the same id then.
+    /// Removes a finished claim once no node is involved. A claim that may be resubmitted is kept if its
+    /// original id is no longer usable.
     pub(super) fn forget(&self, id: ClaimId, attempt: &Arc<Attempt>) {
         let mut entries = lock(&self.0);
         let Some(entry) = entries.entry(id, attempt) else { return };
         let is_done = match entry.phase {
             Phase::Released => true,
-            Phase::Over => attempt.number == 0 && !attempt.is_forbidden(),
+            Phase::Abandoned => attempt.number == 0 && !attempt.has_tombstone(),
             _ => false,
         };
         if is_done && attempt.involved().is_empty() {
@@ -534,8 +541,8 @@ impl Table {
         }
     }
 
-    /// Forgets a claim that the nodes refuse for good.
-    pub(super) fn refused(&self, id: ClaimId, attempt: &Arc<Attempt>) {
+    /// Removes a claim whose first attempt the nodes rejected permanently.
+    pub(super) fn forget_rejected(&self, id: ClaimId, attempt: &Arc<Attempt>) {
         let mut entries = lock(&self.0);
         if attempt.number == 0 && entries.entry(id, attempt).is_some() {
             entries.by_claim.remove(&id);
@@ -549,10 +556,10 @@ mod tests {
     use crate::types::{Holder, Name};
 
     #[test]
-    fn an_answer_that_is_heard_late_lowers_no_token() {
+    fn late_reply_does_not_lower_the_token() {
         let name = Name::new("a").unwrap();
         let attempt = Attempt::new(&Claim::new(name, clock::claim_id(), Duration::from_secs(1)), 0, 3);
-        let (first, second) = (Asking::begin(&attempt, 1), Asking::begin(&attempt, 1));
+        let (first, second) = (InFlight::begin(&attempt, 1), InFlight::begin(&attempt, 1));
         let granted = |token| {
             let (token, ttl) = (FencingToken::new(token), Duration::from_secs(1));
             Ok(Acquired::Granted(Grant { token, ttl, session: 7 }))
@@ -564,28 +571,28 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_to_answer_the_release_is_not_counted_before_it_does() {
+    fn node_is_not_counted_twice_in_a_release() {
         let name = Name::new("a").unwrap();
         let attempt = Attempt::new(&Claim::new(name, clock::claim_id(), Duration::from_secs(1)), 0, 3);
-        let asking = Asking::begin(&attempt, 1);
+        let in_flight = InFlight::begin(&attempt, 1);
         let involved = attempt.involved();
         assert_eq!(involved, [1]);
-        // Its answer comes after the release began: it would count as two nodes.
-        asking.answered(&Ok(Acquired::Busy(Holder::default())));
-        assert_eq!((attempt.elsewhere(&involved), attempt.elsewhere(&[])), (0, 1));
+        // The reply arrives after the release has started.
+        in_flight.answered(&Ok(Acquired::Busy(Holder::default())));
+        assert_eq!((attempt.busy_count(&involved), attempt.busy_count(&[])), (0, 1));
     }
 
     #[test]
-    fn what_was_forbidden_half_way_is_presented_under_another_id() {
+    fn attempt_with_a_tombstone_is_replaced() {
         let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(1));
-        let table = Table::default();
-        let begin = || table.begin(&claim, 3, clock::now());
+        let claims = ClaimTable::default();
+        let begin = || claims.begin(&claim, 3, clock::now());
         let first = begin().attempt;
-        assert!(Arc::ptr_eq(&begin().attempt, &first), "presented again it is the same");
-        // As by a look that was dropped while what it had been granted elsewhere was given back.
-        first.forbidden.store(true, Ordering::Release);
+        assert!(Arc::ptr_eq(&begin().attempt, &first), "the attempt is resumed");
+        // As if a call was cancelled while releasing its partial grants.
+        first.tombstone.store(true, Ordering::Release);
         let next = begin();
         assert_ne!(next.attempt.claim.id, first.claim.id);
-        assert!(next.replaced.is_some_and(|replaced| Arc::ptr_eq(&replaced, &first)), "it is given back");
+        assert!(next.replaced.is_some_and(|replaced| Arc::ptr_eq(&replaced, &first)), "the old attempt");
     }
 }

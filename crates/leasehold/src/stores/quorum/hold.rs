@@ -1,47 +1,47 @@
-//! What is held: renewed at a majority, topped up at the nodes that lack it, given back everywhere.
+//! Renewing: a lease stays valid while a majority renews it. Nodes that lack the lock are then topped up.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempt::{Attempt, Way, node_id};
+use super::attempt::{Attempt, Request, attempt_id};
 use super::node::Node;
 use super::race::{Call, Race};
-use super::top_up::Lacking;
-use super::{NEEDED_NODE_TIMEOUT, Shared};
+use super::top_up::TopUp;
+use super::{NEEDED_NODE_TIMEOUT, Quorum};
 use crate::clock::{self, Instant};
 use crate::store::drift;
 use crate::types::{Binding, Claim, ClaimId, Error, ErrorKind, Held, Released, Renewal, Result};
 
-/// How long a release that is not decided by its majority waits for the last nodes, or for having been sent to them, beyond the
-/// time that the majority took: a process that ends right after it then leaves nothing behind.
-pub(super) const STRAGGLERS: Duration = Duration::from_millis(5);
-/// How long a claim whose TTL is not known is given back for.
+/// Extra time to wait for releases on slower nodes, on top of the time the majority took, so that a process
+/// that exits right away leaves nothing behind.
+pub(super) const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
+/// How long a release is retried if the claim's TTL is unknown.
 const UNKNOWN_LEASE: Duration = Duration::from_secs(60);
 
-/// One claim of a renewal.
+/// The replies for one lock in a batch of renewals.
 #[derive(Default)]
-struct Item {
+struct RenewalTally {
     attempt: Option<Arc<Attempt>>,
-    /// What the nodes say is left, of those that renewed.
+    /// The remaining lease on each node that renewed.
     left: Vec<Duration>,
-    /// Nodes that do not hold for it.
-    without: usize,
-    /// Those that renewed it, and those that said that they do not hold for it, as far as they were asked.
+    /// The number of nodes known not to have the lock.
+    missing: usize,
+    /// The nodes that replied `Renewed` and `Lost`, respectively.
     renewed_at: Vec<usize>,
     lost_at: Vec<usize>,
     failures: Vec<(usize, String)>,
-    answer: Option<Result<Renewal>>,
+    reply: Option<Result<Renewal>>,
 }
 
-impl Item {
-    fn note(&mut self, index: usize, answer: Result<Renewal>, majority: usize, nodes: usize) {
-        match answer {
+impl RenewalTally {
+    fn record(&mut self, index: usize, reply: Result<Renewal>, majority: usize, nodes: usize) {
+        match reply {
             Ok(Renewal::Renewed(left)) => {
                 self.left.push(left);
                 self.renewed_at.push(index);
             }
             Ok(Renewal::Lost) => {
-                self.without += 1;
+                self.missing += 1;
                 self.lost_at.push(index);
             }
             Err(error) => self.failures.push((index, error.to_string())),
@@ -49,61 +49,60 @@ impl Item {
         self.decide(majority, nodes);
     }
 
-    /// What to ask one node for.
+    /// The renewal to send to one node.
     fn renewable(&self, index: usize, held: &Held) -> Option<Held> {
         match &self.attempt {
             Some(attempt) => attempt.renewable(index, held),
-            // Made by another process, or before this one began: the token of the quorum is that of a majority.
-            None => Some(Held { id: node_id(held.id, held.session), session: 0, ..held.clone() }),
+            // Acquired by another process. A majority stores exactly the caller's token.
+            None => Some(Held { id: attempt_id(held.id, held.session), session: 0, ..held.clone() }),
         }
     }
 
-    /// What was renewed for one of whom nothing is known here but what the caller said: for how long a majority holds it.
+    /// The remaining lease, if this is a successful renewal of a lock known only by its handle.
     fn by_handle(&self) -> Option<Duration> {
-        match (&self.attempt, &self.answer) {
+        match (&self.attempt, &self.reply) {
             (None, Some(Ok(Renewal::Renewed(left)))) => Some(*left),
             _ => None,
         }
     }
 
-    /// What to present to the nodes that lack such a hold, if any do.
-    fn to_top_up(&self, held: &Held, started: Instant) -> Option<Lacking> {
+    /// The top-up for a lock renewed by handle, if any node lacks it.
+    fn to_top_up(&self, held: &Held, started: Instant) -> Option<TopUp> {
         let (left, ttl, token) = (self.by_handle()?, held.extend?, held.token?);
         if self.lost_at.is_empty() {
             return None;
         }
-        let claim = Claim::new(held.name.clone(), node_id(held.id, held.session), ttl)
+        let claim = Claim::new(held.name.clone(), attempt_id(held.id, held.session), ttl)
             .with_ballot(token)
             .with_binding(Binding::Expiry);
-        let valid = started.plus(left.saturating_sub(drift(left)));
-        Some(Lacking { claim, known_at: *self.renewed_at.first()?, nodes: self.lost_at.clone(), valid })
+        let valid_until = started.plus(left.saturating_sub(drift(left)));
+        Some(TopUp { claim, known_at: *self.renewed_at.first()?, nodes: self.lost_at.clone(), valid_until })
     }
 
     fn decide(&mut self, majority: usize, nodes: usize) {
-        if self.answer.is_some() {
+        if self.reply.is_some() {
             return;
         }
         if self.left.len() >= majority {
             self.left.sort_unstable_by(|a, b| b.cmp(a));
-            self.answer = Some(Ok(Renewal::Renewed(self.left[majority - 1])));
-        } else if self.without > nodes - majority {
-            self.answer = Some(Ok(Renewal::Lost));
+            self.reply = Some(Ok(Renewal::Renewed(self.left[majority - 1])));
+        } else if self.missing > nodes - majority {
+            self.reply = Some(Ok(Renewal::Lost));
         }
     }
 }
 
-impl Shared {
-    /// Renews a batch; see [`Store::renew`](crate::store::Store::renew).
+impl Quorum {
     pub(super) async fn renew(self: &Arc<Self>, held: &[Held]) -> Vec<Result<Renewal>> {
         let started = clock::now();
-        let mut items: Vec<Item> = held.iter().map(|held| self.renewal(held)).collect();
-        let asked = self.to_be_asked();
+        let mut items: Vec<RenewalTally> = held.iter().map(|held| self.renewal(held)).collect();
+        let asked = self.targets();
         let mut calls = Vec::new();
         for index in &asked {
             let part: Vec<(usize, Held)> = held
                 .iter()
                 .enumerate()
-                .filter(|(at, _)| items[*at].answer.is_none())
+                .filter(|(at, _)| items[*at].reply.is_none())
                 .filter_map(|(at, held)| Some((at, items[at].renewable(*index, held)?)))
                 .collect();
             if !part.is_empty() {
@@ -111,50 +110,50 @@ impl Shared {
                 calls.push(self.renew_at(*index, part, attempts));
             }
         }
-        // What comes to the end of its longest hold asks for little, and must not cost the others their answer.
+        // Use the longest extension: a lock near its maximum hold time must not shorten the batch's timeout.
         let longest = held.iter().filter_map(|held| held.extend).max().unwrap_or(Duration::MAX);
         let deadline = started.plus(NEEDED_NODE_TIMEOUT.min(longest / 3));
         let mut race = Race::new(calls, &self.runtime, started.plus(self.timeout));
-        while items.iter().any(|item| item.answer.is_none()) {
-            let Some((index, answers)) = race.next_before(deadline).await else { break };
-            for (at, answer) in answers {
-                items[at].note(index, answer, self.majority, self.nodes.len());
+        while items.iter().any(|item| item.reply.is_none()) {
+            let Some((index, replies)) = race.next_before(deadline).await else { break };
+            for (at, reply) in replies {
+                items[at].record(index, reply, self.majority, self.nodes.len());
             }
         }
-        let heard = clock::now();
+        let decided_at = clock::now();
         if items.iter().zip(held).any(|(item, held)| held.extend.is_some() && item.by_handle().is_some()) {
-            // Nobody else tops those up, so the last nodes are heard, too.
+            // Nothing else tops up a lock renewed by handle, so wait for the remaining nodes too.
             let deadline = started.plus(self.timeout.min(longest / 3));
-            while let Some((index, answers)) = race.next_before(deadline).await {
-                for (at, answer) in answers {
-                    items[at].note(index, answer, self.majority, self.nodes.len());
+            while let Some((index, replies)) = race.next_before(deadline).await {
+                for (at, reply) in replies {
+                    items[at].record(index, reply, self.majority, self.nodes.len());
                 }
             }
         }
         drop(race);
         let lacking = items.iter().zip(held).filter_map(|(item, held)| item.to_top_up(held, started));
         self.top_up(lacking.collect()).await;
-        let late = clock::now().since(heard);
+        let late = clock::now().since(decided_at);
         for item in &mut items {
-            // A guard counts from before it asked, whoever has a handle from now on.
-            if let (None, Some(Ok(Renewal::Renewed(left)))) = (&item.attempt, &mut item.answer) {
+            // A guard counts its lease from before the request, but a caller with a handle counts from now.
+            if let (None, Some(Ok(Renewal::Renewed(left)))) = (&item.attempt, &mut item.reply) {
                 *left = left.saturating_sub(late);
             }
         }
-        let answers =
+        let replies =
             items.into_iter().zip(held).map(|(item, held)| self.settle_renewal(item, held, started));
-        answers.collect()
+        replies.collect()
     }
 
-    /// What is known of an item before any node was asked.
-    fn renewal(&self, held: &Held) -> Item {
-        let mut item = Item::default();
-        if let Some((attempt, token)) = self.table.held(held.id) {
+    /// The state of a renewal before any request is sent.
+    fn renewal(&self, held: &Held) -> RenewalTally {
+        let mut item = RenewalTally::default();
+        if let Some((attempt, token)) = self.claims.held(held.id) {
             if held.token.is_some_and(|other| other != token) {
-                // What it held before under that token is gone, whatever it holds now.
-                item.answer = Some(Ok(Renewal::Lost));
+                // The grant with that token is gone, even if the claim has a newer one.
+                item.reply = Some(Ok(Renewal::Lost));
             }
-            item.without = attempt.lacking().len();
+            item.missing = attempt.lacking().len();
             item.attempt = Some(attempt);
             item.decide(self.majority, self.nodes.len());
         }
@@ -169,133 +168,138 @@ impl Shared {
     ) -> Call<Vec<(usize, Result<Renewal>)>> {
         let node = self.nodes[index].clone();
         Call::new(&self.nodes[index], async move {
-            let (places, held): (Vec<usize>, Vec<Held>) = part.into_iter().unzip();
-            let answers = node.renew(&held).await;
-            for ((attempt, held), answer) in attempts.iter().zip(&held).zip(&answers) {
-                if let (Some(attempt), Ok(Renewal::Lost)) = (attempt, answer) {
-                    attempt.cleared(index, held.token);
+            let (positions, held): (Vec<usize>, Vec<Held>) = part.into_iter().unzip();
+            let replies = node.renew(&held).await;
+            for ((attempt, held), reply) in attempts.iter().zip(&held).zip(&replies) {
+                if let (Some(attempt), Ok(Renewal::Lost)) = (attempt, reply) {
+                    attempt.clear(index, held.token);
                 }
             }
-            places.into_iter().zip(answers).collect()
+            positions.into_iter().zip(replies).collect()
         })
     }
 
-    /// The answer for one claim; where it is renewed, the nodes that lack it are presented the claim again.
-    fn settle_renewal(self: &Arc<Self>, item: Item, held: &Held, started: Instant) -> Result<Renewal> {
-        if let (Some(Ok(Renewal::Renewed(left))), Some(attempt)) = (&item.answer, &item.attempt) {
-            let valid = started.plus(left.saturating_sub(drift(*left)));
-            self.table.renewed(held.id, attempt, valid, |token| {
+    /// Returns the result for one lock. After a successful renewal, tops up the nodes that lack it.
+    fn settle_renewal(
+        self: &Arc<Self>,
+        item: RenewalTally,
+        held: &Held,
+        started: Instant,
+    ) -> Result<Renewal> {
+        if let (Some(Ok(Renewal::Renewed(left))), Some(attempt)) = (&item.reply, &item.attempt) {
+            let valid_until = started.plus(left.saturating_sub(drift(*left)));
+            self.claims.renewed(held.id, attempt, valid_until, |token| {
                 let lacking = attempt.to_top_up().into_iter().map(|index| &self.nodes[index]);
                 let calls = lacking
                     .filter(|node| held.extend.is_some() && node.is_in_service())
-                    .map(|node| Call::new(node, attempt.present(node, Way::Proposing(token))))
+                    .map(|node| Call::new(node, attempt.submit(node, Request::Propose(token))))
                     .collect();
-                drop(Race::new(calls, &self.runtime, self.aside_at()));
+                drop(Race::new(calls, &self.runtime, self.slow_at()));
             });
         }
-        item.answer.unwrap_or_else(|| Err(self.not_renewed(&item.left, item.without, &item.failures)))
+        item.reply.unwrap_or_else(|| Err(self.not_renewed(&item.left, item.missing, &item.failures)))
     }
 
-    /// Neither a majority that renewed it nor one that does not have it.
-    fn not_renewed(&self, left: &[Duration], without: usize, failures: &[(usize, String)]) -> Error {
-        let told = |node: &Arc<Node>| {
+    /// The error for a renewal that a majority neither confirmed nor denied.
+    fn not_renewed(&self, left: &[Duration], missing: usize, failures: &[(usize, String)]) -> Error {
+        let details = |node: &Arc<Node>| {
             let failure = failures.iter().find(|(index, _)| *index == node.index);
             match failure {
                 Some((_, failure)) => Some(format!("{}: {failure}", node.location())),
                 None if !node.is_in_service() => {
-                    Some(format!("{}: set aside ({})", node.location(), node.why()))
+                    Some(format!("{}: set aside ({})", node.location(), node.reason()))
                 }
                 None => None,
             }
         };
-        let told: Vec<String> = self.nodes.iter().filter_map(told).collect();
-        let what = format!(
-            "{} of {} nodes renewed it, {without} do not have it, {} are needed; {}",
+        let details: Vec<String> = self.nodes.iter().filter_map(details).collect();
+        let message = format!(
+            "{} of {} nodes renewed the lock, {missing} do not have it, {} are needed; {}",
             left.len(),
             self.nodes.len(),
             self.majority,
-            told.join("; ")
+            details.join("; ")
         );
-        Error::new(ErrorKind::Unknown, what)
+        Error::new(ErrorKind::Unknown, message)
     }
 
-    /// Releases; see [`Store::release`](crate::store::Store::release).
     pub(super) async fn release(self: &Arc<Self>, held: &Held) -> Result<Released> {
         let started = clock::now();
         let nodes = self.nodes.len();
         let (mut by_other, mut known) = (0, None);
         let by_handle = |node: &Arc<Node>| {
             let until = started.plus(held.extend.unwrap_or(UNKNOWN_LEASE)).plus(Duration::from_secs(1));
-            // The process that took it needed the answers of a majority only.
-            let id = node_id(held.id, held.session);
+            // The acquiring process only waited for a majority, so requests may still be in flight.
+            let id = attempt_id(held.id, held.session);
             release_at(node, Held { id, session: 0, suspect: true, ..held.clone() }, until)
         };
         let (calls, wait_for): (Vec<Call<Result<Released>>>, usize) =
-            if let Some((attempt, involved)) = self.end(held.id) {
+            if let Some((attempt, involved)) = self.begin_release(held.id) {
                 let until = started.plus(attempt.ttl()).plus(Duration::from_secs(1));
                 let mut wait_for = involved.len();
-                let mut calls = self.give_back_calls(held.id, &attempt, &involved, until);
+                let mut calls = self.release_calls(held.id, &attempt, &involved, until);
                 if held.binding == Binding::Expiry {
-                    // Another process may have renewed it by its handle, and completed it at nodes of which nothing is known here.
+                    // Another process may have renewed by handle and topped up other nodes.
                     let others = self.nodes.iter().filter(|node| !involved.contains(&node.index));
                     calls.extend(others.map(by_handle));
                     wait_for = nodes;
                 } else {
-                    by_other = attempt.elsewhere(&involved);
+                    by_other = attempt.busy_count(&involved);
                 }
                 known = Some(attempt);
                 (calls, wait_for)
             } else {
                 (self.nodes.iter().map(by_handle).collect(), nodes)
             };
-        let mut count = Count { uninvolved: nodes - wait_for - by_other, by_other, ..Count::default() };
+        let mut count =
+            ReleaseTally { uninvolved: nodes - wait_for - by_other, by_other, ..ReleaseTally::default() };
         let mut race = Race::new(calls, &self.runtime, started.plus(self.timeout));
         let mut deadline = started.plus(NEEDED_NODE_TIMEOUT);
         let mut missing = self.majority.min(wait_for);
-        while let Some((index, answer)) = race.next_before(deadline).await {
-            missing = missing.saturating_sub(usize::from(answer.is_ok()));
-            count.note(index, answer);
+        while let Some((index, reply)) = race.next_before(deadline).await {
+            missing = missing.saturating_sub(usize::from(reply.is_ok()));
+            count.record(index, reply);
             if count.released >= self.majority && known.as_ref().is_some_and(|attempt| attempt.is_settled()) {
-                // Every node has been sent it, and what the last ones say changes nothing.
+                // The release was sent to every node, and the remaining replies cannot change the result.
                 break;
             }
             if missing == 0 {
                 let now = clock::now();
-                deadline = deadline.min(now.plus(now.since(started)).plus(STRAGGLERS));
+                deadline = deadline.min(now.plus(now.since(started)).plus(STRAGGLER_GRACE));
             }
         }
         drop(race);
         count.verdict(self)
     }
 
-    /// Ends what a claim has, and tells where that may be; `None` if nothing is known of it, or nothing is left.
-    fn end(&self, id: ClaimId) -> Option<(Arc<Attempt>, Vec<usize>)> {
-        let attempt = self.table.end(id)?;
+    /// Marks a claim as released. Returns its attempt and the nodes involved, if there are any.
+    fn begin_release(&self, id: ClaimId) -> Option<(Arc<Attempt>, Vec<usize>)> {
+        let attempt = self.claims.mark_released(id)?;
         let involved = attempt.involved();
         if involved.is_empty() {
-            self.table.forget(id, &attempt);
+            self.claims.forget(id, &attempt);
             return None;
         }
         Some((attempt, involved))
     }
 
-    /// Gives back what these nodes have of an attempt that is over.
-    pub(super) fn give_back_calls(
+    /// The calls that release `attempt` on the `involved` nodes.
+    pub(super) fn release_calls(
         self: &Arc<Self>,
         id: ClaimId,
         attempt: &Arc<Attempt>,
         involved: &[usize],
         until: Instant,
     ) -> Vec<Call<Result<Released>>> {
-        let all_needed = self.to_be_asked().len() == self.nodes.len();
+        let all_needed = self.targets().len() == self.nodes.len();
         let call = |index: &usize| {
             let node = &self.nodes[*index];
-            let (work, shared, attempt) =
-                (attempt.give_back(node, until, all_needed), self.clone(), attempt.clone());
+            let (work, quorum, attempt) =
+                (attempt.release(node, until, all_needed), self.clone(), attempt.clone());
             Call::new(node, async move {
-                let answer = work.await;
-                shared.table.forget(id, &attempt);
-                answer
+                let reply = work.await;
+                quorum.claims.forget(id, &attempt);
+                reply
             })
         };
         involved.iter().map(call).collect()
@@ -305,22 +309,22 @@ impl Shared {
 fn release_at(node: &Arc<Node>, held: Held, until: Instant) -> Call<Result<Released>> {
     let there = node.clone();
     Call::new(node, async move {
-        let answer = if there.is_in_service() {
+        let reply = if there.is_in_service() {
             there.release(&held).await
         } else {
-            Err(Error::new(ErrorKind::Unavailable, format!("set aside ({})", there.why())))
+            Err(Error::new(ErrorKind::Unavailable, format!("set aside ({})", there.reason())))
         };
-        if matches!(&answer, Err(error) if error.is_transient()) {
-            there.tell_later(Held { suspect: true, ..held }, until);
+        if matches!(&reply, Err(error) if error.is_transient()) {
+            there.defer_release(Held { suspect: true, ..held }, until);
         }
-        answer
+        reply
     })
 }
 
-/// What the nodes said to a release.
+/// The nodes' replies to a release.
 #[derive(Debug, Default)]
-struct Count {
-    /// Nodes that have nothing of the claim, and were not asked.
+struct ReleaseTally {
+    /// Nodes that were skipped because they do not have the claim.
     uninvolved: usize,
     released: usize,
     not_held: usize,
@@ -328,9 +332,9 @@ struct Count {
     failed: Vec<(usize, Error)>,
 }
 
-impl Count {
-    fn note(&mut self, index: usize, answer: Result<Released>) {
-        match answer {
+impl ReleaseTally {
+    fn record(&mut self, index: usize, reply: Result<Released>) {
+        match reply {
             Ok(Released::Released) => self.released += 1,
             Ok(Released::NotHeld) => self.not_held += 1,
             Ok(Released::HeldByOther) => self.by_other += 1,
@@ -342,26 +346,26 @@ impl Count {
         self.uninvolved + self.released + self.not_held + self.by_other
     }
 
-    fn verdict(self, shared: &Shared) -> Result<Released> {
-        let nodes = shared.nodes.len();
+    fn verdict(self, quorum: &Quorum) -> Result<Released> {
+        let nodes = quorum.nodes.len();
         let silent = nodes - self.known();
-        if self.known() < shared.majority {
-            let told: Vec<String> = self
+        if self.known() < quorum.majority {
+            let details: Vec<String> = self
                 .failed
                 .iter()
-                .map(|(index, error)| format!("{}: {error}", shared.nodes[*index].location()))
+                .map(|(index, error)| format!("{}: {error}", quorum.nodes[*index].location()))
                 .collect();
-            let what = format!(
-                "{} of {nodes} nodes answered the release, {} are needed; {}",
+            let message = format!(
+                "{} of {nodes} nodes replied to the release, {} are needed; {}",
                 self.known(),
-                shared.majority,
-                told.join("; ")
+                quorum.majority,
+                details.join("; ")
             );
-            return Err(Error::new(ErrorKind::Unknown, what)
-                .advise("the others are told as soon as they can be reached, or it ends by its TTL"));
+            return Err(Error::new(ErrorKind::Unknown, message)
+                .advise("the release is retried on the other nodes until the lock expires"));
         }
-        // Those that did not answer may have held it: a majority that could not be counted is none that was lost.
-        Ok(if self.released > 0 && self.released + silent >= shared.majority {
+        // Silent nodes may have held the lock, so they are no evidence that it was lost.
+        Ok(if self.released > 0 && self.released + silent >= quorum.majority {
             Released::Released
         } else if self.by_other > self.not_held {
             Released::HeldByOther

@@ -1,11 +1,11 @@
-//! What people are told: who holds what by a majority, what the whole promises, and how each node is.
+//! Inspecting and listing: merges the nodes' views by majority.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::race::{Call, Race};
-use super::{LEAST_NODES, Shared};
+use super::{MIN_NODES, Quorum};
 use crate::clock;
 use crate::store::drift;
 use crate::types::{
@@ -13,14 +13,13 @@ use crate::types::{
     Query, Result, Severity, Waiter,
 };
 
-/// How long each node may take to be looked over.
-const DIAGNOSE: Duration = Duration::from_secs(5);
-/// The TTL by whose drift the slack is told: the usual one.
-const USUAL_TTL: Duration = Duration::from_secs(30);
-/// The least TTL: what is shorter ends before several nodes have answered.
-const LEAST_TTL: Duration = Duration::from_millis(200);
+const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The TTL whose drift allowance is included in the reported slack.
+const TYPICAL_TTL: Duration = Duration::from_secs(30);
+/// A shorter lease could expire before a majority has replied.
+const MIN_TTL: Duration = Duration::from_millis(200);
 
-/// What a quorum of stores with these guarantees promises.
+/// Combines the guarantees of the nodes.
 pub(super) fn weakest(nodes: &[Guarantees]) -> Guarantees {
     let mut all = Guarantees::strict(describe(nodes));
     all.fencing = nodes.iter().map(|node| node.fencing).min().unwrap_or(Fencing::Process);
@@ -31,8 +30,8 @@ pub(super) fn weakest(nodes: &[Guarantees]) -> Guarantees {
         .unwrap_or(Persistence::Unknown);
     all.fifo = false;
     all.frees_at_process_death = !nodes.is_empty() && nodes.iter().all(|node| node.frees_at_process_death);
-    all.slack = nodes.iter().map(|node| node.slack).max().unwrap_or_default() + drift(USUAL_TTL);
-    all.least_ttl = nodes.iter().map(|node| node.least_ttl).max().unwrap_or_default().max(LEAST_TTL);
+    all.slack = nodes.iter().map(|node| node.slack).max().unwrap_or_default() + drift(TYPICAL_TTL);
+    all.least_ttl = nodes.iter().map(|node| node.least_ttl).max().unwrap_or_default().max(MIN_TTL);
     all.most_ttl = nodes.iter().map(|node| node.most_ttl).min().unwrap_or(all.most_ttl);
     all.may_evict = nodes.iter().any(|node| node.may_evict);
     all.lost_at_failover = nodes.iter().any(|node| node.lost_at_failover);
@@ -60,8 +59,8 @@ fn describe(nodes: &[Guarantees]) -> String {
     format!("quorum over {}", kinds.join(", "))
 }
 
-/// The last token that a majority may have given: the largest that so many nodes have reached. One node alone may have gone
-/// beyond it, for who did not get the others or since its fence was ahead. Those that say nothing may have reached any.
+/// The largest token that a majority may have reached. A single node can be ahead, for example after granting
+/// a claim that failed elsewhere. Nodes that report no token may have reached any.
 fn last_token(views: &[LockView], nodes: usize, majority: usize) -> Option<FencingToken> {
     let mut tokens: Vec<FencingToken> = views.iter().filter_map(|view| view.last_token).collect();
     tokens.sort_unstable_by(|a, b| b.cmp(a));
@@ -69,7 +68,7 @@ fn last_token(views: &[LockView], nodes: usize, majority: usize) -> Option<Fenci
     tokens.get(majority.saturating_sub(silent + 1)).copied()
 }
 
-/// One lock as several of so many nodes see it.
+/// Merges the views of one lock. `nodes` includes those that did not reply.
 fn merge(name: Name, views: &[LockView], nodes: usize, majority: usize) -> LockView {
     let mut merged = LockView::free(name);
     merged.last_token = last_token(views, nodes, majority);
@@ -79,7 +78,7 @@ fn merge(name: Name, views: &[LockView], nodes: usize, majority: usize) -> LockV
         let more: Vec<Waiter> = view.queue.iter().filter(new).cloned().collect();
         merged.queue.extend(more);
     }
-    // They stand at several nodes at most for a moment.
+    // A waiter is queued at several nodes only briefly, if ever.
     merged.waiters = views.iter().map(|view| view.waiters).sum();
     let holders: Vec<&Holder> = views.iter().filter_map(|view| view.holder.as_ref()).collect();
     merged.holder = holders.iter().find_map(|holder| {
@@ -90,7 +89,7 @@ fn merge(name: Name, views: &[LockView], nodes: usize, majority: usize) -> LockV
     merged
 }
 
-/// The holder whom a majority names: its token is the one that most of them have, and it lasts as long as a majority does.
+/// Merges a majority's views of one holder: the most common token, and the time for which a majority lasts.
 fn by_majority(same: &[&&Holder], majority: usize) -> Holder {
     let mut holder = (**same[0]).clone();
     let tokens: Vec<FencingToken> = same.iter().filter_map(|holder| holder.token).collect();
@@ -103,14 +102,13 @@ fn by_majority(same: &[&&Holder], majority: usize) -> Holder {
     holder
 }
 
-impl Shared {
-    /// Asks all nodes in service, and merges what they say.
+impl Quorum {
     pub(super) async fn inspect(self: &Arc<Self>, query: &Query) -> Result<Page<LockView>> {
-        let calls = self.to_be_asked().into_iter().map(|index| {
+        let calls = self.targets().into_iter().map(|index| {
             let (node, query) = (self.nodes[index].clone(), query.clone());
             Call::new(&self.nodes[index], async move { node.inspect(&query).await })
         });
-        let mut race = Race::new(calls.collect(), &self.runtime, self.aside_at());
+        let mut race = Race::new(calls.collect(), &self.runtime, self.slow_at());
         let deadline = clock::now().plus(self.timeout * 4);
         let (mut pages, mut failures) = (Vec::new(), Vec::new());
         while let Some((index, page)) = race.next_before(deadline).await {
@@ -120,20 +118,20 @@ impl Shared {
             }
         }
         if pages.len() < self.majority {
-            let what = format!(
-                "{} of {} nodes answered, {} are needed to tell who holds what; {}",
+            let message = format!(
+                "{} of {} nodes replied, {} are needed to determine the holder; {}",
                 pages.len(),
                 self.nodes.len(),
                 self.majority,
                 failures.join("; ")
             );
-            return Err(Error::new(ErrorKind::Unavailable, what));
+            return Err(Error::new(ErrorKind::Unavailable, message));
         }
         Ok(self.merge_pages(query, pages))
     }
 
     fn merge_pages(&self, query: &Query, pages: Vec<Page<LockView>>) -> Page<LockView> {
-        // What a node did not list beyond the end of its page, it may hold all the same.
+        // A page says nothing about names beyond its end.
         let end = pages.iter().filter_map(|page| page.next.clone()).min();
         let silent = self.nodes.len() - pages.len();
         let mut by_name: BTreeMap<Name, Vec<LockView>> = BTreeMap::new();
@@ -145,7 +143,7 @@ impl Shared {
             if !name.is_of_note() {
                 return merge(name, &views, nodes, majority);
             }
-            // Nothing brings a note to the nodes that missed it, so the newest counts that a majority may have.
+            // Notes are never topped up, so use the newest one that a majority may have.
             views.sort_by_key(|view| std::cmp::Reverse(view.holder.as_ref().and_then(|holder| holder.token)));
             merge(name, &views, nodes, majority - silent)
         });
@@ -162,8 +160,8 @@ impl Shared {
         Page { items, next }
     }
 
-    /// How each node is, and the whole.
-    pub(super) async fn findings(self: &Arc<Self>) -> Vec<Finding> {
+    /// Diagnoses the quorum and each of its nodes.
+    pub(super) async fn diagnose(self: &Arc<Self>) -> Vec<Finding> {
         let calls = self.nodes.iter().map(|node| {
             let there = node.clone();
             Call::new(node, async move {
@@ -173,28 +171,28 @@ impl Shared {
                 }
             })
         });
-        let mut race = Race::new(calls.collect(), &self.runtime, clock::now().plus(DIAGNOSE));
-        let deadline = clock::now().plus(DIAGNOSE);
-        let mut of_nodes: BTreeMap<usize, Result<Vec<Finding>>> = BTreeMap::new();
+        let mut race = Race::new(calls.collect(), &self.runtime, clock::now().plus(DIAGNOSE_TIMEOUT));
+        let deadline = clock::now().plus(DIAGNOSE_TIMEOUT);
+        let mut by_node: BTreeMap<usize, Result<Vec<Finding>>> = BTreeMap::new();
         while let Some((index, findings)) = race.next_before(deadline).await {
-            of_nodes.insert(index, findings);
+            by_node.insert(index, findings);
         }
-        let mut findings = self.of_the_whole();
+        let mut findings = self.quorum_findings();
         for node in &self.nodes {
             let location = node.location();
-            let (severity, found) = match of_nodes.get(&node.index) {
-                _ if !node.is_in_service() => (Severity::Warning, format!("set aside: {}", node.why())),
+            let (severity, found) = match by_node.get(&node.index) {
+                _ if !node.is_in_service() => (Severity::Warning, format!("set aside: {}", node.reason())),
                 Some(Ok(_)) => (Severity::Good, "in service".to_owned()),
                 Some(Err(error)) => (Severity::Warning, error.to_string()),
-                None => (Severity::Warning, "no answer in time".to_owned()),
+                None => (Severity::Warning, "timed out".to_owned()),
             };
             let meaning = if severity == Severity::Good {
-                "it counts towards a majority"
+                "the node counts towards a majority"
             } else {
-                "nothing waits for it; it is looked at about once a second and comes back by itself"
+                "requests skip the node; it is probed about once a second and rejoins automatically"
             };
             findings.push(Finding::new(format!("node {location}"), severity, found, meaning));
-            for mut finding in of_nodes.remove(&node.index).and_then(Result::ok).unwrap_or_default() {
+            for mut finding in by_node.remove(&node.index).and_then(Result::ok).unwrap_or_default() {
                 finding.check = format!("{location}: {}", finding.check);
                 findings.push(finding);
             }
@@ -202,37 +200,39 @@ impl Shared {
         findings
     }
 
-    fn of_the_whole(&self) -> Vec<Finding> {
+    fn quorum_findings(&self) -> Vec<Finding> {
         let (count, majority) = (self.nodes.len(), self.majority);
-        let well = self.nodes.iter().filter(|node| node.is_in_service()).count();
+        let healthy = self.nodes.iter().filter(|node| node.is_in_service()).count();
         let mut findings = vec![Finding::new(
             "majority",
-            match well {
-                well if well < majority => Severity::Failure,
-                well if well < count => Severity::Warning,
+            match healthy {
+                healthy if healthy < majority => Severity::Failure,
+                healthy if healthy < count => Severity::Warning,
                 _ => Severity::Good,
             },
-            format!("{well} of {count} nodes in service, {majority} are needed"),
-            match well.checked_sub(majority) {
-                None => "nobody can take a lock now".to_owned(),
+            format!("{healthy} of {count} nodes in service, {majority} are needed"),
+            match healthy.checked_sub(majority) {
+                None => "no locks can be acquired".to_owned(),
                 Some(spare) => format!("{spare} more may fail"),
             },
         )];
         if count % 2 == 0 {
-            let (fewer, outlived) = (count - 1, count - majority);
+            let (fewer, tolerated) = ((count - 1).max(MIN_NODES), count - majority);
             findings.push(Finding::new(
                 "number of nodes",
                 Severity::Warning,
                 format!("{count}, which is even"),
-                format!("it outlives {outlived}, as {} nodes would, and votes can be split in halves: use {} or {}",
-                    fewer.max(LEAST_NODES), fewer.max(LEAST_NODES), count + 1),
+                format!(
+                    "{tolerated} may fail, as with {fewer} nodes, and votes can tie: use {fewer} or {}",
+                    count + 1
+                ),
             ));
         }
         findings.push(Finding::new(
             "restart",
             Severity::Note,
-            "a node that lost its data must not serve for the longest TTL in use",
-            "else a lock that is held can be granted again; delay its start, or keep its data on disk with every write",
+            "a node that lost its data must stay offline for the longest TTL in use",
+            "otherwise a held lock can be granted again; delay the node's start, or persist every write",
         ));
         findings
     }
@@ -244,7 +244,7 @@ mod tests {
     use crate::types::ClaimId;
 
     #[test]
-    fn the_whole_promises_what_its_weakest_node_does() {
+    fn quorum_has_the_guarantees_of_its_weakest_node() {
         let strong = Guarantees::strict("a");
         let mut weak = Guarantees::strict("b");
         weak.fencing = Fencing::TimeFloor;
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_majority_is_no_holder() {
+    fn holder_needs_a_majority() {
         let name = Name::new("a").unwrap();
         let view = |id: u8, token: u64, left: u64| {
             let mut view = LockView::free(name.clone());
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_node_gave_to_who_had_no_majority_is_not_the_last_token() {
+    fn last_token_ignores_a_minority_that_is_ahead() {
         let name = Name::new("a").unwrap();
         let last = |tokens: &[u64]| {
             let view = |token: &u64| {
@@ -295,7 +295,7 @@ mod tests {
             merge(name.clone(), &views, 3, 2).last_token.map(FencingToken::get)
         };
         assert_eq!((last(&[7, 9, 7]), last(&[7, 3, 7])), (Some(7), Some(7)));
-        // The one that says nothing may have it too.
+        // The silent node may have the larger token too.
         assert_eq!((last(&[3, 7]), last(&[7]), last(&[])), (Some(7), Some(7), None));
     }
 }

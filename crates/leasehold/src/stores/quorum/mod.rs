@@ -1,8 +1,6 @@
-//! One lock over several independent stores: held by who has it at a majority of them (Redlock), with one fencing token.
+//! Locks held on a majority of independent stores (Redlock), with a single fencing token.
 //!
-//! `docs/stores/quorum.md` tells the protocol and argues for it. Inside: `node` is one of the stores, which may be down; `race`
-//! asks several at once; `tally` weighs what they said; `acquire` presents claims, `hold` renews and gives back, `top_up` completes what only a handle is known of, `revoke` takes it from others; `attempt`
-//! knows what each node has of a claim; `look` is for people.
+//! `docs/stores/quorum.md` describes the protocol and explains why it is safe.
 
 mod acquire;
 mod attempt;
@@ -31,22 +29,23 @@ use crate::types::{
     Acquired, BALLOT_AHEAD, Claim, ClaimId, Error, ErrorKind, FencingToken, Finding, Guarantees, Held,
     LockView, Name, Page, Query, Released, Renewal, Result, Revoked, Ticket, stable_hash,
 };
-use attempt::Table;
+use attempt::ClaimTable;
 use node::Node;
 use race::{Call, Race};
 
-/// How long a node's answer is waited for: beyond it the node is set aside, and looked at about once a second.
+/// How long to wait for a node's reply. A slower node is set aside and probed about once a second.
 pub const NODE_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long it is waited for where no majority has answered without it.
+/// How long to wait for a node whose reply is needed for a majority.
 pub const NEEDED_NODE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The fewest nodes: of two, each would have to answer.
-pub const LEAST_NODES: usize = 3;
-/// How long connecting takes at most.
-const CONNECT: Duration = Duration::from_secs(5);
-/// How often who stands in line looks by itself: a release may have failed to reach the node of the line.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// The minimum number of nodes. A quorum of two would tolerate no failure.
+pub const MIN_NODES: usize = 3;
+#[doc(hidden)]
+pub const LEAST_NODES: usize = MIN_NODES;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a waiter resubmits its claim, in case a release never reached the node where it is queued.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A lock over several independent stores.
+/// A store that holds each lock on a majority of independent nodes.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -55,28 +54,28 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// use leasehold::stores::{memory::MemoryStore, quorum::{NodeSource, QuorumStore}};
 /// let nodes = ["a", "b", "c"].map(|name| NodeSource::over(name, Arc::new(MemoryStore::new())));
 /// let store = QuorumStore::connect(nodes.into(), tokio::runtime::Handle::current()).await?;
-/// let _guard = leasehold::Locks::over(store)?.mutex("bill").lock().await?; // at two of them at least
+/// let _guard = leasehold::Locks::over(store)?.mutex("bill").lock().await?; // held on at least two nodes
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
-pub struct QuorumStore(Arc<Shared>);
+pub struct QuorumStore(Arc<Quorum>);
 
 #[derive(Debug)]
-struct Shared {
+struct Quorum {
     nodes: Vec<Arc<Node>>,
     majority: usize,
     runtime: Handle,
     timeout: Duration,
-    table: Table,
+    claims: ClaimTable,
     ballots: Ballots,
     location: Arc<str>,
-    /// As of so many nodes whose stores were open.
+    /// The cached guarantees, and how many nodes were open when they were computed.
     guarantees: Mutex<(usize, Guarantees)>,
-    disturbed: Arc<Notify>,
+    revalidate: Arc<Notify>,
     raises: AtomicU64,
 }
 
-/// Where the tokens that are proposed come from: each is larger than any seen here, and at least the wall clock.
+/// Generates ballots (proposed tokens). Each exceeds every token seen so far and is at least the wall clock.
 #[derive(Debug, Default)]
 struct Ballots(AtomicU64);
 
@@ -88,8 +87,9 @@ impl Ballots {
         FencingToken::new(seen.map_or(wall, larger))
     }
 
-    /// Takes note of a token; one from the far future would make the nodes refuse whatever is proposed after it.
-    fn saw(&self, token: FencingToken) {
+    /// Records a token. Tokens from the far future are ignored, since nodes would reject any ballot above
+    /// them.
+    fn observe(&self, token: FencingToken) {
         let latest = clock::wall().saturating_add(BALLOT_AHEAD / 2).as_micros();
         if u128::from(token.get()) <= latest {
             self.0.fetch_max(token.get(), Ordering::AcqRel);
@@ -98,92 +98,92 @@ impl Ballots {
 }
 
 impl QuorumStore {
-    /// Opens the nodes in parallel. It works as soon as a majority is open; the others are tried again about once a second, in
-    /// the background, on `runtime`.
+    /// Opens the nodes in parallel and succeeds if a majority opens. The others are retried on `runtime`
+    /// about once a second.
     ///
     /// # Errors
-    /// `Invalid` for fewer than three nodes, or the same location twice; `Unavailable` if no majority could be opened, saying
-    /// what became of each; `Unsupported` for a node whose locks end with the process ([`Store::liveness_file`]). One that is found to
-    /// be such a store only later, when it can be opened, is set aside for good and counts for nothing.
+    /// - `Invalid` if there are fewer than three nodes or a location appears twice.
+    /// - `Unavailable` if no majority opens. The message gives each node's status.
+    /// - `Unsupported` if a node ties locks to the life of the process ([`Store::liveness_file`]) or does not
+    ///   accept ballots. Such a node that only opens later is set aside permanently.
     pub async fn connect(nodes: Vec<NodeSource>, runtime: Handle) -> Result<Arc<Self>> {
         Self::connect_with_grace(nodes, runtime, NODE_TIMEOUT).await
     }
 
-    /// As [`connect`](Self::connect); the other nodes are waited for during `grace` once a majority is open.
+    /// Like [`connect`](Self::connect), but waits `grace` for the remaining nodes once a majority is open.
     pub(crate) async fn connect_with_grace(
         nodes: Vec<NodeSource>,
         runtime: Handle,
         grace: Duration,
     ) -> Result<Arc<Self>> {
-        if nodes.len() < LEAST_NODES {
-            let what = format!("a quorum of {} nodes outlives the failure of none", nodes.len());
-            return Err(
-                Error::invalid(what).advise("use three or five independent servers, or one without quorum:")
-            );
+        if nodes.len() < MIN_NODES {
+            let message = format!("a quorum of {} nodes cannot tolerate any failure", nodes.len());
+            return Err(Error::invalid(message)
+                .advise("use three or five independent servers, or a single one without quorum:"));
         }
         for (at, node) in nodes.iter().enumerate() {
             if nodes[..at].iter().any(|other| other.location == node.location) {
-                let what = format!("{} is a node twice, and would count for two", node.location);
-                return Err(Error::invalid(what).advise("name independent servers"));
+                let message = format!("node {} is listed twice and would get two votes", node.location);
+                return Err(Error::invalid(message).advise("list independent servers"));
             }
         }
         let locations: Vec<String> = nodes.iter().map(|node| format!("node={}", node.location)).collect();
-        let disturbed = Arc::new(Notify::new());
+        let revalidate = Arc::new(Notify::new());
         let nodes: Vec<Arc<Node>> = nodes
             .into_iter()
             .enumerate()
-            .map(|(index, source)| Node::new(index, source, runtime.clone(), disturbed.clone()))
+            .map(|(index, source)| Node::new(index, source, runtime.clone(), revalidate.clone()))
             .collect();
-        let shared = Arc::new(Shared {
+        let quorum = Arc::new(Quorum {
             majority: nodes.len() / 2 + 1,
             runtime,
             timeout: NODE_TIMEOUT,
-            table: Table::default(),
+            claims: ClaimTable::default(),
             ballots: Ballots::default(),
             location: format!("quorum:?{}", locations.join("&")).into(),
             guarantees: Mutex::new((0, look::weakest(&[]))),
-            disturbed,
+            revalidate,
             raises: AtomicU64::new(0),
             nodes,
         });
-        shared.open_nodes(grace).await?;
-        Ok(Arc::new(Self(shared)))
+        quorum.open_nodes(grace).await?;
+        Ok(Arc::new(Self(quorum)))
     }
 
-    /// How many claims and unsent releases it remembers: a test's look for leaks.
+    /// The number of tracked claims and deferred releases, for leak checks in tests.
     #[doc(hidden)]
     pub fn remembered(&self) -> usize {
-        self.0.table.len() + self.0.nodes.iter().map(|node| node.backlog()).sum::<usize>()
+        self.0.claims.len() + self.0.nodes.iter().map(|node| node.backlog()).sum::<usize>()
     }
 
-    /// How often the nodes had to be asked again to agree on a token: the rounds beyond the first.
+    /// The number of additional rounds that were needed for the nodes to agree on tokens.
     pub fn second_rounds(&self) -> u64 {
         self.0.raises.load(Ordering::Relaxed)
     }
 
-    /// The locations of the nodes that are set aside at the moment.
+    /// The locations of the nodes that are currently set aside because they did not respond.
     pub fn set_aside(&self) -> Vec<Arc<str>> {
         let aside = self.0.nodes.iter().filter(|node| !node.is_in_service());
         aside.map(|node| node.location().clone()).collect()
     }
 }
 
-impl Shared {
-    /// Opens the nodes' stores: a majority at least, and those that come soon after it.
+impl Quorum {
+    /// Opens at least a majority of the nodes, plus any that follow within `grace`.
     async fn open_nodes(self: &Arc<Self>, grace: Duration) -> Result<()> {
         let open = |node: &Arc<Node>| {
             let there = node.clone();
             Call::new(node, async move {
                 let opened = there.store().await.map(drop);
-                there.heard(opened.as_ref().err());
+                there.update_health(opened.as_ref().err());
                 opened
             })
         };
         let calls = self.nodes.iter().map(open).collect();
-        let mut deadline = clock::now().plus(CONNECT);
-        let aside_at = self.aside_at();
-        let mut race = Race::new(calls, &self.runtime, aside_at);
-        let mut failures = vec!["no answer in time".to_owned(); self.nodes.len()];
+        let mut deadline = clock::now().plus(CONNECT_TIMEOUT);
+        let slow_at = self.slow_at();
+        let mut race = Race::new(calls, &self.runtime, slow_at);
+        let mut failures = vec!["timed out".to_owned(); self.nodes.len()];
         let mut open = 0;
         while let Some((index, opened)) = race.next_before(deadline).await {
             match opened {
@@ -192,7 +192,7 @@ impl Shared {
                     open += 1;
                 }
                 Err(error) => {
-                    if self.nodes[index].refused().is_some() {
+                    if self.nodes[index].unsupported().is_some() {
                         return Err(error);
                     }
                     failures[index] = error.to_string();
@@ -204,32 +204,36 @@ impl Shared {
         }
         drop(race);
         if open < self.majority {
-            let told: Vec<String> = self
+            let status: Vec<String> = self
                 .nodes
                 .iter()
                 .zip(failures)
-                .map(|(node, told)| format!("{}: {told}", node.location()))
+                .map(|(node, status)| format!("{}: {status}", node.location()))
                 .collect();
-            let what = format!("no majority of the nodes can be reached: {}", told.join("; "));
-            return Err(Error::new(ErrorKind::Unavailable, what).on_store(&self.location));
+            let message = format!(
+                "no majority of the nodes can be reached: {}",
+                status.join("cannot reach a majority of the nodes: {}")
+            );
+            return Err(Error::new(ErrorKind::Unavailable, message).on_store(&self.location));
         }
-        // After a short grace, a node that is still opening stays in service, and gets every request once it is open.
-        for node in self.nodes.iter().filter(|node| node.opened().is_none() && clock::now() >= aside_at) {
+        // After a short grace period, a node that is still opening stays in service. It receives all requests
+        // once it is open.
+        for node in self.nodes.iter().filter(|node| node.opened().is_none() && clock::now() >= slow_at) {
             node.set_aside(&failures[node.index]);
         }
         Ok(())
     }
 
-    /// Has `work` done where the connections to the nodes live, so that each of the nodes' answers costs no change of threads and
-    /// only what they come to wakes the caller. Dropped, the work is too.
+    /// Runs `work` on the connections' runtime, so that only the final result crosses threads, not each
+    /// node's reply. Dropping the future cancels the work.
     async fn spawn_on<T, F>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
         task::spawn_on(&self.runtime, work(self.clone())).await.unwrap_or_else(|task::Ended| {
-            let what = "the runtime that kept the connections has ended";
-            Err(Error::new(ErrorKind::Unknown, what))
+            let message = "the connections' runtime has shut down";
+            Err(Error::new(ErrorKind::Unknown, message))
         })
     }
 
@@ -237,15 +241,15 @@ impl Shared {
         self.nodes.iter().map(|node| node.location().clone()).collect()
     }
 
-    /// The nodes to ask: those in service; all of them if that is no majority.
-    fn to_be_asked(&self) -> Vec<usize> {
-        let well: Vec<usize> =
+    /// The nodes to send requests to: those in service, or all if those are not a majority.
+    fn targets(&self) -> Vec<usize> {
+        let healthy: Vec<usize> =
             self.nodes.iter().filter(|node| node.is_in_service()).map(|node| node.index).collect();
-        if well.len() >= self.majority { well } else { (0..self.nodes.len()).collect() }
+        if healthy.len() >= self.majority { healthy } else { (0..self.nodes.len()).collect() }
     }
 
-    /// When a node that is asked now is set aside.
-    fn aside_at(&self) -> Instant {
+    /// The time at which a node that has not replied to a request sent now is set aside.
+    fn slow_at(&self) -> Instant {
         clock::now().plus(self.timeout)
     }
 
@@ -264,9 +268,9 @@ impl Shared {
         kept.1.clone()
     }
 
-    /// Waits at the node where a claim stands in line.
+    /// Waits at the node where the claim is queued.
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        let Some((attempt, index, there)) = self.table.line(ticket.id) else { return Woken::Look };
+        let Some((attempt, index, node_ticket)) = self.claims.queued(ticket.id) else { return Woken::Look };
         let node = &self.nodes[index];
         let Some(store) = node.opened() else { return Woken::Look };
         let changed = node.changed.notified();
@@ -276,20 +280,20 @@ impl Shared {
             return Woken::Look;
         }
         let woken = tokio::select! {
-            woken = store.wait_for_grant(&there) => woken,
+            woken = store.wait_for_grant(&node_ticket) => woken,
             () = changed => Woken::Look,
-            () = clock::sleep(LOOK_EVERY + clock::jitter(LOOK_EVERY / 4)) => Woken::Look,
+            () = clock::sleep(POLL_INTERVAL + clock::jitter(POLL_INTERVAL / 4)) => Woken::Look,
         };
         match woken {
             Woken::Granted { grant, .. } => {
-                // One node's grant: the next presentation gets the others, which who had it is freeing in this moment.
-                let _ = self.table.handed(ticket.id, &attempt, index, &grant);
+                // Only one node has granted. Resubmitting gets the rest, which the last holder is releasing.
+                let _ = self.claims.mark_handed_off(ticket.id, &attempt, index, &grant);
                 Woken::Look
             }
             Woken::Waiting(now) => {
-                let told = ticket.clone().updated_from(&now);
-                if self.table.in_line(ticket.id, &attempt, index, now) {
-                    Woken::Waiting(told)
+                let updated = ticket.clone().updated_from(&now);
+                if self.claims.mark_queued(ticket.id, &attempt, index, now) {
+                    Woken::Waiting(updated)
                 } else {
                     Woken::Look
                 }
@@ -299,7 +303,7 @@ impl Shared {
     }
 }
 
-/// The nodes in the order in which all who want this lock prefer them: by the hash of node and name (rendezvous hashing).
+/// The order of nodes for this name, on which all clients agree (rendezvous hashing).
 fn preference(nodes: &[Arc<Node>], name: &Name) -> Vec<usize> {
     let hash = |node: &Arc<Node>| stable_hash(node.location().as_bytes(), name.as_bytes());
     let mut order: Vec<(u64, usize)> = nodes.iter().map(|node| (hash(node), node.index)).collect();
@@ -311,8 +315,8 @@ fn preference(nodes: &[Arc<Node>], name: &Name) -> Vec<usize> {
 impl Store for QuorumStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         let mine = claim.clone();
-        let answer = self.0.spawn_on(|shared| async move { shared.acquire(&mine).await });
-        answer.await.map_err(|error| error.for_name(&claim.name).on_store(&self.0.location))
+        let reply = self.0.spawn_on(|quorum| async move { quorum.acquire(&mine).await });
+        reply.await.map_err(|error| error.for_name(&claim.name).on_store(&self.0.location))
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -320,28 +324,26 @@ impl Store for QuorumStore {
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        let answers = self.0.renew(held).await.into_iter().zip(held);
-        answers
-            .map(|(answer, held)| {
-                answer.map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
-            })
+        let replies = self.0.renew(held).await.into_iter().zip(held);
+        replies
+            .map(|(reply, held)| reply.map_err(|error| error.for_name(&held.name).on_store(&self.0.location)))
             .collect()
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
         let mine = held.clone();
-        let answer = self.0.spawn_on(|shared| async move { shared.release(&mine).await });
-        answer.await.map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
+        let reply = self.0.spawn_on(|quorum| async move { quorum.release(&mine).await });
+        reply.await.map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
     }
 
     fn shown_id(&self, held: &Held) -> ClaimId {
-        attempt::node_id(held.id, held.session)
+        attempt::attempt_id(held.id, held.session)
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         let (theirs, mine) = (held.clone(), by.clone());
-        let answer = self.0.spawn_on(|shared| async move { shared.revoke(&theirs, &mine).await });
-        answer.await.map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
+        let reply = self.0.spawn_on(|quorum| async move { quorum.revoke(&theirs, &mine).await });
+        reply.await.map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
@@ -349,7 +351,7 @@ impl Store for QuorumStore {
     }
 
     async fn revalidation_needed(&self) {
-        self.0.disturbed.notified().await;
+        self.0.revalidate.notified().await;
     }
 
     fn guarantees(&self) -> Guarantees {
@@ -361,7 +363,7 @@ impl Store for QuorumStore {
     }
 
     async fn diagnose(&self) -> Vec<Finding> {
-        self.0.findings().await
+        self.0.diagnose().await
     }
 
     crate::store::former_names!(wait_for_grant, revalidation_needed);
@@ -373,9 +375,9 @@ mod tests {
     use crate::stores::memory::MemoryStore;
 
     #[tokio::test]
-    async fn a_node_that_is_still_opening_after_the_grace_gets_the_claim() {
+    async fn node_still_opening_after_the_grace_period_gets_the_claim() {
         let claim = || Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(30));
-        // With a leftover at one node, there is no majority without the slow one.
+        // One node is busy, so the slow node is needed for a majority.
         let occupied = Arc::new(MemoryStore::new());
         assert!(matches!(occupied.acquire(&claim()).await, Ok(Acquired::Granted(_))));
         let slow = NodeSource::new("c", || {

@@ -1,4 +1,4 @@
-//! One node of a quorum: a store that may not be open yet, and may be set aside.
+//! One node of a quorum. An unresponsive node is set aside: requests skip it until a probe succeeds.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -17,30 +17,30 @@ use crate::types::{
     Acquired, Claim, Error, ErrorKind, Held, LockView, Name, Page, Query, Released, Renewal, Result, Revoked,
 };
 
-/// How often a node that was set aside is looked at.
-const PROBE_EVERY: Duration = Duration::from_secs(1);
-/// How long such a look may take: opening a store takes some round trips.
-const PROBE_FOR: Duration = Duration::from_secs(5);
-/// The most releases that are kept for a node until it is back; what is beyond ends by its TTL.
-const BACKLOG: usize = 100_000;
+/// How often a node that is set aside is probed.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Generous, because a probe may have to open the store first.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of deferred releases per node. Further locks are left to expire.
+const MAX_BACKLOG: usize = 100_000;
 
-/// What opens a node's store.
+/// A future that opens a node's store.
 pub type Opening = Pin<Box<dyn Future<Output = Result<Arc<dyn Store>>> + Send>>;
 
-/// Why a store can be no node of a quorum, and what to do, if it cannot.
-fn unfit(store: &dyn Store) -> Option<(&'static str, &'static str)> {
+/// The reason and advice, if `store` cannot be a node.
+fn unsuitable(store: &dyn Store) -> Option<(&'static str, &'static str)> {
     if store.liveness_file().is_some() {
-        let what = "a store that goes by the life of the process cannot be a node of a quorum";
-        return Some((what, "use independent servers, or sqlite: without quorum:"));
+        let message = "a store that ties locks to the life of the process cannot be a node of a quorum";
+        return Some((message, "use independent servers, or sqlite: without quorum:"));
     }
     if !store.guarantees().takes_ballots {
-        let what = "a store whose tokens are its own revisions cannot be a node of a quorum: the nodes could not agree on one";
-        return Some((what, "use it without quorum: it is a quorum by itself"));
+        let message = "a store that does not accept proposed tokens cannot be a node of a quorum";
+        return Some((message, "use it directly: it already has its own quorum"));
     }
     None
 }
 
-/// Where a node is, and how its store is opened: at once, or when it can be reached again.
+/// A node's location and a way to open its store.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -54,12 +54,13 @@ pub struct NodeSource {
 }
 
 impl NodeSource {
-    /// A node at `location` (a URL without secrets), opened by `open`: called again, about once a second, until it gives a store.
+    /// Creates a node at `location`, a URL without secrets. `open` is retried about once a second until it
+    /// succeeds.
     pub fn new(location: impl Into<Arc<str>>, open: impl Fn() -> Opening + Send + Sync + 'static) -> Self {
         Self { location: location.into(), open: Box::new(open) }
     }
 
-    /// A node whose store is open.
+    /// Creates a node from a store that is already open.
     pub fn over(location: impl Into<Arc<str>>, store: Arc<dyn Store>) -> Self {
         Self::new(location, move || {
             let store = store.clone();
@@ -74,31 +75,30 @@ impl fmt::Debug for NodeSource {
     }
 }
 
-/// A node.
 #[derive(Debug)]
 pub(super) struct Node {
-    /// Its place in the quorum's list.
+    /// The position in the quorum's list of nodes.
     pub(super) index: usize,
     source: NodeSource,
     runtime: Handle,
     store: OnceLock<Arc<dyn Store>>,
-    /// Why it can never be a node.
-    refused: OnceLock<Error>,
+    /// Set if the store turns out to be unsuitable as a node.
+    unsupported: OnceLock<Error>,
     opening: tokio::sync::Mutex<()>,
     in_service: AtomicBool,
     state: Mutex<State>,
-    /// Rings when it is set aside or is back.
+    /// Notified when the node is set aside or returns to service.
     pub(super) changed: Notify,
-    /// The quorum's: rings when what is held should be confirmed.
-    disturbed: Arc<Notify>,
+    /// Shared by all nodes, and notified when held locks must be revalidated.
+    revalidate: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Why it is set aside.
-    why: String,
+    /// Why the node is set aside.
+    reason: String,
     probing: bool,
-    /// Releases that it is to be told of when it is back, and until when they matter.
+    /// Deferred releases, each with the time after which it is no longer needed.
     backlog: VecDeque<(Held, Instant)>,
 }
 
@@ -107,19 +107,19 @@ impl Node {
         index: usize,
         source: NodeSource,
         runtime: Handle,
-        disturbed: Arc<Notify>,
+        revalidate: Arc<Notify>,
     ) -> Arc<Self> {
         Arc::new(Self {
             index,
             source,
             runtime,
             store: OnceLock::new(),
-            refused: OnceLock::new(),
+            unsupported: OnceLock::new(),
             opening: tokio::sync::Mutex::new(()),
             in_service: AtomicBool::new(true),
             state: Mutex::default(),
             changed: Notify::new(),
-            disturbed,
+            revalidate,
         })
     }
 
@@ -131,33 +131,31 @@ impl Node {
         &self.source.location
     }
 
-    /// Its store, if it is open.
     pub(super) fn opened(&self) -> Option<&Arc<dyn Store>> {
         self.store.get()
     }
 
-    /// Whether requests wait for it.
     pub(super) fn is_in_service(&self) -> bool {
         self.in_service.load(Ordering::Acquire)
     }
 
-    /// Why it is set aside.
-    pub(super) fn why(&self) -> String {
-        self.state().why.clone()
+    /// Why the node is set aside.
+    pub(super) fn reason(&self) -> String {
+        self.state().reason.clone()
     }
 
-    /// How many releases wait for it.
+    /// The number of deferred releases.
     pub(super) fn backlog(&self) -> usize {
         self.state().backlog.len()
     }
 
-    /// Why it can never be a node, once that is known.
-    pub(super) fn refused(&self) -> Option<&Error> {
-        self.refused.get()
+    pub(super) fn unsupported(&self) -> Option<&Error> {
+        self.unsupported.get()
     }
 
-    /// Its store, opened if need be. Calls that come meanwhile share the attempt. A store that goes by the life of the process
-    /// is refused for good: a killed runner would free its majority before its command is dead.
+    /// Returns the store, opening it if necessary, one attempt at a time. A store that ties locks to the life
+    /// of the process is rejected permanently: killing a runner would free its majority before its command
+    /// exits.
     pub(super) async fn store(self: &Arc<Self>) -> Result<Arc<dyn Store>> {
         if let Some(store) = self.store.get() {
             return Ok(store.clone());
@@ -166,62 +164,62 @@ impl Node {
         if let Some(store) = self.store.get() {
             return Ok(store.clone());
         }
-        if let Some(error) = self.refused() {
+        if let Some(error) = self.unsupported() {
             return Err(error.clone());
         }
         let store = (self.source.open)().await?;
-        if let Some((what, advice)) = unfit(&*store) {
-            let error = Error::new(ErrorKind::Unsupported, what).on_store(self.location()).advise(advice);
-            return Err(self.refused.get_or_init(|| error).clone());
+        if let Some((message, advice)) = unsuitable(&*store) {
+            let error = Error::new(ErrorKind::Unsupported, message).on_store(self.location()).advise(advice);
+            return Err(self.unsupported.get_or_init(|| error).clone());
         }
         let _ = self.store.set(store.clone());
-        self.listen(&store);
+        self.forward_revalidations(&store);
         Ok(store)
     }
 
-    /// Passes on what the store says of its connection, for as long as both live.
-    fn listen(self: &Arc<Self>, store: &Arc<dyn Store>) {
-        let (store, disturbed) = (Arc::downgrade(store), Arc::downgrade(&self.disturbed));
+    /// Forwards the store's revalidation signals until the store or the quorum is dropped.
+    fn forward_revalidations(self: &Arc<Self>, store: &Arc<dyn Store>) {
+        let (store, revalidate) = (Arc::downgrade(store), Arc::downgrade(&self.revalidate));
         self.runtime.spawn(async move {
             loop {
-                let Some(there) = store.upgrade() else { return };
-                // Not for ever: a store must not live on because somebody listens to it.
-                let heard =
-                    clock::timeout_at(clock::now().plus(PROBE_EVERY), there.revalidation_needed()).await;
-                drop(there);
-                let Some(disturbed) = disturbed.upgrade() else { return };
-                if heard.is_some() {
-                    disturbed.notify_one();
+                let Some(strong) = store.upgrade() else { return };
+                // The timeout drops the strong reference regularly, so this task cannot keep the store alive.
+                let signal =
+                    clock::timeout_at(clock::now().plus(PROBE_INTERVAL), strong.revalidation_needed()).await;
+                drop(strong);
+                let Some(revalidate) = revalidate.upgrade() else { return };
+                if signal.is_some() {
+                    revalidate.notify_one();
                 }
             }
         });
     }
 
     pub(super) async fn acquire(self: &Arc<Self>, claim: &Claim) -> Result<Acquired> {
-        let answer = match self.store().await {
+        let reply = match self.store().await {
             Ok(store) => store.acquire(claim).await,
             Err(error) => Err(error),
         };
-        self.heard(answer.as_ref().err());
-        answer
+        self.update_health(reply.as_ref().err());
+        reply
     }
 
     pub(super) async fn release(self: &Arc<Self>, held: &Held) -> Result<Released> {
-        let answer = match self.store().await {
+        let reply = match self.store().await {
             Ok(store) => store.release(held).await,
             Err(error) => Err(error),
         };
-        self.heard(answer.as_ref().err());
-        answer
+        self.update_health(reply.as_ref().err());
+        reply
     }
 
     pub(super) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
-        let answer = match self.store().await {
+        let reply = match self.store().await {
             Ok(store) => store.revoke(held, by).await,
             Err(error) => Err(error),
         };
-        self.heard(answer.as_ref().err());
-        answer
+        self.update_health(reply.as_ref().err());
+        reply
     }
 
     pub(super) async fn inspect(self: &Arc<Self>, query: &Query) -> Result<Page<LockView>> {
@@ -229,85 +227,86 @@ impl Node {
             Ok(store) => store.inspect(query).await,
             Err(error) => Err(error),
         };
-        self.heard(page.as_ref().err());
+        self.update_health(page.as_ref().err());
         page
     }
 
     pub(super) async fn renew(self: &Arc<Self>, held: &[Held]) -> Vec<Result<Renewal>> {
-        let answers = match self.store().await {
+        let replies = match self.store().await {
             Ok(store) => store.renew(held).await,
             Err(error) => vec![Err(error); held.len()],
         };
-        let failed = answers.iter().all(|answer| matches!(answer, Err(error) if error.is_transient()));
-        self.heard(answers.first().filter(|_| failed).and_then(|answer| answer.as_ref().err()));
-        answers
+        let failed = replies.iter().all(|reply| matches!(reply, Err(error) if error.is_transient()));
+        self.update_health(replies.first().filter(|_| failed).and_then(|reply| reply.as_ref().err()));
+        replies
     }
 
-    /// Takes note of how a call ended: one that got no answer sets the node aside, any answer takes it back.
-    pub(super) fn heard(self: &Arc<Self>, error: Option<&Error>) {
+    /// Sets the node aside after a transient error or a failure to open. Any other result returns it to
+    /// service.
+    pub(super) fn update_health(self: &Arc<Self>, error: Option<&Error>) {
         match error {
             Some(error) if error.is_transient() || self.opened().is_none() => {
                 self.set_aside(&error.to_string());
             }
-            _ if !self.is_in_service() => self.back(),
+            _ if !self.is_in_service() => self.return_to_service(),
             _ => {}
         }
     }
 
-    /// From now on nothing waits for it, until a look finds it well.
-    pub(super) fn set_aside(self: &Arc<Self>, why: &str) {
+    /// Takes the node out of service until it responds again.
+    pub(super) fn set_aside(self: &Arc<Self>, reason: &str) {
         let was = self.in_service.swap(false, Ordering::AcqRel);
-        why.clone_into(&mut self.state().why);
+        reason.clone_into(&mut self.state().reason);
         if was {
-            tracing::warn!(node = %self.location(), why, "set aside");
+            tracing::warn!(node = %self.location(), why = reason, "set aside");
             self.changed.notify_waiters();
         }
-        self.look_after();
+        self.start_probing();
     }
 
-    fn look_after(self: &Arc<Self>) {
+    fn start_probing(self: &Arc<Self>) {
         if !std::mem::replace(&mut self.state().probing, true) {
             self.runtime.spawn(probe_until_back(Arc::downgrade(self)));
         }
     }
 
-    fn back(self: &Arc<Self>) {
+    fn return_to_service(self: &Arc<Self>) {
         if !self.in_service.swap(true, Ordering::AcqRel) {
             tracing::info!(node = %self.location(), "back in service");
             self.changed.notify_waiters();
         }
     }
 
-    /// Remembers a release that could not be told, until it does not matter any more.
-    pub(super) fn tell_later(self: &Arc<Self>, held: Held, until: Instant) {
+    /// Retries a failed release in the background until `until`.
+    pub(super) fn defer_release(self: &Arc<Self>, held: Held, until: Instant) {
         {
             let mut state = self.state();
-            if state.backlog.len() < BACKLOG {
+            if state.backlog.len() < MAX_BACKLOG {
                 state.backlog.push_back((held, until));
             }
         }
-        self.look_after();
+        self.start_probing();
     }
 
-    /// One look; whether it is well.
+    /// Returns whether the node responds.
     async fn probe(self: &Arc<Self>) -> bool {
         let work = async {
             let name = Name::new("quorum probe")?;
             self.store().await?.inspect(&Query::One(name)).await
         };
-        match clock::timeout_at(clock::now().plus(PROBE_FOR), work).await {
+        match clock::timeout_at(clock::now().plus(PROBE_TIMEOUT), work).await {
             Some(Ok(_)) => true,
-            // It answers: whatever ails it is not silence.
+            // A permanent error from an open store is still a response.
             Some(Err(error)) => {
-                self.state().why = error.to_string();
+                self.state().reason = error.to_string();
                 !error.is_transient() && self.opened().is_some()
             }
             None => false,
         }
     }
 
-    /// Tells it of the releases that it missed; false if it went away again.
-    async fn catch_up(self: &Arc<Self>) -> bool {
+    /// Sends the deferred releases. Returns `false` if the node stops responding.
+    async fn flush_backlog(self: &Arc<Self>) -> bool {
         loop {
             let now = clock::now();
             let next = {
@@ -317,36 +316,36 @@ impl Node {
             };
             let Some((held, until)) = next else { return true };
             let Ok(store) = self.store().await else { return false };
-            let told = clock::timeout_at(clock::now().plus(PROBE_FOR), store.release(&held)).await;
+            let told = clock::timeout_at(clock::now().plus(PROBE_TIMEOUT), store.release(&held)).await;
             let lost = match told {
-                None => Some(Error::new(ErrorKind::Unknown, "no answer")),
-                Some(answer) => answer.err().filter(Error::is_transient),
+                None => Some(Error::new(ErrorKind::Unknown, "timed out")),
+                Some(reply) => reply.err().filter(Error::is_transient),
             };
             if lost.is_some() {
-                self.tell_later(held, until);
+                self.defer_release(held, until);
                 return false;
             }
         }
     }
 }
 
-/// Looks at a node about once a second until it is back, and first tells it of the releases that it missed.
+/// Probes a node until it responds, sends its deferred releases, and returns it to service.
 async fn probe_until_back(node: Weak<Node>) {
     loop {
-        clock::sleep(PROBE_EVERY * 3 / 4 + clock::jitter(PROBE_EVERY / 2)).await;
+        clock::sleep(PROBE_INTERVAL * 3 / 4 + clock::jitter(PROBE_INTERVAL / 2)).await;
         let Some(node) = node.upgrade() else { return };
-        let well = node.is_in_service() || node.probe().await;
-        if !(well && node.catch_up().await) {
+        let healthy = node.is_in_service() || node.probe().await;
+        if !(healthy && node.flush_backlog().await) {
             continue;
         }
         let mut state = node.state();
-        // A release that came in between is told too; whoever sets it aside from now on starts another look.
+        // Send releases deferred in the meantime too. Once `probing` is cleared, a failure starts a new task.
         if !state.backlog.is_empty() {
             continue;
         }
         state.probing = false;
         drop(state);
-        node.back();
+        node.return_to_service();
         return;
     }
 }

@@ -1,4 +1,4 @@
-//! Calls to several nodes at once, of which the answers are taken as they come.
+//! Concurrent calls to several nodes, whose replies are consumed as they arrive.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,8 +11,8 @@ use tokio::runtime::Handle;
 use super::node::Node;
 use crate::clock::{self, Instant};
 
-/// How long a call that nobody waits for any more may still go on, if its store sets no limit of its own.
-const LEFT_ALONE: Duration = Duration::from_secs(30);
+/// The timeout for calls that finish in the background, in case their store has none.
+const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A call to one node.
 pub(super) struct Call<T> {
@@ -26,26 +26,26 @@ impl<T> Call<T> {
     }
 }
 
-/// Calls under way. Dropped, those that are not done go on in the background, and their nodes are set aside if they take
-/// too long.
+/// Calls in flight. On drop, unfinished calls continue in the background, and slow nodes are set aside.
 pub(super) struct Race<T: Send + 'static> {
     calls: Vec<Call<T>>,
     runtime: Handle,
-    aside_at: Instant,
+    slow_at: Instant,
 }
 
 impl<T: Send + 'static> Race<T> {
-    /// Begins when first asked for an answer; a node that has not answered by `aside_at` is set aside.
-    pub(super) fn new(calls: Vec<Call<T>>, runtime: &Handle, aside_at: Instant) -> Self {
-        Self { calls, runtime: runtime.clone(), aside_at }
+    /// The calls start when first polled. After a drop, nodes that have not replied by `slow_at` are set
+    /// aside.
+    pub(super) fn new(calls: Vec<Call<T>>, runtime: &Handle, slow_at: Instant) -> Self {
+        Self { calls, runtime: runtime.clone(), slow_at }
     }
 
-    /// The next answer and whose it is; `None` when all have answered.
+    /// The next reply and its node's index, or `None` once all nodes have replied.
     pub(super) async fn next(&mut self) -> Option<(usize, T)> {
         std::future::poll_fn(|cx| poll_any(&mut self.calls, cx)).await
     }
 
-    /// The next answer, unless `deadline` comes first.
+    /// Like [`next`](Self::next), but returns `None` at `deadline`.
     pub(super) async fn next_before(&mut self, deadline: Instant) -> Option<(usize, T)> {
         clock::timeout_at(deadline, self.next()).await.flatten()
     }
@@ -56,9 +56,9 @@ fn poll_any<T>(calls: &mut Vec<Call<T>>, cx: &mut Context<'_>) -> Poll<Option<(u
         return Poll::Ready(None);
     }
     for at in 0..calls.len() {
-        if let Poll::Ready(answer) = calls[at].work.as_mut().poll(cx) {
+        if let Poll::Ready(reply) = calls[at].work.as_mut().poll(cx) {
             let call = calls.swap_remove(at);
-            return Poll::Ready(Some((call.node.index, answer)));
+            return Poll::Ready(Some((call.node.index, reply)));
         }
     }
     Poll::Pending
@@ -73,13 +73,13 @@ impl<T: Send + 'static> Drop for Race<T> {
         if self.calls.is_empty() {
             return;
         }
-        let (mut calls, aside_at) = (std::mem::take(&mut self.calls), self.aside_at);
+        let (mut calls, slow_at) = (std::mem::take(&mut self.calls), self.slow_at);
         self.runtime.spawn(async move {
-            if clock::timeout_at(aside_at, finish(&mut calls)).await.is_none() {
+            if clock::timeout_at(slow_at, finish(&mut calls)).await.is_none() {
                 for call in &calls {
-                    call.node.set_aside("no answer in time");
+                    call.node.set_aside("timed out");
                 }
-                let end = clock::now().plus(LEFT_ALONE);
+                let end = clock::now().plus(BACKGROUND_TIMEOUT);
                 let _ = clock::timeout_at(end, finish(&mut calls)).await;
             }
         });

@@ -1,14 +1,14 @@
-//! A lock is taken from whoever holds it, by somebody else's hand, at a majority.
+//! Revoking: transfers a lock from its holder to the revoker's claim on a majority.
 //!
-//! First a look: what each node has. Then, at once at all nodes that answered: where the claim has the lock it is revoked, exactly the
-//! grant that was seen; where nobody has it the revoker's claim is presented. In the end the claim is forbidden there, so that no late
-//! presentation of it fills up a majority anew. `docs/stores/quorum.md` says why that is enough.
+//! All nodes are inspected first. Then, in parallel, the exact grant seen is revoked on the holder's nodes,
+//! and the revoker's claim is submitted to the free ones. Finally, tombstones keep late requests of the old
+//! claim from rebuilding a majority. `docs/stores/quorum.md` explains why this is sufficient.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Shared;
-use super::attempt::node_id;
+use super::Quorum;
+use super::attempt::attempt_id;
 use super::node::Node;
 use super::race::{Call, Race};
 use crate::clock::{self, Instant};
@@ -18,15 +18,15 @@ use crate::types::{
     Revoked,
 };
 
-/// How long a node is told later that the revoked claim is forbidden.
-const FORBIDDEN: Duration = Duration::from_secs(60);
+/// How long writing a tombstone for the revoked claim is retried.
+const TOMBSTONE_RETRY_WINDOW: Duration = Duration::from_secs(60);
 
-/// What a node has, as the revoker saw it.
+/// The holder found on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seen {
     /// The claim to be revoked, with this token.
     Theirs(Option<FencingToken>),
-    /// The revoker's claim: its answer was lost.
+    /// The revoker's claim, from an earlier call whose reply was lost.
     Mine,
     /// Another claim; `None` for a foreign holder.
     Other(Option<ClaimId>),
@@ -44,56 +44,56 @@ impl Seen {
     }
 }
 
-/// What the look comes to.
+/// What to do after inspecting the nodes.
 #[derive(Debug, PartialEq, Eq)]
-enum Judgment {
-    GoOn,
-    Answer(Revoked),
-    /// So many nodes could be taken, and are too few.
+enum Decision {
+    Proceed,
+    Return(Revoked),
+    /// Only this many nodes can be taken, which is not a majority.
     TooFew(usize),
 }
 
-/// Judges what the nodes that answered have, of so many.
-fn judge(seen: &[Seen], nodes: usize, majority: usize, expected: Option<FencingToken>) -> Judgment {
+/// `seen` has one entry per node that replied, out of `nodes`.
+fn decide(seen: &[Seen], nodes: usize, majority: usize, expected: Option<FencingToken>) -> Decision {
     let count = |is: &dyn Fn(&Seen) -> bool| seen.iter().filter(|seen| is(seen)).count();
     let theirs = count(&|seen| matches!(seen, Seen::Theirs(_)));
     let mine = count(&|seen| *seen == Seen::Mine);
     let free = count(&|seen| *seen == Seen::Free);
     let silent = nodes - seen.len();
     if theirs + mine == 0 || theirs + mine + silent < majority {
-        // No majority can have it for that claim.
+        // The claim cannot hold a majority.
         let others = seen.iter().filter(|seen| matches!(seen, Seen::Other(_)));
         let is_held = others.clone().any(|other| count(&|seen| seen == other) >= majority);
-        return Judgment::Answer(if is_held { Revoked::HeldByOther } else { Revoked::NotHeld });
+        return Decision::Return(if is_held { Revoked::HeldByOther } else { Revoked::NotHeld });
     }
-    if mine == 0 && expected.is_some() && expected != usual_token(seen) {
-        return Judgment::Answer(Revoked::HeldByOther);
+    if mine == 0 && expected.is_some() && expected != reported_token(seen) {
+        return Decision::Return(Revoked::HeldByOther);
     }
     let takeable = theirs + mine + free;
-    if takeable < majority { Judgment::TooFew(takeable) } else { Judgment::GoOn }
+    if takeable < majority { Decision::TooFew(takeable) } else { Decision::Proceed }
 }
 
-/// The token that most of them have, as people are told it: of two that are as common the larger one.
-fn usual_token(seen: &[Seen]) -> Option<FencingToken> {
+/// The claim's token as `inspect` reports it.
+fn reported_token(seen: &[Seen]) -> Option<FencingToken> {
     let token = |seen: &Seen| if let Seen::Theirs(token) = seen { *token } else { None };
     let tokens: Vec<FencingToken> = seen.iter().filter_map(token).collect();
     let count = |token: &FencingToken| tokens.iter().filter(|other| *other == token).count();
     tokens.iter().max_by_key(|token| (count(token), token.get())).copied()
 }
 
-/// What the nodes said to the revocation.
+/// The nodes' replies to a revocation.
 #[derive(Debug, Default)]
-struct Count {
-    /// How long the revoker's claim has it, at each node that gave it to it.
+struct RevokeTally {
+    /// The revoker's remaining lease on each node that it took.
     left: Vec<Duration>,
     not_held: usize,
     by_other: usize,
     failed: Vec<String>,
 }
 
-impl Count {
-    fn note(&mut self, node: &Node, answer: Result<Revoked>) {
-        match answer {
+impl RevokeTally {
+    fn record(&mut self, node: &Node, reply: Result<Revoked>) {
+        match reply {
             Ok(Revoked::Revoked(left)) => self.left.push(left),
             Ok(Revoked::NotHeld) => self.not_held += 1,
             Ok(Revoked::HeldByOther) => self.by_other += 1,
@@ -101,43 +101,43 @@ impl Count {
         }
     }
 
-    /// `asked` nodes were asked, for a claim of this TTL, so long ago.
+    /// The result, `elapsed` after `asked` nodes were sent a claim with this `ttl`.
     fn verdict(mut self, asked: usize, majority: usize, ttl: Duration, elapsed: Duration) -> Result<Revoked> {
         self.left.sort_unstable_by(|a, b| b.cmp(a));
         if let Some(left) = self.left.get(majority - 1) {
             return Ok(Revoked::Revoked(left.saturating_sub(elapsed).saturating_sub(drift(ttl))));
         }
         if self.not_held + self.by_other == asked {
-            // Nothing was touched: it changed hands since the look.
+            // The lock changed hands after the inspection, and nothing was modified.
             let is_other = self.by_other > self.not_held;
             return Ok(if is_other { Revoked::HeldByOther } else { Revoked::NotHeld });
         }
-        let what = format!(
-            "it was taken at {} of {asked} nodes, {majority} are needed; {}",
+        let message = format!(
+            "the lock was revoked on {} of {asked} nodes, {majority} are needed; {}",
             self.left.len(),
             self.failed.join("; ")
         );
-        Err(Error::new(ErrorKind::Unknown, what).advise("look who holds it, and try again"))
+        Err(Error::new(ErrorKind::Unknown, message).advise("check the current holder and try again"))
     }
 }
 
-impl Shared {
-    /// Revokes; see [`Store::revoke`](crate::store::Store::revoke).
+impl Quorum {
     pub(super) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
         check_ttl(&self.guarantees(), by.ttl)?;
-        let id = node_id(held.id, held.session);
-        let views = self.look(&held.name).await?;
+        let id = attempt_id(held.id, held.session);
+        let views = self.inspect_nodes(&held.name).await?;
         let of = |view: &Option<LockView>| {
             Seen::of(view.as_ref().and_then(|view| view.holder.as_ref()), id, by.id)
         };
         let seen: Vec<Seen> = views.iter().map(|(_, view)| of(view)).collect();
-        match judge(&seen, self.nodes.len(), self.majority, held.token) {
-            Judgment::GoOn => {}
-            Judgment::Answer(answer) => return Ok(answer),
-            Judgment::TooFew(count) => {
-                let what = format!("{count} of {} nodes could be taken from it", self.nodes.len());
-                let what = format!("{what}, {} are needed: nothing was done", self.majority);
-                return Err(Error::new(ErrorKind::Unavailable, what));
+        match decide(&seen, self.nodes.len(), self.majority, held.token) {
+            Decision::Proceed => {}
+            Decision::Return(reply) => return Ok(reply),
+            Decision::TooFew(count) => {
+                let message =
+                    format!("the lock can be revoked on only {count} of {} nodes", self.nodes.len());
+                let message = format!("{message}, {} are needed: nothing was changed", self.majority);
+                return Err(Error::new(ErrorKind::Unavailable, message));
             }
         }
         let last = views.iter().filter_map(|(_, view)| view.as_ref()?.last_token).max();
@@ -148,17 +148,17 @@ impl Shared {
         let part = views.iter().zip(&seen).filter(|(_, seen)| !matches!(seen, Seen::Other(_)));
         let calls: Vec<_> =
             part.map(|((index, _), seen)| revoke_at(&self.nodes[*index], *seen, &there, &by)).collect();
-        let (asked, mut count) = (calls.len(), Count::default());
-        for (index, answer) in self.gather(calls, started).await {
-            count.note(&self.nodes[index], answer);
+        let (asked, mut count) = (calls.len(), RevokeTally::default());
+        for (index, reply) in self.gather(calls, started).await {
+            count.record(&self.nodes[index], reply);
         }
         count.verdict(asked, self.majority, by.ttl, clock::now().since(started))
     }
 
-    /// What each node that answers has under this name.
-    async fn look(self: &Arc<Self>, name: &Name) -> Result<Vec<(usize, Option<LockView>)>> {
+    /// The view of each node that replies. Fails without a majority.
+    async fn inspect_nodes(self: &Arc<Self>, name: &Name) -> Result<Vec<(usize, Option<LockView>)>> {
         let query = Query::One(name.clone());
-        let calls = self.to_be_asked().into_iter().map(|index| {
+        let calls = self.targets().into_iter().map(|index| {
             let (node, query) = (self.nodes[index].clone(), query.clone());
             Call::new(&self.nodes[index], async move { node.inspect(&query).await })
         });
@@ -172,17 +172,17 @@ impl Shared {
         if views.len() >= self.majority {
             return Ok(views);
         }
-        let what = format!(
+        let message = format!(
             "{} of {} nodes answered, {} are needed to tell who holds it; {}",
             views.len(),
             self.nodes.len(),
             self.majority,
             failed.join("; ")
         );
-        Err(Error::new(ErrorKind::Unavailable, what))
+        Err(Error::new(ErrorKind::Unavailable, message))
     }
 
-    /// The answers to these calls: all, unless some take longer than a node may, once a majority has done it.
+    /// Collects all replies, with a shorter timeout once a majority has succeeded.
     async fn gather<T: Send + 'static>(
         self: &Arc<Self>,
         calls: Vec<Call<Result<T>>>,
@@ -190,22 +190,22 @@ impl Shared {
     ) -> Vec<(usize, Result<T>)> {
         let (usual, longest) = (started.plus(self.timeout), started.plus(super::NEEDED_NODE_TIMEOUT));
         let mut race = Race::new(calls, &self.runtime, usual);
-        let mut answers: Vec<(usize, Result<T>)> = Vec::new();
+        let mut replies: Vec<(usize, Result<T>)> = Vec::new();
         loop {
-            let is_enough = answers.iter().filter(|(_, answer)| answer.is_ok()).count() >= self.majority;
+            let is_enough = replies.iter().filter(|(_, reply)| reply.is_ok()).count() >= self.majority;
             match race.next_before(if is_enough { usual } else { longest }).await {
-                Some(answer) => answers.push(answer),
-                None => return answers,
+                Some(reply) => replies.push(reply),
+                None => return replies,
             }
         }
     }
 }
 
-/// Has one node give the lock to the revoker's claim, and then forbids the revoked one there.
+/// Transfers the lock to `by` on one node, and then writes a tombstone for the revoked claim.
 fn revoke_at(node: &Arc<Node>, seen: Seen, held: &Held, by: &Claim) -> Call<Result<Revoked>> {
     let (there, held, by) = (node.clone(), held.clone(), by.clone());
     Call::new(node, async move {
-        let answer = match seen {
+        let reply = match seen {
             Seen::Free => match there.acquire(&by).await {
                 Ok(Acquired::Granted(grant)) => Ok(Revoked::Revoked(grant.ttl)),
                 Ok(Acquired::Busy(_) | Acquired::Queued(_)) => Ok(Revoked::HeldByOther),
@@ -214,13 +214,13 @@ fn revoke_at(node: &Arc<Node>, seen: Seen, held: &Held, by: &Claim) -> Call<Resu
             Seen::Theirs(token) => there.revoke(&Held { token, ..held.clone() }, &by).await,
             Seen::Mine | Seen::Other(_) => there.revoke(&held, &by).await,
         };
-        if matches!(answer, Ok(Revoked::Revoked(_))) {
-            let forbidden = Held { suspect: true, ..held };
-            if there.release(&forbidden).await.is_err() {
-                there.tell_later(forbidden, clock::now().plus(FORBIDDEN));
+        if matches!(reply, Ok(Revoked::Revoked(_))) {
+            let tombstone = Held { suspect: true, ..held };
+            if there.release(&tombstone).await.is_err() {
+                there.defer_release(tombstone, clock::now().plus(TOMBSTONE_RETRY_WINDOW));
             }
         }
-        answer
+        reply
     })
 }
 
@@ -237,46 +237,46 @@ mod tests {
     }
 
     #[test]
-    fn only_the_hold_that_was_meant_is_touched() {
-        use Judgment::{Answer, GoOn, TooFew};
+    fn only_the_specified_grant_is_revoked() {
+        use Decision::{Proceed, Return, TooFew};
         let (mine, free) = (Seen::Mine, Seen::Free);
-        for (seen, judgment) in [
-            (vec![theirs(7); 5], GoOn),
-            (vec![theirs(7), theirs(7), theirs(7), free, free], GoOn),
-            // Late grants with tokens of their own.
-            (vec![theirs(7), theirs(7), theirs(7), theirs(9), theirs(9)], GoOn),
-            (vec![theirs(6); 5], Answer(Revoked::HeldByOther)),
-            (vec![theirs(7), theirs(6), theirs(6), theirs(6)], Answer(Revoked::HeldByOther)),
-            // Two nodes are silent, and may have it.
-            (vec![theirs(7), free, free], GoOn),
+        for (seen, decision) in [
+            (vec![theirs(7); 5], Proceed),
+            (vec![theirs(7), theirs(7), theirs(7), free, free], Proceed),
+            // Late grants with different tokens.
+            (vec![theirs(7), theirs(7), theirs(7), theirs(9), theirs(9)], Proceed),
+            (vec![theirs(6); 5], Return(Revoked::HeldByOther)),
+            (vec![theirs(7), theirs(6), theirs(6), theirs(6)], Return(Revoked::HeldByOther)),
+            // The two silent nodes may have the claim.
+            (vec![theirs(7), free, free], Proceed),
             (vec![theirs(7), theirs(7), other(1)], TooFew(2)),
-            (vec![theirs(7), theirs(7), free, free, other(1)], Answer(Revoked::NotHeld)),
-            (vec![theirs(7), theirs(7), other(1), other(1), other(1)], Answer(Revoked::HeldByOther)),
-            (vec![other(1), other(1), other(2), other(2), free], Answer(Revoked::NotHeld)),
-            (vec![free; 3], Answer(Revoked::NotHeld)),
-            // An answer that was lost half way.
-            (vec![mine, mine, theirs(7), theirs(7), free], GoOn),
-            (vec![mine; 5], GoOn),
-            (vec![mine, free, free, free, free], Answer(Revoked::NotHeld)),
+            (vec![theirs(7), theirs(7), free, free, other(1)], Return(Revoked::NotHeld)),
+            (vec![theirs(7), theirs(7), other(1), other(1), other(1)], Return(Revoked::HeldByOther)),
+            (vec![other(1), other(1), other(2), other(2), free], Return(Revoked::NotHeld)),
+            (vec![free; 3], Return(Revoked::NotHeld)),
+            // Retries after a lost reply.
+            (vec![mine, mine, theirs(7), theirs(7), free], Proceed),
+            (vec![mine; 5], Proceed),
+            (vec![mine, free, free, free, free], Return(Revoked::NotHeld)),
         ] {
-            assert_eq!(judge(&seen, 5, 3, Some(FencingToken::new(7))), judgment, "{seen:?}");
+            assert_eq!(decide(&seen, 5, 3, Some(FencingToken::new(7))), decision, "{seen:?}");
         }
-        assert_eq!(judge(&[theirs(6); 5], 5, 3, None), GoOn, "whatever its token is");
+        assert_eq!(decide(&[theirs(6); 5], 5, 3, None), Proceed, "any token matches");
     }
 
     #[test]
-    fn it_is_revoked_when_a_majority_has_the_revokers_claim() {
+    fn revocation_needs_a_majority() {
         let second = Duration::from_secs(1);
         let verdict = |left: &[u64], not_held, by_other, failed: usize| {
             let left: Vec<Duration> = left.iter().map(|seconds| Duration::from_secs(*seconds)).collect();
             let asked = left.len() + not_held + by_other + failed;
-            let failed = vec![String::from("no answer"); failed];
-            Count { left, not_held, by_other, failed }.verdict(asked, 3, 10 * second, second)
+            let failed = vec![String::from("timed out"); failed];
+            RevokeTally { left, not_held, by_other, failed }.verdict(asked, 3, 10 * second, second)
         };
-        let Ok(Revoked::Revoked(left)) = verdict(&[5, 9, 7, 6], 0, 1, 0) else { panic!("three have it") };
+        let Ok(Revoked::Revoked(left)) = verdict(&[5, 9, 7, 6], 0, 1, 0) else { panic!("not revoked") };
         assert!(
             left < 5 * second && left > 4 * second,
-            "for as long as three have it, less the drift: {left:?}"
+            "the majority's lease, minus elapsed time and drift: {left:?}"
         );
         assert_eq!(verdict(&[], 3, 2, 0).unwrap(), Revoked::NotHeld);
         assert_eq!(verdict(&[], 2, 3, 0).unwrap(), Revoked::HeldByOther);

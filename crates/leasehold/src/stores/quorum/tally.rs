@@ -1,4 +1,4 @@
-//! What the nodes said to one claim, and what follows from it: no I/O.
+//! Counts the nodes' replies to a claim. No I/O.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -6,28 +6,23 @@ use std::sync::Arc;
 use crate::clock::Instant;
 use crate::types::{Acquired, Error, ErrorKind, FencingToken, Holder, Result, Ticket};
 
-/// How one node answered.
+/// The result of a claim on one node.
 #[derive(Clone, Debug)]
 pub(super) enum Outcome {
-    /// It was not asked, being set aside for this reason.
-    Aside(String),
-    /// No answer yet.
-    Asked,
-    /// Granted with this token; the lease may be counted on until then, the drift of clocks not yet taken off.
+    /// Skipped, because the node is set aside for this reason.
+    SetAside(String),
+    Pending,
+    /// Granted with this token until this instant, before allowing for clock drift.
     Granted(FencingToken, Instant),
-    /// Somebody else holds it there.
     Busy(Box<Holder>),
-    /// The same, and the claim stands in line.
     Queued(Box<Ticket>),
-    /// It failed.
     Failed(Error),
-    /// No answer in the time that the quorum waits.
-    Late,
-    /// It was decided before its answer came.
-    Unheard,
+    TimedOut,
+    /// The round was decided before the reply arrived.
+    NotAwaited,
 }
 
-/// The answers of all nodes.
+/// The outcomes of all nodes, by index.
 #[derive(Clone, Debug)]
 pub(super) struct Tally {
     pub(super) outcomes: Vec<Outcome>,
@@ -40,9 +35,9 @@ impl Tally {
         Self { outcomes, majority }
     }
 
-    /// Takes note of an answer to a request sent at `sent`.
-    pub(super) fn note(&mut self, index: usize, answer: Result<Acquired>, sent: Instant) {
-        self.outcomes[index] = match answer {
+    /// Records the reply to a request sent at `sent`.
+    pub(super) fn record(&mut self, index: usize, reply: Result<Acquired>, sent: Instant) {
+        self.outcomes[index] = match reply {
             Ok(Acquired::Granted(grant)) => Outcome::Granted(grant.token, sent.plus(grant.ttl)),
             Ok(Acquired::Busy(holder)) => Outcome::Busy(Box::new(holder)),
             Ok(Acquired::Queued(ticket)) => Outcome::Queued(Box::new(ticket)),
@@ -50,19 +45,19 @@ impl Tally {
         };
     }
 
-    /// Those who were to answer have had their time, or are not needed.
+    /// Ends a round, which was either decided `in_time` or timed out.
     pub(super) fn close(&mut self, in_time: bool) {
         for outcome in &mut self.outcomes {
-            if matches!(outcome, Outcome::Asked) {
-                *outcome = if in_time { Outcome::Unheard } else { Outcome::Late };
+            if matches!(outcome, Outcome::Pending) {
+                *outcome = if in_time { Outcome::NotAwaited } else { Outcome::TimedOut };
             }
         }
     }
 
-    /// A node that was not waited for would not have answered.
-    pub(super) fn silence(&mut self, index: usize) {
-        if matches!(self.outcomes[index], Outcome::Unheard) {
-            self.outcomes[index] = Outcome::Late;
+    /// Treats a node that was not awaited as timed out.
+    pub(super) fn assume_timed_out(&mut self, index: usize) {
+        if matches!(self.outcomes[index], Outcome::NotAwaited) {
+            self.outcomes[index] = Outcome::TimedOut;
         }
     }
 
@@ -70,21 +65,20 @@ impl Tally {
         self.outcomes.iter().filter(|outcome| is(outcome)).count()
     }
 
-    /// How many hold for the claim, as far as is known.
     pub(super) fn granted(&self) -> usize {
         self.count(|outcome| matches!(outcome, Outcome::Granted(..)))
     }
 
-    fn asked(&self) -> usize {
-        self.count(|outcome| matches!(outcome, Outcome::Asked))
+    fn pending(&self) -> usize {
+        self.count(|outcome| matches!(outcome, Outcome::Pending))
     }
 
-    /// The nodes that hold for the claim, and those that may, since they were not waited for.
+    /// The nodes that granted the claim, or may have because they were not awaited.
     pub(super) fn grantors(&self) -> Vec<usize> {
-        self.such(|outcome| matches!(outcome, Outcome::Granted(..) | Outcome::Unheard))
+        self.nodes_where(|outcome| matches!(outcome, Outcome::Granted(..) | Outcome::NotAwaited))
     }
 
-    fn such(&self, is: impl Fn(&Outcome) -> bool) -> Vec<usize> {
+    fn nodes_where(&self, is: impl Fn(&Outcome) -> bool) -> Vec<usize> {
         self.outcomes.iter().enumerate().filter(|(_, outcome)| is(outcome)).map(|(index, _)| index).collect()
     }
 
@@ -92,12 +86,11 @@ impl Tally {
         matches!(self.outcomes[index], Outcome::Granted(..))
     }
 
-    /// Whether that node has it for another, or may have.
-    pub(super) fn is_to_be_asked_again(&self, index: usize) -> bool {
-        self.is_busy(index) || matches!(self.outcomes[index], Outcome::Unheard)
+    /// Whether the node is busy or was not awaited.
+    pub(super) fn should_retry(&self, index: usize) -> bool {
+        self.is_busy(index) || matches!(self.outcomes[index], Outcome::NotAwaited)
     }
 
-    /// Whether somebody else has it at that node.
     pub(super) fn is_busy(&self, index: usize) -> bool {
         matches!(self.outcomes[index], Outcome::Busy(_) | Outcome::Queued(_))
     }
@@ -106,18 +99,18 @@ impl Tally {
         self.granted() >= self.majority
     }
 
-    /// Whether a majority has granted, or none can any more.
+    /// Whether a majority has granted or is no longer possible.
     pub(super) fn is_decided(&self) -> bool {
-        self.has_majority() || self.granted() + self.asked() < self.majority
+        self.has_majority() || self.granted() + self.pending() < self.majority
     }
 
-    /// Whether a majority has this very token, or all have answered.
+    /// Whether a majority stores exactly `token`, or all nodes have replied.
     pub(super) fn is_agreed_or_split(&self, token: FencingToken) -> bool {
         let exact = self.count(|outcome| matches!(outcome, Outcome::Granted(other, _) if *other == token));
-        exact >= self.majority || self.asked() == 0
+        exact >= self.majority || self.pending() == 0
     }
 
-    /// The token that a majority stored exactly, and until when a majority with it has its lease.
+    /// The token that a majority stores, and the expiry of that majority's lease.
     pub(super) fn agreed(&self) -> Option<(FencingToken, Instant)> {
         self.outcomes.iter().find_map(|outcome| {
             let Outcome::Granted(token, _) = outcome else { return None };
@@ -134,7 +127,7 @@ impl Tally {
         })
     }
 
-    /// The largest token that was granted, `spare` larger ones left out.
+    /// The largest granted token after discarding the `spare` largest.
     pub(super) fn largest_but(&self, spare: usize) -> u64 {
         let token = |outcome: &Outcome| match outcome {
             Outcome::Granted(token, _) => Some(token.get()),
@@ -145,7 +138,7 @@ impl Tally {
         tokens.get(spare).copied().unwrap_or(0)
     }
 
-    /// Who else holds it at a node.
+    /// The competing holder that a node reported.
     pub(super) fn holder(outcome: &Outcome) -> Option<&Holder> {
         match outcome {
             Outcome::Busy(holder) => Some(holder),
@@ -154,8 +147,8 @@ impl Tally {
         }
     }
 
-    /// The other holder whom most nodes name, and how many do.
-    fn most_named(&self) -> Option<(&Holder, usize)> {
+    /// The holder that most nodes reported, and their number.
+    fn most_reported(&self) -> Option<(&Holder, usize)> {
         let holders: Vec<&Holder> = self.outcomes.iter().filter_map(Self::holder).collect();
         let named = |holder: &&Holder| {
             let same = |other: &&&Holder| other.id == holder.id && other.foreign == holder.foreign;
@@ -164,60 +157,63 @@ impl Tally {
         holders.iter().map(|holder| (*holder, named(holder))).max_by_key(|(_, count)| *count)
     }
 
-    /// Whether one other claim has it at a majority.
+    /// Whether a single other claim holds a majority.
     pub(super) fn is_held_by_other(&self) -> bool {
-        self.most_named().is_some_and(|(_, count)| count >= self.majority)
+        self.most_reported().is_some_and(|(_, count)| count >= self.majority)
     }
 
-    /// Whether a majority says how it stands there, as far as they were waited for.
-    pub(super) fn is_heard(&self) -> bool {
-        let told = |outcome: &Outcome| {
-            matches!(outcome, Outcome::Granted(..) | Outcome::Busy(_) | Outcome::Queued(_) | Outcome::Unheard)
+    /// Whether a majority is responsive. Nodes that were not awaited are assumed to be.
+    pub(super) fn is_responsive(&self) -> bool {
+        let is_responsive = |outcome: &Outcome| {
+            matches!(
+                outcome,
+                Outcome::Granted(..) | Outcome::Busy(_) | Outcome::Queued(_) | Outcome::NotAwaited
+            )
         };
-        self.count(told) >= self.majority
+        self.count(is_responsive) >= self.majority
     }
 
-    /// What a claim that was not granted is told; `may_hold` says whether an earlier round may have left it something.
+    /// The result for a claim that was not granted. `may_hold` is set if earlier rounds may have left grants.
     pub(super) fn verdict(&self, nodes: &[Arc<str>], may_hold: bool) -> Result<Acquired> {
         let failure = |outcome: &Outcome| match outcome {
             Outcome::Failed(error) if !error.is_transient() => Some(error.clone()),
             _ => None,
         };
-        let refusals: Vec<Error> = self.outcomes.iter().filter_map(failure).collect();
+        let rejections: Vec<Error> = self.outcomes.iter().filter_map(failure).collect();
         let is_busy = self.outcomes.iter().any(|outcome| Self::holder(outcome).is_some());
-        if is_busy && self.is_heard() {
-            let holder = self.most_named().map(|(holder, _)| holder.clone()).unwrap_or_default();
+        if is_busy && self.is_responsive() {
+            let holder = self.most_reported().map(|(holder, _)| holder.clone()).unwrap_or_default();
             return Ok(Acquired::Busy(holder));
         }
-        // Those that were not waited for do not make good for the refusals.
-        let unheard = self.count(|outcome| matches!(outcome, Outcome::Unheard));
-        if let Some(first) = refusals.first()
-            && self.outcomes.len() - refusals.len() - unheard < self.majority
+        // Nodes that were not awaited do not outweigh rejections.
+        let not_awaited = self.count(|outcome| matches!(outcome, Outcome::NotAwaited));
+        if let Some(first) = rejections.first()
+            && self.outcomes.len() - rejections.len() - not_awaited < self.majority
         {
-            let what = format!("a majority of the nodes refuses the claim: {}", self.describe(nodes));
-            let error = Error::new(first.kind(), what);
+            let message = format!("a majority of the nodes rejected the claim: {}", self.describe(nodes));
+            let error = Error::new(first.kind(), message);
             return Err(match first.advice() {
                 Some(advice) => error.advise(advice.to_owned()),
                 None => error,
             });
         }
         let may_be_granted = |outcome: &Outcome| match outcome {
-            Outcome::Granted(..) | Outcome::Asked | Outcome::Late | Outcome::Unheard => true,
+            Outcome::Granted(..) | Outcome::Pending | Outcome::TimedOut | Outcome::NotAwaited => true,
             Outcome::Failed(error) => error.kind() == ErrorKind::Unknown,
             _ => false,
         };
         let may_hold = may_hold || self.outcomes.iter().any(may_be_granted);
         let kind = if may_hold { ErrorKind::Unknown } else { ErrorKind::Unavailable };
-        let what = if self.has_majority() {
-            "the nodes that granted it could not agree on a token"
+        let message = if self.has_majority() {
+            "the nodes that granted the lock could not agree on a token"
         } else {
-            "no majority of the nodes granted it"
+            "no majority of the nodes granted the lock"
         };
-        Err(Error::new(kind, format!("{what}: {}", self.describe(nodes)))
-            .advise("what was granted is being given back; are enough nodes running and reachable?"))
+        Err(Error::new(kind, format!("{message}: {}", self.describe(nodes)))
+            .advise("any partial grants are being released; check that enough nodes are reachable"))
     }
 
-    /// Each node and what it said.
+    /// Lists each node with its outcome.
     pub(super) fn describe(&self, nodes: &[Arc<str>]) -> String {
         let mut text = String::new();
         for (node, outcome) in nodes.iter().zip(&self.outcomes) {
@@ -225,12 +221,12 @@ impl Tally {
             // Writing into a string cannot fail.
             let _ = write!(text, "{separator}{node}: ");
             let _ = match outcome {
-                Outcome::Aside(why) => write!(text, "set aside ({why})"),
-                Outcome::Unheard => write!(text, "not waited for"),
-                Outcome::Asked | Outcome::Late => write!(text, "no answer in time"),
+                Outcome::SetAside(reason) => write!(text, "set aside ({reason})"),
+                Outcome::NotAwaited => write!(text, "not waited for"),
+                Outcome::Pending | Outcome::TimedOut => write!(text, "timed out"),
                 Outcome::Granted(token, _) => write!(text, "granted with token {token}"),
                 Outcome::Busy(holder) => write!(text, "busy, held by {holder}"),
-                Outcome::Queued(_) => write!(text, "busy, in line"),
+                Outcome::Queued(_) => write!(text, "busy, queued"),
                 Outcome::Failed(error) => write!(text, "{error}"),
             };
         }
@@ -259,12 +255,12 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_agreed_on_when_a_majority_of_all_nodes_has_it_exactly() {
-        let three_of_five = vec![granted(7), Outcome::Late, granted(7), granted(7), granted(9)];
+    fn agreement_needs_the_same_token_on_a_majority_of_all_nodes() {
+        let three_of_five = vec![granted(7), Outcome::TimedOut, granted(7), granted(7), granted(9)];
         assert_eq!(Tally::new(three_of_five).agreed().map(|(token, _)| token.get()), Some(7));
         for split in [
             vec![granted(7), granted(7), granted(9), granted(9), granted(8)],
-            vec![granted(7), granted(7), Outcome::Late, Outcome::Late, Outcome::Late],
+            vec![granted(7), granted(7), Outcome::TimedOut, Outcome::TimedOut, Outcome::TimedOut],
             vec![granted(7), granted(7), busy(1), busy(1)],
         ] {
             assert_eq!(Tally::new(split.clone()).agreed(), None, "{split:?}");
@@ -272,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lease_of_a_quorum_is_that_of_its_last_needed_node() {
+    fn lease_lasts_as_long_as_a_majority_has_it() {
         let at = |s| Instant::since_boot(Duration::from_secs(s));
         let token = FencingToken::new(1);
         let outcomes = [50, 10, 40, 30, 20].map(|s| Outcome::Granted(token, at(s))).to_vec();
@@ -282,54 +278,55 @@ mod tests {
     }
 
     #[test]
-    fn a_defeat_is_known_as_soon_as_no_majority_can_be_had() {
-        let mut tally = Tally::new(vec![busy(1), busy(2), Outcome::Asked, Outcome::Asked, Outcome::Asked]);
+    fn claim_fails_as_soon_as_a_majority_is_impossible() {
+        let mut tally =
+            Tally::new(vec![busy(1), busy(2), Outcome::Pending, Outcome::Pending, Outcome::Pending]);
         assert!(!tally.is_decided());
         tally.outcomes[2] = busy(1);
         assert!(tally.is_decided());
-        // Of four nodes two are half, and no majority.
-        assert!(!Tally::new(vec![granted(1), granted(1), busy(1), Outcome::Asked]).is_decided());
+        // Two of four nodes are not a majority.
+        assert!(!Tally::new(vec![granted(1), granted(1), busy(1), Outcome::Pending]).is_decided());
         assert!(Tally::new(vec![granted(1), granted(1), busy(1), busy(1)]).is_decided());
         assert!(!Tally::new(vec![granted(1), granted(1), busy(1), busy(1)]).has_majority());
     }
 
     #[test]
-    fn nothing_was_done_only_if_nothing_can_have_been_granted() {
+    fn error_is_unavailable_only_if_no_node_may_have_granted() {
         let gone = || Outcome::Failed(Error::new(ErrorKind::Unavailable, "refused"));
         let kind = |outcomes: Vec<Outcome>| {
             let count = outcomes.len();
             Tally::new(outcomes).verdict(&nodes(count), false).map(|_| ()).map_err(|error| error.kind())
         };
-        let aside = || Outcome::Aside("x".into());
+        let aside = || Outcome::SetAside("x".into());
         assert_eq!(kind(vec![gone(), gone(), aside()]), Err(ErrorKind::Unavailable));
         assert_eq!(kind(vec![gone(), gone(), granted(1)]), Err(ErrorKind::Unknown));
-        assert_eq!(kind(vec![gone(), gone(), Outcome::Late]), Err(ErrorKind::Unknown));
+        assert_eq!(kind(vec![gone(), gone(), Outcome::TimedOut]), Err(ErrorKind::Unknown));
         assert_eq!(kind(vec![gone(), gone(), busy(1)]), Err(ErrorKind::Unavailable));
         assert_eq!(kind(vec![busy(2), gone(), busy(1)]), Ok(()));
-        let refused = || Outcome::Failed(Error::new(ErrorKind::Rejected, "no"));
-        assert_eq!(kind(vec![refused(), refused(), granted(1)]), Err(ErrorKind::Rejected));
-        assert_eq!(kind(vec![refused(), gone(), gone()]), Err(ErrorKind::Unavailable));
-        assert_eq!(kind(vec![refused(), gone(), Outcome::Unheard]), Err(ErrorKind::Rejected));
-        // Nodes that granted it and went away before they agreed on a token have it still.
+        let rejected = || Outcome::Failed(Error::new(ErrorKind::Rejected, "no"));
+        assert_eq!(kind(vec![rejected(), rejected(), granted(1)]), Err(ErrorKind::Rejected));
+        assert_eq!(kind(vec![rejected(), gone(), gone()]), Err(ErrorKind::Unavailable));
+        assert_eq!(kind(vec![rejected(), gone(), Outcome::NotAwaited]), Err(ErrorKind::Rejected));
+        // Nodes that granted and then failed before agreeing on a token still have the grant.
         let earlier = Tally::new(vec![gone(), gone(), aside()]).verdict(&nodes(3), true);
         assert_eq!(earlier.map(|_| ()).map_err(|error| error.kind()), Err(ErrorKind::Unknown));
     }
 
     #[test]
-    fn an_error_names_what_each_node_said() {
-        let mut tally = Tally::new(vec![Outcome::Asked; 4]);
+    fn error_lists_the_outcome_of_each_node() {
+        let mut tally = Tally::new(vec![Outcome::Pending; 4]);
         let sent = Instant::since_boot(Duration::ZERO);
         let grant = Grant { token: FencingToken::new(5), ttl: Duration::from_secs(1), session: 0 };
-        tally.note(0, Ok(Acquired::Granted(grant)), sent);
-        tally.note(1, Err(Error::new(ErrorKind::Unavailable, "could not connect")), sent);
-        tally.outcomes[2] = Outcome::Aside("no answer in time".into());
+        tally.record(0, Ok(Acquired::Granted(grant)), sent);
+        tally.record(1, Err(Error::new(ErrorKind::Unavailable, "could not connect")), sent);
+        tally.outcomes[2] = Outcome::SetAside("timed out".into());
         tally.close(false);
         let error = tally.verdict(&nodes(4), false).unwrap_err().to_string();
         for part in [
             "redis://0: granted with token 5;",
             "redis://1: could not connect;",
-            "redis://2: set aside (no answer in time);",
-            "redis://3: no answer in time",
+            "redis://2: set aside (timed out);",
+            "redis://3: timed out",
         ] {
             assert!(error.contains(part), "{error}");
         }

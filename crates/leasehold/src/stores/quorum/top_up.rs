@@ -1,32 +1,33 @@
-//! Completes a hold of which only a handle is known here: made by another process, or before this one began.
+//! Topping up: resubmits a lock that was renewed by handle to the nodes that lack it.
 //!
-//! Whoever made it knows which nodes lack it, and tops them up after each renewal. Who renews it by its handle learns that from the
-//! renewal itself. A release by a handle forbids the claim at every node that is not known to have it, and so does a revocation: what is
-//! presented here and comes after either creates nothing.
+//! The acquiring process tracks those nodes itself, but a process with only a handle learns them from the
+//! renewal's replies. A top-up that arrives after a release by handle or a revocation has no effect, because
+//! both leave tombstones.
 
 use std::sync::Arc;
 
-use super::Shared;
+use super::Quorum;
 use super::race::{Call, Race};
 use crate::clock::{self, Instant};
 use crate::types::{Claim, LockView, Page, Query, Record, Result};
 
-/// A hold that a majority has just renewed, and some nodes lack.
+/// A lock that a majority has just renewed but some nodes lack.
 #[derive(Debug)]
-pub(super) struct Lacking {
-    /// As the nodes know it, proposing the token that a majority has; without its record.
+pub(super) struct TopUp {
+    /// The claim as the nodes know it, with the majority's token as its ballot. The record is filled in
+    /// later.
     pub(super) claim: Claim,
-    /// A node that has it.
+    /// A node that has the lock.
     pub(super) known_at: usize,
-    /// The nodes that said that they do not.
+    /// The nodes that lack the lock.
     pub(super) nodes: Vec<usize>,
-    /// Until when it may be presented: while the majority's lease is valid.
-    pub(super) valid: Instant,
+    /// The expiry of the majority's lease. The claim must not be sent after that.
+    pub(super) valid_until: Instant,
 }
 
-impl Lacking {
-    /// Takes over what the holder says of itself; false if it does not hold there any more.
-    fn describe(&mut self, page: Result<Page<LockView>>) -> bool {
+impl TopUp {
+    /// Copies the holder's record from `page`. Returns `false` if the claim no longer holds that node.
+    fn copy_record(&mut self, page: Result<Page<LockView>>) -> bool {
         let view = page.ok().and_then(|page| page.items.into_iter().next());
         let holder = view.and_then(|view| view.holder).filter(|holder| holder.id == Some(self.claim.id));
         let Some(holder) = holder else { return false };
@@ -36,40 +37,40 @@ impl Lacking {
     }
 }
 
-impl Shared {
-    /// Presents these holds to the nodes that lack them, and waits for it: a process that only renews ends right after it.
-    pub(super) async fn top_up(self: &Arc<Self>, mut all: Vec<Lacking>) {
-        if all.is_empty() {
+impl Quorum {
+    /// Sends the top-ups and waits for them, because a process that only renews exits right afterwards.
+    pub(super) async fn top_up(self: &Arc<Self>, mut top_ups: Vec<TopUp>) {
+        if top_ups.is_empty() {
             return;
         }
-        let look = |(at, one): (usize, &Lacking)| {
-            let (node, query) = (self.nodes[one.known_at].clone(), Query::One(one.claim.name.clone()));
-            Call::new(&self.nodes[one.known_at], async move { (at, node.inspect(&query).await) })
+        let inspect = |(at, top_up): (usize, &TopUp)| {
+            let (node, query) = (self.nodes[top_up.known_at].clone(), Query::One(top_up.claim.name.clone()));
+            Call::new(&self.nodes[top_up.known_at], async move { (at, node.inspect(&query).await) })
         };
-        let valid = all.iter().map(|one| one.valid).min().unwrap_or(Instant::FAR);
-        let looks = all.iter().enumerate().map(look).collect();
-        let mut described = Vec::new();
-        let mut race = Race::new(looks, &self.runtime, self.aside_at());
-        let deadline = clock::now().plus(self.timeout).min(valid);
+        let valid_until = top_ups.iter().map(|top_up| top_up.valid_until).min().unwrap_or(Instant::FAR);
+        let calls = top_ups.iter().enumerate().map(inspect).collect();
+        let mut ready = Vec::new();
+        let mut race = Race::new(calls, &self.runtime, self.slow_at());
+        let deadline = clock::now().plus(self.timeout).min(valid_until);
         while let Some((_, (at, page))) = race.next_before(deadline).await {
-            if all[at].describe(page) {
-                described.push(at);
+            if top_ups[at].copy_record(page) {
+                ready.push(at);
             }
         }
         drop(race);
-        let calls = described.iter().flat_map(|at| self.presentations(&all[*at])).collect();
-        let mut race = Race::new(calls, &self.runtime, self.aside_at());
-        let deadline = clock::now().plus(self.timeout).min(valid);
+        let calls = ready.iter().flat_map(|at| self.top_up_calls(&top_ups[*at])).collect();
+        let mut race = Race::new(calls, &self.runtime, self.slow_at());
+        let deadline = clock::now().plus(self.timeout).min(valid_until);
         while race.next_before(deadline).await.is_some() {}
     }
 
-    fn presentations(&self, one: &Lacking) -> Vec<Call<()>> {
-        let nodes = one.nodes.iter().map(|index| &self.nodes[*index]);
+    fn top_up_calls(&self, top_up: &TopUp) -> Vec<Call<()>> {
+        let nodes = top_up.nodes.iter().map(|index| &self.nodes[*index]);
         let call = |node| {
-            let (there, claim, valid) = (Arc::clone(node), one.claim.clone(), one.valid);
+            let (there, claim, valid_until) = (Arc::clone(node), top_up.claim.clone(), top_up.valid_until);
             Call::new(node, async move {
-                if clock::now() < valid {
-                    // Whatever it says: the next renewal tells whether it has it.
+                if clock::now() < valid_until {
+                    // The next renewal reveals whether this succeeded.
                     drop(there.acquire(&claim).await);
                 }
             })

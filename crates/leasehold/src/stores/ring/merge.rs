@@ -1,8 +1,8 @@
-//! What several nodes say, as one answer.
+//! Merges the guarantees, listings and views of several nodes.
 
 use crate::types::{Guarantees, LockView, Page, Persistence};
 
-/// What holds on every one of them. At least one is given.
+/// The guarantees that hold on every node. `nodes` must not be empty.
 pub(super) fn weakest(server: std::sync::Arc<str>, nodes: impl Iterator<Item = Guarantees>) -> Guarantees {
     let mut all = nodes;
     let mut weakest = all.next().unwrap_or_else(|| Guarantees::strict(server.clone()));
@@ -27,7 +27,7 @@ pub(super) fn weakest(server: std::sync::Arc<str>, nodes: impl Iterator<Item = G
     weakest
 }
 
-/// What would not say may be as bad as anything but nothing at all.
+/// Unknown persistence is no worse than none, but may be worse than anything else.
 fn rank(persistence: Persistence) -> u8 {
     match persistence {
         Persistence::None => 0,
@@ -38,14 +38,14 @@ fn rank(persistence: Persistence) -> u8 {
     }
 }
 
-/// The first `limit` of several listings, each in order and each of the same part. A page that has a next one says nothing
-/// of names after that: beyond the first such end nothing is told yet.
+/// Merges the nodes' sorted pages for one query into at most `limit` items. A page says nothing about names
+/// beyond its end, so the result stops at the earliest end.
 pub(super) fn pages(pages: Vec<Page<LockView>>, limit: usize) -> Page<LockView> {
     let end = pages.iter().filter_map(|page| page.next.clone()).min();
     let mut items: Vec<LockView> = pages.into_iter().flat_map(|page| page.items).collect();
     items.retain(|view| end.as_ref().is_none_or(|end| view.name <= *end));
     items.sort_by(|one, other| one.name.cmp(&other.name));
-    items = one_each(items);
+    items = dedup(items);
     let next = if items.len() > limit {
         items.truncate(limit);
         items.last().map(|view| view.name.clone())
@@ -55,8 +55,8 @@ pub(super) fn pages(pages: Vec<Page<LockView>>, limit: usize) -> Page<LockView> 
     Page { items, next }
 }
 
-/// One view of each name; equal names stand together.
-pub(super) fn one_each(items: Vec<LockView>) -> Vec<LockView> {
+/// Merges adjacent views of the same name.
+pub(super) fn dedup(items: Vec<LockView>) -> Vec<LockView> {
     let mut merged: Vec<LockView> = Vec::with_capacity(items.len());
     for view in items {
         match merged.last_mut().filter(|last| last.name == view.name) {
@@ -67,7 +67,7 @@ pub(super) fn one_each(items: Vec<LockView>) -> Vec<LockView> {
     merged
 }
 
-/// Adds how a lock looks at the place that it moves to, or from.
+/// Adds the view from a migrating lock's other node.
 pub(super) fn add(view: &mut LockView, other: LockView) {
     match (&mut view.holder, other.holder) {
         (None, theirs) => view.holder = theirs,
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_promises_what_every_node_does() {
+    fn ring_has_the_guarantees_of_its_weakest_node() {
         let mut good = Guarantees::strict("good");
         (good.fifo, good.frees_at_process_death) = (true, true);
         let mut bad = Guarantees::strict("bad");
@@ -121,12 +121,12 @@ mod tests {
         assert_eq!(merged(two(), 9), ("a b c d".into(), None));
         assert_eq!(merged(two(), 4), ("a b c d".into(), None));
         assert_eq!(merged(two(), 3), ("a b c".into(), Some("c".into())));
-        // The first has told names up to b only: c may be another one's, and one between may be missing.
+        // The first node's page ends at b, and it may have more names before c.
         assert_eq!(
             merged(vec![page(&["a", "b"], Some("b")), page(&["c"], None)], 9),
             ("a b".into(), Some("b".into()))
         );
-        // A page may be empty and go on.
+        // An empty page can have a successor.
         assert_eq!(
             merged(vec![page(&[], Some("k")), page(&["z"], None)], 9),
             (String::new(), Some("k".into()))

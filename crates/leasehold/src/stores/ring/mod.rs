@@ -1,8 +1,8 @@
-//! The store over several independent ones, for load: each name lives on one of them, always the same.
+//! Spreads load by sharding lock names over independent stores.
 //!
-//! Which one is decided by rendezvous hashing of the node's location and the name, so every process that is given the same
-//! nodes, in whatever order, decides alike, and another node takes over names without any moving between the others.
-//! `docs/stores/ring.md` has the promises, and how nodes are added and removed while locks are held.
+//! Names are assigned by rendezvous hashing of the name and each node's identity. Processes with the same
+//! nodes, in any order, therefore agree, and adding a node never moves names between existing ones.
+//! `docs/stores/ring.md` lists the guarantees and explains how to add and remove nodes while locks are held.
 
 mod merge;
 mod moving;
@@ -19,65 +19,60 @@ use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Query,
     Released, Renewal, Replication, Result, Revoked, Severity, Ticket, stable_hash,
 };
-use moving::{Legs, Moving, Pair};
+use moving::{Legs, Migrations, Pair};
 
-/// A node of a ring.
+/// A node of a [`RingStore`].
 ///
 /// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> leasehold::Result<()> {
 /// use std::sync::Arc;
-/// use leasehold::stores::{memory::MemoryStore, ring::{Node, RingStore}};
-/// let [a, b] = ["a", "b"].map(|name| Node::new(Arc::new(MemoryStore::new())).named(name));
-/// let locks = leasehold::Locks::over(Arc::new(RingStore::new(vec![a, b])?))?;
-/// let _guard = locks.mutex("bill").lock().await?; // at one of them, always the same
-/// # Ok(()) }
+/// use leasehold::stores::{memory::MemoryStore, ring::Node};
+/// let node = Node::new(Arc::new(MemoryStore::new())).named("d").adding();
 /// ```
 #[derive(Clone, Debug)]
 pub struct Node {
     store: Arc<dyn Store>,
-    /// What its share of the names goes by.
+    /// Hashed to determine the node's share of the names.
     identity: Arc<str>,
-    stay: Stay,
+    membership: Membership,
 }
 
-/// Whether a node belongs to the ring as it was, as it is to be, or to both.
+/// Whether a node belongs to the ring before a change, after it, or both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stay {
-    Stays,
-    Comes,
-    Goes,
+enum Membership {
+    Permanent,
+    Adding,
+    Removing,
 }
 
 impl Node {
-    /// A node that was in the ring and stays there. Its share of the names goes by the store's location.
+    /// Creates a permanent node whose identity is the store's location.
     pub fn new(store: Arc<dyn Store>) -> Self {
-        Self { identity: store.location(), store, stay: Stay::Stays }
+        Self { identity: store.location(), store, membership: Membership::Permanent }
     }
 
-    /// The same node, its share of the names going by this text instead. Each process must give the same.
+    /// Sets the identity that determines the node's share of the names. All processes must use the same one.
     #[must_use]
     pub fn named(mut self, identity: impl Into<Arc<str>>) -> Self {
         self.identity = identity.into();
         self
     }
 
-    /// The same node, being added: locks whose place it will be are taken there and where they have been so far.
+    /// Marks the node as being added. Locks that move to it are taken both there and on their old node.
     #[must_use]
     pub fn adding(mut self) -> Self {
-        self.stay = Stay::Comes;
+        self.membership = Membership::Adding;
         self
     }
 
-    /// The same node, being removed: locks whose place it has been are taken there and where they will be.
+    /// Marks the node as being removed. Its locks are taken both there and on their new node.
     #[must_use]
     pub fn removing(mut self) -> Self {
-        self.stay = Stay::Goes;
+        self.membership = Membership::Removing;
         self
     }
 }
 
-/// Locks shared out over several stores. See the [module](self).
+/// A store that shards locks over several others. See the [module documentation](self).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -94,122 +89,121 @@ pub struct RingStore {
     nodes: Vec<Node>,
     location: Arc<str>,
     server: Arc<str>,
-    moving: Moving,
+    migrations: Migrations,
 }
 
-/// Where a name lives.
+/// The nodes responsible for a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum Placement {
     At(usize),
-    /// Where it was, and where it will be.
-    Moving(usize, usize),
+    /// The old node and the new one.
+    Migrating(usize, usize),
 }
 
 impl RingStore {
-    /// A ring of these nodes, in any order.
+    /// Creates a ring. The order of the nodes does not matter.
     ///
     /// # Errors
-    /// `Invalid` if the ring has no node before or after the change that it is in, or two of one identity; `Unsupported`
-    /// for a node whose locks end with the process ([`Store::liveness_file`]): a ring could pass on one lifeline only; and, in a ring
-    /// that changes, for one that takes no proposed tokens ([`Guarantees::takes_ballots`]).
-    ///
-    /// ```
-    /// use leasehold::stores::ring::RingStore;
-    /// assert!(RingStore::new(Vec::new()).is_err());
-    /// ```
+    /// - `Invalid` if the ring is empty before or after the current change, or two nodes have the same
+    ///   identity.
+    /// - `Unsupported` if a node ties locks to the life of the process, since a ring could only expose one
+    ///   [`Store::liveness_file`], or if the ring is changing and a node lacks [`Guarantees::takes_ballots`].
     pub fn new(nodes: Vec<Node>) -> Result<Self> {
-        if [Stay::Comes, Stay::Goes].iter().any(|other| nodes.iter().all(|node| node.stay == *other)) {
-            return Err(Error::invalid("a ring needs a node that is in it before and after the change")
-                .advise("name one at least as node="));
+        if [Membership::Adding, Membership::Removing]
+            .iter()
+            .any(|other| nodes.iter().all(|node| node.membership == *other))
+        {
+            return Err(Error::invalid("a ring needs a node both before and after the change")
+                .advise("list at least one with node="));
         }
         for (at, node) in nodes.iter().enumerate() {
             if nodes[..at].iter().any(|other| other.identity == node.identity) {
-                return Err(Error::invalid("a node stands in the ring twice").on_store(&node.identity));
+                return Err(Error::invalid("a node is listed twice in the ring").on_store(&node.identity));
             }
             if node.store.liveness_file().is_some() {
                 return Err(Error::new(
                     ErrorKind::Unsupported,
-                    "a store that goes by the life of the process cannot be a node of a ring",
+                    "a store that ties locks to the life of the process cannot be a node of a ring",
                 )
                 .on_store(&node.identity));
             }
         }
         if let Some(node) = nodes.iter().find(|node| !node.store.guarantees().takes_ballots)
-            && nodes.iter().any(|node| node.stay != Stay::Stays)
+            && nodes.iter().any(|node| node.membership != Membership::Permanent)
         {
             return Err(Error::new(
                 ErrorKind::Unsupported,
-                "a store whose tokens are its own cannot be in a ring that changes: they would fall back where a name moves",
+                "a store that does not accept proposed tokens cannot be in a ring that changes: \
+                 tokens could decrease when a name moves",
             )
             .on_store(&node.identity));
         }
         let location = location(&nodes).into();
         let servers: Vec<_> = nodes.iter().map(|node| node.store.guarantees().server.to_string()).collect();
         let server = format!("ring of {}: {}", nodes.len(), servers.join(", ")).into();
-        Ok(Self { nodes, location, server, moving: Moving::default() })
+        Ok(Self { nodes, location, server, migrations: Migrations::default() })
     }
 
-    /// The identity of the node that `name` lives on; of a name whose place changes the one where it will be.
+    /// The identity of the node responsible for `name`. For a migrating name, this is the new node.
     pub fn node_of(&self, name: &Name) -> &str {
-        let (Place::At(node) | Place::Moving(_, node)) = self.place(name);
+        let (Placement::At(node) | Placement::Migrating(_, node)) = self.placement(name);
         &self.nodes[node].identity
     }
 
-    fn place(&self, name: &Name) -> Place {
-        let (mut was, mut will) = (None, None);
+    fn placement(&self, name: &Name) -> Placement {
+        let (mut from, mut to) = (None, None);
         for (at, node) in self.nodes.iter().enumerate() {
             let rank = (stable_hash(node.identity.as_bytes(), name.as_bytes()), &*node.identity);
-            if node.stay != Stay::Comes && was.is_none_or(|(best, _)| best < rank) {
-                was = Some((rank, at));
+            if node.membership != Membership::Adding && from.is_none_or(|(best, _)| best < rank) {
+                from = Some((rank, at));
             }
-            if node.stay != Stay::Goes && will.is_none_or(|(best, _)| best < rank) {
-                will = Some((rank, at));
+            if node.membership != Membership::Removing && to.is_none_or(|(best, _)| best < rank) {
+                to = Some((rank, at));
             }
         }
-        match (was, will) {
-            (Some((_, was)), Some((_, will))) if was != will => Place::Moving(was, will),
-            (Some((_, at)), _) | (None, Some((_, at))) => Place::At(at),
-            // `new` takes no empty ring.
-            (None, None) => Place::At(0),
+        match (from, to) {
+            (Some((_, from)), Some((_, to))) if from != to => Placement::Migrating(from, to),
+            (Some((_, at)), _) | (None, Some((_, at))) => Placement::At(at),
+            // `new` rejects an empty ring.
+            (None, None) => Placement::At(0),
         }
     }
 
-    fn pair(&self, was: usize, will: usize) -> Pair<'_> {
-        Pair { old: &*self.nodes[was].store, new: &*self.nodes[will].store }
+    fn pair(&self, from: usize, to: usize) -> Pair<'_> {
+        Pair { old: &*self.nodes[from].store, new: &*self.nodes[to].store }
     }
 
     fn lives_at(&self, name: &Name, node: usize) -> bool {
-        match self.place(name) {
-            Place::At(at) => at == node,
-            Place::Moving(was, will) => was == node || will == node,
+        match self.placement(name) {
+            Placement::At(at) => at == node,
+            Placement::Migrating(from, to) => from == node || to == node,
         }
     }
 
     fn is_changing(&self) -> bool {
-        self.nodes.iter().any(|node| node.stay != Stay::Stays)
+        self.nodes.iter().any(|node| node.membership != Membership::Permanent)
     }
 
-    /// Takes what was not renewed at one of its places back from the other.
-    async fn give_up(&self, lost: Vec<Held>) {
-        let releases = lost.iter().filter_map(|held| match self.place(&held.name) {
-            Place::Moving(was, will) => Some(self.moving.release(self.pair(was, will), held)),
-            Place::At(_) => None,
+    /// Releases migrating locks that were lost on one node but may still be held on the other.
+    async fn release_lost(&self, lost: Vec<Held>) {
+        let releases = lost.iter().filter_map(|held| match self.placement(&held.name) {
+            Placement::Migrating(from, to) => Some(self.migrations.release(self.pair(from, to), held)),
+            Placement::At(_) => None,
         });
-        for answer in join_all(releases).await {
-            if let Err(error) = answer {
-                tracing::debug!(%error, "what is left of a lost lock ends by its TTL");
+        for reply in join_all(releases).await {
+            if let Err(error) = reply {
+                tracing::debug!(%error, "could not release the rest of a lost lock; it will expire");
             }
         }
     }
 
-    /// The answers of all nodes to one question.
-    async fn ask_all(&self, query: &Query) -> Vec<Result<Page<LockView>>> {
+    async fn inspect_all(&self, query: &Query) -> Vec<Result<Page<LockView>>> {
         join_all(self.nodes.iter().map(|node| node.store.inspect(query))).await
     }
 
     async fn listing(&self, query: &Query, limit: usize) -> Result<Page<LockView>> {
         let mut pages = Vec::with_capacity(self.nodes.len());
-        for (at, page) in self.ask_all(query).await.into_iter().enumerate() {
+        for (at, page) in self.inspect_all(query).await.into_iter().enumerate() {
             let mut page = page?;
             page.items.retain(|view| self.lives_at(&view.name, at));
             pages.push(page);
@@ -219,25 +213,25 @@ impl RingStore {
 
     async fn waits(&self, query: &Query) -> Result<Page<LockView>> {
         let (mut items, mut failed) = (Vec::new(), None);
-        for (at, page) in self.ask_all(query).await.into_iter().enumerate() {
+        for (at, page) in self.inspect_all(query).await.into_iter().enumerate() {
             match page {
                 Ok(page) => items.extend(page.items.into_iter().filter(|view| self.lives_at(&view.name, at))),
                 Err(error) => failed = Some(error),
             }
         }
-        // Nobody waits at a node that cannot be reached; circles over the others are to be found all the same.
+        // Skip unreachable nodes, so that deadlocks among the others are still detected.
         match failed {
             Some(error) if items.is_empty() => Err(error),
             _ => {
                 items.sort_by(|one, other| one.name.cmp(&other.name));
-                let mut items = merge::one_each(items);
+                let mut items = merge::dedup(items);
                 for view in &mut items {
-                    if let (Place::Moving(was, will), Some(holder)) =
-                        (self.place(&view.name), &mut view.holder)
+                    if let (Placement::Migrating(from, to), Some(holder)) =
+                        (self.placement(&view.name), &mut view.holder)
                     {
-                        // Seen where the waiter stands only, and so perhaps with the token of that place.
-                        let pair = self.pair(was, will);
-                        moving::correct(&[pair.old, pair.new], &view.name, holder).await;
+                        // This view comes from the waiter's node only, whose token may be outdated.
+                        let pair = self.pair(from, to);
+                        moving::correct_token(&[pair.old, pair.new], &view.name, holder).await;
                     }
                 }
                 Ok(Page { items, next: None })
@@ -246,14 +240,14 @@ impl RingStore {
     }
 }
 
-/// `ring:?node=URL&node=URL`, as a URL names it.
+/// The ring's URL: `ring:?node=URL&node=URL`.
 fn location(nodes: &[Node]) -> String {
     let mut url = String::from("ring:");
     for (at, node) in nodes.iter().enumerate() {
-        let key = match node.stay {
-            Stay::Stays => "node",
-            Stay::Comes => "adding",
-            Stay::Goes => "removing",
+        let key = match node.membership {
+            Membership::Permanent => "node",
+            Membership::Adding => "adding",
+            Membership::Removing => "removing",
         };
         url.push(if at == 0 { '?' } else { '&' });
         let _ = write!(url, "{key}=");
@@ -270,82 +264,87 @@ fn location(nodes: &[Node]) -> String {
 #[async_trait]
 impl Store for RingStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        match self.place(&claim.name) {
-            Place::At(node) => self.nodes[node].store.acquire(claim).await,
-            Place::Moving(was, will) => self.moving.acquire(self.pair(was, will), claim).await,
+        match self.placement(&claim.name) {
+            Placement::At(node) => self.nodes[node].store.acquire(claim).await,
+            Placement::Migrating(from, to) => self.migrations.acquire(self.pair(from, to), claim).await,
         }
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        match self.place(&ticket.name) {
-            Place::At(node) => self.nodes[node].store.wait_for_grant(ticket).await,
-            Place::Moving(was, will) => self.moving.wait_for_grant(self.pair(was, will), ticket).await,
+        match self.placement(&ticket.name) {
+            Placement::At(node) => self.nodes[node].store.wait_for_grant(ticket).await,
+            Placement::Migrating(from, to) => {
+                self.migrations.wait_for_grant(self.pair(from, to), ticket).await
+            }
         }
     }
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
-        let store = match self.place(&ticket.name) {
-            Place::At(node) => &*self.nodes[node].store,
-            Place::Moving(was, will) => self.moving.waits_at(self.pair(was, will), ticket.id),
+        let store = match self.placement(&ticket.name) {
+            Placement::At(node) => &*self.nodes[node].store,
+            Placement::Migrating(from, to) => self.migrations.waits_at(self.pair(from, to), ticket.id),
         };
         store.announce(ticket, owner).await
     }
 
     fn renewal_group(&self, name: &Name) -> u64 {
-        match self.place(name) {
-            Place::At(node) => node as u64,
-            Place::Moving(was, will) => (was as u64 + 1) << 32 | will as u64,
+        match self.placement(name) {
+            Placement::At(node) => node as u64,
+            Placement::Migrating(from, to) => (from as u64 + 1) << 32 | to as u64,
         }
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        let mut asked: Vec<Vec<(usize, Held)>> = vec![Vec::new(); self.nodes.len()];
-        let mut answers: Vec<Vec<Result<Renewal>>> = vec![Vec::new(); held.len()];
+        let mut batches: Vec<Vec<(usize, Held)>> = vec![Vec::new(); self.nodes.len()];
+        let mut replies: Vec<Vec<Result<Renewal>>> = vec![Vec::new(); held.len()];
         for (at, item) in held.iter().enumerate() {
-            match self.place(&item.name) {
-                Place::At(node) => asked[node].push((at, item.clone())),
-                Place::Moving(was, will) => match self.moving.legs(item) {
-                    Legs::Gone => answers[at].push(Ok(Renewal::Lost)),
+            match self.placement(&item.name) {
+                Placement::At(node) => batches[node].push((at, item.clone())),
+                Placement::Migrating(from, to) => match self.migrations.legs(item) {
+                    Legs::Gone => replies[at].push(Ok(Renewal::Lost)),
                     Legs::Both(old, new) => {
-                        asked[was].push((at, old));
-                        asked[will].push((at, new));
+                        batches[from].push((at, old));
+                        batches[to].push((at, new));
                     }
                 },
             }
         }
-        let calls = asked.into_iter().zip(&self.nodes).filter(|(items, _)| !items.is_empty());
+        let calls = batches.into_iter().zip(&self.nodes).filter(|(items, _)| !items.is_empty());
         let calls = calls.map(|(items, node)| async move {
-            let (places, items): (Vec<usize>, Vec<Held>) = items.into_iter().unzip();
-            (places, node.store.renew(&items).await)
+            let (positions, items): (Vec<usize>, Vec<Held>) = items.into_iter().unzip();
+            (positions, node.store.renew(&items).await)
         });
-        for (places, renewals) in join_all(calls).await {
-            for (at, renewal) in places.into_iter().zip(renewals) {
-                answers[at].push(renewal);
+        for (positions, renewals) in join_all(calls).await {
+            for (at, renewal) in positions.into_iter().zip(renewals) {
+                replies[at].push(renewal);
             }
         }
         let (mut all, mut lost) = (Vec::with_capacity(held.len()), Vec::new());
-        for (item, answers) in held.iter().zip(answers) {
-            let answer = moving::weaker(answers);
-            if matches!(self.place(&item.name), Place::Moving(..)) && self.moving.renewed(item, &answer) {
+        for (item, replies) in held.iter().zip(replies) {
+            let reply = moving::merge_renewals(replies);
+            if matches!(self.placement(&item.name), Placement::Migrating(..))
+                && self.migrations.renewed(item, &reply)
+            {
                 lost.push(item.clone());
             }
-            all.push(answer);
+            all.push(reply);
         }
         if !lost.is_empty() {
-            self.give_up(lost).await;
+            self.release_lost(lost).await;
         }
         all
     }
 
-    async fn replicate(&self, held: &Held, wish: &Replication) -> Result<u32> {
-        match self.place(&held.name) {
-            Place::At(node) => self.nodes[node].store.replicate(held, wish).await,
-            Place::Moving(was, will) => match self.moving.legs(held) {
+    async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
+        match self.placement(&held.name) {
+            Placement::At(node) => self.nodes[node].store.replicate(held, replication).await,
+            Placement::Migrating(from, to) => match self.migrations.legs(held) {
                 Legs::Gone => Err(Error::new(ErrorKind::Lost, "the lock was lost").for_name(&held.name)),
                 Legs::Both(old, new) => {
-                    let pair = self.pair(was, will);
+                    let pair = self.pair(from, to);
                     let (old, new) =
-                        join(pair.old.replicate(&old, wish), pair.new.replicate(&new, wish)).await;
+                        join(pair.old.replicate(&old, replication), pair.new.replicate(&new, replication))
+                            .await;
                     Ok(old?.min(new?))
                 }
             },
@@ -353,31 +352,31 @@ impl Store for RingStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        match self.place(&held.name) {
-            Place::At(node) => self.nodes[node].store.release(held).await,
-            Place::Moving(was, will) => self.moving.release(self.pair(was, will), held).await,
+        match self.placement(&held.name) {
+            Placement::At(node) => self.nodes[node].store.release(held).await,
+            Placement::Migrating(from, to) => self.migrations.release(self.pair(from, to), held).await,
         }
     }
 
     fn shown_id(&self, held: &Held) -> ClaimId {
-        match self.place(&held.name) {
-            Place::At(node) => self.nodes[node].store.shown_id(held),
-            Place::Moving(..) => held.id,
+        match self.placement(&held.name) {
+            Placement::At(node) => self.nodes[node].store.shown_id(held),
+            Placement::Migrating(..) => held.id,
         }
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        match self.place(&held.name) {
-            Place::At(node) => self.nodes[node].store.revoke(held, by).await,
-            Place::Moving(was, will) => revoke::revoke(self.pair(was, will), held, by).await,
+        match self.placement(&held.name) {
+            Placement::At(node) => self.nodes[node].store.revoke(held, by).await,
+            Placement::Migrating(from, to) => revoke::revoke(self.pair(from, to), held, by).await,
         }
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
         match query {
-            Query::One(name) => match self.place(name) {
-                Place::At(node) => self.nodes[node].store.inspect(query).await,
-                Place::Moving(was, will) => moving::view(self.pair(was, will), query).await,
+            Query::One(name) => match self.placement(name) {
+                Placement::At(node) => self.nodes[node].store.inspect(query).await,
+                Placement::Migrating(from, to) => moving::view(self.pair(from, to), query).await,
             },
             Query::Prefix { limit, .. } => self.listing(query, (*limit).max(1)).await,
             Query::Waits { .. } => self.waits(query).await,
@@ -403,8 +402,8 @@ impl Store for RingStore {
                 "ring",
                 Severity::Note,
                 format!("nodes are being added or removed: {}", self.location),
-                "locks whose place changes are taken at both places, which takes twice as long: go on to the new \
-                 setting when every process has this one",
+                "migrating locks are taken on two nodes, which takes twice as long: switch to the final \
+                 configuration once every process uses this one",
             ));
         }
         let found = join_all(self.nodes.iter().map(|node| node.store.diagnose())).await;
@@ -438,9 +437,9 @@ mod tests {
     }
 
     #[test]
-    fn where_a_name_lives_never_changes() {
+    fn placement_is_stable_across_versions() {
         let ring = ring(&["redis://a:6379", "redis://b:6379", "rediss://c:6380/2"]);
-        // Found with another implementation of the hash too (python-xxhash), the first five.
+        // The first five were cross-checked with python-xxhash.
         let names = ["a", "tenant:123:report", "nightly-backup", "é", "x", "y", "z", "m"];
         let found: String =
             names.iter().map(|text| &ring.node_of(&name(text))[..10]).collect::<Vec<_>>().join(" ");
@@ -450,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_the_nodes_does_not_matter() {
+    fn node_order_does_not_matter() {
         let (one, other) = (ring(&["a", "b", "c"]), ring(&["c", "a", "b"]));
         assert!(
             (0..1000).map(|n| name(format!("n{n}"))).all(|name| one.node_of(&name) == other.node_of(&name))
@@ -458,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn another_node_takes_its_share_and_no_name_moves_between_the_others() {
+    fn new_node_takes_its_share_without_moving_other_names() {
         const NAMES: u32 = 20_000;
         let mut nodes: Vec<String> = (1..=3).map(|n| format!("redis://node-{n}:6379")).collect();
         while nodes.len() < 9 {
@@ -490,29 +489,29 @@ mod tests {
     }
 
     #[test]
-    fn while_a_node_comes_or_goes_exactly_its_names_have_two_places() {
+    fn changing_ring_maps_names_to_their_old_and_new_nodes() {
         let before = ring(&["a", "b"]);
         let after = ring(&["b", "c"]);
         let during = RingStore::new(vec![node("a").removing(), node("b"), node("c").adding()]).unwrap();
         for n in 0..1000 {
             let name = name(format!("n{n}"));
-            let (was, will) = match during.place(&name) {
-                Place::At(at) => (at, at),
-                Place::Moving(was, will) => (was, will),
+            let (from, to) = match during.placement(&name) {
+                Placement::At(at) => (at, at),
+                Placement::Migrating(from, to) => (from, to),
             };
-            assert_eq!(&*during.nodes[was].identity, before.node_of(&name));
-            assert_eq!(&*during.nodes[will].identity, after.node_of(&name));
+            assert_eq!(&*during.nodes[from].identity, before.node_of(&name));
+            assert_eq!(&*during.nodes[to].identity, after.node_of(&name));
         }
         assert_eq!(&*during.location(), "ring:?removing=a&node=b&adding=c");
         assert_eq!(&*ring(&["redis+unix:///s?db=2"]).location(), "ring:?node=redis+unix:///s%3Fdb=2");
     }
 
     #[test]
-    fn a_ring_that_cannot_be_is_refused() {
-        let refused = |nodes: Vec<Node>| RingStore::new(nodes).unwrap_err();
-        assert!(refused(vec![]).to_string().contains("needs a node"));
-        assert!(refused(vec![node("a").adding()]).to_string().contains("needs a node"));
-        assert!(refused(vec![node("a").removing()]).to_string().contains("needs a node"));
-        assert!(refused(vec![node("a"), node("a").adding()]).to_string().contains("twice"));
+    fn empty_ring_and_duplicate_nodes_are_rejected() {
+        let error = |nodes: Vec<Node>| RingStore::new(nodes).unwrap_err();
+        assert!(error(vec![]).to_string().contains("needs a node"));
+        assert!(error(vec![node("a").adding()]).to_string().contains("needs a node"));
+        assert!(error(vec![node("a").removing()]).to_string().contains("needs a node"));
+        assert!(error(vec![node("a"), node("a").adding()]).to_string().contains("twice"));
     }
 }

@@ -1,11 +1,11 @@
-//! Names whose place changes: while nodes are added or removed they are taken where they were and where they will be.
+//! Migrating names: while nodes are added or removed, a lock is taken on both its old and its new node.
 //!
-//! The old place comes first. So those who know the old places only, and those who know both, exclude each other at the
-//! old one; those who know both, and those who know the new places only, at the new one. A claim that has the old place
-//! and finds the new one taken waits in line there, and renews the old one meanwhile.
+//! A process that uses both nodes thus excludes processes with the previous configuration on the old node,
+//! and those with the next configuration on the new one. The old node is always taken first. If the new node
+//! is busy, the claim queues there and keeps renewing the old one.
 //!
-//! The token is the same at both: each place is proposed the other's until they agree, and stores it as its last one. So it is
-//! larger than all that either gave before, and whoever is granted the lock next, knowing one place only, gets a larger one.
+//! Tokens are proposed until both nodes store the same one. It therefore exceeds all earlier tokens of either
+//! node, and the next holder gets a larger one even if it uses only one of them.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -20,15 +20,15 @@ use crate::types::{
 
 use super::merge;
 
-/// How often both places are asked so that they agree on a token: once if the old one's is larger than the new one's last,
-/// else twice; once more for a lease that ended and was granted anew meanwhile.
-const ROUNDS: u32 = 3;
-/// From a renewal of the old place that failed to the next.
-const TRY_AGAIN: Duration = Duration::from_millis(200);
-/// For how long after its lease a lock is remembered that was neither released nor lost.
-const REMEMBERED: Duration = Duration::from_secs(60);
+/// The maximum number of rounds for agreeing on a token. One suffices if the old node's token exceeds the new
+/// node's last, and two otherwise. The third covers a lease that expired and was granted again in between.
+const MAX_ROUNDS: u32 = 3;
+/// The delay before retrying a failed renewal on the old node.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// How long a lock that was neither released nor lost is tracked after its lease expires.
+const RETENTION: Duration = Duration::from_secs(60);
 
-/// The places of a name that moves.
+/// The two nodes of a migrating name.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pair<'a> {
     pub(super) old: &'a dyn Store,
@@ -50,15 +50,15 @@ enum Side {
     New,
 }
 
-/// The claims of this process on names that move.
+/// This process's claims on migrating names.
 #[derive(Debug, Default)]
-pub(super) struct Moving(Mutex<Table>);
+pub(super) struct Migrations(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
     claims: HashMap<ClaimId, Entry>,
-    /// At so many it is looked for what can be forgotten.
-    tidy_at: usize,
+    /// The size at which expired entries are next removed.
+    sweep_at: usize,
 }
 
 #[derive(Debug)]
@@ -67,31 +67,30 @@ struct Entry {
     old: Leg,
     new: Leg,
     waits: Side,
-    /// When the old place is to be renewed, for a claim that waits at the new one.
+    /// When to renew the old node while waiting at the new one.
     renew_at: Instant,
-    /// What it was granted with.
+    /// The token that both nodes agreed on.
     token: Option<FencingToken>,
-    /// Until when it is remembered, unless released before; `None` while it waits.
+    /// When this entry expires, or `None` while the claim is waiting.
     until: Option<Instant>,
 }
 
-/// A claim at one of the places.
+/// A claim's state on one of the two nodes.
 #[derive(Clone, Debug, Default)]
 struct Leg {
     session: u64,
-    /// The token there.
     granted: Option<FencingToken>,
     is_waiting: bool,
-    /// Whether it was ever presented there.
+    /// Whether the claim was ever sent to this node.
     is_sent: bool,
-    /// Whether an answer is due, or never came.
+    /// Whether a request is in flight or went unanswered.
     is_unanswered: bool,
     released: Option<Released>,
 }
 
 impl Leg {
-    fn take_in(&mut self, answer: &Result<Acquired>) {
-        match answer {
+    fn record(&mut self, reply: &Result<Acquired>) {
+        match reply {
             Ok(Acquired::Granted(grant)) => {
                 self.session = grant.session;
                 (self.granted, self.is_waiting) = (Some(grant.token), false);
@@ -109,7 +108,7 @@ impl Leg {
         self.granted.is_none() && !self.is_waiting && !self.is_unanswered
     }
 
-    /// The claim as this place knows it, `held` being how the caller does.
+    /// Translates the caller's `held` into this node's token and session.
     fn held(&self, held: &Held, queues: bool) -> Held {
         let suspect = held.suspect || self.is_unanswered;
         Held {
@@ -131,34 +130,36 @@ impl Entry {
     }
 }
 
-/// What of a held lock is to be renewed.
+/// A held lock as each of its nodes knows it.
 #[derive(Debug)]
 pub(super) enum Legs {
-    /// Not what it was granted.
+    /// The token does not match the claim's current grant.
     Gone,
     Both(Held, Held),
 }
 
-/// What holds of a lock by the answers of its places: held only if it is at each, for the shorter time.
-pub(super) fn weaker(answers: Vec<Result<Renewal>>) -> Result<Renewal> {
+/// Combines the renewals of a lock's nodes: it is held only if all renewed it, and for the shortest lease.
+pub(super) fn merge_renewals(replies: Vec<Result<Renewal>>) -> Result<Renewal> {
     let mut held = None;
     let mut failed = None;
-    for answer in answers {
-        match answer {
+    for reply in replies {
+        match reply {
             Ok(Renewal::Lost) => return Ok(Renewal::Lost),
-            Ok(Renewal::Renewed(left)) => held = Some(held.map_or(left, |least: Duration| least.min(left))),
+            Ok(Renewal::Renewed(left)) => {
+                held = Some(held.map_or(left, |shortest: Duration| shortest.min(left)))
+            }
             Err(error) => failed = Some(error),
         }
     }
     match (failed, held) {
         (Some(error), _) => Err(error),
         (None, Some(left)) => Ok(Renewal::Renewed(left)),
-        (None, None) => Err(Error::new(ErrorKind::Unknown, "no answer for this lock")),
+        (None, None) => Err(Error::new(ErrorKind::Unknown, "no reply for this lock")),
     }
 }
 
-/// Held by another is told before not held, and that before released: it was this claim's only if it was so at each place.
-fn worse(one: Released, other: Released) -> Released {
+/// Combines two releases. The lock counts as released only if the claim held both nodes.
+fn merge_releases(one: Released, other: Released) -> Released {
     match (one, other) {
         (Released::HeldByOther, _) | (_, Released::HeldByOther) => Released::HeldByOther,
         (Released::NotHeld, _) | (_, Released::NotHeld) => Released::NotHeld,
@@ -166,7 +167,7 @@ fn worse(one: Released, other: Released) -> Released {
     }
 }
 
-/// How a lock that moves looks.
+/// Merges both nodes' views of a migrating lock.
 pub(super) async fn view(pair: Pair<'_>, query: &Query) -> Result<Page<LockView>> {
     let mut page = pair.old.inspect(query).await?;
     for other in pair.new.inspect(query).await?.items {
@@ -178,22 +179,22 @@ pub(super) async fn view(pair: Pair<'_>, query: &Query) -> Result<Page<LockView>
     Ok(page)
 }
 
-impl Moving {
+impl Migrations {
     fn table(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is remembered of a claim.
+    /// Runs `work` on the claim's entry, if there is one.
     fn with<T>(&self, id: ClaimId, work: impl FnOnce(&mut Entry) -> T) -> Option<T> {
         self.table().claims.get_mut(&id).map(work)
     }
 
-    fn note(&self, claim: &Claim) {
+    fn track(&self, claim: &Claim) {
         let mut table = self.table();
-        if table.claims.len() >= table.tidy_at {
+        if table.claims.len() >= table.sweep_at {
             let now = clock::now();
             table.claims.retain(|_, entry| entry.until.is_none_or(|until| until > now));
-            table.tidy_at = (table.claims.len() * 2).max(64);
+            table.sweep_at = (table.claims.len() * 2).max(64);
         }
         table.claims.entry(claim.id).or_insert_with(|| Entry {
             claim: claim.clone(),
@@ -217,44 +218,44 @@ impl Moving {
         }
     }
 
-    /// Presents a claim at both places, the old one first, until both have it with the same token.
+    /// Submits a claim to both nodes, the old one first, until both grant it with the same token.
     pub(super) async fn acquire(&self, pair: Pair<'_>, claim: &Claim) -> Result<Acquired> {
-        self.note(claim);
+        self.track(claim);
         let mut proposal = claim.clone();
         let mut tokens = (FencingToken::new(0), FencingToken::new(0));
-        for round in 0..ROUNDS {
-            let first = match self.present(pair, Side::Old, &proposal).await {
+        for round in 0..MAX_ROUNDS {
+            let first = match self.submit(pair, Side::Old, &proposal).await {
                 Ok(Acquired::Granted(grant)) => grant,
                 Err(error) if round > 0 => return Err(self.withdraw(pair, claim, error).await?),
-                other => return self.not_there(pair, claim, other).await,
+                other => return self.old_not_granted(pair, claim, other).await,
             };
-            let was_in_line = self.with(claim.id, |entry| entry.new.is_waiting).unwrap_or_default();
+            let was_queued = self.with(claim.id, |entry| entry.new.is_waiting).unwrap_or_default();
             let agreeing = claim.clone().with_ballot(first.token);
-            let second = match self.present(pair, Side::New, &agreeing).await {
+            let second = match self.submit(pair, Side::New, &agreeing).await {
                 Ok(Acquired::Granted(grant)) => grant,
                 Err(error) if round > 0 => return Err(self.withdraw(pair, claim, error).await?),
-                other => return self.not_yet(pair, claim, other, was_in_line).await,
+                other => return self.new_not_granted(pair, claim, other, was_queued).await,
             };
             if first.token == second.token {
-                return Ok(self.hand_out(claim, first, second));
+                return Ok(self.combine_grants(claim, first, second));
             }
             tokens = (first.token, second.token);
-            // Beyond all that either has given this claim.
+            // Exceed every token that either node has reserved for this claim.
             let next = first.token.max(second.token).get().saturating_add(u64::from(claim.tokens.max(1)));
             proposal = claim.clone().with_ballot(FencingToken::new(next));
         }
-        Err(self.withdraw(pair, claim, too_far_apart(pair, claim, tokens)).await?)
+        Err(self.withdraw(pair, claim, clock_skew_error(pair, claim, tokens)).await?)
     }
 
-    /// The old place is held, and the new one was not granted.
-    async fn not_yet(
+    /// Handles a claim that the old node granted but the new one did not.
+    async fn new_not_granted(
         &self,
         pair: Pair<'_>,
         claim: &Claim,
-        answer: Result<Acquired>,
-        was_in_line: bool,
+        reply: Result<Acquired>,
+        was_queued: bool,
     ) -> Result<Acquired> {
-        match answer {
+        match reply {
             Ok(Acquired::Queued(ticket)) => {
                 self.with(claim.id, |entry| {
                     entry.waits = Side::New;
@@ -262,8 +263,8 @@ impl Moving {
                 });
                 Ok(Acquired::Queued(ticket))
             }
-            // The caller presents it again, or releases it at both.
-            Err(error) if error.kind() == ErrorKind::Unknown || was_in_line => Err(error),
+            // The caller will resubmit the claim or release it on both nodes.
+            Err(error) if error.kind() == ErrorKind::Unknown || was_queued => Err(error),
             other => {
                 self.back_out(pair, Side::Old, claim).await?;
                 other
@@ -271,38 +272,44 @@ impl Moving {
         }
     }
 
-    /// What both places granted is given back for this reason, unless it is the caller who is to present again or release.
-    async fn withdraw(&self, pair: Pair<'_>, claim: &Claim, why: Error) -> Result<Error> {
-        if why.kind() != ErrorKind::Unknown {
+    /// Releases both nodes and returns `reason`. After an `Unknown` error, resubmitting or releasing is left to
+    /// the caller.
+    async fn withdraw(&self, pair: Pair<'_>, claim: &Claim, reason: Error) -> Result<Error> {
+        if reason.kind() != ErrorKind::Unknown {
             self.back_out(pair, Side::New, claim).await?;
             self.back_out(pair, Side::Old, claim).await?;
         }
-        Ok(why)
+        Ok(reason)
     }
 
-    async fn present(&self, pair: Pair<'_>, side: Side, claim: &Claim) -> Result<Acquired> {
-        let owed = self.with(claim.id, |entry| {
+    async fn submit(&self, pair: Pair<'_>, side: Side, claim: &Claim) -> Result<Acquired> {
+        let was_unanswered = self.with(claim.id, |entry| {
             let leg = entry.leg(side);
             (leg.is_sent, leg.released) = (true, None);
             std::mem::replace(&mut leg.is_unanswered, true)
         });
-        let answer = pair.at(side).acquire(claim).await;
-        let unknown = match &answer {
+        let reply = pair.at(side).acquire(claim).await;
+        let unknown = match &reply {
             Err(error) => error.kind() == ErrorKind::Unknown,
             Ok(Acquired::Queued(ticket)) => ticket.ahead().is_none(),
             Ok(_) => false,
         };
         self.with(claim.id, |entry| {
             let leg = entry.leg(side);
-            leg.take_in(&answer);
-            leg.is_unanswered = unknown || owed.unwrap_or_default();
+            leg.record(&reply);
+            leg.is_unanswered = unknown || was_unanswered.unwrap_or_default();
         });
-        answer
+        reply
     }
 
-    /// The old place was not granted, whatever the new one is by now: that is given up.
-    async fn not_there(&self, pair: Pair<'_>, claim: &Claim, answer: Result<Acquired>) -> Result<Acquired> {
-        if matches!(answer, Ok(Acquired::Queued(_) | Acquired::Busy(_))) {
+    /// Handles a claim that the old node did not grant. If that node is busy, gives up the new one too.
+    async fn old_not_granted(
+        &self,
+        pair: Pair<'_>,
+        claim: &Claim,
+        reply: Result<Acquired>,
+    ) -> Result<Acquired> {
+        if matches!(reply, Ok(Acquired::Queued(_) | Acquired::Busy(_))) {
             let is_clean = self.with(claim.id, |entry| {
                 (entry.waits, entry.renew_at) = (Side::Old, Instant::FAR);
                 entry.new.is_clean()
@@ -312,23 +319,23 @@ impl Moving {
             }
         }
         self.forget_if_clean(claim.id);
-        match answer {
+        match reply {
             Ok(Acquired::Busy(mut holder)) => {
-                correct(&[pair.new], &claim.name, &mut holder).await;
+                correct_token(&[pair.new], &claim.name, &mut holder).await;
                 Ok(Acquired::Busy(holder))
             }
             other => other,
         }
     }
 
-    /// Gives a claim up at one place, where it may hold the lock or wait for it.
+    /// Releases the claim's grant or queue entry on one node.
     async fn back_out(&self, pair: Pair<'_>, side: Side, claim: &Claim) -> Result<()> {
         let base = Held { suspect: false, ..Held::unanswered(claim) };
         let Some(held) = self.with(claim.id, |entry| entry.leg(side).held(&base, claim.queue)) else {
             return Ok(());
         };
         pair.at(side).release(&held).await.map_err(|error| {
-            Error::new(ErrorKind::Unknown, "the lock could not be given back at one of its two places")
+            Error::new(ErrorKind::Unknown, "could not release the migrating lock on one of its two nodes")
                 .for_name(&claim.name)
                 .caused_by(error)
         })?;
@@ -337,51 +344,50 @@ impl Moving {
         Ok(())
     }
 
-    /// The lock is held at both places with one token: one grant.
-    fn hand_out(&self, claim: &Claim, first: Grant, second: Grant) -> Acquired {
-        let until = clock::now().plus(claim.ttl).plus(REMEMBERED);
+    /// Combines two grants with the same token.
+    fn combine_grants(&self, claim: &Claim, first: Grant, second: Grant) -> Acquired {
+        let until = clock::now().plus(claim.ttl).plus(RETENTION);
         self.with(claim.id, |entry| (entry.token, entry.until) = (Some(first.token), Some(until)));
         Acquired::Granted(Grant { token: first.token, ttl: first.ttl.min(second.ttl), session: 0 })
     }
 
-    /// Waits where the claim stands in line.
+    /// Waits at the node where the claim is queued.
     pub(super) async fn wait_for_grant(&self, pair: Pair<'_>, ticket: &Ticket) -> Woken {
         loop {
             let waits = self.with(ticket.id, |entry| (entry.waits, entry.renew_at));
             let Some((side, renew_at)) = waits else { return Woken::Look };
             match clock::timeout_at(renew_at, pair.at(side).wait_for_grant(ticket)).await {
-                // There is another place to be looked at, and this one's grant is told again.
+                // The other node is needed too. Resubmitting the claim returns this grant again.
                 Some(Woken::Granted { .. }) => return Woken::Look,
                 Some(other) => return other,
-                None if self.hold_on(pair, ticket.id).await => {}
+                None if self.renew_old(pair, ticket.id).await => {}
                 None => return Woken::Look,
             }
         }
     }
 
-    /// Renews the old place of a claim that waits at the new one. False if it is lost.
-    async fn hold_on(&self, pair: Pair<'_>, id: ClaimId) -> bool {
+    /// Renews the old node for a claim that waits at the new one. Returns `false` if the grant is lost.
+    async fn renew_old(&self, pair: Pair<'_>, id: ClaimId) -> bool {
         let held = self.with(id, |entry| {
             let base = Held { suspect: false, waiting: false, ..Held::unanswered(&entry.claim) };
             (entry.old.held(&base, false), refresh_interval(entry.claim.ttl))
         });
         let Some((held, interval)) = held else { return false };
-        let answer = weaker(pair.old.renew(std::slice::from_ref(&held)).await);
-        let next = match answer {
+        let reply = merge_renewals(pair.old.renew(std::slice::from_ref(&held)).await);
+        let next = match reply {
             Ok(Renewal::Renewed(_)) => interval,
             Ok(Renewal::Lost) => return false,
-            Err(_) => TRY_AGAIN.min(interval),
+            Err(_) => RETRY_DELAY.min(interval),
         };
         self.with(id, |entry| entry.renew_at = clock::now().plus(next));
         true
     }
 
-    /// Where a claim stands in line.
+    /// The node where the claim is queued.
     pub(super) fn waits_at<'a>(&self, pair: Pair<'a>, id: ClaimId) -> &'a dyn Store {
         pair.at(self.with(id, |entry| entry.waits).unwrap_or(Side::Old))
     }
 
-    /// What is to be renewed of a lock that is held.
     pub(super) fn legs(&self, held: &Held) -> Legs {
         let known = self.with(held.id, |entry| {
             if held.token.is_some() && held.token != entry.token {
@@ -390,45 +396,45 @@ impl Moving {
             Legs::Both(entry.old.held(held, false), entry.new.held(held, false))
         });
         known.unwrap_or_else(|| {
-            // Of another process, or forgotten: the claim's id must do.
+            // The claim is from another process or no longer tracked, so match by id alone.
             let held = Held { token: None, session: 0, ..held.clone() };
             Legs::Both(held.clone(), held)
         })
     }
 
-    /// Takes in how a renewal went. True if the lock is lost, and may still be held at one of the places.
-    pub(super) fn renewed(&self, held: &Held, answer: &Result<Renewal>) -> bool {
+    /// Records a renewal. Returns `true` if the lock is lost but may still be held on one node.
+    pub(super) fn renewed(&self, held: &Held, reply: &Result<Renewal>) -> bool {
         let is_known = self.with(held.id, |entry| {
-            if let (Ok(Renewal::Renewed(left)), true) = (answer, entry.until.is_some()) {
-                entry.until = Some(clock::now().plus(*left).plus(REMEMBERED));
+            if let (Ok(Renewal::Renewed(left)), true) = (reply, entry.until.is_some()) {
+                entry.until = Some(clock::now().plus(*left).plus(RETENTION));
             }
             entry.token.is_some() && entry.token == held.token
         });
-        is_known == Some(true) && matches!(answer, Ok(Renewal::Lost))
+        is_known == Some(true) && matches!(reply, Ok(Renewal::Lost))
     }
 
-    /// Releases a claim at both places, the new one first: whoever is handed the old one then finds the new one free.
+    /// Releases both nodes, the new one first, so that the waiter that is handed the old one finds it free.
     pub(super) async fn release(&self, pair: Pair<'_>, held: &Held) -> Result<Released> {
-        let (mut told, mut failed) = (None, None);
+        let (mut result, mut failed) = (None, None);
         for side in [Side::New, Side::Old] {
             let leg = self.with(held.id, |entry| {
                 let queues = entry.claim.queue;
-                entry.until = Some(clock::now().plus(entry.claim.ttl).plus(REMEMBERED));
+                entry.until = Some(clock::now().plus(entry.claim.ttl).plus(RETENTION));
                 let leg = entry.leg(side);
                 (leg.is_sent, leg.released, leg.held(held, queues))
             });
-            let answer = match leg {
-                // Never asked, and so nothing to be taken back.
+            let reply = match leg {
+                // Never sent to this node.
                 Some((false, ..)) => continue,
-                Some((_, Some(answer), _)) => Ok(answer),
+                Some((_, Some(reply), _)) => Ok(reply),
                 Some((.., held)) => pair.at(side).release(&held).await,
-                // Nobody knows here which of the places answered.
+                // An untracked claim may have unanswered requests on either node.
                 None => pair.at(side).release(&Held { session: 0, suspect: true, ..held.clone() }).await,
             };
-            match answer {
-                Ok(answer) => {
-                    self.with(held.id, |entry| entry.leg(side).released = Some(answer));
-                    told = Some(told.map_or(answer, |other| worse(answer, other)));
+            match reply {
+                Ok(reply) => {
+                    self.with(held.id, |entry| entry.leg(side).released = Some(reply));
+                    result = Some(result.map_or(reply, |other| merge_releases(reply, other)));
                 }
                 Err(error) => failed = Some(error),
             }
@@ -437,14 +443,14 @@ impl Moving {
             return Err(error);
         }
         self.forget(held.id);
-        Ok(told.unwrap_or(Released::NotHeld))
+        Ok(result.unwrap_or(Released::NotHeld))
     }
 }
 
-/// Corrects the token of a holder that was seen at one place, while the two were not agreed yet: it is given the largest.
-pub(super) async fn correct(places: &[&dyn Store], name: &Name, holder: &mut Holder) {
-    for place in places {
-        let seen = place.inspect(&Query::One(name.clone())).await;
+/// Raises the holder's token to its largest on any of `nodes`, which may not have agreed yet.
+pub(super) async fn correct_token(nodes: &[&dyn Store], name: &Name, holder: &mut Holder) {
+    for node in nodes {
+        let seen = node.inspect(&Query::One(name.clone())).await;
         let other = seen.ok().and_then(|page| page.items.into_iter().next()?.holder);
         if let Some(other) = other.filter(|other| other.id.is_some() && other.id == holder.id) {
             holder.token = holder.token.max(other.token);
@@ -452,13 +458,13 @@ pub(super) async fn correct(places: &[&dyn Store], name: &Name, holder: &mut Hol
     }
 }
 
-fn too_far_apart(pair: Pair<'_>, claim: &Claim, tokens: (FencingToken, FencingToken)) -> Error {
+fn clock_skew_error(pair: Pair<'_>, claim: &Claim, tokens: (FencingToken, FencingToken)) -> Error {
     let (old, new) = (pair.old.location(), pair.new.location());
-    let what = format!(
-        "{old} and {new} cannot agree on a token ({} and {}), and the lock moves from one to the other",
+    let message = format!(
+        "{old} and {new} cannot agree on a token ({} and {}) for a lock that is migrating between them",
         tokens.0, tokens.1
     );
-    Error::new(ErrorKind::Rejected, what).for_name(&claim.name).advise(
-        "set the clocks of the two servers alike: a store takes no token that is more than an hour ahead of its clock",
-    )
+    Error::new(ErrorKind::Rejected, message)
+        .for_name(&claim.name)
+        .advise("synchronize the clocks of the two servers: a store rejects tokens more than an hour ahead")
 }

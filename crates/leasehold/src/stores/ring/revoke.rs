@@ -1,8 +1,8 @@
-//! A lock whose place changes is taken from its holder at both places, in the order in which they are handed out.
+//! Revokes a migrating lock on both of its nodes, the old one first.
 //!
-//! Where the revoked claim has nothing and nobody else has, the revoker's claim is presented: so it keeps out those who know that place
-//! only, as a holder would. That comes last: if the lock changed hands where the claim had it, nothing was revoked and nothing is
-//! taken, and what the revoker's claim has was revoked somewhere.
+//! A free node is taken by the revoker's claim too, to exclude processes that use only that node. It is taken
+//! last, so that nothing is acquired if the lock changed hands in the meantime. Finding the revoker's claim
+//! on either node therefore proves that a revocation took place.
 
 use std::time::Duration;
 
@@ -15,12 +15,12 @@ use crate::types::{
     Acquired, Claim, Error, ErrorKind, FencingToken, Held, LockView, Page, Query, Result, Revoked,
 };
 
-/// How one place looks to the revoker.
+/// The holder found on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seen {
-    /// The claim to be revoked has it, with this token.
+    /// The claim to be revoked, with this token.
     Theirs(Option<FencingToken>),
-    /// The revoker's claim has it already, for so long: its answer was lost.
+    /// The revoker's claim with its remaining lease, from an earlier call whose reply was lost.
     Mine(Duration),
     Other,
     Free,
@@ -37,48 +37,50 @@ impl Seen {
     }
 }
 
-/// Revokes at both places what `held` has there. Three round trips, each to both places or to one after the other.
+/// Takes three round trips: one to inspect both nodes, and one to take each.
 pub(super) async fn revoke(pair: Pair<'_>, held: &Held, by: &Claim) -> Result<Revoked> {
     let query = Query::One(held.name.clone());
     let (old, new) = join(pair.old.inspect(&query), pair.new.inspect(&query)).await;
     let (old, new): (Page<LockView>, Page<LockView>) = (old?, new?);
     let views = [old.items.first(), new.items.first()];
     let seen = views.map(|view| Seen::of(view, held, by));
-    if let Some(answer) = refusal(seen, held.token) {
-        return Ok(answer);
+    if let Some(reply) = early_result(seen, held.token) {
+        return Ok(reply);
     }
-    // Beyond the last token of each place, so that both take it and the revoker's claim has one token as any other.
+    // Exceed the last token of both nodes, so that both accept the same ballot.
     let last = views.iter().filter_map(|view| Some(view.as_ref()?.last_token?.get())).max().unwrap_or(0);
     let wall = u64::try_from(clock::wall().as_micros()).unwrap_or(0);
     let by = by.clone().with_queue(false).with_ballot(FencingToken::new((last + 1).max(wall)));
-    let mut places = [(pair.old, seen[0]), (pair.new, seen[1])];
-    places.sort_by_key(|(_, seen)| *seen == Seen::Free);
+    let mut nodes = [(pair.old, seen[0]), (pair.new, seen[1])];
+    nodes.sort_by_key(|(_, seen)| *seen == Seen::Free);
     let mut left: Option<Duration> = None;
-    for (place, seen) in places {
-        match (at(place, seen, held, &by).await, left) {
-            (Ok(Some(Revoked::Revoked(here))), _) => left = Some(left.map_or(here, |least| least.min(here))),
-            // It changed hands there since it was looked at: that is no lock any more which the claim could have.
-            (Ok(Some(answer)), None) => return Ok(answer),
-            // Nothing of it there; whoever has it there was not touched.
+    for (node, seen) in nodes {
+        match (revoke_at(node, seen, held, &by).await, left) {
+            (Ok(Some(Revoked::Revoked(here))), _) => {
+                left = Some(left.map_or(here, |shortest| shortest.min(here)))
+            }
+            // The lock changed hands after the inspection, so the claim no longer holds it.
+            (Ok(Some(reply)), None) => return Ok(reply),
+            // Another holder has this node and is left alone.
             (Ok(_), _) => {}
             (Err(error), None) => return Err(error),
             (Err(error), Some(_)) => {
-                let what = "it was taken at one of its two places, and perhaps not at the other";
-                return Err(Error::new(ErrorKind::Unknown, what).for_name(&held.name).caused_by(error));
+                let message = "the lock was revoked on one of its two nodes, but possibly not on the other";
+                return Err(Error::new(ErrorKind::Unknown, message).for_name(&held.name).caused_by(error));
             }
         }
     }
     Ok(left.map_or(Revoked::NotHeld, Revoked::Revoked))
 }
 
-/// What is answered without touching anything.
-fn refusal(seen: [Seen; 2], expected: Option<FencingToken>) -> Option<Revoked> {
+/// The result if there is nothing to revoke.
+fn early_result(seen: [Seen; 2], expected: Option<FencingToken>) -> Option<Revoked> {
     if seen.iter().any(|seen| matches!(seen, Seen::Mine(_))) {
         return None;
     }
     let token = |seen: &Seen| if let Seen::Theirs(token) = seen { Some(*token) } else { None };
     match seen.iter().filter_map(token).max() {
-        // People are told the larger one, where the two do not agree.
+        // If the tokens differ, `inspect` reports the larger one.
         Some(token) if expected.is_some() && token != expected => Some(Revoked::HeldByOther),
         Some(_) => None,
         None if seen.contains(&Seen::Other) => Some(Revoked::HeldByOther),
@@ -86,16 +88,16 @@ fn refusal(seen: [Seen; 2], expected: Option<FencingToken>) -> Option<Revoked> {
     }
 }
 
-/// Takes one place; `None` if somebody else has it there.
-async fn at(place: &dyn Store, seen: Seen, held: &Held, by: &Claim) -> Result<Option<Revoked>> {
+/// Takes one node. Returns `None` if another claim holds it.
+async fn revoke_at(node: &dyn Store, seen: Seen, held: &Held, by: &Claim) -> Result<Option<Revoked>> {
     match seen {
         Seen::Theirs(token) => {
-            // Exactly what was seen: a hold that the claim was granted since is another.
+            // Revoke exactly the grant that was seen, not a later one.
             let there = Held { token, session: 0, ..held.clone() };
-            place.revoke(&there, by).await.map(Some)
+            node.revoke(&there, by).await.map(Some)
         }
         Seen::Mine(left) => Ok(Some(Revoked::Revoked(left))),
-        Seen::Free => match place.acquire(by).await? {
+        Seen::Free => match node.acquire(by).await? {
             Acquired::Granted(grant) => Ok(Some(Revoked::Revoked(grant.ttl))),
             Acquired::Busy(_) | Acquired::Queued(_) => Ok(None),
         },
@@ -118,15 +120,15 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(60);
 
-    /// A place where the lock changes hands right after it was looked at.
+    /// A store in which the lock changes hands right after it is inspected.
     #[derive(Debug)]
-    struct Moves {
+    struct ChangesHands {
         memory: MemoryStore,
         hands: Mutex<Option<(Held, Claim)>>,
     }
 
     #[async_trait]
-    impl Store for Moves {
+    impl Store for ChangesHands {
         async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
             let page = self.memory.inspect(query).await;
             let hands = self.hands.lock().unwrap().take();
@@ -182,21 +184,24 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_hands_where_it_stood_is_not_revoked_by_a_claim_on_the_free_place() {
+    fn free_node_is_not_taken_if_the_lock_changed_hands() {
         for is_old in [false, true] {
             let (memory, empty) = (MemoryStore::new(), MemoryStore::new());
             let (theirs, next, by) = (claim(), claim(), claim());
             let held = Held::new(&theirs, &hold(&memory, &theirs));
-            let moves = Moves { memory, hands: Mutex::new(Some((held.clone(), next.clone()))) };
-            let pair =
-                if is_old { Pair { old: &moves, new: &empty } } else { Pair { old: &empty, new: &moves } };
+            let changing = ChangesHands { memory, hands: Mutex::new(Some((held.clone(), next.clone()))) };
+            let pair = if is_old {
+                Pair { old: &changing, new: &empty }
+            } else {
+                Pair { old: &empty, new: &changing }
+            };
             assert_eq!(block_on(revoke(pair, &held, &by)).unwrap(), Revoked::HeldByOther);
-            assert_eq!((holder(&moves), holder(&empty)), (Some(next.id), None), "nothing was touched");
+            assert_eq!((holder(&changing), holder(&empty)), (Some(next.id), None), "nothing was touched");
         }
     }
 
     #[test]
-    fn a_free_place_is_taken_with_the_other() {
+    fn free_node_is_taken_along_with_the_held_one() {
         for is_old in [false, true] {
             let (there, empty) = (MemoryStore::new(), MemoryStore::new());
             let (theirs, by) = (claim(), claim());
@@ -209,27 +214,27 @@ mod tests {
     }
 
     #[test]
-    fn only_the_grant_that_was_meant_is_touched() {
+    fn only_the_specified_grant_is_revoked() {
         let token = |number| Some(FencingToken::new(number));
         let theirs = |number| Seen::Theirs(token(number));
         let (mine, other, free) = (Seen::Mine(Duration::ZERO), Seen::Other, Seen::Free);
-        for (seen, expected, answer) in [
+        for (seen, expected, reply) in [
             ([theirs(7), theirs(7)], token(7), None),
             ([theirs(7), theirs(7)], None, None),
             ([theirs(7), theirs(7)], token(6), Some(Revoked::HeldByOther)),
-            // Not agreed yet: people see the larger one.
+            // If the tokens differ, the larger one counts.
             ([theirs(7), theirs(8)], token(8), None),
             ([theirs(7), theirs(8)], token(7), Some(Revoked::HeldByOther)),
             ([theirs(7), free], token(7), None),
             ([theirs(7), other], token(7), None),
-            // An answer that was lost half way.
+            // Retries after a lost reply.
             ([mine, theirs(7)], token(7), None),
             ([mine, free], token(7), None),
             ([free, free], token(7), Some(Revoked::NotHeld)),
             ([free, other], token(7), Some(Revoked::HeldByOther)),
             ([other, other], token(7), Some(Revoked::HeldByOther)),
         ] {
-            assert_eq!(refusal(seen, expected), answer, "{seen:?}, {expected:?}");
+            assert_eq!(early_result(seen, expected), reply, "{seen:?}, {expected:?}");
         }
     }
 }
