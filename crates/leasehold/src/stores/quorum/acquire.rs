@@ -4,13 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::attempt::{Attempt, Request};
-use super::hold::STRAGGLER_GRACE;
+use super::node::Node;
 use super::race::{Call, Race};
+use super::release::STRAGGLER_GRACE;
+use super::state::{NEEDED_NODE_TIMEOUT, Quorum};
 use super::tally::{Outcome, Tally};
-use super::{NEEDED_NODE_TIMEOUT, Quorum, preference};
 use crate::clock::{self, Instant};
 use crate::store::{check_ttl, drift};
-use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Released, Result, Ticket};
+use crate::types::{
+    Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Name, Released, Result, Ticket, stable_hash,
+};
 
 /// The maximum number of additional rounds for agreeing on a token.
 const MAX_RAISES: usize = 3;
@@ -335,4 +338,12 @@ impl Acquisition<'_> {
         }
         self.tally = Tally::new(self.quorum.unasked());
     }
+}
+
+/// The order of nodes for this name, on which all clients agree (rendezvous hashing).
+fn preference(nodes: &[Arc<Node>], name: &Name) -> Vec<usize> {
+    let hash = |node: &Arc<Node>| stable_hash(node.location().as_bytes(), name.as_bytes());
+    let mut order: Vec<(u64, usize)> = nodes.iter().map(|node| (hash(node), node.index)).collect();
+    order.sort_unstable();
+    order.into_iter().map(|(_, index)| index).collect()
 }

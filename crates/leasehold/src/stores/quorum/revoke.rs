@@ -7,10 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Quorum;
 use super::attempt::attempt_id;
 use super::node::Node;
 use super::race::{Call, Race};
+use super::state::{NEEDED_NODE_TIMEOUT, Quorum};
 use crate::clock::{self, Instant};
 use crate::store::{check_ttl, drift};
 use crate::types::{
@@ -188,7 +188,7 @@ impl Quorum {
         calls: Vec<Call<Result<T>>>,
         started: Instant,
     ) -> Vec<(usize, Result<T>)> {
-        let (usual, longest) = (started.plus(self.timeout), started.plus(super::NEEDED_NODE_TIMEOUT));
+        let (usual, longest) = (started.plus(self.timeout), started.plus(NEEDED_NODE_TIMEOUT));
         let mut race = Race::new(calls, &self.runtime, usual);
         let mut replies: Vec<(usize, Result<T>)> = Vec::new();
         loop {

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use super::Quorum;
 use super::race::{Call, Race};
+use super::state::Quorum;
 use crate::clock::{self, Instant};
 use crate::types::{Claim, LockView, Page, Query, Record, Result};
 

@@ -5,7 +5,7 @@
 //! `docs/stores/ring.md` lists the guarantees and explains how to add and remove nodes while locks are held.
 
 mod merge;
-mod moving;
+mod migration;
 mod revoke;
 
 use std::fmt::Write as _;
@@ -19,7 +19,7 @@ use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Query,
     Released, Renewal, Replication, Result, Revoked, Severity, Ticket, stable_hash,
 };
-use moving::{Legs, Migrations, Pair};
+use migration::{Legs, Migrations, Pair};
 
 /// A node of a [`RingStore`].
 ///
@@ -231,7 +231,7 @@ impl RingStore {
                     {
                         // This view comes from the waiter's node only, whose token may be outdated.
                         let pair = self.pair(from, to);
-                        moving::correct_token(&[pair.old, pair.new], &view.name, holder).await;
+                        migration::correct_token(&[pair.old, pair.new], &view.name, holder).await;
                     }
                 }
                 Ok(Page { items, next: None })
@@ -321,7 +321,7 @@ impl Store for RingStore {
         }
         let (mut all, mut lost) = (Vec::with_capacity(held.len()), Vec::new());
         for (item, replies) in held.iter().zip(replies) {
-            let reply = moving::merge_renewals(replies);
+            let reply = migration::merge_renewals(replies);
             if matches!(self.placement(&item.name), Placement::Migrating(..))
                 && self.migrations.renewed(item, &reply)
             {
@@ -376,7 +376,7 @@ impl Store for RingStore {
         match query {
             Query::One(name) => match self.placement(name) {
                 Placement::At(node) => self.nodes[node].store.inspect(query).await,
-                Placement::Migrating(from, to) => moving::view(self.pair(from, to), query).await,
+                Placement::Migrating(from, to) => migration::view(self.pair(from, to), query).await,
             },
             Query::Prefix { limit, .. } => self.listing(query, (*limit).max(1)).await,
             Query::Waits { .. } => self.waits(query).await,

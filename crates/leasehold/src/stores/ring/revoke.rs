@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 
-use super::moving::Pair;
+use super::migration::Pair;
 use crate::clock;
 use crate::store::Store;
 use crate::types::{

@@ -6,17 +6,11 @@ use std::time::Duration;
 use super::attempt::{Attempt, Request, attempt_id};
 use super::node::Node;
 use super::race::{Call, Race};
+use super::state::{NEEDED_NODE_TIMEOUT, Quorum};
 use super::top_up::TopUp;
-use super::{NEEDED_NODE_TIMEOUT, Quorum};
 use crate::clock::{self, Instant};
 use crate::store::drift;
-use crate::types::{Binding, Claim, ClaimId, Error, ErrorKind, Held, Released, Renewal, Result};
-
-/// Extra time to wait for releases on slower nodes, on top of the time the majority took, so that a process
-/// that exits right away leaves nothing behind.
-pub(super) const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
-/// How long a release is retried if the claim's TTL is unknown.
-const UNKNOWN_LEASE: Duration = Duration::from_secs(60);
+use crate::types::{Binding, Claim, Error, ErrorKind, Held, Renewal, Result};
 
 /// The replies for one lock in a batch of renewals.
 #[derive(Default)]
@@ -221,156 +215,5 @@ impl Quorum {
             details.join("; ")
         );
         Error::new(ErrorKind::Unknown, message)
-    }
-
-    pub(super) async fn release(self: &Arc<Self>, held: &Held) -> Result<Released> {
-        let started = clock::now();
-        let nodes = self.nodes.len();
-        let (mut by_other, mut known) = (0, None);
-        let by_handle = |node: &Arc<Node>| {
-            let until = started.plus(held.extend.unwrap_or(UNKNOWN_LEASE)).plus(Duration::from_secs(1));
-            // The acquiring process only waited for a majority, so requests may still be in flight.
-            let id = attempt_id(held.id, held.session);
-            release_at(node, Held { id, session: 0, suspect: true, ..held.clone() }, until)
-        };
-        let (calls, wait_for): (Vec<Call<Result<Released>>>, usize) =
-            if let Some((attempt, involved)) = self.begin_release(held.id) {
-                let until = started.plus(attempt.ttl()).plus(Duration::from_secs(1));
-                let mut wait_for = involved.len();
-                let mut calls = self.release_calls(held.id, &attempt, &involved, until);
-                if held.binding == Binding::Expiry {
-                    // Another process may have renewed by handle and topped up other nodes.
-                    let others = self.nodes.iter().filter(|node| !involved.contains(&node.index));
-                    calls.extend(others.map(by_handle));
-                    wait_for = nodes;
-                } else {
-                    by_other = attempt.busy_count(&involved);
-                }
-                known = Some(attempt);
-                (calls, wait_for)
-            } else {
-                (self.nodes.iter().map(by_handle).collect(), nodes)
-            };
-        let mut count =
-            ReleaseTally { uninvolved: nodes - wait_for - by_other, by_other, ..ReleaseTally::default() };
-        let mut race = Race::new(calls, &self.runtime, started.plus(self.timeout));
-        let mut deadline = started.plus(NEEDED_NODE_TIMEOUT);
-        let mut missing = self.majority.min(wait_for);
-        while let Some((index, reply)) = race.next_before(deadline).await {
-            missing = missing.saturating_sub(usize::from(reply.is_ok()));
-            count.record(index, reply);
-            if count.released >= self.majority && known.as_ref().is_some_and(|attempt| attempt.is_settled()) {
-                // The release was sent to every node, and the remaining replies cannot change the result.
-                break;
-            }
-            if missing == 0 {
-                let now = clock::now();
-                deadline = deadline.min(now.plus(now.since(started)).plus(STRAGGLER_GRACE));
-            }
-        }
-        drop(race);
-        count.verdict(self)
-    }
-
-    /// Marks a claim as released. Returns its attempt and the nodes involved, if there are any.
-    fn begin_release(&self, id: ClaimId) -> Option<(Arc<Attempt>, Vec<usize>)> {
-        let attempt = self.claims.mark_released(id)?;
-        let involved = attempt.involved();
-        if involved.is_empty() {
-            self.claims.forget(id, &attempt);
-            return None;
-        }
-        Some((attempt, involved))
-    }
-
-    /// The calls that release `attempt` on the `involved` nodes.
-    pub(super) fn release_calls(
-        self: &Arc<Self>,
-        id: ClaimId,
-        attempt: &Arc<Attempt>,
-        involved: &[usize],
-        until: Instant,
-    ) -> Vec<Call<Result<Released>>> {
-        let all_needed = self.targets().len() == self.nodes.len();
-        let call = |index: &usize| {
-            let node = &self.nodes[*index];
-            let (work, quorum, attempt) =
-                (attempt.release(node, until, all_needed), self.clone(), attempt.clone());
-            Call::new(node, async move {
-                let reply = work.await;
-                quorum.claims.forget(id, &attempt);
-                reply
-            })
-        };
-        involved.iter().map(call).collect()
-    }
-}
-
-fn release_at(node: &Arc<Node>, held: Held, until: Instant) -> Call<Result<Released>> {
-    let there = node.clone();
-    Call::new(node, async move {
-        let reply = if there.is_in_service() {
-            there.release(&held).await
-        } else {
-            Err(Error::new(ErrorKind::Unavailable, format!("set aside ({})", there.reason())))
-        };
-        if matches!(&reply, Err(error) if error.is_transient()) {
-            there.defer_release(Held { suspect: true, ..held }, until);
-        }
-        reply
-    })
-}
-
-/// The nodes' replies to a release.
-#[derive(Debug, Default)]
-struct ReleaseTally {
-    /// Nodes that were skipped because they do not have the claim.
-    uninvolved: usize,
-    released: usize,
-    not_held: usize,
-    by_other: usize,
-    failed: Vec<(usize, Error)>,
-}
-
-impl ReleaseTally {
-    fn record(&mut self, index: usize, reply: Result<Released>) {
-        match reply {
-            Ok(Released::Released) => self.released += 1,
-            Ok(Released::NotHeld) => self.not_held += 1,
-            Ok(Released::HeldByOther) => self.by_other += 1,
-            Err(error) => self.failed.push((index, error)),
-        }
-    }
-
-    fn known(&self) -> usize {
-        self.uninvolved + self.released + self.not_held + self.by_other
-    }
-
-    fn verdict(self, quorum: &Quorum) -> Result<Released> {
-        let nodes = quorum.nodes.len();
-        let silent = nodes - self.known();
-        if self.known() < quorum.majority {
-            let details: Vec<String> = self
-                .failed
-                .iter()
-                .map(|(index, error)| format!("{}: {error}", quorum.nodes[*index].location()))
-                .collect();
-            let message = format!(
-                "{} of {nodes} nodes replied to the release, {} are needed; {}",
-                self.known(),
-                quorum.majority,
-                details.join("; ")
-            );
-            return Err(Error::new(ErrorKind::Unknown, message)
-                .advise("the release is retried on the other nodes until the lock expires"));
-        }
-        // Silent nodes may have held the lock, so they are no evidence that it was lost.
-        Ok(if self.released > 0 && self.released + silent >= quorum.majority {
-            Released::Released
-        } else if self.by_other > self.not_held {
-            Released::HeldByOther
-        } else {
-            Released::NotHeld
-        })
     }
 }

@@ -5,59 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::race::{Call, Race};
-use super::{MIN_NODES, Quorum};
+use super::state::Quorum;
 use crate::clock;
-use crate::store::drift;
-use crate::types::{
-    Error, ErrorKind, Fencing, FencingToken, Finding, Guarantees, Holder, LockView, Name, Page, Persistence,
-    Query, Result, Severity, Waiter,
-};
-
-const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The TTL whose drift allowance is included in the reported slack.
-const TYPICAL_TTL: Duration = Duration::from_secs(30);
-/// A shorter lease could expire before a majority has replied.
-const MIN_TTL: Duration = Duration::from_millis(200);
-
-/// Combines the guarantees of the nodes.
-pub(super) fn weakest(nodes: &[Guarantees]) -> Guarantees {
-    let mut all = Guarantees::strict(describe(nodes));
-    all.fencing = nodes.iter().map(|node| node.fencing).min().unwrap_or(Fencing::Process);
-    all.persistence = nodes
-        .iter()
-        .map(|node| node.persistence)
-        .min_by_key(|kept| rank(*kept))
-        .unwrap_or(Persistence::Unknown);
-    all.fifo = false;
-    all.frees_at_process_death = !nodes.is_empty() && nodes.iter().all(|node| node.frees_at_process_death);
-    all.slack = nodes.iter().map(|node| node.slack).max().unwrap_or_default() + drift(TYPICAL_TTL);
-    all.least_ttl = nodes.iter().map(|node| node.least_ttl).max().unwrap_or_default().max(MIN_TTL);
-    all.most_ttl = nodes.iter().map(|node| node.most_ttl).min().unwrap_or(all.most_ttl);
-    all.may_evict = nodes.iter().any(|node| node.may_evict);
-    all.lost_at_failover = nodes.iter().any(|node| node.lost_at_failover);
-    all.lists_at_once = nodes.iter().all(|node| node.lists_at_once);
-    all.slack_ttls = nodes.iter().map(|node| node.slack_ttls).max().unwrap_or_default();
-    all
-}
-
-const fn rank(persistence: Persistence) -> u8 {
-    match persistence {
-        Persistence::Unknown => 0,
-        Persistence::None => 1,
-        Persistence::Snapshot => 2,
-        Persistence::Log => 3,
-        Persistence::Durable => 4,
-    }
-}
-
-fn describe(nodes: &[Guarantees]) -> String {
-    let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
-    for node in nodes {
-        *kinds.entry(&*node.server).or_default() += 1;
-    }
-    let kinds: Vec<String> = kinds.iter().map(|(server, count)| format!("{count} of {server}")).collect();
-    format!("quorum over {}", kinds.join(", "))
-}
+use crate::types::{Error, ErrorKind, FencingToken, Holder, LockView, Name, Page, Query, Result, Waiter};
 
 /// The largest token that a majority may have reached. A single node can be ahead, for example after granting
 /// a claim that failed elsewhere. Nodes that report no token may have reached any.
@@ -159,107 +109,12 @@ impl Quorum {
         let next = if more { items.last().map(|view| view.name.clone()) } else { end };
         Page { items, next }
     }
-
-    /// Diagnoses the quorum and each of its nodes.
-    pub(super) async fn diagnose(self: &Arc<Self>) -> Vec<Finding> {
-        let calls = self.nodes.iter().map(|node| {
-            let there = node.clone();
-            Call::new(node, async move {
-                match there.store().await {
-                    Ok(store) => Ok(store.diagnose().await),
-                    Err(error) => Err(error),
-                }
-            })
-        });
-        let mut race = Race::new(calls.collect(), &self.runtime, clock::now().plus(DIAGNOSE_TIMEOUT));
-        let deadline = clock::now().plus(DIAGNOSE_TIMEOUT);
-        let mut by_node: BTreeMap<usize, Result<Vec<Finding>>> = BTreeMap::new();
-        while let Some((index, findings)) = race.next_before(deadline).await {
-            by_node.insert(index, findings);
-        }
-        let mut findings = self.quorum_findings();
-        for node in &self.nodes {
-            let location = node.location();
-            let (severity, found) = match by_node.get(&node.index) {
-                _ if !node.is_in_service() => (Severity::Warning, format!("set aside: {}", node.reason())),
-                Some(Ok(_)) => (Severity::Good, "in service".to_owned()),
-                Some(Err(error)) => (Severity::Warning, error.to_string()),
-                None => (Severity::Warning, "timed out".to_owned()),
-            };
-            let meaning = if severity == Severity::Good {
-                "the node counts towards a majority"
-            } else {
-                "requests skip the node; it is probed about once a second and rejoins automatically"
-            };
-            findings.push(Finding::new(format!("node {location}"), severity, found, meaning));
-            for mut finding in by_node.remove(&node.index).and_then(Result::ok).unwrap_or_default() {
-                finding.check = format!("{location}: {}", finding.check);
-                findings.push(finding);
-            }
-        }
-        findings
-    }
-
-    fn quorum_findings(&self) -> Vec<Finding> {
-        let (count, majority) = (self.nodes.len(), self.majority);
-        let healthy = self.nodes.iter().filter(|node| node.is_in_service()).count();
-        let mut findings = vec![Finding::new(
-            "majority",
-            match healthy {
-                healthy if healthy < majority => Severity::Failure,
-                healthy if healthy < count => Severity::Warning,
-                _ => Severity::Good,
-            },
-            format!("{healthy} of {count} nodes in service, {majority} are needed"),
-            match healthy.checked_sub(majority) {
-                None => "no locks can be acquired".to_owned(),
-                Some(spare) => format!("{spare} more may fail"),
-            },
-        )];
-        if count % 2 == 0 {
-            let (fewer, tolerated) = ((count - 1).max(MIN_NODES), count - majority);
-            findings.push(Finding::new(
-                "number of nodes",
-                Severity::Warning,
-                format!("{count}, which is even"),
-                format!(
-                    "{tolerated} may fail, as with {fewer} nodes, and votes can tie: use {fewer} or {}",
-                    count + 1
-                ),
-            ));
-        }
-        findings.push(Finding::new(
-            "restart",
-            Severity::Note,
-            "a node that lost its data must stay offline for the longest TTL in use",
-            "otherwise a held lock can be granted again; delay the node's start, or persist every write",
-        ));
-        findings
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::types::ClaimId;
-
-    #[test]
-    fn quorum_has_the_guarantees_of_its_weakest_node() {
-        let strong = Guarantees::strict("a");
-        let mut weak = Guarantees::strict("b");
-        weak.fencing = Fencing::TimeFloor;
-        weak.persistence = Persistence::None;
-        (weak.fifo, weak.may_evict, weak.lost_at_failover) = (true, true, true);
-        weak.slack = Duration::from_secs(1);
-        (weak.least_ttl, weak.most_ttl) = (Duration::from_secs(2), Duration::from_secs(60));
-        let all = weakest(&[strong.clone(), weak, strong.clone()]);
-        assert_eq!((all.fencing, all.persistence), (Fencing::TimeFloor, Persistence::None));
-        assert!(!all.fifo && all.may_evict && all.lost_at_failover && !all.frees_at_process_death);
-        assert!(all.slack > Duration::from_secs(1));
-        assert_eq!((all.least_ttl, all.most_ttl), (Duration::from_secs(2), Duration::from_secs(60)));
-        assert_eq!(&*all.server, "quorum over 2 of a, 1 of b");
-        assert_eq!(weakest(&[strong]).fencing, Fencing::Strict);
-    }
 
     #[test]
     fn holder_needs_a_majority() {

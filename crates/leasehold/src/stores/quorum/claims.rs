@@ -1,0 +1,288 @@
+//! The table of claims: which attempt is current for each, and in which phase.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::attempt::Attempt;
+use crate::clock::{self, Instant};
+use crate::types::{Claim, ClaimId, FencingToken, Grant, Ticket};
+
+/// How long a claim is tracked after its lease expires, in case it is resubmitted or released.
+const RETENTION: Duration = Duration::from_secs(60);
+/// How long a queued claim is tracked without any activity.
+const QUEUED_RETENTION: Duration = Duration::from_secs(3600);
+/// The minimum table size at which expired entries are removed.
+const MIN_SWEEP_SIZE: usize = 256;
+
+#[derive(Clone, Debug)]
+enum Phase {
+    /// Being submitted.
+    Open,
+    /// Granted with this token, and valid until this instant.
+    Held(FencingToken, Instant),
+    /// Queued at this node.
+    Queued(usize, Box<Ticket>),
+    /// Handed the lock by this node, and not yet resubmitted to the others.
+    HandedOff(usize),
+    /// Failed and being released. The claim may be resubmitted.
+    Abandoned,
+    /// Being released by the caller. The claim will not be resubmitted.
+    Released,
+}
+
+impl Phase {
+    fn is_finished(&self) -> bool {
+        matches!(self, Self::Abandoned | Self::Released)
+    }
+}
+
+#[derive(Debug)]
+struct Entry {
+    attempt: Arc<Attempt>,
+    phase: Phase,
+    expires: Instant,
+}
+
+/// The state from which a call to `acquire` starts.
+#[derive(Debug)]
+pub(super) struct Start {
+    pub(super) attempt: Arc<Attempt>,
+    /// The token, if the claim already holds the lock.
+    pub(super) token: Option<FencingToken>,
+    /// The node where the claim is queued, or that handed it the lock.
+    pub(super) queue_node: Option<usize>,
+    pub(super) was_handed: bool,
+    /// An earlier attempt that the caller must release.
+    pub(super) replaced: Option<Arc<Attempt>>,
+}
+
+/// All claims that are being submitted, held, queued or being released.
+#[derive(Debug, Default)]
+pub(super) struct ClaimTable(Mutex<Entries>);
+
+#[derive(Debug, Default)]
+struct Entries {
+    by_claim: HashMap<ClaimId, Entry>,
+    sweep_at: usize,
+}
+
+impl Entries {
+    fn sweep(&mut self, now: Instant) {
+        if self.by_claim.len() >= self.sweep_at.max(MIN_SWEEP_SIZE) {
+            self.by_claim.retain(|_, entry| entry.expires > now);
+            self.sweep_at = self.by_claim.len() * 2;
+        }
+    }
+
+    fn entry(&mut self, id: ClaimId, attempt: &Arc<Attempt>) -> Option<&mut Entry> {
+        self.by_claim.get_mut(&id).filter(|entry| Arc::ptr_eq(&entry.attempt, attempt))
+    }
+}
+
+impl ClaimTable {
+    fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries().by_claim.len()
+    }
+
+    /// Resumes the claim's current attempt if it is still usable, and starts a new one otherwise.
+    pub(super) fn begin(&self, claim: &Claim, nodes: usize, now: Instant) -> Start {
+        let mut entries = self.entries();
+        entries.sweep(now);
+        let expires = now.plus(claim.ttl).plus(RETENTION);
+        let mut start = Start {
+            attempt: Attempt::new(claim, 0, nodes),
+            token: None,
+            queue_node: None,
+            was_handed: false,
+            replaced: None,
+        };
+        if let Some(entry) = entries.by_claim.get(&claim.id) {
+            let same = match &entry.phase {
+                // A cancelled call may have left a tombstone.
+                Phase::Open => !entry.attempt.has_tombstone(),
+                Phase::Held(token, valid_until) => {
+                    start.token = Some(*token);
+                    *valid_until > now
+                }
+                Phase::Queued(node, _) => {
+                    start.queue_node = Some(*node);
+                    true
+                }
+                Phase::HandedOff(node) => {
+                    (start.queue_node, start.was_handed) = (Some(*node), true);
+                    true
+                }
+                Phase::Abandoned | Phase::Released => false,
+            };
+            if same {
+                start.attempt = entry.attempt.clone();
+            } else {
+                start.token = None;
+                start.attempt = Attempt::new(claim, entry.attempt.number + 1, nodes);
+                start.replaced = Some(entry.attempt.clone());
+            }
+        }
+        let entry = Entry { attempt: start.attempt.clone(), phase: Phase::Open, expires };
+        entries.by_claim.insert(claim.id, entry);
+        start
+    }
+
+    /// Replaces `attempt`, which the caller must release, with a new one.
+    pub(super) fn begin_again(&self, claim: &Claim, attempt: &Attempt, nodes: usize) -> Arc<Attempt> {
+        let next = Attempt::new(claim, attempt.number + 1, nodes);
+        let expires = clock::now().plus(claim.ttl).plus(RETENTION);
+        let entry = Entry { attempt: next.clone(), phase: Phase::Open, expires };
+        self.entries().by_claim.insert(claim.id, entry);
+        next
+    }
+
+    /// Returns `false` if the attempt was released in the meantime.
+    pub(super) fn mark_held(
+        &self,
+        id: ClaimId,
+        attempt: &Arc<Attempt>,
+        token: FencingToken,
+        valid_until: Instant,
+    ) -> bool {
+        let mut entries = self.entries();
+        let Some(entry) = entries.entry(id, attempt).filter(|entry| !entry.phase.is_finished()) else {
+            return false;
+        };
+        entry.phase = Phase::Held(token, valid_until);
+        entry.expires = valid_until.plus(RETENTION);
+        true
+    }
+
+    /// Returns `false` if the attempt was released in the meantime.
+    pub(super) fn mark_queued(
+        &self,
+        id: ClaimId,
+        attempt: &Arc<Attempt>,
+        node: usize,
+        ticket: Ticket,
+    ) -> bool {
+        let mut entries = self.entries();
+        let Some(entry) = entries.entry(id, attempt).filter(|entry| !entry.phase.is_finished()) else {
+            return false;
+        };
+        entry.phase = Phase::Queued(node, Box::new(ticket));
+        entry.expires = clock::now().plus(QUEUED_RETENTION);
+        true
+    }
+
+    /// The attempt, node and ticket of a queued claim. Extends the entry's retention.
+    pub(super) fn queued(&self, id: ClaimId) -> Option<(Arc<Attempt>, usize, Ticket)> {
+        let mut entries = self.entries();
+        let entry = entries.by_claim.get_mut(&id)?;
+        let Phase::Queued(node, ticket) = &entry.phase else { return None };
+        entry.expires = clock::now().plus(QUEUED_RETENTION);
+        Some((entry.attempt.clone(), *node, (**ticket).clone()))
+    }
+
+    /// Records a hand-off by `node`, if the attempt is still queued.
+    pub(super) fn mark_handed_off(
+        &self,
+        id: ClaimId,
+        attempt: &Arc<Attempt>,
+        node: usize,
+        grant: &Grant,
+    ) -> Option<()> {
+        let mut entries = self.entries();
+        let entry = entries.entry(id, attempt)?;
+        if matches!(entry.phase, Phase::Queued(..)) {
+            attempt.record_grant(node, grant);
+            entry.phase = Phase::HandedOff(node);
+        }
+        Some(())
+    }
+
+    /// The attempt and token of a claim that holds its lock through this store.
+    pub(super) fn held(&self, id: ClaimId) -> Option<(Arc<Attempt>, FencingToken)> {
+        match self.entries().by_claim.get(&id)? {
+            Entry { attempt, phase: Phase::Held(token, _), .. } => Some((attempt.clone(), *token)),
+            _ => None,
+        }
+    }
+
+    /// Records a renewal. If the hold is still valid, calls `while_valid` with the table locked, which
+    /// excludes a concurrent release.
+    pub(super) fn renewed(
+        &self,
+        id: ClaimId,
+        attempt: &Arc<Attempt>,
+        until: Instant,
+        while_valid: impl FnOnce(FencingToken),
+    ) {
+        let mut entries = self.entries();
+        let Some(entry) = entries.entry(id, attempt) else { return };
+        if let Phase::Held(token, valid_until) = &mut entry.phase {
+            *valid_until = until;
+            entry.expires = until.plus(RETENTION);
+            if until > clock::now() {
+                while_valid(*token);
+            }
+        }
+    }
+
+    pub(super) fn mark_abandoned(&self, id: ClaimId, attempt: &Arc<Attempt>) {
+        if let Some(entry) = self.entries().entry(id, attempt) {
+            entry.phase = Phase::Abandoned;
+        }
+    }
+
+    /// Marks a claim as released and returns its attempt, or `None` if it is unknown.
+    pub(super) fn mark_released(&self, id: ClaimId) -> Option<Arc<Attempt>> {
+        let mut entries = self.entries();
+        let entry = entries.by_claim.get_mut(&id)?;
+        entry.phase = Phase::Released;
+        Some(entry.attempt.clone())
+    }
+
+    /// Removes a finished claim once no node is involved. A claim that may be resubmitted is kept if its
+    /// original id is no longer usable.
+    pub(super) fn forget(&self, id: ClaimId, attempt: &Arc<Attempt>) {
+        let mut entries = self.entries();
+        let Some(entry) = entries.entry(id, attempt) else { return };
+        let is_done = match entry.phase {
+            Phase::Released => true,
+            Phase::Abandoned => attempt.number == 0 && !attempt.has_tombstone(),
+            _ => false,
+        };
+        if is_done && attempt.involved().is_empty() {
+            entries.by_claim.remove(&id);
+        }
+    }
+
+    /// Removes a claim whose first attempt the nodes rejected permanently.
+    pub(super) fn forget_rejected(&self, id: ClaimId, attempt: &Arc<Attempt>) {
+        let mut entries = self.entries();
+        if attempt.number == 0 && entries.entry(id, attempt).is_some() {
+            entries.by_claim.remove(&id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Name;
+
+    #[test]
+    fn attempt_with_a_tombstone_is_replaced() {
+        let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(1));
+        let claims = ClaimTable::default();
+        let begin = || claims.begin(&claim, 3, clock::now());
+        let first = begin().attempt;
+        assert!(Arc::ptr_eq(&begin().attempt, &first), "the attempt is resumed");
+        // As if a call was cancelled while releasing its partial grants.
+        first.mark_tombstone();
+        let next = begin();
+        assert_ne!(next.attempt.claim.id, first.claim.id);
+        assert!(next.replaced.is_some_and(|replaced| Arc::ptr_eq(&replaced, &first)), "the old attempt");
+    }
+}

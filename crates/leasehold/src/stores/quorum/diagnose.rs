@@ -1,0 +1,91 @@
+//! The checks of `doctor` for a quorum.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::race::{Call, Race};
+use super::state::{MIN_NODES, Quorum};
+use crate::clock;
+use crate::types::{Finding, Result, Severity};
+
+const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Quorum {
+    /// Diagnoses the quorum and each of its nodes.
+    pub(super) async fn diagnose(self: &Arc<Self>) -> Vec<Finding> {
+        let calls = self.nodes.iter().map(|node| {
+            let there = node.clone();
+            Call::new(node, async move {
+                match there.store().await {
+                    Ok(store) => Ok(store.diagnose().await),
+                    Err(error) => Err(error),
+                }
+            })
+        });
+        let mut race = Race::new(calls.collect(), &self.runtime, clock::now().plus(DIAGNOSE_TIMEOUT));
+        let deadline = clock::now().plus(DIAGNOSE_TIMEOUT);
+        let mut by_node: BTreeMap<usize, Result<Vec<Finding>>> = BTreeMap::new();
+        while let Some((index, findings)) = race.next_before(deadline).await {
+            by_node.insert(index, findings);
+        }
+        let mut findings = self.quorum_findings();
+        for node in &self.nodes {
+            let location = node.location();
+            let (severity, found) = match by_node.get(&node.index) {
+                _ if !node.is_in_service() => (Severity::Warning, format!("set aside: {}", node.reason())),
+                Some(Ok(_)) => (Severity::Good, "in service".to_owned()),
+                Some(Err(error)) => (Severity::Warning, error.to_string()),
+                None => (Severity::Warning, "timed out".to_owned()),
+            };
+            let meaning = if severity == Severity::Good {
+                "the node counts towards a majority"
+            } else {
+                "requests skip the node; it is probed about once a second and rejoins automatically"
+            };
+            findings.push(Finding::new(format!("node {location}"), severity, found, meaning));
+            for mut finding in by_node.remove(&node.index).and_then(Result::ok).unwrap_or_default() {
+                finding.check = format!("{location}: {}", finding.check);
+                findings.push(finding);
+            }
+        }
+        findings
+    }
+
+    fn quorum_findings(&self) -> Vec<Finding> {
+        let (count, majority) = (self.nodes.len(), self.majority);
+        let healthy = self.nodes.iter().filter(|node| node.is_in_service()).count();
+        let mut findings = vec![Finding::new(
+            "majority",
+            match healthy {
+                healthy if healthy < majority => Severity::Failure,
+                healthy if healthy < count => Severity::Warning,
+                _ => Severity::Good,
+            },
+            format!("{healthy} of {count} nodes in service, {majority} are needed"),
+            match healthy.checked_sub(majority) {
+                None => "no locks can be acquired".to_owned(),
+                Some(spare) => format!("{spare} more may fail"),
+            },
+        )];
+        if count % 2 == 0 {
+            let (fewer, tolerated) = ((count - 1).max(MIN_NODES), count - majority);
+            findings.push(Finding::new(
+                "number of nodes",
+                Severity::Warning,
+                format!("{count}, which is even"),
+                format!(
+                    "{tolerated} may fail, as with {fewer} nodes, and votes can tie: use {fewer} or {}",
+                    count + 1
+                ),
+            ));
+        }
+        findings.push(Finding::new(
+            "restart",
+            Severity::Note,
+            "a node that lost its data must stay offline for the longest TTL in use",
+            "otherwise a held lock can be granted again; delay the node's start, or persist every write",
+        ));
+        findings
+    }
+}

@@ -1,0 +1,75 @@
+//! The guarantees of a quorum, derived from those of its nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::store::drift;
+use crate::types::{Fencing, Guarantees, Persistence};
+
+/// The TTL whose drift allowance is included in the reported slack.
+const TYPICAL_TTL: Duration = Duration::from_secs(30);
+/// A shorter lease could expire before a majority has replied.
+const MIN_TTL: Duration = Duration::from_millis(200);
+
+/// Combines the guarantees of the nodes.
+pub(super) fn weakest(nodes: &[Guarantees]) -> Guarantees {
+    let mut all = Guarantees::strict(describe(nodes));
+    all.fencing = nodes.iter().map(|node| node.fencing).min().unwrap_or(Fencing::Process);
+    all.persistence = nodes
+        .iter()
+        .map(|node| node.persistence)
+        .min_by_key(|kept| rank(*kept))
+        .unwrap_or(Persistence::Unknown);
+    all.fifo = false;
+    all.frees_at_process_death = !nodes.is_empty() && nodes.iter().all(|node| node.frees_at_process_death);
+    all.slack = nodes.iter().map(|node| node.slack).max().unwrap_or_default() + drift(TYPICAL_TTL);
+    all.least_ttl = nodes.iter().map(|node| node.least_ttl).max().unwrap_or_default().max(MIN_TTL);
+    all.most_ttl = nodes.iter().map(|node| node.most_ttl).min().unwrap_or(all.most_ttl);
+    all.may_evict = nodes.iter().any(|node| node.may_evict);
+    all.lost_at_failover = nodes.iter().any(|node| node.lost_at_failover);
+    all.lists_at_once = nodes.iter().all(|node| node.lists_at_once);
+    all.slack_ttls = nodes.iter().map(|node| node.slack_ttls).max().unwrap_or_default();
+    all
+}
+
+const fn rank(persistence: Persistence) -> u8 {
+    match persistence {
+        Persistence::Unknown => 0,
+        Persistence::None => 1,
+        Persistence::Snapshot => 2,
+        Persistence::Log => 3,
+        Persistence::Durable => 4,
+    }
+}
+
+fn describe(nodes: &[Guarantees]) -> String {
+    let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
+    for node in nodes {
+        *kinds.entry(&*node.server).or_default() += 1;
+    }
+    let kinds: Vec<String> = kinds.iter().map(|(server, count)| format!("{count} of {server}")).collect();
+    format!("quorum over {}", kinds.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quorum_has_the_guarantees_of_its_weakest_node() {
+        let strong = Guarantees::strict("a");
+        let mut weak = Guarantees::strict("b");
+        weak.fencing = Fencing::TimeFloor;
+        weak.persistence = Persistence::None;
+        (weak.fifo, weak.may_evict, weak.lost_at_failover) = (true, true, true);
+        weak.slack = Duration::from_secs(1);
+        (weak.least_ttl, weak.most_ttl) = (Duration::from_secs(2), Duration::from_secs(60));
+        let all = weakest(&[strong.clone(), weak, strong.clone()]);
+        assert_eq!((all.fencing, all.persistence), (Fencing::TimeFloor, Persistence::None));
+        assert!(!all.fifo && all.may_evict && all.lost_at_failover && !all.frees_at_process_death);
+        assert!(all.slack > Duration::from_secs(1));
+        assert_eq!((all.least_ttl, all.most_ttl), (Duration::from_secs(2), Duration::from_secs(60)));
+        assert_eq!(&*all.server, "quorum over 2 of a, 1 of b");
+        assert_eq!(weakest(&[strong]).fencing, Fencing::Strict);
+    }
+}

@@ -1,0 +1,161 @@
+//! The nodes and state that all operations of a quorum share.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+
+use super::claims::ClaimTable;
+use super::guarantees::weakest;
+use super::node::Node;
+use super::race::{Call, Race};
+use crate::clock::{self, Instant, task};
+use crate::types::{BALLOT_AHEAD, Error, ErrorKind, FencingToken, Guarantees, Result};
+
+/// How long to wait for a node's reply. A slower node is set aside and probed about once a second.
+pub const NODE_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long to wait for a node whose reply is needed for a majority.
+pub const NEEDED_NODE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The minimum number of nodes. A quorum of two would tolerate no failure.
+pub const MIN_NODES: usize = 3;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) struct Quorum {
+    pub(super) nodes: Vec<Arc<Node>>,
+    pub(super) majority: usize,
+    pub(super) runtime: Handle,
+    pub(super) timeout: Duration,
+    pub(super) claims: ClaimTable,
+    pub(super) ballots: Ballots,
+    pub(super) location: Arc<str>,
+    /// The cached guarantees, and how many nodes were open when they were computed.
+    pub(super) guarantees: Mutex<(usize, Guarantees)>,
+    pub(super) revalidate: Arc<Notify>,
+    pub(super) raises: AtomicU64,
+}
+
+/// Generates ballots (proposed tokens). Each exceeds every token seen so far and is at least the wall clock.
+#[derive(Debug, Default)]
+pub(super) struct Ballots(AtomicU64);
+
+impl Ballots {
+    pub(super) fn next(&self) -> FencingToken {
+        let wall = u64::try_from(clock::wall().as_micros()).unwrap_or(0);
+        let larger = |seen: u64| (seen + 1).max(wall).min(FencingToken::MAX);
+        let seen = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, |seen| Some(larger(seen)));
+        FencingToken::new(seen.map_or(wall, larger))
+    }
+
+    /// Records a token. Tokens from the far future are ignored, since nodes would reject any ballot above
+    /// them.
+    pub(super) fn observe(&self, token: FencingToken) {
+        let latest = clock::wall().saturating_add(BALLOT_AHEAD / 2).as_micros();
+        if u128::from(token.get()) <= latest {
+            self.0.fetch_max(token.get(), Ordering::AcqRel);
+        }
+    }
+}
+
+impl Quorum {
+    /// Opens at least a majority of the nodes, plus any that follow within `grace`.
+    pub(super) async fn open_nodes(self: &Arc<Self>, grace: Duration) -> Result<()> {
+        let open = |node: &Arc<Node>| {
+            let there = node.clone();
+            Call::new(node, async move {
+                let opened = there.store().await.map(drop);
+                there.update_health(opened.as_ref().err());
+                opened
+            })
+        };
+        let calls = self.nodes.iter().map(open).collect();
+        let mut deadline = clock::now().plus(CONNECT_TIMEOUT);
+        let slow_at = self.slow_at();
+        let mut race = Race::new(calls, &self.runtime, slow_at);
+        let mut failures = vec!["timed out".to_owned(); self.nodes.len()];
+        let mut open = 0;
+        while let Some((index, opened)) = race.next_before(deadline).await {
+            match opened {
+                Ok(()) => {
+                    failures[index] = "open".into();
+                    open += 1;
+                }
+                Err(error) => {
+                    if self.nodes[index].unsupported().is_some() {
+                        return Err(error);
+                    }
+                    failures[index] = error.to_string();
+                }
+            }
+            if open >= self.majority {
+                deadline = deadline.min(clock::now().plus(grace));
+            }
+        }
+        drop(race);
+        if open < self.majority {
+            let status: Vec<String> = self
+                .nodes
+                .iter()
+                .zip(failures)
+                .map(|(node, status)| format!("{}: {status}", node.location()))
+                .collect();
+            let message = format!(
+                "no majority of the nodes can be reached: {}",
+                status.join("cannot reach a majority of the nodes: {}")
+            );
+            return Err(Error::new(ErrorKind::Unavailable, message).on_store(&self.location));
+        }
+        // After a short grace period, a node that is still opening stays in service. It receives all requests
+        // once it is open.
+        for node in self.nodes.iter().filter(|node| node.opened().is_none() && clock::now() >= slow_at) {
+            node.set_aside(&failures[node.index]);
+        }
+        Ok(())
+    }
+
+    /// Runs `work` on the connections' runtime, so that only the final result crosses threads, not each
+    /// node's reply. Dropping the future cancels the work.
+    pub(super) async fn spawn_on<T, F>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) -> Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        task::spawn_on(&self.runtime, work(self.clone())).await.unwrap_or_else(|task::Ended| {
+            let message = "the connections' runtime has shut down";
+            Err(Error::new(ErrorKind::Unknown, message))
+        })
+    }
+
+    pub(super) fn locations(&self) -> Vec<Arc<str>> {
+        self.nodes.iter().map(|node| node.location().clone()).collect()
+    }
+
+    /// The nodes to send requests to: those in service, or all if those are not a majority.
+    pub(super) fn targets(&self) -> Vec<usize> {
+        let healthy: Vec<usize> =
+            self.nodes.iter().filter(|node| node.is_in_service()).map(|node| node.index).collect();
+        if healthy.len() >= self.majority { healthy } else { (0..self.nodes.len()).collect() }
+    }
+
+    /// The time at which a node that has not replied to a request sent now is set aside.
+    pub(super) fn slow_at(&self) -> Instant {
+        clock::now().plus(self.timeout)
+    }
+
+    pub(super) fn count_raise(&self) {
+        self.raises.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn guarantees(&self) -> Guarantees {
+        let opened = self.nodes.iter().filter(|node| node.opened().is_some()).count();
+        let mut kept = self.guarantees.lock().unwrap_or_else(PoisonError::into_inner);
+        if kept.0 != opened {
+            let all: Vec<Guarantees> =
+                self.nodes.iter().filter_map(|node| node.opened()).map(|store| store.guarantees()).collect();
+            *kept = (opened, weakest(&all));
+        }
+        kept.1.clone()
+    }
+}
