@@ -3,9 +3,5 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod nodes;
 mod quorum;
-mod quorum_bad_days;
 mod ring;
-mod ring_nodes;
-mod ring_processes;

@@ -14,7 +14,7 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::nodes::{Nodes, connect, is_release, ms, runtime};
+use super::helpers::{Nodes, connect, is_release, ms, runtime};
 use crate::support::contest::{Contest, url_of};
 
 #[test]

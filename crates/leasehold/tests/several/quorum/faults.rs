@@ -17,7 +17,7 @@ use leasehold_chaos::proxy::{Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::nodes::{Nodes, connect, is_acquire, is_release, ms};
+use super::helpers::{Nodes, connect, is_acquire, is_release, ms};
 use crate::support::contest::{Contest, url_of};
 
 const TTL: Duration = Duration::from_secs(3);

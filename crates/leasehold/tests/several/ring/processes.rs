@@ -20,7 +20,7 @@ use leasehold_chaos::checker::{
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::ring_nodes;
+use super::helpers;
 use crate::support::own_process::{self, test_path};
 use crate::support::processes::{Process, say};
 
@@ -85,13 +85,13 @@ fn a_node_is_added_and_removed_under_contention_without_two_holders() {
     let servers = [RedisServer::start(), RedisServer::start(), RedisServer::start()];
     let [a, b, c] = [0, 1, 2].map(|at: usize| servers[at].url());
     let folder = tempfile::tempdir().unwrap();
-    let mut names = ring_nodes::moving_names(&[&a, &b], &[&a, &b, &c], NAMES + 1);
+    let mut names = helpers::moving_names(&[&a, &b], &[&a, &b, &c], NAMES + 1);
     let kept = names.remove(NAMES);
     std::fs::write(folder.path().join("names"), names.join("\n")).unwrap();
     for name in &names {
         std::fs::create_dir(folder.path().join(name)).unwrap();
     }
-    let [before, during, after] = ring_nodes::phases(&a, &b, &c);
+    let [before, during, after] = helpers::phases(&a, &b, &c);
     let leaving = format!("ring:?node={a}&node={b}&removing={c}");
 
     let locks = block_on(connect(&during)).unwrap();

@@ -18,8 +18,8 @@ use leasehold::{
 };
 use leasehold_chaos::servers::RedisServer;
 
-use crate::ring_nodes;
-use crate::ring_nodes::{moving_names, names_at, url};
+use super::helpers;
+use super::helpers::{moving_names, names_at, url};
 use crate::support::hooked::Hooked;
 use crate::support::yielding::{Yielding, drop_after};
 
@@ -55,7 +55,7 @@ impl Change {
 
     async fn over(servers: [RedisServer; 3]) -> Self {
         let [a, b, c] = [0, 1, 2].map(|at: usize| servers[at].url());
-        let urls = ring_nodes::phases(&a, &b, &c);
+        let urls = helpers::phases(&a, &b, &c);
         let names = moving_names(&[&a, &b], &[&a, &b, &c], 5);
         let mut phases = Vec::new();
         for url in &urls {
@@ -159,7 +159,7 @@ async fn a_dead_node_makes_its_own_names_unavailable_and_no_others() {
 
 #[tokio::test]
 async fn a_node_that_answers_no_renewal_delays_those_of_no_other() {
-    let (good, bad) = (Arc::new(MemoryStore::new()), Arc::new(Hooked(ring_nodes::Silent::default())));
+    let (good, bad) = (Arc::new(MemoryStore::new()), Arc::new(Hooked(helpers::Silent::default())));
     let ring =
         RingStore::new(vec![Node::new(good.clone()).named("a"), Node::new(bad.clone()).named("b")]).unwrap();
     let [ours, theirs] = ["a", "b"].map(|node| names_at(&["a", "b"], node, 1).remove(0));

@@ -1,0 +1,5 @@
+//! Locks sharded over several nodes.
+
+mod helpers;
+mod processes;
+mod store;
