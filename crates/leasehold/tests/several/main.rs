@@ -1,4 +1,4 @@
-//! Stores made of several others: the quorum and the ring.
+//! Stores that combine several others: the quorum and the ring.
 
 #[path = "../support/mod.rs"]
 mod support;

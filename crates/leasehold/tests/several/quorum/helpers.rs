@@ -1,4 +1,4 @@
-//! What the tests of the quorum share: servers, a link to each that can be made to fail.
+//! Helpers shared by the quorum tests.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::sync::Arc;
@@ -17,51 +17,51 @@ pub(crate) fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// Independent servers, each behind a link.
+/// Independent servers, each behind a fault-injecting proxy.
 pub(crate) struct Nodes {
     pub(crate) servers: Vec<RedisServer>,
-    pub(crate) links: Vec<Proxy>,
+    pub(crate) proxies: Vec<Proxy>,
 }
 
 impl Nodes {
     pub(crate) fn start(count: usize) -> Self {
         let servers: Vec<RedisServer> = (0..count).map(|_| RedisServer::start()).collect();
-        let links = servers.iter().map(|server| Proxy::start(server.port())).collect();
-        Self { servers, links }
+        let proxies = servers.iter().map(|server| Proxy::start(server.port())).collect();
+        Self { servers, proxies }
     }
 
-    /// The quorum by way of the links.
+    /// The quorum's URL, through the proxies.
     pub(crate) fn url(&self) -> String {
-        crate::support::contest::url_of(&self.links.iter().map(Proxy::url).collect::<Vec<_>>())
+        crate::support::contest::url_of(&self.proxies.iter().map(Proxy::url).collect::<Vec<_>>())
     }
 
     pub(crate) fn connect(&self) -> Locks {
         connect(&self.url())
     }
 
-    /// The store itself, and locks over it.
+    /// Like [`connect`](Self::connect), but also returns the store.
     pub(crate) fn store(&self) -> (Arc<QuorumStore>, Locks) {
-        let sources = self.links.iter().map(|link| source(&link.url())).collect();
+        let sources = self.proxies.iter().map(|proxy| source(&proxy.url())).collect();
         let store = block_on(QuorumStore::connect(sources, runtime())).unwrap();
         (store.clone(), Locks::over(store).unwrap())
     }
 
-    /// Lets every server learn the scripts, and every connection subscribe once, and counts from here.
+    /// Loads the scripts on every server and resets the proxies' counts.
     pub(crate) fn warm_up(&self, locks: &Locks) {
         let guard = block_on(locks.mutex("warm-up").lock()).unwrap();
-        self.settle("warm-up", self.servers.len());
+        self.wait_for_holders("warm-up", self.servers.len());
         block_on(guard.unlock()).unwrap();
-        self.settle("warm-up", 0);
-        self.links.iter().for_each(Proxy::forget);
+        self.wait_for_holders("warm-up", 0);
+        self.proxies.iter().for_each(Proxy::forget);
     }
 
-    /// Waits until so many servers have the lock.
+    /// Waits until exactly `count` servers have the lock.
     #[track_caller]
-    pub(crate) fn settle(&self, name: &str, count: usize) {
+    pub(crate) fn wait_for_holders(&self, name: &str, count: usize) {
         eventually(&format!("{count} servers have {name}"), || self.holders(name).len() == count);
     }
 
-    /// What stands at the lock's key on each server that has it.
+    /// The index and stored value of each server that has the lock.
     pub(crate) fn holders(&self, name: &str) -> Vec<(usize, String)> {
         let values = self.servers.iter().map(|server| server.cli(&["GET", name]));
         values.enumerate().filter(|(_, value)| !value.is_empty()).collect()
@@ -72,9 +72,9 @@ impl Nodes {
         self.holders(name).iter().map(|(_, value)| token_of(value)).collect()
     }
 
-    /// How many commands of each link run the script that presents claims of this lock.
-    pub(crate) fn presentations(&self, name: &str) -> Vec<usize> {
-        self.links.iter().map(|link| link.count(|command| is_acquire(command, name))).collect()
+    /// The number of acquire requests for the lock that each proxy has seen.
+    pub(crate) fn acquire_counts(&self, name: &str) -> Vec<usize> {
+        self.proxies.iter().map(|proxy| proxy.count(|command| is_acquire(command, name))).collect()
     }
 }
 
@@ -83,14 +83,13 @@ pub(crate) fn token_of(value: &str) -> u64 {
     value[37..].split(':').next().unwrap().parse().unwrap()
 }
 
-/// Whether a command presents a claim of this lock: of all scripts about one lock only that one is given a record.
+/// Only the acquire script is passed a record.
 pub(crate) fn is_acquire(command: &Command, name: &str) -> bool {
     command.is_script()
         && command.mentions(name)
         && command.args.iter().any(|arg| arg.starts_with(b"{\"host"))
 }
 
-/// Whether a command gives this lock back.
 pub(crate) fn is_release(command: &Command, name: &str) -> bool {
     command.is_script() && command.args.len() <= 6 && command.mentions(name) && !is_acquire(command, name)
 }

@@ -1,4 +1,4 @@
-//! Rings for tests: their URLs, and names that live or come to live at a given node.
+//! Helpers shared by the ring tests: URLs, and names that map to a given node.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::sync::Arc;
@@ -10,12 +10,11 @@ use leasehold::{Held, Name, Renewal, Result};
 
 use crate::support::hooked::Hooks;
 
-/// `ring:` over these.
 pub(crate) fn url(nodes: &[String]) -> String {
     format!("ring:?{}", nodes.iter().map(|node| format!("node={node}")).collect::<Vec<_>>().join("&"))
 }
 
-/// The settings before, during and after `c` is added to `a` and `b`.
+/// The URLs before, while and after `c` is added to `a` and `b`.
 pub(crate) fn phases(a: &str, b: &str, c: &str) -> [String; 3] {
     [
         format!("ring:?node={a}&node={b}"),
@@ -24,21 +23,21 @@ pub(crate) fn phases(a: &str, b: &str, c: &str) -> [String; 3] {
     ]
 }
 
-/// A ring that knows where names live, and nothing else.
+/// A ring used only to compute placements.
 fn map(nodes: &[&str]) -> RingStore {
     let node = |name: &&str| Node::new(Arc::new(MemoryStore::new())).named(*name);
     RingStore::new(nodes.iter().map(node).collect()).unwrap()
 }
 
-/// Names that live at `node`.
+/// Names that map to `node`.
 pub(crate) fn names_at(nodes: &[&str], node: &str, count: usize) -> Vec<String> {
     let ring = map(nodes);
     let names = (0..).map(|n| format!("name-{n}"));
     names.filter(|name| ring.node_of(&Name::new(name).unwrap()) == node).take(count).collect()
 }
 
-/// Names that live elsewhere `after` than `before`.
-pub(crate) fn moving_names(before: &[&str], after: &[&str], count: usize) -> Vec<String> {
+/// Names that map to different nodes in the two rings.
+pub(crate) fn migrating_names(before: &[&str], after: &[&str], count: usize) -> Vec<String> {
     let (before, after) = (map(before), map(after));
     let names = (0..).map(|n| format!("name-{n}"));
     let moves = |text: &String| {
@@ -48,7 +47,7 @@ pub(crate) fn moving_names(before: &[&str], after: &[&str], count: usize) -> Vec
     names.filter(moves).take(count).collect()
 }
 
-/// A store that never answers a renewal.
+/// A store that never replies to a renewal.
 #[derive(Debug, Default)]
 pub(crate) struct Silent(MemoryStore);
 

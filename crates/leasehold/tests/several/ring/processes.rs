@@ -1,7 +1,4 @@
-//! A node is added to a ring while processes go on locking, some with the setting before, some with the next one: the
-//! judge of histories finds no two holders and no token that steps back.
-//!
-//! The other processes are this same test program, told by its environment to be `another_process`.
+//! A node is added and removed while processes with consecutive configurations contend for locks.
 
 #![allow(
     clippy::disallowed_methods,
@@ -27,7 +24,8 @@ use crate::support::processes::{Process, say};
 const NAMES: usize = 3;
 const ROUNDS: usize = 80;
 
-/// Locks at random, writing each hold down, as often as each line of its input asks for. No test of its own.
+/// The entry point of worker processes: for each input line, takes random locks and records the holds. Does
+/// nothing when run as a test.
 #[test]
 fn another_process() {
     let Ok(url) = std::env::var("LEASEHOLD_TEST_TASK") else { return };
@@ -70,7 +68,7 @@ fn start(url: &str, folder: &Path, count: usize) -> Vec<Process> {
     all
 }
 
-/// All of them lock at once, and again.
+/// Has all processes run one batch of locks concurrently.
 fn contend(groups: &mut [&mut Vec<Process>]) {
     for process in groups.iter_mut().flat_map(|group| group.iter_mut()) {
         process.tell("go");
@@ -81,11 +79,11 @@ fn contend(groups: &mut [&mut Vec<Process>]) {
 }
 
 #[test]
-fn a_node_is_added_and_removed_under_contention_without_two_holders() {
+fn adding_and_removing_a_node_under_contention_keeps_exclusion() {
     let servers = [RedisServer::start(), RedisServer::start(), RedisServer::start()];
     let [a, b, c] = [0, 1, 2].map(|at: usize| servers[at].url());
     let folder = tempfile::tempdir().unwrap();
-    let mut names = helpers::moving_names(&[&a, &b], &[&a, &b, &c], NAMES + 1);
+    let mut names = helpers::migrating_names(&[&a, &b], &[&a, &b, &c], NAMES + 1);
     let kept = names.remove(NAMES);
     std::fs::write(folder.path().join("names"), names.join("\n")).unwrap();
     for name in &names {
@@ -103,7 +101,7 @@ fn a_node_is_added_and_removed_under_contention_without_two_holders() {
     let mut new = start(&after, folder.path(), 2);
     contend(&mut [&mut between, &mut new]);
     drop(between);
-    // And back: the node goes again.
+    // Remove the node again.
     let mut between = start(&leaving, folder.path(), 2);
     contend(&mut [&mut new, &mut between]);
     drop(new);

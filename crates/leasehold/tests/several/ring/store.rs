@@ -1,4 +1,4 @@
-//! The ring over real servers: what lives where, what a dead node costs, and how a node is added while locks are held.
+//! A ring with fixed nodes: placement, listing, node failures and configuration errors.
 
 #![allow(
     clippy::disallowed_methods,
@@ -19,7 +19,7 @@ use leasehold::{
 use leasehold_chaos::servers::RedisServer;
 
 use super::helpers;
-use super::helpers::{moving_names, names_at, url};
+use super::helpers::{migrating_names, names_at, url};
 use crate::support::hooked::Hooked;
 use crate::support::yielding::{Yielding, drop_after};
 
@@ -31,24 +31,24 @@ async fn is_held(locks: &Locks, name: &str) -> bool {
     locks.show(name).await.unwrap().holder.is_some()
 }
 
-/// Waits for a condition that sends no event, for twenty seconds at most.
+/// Polls a condition for up to twenty seconds.
 async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut() -> F) {
-    let latest = clock::now().plus(ms(20_000));
+    let deadline = clock::now().plus(ms(20_000));
     while !holds().await {
-        assert!(clock::now() < latest, "did not come about: {what}");
+        assert!(clock::now() < deadline, "timed out waiting until {what}");
         clock::sleep(ms(5)).await;
     }
 }
 
-/// Three servers, and the locks of those that know the first two, of those that add the third, and of those that know all.
-struct Change {
+/// Three servers, with one client for each phase: before, while and after the third is added.
+struct Migration {
     servers: [RedisServer; 3],
     phases: [Locks; 3],
-    /// Names that move to the third.
+    /// Names that migrate to the third server.
     names: Vec<String>,
 }
 
-impl Change {
+impl Migration {
     async fn start() -> Self {
         Self::over([RedisServer::start(), RedisServer::start(), RedisServer::start()]).await
     }
@@ -56,7 +56,7 @@ impl Change {
     async fn over(servers: [RedisServer; 3]) -> Self {
         let [a, b, c] = [0, 1, 2].map(|at: usize| servers[at].url());
         let urls = helpers::phases(&a, &b, &c);
-        let names = moving_names(&[&a, &b], &[&a, &b, &c], 5);
+        let names = migrating_names(&[&a, &b], &[&a, &b, &c], 5);
         let mut phases = Vec::new();
         for url in &urls {
             phases.push(connect(url).await.unwrap());
@@ -68,12 +68,12 @@ impl Change {
         self.phases[phase].mutex(&self.names[0])
     }
 
-    /// The node that the first name comes from.
+    /// The old node of the first name.
     fn old(&self) -> &RedisServer {
         self.home(&self.names[0])
     }
 
-    /// The node that a name comes from.
+    /// The old node of `name`.
     fn home(&self, name: &String) -> &RedisServer {
         let [a, b] = [self.servers[0].url(), self.servers[1].url()];
         let at_a = names_at(&[&a, &b], &a, 50).contains(name);
@@ -82,7 +82,7 @@ impl Change {
 }
 
 #[tokio::test]
-async fn a_name_lives_on_one_node_and_a_listing_shows_all_of_them() {
+async fn each_name_uses_one_node_and_listing_covers_all() {
     let servers = [RedisServer::start(), RedisServer::start(), RedisServer::start()];
     let urls: Vec<_> = servers.iter().map(RedisServer::url).collect();
     let locks = connect(&url(&urls)).await.unwrap();
@@ -92,10 +92,10 @@ async fn a_name_lives_on_one_node_and_a_listing_shows_all_of_them() {
         guards.push(locks.mutex(format!("n{n:02}")).ttl(ms(5000)).lock().await.unwrap());
         assert!(
             again.mutex(format!("n{n:02}")).try_lock().await.unwrap().is_none(),
-            "another order of nodes"
+            "node order does not matter"
         );
     }
-    // A listing on Redis shows what was renewed once.
+    // Redis lists a lock only after its first renewal.
     for changed in guards.iter().map(leasehold::Guard::changed) {
         changed.await;
     }
@@ -119,7 +119,7 @@ async fn a_name_lives_on_one_node_and_a_listing_shows_all_of_them() {
     }
     let findings = locks.diagnose().await;
     for url in &urls {
-        assert!(findings.iter().any(|finding| finding.check.contains(url.as_str())), "{url} is looked over");
+        assert!(findings.iter().any(|finding| finding.check.contains(url.as_str())), "{url} is diagnosed");
     }
 }
 
@@ -128,7 +128,7 @@ fn prefix(prefix: &str, after: Option<Name>, limit: usize) -> Query {
 }
 
 #[tokio::test]
-async fn a_dead_node_makes_its_own_names_unavailable_and_no_others() {
+async fn dead_node_affects_only_its_own_names() {
     let mut servers = [RedisServer::start(), RedisServer::start()];
     let urls: Vec<_> = servers.iter().map(RedisServer::url).collect();
     let locks = connect(&url(&urls)).await.unwrap();
@@ -137,15 +137,15 @@ async fn a_dead_node_makes_its_own_names_unavailable_and_no_others() {
     servers[1].kill9();
     let error = locks.mutex(&theirs[0]).lock().await.unwrap_err();
     assert!(error.is_transient(), "{error:?}");
-    assert!(error.to_string().contains(&urls[1]), "it says which node: {error}");
+    assert!(error.to_string().contains(&urls[1]), "the error names the node: {error}");
     let other = locks.mutex(&ours[1]).lock().await.unwrap();
     assert_eq!((other.status(), held.status()), (Status::Held, Status::Held));
     assert_eq!(
         locks.inspect(&prefix("", None, 9)).await.unwrap_err().kind(),
         ErrorKind::Unavailable,
-        "no half listing"
+        "a partial listing is an error"
     );
-    // Who connects now is told, and told which.
+    // Connecting fails too, and names the node.
     let error = connect(&url(&urls)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(
@@ -158,7 +158,7 @@ async fn a_dead_node_makes_its_own_names_unavailable_and_no_others() {
 }
 
 #[tokio::test]
-async fn a_node_that_answers_no_renewal_delays_those_of_no_other() {
+async fn silent_node_does_not_delay_renewals_on_others() {
     let (good, bad) = (Arc::new(MemoryStore::new()), Arc::new(Hooked(helpers::Silent::default())));
     let ring =
         RingStore::new(vec![Node::new(good.clone()).named("a"), Node::new(bad.clone()).named("b")]).unwrap();
@@ -176,7 +176,7 @@ async fn a_node_that_answers_no_renewal_delays_those_of_no_other() {
 }
 
 #[tokio::test]
-async fn a_deadlock_over_two_nodes_is_found() {
+async fn deadlock_across_two_nodes_is_detected() {
     let servers = [RedisServer::start(), RedisServer::start()];
     let urls: Vec<_> = servers.iter().map(RedisServer::url).collect();
     let [one, other] = [0, 1].map(|at: usize| names_at(&[&urls[0], &urls[1]], &urls[at], 1).remove(0));
@@ -196,19 +196,19 @@ async fn a_deadlock_over_two_nodes_is_found() {
         unit("right", other.clone(), one.clone()).await.0
     });
     let failed: Vec<_> = [&one, &other].into_iter().filter_map(|end| end.as_ref().err()).collect();
-    assert_eq!(failed.len(), 1, "one gives way and the other goes on: {failed:?}");
+    assert_eq!(failed.len(), 1, "exactly one owner is the victim: {failed:?}");
     assert_eq!(failed[0].kind(), ErrorKind::Deadlock);
 }
 
 #[tokio::test]
-async fn each_setting_and_the_next_exclude_each_other_and_tokens_grow() {
-    let change = Change::start().await;
+async fn consecutive_configurations_exclude_each_other_and_tokens_grow() {
+    let migration = Migration::start().await;
     let mut last = FencingToken::new(0);
     for (first, second) in [(0, 1), (1, 0), (1, 1), (1, 2), (2, 1)] {
         for _ in 0..3 {
-            let guard = change.mutex(first).lock().await.unwrap();
-            assert!(change.mutex(second).try_lock().await.unwrap().is_none(), "{first} excludes {second}");
-            let next = change.mutex(second);
+            let guard = migration.mutex(first).lock().await.unwrap();
+            assert!(migration.mutex(second).try_lock().await.unwrap().is_none(), "{first} excludes {second}");
+            let next = migration.mutex(second);
             let waiter = tokio::spawn(async move { next.lock().await.unwrap() });
             assert!(guard.fencing_token() > last, "{} after {last}", guard.fencing_token());
             last = guard.fencing_token();
@@ -223,69 +223,72 @@ async fn each_setting_and_the_next_exclude_each_other_and_tokens_grow() {
             assert_eq!(guard.unlock().await.unwrap(), Released::Released);
         }
     }
-    // What the setting between is for: without it there are two holders.
-    let _old = change.mutex(0).lock().await.unwrap();
-    assert!(change.mutex(2).try_lock().await.unwrap().is_some());
+    // Skipping the intermediate configuration allows two holders.
+    let _old = migration.mutex(0).lock().await.unwrap();
+    assert!(migration.mutex(2).try_lock().await.unwrap().is_some());
 }
 
 #[tokio::test]
-async fn who_waits_at_the_new_place_keeps_the_old_one() {
-    let change = Change::start().await;
-    let holder = change.mutex(2).lock().await.unwrap();
-    let waiting = change.mutex(1).ttl(ms(4000));
+async fn waiter_at_the_new_node_keeps_the_old_one() {
+    let migration = Migration::start().await;
+    let holder = migration.mutex(2).lock().await.unwrap();
+    let waiting = migration.mutex(1).ttl(ms(4000));
     let waiter = tokio::spawn(async move { waiting.lock().await.unwrap() });
-    let name = &change.names[0];
-    until("it has the old place", || async { is_held(&change.phases[0], name).await }).await;
-    // For longer than its lease: it is renewed.
+    let name = &migration.names[0];
+    until("the waiter holds the old node", || async { is_held(&migration.phases[0], name).await }).await;
+    // Outlast the lease, to show that it is renewed.
     let until = clock::now().plus(ms(5000));
     while clock::now() < until {
         assert!(
-            change.mutex(0).try_lock().await.unwrap().is_none(),
-            "it went to one who cannot see the new holder"
+            migration.mutex(0).try_lock().await.unwrap().is_none(),
+            "granted to a client that cannot see the holder on the new node"
         );
         clock::sleep(ms(20)).await;
     }
-    let view = change.phases[1].show(name).await.unwrap();
+    let view = migration.phases[1].show(name).await.unwrap();
     assert_eq!(view.waiters, 1);
     assert_eq!(holder.unlock().await.unwrap(), Released::Released);
     let guard = waiter.await.unwrap();
     assert_eq!(guard.status(), Status::Held);
-    assert_eq!(change.phases[1].show(name).await.unwrap().holder.unwrap().token, Some(guard.fencing_token()));
+    assert_eq!(
+        migration.phases[1].show(name).await.unwrap().holder.unwrap().token,
+        Some(guard.fencing_token())
+    );
     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
     for phase in 0..3 {
-        let view = change.phases[phase].show(name).await.unwrap();
+        let view = migration.phases[phase].show(name).await.unwrap();
         assert!(view.holder.is_none() && view.waiters == 0, "{view:?}");
     }
 }
 
 #[tokio::test]
-async fn a_wait_given_up_at_the_new_place_leaves_neither() {
-    let change = Change::start().await;
-    let holder = change.mutex(2).lock().await.unwrap();
-    assert!(change.mutex(1).try_lock().await.unwrap().is_none());
-    assert!(change.mutex(1).lock_for(ms(300)).await.unwrap().is_none());
-    let name = &change.names[0];
-    let view = change.phases[1].show(name).await.unwrap();
+async fn wait_cancelled_at_the_new_node_releases_both() {
+    let migration = Migration::start().await;
+    let holder = migration.mutex(2).lock().await.unwrap();
+    assert!(migration.mutex(1).try_lock().await.unwrap().is_none());
+    assert!(migration.mutex(1).lock_for(ms(300)).await.unwrap().is_none());
+    let name = &migration.names[0];
+    let view = migration.phases[1].show(name).await.unwrap();
     assert_eq!(
         (view.waiters, view.holder.and_then(|holder| holder.token)),
         (0, Some(holder.fencing_token()))
     );
-    let old = change.mutex(0).try_lock().await.unwrap();
-    assert!(old.is_some(), "nothing is left at the old place");
+    let old = migration.mutex(0).try_lock().await.unwrap();
+    assert!(old.is_some(), "the old node is free");
 }
 
 #[tokio::test]
-async fn a_lock_lost_at_one_of_its_places_is_lost_and_leaves_the_other() {
-    for at_the_new in [true, false] {
-        let change = Change::start().await;
-        let guard = change.mutex(1).ttl(ms(6000)).lock().await.unwrap();
-        let server = if at_the_new { &change.servers[2] } else { change.old() };
+async fn lock_lost_on_one_node_is_released_on_the_other() {
+    for on_new_node in [true, false] {
+        let migration = Migration::start().await;
+        let guard = migration.mutex(1).ttl(ms(6000)).lock().await.unwrap();
+        let server = if on_new_node { &migration.servers[2] } else { migration.old() };
         server.cli(&["FLUSHALL"]);
         let loss = clock::timeout_at(clock::now().plus(ms(20_000)), guard.lost()).await;
-        assert_eq!(loss, Some(Loss::Removed), "at the new place: {at_the_new}");
-        // Long before its lease would end.
+        assert_eq!(loss, Some(Loss::Removed), "lost on the new node: {on_new_node}");
+        // Well before the lease would expire.
         let next =
-            change.mutex(1).ttl(ms(6000)).lock_for(ms(3000)).await.unwrap().expect("free at both places");
+            migration.mutex(1).ttl(ms(6000)).lock_for(ms(3000)).await.unwrap().expect("both nodes are free");
         assert!(next.fencing_token() > guard.fencing_token());
         assert_eq!(guard.unlock().await.unwrap(), Released::HeldByOther);
         assert_eq!(next.status(), Status::Held);
@@ -294,36 +297,36 @@ async fn a_lock_lost_at_one_of_its_places_is_lost_and_leaves_the_other() {
 }
 
 #[tokio::test]
-async fn a_place_that_is_dead_leaves_nothing_at_the_other() {
-    let mut change = Change::start().await;
-    let name = change.names[0].clone();
-    let guard = change.mutex(1).ttl(ms(1500)).lock().await.unwrap();
-    change.servers[2].kill9();
+async fn dead_new_node_leaves_nothing_on_the_old_one() {
+    let mut migration = Migration::start().await;
+    let name = migration.names[0].clone();
+    let guard = migration.mutex(1).ttl(ms(1500)).lock().await.unwrap();
+    migration.servers[2].kill9();
     assert_eq!(guard.lost().await, Loss::Expired);
     drop(guard);
-    let error = change.mutex(1).lock().await.unwrap_err();
-    assert!(error.is_transient() && error.to_string().contains(&change.servers[2].url()), "{error}");
-    until("the old place is free", || async { !is_held(&change.phases[0], &name).await }).await;
-    let old = change.mutex(0).lock().await.unwrap();
+    let error = migration.mutex(1).lock().await.unwrap_err();
+    assert!(error.is_transient() && error.to_string().contains(&migration.servers[2].url()), "{error}");
+    until("the old node is free", || async { !is_held(&migration.phases[0], &name).await }).await;
+    let old = migration.mutex(0).lock().await.unwrap();
     assert_eq!(old.unlock().await.unwrap(), Released::Released);
 }
 
 #[tokio::test]
-async fn tokens_grow_through_the_change_though_the_clocks_of_the_nodes_are_apart() {
+async fn tokens_grow_during_migration_despite_clock_skew() {
     let clocked = || RedisServer::builder().own_clock().start();
-    let change = Change::over([clocked(), clocked(), clocked()]).await;
+    let migration = Migration::over([clocked(), clocked(), clocked()]).await;
     for (old, new) in [(400_000, 0), (0, 400_000)] {
-        for server in &change.servers[..2] {
+        for server in &migration.servers[..2] {
             server.set_clock_offset(old);
         }
-        change.servers[2].set_clock_offset(new);
-        // One that no earlier token stands in the way of.
-        let name = &change.names[usize::from(old == 0) + 1];
+        migration.servers[2].set_clock_offset(new);
+        // Use a name without earlier tokens.
+        let name = &migration.names[usize::from(old == 0) + 1];
         let mut last = FencingToken::new(0);
         for phase in [0, 1, 0, 1, 1, 2, 1, 2] {
-            let guard = change.phases[phase].mutex(name).lock().await.unwrap();
+            let guard = migration.phases[phase].mutex(name).lock().await.unwrap();
             let token = guard.fencing_token();
-            assert!(token > last, "setting {phase}, clocks {old} and {new} us off: {token} after {last}");
+            assert!(token > last, "phase {phase}, clocks {old} and {new} us off: {token} after {last}");
             last = token;
             assert_eq!(guard.unlock().await.unwrap(), Released::Released);
         }
@@ -331,26 +334,26 @@ async fn tokens_grow_through_the_change_though_the_clocks_of_the_nodes_are_apart
 }
 
 #[tokio::test]
-async fn tokens_grow_through_the_change_though_last_ones_are_ahead_of_the_clocks() {
-    let change = Change::start().await;
+async fn tokens_grow_during_migration_when_last_tokens_are_ahead_of_the_clocks() {
+    let migration = Migration::start().await;
     let fence = |name: &str| format!("leasehold:{{{name}}}:fence:{name}");
     let now = u64::try_from(clock::wall().as_micros()).unwrap();
-    // Waiting for either clock would not help: it is its last token that each goes by.
+    // Each node counts on from its last token, so the clocks play no part.
     for (at, (old, new)) in [(13, 12), (12, 13), (13, 0), (0, 13), (1800, 1200)].into_iter().enumerate() {
-        let name = &change.names[at];
-        let home = change.home(name);
-        for (server, ahead) in [(home, old), (&change.servers[2], new)] {
+        let name = &migration.names[at];
+        let home = migration.home(name);
+        for (server, ahead) in [(home, old), (&migration.servers[2], new)] {
             server.cli(&["SET", &fence(name), &(now + ahead * 1_000_000).to_string()]);
         }
         let mut last = FencingToken::new(0);
         for phase in [1, 2, 1, 1, 0, 1, 2] {
-            let guard = change.phases[phase].mutex(name).lock().await.unwrap();
+            let guard = migration.phases[phase].mutex(name).lock().await.unwrap();
             let token = guard.fencing_token();
-            assert!(token > last, "setting {phase}, {old} and {new} s ahead: {token} after {last}");
+            assert!(token > last, "phase {phase}, {old} and {new} s ahead: {token} after {last}");
             last = token;
             if phase == 1 {
-                let both = [home, &change.servers[2]].map(|server| server.cli(&["GET", &fence(name)]));
-                assert_eq!(both, [token.to_string(), token.to_string()], "each place has this very token");
+                let both = [home, &migration.servers[2]].map(|server| server.cli(&["GET", &fence(name)]));
+                assert_eq!(both, [token.to_string(), token.to_string()], "both nodes store the token");
             }
             assert_eq!(guard.unlock().await.unwrap(), Released::Released);
         }
@@ -358,10 +361,10 @@ async fn tokens_grow_through_the_change_though_last_ones_are_ahead_of_the_clocks
 }
 
 #[tokio::test]
-async fn a_block_of_tokens_is_the_same_at_both_places() {
+async fn block_of_tokens_is_reserved_on_both_nodes() {
     let stores: [Arc<MemoryStore>; 2] = Default::default();
     let claim = |id: u8| Claim::new(Name::new("a").unwrap(), ClaimId::from_bytes([id; 16]), ms(5000));
-    let granted = |answer: Result<Acquired, _>| match answer {
+    let granted = |reply: Result<Acquired, _>| match reply {
         Ok(Acquired::Granted(grant)) => grant.token.get(),
         other => panic!("{other:?}"),
     };
@@ -377,73 +380,70 @@ async fn a_block_of_tokens_is_the_same_at_both_places() {
     let block = claim(2).with_tokens(10);
     let first = granted(ring.acquire(&block).await);
     assert!(first > ahead + 5);
-    assert_eq!(granted(ring.acquire(&block).await), first, "the same when presented again");
+    assert_eq!(granted(ring.acquire(&block).await), first, "resubmitting returns the same token");
     ring.release(&Held::unanswered(&block)).await.unwrap();
     for store in &stores {
-        assert!(
-            granted(store.acquire(&claim(3)).await) >= first + 10,
-            "a token of the block was given again"
-        );
+        assert!(granted(store.acquire(&claim(3)).await) >= first + 10, "a token of the block was reused");
     }
 }
 
 #[tokio::test]
-async fn a_place_that_cannot_be_asked_again_leaves_nothing_at_either() {
+async fn failure_in_the_second_round_releases_both_nodes() {
     for fails_at in [0, 1] {
         let stores: [Arc<MemoryStore>; 2] = Default::default();
         let [old, new] =
             [0, 1].map(|at: usize| Node::new(Yielding::over(&stores[at])).named(["old", "new"][at]));
         let ring = RingStore::new(vec![old.removing(), new.adding()]).unwrap();
         let claim = |id: u8| Claim::new(Name::new("a").unwrap(), ClaimId::from_bytes([id; 16]), ms(60_000));
-        // A last token that is ahead of the old place's clock: a second round is needed.
+        // A last token ahead of the old node's clock forces a second round.
         let ahead = u64::try_from(clock::wall().as_micros()).unwrap() + 600_000_000;
         let earlier = claim(1).with_ballot(FencingToken::new(ahead));
         assert!(matches!(stores[1].acquire(&earlier).await, Ok(Acquired::Granted(_))));
         stores[1].release(&Held::unanswered(&earlier)).await.unwrap();
 
         let mine = claim(2);
-        let (answer, ()) = tokio::join!(ring.acquire(&mine), async {
-            // The first round is over at the new place; at the old one the second, where it is the new one that fails.
-            let (place, calls) = if fails_at == 0 { (1, 2) } else { (0, 2) };
-            while stores[place].calls(Verb::Acquire) < calls {
+        let (reply, ()) = tokio::join!(ring.acquire(&mine), async {
+            // Wait for the request just before the one that is to fail.
+            let (node, calls) = if fails_at == 0 { (1, 2) } else { (0, 2) };
+            while stores[node].calls(Verb::Acquire) < calls {
                 tokio::task::yield_now().await;
             }
             stores[fails_at].inject(Verb::Acquire, [Fault::Refuse]);
         });
-        assert_eq!(answer.unwrap_err().kind(), ErrorKind::Unavailable);
+        assert_eq!(reply.unwrap_err().kind(), ErrorKind::Unavailable);
         for store in &stores {
             let next = store.acquire(&claim(3)).await;
-            assert!(matches!(next, Ok(Acquired::Granted(_))), "place {fails_at} failed: {next:?}");
+            assert!(matches!(next, Ok(Acquired::Granted(_))), "node {fails_at} failed: {next:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn clocks_too_far_apart_are_an_error_and_leave_nothing() {
+async fn excessive_clock_skew_is_an_error_and_leaves_nothing() {
     let clocked = || RedisServer::builder().own_clock().start();
-    let change = Change::over([clocked(), clocked(), clocked()]).await;
+    let migration = Migration::over([clocked(), clocked(), clocked()]).await;
     for (at, old, new) in [(0, 0, 7_200_000_000), (1, 7_200_000_000, 0)] {
-        change.servers[0].set_clock_offset(old);
-        change.servers[1].set_clock_offset(old);
-        change.servers[2].set_clock_offset(new);
-        let name = &change.names[at];
-        let mutex = change.phases[1].mutex(name);
+        migration.servers[0].set_clock_offset(old);
+        migration.servers[1].set_clock_offset(old);
+        migration.servers[2].set_clock_offset(new);
+        let name = &migration.names[at];
+        let mutex = migration.phases[1].mutex(name);
         let refused = clock::timeout_at(clock::now().plus(ms(20_000)), mutex.lock()).await;
-        let error = refused.expect("it does not wait for the clock").unwrap_err();
+        let error = refused.expect("the claim fails promptly").unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
         assert!(
-            error.to_string().contains(&change.servers[2].url()) && error.to_string().contains("clocks"),
+            error.to_string().contains(&migration.servers[2].url()) && error.to_string().contains("clocks"),
             "{error}"
         );
         for phase in [0, 2] {
-            let free = change.phases[phase].mutex(name).try_lock().await.unwrap();
-            assert!(free.is_some(), "free for setting {phase}");
+            let free = migration.phases[phase].mutex(name).try_lock().await.unwrap();
+            assert!(free.is_some(), "free for phase {phase}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_ring_that_cannot_be_is_refused_before_anything_is_tried() {
+async fn invalid_ring_is_rejected_before_connecting() {
     for (url, part) in [
         ("ring:", "node"),
         ("ring:?", "needs a node"),
@@ -467,15 +467,15 @@ async fn a_ring_that_cannot_be_is_refused_before_anything_is_tried() {
 }
 
 #[tokio::test]
-async fn a_lock_on_the_move_dropped_at_any_await_leaves_nothing() {
+async fn migrating_lock_cancelled_at_any_await_leaves_nothing() {
     let stores: [Arc<MemoryStore>; 2] = Default::default();
     let [old, new] = &stores;
     let node = |store: &Arc<MemoryStore>, name: &str| Node::new(Yielding::over(store)).named(name);
     let ring = RingStore::new(vec![node(old, "old").removing(), node(new, "new").adding()]).unwrap();
     let locks = Locks::over(Arc::new(ring)).unwrap();
-    // Those who know one place only.
+    // Clients that each use only one node.
     let others = [old, new].map(|store| Locks::over(store.clone()).unwrap());
-    // From here on each place counts on from its last token.
+    // From here on, each node counts on from its last token.
     let ahead = u64::try_from(clock::wall().as_micros()).unwrap() + 600_000_000;
     let first = Claim::new(Name::new("a").unwrap(), ClaimId::from_bytes([1; 16]), ms(5000))
         .with_ballot(FencingToken::new(ahead));
@@ -483,12 +483,13 @@ async fn a_lock_on_the_move_dropped_at_any_await_leaves_nothing() {
         assert!(matches!(store.acquire(&first).await, Ok(Acquired::Granted(_))));
         store.release(&Held::unanswered(&first)).await.unwrap();
     }
-    for (busy, at_odds) in [(None, false), (None, true), (Some(0), false), (Some(1), false), (Some(1), true)]
+    for (busy, tokens_differ) in
+        [(None, false), (None, true), (Some(0), false), (Some(1), false), (Some(1), true)]
     {
         let mut ended = 0;
         for polls in 0..120 {
-            if at_odds {
-                // The new place's last token is the larger one: a second round is needed.
+            if tokens_differ {
+                // A larger last token on the new node forces a second round.
                 others[1].mutex("a").lock().await.unwrap().unlock().await.unwrap();
             }
             let blocker = match busy {
@@ -506,7 +507,7 @@ async fn a_lock_on_the_move_dropped_at_any_await_leaves_nothing() {
                 assert_eq!(guard.unwrap().unlock().await.unwrap(), Released::Released);
             };
             ended += usize::from(drop_after(polls, work).await);
-            let latest = clock::now().plus(ms(20_000));
+            let deadline = clock::now().plus(ms(20_000));
             loop {
                 let mut left = Vec::new();
                 for locks in &others {
@@ -516,29 +517,29 @@ async fn a_lock_on_the_move_dropped_at_any_await_leaves_nothing() {
                 if left == [(false, 0); 2] {
                     break;
                 }
-                assert!(clock::now() < latest, "{busy:?}, dropped after {polls} polls: {left:?}");
+                assert!(clock::now() < deadline, "{busy:?}, dropped after {polls} polls: {left:?}");
                 clock::sleep(ms(2)).await;
             }
         }
-        assert!((1..120).contains(&ended), "{ended} of 120 were polled to their end");
+        assert!((1..120).contains(&ended), "{ended} of 120 ran to completion");
     }
     locks.close().await;
 }
 
 #[tokio::test]
-async fn a_connection_that_breaks_has_what_is_held_on_its_node_confirmed_at_once() {
+async fn broken_connection_revalidates_the_locks_of_its_node() {
     let servers = [RedisServer::start(), RedisServer::start()];
     let urls: Vec<_> = servers.iter().map(RedisServer::url).collect();
     let locks = connect(&url(&urls)).await.unwrap();
     for (server, at) in servers.iter().zip(&urls) {
         let name = names_at(&[&urls[0], &urls[1]], at, 1).remove(0);
-        // Renewed by itself soon after the grant, and then every hour.
+        // Renewed once soon after the grant, and then every hour.
         let guard = locks.mutex(name).ttl(ms(36_000_000)).lock().await.unwrap();
         guard.changed().await;
         let changed = guard.changed();
         server.cli(&["CLIENT", "KILL", "TYPE", "normal"]);
-        let told = clock::timeout_at(clock::now().plus(ms(15_000)), changed).await;
-        assert!(told.is_some(), "nobody looked after {at}");
+        let notified = clock::timeout_at(clock::now().plus(ms(15_000)), changed).await;
+        assert!(notified.is_some(), "no revalidation on {at}");
         assert_eq!(guard.unlock().await.unwrap(), Released::Released);
     }
 }
