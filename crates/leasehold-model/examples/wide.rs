@@ -1,8 +1,8 @@
-//! Settings that are too large for a test, one at a time, and the shortest way to a counterexample:
+//! Checks settings that are too large for a test, or prints a counterexample:
 //!
 //! ```sh
-//! cargo run --profile bench -p leasehold-model --example wide              # which there are
-//! cargo run --profile bench -p leasehold-model --example wide -- claims    # all states of one, with their number
+//! cargo run --profile bench -p leasehold-model --example wide              # list the settings
+//! cargo run --profile bench -p leasehold-model --example wide -- claims    # check one and count its states
 //! cargo run --profile bench -p leasehold-model --example wide -- forgets   # two holders, step by step
 //! ```
 
@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use leasehold_model::{Quorum, Setting};
 use stateright::{Checker, HasDiscoveries, Model};
 
-/// Some 3 GiB of states: beyond this the run ends and says that it did not see all.
-const MOST_STEPS: usize = 300_000_000;
+/// About 3 GiB of states. A run that reaches this limit stops and is reported as incomplete.
+const MAX_STEPS: usize = 300_000_000;
 
 fn explore<const C: usize, const N: usize>(setting: Setting<C, N>) {
     let named = setting.named;
@@ -22,24 +22,24 @@ fn explore<const C: usize, const N: usize>(setting: Setting<C, N>) {
         .checker()
         .threads(2)
         .finish_when(until)
-        .target_state_count(MOST_STEPS)
+        .target_state_count(MAX_STEPS)
         .spawn_bfs()
         .join();
-    let all = checker.state_count() < MOST_STEPS;
+    let all = checker.state_count() < MAX_STEPS;
     println!(
-        "{} states, {} steps between them, {} deep{}",
+        "{} states, {} transitions, depth {}{}",
         checker.unique_state_count(),
         checker.state_count(),
         checker.max_depth(),
-        if all { "" } else { ": NOT ALL" }
+        if all { "" } else { ": INCOMPLETE" }
     );
     for (name, path) in checker.discoveries() {
         println!("{} {name}", checker.discovery_classification(name));
         if named && name == "one_holder" {
             for (state, step) in path.into_vec() {
                 println!("{step:?}");
-                for side in &state.sides {
-                    println!("    {:?} {:?} {:?}", side.node.holder, side.records, side.network);
+                for site in &state.sites {
+                    println!("    {:?} {:?} {:?}", site.node.holder, site.records, site.network);
                 }
             }
         }

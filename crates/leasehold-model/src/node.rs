@@ -1,14 +1,14 @@
-//! What a node does: `present` (acquire with a ballot), `renew` and `release`. Each is one transaction.
+//! The operations of a node. Each is atomic.
 
 use crate::setting::{Mutation, Setting};
 use crate::state::{Claim, Hold, Message, Node};
 
-/// `acquire(claim, ballot)`: granted if free, or if this very claim has it; the answer carries the token stored and what
-/// is left of the lease. Held by another: no answer, the client goes by its patience.
+/// Grants the lock if it is free or already held by this claim, and replies with the token and remaining
+/// lease. A busy node sends no reply, since a client may give up at any time.
 ///
-/// The ballot is stored if it is larger than the fence and not far ahead of the node's own time; else a new grant gets
-/// a token by the node's ordinary rule, and a claim that has the lock keeps its token.
-pub fn present<const C: usize, const N: usize>(
+/// The ballot becomes the token if it exceeds the fence and is not too far ahead of the node's clock.
+/// Otherwise the node picks the token of a new grant, and an existing grant keeps its token.
+pub fn acquire<const C: usize, const N: usize>(
     setting: &Setting<C, N>,
     node: &mut Node,
     (claim, ballot, age): (Claim, u8, u8),
@@ -16,16 +16,17 @@ pub fn present<const C: usize, const N: usize>(
     current: bool,
 ) -> Option<Message> {
     if !setting.lacks(Mutation::NoTombstones)
-        && !setting.lacks(Mutation::ClaimUsedAgain)
+        && !setting.lacks(Mutation::ClaimIdReused)
         && node.released.contains(&claim)
     {
         return None;
     }
-    let larger = ballot > node.fence || (setting.lacks(Mutation::EqualBallotTaken) && ballot == node.fence);
-    let taken = larger && ballot <= time.saturating_add(setting.ahead);
+    let larger =
+        ballot > node.fence || (setting.lacks(Mutation::EqualBallotAccepted) && ballot == node.fence);
+    let accepted = larger && ballot <= time.saturating_add(setting.ahead);
     match &mut node.holder {
         Some(hold) if hold.claim == claim => {
-            if taken && !setting.lacks(Mutation::NoRaise) {
+            if accepted && !setting.lacks(Mutation::NoRaise) {
                 hold.token = ballot;
                 node.fence = ballot;
             }
@@ -34,7 +35,7 @@ pub fn present<const C: usize, const N: usize>(
         }
         Some(_) => None,
         None => {
-            let token = if taken { ballot } else { time.max(node.fence + 1) };
+            let token = if accepted { ballot } else { time.max(node.fence + 1) };
             node.holder = Some(Hold { claim, token, left: setting.ttl, late: !current });
             node.fence = token;
             Some(granted(setting, claim, token, setting.ttl, age))
@@ -42,7 +43,7 @@ pub fn present<const C: usize, const N: usize>(
     }
 }
 
-/// `renew(claim, token)`: only what is held under this claim and token is extended; nothing is made anew.
+/// Extends the lease if both claim and token match. Never creates a hold.
 pub fn renew<const C: usize, const N: usize>(
     setting: &Setting<C, N>,
     node: &mut Node,
@@ -59,20 +60,20 @@ pub fn renew<const C: usize, const N: usize>(
     Some(granted(setting, claim, hold.token, setting.ttl, age))
 }
 
-/// `release(claim)`: frees the name if this claim has it, and refuses the claim from now on.
+/// Frees the lock if this claim holds it, and rejects the claim from now on.
 ///
-/// The tombstone is only kept where a presentation may still be under way; here it always is, and is forgotten when no
-/// message of the claim is left.
+/// Real stores write a tombstone only if a request may still be in flight. The model always writes one, and
+/// drops it once no message for the claim is left.
 pub fn release(node: &mut Node, claim: Claim) {
     if node.holder.is_some_and(|hold| hold.claim == claim) {
         node.holder = None;
     }
-    if let Err(place) = node.released.binary_search(&claim) {
-        node.released.insert(place, claim);
+    if let Err(index) = node.released.binary_search(&claim) {
+        node.released.insert(index, claim);
     }
 }
 
-/// The end of a lease by the node's clock.
+/// Expires the lease.
 pub fn expire<const C: usize, const N: usize>(setting: &Setting<C, N>, node: &mut Node) {
     node.holder = None;
     if setting.lacks(Mutation::NoFence) {
@@ -80,7 +81,7 @@ pub fn expire<const C: usize, const N: usize>(setting: &Setting<C, N>, node: &mu
     }
 }
 
-/// A restart without the data: nothing is held, no token is remembered, no tombstone is left.
+/// Restarts the node without its hold, fence and tombstones.
 pub fn restart_empty<const C: usize, const N: usize>(setting: &Setting<C, N>, node: &mut Node) {
     *node = Node { down: setting.restart_delay, ..Node::default() };
 }
@@ -92,7 +93,11 @@ fn granted<const C: usize, const N: usize>(
     left: u8,
     age: u8,
 ) -> Message {
-    // Counting from the answer is this, and no loss of time on the way back: see the tick.
-    let age = if setting.lacks(Mutation::CountedFromTheAnswer) { 0 } else { age };
-    Message::Granted { claim, token, left: left.saturating_sub(setting.distrusted()).saturating_sub(age) }
+    // This mutation ignores the request's delay here, and the reply's delay in `tick`.
+    let age = if setting.lacks(Mutation::CountedFromReply) { 0 } else { age };
+    Message::Granted {
+        claim,
+        token,
+        left: left.saturating_sub(setting.drift_allowance()).saturating_sub(age),
+    }
 }

@@ -1,31 +1,31 @@
-//! The whole as a model: which steps are possible, what each leads to, and what must be true of every state.
+//! The model: enabled steps, transitions, state reduction and invariants.
 
 use stateright::{Model, Property};
 
 use crate::setting::{Mutation, Setting};
-use crate::state::{Claim, MOST_CLAIMS, Message, Phase, Side, State};
+use crate::state::{Claim, MAX_CLAIMS, Message, Phase, Site, State};
 use crate::{client, node};
 
-/// One thing that happens. Clients and nodes go by their places in the state.
+/// One transition. Clients and nodes are identified by their index in the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// A client makes a new claim and presents it to all nodes.
+    /// A client sends a new claim to all nodes.
     Begin(usize),
-    /// A client presents its claim again with a higher ballot.
+    /// A client resubmits its claim with a higher ballot.
     SecondRound(usize),
-    /// A client renews what it holds.
+    /// A client renews its lease.
     Renew(usize),
-    /// A client presents its claim again to a node (the second) that has not granted it, or whose grant has ended.
+    /// `(client, node)`: the client resubmits its claim to a node without a valid grant.
     TopUp(usize, usize),
     /// A client gives up, unlocks, or is cancelled.
     End(usize),
-    /// A message (the second, of this node's) arrives.
+    /// `(node, message)`: a message to or from the node arrives.
     Arrive(usize, usize),
-    /// A node's clock runs ahead, and a lease ends early.
+    /// A lease expires early because the node's clock runs fast.
     Expire(usize),
     /// A node restarts without its data.
     Restart(usize),
-    /// Time passes, for all.
+    /// One tick passes everywhere.
     Tick,
 }
 
@@ -33,121 +33,125 @@ pub enum Step {
 #[derive(Clone, Debug)]
 pub struct Quorum<const CLIENTS: usize, const NODES: usize> {
     setting: Setting<CLIENTS, NODES>,
-    /// The ways in which clients can change places.
-    orders: Vec<[u8; CLIENTS]>,
+    /// The permutations of interchangeable clients, for symmetry reduction.
+    permutations: Vec<[u8; CLIENTS]>,
     nodes_alike: bool,
 }
 
 impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
-    /// The model of that setting.
+    /// Creates the model for `setting`.
     ///
     /// # Panics
-    /// If a client is to make more claims than the model has room for.
+    /// If a client is configured to make more than [`MAX_CLAIMS`] claims.
     pub fn new(setting: Setting<CLIENTS, NODES>) -> Self {
-        assert!(setting.claims.iter().all(|&claims| usize::from(claims) <= MOST_CLAIMS), "too many claims");
+        assert!(setting.claims.iter().all(|&claims| usize::from(claims) <= MAX_CLAIMS), "too many claims");
         let alike =
             |a: usize, b: usize| setting.claims[a] == setting.claims[b] && setting.wall[a] == setting.wall[b];
-        let mut orders = Vec::new();
-        all_orders(std::array::from_fn(|place| u8::try_from(place).unwrap_or(u8::MAX)), 0, &mut orders);
-        orders.retain(|order| {
-            let moved = order.iter().enumerate().filter(|&(place, &from)| place != usize::from(from));
-            moved.clone().all(|(place, &from)| !setting.named && alike(place, usize::from(from)))
+        let mut permutations = Vec::new();
+        collect_permutations(
+            std::array::from_fn(|index| u8::try_from(index).unwrap_or(u8::MAX)),
+            0,
+            &mut permutations,
+        );
+        permutations.retain(|order| {
+            let moved = order.iter().enumerate().filter(|&(index, &from)| index != usize::from(from));
+            moved.clone().all(|(index, &from)| !setting.named && alike(index, usize::from(from)))
         });
         let nodes_alike = !setting.named && setting.time.iter().all(|time| *time == setting.time[0]);
-        Self { setting, orders, nodes_alike }
+        Self { setting, permutations, nodes_alike }
     }
 
-    /// Until when each client believes to hold, in ticks from now: 0 for not at all.
+    /// For how many more ticks each client believes that it holds the lock.
     pub fn beliefs(&self, state: &State<CLIENTS, NODES>) -> [u8; CLIENTS] {
         std::array::from_fn(|client| client::validity(&self.setting, state, client))
     }
 
-    /// Takes the step; false if it changes nothing that matters.
+    /// Applies a step. Returns `false` if the resulting state need not be explored.
     fn step(&self, state: &mut State<CLIENTS, NODES>, step: Step) -> bool {
         let setting = &self.setting;
         match step {
             Step::Begin(client) => client::begin(setting, state, client),
             Step::SecondRound(client) => client::second_round(state, client),
             Step::Renew(client) => client::renew(state, client),
-            Step::TopUp(client, side) => client::top_up(state, client, side),
+            Step::TopUp(client, site) => client::top_up(state, client, site),
             Step::End(client) => client::end(setting, state, client),
-            Step::Arrive(side, place) => return self.arrive(state, side, place),
-            Step::Expire(side) => node::expire(setting, &mut state.sides[side].node),
-            Step::Restart(side) => {
+            Step::Arrive(site, index) => return self.arrive(state, site, index),
+            Step::Expire(site) => node::expire(setting, &mut state.sites[site].node),
+            Step::Restart(site) => {
                 state.restarts -= 1;
-                node::restart_empty(setting, &mut state.sides[side].node);
+                node::restart_empty(setting, &mut state.sites[site].node);
             }
             Step::Tick => self.tick(state),
         }
         true
     }
 
-    /// A message arrives. One that the node turns away (busy, an old token) need not be looked at: whatever can happen
-    /// after it is gone can also happen while it is still on its way, where it may stay for ever.
-    fn arrive(&self, state: &mut State<CLIENTS, NODES>, at: usize, place: usize) -> bool {
-        let message = state.sides[at].network.remove(place);
+    /// Delivers a message. A rejected message (busy, stale token) needs no successor state: anything possible
+    /// afterwards is also possible while the message stays in flight forever.
+    fn arrive(&self, state: &mut State<CLIENTS, NODES>, at: usize, index: usize) -> bool {
+        let message = state.sites[at].network.remove(index);
         let current = state.is_current(message.claim());
-        let side = &mut state.sides[at];
-        let before = side.node.clone();
-        let answer = match message {
-            Message::Present { claim, ballot, age } => {
-                let presented = (claim, ballot, age);
+        let site = &mut state.sites[at];
+        let before = site.node.clone();
+        let reply = match message {
+            Message::Acquire { claim, ballot, age } => {
+                let submitted = (claim, ballot, age);
                 let time = self.setting.time[at] + state.now * self.setting.tokens_per_tick;
-                node::present(&self.setting, &mut side.node, presented, time, current)
+                node::acquire(&self.setting, &mut site.node, submitted, time, current)
             }
             Message::Renew { claim, token, age } => {
-                node::renew(&self.setting, &mut side.node, (claim, token, age))
+                node::renew(&self.setting, &mut site.node, (claim, token, age))
             }
             Message::Release { claim } => {
-                node::release(&mut side.node, claim);
+                node::release(&mut site.node, claim);
                 None
             }
             Message::Granted { claim, token, left } => {
                 if current {
-                    client::answered(&self.setting, state, (claim.client.into(), at), (token, left));
+                    client::on_reply(&self.setting, state, (claim.client.into(), at), (token, left));
                 }
                 return current;
             }
         };
-        side.network.extend(answer);
-        answer.is_some() || side.node != before
+        site.network.extend(reply);
+        reply.is_some() || site.node != before
     }
 
-    /// A tick of the time that all share; clocks that run apart are in [`Step::Expire`].
+    /// Advances global time. [`Step::Expire`] models clock drift.
     fn tick(&self, state: &mut State<CLIENTS, NODES>) {
-        let oldest = self.setting.oldest();
+        let max_age = self.setting.max_age();
         state.now += u8::from(self.setting.horizon.is_some());
-        for side in &mut state.sides {
-            side.node.down = side.node.down.saturating_sub(1);
-            if let Some(hold) = &mut side.node.holder {
+        for site in &mut state.sites {
+            site.node.down = site.node.down.saturating_sub(1);
+            if let Some(hold) = &mut site.node.holder {
                 hold.left -= 1;
                 if hold.left == 0 {
-                    node::expire(&self.setting, &mut side.node);
+                    node::expire(&self.setting, &mut site.node);
                 }
             }
-            for message in &mut side.network {
+            for message in &mut site.network {
                 match message {
-                    Message::Present { age, .. } | Message::Renew { age, .. } => {
-                        *age = (*age + 1).min(oldest);
+                    Message::Acquire { age, .. } | Message::Renew { age, .. } => {
+                        *age = (*age + 1).min(max_age);
                     }
-                    Message::Granted { left, .. } if !self.setting.lacks(Mutation::CountedFromTheAnswer) => {
+                    Message::Granted { left, .. } if !self.setting.lacks(Mutation::CountedFromReply) => {
                         *left = left.saturating_sub(1);
                     }
                     Message::Granted { .. } | Message::Release { .. } => {}
                 }
             }
-            for record in side.records.iter_mut().flatten() {
+            for record in site.records.iter_mut().flatten() {
                 record.left = record.left.saturating_sub(1);
             }
         }
-        self.grow_older(state);
-        self.notice_ends(state);
+        self.age_abandoned_claims(state);
+        self.end_expired_holds(state);
     }
 
-    /// The end of a lease is final: who sees it has lost the lock, releases, and takes in no answer any more. A client that
-    /// stops sees it before it does anything else, since it looks at its clock.
-    fn notice_ends(&self, state: &mut State<CLIENTS, NODES>) {
-        if self.setting.lacks(Mutation::TopUpAfterTheEnd) || self.setting.lacks(Mutation::EndNotFinal) {
+    /// Expiry is final: the client releases the lock and ignores further replies. A stalled client checks its
+    /// clock before doing anything else, so it notices too.
+    fn end_expired_holds(&self, state: &mut State<CLIENTS, NODES>) {
+        if self.setting.lacks(Mutation::TopUpAfterExpiry) || self.setting.lacks(Mutation::ExpiryNotFinal) {
             return;
         }
         for client in 0..CLIENTS {
@@ -159,14 +163,14 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
         }
     }
 
-    fn grow_older(&self, state: &mut State<CLIENTS, NODES>) {
+    fn age_abandoned_claims(&self, state: &mut State<CLIENTS, NODES>) {
         let Some(bound) = self.setting.free_within else { return };
         for client in 0..CLIENTS {
             for number in 1..=state.clients[client].number {
                 let mut claim = client::claim(state, client);
                 claim.number = number;
                 if !state.is_current(claim) {
-                    let age = &mut state.clients[client].given_up[usize::from(number) - 1];
+                    let age = &mut state.clients[client].abandoned_for[usize::from(number) - 1];
                     *age = (*age + 1).min(bound);
                 }
             }
@@ -176,21 +180,21 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
     fn client_steps(&self, state: &State<CLIENTS, NODES>, at: usize, steps: &mut Vec<Step>) {
         let (setting, me) = (&self.setting, &state.clients[at]);
         match me.phase {
-            Phase::Idle | Phase::Defeated if me.begun < setting.claims[at] => steps.push(Step::Begin(at)),
-            Phase::Idle | Phase::Defeated => {}
+            Phase::Idle | Phase::Failed if me.begun < setting.claims[at] => steps.push(Step::Begin(at)),
+            Phase::Idle | Phase::Failed => {}
             Phase::Trying => {
                 steps.push(Step::End(at));
-                if client::may_go_on(setting, state, at) {
+                if client::can_start_second_round(setting, state, at) {
                     steps.push(Step::SecondRound(at));
                 }
-                if setting.ask_again {
+                if setting.retry_missing {
                     self.top_ups(state, at, steps);
                 }
             }
             Phase::Holding => {
                 steps.push(Step::End(at));
                 let valid = client::validity(setting, state, at) > 0;
-                if !valid && !setting.lacks(Mutation::TopUpAfterTheEnd) {
+                if !valid && !setting.lacks(Mutation::TopUpAfterExpiry) {
                     return;
                 }
                 if me.renewals < setting.renewals {
@@ -203,22 +207,22 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
 
     fn top_ups(&self, state: &State<CLIENTS, NODES>, at: usize, steps: &mut Vec<Step>) {
         if state.clients[at].top_ups < self.setting.top_ups {
-            let missed = |side: &Side<CLIENTS>| side.records[at].is_none_or(|record| record.left == 0);
-            let missing = (0..NODES).filter(|&side| missed(&state.sides[side]));
-            steps.extend(missing.map(|side| Step::TopUp(at, side)));
+            let missed = |site: &Site<CLIENTS>| site.records[at].is_none_or(|record| record.left == 0);
+            let missing = (0..NODES).filter(|&site| missed(&state.sites[site]));
+            steps.extend(missing.map(|site| Step::TopUp(at, site)));
         }
     }
 
     fn node_steps(&self, state: &State<CLIENTS, NODES>, at: usize, steps: &mut Vec<Step>) {
-        let side = &state.sides[at];
-        for (place, message) in side.network.iter().enumerate() {
-            let twin = place > 0 && side.network[place - 1] == *message;
-            let served = side.node.down == 0 || matches!(message, Message::Granted { .. });
-            if served && !twin {
-                steps.push(Step::Arrive(at, place));
+        let site = &state.sites[at];
+        for (index, message) in site.network.iter().enumerate() {
+            let duplicate = index > 0 && site.network[index - 1] == *message;
+            let served = site.node.down == 0 || matches!(message, Message::Granted { .. });
+            if served && !duplicate {
+                steps.push(Step::Arrive(at, index));
             }
         }
-        if side.node.holder.is_some_and(|hold| hold.left <= self.setting.drift) {
+        if site.node.holder.is_some_and(|hold| hold.left <= self.setting.drift) {
             steps.push(Step::Expire(at));
         }
         if state.restarts > 0 {
@@ -226,67 +230,67 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
         }
     }
 
-    /// Drops what can have no effect any more, and gives states that differ only in names one form.
-    fn tidy(&self, mut state: State<CLIENTS, NODES>) -> State<CLIENTS, NODES> {
+    /// Drops data that can no longer have an effect, and picks one representative of symmetric states.
+    fn canonicalize(&self, mut state: State<CLIENTS, NODES>) -> State<CLIENTS, NODES> {
         for at in 0..NODES {
             self.drop_spent(&mut state, at);
         }
         self.forget_ages(&mut state);
-        let best = self.orders.iter().map(|order| in_order(&state.clients, order)).min();
-        let ties = self.orders.iter().filter(|order| Some(in_order(&state.clients, order)) == best);
+        let best = self.permutations.iter().map(|order| permute(&state.clients, order)).min();
+        let ties = self.permutations.iter().filter(|order| Some(permute(&state.clients, order)) == best);
         ties.map(|order| self.renamed(&state, order)).min().unwrap_or(state)
     }
 
     fn drop_spent(&self, state: &mut State<CLIENTS, NODES>, at: usize) {
         let setting = &self.setting;
-        let tombstones = !setting.lacks(Mutation::NoTombstones) && !setting.lacks(Mutation::ClaimUsedAgain);
-        let mut network = std::mem::take(&mut state.sides[at].network);
-        self.forget_worthless(state, at);
-        let side = &state.sides[at];
+        let tombstones = !setting.lacks(Mutation::NoTombstones) && !setting.lacks(Mutation::ClaimIdReused);
+        let mut network = std::mem::take(&mut state.sites[at].network);
+        self.forget_expired(state, at);
+        let site = &state.sites[at];
         network.retain(|message| match *message {
             Message::Granted { claim, left, .. } => {
                 state.is_current(claim) && (left > 0 || self.may_renew(state, claim.client.into()))
             }
-            Message::Present { claim, age, .. } => {
-                !(tombstones && side.node.released.contains(&claim))
+            Message::Acquire { claim, age, .. } => {
+                !(tombstones && site.node.released.contains(&claim))
                     && setting.message_life.is_none_or(|life| age <= life)
             }
             Message::Renew { .. } | Message::Release { .. } => true,
         });
-        let held = |claim| side.node.holder.is_some_and(|hold| hold.claim == claim);
-        let presented = |network: &[Message], claim: Claim| {
+        let held = |claim| site.node.holder.is_some_and(|hold| hold.claim == claim);
+        let submitted = |network: &[Message], claim: Claim| {
             network
                 .iter()
-                .any(|message| matches!(message, Message::Present { .. }) && message.claim() == claim)
+                .any(|message| matches!(message, Message::Acquire { .. }) && message.claim() == claim)
         };
         let creates = setting.lacks(Mutation::RenewalCreates);
         let before = network.clone();
         network.retain(|message| match *message {
-            Message::Renew { claim, .. } => creates || held(claim) || presented(&before, claim),
+            Message::Renew { claim, .. } => creates || held(claim) || submitted(&before, claim),
             _ => true,
         });
         let requested =
             |claim| network.iter().any(|message| is_request(*message) && message.claim() == claim);
-        let again = setting.lacks(Mutation::ClaimUsedAgain);
+        let again = setting.lacks(Mutation::ClaimIdReused);
         let matters = |claim| again || held(claim) || requested(claim);
-        let mut released = side.node.released.clone();
+        let mut released = site.node.released.clone();
         released.retain(|claim| matters(*claim));
         let mut kept = network.clone();
         kept.retain(|message| !matches!(message, Message::Release { claim } if !matters(*claim)));
-        state.sides[at].node.released = released;
-        state.sides[at].network = kept;
+        state.sites[at].node.released = released;
+        state.sites[at].network = kept;
     }
 
-    /// What a client knows of a node and trusts no more is of use to a holder that renews, and to nobody else.
-    fn forget_worthless(&self, state: &mut State<CLIENTS, NODES>, at: usize) {
+    /// Drops expired records, which only matter to a holder that can renew.
+    fn forget_expired(&self, state: &mut State<CLIENTS, NODES>, at: usize) {
         for client in 0..CLIENTS {
-            let worthless = state.sides[at].records[client].is_some_and(|record| record.left == 0);
-            if worthless && !self.may_renew(state, client) {
-                state.sides[at].records[client] = None;
+            let expired = state.sites[at].records[client].is_some_and(|record| record.left == 0);
+            if expired && !self.may_renew(state, client) {
+                state.sites[at].records[client] = None;
             }
             let me = &mut state.clients[client];
             if me.begun == self.setting.claims[client] {
-                // It makes no further ballot of what it has seen.
+                // The client will not begin another claim.
                 me.seen = 0;
             }
         }
@@ -297,7 +301,7 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
         me.phase == Phase::Holding && self.setting.renewals > 0
     }
 
-    /// The age of a claim that is nowhere any more does not matter.
+    /// Resets the age of claims that no node holds or can still receive.
     fn forget_ages(&self, state: &mut State<CLIENTS, NODES>) {
         if self.setting.free_within.is_none() {
             return;
@@ -306,12 +310,12 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
             for number in 1..=state.clients[client].number {
                 let mut claim = client::claim(state, client);
                 claim.number = number;
-                let there = |side: &Side<CLIENTS>| {
-                    side.node.holder.is_some_and(|hold| hold.claim == claim)
-                        || side.network.iter().any(|message| is_request(*message) && message.claim() == claim)
+                let there = |site: &Site<CLIENTS>| {
+                    site.node.holder.is_some_and(|hold| hold.claim == claim)
+                        || site.network.iter().any(|message| is_request(*message) && message.claim() == claim)
                 };
-                if !state.sides.iter().any(there) {
-                    state.clients[client].given_up[usize::from(number) - 1] = 0;
+                if !state.sites.iter().any(there) {
+                    state.clients[client].abandoned_for[usize::from(number) - 1] = 0;
                 }
             }
         }
@@ -319,23 +323,23 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
 
     fn renamed(&self, state: &State<CLIENTS, NODES>, order: &[u8; CLIENTS]) -> State<CLIENTS, NODES> {
         let mut renamed = state.clone();
-        let mut place_of = [0_u8; CLIENTS];
-        for (place, from) in (0_u8..).zip(order) {
-            place_of[usize::from(*from)] = place;
+        let mut index_of = [0_u8; CLIENTS];
+        for (index, from) in (0_u8..).zip(order) {
+            index_of[usize::from(*from)] = index;
         }
-        renamed.clients = in_order(&state.clients, order);
-        for side in &mut renamed.sides {
-            side.records = in_order(&side.records, order);
-            let holder = side.node.holder.iter_mut().map(|hold| &mut hold.claim);
-            let claims = holder.chain(&mut side.node.released);
-            for claim in claims.chain(side.network.iter_mut().map(Message::claim_mut)) {
-                claim.client = place_of[usize::from(claim.client)];
+        renamed.clients = permute(&state.clients, order);
+        for site in &mut renamed.sites {
+            site.records = permute(&site.records, order);
+            let holder = site.node.holder.iter_mut().map(|hold| &mut hold.claim);
+            let claims = holder.chain(&mut site.node.released);
+            for claim in claims.chain(site.network.iter_mut().map(Message::claim_mut)) {
+                claim.client = index_of[usize::from(claim.client)];
             }
-            side.node.released.sort_unstable();
-            side.network.sort_unstable();
+            site.node.released.sort_unstable();
+            site.network.sort_unstable();
         }
         if self.nodes_alike {
-            renamed.sides.sort_unstable();
+            renamed.sites.sort_unstable();
         }
         renamed
     }
@@ -344,24 +348,24 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
         self.beliefs(state).iter().filter(|left| **left > 0).count() <= 1
     }
 
-    /// Each win has a larger token than all before, and who believes to hold has the largest that there is.
+    /// Tokens grow from win to win, and a client that believes it holds the lock has the largest.
     fn token_order(&self, state: &State<CLIENTS, NODES>) -> bool {
         let beliefs = self.beliefs(state);
         let stale = |at: usize| beliefs[at] > 0 && state.clients[at].ballot < state.largest_won;
         !state.order_broken && !(0..CLIENTS).any(stale)
     }
 
-    /// A claim that was given up is held only where its release is still on the way.
+    /// An abandoned claim is held only where its release is still in flight, or for less than `free_within`.
     fn no_orphan(&self, state: &State<CLIENTS, NODES>) -> bool {
-        state.sides.iter().all(|side| {
-            let Some(hold) = side.node.holder.filter(|hold| !state.is_current(hold.claim)) else {
+        state.sites.iter().all(|site| {
+            let Some(hold) = site.node.holder.filter(|hold| !state.is_current(hold.claim)) else {
                 return true;
             };
-            let age =
-                state.clients[usize::from(hold.claim.client)].given_up[usize::from(hold.claim.number) - 1];
+            let age = state.clients[usize::from(hold.claim.client)].abandoned_for
+                [usize::from(hold.claim.number) - 1];
             match self.setting.free_within {
                 Some(bound) => age < bound,
-                None => side.network.contains(&Message::Release { claim: hold.claim }),
+                None => site.network.contains(&Message::Release { claim: hold.claim }),
             }
         })
     }
@@ -379,8 +383,8 @@ impl<const CLIENTS: usize, const NODES: usize> Model for Quorum<CLIENTS, NODES> 
         for client in 0..CLIENTS {
             self.client_steps(state, client, steps);
         }
-        for side in 0..NODES {
-            self.node_steps(state, side, steps);
+        for site in 0..NODES {
+            self.node_steps(state, site, steps);
         }
         if self.setting.horizon.is_none_or(|horizon| state.now < horizon) {
             steps.push(Step::Tick);
@@ -392,7 +396,7 @@ impl<const CLIENTS: usize, const NODES: usize> Model for Quorum<CLIENTS, NODES> 
         if !self.step(&mut state, step) {
             return None;
         }
-        let state = self.tidy(state);
+        let state = self.canonicalize(state);
         (state != *last).then_some(state)
     }
 
@@ -408,38 +412,41 @@ impl<const CLIENTS: usize, const NODES: usize> Model for Quorum<CLIENTS, NODES> 
             Property::sometimes("won by a second round", |_, state: &Self::State| {
                 any_client(state, |me| me.phase == Phase::Holding && me.second_rounds > 0)
             }),
-            Property::sometimes("defeated", |_, state: &Self::State| {
-                any_client(state, |me| me.phase == Phase::Defeated)
+            Property::sometimes("a claim failed", |_, state: &Self::State| {
+                any_client(state, |me| me.phase == Phase::Failed)
             }),
-            Property::sometimes("no majority for anybody", |_, state: &Self::State| {
+            Property::sometimes("split vote", |_, state: &Self::State| {
                 let held =
-                    |claim| move |side: &&Side<CLIENTS>| side.node.holder.is_some_and(|h| h.claim == claim);
+                    |claim| move |site: &&Site<CLIENTS>| site.node.holder.is_some_and(|h| h.claim == claim);
                 (0..CLIENTS).all(|at| {
                     let claim = client::claim(state, at);
                     state.is_current(claim) && {
-                        let others = state.sides.iter().filter(|side| side.node.holder.is_some());
-                        others.count() - state.sides.iter().filter(held(claim)).count() >= NODES.div_ceil(2)
+                        let others = state.sites.iter().filter(|site| site.node.holder.is_some());
+                        others.count() - state.sites.iter().filter(held(claim)).count() >= NODES.div_ceil(2)
                     }
                 })
             }),
-            Property::sometimes("granted after the claim was given up", |_, state: &Self::State| {
-                state.sides.iter().any(|side| side.node.holder.is_some_and(|hold| hold.late))
+            Property::sometimes("granted after the claim was abandoned", |_, state: &Self::State| {
+                state.sites.iter().any(|site| site.node.holder.is_some_and(|hold| hold.late))
             }),
             Property::sometimes("a late grant belongs to the hold", |_, state: &Self::State| {
                 (0..CLIENTS).any(|at| {
                     state.clients[at].phase == Phase::Holding
                         && state
-                            .sides
+                            .sites
                             .iter()
-                            .all(|side| side.records[at].is_some_and(|record| record.left > 0))
+                            .all(|site| site.records[at].is_some_and(|record| record.left > 0))
                 })
             }),
-            Property::sometimes("renewed while another claim has one of its nodes", Self::renewed_in_company),
+            Property::sometimes(
+                "renewed while another claim has one of its nodes",
+                Self::renewed_despite_lost_node,
+            ),
             Property::sometimes("topped up", |model, state: &Self::State| {
                 let beliefs = model.beliefs(state);
                 (0..CLIENTS).any(|at| {
                     let filled =
-                        state.sides.iter().all(|side| side.records[at].is_some_and(|record| record.left > 0));
+                        state.sites.iter().all(|site| site.records[at].is_some_and(|record| record.left > 0));
                     beliefs[at] > 0 && state.clients[at].top_ups > 0 && filled
                 })
             }),
@@ -448,22 +455,22 @@ impl<const CLIENTS: usize, const NODES: usize> Model for Quorum<CLIENTS, NODES> 
 }
 
 impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
-    /// A holder that has renewed, that had a token of a node, and that node has somebody else's claim now.
-    fn renewed_in_company(&self, state: &State<CLIENTS, NODES>) -> bool {
+    /// Whether a client has renewed and still holds the lock, although another claim took one of its nodes.
+    fn renewed_despite_lost_node(&self, state: &State<CLIENTS, NODES>) -> bool {
         let beliefs = self.beliefs(state);
         (0..CLIENTS).any(|at| {
-            let lost = |side: &Side<CLIENTS>| {
-                side.records[at].is_some()
-                    && side.node.holder.is_some_and(|hold| usize::from(hold.claim.client) != at)
+            let lost = |site: &Site<CLIENTS>| {
+                site.records[at].is_some()
+                    && site.node.holder.is_some_and(|hold| usize::from(hold.claim.client) != at)
             };
-            // The longest that a grant can be trusted is over at the node that lost it: only a renewal leads here.
-            beliefs[at] > 0 && state.clients[at].renewals > 0 && state.sides.iter().any(lost)
+            // The original grant on that node has expired, so only a renewal leads here.
+            beliefs[at] > 0 && state.clients[at].renewals > 0 && state.sites.iter().any(lost)
         })
     }
 }
 
 fn is_request(message: Message) -> bool {
-    matches!(message, Message::Present { .. } | Message::Renew { .. })
+    matches!(message, Message::Acquire { .. } | Message::Renew { .. })
 }
 
 fn any_client<const C: usize, const N: usize>(
@@ -473,19 +480,19 @@ fn any_client<const C: usize, const N: usize>(
     state.clients.iter().any(is)
 }
 
-fn in_order<T: Clone, const C: usize>(items: &[T; C], order: &[u8; C]) -> [T; C] {
-    std::array::from_fn(|place| items[usize::from(order[place])].clone())
+fn permute<T: Clone, const C: usize>(items: &[T; C], order: &[u8; C]) -> [T; C] {
+    std::array::from_fn(|index| items[usize::from(order[index])].clone())
 }
 
-/// All orders of the places, `first` of which are settled.
-fn all_orders<const C: usize>(order: [u8; C], first: usize, found: &mut Vec<[u8; C]>) {
+/// Collects all permutations of `order` that keep its `first` leading elements.
+fn collect_permutations<const C: usize>(order: [u8; C], first: usize, found: &mut Vec<[u8; C]>) {
     if first == C {
         found.push(order);
         return;
     }
-    for place in first..C {
+    for index in first..C {
         let mut next = order;
-        next.swap(first, place);
-        all_orders(next, first + 1, found);
+        next.swap(first, index);
+        collect_permutations(next, first + 1, found);
     }
 }

@@ -1,85 +1,86 @@
-//! The bounds of one check, and the ways to break the protocol on purpose.
+//! The bounds of a check, and deliberate faults in the protocol.
 
-/// One rule of the protocol left out, to see whether anything rests on it.
+/// Removes one rule from the protocol, to test whether an invariant depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
     /// Clients do not subtract the drift from a lease.
     NoDrift,
-    /// A lease counts from when the answer came, not from before the request was sent.
-    CountedFromTheAnswer,
-    /// A claim that a node has already counts as granted for its whole TTL, not for what is left.
+    /// A lease counts from the reply instead of from before the request.
+    CountedFromReply,
+    /// A resubmitted claim is trusted for a full TTL instead of its remaining lease.
     WholeTtlEachTime,
-    /// No second round: the largest token that was answered is the token.
-    LargestAnswerWins,
-    /// A node takes a ballot that equals its fence.
-    EqualBallotTaken,
-    /// A hold needs a majority of the nodes that are still held, not of all.
+    /// There is no second round: the largest granted token wins.
+    LargestTokenWins,
+    /// A node accepts a ballot equal to its fence.
+    EqualBallotAccepted,
+    /// A holder needs a majority of only the nodes it still holds.
     MajorityOfHeld,
     /// Half of the nodes count as a majority.
     HalfIsEnough,
-    /// A holder whose lease ended does not notice, tops up what it lost and trusts the answers.
-    TopUpAfterTheEnd,
-    /// As `TopUpAfterTheEnd`, but a top-up is begun only while the lease is valid: its answer may come after the end.
-    EndNotFinal,
-    /// A renewal of a lease that ended, or was released, makes it anew.
+    /// A holder ignores the expiry of its lease, tops up the lost nodes and trusts their replies.
+    TopUpAfterExpiry,
+    /// Top-ups start only while the lease is valid, but replies are still accepted after it expires.
+    ExpiryNotFinal,
+    /// A renewal recreates an expired or released lease.
     RenewalCreates,
     /// A renewal compares the claim only, not the node's token.
     RenewalWithoutToken,
-    /// A claim that a node has already keeps its token, whatever ballot it is presented with again.
+    /// Resubmitting a granted claim never raises its token.
     NoRaise,
     /// Released claims leave no tombstone.
     NoTombstones,
-    /// After a defeat only the nodes that granted are released.
+    /// A failed claim is released only on the nodes that granted it.
     ReleaseOnlyGranted,
-    /// A claim that was defeated is presented again under the same id, while its release may still be under way.
-    ClaimUsedAgain,
-    /// No node remembers its last token beyond the hold.
+    /// A failed claim is resubmitted with the same id while its release may still be in flight.
+    ClaimIdReused,
+    /// A node forgets its last token when the lease expires.
     NoFence,
 }
 
-/// How many of what, and what may go wrong. Times are in ticks, tokens are small numbers.
+/// The bounds and faults of one check. Times are in ticks, and tokens are small integers.
 #[derive(Clone, Debug)]
 pub struct Setting<const CLIENTS: usize, const NODES: usize> {
-    /// For how long a node grants.
+    /// The length of a lease.
     pub ttl: u8,
-    /// By how much clocks may run apart within one lease: a node may end a lease so much early.
+    /// The maximum clock drift per lease: a node may expire a lease this much early.
     pub drift: u8,
     /// How many claims each client makes, one after the other.
     pub claims: [u8; CLIENTS],
-    /// How often a claim is presented anew with a higher ballot.
+    /// How often a claim may be resubmitted with a higher ballot.
     pub second_rounds: u8,
-    /// How often a claim is renewed.
+    /// How often a claim may be renewed.
     pub renewals: u8,
-    /// How many single nodes a claim is presented to again while held.
+    /// How many single-node top-ups a claim may make.
     pub top_ups: u8,
-    /// Whether those presentations may also be made while trying: the grants so far are kept, the missing ones asked for again.
-    pub ask_again: bool,
-    /// How many times in all a node restarts without its data.
+    /// Whether top-ups are also allowed before winning: the client keeps its grants and retries missing
+    /// nodes.
+    pub retry_missing: bool,
+    /// The total number of restarts with data loss.
     pub restarts: u8,
-    /// For how long a restarted node does not serve.
+    /// How long a restarted node stays offline.
     pub restart_delay: u8,
-    /// The least ballot of each client: its wall clock.
+    /// Each client's wall clock, which is its minimum ballot.
     pub wall: [u8; CLIENTS],
-    /// The least token that each node makes by itself: its TIME.
+    /// Each node's clock, which is the minimum token that it generates.
     pub time: [u8; NODES],
-    /// How far all clocks, of clients and nodes, advance with each tick, in tokens: 0 for clocks that stand still.
+    /// How far all clocks advance per tick, in tokens. With 0, they are constant.
     pub tokens_per_tick: u8,
-    /// How many ticks there are in all; `None`: no end. Needed where clocks advance.
+    /// The total number of ticks, or `None` for no limit. Required if clocks advance.
     pub horizon: Option<u8>,
-    /// How far a ballot may be ahead of a node's TIME.
+    /// How far a ballot may be ahead of a node's clock.
     pub ahead: u8,
-    /// How old a presentation may get before it is surely gone; `None`: it may arrive at any time.
+    /// The maximum age at which an acquire request can arrive, or `None` for no limit.
     pub message_life: Option<u8>,
-    /// Checks that a claim that was given up is held nowhere after so many ticks; `None` leaves this out.
+    /// If set, checks that no node holds an abandoned claim after this many ticks.
     pub free_within: Option<u8>,
-    /// Tells clients and nodes apart that could change places: more states, and a counterexample that can be read.
+    /// Disables symmetry reduction, which gives more states but readable counterexamples.
     pub named: bool,
-    /// Which rule is left out.
+    /// The rule to remove, if any.
     pub mutation: Option<Mutation>,
 }
 
 impl<const CLIENTS: usize, const NODES: usize> Setting<CLIENTS, NODES> {
-    /// One claim for each client, without renewals, top-ups and restarts: a TTL of three ticks and a drift of one.
+    /// One claim per client, a TTL of three ticks, a drift of one, and no renewals, top-ups or restarts.
     pub fn new() -> Self {
         Self {
             ttl: 3,
@@ -88,7 +89,7 @@ impl<const CLIENTS: usize, const NODES: usize> Setting<CLIENTS, NODES> {
             second_rounds: 1,
             renewals: 0,
             top_ups: 0,
-            ask_again: false,
+            retry_missing: false,
             restarts: 0,
             restart_delay: 0,
             wall: [0; CLIENTS],
@@ -103,30 +104,30 @@ impl<const CLIENTS: usize, const NODES: usize> Setting<CLIENTS, NODES> {
         }
     }
 
-    /// The same with one rule left out.
+    /// Removes one rule.
     #[must_use]
     pub fn without(mut self, mutation: Mutation) -> Self {
         self.mutation = Some(mutation);
         self
     }
 
-    /// Whether that rule is left out.
+    /// Whether this rule is removed.
     pub fn lacks(&self, mutation: Mutation) -> bool {
         self.mutation == Some(mutation)
     }
 
-    /// How many nodes are a majority: N/2 + 1 of all of them.
+    /// The number of nodes that form a majority.
     pub fn majority(&self) -> usize {
         if self.lacks(Mutation::HalfIsEnough) { NODES.div_ceil(2) } else { NODES / 2 + 1 }
     }
 
-    /// How much of a lease a client does not trust.
-    pub fn distrusted(&self) -> u8 {
+    /// The number of ticks that a client subtracts from each lease.
+    pub fn drift_allowance(&self) -> u8 {
         if self.lacks(Mutation::NoDrift) { 0 } else { self.drift }
     }
 
-    /// The age from which a presentation does not get older.
-    pub fn oldest(&self) -> u8 {
+    /// The age at which a request stops ageing, which keeps the state space finite.
+    pub fn max_age(&self) -> u8 {
         self.message_life.map_or(self.ttl, |life| self.ttl.max(life + 1))
     }
 }

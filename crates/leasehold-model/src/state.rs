@@ -1,92 +1,91 @@
-//! What there is at one moment: clients, nodes, and the messages between them.
+//! The state of the model: clients, nodes and messages in flight.
 //!
-//! There is no absolute time. A lease, a message and a belief each carry how many ticks they have left or are old, so that
-//! two moments that differ only in their date are one state.
+//! Leases and messages carry relative times, so situations that differ only in absolute time are one state.
 
 use std::hash::{Hash, Hasher};
 
 use arrayvec::ArrayVec;
 
-/// One claim: a client's first, second, ... attempt at the lock.
+/// One attempt by a client to acquire the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Claim {
-    /// Whose it is.
+    /// The client's index.
     pub client: u8,
-    /// Which of its claims, from 1.
+    /// The sequence number among that client's claims, starting at 1.
     pub number: u8,
 }
 
-/// The most claims that a client can make.
-pub const MOST_CLAIMS: usize = 3;
+/// The maximum number of claims per client.
+pub const MAX_CLAIMS: usize = 3;
 
-/// What a node grants: a claim, its token, and the ticks until it ends.
+/// A grant as stored on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Hold {
-    /// Whose.
+    /// The holder.
     pub claim: Claim,
-    /// The token stored with it.
+    /// The fencing token.
     pub token: u8,
-    /// Ticks left; it may end as much earlier as clocks may drift.
+    /// The remaining ticks. Clock drift may expire the lease earlier.
     pub left: u8,
-    /// Whether its client had given the claim up when the node granted it. Only looked at, never acted upon.
+    /// Whether the claim was already abandoned when it was granted. Used only by properties.
     pub late: bool,
 }
 
-/// What a node knows of the one name.
+/// A node's state for the single modelled lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Node {
-    /// Who has it.
+    /// The current grant.
     pub holder: Option<Hold>,
     /// The last token.
     pub fence: u8,
     /// The claims that were released here: tombstones, and history for `no_orphan`.
     pub released: ArrayVec<Claim, 6>,
-    /// Ticks until it serves, after a restart.
+    /// The ticks until the node is back online after a restart.
     pub down: u8,
 }
 
-/// A message on its way. It may stay there for ever, which is how one gets lost.
+/// A message in flight. A lost message is one that stays in flight forever.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Message {
-    /// A presentation: `acquire(claim, ballot)`, so old by its client's clock.
-    Present {
-        /// Which claim.
+    /// `acquire(claim, ballot)`.
+    Acquire {
+        /// The claim to grant.
         claim: Claim,
-        /// The token it proposes.
+        /// The proposed token.
         ballot: u8,
         /// Ticks since it was sent.
         age: u8,
     },
     /// `renew(claim, token)`.
     Renew {
-        /// Which claim.
+        /// The claim to renew.
         claim: Claim,
-        /// The token that this node has for it.
+        /// The claim's token on this node.
         token: u8,
         /// Ticks since it was sent.
         age: u8,
     },
     /// `release(claim)`.
     Release {
-        /// Which claim.
+        /// The claim to release.
         claim: Claim,
     },
-    /// The answer to a presentation or a renewal. Busy and Lost have no message: a client may give up at any time.
+    /// The reply to an acquire or renewal. Failures need no message, since a client may give up at any time.
     Granted {
-        /// Which claim.
+        /// The granted claim.
         claim: Claim,
-        /// The token stored.
+        /// The token that the node stored.
         token: u8,
-        /// For how long the client could trust it if the answer came now: sent + ttl - drift - now.
+        /// The lease that the client could trust if the reply arrived now: sent + ttl - drift - now.
         left: u8,
     },
 }
 
 impl Hash for Message {
-    /// One word: what `derive` does, a byte at a time, takes a third of the whole check.
+    /// Hashes a single word. The derived, bytewise version takes a third of the total run time.
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         let (kind, a, b) = match *self {
-            Self::Present { ballot, age, .. } => (0, ballot, age),
+            Self::Acquire { ballot, age, .. } => (0, ballot, age),
             Self::Renew { token, age, .. } => (1, token, age),
             Self::Release { .. } => (2, 0, 0),
             Self::Granted { token, left, .. } => (3, token, left),
@@ -97,10 +96,10 @@ impl Hash for Message {
 }
 
 impl Message {
-    /// The claim it is about.
+    /// The claim that the message refers to.
     pub fn claim(&self) -> Claim {
         match *self {
-            Self::Present { claim, .. }
+            Self::Acquire { claim, .. }
             | Self::Renew { claim, .. }
             | Self::Release { claim }
             | Self::Granted { claim, .. } => claim,
@@ -109,7 +108,7 @@ impl Message {
 
     pub(crate) fn claim_mut(&mut self) -> &mut Claim {
         match self {
-            Self::Present { claim, .. }
+            Self::Acquire { claim, .. }
             | Self::Renew { claim, .. }
             | Self::Release { claim }
             | Self::Granted { claim, .. } => claim,
@@ -117,50 +116,50 @@ impl Message {
     }
 }
 
-/// What a client knows of its present claim at one node.
+/// What a client knows about its current claim on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Record {
-    /// The token that the node answered.
+    /// The token in the node's reply.
     pub token: u8,
-    /// Ticks for which the client trusts it.
+    /// The ticks for which the client trusts the grant.
     pub left: u8,
 }
 
-/// One node and all that concerns it alone. Nodes have no names, so a state is a bag of these.
+/// A node and everything specific to it. Nodes are anonymous, so a state is a multiset of these.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Side<const CLIENTS: usize> {
+pub struct Site<const CLIENTS: usize> {
     /// The node.
     pub node: Node,
-    /// What each client knows of its present claim there.
+    /// What each client knows about its current claim on this node.
     pub records: [Option<Record>; CLIENTS],
-    /// Messages to and from it, in no order.
+    /// Unordered messages to and from this node.
     pub network: ArrayVec<Message, 12>,
 }
 
 /// What a client is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Phase {
-    /// Nothing yet, or its last claim was released.
+    /// The client has made no claim yet, or has released the lock.
     #[default]
     Idle,
-    /// Its last claim was given up before it was won.
-    Defeated,
-    /// Its claim was presented.
+    /// The last claim was abandoned before it won.
+    Failed,
+    /// A claim is in progress.
     Trying,
-    /// Its claim won.
+    /// The current claim has won.
     Holding,
 }
 
 /// A client.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Client {
-    /// What it is doing.
+    /// What the client is doing.
     pub phase: Phase,
     /// How many claims it has made.
     pub begun: u8,
     /// The number of its last claim.
     pub number: u8,
-    /// The ballot presented last; while holding, the token.
+    /// The latest ballot or, while holding, the token.
     pub ballot: u8,
     /// How many second rounds this claim had.
     pub second_rounds: u8,
@@ -170,35 +169,35 @@ pub struct Client {
     pub top_ups: u8,
     /// The largest token or ballot it has seen or used.
     pub seen: u8,
-    /// Ticks since each claim was given up, where that is checked.
-    pub given_up: [u8; MOST_CLAIMS],
+    /// The ticks since each claim was abandoned, if `free_within` is set.
+    pub abandoned_for: [u8; MAX_CLAIMS],
 }
 
-/// All there is, and what history must be remembered to judge it.
+/// The global state, including the history that the invariants need.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct State<const CLIENTS: usize, const NODES: usize> {
     /// The clients.
     pub clients: [Client; CLIENTS],
     /// The nodes with their messages.
-    pub sides: [Side<CLIENTS>; NODES],
-    /// Ticks since the beginning, where clocks advance.
+    pub sites: [Site<CLIENTS>; NODES],
+    /// The ticks since the start, if clocks advance.
     pub now: u8,
-    /// How many more restarts there may be.
+    /// The number of restarts left.
     pub restarts: u8,
-    /// The largest token that anybody won.
+    /// The largest winning token so far.
     pub largest_won: u8,
-    /// Somebody won with a token that was not larger than all before.
+    /// Whether a client won with a token no larger than an earlier one.
     pub order_broken: bool,
-    /// Somebody won with a token that a majority did not have.
+    /// Whether a client won with a token that no majority stored.
     pub majority_broken: bool,
 }
 
 impl<const CLIENTS: usize, const NODES: usize> State<CLIENTS, NODES> {
-    /// Nobody has asked for anything yet.
+    /// Creates the initial state.
     pub fn new(restarts: u8) -> Self {
         Self {
             clients: std::array::from_fn(|_| Client::default()),
-            sides: std::array::from_fn(|_| Side {
+            sites: std::array::from_fn(|_| Site {
                 node: Node::default(),
                 records: [None; CLIENTS],
                 network: ArrayVec::new(),
@@ -211,7 +210,7 @@ impl<const CLIENTS: usize, const NODES: usize> State<CLIENTS, NODES> {
         }
     }
 
-    /// Whether the claim is one that its client still stands by.
+    /// Whether the client is still trying or holding with this claim.
     pub fn is_current(&self, claim: Claim) -> bool {
         let client = &self.clients[usize::from(claim.client)];
         matches!(client.phase, Phase::Trying | Phase::Holding) && client.number == claim.number
