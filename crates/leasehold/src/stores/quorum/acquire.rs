@@ -1,13 +1,14 @@
 //! Acquiring: collects grants from a majority and agrees on a token, or else queues at one node or gives up.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::attempt::{Attempt, Request};
+use super::attempt::{Attempt, EXPIRY_MARGIN, Request};
 use super::node::Node;
 use super::race::{Call, Race};
 use super::release::STRAGGLER_GRACE;
-use super::state::{NEEDED_NODE_TIMEOUT, Quorum};
+use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
 use super::tally::{Outcome, Tally};
 use crate::clock::{self, Instant};
 use crate::store::{check_ttl, drift};
@@ -23,7 +24,7 @@ const RETRY_WINDOW: Duration = Duration::from_millis(50);
 const MAX_QUEUE_TRIES: usize = 3;
 
 /// The state of one call to `acquire`.
-pub(super) struct Acquisition<'a> {
+struct Acquisition<'a> {
     quorum: &'a Arc<Quorum>,
     claim: &'a Claim,
     attempt: Arc<Attempt>,
@@ -40,13 +41,8 @@ impl Quorum {
         if let Some(replaced) = &start.replaced {
             self.abandon(claim, replaced);
         }
-        let mut acquisition = Acquisition {
-            quorum: self,
-            claim,
-            attempt: start.attempt,
-            tally: Tally::new(self.unasked()),
-            started,
-        };
+        let mut acquisition =
+            Acquisition { quorum: self, claim, attempt: start.attempt, tally: self.new_tally(), started };
         let ballot = claim.ballot.or(start.token).unwrap_or_else(|| self.ballots.next());
         let handed_by = start.queue_node.filter(|_| start.was_handed);
         let queue_node = start.queue_node.filter(|_| !start.was_handed);
@@ -57,30 +53,31 @@ impl Quorum {
         }
     }
 
-    fn unasked(&self) -> Vec<Outcome> {
-        self.nodes.iter().map(|_| Outcome::TimedOut).collect()
+    /// Nodes count as timed out until they are asked.
+    fn new_tally(&self) -> Tally {
+        Tally::new(vec![Outcome::TimedOut; self.nodes.len()])
     }
 
     /// Ends an attempt and releases it in the background.
-    pub(super) fn abandon(self: &Arc<Self>, claim: &Claim, attempt: &Arc<Attempt>) {
+    fn abandon(self: &Arc<Self>, claim: &Claim, attempt: &Arc<Attempt>) {
         drop(self.start_abandoning(claim, attempt));
     }
 
     /// Ends an attempt and returns its releases, which continue in the background if dropped.
     fn start_abandoning(self: &Arc<Self>, claim: &Claim, attempt: &Arc<Attempt>) -> Race<Result<Released>> {
         self.claims.mark_abandoned(claim.id, attempt);
-        let until = clock::now().plus(claim.ttl).plus(Duration::from_secs(1));
+        let until = clock::now().plus(claim.ttl).plus(EXPIRY_MARGIN);
         let calls = self.release_calls(claim.id, attempt, &attempt.involved(), until);
         if calls.is_empty() {
             self.claims.forget(claim.id, attempt);
         }
-        Race::new(calls, &self.runtime, self.slow_at())
+        self.race(calls)
     }
 }
 
 impl Acquisition<'_> {
-    /// Submits the claim to all nodes in service, keeping its position at `queue_node`. Returns `None` unless a
-    /// majority agreed on a token.
+    /// Submits the claim to all nodes in service, keeping its position at `queue_node`. Returns `None` unless
+    /// a majority agreed on a token.
     async fn first_round(
         &mut self,
         ballot: FencingToken,
@@ -127,8 +124,8 @@ impl Acquisition<'_> {
             self.tally.outcomes[*index] = Outcome::Pending;
         }
         let sent = clock::now();
-        let mut race = Race::new(calls, &quorum.runtime, sent.plus(quorum.timeout));
-        let usual = sent.plus(quorum.timeout.min(self.claim.ttl / 3));
+        let mut race = Race::new(calls, &quorum.runtime, sent.plus(NODE_TIMEOUT));
+        let usual = sent.plus(NODE_TIMEOUT.min(self.claim.ttl / 3));
         let longest = sent.plus(NEEDED_NODE_TIMEOUT.min(self.claim.ttl / 3));
         while !is_decided(&self.tally) {
             let deadline = if self.tally.is_responsive() { usual } else { longest };
@@ -162,7 +159,7 @@ impl Acquisition<'_> {
             // second raise on, ignore the largest tokens as long as a majority remains.
             let spare =
                 if round == 0 { 0 } else { self.tally.granted().saturating_sub(self.quorum.majority) };
-            self.quorum.count_raise();
+            self.quorum.raises.fetch_add(1, Ordering::Relaxed);
             // Skip the whole block if the claim reserves several tokens.
             let beyond = self.tally.largest_but(spare) + u64::from(self.claim.tokens.max(1));
             let ballot = FencingToken::new(beyond.min(FencingToken::MAX));
@@ -171,6 +168,7 @@ impl Acquisition<'_> {
         None
     }
 
+    /// Turns an agreement into a grant, unless the lease has expired or the claim was released meanwhile.
     fn won(&mut self, token: FencingToken, until: Instant) -> Result<Acquired> {
         let ttl = until.since(self.started).min(self.claim.ttl);
         let valid_until = self.started.plus(ttl.saturating_sub(drift(ttl)));
@@ -203,10 +201,11 @@ impl Acquisition<'_> {
             {
                 return reply;
             }
-            if let Some(ticket) = queue_node.and_then(|queue_node| self.ticket_at(queue_node))
-                && self.release_except(queue_node).await
+            if let Some(node) = queue_node
+                && let Outcome::Queued(ticket) = self.tally.outcomes[node].clone()
+                && self.release_except(node).await
             {
-                return Ok(self.queued(queue_node.unwrap_or_default(), ticket));
+                return Ok(self.queued(node, *ticket));
             }
             if self.tally.is_responsive()
                 && let Some(reply) = self.enqueue(ballot, &order).await
@@ -254,25 +253,18 @@ impl Acquisition<'_> {
         None
     }
 
-    fn ticket_at(&self, queue_node: usize) -> Option<Ticket> {
-        match &self.tally.outcomes[queue_node] {
-            Outcome::Queued(ticket) => Some((**ticket).clone()),
-            _ => None,
-        }
-    }
-
-    /// Releases the claim on all nodes except `queue_node` and waits, so that it can safely be resubmitted there.
-    /// Returns `false` if a release failed or left a tombstone.
-    async fn release_except(&mut self, queue_node: Option<usize>) -> bool {
-        let involved = self.attempt.involved().into_iter().filter(|index| Some(*index) != queue_node);
+    /// Releases the claim on all nodes except `queue_node` and waits, so that it can safely be resubmitted to
+    /// them. Returns `false` if a release failed or left a tombstone.
+    async fn release_except(&mut self, queue_node: usize) -> bool {
+        let involved = self.attempt.involved().into_iter().filter(|index| *index != queue_node);
         let involved: Vec<usize> = involved.collect();
         if involved.is_empty() {
             return true;
         }
         let until = clock::now().plus(self.claim.ttl);
         let calls = self.quorum.release_calls(self.claim.id, &self.attempt, &involved, until);
-        let mut race = Race::new(calls, &self.quorum.runtime, self.quorum.slow_at());
-        let deadline = clock::now().plus(self.quorum.timeout);
+        let mut race = self.quorum.race(calls);
+        let deadline = clock::now().plus(NODE_TIMEOUT);
         let mut left = involved.len();
         while let Some((_, Ok(_))) = race.next_before(deadline).await {
             left -= 1;
@@ -336,7 +328,7 @@ impl Acquisition<'_> {
             let old = std::mem::replace(&mut self.attempt, next);
             self.quorum.abandon(self.claim, &old);
         }
-        self.tally = Tally::new(self.quorum.unasked());
+        self.tally = self.quorum.new_tally();
     }
 }
 

@@ -15,7 +15,7 @@ use crate::clock::{self, Instant};
 use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Held, Released, Result};
 
 /// How much later than calculated a lease may expire on a node, because requests take time to arrive.
-const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
+pub(super) const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
 
 /// The id that the nodes see for attempt `number` of a claim. Attempt 0 uses the claim's id.
 pub(super) fn attempt_id(id: ClaimId, number: u64) -> ClaimId {
@@ -83,10 +83,6 @@ impl Attempt {
 
     fn states(&self) -> MutexGuard<'_, Vec<NodeState>> {
         self.states.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn ttl(&self) -> Duration {
-        self.claim.ttl
     }
 
     /// The nodes that may have a grant or queue entry for this attempt, now or once a request arrives.

@@ -31,12 +31,6 @@ enum Phase {
     Released,
 }
 
-impl Phase {
-    fn is_finished(&self) -> bool {
-        matches!(self, Self::Abandoned | Self::Released)
-    }
-}
-
 #[derive(Debug)]
 struct Entry {
     attempt: Arc<Attempt>,
@@ -149,13 +143,7 @@ impl ClaimTable {
         token: FencingToken,
         valid_until: Instant,
     ) -> bool {
-        let mut entries = self.entries();
-        let Some(entry) = entries.entry(id, attempt).filter(|entry| !entry.phase.is_finished()) else {
-            return false;
-        };
-        entry.phase = Phase::Held(token, valid_until);
-        entry.expires = valid_until.plus(RETENTION);
-        true
+        self.advance(id, attempt, Phase::Held(token, valid_until), valid_until.plus(RETENTION))
     }
 
     /// Returns `false` if the attempt was released in the meantime.
@@ -166,13 +154,17 @@ impl ClaimTable {
         node: usize,
         ticket: Ticket,
     ) -> bool {
-        let mut entries = self.entries();
-        let Some(entry) = entries.entry(id, attempt).filter(|entry| !entry.phase.is_finished()) else {
-            return false;
-        };
-        entry.phase = Phase::Queued(node, Box::new(ticket));
-        entry.expires = clock::now().plus(QUEUED_RETENTION);
-        true
+        self.advance(id, attempt, Phase::Queued(node, Box::new(ticket)), clock::now().plus(QUEUED_RETENTION))
+    }
+
+    fn advance(&self, id: ClaimId, attempt: &Arc<Attempt>, phase: Phase, expires: Instant) -> bool {
+        match self.entries().entry(id, attempt) {
+            None | Some(Entry { phase: Phase::Abandoned | Phase::Released, .. }) => false,
+            Some(entry) => {
+                (entry.phase, entry.expires) = (phase, expires);
+                true
+            }
+        }
     }
 
     /// The attempt, node and ticket of a queued claim. Extends the entry's retention.
@@ -185,20 +177,13 @@ impl ClaimTable {
     }
 
     /// Records a hand-off by `node`, if the attempt is still queued.
-    pub(super) fn mark_handed_off(
-        &self,
-        id: ClaimId,
-        attempt: &Arc<Attempt>,
-        node: usize,
-        grant: &Grant,
-    ) -> Option<()> {
+    pub(super) fn mark_handed_off(&self, id: ClaimId, attempt: &Arc<Attempt>, node: usize, grant: &Grant) {
         let mut entries = self.entries();
-        let entry = entries.entry(id, attempt)?;
+        let Some(entry) = entries.entry(id, attempt) else { return };
         if matches!(entry.phase, Phase::Queued(..)) {
             attempt.record_grant(node, grant);
             entry.phase = Phase::HandedOff(node);
         }
-        Some(())
     }
 
     /// The attempt and token of a claim that holds its lock through this store.

@@ -14,15 +14,10 @@ const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
 impl Quorum {
     /// Diagnoses the quorum and each of its nodes.
     pub(super) async fn diagnose(self: &Arc<Self>) -> Vec<Finding> {
-        let calls = self.nodes.iter().map(|node| {
-            let there = node.clone();
-            Call::new(node, async move {
-                match there.store().await {
-                    Ok(store) => Ok(store.diagnose().await),
-                    Err(error) => Err(error),
-                }
-            })
-        });
+        let calls = self
+            .nodes
+            .iter()
+            .map(|node| Call::with(node, |node| async move { Ok(node.store().await?.diagnose().await) }));
         let mut race = Race::new(calls.collect(), &self.runtime, clock::now().plus(DIAGNOSE_TIMEOUT));
         let deadline = clock::now().plus(DIAGNOSE_TIMEOUT);
         let mut by_node: BTreeMap<usize, Result<Vec<Finding>>> = BTreeMap::new();

@@ -1,11 +1,11 @@
 //! Inspecting and listing: merges the nodes' views by majority.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::race::{Call, Race};
-use super::state::Quorum;
+use super::race::Call;
+use super::state::{NODE_TIMEOUT, Quorum};
+use super::tally::{most_common, nth_largest};
 use crate::clock;
 use crate::types::{Error, ErrorKind, FencingToken, Holder, LockView, Name, Page, Query, Result, Waiter};
 
@@ -13,9 +13,8 @@ use crate::types::{Error, ErrorKind, FencingToken, Holder, LockView, Name, Page,
 /// a claim that failed elsewhere. Nodes that report no token may have reached any.
 fn last_token(views: &[LockView], nodes: usize, majority: usize) -> Option<FencingToken> {
     let mut tokens: Vec<FencingToken> = views.iter().filter_map(|view| view.last_token).collect();
-    tokens.sort_unstable_by(|a, b| b.cmp(a));
     let silent = nodes.saturating_sub(tokens.len());
-    tokens.get(majority.saturating_sub(silent + 1)).copied()
+    nth_largest(&mut tokens, majority.saturating_sub(silent + 1))
 }
 
 /// Merges the views of one lock. `nodes` includes those that did not reply.
@@ -42,28 +41,39 @@ fn merge(name: Name, views: &[LockView], nodes: usize, majority: usize) -> LockV
 /// Merges a majority's views of one holder: the most common token, and the time for which a majority lasts.
 fn by_majority(same: &[&&Holder], majority: usize) -> Holder {
     let mut holder = (**same[0]).clone();
-    let tokens: Vec<FencingToken> = same.iter().filter_map(|holder| holder.token).collect();
-    let count = |token: &FencingToken| tokens.iter().filter(|other| *other == token).count();
-    holder.token = tokens.iter().max_by_key(|token| (count(token), token.get())).copied();
+    holder.token = most_common(same.iter().filter_map(|holder| holder.token));
     let mut left: Vec<Duration> =
         same.iter().map(|holder| holder.remaining.unwrap_or(Duration::MAX)).collect();
-    left.sort_unstable_by(|a, b| b.cmp(a));
-    holder.remaining = left.get(majority - 1).copied().filter(|left| *left < Duration::MAX);
+    holder.remaining = nth_largest(&mut left, majority - 1).filter(|left| *left < Duration::MAX);
     holder
 }
 
 impl Quorum {
-    pub(super) async fn inspect(self: &Arc<Self>, query: &Query) -> Result<Page<LockView>> {
-        let calls = self.targets().into_iter().map(|index| {
-            let (node, query) = (self.nodes[index].clone(), query.clone());
-            Call::new(&self.nodes[index], async move { node.inspect(&query).await })
-        });
-        let mut race = Race::new(calls.collect(), &self.runtime, self.slow_at());
-        let deadline = clock::now().plus(self.timeout * 4);
+    pub(super) async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
+        let mut race = self.race(self.inspect_calls(query));
+        let deadline = clock::now().plus(NODE_TIMEOUT * 4);
+        let mut replies = Vec::new();
+        while let Some(reply) = race.next_before(deadline).await {
+            replies.push(reply);
+        }
+        let pages = self.require_majority(replies)?.into_iter().map(|(_, page)| page);
+        Ok(self.merge_pages(query, pages.collect()))
+    }
+
+    pub(super) fn inspect_calls(&self, query: &Query) -> Vec<Call<Result<Page<LockView>>>> {
+        let call = |index: usize| {
+            let query = query.clone();
+            Call::with(&self.nodes[index], |node| async move { node.inspect(&query).await })
+        };
+        self.targets().into_iter().map(call).collect()
+    }
+
+    /// Returns the successful replies to an inspection, or an error if they are not a majority.
+    pub(super) fn require_majority<T>(&self, replies: Vec<(usize, Result<T>)>) -> Result<Vec<(usize, T)>> {
         let (mut pages, mut failures) = (Vec::new(), Vec::new());
-        while let Some((index, page)) = race.next_before(deadline).await {
-            match page {
-                Ok(page) => pages.push(page),
+        for (index, reply) in replies {
+            match reply {
+                Ok(page) => pages.push((index, page)),
                 Err(error) => failures.push(format!("{}: {error}", self.nodes[index].location())),
             }
         }
@@ -77,7 +87,7 @@ impl Quorum {
             );
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
-        Ok(self.merge_pages(query, pages))
+        Ok(pages)
     }
 
     fn merge_pages(&self, query: &Query, pages: Vec<Page<LockView>>) -> Page<LockView> {

@@ -18,23 +18,19 @@ mod tally;
 mod top_up;
 mod waiting;
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
 
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal,
     Result, Revoked, Ticket,
 };
-use claims::ClaimTable;
-use guarantees::weakest;
-use node::Node;
-use state::{Ballots, Quorum};
+use state::Quorum;
 
 pub use node::{NodeSource, Opening};
 pub use state::{MIN_NODES, NEEDED_NODE_TIMEOUT, NODE_TIMEOUT};
@@ -87,25 +83,7 @@ impl QuorumStore {
                 return Err(Error::invalid(message).advise("list independent servers"));
             }
         }
-        let locations: Vec<String> = nodes.iter().map(|node| format!("node={}", node.location)).collect();
-        let revalidate = Arc::new(Notify::new());
-        let nodes: Vec<Arc<Node>> = nodes
-            .into_iter()
-            .enumerate()
-            .map(|(index, source)| Node::new(index, source, runtime.clone(), revalidate.clone()))
-            .collect();
-        let quorum = Arc::new(Quorum {
-            majority: nodes.len() / 2 + 1,
-            runtime,
-            timeout: NODE_TIMEOUT,
-            claims: ClaimTable::default(),
-            ballots: Ballots::default(),
-            location: format!("quorum:?{}", locations.join("&")).into(),
-            guarantees: Mutex::new((0, weakest(&[]))),
-            revalidate,
-            raises: AtomicU64::new(0),
-            nodes,
-        });
+        let quorum = Quorum::new(nodes, runtime);
         quorum.open_nodes(grace).await?;
         Ok(Arc::new(Self(quorum)))
     }

@@ -35,7 +35,7 @@ fn unsuitable(store: &dyn Store) -> Option<(&'static str, &'static str)> {
     }
     if !store.guarantees().takes_ballots {
         let message = "a store that does not accept proposed tokens cannot be a node of a quorum";
-        return Some((message, "use it directly: it already has its own quorum"));
+        return Some((message, "use it directly: it is already a quorum by itself"));
     }
     None
 }
@@ -196,39 +196,19 @@ impl Node {
     }
 
     pub(super) async fn acquire(self: &Arc<Self>, claim: &Claim) -> Result<Acquired> {
-        let reply = match self.store().await {
-            Ok(store) => store.acquire(claim).await,
-            Err(error) => Err(error),
-        };
-        self.update_health(reply.as_ref().err());
-        reply
+        self.observe(async { self.store().await?.acquire(claim).await }.await)
     }
 
     pub(super) async fn release(self: &Arc<Self>, held: &Held) -> Result<Released> {
-        let reply = match self.store().await {
-            Ok(store) => store.release(held).await,
-            Err(error) => Err(error),
-        };
-        self.update_health(reply.as_ref().err());
-        reply
+        self.observe(async { self.store().await?.release(held).await }.await)
     }
 
     pub(super) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
-        let reply = match self.store().await {
-            Ok(store) => store.revoke(held, by).await,
-            Err(error) => Err(error),
-        };
-        self.update_health(reply.as_ref().err());
-        reply
+        self.observe(async { self.store().await?.revoke(held, by).await }.await)
     }
 
     pub(super) async fn inspect(self: &Arc<Self>, query: &Query) -> Result<Page<LockView>> {
-        let page = match self.store().await {
-            Ok(store) => store.inspect(query).await,
-            Err(error) => Err(error),
-        };
-        self.update_health(page.as_ref().err());
-        page
+        self.observe(async { self.store().await?.inspect(query).await }.await)
     }
 
     pub(super) async fn renew(self: &Arc<Self>, held: &[Held]) -> Vec<Result<Renewal>> {
@@ -241,9 +221,15 @@ impl Node {
         replies
     }
 
+    /// Updates the node's health from the result of a call, and passes the result on.
+    pub(super) fn observe<T>(self: &Arc<Self>, result: Result<T>) -> Result<T> {
+        self.update_health(result.as_ref().err());
+        result
+    }
+
     /// Sets the node aside after a transient error or a failure to open. Any other result returns it to
     /// service.
-    pub(super) fn update_health(self: &Arc<Self>, error: Option<&Error>) {
+    fn update_health(self: &Arc<Self>, error: Option<&Error>) {
         match error {
             Some(error) if error.is_transient() || self.opened().is_none() => {
                 self.set_aside(&error.to_string());
@@ -316,12 +302,8 @@ impl Node {
             };
             let Some((held, until)) = next else { return true };
             let Ok(store) = self.store().await else { return false };
-            let told = clock::timeout_at(clock::now().plus(PROBE_TIMEOUT), store.release(&held)).await;
-            let lost = match told {
-                None => Some(Error::new(ErrorKind::Unknown, "timed out")),
-                Some(reply) => reply.err().filter(Error::is_transient),
-            };
-            if lost.is_some() {
+            let reply = clock::timeout_at(clock::now().plus(PROBE_TIMEOUT), store.release(&held)).await;
+            if reply.is_none_or(|reply| reply.is_err_and(|error| error.is_transient())) {
                 self.defer_release(held, until);
                 return false;
             }

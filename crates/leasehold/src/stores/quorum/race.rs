@@ -16,11 +16,19 @@ const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A call to one node.
 pub(super) struct Call<T> {
-    pub(super) node: Arc<Node>,
-    pub(super) work: Pin<Box<dyn Future<Output = T> + Send>>,
+    node: Arc<Node>,
+    work: Pin<Box<dyn Future<Output = T> + Send>>,
 }
 
 impl<T> Call<T> {
+    /// Like [`new`](Self::new), for work that needs to own the node.
+    pub(super) fn with<F>(node: &Arc<Node>, work: impl FnOnce(Arc<Node>) -> F) -> Self
+    where
+        F: Future<Output = T> + Send + 'static,
+    {
+        Self::new(node, work(node.clone()))
+    }
+
     pub(super) fn new(node: &Arc<Node>, work: impl Future<Output = T> + Send + 'static) -> Self {
         Self { node: node.clone(), work: Box::pin(work) }
     }

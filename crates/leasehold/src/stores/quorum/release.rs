@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempt::{Attempt, attempt_id};
+use super::attempt::{Attempt, EXPIRY_MARGIN, attempt_id};
 use super::node::Node;
 use super::race::{Call, Race};
-use super::state::{NEEDED_NODE_TIMEOUT, Quorum};
+use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
 use crate::clock::{self, Instant};
 use crate::types::{Binding, ClaimId, Error, ErrorKind, Held, Released, Result};
 
@@ -22,14 +22,14 @@ impl Quorum {
         let nodes = self.nodes.len();
         let (mut by_other, mut known) = (0, None);
         let by_handle = |node: &Arc<Node>| {
-            let until = started.plus(held.extend.unwrap_or(UNKNOWN_LEASE)).plus(Duration::from_secs(1));
+            let until = started.plus(held.extend.unwrap_or(UNKNOWN_LEASE)).plus(EXPIRY_MARGIN);
             // The acquiring process only waited for a majority, so requests may still be in flight.
             let id = attempt_id(held.id, held.session);
             release_at(node, Held { id, session: 0, suspect: true, ..held.clone() }, until)
         };
         let (calls, wait_for): (Vec<Call<Result<Released>>>, usize) =
             if let Some((attempt, involved)) = self.begin_release(held.id) {
-                let until = started.plus(attempt.ttl()).plus(Duration::from_secs(1));
+                let until = started.plus(attempt.claim.ttl).plus(EXPIRY_MARGIN);
                 let mut wait_for = involved.len();
                 let mut calls = self.release_calls(held.id, &attempt, &involved, until);
                 if held.binding == Binding::Expiry {
@@ -47,7 +47,7 @@ impl Quorum {
             };
         let mut count =
             ReleaseTally { uninvolved: nodes - wait_for - by_other, by_other, ..ReleaseTally::default() };
-        let mut race = Race::new(calls, &self.runtime, started.plus(self.timeout));
+        let mut race = Race::new(calls, &self.runtime, started.plus(NODE_TIMEOUT));
         let mut deadline = started.plus(NEEDED_NODE_TIMEOUT);
         let mut missing = self.majority.min(wait_for);
         while let Some((index, reply)) = race.next_before(deadline).await {
@@ -101,15 +101,14 @@ impl Quorum {
 }
 
 fn release_at(node: &Arc<Node>, held: Held, until: Instant) -> Call<Result<Released>> {
-    let there = node.clone();
-    Call::new(node, async move {
-        let reply = if there.is_in_service() {
-            there.release(&held).await
+    Call::with(node, |node| async move {
+        let reply = if node.is_in_service() {
+            node.release(&held).await
         } else {
-            Err(Error::new(ErrorKind::Unavailable, format!("set aside ({})", there.reason())))
+            Err(Error::new(ErrorKind::Unavailable, format!("set aside ({})", node.reason())))
         };
         if matches!(&reply, Err(error) if error.is_transient()) {
-            there.defer_release(Held { suspect: true, ..held }, until);
+            node.defer_release(Held { suspect: true, ..held }, until);
         }
         reply
     })

@@ -6,7 +6,8 @@ use std::time::Duration;
 use super::attempt::{Attempt, Request, attempt_id};
 use super::node::Node;
 use super::race::{Call, Race};
-use super::state::{NEEDED_NODE_TIMEOUT, Quorum};
+use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
+use super::tally::nth_largest;
 use super::top_up::TopUp;
 use crate::clock::{self, Instant};
 use crate::store::drift;
@@ -77,9 +78,8 @@ impl RenewalTally {
         if self.reply.is_some() {
             return;
         }
-        if self.left.len() >= majority {
-            self.left.sort_unstable_by(|a, b| b.cmp(a));
-            self.reply = Some(Ok(Renewal::Renewed(self.left[majority - 1])));
+        if let Some(left) = nth_largest(&mut self.left, majority - 1) {
+            self.reply = Some(Ok(Renewal::Renewed(left)));
         } else if self.missing > nodes - majority {
             self.reply = Some(Ok(Renewal::Lost));
         }
@@ -107,7 +107,7 @@ impl Quorum {
         // Use the longest extension: a lock near its maximum hold time must not shorten the batch's timeout.
         let longest = held.iter().filter_map(|held| held.extend).max().unwrap_or(Duration::MAX);
         let deadline = started.plus(NEEDED_NODE_TIMEOUT.min(longest / 3));
-        let mut race = Race::new(calls, &self.runtime, started.plus(self.timeout));
+        let mut race = Race::new(calls, &self.runtime, started.plus(NODE_TIMEOUT));
         while items.iter().any(|item| item.reply.is_none()) {
             let Some((index, replies)) = race.next_before(deadline).await else { break };
             for (at, reply) in replies {
@@ -117,7 +117,7 @@ impl Quorum {
         let decided_at = clock::now();
         if items.iter().zip(held).any(|(item, held)| held.extend.is_some() && item.by_handle().is_some()) {
             // Nothing else tops up a lock renewed by handle, so wait for the remaining nodes too.
-            let deadline = started.plus(self.timeout.min(longest / 3));
+            let deadline = started.plus(NODE_TIMEOUT.min(longest / 3));
             while let Some((index, replies)) = race.next_before(deadline).await {
                 for (at, reply) in replies {
                     items[at].record(index, reply, self.majority, self.nodes.len());
@@ -188,7 +188,7 @@ impl Quorum {
                     .filter(|node| held.extend.is_some() && node.is_in_service())
                     .map(|node| Call::new(node, attempt.submit(node, Request::Propose(token))))
                     .collect();
-                drop(Race::new(calls, &self.runtime, self.slow_at()));
+                drop(self.race(calls));
             });
         }
         item.reply.unwrap_or_else(|| Err(self.not_renewed(&item.left, item.missing, &item.failures)))

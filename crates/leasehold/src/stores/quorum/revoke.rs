@@ -10,12 +10,12 @@ use std::time::Duration;
 use super::attempt::attempt_id;
 use super::node::Node;
 use super::race::{Call, Race};
-use super::state::{NEEDED_NODE_TIMEOUT, Quorum};
+use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
+use super::tally::{most_common, nth_largest};
 use crate::clock::{self, Instant};
 use crate::store::{check_ttl, drift};
 use crate::types::{
-    Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Held, Holder, LockView, Name, Query, Result,
-    Revoked,
+    Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Held, Holder, Query, Result, Revoked,
 };
 
 /// How long writing a tombstone for the revoked claim is retried.
@@ -76,9 +76,7 @@ fn decide(seen: &[Seen], nodes: usize, majority: usize, expected: Option<Fencing
 /// The claim's token as `inspect` reports it.
 fn reported_token(seen: &[Seen]) -> Option<FencingToken> {
     let token = |seen: &Seen| if let Seen::Theirs(token) = seen { *token } else { None };
-    let tokens: Vec<FencingToken> = seen.iter().filter_map(token).collect();
-    let count = |token: &FencingToken| tokens.iter().filter(|other| *other == token).count();
-    tokens.iter().max_by_key(|token| (count(token), token.get())).copied()
+    most_common(seen.iter().filter_map(token))
 }
 
 /// The nodes' replies to a revocation.
@@ -103,8 +101,7 @@ impl RevokeTally {
 
     /// The result, `elapsed` after `asked` nodes were sent a claim with this `ttl`.
     fn verdict(mut self, asked: usize, majority: usize, ttl: Duration, elapsed: Duration) -> Result<Revoked> {
-        self.left.sort_unstable_by(|a, b| b.cmp(a));
-        if let Some(left) = self.left.get(majority - 1) {
+        if let Some(left) = nth_largest(&mut self.left, majority - 1) {
             return Ok(Revoked::Revoked(left.saturating_sub(elapsed).saturating_sub(drift(ttl))));
         }
         if self.not_held + self.by_other == asked {
@@ -125,11 +122,11 @@ impl Quorum {
     pub(super) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
         check_ttl(&self.guarantees(), by.ttl)?;
         let id = attempt_id(held.id, held.session);
-        let views = self.inspect_nodes(&held.name).await?;
-        let of = |view: &Option<LockView>| {
-            Seen::of(view.as_ref().and_then(|view| view.holder.as_ref()), id, by.id)
-        };
-        let seen: Vec<Seen> = views.iter().map(|(_, view)| of(view)).collect();
+        let replies = self.gather(self.inspect_calls(&Query::One(held.name.clone())), clock::now()).await;
+        let pages = self.require_majority(replies)?;
+        let views = || pages.iter().map(|(_, page)| page.items.first());
+        let seen: Vec<Seen> =
+            views().map(|view| Seen::of(view.and_then(|view| view.holder.as_ref()), id, by.id)).collect();
         match decide(&seen, self.nodes.len(), self.majority, held.token) {
             Decision::Proceed => {}
             Decision::Return(reply) => return Ok(reply),
@@ -140,46 +137,19 @@ impl Quorum {
                 return Err(Error::new(ErrorKind::Unavailable, message));
             }
         }
-        let last = views.iter().filter_map(|(_, view)| view.as_ref()?.last_token).max();
+        let last = views().filter_map(|view| view?.last_token).max();
         let ballot = self.ballots.next().get().max(last.map_or(0, |last| last.get() + 1));
         let by = by.clone().with_queue(false).with_ballot(FencingToken::new(ballot));
-        let there = Held { id, session: 0, suspect: false, waiting: false, ..held.clone() };
+        let target = Held { id, session: 0, suspect: false, waiting: false, ..held.clone() };
         let started = clock::now();
-        let part = views.iter().zip(&seen).filter(|(_, seen)| !matches!(seen, Seen::Other(_)));
+        let part = pages.iter().zip(&seen).filter(|(_, seen)| !matches!(seen, Seen::Other(_)));
         let calls: Vec<_> =
-            part.map(|((index, _), seen)| revoke_at(&self.nodes[*index], *seen, &there, &by)).collect();
+            part.map(|((index, _), seen)| revoke_at(&self.nodes[*index], *seen, &target, &by)).collect();
         let (asked, mut count) = (calls.len(), RevokeTally::default());
         for (index, reply) in self.gather(calls, started).await {
             count.record(&self.nodes[index], reply);
         }
         count.verdict(asked, self.majority, by.ttl, clock::now().since(started))
-    }
-
-    /// The view of each node that replies. Fails without a majority.
-    async fn inspect_nodes(self: &Arc<Self>, name: &Name) -> Result<Vec<(usize, Option<LockView>)>> {
-        let query = Query::One(name.clone());
-        let calls = self.targets().into_iter().map(|index| {
-            let (node, query) = (self.nodes[index].clone(), query.clone());
-            Call::new(&self.nodes[index], async move { node.inspect(&query).await })
-        });
-        let (mut views, mut failed) = (Vec::new(), Vec::new());
-        for (index, page) in self.gather(calls.collect(), clock::now()).await {
-            match page {
-                Ok(page) => views.push((index, page.items.into_iter().next())),
-                Err(error) => failed.push(format!("{}: {error}", self.nodes[index].location())),
-            }
-        }
-        if views.len() >= self.majority {
-            return Ok(views);
-        }
-        let message = format!(
-            "{} of {} nodes answered, {} are needed to tell who holds it; {}",
-            views.len(),
-            self.nodes.len(),
-            self.majority,
-            failed.join("; ")
-        );
-        Err(Error::new(ErrorKind::Unavailable, message))
     }
 
     /// Collects all replies, with a shorter timeout once a majority has succeeded.
@@ -188,7 +158,7 @@ impl Quorum {
         calls: Vec<Call<Result<T>>>,
         started: Instant,
     ) -> Vec<(usize, Result<T>)> {
-        let (usual, longest) = (started.plus(self.timeout), started.plus(NEEDED_NODE_TIMEOUT));
+        let (usual, longest) = (started.plus(NODE_TIMEOUT), started.plus(NEEDED_NODE_TIMEOUT));
         let mut race = Race::new(calls, &self.runtime, usual);
         let mut replies: Vec<(usize, Result<T>)> = Vec::new();
         loop {
@@ -203,21 +173,21 @@ impl Quorum {
 
 /// Transfers the lock to `by` on one node, and then writes a tombstone for the revoked claim.
 fn revoke_at(node: &Arc<Node>, seen: Seen, held: &Held, by: &Claim) -> Call<Result<Revoked>> {
-    let (there, held, by) = (node.clone(), held.clone(), by.clone());
-    Call::new(node, async move {
+    let (held, by) = (held.clone(), by.clone());
+    Call::with(node, |node| async move {
         let reply = match seen {
-            Seen::Free => match there.acquire(&by).await {
+            Seen::Free => match node.acquire(&by).await {
                 Ok(Acquired::Granted(grant)) => Ok(Revoked::Revoked(grant.ttl)),
                 Ok(Acquired::Busy(_) | Acquired::Queued(_)) => Ok(Revoked::HeldByOther),
                 Err(error) => Err(error),
             },
-            Seen::Theirs(token) => there.revoke(&Held { token, ..held.clone() }, &by).await,
-            Seen::Mine | Seen::Other(_) => there.revoke(&held, &by).await,
+            Seen::Theirs(token) => node.revoke(&Held { token, ..held.clone() }, &by).await,
+            Seen::Mine | Seen::Other(_) => node.revoke(&held, &by).await,
         };
         if matches!(reply, Ok(Revoked::Revoked(_))) {
             let tombstone = Held { suspect: true, ..held };
-            if there.release(&tombstone).await.is_err() {
-                there.defer_release(tombstone, clock::now().plus(TOMBSTONE_RETRY_WINDOW));
+            if node.release(&tombstone).await.is_err() {
+                node.defer_release(tombstone, clock::now().plus(TOMBSTONE_RETRY_WINDOW));
             }
         }
         reply

@@ -9,9 +9,9 @@ use tokio::sync::Notify;
 
 use super::claims::ClaimTable;
 use super::guarantees::weakest;
-use super::node::Node;
+use super::node::{Node, NodeSource};
 use super::race::{Call, Race};
-use crate::clock::{self, Instant, task};
+use crate::clock::{self, task};
 use crate::types::{BALLOT_AHEAD, Error, ErrorKind, FencingToken, Guarantees, Result};
 
 /// How long to wait for a node's reply. A slower node is set aside and probed about once a second.
@@ -22,17 +22,17 @@ pub const NEEDED_NODE_TIMEOUT: Duration = Duration::from_secs(1);
 pub const MIN_NODES: usize = 3;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The state behind a `QuorumStore`. Each operation is implemented in the file named after it.
 #[derive(Debug)]
 pub(super) struct Quorum {
     pub(super) nodes: Vec<Arc<Node>>,
     pub(super) majority: usize,
     pub(super) runtime: Handle,
-    pub(super) timeout: Duration,
     pub(super) claims: ClaimTable,
     pub(super) ballots: Ballots,
     pub(super) location: Arc<str>,
     /// The cached guarantees, and how many nodes were open when they were computed.
-    pub(super) guarantees: Mutex<(usize, Guarantees)>,
+    guarantees: Mutex<(usize, Guarantees)>,
     pub(super) revalidate: Arc<Notify>,
     pub(super) raises: AtomicU64,
 }
@@ -60,19 +60,35 @@ impl Ballots {
 }
 
 impl Quorum {
+    pub(super) fn new(nodes: Vec<NodeSource>, runtime: Handle) -> Arc<Self> {
+        let locations: Vec<String> = nodes.iter().map(|node| format!("node={}", node.location)).collect();
+        let revalidate = Arc::new(Notify::new());
+        let nodes: Vec<Arc<Node>> = nodes
+            .into_iter()
+            .enumerate()
+            .map(|(index, source)| Node::new(index, source, runtime.clone(), revalidate.clone()))
+            .collect();
+        Arc::new(Self {
+            majority: nodes.len() / 2 + 1,
+            runtime,
+            claims: ClaimTable::default(),
+            ballots: Ballots::default(),
+            location: format!("quorum:?{}", locations.join("&")).into(),
+            guarantees: Mutex::new((0, weakest(&[]))),
+            revalidate,
+            raises: AtomicU64::new(0),
+            nodes,
+        })
+    }
+
     /// Opens at least a majority of the nodes, plus any that follow within `grace`.
     pub(super) async fn open_nodes(self: &Arc<Self>, grace: Duration) -> Result<()> {
         let open = |node: &Arc<Node>| {
-            let there = node.clone();
-            Call::new(node, async move {
-                let opened = there.store().await.map(drop);
-                there.update_health(opened.as_ref().err());
-                opened
-            })
+            Call::with(node, |node| async move { node.observe(node.store().await.map(drop)) })
         };
         let calls = self.nodes.iter().map(open).collect();
         let mut deadline = clock::now().plus(CONNECT_TIMEOUT);
-        let slow_at = self.slow_at();
+        let slow_at = clock::now().plus(NODE_TIMEOUT);
         let mut race = Race::new(calls, &self.runtime, slow_at);
         let mut failures = vec!["timed out".to_owned(); self.nodes.len()];
         let mut open = 0;
@@ -101,10 +117,7 @@ impl Quorum {
                 .zip(failures)
                 .map(|(node, status)| format!("{}: {status}", node.location()))
                 .collect();
-            let message = format!(
-                "no majority of the nodes can be reached: {}",
-                status.join("cannot reach a majority of the nodes: {}")
-            );
+            let message = format!("cannot reach a majority of the nodes: {}", status.join("; "));
             return Err(Error::new(ErrorKind::Unavailable, message).on_store(&self.location));
         }
         // After a short grace period, a node that is still opening stays in service. It receives all requests
@@ -139,23 +152,19 @@ impl Quorum {
         if healthy.len() >= self.majority { healthy } else { (0..self.nodes.len()).collect() }
     }
 
-    /// The time at which a node that has not replied to a request sent now is set aside.
-    pub(super) fn slow_at(&self) -> Instant {
-        clock::now().plus(self.timeout)
-    }
-
-    pub(super) fn count_raise(&self) {
-        self.raises.fetch_add(1, Ordering::Relaxed);
+    /// Runs `calls` concurrently, with the default timeout for setting nodes aside.
+    pub(super) fn race<T: Send>(&self, calls: Vec<Call<T>>) -> Race<T> {
+        Race::new(calls, &self.runtime, clock::now().plus(NODE_TIMEOUT))
     }
 
     pub(super) fn guarantees(&self) -> Guarantees {
         let opened = self.nodes.iter().filter(|node| node.opened().is_some()).count();
-        let mut kept = self.guarantees.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.0 != opened {
+        let mut cached = self.guarantees.lock().unwrap_or_else(PoisonError::into_inner);
+        if cached.0 != opened {
             let all: Vec<Guarantees> =
                 self.nodes.iter().filter_map(|node| node.opened()).map(|store| store.guarantees()).collect();
-            *kept = (opened, weakest(&all));
+            *cached = (opened, weakest(&all));
         }
-        kept.1.clone()
+        cached.1.clone()
     }
 }

@@ -6,6 +6,18 @@ use std::sync::Arc;
 use crate::clock::Instant;
 use crate::types::{Acquired, Error, ErrorKind, FencingToken, Holder, Result, Ticket};
 
+/// The `n`-th largest value, counting from 0.
+pub(super) fn nth_largest<T: Ord + Copy>(values: &mut [T], n: usize) -> Option<T> {
+    values.sort_unstable_by(|a, b| b.cmp(a));
+    values.get(n).copied()
+}
+
+/// The most frequent token. The larger one wins a tie.
+pub(super) fn most_common(tokens: impl Iterator<Item = FencingToken>) -> Option<FencingToken> {
+    let tokens: Vec<_> = tokens.collect();
+    tokens.iter().copied().max_by_key(|token| (tokens.iter().filter(|other| *other == token).count(), *token))
+}
+
 /// The result of a claim on one node.
 #[derive(Clone, Debug)]
 pub(super) enum Outcome {
@@ -122,8 +134,7 @@ impl Tally {
                     _ => None,
                 })
                 .collect();
-            until.sort_unstable_by(|a, b| b.cmp(a));
-            until.get(self.majority - 1).map(|until| (*token, *until))
+            nth_largest(&mut until, self.majority - 1).map(|until| (*token, until))
         })
     }
 
@@ -134,8 +145,7 @@ impl Tally {
             _ => None,
         };
         let mut tokens: Vec<u64> = self.outcomes.iter().filter_map(token).collect();
-        tokens.sort_unstable_by(|a, b| b.cmp(a));
-        tokens.get(spare).copied().unwrap_or(0)
+        nth_largest(&mut tokens, spare).unwrap_or(0)
     }
 
     /// The competing holder that a node reported.

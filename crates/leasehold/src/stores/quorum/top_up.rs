@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use super::race::{Call, Race};
-use super::state::Quorum;
+use super::race::Call;
+use super::state::{NODE_TIMEOUT, Quorum};
 use crate::clock::{self, Instant};
 use crate::types::{Claim, LockView, Page, Query, Record, Result};
 
@@ -50,8 +50,8 @@ impl Quorum {
         let valid_until = top_ups.iter().map(|top_up| top_up.valid_until).min().unwrap_or(Instant::FAR);
         let calls = top_ups.iter().enumerate().map(inspect).collect();
         let mut ready = Vec::new();
-        let mut race = Race::new(calls, &self.runtime, self.slow_at());
-        let deadline = clock::now().plus(self.timeout).min(valid_until);
+        let mut race = self.race(calls);
+        let deadline = clock::now().plus(NODE_TIMEOUT).min(valid_until);
         while let Some((_, (at, page))) = race.next_before(deadline).await {
             if top_ups[at].copy_record(page) {
                 ready.push(at);
@@ -59,19 +59,19 @@ impl Quorum {
         }
         drop(race);
         let calls = ready.iter().flat_map(|at| self.top_up_calls(&top_ups[*at])).collect();
-        let mut race = Race::new(calls, &self.runtime, self.slow_at());
-        let deadline = clock::now().plus(self.timeout).min(valid_until);
+        let mut race = self.race(calls);
+        let deadline = clock::now().plus(NODE_TIMEOUT).min(valid_until);
         while race.next_before(deadline).await.is_some() {}
     }
 
     fn top_up_calls(&self, top_up: &TopUp) -> Vec<Call<()>> {
         let nodes = top_up.nodes.iter().map(|index| &self.nodes[*index]);
         let call = |node| {
-            let (there, claim, valid_until) = (Arc::clone(node), top_up.claim.clone(), top_up.valid_until);
-            Call::new(node, async move {
+            let (claim, valid_until) = (top_up.claim.clone(), top_up.valid_until);
+            Call::with(node, |node| async move {
                 if clock::now() < valid_until {
                     // The next renewal reveals whether this succeeded.
-                    drop(there.acquire(&claim).await);
+                    drop(node.acquire(&claim).await);
                 }
             })
         };

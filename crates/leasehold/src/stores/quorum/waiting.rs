@@ -30,7 +30,7 @@ impl Quorum {
         match woken {
             Woken::Granted { grant, .. } => {
                 // Only one node has granted. Resubmitting gets the rest, which the last holder is releasing.
-                let _ = self.claims.mark_handed_off(ticket.id, &attempt, index, &grant);
+                self.claims.mark_handed_off(ticket.id, &attempt, index, &grant);
                 Woken::Look
             }
             Woken::Waiting(now) => {

@@ -146,7 +146,7 @@ pub(super) fn merge_renewals(replies: Vec<Result<Renewal>>) -> Result<Renewal> {
         match reply {
             Ok(Renewal::Lost) => return Ok(Renewal::Lost),
             Ok(Renewal::Renewed(left)) => {
-                held = Some(held.map_or(left, |shortest: Duration| shortest.min(left)))
+                held = Some(held.map_or(left, |shortest: Duration| shortest.min(left)));
             }
             Err(error) => failed = Some(error),
         }
@@ -272,8 +272,8 @@ impl Migrations {
         }
     }
 
-    /// Releases both nodes and returns `reason`. After an `Unknown` error, resubmitting or releasing is left to
-    /// the caller.
+    /// Releases both nodes and returns `reason`. After an `Unknown` error, resubmitting or releasing is left
+    /// to the caller.
     async fn withdraw(&self, pair: Pair<'_>, claim: &Claim, reason: Error) -> Result<Error> {
         if reason.kind() != ErrorKind::Unknown {
             self.back_out(pair, Side::New, claim).await?;

@@ -57,7 +57,7 @@ pub(super) async fn revoke(pair: Pair<'_>, held: &Held, by: &Claim) -> Result<Re
     for (node, seen) in nodes {
         match (revoke_at(node, seen, held, &by).await, left) {
             (Ok(Some(Revoked::Revoked(here))), _) => {
-                left = Some(left.map_or(here, |shortest| shortest.min(here)))
+                left = Some(left.map_or(here, |shortest| shortest.min(here)));
             }
             // The lock changed hands after the inspection, so the claim no longer holds it.
             (Ok(Some(reply)), None) => return Ok(reply),
