@@ -1,8 +1,6 @@
 //! A quorum with failing nodes, lost or late messages, and partitions. Holders must never overlap, tokens
 //! must grow, and nothing may be left behind.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::time::Duration;
@@ -10,14 +8,16 @@ use std::time::Duration;
 use leasehold::store::Store;
 use leasehold::stores::quorum::NODE_TIMEOUT;
 use leasehold::{
-    Acquired, Claim, ErrorKind, Guard, Held, Loss, Name, Record, Released, Renewal, Retry, Status, clock,
+    Acquired, Claim, ErrorKind, Guard, Handle, Held, Locks, Loss, Name, Record, Released, Renewal, Retry,
+    Status, clock,
 };
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use super::helpers::{Nodes, connect, is_acquire, is_release, ms};
+use super::helpers::{Nodes, is_acquire, is_release};
+use crate::support::bad_days::{connect, lock, ms};
 use crate::support::contest::{Contest, url_of};
 
 const TTL: Duration = Duration::from_secs(3);
@@ -25,8 +25,7 @@ const TTL: Duration = Duration::from_secs(3);
 /// Three clients contend for a lock before, during and after a fault. All servers must end up empty.
 fn contend_during_fault(inject: impl FnOnce(&mut Nodes), recover: impl FnOnce(&mut Nodes)) {
     let mut nodes = Nodes::start(5);
-    let urls: Vec<String> = (0..3).map(|_| nodes.url()).collect();
-    let contest = Contest::start(&urls, "a", TTL);
+    let contest = Contest::start(&vec![nodes.url(); 3], "a", TTL);
     contest.goes_on(20);
     inject(&mut nodes);
     contest.goes_on(60);
@@ -100,29 +99,22 @@ fn one_node_replies_with_garbage() {
             });
         }
     });
-    let before = Nodes::start(5);
+    let nodes = Nodes::start(5);
     // One client gets garbage from the start, and the other from halfway through.
-    let garbage_url = url_of(
-        &[
-            &["redis://127.0.0.1:".to_owned() + &port.to_string()],
-            &before.proxies[1..].iter().map(Proxy::url).collect::<Vec<_>>()[..],
-        ]
-        .concat(),
-    );
-    let contest = Contest::start(&[before.url(), garbage_url], "a", TTL);
+    let mut urls: Vec<_> = nodes.proxies.iter().map(Proxy::url).collect();
+    urls[0] = format!("redis://127.0.0.1:{port}");
+    let contest = Contest::start(&[nodes.url(), url_of(&urls)], "a", TTL);
     contest.goes_on(20);
-    before.proxies[0].set_upstream(port);
-    before.proxies[0].cut_all();
+    nodes.proxies[0].set_upstream(port);
+    nodes.proxies[0].cut_all();
     contest.goes_on(40);
     contest.judge();
-    eventually("nothing is left", || before.holders("a").iter().all(|(node, _)| *node == 0));
+    eventually("nothing is left", || nodes.holders("a").iter().all(|(node, _)| *node == 0));
 }
 
 #[test]
 fn locking_fails_without_a_majority_and_resumes_with_one() {
-    let mut nodes = Nodes::start(5);
-    let locks = nodes.connect();
-    nodes.warm_up(&locks);
+    let (mut nodes, locks) = Nodes::connected(5);
     nodes.servers[..3].iter_mut().for_each(RedisServer::kill9);
     for _ in 0..3 {
         let error = block_on(locks.mutex("a").ttl(TTL).try_lock()).unwrap_err();
@@ -138,19 +130,17 @@ fn locking_fails_without_a_majority_and_resumes_with_one() {
 
 #[test]
 fn stalled_node_causes_no_delay() {
-    let nodes = Nodes::start(5);
-    let (store, locks) = nodes.store();
-    nodes.warm_up(&locks);
+    let (nodes, store, locks) = Nodes::with_store(5);
     nodes.servers[2].pause();
     // Even before the node is set aside, a majority is enough. Forty timeouts would take ten seconds.
     let started = clock::now();
     for _ in 0..40 {
-        block_on(block_on(locks.mutex("a").lock()).unwrap().unlock()).unwrap();
+        block_on(lock(&locks.mutex("a")).unlock()).unwrap();
     }
     assert!(clock::now().since(started) < ms(5_000), "{:?}", clock::now().since(started));
     eventually("the node is set aside", || store.set_aside().len() == 1);
     nodes.proxies[2].forget();
-    block_on(block_on(locks.mutex("b").lock()).unwrap().unlock()).unwrap();
+    block_on(lock(&locks.mutex("b")).unlock()).unwrap();
     assert_eq!(nodes.acquire_counts("b")[2], 0, "nothing is sent to a node that is set aside");
     nodes.servers[2].resume();
     eventually("the node is back in service", || store.set_aside().is_empty());
@@ -160,13 +150,9 @@ fn stalled_node_causes_no_delay() {
 
 #[test]
 fn grant_that_arrives_after_the_claim_failed_is_released() {
-    let nodes = Nodes::start(5);
-    let locks = nodes.connect();
-    nodes.warm_up(&locks);
+    let (nodes, locks) = Nodes::connected(5);
     // With three of five nodes busy, the claim fails as soon as they reply.
-    for server in &nodes.servers[..3] {
-        server.cli(&["SET", "a", "another library's", "PX", "60000"]);
-    }
+    nodes.occupy("a", 0..3);
     let held = nodes.proxies[3].inject(Fault::HoldReply, |command| is_acquire(command, "a"));
     assert!(block_on(locks.mutex("a").ttl(TTL).try_lock()).unwrap().is_none());
     held.wait();
@@ -180,12 +166,8 @@ fn grant_that_arrives_after_the_claim_failed_is_released() {
 
 #[test]
 fn request_that_arrives_after_the_claim_failed_has_no_effect() {
-    let nodes = Nodes::start(5);
-    let locks = nodes.connect();
-    nodes.warm_up(&locks);
-    for server in &nodes.servers[..3] {
-        server.cli(&["SET", "a", "another library's", "PX", "60000"]);
-    }
+    let (nodes, locks) = Nodes::connected(5);
+    nodes.occupy("a", 0..3);
     let held = nodes.proxies[3].inject(Fault::HoldRequest, |command| is_acquire(command, "a"));
     assert!(block_on(locks.mutex("a").ttl(ms(60_000)).try_lock()).unwrap().is_none());
     held.wait();
@@ -202,12 +184,8 @@ fn request_that_arrives_after_the_claim_failed_has_no_effect() {
 
 #[test]
 fn lost_release_of_a_failed_claim_is_retried() {
-    let nodes = Nodes::start(5);
-    let locks = nodes.connect();
-    nodes.warm_up(&locks);
-    for server in &nodes.servers[..3] {
-        server.cli(&["SET", "a", "another library's", "PX", "60000"]);
-    }
+    let (nodes, locks) = Nodes::connected(5);
+    nodes.occupy("a", 0..3);
     let lost = nodes.proxies[4].inject(Fault::CutBeforeRequest, |command| is_release(command, "a"));
     assert!(block_on(locks.mutex("a").ttl(ms(60_000)).try_lock()).unwrap().is_none());
     lost.wait();
@@ -217,10 +195,8 @@ fn lost_release_of_a_failed_claim_is_retried() {
 
 #[test]
 fn missed_release_of_an_extended_lease_is_sent_when_the_node_returns() {
-    let nodes = Nodes::start(3);
-    let (store, locks) = nodes.store();
-    nodes.warm_up(&locks);
-    let guard = block_on(locks.mutex("a").ttl(TTL).lock()).unwrap();
+    let (nodes, store, locks) = Nodes::with_store(3);
+    let guard = lock(&locks.mutex("a").ttl(TTL));
     nodes.wait_for_holders("a", 3);
     let left = || nodes.servers[2].cli(&["PTTL", "a"]).parse::<u64>().unwrap();
     eventually("the last node extends the lease", || {
@@ -241,10 +217,8 @@ fn missed_release_of_an_extended_lease_is_sent_when_the_node_returns() {
 
 #[test]
 fn lock_is_lost_only_when_a_majority_loses_it() {
-    let nodes = Nodes::start(5);
-    let locks = nodes.connect();
-    nodes.warm_up(&locks);
-    let guard = block_on(locks.mutex("a").ttl(TTL).lock()).unwrap();
+    let (nodes, locks) = Nodes::connected(5);
+    let guard = lock(&locks.mutex("a").ttl(TTL));
     nodes.wait_for_holders("a", 5);
     for node in [0, 1] {
         nodes.servers[node].cli(&["DEL", "a"]);
@@ -256,9 +230,7 @@ fn lock_is_lost_only_when_a_majority_loses_it() {
     assert!(nodes.tokens("a").iter().all(|other| *other >= token));
     assert_eq!(nodes.tokens("a")[2..], [token; 3]);
     // Overwrite rather than delete, or a concurrent renewal could top the nodes up again.
-    for node in [0, 2, 4] {
-        nodes.servers[node].cli(&["SET", "a", "another library's", "PX", "60000"]);
-    }
+    nodes.occupy("a", [0, 2, 4]);
     let lost = loss_of(&guard);
     assert_eq!(lost, Loss::Removed);
     assert_eq!(guard.status(), Status::Lost);
@@ -267,14 +239,10 @@ fn lock_is_lost_only_when_a_majority_loses_it() {
 #[test]
 fn dropping_a_lost_guard_releases_the_remaining_nodes() {
     const LONG: Duration = Duration::from_secs(600);
-    let nodes = Nodes::start(5);
-    let locks = nodes.connect();
-    nodes.warm_up(&locks);
-    let guard = block_on(locks.mutex("a").ttl(LONG).lock()).unwrap();
+    let (nodes, locks) = Nodes::connected(5);
+    let guard = lock(&locks.mutex("a").ttl(LONG));
     nodes.wait_for_holders("a", 5);
-    for node in [0, 2, 4] {
-        nodes.servers[node].cli(&["SET", "a", "another library's", "PX", "600000"]);
-    }
+    nodes.occupy("a", [0, 2, 4]);
     // Detect the loss now instead of at the next renewal, in a minute.
     block_on(guard.extend(LONG)).unwrap_err();
     assert_eq!(loss_of(&guard), Loss::Removed);
@@ -285,14 +253,10 @@ fn dropping_a_lost_guard_releases_the_remaining_nodes() {
 
 #[test]
 fn renewal_counts_all_nodes_not_only_those_that_granted() {
-    let nodes = Nodes::start(5);
-    let locks = nodes.connect();
-    nodes.warm_up(&locks);
+    let (nodes, locks) = Nodes::connected(5);
     // Only three nodes grant. Two of those are a majority of the grants, but not of the nodes.
-    for server in &nodes.servers[3..] {
-        server.cli(&["SET", "a", "another library's", "PX", "60000"]);
-    }
-    let guard = block_on(locks.mutex("a").ttl(TTL).lock()).unwrap();
+    nodes.occupy("a", 3..5);
+    let guard = lock(&locks.mutex("a").ttl(TTL));
     nodes.proxies[2].black_hole(true);
     let lost = loss_of(&guard);
     assert_eq!(lost, Loss::Expired, "only two of five nodes renewed");
@@ -301,9 +265,7 @@ fn renewal_counts_all_nodes_not_only_those_that_granted() {
 
 #[test]
 fn short_renewal_does_not_time_out_the_rest_of_its_batch() {
-    let nodes = Nodes::start(3);
-    let (store, locks) = nodes.store();
-    nodes.warm_up(&locks);
+    let (nodes, store, _locks) = Nodes::with_store(3);
     let take = |name: &str| {
         let claim = Claim::new(Name::new(name).unwrap(), clock::claim_id(), TTL);
         let Ok(Acquired::Granted(grant)) = block_on(store.acquire(&claim)) else { panic!("not granted") };
@@ -319,11 +281,9 @@ fn short_renewal_does_not_time_out_the_rest_of_its_batch() {
 
 #[test]
 fn nodes_that_missed_the_grant_are_topped_up() {
-    let mut nodes = Nodes::start(5);
-    let (store, locks) = nodes.store();
-    nodes.warm_up(&locks);
+    let (mut nodes, store, locks) = Nodes::with_store(5);
     nodes.servers[..2].iter_mut().for_each(RedisServer::kill9);
-    let guard = block_on(locks.mutex("a").ttl(TTL).lock()).unwrap();
+    let guard = lock(&locks.mutex("a").ttl(TTL));
     nodes.servers[..2].iter_mut().for_each(RedisServer::restart);
     eventually("the nodes are back in service", || store.set_aside().is_empty());
     nodes.wait_for_holders("a", 5);
@@ -342,7 +302,7 @@ fn waiter_with_tombstones_on_the_other_nodes_still_gets_the_lock() {
     let holder = nodes.connect();
     let (store, locks) = nodes.store();
     nodes.warm_up(&locks);
-    let guard = block_on(holder.mutex("a").ttl(ms(60_000)).lock()).unwrap();
+    let guard = lock(&holder.mutex("a").ttl(ms(60_000)));
     nodes.wait_for_holders("a", 3);
     let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), ms(60_000)).with_queue(true);
     let claim = claim.with_record(Record::of_this_process().encode().into());
@@ -399,17 +359,21 @@ fn waiter_with_tombstones_on_the_other_nodes_still_gets_the_lock() {
     });
 }
 
-#[test]
-fn renewal_by_handle_tops_up_missing_nodes() {
+/// Takes the lock `a` while the third node is down, converts it to a handle, and restarts the node.
+fn handle_on_two_of_three() -> (Nodes, Locks, Handle) {
     let mut nodes = Nodes::start(3);
     nodes.servers[2].kill9();
-    let handle = {
-        let guard = block_on(nodes.connect().mutex("a").label("nightly").ttl(ms(60_000)).lock()).unwrap();
-        block_on(guard.hand_over()).unwrap()
-    };
+    let locks = nodes.connect();
+    let handle = block_on(lock(&locks.mutex("a").label("nightly").ttl(ms(60_000))).hand_over()).unwrap();
     nodes.servers[2].restart();
     nodes.wait_for_holders("a", 2);
-    let renewed = |locks: &leasehold::Locks| {
+    (nodes, locks, handle)
+}
+
+#[test]
+fn renewal_by_handle_tops_up_missing_nodes() {
+    let (mut nodes, _, handle) = handle_on_two_of_three();
+    let renewed = |locks: &Locks| {
         let reply = block_on(locks.renew(&handle, ms(60_000)));
         assert!(matches!(reply, Ok(Renewal::Renewed(_))), "{reply:?}");
     };
@@ -435,13 +399,7 @@ fn renewal_by_handle_tops_up_missing_nodes() {
 
 #[test]
 fn release_covers_nodes_topped_up_by_another_process() {
-    let mut nodes = Nodes::start(3);
-    nodes.servers[2].kill9();
-    let locks = nodes.connect();
-    let guard = block_on(locks.mutex("a").ttl(ms(60_000)).lock()).unwrap();
-    let handle = block_on(guard.hand_over()).unwrap();
-    nodes.servers[2].restart();
-    nodes.wait_for_holders("a", 2);
+    let (nodes, locks, handle) = handle_on_two_of_three();
     eventually("another process tops up the third node", || {
         let reply = block_on(nodes.connect().renew(&handle, ms(600_000)));
         assert!(matches!(reply, Ok(Renewal::Renewed(_))), "{reply:?}");
@@ -453,12 +411,7 @@ fn release_covers_nodes_topped_up_by_another_process() {
 
 #[test]
 fn renewal_by_handle_deducts_the_time_spent_topping_up() {
-    let mut nodes = Nodes::start(3);
-    nodes.servers[2].kill9();
-    let guard = block_on(nodes.connect().mutex("a").ttl(ms(60_000)).lock()).unwrap();
-    let handle = block_on(guard.hand_over()).unwrap();
-    nodes.servers[2].restart();
-    nodes.wait_for_holders("a", 2);
+    let (nodes, _, handle) = handle_on_two_of_three();
     let unanswered = nodes.proxies[2].inject(Fault::HoldRequest, |command| is_acquire(command, "a"));
     let renewing = nodes.connect();
     let renewal = std::thread::spawn(move || block_on(renewing.renew(&handle, ms(60_000))));
@@ -471,13 +424,8 @@ fn renewal_by_handle_deducts_the_time_spent_topping_up() {
 
 #[test]
 fn top_up_that_arrives_after_the_release_has_no_effect() {
-    let mut nodes = Nodes::start(3);
-    nodes.servers[2].kill9();
-    let (one, other) = (nodes.connect(), nodes.servers.iter().map(RedisServer::url).collect::<Vec<_>>());
-    let guard = block_on(one.mutex("a").ttl(ms(60_000)).lock()).unwrap();
-    let handle = block_on(guard.hand_over()).unwrap();
-    nodes.servers[2].restart();
-    nodes.wait_for_holders("a", 2);
+    let (nodes, _locks, handle) = handle_on_two_of_three();
+    let other: Vec<_> = nodes.servers.iter().map(RedisServer::url).collect();
     let (renewing, releasing) = (nodes.connect(), connect(&url_of(&other)));
     let late = nodes.proxies[2].inject(Fault::HoldRequest, |command| is_acquire(command, "a"));
     let renewal = std::thread::spawn({
@@ -494,9 +442,7 @@ fn top_up_that_arrives_after_the_release_has_no_effect() {
 
 #[test]
 fn grants_slower_than_the_ttl_are_not_accepted() {
-    let nodes = Nodes::start(5);
-    let locks = nodes.connect();
-    nodes.warm_up(&locks);
+    let (nodes, locks) = Nodes::connected(5);
     nodes.proxies.iter().for_each(|proxy| proxy.delay_replies(ms(300)));
     let outcome = block_on(locks.mutex("a").ttl(ms(240)).renew(false).retry(Retry::never()).lock());
     let error = outcome.expect_err("the lease has already expired");
@@ -512,21 +458,21 @@ fn partition_moves_the_lock_to_the_majority_side() {
     let here = nodes.connect();
     let there = connect(&url_of(&other_proxies.iter().map(Proxy::url).collect::<Vec<_>>()));
     nodes.warm_up(&here);
-    let guard = block_on(here.mutex("a").ttl(TTL).lock()).unwrap();
+    let guard = lock(&here.mutex("a").ttl(TTL));
     nodes.wait_for_holders("a", 5);
     // The holder reaches two nodes, and the second client the other three.
     nodes.proxies[2..].iter().for_each(|proxy| proxy.black_hole(true));
     other_proxies[..2].iter().for_each(|proxy| proxy.black_hole(true));
     let next = std::thread::spawn(move || {
-        let guard = block_on(there.mutex("a").ttl(TTL).lock()).unwrap();
+        let guard = lock(&there.mutex("a").ttl(TTL));
         (clock::now(), guard)
     });
     assert_eq!(loss_of(&guard), Loss::Expired);
     let (granted_at, next) = next.join().unwrap();
     assert!(granted_at >= guard.valid_until(), "the leases overlap");
     assert!(next.fencing_token() > guard.fencing_token());
-    let refused = block_on(here.mutex("a").ttl(TTL).try_lock());
-    assert!(!matches!(refused, Ok(Some(_))), "a minority grants nothing: {refused:?}");
+    let result = block_on(here.mutex("a").ttl(TTL).try_lock());
+    assert!(!matches!(result, Ok(Some(_))), "a minority grants nothing: {result:?}");
     nodes.proxies[2..].iter().for_each(|proxy| proxy.black_hole(false));
     other_proxies[..2].iter().for_each(|proxy| proxy.black_hole(false));
     eventually("the lock is held", || next.status() == Status::Held);
@@ -548,13 +494,11 @@ fn node_with_a_clock_far_ahead_does_not_affect_tokens() {
     let locks = nodes.connect();
     let mut last = 0;
     for _ in 0..5 {
-        let guard = block_on(locks.mutex("a").ttl(TTL).lock()).unwrap();
+        let guard = lock(&locks.mutex("a").ttl(TTL));
         let token = guard.fencing_token().get();
         assert!(token > last && token < two_hours);
         last = token;
-        eventually("a majority has exactly the token", || {
-            nodes.tokens("a").iter().filter(|other| **other == token).count() >= 3
-        });
+        nodes.wait_for_majority("a", token);
         block_on(guard.unlock()).unwrap();
         nodes.wait_for_holders("a", 0);
     }
@@ -575,13 +519,11 @@ fn skewed_node_that_replies_first_does_not_prevent_locking() {
         nodes.proxies[1..].iter().for_each(|proxy| proxy.delay_replies(ms(20)));
         let mut last = 0;
         for _ in 0..5 {
-            let guard = block_on(locks.mutex("a").lock()).unwrap();
+            let guard = lock(&locks.mutex("a"));
             let token = guard.fencing_token().get();
             assert!(token > last);
             last = token;
-            eventually("a majority has exactly the token", || {
-                nodes.tokens("a").iter().filter(|other| **other == token).count() >= 2
-            });
+            nodes.wait_for_majority("a", token);
             block_on(guard.unlock()).unwrap();
             nodes.wait_for_holders("a", 0);
         }

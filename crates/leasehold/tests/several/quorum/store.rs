@@ -1,7 +1,5 @@
 //! The quorum on real servers: round trips, waiting, configuration errors and inspection.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -11,23 +9,23 @@ use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::sqlite::{Options, SqliteStore};
 use leasehold::{ErrorKind, Fencing, Query, Released, Severity, Status, clock};
 use leasehold_chaos::eventually;
-use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::servers::{RedisServer, free_port};
 use pollster::block_on;
 
-use super::helpers::{Nodes, connect, is_release, ms, runtime};
+use super::helpers::{Nodes, is_release};
+use crate::support::bad_days::{connect, lock, ms};
 use crate::support::contest::{Contest, url_of};
+use crate::support::redis_server::runtime;
 
 #[test]
 fn lock_and_unlock_on_five_nodes_take_one_round_trip_each() {
-    let nodes = Nodes::start(5);
-    let (store, locks) = nodes.store();
-    nodes.warm_up(&locks);
+    let (nodes, store, locks) = Nodes::with_store(5);
     let rounds = store.second_rounds();
     let mut last = 0;
     // Renewals would add to the count.
     let mutex = locks.mutex("a").ttl(ms(10_000)).renew(false);
     for _ in 0..10 {
-        let guard = block_on(mutex.lock()).unwrap();
+        let guard = lock(&mutex);
         nodes.wait_for_holders("a", 5);
         let token = guard.fencing_token().get();
         assert!(token > last);
@@ -47,26 +45,22 @@ fn lock_and_unlock_on_five_nodes_take_one_round_trip_each() {
 
 #[test]
 fn last_token_ahead_of_the_clock_costs_a_second_round() {
-    let nodes = Nodes::start(5);
-    let (store, locks) = nodes.store();
-    nodes.warm_up(&locks);
+    let (nodes, store, locks) = Nodes::with_store(5);
     let ahead = u64::try_from(clock::wall().as_micros()).unwrap() + 600_000_000;
     // Each node has a different last token, all above the client's ballot.
     for (server, more) in nodes.servers.iter().zip(0_u64..) {
         assert_eq!(server.cli(&["SET", "leasehold:{a}:fence:a", &(ahead + more).to_string()]), "OK");
     }
     let rounds = store.second_rounds();
-    let guard = block_on(locks.mutex("a").lock()).unwrap();
+    let guard = lock(&locks.mutex("a"));
     let token = guard.fencing_token().get();
     assert!(token > ahead + 2, "larger than that of a majority: {token}");
     assert_eq!(store.second_rounds(), rounds + 1);
-    eventually("a majority has exactly the token", || {
-        nodes.tokens("a").iter().filter(|other| **other == token).count() >= 3
-    });
+    nodes.wait_for_majority("a", token);
     assert!(nodes.acquire_counts("a").iter().filter(|count| **count == 2).count() >= 3);
     block_on(guard.unlock()).unwrap();
     // The client remembers the tokens it saw, so one round is enough again.
-    let next = block_on(locks.mutex("a").lock()).unwrap();
+    let next = lock(&locks.mutex("a"));
     assert!(next.fencing_token().get() > token);
     assert_eq!(store.second_rounds(), rounds + 1);
 }
@@ -84,7 +78,7 @@ fn tokens_grow_across_majorities_that_share_only_one_node() {
     for round in 0..6 {
         let away = round % 3;
         nodes.servers[away].pause();
-        let guard = block_on(nodes.connect().mutex("a").ttl(ms(5_000)).lock()).unwrap();
+        let guard = lock(&nodes.connect().mutex("a").ttl(ms(5_000)));
         assert!(guard.fencing_token().get() > last, "token_order");
         last = guard.fencing_token().get();
         assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
@@ -99,10 +93,10 @@ fn waiter_queues_at_one_node_and_does_not_poll() {
     let (holder, waiter) = (nodes.connect(), nodes.connect());
     nodes.warm_up(&holder);
     nodes.warm_up(&waiter);
-    let guard = block_on(holder.mutex("a").lock()).unwrap();
+    let guard = lock(&holder.mutex("a"));
     nodes.wait_for_holders("a", 5);
     let mutex = waiter.mutex("a");
-    let waiting = std::thread::spawn(move || block_on(mutex.lock()).unwrap());
+    let waiting = std::thread::spawn(move || lock(&mutex));
     let queue_lengths = || -> Vec<String> {
         nodes.servers.iter().map(|server| server.cli(&["LLEN", "leasehold:{a}:queue:a"])).collect()
     };
@@ -125,10 +119,8 @@ fn waiter_queues_at_one_node_and_does_not_poll() {
 
 #[test]
 fn cancelled_and_timed_out_waiters_leave_nothing() {
-    let nodes = Nodes::start(5);
-    let (store, locks) = nodes.store();
-    nodes.warm_up(&locks);
-    let guard = block_on(locks.mutex("a").lock()).unwrap();
+    let (nodes, store, locks) = Nodes::with_store(5);
+    let guard = lock(&locks.mutex("a"));
     for wait in [1, 5, 20, 60] {
         for _ in 0..5 {
             // One wait times out and one is dropped.
@@ -147,7 +139,7 @@ fn cancelled_and_timed_out_waiters_leave_nothing() {
     for server in &nodes.servers {
         assert_eq!(server.cli(&["EXISTS", "leasehold:{a}:queue:a"]), "0", "a waiter is still queued");
     }
-    drop(block_on(locks.mutex("a").lock()).unwrap());
+    drop(lock(&locks.mutex("a")));
     nodes.wait_for_holders("a", 0);
     // Claims with a tombstone are tracked for a minute, so that their id is not reused.
     eventually("claims are forgotten", || store.remembered() <= 60);
@@ -158,7 +150,7 @@ fn released_claims_leave_no_state() {
     let nodes = Nodes::start(3);
     let (store, locks) = nodes.store();
     for round in 0..300 {
-        let guard = block_on(locks.mutex(format!("a{}", round % 7)).lock()).unwrap();
+        let guard = lock(&locks.mutex(format!("a{}", round % 7)));
         assert!(store.remembered() >= 1);
         block_on(guard.unlock()).unwrap();
     }
@@ -168,8 +160,7 @@ fn released_claims_leave_no_state() {
 #[test]
 fn sixteen_clients_make_progress_without_overlap() {
     let nodes = Nodes::start(5);
-    let urls: Vec<String> = (0..16).map(|_| nodes.url()).collect();
-    let contest = Contest::start(&urls, "a", ms(10_000));
+    let contest = Contest::start(&vec![nodes.url(); 16], "a", ms(10_000));
     contest.goes_on(100);
     assert!(contest.judge() >= 100);
     nodes.wait_for_holders("a", 0);
@@ -178,8 +169,7 @@ fn sixteen_clients_make_progress_without_overlap() {
 #[test]
 fn tie_among_an_even_number_of_nodes_is_resolved() {
     let nodes = Nodes::start(4);
-    let urls: Vec<String> = (0..4).map(|_| nodes.url()).collect();
-    let contest = Contest::start(&urls, "a", ms(10_000));
+    let contest = Contest::start(&vec![nodes.url(); 4], "a", ms(10_000));
     contest.goes_on(100);
     contest.judge();
     nodes.wait_for_holders("a", 0);
@@ -191,32 +181,35 @@ fn tie_among_an_even_number_of_nodes_is_resolved() {
     }
     assert!(block_on(locks.mutex("split").try_lock()).unwrap().is_none());
     assert_eq!(block_on(locks.show("split")).unwrap().holder, None, "half is not a majority");
-    let guard = block_on(locks.mutex("split").lock()).unwrap();
+    let guard = lock(&locks.mutex("split"));
     assert_eq!(guard.status(), Status::Held);
 }
 
 #[test]
 fn invalid_or_unreachable_quorum_is_rejected() {
     let kind = |url: &str| block_on(leasehold::connect(url)).map(|_| ()).unwrap_err().kind();
-    let server = |port: u16| format!("redis://127.0.0.1:{port}");
+    let ports = [(); 3].map(|()| free_port());
+    let server = |number: usize| format!("redis://127.0.0.1:{}", ports[number - 1]);
     assert_eq!(kind("quorum:"), ErrorKind::Invalid);
     assert_eq!(kind(&url_of(&[server(1), server(2)])), ErrorKind::Invalid);
     assert_eq!(kind(&url_of(&[server(1), server(2), server(1)])), ErrorKind::Invalid);
     assert_eq!(kind(&url_of(&["memory:".into(), "memory:".into(), "memory:".into()])), ErrorKind::Invalid);
-    let mixed_case = [server(1), "redis://LOCALHOST:2".into(), "redis://localhost:2".into()];
+    let mixed_case =
+        [server(1), server(2).replace("127.0.0.1", "LOCALHOST"), server(2).replace("127.0.0.1", "localhost")];
     assert_eq!(kind(&url_of(&mixed_case)), ErrorKind::Invalid, "host names are case-insensitive");
     // Excessive nesting, a bad nested URL, and a password in place of the scheme.
     assert_eq!(kind(&"quorum:?node=".repeat(50_000)), ErrorKind::Invalid);
     let quorum_of_rings = url_of(&["ring:?node=nonsense:".into()]);
     let error = block_on(leasehold::connect(&quorum_of_rings)).unwrap_err().to_string();
     assert!(error.contains("no store has the scheme nonsense:"), "{error}");
-    let error = block_on(leasehold::connect(&url_of(&["hunter2@host:6379".into()]))).unwrap_err();
+    let error =
+        block_on(leasehold::connect(&url_of(&[server(1).replace("redis://", "hunter2@")]))).unwrap_err();
     assert!(error.kind() == ErrorKind::Invalid && !error.to_string().contains("hunter2"), "{error}");
     let unreachable = block_on(leasehold::connect(&url_of(&[server(1), server(2), server(3)]))).unwrap_err();
     assert_eq!(unreachable.kind(), ErrorKind::Unavailable);
-    for port in 1..=3 {
+    for number in 1..=3 {
         assert!(
-            unreachable.to_string().contains(&format!("{}: could not connect", server(port))),
+            unreachable.to_string().contains(&format!("{}: could not connect", server(number))),
             "{unreachable}"
         );
     }
@@ -229,7 +222,7 @@ fn node_that_is_down_while_connecting_joins_later() {
     nodes.servers[3].kill9();
     let (store, locks) = nodes.store();
     assert_eq!(store.set_aside().len(), 2);
-    let guard = block_on(locks.mutex("a").ttl(ms(3_000)).lock()).unwrap();
+    let guard = lock(&locks.mutex("a").ttl(ms(3_000)));
     nodes.servers[1].restart();
     nodes.servers[3].restart();
     // The next renewal tops up the nodes that missed the grant.
@@ -242,9 +235,7 @@ fn node_that_is_down_while_connecting_joins_later() {
 
 #[test]
 fn error_reports_the_outcome_of_every_node() {
-    let mut nodes = Nodes::start(3);
-    let locks = nodes.connect();
-    nodes.warm_up(&locks);
+    let (mut nodes, locks) = Nodes::connected(3);
     nodes.servers[0].kill9();
     nodes.proxies[1].black_hole(true);
     let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
@@ -267,13 +258,13 @@ fn inspection_uses_the_majority_and_doctor_checks_each_node() {
     let locks = nodes.connect();
     assert!(!locks.guarantees().fifo);
     assert_eq!(locks.guarantees().fencing, Fencing::TimeFloor);
-    let guard = block_on(locks.mutex("a").label("why").lock()).unwrap();
+    let guard = lock(&locks.mutex("a").label("why"));
     let view = block_on(locks.show("a")).unwrap();
     let holder = view.holder.expect("a majority has the lock");
     assert_eq!(holder.token, Some(guard.fencing_token()));
     assert_eq!(holder.record.unwrap().label.as_deref(), Some("why"));
     // Listings are merged across pages.
-    let many: Vec<_> = (0..5).map(|n| block_on(locks.mutex(format!("b{n}")).lock()).unwrap()).collect();
+    let many: Vec<_> = (0..5).map(|n| lock(&locks.mutex(format!("b{n}")))).collect();
     for guard in &many {
         block_on(guard.extend(ms(30_000))).unwrap();
     }
@@ -312,7 +303,7 @@ fn last_token_ignores_a_single_node_that_is_ahead() {
     // The other nodes agree on a token, and the paused one is topped up later.
     nodes.servers[2].pause();
     let locks = nodes.connect();
-    let guard = block_on(locks.mutex("a").ttl(ms(10_000)).lock()).unwrap();
+    let guard = lock(&locks.mutex("a").ttl(ms(10_000)));
     nodes.servers[2].resume();
     nodes.wait_for_holders("a", 3);
     assert!(nodes.tokens("a").iter().any(|token| *token > guard.fencing_token().get()));
@@ -324,11 +315,11 @@ fn last_token_ignores_a_single_node_that_is_ahead() {
 fn nodes_can_be_different_kinds_of_store() {
     let server = RedisServer::start();
     let locks = connect(&url_of(&[server.url(), "memory:".into(), "ring:?node=memory:".into()]));
-    let guard = block_on(locks.mutex("a").lock()).unwrap();
+    let guard = lock(&locks.mutex("a"));
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
     let token = guard.fencing_token();
     block_on(guard.unlock()).unwrap();
-    assert!(block_on(locks.mutex("a").lock()).unwrap().fencing_token() > token);
+    assert!(lock(&locks.mutex("a")).fencing_token() > token);
 
     let memories: Vec<Arc<MemoryStore>> = (0..3).map(|_| Arc::new(MemoryStore::new())).collect();
     let node = |(number, store): (usize, &Arc<MemoryStore>)| {
@@ -337,7 +328,7 @@ fn nodes_can_be_different_kinds_of_store() {
     let sources = memories.iter().enumerate().map(node).collect();
     let store = block_on(QuorumStore::connect(sources, runtime())).unwrap();
     let locks = leasehold::Locks::over(store).unwrap();
-    let guard = block_on(locks.mutex("a").lock()).unwrap();
+    let guard = lock(&locks.mutex("a"));
     block_on(guard.unlock()).unwrap();
 }
 
@@ -375,10 +366,10 @@ fn store_with_a_liveness_file_cannot_be_a_node() {
     let store = block_on(QuorumStore::connect(vec![memory(0), memory(1), later], runtime())).unwrap();
     eventually("the node is opened", || tries.load(Ordering::SeqCst) == 2);
     let locks = leasehold::Locks::over(store.clone()).unwrap();
-    let guard = block_on(locks.mutex("a").lock()).unwrap();
+    let guard = lock(&locks.mutex("a"));
     assert_eq!(store.set_aside(), [Arc::from("sqlite:c")]);
-    let refused = |finding: &leasehold::Finding| format!("{finding:?}").contains("life of the process");
-    eventually("doctor says why", || block_on(locks.diagnose()).iter().any(refused));
+    let gives_reason = |finding: &leasehold::Finding| format!("{finding:?}").contains("life of the process");
+    eventually("doctor says why", || block_on(locks.diagnose()).iter().any(gives_reason));
     block_on(guard.unlock()).unwrap();
     assert_eq!(tries.load(Ordering::SeqCst), 2, "the node is not reopened");
 }

@@ -1,5 +1,4 @@
 //! Helpers shared by the ring tests: URLs, and names that map to a given node.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::sync::Arc;
 
@@ -10,12 +9,12 @@ use leasehold::{Held, Name, Renewal, Result};
 
 use crate::support::hooked::Hooks;
 
-pub(crate) fn url(nodes: &[String]) -> String {
+pub(super) fn url(nodes: &[String]) -> String {
     format!("ring:?{}", nodes.iter().map(|node| format!("node={node}")).collect::<Vec<_>>().join("&"))
 }
 
 /// The URLs before, while and after `c` is added to `a` and `b`.
-pub(crate) fn phases(a: &str, b: &str, c: &str) -> [String; 3] {
+pub(super) fn phases(a: &str, b: &str, c: &str) -> [String; 3] {
     [
         format!("ring:?node={a}&node={b}"),
         format!("ring:?node={a}&node={b}&adding={c}"),
@@ -30,14 +29,14 @@ fn map(nodes: &[&str]) -> RingStore {
 }
 
 /// Names that map to `node`.
-pub(crate) fn names_at(nodes: &[&str], node: &str, count: usize) -> Vec<String> {
+pub(super) fn names_at(nodes: &[&str], node: &str, count: usize) -> Vec<String> {
     let ring = map(nodes);
     let names = (0..).map(|n| format!("name-{n}"));
     names.filter(|name| ring.node_of(&Name::new(name).unwrap()) == node).take(count).collect()
 }
 
 /// Names that map to different nodes in the two rings.
-pub(crate) fn migrating_names(before: &[&str], after: &[&str], count: usize) -> Vec<String> {
+pub(super) fn migrating_names(before: &[&str], after: &[&str], count: usize) -> Vec<String> {
     let (before, after) = (map(before), map(after));
     let names = (0..).map(|n| format!("name-{n}"));
     let moves = |text: &String| {
@@ -49,7 +48,7 @@ pub(crate) fn migrating_names(before: &[&str], after: &[&str], count: usize) -> 
 
 /// A store that never replies to a renewal.
 #[derive(Debug, Default)]
-pub(crate) struct Silent(MemoryStore);
+pub(super) struct Silent(MemoryStore);
 
 #[async_trait::async_trait]
 impl Hooks for Silent {

@@ -1,11 +1,5 @@
 //! A node is added and removed while processes with consecutive configurations contend for locks.
 
-#![allow(
-    clippy::disallowed_methods,
-    clippy::unwrap_used,
-    reason = "a test may panic, and measures with its own clock"
-)]
-
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
