@@ -65,7 +65,7 @@ pub fn renew<const C: usize, const N: usize>(
 /// Real stores write a tombstone only if a request may still be in flight. The model always writes one, and
 /// drops it once no message for the claim is left.
 pub fn release(node: &mut Node, claim: Claim) {
-    if node.holder.is_some_and(|hold| hold.claim == claim) {
+    if node.is_held_by(claim) {
         node.holder = None;
     }
     if let Err(index) = node.released.binary_search(&claim) {

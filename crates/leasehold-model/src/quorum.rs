@@ -167,8 +167,7 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
         let Some(bound) = self.setting.free_within else { return };
         for client in 0..CLIENTS {
             for number in 1..=state.clients[client].number {
-                let mut claim = client::claim(state, client);
-                claim.number = number;
+                let claim = Claim { number, ..client::claim(state, client) };
                 if !state.is_current(claim) {
                     let age = &mut state.clients[client].abandoned_for[usize::from(number) - 1];
                     *age = (*age + 1).min(bound);
@@ -257,7 +256,7 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
             }
             Message::Renew { .. } | Message::Release { .. } => true,
         });
-        let held = |claim| site.node.holder.is_some_and(|hold| hold.claim == claim);
+        let held = |claim| site.node.is_held_by(claim);
         let submitted = |network: &[Message], claim: Claim| {
             network
                 .iter()
@@ -308,10 +307,9 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
         }
         for client in 0..CLIENTS {
             for number in 1..=state.clients[client].number {
-                let mut claim = client::claim(state, client);
-                claim.number = number;
+                let claim = Claim { number, ..client::claim(state, client) };
                 let there = |site: &Site<CLIENTS>| {
-                    site.node.holder.is_some_and(|hold| hold.claim == claim)
+                    site.node.is_held_by(claim)
                         || site.network.iter().any(|message| is_request(*message) && message.claim() == claim)
                 };
                 if !state.sites.iter().any(there) {
@@ -342,6 +340,23 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
             renamed.sites.sort_unstable();
         }
         renamed
+    }
+
+    /// Whether a client has renewed and still holds the lock, although another claim took one of its nodes.
+    fn renewed_despite_lost_node(&self, state: &State<CLIENTS, NODES>) -> bool {
+        let beliefs = self.beliefs(state);
+        (0..CLIENTS).any(|at| {
+            let lost = |site: &Site<CLIENTS>| {
+                site.records[at].is_some()
+                    && site.node.holder.is_some_and(|hold| usize::from(hold.claim.client) != at)
+            };
+            // The original grant on that node has expired, so only a renewal leads here.
+            beliefs[at] > 0 && state.clients[at].renewals > 0 && state.sites.iter().any(lost)
+        })
+    }
+
+    fn trusts_all_nodes(state: &State<CLIENTS, NODES>, client: usize) -> bool {
+        state.sites.iter().all(|site| site.records[client].is_some_and(|record| record.left > 0))
     }
 
     fn one_holder(&self, state: &State<CLIENTS, NODES>) -> bool {
@@ -407,17 +422,16 @@ impl<const CLIENTS: usize, const NODES: usize> Model for Quorum<CLIENTS, NODES> 
             Property::always("token_on_majority", |_, state: &Self::State| !state.majority_broken),
             Property::always("no_orphan", Self::no_orphan),
             Property::sometimes("won in one round", |_, state: &Self::State| {
-                any_client(state, |me| me.phase == Phase::Holding && me.second_rounds == 0)
+                state.clients.iter().any(|me| me.phase == Phase::Holding && me.second_rounds == 0)
             }),
             Property::sometimes("won by a second round", |_, state: &Self::State| {
-                any_client(state, |me| me.phase == Phase::Holding && me.second_rounds > 0)
+                state.clients.iter().any(|me| me.phase == Phase::Holding && me.second_rounds > 0)
             }),
             Property::sometimes("a claim failed", |_, state: &Self::State| {
-                any_client(state, |me| me.phase == Phase::Failed)
+                state.clients.iter().any(|me| me.phase == Phase::Failed)
             }),
             Property::sometimes("split vote", |_, state: &Self::State| {
-                let held =
-                    |claim| move |site: &&Site<CLIENTS>| site.node.holder.is_some_and(|h| h.claim == claim);
+                let held = |claim| move |site: &&Site<CLIENTS>| site.node.is_held_by(claim);
                 (0..CLIENTS).all(|at| {
                     let claim = client::claim(state, at);
                     state.is_current(claim) && {
@@ -430,13 +444,8 @@ impl<const CLIENTS: usize, const NODES: usize> Model for Quorum<CLIENTS, NODES> 
                 state.sites.iter().any(|site| site.node.holder.is_some_and(|hold| hold.late))
             }),
             Property::sometimes("a late grant belongs to the hold", |_, state: &Self::State| {
-                (0..CLIENTS).any(|at| {
-                    state.clients[at].phase == Phase::Holding
-                        && state
-                            .sites
-                            .iter()
-                            .all(|site| site.records[at].is_some_and(|record| record.left > 0))
-                })
+                (0..CLIENTS)
+                    .any(|at| state.clients[at].phase == Phase::Holding && Self::trusts_all_nodes(state, at))
             }),
             Property::sometimes(
                 "renewed while another claim has one of its nodes",
@@ -445,8 +454,7 @@ impl<const CLIENTS: usize, const NODES: usize> Model for Quorum<CLIENTS, NODES> 
             Property::sometimes("topped up", |model, state: &Self::State| {
                 let beliefs = model.beliefs(state);
                 (0..CLIENTS).any(|at| {
-                    let filled =
-                        state.sites.iter().all(|site| site.records[at].is_some_and(|record| record.left > 0));
+                    let filled = Self::trusts_all_nodes(state, at);
                     beliefs[at] > 0 && state.clients[at].top_ups > 0 && filled
                 })
             }),
@@ -454,30 +462,8 @@ impl<const CLIENTS: usize, const NODES: usize> Model for Quorum<CLIENTS, NODES> 
     }
 }
 
-impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
-    /// Whether a client has renewed and still holds the lock, although another claim took one of its nodes.
-    fn renewed_despite_lost_node(&self, state: &State<CLIENTS, NODES>) -> bool {
-        let beliefs = self.beliefs(state);
-        (0..CLIENTS).any(|at| {
-            let lost = |site: &Site<CLIENTS>| {
-                site.records[at].is_some()
-                    && site.node.holder.is_some_and(|hold| usize::from(hold.claim.client) != at)
-            };
-            // The original grant on that node has expired, so only a renewal leads here.
-            beliefs[at] > 0 && state.clients[at].renewals > 0 && state.sites.iter().any(lost)
-        })
-    }
-}
-
 fn is_request(message: Message) -> bool {
     matches!(message, Message::Acquire { .. } | Message::Renew { .. })
-}
-
-fn any_client<const C: usize, const N: usize>(
-    state: &State<C, N>,
-    is: impl Fn(&crate::state::Client) -> bool,
-) -> bool {
-    state.clients.iter().any(is)
 }
 
 fn permute<T: Clone, const C: usize>(items: &[T; C], order: &[u8; C]) -> [T; C] {

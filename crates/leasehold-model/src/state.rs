@@ -44,6 +44,12 @@ pub struct Node {
     pub down: u8,
 }
 
+impl Node {
+    pub(crate) fn is_held_by(&self, claim: Claim) -> bool {
+        self.holder.is_some_and(|hold| hold.claim == claim)
+    }
+}
+
 /// A message in flight. A lost message is one that stays in flight forever.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Message {

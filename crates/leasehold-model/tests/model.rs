@@ -24,15 +24,17 @@ const TOPPED_UP: &str = "topped up";
 
 type Found = BTreeSet<&'static str>;
 
+fn search<const C: usize, const N: usize>(
+    setting: Setting<C, N>,
+    until: HasDiscoveries,
+) -> impl Checker<Quorum<C, N>> {
+    let checker = Quorum::new(setting).checker().threads(2);
+    checker.finish_when(until).target_state_count(MAX_STATES).spawn_bfs().join()
+}
+
 /// Explores all states. Returns the properties with an example (`sometimes`) or counterexample (`always`).
 fn explore<const C: usize, const N: usize>(what: &str, setting: Setting<C, N>) -> Found {
-    let checker = Quorum::new(setting)
-        .checker()
-        .threads(2)
-        .finish_when(HasDiscoveries::All)
-        .target_state_count(MAX_STATES)
-        .spawn_bfs()
-        .join();
+    let checker = search(setting, HasDiscoveries::All);
     println!(
         "{what}: {} states, {} transitions, depth {}",
         checker.unique_state_count(),
@@ -56,13 +58,7 @@ fn holds<const C: usize, const N: usize>(what: &str, setting: Setting<C, N>, rea
 /// Asserts that some state violates `invariant`.
 fn breaks<const C: usize, const N: usize>(what: &str, setting: Setting<C, N>, invariant: &'static str) {
     assert!(INVARIANTS.contains(&invariant));
-    let checker = Quorum::new(setting)
-        .checker()
-        .threads(2)
-        .finish_when(HasDiscoveries::AnyOf(BTreeSet::from([invariant])))
-        .target_state_count(MAX_STATES)
-        .spawn_bfs()
-        .join();
+    let checker = search(setting, HasDiscoveries::AnyOf(BTreeSet::from([invariant])));
     let counterexample = checker.discovery(invariant);
     let steps = counterexample.map(|path| path.into_actions().len());
     println!("{what}: {invariant} broken in {steps:?} steps, {} states seen", checker.unique_state_count());
