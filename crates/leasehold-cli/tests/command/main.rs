@@ -1,7 +1,7 @@
 //! The command, run as its users run it.
 
-mod asking;
-mod bad_days;
+mod ask;
+mod faults;
 mod book;
 mod breaking;
 mod common;
@@ -9,15 +9,15 @@ mod config;
 mod every_store;
 mod exit_codes;
 mod fencing;
-mod filters;
+mod seccomp;
 mod gate;
 mod guardian;
-mod handed;
+mod handles;
 mod hold;
 mod limits;
 mod listing;
-mod look;
-mod many;
+mod inspect;
+mod large_listings;
 mod metrics;
 mod names;
 mod nested;
