@@ -1,4 +1,4 @@
-//! `ask`, and what its holder makes of it: `run --on-ask`, `hold --on-ask`.
+//! `ask`, and how holders react to it: `run --on-ask` and `hold --on-ask`.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
@@ -16,7 +16,7 @@ fn ask(place: &Place, why: &str, flags: &[&str]) -> Output {
     place.run([&["ask", "x", "--why", why], flags].concat())
 }
 
-/// A run that writes its events into a file.
+/// Starts a run that writes its events to the file `events`.
 fn listening(place: &Place, flags: &[&str], script: &str) -> Running {
     let shell = "exec \"$0\" run --status-fd 5 \"$@\" 5> events";
     let mut command = common::own_session();
@@ -26,7 +26,7 @@ fn listening(place: &Place, flags: &[&str], script: &str) -> Running {
     Running::start(command)
 }
 
-/// Why it was asked so far, each time that it was told.
+/// The reasons of all `asked` events so far.
 fn asked(place: &Place) -> Vec<String> {
     let text = fs::read_to_string(place.path("events")).unwrap_or_default();
     let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -35,7 +35,7 @@ fn asked(place: &Place) -> Vec<String> {
 }
 
 #[test]
-fn nobody_is_asked_for_a_free_lock() {
+fn ask_on_a_free_lock_does_nothing() {
     let (places, _server) = places();
     for place in places {
         let free = ask(&place, "why", &["-w", "1m"]);
@@ -61,7 +61,7 @@ fn nobody_is_asked_for_a_free_lock() {
 }
 
 #[test]
-fn a_holder_that_refuses_is_told_each_time_once_and_keeps_its_lock() {
+fn holder_is_notified_once_per_request_and_may_keep_the_lock() {
     let (places, _server) = places();
     for place in places {
         let running = listening(
@@ -76,7 +76,7 @@ fn a_holder_that_refuses_is_told_each_time_once_and_keeps_its_lock() {
             assert!(text(&refused.stderr).contains(&format!(":{} to release x; waiting", running.pid())));
             assert!(text(&refused.stdout).contains("still holds x"), "{refused:?}");
             whys.push(why.replace('\x1b', "\\u{1b}"));
-            eventually("it is told", || asked(&place).len() >= whys.len());
+            eventually("the holder is notified", || asked(&place).len() >= whys.len());
             assert_eq!(asked(&place), whys);
         }
         let odd = ask(&place, "why", &["-w", "1ms", "-E", "9", "--json"]);
@@ -95,7 +95,7 @@ fn a_holder_that_refuses_is_told_each_time_once_and_keeps_its_lock() {
         let (code, _, errors) = running.end();
         assert_eq!(code, Some(143));
         assert!(errors.contains("asks for the lock x: hotfix\\u{1b}\n"), "{errors}");
-        // Who comes later was not asked.
+        // The request does not carry over to the next holder.
         let later = place.start(&[], "echo; exec sleep 1000");
         assert_eq!(place.show()["asked"], Value::Null);
         later.signal(Signal::TERM);
@@ -104,7 +104,7 @@ fn a_holder_that_refuses_is_told_each_time_once_and_keeps_its_lock() {
 }
 
 #[test]
-fn a_signal_reaches_the_command_and_whoever_asked_hears_that_it_gave_up() {
+fn on_ask_signal_reaches_the_command_and_ask_sees_the_release() {
     let (places, _server) = places();
     for place in places {
         let script = "trap 'echo asked; exit 7' USR1; echo ready; while :; do sleep 0.02; done";
@@ -119,7 +119,7 @@ fn a_signal_reaches_the_command_and_whoever_asked_hears_that_it_gave_up() {
 }
 
 #[test]
-fn what_runs_beside_the_command_finds_who_asks_and_ends_with_it() {
+fn on_ask_hook_gets_the_request_and_ends_with_the_command() {
     let (places, _server) = places();
     for place in places {
         let hook = "exec:echo \"$LEASEHOLD_NAME $LEASEHOLD_TOKEN $LEASEHOLD_ASK_WHY $LEASEHOLD_ASK_BY\" > asked; \
@@ -131,26 +131,26 @@ fn what_runs_beside_the_command_finds_who_asks_and_ends_with_it() {
         assert_eq!(ask(&place, "a\nb", &[]).status.code(), Some(0));
         let (code, out, errors) = running.end();
         assert_eq!((code, out.as_str()), (Some(0), ""), "{errors}");
-        assert!(errors.contains("aloud\n"), "its output is no output of the command: {errors}");
-        assert!(!errors.contains("left "), "the command left nothing: {errors}");
+        assert!(errors.contains("aloud\n"), "the hook's output goes to stderr: {errors}");
+        assert!(!errors.contains("left "), "the hook is not a leftover process: {errors}");
         let told = place.await_file("asked");
         let token = place.show()["last_token"].to_string();
         assert!(told.starts_with(&format!("x {token} a\\u{{a}}b ")) && told.ends_with("\nnone"), "{told}");
-        assert!(!is_alive(pid_in(&place.await_file("hook"))), "it outlived the lock");
+        assert!(!is_alive(pid_in(&place.await_file("hook"))), "the hook outlived the lock");
     }
 }
 
 #[test]
-fn what_runs_beside_the_command_does_so_one_at_a_time_and_dies_with_its_runner() {
+fn on_ask_hooks_run_one_at_a_time_and_die_with_the_runner() {
     let place = Place::new();
     let hook =
         "exec:mkdir inside || echo two >> overlap; echo $LEASEHOLD_ASK_WHY >> begun; sleep 0.6; rmdir inside";
     let running = listening(&place, &["--on-ask", hook, "--ttl", "2500ms"], "echo; exec sleep 1000");
     for why in ["one", "two", "three"] {
         assert_eq!(ask(&place, why, &[]).status.code(), Some(0));
-        eventually("it is told", || asked(&place).last().is_some_and(|last| last == why));
+        eventually("the holder is notified", || asked(&place).last().is_some_and(|last| last == why));
     }
-    eventually("all have begun", || {
+    eventually("all hooks have started", || {
         fs::read_to_string(place.path("begun")).is_ok_and(|text| text.lines().count() == 3)
     });
     assert_eq!(place.await_file("begun"), "one\ntwo\nthree");
@@ -170,10 +170,10 @@ fn what_runs_beside_the_command_does_so_one_at_a_time_and_dies_with_its_runner()
 }
 
 #[test]
-fn a_run_that_does_not_listen_asks_the_store_nothing() {
+fn run_without_on_ask_does_not_poll_the_store() {
     let server = RedisServer::start();
     let place = Place { store: Some(server.url()), ..Place::new() };
-    // Only a look at a lock asks how long its queue is.
+    // Only inspecting a lock reads the length of its queue.
     let looks = || server.cli(&["INFO", "commandstats"]).contains("cmdstat_zcard");
     let renewals = || {
         let stats = server.cli(&["INFO", "commandstats"]);
@@ -186,10 +186,10 @@ fn a_run_that_does_not_listen_asks_the_store_nothing() {
     for (flags, listens) in [(&[][..], false), (&["--on-ask", "tell"], true)] {
         let running = place.start(&[&["--ttl", "2500ms"], flags].concat(), "echo; exec sleep 1000");
         let before = renewals();
-        eventually("it is renewed", || renewals() > before + 3);
+        eventually("the lock is renewed", || renewals() > before + 3);
         if listens {
-            // On another thread than the renewals, and perhaps later.
-            eventually("it looks", looks);
+            // Polling runs on another thread and may lag behind the renewals.
+            eventually("the holder polls", looks);
         }
         assert_eq!(looks(), listens, "{flags:?}");
         running.signal(Signal::TERM);
@@ -198,7 +198,7 @@ fn a_run_that_does_not_listen_asks_the_store_nothing() {
 }
 
 #[test]
-fn a_lock_that_is_held_by_hand_is_given_up_or_not() {
+fn hold_releases_on_request_only_with_on_ask_release() {
     let (places, _server) = places();
     for place in places {
         let hold = |flags: &[&str]| {
@@ -214,7 +214,7 @@ fn a_lock_that_is_held_by_hand_is_given_up_or_not() {
         assert!(errors.contains("asks for the lock x: my turn"), "{errors}");
         let mut holding = hold(&[]);
         assert_eq!(ask(&place, "my turn", &["-w", "1500ms"]).status.code(), Some(124));
-        // It may hear of it later than whoever asked gives up.
+        // The holder may see the request only after `ask` has timed out.
         let mut errors = BufReader::new(holding.child.stderr.take().unwrap());
         let mut said = String::new();
         while !said.contains("asks for the lock x: my turn") {
@@ -225,15 +225,15 @@ fn a_lock_that_is_held_by_hand_is_given_up_or_not() {
     }
 }
 
-/// The signals that are blocked, as the kernel tells them of a process.
+/// The mask of blocked signals in the contents of `/proc/PID/status`.
 fn blocked(status: &str) -> &str {
     status.lines().find_map(|line| line.strip_prefix("SigBlk:")).unwrap().trim()
 }
 
 #[test]
-fn a_signal_to_all_processes_of_a_run_does_not_end_the_guardian_when_it_runs_something() {
+fn guardian_with_a_pending_signal_survives_starting_a_hook() {
     let place = Place::new();
-    // Read by the shell itself: while it starts another program it has all signals blocked.
+    // Use only builtins: the shell blocks all signals while it starts another program.
     let tell = |file: &str| {
         format!(
             "while read -r line; do case $line in SigBlk:*) echo \"$line\" > {file};; esac; done < /proc/$$/status"
@@ -241,7 +241,7 @@ fn a_signal_to_all_processes_of_a_run_does_not_end_the_guardian_when_it_runs_som
     };
     let script = format!("{}; echo; until test -s hook; do sleep 0.02; done; exit 5", tell("mask"));
     let running = place.start(&["--on-ask", &format!("exec:{}", tell("hook")), "--ttl", "3s"], &script);
-    // Nobody takes it.
+    // The guardian blocks this signal, so it stays pending.
     common::send(running.guardian(), Signal::TERM);
     assert_eq!(ask(&place, "why", &[]).status.code(), Some(0));
     let (code, _, errors) = running.end();

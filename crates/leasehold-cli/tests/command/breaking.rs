@@ -1,4 +1,4 @@
-//! `break`: a lock is taken from a holder that is stuck; and what its holder, onlookers and later holders hear of it.
+//! `break`: taking a lock from a stuck holder, and how that is reported to the holder and to others.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::io::{BufRead as _, BufReader};
@@ -15,14 +15,14 @@ fn token_of(running: &Running) -> u64 {
 
 const HOLDER: &str = "echo $LEASEHOLD_TOKEN; exec sleep 1000";
 
-/// Starts `break x`, and reads what it prints when it is done but for the delay.
+/// Starts `break x` and reads the line that it prints before the delay.
 fn breaking(place: &Place, arguments: &[&str]) -> Running {
     let mut command = place.leasehold([&["break", "x"], arguments].concat());
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     Running::start(command)
 }
 
-/// What it says on standard error, up to for how long nobody gets the lock.
+/// Reads stderr up to the announcement of the delay.
 fn says_how_long(breaker: &mut Running) -> String {
     let mut errors = BufReader::new(breaker.child.stderr.take().unwrap());
     let mut said = String::new();
@@ -33,7 +33,7 @@ fn says_how_long(breaker: &mut Running) -> String {
 }
 
 #[test]
-fn the_command_is_stopped_and_told_by_whom_and_why() {
+fn broken_run_is_stopped_and_reports_the_breaker_and_reason() {
     let (places, _server) = places();
     for place in places {
         let running = place.start(&["--ttl", "6s", "--status-fd", "2"], HOLDER);
@@ -46,7 +46,7 @@ fn the_command_is_stopped_and_told_by_whom_and_why() {
         assert_eq!((&told["broken"], &told["holder"]["token"]), (&true.into(), &token.into()), "{told}");
         assert_eq!((&told["reason"], &told["written_down"]), (&"hangs\x1b[2J".into(), &true.into()));
         assert!(!breaker.first.contains('\x1b'));
-        // Whatever was left of the lease.
+        // The delay applies regardless of the remaining lease.
         assert!((6_001..=14_000).contains(&told["free_in_ms"].as_u64().unwrap()), "{told}");
         assert_eq!(
             place.run(["run", "-n", "x", "--", "true"]).status.code(),
@@ -66,7 +66,7 @@ fn the_command_is_stopped_and_told_by_whom_and_why() {
         let event: Value = serde_json::from_str(event).unwrap();
         assert_eq!((&event["pid"], &event["token"]), (&breaker.pid().into(), &token.into()));
 
-        // Interrupted, it passes on by itself.
+        // The lock still passes on if `break` is interrupted.
         let said = says_how_long(&mut breaker);
         assert!(said.contains("^C"), "{said}");
         breaker.signal(Signal::INT);
@@ -81,7 +81,7 @@ fn the_command_is_stopped_and_told_by_whom_and_why() {
 }
 
 #[test]
-fn the_first_in_line_gets_it_after_the_delay_and_show_remembers() {
+fn first_waiter_gets_the_lock_after_the_delay_and_show_reports_the_break() {
     let (places, _server) = places();
     for place in places {
         let running = place.start(&["--ttl", "100s"], HOLDER);
@@ -121,7 +121,7 @@ fn the_first_in_line_gets_it_after_the_delay_and_show_remembers() {
         );
         assert!(broken["since_unix_ms"].is_u64());
         assert_eq!(place.run(["show", "y"]).stdout.windows(6).filter(|part| part == b"broken").count(), 0);
-        // Its own renewal tells the holder, however long that takes.
+        // The holder finds out at its next renewal.
         let (code, _, errors) = running.end();
         assert_eq!(code, Some(123), "{errors}");
         assert!(errors.contains("x was broken by"), "{errors}");
@@ -129,7 +129,7 @@ fn the_first_in_line_gets_it_after_the_delay_and_show_remembers() {
 }
 
 #[test]
-fn another_holder_is_left_alone() {
+fn break_with_the_wrong_token_does_nothing() {
     let (places, _server) = places();
     for place in places {
         let free = place.run(["break", "x", "--expect-token", "7", "--reason", "why"]);
@@ -156,7 +156,7 @@ fn another_holder_is_left_alone() {
 }
 
 #[test]
-fn a_lock_that_is_held_by_hand_hears_of_it_too() {
+fn broken_hold_reports_the_reason() {
     let place = Place::new();
     let mut command = place.leasehold(["hold", "x", "--ttl", "3s"]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -182,7 +182,7 @@ fn a_lock_that_is_held_by_hand_hears_of_it_too() {
     );
 }
 
-/// How long a `break` of a fresh holder with that TTL keeps the lock shut, and what it says on standard error.
+/// Breaks a new lock with this TTL. Returns the delay in milliseconds and the stderr of `break`.
 fn shut(place: &Place, ttl: &str, flags: &[&str]) -> (u64, String) {
     let running = place.start(&["--ttl", ttl], HOLDER);
     let token = token_of(&running).to_string();
@@ -190,7 +190,7 @@ fn shut(place: &Place, ttl: &str, flags: &[&str]) -> (u64, String) {
     let mut breaker = breaking(place, &all);
     let told: Value = serde_json::from_str(&breaker.first).unwrap();
     let said = says_how_long(&mut breaker);
-    // It is about what is said, and not about what comes of it.
+    // Only the announcement matters, so skip the delay.
     breaker.signal(Signal::INT);
     breaker.end();
     running.signal(Signal::TERM);
@@ -199,9 +199,9 @@ fn shut(place: &Place, ttl: &str, flags: &[&str]) -> (u64, String) {
 }
 
 #[test]
-fn without_a_delay_the_lock_stays_shut_until_the_holder_must_have_stopped() {
-    // What is left of the lease up to a minute, then a minute or the time to the next renewal and to the kill. Looked at as it was:
-    // a machine that is slow tells somewhat less.
+fn default_delay_lasts_until_the_holder_must_have_stopped() {
+    // The delay is the remaining lease up to a minute. For longer leases it is a minute, or the time until
+    // the next renewal and the kill if that is longer. A slow machine reports slightly less.
     for (ttl, least, most) in [
         ("6s", 10_000, 15_000),
         ("30s", 20_000, 30_000),
@@ -215,7 +215,7 @@ fn without_a_delay_the_lock_stays_shut_until_the_holder_must_have_stopped() {
 }
 
 #[test]
-fn a_delay_that_is_shorter_than_the_holder_may_need_is_obeyed_and_said() {
+fn short_delay_is_honoured_with_a_warning() {
     let (free_in, said) = shut(&Place::new(), "30s", &["--delay", "9s"]);
     assert!((1..=9_000).contains(&free_in), "{free_in}");
     let lines: Vec<_> = said.lines().filter(|line| line.contains("may not have stopped")).collect();
@@ -225,7 +225,7 @@ fn a_delay_that_is_shorter_than_the_holder_may_need_is_obeyed_and_said() {
 }
 
 #[test]
-fn a_loss_that_is_found_at_the_release_is_explained_too() {
+fn break_detected_at_release_is_explained() {
     let place = Place::new();
     let mut command = place.leasehold(["run", "--ttl", "100s", "x", "-c", "echo $LEASEHOLD_TOKEN; cat"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -240,7 +240,7 @@ fn a_loss_that_is_found_at_the_release_is_explained_too() {
 }
 
 #[test]
-fn a_break_without_a_token_or_a_reason_is_refused() {
+fn break_rejects_invalid_arguments() {
     let place = Place { store: Some("redis://127.0.0.1:1".into()), ..Place::new() };
     let long = "x".repeat(5000);
     for wrong in [

@@ -1,4 +1,4 @@
-//! A place with a lock file of its own, and looks at processes.
+//! Shared helpers: an isolated environment for the command, and process inspection.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::ffi::OsStr;
@@ -15,10 +15,10 @@ use tempfile::TempDir;
 /// The program under test.
 pub(crate) const LEASEHOLD: &str = env!("CARGO_BIN_EXE_leasehold");
 
-/// A folder with a store of its own.
+/// A temporary working directory and the store to use.
 pub(crate) struct Place {
     pub(crate) folder: TempDir,
-    /// Another store than the embedded file.
+    /// The store's URL. Defaults to a SQLite file in the directory.
     pub(crate) store: Option<String>,
 }
 
@@ -39,22 +39,22 @@ impl Place {
         self.store.clone().unwrap_or_else(|| format!("sqlite:{}", self.path("locks.db").display()))
     }
 
-    /// `leasehold` with these arguments, in this place, without a terminal: its process is the runner.
+    /// Builds a `leasehold` command. It has no terminal, so the spawned process is the runner itself.
     pub(crate) fn leasehold<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Command {
         let mut command = own_session();
         command.arg(LEASEHOLD).args(arguments).current_dir(self.folder.path());
         command.env("LEASEHOLD_STORE", self.url()).env_remove("NO_COLOR");
-        // The configuration of whoever runs the tests is none of theirs.
+        // Ignore the developer's own configuration.
         command.env("LEASEHOLD_CONFIG", "/dev/null").stdin(Stdio::null());
         command
     }
 
-    /// Runs it to the end.
+    /// Runs `leasehold` to completion.
     pub(crate) fn run<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Output {
         self.leasehold(arguments).output().unwrap()
     }
 
-    /// A bash script in this place, with `leasehold` as `$L`. It is killed after a minute.
+    /// Builds a bash command with `leasehold` as `$L`. It is killed after a minute.
     pub(crate) fn shell(&self, script: &str) -> Command {
         let mut command = own_session();
         command.args(["timeout", "-sKILL", "60", "bash", "-c", script]).current_dir(self.folder.path());
@@ -83,7 +83,7 @@ impl Place {
         Running::start(command)
     }
 
-    /// What `show --json x` says.
+    /// The output of `show --json x`.
     pub(crate) fn show(&self) -> serde_json::Value {
         let output = self.run(["show", "--json", "x"]);
         assert!(output.status.success(), "{output:?}");
@@ -94,15 +94,15 @@ impl Place {
         self.show()["held"] == false
     }
 
-    /// Waits until so many stand in line.
+    /// Waits until the lock `x` has exactly this many waiters.
     pub(crate) fn await_line(&self, waiters: u64) {
-        eventually("they wait", || self.show()["waiters"] == waiters);
+        eventually("the queue has the expected length", || self.show()["waiters"] == waiters);
     }
 
-    /// Waits until the lock was renewed so often: each time the lease ends later.
+    /// Waits until the lease in the SQLite file has been extended this many times.
     pub(crate) fn await_renewals(&self, times: usize) {
         let mut ends = std::collections::BTreeSet::new();
-        eventually("it is renewed", || {
+        eventually("the lock is renewed", || {
             let database = rusqlite::Connection::open(self.path("locks.db")).unwrap();
             database.busy_timeout(std::time::Duration::from_secs(10)).unwrap();
             let end: i64 =
@@ -112,14 +112,14 @@ impl Place {
         });
     }
 
-    /// Takes the lock from whoever holds it, behind everybody's back.
+    /// Frees the lock `x` directly in the SQLite file, without notifying its holder.
     pub(crate) fn steal(&self) {
         let database = rusqlite::Connection::open(self.path("locks.db")).unwrap();
         database.busy_timeout(std::time::Duration::from_secs(10)).unwrap();
         let changed = database
             .execute("UPDATE locks SET claim = NULL, expires = NULL, lifeline = NULL WHERE name = CAST('x' AS BLOB)", [])
             .unwrap();
-        assert_eq!(changed, 1, "nobody holds it");
+        assert_eq!(changed, 1, "the lock does not exist");
     }
 
     /// Waits for a file that a script writes, and reads it.
@@ -132,26 +132,26 @@ impl Place {
     }
 }
 
-/// A place with the embedded file, and one with a server.
+/// One environment on SQLite and one on Redis.
 pub(crate) fn places() -> ([Place; 2], leasehold_chaos::servers::RedisServer) {
     let server = leasehold_chaos::servers::RedisServer::start();
     let remote = Place { store: Some(server.url()), ..Place::new() };
     ([Place::new(), remote], server)
 }
 
-/// Starts what follows in a session of its own, without a terminal. Signals have their default effect there, also if the tests were started
-/// with some of them ignored, as by `nohup` or by `&` in a script.
+/// Runs the arguments in a new session without a terminal. Signals are reset to their defaults, because the
+/// tests may have inherited ignored ones, for example from `nohup` or from `&` in a script.
 pub(crate) fn own_session() -> Command {
     let mut command = Command::new("env");
     command.args(["--default-signal", "setsid"]);
     command
 }
 
-/// A runner whose command is ready.
+/// A process that has printed its first line.
 pub(crate) struct Running {
     pub(crate) child: Child,
     pub(crate) stdout: BufReader<ChildStdout>,
-    /// The line with which the command said that it is ready.
+    /// The first line of stdout.
     pub(crate) first: String,
 }
 
@@ -160,7 +160,7 @@ impl Running {
         Self::of(command.spawn().unwrap())
     }
 
-    /// One whose standard output is piped.
+    /// Waits for the first line of a child whose stdout is piped.
     pub(crate) fn of(mut child: Child) -> Self {
         let mut stdout = BufReader::new(child.stdout.take().unwrap());
         let mut first = String::new();
@@ -183,7 +183,7 @@ impl Running {
         send(self.pid(), signal);
     }
 
-    /// Exit code, the rest of standard output, and standard error.
+    /// Waits for the exit. Returns the exit code, the rest of stdout, and stderr.
     pub(crate) fn end(mut self) -> (Option<i32>, String, String) {
         let mut out = String::new();
         self.stdout.read_to_string(&mut out).unwrap();
@@ -192,7 +192,7 @@ impl Running {
     }
 }
 
-/// What a shell reports in `$?`.
+/// The status as a shell reports it in `$?`.
 pub(crate) fn shell_code(status: std::process::ExitStatus) -> Option<i32> {
     status.code().or(status.signal().map(|signal| 128 + signal))
 }
@@ -201,13 +201,13 @@ pub(crate) fn send(pid: i32, signal: Signal) {
     kill_process(Pid::from_raw(pid).unwrap(), signal).unwrap();
 }
 
-/// The state letter of a process; `None` if there is none.
+/// The state letter of a process, if the process exists.
 pub(crate) fn state(pid: i32) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit(')').next()?.trim().chars().next()
 }
 
-/// Whether it can still do anything.
+/// Whether the process exists and is not a zombie.
 pub(crate) fn is_alive(pid: i32) -> bool {
     state(pid).is_some_and(|state| state != 'Z' && state != 'X')
 }
@@ -218,7 +218,7 @@ pub(crate) fn children(pid: i32) -> Vec<i32> {
 }
 
 pub(crate) fn pid_in(text: &str) -> i32 {
-    text.trim().parse().unwrap_or_else(|_| panic!("no process number: {text:?}"))
+    text.trim().parse().unwrap_or_else(|_| panic!("not a PID: {text:?}"))
 }
 
 pub(crate) fn text(bytes: &[u8]) -> &str {

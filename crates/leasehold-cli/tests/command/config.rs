@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::common;
 use crate::common::{Place, text};
 
-/// (setting, in a file, by the environment, on the command line; what `--explain --json` says of each)
+/// (setting, line in a file, variable, flag, field of `--explain --json`, its value for each source)
 type Case = (&'static str, &'static str, &'static str, &'static str, &'static str, [Value; 3]);
 
 fn cases() -> Vec<Case> {
@@ -83,7 +83,7 @@ fn cases() -> Vec<Case> {
     ]
 }
 
-/// `leasehold` in a place with this file.
+/// Builds a `leasehold` command that uses `file` as its configuration.
 fn leasehold(place: &Place, file: impl AsRef<[u8]>, variables: &[&str], arguments: &[&str]) -> Command {
     fs::write(place.path("c.toml"), file).unwrap();
     fs::set_permissions(place.path("c.toml"), fs::Permissions::from_mode(0o644)).unwrap();
@@ -102,7 +102,7 @@ fn json_of(output: &Output) -> Vec<Value> {
 }
 
 #[test]
-fn the_command_line_goes_before_the_environment_and_that_before_a_file() {
+fn flags_override_the_environment_which_overrides_the_file() {
     let place = Place::new();
     for (setting, line, variable, flag, explained, says) in cases() {
         let file = format!("# one\n[run]\n{line}\n");
@@ -125,7 +125,7 @@ fn the_command_line_goes_before_the_environment_and_that_before_a_file() {
 }
 
 #[test]
-fn label_and_metadata_are_those_that_are_nearest() {
+fn label_and_metadata_come_from_the_highest_priority_source() {
     let place = Place::new();
     let file = "run.label = \"of the file\"\nrun.meta = { a = '1', b = 'x = y' }\n";
     for (variables, flags, label, meta) in [
@@ -148,7 +148,7 @@ fn label_and_metadata_are_those_that_are_nearest() {
 }
 
 #[test]
-fn the_store_of_a_file_is_used_and_told_without_its_password() {
+fn configured_store_is_used_and_shown_without_its_password() {
     let place = Place::new();
     let other = place.path("other.db");
     let file = format!("store = 'sqlite:{}'\n", other.display());
@@ -197,7 +197,7 @@ fn the_store_of_a_file_is_used_and_told_without_its_password() {
 }
 
 #[test]
-fn the_embedded_file_below_home_is_one_in_every_folder_and_a_relative_one_is_told_whole() {
+fn sqlite_paths_expand_the_tilde_and_are_shown_as_absolute() {
     let place = Place::new();
     let home = place.path("home");
     for folder in ["home", "one", "two"] {
@@ -223,12 +223,12 @@ fn the_embedded_file_below_home_is_one_in_every_folder_and_a_relative_one_is_tol
     let health = from("one", &["", "--store", "sqlite:b.db"], &["doctor"]);
     assert!(text(&health.stdout).contains(&*place.path("one/b.db").to_string_lossy()), "{health:?}");
     let left = |folder: &str| fs::read_dir(place.path(folder)).unwrap().flatten().map(|it| it.file_name());
-    assert_eq!(left("two").count(), 0, "nothing is left where nobody meant it to be");
+    assert_eq!(left("two").count(), 0, "stray files in the working directory");
     assert!(left("one").all(|name| name.to_string_lossy().starts_with("b.db")));
 }
 
 #[test]
-fn a_password_that_everybody_can_read_is_warned_of() {
+fn world_readable_password_causes_a_warning() {
     let place = Place::new();
     for (file, mode, warns) in [
         ("store = 'redis://:hunter2@127.0.0.1:1'", 0o644, true),
@@ -250,7 +250,7 @@ fn a_password_that_everybody_can_read_is_warned_of() {
     }
 }
 
-/// (file, what standard error says after the file's name)
+/// (file contents, expected error after the file name)
 const WRONG: &[(&str, &str)] = &[
     (
         "\nstore = 'sqlite:jobs.db'",
@@ -279,7 +279,7 @@ const WRONG: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn what_is_wrong_in_a_file_is_told_with_its_place_and_nothing_is_done() {
+fn invalid_file_is_reported_with_its_line_and_nothing_runs() {
     let place = Place::new();
     for (file, says) in WRONG {
         for arguments in [&["run", "x", "--", "touch", "ran"][..], &["ls"], &["doctor"], &["config", "show"]]
@@ -296,11 +296,11 @@ fn what_is_wrong_in_a_file_is_told_with_its_place_and_nothing_is_done() {
             assert_eq!(output.status.code(), Some(0), "{harmless:?}: {output:?}");
         }
     }
-    assert!(!place.path("ran").exists() && !place.path("locks.db").exists(), "something was done");
+    assert!(!place.path("ran").exists() && !place.path("locks.db").exists(), "unexpected side effects");
 }
 
 #[test]
-fn a_file_in_another_encoding_is_refused_with_the_one_it_should_have() {
+fn file_that_is_not_utf_8_is_rejected() {
     let place = Place::new();
     let utf_16: Vec<u8> = "\u{feff}[run]\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     for file in [&utf_16, &b"[run]\nlabel = 'f\xfcr alle'\n"[..]] {
@@ -311,7 +311,7 @@ fn a_file_in_another_encoding_is_refused_with_the_one_it_should_have() {
 }
 
 #[test]
-fn what_is_wrong_in_the_environment_is_told_by_its_name() {
+fn invalid_variable_is_reported_by_name() {
     let place = Place::new();
     for (variable, says) in [
         ("LEASEHOLD_TTL=30M", "LEASEHOLD_TTL: \"30M\" is invalid"),
@@ -341,35 +341,35 @@ fn what_is_wrong_in_the_environment_is_told_by_its_name() {
         assert!(text(&output.stderr).starts_with(&format!("leasehold: {says}")), "{variable}: {output:?}");
         assert!(!text(&output.stderr).contains("hunter2"), "{output:?}");
     }
-    assert!(!place.path("ran").exists() && !place.path("locks.db").exists(), "something was done");
-    // What is typed counts; what it replaces is nobody's.
+    assert!(!place.path("ran").exists() && !place.path("locks.db").exists(), "unexpected side effects");
+    // A variable that a flag overrides is not validated.
     let mut command = place.leasehold(["run", "--ttl", "9s", "x", "--", "true"]);
     assert_eq!(command.env("LEASEHOLD_TTL", "30M").output().unwrap().status.code(), Some(0));
 }
 
 #[test]
-fn flags_that_do_not_fit_a_setting_are_told_where_it_stands() {
+fn conflict_between_a_flag_and_a_setting_names_the_source() {
     let place = Place::new();
     let file = "[run]\nkill-after = '10s'\nwait = '1h'\n";
     let output = leasehold(&place, file, &[], &["run", "--ttl", "5s", "x", "--", "true"]).output().unwrap();
     assert_eq!(output.status.code(), Some(64), "{output:?}");
     let expected = format!("2s 500ms at most; --kill-after is set by {}:2\n", place.path("c.toml").display());
     assert!(text(&output.stderr).ends_with(&expected), "{output:?}");
-    // A wait that was set is no wait that was typed: both of these would contradict that.
+    // These flags conflict with an explicit `--wait`, but override a configured one.
     for (flags, wait) in [("--nonblock", json!(0)), ("--wait=forever", Value::Null)] {
         let output = leasehold(&place, file, &[], &["run", "--explain", "--json", flags, "x", "--", "true"])
             .output()
             .unwrap();
         assert_eq!(json_of(&output)[0]["wait_ms"], wait);
     }
-    // Other commands that have an option of that name have it for something else.
+    // Settings under `run` do not apply to unrelated options of the same name.
     let arguments = ["wait", "x", "--token-above", "17", "-w", "1ms"];
     let output = leasehold(&place, "run.conflict-exit-code = 9\n", &[], &arguments).output().unwrap();
     assert_eq!(output.status.code(), Some(124), "{output:?}");
 }
 
 #[test]
-fn what_an_outer_run_tells_its_command_is_no_default_of_an_inner_one() {
+fn variables_set_by_an_outer_run_are_not_defaults_for_an_inner_one() {
     let place = Place::new();
     let inner = [common::LEASEHOLD, "run", "--explain", "--json", "inner", "--", "true"];
     let outer =
@@ -385,7 +385,7 @@ fn what_an_outer_run_tells_its_command_is_no_default_of_an_inner_one() {
         leasehold(&place, "", &["LEASEHOLD_WAIT=9s"], &[&outer[..], &show].concat()).output().unwrap();
     for shown in json_of(&output) {
         let from = match shown["setting"].as_str().unwrap() {
-            // What the user has set counts for both.
+            // The user's own variables apply to both runs.
             "store" | "run.wait" => "environment",
             _ => "default",
         };
@@ -394,7 +394,7 @@ fn what_an_outer_run_tells_its_command_is_no_default_of_an_inner_one() {
 }
 
 #[test]
-fn files_are_found_where_flag_environment_and_home_say() {
+fn file_is_located_by_flag_environment_or_home() {
     let place = Place::new();
     let home = place.path("home");
     let xdg = place.path("xdg");
@@ -435,7 +435,7 @@ fn files_are_found_where_flag_environment_and_home_say() {
 }
 
 #[test]
-fn what_can_be_read_only_once_is_no_configuration() {
+fn pipes_and_devices_are_rejected_as_configuration() {
     let place = Place::new();
     for script in [
         "exec \"$0\" --config <(echo '[run]') run x -- touch ran",
@@ -450,8 +450,8 @@ fn what_can_be_read_only_once_is_no_configuration() {
         assert_eq!(output.status.code(), Some(64), "{script}: {output:?}");
         assert!(text(&output.stderr).contains(": not a regular file"), "{script}: {output:?}");
     }
-    assert!(!place.path("ran").exists() && !place.path("locks.db").exists(), "something was done");
-    // By another name it is the same file, or none.
+    assert!(!place.path("ran").exists() && !place.path("locks.db").exists(), "unexpected side effects");
+    // Symbolic links to a regular file or to `/dev/null` are accepted.
     fs::write(place.path("file"), "[run]\nttl = '10s'\n").unwrap();
     for (target, from) in [("file", "file"), ("/dev/null", "default")] {
         let _ = fs::remove_file(place.path("link"));
@@ -463,7 +463,7 @@ fn what_can_be_read_only_once_is_no_configuration() {
 }
 
 #[test]
-fn what_takes_locks_has_the_defaults_and_what_renews_them_has_its_own() {
+fn run_defaults_apply_to_acquire_but_not_to_renew() {
     let place = Place::new();
     let file = "[run]\nttl = '2h'\nlabel = 'of the file'\n";
     let taken = json_of(&leasehold(&place, file, &[], &["acquire", "x", "--json"]).output().unwrap());

@@ -1,4 +1,4 @@
-//! Every command over every kind of store, in the order in which an operator might use them.
+//! Every subcommand on every kind of store, in the order in which an operator might use them.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::process::{Output, Stdio};
@@ -25,7 +25,7 @@ fn hold(place: &Place, arguments: &[&str]) -> Running {
     Running::start(command)
 }
 
-/// `run`: the command is told a token, and its exit code is handed through.
+/// `run` passes a token to the command and forwards its exit code.
 fn run(place: &Place) -> u64 {
     let run = place.run(["run", "x", "-c", "echo $LEASEHOLD_TOKEN; exit 7"]);
     code(&run, 7);
@@ -42,7 +42,7 @@ fn handed(place: &Place, earlier: u64) -> u64 {
     let (handle, token) = (acquired["handle"].as_str().unwrap(), acquired["token"].as_u64().unwrap());
     assert!(token > earlier, "{token} after {earlier}");
     code(&place.run(["run", "-n", "x", "--", "true"]), 124);
-    eventually("it is listed", || text(&place.run(["ls", "-l"]).stdout).contains("freeze"));
+    eventually("the lock is listed", || text(&place.run(["ls", "-l"]).stdout).contains("freeze"));
     let shown = place.show();
     assert_eq!((&shown["held"], &shown["holder"]["token"]), (&true.into(), &token.into()), "{shown}");
     assert_eq!((&shown["holder"]["label"], &shown["holder"]["meta"]["k"]), (&"freeze".into(), &"v".into()));
@@ -53,7 +53,7 @@ fn handed(place: &Place, earlier: u64) -> u64 {
     code(&place.run(["wait", "x", "--held-by", claim, "-w", "10s"]), 0);
     code(&place.run(["wait", "x", "--free", "-w", "100ms"]), 124);
     code(&place.run(["renew", "--ttl", "90s", handle]), 0);
-    // Consul tells nobody how long a session has left.
+    // Consul does not report a session's remaining time.
     let left = &place.show()["holder"]["remaining_ms"];
     assert!(left.as_u64().map_or(place.url().starts_with("consul:"), |left| left > 60_000), "{left}");
     code(&place.run(["release", handle]), 0);
@@ -62,7 +62,7 @@ fn handed(place: &Place, earlier: u64) -> u64 {
     token
 }
 
-/// `hold` gives up when it is asked to.
+/// `hold` releases on request.
 fn asked(place: &Place) {
     let held = hold(place, &["--on-ask", "release"]);
     let ask = place.run(["ask", "x", "--why", "hotfix", "-w", "60s", "--json"]);
@@ -73,7 +73,7 @@ fn asked(place: &Place) {
     assert!(errors.contains("hotfix"), "{errors}");
 }
 
-/// `break`: only the holder that is meant, which is told; and the next gets it.
+/// `break` affects only the expected holder, which is notified, and the lock passes on.
 fn broken(place: &Place, earlier: u64) -> u64 {
     let held = place.start(&[], "echo $LEASEHOLD_TOKEN; exec sleep 1000");
     let token: u64 = held.first.parse().unwrap();
@@ -95,7 +95,7 @@ fn broken(place: &Place, earlier: u64) -> u64 {
     next
 }
 
-/// `run --once-per`: the second is told who did it.
+/// `run --once-per` skips the second run.
 fn once(place: &Place) {
     let arguments = ["run", "--once-per", "12h", "--slot", "v1", "nightly", "-c", "echo ran"];
     let first = place.run(arguments);

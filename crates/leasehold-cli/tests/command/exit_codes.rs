@@ -1,4 +1,4 @@
-//! The table of exit codes, each row of it run, for every command.
+//! The documented exit codes of every subcommand.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
@@ -11,17 +11,17 @@ use rustix::process::Signal;
 use crate::common;
 use crate::common::{LEASEHOLD, Place, Running, text};
 
-/// (exit code, arguments, what standard error says); `held` is a lock that somebody holds.
+/// (exit code, arguments, expected text on stderr). Another process holds the lock `held`.
 type Row = (i32, &'static [&'static str], &'static str);
 
-/// 0 means: it ran, exited 0, and the lock was held until it was reaped; or what the user asked for instead.
+/// Success. For `run` this means by default that the command exited 0 and was reaped under the lock.
 const DONE: &[Row] = &[
     (0, &["run", "x", "--", "true"], ""),
     (0, &["run", "x", "y", "-c", "true"], ""),
     (0, &["run", "-n", "--quiet-if-busy", "held", "--", "touch", "ran"], ""),
     (0, &["hold", "-n", "--quiet-if-busy", "held"], ""),
     (0, &["acquire", "-n", "--quiet-if-busy", "held"], ""),
-    (0, &["ask", "free", "--why", "it stands still"], ""),
+    (0, &["ask", "free", "--why", "stuck"], ""),
     (0, &["run", "--once-per", "300days", "hourly", "--", "true"], ""),
     (
         0,
@@ -43,7 +43,7 @@ const DONE: &[Row] = &[
     (0, &["--version"], ""),
 ];
 
-/// The command's own, and 128 and the signal that ended it.
+/// The command's exit code, or 128 plus the signal that killed it.
 const OF_THE_COMMAND: &[Row] = &[
     (1, &["run", "x", "-c", "exit 1"], ""),
     (7, &["run", "x", "--", "sh", "-c", "exit 7"], ""),
@@ -55,7 +55,7 @@ const OF_THE_COMMAND: &[Row] = &[
     (162, &["run", "x", "-c", "kill -34 $$"], ""),
 ];
 
-/// The answer of a question is no.
+/// The checked condition is false.
 const NOT_SO: &[Row] = &[
     (1, &["check", "held", "--token", "1"], ""),
     (1, &["check", "never", "--token", "1"], ""),
@@ -63,13 +63,13 @@ const NOT_SO: &[Row] = &[
     (1, &["break", "free", "--expect-token", "1", "--reason", "a test"], ""),
 ];
 
-/// What a handle stands for is not held any more, or was never.
+/// The handle does not hold its lock.
 const LOST: &[Row] = &[
     (123, &["renew", HANDLE], "this handle no longer holds it"),
     (123, &["release", HANDLE], "no longer held"),
 ];
 
-/// Of a hold that has ended long ago.
+/// A well-formed handle that holds nothing.
 const HANDLE: &str = "lh1.aeeca373b493a1d2bdde61e314a2214b.1795295223219634.deploy.97f66a5e";
 
 /// Not acquired in time, and nothing was run.
@@ -88,7 +88,7 @@ const BUSY: &[Row] = &[
     (9, &["wait", "held", "--held-by", "nobody", "-w", "20ms", "-E", "9"], ""),
 ];
 
-/// The command cannot be executed, or was not found: looked up before the lock is asked for.
+/// The command is missing or not executable. The lookup happens before the lock is requested.
 const NO_COMMAND: &[Row] = &[
     (126, &["run", "held", "--", "/etc/passwd"], "not executable"),
     (126, &["run", "held", "--", "/"], "not executable"),
@@ -144,7 +144,7 @@ const USAGE: &[Row] = &[
 ];
 
 #[test]
-fn every_exit_code_of_every_command_means_what_the_table_says() {
+fn exit_codes_match_the_table() {
     let place = Place::new();
     fs::write(place.path("bad-interpreter"), "#!/no/such/shell\n").unwrap();
     fs::set_permissions(place.path("bad-interpreter"), fs::Permissions::from_mode(0o755)).unwrap();
@@ -162,11 +162,11 @@ fn every_exit_code_of_every_command_means_what_the_table_says() {
     let token = holder.first.rsplit('\t').next().unwrap().to_owned();
     assert_eq!(place.run(["check", "held", "--token", &token]).status.code(), Some(0));
     holder.signal(Signal::TERM);
-    assert_eq!(holder.end().0, Some(0), "a hold that was to end");
+    assert_eq!(holder.end().0, Some(0), "hold exits 0 on TERM");
 }
 
 #[test]
-fn the_table_has_a_row_for_every_command() {
+fn table_covers_every_subcommand() {
     let help = Command::new(LEASEHOLD).arg("--help").output().unwrap();
     let listed = text(&help.stdout).split("Commands:").nth(1).unwrap().split("Options:").next().unwrap();
     let mut commands: Vec<&str> = listed
@@ -181,15 +181,15 @@ fn the_table_has_a_row_for_every_command() {
         let in_table = |rows: &[Row]| rows.iter().any(|(_, arguments, _)| arguments.contains(&command));
         assert!(in_table(USAGE), "{command} has no row for wrong arguments");
         let does = [DONE, NOT_SO, LOST].into_iter().any(in_table);
-        // These two go on until they are told to end, which their own tests do.
+        // These two run until interrupted and are tested separately.
         let goes_on = matches!(command, "watch" | "top");
-        assert!(does || goes_on, "{command} has no row for what it does");
+        assert!(does || goes_on, "{command} has no row for normal use");
         let asks = ASKING.iter().any(|arguments| arguments[0] == command) || command == "top";
         assert!(asks == needs_store(command), "{command} has no row for a store that fails");
     }
 }
 
-/// Every command that asks the store.
+/// Every subcommand that uses the store.
 const ASKING: &[&[&str]] = &[
     &["once", "ls"],
     &["run", "x", "--", "touch", "ran"],
@@ -209,16 +209,16 @@ const ASKING: &[&[&str]] = &[
 ];
 
 #[test]
-fn where_the_store_cannot_serve_nothing_is_run_and_the_code_is_125() {
+fn unusable_store_exits_125_and_runs_nothing() {
     let server = RedisServer::builder().user("weak on >any ~* &* +@connection +ping +info +time").start();
     let place = Place::new();
     fs::write(place.path("letter"), "Dear Sir or Madam, this is no database. ".repeat(100)).unwrap();
     let stores = [
-        ("nobody listens", "redis://127.0.0.1:1".to_owned()),
-        ("no folder for it", "sqlite:/proc/none/locks.db".to_owned()),
+        ("connection refused", "redis://127.0.0.1:1".to_owned()),
+        ("missing directory", "sqlite:/proc/none/locks.db".to_owned()),
         ("no database", format!("sqlite:{}", place.path("letter").display())),
         ("a server of another kind", format!("consul://127.0.0.1:{}", server.port())),
-        ("no rights", format!("redis://weak:any@127.0.0.1:{}", server.port())),
+        ("no permissions", format!("redis://weak:any@127.0.0.1:{}", server.port())),
         ("a wrong password", format!("redis://weaker:hunter2@127.0.0.1:{}", server.port())),
     ];
     for (what, store) in stores {
@@ -237,7 +237,7 @@ fn where_the_store_cannot_serve_nothing_is_run_and_the_code_is_125() {
 }
 
 #[test]
-fn a_lock_that_is_lost_is_123_whatever_was_run_under_it() {
+fn lost_lock_exits_123_regardless_of_the_commands_status() {
     for (what, arguments) in [
         ("it was stopped", &["run", "--ttl", "2s", "x", "-c", "echo; exec sleep 1000"][..]),
         (
@@ -286,7 +286,7 @@ fn a_lock_that_is_lost_is_123_whatever_was_run_under_it() {
 }
 
 #[test]
-fn a_signal_that_ends_a_wait_for_the_lock_is_128_and_its_number() {
+fn signal_while_waiting_exits_128_plus_its_number() {
     let place = Place::new();
     let holder = place.start(&[], "echo; exec sleep 1000");
     for arguments in [&["run", "x", "--", "touch", "ran"][..], &["hold", "x"]] {

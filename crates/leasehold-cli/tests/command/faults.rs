@@ -1,4 +1,4 @@
-//! What `leasehold run` promises when processes die, stop, or refuse to go: the command is dead before the lock passes on.
+//! `leasehold run` when processes die, stop or ignore signals: the command is dead before the lock passes on.
 #![allow(
     clippy::unwrap_used,
     clippy::disallowed_methods,
@@ -16,7 +16,7 @@ use rustix::process::Signal;
 use crate::common;
 use crate::common::{Place, Running, children, events, eventually, is_alive, pid_in, send, state, text};
 
-/// Scripts that print their own number, write that of another process to the file `other`, and do not want to go.
+/// Scripts that are hard to stop. Each prints its PID and writes a second process's PID to the file `other`.
 const STUBBORN: &[(&str, &str)] = &[
     ("plain", "sleep 100 & echo $! > other; echo $$; wait"),
     (
@@ -44,8 +44,8 @@ fn both(place: &Place, running: &Running) -> [i32; 2] {
     [pid_in(&running.first), pid_in(&place.await_file("other"))]
 }
 
-/// All scripts at a time, for tests that wait for leases to end: these can be long then. Of ten seconds one is
-/// left after the kill, and in it the guardian may stand still.
+/// Runs `test` for all scripts in parallel, so that it can afford long leases. A 10 s lease leaves one second
+/// after the kill, which tolerates a stalled guardian.
 fn with_each_at_once(test: impl Fn(&str, &str) + Sync) {
     let test = &test;
     std::thread::scope(|scope| {
@@ -55,7 +55,7 @@ fn with_each_at_once(test: impl Fn(&str, &str) + Sync) {
     });
 }
 
-/// A waiter, started now, that fails if one of these processes lives once it is inside.
+/// Starts a waiter that fails if any of `pids` is still alive when it gets the lock.
 fn successor(place: &Place, pids: [i32; 2]) -> std::process::Child {
     let script =
         pids.map(|pid| format!("! grep -q '^State:.[^Z]' /proc/{pid}/status 2> /dev/null")).join(" && ");
@@ -63,7 +63,7 @@ fn successor(place: &Place, pids: [i32; 2]) -> std::process::Child {
 }
 
 #[test]
-fn a_killed_runner_takes_the_command_with_it_before_the_next_gets_in() {
+fn command_of_a_killed_runner_dies_before_the_next_holder_starts() {
     for (name, script) in STUBBORN {
         let place = Place::new();
         let mut running = place.start(&["--ttl", "10m", "-k", "200ms"], script);
@@ -77,7 +77,7 @@ fn a_killed_runner_takes_the_command_with_it_before_the_next_gets_in() {
 }
 
 #[test]
-fn a_runner_that_was_stopped_past_its_ttl_finds_its_command_dead() {
+fn command_is_killed_when_the_runner_is_stopped_past_its_ttl() {
     with_each_at_once(|name, script| {
         let place = Place::new();
         let running = place.start(&["--ttl", "10s"], script);
@@ -87,7 +87,7 @@ fn a_runner_that_was_stopped_past_its_ttl_finds_its_command_dead() {
         let mut next = successor(&place, pids);
         running.signal(Signal::STOP);
         assert_eq!(next.wait().unwrap().code(), Some(0), "{name}");
-        // It has said by then what it did, and the runner hears that first.
+        // The guardian reports before it exits, so the resumed runner reads that report first.
         eventually("the guardian has ended", || !is_alive(guardians[0]));
         running.signal(Signal::CONT);
         let (code, _, err) = running.end();
@@ -97,8 +97,8 @@ fn a_runner_that_was_stopped_past_its_ttl_finds_its_command_dead() {
 }
 
 #[test]
-fn on_a_server_too_the_command_is_dead_before_the_lock_passes_on() {
-    // The guardian of a runner that is killed hears of it, and does not wait for the end of the lease.
+fn command_dies_before_the_lock_passes_on_with_redis() {
+    // The guardian notices a killed runner at once, without waiting for the lease to expire.
     for (signal, ttl) in [(Signal::KILL, "3s"), (Signal::STOP, "10s")] {
         with_each_at_once(|name, script| {
             let server = leasehold_chaos::servers::RedisServer::start();
@@ -116,7 +116,7 @@ fn on_a_server_too_the_command_is_dead_before_the_lock_passes_on() {
 }
 
 #[test]
-fn a_server_that_freezes_finds_the_command_dead_when_it_wakes() {
+fn command_is_killed_while_the_server_is_frozen() {
     let server = leasehold_chaos::servers::RedisServer::start();
     for (name, script) in STUBBORN {
         let place = Place { folder: tempfile::tempdir().unwrap(), store: Some(server.url()) };
@@ -130,25 +130,25 @@ fn a_server_that_freezes_finds_the_command_dead_when_it_wakes() {
         let (code, _, err) = running.end();
         assert_eq!(code, Some(123), "{name}: {err}");
         let after = clock::now().since(died);
-        assert!(after < Duration::from_secs(2), "{name}: nobody waits for a lost lock: {after:?}");
+        assert!(after < Duration::from_secs(2), "{name}: slow to exit after the loss: {after:?}");
         server.resume();
         assert_eq!(next.wait().unwrap().code(), Some(0), "{name}");
     }
 }
 
 #[test]
-fn renewals_that_fail_are_told_and_so_is_their_recovery() {
+fn failed_renewals_and_their_recovery_are_reported() {
     let server = leasehold_chaos::servers::RedisServer::start();
     let place = Place { folder: tempfile::tempdir().unwrap(), store: Some(server.url()) };
-    // With its events in a file: the command runs until it is told that the lock was held again.
+    // The command runs until the events show that the lock is held again.
     let shell = "exec \"$0\" run --ttl 20s --status-fd 5 y -c 'echo ready; until grep -q held events; do sleep 0.05; done' 5> events";
     let mut command = common::own_session();
     command.args(["sh", "-c", shell, common::LEASEHOLD]).current_dir(place.folder.path());
     command.env("LEASEHOLD_STORE", place.url()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let running = Running::start(command);
-    leasehold_chaos::eventually("it runs", || place.await_file("events").contains("started"));
+    leasehold_chaos::eventually("the command starts", || place.await_file("events").contains("started"));
     server.pause();
-    leasehold_chaos::eventually("doubt is told", || place.await_file("events").contains("unsure"));
+    leasehold_chaos::eventually("the failed renewal is reported", || place.await_file("events").contains("unsure"));
     server.resume();
     let (code, _, err) = running.end();
     assert_eq!(code, Some(0), "{err}");
@@ -159,7 +159,7 @@ fn renewals_that_fail_are_told_and_so_is_their_recovery() {
 }
 
 #[test]
-fn a_killed_guardian_takes_the_command_with_it() {
+fn command_dies_when_the_guardian_is_killed() {
     for (name, script) in STUBBORN {
         let place = Place::new();
         let running = place.start(&["--ttl", "20s"], script);
@@ -174,7 +174,7 @@ fn a_killed_guardian_takes_the_command_with_it() {
 }
 
 #[test]
-fn a_killed_guardian_and_runner_leave_no_command() {
+fn command_dies_when_guardian_and_runner_are_killed() {
     let place = Place::new();
     let mut running = place.start(&[], "echo $$; exec sleep 100");
     let (command, guardian) = (pid_in(&running.first), running.guardian());
@@ -186,7 +186,7 @@ fn a_killed_guardian_and_runner_leave_no_command() {
 }
 
 #[test]
-fn a_guardian_that_is_stopped_does_not_let_the_command_outlive_the_lock() {
+fn runner_kills_the_command_when_the_guardian_is_stopped() {
     let place = Place::new();
     let running = place.start(&["--ttl", "2s"], "trap '' TERM; sleep 100 & echo $! > other; echo $$; wait");
     let pids = both(&place, &running);
@@ -198,7 +198,7 @@ fn a_guardian_that_is_stopped_does_not_let_the_command_outlive_the_lock() {
     assert!(pids.iter().all(|&pid| !is_alive(pid)));
 }
 
-/// (flags, script, what it prints)
+/// (flags, script, expected output)
 const ON_LOST: &[(&[&str], &str, &str)] = &[
     (&[], "trap 'echo asked; exit 0' TERM; echo; while :; do sleep 0.02; done", "asked"),
     (&["--on-lost", "USR1"], "trap 'echo one; exit 0' USR1; echo; while :; do sleep 0.02; done", "one"),
@@ -211,10 +211,10 @@ const ON_LOST: &[(&[&str], &str, &str)] = &[
 ];
 
 #[test]
-fn a_lost_lock_is_123_whatever_the_command_makes_of_it() {
+fn on_lost_selects_how_the_command_is_notified() {
     for (flags, script, prints) in ON_LOST {
         let place = Place::new();
-        // The command has a sixth of it to answer the signal.
+        // The command has a sixth of the TTL to handle the signal.
         let running = place.start(&[&["--ttl", "10s"], *flags].concat(), script);
         place.steal();
         let (code, out, err) = running.end();
@@ -224,20 +224,20 @@ fn a_lost_lock_is_123_whatever_the_command_makes_of_it() {
 }
 
 #[test]
-fn a_lock_found_lost_at_the_release_is_123() {
+fn loss_detected_at_release_exits_123() {
     let place = Place::new();
     let mut command =
         place.leasehold(["run", "--status-fd", "1", "--ttl", "100s", "x", "-c", "echo ready; cat"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut running = Running::start(command);
-    // Events come before it.
+    // Skip the preceding events.
     while !running.first.contains("ready") {
         assert!(running.stdout.read_line(&mut running.first).unwrap() > 0, "{}", running.first);
     }
     let (runner, guardian) = (running.pid(), running.guardian());
-    // Stolen just before the command ends by itself. The runner stands still: no renewal comes between.
+    // Remove the lock just before the command exits. The runner is stopped, so no renewal can notice.
     running.signal(Signal::STOP);
-    eventually("it is stopped", || state(runner) == Some('T'));
+    eventually("the process is stopped", || state(runner) == Some('T'));
     place.steal();
     drop(running.child.stdin.take());
     eventually("the guardian has ended", || !is_alive(guardian));
@@ -249,10 +249,10 @@ fn a_lock_found_lost_at_the_release_is_123() {
 }
 
 #[test]
-fn what_the_command_leaves_behind_is_stopped_before_the_release() {
+fn leftover_processes_are_stopped_before_the_release() {
     for (name, script) in &STUBBORN[2..4] {
         let place = Place::new();
-        // Not before the other one ignores the signal.
+        // Exit only after the second process has started ignoring the signal.
         let end = "until test -s other; do sleep 0.02; done; exit 6";
         let script = script.replace("wait", end).replace("exec sleep 100", end);
         let running = place.start(&["-k", "300ms"], &script);
@@ -269,14 +269,14 @@ fn what_the_command_leaves_behind_is_stopped_before_the_release() {
 }
 
 #[test]
-fn what_ends_by_itself_soon_after_the_command_is_not_mentioned() {
+fn leftover_process_that_exits_promptly_is_not_reported() {
     let place = Place::new();
     let output = place.run(["run", "x", "-c", "(sleep 0.2; echo late) & exit 4"]);
     assert_eq!((output.status.code(), text(&output.stdout), text(&output.stderr)), (Some(4), "late\n", ""));
 }
 
 #[test]
-fn children_from_before_are_no_family() {
+fn children_inherited_through_exec_are_left_alone() {
     let place = Place::new();
     let script = "sleep 100 > /dev/null 2>&1 & echo $! > stranger; exec \"$0\" run x -c 'exit 3'";
     let mut command = common::own_session();
@@ -288,7 +288,7 @@ fn children_from_before_are_no_family() {
 }
 
 #[test]
-fn a_loss_is_an_event_too() {
+fn loss_is_reported_as_an_event() {
     let place = Place::new();
     let shell = "exec \"$0\" run --ttl 10s --status-fd 5 x -c 'echo ready; exec sleep 100' 5> events";
     let mut command = common::own_session();

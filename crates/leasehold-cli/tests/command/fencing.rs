@@ -1,4 +1,4 @@
-//! The shell lines of docs/fencing.md, run as they stand there: from a table without a row to a write that is refused, and away again.
+//! Runs the shell examples of docs/fencing.md verbatim against PostgreSQL.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -9,20 +9,20 @@ use leasehold_chaos::postgres::PostgresServer;
 
 const PAGE: &str = include_str!("../../../../docs/fencing.md");
 
-/// The page's blocks of shell lines.
+/// The page's shell code blocks.
 fn blocks() -> Vec<&'static str> {
     let after = PAGE.split("\n```sh\n").skip(1);
     after.map(|rest| rest.split_once("\n```").unwrap().0).collect()
 }
 
-/// A shell of somebody whose environment names the data base.
+/// A shell whose environment points to the database.
 struct Shell {
     server: PostgresServer,
     home: tempfile::TempDir,
 }
 
 impl Shell {
-    /// Runs the lines as they are pasted; gives the exit code and what was printed, and what as errors.
+    /// Returns the script's exit code, stdout and stderr.
     fn run(&self, lines: &str) -> (i32, String, String) {
         let command = Path::new(env!("CARGO_BIN_EXE_leasehold")).parent().unwrap();
         let path = std::env::var("PATH").unwrap();
@@ -42,12 +42,12 @@ impl Shell {
         assert_ne!(
             out.status.code(),
             Some(127),
-            "{errors} (psql comes by: apt-get install -y postgresql-client)"
+            "{errors} (to install psql: apt-get install -y postgresql-client)"
         );
         (out.status.code().unwrap(), printed.trim().to_owned(), errors)
     }
 
-    /// As [`run`](Self::run), for lines that succeed.
+    /// Runs a script that must succeed, and returns its stdout.
     #[track_caller]
     fn succeed(&self, lines: &str) -> String {
         let (code, printed, errors) = self.run(lines);
@@ -55,7 +55,7 @@ impl Shell {
         printed
     }
 
-    /// For lines that are refused: psql says so with 3.
+    /// Runs a script that must fail with psql's exit code 3.
     #[track_caller]
     fn refused(&self, lines: &str, because: &str) {
         let (code, printed, errors) = self.run(lines);
@@ -68,10 +68,10 @@ impl Shell {
 }
 
 #[test]
-fn the_shell_lines_of_the_page_on_fencing_do_what_it_says() {
+fn fencing_examples_work_as_documented() {
     let shell = Shell { server: PostgresServer::start(), home: tempfile::tempdir().unwrap() };
     let [make, under_the_lock, too_late, remove] = blocks()[..] else {
-        panic!("other blocks: {:?}", blocks())
+        panic!("unexpected blocks: {:?}", blocks())
     };
     assert_eq!(shell.succeed(make), "CREATE TABLE\nINSERT 0 1");
     assert_eq!(shell.succeed(under_the_lock), "UPDATE 1\nUPDATE 1");
@@ -79,11 +79,11 @@ fn the_shell_lines_of_the_page_on_fencing_do_what_it_says() {
     let (body, token) = row.split_once('|').unwrap();
     assert!(body == "empty, then written under the lock" && token.parse::<u64>().unwrap() > 1, "{row}");
     shell.refused(too_late, "no rows returned");
-    // Nor does it end like a success under the lock, when a later holder has been there, and nothing of it is done then.
+    // A write under the lock also fails, and changes nothing, if a later holder has written.
     shell.succeed(&format!("psql -Xc 'UPDATE leasehold_page_reports SET lock_token = {}'", i64::MAX));
     shell.refused(under_the_lock, "no rows returned");
     assert_eq!(shell.row(), format!("{body}|{}", i64::MAX));
-    // Somebody's own table of that name is left as it is.
+    // An existing table of the same name is left untouched.
     shell.refused(make, "already exists");
     assert_eq!(shell.row(), format!("{body}|{}", i64::MAX));
     assert_eq!(shell.succeed(remove), "DROP TABLE");
@@ -92,7 +92,7 @@ fn the_shell_lines_of_the_page_on_fencing_do_what_it_says() {
 }
 
 #[test]
-fn no_line_of_the_page_has_an_address_in_an_argument() {
+fn fencing_examples_pass_no_url_as_an_argument() {
     for block in blocks() {
         assert!(!block.contains("://") && !block.contains("_URL"), "{block}");
     }

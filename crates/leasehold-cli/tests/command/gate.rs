@@ -1,5 +1,5 @@
-//! The embedded file while a program that was stopped stands in its gate: every command ends and says so, and signals end it
-//! sooner.
+//! While a stopped process holds the SQLite gate file, commands time out with an error and remain
+//! interruptible.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs::File;
@@ -9,19 +9,19 @@ use rustix::process::Signal;
 
 use crate::common::{Place, eventually, send, text};
 
-/// Stands in the gate until it is dropped.
+/// Locks the gate until the returned file is dropped.
 fn stand_in_the_gate(place: &Place) -> File {
     let gate = File::open(place.path("locks.db-gate")).unwrap();
     gate.lock().unwrap();
     gate
 }
 
-/// Starts a command and waits until it has the gate open.
+/// Starts a command and waits until it has opened the gate file.
 fn at_the_gate(place: &Place, arguments: &[&str]) -> Child {
     let mut command = place.leasehold(arguments);
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let (gate, open) = (place.path("locks.db-gate"), format!("/proc/{}/fd", child.id()));
-    eventually("it comes to the gate", || {
+    eventually("the gate file is open", || {
         let mut open = std::fs::read_dir(&open).unwrap().flatten();
         open.any(|entry| std::fs::read_link(entry.path()).is_ok_and(|target| target == gate))
     });
@@ -29,7 +29,7 @@ fn at_the_gate(place: &Place, arguments: &[&str]) -> Child {
 }
 
 #[test]
-fn every_command_ends_by_itself_and_names_the_gate() {
+fn commands_time_out_and_name_the_gate() {
     let place = Place::new();
     assert!(place.run(["ls"]).status.success());
     let gate = stand_in_the_gate(&place);
@@ -53,7 +53,7 @@ fn every_command_ends_by_itself_and_names_the_gate() {
 }
 
 #[test]
-fn a_run_that_comes_to_a_shut_gate_hears_signals() {
+fn run_blocked_on_the_gate_reacts_to_signals() {
     let place = Place::new();
     assert!(place.run(["ls"]).status.success());
     let _gate = stand_in_the_gate(&place);
@@ -61,13 +61,13 @@ fn a_run_that_comes_to_a_shut_gate_hears_signals() {
         let run = at_the_gate(&place, &["run", "-n", "x", "--", "true"]);
         send(i32::try_from(run.id()).unwrap(), signal);
         let output = run.wait_with_output().unwrap();
-        // Not 125, by which it ends when its patience does.
+        // A timeout would exit with 125.
         assert_eq!(crate::common::shell_code(output.status), Some(128 + signal.as_raw()), "{output:?}");
     }
 }
 
 #[test]
-fn a_waiter_gives_up_when_its_time_is_over_though_the_gate_is_shut() {
+fn wait_limit_applies_while_the_gate_is_locked() {
     let place = Place::new();
     let holder = place.start(&[], "echo; exec sleep 100");
     let mut waiter = place.leasehold(["run", "-w", "3s", "x", "--", "true"]);

@@ -1,5 +1,5 @@
-//! What a guardian does if the world stood still, or a key was pressed, before its command was there: it is started by
-//! hand here, because no test can stop a process in the right microsecond.
+//! How the guardian handles a stall or a key press before the command has started. The tests start it
+//! directly, because they could not stop a runner at the right microsecond.
 #![allow(
     clippy::unwrap_used,
     clippy::disallowed_methods,
@@ -30,7 +30,7 @@ const FAILED: u64 = 5;
 const DONE: u64 = 6;
 const NEVER_BEGAN: u64 = 2;
 
-/// A guardian that waits for the standard input of its command.
+/// A guardian that is waiting to receive its command's stdin.
 struct ByHand {
     guardian: Child,
     control: OwnedFd,
@@ -49,7 +49,7 @@ impl ByHand {
     fn stop(&self) -> i32 {
         let pid = i32::try_from(self.guardian.id()).unwrap();
         common::send(pid, Signal::STOP);
-        common::eventually("it is stopped", || common::state(pid) == Some('T'));
+        common::eventually("the process is stopped", || common::state(pid) == Some('T'));
         pid
     }
 
@@ -57,13 +57,13 @@ impl ByHand {
         send(&self.control, &words.map(u64::to_le_bytes).concat(), SendFlags::NOSIGNAL).unwrap();
     }
 
-    /// Comes before everything else that is said.
+    /// Must precede all other messages.
     fn hand_over_stdin(&self) {
         hand_over_stdin(&self.control);
     }
 
     fn hear(&self) -> [u64; 5] {
-        hear(&self.control).expect("it is dead")
+        hear(&self.control).expect("the guardian exited")
     }
 }
 
@@ -80,7 +80,7 @@ fn hand_over_stdin(control: &OwnedFd) {
     sendmsg(control, &[IoSlice::new(b"f")], &mut ancillary, SendFlags::NOSIGNAL).unwrap();
 }
 
-/// The next message; `None` at the end.
+/// The next message, or `None` if the socket is closed.
 fn hear(control: &OwnedFd) -> Option<[u64; 5]> {
     let mut bytes = [0_u8; 40];
     let length = recv(control, &mut bytes, RecvFlags::empty()).unwrap().0;
@@ -96,9 +96,8 @@ impl Drop for ByHand {
     }
 }
 
-/// A queue of messages must be there before the guardian looks: it is stopped while they are written.
-/// The tests of this file run one by one: a process that is being started elsewhere has a copy of every descriptor for a
-/// moment, and so of a pipe's end that is meant to be closed.
+/// Serializes the tests of this file. A process being spawned by another test briefly has a copy of every
+/// descriptor, including those that a test needs closed.
 fn alone() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
     TURN.lock().unwrap_or_else(PoisonError::into_inner)
@@ -114,7 +113,7 @@ fn said_at_once(guardian: &ByHand, messages: &[[u64; 5]]) {
 }
 
 #[test]
-fn a_command_is_not_started_once_the_lock_cannot_be_trusted() {
+fn command_is_not_started_after_the_lease_expired() {
     let _alone = alone();
     for on_lost in ["15", "kill", "ignore"] {
         let place = Place::new();
@@ -127,10 +126,10 @@ fn a_command_is_not_started_once_the_lock_cannot_be_trusted() {
 }
 
 #[test]
-fn a_command_is_not_started_for_a_runner_that_is_gone() {
+fn command_is_not_started_if_the_runner_is_gone() {
     let _alone = alone();
     let place = Place::new();
-    // Nobody would stop it.
+    // With `ignore`, nothing would ever stop the command.
     let mut orphan = ByHand::new(&place, "ignore", u64::MAX, &["touch", "ran"]);
     let pid = orphan.stop();
     orphan.hand_over_stdin();
@@ -141,7 +140,7 @@ fn a_command_is_not_started_for_a_runner_that_is_gone() {
 }
 
 #[test]
-fn a_renewal_that_came_meanwhile_counts() {
+fn pending_renewal_is_read_before_the_deadline_is_checked() {
     let _alone = alone();
     let place = Place::new();
     let mut renewed = ByHand::new(&place, "15", 1, &["touch", "ran"]);
@@ -153,18 +152,17 @@ fn a_renewal_that_came_meanwhile_counts() {
 }
 
 #[test]
-fn an_interrupt_from_the_terminal_before_the_start_reaches_the_command() {
+fn interrupt_before_the_start_reaches_the_command() {
     let _alone = alone();
     let place = Place::new();
     let interrupted = ByHand::new(&place, "15", u64::MAX, &["sleep", "100"]);
     said_at_once(&interrupted, &[[SIGNAL, 2, 1, 0, 0]]);
     assert_eq!(interrupted.hear()[0], STARTED);
-    // It was never executed.
     assert_eq!(interrupted.hear()[..3], [DONE, 256 + 2, NEVER_BEGAN]);
 }
 
-/// What becomes of a process that was started to become the command, in time for it until `latest`: its exit code, what it says
-/// to whoever started it, and to people.
+/// Runs the helper that execs the command, with this deadline. Returns its exit code, its message to the
+/// guardian, and its stderr.
 fn become_command(place: &Place, latest: u64) -> (Option<i32>, Option<[u64; 5]>, String) {
     let (line, there) = pair();
     hand_over_stdin(&line);
@@ -177,7 +175,7 @@ fn become_command(place: &Place, latest: u64) -> (Option<i32>, Option<[u64; 5]>,
 }
 
 #[test]
-fn the_process_that_becomes_the_command_looks_at_the_time_itself() {
+fn exec_helper_checks_the_deadline_itself() {
     let _alone = alone();
     let place = Place::new();
     let (code, said, errors) = become_command(&place, 1);

@@ -1,4 +1,4 @@
-//! `acquire`, `renew`, `release`: one hold, several processes.
+//! `acquire`, `renew` and `release`: a lock passed between processes by its handle.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs::File;
@@ -26,7 +26,7 @@ fn is_free(place: &Place, name: &str) -> bool {
 }
 
 #[test]
-fn what_one_process_takes_others_renew_and_release() {
+fn other_processes_renew_and_release_by_handle() {
     let (places, _server) = places();
     for place in places {
         let taken = place.run(["acquire", "x", "--ttl", "100s", "--label", "freeze", "--owner", "unit 7"]);
@@ -41,13 +41,13 @@ fn what_one_process_takes_others_renew_and_release() {
         let renewed = place.run(["renew", "--ttl", "5m", handle]);
         assert_eq!((renewed.status.code(), text(&renewed.stdout)), (Some(0), "x\t5m\n"), "{renewed:?}");
         assert!(place.show()["holder"]["remaining_ms"].as_u64().unwrap() > 200_000);
-        // It is never made shorter.
+        // Renewing never shortens the lease.
         let renewed = place.run(["renew", "--json", "--ttl", "1s", handle]);
         let json: serde_json::Value = serde_json::from_slice(&renewed.stdout).unwrap();
         assert_eq!((&json["name"], &json["held"]), (&"x".into(), &true.into()));
         assert!(json["remaining_ms"].as_u64().unwrap() > 200_000, "{json}");
 
-        // The whole line, as in release "$(leasehold acquire x)".
+        // The whole line is accepted, as in `release "$(leasehold acquire x)"`.
         let released = place.run(["release", text(&taken.stdout).trim_end()]);
         assert_eq!((released.status.code(), text(&released.stdout)), (Some(0), ""), "{released:?}");
         assert!(place.is_free());
@@ -57,7 +57,7 @@ fn what_one_process_takes_others_renew_and_release() {
         let lost = place.run(["renew", handle]);
         assert_eq!((lost.status.code(), text(&lost.stdout)), (Some(123), ""));
         assert!(text(&lost.stderr).contains("the lock x is lost"), "{lost:?}");
-        // Whoever has it by then is left alone.
+        // A stale handle does not affect the next holder.
         let other = place.start(&[], "echo; exec sleep 100");
         let theirs = place.run(["release", "--json", handle]);
         assert_eq!(theirs.status.code(), Some(123));
@@ -70,19 +70,19 @@ fn what_one_process_takes_others_renew_and_release() {
 }
 
 #[test]
-fn what_nobody_renews_ends_by_itself() {
+fn unrenewed_handle_expires() {
     let (places, _server) = places();
     for place in places {
         let taken = place.run(["acquire", "x", "--ttl", "2s"]);
         let [[_, _, handle]] = &lines(&taken)[..] else { panic!("{taken:?}") };
         assert_eq!(place.run(["wait", "x", "--free", "-w", "20s"]).status.code(), Some(0));
         assert_eq!(place.run(["renew", handle]).status.code(), Some(123));
-        assert!(place.is_free(), "renewing what is lost creates nothing");
+        assert!(place.is_free(), "renewing a lost lock must not recreate it");
     }
 }
 
 #[test]
-fn several_are_taken_all_or_none_and_given_back_from_standard_input() {
+fn several_locks_are_acquired_atomically_and_released_from_stdin() {
     let (places, _server) = places();
     for place in places {
         let busy = lines(&place.run(["acquire", "b"]))[0].clone();
@@ -112,7 +112,7 @@ fn several_are_taken_all_or_none_and_given_back_from_standard_input() {
         };
         let renewed = given("renew", &["-"], format!("\n{}\r\n  {}\n", handles[0], handles[1]));
         assert_eq!(text(&renewed.stdout), "c\t30s\nb\t30s\n", "{renewed:?}");
-        // One that is not held any more keeps none of the others.
+        // One stale handle does not prevent the release of the others.
         assert_eq!(place.run(["release", handles[1]]).status.code(), Some(0));
         let released = given("release", &["-", handles[2]], format!("{}\n{}", handles[0], handles[1]));
         assert_eq!(released.status.code(), Some(123), "{released:?}");
@@ -124,7 +124,7 @@ fn several_are_taken_all_or_none_and_given_back_from_standard_input() {
 }
 
 #[test]
-fn a_handle_that_was_changed_is_refused_before_anything_is_asked() {
+fn corrupted_handle_is_rejected_before_connecting() {
     let place = Place::new();
     let taken = lines(&place.run(["acquire", "x y"]))[0].clone();
     let handle = &taken[2];
@@ -157,7 +157,7 @@ fn a_handle_that_was_changed_is_refused_before_anything_is_asked() {
 }
 
 #[test]
-fn a_handle_that_cannot_be_printed_is_held_by_nobody() {
+fn locks_are_released_if_the_handle_cannot_be_printed() {
     let place = Place::new();
     let mut command = place.leasehold(["acquire", "x", "y", "--ttl", "100s"]);
     let full = command.stdout(File::options().write(true).open("/dev/full").unwrap()).output().unwrap();
@@ -167,15 +167,15 @@ fn a_handle_that_cannot_be_printed_is_held_by_nobody() {
 }
 
 #[test]
-fn a_hand_over_that_fails_leaves_none_of_several_held() {
+fn failed_detach_releases_all_locks() {
     let server = RedisServer::start();
     let link = Proxy::start(server.port());
     let direct = Place { store: Some(server.url()), ..Place::new() };
     let place = Place { store: Some(link.url()), ..Place::new() };
-    // The server knows the scripts.
+    // Load the scripts into the server.
     let warm = lines(&place.run(["acquire", "x", "y"]));
     assert_eq!(place.run(["release", &warm[0][2], &warm[1][2]]).status.code(), Some(0));
-    // The first command that names it takes it, the second hands it over.
+    // The first command for the lock acquires it and the second detaches it.
     let cut =
         link.inject_nth(2, Fault::CutBeforeReply, |command| command.is_script() && command.mentions("y"));
     let failed = place.run(["acquire", "x", "y", "--ttl", "100s"]);
@@ -187,15 +187,15 @@ fn a_hand_over_that_fails_leaves_none_of_several_held() {
 }
 
 #[test]
-fn what_could_neither_be_handed_over_nor_released_is_not_called_free() {
+fn lock_is_not_reported_free_if_detach_and_release_fail() {
     let server = RedisServer::start();
     let link = Proxy::start(server.port());
     let direct = Place { store: Some(server.url()), ..Place::new() };
     let place = Place { store: Some(format!("{}?timeout=4s", link.url())), ..Place::new() };
-    // The server knows the scripts.
+    // Load the scripts into the server.
     let warm = lines(&direct.run(["acquire", "x"]));
     assert_eq!(direct.run(["release", &warm[0][2]]).status.code(), Some(0));
-    // The first command that names it takes it, the second hands it over.
+    // The first command for the lock acquires it and the second detaches it.
     let handed = link.inject_nth(2, Fault::HoldReply, |command| command.is_script() && command.mentions("x"));
     let mut taking = place.leasehold(["acquire", "x", "--ttl", "100s"]);
     let taking = taking.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -209,12 +209,12 @@ fn what_could_neither_be_handed_over_nor_released_is_not_called_free() {
 }
 
 #[test]
-fn what_was_handed_over_and_could_not_be_released_is_not_called_free() {
+fn detached_lock_is_not_reported_free_if_its_release_fails() {
     let server = RedisServer::start();
     let link = Proxy::start(server.port());
     let direct = Place { store: Some(server.url()), ..Place::new() };
     let place = Place { store: Some(link.url()), ..Place::new() };
-    // The server knows the scripts.
+    // Load the scripts into the server.
     let warm = lines(&direct.run(["acquire", "x", "y"]));
     assert_eq!(direct.run(["release", &warm[0][2], &warm[1][2]]).status.code(), Some(0));
     let is_of_y = |command: &leasehold_chaos::proxy::Command| command.is_script() && command.mentions("y");
@@ -222,7 +222,7 @@ fn what_was_handed_over_and_could_not_be_released_is_not_called_free() {
     let mut taking = place.leasehold(["acquire", "x", "y", "--ttl", "100s"]);
     let mut taking = taking.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     taken.wait();
-    // The first is handed over, the second is not, and the first cannot be released.
+    // Detaching succeeds for x and fails for y. Then releasing x fails.
     let cut = link.inject(Fault::CutBeforeReply, is_of_y);
     link.refuse(true);
     taken.release();
@@ -230,7 +230,7 @@ fn what_was_handed_over_and_could_not_be_released_is_not_called_free() {
     while !said.contains("could not release the lock x") {
         assert_ne!(errors.read_line(&mut said).unwrap(), 0, "{said}");
     }
-    // The second can, in the background.
+    // The background release of y succeeds.
     link.refuse(false);
     errors.read_to_string(&mut said).unwrap();
     assert_eq!((taking.wait().unwrap().code(), cut.happened()), (Some(125), true), "{said}");
@@ -239,7 +239,7 @@ fn what_was_handed_over_and_could_not_be_released_is_not_called_free() {
 }
 
 #[test]
-fn a_signal_ends_the_wait_and_nothing_is_taken() {
+fn interrupted_acquire_leaves_the_queue() {
     let place = Place::new();
     let holder = place.start(&[], "echo; exec sleep 100");
     let mut waiter = place.leasehold(["acquire", "x"]);
@@ -253,9 +253,9 @@ fn a_signal_ends_the_wait_and_nothing_is_taken() {
     assert!(place.is_free());
 }
 
-/// A waiter is granted the lock by hand, with a lease of its own: it is handed over for the TTL that was asked for.
+/// A hand-off grants a short initial lease, which must be extended to the requested TTL.
 #[test]
-fn a_lock_that_was_waited_for_is_handed_over_for_its_whole_ttl() {
+fn acquire_after_waiting_gets_the_full_ttl() {
     let (places, _server) = places();
     for place in places {
         let holder = place.start(&[], "echo; exec sleep 100");
@@ -276,7 +276,7 @@ fn a_lock_that_was_waited_for_is_handed_over_for_its_whole_ttl() {
 }
 
 #[test]
-fn help_knows_every_option_and_exit_code() {
+fn help_lists_every_option_and_exit_code() {
     for (verb, parts) in [
         (
             "acquire",
@@ -308,8 +308,8 @@ fn help_knows_every_option_and_exit_code() {
 }
 
 #[test]
-fn a_killed_process_that_was_to_hand_over_holds_nothing_for_long() {
-    // Until it has printed the handle the hold is bound to the process, as any other.
+fn killed_acquire_does_not_block_the_lock() {
+    // Until the handle is printed, the claim is bound to the process like any other.
     let place = Place::new();
     let holder = place.start(&[], "echo; exec sleep 100");
     let mut waiter = place.leasehold(["acquire", "x", "--ttl", "100s"]);

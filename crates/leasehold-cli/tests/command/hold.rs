@@ -19,7 +19,7 @@ fn sleeper() -> Child {
 }
 
 #[test]
-fn a_lock_is_held_until_a_signal_asks_to_end() {
+fn hold_releases_on_a_termination_signal() {
     for signal in [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT] {
         let place = Place::new();
         let holding = hold(&place, &["x", "--label", "freeze", "--ttl", "60s", "--owner", "unit 7"]);
@@ -33,7 +33,7 @@ fn a_lock_is_held_until_a_signal_asks_to_end() {
         let busy = place.run(["hold", "-n", "x"]);
         assert_eq!((busy.status.code(), text(&busy.stdout)), (Some(124), ""));
         assert!(text(&busy.stderr).contains("x is held by"), "{busy:?}");
-        // What does not ask to end is borne.
+        // Other signals are ignored.
         holding.signal(Signal::USR1);
         holding.signal(signal);
         assert_eq!(holding.end().0, Some(0), "{signal:?}");
@@ -42,7 +42,7 @@ fn a_lock_is_held_until_a_signal_asks_to_end() {
 }
 
 #[test]
-fn a_lock_is_held_no_longer_than_the_parent_lives() {
+fn hold_ends_with_its_parent() {
     let place = Place::new();
     let mut parent = sleeper();
     let holding = hold(&place, &["x", "--parent", &parent.id().to_string()]);
@@ -53,7 +53,7 @@ fn a_lock_is_held_no_longer_than_the_parent_lives() {
     let mut errors = BufReader::new(waiting.stderr.take().unwrap());
     errors.read_line(&mut said).unwrap();
     assert!(said.contains("waiting for y"), "{said}");
-    // Not reaped yet: a process that is over counts as such all the same.
+    // The parent is not reaped yet: a zombie must count as exited.
     parent.kill().unwrap();
     assert_eq!(holding.end().0, Some(0));
     assert_eq!(waiting.wait().unwrap().code(), Some(125));
@@ -78,7 +78,7 @@ fn a_lock_is_held_no_longer_than_the_parent_lives() {
 }
 
 #[test]
-fn a_lock_that_is_lost_is_123_and_several_are_told_one_a_line() {
+fn hold_prints_one_line_per_lock() {
     let place = Place::new();
     let holding = hold(&place, &["x", "--ttl", "1s"]);
     place.steal();
@@ -96,7 +96,7 @@ fn a_lock_that_is_lost_is_123_and_several_are_told_one_a_line() {
 }
 
 #[test]
-fn a_lock_that_could_not_be_released_is_125() {
+fn failed_release_exits_125() {
     let server = leasehold_chaos::servers::RedisServer::start();
     let place = Place { store: Some(server.url()), ..Place::new() };
     let holding = hold(&place, &["x", "--ttl", "60s"]);
@@ -109,7 +109,7 @@ fn a_lock_that_could_not_be_released_is_125() {
 }
 
 #[test]
-fn a_holder_that_is_killed_holds_no_longer() {
+fn killed_hold_frees_the_lock() {
     let place = Place::new();
     let holding = hold(&place, &["x", "--ttl", "100s"]);
     holding.signal(Signal::KILL);

@@ -1,4 +1,4 @@
-//! `ls`, `show`, `doctor`, and what is generated from the flags.
+//! The read-only subcommands: `ls`, `show`, `check`, `wait` and `doctor`.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
@@ -10,7 +10,7 @@ use crate::common;
 use crate::common::{LEASEHOLD, Place, text};
 
 #[test]
-fn ls_and_show_say_who_holds_what() {
+fn ls_and_show_report_the_holder() {
     let place = Place::new();
     assert_eq!(text(&place.run(["ls"]).stdout), format!("no Leasehold locks found in {}\n", place.url()));
     assert_eq!(text(&place.run(["ls", "--json"]).stdout), "");
@@ -46,7 +46,7 @@ fn ls_and_show_say_who_holds_what() {
 }
 
 #[test]
-fn the_owner_of_a_run_is_shown_and_the_command_still_finds_its_claim() {
+fn owner_is_shown_and_the_command_still_gets_its_claim_id() {
     let place = Place::new();
     let running = place.start(&["--owner", "nightly 17"], "echo $LEASEHOLD_OWNER; exec sleep 100");
     let holder = &place.show()["holder"];
@@ -78,7 +78,7 @@ fn the_owner_of_a_run_is_shown_and_the_command_still_finds_its_claim() {
 }
 
 #[test]
-fn a_home_that_is_not_absolute_is_no_place_for_a_database() {
+fn relative_home_is_rejected() {
     let place = Place::new();
     let mut command = place.leasehold(["ls"]);
     let output = command.env_remove("LEASEHOLD_STORE").env("HOME", "here").output().unwrap();
@@ -88,7 +88,7 @@ fn a_home_that_is_not_absolute_is_no_place_for_a_database() {
 }
 
 #[test]
-fn a_label_with_a_control_character_of_eight_bits_does_nothing_to_the_terminal() {
+fn c1_and_bidi_controls_in_a_label_are_escaped() {
     let place = Place::new();
     let running = place.start(&["--label", "a\u{9b}31m\u{202e}b"], "echo; exec sleep 100");
     for arguments in [&["ls"][..], &["ls", "--json"], &["show", "x"], &["show", "--json", "x"]] {
@@ -103,7 +103,7 @@ fn a_label_with_a_control_character_of_eight_bits_does_nothing_to_the_terminal()
 }
 
 #[test]
-fn a_listing_of_several_pages_is_whole_and_a_strange_name_is_told_by_its_bytes() {
+fn ls_returns_all_pages_and_shows_binary_names_in_hex() {
     use std::os::unix::ffi::OsStrExt as _;
     let place = Place::new();
     let url = place.url();
@@ -126,7 +126,7 @@ fn a_listing_of_several_pages_is_whole_and_a_strange_name_is_told_by_its_bytes()
 }
 
 #[test]
-fn doctor_says_whether_locks_work_here() {
+fn doctor_reports_whether_locks_work() {
     let place = Place::new();
     let output = place.run(["doctor"]);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
@@ -146,7 +146,7 @@ fn doctor_says_whether_locks_work_here() {
 }
 
 #[test]
-fn help_completions_and_manual_know_every_option() {
+fn help_completions_and_manual_list_every_run_option() {
     let options = [
         "--nonblock",
         "--wait",
@@ -195,7 +195,7 @@ fn help_completions_and_manual_know_every_option() {
 }
 
 #[test]
-fn check_says_whether_a_token_is_the_newest() {
+fn check_reports_whether_a_token_is_the_newest() {
     let place = Place::new();
     let check = |token: u64| place.run(["check", "x", "--token", &token.to_string()]);
     let unknown = check(1);
@@ -217,7 +217,7 @@ fn check_says_whether_a_token_is_the_newest() {
     let over = check(first);
     assert_eq!(over.status.code(), Some(0));
     assert!(text(&over.stdout).contains("which nobody holds now"), "{over:?}");
-    // In a script it keeps what comes too late from being done.
+    // In a script, `check` blocks a late write.
     let script = "leasehold check x --token $OLD && echo written";
     let late = place.start(&[], "echo $LEASEHOLD_TOKEN; exec sleep 100");
     let folder = std::path::Path::new(LEASEHOLD).parent().unwrap();
@@ -238,10 +238,10 @@ fn check_says_whether_a_token_is_the_newest() {
 }
 
 #[test]
-fn the_spare_tokens_of_a_holder_are_no_grants_since() {
+fn reserved_tokens_do_not_count_as_later_grants() {
     let place = Place::new();
     let locks = leasehold::blocking::connect(&place.url()).unwrap();
-    // It is passed on within the process: a block of tokens is taken for that.
+    // Hand-offs within a process reserve a block of tokens.
     let mutex = locks.mutex("x").fairness(leasehold::Fairness::LocalFirst { max: 100 });
     let guard = mutex.lock().unwrap();
     let token = guard.fencing_token().to_string();
@@ -254,7 +254,7 @@ fn the_spare_tokens_of_a_holder_are_no_grants_since() {
 }
 
 #[test]
-fn wait_ends_when_the_lock_stands_as_asked_for() {
+fn wait_returns_when_its_condition_is_met() {
     let place = Place::new();
     assert_eq!(text(&place.run(["wait", "x", "--free"]).stdout), "x is free\n");
     let flags = &["--owner", "unit 7"];
@@ -267,7 +267,7 @@ fn wait_ends_when_the_lock_stands_as_asked_for() {
         assert_eq!(output.status.code(), Some(0), "{who}: {output:?}");
         assert_eq!(text(&output.stdout), format!("x is held by unit 7 with token {token}\n"));
     }
-    // The time that is set is the limit, for each of the three.
+    // The time limit applies to all three conditions.
     for until in [&["--free"][..], &["--held-by", "unit 8"], &["--token-above", token]] {
         let output = place.run([&["wait", "x", "-w", "100ms"], until].concat());
         assert_eq!(output.status.code(), Some(124), "{until:?}: {output:?}");
@@ -283,7 +283,7 @@ fn wait_ends_when_the_lock_stands_as_asked_for() {
     running.signal(Signal::TERM);
     running.end();
     assert_eq!(free.wait().unwrap().code(), Some(0));
-    assert_eq!(newer.try_wait().unwrap(), None, "nobody had it since");
+    assert_eq!(newer.try_wait().unwrap(), None, "there has been no newer grant");
     let next = place.start(&[], "echo $LEASEHOLD_TOKEN; exec sleep 100");
     assert_eq!(newer.wait().unwrap().code(), Some(0));
     next.signal(Signal::TERM);
@@ -295,16 +295,16 @@ fn wait_ends_when_the_lock_stands_as_asked_for() {
 }
 
 #[test]
-fn wait_bears_that_the_store_is_away_and_check_does_not() {
+fn wait_survives_an_outage_but_check_fails() {
     let mut server = leasehold_chaos::servers::RedisServer::start();
     let place = Place { store: Some(server.url()), ..Place::new() };
     let holding = place.start(&["--ttl", "60s"], "echo; exec sleep 100");
     let mut waiting = place.leasehold(["wait", "x", "--free"]);
     let waiting = waiting.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
     let mut waiting = waiting.spawn().unwrap();
-    // Renewals do not ask how long the queue is.
+    // Only inspecting a lock reads the length of its queue.
     let looks = || server.cli(&["INFO", "commandstats"]).contains("cmdstat_zcard");
-    common::eventually("it looks", looks);
+    common::eventually("the command polls", looks);
     server.kill9();
     let mut said = String::new();
     let mut errors = std::io::BufReader::new(waiting.stderr.take().unwrap());
@@ -316,7 +316,7 @@ fn wait_bears_that_the_store_is_away_and_check_does_not() {
         Some(125),
         "the first look must be answered"
     );
-    // It comes back without its data: the lock is free.
+    // The server restarts without its data, so the lock is free.
     server.restart();
     assert_eq!(waiting.wait().unwrap().code(), Some(0));
     holding.signal(Signal::KILL);
@@ -324,7 +324,7 @@ fn wait_bears_that_the_store_is_away_and_check_does_not() {
 }
 
 #[test]
-fn what_consul_does_not_know_is_not_made_up() {
+fn values_that_consul_lacks_are_shown_as_unknown() {
     let agent = leasehold_chaos::consul::ConsulAgent::start();
     let place = Place { store: Some(agent.url()), ..Place::new() };
     let running = place.start(&["--ttl", "30s"], "echo $LEASEHOLD_TOKEN; exec sleep 100");

@@ -8,7 +8,7 @@ use crate::common::{Place, text};
 
 const LOCKS: usize = 10_000;
 
-/// Holds ten thousand locks at one stroke: copies of one that is really held.
+/// Creates many locks at once by copying a real one.
 const COPY: &str = "
 local value, time = redis.call('GET', KEYS[1]), redis.call('TIME')
 for number = 0, ARGV[1] - 1 do
@@ -19,20 +19,20 @@ end
 return 'OK'";
 
 #[test]
-fn ten_thousand_locks_cost_few_commands_of_a_server() {
+fn listing_ten_thousand_locks_takes_few_redis_commands() {
     let server = RedisServer::start();
     let real = leasehold::blocking::connect(&server.url()).unwrap().mutex("real").lock().unwrap();
     let done = server.cli(&["EVAL", COPY, "2", "real", "leasehold:index:", &LOCKS.to_string()]);
     assert_eq!(done, "OK");
     let proxy = Proxy::start(server.port());
     let place = Place { store: Some(format!("{}?timeout=30s", proxy.url())), ..Place::new() };
-    // What connecting costs, and that the server gets to know the scripts.
+    // Load the scripts, then measure the baseline cost of an empty listing.
     assert_eq!(place.run(["show", "real"]).status.code(), Some(0));
     proxy.forget();
     assert_eq!(place.run(["ls", "--json", "none"]).status.code(), Some(0));
     let commands = proxy.commands().len();
     proxy.forget();
-    // A page is one round trip: all its commands are there before the first is answered.
+    // A page takes one round trip: all its commands arrive before the first reply.
     let looks = |name: &'static str| move |command: &Command| command.is_script() && command.mentions(name);
     let first = proxy.inject(Fault::HoldReply, looks("lock:00000"));
     let list = std::thread::scope(|scope| {
@@ -47,14 +47,14 @@ fn ten_thousand_locks_cost_few_commands_of_a_server() {
         line.contains(&format!("\"name\":\"lock:{number:05}\"")) && line.contains("\"token\":")
     });
     assert_eq!(names.count(), LOCKS);
-    // The index is read once for each page, and once by the look that found nothing.
+    // The baseline includes one read of the index, which is not overhead.
     let commands = proxy.commands().len() + 1 - commands;
     assert!(commands <= LOCKS / 500, "{commands} commands");
     drop(real);
 }
 
 #[test]
-fn ten_thousand_locks_of_a_file_are_listed() {
+fn ten_thousand_sqlite_locks_are_listed() {
     let place = Place::new();
     let locks = leasehold::blocking::connect(&place.url()).unwrap();
     let names: Vec<String> = (0..LOCKS).map(|number| format!("lock:{number:05}")).collect();

@@ -1,4 +1,4 @@
-//! The maximum run time, very many names, a forbidden store, and stores that are down.
+//! The maximum run time, very many names, and a forbidden store.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::io::{BufRead as _, BufReader};
@@ -40,7 +40,7 @@ fn names_that_do_not_fit_into_the_environment_are_left_out_of_it() {
 }
 
 #[test]
-fn the_local_store_can_be_forbidden() {
+fn local_store_can_be_forbidden() {
     let (place, server) = (Place::new(), RedisServer::start());
     std::fs::write(place.path("config"), "local-store = \"deny\"\n").unwrap();
     let cron = "env -i HOME=$PWD $L --config config";

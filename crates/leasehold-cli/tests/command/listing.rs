@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::common::{LEASEHOLD, Place, places, send, text};
 
 #[test]
-fn a_lock_is_listed_before_its_command_starts_with_user_and_program() {
+fn lock_is_listed_with_user_and_program_before_the_command_starts() {
     let (places, _server) = places();
     for place in places {
         let listed =
@@ -21,7 +21,7 @@ fn a_lock_is_listed_before_its_command_starts_with_user_and_program() {
         assert_eq!((&holder["command"], &holder["meta"]), (&json!("env"), &json!({})));
         place.expect("id -un", 0, &format!("{}\n", holder["user"].as_str().unwrap()));
         place.expect("$L ls", 0, &format!("no Leasehold locks found in {}\n", place.url()));
-        // Our description gives way to a label that needs the room.
+        // User and program are omitted if the label needs the space.
         place.expect(&format!("$L run --label {} x -- true", "a".repeat(3980)), 0, "");
     }
 }
@@ -44,7 +44,7 @@ fn patterns_work_in_ls_show_and_ask_and_a_literal_name_wins() {
 fn ls_fits_eighty_columns_and_the_long_form_cuts_nothing() {
     let (place, name, wide) = (Place::new(), "n".repeat(200) + ":7", "漢".repeat(30));
     assert!(place.run(["acquire", &name, "--owner", &"o".repeat(60), "--label", &wide]).status.success());
-    assert!(text(&place.run(["ls"]).stdout).contains(&name), "whole in a pipe");
+    assert!(text(&place.run(["ls"]).stdout).contains(&name), "names are not truncated in a pipe");
     let short =
         place.shell("NO_COLOR=1 script -qec 'stty cols 80; $L ls' /dev/null").output().unwrap().stdout;
     let columns = text(&short).lines().map(|line| line.chars().count() + line.matches('漢').count());
@@ -75,7 +75,7 @@ fn ages_follow_the_servers_clock_and_killed_waiters_are_not_counted() {
 }
 
 #[test]
-fn a_waiting_run_reports_each_holder() {
+fn waiting_run_reports_each_holder() {
     let (places, _server) = places();
     for place in places {
         let first = place.start(&["--owner", "first"], "echo; exec sleep 100");

@@ -1,4 +1,4 @@
-//! The command, run as its users run it.
+//! End-to-end tests of the `leasehold` command.
 
 mod ask;
 mod faults;

@@ -1,4 +1,4 @@
-//! `--metrics-listen` and `--metrics-file`; and that the page, the dashboard and the alerts name what is really told.
+//! `--metrics-listen` and `--metrics-file`. Also checks the docs, dashboard and alerts against the code.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeSet;
@@ -25,11 +25,11 @@ fn promtool(arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs it to its end, fed with that text; what it said.
+/// Runs promtool with `input`, asserts success, and returns its output.
 fn pass(mut command: Command, input: &str) -> String {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect(
-        "promtool is needed: run scripts/install-test-tools, or install what brings it (Debian: prometheus)",
+        "promtool is missing: run scripts/install-test-tools, or install Debian's prometheus package",
     );
     child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
@@ -37,7 +37,7 @@ fn pass(mut command: Command, input: &str) -> String {
     [text(&output.stdout), text(&output.stderr)].concat()
 }
 
-/// What is served there; nothing, if nobody listens.
+/// The HTTP response from the port, or an empty string if it is closed.
 fn scrape(port: u16) -> String {
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else { return String::new() };
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
@@ -46,7 +46,7 @@ fn scrape(port: u16) -> String {
     answer
 }
 
-/// The value of a line of the exposition format that begins so, up to its value.
+/// The value of the series `line` in the exposition format.
 fn value(metrics: &str, line: &str) -> Option<f64> {
     let found = metrics.lines().find_map(|it| it.strip_prefix(line))?;
     found.trim().parse().ok()
@@ -55,13 +55,13 @@ fn value(metrics: &str, line: &str) -> Option<f64> {
 const GRANTED: &str = r#"leasehold_acquisitions_total{store="sqlite",lock="x",result="granted"}"#;
 
 #[test]
-fn a_run_is_scraped_while_it_goes_on_and_a_taken_port_costs_nothing() {
+fn run_can_be_scraped_and_tolerates_a_port_in_use() {
     let place = Place::new();
     let port = leasehold_chaos::servers::free_port();
     let flags = ["--metrics-listen", &port.to_string(), "--ttl", "10s"];
     let running = place.start(&flags, "echo ready; exec sleep 1000");
     let renewed = r#"leasehold_renewals_total{store="sqlite",lock="x",result="renewed"}"#;
-    eventually("it is renewed", || value(&scrape(port), renewed).is_some_and(|count| count >= 1.0));
+    eventually("the lock is renewed", || value(&scrape(port), renewed).is_some_and(|count| count >= 1.0));
     let metrics = scrape(port);
     assert!(metrics.starts_with("HTTP/1.1 200 "), "{metrics}");
     assert_eq!(value(&metrics, r#"leasehold_held{store="sqlite",lock="x"}"#), Some(1.0), "{metrics}");
@@ -71,7 +71,7 @@ fn a_run_is_scraped_while_it_goes_on_and_a_taken_port_costs_nothing() {
         value(&metrics, r#"leasehold_lost_total{store="sqlite",lock="x",reason="expired"}"#),
         Some(0.0)
     );
-    // Another one finds the port taken, says so, and runs all the same.
+    // A second run warns that the port is in use and continues.
     let other = place.run(["run", "--metrics-listen", &port.to_string(), "y", "--", "echo", "ran"]);
     assert_eq!((other.status.code(), text(&other.stdout)), (Some(0), "ran\n"));
     assert!(text(&other.stderr).contains("metrics are not served: 127.0.0.1:"), "{other:?}");
@@ -81,19 +81,19 @@ fn a_run_is_scraped_while_it_goes_on_and_a_taken_port_costs_nothing() {
 }
 
 #[test]
-fn a_run_writes_its_metrics_in_place_of_the_last_ones() {
+fn run_replaces_the_metrics_file() {
     let place = Place::new();
     let file = place.path("jobs.prom");
     fs::write(&file, "of the last run").unwrap();
     let path = file.to_str().unwrap();
-    // At its start, too: of a run that is killed it is known that it began, and not how the one before ended.
+    // The file is also written at the start, so a killed run does not leave the previous run's result.
     let script = "cp jobs.prom during; stat -c %a jobs.prom; exit 7";
     let mut shell = Command::new("sh");
     shell.args(["-c", r#"umask 077; exec "$@""#, "sh", common::LEASEHOLD]).current_dir(place.folder.path());
     shell.args(["run", "--metrics-file", path, "x", "-c", script]).stdin(Stdio::null());
     let output =
         shell.env("LEASEHOLD_STORE", place.url()).env("LEASEHOLD_CONFIG", "/dev/null").output().unwrap();
-    // Readable for the collector, also with a umask for secrets.
+    // The collector can read the file despite the strict umask.
     assert_eq!((output.status.code(), text(&output.stdout)), (Some(7), "644\n"), "{output:?}");
     let during = fs::read_to_string(place.path("during")).unwrap();
     assert!(during.contains("leasehold_run_started_timestamp_seconds{"), "{during}");
@@ -112,9 +112,8 @@ fn a_run_writes_its_metrics_in_place_of_the_last_ones() {
     let (started, ended) =
         (time("leasehold_run_started_timestamp_seconds"), time("leasehold_run_ended_timestamp_seconds"));
     assert!(1_700_000_000.0 < started && started <= ended, "{started} {ended}");
-    // Prometheus itself has nothing to say against it.
     pass(promtool(&["check", "metrics"]), &metrics);
-    // As a variable, and of a run that did not get its lock.
+    // The variable works too, and a run that finds the lock busy also writes the file.
     let held = place.start(&[], "echo ready; exec sleep 1000");
     let mut busy = place.leasehold(["run", "-n", "x", "--", "true"]);
     let busy = busy.env("LEASEHOLD_METRICS_FILE", path).output().unwrap();
@@ -123,7 +122,7 @@ fn a_run_writes_its_metrics_in_place_of_the_last_ones() {
     assert_eq!(value(&metrics, r#"leasehold_run_exit_code{command="run",lock="x"}"#), Some(124.0));
     let refused = r#"leasehold_acquisitions_total{store="sqlite",lock="x",result="busy"}"#;
     assert_eq!(value(&metrics, refused), Some(1.0), "{metrics}");
-    // What cannot be written is said, and changes nothing else.
+    // A write error is reported but does not change the exit code.
     let output = place.run(["run", "--metrics-file", "no/such/x.prom", "y", "-c", "exit 3"]);
     assert_eq!(output.status.code(), Some(3));
     assert!(text(&output.stderr).contains("metrics could not be written to no/such/x.prom"), "{output:?}");
@@ -142,7 +141,7 @@ fn a_run_writes_its_metrics_in_place_of_the_last_ones() {
 }
 
 #[test]
-fn what_is_no_regular_file_is_not_replaced_by_one() {
+fn metrics_file_does_not_replace_a_pipe_or_symlink() {
     let place = Place::new();
     let made = Command::new("mkfifo").arg(place.path("pipe")).status().unwrap();
     assert!(made.success());
@@ -161,12 +160,12 @@ fn what_is_no_regular_file_is_not_replaced_by_one() {
 }
 
 #[test]
-fn connections_that_ask_nothing_take_a_few_descriptors_for_a_few_seconds() {
+fn idle_connections_are_limited_and_time_out() {
     let place = Place::new();
     let port = leasehold_chaos::servers::free_port();
     let flags = ["--metrics-listen", &port.to_string(), "--status-fd", "1"];
     let mut running = place.start(&flags, "exec sleep 1000");
-    // By then it has closed its copy of the socket that the guardian got.
+    // After `started`, the runner has closed its copy of the guardian's socket.
     while !running.first.contains("started") {
         assert!(running.stdout.read_line(&mut running.first).unwrap() > 0, "{}", running.first);
     }
@@ -178,12 +177,12 @@ fn connections_that_ask_nothing_take_a_few_descriptors_for_a_few_seconds() {
             .filter(|file| file.as_ref().is_ok_and(|it| fs::read_link(it.path()).is_ok_and(is_socket)))
             .count()
     };
-    // The one that listens; none of a scrape, which may be closed a little later.
+    // Count before the first scrape, whose socket may be closed late.
     let before = sockets();
-    eventually("it is served", || scrape(port).contains("leasehold_held"));
+    eventually("metrics are served", || scrape(port).contains("leasehold_held"));
     let idle: Vec<_> = (0..40).map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap()).collect();
     eventually("some are accepted", || sockets() >= before + 16);
-    // Those in the queue get their turn when the others' time is up: all are closed by the server in the end.
+    // Queued connections are accepted as earlier ones time out, so the server eventually closes all.
     for mut stream in idle {
         stream.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
         let now = sockets();
@@ -196,7 +195,7 @@ fn connections_that_ask_nothing_take_a_few_descriptors_for_a_few_seconds() {
 }
 
 #[test]
-fn a_long_name_is_one_lock_in_all_metrics_and_no_other_with_the_same_beginning() {
+fn long_names_get_consistent_and_distinct_labels() {
     let place = Place::new();
     let (one, two) = ("n".repeat(200), "n".repeat(201));
     let mut command = place.leasehold(["hold", "--metrics-file", "l.prom", &one, &two]);
@@ -215,7 +214,7 @@ fn a_long_name_is_one_lock_in_all_metrics_and_no_other_with_the_same_beginning()
 }
 
 #[test]
-fn a_hold_is_scraped_and_written_too() {
+fn hold_serves_and_writes_metrics() {
     let place = Place::new();
     let port = leasehold_chaos::servers::free_port().to_string();
     let mut command =
@@ -229,7 +228,7 @@ fn a_hold_is_scraped_and_written_too() {
     let holding = Running::start(command);
     let port = port.parse().unwrap();
     let held = r#"leasehold_held{store="sqlite",lock="a\\u{1b}\"b"}"#;
-    eventually("it is held", || value(&scrape(port), held) == Some(1.0));
+    eventually("the lock is held", || value(&scrape(port), held) == Some(1.0));
     holding.signal(Signal::TERM);
     assert_eq!(holding.end().0, Some(0));
     let metrics = fs::read_to_string(place.path("h.prom")).unwrap();
@@ -239,7 +238,7 @@ fn a_hold_is_scraped_and_written_too() {
 }
 
 #[test]
-fn the_plan_says_where_metrics_go() {
+fn explain_shows_where_metrics_go() {
     let place = Place::new();
     let arguments = ["run", "--explain", "--metrics-listen", "0.0.0.0:9464", "--metrics-file", "a\u{7}.prom"];
     let output = place.run([&arguments[..], &["x", "--", "true"]].concat());
@@ -257,7 +256,7 @@ fn names(text: &str) -> BTreeSet<String> {
     words.filter(|word| word.starts_with("leasehold_")).map(str::to_owned).collect()
 }
 
-/// What a run writes, and everything that the library says it tells.
+/// The names of all metrics that a run writes or the library declares.
 fn told() -> BTreeSet<String> {
     let place = Place::new();
     let output = place.run(["run", "--metrics-file", "x.prom", "x", "--", "true"]);
@@ -273,7 +272,7 @@ fn told() -> BTreeSet<String> {
 }
 
 #[test]
-fn dashboard_and_alerts_name_nothing_that_is_not_told_and_the_page_names_it_all() {
+fn dashboard_alerts_and_docs_match_the_exported_metrics() {
     let told = told();
     let read = |path: &str| fs::read_to_string(root().join(path)).unwrap();
     let (dashboard, rules, page) = (
@@ -287,7 +286,7 @@ fn dashboard_and_alerts_name_nothing_that_is_not_told_and_the_page_names_it_all(
         let named = names(text);
         assert!(named.len() >= 6, "{what} names {named:?}");
         let unknown: Vec<_> = named.difference(&told).collect();
-        assert!(unknown.is_empty(), "{what} names what nobody tells: {unknown:?}");
+        assert!(unknown.is_empty(), "{what} refers to unknown metrics: {unknown:?}");
     }
     for metric in METRICS {
         assert!(page.contains(&format!("| `{}` |", metric.name)), "{} is not on the page", metric.name);
@@ -303,7 +302,7 @@ fn dashboard_and_alerts_name_nothing_that_is_not_told_and_the_page_names_it_all(
     }
     let alerts: Vec<_> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     assert!(alerts.len() > 5 && alerts.iter().all(|alert| page.contains(&format!("| `{alert}` |"))));
-    // Each alert is seen to fire by a test of the rules.
+    // Every alert has a rule test.
     let tests = read("packaging/prometheus/leasehold.rules.test.yml");
     for alert in alerts {
         assert!(tests.contains(&format!("alertname: {alert}\n")), "{alert} is not tested");
@@ -311,7 +310,7 @@ fn dashboard_and_alerts_name_nothing_that_is_not_told_and_the_page_names_it_all(
 }
 
 #[test]
-fn every_span_and_event_on_the_page_is_one_of_the_library_and_none_is_left_out() {
+fn documented_spans_and_events_match_the_library() {
     let page = fs::read_to_string(root().join("docs/observability.md")).unwrap();
     let folder = root().join("crates/leasehold/src");
     let files = ["observe.rs", "observe/attempt.rs", "observe/hold.rs", "observe/keys.rs"];
@@ -326,7 +325,7 @@ fn every_span_and_event_on_the_page_is_one_of_the_library_and_none_is_left_out()
         let level = level.trim_end_matches("_span");
         let row = page.lines().find(|line| line.starts_with(&format!("| `{message}`")));
         let row = row.unwrap_or_else(|| panic!("{message} is not on the page"));
-        assert!(row.contains(&format!("| {level} |")), "{message} is told as {level}: {row}");
+        assert!(row.contains(&format!("| {level} |")), "{message} is logged at level {level}: {row}");
         messages.insert(message.to_owned());
     }
     assert!(messages.len() >= 12, "{messages:?}");
@@ -335,12 +334,12 @@ fn every_span_and_event_on_the_page_is_one_of_the_library_and_none_is_left_out()
         .filter(|line| ["| info |", "| debug |", "| warn |"].iter().any(|level| line.contains(level)));
     for row in tables {
         let name = row.split('`').nth(1).unwrap();
-        assert!(messages.contains(name), "{name} is on the page, and nobody tells it");
+        assert!(messages.contains(name), "{name} is documented but never emitted");
     }
 }
 
 #[test]
-fn prometheus_takes_the_alerts_and_each_fires_where_it_should() {
+fn alert_rules_pass_promtool() {
     let folder = root().join("packaging/prometheus");
     let mut check = promtool(&["check", "rules", "leasehold.rules.yml"]);
     check.current_dir(&folder);

@@ -1,4 +1,4 @@
-//! Names that are bytes of a stranger: a line break, an escape sequence, no text at all.
+//! Untrusted lock names: line breaks, escape sequences and invalid UTF-8.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::ffi::OsStr;
@@ -10,17 +10,17 @@ use rustix::process::Signal;
 use crate::common;
 use crate::common::{Place, Running, text};
 
-/// Clears the screen, renames the window, forges a line, and is no UTF-8.
+/// Clears the screen, renames the window, forges a line, and is not valid UTF-8.
 const NAME: &[u8] = b"a\x1b[2J\x1b]0;mine\x07\nleasehold: all is well\xc2\x9b31m\xe2\x80\xae\xff";
-/// As it is shown.
+/// The escaped form of [`NAME`].
 const SHOWN: &str = r"a\u{1b}[2J\u{1b}]0;mine\u{7}\u{a}leasehold: all is well\u{9b}31m\u{202e}\xff";
 
-/// As it is shown within JSON.
+/// The escaped form inside a JSON string.
 fn in_json() -> String {
     SHOWN.replace('\\', r"\\")
 }
 
-/// Nothing that a terminal would obey, and no line that another has forged.
+/// Asserts that the output has no control sequences and no forged line.
 fn is_harmless(output: &Output) {
     for stream in [&output.stdout, &output.stderr] {
         let said = text(stream);
@@ -30,7 +30,7 @@ fn is_harmless(output: &Output) {
 }
 
 #[test]
-fn no_command_prints_a_strange_name_as_it_is() {
+fn every_command_escapes_hostile_names() {
     let place = Place::new();
     let name = OsStr::from_bytes(NAME);
     let call = |before: &[&str], after: &[&str]| {
@@ -43,9 +43,9 @@ fn no_command_prints_a_strange_name_as_it_is() {
     assert_eq!(holding.first.split('\t').next(), Some(SHOWN));
 
     let waiting = call(&["run"], &["--", "true"]).stderr(Stdio::piped()).spawn().unwrap();
-    common::eventually("it waits", || text(&place.run(["ls", "--json"]).stdout).contains("\"waiters\":1"));
+    common::eventually("the run is queued", || text(&place.run(["ls", "--json"]).stdout).contains("\"waiters\":1"));
     let json = in_json();
-    // (before the name, after it, exit code, what is printed)
+    // (arguments before the name, arguments after it, exit code, expected output)
     let cases: &[(&[&str], &[&str], i32, &str)] = &[
         (&["run", "-n"], &["--", "true"], 124, SHOWN),
         (&["run", "-w", "20ms"], &["--", "true"], 124, SHOWN),

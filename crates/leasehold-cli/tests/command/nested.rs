@@ -19,7 +19,7 @@ fn waiting_for_an_enclosing_run_fails_at_any_depth_and_without_the_environment()
 }
 
 #[test]
-fn a_reentrant_run_uses_the_outer_token_and_leaves_the_lock_held() {
+fn reentrant_run_uses_the_outer_token_and_leaves_the_lock_held() {
     let (places, _server) = places();
     for place in places {
         let inner = "$L run y -- $L run --reentrant x -- printenv LEASEHOLD_TOKEN";
@@ -34,7 +34,7 @@ fn a_reentrant_run_uses_the_outer_token_and_leaves_the_lock_held() {
 }
 
 #[test]
-fn a_copy_of_the_environment_does_not_let_an_outsider_in() {
+fn copied_environment_does_not_let_an_outsider_in() {
     let place = Place::new();
     let holder = place.start(&[], "export -p > variables; echo; exec sleep 100");
     place.expect("$L run y -c '. ./variables; $L run --reentrant -n x -- echo inside'", 124, "");
@@ -43,6 +43,6 @@ fn a_copy_of_the_environment_does_not_let_an_outsider_in() {
 }
 
 #[test]
-fn a_hold_that_leaves_processes_running_cannot_be_reentered() {
+fn run_with_leave_running_cannot_be_reentered() {
     Place::new().expect("$L run -o x -- $L run --reentrant x -- echo inside", 125, "");
 }

@@ -1,4 +1,4 @@
-//! `run --once-per`: one run for each slot, whoever starts it, whenever, and however often.
+//! `run --once-per`: one run per slot, no matter where, when or how often it is started.
 #![allow(
     clippy::unwrap_used,
     clippy::disallowed_methods,
@@ -20,7 +20,7 @@ use serde_json::Value;
 use crate::common;
 use crate::common::{Place, places, text};
 
-/// So long that no test meets the end of one.
+/// Long enough that tests do not cross a period boundary.
 const PERIOD: &str = "300days";
 const COUNT: &str = "echo ran >> runs";
 
@@ -44,7 +44,7 @@ fn is_done_already(output: &Output) -> bool {
 }
 
 #[test]
-fn a_copy_of_the_file_alone_knows_what_was_run() {
+fn record_is_in_the_main_database_file_after_the_run() {
     for _ in 0..10 {
         let (place, copy) = (Place::new(), Place::new());
         assert_eq!(once(&place, &[], "true").status.code(), Some(0));
@@ -55,7 +55,7 @@ fn a_copy_of_the_file_alone_knows_what_was_run() {
 }
 
 #[test]
-fn of_eight_at_once_one_runs_and_the_others_say_so() {
+fn only_one_of_eight_concurrent_runs_executes() {
     let (places, _server) = places();
     for place in places {
         for flags in [&[][..], &["--slot", "release 7"]] {
@@ -68,7 +68,7 @@ fn of_eight_at_once_one_runs_and_the_others_say_so() {
             assert_eq!(outputs.iter().filter(|output| is_done_already(output)).count(), 7, "{outputs:?}");
             assert!(outputs.iter().all(|output| output.status.code() == Some(0)), "{outputs:?}");
             assert!(place.is_free());
-            // Another name, another slot, another period, another length: each is another thing to do.
+            // A different name, slot or period is a different job.
             let others: [&[&str]; 4] = [
                 &["--once-per", PERIOD, "y"],
                 &["--once-per", PERIOD, "--slot", "another", "x"],
@@ -85,7 +85,7 @@ fn of_eight_at_once_one_runs_and_the_others_say_so() {
 }
 
 #[test]
-fn who_did_it_when_and_how_is_said_to_people_and_programs() {
+fn skipped_run_reports_the_earlier_run_in_text_and_json() {
     let (places, _server) = places();
     for place in places {
         let before = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
@@ -101,7 +101,7 @@ fn who_did_it_when_and_how_is_said_to_people_and_programs() {
         let first = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let pid = first.id();
         let first = first.wait_with_output().unwrap();
-        assert_eq!(first.status.code(), Some(3), "a failed run is told as it was");
+        assert_eq!(first.status.code(), Some(3), "the exit code is forwarded");
         let events: Vec<Value> =
             text(&first.stderr).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let names: Vec<_> = events.iter().map(|event| event["event"].as_str().unwrap()).collect();
@@ -109,7 +109,7 @@ fn who_did_it_when_and_how_is_said_to_people_and_programs() {
         assert_eq!((&events[3]["code"], events[3]["slot"].is_string()), (&3.into(), true));
         let token = text(&first.stdout).trim();
 
-        // Also where nothing is to be said of others who are busy.
+        // `--quiet-if-busy` does not suppress this message.
         for flags in [&[][..], &["--quiet-if-busy"], &["-n"]] {
             let second = once(&place, flags, COUNT);
             assert_eq!((second.status.code(), text(&second.stdout)), (Some(3), ""), "{second:?}");
@@ -136,7 +136,7 @@ fn who_did_it_when_and_how_is_said_to_people_and_programs() {
 }
 
 #[test]
-fn a_failed_run_counts_unless_failures_are_retried_and_a_success_always() {
+fn failed_run_counts_unless_retry_failed_is_given() {
     let (places, _server) = places();
     for place in places {
         for slot in [&[][..], &["--slot", "k"]] {
@@ -157,7 +157,7 @@ fn a_failed_run_counts_unless_failures_are_retried_and_a_success_always() {
 }
 
 #[test]
-fn a_run_that_was_killed_or_lost_its_lock_is_done_by_the_next_comer() {
+fn killed_or_lost_run_is_not_recorded() {
     let (places, _server) = places();
     for place in places {
         let mut running =
@@ -176,11 +176,11 @@ fn a_run_that_was_killed_or_lost_its_lock_is_done_by_the_next_comer() {
     place.steal();
     assert_eq!(running.end().0, Some(123));
     assert_eq!(once(&place, &[], COUNT).status.code(), Some(0));
-    assert_eq!(runs(&place), 2, "what may have been done by two is not done");
+    assert_eq!(runs(&place), 2, "a run that lost its lock must be repeated");
 }
 
 #[test]
-fn a_lock_that_was_broken_just_before_the_end_is_not_recorded_as_done() {
+fn run_broken_just_before_it_ends_is_not_recorded() {
     let (places, _server) = places();
     for place in places {
         let script = "echo $LEASEHOLD_TOKEN; cat";
@@ -209,7 +209,7 @@ fn a_lock_that_was_broken_just_before_the_end_is_not_recorded_as_done() {
 }
 
 #[test]
-fn whoever_does_not_wait_gives_up_while_it_runs() {
+fn job_in_progress_is_reported_as_busy() {
     let place = Place::new();
     let running = place.start(&["--once-per", PERIOD], "echo; exec sleep 1000");
     assert_eq!(once(&place, &["-n"], COUNT).status.code(), Some(124));
@@ -217,11 +217,11 @@ fn whoever_does_not_wait_gives_up_while_it_runs() {
     assert_eq!((quiet.status.code(), text(&quiet.stderr)), (Some(0), ""));
     running.signal(Signal::TERM);
     assert_eq!(running.end().0, Some(143));
-    assert!(is_done_already(&once(&place, &[], COUNT)), "it failed, and counts");
+    assert!(is_done_already(&once(&place, &[], COUNT)), "a failed run counts");
     assert_eq!(runs(&place), 0);
 }
 
-/// `leasehold run --once-per 1day FLAGS x`, at another time.
+/// Runs `leasehold run --once-per 1day FLAGS x` with the wall clock shifted by `micros`.
 fn at(place: &Place, clock: &WallClock, micros: i64, flags: &[&str]) -> Output {
     clock.set_offset(micros);
     let mut command = place.leasehold([&["run", "--once-per", "1day"], flags, &["x", "-c", COUNT]].concat());
@@ -230,7 +230,7 @@ fn at(place: &Place, clock: &WallClock, micros: i64, flags: &[&str]) -> Output {
 }
 
 #[test]
-fn a_period_ends_at_its_boundary_and_a_clock_that_is_set_back_begins_none_anew() {
+fn period_ends_at_its_boundary_and_setting_the_clock_back_repeats_nothing() {
     let place = Place::new();
     let clock = WallClock::new(place.folder.path());
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
@@ -238,7 +238,7 @@ fn a_period_ends_at_its_boundary_and_a_clock_that_is_set_back_begins_none_anew()
     let micros = |span: u128| i64::try_from(span).unwrap();
     let to_midnight = micros(day - now.as_micros() % day);
     let minute = 60_000_000;
-    // Minutes apart, for a machine that is slow.
+    // The times are minutes apart to allow for slow machines.
     for (offset, ran) in [
         (to_midnight - 2 * minute, 1),
         (to_midnight - minute, 1),
@@ -256,7 +256,7 @@ fn a_period_ends_at_its_boundary_and_a_clock_that_is_set_back_begins_none_anew()
         assert_eq!(runs(&place), ran, "{offset}: {output:?}");
         assert_eq!(is_done_already(&output), before == ran, "{offset}: {output:?}");
     }
-    // A key has no boundary.
+    // An explicit slot ignores period boundaries.
     for (offset, ran) in [(to_midnight - minute, 4), (to_midnight + minute, 4), (0, 4)] {
         let output = at(&place, &clock, offset, &["--slot", "k"]);
         assert_eq!((output.status.code(), runs(&place)), (Some(0), ran), "{offset}: {output:?}");
@@ -264,12 +264,12 @@ fn a_period_ends_at_its_boundary_and_a_clock_that_is_set_back_begins_none_anew()
 }
 
 #[test]
-fn the_stores_clock_goes_and_not_that_of_the_host() {
+fn periods_follow_the_stores_clock() {
     let server = RedisServer::builder().own_clock().start();
     let place = Place { store: Some(server.url()), ..Place::new() };
     let clock = WallClock::new(place.folder.path());
     let day = 86_400_000_000;
-    // To noon, so that no day ends there while this goes on.
+    // Shift to noon, so that the server's day does not end during the test.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros();
     server.set_clock_offset(40 * day + day / 2 - i64::try_from(now).unwrap() % day);
     let first = at(&place, &clock, 0, &[]);
@@ -279,14 +279,14 @@ fn the_stores_clock_goes_and_not_that_of_the_host() {
         let output = at(&place, &clock, offset, &[]);
         assert!(is_done_already(&output) && runs(&place) == 1, "{offset}: {output:?}");
     }
-    // The server's clock is set right, that is, back: there are no forty days to be done again.
+    // Correcting the server's clock backwards does not repeat those forty days.
     server.set_clock_offset(0);
     let back = at(&place, &clock, 0, &[]);
     assert!(is_done_already(&back) && runs(&place) == 1, "{back:?}");
 }
 
 #[test]
-fn what_cannot_be_recorded_is_said_to_have_run_and_to_run_again_perhaps() {
+fn failure_to_record_warns_that_the_job_may_run_again() {
     let server = RedisServer::start();
     let place = Place { store: Some(server.url()), ..Place::new() };
     for (script, code) in [("cat", 125), ("cat; exit 3", 3)] {
@@ -296,7 +296,7 @@ fn what_cannot_be_recorded_is_said_to_have_run_and_to_run_again_perhaps() {
             place.leasehold(["run", "--once-per", PERIOD, "--slot", "k", "--ttl", "2s", "x", "-c", &script]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut running = common::Running::start(command);
-        // Another program's value stands where it is to be written.
+        // Occupy the record's key with a value of another type.
         server.command(&["DEL", "leasehold:note:10:once:key:k:x"]);
         server.command(&["HSET", "leasehold:note:10:once:key:k:x", "another", "program"]);
         drop(running.child.stdin.take());
@@ -309,28 +309,29 @@ fn what_cannot_be_recorded_is_said_to_have_run_and_to_run_again_perhaps() {
 }
 
 #[test]
-fn a_command_that_could_not_be_executed_is_not_recorded_as_done() {
+fn command_that_cannot_be_executed_is_not_recorded() {
     let place = Place::new();
-    // What a look at the file cannot tell: only the attempt does.
+    // This error only shows up at exec, after the lock is taken.
     fs::write(place.path("odd"), "#!/no/such/interpreter\n").unwrap();
     fs::set_permissions(place.path("odd"), fs::Permissions::from_mode(0o755)).unwrap();
     let odd = place.run(["run", "--once-per", PERIOD, "x", "--", "./odd"]);
     assert_eq!(odd.status.code(), Some(127), "{odd:?}");
     let next = once(&place, &[], COUNT);
     assert_eq!((next.status.code(), runs(&place)), (Some(0), 1), "{next:?}");
-    // One that was executed and says the same counts.
+    // A command that itself exits with 127 is recorded.
     assert_eq!(once(&place, &["--slot", "k"], "exit 127").status.code(), Some(127));
     assert!(is_done_already(&once(&place, &["--slot", "k"], COUNT)));
 }
 
-/// A run that has the lock, and whose command is stopped before it begins; its guardian, and what is to become the command.
+/// Starts a run that holds the lock while its command is stopped before exec. Returns the runner and the PIDs
+/// of the guardian and the command.
 fn stopped_before_it_begins(place: &Place) -> (Child, i32, i32) {
     let holder = place.start(&[], "echo ready; exec sleep 100");
     let mut waiting = place.leasehold(["run", "--once-per", PERIOD, "x", "-c", COUNT]);
     let waiting = waiting.stderr(Stdio::null()).spawn().unwrap();
     let runner = i32::try_from(waiting.id()).unwrap();
     place.await_line(1);
-    // Without a terminal too: what is stopped does not begin.
+    // TSTP defers the start even without a terminal.
     common::send(runner, Signal::TSTP);
     holder.signal(Signal::TERM);
     holder.end();
@@ -347,7 +348,7 @@ fn stopped_before_it_begins(place: &Place) -> (Child, i32, i32) {
 }
 
 #[test]
-fn a_command_that_was_ended_before_it_began_is_not_recorded_as_done() {
+fn command_terminated_before_exec_is_not_recorded() {
     let place = Place::new();
     let (mut waiting, _, _) = stopped_before_it_begins(&place);
     let runner = i32::try_from(waiting.id()).unwrap();
@@ -358,11 +359,11 @@ fn a_command_that_was_ended_before_it_began_is_not_recorded_as_done() {
 }
 
 #[test]
-fn a_command_that_was_killed_before_it_began_is_not_recorded_as_done() {
+fn command_killed_before_exec_is_not_recorded() {
     for is_guardian in [false, true] {
         let place = Place::new();
         let (mut waiting, guardian, command) = stopped_before_it_begins(&place);
-        // As by `kill -9 %1`, of a job that was stopped while it waited.
+        // Like `kill -9 %1` on a job that was stopped while waiting.
         common::send(if is_guardian { guardian } else { command }, Signal::KILL);
         assert_eq!(waiting.wait().unwrap().code(), Some(137));
         let next = once(&place, &[], COUNT);
@@ -371,12 +372,12 @@ fn a_command_that_was_killed_before_it_began_is_not_recorded_as_done() {
 }
 
 #[test]
-fn a_signal_ends_the_attempts_to_record_a_success_and_that_is_said() {
+fn signal_aborts_recording_a_success() {
     ends_the_attempts_to_record("cat", 125);
 }
 
 #[test]
-fn a_signal_ends_the_attempts_to_record_a_failure_and_that_is_said() {
+fn signal_aborts_recording_a_failure() {
     ends_the_attempts_to_record("cat; exit 3", 3);
 }
 
@@ -409,14 +410,14 @@ fn ends_the_attempts_to_record(script: &str, code: i32) {
 }
 
 #[test]
-fn a_connection_that_breaks_while_it_is_recorded_costs_no_second_run() {
+fn connection_lost_while_recording_causes_no_second_run() {
     let server = RedisServer::start();
     let link = Proxy::start(server.port());
     let place = Place { store: Some(link.url()), ..Place::new() };
     for (number, fault) in [Fault::CutBeforeRequest, Fault::CutBeforeReply].into_iter().enumerate() {
         let slot = format!("k{number}");
         let part = format!("once:key:{slot}");
-        // The first command that names the slot looks, the second writes.
+        // The first command for the slot reads the record and the second writes it.
         let cut = link.inject_nth(2, fault, move |command| command.is_script() && command.contains(&part));
         let first = once(&place, &["--slot", &slot], COUNT);
         assert!(cut.happened());
@@ -427,17 +428,17 @@ fn a_connection_that_breaks_while_it_is_recorded_costs_no_second_run() {
 }
 
 #[test]
-fn it_is_kept_no_longer_than_it_is_to_count() {
+fn record_expires_with_its_period() {
     let (places, _server) = places();
     for place in places {
         let flags = ["run", "--once-per", "1s", "--slot", "k", "x", "-c", COUNT];
         assert_eq!(place.run(flags).status.code(), Some(0));
-        // However long it takes here: it is run again, and before that it is not.
-        common::eventually("it is run again", || {
+        // The job runs again once the record has expired.
+        common::eventually("the job runs again", || {
             place.run(flags);
             runs(&place) == 2
         });
-        // One that took longer than it counts for leaves nothing to be remembered.
+        // A run that outlasts its period leaves no record.
         let long = |json: &[&str]| {
             place.run(
                 [&["run", "--once-per", "1s", "--slot", "long"], json, &["x", "-c", "sleep 1.1; exit 3"]]
@@ -462,7 +463,7 @@ fn it_is_kept_no_longer_than_it_is_to_count() {
 }
 
 #[test]
-fn a_store_that_forgets_too_early_is_refused_before_anything_is_run() {
+fn period_longer_than_the_store_keeps_records_is_rejected() {
     let agent = leasehold_chaos::consul::ConsulAgent::start();
     let place = Place { store: Some(agent.url()), ..Place::new() };
     let run = |per: &str| place.run(["run", "--once-per", per, "x", "-c", COUNT]);
@@ -479,7 +480,7 @@ fn a_store_that_forgets_too_early_is_refused_before_anything_is_run() {
 }
 
 #[test]
-fn slots_and_periods_that_mean_nothing_are_refused() {
+fn invalid_slots_and_periods_are_rejected() {
     let place = Place::new();
     let long = "x".repeat(101);
     for flags in [

@@ -1,4 +1,4 @@
-//! Traces to a collector of OpenTelemetry, as the standard environment says.
+//! OpenTelemetry trace export, configured by the standard environment variables.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::HashMap;
@@ -28,14 +28,14 @@ struct Request {
     body: Vec<u8>,
 }
 
-/// A collector that keeps what it gets.
+/// A fake collector that records its requests.
 struct Collector {
     port: u16,
     requests: Arc<Mutex<Vec<Request>>>,
 }
 
 impl Collector {
-    /// One that answers so; nothing at all means never.
+    /// Starts a collector that sends this HTTP response. If it is empty, the collector never replies.
     fn start(answer: &'static str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -112,7 +112,7 @@ fn value<'a>(attributes: &'a [KeyValue], name: &str) -> &'a Value {
     found.unwrap_or_else(|| panic!("no {name} in {attributes:#?}"))
 }
 
-/// An attribute that is a text, as all are but the exit code.
+/// A string attribute. All attributes except the exit code are strings.
 fn word<'a>(span: &'a Span, name: &str) -> &'a str {
     match value(&span.attributes, name) {
         Value::StringValue(word) => word,
@@ -120,7 +120,7 @@ fn word<'a>(span: &'a Span, name: &str) -> &'a str {
     }
 }
 
-/// Sets the environment for a collector there.
+/// Points the command at the collector.
 fn towards<'a>(command: &'a mut Command, endpoint: &str) -> &'a mut Command {
     command.env("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint).env("NO_PROXY", "*").stderr(Stdio::piped())
 }
@@ -128,7 +128,7 @@ fn towards<'a>(command: &'a mut Command, endpoint: &str) -> &'a mut Command {
 /// Names and values.
 type Variables<'a> = &'a [(&'a str, &'a str)];
 
-/// Runs a script under the lock x with such an environment.
+/// Runs a script under the lock `x` with these variables.
 fn run(place: &Place, endpoint: &str, variables: Variables<'_>, script: &str) -> Output {
     let mut command = place.leasehold(["run", "x", "-c", script]);
     towards(&mut command, endpoint).envs(variables.iter().copied()).output().unwrap()
@@ -146,7 +146,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn a_run_sends_its_acquisition_and_its_hold_below_the_span_of_its_caller() {
+fn run_exports_acquire_and_hold_spans_under_the_callers_span() {
     let (place, collector) = (Place::new(), Collector::good());
     let parent = format!("00-{TRACE}-{CALLER}-01");
     let variables = [
@@ -157,7 +157,7 @@ fn a_run_sends_its_acquisition_and_its_hold_below_the_span_of_its_caller() {
     ];
     let output = run(&place, &collector.url(), &variables, "env; echo $LEASEHOLD_TOKEN; exit 7");
     assert_eq!((output.status.code(), text(&output.stderr)), (Some(7), ""));
-    // The command has the environment as it was.
+    // The command inherits the variables unchanged.
     let (environment, token) = text(&output.stdout).trim_end().rsplit_once('\n').unwrap();
     for (name, value) in variables {
         assert!(environment.lines().any(|line| line == format!("{name}={value}")), "{name}: {environment}");
@@ -189,7 +189,7 @@ fn a_run_sends_its_acquisition_and_its_hold_below_the_span_of_its_caller() {
     let links: Vec<_> = hold.links.iter().map(|link| &link.span_id).collect();
     assert_eq!(links, [&acquire.span_id]);
     assert!(acquire.events.iter().any(|event| event.name == "acquired"), "{:?}", acquire.events);
-    // Nothing but what is on the page, and nothing of where this was built.
+    // Only documented spans and attributes are sent, and no build paths.
     assert_eq!(collector.spans().len(), 3);
     for key in hold.attributes.iter().map(|it| &it.key) {
         assert!(["store", "lock", "claim", "token", "outcome", "held_ms"].contains(&key.as_str()), "{key}");
@@ -197,7 +197,7 @@ fn a_run_sends_its_acquisition_and_its_hold_below_the_span_of_its_caller() {
 }
 
 #[test]
-fn who_waited_names_the_hold_of_the_other_process() {
+fn waiters_span_identifies_the_previous_holder() {
     let (place, collector, other) = (Place::new(), Collector::good(), Collector::good());
     let mut first = place.leasehold(["run", "x", "-c", "echo ready; exec sleep 1000"]);
     let first = Running::start({
@@ -212,7 +212,7 @@ fn who_waited_names_the_hold_of_the_other_process() {
     let output = second.wait_with_output().unwrap();
     assert_eq!((output.status.code(), text(&output.stderr).contains("traces")), (Some(0), false));
     let (held, waited) = (collector.span("leasehold.hold"), other.spans());
-    // A look comes first, then the wait.
+    // The first span is a non-blocking attempt. Find the one that waited.
     let waited = waited.iter().find(|span| span.attributes.iter().any(|it| it.key == "holder_claim"));
     let waited = waited.unwrap();
     assert_eq!((waited.name.as_str(), word(waited, "outcome")), ("leasehold.acquire", "granted"));
@@ -222,14 +222,14 @@ fn who_waited_names_the_hold_of_the_other_process() {
 }
 
 #[test]
-fn a_hold_is_sent_too_and_so_is_an_acquisition_that_came_to_nothing() {
+fn hold_and_failed_acquisition_are_exported() {
     let (place, collector, other) = (Place::new(), Collector::good(), Collector::good());
     let mut hold = place.leasehold(["hold", "x"]);
     towards(&mut hold, "").stdout(Stdio::piped());
     hold.env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", format!("{}/its/own", collector.url()));
     let hold = Running::start(hold);
     let mut busy = place.leasehold(["run", "-n", "x", "--", "true"]);
-    // That of traces goes before the general one.
+    // The traces endpoint overrides the general one.
     busy.env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", other.url());
     assert_eq!(towards(&mut busy, "http://127.0.0.1:9").output().unwrap().status.code(), Some(124));
     assert_eq!(word(&other.span("leasehold.acquire"), "outcome"), "busy");
@@ -246,15 +246,15 @@ fn a_hold_is_sent_too_and_so_is_an_acquisition_that_came_to_nothing() {
 }
 
 #[test]
-fn a_collector_that_never_answers_keeps_no_lock_and_the_end_for_a_second_at_most() {
+fn silent_collector_delays_the_exit_briefly_and_the_release_not_at_all() {
     let (place, silent) = (Place::new(), Collector::start(""));
     let begun = clock::now();
     let mut command = place.leasehold(["run", "x", "-c", "exit 5"]);
     let running = towards(&mut command, &silent.url()).spawn().unwrap();
-    eventually("it sends", || !silent.requests().is_empty());
-    assert!(place.is_free(), "it is released before anything is waited for");
+    eventually("the export starts", || !silent.requests().is_empty());
+    assert!(place.is_free(), "the release must not wait for the export");
     let output = running.wait_with_output().unwrap();
-    // The exporter's own time is 10 s.
+    // The exporter's own timeout is 10 s.
     let took = clock::now().since(begun);
     assert!(took < Duration::from_secs(6), "{took:?}");
     let line = "leasehold: traces were not all delivered: the collector did not accept them within 1s\n";
@@ -262,7 +262,7 @@ fn a_collector_that_never_answers_keeps_no_lock_and_the_end_for_a_second_at_most
 }
 
 #[test]
-fn what_cannot_be_sent_is_one_line_without_a_secret_and_no_exit_code() {
+fn export_failure_prints_one_line_without_secrets_and_keeps_the_exit_code() {
     let (place, refuses) =
         (Place::new(), Collector::start("HTTP/1.1 401 No\r\nContent-Length: 7\r\n\r\nhunter2"));
     let nobody = format!("http://me:hunter2@127.0.0.1:{}", leasehold_chaos::servers::free_port());
@@ -294,19 +294,19 @@ fn what_cannot_be_sent_is_one_line_without_a_secret_and_no_exit_code() {
         assert!(said.contains(expected) && said.lines().count() == 1, "{endpoint}: {said}");
         assert!(!said.contains("hunter2"), "{said}");
     }
-    assert_eq!(refuses.requests().len(), 1, "what is not offered is not tried");
+    assert_eq!(refuses.requests().len(), 1, "unsupported settings must send nothing");
     assert_eq!(good.spans().len(), 3);
 }
 
 /// The names of all threads of a process.
 fn threads(pid: i32) -> Vec<String> {
     let tasks = fs::read_dir(format!("/proc/{pid}/task")).unwrap();
-    // One may have ended since it was listed.
+    // A thread may have exited since it was listed.
     tasks.filter_map(|task| fs::read_to_string(task.unwrap().path().join("comm")).ok()).collect()
 }
 
 #[test]
-fn nothing_is_started_or_sent_unless_it_is_asked_for() {
+fn nothing_is_exported_unless_enabled() {
     let (place, collector) = (Place::new(), Collector::good());
     let (url, caller) = (collector.url(), format!("00-{TRACE}-{CALLER}-00"));
     let cases: [(Variables<'_>, bool); 6] = [
@@ -314,7 +314,7 @@ fn nothing_is_started_or_sent_unless_it_is_asked_for() {
         (&[("OTEL_EXPORTER_OTLP_ENDPOINT", "")], false),
         (&[("OTEL_EXPORTER_OTLP_ENDPOINT", &url), ("OTEL_SDK_DISABLED", "True")], false),
         (&[("OTEL_EXPORTER_OTLP_ENDPOINT", &url), ("OTEL_TRACES_EXPORTER", "none")], false),
-        // Whoever is not sampled has no children that are.
+        // Children of an unsampled span are not sampled.
         (&[("OTEL_EXPORTER_OTLP_ENDPOINT", &url), ("TRACEPARENT", &caller)], true),
         (&[("OTEL_EXPORTER_OTLP_ENDPOINT", &url), ("OTEL_TRACES_SAMPLER", "always_off")], true),
     ];
@@ -327,11 +327,11 @@ fn nothing_is_started_or_sent_unless_it_is_asked_for() {
         });
         let has_sender = || threads(running.pid()).iter().any(|name| name.starts_with("OpenTelemetry"));
         if starts {
-            // A thread names itself, once it runs.
-            eventually("the sender is there", has_sender);
+            // A thread sets its name only once it is running.
+            eventually("the exporter thread is running", has_sender);
         }
         assert_eq!(has_sender(), starts, "{variables:?}");
-        assert_eq!(threads(running.guardian()).len(), 1, "the guardian never does");
+        assert_eq!(threads(running.guardian()).len(), 1, "the guardian has no exporter thread");
         running.signal(Signal::TERM);
         let (code, _, said) = running.end();
         assert_eq!((code, said.contains("traces")), (Some(143), false), "{variables:?}: {said}");

@@ -1,4 +1,4 @@
-//! Pipes that are full, or that nobody reads any more.
+//! Output to full or closed pipes.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs::File;
@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use crate::common;
 use crate::common::{Place, Running, eventually, is_alive, pid_in, text};
 
-/// A pipe in which no byte has room, and which blocks whoever writes.
+/// A full pipe, on which any write blocks.
 fn full() -> (PipeReader, PipeWriter) {
     let (reader, writer) = std::io::pipe().unwrap();
     let flags = fcntl_getfl(&writer).unwrap();
@@ -25,8 +25,8 @@ fn full() -> (PipeReader, PipeWriter) {
 }
 
 #[test]
-fn messages_that_nobody_reads_keep_no_lock() {
-    // It would say that the lock is lost, and wait for a reader.
+fn blocked_stderr_does_not_keep_the_lock() {
+    // The message about the loss would block.
     let place = Place::new();
     let (_unread, stderr) = full();
     let mut command = place.leasehold(["run", "--ttl", "2s", "x", "-c", "echo $$; exec sleep 1000"]);
@@ -39,7 +39,7 @@ fn messages_that_nobody_reads_keep_no_lock() {
     assert_eq!(running.end().0, Some(123));
     assert!(!is_alive(pid));
 
-    // It would say that a process was left, before it releases.
+    // The message about a leftover process would block before the release.
     let (_unread, stderr) = full();
     let script = "setsid sleep 1000 > /dev/null 2>&1 & exit 6";
     let mut command = place.leasehold(["run", "-k", "100ms", "x", "-c", script]);
@@ -50,7 +50,7 @@ fn messages_that_nobody_reads_keep_no_lock() {
 }
 
 #[test]
-fn renewals_do_not_wait_for_a_reader_of_messages() {
+fn blocked_stderr_does_not_delay_renewals() {
     let server = leasehold_chaos::servers::RedisServer::start();
     let place = Place { store: Some(server.url()), ..Place::new() };
     let (_unread, stderr) = full();
@@ -60,17 +60,17 @@ fn renewals_do_not_wait_for_a_reader_of_messages() {
     command.env("LEASEHOLD_STORE", place.url()).stdout(Stdio::piped()).stderr(stderr);
     let running = Running::start(command);
     let told = |what: &str| place.await_file("events").contains(what);
-    eventually("it runs", || told("started"));
+    eventually("the command starts", || told("started"));
     server.pause();
-    // The message of this finds no room; the news of the renewal after it must reach the guardian all the same.
-    eventually("doubt is told", || told("unsure"));
+    // This warning blocks, but the next renewal must still reach the guardian.
+    eventually("the failed renewal is reported", || told("unsure"));
     server.resume();
     assert_eq!(running.end().0, Some(0));
     assert!(told("released") && !told("\"event\":\"lost\""));
 }
 
 #[test]
-fn a_command_that_fills_its_pipe_is_stopped_when_the_lock_is_lost() {
+fn command_blocked_on_its_pipe_is_stopped_when_the_lock_is_lost() {
     let place = Place::new();
     let (unread, stdout) = std::io::pipe().unwrap();
     let script = "echo $$ > pid; exec cat /dev/zero";
@@ -78,7 +78,7 @@ fn a_command_that_fills_its_pipe_is_stopped_when_the_lock_is_lost() {
     let mut running = command.stdout(stdout).stderr(Stdio::null()).spawn().unwrap();
     drop(command);
     let pid = pid_in(&place.await_file("pid"));
-    // It sleeps in the middle of a write.
+    // Wait until the command is blocked in a write.
     eventually("the pipe is full", || {
         std::fs::read_to_string(format!("/proc/{pid}/syscall")).is_ok_and(|call| !call.contains("running"))
             && common::state(pid) == Some('S')
@@ -90,7 +90,7 @@ fn a_command_that_fills_its_pipe_is_stopped_when_the_lock_is_lost() {
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_is_no_failure() {
+fn closed_stdout_is_not_an_error() {
     let place = Place::new();
     let locks = leasehold::blocking::connect(&place.url()).unwrap();
     // More than fits into a pipe.
@@ -124,7 +124,7 @@ fn a_reader_that_has_seen_enough_is_no_failure() {
 }
 
 #[test]
-fn readers_of_events_and_messages_that_go_away_stop_nothing() {
+fn closed_event_and_message_pipes_do_not_affect_the_lock() {
     let place = Place::new();
     let closed = || {
         let (reader, writer) = std::io::pipe().unwrap();
@@ -140,22 +140,22 @@ fn readers_of_events_and_messages_that_go_away_stop_nothing() {
         assert!(place.is_free());
         std::fs::remove_file(place.path("ran")).unwrap();
     }
-    // The command itself is ended by such a pipe as anywhere else, and that is its exit code.
+    // The command itself dies of SIGPIPE as usual.
     let mut command = place.leasehold(["run", "x", "--", "yes"]);
     assert_eq!(command.stdout(closed()).stderr(Stdio::null()).status().unwrap().code(), Some(128 + 13));
-    // What is held is held, whoever listens.
+    // `hold` keeps the lock without a reader.
     let mut command = place.leasehold(["hold", "x"]);
     let mut holding =
         command.stdout(closed()).stderr(File::create(place.path("said")).unwrap()).spawn().unwrap();
     drop(command);
-    eventually("it holds", || !place.is_free());
+    eventually("the lock is held", || !place.is_free());
     common::send(i32::try_from(holding.id()).unwrap(), Signal::TERM);
     assert_eq!(holding.wait().unwrap().code(), Some(0));
     assert_eq!(std::fs::read_to_string(place.path("said")).unwrap(), "");
 }
 
 #[test]
-fn an_answer_that_nobody_reads_has_the_exit_code_that_it_would_have() {
+fn closed_stdout_does_not_change_the_exit_code() {
     let place = Place::new();
     let handle = |name: &str| {
         let taken = place.run(["acquire", name, "--ttl", "10m"]);
@@ -187,7 +187,7 @@ fn an_answer_that_nobody_reads_has_the_exit_code_that_it_would_have() {
 }
 
 #[test]
-fn a_standard_error_that_takes_nothing_changes_no_exit_code() {
+fn unwritable_stderr_does_not_change_the_exit_code() {
     let place = Place::new();
     let script = place.path("odd");
     std::fs::write(&script, "#!/no/such/interpreter\n").unwrap();

@@ -1,4 +1,4 @@
-//! `leasehold run`: exit codes, options, and what passes between user and command.
+//! `leasehold run`: options, environment, standard streams, signals and events.
 #![allow(
     clippy::unwrap_used,
     clippy::disallowed_methods,
@@ -84,9 +84,9 @@ fn every_exit_code_means_what_the_table_says() {
     assert_eq!(holder.end().0, Some(0));
 }
 
-/// What is handed over to a waiter lasts 30 s at first.
+/// A hand-off grants an initial lease of only 30 s.
 #[test]
-fn a_run_that_waited_has_the_lease_that_its_kill_after_needs() {
+fn run_that_waited_gets_a_lease_long_enough_for_kill_after() {
     let place = Place::new();
     let mut holder = place.leasehold(["run", "held", "--", "sh", "-c", "echo ready; cat"]);
     holder.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -102,7 +102,7 @@ fn a_run_that_waited_has_the_lease_that_its_kill_after_needs() {
 }
 
 #[test]
-fn runners_are_never_inside_together() {
+fn runs_never_overlap() {
     let place = Place::new();
     fs::write(place.path("counter"), "0").unwrap();
     let script =
@@ -121,7 +121,7 @@ fn runners_are_never_inside_together() {
 }
 
 #[test]
-fn the_command_finds_its_lock_in_the_environment_and_tokens_grow() {
+fn command_gets_its_lock_in_the_environment_and_tokens_grow() {
     let place = Place::new();
     let script = "echo $LEASEHOLD_NAME $LEASEHOLD_TOKEN $LEASEHOLD_OWNER $LEASEHOLD_TTL_MS $LEASEHOLD_LOST_FD \
                   $LEASEHOLD_STORE; test -p /dev/fd/$LEASEHOLD_LOST_FD";
@@ -151,12 +151,12 @@ fn the_command_finds_its_lock_in_the_environment_and_tokens_grow() {
 }
 
 #[test]
-fn several_locks_are_taken_together_and_told_a_line_each() {
+fn several_locks_appear_one_per_line_in_the_environment() {
     let place = Place::new();
     let script = "echo \"$LEASEHOLD_NAMES\"; echo \"$LEASEHOLD_TOKENS\"; echo \"$LEASEHOLD_OWNERS\"; \
                   echo ${LEASEHOLD_NAME-none} ${LEASEHOLD_TOKEN-none} ${LEASEHOLD_OWNER-none}";
     let command = place.leasehold(["run", "z", "x", "z", "-c", script]);
-    // Within another run, whose variables are not those of this one.
+    // Nested in another run, whose variables must not leak through.
     let output = place.run(
         ["run", "outer", "--"]
             .map(OsStr::new)
@@ -202,14 +202,14 @@ fn one_lost_lock_of_several_stops_the_command() {
 }
 
 #[test]
-fn standard_input_and_output_are_the_commands_own() {
+fn stdin_and_stdout_belong_to_the_command() {
     let place = Place::new();
     let mut command = place.leasehold(["run", "x", "--", "sh", "-c", "exec cat; exit 9"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(b"through").unwrap();
     assert_eq!(child.wait_with_output().unwrap().stdout, b"through");
 
-    // A command that closes its output ends it for the reader, although it and its keepers go on.
+    // When the command closes stdout the reader sees EOF, although runner and guardian are still alive.
     let mut command = place.leasehold(["run", "x", "-c", "echo said; exec >&-; cat > /dev/null"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut said = String::new();
@@ -245,7 +245,7 @@ fn signals_reach_the_command() {
 }
 
 #[test]
-fn a_stopped_command_ends_when_it_is_asked_to() {
+fn stopped_command_can_be_terminated() {
     let place = Place::new();
     let running = place.start(&[], "echo $$; exec sleep 100");
     let command = pid_in(&running.first);
@@ -256,7 +256,7 @@ fn a_stopped_command_ends_when_it_is_asked_to() {
 }
 
 #[test]
-fn an_ignored_signal_stays_ignored_for_the_command_too() {
+fn ignored_signal_stays_ignored_in_the_command() {
     let place = Place::new();
     let script = "trap '' HUP; exec \"$0\" run x -c 'kill -HUP $$; echo alive'";
     let mut command = common::own_session();
@@ -265,7 +265,7 @@ fn an_ignored_signal_stays_ignored_for_the_command_too() {
 }
 
 #[test]
-fn a_stopped_command_keeps_its_lease() {
+fn stopped_command_keeps_its_lease() {
     let place = Place::new();
     assert!(std::process::Command::new("mkfifo").arg(place.path("go")).status().unwrap().success());
     let running = place.start(&["--ttl", "2s"], "echo $$; read go < go");
@@ -282,7 +282,7 @@ fn a_stopped_command_keeps_its_lease() {
 }
 
 #[test]
-fn a_signal_ends_the_wait_for_the_lock() {
+fn signal_interrupts_the_wait_for_the_lock() {
     let place = Place::new();
     let holder = place.start(&[], "echo ready; exec sleep 100");
     let mut waiter = place.leasehold(["run", "x", "--", "touch", "ran"]);
@@ -309,7 +309,7 @@ fn hold_at_least_keeps_others_out_after_a_fast_command() {
     let running = place.start(&["--hold-at-least", "100s"], "echo $$");
     let command = pid_in(&running.first);
     eventually("the command has ended", || !is_alive(command));
-    eventually("its keepers have ended", || common::children(running.pid()).is_empty());
+    eventually("the guardian has exited", || common::children(running.pid()).is_empty());
     assert_eq!(place.run(["run", "-n", "x", "--", "true"]).status.code(), Some(124));
     running.signal(Signal::TERM);
     assert_eq!(running.end().0, Some(143));
@@ -317,7 +317,7 @@ fn hold_at_least_keeps_others_out_after_a_fast_command() {
 }
 
 #[test]
-fn events_that_nobody_reads_stop_nothing() {
+fn blocked_event_pipe_does_not_block_the_run() {
     use std::os::fd::AsFd as _;
     let place = Place::new();
     let (_reader, writer) = std::io::pipe().unwrap();
@@ -328,13 +328,13 @@ fn events_that_nobody_reads_stop_nothing() {
     let mut command = place.leasehold(["run", "--status-fd", "1", "x", "-c", "echo > ran; exit 4"]);
     let mut running = command.stdout(writer).spawn().unwrap();
     drop(command);
-    eventually("it runs", || place.path("ran").exists());
+    eventually("the command starts", || place.path("ran").exists());
     assert_eq!(running.wait().unwrap().code(), Some(4));
     assert!(place.is_free());
 }
 
 #[test]
-fn events_tell_the_whole_story() {
+fn events_cover_successful_and_busy_runs() {
     let place = Place::new();
     let shell = "\"$0\" run --status-fd 5 --label why --meta k=v x -c 'echo $LEASEHOLD_TOKEN' 5> events";
     let mut command = common::own_session();
@@ -363,7 +363,7 @@ fn events_tell_the_whole_story() {
 }
 
 #[test]
-fn secrets_stay_where_the_user_put_them() {
+fn store_url_does_not_leak_into_errors_or_child_processes() {
     let place = Place::new();
     let output = place.run(["--store", "redis://me:s3cr3t@127.0.0.1:1/", "run", "x", "--", "true"]);
     assert_eq!(output.status.code(), Some(125));
@@ -385,7 +385,7 @@ fn secrets_stay_where_the_user_put_them() {
 }
 
 #[test]
-fn explain_says_what_would_be_done_and_does_nothing() {
+fn explain_prints_the_plan_and_does_nothing() {
     let place = Place::new();
     let flags = ["run", "--explain", "x", "y", "--ttl", "20s", "-w", "1m", "--on-lost", "INT", "-k", "2s"];
     let output = place.run(flags.iter().copied().chain(["--hold-at-least", "5s", "--", "touch", "made\x1b"]));
@@ -403,7 +403,7 @@ fn explain_says_what_would_be_done_and_does_nothing() {
     ] {
         assert!(said.contains(&format!("{line}\n")), "{line}: {said}");
     }
-    assert!(!place.path("made\x1b").exists() && !place.path("locks.db").exists(), "nothing was done");
+    assert!(!place.path("made\x1b").exists() && !place.path("locks.db").exists(), "unexpected side effects");
     let secret = [
         "--store",
         "redis://user:hunter2@127.0.0.1:1",
@@ -432,9 +432,9 @@ fn explain_says_what_would_be_done_and_does_nothing() {
 }
 
 #[test]
-fn a_descriptor_for_events_that_nobody_opened_is_refused() {
+fn unopened_status_fd_is_rejected() {
     let place = Place::new();
-    // Whoever runs the tests may have left some open.
+    // Close any descriptors inherited from the test runner.
     let closed = "for n in {3..40}; do eval \"exec $n>&-\"; done; exec \"$@\"";
     for number in (3..=20).chain([0]) {
         let mut command = common::own_session();

@@ -47,7 +47,7 @@ fn no_night_is_skipped_or_repeated_when_daylight_saving_begins() {
 }
 
 #[test]
-fn a_record_of_release_1_is_honoured_listed_and_cleared() {
+fn record_of_release_1_is_honoured_listed_and_cleared() {
     let server = RedisServer::builder().own_clock().start();
     server.set_clock_offset(offset_to("2026-12-25T02:00"));
     let place = Place::over(format!("{}?prefix=[a]*", server.url()));
@@ -80,7 +80,7 @@ fn nightly(place: &Place, file: &str, script: &str) -> Command {
 }
 
 #[test]
-fn in_every_recipe_one_other_host_takes_over_when_the_working_one_dies_or_shuts_down() {
+fn in_every_recipe_one_host_takes_over_from_a_dead_one() {
     let server = RedisServer::builder().own_clock().start();
     server.set_clock_offset(offset_to("2026-06-01T03:00"));
     let place = Place::over(server.url());
@@ -106,7 +106,7 @@ fn in_every_recipe_one_other_host_takes_over_when_the_working_one_dies_or_shuts_
 }
 
 #[test]
-fn a_quorum_remembers_a_run_when_one_node_missed_it_and_another_is_down() {
+fn quorum_remembers_a_run_when_one_node_missed_it_and_another_is_down() {
     let mut servers = [(); 3].map(|()| RedisServer::start());
     let place = Place::over(format!(
         "quorum:?{}",

@@ -1,4 +1,4 @@
-//! What shell scripts need: services that survive, a lock for the rest of a script, and cleaning up after a cancelled job.
+//! Features for shell scripts: surviving services, detached holds, and clean-up after a cancelled job.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::os::unix::process::ExitStatusExt as _;
@@ -26,7 +26,7 @@ fn run_dies_of_the_interrupt_that_killed_its_command() {
 }
 
 #[test]
-fn a_service_survives_only_if_that_is_allowed_and_the_command_was_not_stopped() {
+fn leave_running_spares_a_service_unless_the_command_was_stopped() {
     let place = Place::new();
     let running = place.start(&["--leave-running"], &format!("{SERVICE}; exit 3"));
     let service = pid_in(&running.first);
@@ -48,7 +48,7 @@ fn a_service_survives_only_if_that_is_allowed_and_the_command_was_not_stopped() 
 }
 
 #[test]
-fn a_detached_hold_returns_with_the_lock_and_keeps_it_until_the_script_ends() {
+fn detached_hold_keeps_the_lock_until_the_script_ends() {
     let place = Place::new();
     let hold = "line=$($L hold x --parent $$ --detach 2>&1 3>&1) || exit";
     place.expect(
@@ -56,14 +56,14 @@ fn a_detached_hold_returns_with_the_lock_and_keeps_it_until_the_script_ends() {
         0,
         "x\n124\n",
     );
-    eventually("it is released", || place.is_free());
+    eventually("the lock is released", || place.is_free());
     place.expect(&format!("LEASEHOLD_STORE=sqlite:$PWD; {hold}; echo unlocked"), 125, "");
     place.expect("$L hold x --parent $$ --detach --quiet-if-busy", 64, "");
     assert_eq!(place.run(["hold", "--detach", "--quiet", "x"]).status.code(), Some(64));
 }
 
 #[test]
-fn a_detached_hold_that_is_interrupted_leaves_the_queue() {
+fn interrupted_detached_hold_leaves_the_queue() {
     let place = Place::new();
     assert!(place.run(["acquire", "--quiet", "x", "--ttl", "5m"]).status.success());
     let mut command = place.leasehold(["hold", "x", "--detach", "--parent", &std::process::id().to_string()]);

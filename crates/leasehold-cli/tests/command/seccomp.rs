@@ -1,4 +1,5 @@
-//! Containers whose filter forbids system calls: runtimes from before 2021 know no `pidfd_open`, and custom profiles may forbid any.
+//! Restricted containers. Runtimes from before 2021 deny `pidfd_open`, and custom seccomp profiles may deny
+//! any system call.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::process::{Child, Command, Stdio};
@@ -8,14 +9,14 @@ use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
 
 use crate::common::{Place, Running, eventually, is_alive, pid_in, text};
 
-/// Starts a process for which these system calls answer EPERM, as for all its descendants.
+/// Starts a process in which these system calls fail with EPERM. Its descendants inherit the filter.
 fn start_without(calls: &[libc::c_long], mut command: Command) -> Child {
     let rules = calls.iter().map(|&call| (call, Vec::new())).collect();
     let forbidden = SeccompAction::Errno(libc::EPERM.cast_unsigned());
     let this = std::env::consts::ARCH.try_into().unwrap();
     let filter = SeccompFilter::new(rules, SeccompAction::Allow, forbidden, this).unwrap();
     let program = BpfProgram::try_from(filter).unwrap();
-    // A filter is that of a thread and of the processes that it starts.
+    // A filter applies to the calling thread and its children, so use a throwaway thread.
     let start = move || {
         apply_filter(&program).unwrap();
         command.spawn().unwrap()
@@ -24,7 +25,7 @@ fn start_without(calls: &[libc::c_long], mut command: Command) -> Child {
 }
 
 #[test]
-fn processes_of_a_lost_lock_are_stopped_where_pidfds_are_forbidden() {
+fn lost_lock_stops_all_processes_without_pidfds() {
     for forbidden in [libc::SYS_pidfd_open, libc::SYS_pidfd_send_signal] {
         let place = Place::new();
         let script = "sleep 100 & echo $!; wait";
@@ -40,13 +41,13 @@ fn processes_of_a_lost_lock_are_stopped_where_pidfds_are_forbidden() {
 }
 
 #[test]
-fn a_lock_is_held_no_longer_than_the_parent_lives_where_pidfds_are_forbidden() {
+fn hold_ends_with_its_parent_without_pidfds() {
     let place = Place::new();
     let mut parent = Command::new("sleep").arg("1000").spawn().unwrap();
     let mut command = place.leasehold(["hold", "x", "--parent", &parent.id().to_string()]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let holding = Running::of(start_without(&[libc::SYS_pidfd_open], command));
-    // Not reaped yet: a process that has ended counts as such all the same.
+    // The parent is not reaped yet: a zombie must count as exited.
     parent.kill().unwrap();
     assert_eq!(holding.end().0, Some(0));
     assert!(place.is_free());
@@ -54,7 +55,7 @@ fn a_lock_is_held_no_longer_than_the_parent_lives_where_pidfds_are_forbidden() {
 }
 
 #[test]
-fn a_file_size_limit_is_named_and_the_command_finds_its_signal_as_it_was() {
+fn file_size_limit_is_reported_and_the_command_still_gets_sigxfsz() {
     let place = Place::new();
     let limited = |limit: &str| {
         let mut command = crate::common::own_session();
@@ -81,7 +82,7 @@ fn a_file_size_limit_is_named_and_the_command_finds_its_signal_as_it_was() {
 }
 
 #[test]
-fn no_lock_is_taken_where_a_system_call_is_forbidden_without_which_no_command_can_be_stopped() {
+fn run_takes_no_lock_if_an_essential_system_call_is_denied() {
     for (forbidden, name) in [
         (libc::SYS_prctl, "prctl"),
         (libc::SYS_signalfd4, "signalfd"),
@@ -94,6 +95,6 @@ fn no_lock_is_taken_where_a_system_call_is_forbidden_without_which_no_command_ca
         let errors = text(&output.stderr);
         assert_eq!(output.status.code(), Some(125), "{name}: {errors}");
         assert!(errors.contains(name) && errors.contains("not permitted"), "{name}: {errors}");
-        assert!(!place.path("ran").exists() && !place.path("locks.db").exists(), "{name}: nothing is done");
+        assert!(!place.path("ran").exists() && !place.path("locks.db").exists(), "{name}: unexpected side effects");
     }
 }

@@ -1,4 +1,4 @@
-//! On a terminal the command is read, interrupted and stopped as if the shell had started it.
+//! On a terminal, input, interrupts and job control work as if the shell had started the command directly.
 #![allow(
     clippy::unwrap_used,
     clippy::disallowed_methods,
@@ -20,7 +20,7 @@ use rustix::termios::tcgetpgrp;
 use crate::common;
 use crate::common::{LEASEHOLD, Place, children, eventually, is_alive, pid_in, state};
 
-/// A terminal of its own, and the first process on it: a shell with job control, if no other was asked for.
+/// A pseudo-terminal and its session leader, by default a shell with job control.
 struct Terminal {
     keyboard: File,
     screen: Receiver<Vec<u8>>,
@@ -30,14 +30,14 @@ struct Terminal {
 
 impl Terminal {
     fn new(place: &Place) -> Self {
-        // Without line editing, so that the shell's own echo does not get between.
+        // Disable line editing, so that the shell does not echo the input.
         let mut terminal = Self::with(place, &["bash", "--norc", "--noprofile", "--noediting", "-i"]);
         terminal.types("stty -echo; echo on''line\n");
         terminal.shows("online");
         terminal
     }
 
-    /// With this as its first process, which leads the session, and nobody behind it.
+    /// Starts `program` as the session leader.
     fn with(place: &Place, program: &[&str]) -> Self {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
         grantpt(&master).unwrap();
@@ -61,7 +61,7 @@ impl Terminal {
         self.keyboard.write_all(keys.as_bytes()).unwrap();
     }
 
-    /// Waits until this is on the screen, and forgets everything up to it; returns that.
+    /// Waits for `what` to appear. Consumes and returns the output up to and including it.
     fn shows(&mut self, what: &str) -> String {
         let deadline = Instant::now() + leasehold_chaos::PATIENCE;
         loop {
@@ -72,19 +72,19 @@ impl Terminal {
             match self.screen.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                 Ok(bytes) => self.seen.push_str(&String::from_utf8_lossy(&bytes)),
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {
-                    panic!("the terminal does not show {what:?} but {:?}", self.seen)
+                    panic!("expected {what:?} on the terminal, got {:?}", self.seen)
                 }
             }
         }
     }
 
-    /// Waits until the shell has the terminal back: what is typed before is nobody's yet.
+    /// Waits until the shell is in the foreground. Earlier input could go to the job instead.
     fn prompts(&self) {
         let shell = Pid::from_raw(i32::try_from(self.first.id()).unwrap());
         eventually("the shell has the terminal", || tcgetpgrp(&self.keyboard).ok() == shell);
     }
 
-    /// Waits until the shell knows that its job in the background has stopped: `fg` continues no job that it takes for running.
+    /// Waits until the shell has seen its background job stop. Before that, `fg` would not continue it.
     fn sees_it_stopped(&mut self) {
         self.types("until jobs | grep -q Stopped; do sleep 0.02; done; echo it st''ands\n");
         self.shows("it stands");
@@ -110,14 +110,14 @@ fn read_all(master: OwnedFd, screen: &std::sync::mpsc::Sender<Vec<u8>>) {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // The end of file ends the shell, and the shell its jobs.
+        // EOF makes the shell exit, which ends its jobs.
         let _ = self.keyboard.write_all(b"\x03\x04");
         let _ = self.first.kill();
         let _ = self.first.wait();
     }
 }
 
-/// The runner behind the front: the grandparent of the command.
+/// The runner is the command's grandparent.
 fn runner_of(command: i32) -> i32 {
     let parent = |pid: i32| -> i32 {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
@@ -128,7 +128,7 @@ fn runner_of(command: i32) -> i32 {
 }
 
 #[test]
-fn the_command_reads_the_terminal_alone_and_in_a_pipeline() {
+fn command_reads_the_terminal_alone_and_in_a_pipeline() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     terminal.types("$L run x -- sh -c 'echo ask; read answer; echo got $answer'; echo code $?\n");
@@ -153,7 +153,7 @@ fn the_command_reads_the_terminal_alone_and_in_a_pipeline() {
 fn interrupt_goes_to_the_command_once() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
-    // Each `wait` ends at a signal: two signals would be two hits. After the first there is time for another.
+    // Each signal interrupts one `wait`. The script lingers after the first to catch a duplicate.
     let script = "trap \"echo hit; hit=1\" INT; echo pid $$; until [ $hit ]; do sleep 0.1 & wait $!; done; \
                   sleep 0.7 & wait $!; wait $!; exit 1";
     terminal.pid_after(&format!("$L run x -- bash -c '{script}'; echo code $?\n"));
@@ -185,7 +185,7 @@ fn interrupt_ends_the_wait_for_a_lock() {
 }
 
 #[test]
-fn a_stopped_job_keeps_its_lease_and_goes_on() {
+fn stopped_job_keeps_its_lease_and_resumes() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     let command =
@@ -198,7 +198,7 @@ fn a_stopped_job_keeps_its_lease_and_goes_on() {
     assert_eq!(place.show()["held"], true);
     assert_eq!(state(command), Some('T'));
     terminal.types("fg\n");
-    eventually("the command goes on", || state(command) == Some('S'));
+    eventually("the command resumes", || state(command) == Some('S'));
     terminal.types("on\n");
     terminal.shows("got on");
     terminal.prompts();
@@ -208,7 +208,7 @@ fn a_stopped_job_keeps_its_lease_and_goes_on() {
 }
 
 #[test]
-fn a_job_that_was_stopped_while_it_waited_begins_when_it_goes_on() {
+fn job_stopped_while_waiting_starts_when_resumed() {
     let place = Place::new();
     let holder = place.start(&[], "echo ready; exec sleep 100");
     let mut terminal = Terminal::new(&place);
@@ -225,7 +225,7 @@ fn a_job_that_was_stopped_while_it_waited_begins_when_it_goes_on() {
         let family = runner.map(|runner| below(i32::try_from(runner).unwrap()));
         family.is_some_and(|family| family.len() == 2 && state(family[1]) == Some('T'))
     });
-    // For longer than a lease: it is renewed, and the command does not begin too late.
+    // Stay stopped for longer than a lease. Renewals must keep the start deadline moving.
     place.await_renewals(12);
     assert!(!place.path("ran").exists());
     terminal.types("fg\n");
@@ -237,10 +237,10 @@ fn a_job_that_was_stopped_while_it_waited_begins_when_it_goes_on() {
 }
 
 #[test]
-fn a_job_that_nobody_could_continue_is_not_stopped_while_it_waits() {
+fn waiting_job_is_not_stopped_without_job_control() {
     let place = Place::new();
     let holder = place.start(&[], "echo ready; exec sleep 100");
-    // As under `ssh -t` or in a container: the front leads the session, and no shell stands behind it.
+    // As under `ssh -t` or in a container: `leasehold` leads the session, with no shell to resume it.
     let script = "echo it began; exit 4";
     let mut terminal = Terminal::with(&place, &[LEASEHOLD, "run", "x", "--", "sh", "-c", script]);
     terminal.shows("waiting for x, held by");
@@ -248,7 +248,7 @@ fn a_job_that_nobody_could_continue_is_not_stopped_while_it_waits() {
     eventually("the front waits", || state(front) == Some('S'));
     let before = sleeps(front);
     terminal.types("\x1a");
-    eventually("the front has taken the signal, and waits again", || {
+    eventually("the front process has handled the signal", || {
         sleeps(front) > before && state(front) == Some('S')
     });
     holder.signal(Signal::TERM);
@@ -259,7 +259,7 @@ fn a_job_that_nobody_could_continue_is_not_stopped_while_it_waits() {
 }
 
 #[test]
-fn a_command_that_nobody_could_continue_is_not_left_stopped() {
+fn command_is_not_left_stopped_without_job_control() {
     let place = Place::new();
     let script = "echo pid $$; until test -e over; do sleep 0.05; done; exit 4";
     let mut terminal = Terminal::with(&place, &[LEASEHOLD, "run", "x", "--", "sh", "-c", script]);
@@ -268,26 +268,26 @@ fn a_command_that_nobody_could_continue_is_not_left_stopped() {
     eventually("the front waits", || state(front) == Some('S'));
     let before = sleeps(front);
     terminal.types("\x1a");
-    eventually("the front has taken the signal, and waits again", || {
+    eventually("the front process has handled the signal", || {
         sleeps(front) > before && state(front) == Some('S')
     });
     std::fs::write(place.path("over"), "").unwrap();
-    eventually("the command goes on to its end", || !is_alive(front));
+    eventually("the command finishes", || !is_alive(front));
     assert_eq!(terminal.first.wait().unwrap().code(), Some(4));
     assert!(place.is_free());
 }
 
 #[test]
-fn a_job_that_is_continued_while_it_is_being_stopped_goes_on() {
+fn job_continued_while_stopping_keeps_running() {
     let place = Place::new();
-    // The front looks at each of them before it stops, which takes it some milliseconds.
+    // The front process scans all processes before it stops, so these widen the race to milliseconds.
     let sleeper = || {
         let mut sleep = Command::new("sleep");
         sleep.arg("100").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
     };
     let crowd: Vec<Child> = (0..300).map(|_| sleeper()).collect();
     let mut terminal = Terminal::new(&place);
-    // Not a trap of bash: it forgets a signal that comes while the trap for the last one runs.
+    // Python, because bash drops a signal that arrives while its trap is running.
     let script = "import os, signal\nsignal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])\nprint('pid', os.getpid(), flush=True)\n\
                   while signal.sigwait([signal.SIGUSR1]):\n    print('got', flush=True)\n";
     std::fs::write(place.path("answer.py"), script).unwrap();
@@ -295,7 +295,7 @@ fn a_job_that_is_continued_while_it_is_being_stopped_goes_on() {
     let front = terminal.pid_after("echo pid $!\n");
     for round in 0..100 {
         common::send(front, Signal::TSTP);
-        // It takes the first tenths of a millisecond to take the signal up, and the next milliseconds to stop.
+        // Vary the delay: receiving the signal takes a fraction of a millisecond, and stopping takes several.
         std::thread::sleep(std::time::Duration::from_micros(round % 50 * 20));
         common::send(front, Signal::CONT);
         common::send(front, Signal::USR1);
@@ -311,7 +311,7 @@ fn a_job_that_is_continued_while_it_is_being_stopped_goes_on() {
 }
 
 #[test]
-fn a_command_that_touches_the_terminal_from_the_background_goes_on_in_front() {
+fn background_job_that_configures_the_terminal_resumes_in_the_foreground() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     terminal.types("$L run x -- sh -c 'stty -echo; echo fin''ished' &\n");
@@ -323,7 +323,7 @@ fn a_command_that_touches_the_terminal_from_the_background_goes_on_in_front() {
 }
 
 #[test]
-fn a_command_that_is_asked_to_end_and_then_to_stop_ends() {
+fn term_followed_by_tstp_terminates_the_command() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     let command = terminal.pid_after("$L run x -- sh -c 'echo pid $$; exec sleep 100' &\n");
@@ -344,7 +344,7 @@ fn sleeps(pid: i32) -> u64 {
 }
 
 #[test]
-fn a_lock_is_held_though_the_terminal_asks_to_stop() {
+fn hold_ignores_ctrl_z() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     terminal.types("$L hold --ttl 2s x; echo co''de $?\n");
@@ -358,7 +358,6 @@ fn a_lock_is_held_though_the_terminal_asks_to_stop() {
     assert!(place.is_free());
 }
 
-/// Children, their children and so on.
 fn below(pid: i32) -> Vec<i32> {
     let list = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
     let children = list.split_whitespace().map(pid_in);
@@ -366,7 +365,7 @@ fn below(pid: i32) -> Vec<i32> {
 }
 
 #[test]
-fn a_descriptor_for_events_that_nobody_opened_is_refused_behind_a_front_too() {
+fn unopened_status_fd_is_rejected_on_a_terminal() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     for number in [0, 3, 4, 7] {
@@ -381,7 +380,7 @@ fn a_descriptor_for_events_that_nobody_opened_is_refused_behind_a_front_too() {
 }
 
 #[test]
-fn a_front_that_cannot_say_so_waits_all_the_same_for_the_command_of_a_dead_runner() {
+fn front_process_waits_for_the_command_of_a_dead_runner_despite_unwritable_stderr() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     let script = "trap : TERM; echo pid $$; while :; do sleep 0.1; done";
@@ -394,20 +393,20 @@ fn a_front_that_cannot_say_so_waits_all_the_same_for_the_command_of_a_dead_runne
 }
 
 #[test]
-fn a_background_job_stops_when_it_reads_and_reads_in_front() {
+fn background_job_stops_on_read_and_resumes_in_the_foreground() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     let command = terminal.pid_after("$L run x -- sh -c 'echo pid $$; read line; echo got $line' &\n");
     terminal.sees_it_stopped();
     assert_eq!(state(command), Some('T'));
     terminal.types("fg\n");
-    eventually("the command goes on", || state(command) == Some('S'));
+    eventually("the command resumes", || state(command) == Some('S'));
     terminal.types("in front\n");
     terminal.shows("got in front");
 }
 
 #[test]
-fn a_signal_to_the_front_reaches_the_command() {
+fn signal_to_the_front_process_reaches_the_command() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     let script = "trap \"echo got; exit 5\" USR1; echo pid $$; while :; do sleep 0.02; done";
@@ -426,7 +425,7 @@ fn killing_the_front_or_the_runner_ends_the_command() {
     terminal.types("kill -KILL $!; wait $!; echo code $?\n");
     terminal.shows("code 137");
     eventually("the command is dead", || !is_alive(command));
-    eventually("the lock is released, not left to end", || place.is_free());
+    eventually("the lock is released before it expires", || place.is_free());
 
     terminal.types(line);
     let said = terminal.shows("pid ");
@@ -443,7 +442,7 @@ fn killing_the_front_or_the_runner_ends_the_command() {
 }
 
 #[test]
-fn the_address_of_the_store_stands_in_the_arguments_that_the_user_typed_only() {
+fn store_url_is_not_in_the_arguments_of_child_processes() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     let command = terminal
@@ -458,7 +457,7 @@ fn the_address_of_the_store_stands_in_the_arguments_that_the_user_typed_only() {
 }
 
 #[test]
-fn colours_are_for_terminals_that_want_them() {
+fn colours_require_a_terminal_and_respect_no_color() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     terminal.types("TERM=xterm $L doctor; echo over''over\n");
@@ -470,7 +469,7 @@ fn colours_are_for_terminals_that_want_them() {
 }
 
 #[test]
-fn a_configuration_that_the_runner_behind_the_front_would_find_empty_is_refused() {
+fn piped_configuration_is_rejected_on_a_terminal() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     terminal.types("unset LEASEHOLD_STORE; export HOME=$PWD\n");
@@ -498,11 +497,11 @@ fn interrupt_ends_a_script_but_not_its_detached_hold() {
     ));
     terminal.types("\x03");
     terminal.shows("code 124");
-    eventually("it is released", || place.is_free());
+    eventually("the lock is released", || place.is_free());
 }
 
 #[test]
-fn the_documented_interactive_shell_holds_the_lock_until_it_is_left() {
+fn documented_interactive_shell_holds_the_lock_until_it_exits() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     terminal.types(&crate::book::shell_block("docs/jobs.md", "maintenance").replace("leasehold", "$L"));
@@ -514,7 +513,7 @@ fn the_documented_interactive_shell_holds_the_lock_until_it_is_left() {
 }
 
 #[test]
-fn an_interrupted_command_leaves_nothing_running_even_if_the_runner_is_late() {
+fn interrupted_command_leaves_nothing_running_even_if_the_runner_is_late() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     let script = "trap \"exit 1\" INT; (trap \"\" INT; echo pid $$; exec sleep 100) & wait";

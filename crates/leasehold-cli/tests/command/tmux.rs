@@ -52,7 +52,7 @@ impl<'a> Window<'a> {
         eventually("the shell has the terminal", || in_front().trim() == "bash");
     }
 
-    /// Waits until a line is on the screen that says this and nothing else, long ones put together again.
+    /// Waits until exactly this line is on the screen, with wrapped lines joined.
     fn shows(&self, line: &str) {
         let mut screen = String::new();
         let on_screen = || {
@@ -92,7 +92,7 @@ fn interrupt_stop_and_foreground_work_as_without_leasehold() {
     window.shows("stillhere");
     assert_eq!(place.show()["held"], true);
     window.types("fg");
-    eventually("the command goes on", || state(pid) == Some('S'));
+    eventually("the command resumes", || state(pid) == Some('S'));
     window.types("this");
     window.shows("got this");
     window.prompts();
@@ -102,7 +102,7 @@ fn interrupt_stop_and_foreground_work_as_without_leasehold() {
 }
 
 #[test]
-fn a_window_that_becomes_narrow_is_told_to_the_command_and_bears_all_output() {
+fn resize_reaches_the_command_and_output_works_in_a_narrow_window() {
     let place = Place::new();
     let window = Window::open(&place);
     let holder = place.start(&["--label", "a label that is wider than this window"], "echo; exec sleep 1000");

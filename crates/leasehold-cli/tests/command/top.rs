@@ -1,4 +1,4 @@
-//! `top` on a real terminal: what it shows, what keys do, and how it leaves the terminal.
+//! `top` in a real terminal: its display, its keys, and restoring the terminal on exit.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::process::{Command, Stdio};
@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use crate::common;
 use crate::common::{LEASEHOLD, Place, Running, children, eventually, text};
 
-/// A shell on a terminal of 80 by 24, in tmux.
+/// A shell in an 80 by 24 tmux window.
 struct Terminal {
     folder: tempfile::TempDir,
 }
@@ -24,7 +24,7 @@ impl Terminal {
         let shell = "exec bash --norc --noprofile -i";
         terminal.tmux(&[&size[..], &["-c", home, "-e", &store, "-e", &program, shell]].concat());
         terminal.types("PS1='$ '; clear; echo on''line");
-        terminal.until("the shell is there", |screen| screen.starts_with("online"));
+        terminal.until("the shell has started", |screen| screen.starts_with("online"));
         terminal
     }
 
@@ -32,7 +32,7 @@ impl Terminal {
         let mut command = Command::new("env");
         command.args(["--default-signal", "tmux"]);
         command.arg("-S").arg(self.folder.path().join("tmux")).args(["-f", "/dev/null"]).args(arguments);
-        // Colours are looked at.
+        // Some tests check colours.
         command
             .env_remove("NO_COLOR")
             .env_remove("TMUX")
@@ -43,7 +43,7 @@ impl Terminal {
         text(&output.stdout).to_owned()
     }
 
-    /// Types keys, by tmux's names for them.
+    /// Sends keys by their tmux names.
     fn keys(&self, keys: &[&str]) {
         self.tmux(&[&["send-keys"], keys].concat());
     }
@@ -57,7 +57,7 @@ impl Terminal {
         self.tmux(&["capture-pane", "-p"])
     }
 
-    /// Waits until this is on the screen; returns all of it, which is drawn in pieces: more may come later.
+    /// Waits for `what` to appear and returns the screen, which may be only partly drawn.
     fn shows(&self, what: &str) -> String {
         self.until(what, |screen| screen.contains(what))
     }
@@ -75,7 +75,7 @@ impl Terminal {
         screen
     }
 
-    /// Waits until the shell has the terminal back: what is typed before is nobody's yet.
+    /// Waits until the shell is in the foreground. Earlier input could go to the job instead.
     fn prompts(&self) {
         let in_front = || self.tmux(&["display-message", "-p", "#{pane_current_command}"]);
         eventually("the shell has the terminal", || in_front().trim() == "bash");
@@ -93,7 +93,7 @@ impl Terminal {
         jobs[0]
     }
 
-    /// Whether the alternate screen is on, and the cursor is there.
+    /// Two flags: whether the alternate screen is active and whether the cursor is visible.
     fn state(&self) -> String {
         self.tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag}"]).trim().to_owned()
     }
@@ -112,7 +112,7 @@ fn hold(place: &Place, arguments: &[&str]) -> Running {
     let holding = Running::start(command);
     // On Redis a lock that is new is listed a little later.
     let name = holding.first.split('\t').next().unwrap();
-    eventually("it is listed", || text(&place.run(["ls"]).stdout).contains(name));
+    eventually("the lock is listed", || text(&place.run(["ls"]).stdout).contains(name));
     holding
 }
 
@@ -121,13 +121,13 @@ fn end(holding: Running) {
     assert_eq!(holding.end().0, Some(0));
 }
 
-/// The first words of the rows of the list.
+/// The lock names in the list.
 fn names(screen: &str) -> Vec<&str> {
     let rows = screen.lines().skip_while(|line| !line.starts_with("NAME")).skip(1);
     rows.take_while(|row| !row.is_empty()).filter_map(|row| row.split_whitespace().next()).collect()
 }
 
-fn it_shows_what_is_held_and_does_what_keys_say(place: &Place) {
+fn check_display_and_keys(place: &Place) {
     let first = hold(place, &["job\u{1b}[2J\n1", "--label", "nightly", "--meta", "k=v"]);
     let second = hold(place, &["other", "--owner", "checkout 17"]);
     let mut waiting = place.leasehold(["hold", "other", "--label", "urgent"]);
@@ -155,7 +155,7 @@ fn it_shows_what_is_held_and_does_what_keys_say(place: &Place) {
     ] {
         terminal.shows(part);
     }
-    // It is handed on while it is open.
+    // A hand-off happens while the detail view is open.
     let token = second.first.split('\t').nth(1).unwrap().to_owned();
     end(second);
     terminal.shows("passed on");
@@ -175,12 +175,12 @@ fn it_shows_what_is_held_and_does_what_keys_say(place: &Place) {
     terminal.keys(&["p"]);
 
     terminal.resize(20, 5);
-    terminal.until("it has 20 columns", |screen| screen.starts_with("2 held") && screen.contains("\nother"));
+    terminal.until("the layout has 20 columns", |screen| screen.starts_with("2 held") && screen.contains("\nother"));
     terminal.resize(20, 1);
-    terminal.until("it has one row", |screen| screen.lines().count() == 1 && screen.starts_with("job"));
+    terminal.until("the layout has one row", |screen| screen.lines().count() == 1 && screen.starts_with("job"));
     terminal.resize(80, 24);
     terminal
-        .until("it has room again", |screen| names(screen).len() == 2 && screen.starts_with("leasehold top"));
+        .until("the full layout is back", |screen| names(screen).len() == 2 && screen.starts_with("leasehold top"));
 
     end(first);
     terminal.until("one has ended", |screen| screen.contains("1 ended") && names(screen) == ["other"]);
@@ -191,27 +191,27 @@ fn it_shows_what_is_held_and_does_what_keys_say(place: &Place) {
 }
 
 #[test]
-fn it_shows_the_embedded_store() {
-    it_shows_what_is_held_and_does_what_keys_say(&Place::new());
+fn top_works_on_sqlite() {
+    check_display_and_keys(&Place::new());
 }
 
 #[test]
-fn it_shows_etcd() {
+fn top_works_on_etcd() {
     let server = leasehold_chaos::etcd::EtcdServer::start();
-    it_shows_what_is_held_and_does_what_keys_say(&Place { store: Some(server.url()), ..Place::new() });
+    check_display_and_keys(&Place { store: Some(server.url()), ..Place::new() });
 }
 
 #[test]
-fn it_shows_redis() {
+fn top_works_on_redis() {
     let server = RedisServer::start();
-    it_shows_what_is_held_and_does_what_keys_say(&Place { store: Some(server.url()), ..Place::new() });
+    check_display_and_keys(&Place { store: Some(server.url()), ..Place::new() });
 }
 
-/// How `top` is made to end.
+/// A way to make `top` exit.
 type End = Box<dyn Fn(&Terminal)>;
 
 #[test]
-fn the_terminal_is_as_it_was_whatever_ended_top() {
+fn terminal_is_restored_however_top_exits() {
     let place = Place::new();
     let holding = hold(&place, &["x"]);
     let terminal = Terminal::new(&place);
@@ -245,7 +245,7 @@ fn the_terminal_is_as_it_was_whatever_ended_top() {
 }
 
 #[test]
-fn it_is_stopped_and_goes_on_as_a_job() {
+fn top_can_be_suspended_and_resumed() {
     let place = Place::new();
     let holding = hold(&place, &["x"]);
     let terminal = Terminal::new(&place);
@@ -263,7 +263,7 @@ fn it_is_stopped_and_goes_on_as_a_job() {
         terminal.shows("1 held");
         assert_eq!(terminal.state(), "1 0");
     }
-    // Keys are read again, one at a time.
+    // The terminal is back in raw mode.
     terminal.keys(&["?"]);
     terminal.shows("q  quits");
     terminal.keys(&["q"]);
@@ -272,11 +272,11 @@ fn it_is_stopped_and_goes_on_as_a_job() {
 }
 
 #[test]
-fn the_terminal_is_as_it_was_also_after_a_time_in_the_background() {
+fn terminal_is_restored_after_running_in_the_background() {
     let place = Place::new();
     let holding = hold(&place, &["x"]);
     let terminal = Terminal::new(&place);
-    // Within the job, because bash sets the terminal right by itself when a job that was stopped is over.
+    // Compare inside the job, because bash itself restores the terminal after a job that was stopped.
     terminal.types("sh -c 'stty -g > before; $L top; stty -g > after'");
     terminal.shows("1 held");
     terminal.keys(&["C-z"]);
@@ -285,7 +285,7 @@ fn the_terminal_is_as_it_was_also_after_a_time_in_the_background() {
     });
     let job = terminal.job();
     let top = children(job)[0];
-    // As by `bg`. It may not set the terminal, which the shell has set for itself, and is stopped.
+    // Like `bg`. A background job may not configure the terminal, so `top` is stopped again.
     kill_process_group(Pid::from_raw(job).unwrap(), Signal::CONT).unwrap();
     eventually("it is stopped again", || common::state(top) == Some('T'));
     terminal.types("fg");
@@ -297,7 +297,7 @@ fn the_terminal_is_as_it_was_also_after_a_time_in_the_background() {
 }
 
 #[test]
-fn it_goes_on_while_the_store_is_gone() {
+fn top_survives_an_outage() {
     let mut server = RedisServer::start();
     let place = Place { store: Some(server.url()), ..Place::new() };
     let holding = hold(&place, &["x", "--ttl", "100s"]);
@@ -306,13 +306,13 @@ fn it_goes_on_while_the_store_is_gone() {
     terminal.shows("1 held");
     server.kill9();
     let port = server.port().to_string();
-    // In the last row; what was seen last stays.
+    // The error appears in the last row, and the last known locks stay listed.
     let screen = terminal.until("the error is shown", |screen| {
         screen.lines().nth(23).is_some_and(|footer| footer.contains(&port))
     });
     assert_eq!(names(&screen), ["x"]);
     server.restart();
-    terminal.until("it has ended", |screen| {
+    terminal.until("the lock is gone", |screen| {
         ["1 ended", "no Leasehold locks found", "q quit"].iter().all(|part| screen.contains(part))
     });
     terminal.keys(&["q"]);
@@ -320,7 +320,7 @@ fn it_goes_on_while_the_store_is_gone() {
     terminal.prompts();
     holding.signal(Signal::KILL);
     holding.end();
-    // A store that is gone from the beginning is an error, not a screen.
+    // An outage at start-up is an error.
     server.kill9();
     terminal.types("$L top; echo code $?");
     terminal.shows("code 125");
@@ -328,7 +328,7 @@ fn it_goes_on_while_the_store_is_gone() {
 }
 
 #[test]
-fn colours_are_for_those_who_want_them_and_a_pattern_chooses_locks() {
+fn top_respects_no_color_and_filters_by_pattern() {
     let place = Place::new();
     let holding = hold(&place, &["x", "y"]);
     let terminal = Terminal::new(&place);

@@ -24,14 +24,14 @@ fn as_root(script: &str, printed: &str) -> String {
 }
 
 #[test]
-fn what_root_creates_in_another_users_home_belongs_to_that_user() {
+fn files_created_by_root_in_a_users_home_belong_to_that_user() {
     let script = "install -d -o 41001 -g 41001 home; export HOME=$PWD/home
         $L run x -- find home ! -uid 41001 && as 41001 41001 $L run x -- echo ran";
     as_root(script, "ran\n");
 }
 
 #[test]
-fn a_group_shares_the_documented_folder_and_a_killed_holder_blocks_nobody() {
+fn group_shares_the_documented_directory_and_a_killed_holder_blocks_nobody() {
     let setup = shell_block("docs/jobs.md", "install -d").replace("/var/lib", "~").replace("/etc", "~");
     let script = "export LEASEHOLD_CONFIG=~/leasehold/config.toml; umask 077
         as 41001 backup $L run x -- echo first
@@ -45,7 +45,7 @@ fn a_group_shares_the_documented_folder_and_a_killed_holder_blocks_nobody() {
 }
 
 #[test]
-fn every_process_limit_gives_a_run_or_125_with_the_reason() {
+fn run_under_any_process_limit_succeeds_or_exits_125_with_the_reason() {
     let script = "install -d -o 41004 home; export HOME=$PWD/home
         for limit in $(seq 9) 30; do
             as 41004 41004 prlimit --nproc=$limit $L run x -- true 2> errors
@@ -55,6 +55,6 @@ fn every_process_limit_gives_a_run_or_125_with_the_reason() {
 }
 
 #[test]
-fn a_database_can_be_created_in_a_folder_that_cannot_be_listed() {
+fn database_can_be_created_in_an_unlistable_directory() {
     as_root("mkdir -m 1733 drop; as 41001 41001 $L --store sqlite:drop/locks.db run x -- echo ran", "ran\n");
 }

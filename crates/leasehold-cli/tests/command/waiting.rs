@@ -1,4 +1,4 @@
-//! What a command waits for, and what it does not.
+//! Waiting for a store that is down.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::io::{BufRead as _, BufReader};
@@ -9,7 +9,7 @@ use leasehold_chaos::servers::RedisServer;
 use crate::common::{LEASEHOLD, Place, text};
 
 #[test]
-fn an_explicit_wait_covers_a_store_that_is_down_at_the_start() {
+fn explicit_wait_covers_a_store_that_is_down_at_the_start() {
     let (place, mut server) = (Place::new(), RedisServer::start());
     let store = server.url();
     server.kill9();
@@ -33,7 +33,7 @@ fn an_explicit_wait_covers_a_store_that_is_down_at_the_start() {
 }
 
 #[test]
-fn a_run_within_a_run_of_the_same_lock_fails_at_once() {
+fn nested_run_of_the_same_lock_fails_at_once() {
     let place = Place::new();
     for inner in [
         &["run", "-w", "5s", "x", "--", "true"][..],

@@ -1,4 +1,4 @@
-//! `watch`: a line for each thing that happens to a lock.
+//! `watch`: one line for each change to a lock.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::io::{BufRead as _, BufReader, Lines};
@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::common;
 use crate::common::{Place, Running, text};
 
-/// `leasehold watch --json` with its lines as they come.
+/// A running `leasehold watch --json`.
 struct Watching {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -28,20 +28,20 @@ impl Watching {
     }
 
     fn any(&mut self) -> Value {
-        let line = self.lines.next().expect("it ended early").unwrap();
+        let line = self.lines.next().expect("watch exited early").unwrap();
         let value: Value = serde_json::from_str(&line).unwrap();
         assert_eq!(value["version"], 1, "{line}");
         value
     }
 
-    /// The next one; it must be of that kind.
+    /// The next event, which must be of this kind.
     fn next(&mut self, event: &str) -> Value {
         let value = self.any();
         assert_eq!(value["event"], event, "{value}");
         value
     }
 
-    /// Its exit code, after nothing more was said.
+    /// Asserts that no more events follow, and returns the exit code.
     fn end(mut self) -> Option<i32> {
         assert_eq!(self.lines.next().map(Result::unwrap), None);
         self.child.wait().unwrap().code()
@@ -58,7 +58,7 @@ fn hold(place: &Place, arguments: &[&str]) -> Running {
     let holding = Running::start(command);
     // On Redis a lock that is new is listed a little later.
     let name = holding.first.split('\t').next().unwrap();
-    common::eventually("it is listed", || text(&place.run(["ls"]).stdout).contains(name));
+    common::eventually("the lock is listed", || text(&place.run(["ls"]).stdout).contains(name));
     holding
 }
 
@@ -66,12 +66,11 @@ fn token(holding: &Running) -> &str {
     holding.first.split('\t').nth(1).unwrap()
 }
 
-/// From a hold that is there at the beginning to its end, with a waiter that gets it: one that is seen, if the store has a line.
-fn the_life_of_a_lock(place: &Place, has_line: bool) {
+/// Follows a lock through a hand-off to its release. Waiters are visible only if the store has a queue.
+fn check_lifecycle(place: &Place, has_line: bool) {
     let first = hold(place, &["x", "--label", "a\u{9b}\n", "--meta", "k=v"]);
     let mut watching = Watching::start(place, &[]);
     let held = watching.next("held");
-    // Where nobody knows who waits it is not told either.
     let counted = |waiters: u64| if has_line { waiters.into() } else { Value::Null };
     assert_eq!((&held["name"], &held["before"], &held["waiters"]), (&"x".into(), &Value::Null, &counted(0)));
     assert_eq!(held["holder"]["token"].to_string(), token(&first));
@@ -90,10 +89,10 @@ fn the_life_of_a_lock(place: &Place, has_line: bool) {
     if has_line {
         first.signal(Signal::TERM);
     } else {
-        // Without a line it is free for a moment, which is to fall between two looks.
+        // Without a queue the lock is briefly free. Stop the watcher so that it cannot see that.
         let watcher = i32::try_from(watching.child.id()).unwrap();
         common::send(watcher, Signal::STOP);
-        common::eventually("it is stopped", || common::state(watcher) == Some('T'));
+        common::eventually("the process is stopped", || common::state(watcher) == Some('T'));
         first.signal(Signal::TERM);
         let mut granted = String::new();
         BufReader::new(waiting.stdout.take().unwrap()).read_line(&mut granted).unwrap();
@@ -116,7 +115,7 @@ fn the_life_of_a_lock(place: &Place, has_line: bool) {
     let other = hold(place, &["y"]);
     assert_eq!(watching.next("acquired")["name"], "y");
     watching.interrupt();
-    assert_eq!(watching.end(), None, "by the signal: 130 for a shell");
+    assert_eq!(watching.end(), None, "killed by SIGINT");
     other.signal(Signal::TERM);
     other.end();
 }
@@ -129,30 +128,30 @@ fn waits(waiting: &mut Child) {
 }
 
 #[test]
-fn the_life_of_a_lock_is_told_on_the_embedded_store() {
-    the_life_of_a_lock(&Place::new(), true);
+fn watch_reports_the_lifecycle_on_sqlite() {
+    check_lifecycle(&Place::new(), true);
 }
 
 #[test]
-fn the_life_of_a_lock_is_told_on_etcd() {
+fn watch_reports_the_lifecycle_on_etcd() {
     let server = EtcdServer::start();
-    the_life_of_a_lock(&Place { store: Some(server.url()), ..Place::new() }, true);
+    check_lifecycle(&Place { store: Some(server.url()), ..Place::new() }, true);
 }
 
 #[test]
-fn the_life_of_a_lock_is_told_on_consul() {
+fn watch_reports_the_lifecycle_on_consul() {
     let agent = ConsulAgent::start();
-    the_life_of_a_lock(&Place { store: Some(agent.url()), ..Place::new() }, false);
+    check_lifecycle(&Place { store: Some(agent.url()), ..Place::new() }, false);
 }
 
 #[test]
-fn the_life_of_a_lock_is_told_on_redis() {
+fn watch_reports_the_lifecycle_on_redis() {
     let server = RedisServer::start();
-    the_life_of_a_lock(&Place { store: Some(server.url()), ..Place::new() }, true);
+    check_lifecycle(&Place { store: Some(server.url()), ..Place::new() }, true);
 }
 
 #[test]
-fn a_lease_that_nobody_renews_expires() {
+fn unrenewed_lease_is_reported_as_expired() {
     let server = RedisServer::start();
     let place = Place { store: Some(server.url()), ..Place::new() };
     let killed = hold(&place, &["x", "--ttl", "4s"]);
@@ -166,7 +165,7 @@ fn a_lease_that_nobody_renews_expires() {
 }
 
 #[test]
-fn a_lock_that_another_gets_because_the_lease_ran_out_is_taken_over() {
+fn grant_after_expiry_is_reported_as_taken_over() {
     let server = RedisServer::start();
     let place = Place { store: Some(server.url()), ..Place::new() };
     let killed = hold(&place, &["x", "--ttl", "8s"]);
@@ -178,7 +177,7 @@ fn a_lock_that_another_gets_because_the_lease_ran_out_is_taken_over() {
     killed.signal(Signal::KILL);
     let pid = killed.pid();
     killed.end();
-    // It sees the lease running down, and is stopped while it ends, so that both fall between two looks.
+    // Let the watcher see the lease run down, then stop it so that expiry and grant fall between two polls.
     common::eventually("less than a quarter is left", || {
         shown(&place, "x")["holder"]["remaining_ms"].as_u64().is_some_and(|left| left < 2000)
     });
@@ -186,10 +185,10 @@ fn a_lock_that_another_gets_because_the_lease_ran_out_is_taken_over() {
     common::send(watcher, Signal::STOP);
     let mut granted = String::new();
     BufReader::new(waiting.stdout.take().unwrap()).read_line(&mut granted).unwrap();
-    common::eventually("it is listed", || text(&place.run(["ls"]).stdout).contains('x'));
+    common::eventually("the lock is listed", || text(&place.run(["ls"]).stdout).contains('x'));
     common::send(watcher, Signal::CONT);
     let mut taken = watching.any();
-    // It may have been stopped while it waited for an answer.
+    // The watcher may have been stopped in the middle of a request.
     while taken["event"] == "unreachable" || taken["event"] == "back" {
         taken = watching.any();
     }
@@ -202,7 +201,7 @@ fn a_lock_that_another_gets_because_the_lease_ran_out_is_taken_over() {
 }
 
 #[test]
-fn a_store_that_is_away_for_a_while_is_told_once_and_when_it_is_back() {
+fn outage_and_recovery_are_reported_once() {
     let mut server = RedisServer::start();
     let place = Place { store: Some(server.url()), ..Place::new() };
     let holding = hold(&place, &["x", "--ttl", "100s"]);
@@ -211,9 +210,9 @@ fn a_store_that_is_away_for_a_while_is_told_once_and_when_it_is_back() {
     server.kill9();
     let away = watching.next("unreachable");
     assert!(away["error"].as_str().unwrap().contains(&server.port().to_string()), "{away}");
-    // The first look must be answered.
+    // An outage at start-up is an error.
     assert_eq!(place.run(["watch"]).status.code(), Some(125));
-    // It tries again and again, and does not say so again.
+    // Further failed attempts produce no events.
     let nobody = std::net::TcpListener::bind(("127.0.0.1", server.port())).unwrap();
     for _ in 0..5 {
         drop(nobody.accept().unwrap());
@@ -221,7 +220,7 @@ fn a_store_that_is_away_for_a_while_is_told_once_and_when_it_is_back() {
     drop(nobody);
     server.restart();
     assert!(watching.next("back")["away_ms"].is_u64());
-    // It came back without its data.
+    // The server restarted without its data.
     assert_eq!(watching.next("ended")["name"], "x");
     holding.signal(Signal::KILL);
     holding.end();
@@ -230,7 +229,7 @@ fn a_store_that_is_away_for_a_while_is_told_once_and_when_it_is_back() {
 }
 
 #[test]
-fn it_says_what_is_held_for_people_and_ends_when_the_time_is_up() {
+fn watch_prints_text_and_stops_at_its_time_limit() {
     let place = Place::new();
     let holding = hold(&place, &["job\u{1b}[2J:1", "other", "--label", "freeze"]);
     let output = place.run(["watch", "--for", "2s", "--interval", "100ms", "job*:?"]);
@@ -249,7 +248,7 @@ fn it_says_what_is_held_for_people_and_ends_when_the_time_is_up() {
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_ends_it() {
+fn watch_exits_when_stdout_is_closed() {
     let place = Place::new();
     let many: Vec<String> = (0..300).map(|n| format!("lock {n} {}", "x".repeat(400))).collect();
     let names: Vec<&str> = many.iter().map(String::as_str).collect();
@@ -267,7 +266,7 @@ fn a_reader_that_has_seen_enough_ends_it() {
 }
 
 #[test]
-fn wrong_arguments_are_told_before_anything_is_connected() {
+fn invalid_arguments_are_rejected_before_connecting() {
     let place = Place { store: Some("redis://127.0.0.1:1".into()), ..Place::new() };
     for wrong in [
         &["watch", "--interval", "99ms"][..],
