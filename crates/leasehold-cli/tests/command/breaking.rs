@@ -1,65 +1,52 @@
 //! `break`: taking a lock from a stuck holder, and how that is reported to the holder and to others.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
-
-use std::io::{BufRead as _, BufReader};
-use std::process::Stdio;
 
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::{Place, Running, places, text};
+use crate::common::{Running, TestEnv, closed_port, parse_json, read_until, sqlite_and_redis, text};
 
 fn token_of(running: &Running) -> u64 {
-    running.first.parse().unwrap()
+    running.first_line.parse().unwrap()
 }
 
 const HOLDER: &str = "echo $LEASEHOLD_TOKEN; exec sleep 1000";
 
 /// Starts `break x` and reads the line that it prints before the delay.
-fn breaking(place: &Place, arguments: &[&str]) -> Running {
-    let mut command = place.leasehold([&["break", "x"], arguments].concat());
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    Running::start(command)
+fn start_break(env: &TestEnv, arguments: &[&str]) -> Running {
+    env.launch([&["break", "x"], arguments].concat())
 }
 
 /// Reads stderr up to the announcement of the delay.
-fn says_how_long(breaker: &mut Running) -> String {
-    let mut errors = BufReader::new(breaker.child.stderr.take().unwrap());
-    let mut said = String::new();
-    while !said.contains("nobody gets x for") {
-        assert!(errors.read_line(&mut said).unwrap() > 0, "{said}");
-    }
-    said
+fn read_delay_notice(breaker: &mut Running) -> String {
+    read_until(&mut breaker.child, "nobody gets x for")
 }
 
 #[test]
 fn broken_run_is_stopped_and_reports_the_breaker_and_reason() {
-    let (places, _server) = places();
-    for place in places {
-        let running = place.start(&["--ttl", "6s", "--status-fd", "2"], HOLDER);
+    let (envs, _server) = sqlite_and_redis();
+    for env in envs {
+        let running = env.start(&["--ttl", "6s", "--status-fd", "2"], HOLDER);
         let token = token_of(&running);
-        let mut breaker = breaking(
-            &place,
+        let mut breaker = start_break(
+            &env,
             &["--expect-token", &token.to_string(), "--reason", "hangs\x1b[2J", "--delay", "14s", "--json"],
         );
-        let told: Value = serde_json::from_str(&breaker.first).unwrap();
-        assert_eq!((&told["broken"], &told["holder"]["token"]), (&true.into(), &token.into()), "{told}");
-        assert_eq!((&told["reason"], &told["written_down"]), (&"hangs\x1b[2J".into(), &true.into()));
-        assert!(!breaker.first.contains('\x1b'));
-        // The delay applies regardless of the remaining lease.
-        assert!((6_001..=14_000).contains(&told["free_in_ms"].as_u64().unwrap()), "{told}");
+        let report: Value = serde_json::from_str(&breaker.first_line).unwrap();
         assert_eq!(
-            place.run(["run", "-n", "x", "--", "true"]).status.code(),
-            Some(124),
-            "nobody gets it yet"
+            (&report["broken"], &report["holder"]["token"]),
+            (&true.into(), &token.into()),
+            "{report}"
         );
-        let check = place.run(["check", "x", "--token", &token.to_string()]);
-        assert_eq!(check.status.code(), Some(1), "{check:?}");
+        assert_eq!((&report["reason"], &report["written_down"]), (&"hangs\x1b[2J".into(), &true.into()));
+        assert!(!breaker.first_line.contains('\x1b'));
+        // The delay applies regardless of the remaining lease.
+        assert!((6_001..=14_000).contains(&report["free_in_ms"].as_u64().unwrap()), "{report}");
+        env.exits(124, ["run", "-n", "x", "--", "true"]);
+        let check = env.exits(1, ["check", "x", "--token", &token.to_string()]);
         assert!(text(&check.stdout).contains(&format!("token {token} of x was broken")), "{check:?}");
 
         let by = format!(":{}: hangs\\u{{1b}}[2J", breaker.pid());
-        let (code, _, errors) = running.end();
-        assert_eq!(code, Some(123), "{errors}");
+        let errors = running.exits(123);
         let line = errors.lines().find(|line| line.contains("the lock x was broken by"));
         assert!(line.is_some_and(|line| line.ends_with(&by)), "{errors}");
         let event = errors.lines().find(|line| line.contains(r#""event":"broken""#)).unwrap();
@@ -67,115 +54,95 @@ fn broken_run_is_stopped_and_reports_the_breaker_and_reason() {
         assert_eq!((&event["pid"], &event["token"]), (&breaker.pid().into(), &token.into()));
 
         // The lock still passes on if `break` is interrupted.
-        let said = says_how_long(&mut breaker);
-        assert!(said.contains("^C"), "{said}");
+        let message = read_delay_notice(&mut breaker);
+        assert!(message.contains("^C"), "{message}");
         breaker.signal(Signal::INT);
-        assert_eq!(breaker.end().0, None);
-        let next = place.run(["run", "-w", "60s", "x", "-c", "echo $LEASEHOLD_TOKEN"]);
-        assert_eq!(next.status.code(), Some(0), "{next:?}");
+        assert_eq!(breaker.finish().0, None);
+        let next = env.exits(0, ["run", "-w", "60s", "x", "-c", "echo $LEASEHOLD_TOKEN"]);
         assert!(text(&next.stdout).trim().parse::<u64>().unwrap() > token);
-        let check = place.run(["check", "x", "--token", &token.to_string(), "--json"]);
-        let check: Value = serde_json::from_slice(&check.stdout).unwrap();
+        let check = env.run(["check", "x", "--token", &token.to_string(), "--json"]);
+        let check = parse_json(&check.stdout);
         assert_eq!((&check["newest"], &check["broken"]["reason"]), (&false.into(), &"hangs\x1b[2J".into()));
     }
 }
 
 #[test]
 fn first_waiter_gets_the_lock_after_the_delay_and_show_reports_the_break() {
-    let (places, _server) = places();
-    for place in places {
-        let running = place.start(&["--ttl", "100s"], HOLDER);
+    let (envs, _server) = sqlite_and_redis();
+    for env in envs {
+        let running = env.start(&["--ttl", "100s"], HOLDER);
         let token = token_of(&running);
         let holder = running.pid();
-        let waiter = place
-            .leasehold(["run", "x", "-c", "echo $LEASEHOLD_TOKEN"])
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        place.await_line(1);
-        let breaker = breaking(
-            &place,
+        let waiter = env.spawn(["run", "x", "-c", "echo $LEASEHOLD_TOKEN"]);
+        env.await_waiters(1);
+        let breaker = start_break(
+            &env,
             &["--expect-token", &token.to_string(), "--reason", "see OPS-42", "--delay", "300ms"],
         );
         assert!(
-            breaker.first.starts_with("x was taken from ")
-                && breaker.first.ends_with(&format!("with token {token}"))
+            breaker.first_line.starts_with("x was taken from ")
+                && breaker.first_line.ends_with(&format!("with token {token}"))
         );
         let pid = breaker.pid();
-        assert_eq!(breaker.end().0, Some(0));
+        assert_eq!(breaker.finish().0, Some(0));
         let next = waiter.wait_with_output().unwrap();
         assert_eq!(next.status.code(), Some(0));
         assert!(text(&next.stdout).trim().parse::<u64>().unwrap() > token);
 
-        let shown = place.run(["show", "x"]);
+        let shown = env.run(["show", "x"]);
         let line = text(&shown.stdout).lines().find(|line| line.starts_with("broken")).unwrap();
         assert!(
             line.contains(" ago by ") && line.contains(&format!(":{pid}: see OPS-42 (it was held by ")),
             "{line}"
         );
         assert!(line.contains(&format!(":{holder}, token {token}")), "{line}");
-        let broken = &place.show()["broken"];
+        let broken = &env.show()["broken"];
         assert_eq!(
             (&broken["pid"], &broken["token"], &broken["reason"]),
             (&pid.into(), &token.into(), &"see OPS-42".into())
         );
         assert!(broken["since_unix_ms"].is_u64());
-        assert_eq!(place.run(["show", "y"]).stdout.windows(6).filter(|part| part == b"broken").count(), 0);
+        assert_eq!(env.run(["show", "y"]).stdout.windows(6).filter(|part| part == b"broken").count(), 0);
         // The holder finds out at its next renewal.
-        let (code, _, errors) = running.end();
-        assert_eq!(code, Some(123), "{errors}");
+        let errors = running.exits(123);
         assert!(errors.contains("x was broken by"), "{errors}");
     }
 }
 
 #[test]
 fn break_with_the_wrong_token_does_nothing() {
-    let (places, _server) = places();
-    for place in places {
-        let free = place.run(["break", "x", "--expect-token", "7", "--reason", "why"]);
+    let (envs, _server) = sqlite_and_redis();
+    for env in envs {
+        let free = env.run(["break", "x", "--expect-token", "7", "--reason", "why"]);
         assert_eq!((free.status.code(), text(&free.stdout)), (Some(1), "nothing was done: nobody holds x\n"));
-        let running = place.start(&[], HOLDER);
+        let running = env.start(&[], HOLDER);
         let token = token_of(&running);
-        let other = place.run(["break", "x", "--expect-token", &(token - 1).to_string(), "--reason", "why"]);
-        assert_eq!(other.status.code(), Some(1), "{other:?}");
-        let says = format!(":{} with token {token}\n", running.pid());
+        let other =
+            env.exits(1, ["break", "x", "--expect-token", &(token - 1).to_string(), "--reason", "why"]);
+        let expected = format!(":{} with token {token}\n", running.pid());
         assert!(
             text(&other.stdout).starts_with("nothing was done: x is held by ")
-                && text(&other.stdout).ends_with(&says),
+                && text(&other.stdout).ends_with(&expected),
             "{other:?}"
         );
-        let other = place.run(["break", "x", "--json", "--expect-token", "0", "--reason", "why"]);
-        let json: Value = serde_json::from_slice(&other.stdout).unwrap();
+        let other = env.run(["break", "x", "--json", "--expect-token", "0", "--reason", "why"]);
+        let json = parse_json(&other.stdout);
         assert_eq!((&json["broken"], &json["holder"]["token"]), (&false.into(), &token.into()));
-        assert_eq!(place.show()["broken"], Value::Null);
-        assert_eq!(place.run(["check", "x", "--token", &token.to_string()]).status.code(), Some(0));
-        running.signal(Signal::TERM);
-        let (code, _, errors) = running.end();
+        assert_eq!(env.show()["broken"], Value::Null);
+        env.exits(0, ["check", "x", "--token", &token.to_string()]);
+        let (code, _, errors) = running.terminate();
         assert_eq!((code, errors.as_str()), (Some(143), ""), "it was not disturbed");
     }
 }
 
 #[test]
 fn broken_hold_reports_the_reason() {
-    let place = Place::new();
-    let mut command = place.leasehold(["hold", "x", "--ttl", "3s"]);
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let holding = Running::start(command);
-    let token = holding.first.split('\t').nth(1).unwrap().to_owned();
-    let broken = place.run([
-        "break",
-        "x",
-        "--expect-token",
-        &token,
-        "--reason",
-        "the freeze is over",
-        "--delay",
-        "0s",
-    ]);
-    assert_eq!(broken.status.code(), Some(0), "{broken:?}");
+    let env = TestEnv::new();
+    let holding = env.launch(["hold", "x", "--ttl", "3s"]);
+    let token = holding.first_line.split('\t').nth(1).unwrap().to_owned();
+    let broken = env.break_now(&token, "the freeze is over");
     assert!(!text(&broken.stderr).contains("nobody gets"), "there is nothing to wait for: {broken:?}");
-    let (code, _, errors) = holding.end();
-    assert_eq!(code, Some(123));
+    let errors = holding.exits(123);
     assert!(
         errors.contains("the lock x was broken by") && errors.contains(": the freeze is over"),
         "{errors}"
@@ -183,67 +150,62 @@ fn broken_hold_reports_the_reason() {
 }
 
 /// Breaks a new lock with this TTL. Returns the delay in milliseconds and the stderr of `break`.
-fn shut(place: &Place, ttl: &str, flags: &[&str]) -> (u64, String) {
-    let running = place.start(&["--ttl", ttl], HOLDER);
+fn announced_delay(env: &TestEnv, ttl: &str, flags: &[&str]) -> (u64, String) {
+    let running = env.start(&["--ttl", ttl], HOLDER);
     let token = token_of(&running).to_string();
     let all = [&["--expect-token", &token, "--reason", "why", "--json"], flags].concat();
-    let mut breaker = breaking(place, &all);
-    let told: Value = serde_json::from_str(&breaker.first).unwrap();
-    let said = says_how_long(&mut breaker);
+    let mut breaker = start_break(env, &all);
+    let report: Value = serde_json::from_str(&breaker.first_line).unwrap();
+    let message = read_delay_notice(&mut breaker);
     // Only the announcement matters, so skip the delay.
     breaker.signal(Signal::INT);
-    breaker.end();
-    running.signal(Signal::TERM);
-    running.end();
-    (told["free_in_ms"].as_u64().unwrap(), said)
+    breaker.finish();
+    running.terminate();
+    (report["free_in_ms"].as_u64().unwrap(), message)
 }
 
 #[test]
 fn default_delay_lasts_until_the_holder_must_have_stopped() {
     // The delay is the remaining lease up to a minute. For longer leases it is a minute, or the time until
     // the next renewal and the kill if that is longer. A slow machine reports slightly less.
-    for (ttl, least, most) in [
+    for (ttl, min, max) in [
         ("6s", 10_000, 15_000),
         ("30s", 20_000, 30_000),
         ("2m", 50_000, 60_000),
         ("20m", 1_200_000 * 11 / 100 + 6_000, 1_200_000 / 7 + 7_000),
     ] {
-        let (free_in, said) = shut(&Place::new(), ttl, &[]);
-        assert!((least..=most).contains(&free_in), "--ttl {ttl}: {free_in} ms, {said}");
-        assert!(!said.contains("may not have stopped"), "{said}");
+        let (free_in, message) = announced_delay(&TestEnv::new(), ttl, &[]);
+        assert!((min..=max).contains(&free_in), "--ttl {ttl}: {free_in} ms, {message}");
+        assert!(!message.contains("may not have stopped"), "{message}");
     }
 }
 
 #[test]
 fn short_delay_is_honoured_with_a_warning() {
-    let (free_in, said) = shut(&Place::new(), "30s", &["--delay", "9s"]);
+    let (free_in, message) = announced_delay(&TestEnv::new(), "30s", &["--delay", "9s"]);
     assert!((1..=9_000).contains(&free_in), "{free_in}");
-    let lines: Vec<_> = said.lines().filter(|line| line.contains("may not have stopped")).collect();
-    assert!(lines.len() == 1 && lines[0].starts_with("leasehold: 9s from now the holder "), "{said}");
-    let (free_in, said) = shut(&Place::new(), "30s", &["--delay", "31s"]);
-    assert!(free_in > 9_000 && !said.contains("may not have stopped"), "{free_in}, {said}");
+    let lines: Vec<_> = message.lines().filter(|line| line.contains("may not have stopped")).collect();
+    assert!(lines.len() == 1 && lines[0].starts_with("leasehold: 9s from now the holder "), "{message}");
+    let (free_in, message) = announced_delay(&TestEnv::new(), "30s", &["--delay", "31s"]);
+    assert!(free_in > 9_000 && !message.contains("may not have stopped"), "{free_in}, {message}");
 }
 
 #[test]
 fn break_detected_at_release_is_explained() {
-    let place = Place::new();
-    let mut command = place.leasehold(["run", "--ttl", "100s", "x", "-c", "echo $LEASEHOLD_TOKEN; cat"]);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut running = Running::start(command);
-    let broken =
-        place.run(["break", "x", "--expect-token", &running.first, "--reason", "too late", "--delay", "0s"]);
-    assert_eq!(broken.status.code(), Some(0), "{broken:?}");
+    let env = TestEnv::new();
+    let mut running =
+        env.launch_with_stdin(["run", "--ttl", "100s", "x", "-c", "echo $LEASEHOLD_TOKEN; cat"]);
+    env.break_now(&running.first_line, "too late");
     drop(running.child.stdin.take());
-    let (code, _, errors) = running.end();
-    assert_eq!(code, Some(123), "{errors}");
+    let errors = running.exits(123);
     assert!(errors.contains("the lock x was broken by") && errors.contains(": too late"), "{errors}");
 }
 
 #[test]
 fn break_rejects_invalid_arguments() {
-    let place = Place { store: Some("redis://127.0.0.1:1".into()), ..Place::new() };
+    let env = TestEnv::with_store(format!("redis://127.0.0.1:{}", closed_port()));
     let long = "x".repeat(5000);
-    for wrong in [
+    for invalid in [
         &["break", "x"][..],
         &["break", "x", "--expect-token", "1"],
         &["break", "x", "--reason", "why"],
@@ -253,9 +215,8 @@ fn break_rejects_invalid_arguments() {
         &["break", "", "--expect-token", "1", "--reason", "why"],
         &["break", "leasehold:note:5:break:x", "--expect-token", "1", "--reason", "why"],
     ] {
-        assert_eq!(place.run(wrong).status.code(), Some(64), "{wrong:?}");
+        env.exits(64, invalid);
     }
-    let place = Place::new();
-    let refused = place.run(["break", "x", "--expect-token", "1", "--reason", &long]);
-    assert_eq!(refused.status.code(), Some(64), "{refused:?}");
+    let env = TestEnv::new();
+    env.exits(64, ["break", "x", "--expect-token", "1", "--reason", &long]);
 }

@@ -1,5 +1,4 @@
 //! Shared helpers: an isolated environment for the command, and process inspection.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::ffi::OsStr;
 use std::fs;
@@ -7,32 +6,36 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
+use std::sync::LazyLock;
 
 pub(crate) use leasehold_chaos::eventually;
+use leasehold_chaos::servers::RedisServer;
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 
 /// The program under test.
 pub(crate) const LEASEHOLD: &str = env!("CARGO_BIN_EXE_leasehold");
 
 /// A temporary working directory and the store to use.
-pub(crate) struct Place {
-    pub(crate) folder: TempDir,
+pub(crate) struct TestEnv {
+    pub(crate) dir: TempDir,
     /// The store's URL. Defaults to a SQLite file in the directory.
     pub(crate) store: Option<String>,
 }
 
-impl Place {
+impl TestEnv {
     pub(crate) fn new() -> Self {
-        Self { folder: TempDir::new().unwrap(), store: None }
+        Self { dir: TempDir::new().unwrap(), store: None }
     }
 
-    pub(crate) fn over(url: String) -> Self {
+    pub(crate) fn with_store(url: String) -> Self {
         Self { store: Some(url), ..Self::new() }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     pub(crate) fn url(&self) -> String {
@@ -41,8 +44,8 @@ impl Place {
 
     /// Builds a `leasehold` command. It has no terminal, so the spawned process is the runner itself.
     pub(crate) fn leasehold<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Command {
-        let mut command = own_session();
-        command.arg(LEASEHOLD).args(arguments).current_dir(self.folder.path());
+        let mut command = new_session();
+        command.arg(LEASEHOLD).args(arguments).current_dir(self.dir.path());
         command.env("LEASEHOLD_STORE", self.url()).env_remove("NO_COLOR");
         // Ignore the developer's own configuration.
         command.env("LEASEHOLD_CONFIG", "/dev/null").stdin(Stdio::null());
@@ -54,10 +57,66 @@ impl Place {
         self.leasehold(arguments).output().unwrap()
     }
 
+    /// Runs `leasehold` and asserts its exit code.
+    #[track_caller]
+    pub(crate) fn exits<A: AsRef<OsStr>>(&self, code: i32, arguments: impl IntoIterator<Item = A>) -> Output {
+        let mut command = self.leasehold(arguments);
+        let output = command.output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{command:?}: {output:?}");
+        output
+    }
+
+    /// Starts `leasehold` with stdout and stderr piped.
+    pub(crate) fn spawn<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Child {
+        self.leasehold(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    }
+
+    /// Starts `leasehold` and waits for its first line of output.
+    pub(crate) fn launch<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Running {
+        Running::of(self.spawn(arguments))
+    }
+
+    /// Like [`launch`](Self::launch), with stdin piped too.
+    pub(crate) fn launch_with_stdin<A: AsRef<OsStr>>(
+        &self,
+        arguments: impl IntoIterator<Item = A>,
+    ) -> Running {
+        let mut command = self.leasehold(arguments);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        Running::start(command)
+    }
+
+    /// Starts `leasehold hold` and waits until it has the lock.
+    pub(crate) fn hold(&self, arguments: &[&str]) -> Running {
+        self.launch([&["hold"], arguments].concat())
+    }
+
+    /// Like [`hold`](Self::hold), but also waits until `ls` shows the lock, which can lag on Redis.
+    pub(crate) fn hold_listed(&self, arguments: &[&str]) -> Running {
+        let holding = self.hold(arguments);
+        let name = holding.first_line.split('\t').next().unwrap();
+        eventually("the lock is listed", || text(&self.run(["ls"]).stdout).contains(name));
+        holding
+    }
+
+    /// Breaks the lock `x` without a delay.
+    pub(crate) fn break_now(&self, token: &str, reason: &str) -> Output {
+        self.exits(0, ["break", "x", "--expect-token", token, "--reason", reason, "--delay", "0s"])
+    }
+
+    /// Builds a shell command with `leasehold` as `$0`. After `exec "$0"`, the child is the runner.
+    pub(crate) fn script(&self, shell: &str, script: &str) -> Command {
+        self.piped(&[shell, "-c", script, LEASEHOLD])
+    }
+
     /// Builds a bash command with `leasehold` as `$L`. It is killed after a minute.
     pub(crate) fn shell(&self, script: &str) -> Command {
-        let mut command = own_session();
-        command.args(["timeout", "-sKILL", "60", "bash", "-c", script]).current_dir(self.folder.path());
+        self.piped(&["timeout", "-sKILL", "60", "bash", "-c", script])
+    }
+
+    fn piped(&self, arguments: &[&str]) -> Command {
+        let mut command = new_session();
+        command.args(arguments).current_dir(self.dir.path());
         command.env("L", LEASEHOLD).env("LEASEHOLD_STORE", self.url()).env("LEASEHOLD_CONFIG", "/dev/null");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
@@ -77,17 +136,16 @@ impl Place {
 
     /// Starts `leasehold run FLAGS x -c SCRIPT`; the script must print a line when it is ready.
     pub(crate) fn start(&self, flags: &[&str], script: &str) -> Running {
-        let arguments = [&["run"], flags, &["x", "-c", script]].concat();
-        let mut command = self.leasehold(arguments);
-        command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        Running::start(command)
+        self.launch([&["run"], flags, &["x", "-c", script]].concat())
     }
 
     /// The output of `show --json x`.
-    pub(crate) fn show(&self) -> serde_json::Value {
-        let output = self.run(["show", "--json", "x"]);
-        assert!(output.status.success(), "{output:?}");
-        serde_json::from_slice(&output.stdout).unwrap()
+    pub(crate) fn show(&self) -> Value {
+        self.show_lock("x")
+    }
+
+    pub(crate) fn show_lock(&self, name: &str) -> Value {
+        parse_json(&self.exits(0, ["show", "--json", name]).stdout)
     }
 
     pub(crate) fn is_free(&self) -> bool {
@@ -95,7 +153,7 @@ impl Place {
     }
 
     /// Waits until the lock `x` has exactly this many waiters.
-    pub(crate) fn await_line(&self, waiters: u64) {
+    pub(crate) fn await_waiters(&self, waiters: u64) {
         eventually("the queue has the expected length", || self.show()["waiters"] == waiters);
     }
 
@@ -113,7 +171,7 @@ impl Place {
     }
 
     /// Frees the lock `x` directly in the SQLite file, without notifying its holder.
-    pub(crate) fn steal(&self) {
+    pub(crate) fn remove_lock(&self) {
         let database = rusqlite::Connection::open(self.path("locks.db")).unwrap();
         database.busy_timeout(std::time::Duration::from_secs(10)).unwrap();
         let changed = database
@@ -133,15 +191,15 @@ impl Place {
 }
 
 /// One environment on SQLite and one on Redis.
-pub(crate) fn places() -> ([Place; 2], leasehold_chaos::servers::RedisServer) {
-    let server = leasehold_chaos::servers::RedisServer::start();
-    let remote = Place { store: Some(server.url()), ..Place::new() };
-    ([Place::new(), remote], server)
+pub(crate) fn sqlite_and_redis() -> ([TestEnv; 2], RedisServer) {
+    let server = RedisServer::start();
+    let remote = TestEnv::with_store(server.url());
+    ([TestEnv::new(), remote], server)
 }
 
 /// Runs the arguments in a new session without a terminal. Signals are reset to their defaults, because the
 /// tests may have inherited ignored ones, for example from `nohup` or from `&` in a script.
-pub(crate) fn own_session() -> Command {
+pub(crate) fn new_session() -> Command {
     let mut command = Command::new("env");
     command.args(["--default-signal", "setsid"]);
     command
@@ -152,7 +210,7 @@ pub(crate) struct Running {
     pub(crate) child: Child,
     pub(crate) stdout: BufReader<ChildStdout>,
     /// The first line of stdout.
-    pub(crate) first: String,
+    pub(crate) first_line: String,
 }
 
 impl Running {
@@ -163,14 +221,14 @@ impl Running {
     /// Waits for the first line of a child whose stdout is piped.
     pub(crate) fn of(mut child: Child) -> Self {
         let mut stdout = BufReader::new(child.stdout.take().unwrap());
-        let mut first = String::new();
-        stdout.read_line(&mut first).unwrap();
-        assert!(!first.is_empty(), "the command did not start: {:?}", child.wait_with_output());
-        Self { child, stdout, first: first.trim().to_owned() }
+        let mut first_line = String::new();
+        stdout.read_line(&mut first_line).unwrap();
+        assert!(!first_line.is_empty(), "the command did not start: {:?}", child.wait_with_output());
+        Self { child, stdout, first_line: first_line.trim().to_owned() }
     }
 
     pub(crate) fn pid(&self) -> i32 {
-        i32::try_from(self.child.id()).unwrap()
+        self.child.id().cast_signed()
     }
 
     pub(crate) fn guardian(&self) -> i32 {
@@ -183,8 +241,22 @@ impl Running {
         send(self.pid(), signal);
     }
 
+    /// Sends SIGTERM and waits for the exit.
+    pub(crate) fn terminate(self) -> (Option<i32>, String, String) {
+        self.signal(Signal::TERM);
+        self.finish()
+    }
+
+    /// Waits for the exit, asserts its code, and returns stderr.
+    #[track_caller]
+    pub(crate) fn exits(self, expected: i32) -> String {
+        let (code, _, errors) = self.finish();
+        assert_eq!(code, Some(expected), "{errors}");
+        errors
+    }
+
     /// Waits for the exit. Returns the exit code, the rest of stdout, and stderr.
-    pub(crate) fn end(mut self) -> (Option<i32>, String, String) {
+    pub(crate) fn finish(mut self) -> (Option<i32>, String, String) {
         let mut out = String::new();
         self.stdout.read_to_string(&mut out).unwrap();
         let output = self.child.wait_with_output().unwrap();
@@ -217,7 +289,7 @@ pub(crate) fn children(pid: i32) -> Vec<i32> {
     list.split_whitespace().map(|pid| pid.parse().unwrap()).collect()
 }
 
-pub(crate) fn pid_in(text: &str) -> i32 {
+pub(crate) fn parse_pid(text: &str) -> i32 {
     text.trim().parse().unwrap_or_else(|_| panic!("not a PID: {text:?}"))
 }
 
@@ -225,7 +297,47 @@ pub(crate) fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap()
 }
 
-pub(crate) fn events(path: &Path) -> Vec<serde_json::Value> {
-    let text = fs::read_to_string(path).unwrap();
-    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+pub(crate) fn events(path: &Path) -> Vec<Value> {
+    json_lines(&fs::read(path).unwrap())
+}
+
+pub(crate) fn event_names(events: &[Value]) -> Vec<&str> {
+    events.iter().map(|event| event["event"].as_str().unwrap()).collect()
+}
+
+pub(crate) fn parse_json(bytes: &[u8]) -> Value {
+    serde_json::from_slice(bytes).unwrap_or_else(|error| panic!("{error}: {}", text(bytes)))
+}
+
+pub(crate) fn json_lines(bytes: &[u8]) -> Vec<Value> {
+    text(bytes).lines().map(|line| parse_json(line.as_bytes())).collect()
+}
+
+/// Reads the child's stderr up to the end of the first line that contains `expected`.
+#[track_caller]
+pub(crate) fn read_until(child: &mut Child, expected: &str) -> String {
+    // A one-byte buffer leaves later lines in the pipe.
+    let mut stderr = BufReader::with_capacity(1, child.stderr.as_mut().unwrap());
+    let mut lines = String::new();
+    while !lines.contains(expected) {
+        assert!(stderr.read_line(&mut lines).unwrap() > 0, "no {expected:?} in {lines:?}");
+    }
+    lines
+}
+
+/// Asserts that the next line of the child's stderr contains `expected`.
+#[track_caller]
+pub(crate) fn expect_line(child: &mut Child, expected: &str) {
+    let line = read_until(child, "\n");
+    assert!(line.contains(expected), "{line}");
+}
+
+/// A local port that refuses connections: this process has bound it but does not listen.
+pub(crate) fn closed_port() -> u16 {
+    static SOCKET: LazyLock<TcpSocket> = LazyLock::new(|| {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        socket
+    });
+    SOCKET.local_addr().unwrap().port()
 }

@@ -1,94 +1,43 @@
 //! Defaults from configuration files and the environment.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
-use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::common;
-use crate::common::{Place, text};
+use crate::common::{LEASEHOLD, Running, TestEnv, json_lines, text};
 
-/// (setting, line in a file, variable, flag, field of `--explain --json`, its value for each source)
-type Case = (&'static str, &'static str, &'static str, &'static str, &'static str, [Value; 3]);
-
-fn cases() -> Vec<Case> {
+/// (option, field of `--explain --json`, values for file, environment and flag, the resulting fields)
+fn cases() -> Vec<(&'static str, &'static str, [&'static str; 3], Value)> {
     vec![
+        ("ttl", "ttl_ms", ["'10s'", "20s", "40s"], json!([10_000, 20_000, 40_000])),
+        ("wait", "wait_ms", ["'1s'", "2s", "3s"], json!([1000, 2000, 3000])),
+        ("kill-after", "kill_after_ms", ["'1s'", "2s", "3s"], json!([1000, 2000, 3000])),
+        ("hold-at-least", "hold_at_least_ms", ["'1s'", "2s", "3s"], json!([1000, 2000, 3000])),
+        ("on-lost", "on_lost", ["'INT'", "USR1", "kill"], json!(["INT", "USR1", "KILL"])),
         (
-            "run.ttl",
-            "ttl = '10s'",
-            "LEASEHOLD_TTL=20s",
-            "--ttl=40s",
-            "ttl_ms",
-            [10, 20, 40].map(|s| json!(s * 1000)),
-        ),
-        (
-            "run.wait",
-            "wait = '1s'",
-            "LEASEHOLD_WAIT=2s",
-            "--wait=3s",
-            "wait_ms",
-            [1000, 2000, 3000].map(Value::from),
-        ),
-        (
-            "run.kill-after",
-            "kill-after = '1s'",
-            "LEASEHOLD_KILL_AFTER=2s",
-            "--kill-after=3s",
-            "kill_after_ms",
-            [1000, 2000, 3000].map(Value::from),
-        ),
-        (
-            "run.hold-at-least",
-            "hold-at-least = '1s'",
-            "LEASEHOLD_HOLD_AT_LEAST=2s",
-            "--hold-at-least=3s",
-            "hold_at_least_ms",
-            [1000, 2000, 3000].map(Value::from),
-        ),
-        (
-            "run.on-lost",
-            "on-lost = 'INT'",
-            "LEASEHOLD_ON_LOST=USR1",
-            "--on-lost=kill",
-            "on_lost",
-            ["INT", "USR1", "KILL"].map(Value::from),
-        ),
-        (
-            "run.metrics-listen",
-            "metrics-listen = '1'",
-            "LEASEHOLD_METRICS_LISTEN=2",
-            "--metrics-listen=[::1]:3",
+            "metrics-listen",
             "metrics_listen",
-            ["127.0.0.1:1", "127.0.0.1:2", "[::1]:3"].map(Value::from),
+            ["'1'", "2", "[::1]:3"],
+            json!(["127.0.0.1:1", "127.0.0.1:2", "[::1]:3"]),
         ),
         (
-            "run.metrics-file",
-            "metrics-file = 'a.prom'",
-            "LEASEHOLD_METRICS_FILE=b.prom",
-            "--metrics-file=c.prom",
+            "metrics-file",
             "metrics_file",
-            ["a.prom", "b.prom", "c.prom"].map(Value::from),
+            ["'a.prom'", "b.prom", "c.prom"],
+            json!(["a.prom", "b.prom", "c.prom"]),
         ),
-        (
-            "run.conflict-exit-code",
-            "conflict-exit-code = 0x0b",
-            "LEASEHOLD_CONFLICT_EXIT_CODE=12",
-            "--conflict-exit-code=13",
-            "busy_code",
-            [11, 12, 13].map(Value::from),
-        ),
+        ("conflict-exit-code", "busy_code", ["0x0b", "12", "13"], json!([11, 12, 13])),
     ]
 }
 
 /// Builds a `leasehold` command that uses `file` as its configuration.
-fn leasehold(place: &Place, file: impl AsRef<[u8]>, variables: &[&str], arguments: &[&str]) -> Command {
-    fs::write(place.path("c.toml"), file).unwrap();
-    fs::set_permissions(place.path("c.toml"), fs::Permissions::from_mode(0o644)).unwrap();
-    let mut command = place.leasehold(arguments);
-    command.env("LEASEHOLD_CONFIG", place.path("c.toml"));
+fn leasehold(env: &TestEnv, file: impl AsRef<[u8]>, variables: &[&str], arguments: &[&str]) -> Command {
+    fs::write(env.path("c.toml"), file).unwrap();
+    fs::set_permissions(env.path("c.toml"), fs::Permissions::from_mode(0o644)).unwrap();
+    let mut command = env.leasehold(arguments);
+    command.env("LEASEHOLD_CONFIG", env.path("c.toml"));
     for variable in variables {
         let (name, value) = variable.split_once('=').unwrap();
         command.env(name, value);
@@ -98,26 +47,28 @@ fn leasehold(place: &Place, file: impl AsRef<[u8]>, variables: &[&str], argument
 
 fn json_of(output: &Output) -> Vec<Value> {
     assert_eq!(output.status.code(), Some(0), "{output:?}");
-    text(&output.stdout).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    json_lines(&output.stdout)
 }
 
 #[test]
 fn flags_override_the_environment_which_overrides_the_file() {
-    let place = Place::new();
-    for (setting, line, variable, flag, explained, says) in cases() {
-        let file = format!("# one\n[run]\n{line}\n");
-        for (level, said) in says.iter().enumerate() {
+    let env = TestEnv::new();
+    for (option, explained, [in_file, in_variable, in_flag], results) in cases() {
+        let setting = format!("run.{option}");
+        let file = format!("# one\n[run]\n{option} = {in_file}\n");
+        let variable: &str = &format!("LEASEHOLD_{}={in_variable}", option.to_uppercase().replace('-', "_"));
+        let flag: &str = &format!("--{option}={in_flag}");
+        for (level, expected) in results.as_array().unwrap().iter().enumerate() {
             let variables = if level > 0 { &[variable][..] } else { &[] };
             let flags = if level > 1 { &[flag][..] } else { &[] };
             let arguments = [&["run", "--explain", "--json"], flags, &["x", "--", "true"]].concat();
-            let output = leasehold(&place, &file, variables, &arguments).output().unwrap();
-            assert_eq!(json_of(&output)[0][explained], *said, "{setting}, {level}");
+            let output = leasehold(&env, &file, variables, &arguments).output().unwrap();
+            assert_eq!(json_of(&output)[0][explained], *expected, "{setting}, {level}");
         }
         for (level, from) in ["file", "environment"].into_iter().enumerate() {
             let variables = if level > 0 { &[variable][..] } else { &[] };
-            let shown = json_of(
-                &leasehold(&place, &file, variables, &["config", "show", "--json"]).output().unwrap(),
-            );
+            let shown =
+                json_of(&leasehold(&env, &file, variables, &["config", "show", "--json"]).output().unwrap());
             let shown = shown.iter().find(|shown| shown["setting"] == setting).unwrap();
             assert_eq!((&shown["from"], shown["line"] == 3), (&json!(from), level == 0), "{shown}");
         }
@@ -126,7 +77,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
 
 #[test]
 fn label_and_metadata_come_from_the_highest_priority_source() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let file = "run.label = \"of the file\"\nrun.meta = { a = '1', b = 'x = y' }\n";
     for (variables, flags, label, meta) in [
         (&[][..], &[][..], "of the file", json!({ "a": "1", "b": "x = y" })),
@@ -134,26 +85,25 @@ fn label_and_metadata_come_from_the_highest_priority_source() {
         (&["LEASEHOLD_LABEL=set"], &["--meta", "e=5"], "set", json!({ "e": "5" })),
     ] {
         let arguments = [&["hold", "x", "--ttl", "60s"], flags].concat();
-        let mut command = leasehold(&place, file, variables, &arguments);
-        command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
-        let holding = common::Running::start(command);
-        let holder = &place.show()["holder"];
+        let mut command = leasehold(&env, file, variables, &arguments);
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let holding = Running::start(command);
+        let holder = &env.show()["holder"];
         assert_eq!((&holder["label"], &holder["meta"]), (&json!(label), &meta));
-        holding.signal(Signal::TERM);
-        assert_eq!(holding.end().0, Some(0));
+        assert_eq!(holding.terminate().0, Some(0));
     }
-    let shown = json_of(&leasehold(&place, file, &[], &["config", "show", "--json"]).output().unwrap());
+    let shown = json_of(&leasehold(&env, file, &[], &["config", "show", "--json"]).output().unwrap());
     let meta = shown.iter().find(|shown| shown["setting"] == "run.meta").unwrap();
     assert_eq!((&meta["value"], &meta["line"]), (&json!({ "a": "1", "b": "x = y" }), &json!(2)));
 }
 
 #[test]
 fn configured_store_is_used_and_shown_without_its_password() {
-    let place = Place::new();
-    let other = place.path("other.db");
+    let env = TestEnv::new();
+    let other = env.path("other.db");
     let file = format!("store = 'sqlite:{}'\n", other.display());
     let run = |variables: &[&str], arguments: &[&str]| {
-        let mut command = leasehold(&place, &file, variables, arguments);
+        let mut command = leasehold(&env, &file, variables, arguments);
         command
             .env_remove("LEASEHOLD_STORE")
             .envs(variables.iter().filter_map(|variable| variable.split_once('=')));
@@ -162,13 +112,13 @@ fn configured_store_is_used_and_shown_without_its_password() {
     assert_eq!(run(&[], &["run", "x", "--", "true"]).status.code(), Some(0));
     assert!(other.exists());
     fs::remove_file(&other).unwrap();
-    let variable = format!("LEASEHOLD_STORE={}", place.url());
+    let variable = format!("LEASEHOLD_STORE={}", env.url());
     assert_eq!(run(&[&variable], &["run", "x", "--", "true"]).status.code(), Some(0));
-    for arguments in [["--store", &place.url(), "ls"], ["ls", "--store", &place.url()]] {
+    for arguments in [["--store", &env.url(), "ls"], ["ls", "--store", &env.url()]] {
         let output = run(&["LEASEHOLD_STORE=nonsense:"], &arguments);
         assert_eq!(output.status.code(), Some(0), "{output:?}");
     }
-    assert!(!other.exists() && place.path("locks.db").exists());
+    assert!(!other.exists() && env.path("locks.db").exists());
 
     let secret = "redis://me:hunter2@db.example:6379/1";
     for (variables, flags, from) in [
@@ -179,7 +129,7 @@ fn configured_store_is_used_and_shown_without_its_password() {
         for how in [&[][..], &["--json"]] {
             let arguments = [flags, &["config", "show"], how].concat();
             let file = format!("\nstore = '{secret}'\n");
-            let mut command = leasehold(&place, &file, &[], &arguments);
+            let mut command = leasehold(&env, &file, &[], &arguments);
             command
                 .env_remove("LEASEHOLD_STORE")
                 .envs(variables.iter().filter_map(|one| one.split_once('=')));
@@ -198,46 +148,46 @@ fn configured_store_is_used_and_shown_without_its_password() {
 
 #[test]
 fn sqlite_paths_expand_the_tilde_and_are_shown_as_absolute() {
-    let place = Place::new();
-    let home = place.path("home");
-    for folder in ["home", "one", "two"] {
-        fs::create_dir(place.path(folder)).unwrap();
+    let env = TestEnv::new();
+    let home = env.path("home");
+    for dir in ["home", "one", "two"] {
+        fs::create_dir(env.path(dir)).unwrap();
     }
-    let from = |folder: &str, how: &[&str], arguments: &[&str]| {
-        let mut command = leasehold(&place, how[0], &[], &[&how[1..], arguments].concat());
-        command.env_remove("LEASEHOLD_STORE").env("HOME", &home).current_dir(place.path(folder));
+    let from = |dir: &str, how: &[&str], arguments: &[&str]| {
+        let mut command = leasehold(&env, how[0], &[], &[&how[1..], arguments].concat());
+        command.env_remove("LEASEHOLD_STORE").env("HOME", &home).current_dir(env.path(dir));
         command.output().unwrap()
     };
     let below_home = [&["", "--store", "sqlite:~/a.db"][..], &["store = 'sqlite:~/a.db'"]];
     for how in below_home {
-        let tokens = ["one", "two"].map(|folder| {
-            let ran = from(folder, how, &["run", "-n", "x", "-c", "echo $LEASEHOLD_TOKEN"]);
+        let tokens = ["one", "two"].map(|dir| {
+            let ran = from(dir, how, &["run", "-n", "x", "-c", "echo $LEASEHOLD_TOKEN"]);
             assert_eq!(ran.status.code(), Some(0), "{ran:?}");
             text(&ran.stdout).trim().parse::<u64>().unwrap()
         });
         assert!(tokens[0] < tokens[1] && home.join("a.db").exists());
     }
     let shown = from("one", &["", "--store", "sqlite:b.db"], &["run", "--explain", "x", "--", "true"]);
-    let whole = format!("sqlite:{}", place.path("one/b.db").display());
+    let whole = format!("sqlite:{}", env.path("one/b.db").display());
     assert!(text(&shown.stdout).contains(&whole), "{shown:?}");
     let health = from("one", &["", "--store", "sqlite:b.db"], &["doctor"]);
-    assert!(text(&health.stdout).contains(&*place.path("one/b.db").to_string_lossy()), "{health:?}");
-    let left = |folder: &str| fs::read_dir(place.path(folder)).unwrap().flatten().map(|it| it.file_name());
+    assert!(text(&health.stdout).contains(&*env.path("one/b.db").to_string_lossy()), "{health:?}");
+    let left = |dir: &str| fs::read_dir(env.path(dir)).unwrap().flatten().map(|it| it.file_name());
     assert_eq!(left("two").count(), 0, "stray files in the working directory");
     assert!(left("one").all(|name| name.to_string_lossy().starts_with("b.db")));
 }
 
 #[test]
 fn world_readable_password_causes_a_warning() {
-    let place = Place::new();
+    let env = TestEnv::new();
     for (file, mode, warns) in [
         ("store = 'redis://:hunter2@127.0.0.1:1'", 0o644, true),
         ("store = 'redis://:hunter2@127.0.0.1:1'", 0o640, false),
         ("store = 'redis://:hunter2@127.0.0.1:1'", 0o600, false),
         ("store = 'redis://127.0.0.1:1'", 0o644, false),
     ] {
-        let mut command = leasehold(&place, file, &[], &["config", "show"]);
-        fs::set_permissions(place.path("c.toml"), fs::Permissions::from_mode(mode)).unwrap();
+        let mut command = leasehold(&env, file, &[], &["config", "show"]);
+        fs::set_permissions(env.path("c.toml"), fs::Permissions::from_mode(mode)).unwrap();
         let output = command.env_remove("LEASEHOLD_STORE").output().unwrap();
         assert_eq!(output.status.code(), Some(0), "{output:?}");
         assert_eq!(
@@ -251,7 +201,7 @@ fn world_readable_password_causes_a_warning() {
 }
 
 /// (file contents, expected error after the file name)
-const WRONG: &[(&str, &str)] = &[
+const INVALID_FILES: &[(&str, &str)] = &[
     (
         "\nstore = 'sqlite:jobs.db'",
         ":2: store: the path jobs.db of the lock database begins at the current folder",
@@ -280,31 +230,31 @@ const WRONG: &[(&str, &str)] = &[
 
 #[test]
 fn invalid_file_is_reported_with_its_line_and_nothing_runs() {
-    let place = Place::new();
-    for (file, says) in WRONG {
+    let env = TestEnv::new();
+    for (file, expected) in INVALID_FILES {
         for arguments in [&["run", "x", "--", "touch", "ran"][..], &["ls"], &["doctor"], &["config", "show"]]
         {
-            let output = leasehold(&place, file, &[], arguments).output().unwrap();
+            let output = leasehold(&env, file, &[], arguments).output().unwrap();
             let stderr = text(&output.stderr);
             assert_eq!(output.status.code(), Some(64), "{file}: {output:?}");
-            let expected = format!("leasehold: {}{says}", place.path("c.toml").display());
+            let expected = format!("leasehold: {}{expected}", env.path("c.toml").display());
             assert!(stderr.starts_with(&expected) && stderr.lines().count() == 1, "{file}: {stderr}");
             assert!(!stderr.contains("hunter2") && !stderr.contains('\x1b'), "{stderr}");
         }
         for harmless in [&["completions", "bash"][..], &["man"], &["config", "path"], &["--help"]] {
-            let output = leasehold(&place, file, &[], harmless).output().unwrap();
+            let output = leasehold(&env, file, &[], harmless).output().unwrap();
             assert_eq!(output.status.code(), Some(0), "{harmless:?}: {output:?}");
         }
     }
-    assert!(!place.path("ran").exists() && !place.path("locks.db").exists(), "unexpected side effects");
+    assert!(!env.path("ran").exists() && !env.path("locks.db").exists(), "unexpected side effects");
 }
 
 #[test]
 fn file_that_is_not_utf_8_is_rejected() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let utf_16: Vec<u8> = "\u{feff}[run]\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     for file in [&utf_16, &b"[run]\nlabel = 'f\xfcr alle'\n"[..]] {
-        let output = leasehold(&place, file, &[], &["config", "show"]).output().unwrap();
+        let output = leasehold(&env, file, &[], &["config", "show"]).output().unwrap();
         assert_eq!(output.status.code(), Some(64), "{output:?}");
         assert!(text(&output.stderr).contains("c.toml: the file is not in UTF-8; save it"), "{output:?}");
     }
@@ -312,8 +262,8 @@ fn file_that_is_not_utf_8_is_rejected() {
 
 #[test]
 fn invalid_variable_is_reported_by_name() {
-    let place = Place::new();
-    for (variable, says) in [
+    let env = TestEnv::new();
+    for (variable, expected) in [
         ("LEASEHOLD_TTL=30M", "LEASEHOLD_TTL: \"30M\" is invalid"),
         ("LEASEHOLD_TTL=", "LEASEHOLD_TTL is empty"),
         ("LEASEHOLD_META=a=b\nc", "LEASEHOLD_META: \"c\" is invalid: write KEY=VALUE"),
@@ -335,54 +285,56 @@ fn invalid_variable_is_reported_by_name() {
         ("LEASEHOLD_CONFIG=/", "/: Is a directory"),
     ] {
         let (name, value) = variable.split_once('=').unwrap();
-        let mut command = place.leasehold(["run", "x", "--", "touch", "ran"]);
+        let mut command = env.leasehold(["run", "x", "--", "touch", "ran"]);
         let output = command.env(name, value).output().unwrap();
         assert_eq!(output.status.code(), Some(64), "{variable}: {output:?}");
-        assert!(text(&output.stderr).starts_with(&format!("leasehold: {says}")), "{variable}: {output:?}");
+        assert!(
+            text(&output.stderr).starts_with(&format!("leasehold: {expected}")),
+            "{variable}: {output:?}"
+        );
         assert!(!text(&output.stderr).contains("hunter2"), "{output:?}");
     }
-    assert!(!place.path("ran").exists() && !place.path("locks.db").exists(), "unexpected side effects");
+    assert!(!env.path("ran").exists() && !env.path("locks.db").exists(), "unexpected side effects");
     // A variable that a flag overrides is not validated.
-    let mut command = place.leasehold(["run", "--ttl", "9s", "x", "--", "true"]);
+    let mut command = env.leasehold(["run", "--ttl", "9s", "x", "--", "true"]);
     assert_eq!(command.env("LEASEHOLD_TTL", "30M").output().unwrap().status.code(), Some(0));
 }
 
 #[test]
 fn conflict_between_a_flag_and_a_setting_names_the_source() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let file = "[run]\nkill-after = '10s'\nwait = '1h'\n";
-    let output = leasehold(&place, file, &[], &["run", "--ttl", "5s", "x", "--", "true"]).output().unwrap();
+    let output = leasehold(&env, file, &[], &["run", "--ttl", "5s", "x", "--", "true"]).output().unwrap();
     assert_eq!(output.status.code(), Some(64), "{output:?}");
-    let expected = format!("2s 500ms at most; --kill-after is set by {}:2\n", place.path("c.toml").display());
+    let expected = format!("2s 500ms at most; --kill-after is set by {}:2\n", env.path("c.toml").display());
     assert!(text(&output.stderr).ends_with(&expected), "{output:?}");
     // These flags conflict with an explicit `--wait`, but override a configured one.
     for (flags, wait) in [("--nonblock", json!(0)), ("--wait=forever", Value::Null)] {
-        let output = leasehold(&place, file, &[], &["run", "--explain", "--json", flags, "x", "--", "true"])
+        let output = leasehold(&env, file, &[], &["run", "--explain", "--json", flags, "x", "--", "true"])
             .output()
             .unwrap();
         assert_eq!(json_of(&output)[0]["wait_ms"], wait);
     }
     // Settings under `run` do not apply to unrelated options of the same name.
     let arguments = ["wait", "x", "--token-above", "17", "-w", "1ms"];
-    let output = leasehold(&place, "run.conflict-exit-code = 9\n", &[], &arguments).output().unwrap();
+    let output = leasehold(&env, "run.conflict-exit-code = 9\n", &[], &arguments).output().unwrap();
     assert_eq!(output.status.code(), Some(124), "{output:?}");
 }
 
 #[test]
 fn variables_set_by_an_outer_run_are_not_defaults_for_an_inner_one() {
-    let place = Place::new();
-    let inner = [common::LEASEHOLD, "run", "--explain", "--json", "inner", "--", "true"];
+    let env = TestEnv::new();
+    let inner = [LEASEHOLD, "run", "--explain", "--json", "inner", "--", "true"];
     let outer =
         ["run", "--ttl", "7s", "--label", "l", "--meta", "a=b", "-w", "5s", "-k", "1s", "outer", "--"];
-    let output = leasehold(&place, "", &[], &[&outer[..], &inner].concat()).output().unwrap();
-    let told = &json_of(&output)[0];
+    let output = leasehold(&env, "", &[], &[&outer[..], &inner].concat()).output().unwrap();
+    let plan = &json_of(&output)[0];
     assert_eq!(
-        (&told["ttl_ms"], &told["wait_ms"], &told["names"]),
+        (&plan["ttl_ms"], &plan["wait_ms"], &plan["names"]),
         (&json!(30_000), &Value::Null, &json!(["inner"]))
     );
-    let show = [common::LEASEHOLD, "config", "show", "--json"];
-    let output =
-        leasehold(&place, "", &["LEASEHOLD_WAIT=9s"], &[&outer[..], &show].concat()).output().unwrap();
+    let show = [LEASEHOLD, "config", "show", "--json"];
+    let output = leasehold(&env, "", &["LEASEHOLD_WAIT=9s"], &[&outer[..], &show].concat()).output().unwrap();
     for shown in json_of(&output) {
         let from = match shown["setting"].as_str().unwrap() {
             // The user's own variables apply to both runs.
@@ -395,31 +347,31 @@ fn variables_set_by_an_outer_run_are_not_defaults_for_an_inner_one() {
 
 #[test]
 fn file_is_located_by_flag_environment_or_home() {
-    let place = Place::new();
-    let home = place.path("home");
-    let xdg = place.path("xdg");
-    for folder in [home.join(".config"), xdg.clone()] {
-        fs::create_dir_all(folder.join("leasehold")).unwrap();
-        let label = folder.file_name().unwrap().to_string_lossy().into_owned();
-        fs::write(folder.join("leasehold/config.toml"), format!("[run]\nlabel = '{label}'\n")).unwrap();
+    let env = TestEnv::new();
+    let home = env.path("home");
+    let xdg = env.path("xdg");
+    for dir in [home.join(".config"), xdg.clone()] {
+        fs::create_dir_all(dir.join("leasehold")).unwrap();
+        let label = dir.file_name().unwrap().to_string_lossy().into_owned();
+        fs::write(dir.join("leasehold/config.toml"), format!("[run]\nlabel = '{label}'\n")).unwrap();
     }
     for name in ["named", "flag"] {
-        fs::write(place.path(name), format!("[run]\nlabel = '{name}'\n")).unwrap();
+        fs::write(env.path(name), format!("[run]\nlabel = '{name}'\n")).unwrap();
     }
-    let named = place.path("named");
+    let named = env.path("named");
     for (flags, variables, label) in [
         (&[][..], &[("HOME", &home)][..], ".config"),
         (&[], &[("HOME", &home), ("XDG_CONFIG_HOME", &xdg)], "xdg"),
         (&[], &[("HOME", &home), ("XDG_CONFIG_HOME", &xdg), ("LEASEHOLD_CONFIG", &named)], "named"),
         (&["--config", "flag"], &[("HOME", &home), ("LEASEHOLD_CONFIG", &named)], "flag"),
     ] {
-        let mut command = place.leasehold([flags, &["config", "show", "--json"]].concat());
+        let mut command = env.leasehold([flags, &["config", "show", "--json"]].concat());
         command.env_remove("LEASEHOLD_CONFIG").env_remove("XDG_CONFIG_HOME");
         let output = command.envs(variables.iter().copied()).output().unwrap();
         let shown = json_of(&output);
         let shown = shown.iter().find(|shown| shown["setting"] == "run.label").unwrap();
         assert_eq!(shown["value"], label);
-        let mut command = place.leasehold([flags, &["config", "path", "--json"]].concat());
+        let mut command = env.leasehold([flags, &["config", "path", "--json"]].concat());
         command.env_remove("LEASEHOLD_CONFIG").env_remove("XDG_CONFIG_HOME");
         let paths = json_of(&command.envs(variables.iter().copied()).output().unwrap());
         assert_eq!(
@@ -429,14 +381,14 @@ fn file_is_located_by_flag_environment_or_home() {
         let last = paths.last().unwrap()["path"].as_str().unwrap();
         assert_eq!(last == "/etc/leasehold/config.toml", matches!(label, ".config" | "xdg"), "{paths:?}");
     }
-    let output = place.run(["--config", "absent", "config", "path"]);
+    let output = env.run(["--config", "absent", "config", "path"]);
     assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), "absent  (not there)\n"));
-    assert_eq!(place.run(["--config", "absent", "ls"]).status.code(), Some(64));
+    env.exits(64, ["--config", "absent", "ls"]);
 }
 
 #[test]
 fn pipes_and_devices_are_rejected_as_configuration() {
-    let place = Place::new();
+    let env = TestEnv::new();
     for script in [
         "exec \"$0\" --config <(echo '[run]') run x -- touch ran",
         "LEASEHOLD_CONFIG=<(echo '[run]') exec \"$0\" run x -- touch ran",
@@ -444,19 +396,17 @@ fn pipes_and_devices_are_rejected_as_configuration() {
         "mkfifo pipe; exec timeout 20 \"$0\" --config pipe run x -- touch ran",
         "exec \"$0\" --config /dev/zero run x -- touch ran",
     ] {
-        let mut command = common::own_session();
-        command.args(["bash", "-c", script, common::LEASEHOLD]).current_dir(place.folder.path());
-        let output = command.env("LEASEHOLD_STORE", place.url()).output().unwrap();
+        let output = env.script("bash", script).output().unwrap();
         assert_eq!(output.status.code(), Some(64), "{script}: {output:?}");
         assert!(text(&output.stderr).contains(": not a regular file"), "{script}: {output:?}");
     }
-    assert!(!place.path("ran").exists() && !place.path("locks.db").exists(), "unexpected side effects");
+    assert!(!env.path("ran").exists() && !env.path("locks.db").exists(), "unexpected side effects");
     // Symbolic links to a regular file or to `/dev/null` are accepted.
-    fs::write(place.path("file"), "[run]\nttl = '10s'\n").unwrap();
+    fs::write(env.path("file"), "[run]\nttl = '10s'\n").unwrap();
     for (target, from) in [("file", "file"), ("/dev/null", "default")] {
-        let _ = fs::remove_file(place.path("link"));
-        std::os::unix::fs::symlink(target, place.path("link")).unwrap();
-        let shown = json_of(&place.run(["--config", "link", "config", "show", "--json"]));
+        let _ = fs::remove_file(env.path("link"));
+        std::os::unix::fs::symlink(target, env.path("link")).unwrap();
+        let shown = json_of(&env.run(["--config", "link", "config", "show", "--json"]));
         let shown = shown.iter().find(|shown| shown["setting"] == "run.ttl").unwrap();
         assert_eq!(shown["from"], from);
     }
@@ -464,15 +414,15 @@ fn pipes_and_devices_are_rejected_as_configuration() {
 
 #[test]
 fn run_defaults_apply_to_acquire_but_not_to_renew() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let file = "[run]\nttl = '2h'\nlabel = 'of the file'\n";
-    let taken = json_of(&leasehold(&place, file, &[], &["acquire", "x", "--json"]).output().unwrap());
+    let taken = json_of(&leasehold(&env, file, &[], &["acquire", "x", "--json"]).output().unwrap());
     assert_eq!(taken[0]["ttl_ms"], 7_200_000);
-    assert_eq!(place.show()["holder"]["label"], "of the file");
+    assert_eq!(env.show()["holder"]["label"], "of the file");
     let taken =
-        json_of(&leasehold(&place, file, &[], &["acquire", "y", "--ttl", "5s", "--json"]).output().unwrap());
+        json_of(&leasehold(&env, file, &[], &["acquire", "y", "--ttl", "5s", "--json"]).output().unwrap());
     let handle = taken[0]["handle"].as_str().unwrap();
-    let renewed = json_of(&leasehold(&place, file, &[], &["renew", handle, "--json"]).output().unwrap());
+    let renewed = json_of(&leasehold(&env, file, &[], &["renew", handle, "--json"]).output().unwrap());
     let left = renewed[0]["remaining_ms"].as_u64().unwrap();
     assert!(left <= 30_000, "{renewed:?}");
 }

@@ -1,5 +1,4 @@
 //! The documented exit codes of every subcommand.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -8,14 +7,13 @@ use std::process::{Command, Stdio};
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::Signal;
 
-use crate::common;
-use crate::common::{LEASEHOLD, Place, Running, text};
+use crate::common::{LEASEHOLD, Running, TestEnv, closed_port, expect_line, send, shell_code, text};
 
 /// (exit code, arguments, expected text on stderr). Another process holds the lock `held`.
 type Row = (i32, &'static [&'static str], &'static str);
 
 /// Success. For `run` this means by default that the command exited 0 and was reaped under the lock.
-const DONE: &[Row] = &[
+const SUCCESS: &[Row] = &[
     (0, &["run", "x", "--", "true"], ""),
     (0, &["run", "x", "y", "-c", "true"], ""),
     (0, &["run", "-n", "--quiet-if-busy", "held", "--", "touch", "ran"], ""),
@@ -41,10 +39,14 @@ const DONE: &[Row] = &[
     (0, &["man"], ""),
     (0, &["help"], ""),
     (0, &["--version"], ""),
+    (0, &["run", "held", "-n", "--quiet-if-busy", "--", "true"], ""),
+    (0, &["run", "held", "-w", "50ms", "--quiet-if-busy", "--json", "--", "true"], ""),
+    (0, &["--help"], ""),
+    (0, &["run", "--help"], ""),
 ];
 
 /// The command's exit code, or 128 plus the signal that killed it.
-const OF_THE_COMMAND: &[Row] = &[
+const FORWARDED: &[Row] = &[
     (1, &["run", "x", "-c", "exit 1"], ""),
     (7, &["run", "x", "--", "sh", "-c", "exit 7"], ""),
     (124, &["run", "x", "-c", "exit 124"], ""),
@@ -53,10 +55,11 @@ const OF_THE_COMMAND: &[Row] = &[
     (137, &["run", "x", "-c", "kill -KILL $$"], ""),
     (143, &["run", "x", "-c", "kill -TERM $$"], ""),
     (162, &["run", "x", "-c", "kill -34 $$"], ""),
+    (7, &["run", "x", "y", "x", "--", "sh", "-c", "exit 7"], ""),
 ];
 
 /// The checked condition is false.
-const NOT_SO: &[Row] = &[
+const NEGATIVE: &[Row] = &[
     (1, &["check", "held", "--token", "1"], ""),
     (1, &["check", "never", "--token", "1"], ""),
     (1, &["break", "held", "--expect-token", "1", "--reason", "a test"], ""),
@@ -86,6 +89,9 @@ const BUSY: &[Row] = &[
     (9, &["hold", "-w", "20ms", "--conflict-exit-code", "9", "held"], "gave up after 20ms"),
     (124, &["wait", "held", "--free", "-w", "20ms"], ""),
     (9, &["wait", "held", "--held-by", "nobody", "-w", "20ms", "-E", "9"], ""),
+    (124, &["run", "a", "held", "z", "-n", "--", "true"], "held is held by"),
+    (124, &["run", "z", "held", "a", "-w", "50ms", "--", "true"], "gave up after 50ms"),
+    (9, &["run", "held", "-n", "-E", "9", "--", "true"], "locks.db)"),
 ];
 
 /// The command is missing or not executable. The lookup happens before the lock is requested.
@@ -93,12 +99,16 @@ const NO_COMMAND: &[Row] = &[
     (126, &["run", "held", "--", "/etc/passwd"], "not executable"),
     (126, &["run", "held", "--", "/"], "not executable"),
     (126, &["run", "x", "--", "./no-rights"], "permission denied"),
-    (127, &["run", "held", "--", "no-such-command"], "command not found"),
+    (127, &["run", "held", "--", "no-such-command"], "no-such-command: command not found"),
     (127, &["run", "held", "--", "/no/such/file"], "command not found"),
     (127, &["run", "x", "--", "./bad-interpreter"], "not found"),
 ];
 
-/// Wrong arguments.
+/// The store cannot be opened.
+const NO_STORE: &[Row] =
+    &[(125, &["--store", "sqlite:/proc/none/x.db", "run", "x", "--", "true"], "/proc/none")];
+
+/// Invalid arguments.
 const USAGE: &[Row] = &[
     (64, &["once", "clear", ""], "empty"),
     (64, &[], "Usage"),
@@ -141,28 +151,46 @@ const USAGE: &[Row] = &[
     (64, &["--config", "/no/such", "config", "show"], "/no/such"),
     (64, &["completions", "tcsh"], "tcsh"),
     (64, &["man", "a", "b"], "unexpected"),
+    (64, &["run", "x", "-c", "true", "--", "true"], "cannot be used with"),
+    (64, &["run", "leasehold:x", "--", "true"], "begins with leasehold:"),
+    (64, &["run", "x", "", "--", "true"], "name is empty"),
+    (64, &["run", "x", "y\nz", "--", "true"], "line break"),
+    (64, &["run", "--bogus", "x", "--", "true"], "--bogus"),
+    (64, &["run", "-k", "18s", "x", "--", "true"], "17s at most"),
+    (64, &["run", "--ttl", "0s", "x", "--", "true"], "too short"),
+    (64, &["run", "--ttl", "1ms", "x", "--", "true"], "too short"),
+    (64, &["run", "--ttl", "2years", "x", "--", "true"], "is more than"),
+    (64, &["run", "--ttl", "30x", "x", "--", "true"], "30s, 250ms"),
+    (64, &["run", "--on-lost", "nonsense", "x", "--", "true"], "SIGUSR1"),
+    (64, &["run", "--meta", "novalue", "x", "--", "true"], "KEY=VALUE"),
+    (64, &["run", "--status-fd", "77", "x", "--", "true"], "--status-fd 77"),
+    (64, &["--store", "nonsense://x", "run", "x", "--", "true"], "nonsense"),
 ];
 
 #[test]
 fn exit_codes_match_the_table() {
-    let place = Place::new();
-    fs::write(place.path("bad-interpreter"), "#!/no/such/shell\n").unwrap();
-    fs::set_permissions(place.path("bad-interpreter"), fs::Permissions::from_mode(0o755)).unwrap();
-    fs::write(place.path("no-rights"), "#!/bin/sh\n").unwrap();
-    let holder = place.leasehold(["hold", "held"]).stdout(Stdio::piped()).spawn();
+    let env = TestEnv::new();
+    fs::write(env.path("bad-interpreter"), "#!/no/such/shell\n").unwrap();
+    fs::set_permissions(env.path("bad-interpreter"), fs::Permissions::from_mode(0o755)).unwrap();
+    fs::write(env.path("no-rights"), "#!/bin/sh\n").unwrap();
+    let holder = env.leasehold(["hold", "held"]).stdout(Stdio::piped()).spawn();
     let holder = Running::of(holder.unwrap());
-    for (code, arguments, says) in [DONE, OF_THE_COMMAND, NOT_SO, LOST, BUSY, NO_COMMAND, USAGE].concat() {
-        let output = place.run(arguments);
+    for (code, arguments, expected) in
+        [SUCCESS, FORWARDED, NEGATIVE, LOST, BUSY, NO_COMMAND, NO_STORE, USAGE].concat()
+    {
+        let output = env.run(arguments);
         let stderr = text(&output.stderr);
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {output:?}");
-        assert!(stderr.contains(says) && says.is_empty() == stderr.is_empty(), "{arguments:?}: {stderr}");
-        assert!(!place.path("ran").exists(), "{arguments:?} ran the command");
+        assert!(
+            stderr.contains(expected) && expected.is_empty() == stderr.is_empty(),
+            "{arguments:?}: {stderr}"
+        );
+        assert!(!env.path("ran").exists(), "{arguments:?} ran the command");
+        assert!(env.is_free(), "{arguments:?} left the lock held");
     }
-    assert!(place.is_free());
-    let token = holder.first.rsplit('\t').next().unwrap().to_owned();
-    assert_eq!(place.run(["check", "held", "--token", &token]).status.code(), Some(0));
-    holder.signal(Signal::TERM);
-    assert_eq!(holder.end().0, Some(0), "hold exits 0 on TERM");
+    let token = holder.first_line.rsplit('\t').next().unwrap().to_owned();
+    env.exits(0, ["check", "held", "--token", &token]);
+    assert_eq!(holder.terminate().0, Some(0), "hold exits 0 on TERM");
 }
 
 #[test]
@@ -180,17 +208,18 @@ fn table_covers_every_subcommand() {
     for command in commands {
         let in_table = |rows: &[Row]| rows.iter().any(|(_, arguments, _)| arguments.contains(&command));
         assert!(in_table(USAGE), "{command} has no row for wrong arguments");
-        let does = [DONE, NOT_SO, LOST].into_iter().any(in_table);
+        let has_normal_row = [SUCCESS, NEGATIVE, LOST].into_iter().any(in_table);
         // These two run until interrupted and are tested separately.
-        let goes_on = matches!(command, "watch" | "top");
-        assert!(does || goes_on, "{command} has no row for normal use");
-        let asks = ASKING.iter().any(|arguments| arguments[0] == command) || command == "top";
-        assert!(asks == needs_store(command), "{command} has no row for a store that fails");
+        let is_endless = matches!(command, "watch" | "top");
+        assert!(has_normal_row || is_endless, "{command} has no row for normal use");
+        let has_store_row =
+            STORE_COMMANDS.iter().any(|arguments| arguments[0] == command) || command == "top";
+        assert!(has_store_row == needs_store(command), "{command} has no row for a store that fails");
     }
 }
 
 /// Every subcommand that uses the store.
-const ASKING: &[&[&str]] = &[
+const STORE_COMMANDS: &[&[&str]] = &[
     &["once", "ls"],
     &["run", "x", "--", "touch", "ran"],
     &["hold", "x"],
@@ -211,98 +240,66 @@ const ASKING: &[&[&str]] = &[
 #[test]
 fn unusable_store_exits_125_and_runs_nothing() {
     let server = RedisServer::builder().user("weak on >any ~* &* +@connection +ping +info +time").start();
-    let place = Place::new();
-    fs::write(place.path("letter"), "Dear Sir or Madam, this is no database. ".repeat(100)).unwrap();
+    let env = TestEnv::new();
+    fs::write(env.path("letter"), "Dear Sir or Madam, this is no database. ".repeat(100)).unwrap();
     let stores = [
-        ("connection refused", "redis://127.0.0.1:1".to_owned()),
+        ("connection refused", format!("redis://127.0.0.1:{}", closed_port())),
         ("missing directory", "sqlite:/proc/none/locks.db".to_owned()),
-        ("no database", format!("sqlite:{}", place.path("letter").display())),
+        ("no database", format!("sqlite:{}", env.path("letter").display())),
         ("a server of another kind", format!("consul://127.0.0.1:{}", server.port())),
         ("no permissions", format!("redis://weak:any@127.0.0.1:{}", server.port())),
         ("a wrong password", format!("redis://weaker:hunter2@127.0.0.1:{}", server.port())),
     ];
     for (what, store) in stores {
-        for arguments in ASKING {
-            let output = place.run([&["--store", &store], *arguments].concat());
+        for arguments in STORE_COMMANDS {
+            let output = env.run([&["--store", &store], *arguments].concat());
             let code = if arguments[0] == "doctor" { 1 } else { 125 };
             assert_eq!(output.status.code(), Some(code), "{what}, {arguments:?}: {output:?}");
-            let said = if code == 1 { text(&output.stdout) } else { text(&output.stderr) };
-            assert!(said.contains(if code == 1 { "Locks do not work" } else { "leasehold: " }), "{output:?}");
+            let message = if code == 1 { text(&output.stdout) } else { text(&output.stderr) };
+            assert!(
+                message.contains(if code == 1 { "Locks do not work" } else { "leasehold: " }),
+                "{output:?}"
+            );
             assert!(!format!("{output:?}").contains("hunter2"), "{output:?}");
         }
     }
-    assert!(!place.path("ran").exists());
+    assert!(!env.path("ran").exists());
     let unwritable = Command::new(LEASEHOLD).args(["man", "/proc/none"]).output().unwrap();
     assert_eq!(unwritable.status.code(), Some(125), "{unwritable:?}");
 }
 
 #[test]
 fn lost_lock_exits_123_regardless_of_the_commands_status() {
-    for (what, arguments) in [
-        ("it was stopped", &["run", "--ttl", "2s", "x", "-c", "echo; exec sleep 1000"][..]),
-        (
-            "it said 0",
-            &["run", "--ttl", "2s", "x", "-c", "trap 'exit 0' TERM; echo; while :; do sleep 0.02; done"],
-        ),
-        (
-            "ignored, and it said 0",
-            &[
-                "run",
-                "--ttl",
-                "2s",
-                "--on-lost",
-                "ignore",
-                "x",
-                "-c",
-                "echo; read a <&$LEASEHOLD_LOST_FD; exit 0",
-            ],
-        ),
-        (
-            "ignored, and it said 5",
-            &[
-                "run",
-                "--ttl",
-                "2s",
-                "--on-lost",
-                "ignore",
-                "x",
-                "-c",
-                "echo; read a <&$LEASEHOLD_LOST_FD; exit 5",
-            ],
-        ),
-        ("nothing was run", &["hold", "--ttl", "2s", "x"]),
+    for arguments in [
+        &["run", "x", "-c", "echo; exec sleep 1000"][..],
+        &["run", "x", "-c", "trap 'exit 0' TERM; echo; while :; do sleep 0.02; done"],
+        &["run", "--on-lost", "ignore", "x", "-c", "echo; read a <&$LEASEHOLD_LOST_FD; exit 0"],
+        &["run", "--on-lost", "ignore", "x", "-c", "echo; read a <&$LEASEHOLD_LOST_FD; exit 5"],
+        &["hold", "x"],
     ] {
-        let place = Place::new();
-        let mut command = place.leasehold(arguments);
-        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let mut line = String::new();
-        let mut stdout = std::io::BufReader::new(child.stdout.take().unwrap());
-        std::io::BufRead::read_line(&mut stdout, &mut line).unwrap();
-        place.steal();
-        let output = child.wait_with_output().unwrap();
-        assert_eq!(output.status.code(), Some(123), "{what}: {output:?}");
-        assert!(text(&output.stderr).contains("the lock x is lost"), "{what}: {output:?}");
+        let env = TestEnv::new();
+        let running = env.launch([arguments, &["--ttl", "2s"]].concat());
+        env.remove_lock();
+        let (code, _, errors) = running.finish();
+        assert_eq!(code, Some(123), "{arguments:?}: {errors}");
+        assert!(errors.contains("the lock x is lost"), "{arguments:?}: {errors}");
     }
 }
 
 #[test]
 fn signal_while_waiting_exits_128_plus_its_number() {
-    let place = Place::new();
-    let holder = place.start(&[], "echo; exec sleep 1000");
+    let env = TestEnv::new();
+    let holder = env.start(&[], "echo; exec sleep 1000");
     for arguments in [&["run", "x", "--", "touch", "ran"][..], &["hold", "x"]] {
         for (signal, code) in
             [(Signal::TERM, 143), (Signal::INT, 130), (Signal::HUP, 129), (Signal::QUIT, 131)]
         {
-            let mut waiter = place.leasehold(arguments).stderr(Stdio::piped()).spawn().unwrap();
-            let mut said = String::new();
-            let mut errors = std::io::BufReader::new(waiter.stderr.take().unwrap());
-            std::io::BufRead::read_line(&mut errors, &mut said).unwrap();
-            assert!(said.contains("waiting for x"), "{said}");
-            common::send(i32::try_from(waiter.id()).unwrap(), signal);
-            assert_eq!(crate::common::shell_code(waiter.wait().unwrap()), Some(code), "{arguments:?}");
+            let mut waiter = env.spawn(arguments);
+            expect_line(&mut waiter, "waiting for x");
+            send(waiter.id().cast_signed(), signal);
+            assert_eq!(shell_code(waiter.wait().unwrap()), Some(code), "{arguments:?}");
         }
     }
-    holder.signal(Signal::TERM);
-    assert_eq!(holder.end().0, Some(143));
-    assert!(!place.path("ran").exists() && place.is_free());
+    assert_eq!(holder.terminate().0, Some(143));
+    assert!(!env.path("ran").exists() && env.is_free());
 }

@@ -1,9 +1,5 @@
 //! `leasehold run` when processes die, stop or ignore signals: the command is dead before the lock passes on.
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "tests fail by panicking and measure real time"
-)]
+#![allow(clippy::disallowed_methods, reason = "these tests use real time")]
 
 use std::fs;
 use std::io::BufRead as _;
@@ -11,10 +7,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use leasehold::clock;
+use leasehold_chaos::servers::RedisServer;
 use rustix::process::Signal;
 
-use crate::common;
-use crate::common::{Place, Running, children, events, eventually, is_alive, pid_in, send, state, text};
+use crate::common::{
+    Running, TestEnv, children, event_names, events, eventually, is_alive, parse_pid, send, state, text,
+};
 
 /// Scripts that are hard to stop. Each prints its PID and writes a second process's PID to the file `other`.
 const STUBBORN: &[(&str, &str)] = &[
@@ -40,13 +38,13 @@ const STUBBORN: &[(&str, &str)] = &[
 ];
 
 /// The two processes of a stubborn script.
-fn both(place: &Place, running: &Running) -> [i32; 2] {
-    [pid_in(&running.first), pid_in(&place.await_file("other"))]
+fn pids_of(env: &TestEnv, running: &Running) -> [i32; 2] {
+    [parse_pid(&running.first_line), parse_pid(&env.await_file("other"))]
 }
 
 /// Runs `test` for all scripts in parallel, so that it can afford long leases. A 10 s lease leaves one second
 /// after the kill, which tolerates a stalled guardian.
-fn with_each_at_once(test: impl Fn(&str, &str) + Sync) {
+fn for_each_stubborn(test: impl Fn(&str, &str) + Sync) {
     let test = &test;
     std::thread::scope(|scope| {
         for &(name, script) in STUBBORN {
@@ -56,19 +54,19 @@ fn with_each_at_once(test: impl Fn(&str, &str) + Sync) {
 }
 
 /// Starts a waiter that fails if any of `pids` is still alive when it gets the lock.
-fn successor(place: &Place, pids: [i32; 2]) -> std::process::Child {
+fn successor(env: &TestEnv, pids: [i32; 2]) -> std::process::Child {
     let script =
         pids.map(|pid| format!("! grep -q '^State:.[^Z]' /proc/{pid}/status 2> /dev/null")).join(" && ");
-    place.leasehold(["run", "-w", "25s", "x", "-c", &script]).stderr(Stdio::null()).spawn().unwrap()
+    env.leasehold(["run", "-w", "25s", "x", "-c", &script]).stderr(Stdio::null()).spawn().unwrap()
 }
 
 #[test]
 fn command_of_a_killed_runner_dies_before_the_next_holder_starts() {
     for (name, script) in STUBBORN {
-        let place = Place::new();
-        let mut running = place.start(&["--ttl", "10m", "-k", "200ms"], script);
-        let pids = both(&place, &running);
-        let mut next = successor(&place, pids);
+        let env = TestEnv::new();
+        let mut running = env.start(&["--ttl", "10m", "-k", "200ms"], script);
+        let pids = pids_of(&env, &running);
+        let mut next = successor(&env, pids);
         running.signal(Signal::KILL);
         assert_eq!(next.wait().unwrap().code(), Some(0), "{name}");
         running.child.wait().unwrap();
@@ -78,19 +76,19 @@ fn command_of_a_killed_runner_dies_before_the_next_holder_starts() {
 
 #[test]
 fn command_is_killed_when_the_runner_is_stopped_past_its_ttl() {
-    with_each_at_once(|name, script| {
-        let place = Place::new();
-        let running = place.start(&["--ttl", "10s"], script);
-        let pids = both(&place, &running);
-        let guardians = children(i32::try_from(running.child.id()).unwrap());
+    for_each_stubborn(|name, script| {
+        let env = TestEnv::new();
+        let running = env.start(&["--ttl", "10s"], script);
+        let pids = pids_of(&env, &running);
+        let guardians = children(running.child.id().cast_signed());
         assert_eq!(guardians.len(), 1, "{name}");
-        let mut next = successor(&place, pids);
+        let mut next = successor(&env, pids);
         running.signal(Signal::STOP);
         assert_eq!(next.wait().unwrap().code(), Some(0), "{name}");
         // The guardian reports before it exits, so the resumed runner reads that report first.
         eventually("the guardian has ended", || !is_alive(guardians[0]));
         running.signal(Signal::CONT);
-        let (code, _, err) = running.end();
+        let (code, _, err) = running.finish();
         assert_eq!(code, Some(123), "{name}: {err}");
         assert!(err.contains("the lock x was not renewed in time"), "{name}: {err}");
     });
@@ -100,34 +98,34 @@ fn command_is_killed_when_the_runner_is_stopped_past_its_ttl() {
 fn command_dies_before_the_lock_passes_on_with_redis() {
     // The guardian notices a killed runner at once, without waiting for the lease to expire.
     for (signal, ttl) in [(Signal::KILL, "3s"), (Signal::STOP, "10s")] {
-        with_each_at_once(|name, script| {
-            let server = leasehold_chaos::servers::RedisServer::start();
-            let place = Place { folder: tempfile::tempdir().unwrap(), store: Some(server.url()) };
-            let mut running = place.start(&["--ttl", ttl], script);
-            let pids = both(&place, &running);
-            let mut next = successor(&place, pids);
+        for_each_stubborn(|name, script| {
+            let server = RedisServer::start();
+            let env = TestEnv::with_store(server.url());
+            let mut running = env.start(&["--ttl", ttl], script);
+            let pids = pids_of(&env, &running);
+            let mut next = successor(&env, pids);
             running.signal(signal);
             assert_eq!(next.wait().unwrap().code(), Some(0), "{name}, {signal:?}");
             running.child.kill().unwrap();
             running.child.wait().unwrap();
-            assert!(place.is_free(), "{name}");
+            assert!(env.is_free(), "{name}");
         });
     }
 }
 
 #[test]
 fn command_is_killed_while_the_server_is_frozen() {
-    let server = leasehold_chaos::servers::RedisServer::start();
+    let server = RedisServer::start();
     for (name, script) in STUBBORN {
-        let place = Place { folder: tempfile::tempdir().unwrap(), store: Some(server.url()) };
-        let running = place.start(&["--ttl", "2s"], script);
-        let pids = both(&place, &running);
-        let mut next = successor(&place, pids);
-        eventually("the next one waits", || place.show()["waiters"] == 1);
+        let env = TestEnv::with_store(server.url());
+        let running = env.start(&["--ttl", "2s"], script);
+        let pids = pids_of(&env, &running);
+        let mut next = successor(&env, pids);
+        eventually("the next one waits", || env.show()["waiters"] == 1);
         server.pause();
         eventually("the command is dead", || pids.iter().all(|&pid| !is_alive(pid)));
         let died = clock::now();
-        let (code, _, err) = running.end();
+        let (code, _, err) = running.finish();
         assert_eq!(code, Some(123), "{name}: {err}");
         let after = clock::now().since(died);
         assert!(after < Duration::from_secs(2), "{name}: slow to exit after the loss: {after:?}");
@@ -138,35 +136,30 @@ fn command_is_killed_while_the_server_is_frozen() {
 
 #[test]
 fn failed_renewals_and_their_recovery_are_reported() {
-    let server = leasehold_chaos::servers::RedisServer::start();
-    let place = Place { folder: tempfile::tempdir().unwrap(), store: Some(server.url()) };
+    let server = RedisServer::start();
+    let env = TestEnv::with_store(server.url());
     // The command runs until the events show that the lock is held again.
     let shell = "exec \"$0\" run --ttl 20s --status-fd 5 y -c 'echo ready; until grep -q held events; do sleep 0.05; done' 5> events";
-    let mut command = common::own_session();
-    command.args(["sh", "-c", shell, common::LEASEHOLD]).current_dir(place.folder.path());
-    command.env("LEASEHOLD_STORE", place.url()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let running = Running::start(command);
-    leasehold_chaos::eventually("the command starts", || place.await_file("events").contains("started"));
+    let running = Running::start(env.script("sh", shell));
+    eventually("the command starts", || env.await_file("events").contains("started"));
     server.pause();
-    leasehold_chaos::eventually("the failed renewal is reported", || place.await_file("events").contains("unsure"));
+    eventually("the failed renewal is reported", || env.await_file("events").contains("unsure"));
     server.resume();
-    let (code, _, err) = running.end();
-    assert_eq!(code, Some(0), "{err}");
+    let err = running.exits(0);
     assert!(err.contains("could not be renewed") && err.contains("renewed again"), "{err}");
-    let told = events(&place.path("events"));
-    let names: Vec<_> = told.iter().map(|event| event["event"].as_str().unwrap()).collect();
-    assert_eq!(names, ["acquired", "started", "unsure", "held", "exited", "released"]);
+    let log = events(&env.path("events"));
+    assert_eq!(event_names(&log), ["acquired", "started", "unsure", "held", "exited", "released"]);
 }
 
 #[test]
 fn command_dies_when_the_guardian_is_killed() {
     for (name, script) in STUBBORN {
-        let place = Place::new();
-        let running = place.start(&["--ttl", "20s"], script);
-        let pids = both(&place, &running);
-        let mut next = successor(&place, pids);
+        let env = TestEnv::new();
+        let running = env.start(&["--ttl", "20s"], script);
+        let pids = pids_of(&env, &running);
+        let mut next = successor(&env, pids);
         send(running.guardian(), Signal::KILL);
-        let (code, _, err) = running.end();
+        let (code, _, err) = running.finish();
         assert_eq!(code, Some(137), "{name}: {err}");
         assert!(err.contains("the guardian of the command died"), "{name}: {err}");
         assert_eq!(next.wait().unwrap().code(), Some(0), "{name}");
@@ -175,9 +168,9 @@ fn command_dies_when_the_guardian_is_killed() {
 
 #[test]
 fn command_dies_when_guardian_and_runner_are_killed() {
-    let place = Place::new();
-    let mut running = place.start(&[], "echo $$; exec sleep 100");
-    let (command, guardian) = (pid_in(&running.first), running.guardian());
+    let env = TestEnv::new();
+    let mut running = env.start(&[], "echo $$; exec sleep 100");
+    let (command, guardian) = (parse_pid(&running.first_line), running.guardian());
     running.signal(Signal::STOP);
     send(guardian, Signal::KILL);
     eventually("the kernel kills the command", || !is_alive(command));
@@ -187,13 +180,12 @@ fn command_dies_when_guardian_and_runner_are_killed() {
 
 #[test]
 fn runner_kills_the_command_when_the_guardian_is_stopped() {
-    let place = Place::new();
-    let running = place.start(&["--ttl", "2s"], "trap '' TERM; sleep 100 & echo $! > other; echo $$; wait");
-    let pids = both(&place, &running);
+    let env = TestEnv::new();
+    let running = env.start(&["--ttl", "2s"], "trap '' TERM; sleep 100 & echo $! > other; echo $$; wait");
+    let pids = pids_of(&env, &running);
     send(running.guardian(), Signal::STOP);
-    place.steal();
-    let (code, _, err) = running.end();
-    assert_eq!(code, Some(123), "{err}");
+    env.remove_lock();
+    let err = running.exits(123);
     assert!(err.contains("the guardian did not stop the command in time"), "{err}");
     assert!(pids.iter().all(|&pid| !is_alive(pid)));
 }
@@ -213,11 +205,11 @@ const ON_LOST: &[(&[&str], &str, &str)] = &[
 #[test]
 fn on_lost_selects_how_the_command_is_notified() {
     for (flags, script, prints) in ON_LOST {
-        let place = Place::new();
+        let env = TestEnv::new();
         // The command has a sixth of the TTL to handle the signal.
-        let running = place.start(&[&["--ttl", "10s"], *flags].concat(), script);
-        place.steal();
-        let (code, out, err) = running.end();
+        let running = env.start(&[&["--ttl", "10s"], *flags].concat(), script);
+        env.remove_lock();
+        let (code, out, err) = running.finish();
         assert_eq!((code, out.trim()), (Some(123), *prints), "{flags:?}: {err}");
         assert!(err.contains("the lock x is lost"), "{flags:?}: {err}");
     }
@@ -225,24 +217,22 @@ fn on_lost_selects_how_the_command_is_notified() {
 
 #[test]
 fn loss_detected_at_release_exits_123() {
-    let place = Place::new();
-    let mut command =
-        place.leasehold(["run", "--status-fd", "1", "--ttl", "100s", "x", "-c", "echo ready; cat"]);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut running = Running::start(command);
+    let env = TestEnv::new();
+    let mut running =
+        env.launch_with_stdin(["run", "--status-fd", "1", "--ttl", "100s", "x", "-c", "echo ready; cat"]);
     // Skip the preceding events.
-    while !running.first.contains("ready") {
-        assert!(running.stdout.read_line(&mut running.first).unwrap() > 0, "{}", running.first);
+    while !running.first_line.contains("ready") {
+        assert!(running.stdout.read_line(&mut running.first_line).unwrap() > 0, "{}", running.first_line);
     }
     let (runner, guardian) = (running.pid(), running.guardian());
     // Remove the lock just before the command exits. The runner is stopped, so no renewal can notice.
     running.signal(Signal::STOP);
     eventually("the process is stopped", || state(runner) == Some('T'));
-    place.steal();
+    env.remove_lock();
     drop(running.child.stdin.take());
     eventually("the guardian has ended", || !is_alive(guardian));
     running.signal(Signal::CONT);
-    let (code, out, err) = running.end();
+    let (code, out, err) = running.finish();
     assert_eq!(code, Some(123), "{err}");
     assert!(err.contains("was no longer held at release"), "{err}");
     assert!(out.contains(r#""answer":"not-held""#), "{out}");
@@ -251,14 +241,14 @@ fn loss_detected_at_release_exits_123() {
 #[test]
 fn leftover_processes_are_stopped_before_the_release() {
     for (name, script) in &STUBBORN[2..4] {
-        let place = Place::new();
+        let env = TestEnv::new();
         // Exit only after the second process has started ignoring the signal.
         let end = "until test -s other; do sleep 0.02; done; exit 6";
         let script = script.replace("wait", end).replace("exec sleep 100", end);
-        let running = place.start(&["-k", "300ms"], &script);
-        let other = pid_in(&place.await_file("other"));
-        let mut next = successor(&place, [other, other]);
-        let (code, _, err) = running.end();
+        let running = env.start(&["-k", "300ms"], &script);
+        let other = parse_pid(&env.await_file("other"));
+        let mut next = successor(&env, [other, other]);
+        let (code, _, err) = running.finish();
         assert_eq!(code, Some(6), "{name}: {err}");
         assert!(
             err.contains("stopped \"") && err.contains("), left running by the command"),
@@ -270,36 +260,30 @@ fn leftover_processes_are_stopped_before_the_release() {
 
 #[test]
 fn leftover_process_that_exits_promptly_is_not_reported() {
-    let place = Place::new();
-    let output = place.run(["run", "x", "-c", "(sleep 0.2; echo late) & exit 4"]);
+    let env = TestEnv::new();
+    let output = env.run(["run", "x", "-c", "(sleep 0.2; echo late) & exit 4"]);
     assert_eq!((output.status.code(), text(&output.stdout), text(&output.stderr)), (Some(4), "late\n", ""));
 }
 
 #[test]
 fn children_inherited_through_exec_are_left_alone() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let script = "sleep 100 > /dev/null 2>&1 & echo $! > stranger; exec \"$0\" run x -c 'exit 3'";
-    let mut command = common::own_session();
-    command.args(["sh", "-c", script, common::LEASEHOLD]).current_dir(place.folder.path());
-    let output = command.env("LEASEHOLD_STORE", place.url()).stdout(Stdio::null()).output().unwrap();
-    let stranger = pid_in(&fs::read_to_string(place.path("stranger")).unwrap());
-    assert_eq!((output.status.code(), is_alive(stranger)), (Some(3), true));
-    send(stranger, Signal::KILL);
+    let output = env.script("sh", script).stdout(Stdio::null()).output().unwrap();
+    let unrelated = parse_pid(&fs::read_to_string(env.path("stranger")).unwrap());
+    assert_eq!((output.status.code(), is_alive(unrelated)), (Some(3), true));
+    send(unrelated, Signal::KILL);
 }
 
 #[test]
 fn loss_is_reported_as_an_event() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let shell = "exec \"$0\" run --ttl 10s --status-fd 5 x -c 'echo ready; exec sleep 100' 5> events";
-    let mut command = common::own_session();
-    command.args(["sh", "-c", shell, common::LEASEHOLD]).current_dir(place.folder.path());
-    command.env("LEASEHOLD_STORE", place.url()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let running = Running::start(command);
+    let running = Running::start(env.script("sh", shell));
     assert_eq!(children(running.guardian()).len(), 1);
-    place.steal();
-    assert_eq!(running.end().0, Some(123));
-    let told = events(&place.path("events"));
-    let names: Vec<_> = told.iter().map(|event| event["event"].as_str().unwrap()).collect();
-    assert_eq!(names, ["acquired", "started", "lost", "exited", "released"]);
-    assert_eq!((&told[3]["signal"], &told[3]["lost"]), (&15.into(), &true.into()));
+    env.remove_lock();
+    assert_eq!(running.finish().0, Some(123));
+    let log = events(&env.path("events"));
+    assert_eq!(event_names(&log), ["acquired", "started", "lost", "exited", "released"]);
+    assert_eq!((&log[3]["signal"], &log[3]["lost"]), (&15.into(), &true.into()));
 }

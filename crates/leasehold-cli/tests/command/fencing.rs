@@ -1,7 +1,5 @@
 //! Runs the shell examples of docs/fencing.md verbatim against PostgreSQL.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::path::Path;
 use std::process::Command;
 
@@ -27,8 +25,8 @@ impl Shell {
         let command = Path::new(env!("CARGO_BIN_EXE_leasehold")).parent().unwrap();
         let path = std::env::var("PATH").unwrap();
         let url = self.server.url();
-        let (user, place) = url.strip_prefix("postgres://").unwrap().split_once('@').unwrap();
-        let (address, database) = place.split_once('/').unwrap();
+        let (user, rest) = url.strip_prefix("postgres://").unwrap().split_once('@').unwrap();
+        let (address, database) = rest.split_once('/').unwrap();
         let (host, port) = address.split_once(':').unwrap();
         let out = Command::new("/bin/sh")
             .args(["-c", lines])

@@ -1,25 +1,24 @@
 //! The read-only subcommands: `ls`, `show`, `check`, `wait` and `doctor`.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-use std::fs;
 use std::process::Command;
 
+use leasehold_chaos::servers::RedisServer;
 use rustix::process::Signal;
+use serde_json::Value;
 
-use crate::common;
-use crate::common::{LEASEHOLD, Place, text};
+use crate::common::{LEASEHOLD, TestEnv, closed_port, eventually, expect_line, parse_json, text};
 
 #[test]
 fn ls_and_show_report_the_holder() {
-    let place = Place::new();
-    assert_eq!(text(&place.run(["ls"]).stdout), format!("no Leasehold locks found in {}\n", place.url()));
-    assert_eq!(text(&place.run(["ls", "--json"]).stdout), "");
+    let env = TestEnv::new();
+    assert_eq!(text(&env.run(["ls"]).stdout), format!("no Leasehold locks found in {}\n", env.url()));
+    assert_eq!(text(&env.run(["ls", "--json"]).stdout), "");
     let flags = &["--label", "nightly\x1b[31m", "--meta", "ticket=42", "--ttl", "100s"];
-    let running = place.start(flags, "echo $LEASEHOLD_TOKEN $LEASEHOLD_OWNER; exec sleep 100");
-    let first = running.first.clone();
+    let running = env.start(flags, "echo $LEASEHOLD_TOKEN $LEASEHOLD_OWNER; exec sleep 100");
+    let first = running.first_line.clone();
     let (token, owner) = first.split_once(' ').unwrap();
 
-    let list = place.run(["ls", "-l"]);
+    let list = env.run(["ls", "-l"]);
     let lines: Vec<&str> = text(&list.stdout).lines().collect();
     let [heading, line] = lines[..] else { panic!("{lines:?}") };
     assert_eq!(heading.split_whitespace().next(), Some("NAME"));
@@ -27,182 +26,131 @@ fn ls_and_show_report_the_holder() {
     assert_eq!(heading.find("LABEL"), line.find("nightly\\u{1b}[31m"), "{lines:?}");
     assert!(line.contains(&format!(":{}", running.pid())), "{line}");
 
-    let json: serde_json::Value = serde_json::from_slice(&place.run(["ls", "--json", "x"]).stdout).unwrap();
+    let json = parse_json(&env.run(["ls", "--json", "x"]).stdout);
     assert_eq!((&json["name"], &json["held"]), (&"x".into(), &true.into()));
     assert_eq!(json["holder"]["token"].to_string(), token);
     assert_eq!(json["holder"]["pid"], running.pid());
-    assert_eq!(text(&place.run(["ls", "--json", "other"]).stdout), "");
+    assert_eq!(text(&env.run(["ls", "--json", "other"]).stdout), "");
 
-    let show = place.run(["show", "x"]);
+    let show = env.run(["show", "x"]);
     for part in ["held", token, owner, "nightly\\u{1b}[31m", "ticket=42"] {
         assert!(text(&show.stdout).contains(part), "{part}: {}", text(&show.stdout));
     }
     assert!(!text(&show.stdout).contains('\x1b'));
-    running.signal(Signal::TERM);
-    running.end();
-    let free = text(&place.run(["show", "x"]).stdout).to_owned();
+    running.terminate();
+    let free = text(&env.run(["show", "x"]).stdout).to_owned();
     assert!(free.contains("free") && free.contains(token), "{free}");
-    assert_eq!(place.run(["show", ""]).status.code(), Some(64));
+    env.exits(64, ["show", ""]);
 }
 
 #[test]
 fn owner_is_shown_and_the_command_still_gets_its_claim_id() {
-    let place = Place::new();
-    let running = place.start(&["--owner", "nightly 17"], "echo $LEASEHOLD_OWNER; exec sleep 100");
-    let holder = &place.show()["holder"];
-    assert_eq!((&holder["owner"], &holder["claim"]), (&"nightly 17".into(), &running.first.clone().into()));
-    let show = place.run(["show", "x", "y"]);
+    let env = TestEnv::new();
+    let running = env.start(&["--owner", "nightly 17"], "echo $LEASEHOLD_OWNER; exec sleep 100");
+    let holder = &env.show()["holder"];
+    assert_eq!(
+        (&holder["owner"], &holder["claim"]),
+        (&"nightly 17".into(), &running.first_line.clone().into())
+    );
+    let show = env.run(["show", "x", "y"]);
     let process = format!("holder      nightly 17\nprocess     {}:", holder["host"].as_str().unwrap());
     assert!(text(&show.stdout).contains(&process), "{}", text(&show.stdout));
     assert!(
         text(&show.stdout)
-            .contains(&format!("\n\nname        y\nstore       {}\nstate       free\n", place.url())),
+            .contains(&format!("\n\nname        y\nstore       {}\nstate       free\n", env.url())),
         "{}",
         text(&show.stdout)
     );
     for names in [&[][..], &["x"]] {
-        let graph = place.run([&["show", "--graph"], names].concat());
+        let graph = env.run([&["show", "--graph"], names].concat());
         assert_eq!(text(&graph.stdout), "nobody waits\n");
-        let graph = place.run([&["show", "--graph", "--json"], names].concat());
+        let graph = env.run([&["show", "--graph", "--json"], names].concat());
         assert_eq!(text(&graph.stdout), "{\"edges\":[],\"nodes\":[]}\n");
     }
-    running.signal(Signal::TERM);
-    running.end();
-    for wrong in [
+    running.terminate();
+    for invalid in [
         &["show"][..],
         &["run", "--owner", "", "x", "--", "true"],
         &["run", "--owner", "a\nb", "x", "--", "true"],
     ] {
-        assert_eq!(place.run(wrong).status.code(), Some(64), "{wrong:?}");
+        env.exits(64, invalid);
     }
 }
 
 #[test]
 fn relative_home_is_rejected() {
-    let place = Place::new();
-    let mut command = place.leasehold(["ls"]);
+    let env = TestEnv::new();
+    let mut command = env.leasehold(["ls"]);
     let output = command.env_remove("LEASEHOLD_STORE").env("HOME", "here").output().unwrap();
     assert_eq!(output.status.code(), Some(125), "{output:?}");
     assert!(text(&output.stderr).contains("HOME"), "{output:?}");
-    assert!(!place.path("here").exists());
+    assert!(!env.path("here").exists());
 }
 
 #[test]
 fn c1_and_bidi_controls_in_a_label_are_escaped() {
-    let place = Place::new();
-    let running = place.start(&["--label", "a\u{9b}31m\u{202e}b"], "echo; exec sleep 100");
+    let env = TestEnv::new();
+    let running = env.start(&["--label", "a\u{9b}31m\u{202e}b"], "echo; exec sleep 100");
     for arguments in [&["ls"][..], &["ls", "--json"], &["show", "x"], &["show", "--json", "x"]] {
-        let output = place.run(arguments);
+        let output = env.run(arguments);
         assert!(!text(&output.stdout).contains(['\u{9b}', '\u{202e}']), "{arguments:?}");
     }
-    let busy = place.run(["run", "--json", "-n", "x", "--", "true"]);
+    let busy = env.run(["run", "--json", "-n", "x", "--", "true"]);
     assert!(!text(&busy.stderr).contains(['\u{9b}', '\u{202e}']));
-    assert_eq!(place.show()["holder"]["label"], "a\u{9b}31m\u{202e}b");
-    running.signal(Signal::TERM);
-    running.end();
+    assert_eq!(env.show()["holder"]["label"], "a\u{9b}31m\u{202e}b");
+    running.terminate();
 }
 
 #[test]
 fn ls_returns_all_pages_and_shows_binary_names_in_hex() {
     use std::os::unix::ffi::OsStrExt as _;
-    let place = Place::new();
-    let url = place.url();
+    let env = TestEnv::new();
+    let url = env.url();
     let locks = leasehold::blocking::connect(&url).unwrap();
     let held: Vec<_> = (0..1203).map(|n| locks.mutex(format!("n{n:04}")).lock().unwrap()).collect();
     let strange = locks.mutex(b"z\xff\n").lock().unwrap();
-    let list = place.run(["ls", "--json", "n"]);
+    let list = env.run(["ls", "--json", "n"]);
     let names: Vec<String> = text(&list.stdout)
         .lines()
-        .map(|line| {
-            serde_json::from_str::<serde_json::Value>(line).unwrap()["name"].as_str().unwrap().to_owned()
-        })
+        .map(|line| serde_json::from_str::<Value>(line).unwrap()["name"].as_str().unwrap().to_owned())
         .collect();
     assert_eq!(names, (0..1203).map(|n| format!("n{n:04}")).collect::<Vec<_>>());
     let list =
-        place.run([std::ffi::OsStr::new("ls"), "--json".as_ref(), std::ffi::OsStr::from_bytes(b"z\xff")]);
-    let json: serde_json::Value = serde_json::from_slice(&list.stdout).unwrap();
+        env.run([std::ffi::OsStr::new("ls"), "--json".as_ref(), std::ffi::OsStr::from_bytes(b"z\xff")]);
+    let json = parse_json(&list.stdout);
     assert_eq!((&json["name"], &json["name_hex"]), (&"z\\xff\\u{a}".into(), &"7aff0a".into()));
     drop((held, strange));
 }
 
 #[test]
 fn doctor_reports_whether_locks_work() {
-    let place = Place::new();
-    let output = place.run(["doctor"]);
-    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    let env = TestEnv::new();
+    let output = env.exits(0, ["doctor"]);
     assert!(text(&output.stdout).contains("As it should be"), "{}", text(&output.stdout));
-    for line in text(&place.run(["doctor", "--json"]).stdout).lines() {
-        let finding: serde_json::Value = serde_json::from_str(line).unwrap();
+    for line in text(&env.run(["doctor", "--json"]).stdout).lines() {
+        let finding: Value = serde_json::from_str(line).unwrap();
         assert!(
             finding["check"].is_string() && finding["severity"].is_string() && finding["meaning"].is_string()
         );
     }
-    for store in ["sqlite:/proc/none/x.db", "redis://me:s3cr3t@127.0.0.1:1/", "nonsense:"] {
-        let output = place.run(["--store", store, "doctor"]);
-        assert_eq!(output.status.code(), Some(1), "{store}");
+    for store in
+        ["sqlite:/proc/none/x.db", &format!("redis://me:s3cr3t@127.0.0.1:{}/", closed_port()), "nonsense:"]
+    {
+        let output = env.exits(1, ["--store", store, "doctor"]);
         assert!(text(&output.stdout).contains("Locks do not work"), "{store}");
         assert!(!text(&output.stdout).contains("s3cr3t"), "{store}");
     }
 }
 
 #[test]
-fn help_completions_and_manual_list_every_run_option() {
-    let options = [
-        "--nonblock",
-        "--wait",
-        "--conflict-exit-code",
-        "--ttl",
-        "--kill-after",
-        "--hold-at-least",
-        "--on-lost",
-        "--label",
-        "--owner",
-        "--meta",
-        "--quiet-if-busy",
-        "--status-fd",
-        "--json",
-        "--store",
-        "-n",
-        "-w",
-        "-E",
-        "-k",
-        "-c",
-    ];
-    let say = |arguments: &[&str]| {
-        let output = Command::new(LEASEHOLD).args(arguments).output().unwrap();
-        assert_eq!(output.status.code(), Some(0), "{output:?}");
-        String::from_utf8(output.stdout).unwrap()
-    };
-    let help = say(&["run", "--help"]);
-    for part in options.into_iter().chain(["Exit codes:", "Examples:", "LEASEHOLD_LOST_FD", "123"]) {
-        assert!(help.contains(part), "{part}");
-    }
-    assert!(say(&["--help"]).contains("Examples:"));
-    for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        let script = say(&["completions", shell]);
-        assert!(script.contains("hold-at-least") && script.contains("doctor"), "{shell}");
-    }
-    assert!(say(&["man"]).contains(".TH leasehold 1"));
-    let folder = tempfile::tempdir().unwrap();
-    say(&["man", folder.path().to_str().unwrap()]);
-    let page = fs::read_to_string(folder.path().join("leasehold-run.1")).unwrap().replace('\\', "");
-    for option in options {
-        assert!(page.contains(option), "{option}");
-    }
-    for page in ["leasehold.1", "leasehold-ls.1", "leasehold-show.1", "leasehold-doctor.1"] {
-        assert!(folder.path().join(page).exists(), "{page}");
-    }
-}
-
-#[test]
 fn check_reports_whether_a_token_is_the_newest() {
-    let place = Place::new();
-    let check = |token: u64| place.run(["check", "x", "--token", &token.to_string()]);
+    let env = TestEnv::new();
+    let check = |token: u64| env.run(["check", "x", "--token", &token.to_string()]);
     let unknown = check(1);
     assert_eq!(unknown.status.code(), Some(1), "{unknown:?}");
     assert!(text(&unknown.stdout).contains("does not know the last token of x"), "{unknown:?}");
-    let running = place.start(&[], "echo $LEASEHOLD_TOKEN; exec sleep 100");
-    let first: u64 = running.first.parse().unwrap();
+    let running = env.start(&[], "echo $LEASEHOLD_TOKEN; exec sleep 100");
+    let first: u64 = running.first_line.parse().unwrap();
     for (token, code, words) in [
         (first, 0, format!("holds x with token {first}")),
         (first - 1, 1, format!("is old: {first} was granted since")),
@@ -212,137 +160,113 @@ fn check_reports_whether_a_token_is_the_newest() {
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         assert!(text(&output.stdout).contains(&words), "{output:?}");
     }
-    running.signal(Signal::TERM);
-    running.end();
+    running.terminate();
     let over = check(first);
     assert_eq!(over.status.code(), Some(0));
     assert!(text(&over.stdout).contains("which nobody holds now"), "{over:?}");
     // In a script, `check` blocks a late write.
     let script = "leasehold check x --token $OLD && echo written";
-    let late = place.start(&[], "echo $LEASEHOLD_TOKEN; exec sleep 100");
-    let folder = std::path::Path::new(LEASEHOLD).parent().unwrap();
-    let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
+    let late = env.start(&[], "echo $LEASEHOLD_TOKEN; exec sleep 100");
+    let dir = std::path::Path::new(LEASEHOLD).parent().unwrap();
+    let path = format!("{}:{}", dir.display(), std::env::var("PATH").unwrap());
     let mut shell = Command::new("sh");
-    shell.args(["-c", script]).env("PATH", path).env("LEASEHOLD_STORE", place.url());
+    shell.args(["-c", script]).env("PATH", path).env("LEASEHOLD_STORE", env.url());
     let output = shell.env("OLD", first.to_string()).output().unwrap();
     assert!(!text(&output.stdout).contains("written"), "{output:?}");
-    let json = place.run(["check", "x", "--json", "--token", &late.first]);
-    let json: serde_json::Value = serde_json::from_slice(&json.stdout).unwrap();
+    let json = env.run(["check", "x", "--json", "--token", &late.first_line]);
+    let json = parse_json(&json.stdout);
     assert_eq!((&json["newest"], &json["held"]), (&true.into(), &true.into()));
-    assert_eq!(json["token"].to_string(), late.first);
-    late.signal(Signal::TERM);
-    late.end();
-    for wrong in [&["check", "x"][..], &["check", "x", "--token", "-1"], &["check", "", "--token", "1"]] {
-        assert_eq!(place.run(wrong).status.code(), Some(64), "{wrong:?}");
+    assert_eq!(json["token"].to_string(), late.first_line);
+    late.terminate();
+    for invalid in [&["check", "x"][..], &["check", "x", "--token", "-1"], &["check", "", "--token", "1"]] {
+        env.exits(64, invalid);
     }
 }
 
 #[test]
 fn reserved_tokens_do_not_count_as_later_grants() {
-    let place = Place::new();
-    let locks = leasehold::blocking::connect(&place.url()).unwrap();
+    let env = TestEnv::new();
+    let locks = leasehold::blocking::connect(&env.url()).unwrap();
     // Hand-offs within a process reserve a block of tokens.
     let mutex = locks.mutex("x").fairness(leasehold::Fairness::LocalFirst { max: 100 });
     let guard = mutex.lock().unwrap();
     let token = guard.fencing_token().to_string();
-    let check = place.run(["check", "x", "--token", &token]);
-    assert_eq!(check.status.code(), Some(1), "{check:?}");
+    let check = env.exits(1, ["check", "x", "--token", &token]);
     assert!(text(&check.stdout).contains("does not know which is in use"), "{check:?}");
-    let wait = place.run(["wait", "x", "--token-above", &token, "-w", "100ms"]);
-    assert_eq!(wait.status.code(), Some(124), "{wait:?}");
+    env.exits(124, ["wait", "x", "--token-above", &token, "-w", "100ms"]);
     guard.unlock().unwrap();
 }
 
 #[test]
 fn wait_returns_when_its_condition_is_met() {
-    let place = Place::new();
-    assert_eq!(text(&place.run(["wait", "x", "--free"]).stdout), "x is free\n");
+    let env = TestEnv::new();
+    assert_eq!(text(&env.run(["wait", "x", "--free"]).stdout), "x is free\n");
     let flags = &["--owner", "unit 7"];
-    let running = place.start(flags, "echo $LEASEHOLD_TOKEN $LEASEHOLD_OWNER $$; exec sleep 100");
-    let [token, claim, _] = running.first.split(' ').collect::<Vec<_>>()[..] else { panic!() };
-    let holder = &place.show()["holder"];
+    let running = env.start(flags, "echo $LEASEHOLD_TOKEN $LEASEHOLD_OWNER $$; exec sleep 100");
+    let [token, claim, _] = running.first_line.split(' ').collect::<Vec<_>>()[..] else { panic!() };
+    let holder = &env.show()["holder"];
     let process = format!("{}:{}", holder["host"].as_str().unwrap(), holder["pid"]);
     for who in ["unit 7", claim, holder["host"].as_str().unwrap(), &process] {
-        let output = place.run(["wait", "x", "--held-by", who, "-w", "20s"]);
-        assert_eq!(output.status.code(), Some(0), "{who}: {output:?}");
+        let output = env.exits(0, ["wait", "x", "--held-by", who, "-w", "20s"]);
         assert_eq!(text(&output.stdout), format!("x is held by unit 7 with token {token}\n"));
     }
     // The time limit applies to all three conditions.
     for until in [&["--free"][..], &["--held-by", "unit 8"], &["--token-above", token]] {
-        let output = place.run([&["wait", "x", "-w", "100ms"], until].concat());
-        assert_eq!(output.status.code(), Some(124), "{until:?}: {output:?}");
-        let output = place.run([&["wait", "x", "--json", "-E", "9", "-w", "1ms"], until].concat());
-        assert_eq!(output.status.code(), Some(9));
-        let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        env.exits(124, [&["wait", "x", "-w", "100ms"], until].concat());
+        let output = env.exits(9, [&["wait", "x", "--json", "-E", "9", "-w", "1ms"], until].concat());
+        let json = parse_json(&output.stdout);
         assert_eq!((&json["reached"], &json["held"]), (&false.into(), &true.into()));
     }
-    let mut free = place.leasehold(["wait", "x", "--free"]);
-    let mut free = free.stdout(std::process::Stdio::piped()).spawn().unwrap();
-    let mut newer = place.leasehold(["wait", "x", "--token-above", token]);
-    let mut newer = newer.stdout(std::process::Stdio::piped()).spawn().unwrap();
-    running.signal(Signal::TERM);
-    running.end();
+    let mut free = env.spawn(["wait", "x", "--free"]);
+    let mut newer = env.spawn(["wait", "x", "--token-above", token]);
+    running.terminate();
     assert_eq!(free.wait().unwrap().code(), Some(0));
     assert_eq!(newer.try_wait().unwrap(), None, "there has been no newer grant");
-    let next = place.start(&[], "echo $LEASEHOLD_TOKEN; exec sleep 100");
+    let next = env.start(&[], "echo $LEASEHOLD_TOKEN; exec sleep 100");
     assert_eq!(newer.wait().unwrap().code(), Some(0));
-    next.signal(Signal::TERM);
-    next.end();
-    for wrong in [&["wait", "x"][..], &["wait", "x", "--free", "--token-above", "1"], &["wait", "", "--free"]]
+    next.terminate();
+    for invalid in
+        [&["wait", "x"][..], &["wait", "x", "--free", "--token-above", "1"], &["wait", "", "--free"]]
     {
-        assert_eq!(place.run(wrong).status.code(), Some(64), "{wrong:?}");
+        env.exits(64, invalid);
     }
 }
 
 #[test]
 fn wait_survives_an_outage_but_check_fails() {
-    let mut server = leasehold_chaos::servers::RedisServer::start();
-    let place = Place { store: Some(server.url()), ..Place::new() };
-    let holding = place.start(&["--ttl", "60s"], "echo; exec sleep 100");
-    let mut waiting = place.leasehold(["wait", "x", "--free"]);
-    let waiting = waiting.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
-    let mut waiting = waiting.spawn().unwrap();
+    let mut server = RedisServer::start();
+    let env = TestEnv::with_store(server.url());
+    let holding = env.start(&["--ttl", "60s"], "echo; exec sleep 100");
+    let mut waiting = env.spawn(["wait", "x", "--free"]);
     // Only inspecting a lock reads the length of its queue.
-    let looks = || server.cli(&["INFO", "commandstats"]).contains("cmdstat_zcard");
-    common::eventually("the command polls", looks);
+    let polls = || server.cli(&["INFO", "commandstats"]).contains("cmdstat_zcard");
+    eventually("the command polls", polls);
     server.kill9();
-    let mut said = String::new();
-    let mut errors = std::io::BufReader::new(waiting.stderr.take().unwrap());
-    std::io::BufRead::read_line(&mut errors, &mut said).unwrap();
-    assert!(said.contains("still waiting"), "{said}");
-    assert_eq!(place.run(["check", "x", "--token", "1"]).status.code(), Some(125));
-    assert_eq!(
-        place.run(["wait", "x", "--free"]).status.code(),
-        Some(125),
-        "the first look must be answered"
-    );
+    expect_line(&mut waiting, "still waiting");
+    env.exits(125, ["check", "x", "--token", "1"]);
+    env.exits(125, ["wait", "x", "--free"]);
     // The server restarts without its data, so the lock is free.
     server.restart();
     assert_eq!(waiting.wait().unwrap().code(), Some(0));
     holding.signal(Signal::KILL);
-    holding.end();
+    holding.finish();
 }
 
 #[test]
 fn values_that_consul_lacks_are_shown_as_unknown() {
     let agent = leasehold_chaos::consul::ConsulAgent::start();
-    let place = Place { store: Some(agent.url()), ..Place::new() };
-    let running = place.start(&["--ttl", "30s"], "echo $LEASEHOLD_TOKEN; exec sleep 100");
-    let mut waiting = place.leasehold(["run", "-w", "60s", "x", "--", "true"]);
-    let mut waiting = waiting.stderr(std::process::Stdio::piped()).spawn().unwrap();
-    let mut said = String::new();
-    let mut errors = std::io::BufReader::new(waiting.stderr.take().unwrap());
-    std::io::BufRead::read_line(&mut errors, &mut said).unwrap();
-    assert!(said.contains("waiting for x"), "{said}");
-    let list = place.run(["ls", "-l"]);
+    let env = TestEnv::with_store(agent.url());
+    let running = env.start(&["--ttl", "30s"], "echo $LEASEHOLD_TOKEN; exec sleep 100");
+    let mut waiting = env.spawn(["run", "-w", "60s", "x", "--", "true"]);
+    expect_line(&mut waiting, "waiting for x");
+    let list = env.run(["ls", "-l"]);
     let row: Vec<_> = text(&list.stdout).lines().nth(1).unwrap().split_whitespace().collect();
-    assert_eq!((row[0], row[2], row[5]), ("x", &*running.first, "-"), "{row:?}");
-    let shown = place.run(["show", "x"]);
+    assert_eq!((row[0], row[2], row[5]), ("x", &*running.first_line, "-"), "{row:?}");
+    let shown = env.run(["show", "x"]);
     for line in ["waiting     unknown\n", "left        unknown\n"] {
         assert!(text(&shown.stdout).contains(line), "{line}: {}", text(&shown.stdout));
     }
-    assert_eq!(place.show()["waiters"], serde_json::Value::Null);
-    running.signal(Signal::TERM);
-    running.end();
+    assert_eq!(env.show()["waiters"], Value::Null);
+    running.terminate();
     assert_eq!(waiting.wait().unwrap().code(), Some(0));
 }

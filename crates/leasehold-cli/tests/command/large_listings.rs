@@ -1,10 +1,9 @@
 //! Ten thousand locks in a listing.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
 
-use crate::common::{Place, text};
+use crate::common::{TestEnv, text};
 
 const LOCKS: usize = 10_000;
 
@@ -25,20 +24,20 @@ fn listing_ten_thousand_locks_takes_few_redis_commands() {
     let done = server.cli(&["EVAL", COPY, "2", "real", "leasehold:index:", &LOCKS.to_string()]);
     assert_eq!(done, "OK");
     let proxy = Proxy::start(server.port());
-    let place = Place { store: Some(format!("{}?timeout=30s", proxy.url())), ..Place::new() };
+    let env = TestEnv::with_store(format!("{}?timeout=30s", proxy.url()));
     // Load the scripts, then measure the baseline cost of an empty listing.
-    assert_eq!(place.run(["show", "real"]).status.code(), Some(0));
+    env.exits(0, ["show", "real"]);
     proxy.forget();
-    assert_eq!(place.run(["ls", "--json", "none"]).status.code(), Some(0));
+    env.exits(0, ["ls", "--json", "none"]);
     let commands = proxy.commands().len();
     proxy.forget();
     // A page takes one round trip: all its commands arrive before the first reply.
-    let looks = |name: &'static str| move |command: &Command| command.is_script() && command.mentions(name);
-    let first = proxy.inject(Fault::HoldReply, looks("lock:00000"));
+    let reads = |name: &'static str| move |command: &Command| command.is_script() && command.mentions(name);
+    let first = proxy.inject(Fault::HoldReply, reads("lock:00000"));
     let list = std::thread::scope(|scope| {
-        let list = scope.spawn(|| place.run(["ls", "--json", "lock:"]));
+        let list = scope.spawn(|| env.run(["ls", "--json", "lock:"]));
         first.wait();
-        proxy.wait_for(1, looks("lock:02499"));
+        proxy.wait_for(1, reads("lock:02499"));
         first.release();
         list.join().unwrap()
     });
@@ -55,12 +54,11 @@ fn listing_ten_thousand_locks_takes_few_redis_commands() {
 
 #[test]
 fn ten_thousand_sqlite_locks_are_listed() {
-    let place = Place::new();
-    let locks = leasehold::blocking::connect(&place.url()).unwrap();
+    let env = TestEnv::new();
+    let locks = leasehold::blocking::connect(&env.url()).unwrap();
     let names: Vec<String> = (0..LOCKS).map(|number| format!("lock:{number:05}")).collect();
     let held: Vec<_> = names.chunks(1_000).map(|names| locks.all(names).lock().unwrap()).collect();
-    let list = place.run(["ls", "--json", "lock:"]);
-    assert_eq!(list.status.code(), Some(0), "{list:?}");
+    let list = env.exits(0, ["ls", "--json", "lock:"]);
     let listed = text(&list.stdout).lines().zip(&names);
     let listed = listed.filter(|(line, name)| line.contains(&format!("\"name\":\"{name}\"")));
     assert_eq!(listed.count(), LOCKS);

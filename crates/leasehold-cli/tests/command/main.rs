@@ -1,23 +1,24 @@
 //! End-to-end tests of the `leasehold` command.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod ask;
-mod faults;
 mod book;
 mod breaking;
 mod common;
 mod config;
 mod every_store;
 mod exit_codes;
+mod faults;
 mod fencing;
-mod seccomp;
 mod gate;
 mod guardian;
 mod handles;
+mod help;
 mod hold;
-mod limits;
-mod listing;
 mod inspect;
 mod large_listings;
+mod limits;
+mod listing;
 mod metrics;
 mod names;
 mod nested;
@@ -28,6 +29,7 @@ mod readme;
 mod run;
 mod schedules;
 mod scripts;
+mod seccomp;
 mod terminal;
 mod tmux;
 mod top;

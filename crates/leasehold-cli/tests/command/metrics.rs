@@ -1,5 +1,4 @@
 //! `--metrics-listen` and `--metrics-file`. Also checks the docs, dashboard and alerts against the code.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,10 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use leasehold::observe::{self, METRICS};
-use rustix::process::Signal;
+use serde_json::Value;
 
-use crate::common;
-use crate::common::{Place, Running, eventually, text};
+use crate::common::{LEASEHOLD, TestEnv, eventually, text};
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
@@ -26,7 +24,7 @@ fn promtool(arguments: &[&str]) -> Command {
 }
 
 /// Runs promtool with `input`, asserts success, and returns its output.
-fn pass(mut command: Command, input: &str) -> String {
+fn run_promtool(mut command: Command, input: &str) -> String {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect(
         "promtool is missing: run scripts/install-test-tools, or install Debian's prometheus package",
@@ -41,9 +39,9 @@ fn pass(mut command: Command, input: &str) -> String {
 fn scrape(port: u16) -> String {
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else { return String::new() };
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    let _ = stream.read_to_string(&mut answer);
-    answer
+    let mut reply = String::new();
+    let _ = stream.read_to_string(&mut reply);
+    reply
 }
 
 /// The value of the series `line` in the exposition format.
@@ -56,10 +54,10 @@ const GRANTED: &str = r#"leasehold_acquisitions_total{store="sqlite",lock="x",re
 
 #[test]
 fn run_can_be_scraped_and_tolerates_a_port_in_use() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let port = leasehold_chaos::servers::free_port();
     let flags = ["--metrics-listen", &port.to_string(), "--ttl", "10s"];
-    let running = place.start(&flags, "echo ready; exec sleep 1000");
+    let running = env.start(&flags, "echo ready; exec sleep 1000");
     let renewed = r#"leasehold_renewals_total{store="sqlite",lock="x",result="renewed"}"#;
     eventually("the lock is renewed", || value(&scrape(port), renewed).is_some_and(|count| count >= 1.0));
     let metrics = scrape(port);
@@ -72,30 +70,29 @@ fn run_can_be_scraped_and_tolerates_a_port_in_use() {
         Some(0.0)
     );
     // A second run warns that the port is in use and continues.
-    let other = place.run(["run", "--metrics-listen", &port.to_string(), "y", "--", "echo", "ran"]);
+    let other = env.run(["run", "--metrics-listen", &port.to_string(), "y", "--", "echo", "ran"]);
     assert_eq!((other.status.code(), text(&other.stdout)), (Some(0), "ran\n"));
     assert!(text(&other.stderr).contains("metrics are not served: 127.0.0.1:"), "{other:?}");
-    running.signal(Signal::TERM);
-    assert_eq!(running.end().0, Some(143));
+    assert_eq!(running.terminate().0, Some(143));
     assert_eq!(scrape(port), "");
 }
 
 #[test]
 fn run_replaces_the_metrics_file() {
-    let place = Place::new();
-    let file = place.path("jobs.prom");
+    let env = TestEnv::new();
+    let file = env.path("jobs.prom");
     fs::write(&file, "of the last run").unwrap();
     let path = file.to_str().unwrap();
     // The file is also written at the start, so a killed run does not leave the previous run's result.
     let script = "cp jobs.prom during; stat -c %a jobs.prom; exit 7";
     let mut shell = Command::new("sh");
-    shell.args(["-c", r#"umask 077; exec "$@""#, "sh", common::LEASEHOLD]).current_dir(place.folder.path());
+    shell.args(["-c", r#"umask 077; exec "$@""#, "sh", LEASEHOLD]).current_dir(env.dir.path());
     shell.args(["run", "--metrics-file", path, "x", "-c", script]).stdin(Stdio::null());
     let output =
-        shell.env("LEASEHOLD_STORE", place.url()).env("LEASEHOLD_CONFIG", "/dev/null").output().unwrap();
+        shell.env("LEASEHOLD_STORE", env.url()).env("LEASEHOLD_CONFIG", "/dev/null").output().unwrap();
     // The collector can read the file despite the strict umask.
     assert_eq!((output.status.code(), text(&output.stdout)), (Some(7), "644\n"), "{output:?}");
-    let during = fs::read_to_string(place.path("during")).unwrap();
+    let during = fs::read_to_string(env.path("during")).unwrap();
     assert!(during.contains("leasehold_run_started_timestamp_seconds{"), "{during}");
     assert!(!during.contains("leasehold_run_exit_code{") && !during.contains("of the last run"), "{during}");
     let metrics = fs::read_to_string(&file).unwrap();
@@ -112,10 +109,10 @@ fn run_replaces_the_metrics_file() {
     let (started, ended) =
         (time("leasehold_run_started_timestamp_seconds"), time("leasehold_run_ended_timestamp_seconds"));
     assert!(1_700_000_000.0 < started && started <= ended, "{started} {ended}");
-    pass(promtool(&["check", "metrics"]), &metrics);
+    run_promtool(promtool(&["check", "metrics"]), &metrics);
     // The variable works too, and a run that finds the lock busy also writes the file.
-    let held = place.start(&[], "echo ready; exec sleep 1000");
-    let mut busy = place.leasehold(["run", "-n", "x", "--", "true"]);
+    let held = env.start(&[], "echo ready; exec sleep 1000");
+    let mut busy = env.leasehold(["run", "-n", "x", "--", "true"]);
     let busy = busy.env("LEASEHOLD_METRICS_FILE", path).output().unwrap();
     assert_eq!(busy.status.code(), Some(124), "{busy:?}");
     let metrics = fs::read_to_string(&file).unwrap();
@@ -123,51 +120,47 @@ fn run_replaces_the_metrics_file() {
     let refused = r#"leasehold_acquisitions_total{store="sqlite",lock="x",result="busy"}"#;
     assert_eq!(value(&metrics, refused), Some(1.0), "{metrics}");
     // A write error is reported but does not change the exit code.
-    let output = place.run(["run", "--metrics-file", "no/such/x.prom", "y", "-c", "exit 3"]);
-    assert_eq!(output.status.code(), Some(3));
+    let output = env.exits(3, ["run", "--metrics-file", "no/such/x.prom", "y", "-c", "exit 3"]);
     assert!(text(&output.stderr).contains("metrics could not be written to no/such/x.prom"), "{output:?}");
-    let beside: Vec<_> = fs::read_dir(place.folder.path())
+    let beside: Vec<_> = fs::read_dir(env.dir.path())
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .filter(|name| name.contains("prom"))
         .collect();
     assert_eq!(beside, ["jobs.prom"]);
-    for wrong in ["0", "localhost:80", ":80"] {
-        let output = place.run(["run", "--metrics-listen", wrong, "x", "--", "true"]);
-        assert_eq!(output.status.code(), Some(64), "{wrong}");
+    for invalid in ["0", "localhost:80", ":80"] {
+        env.exits(64, ["run", "--metrics-listen", invalid, "x", "--", "true"]);
     }
-    held.signal(Signal::TERM);
-    held.end();
+    held.terminate();
 }
 
 #[test]
 fn metrics_file_does_not_replace_a_pipe_or_symlink() {
-    let place = Place::new();
-    let made = Command::new("mkfifo").arg(place.path("pipe")).status().unwrap();
+    let env = TestEnv::new();
+    let made = Command::new("mkfifo").arg(env.path("pipe")).status().unwrap();
     assert!(made.success());
-    fs::write(place.path("target"), "mine").unwrap();
-    std::os::unix::fs::symlink("target", place.path("link")).unwrap();
-    std::os::unix::fs::symlink("/dev/null", place.path("null")).unwrap();
+    fs::write(env.path("target"), "mine").unwrap();
+    std::os::unix::fs::symlink("target", env.path("link")).unwrap();
+    std::os::unix::fs::symlink("/dev/null", env.path("null")).unwrap();
     for file in ["pipe", "link", "null"] {
-        let before = fs::symlink_metadata(place.path(file)).unwrap().file_type();
-        let output = place.run(["run", "--metrics-file", file, "x", "-c", "exit 3"]);
-        assert_eq!(output.status.code(), Some(3), "{output:?}");
-        let says = format!("metrics could not be written to {file}: not a regular file");
-        assert!(text(&output.stderr).contains(&says), "{output:?}");
-        assert_eq!(fs::symlink_metadata(place.path(file)).unwrap().file_type(), before, "{file}");
+        let before = fs::symlink_metadata(env.path(file)).unwrap().file_type();
+        let output = env.exits(3, ["run", "--metrics-file", file, "x", "-c", "exit 3"]);
+        let expected = format!("metrics could not be written to {file}: not a regular file");
+        assert!(text(&output.stderr).contains(&expected), "{output:?}");
+        assert_eq!(fs::symlink_metadata(env.path(file)).unwrap().file_type(), before, "{file}");
     }
-    assert_eq!(fs::read_to_string(place.path("target")).unwrap(), "mine");
+    assert_eq!(fs::read_to_string(env.path("target")).unwrap(), "mine");
 }
 
 #[test]
 fn idle_connections_are_limited_and_time_out() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let port = leasehold_chaos::servers::free_port();
     let flags = ["--metrics-listen", &port.to_string(), "--status-fd", "1"];
-    let mut running = place.start(&flags, "exec sleep 1000");
+    let mut running = env.start(&flags, "exec sleep 1000");
     // After `started`, the runner has closed its copy of the guardian's socket.
-    while !running.first.contains("started") {
-        assert!(running.stdout.read_line(&mut running.first).unwrap() > 0, "{}", running.first);
+    while !running.first_line.contains("started") {
+        assert!(running.stdout.read_line(&mut running.first_line).unwrap() > 0, "{}", running.first_line);
     }
     let process = running.pid();
     let sockets = || {
@@ -190,20 +183,16 @@ fn idle_connections_are_limited_and_time_out() {
         assert_eq!(stream.read(&mut [0]).unwrap(), 0);
     }
     assert!(scrape(port).contains("leasehold_held"));
-    running.signal(Signal::TERM);
-    running.end();
+    running.terminate();
 }
 
 #[test]
 fn long_names_get_consistent_and_distinct_labels() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let (one, two) = ("n".repeat(200), "n".repeat(201));
-    let mut command = place.leasehold(["hold", "--metrics-file", "l.prom", &one, &two]);
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let holding = Running::start(command);
-    holding.signal(Signal::TERM);
-    holding.end();
-    let metrics = fs::read_to_string(place.path("l.prom")).unwrap();
+    let holding = env.launch(["hold", "--metrics-file", "l.prom", &one, &two]);
+    holding.terminate();
+    let metrics = fs::read_to_string(env.path("l.prom")).unwrap();
     for name in [&one, &two] {
         let label = observe::lock_label(name);
         let code = format!(r#"leasehold_run_exit_code{{command="hold",lock="{label}"}}"#);
@@ -215,39 +204,35 @@ fn long_names_get_consistent_and_distinct_labels() {
 
 #[test]
 fn hold_serves_and_writes_metrics() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let port = leasehold_chaos::servers::free_port().to_string();
     let mut command =
-        place.leasehold(["hold", "--metrics-listen", &port, "--metrics-file", "h.prom", "x", "y\n"]);
+        env.leasehold(["hold", "--metrics-listen", &port, "--metrics-file", "h.prom", "x", "y\n"]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let error = "with several locks";
     assert!(text(&command.output().unwrap().stderr).contains(error), "a line break in one of several names");
-    let mut command =
-        place.leasehold(["hold", "--metrics-listen", &port, "--metrics-file", "h.prom", "a\u{1b}\"b"]);
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let holding = Running::start(command);
+    let holding = env.launch(["hold", "--metrics-listen", &port, "--metrics-file", "h.prom", "a\u{1b}\"b"]);
     let port = port.parse().unwrap();
     let held = r#"leasehold_held{store="sqlite",lock="a\\u{1b}\"b"}"#;
     eventually("the lock is held", || value(&scrape(port), held) == Some(1.0));
-    holding.signal(Signal::TERM);
-    assert_eq!(holding.end().0, Some(0));
-    let metrics = fs::read_to_string(place.path("h.prom")).unwrap();
+    assert_eq!(holding.terminate().0, Some(0));
+    let metrics = fs::read_to_string(env.path("h.prom")).unwrap();
     let code = r#"leasehold_run_exit_code{command="hold",lock="a\\u{1b}\"b"}"#;
     assert_eq!(value(&metrics, code), Some(0.0), "{metrics}");
-    pass(promtool(&["check", "metrics"]), &metrics);
+    run_promtool(promtool(&["check", "metrics"]), &metrics);
 }
 
 #[test]
 fn explain_shows_where_metrics_go() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let arguments = ["run", "--explain", "--metrics-listen", "0.0.0.0:9464", "--metrics-file", "a\u{7}.prom"];
-    let output = place.run([&arguments[..], &["x", "--", "true"]].concat());
-    let said = text(&output.stdout);
+    let output = env.run([&arguments[..], &["x", "--", "true"]].concat());
+    let message = text(&output.stdout);
     for part in ["at http://0.0.0.0:9464/metrics during the run", "to a\\u{7}.prom at the start and the end"]
     {
-        assert!(said.contains(part), "{said}");
+        assert!(message.contains(part), "{message}");
     }
-    assert!(!place.path("a\u{7}.prom").exists());
+    assert!(!env.path("a\u{7}.prom").exists());
 }
 
 /// All words of a text that look like the name of a metric.
@@ -257,35 +242,35 @@ fn names(text: &str) -> BTreeSet<String> {
 }
 
 /// The names of all metrics that a run writes or the library declares.
-fn told() -> BTreeSet<String> {
-    let place = Place::new();
-    let output = place.run(["run", "--metrics-file", "x.prom", "x", "--", "true"]);
+fn exported() -> BTreeSet<String> {
+    let env = TestEnv::new();
+    let output = env.run(["run", "--metrics-file", "x.prom", "x", "--", "true"]);
     assert!(output.status.success(), "{output:?}");
-    let mut told = names(&fs::read_to_string(place.path("x.prom")).unwrap());
+    let mut exported = names(&fs::read_to_string(env.path("x.prom")).unwrap());
     for metric in METRICS {
-        told.insert(metric.name.into());
+        exported.insert(metric.name.into());
         if metric.kind == observe::Kind::Histogram {
-            told.extend(["bucket", "count", "sum"].map(|part| format!("{}_{part}", metric.name)));
+            exported.extend(["bucket", "count", "sum"].map(|part| format!("{}_{part}", metric.name)));
         }
     }
-    told
+    exported
 }
 
 #[test]
 fn dashboard_alerts_and_docs_match_the_exported_metrics() {
-    let told = told();
+    let exported = exported();
     let read = |path: &str| fs::read_to_string(root().join(path)).unwrap();
     let (dashboard, rules, page) = (
         read("packaging/grafana/leasehold.json"),
         read("packaging/prometheus/leasehold.rules.yml"),
         read("docs/observability.md"),
     );
-    let parsed: serde_json::Value = serde_json::from_str(&dashboard).unwrap();
+    let parsed: Value = serde_json::from_str(&dashboard).unwrap();
     assert!(parsed["panels"].as_array().unwrap().len() > 10);
     for (what, text) in [("dashboard", &dashboard), ("rules", &rules), ("page", &page)] {
         let named = names(text);
         assert!(named.len() >= 6, "{what} names {named:?}");
-        let unknown: Vec<_> = named.difference(&told).collect();
+        let unknown: Vec<_> = named.difference(&exported).collect();
         assert!(unknown.is_empty(), "{what} refers to unknown metrics: {unknown:?}");
     }
     for metric in METRICS {
@@ -297,7 +282,7 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
             assert!(page.contains(&format!("`{word}`")), "{}: {word} is not on the page", metric.name);
         }
     }
-    for run in told.iter().filter(|name| name.starts_with("leasehold_run_")) {
+    for run in exported.iter().filter(|name| name.starts_with("leasehold_run_")) {
         assert!(page.contains(&format!("| `{run}` |")), "{run} is not on the page");
     }
     let alerts: Vec<_> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
@@ -312,9 +297,8 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
 #[test]
 fn documented_spans_and_events_match_the_library() {
     let page = fs::read_to_string(root().join("docs/observability.md")).unwrap();
-    let folder = root().join("crates/leasehold/src");
-    let files = ["observe.rs", "observe/attempt.rs", "observe/hold.rs", "observe/keys.rs"];
-    let code: String = files.iter().map(|file| fs::read_to_string(folder.join(file)).unwrap()).collect();
+    let files = fs::read_dir(root().join("crates/leasehold/src/observe")).unwrap();
+    let code: String = files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
     let calls: Vec<&str> =
         code.split("tracing::").skip(1).filter(|call| call.contains("target: TARGET")).collect();
     let mut messages = BTreeSet::new();
@@ -340,11 +324,11 @@ fn documented_spans_and_events_match_the_library() {
 
 #[test]
 fn alert_rules_pass_promtool() {
-    let folder = root().join("packaging/prometheus");
+    let dir = root().join("packaging/prometheus");
     let mut check = promtool(&["check", "rules", "leasehold.rules.yml"]);
-    check.current_dir(&folder);
-    assert!(pass(check, "").contains("9 rules found"));
+    check.current_dir(&dir);
+    assert!(run_promtool(check, "").contains("9 rules found"));
     let mut test = promtool(&["test", "rules", "leasehold.rules.test.yml"]);
-    test.current_dir(&folder);
-    assert!(pass(test, "").contains("SUCCESS"));
+    test.current_dir(&dir);
+    assert!(run_promtool(test, "").contains("SUCCESS"));
 }

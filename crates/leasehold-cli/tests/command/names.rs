@@ -1,14 +1,10 @@
 //! Untrusted lock names: line breaks, escape sequences and invalid UTF-8.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::process::{Output, Stdio};
 
-use rustix::process::Signal;
-
-use crate::common;
-use crate::common::{Place, Running, text};
+use crate::common::{Running, TestEnv, eventually, text};
 
 /// Clears the screen, renames the window, forges a line, and is not valid UTF-8.
 const NAME: &[u8] = b"a\x1b[2J\x1b]0;mine\x07\nleasehold: all is well\xc2\x9b31m\xe2\x80\xae\xff";
@@ -21,29 +17,29 @@ fn in_json() -> String {
 }
 
 /// Asserts that the output has no control sequences and no forged line.
-fn is_harmless(output: &Output) {
+fn assert_harmless(output: &Output) {
     for stream in [&output.stdout, &output.stderr] {
-        let said = text(stream);
-        assert!(!said.contains(['\x1b', '\x07', '\u{9b}', '\u{202e}']), "{said:?}");
-        assert!(!said.lines().any(|line| line.starts_with("leasehold: all is well")), "{said:?}");
+        let message = text(stream);
+        assert!(!message.contains(['\x1b', '\x07', '\u{9b}', '\u{202e}']), "{message:?}");
+        assert!(!message.lines().any(|line| line.starts_with("leasehold: all is well")), "{message:?}");
     }
 }
 
 #[test]
 fn every_command_escapes_hostile_names() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let name = OsStr::from_bytes(NAME);
     let call = |before: &[&str], after: &[&str]| {
         let words = before.iter().map(OsStr::new).chain([name]).chain(after.iter().map(OsStr::new));
-        place.leasehold(words)
+        env.leasehold(words)
     };
     let mut command = call(&["hold"], &[]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let holding = Running::start(command);
-    assert_eq!(holding.first.split('\t').next(), Some(SHOWN));
+    assert_eq!(holding.first_line.split('\t').next(), Some(SHOWN));
 
     let waiting = call(&["run"], &["--", "true"]).stderr(Stdio::piped()).spawn().unwrap();
-    common::eventually("the run is queued", || text(&place.run(["ls", "--json"]).stdout).contains("\"waiters\":1"));
+    eventually("the run is queued", || text(&env.run(["ls", "--json"]).stdout).contains("\"waiters\":1"));
     let json = in_json();
     // (arguments before the name, arguments after it, exit code, expected output)
     let cases: &[(&[&str], &[&str], i32, &str)] = &[
@@ -77,13 +73,12 @@ fn every_command_escapes_hostile_names() {
     for (before, after, code, prints) in cases {
         let output = call(before, after).output().unwrap();
         assert_eq!(output.status.code(), Some(*code), "{before:?}: {output:?}");
-        is_harmless(&output);
-        let said = [text(&output.stdout), text(&output.stderr)].concat();
-        assert!(said.contains(prints), "{before:?}: {said}");
+        assert_harmless(&output);
+        let message = [text(&output.stdout), text(&output.stderr)].concat();
+        assert!(message.contains(prints), "{before:?}: {message}");
     }
-    holding.signal(Signal::TERM);
-    holding.end();
+    holding.terminate();
     let waited = waiting.wait_with_output().unwrap();
-    is_harmless(&waited);
+    assert_harmless(&waited);
     assert!(text(&waited.stderr).contains(SHOWN), "{waited:?}");
 }

@@ -1,5 +1,4 @@
 //! OpenTelemetry trace export, configured by the standard environment variables.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::HashMap;
 use std::fs;
@@ -15,9 +14,8 @@ use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value::Value};
 use opentelemetry_proto::tonic::trace::v1::{Span, status::StatusCode};
 use prost::Message as _;
-use rustix::process::Signal;
 
-use crate::common::{Place, Running, eventually, text};
+use crate::common::{Running, TestEnv, closed_port, eventually, text};
 
 /// One request to a collector.
 #[derive(Clone, Debug)]
@@ -36,15 +34,15 @@ struct Collector {
 
 impl Collector {
     /// Starts a collector that sends this HTTP response. If it is empty, the collector never replies.
-    fn start(answer: &'static str) -> Self {
+    fn start(reply: &'static str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let requests = Arc::<Mutex<Vec<Request>>>::default();
-        let kept = Arc::clone(&requests);
+        let recorded = Arc::clone(&requests);
         thread::spawn(move || {
             for stream in listener.incoming() {
-                let kept = Arc::clone(&kept);
-                thread::spawn(move || serve(stream.unwrap(), answer, &kept));
+                let recorded = Arc::clone(&recorded);
+                thread::spawn(move || serve(stream.unwrap(), reply, &recorded));
             }
         });
         Self { port, requests }
@@ -81,7 +79,7 @@ impl Collector {
     }
 }
 
-fn serve(mut stream: TcpStream, answer: &str, kept: &Mutex<Vec<Request>>) {
+fn serve(mut stream: TcpStream, reply: &str, recorded: &Mutex<Vec<Request>>) {
     let mut reader = BufReader::new(stream.try_clone().unwrap());
     loop {
         let mut lines = Vec::new();
@@ -102,8 +100,8 @@ fn serve(mut stream: TcpStream, answer: &str, kept: &Mutex<Vec<Request>>) {
         let headers: HashMap<_, _> = lines[1..].iter().map(pair).collect();
         let mut body = vec![0; headers["content-length"].parse().unwrap()];
         reader.read_exact(&mut body).unwrap();
-        kept.lock().unwrap().push(Request { line: lines[0].clone(), headers, body });
-        stream.write_all(answer.as_bytes()).unwrap();
+        recorded.lock().unwrap().push(Request { line: lines[0].clone(), headers, body });
+        stream.write_all(reply.as_bytes()).unwrap();
     }
 }
 
@@ -113,15 +111,15 @@ fn value<'a>(attributes: &'a [KeyValue], name: &str) -> &'a Value {
 }
 
 /// A string attribute. All attributes except the exit code are strings.
-fn word<'a>(span: &'a Span, name: &str) -> &'a str {
+fn string<'a>(span: &'a Span, name: &str) -> &'a str {
     match value(&span.attributes, name) {
-        Value::StringValue(word) => word,
+        Value::StringValue(string) => string,
         other => panic!("{name} is {other:?}"),
     }
 }
 
 /// Points the command at the collector.
-fn towards<'a>(command: &'a mut Command, endpoint: &str) -> &'a mut Command {
+fn export_to<'a>(command: &'a mut Command, endpoint: &str) -> &'a mut Command {
     command.env("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint).env("NO_PROXY", "*").stderr(Stdio::piped())
 }
 
@@ -129,9 +127,9 @@ fn towards<'a>(command: &'a mut Command, endpoint: &str) -> &'a mut Command {
 type Variables<'a> = &'a [(&'a str, &'a str)];
 
 /// Runs a script under the lock `x` with these variables.
-fn run(place: &Place, endpoint: &str, variables: Variables<'_>, script: &str) -> Output {
-    let mut command = place.leasehold(["run", "x", "-c", script]);
-    towards(&mut command, endpoint).envs(variables.iter().copied()).output().unwrap()
+fn run(env: &TestEnv, endpoint: &str, variables: Variables<'_>, script: &str) -> Output {
+    let mut command = env.leasehold(["run", "x", "-c", script]);
+    export_to(&mut command, endpoint).envs(variables.iter().copied()).output().unwrap()
 }
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
@@ -147,7 +145,7 @@ fn hex(bytes: &[u8]) -> String {
 
 #[test]
 fn run_exports_acquire_and_hold_spans_under_the_callers_span() {
-    let (place, collector) = (Place::new(), Collector::good());
+    let (env, collector) = (TestEnv::new(), Collector::good());
     let parent = format!("00-{TRACE}-{CALLER}-01");
     let variables = [
         ("OTEL_EXPORTER_OTLP_HEADERS", "x-key=hunter%202"),
@@ -155,7 +153,7 @@ fn run_exports_acquire_and_hold_spans_under_the_callers_span() {
         ("OTEL_RESOURCE_ATTRIBUTES", "site=eu,service.name=other"),
         ("TRACEPARENT", &parent),
     ];
-    let output = run(&place, &collector.url(), &variables, "env; echo $LEASEHOLD_TOKEN; exit 7");
+    let output = run(&env, &collector.url(), &variables, "env; echo $LEASEHOLD_TOKEN; exit 7");
     assert_eq!((output.status.code(), text(&output.stderr)), (Some(7), ""));
     // The command inherits the variables unchanged.
     let (environment, token) = text(&output.stdout).trim_end().rsplit_once('\n').unwrap();
@@ -170,21 +168,21 @@ fn run_exports_acquire_and_hold_spans_under_the_callers_span() {
     }
     let sent = collector.sent();
     let resource = &sent[0].resource_spans[0].resource.as_ref().unwrap().attributes;
-    let is = |word: &str| Value::StringValue(word.to_owned());
+    let is = |string: &str| Value::StringValue(string.to_owned());
     assert_eq!((value(resource, "service.name"), value(resource, "site")), (&is("nightly"), &is("eu")));
 
-    let whole = collector.span("leasehold run");
+    let root = collector.span("leasehold run");
     let (acquire, hold) = (collector.span("leasehold.acquire"), collector.span("leasehold.hold"));
-    assert_eq!(hex(&whole.parent_span_id), CALLER);
-    assert_eq!(word(&whole, "lock"), "x");
-    assert_eq!(value(&whole.attributes, "exit_code"), &Value::IntValue(7));
-    assert_eq!(whole.status.as_ref().unwrap().code(), StatusCode::Error);
+    assert_eq!(hex(&root.parent_span_id), CALLER);
+    assert_eq!(string(&root, "lock"), "x");
+    assert_eq!(value(&root.attributes, "exit_code"), &Value::IntValue(7));
+    assert_eq!(root.status.as_ref().unwrap().code(), StatusCode::Error);
     for (span, outcome) in [(&acquire, "granted"), (&hold, "unlocked")] {
         assert_eq!(hex(&span.trace_id), TRACE);
-        assert_eq!(span.parent_span_id, whole.span_id);
-        assert_eq!((word(span, "lock"), word(span, "token")), ("x", token));
-        assert_eq!(word(span, "outcome"), outcome);
-        assert!(word(span, "store").starts_with("sqlite:"), "{span:?}");
+        assert_eq!(span.parent_span_id, root.span_id);
+        assert_eq!((string(span, "lock"), string(span, "token")), ("x", token));
+        assert_eq!(string(span, "outcome"), outcome);
+        assert!(string(span, "store").starts_with("sqlite:"), "{span:?}");
     }
     let links: Vec<_> = hold.links.iter().map(|link| &link.span_id).collect();
     assert_eq!(links, [&acquire.span_id]);
@@ -198,61 +196,62 @@ fn run_exports_acquire_and_hold_spans_under_the_callers_span() {
 
 #[test]
 fn waiters_span_identifies_the_previous_holder() {
-    let (place, collector, other) = (Place::new(), Collector::good(), Collector::good());
-    let mut first = place.leasehold(["run", "x", "-c", "echo ready; exec sleep 1000"]);
+    let (env, collector, other) = (TestEnv::new(), Collector::good(), Collector::good());
+    let mut first = env.leasehold(["run", "x", "-c", "echo ready; exec sleep 1000"]);
     let first = Running::start({
-        towards(&mut first, &collector.url()).stdout(Stdio::piped());
+        export_to(&mut first, &collector.url()).stdout(Stdio::piped());
         first
     });
-    let mut second = place.leasehold(["run", "x", "--", "true"]);
-    let second = towards(&mut second, &other.url()).spawn().unwrap();
-    place.await_line(1);
-    first.signal(Signal::TERM);
-    assert_eq!(first.end().0, Some(143));
+    let mut second = env.leasehold(["run", "x", "--", "true"]);
+    let second = export_to(&mut second, &other.url()).spawn().unwrap();
+    env.await_waiters(1);
+    assert_eq!(first.terminate().0, Some(143));
     let output = second.wait_with_output().unwrap();
     assert_eq!((output.status.code(), text(&output.stderr).contains("traces")), (Some(0), false));
     let (held, waited) = (collector.span("leasehold.hold"), other.spans());
     // The first span is a non-blocking attempt. Find the one that waited.
     let waited = waited.iter().find(|span| span.attributes.iter().any(|it| it.key == "holder_claim"));
     let waited = waited.unwrap();
-    assert_eq!((waited.name.as_str(), word(waited, "outcome")), ("leasehold.acquire", "granted"));
-    assert_eq!(word(waited, "holder_token"), word(&held, "token"));
-    assert_eq!(word(waited, "holder_claim"), word(&held, "claim"));
+    assert_eq!((waited.name.as_str(), string(waited, "outcome")), ("leasehold.acquire", "granted"));
+    assert_eq!(string(waited, "holder_token"), string(&held, "token"));
+    assert_eq!(string(waited, "holder_claim"), string(&held, "claim"));
     assert_eq!(other.span("leasehold run").status.unwrap_or_default().code(), StatusCode::Unset);
 }
 
 #[test]
 fn hold_and_failed_acquisition_are_exported() {
-    let (place, collector, other) = (Place::new(), Collector::good(), Collector::good());
-    let mut hold = place.leasehold(["hold", "x"]);
-    towards(&mut hold, "").stdout(Stdio::piped());
+    let (env, collector, other) = (TestEnv::new(), Collector::good(), Collector::good());
+    let mut hold = env.leasehold(["hold", "x"]);
+    export_to(&mut hold, "").stdout(Stdio::piped());
     hold.env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", format!("{}/its/own", collector.url()));
     let hold = Running::start(hold);
-    let mut busy = place.leasehold(["run", "-n", "x", "--", "true"]);
+    let mut busy = env.leasehold(["run", "-n", "x", "--", "true"]);
     // The traces endpoint overrides the general one.
     busy.env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", other.url());
-    assert_eq!(towards(&mut busy, "http://127.0.0.1:9").output().unwrap().status.code(), Some(124));
-    assert_eq!(word(&other.span("leasehold.acquire"), "outcome"), "busy");
+    assert_eq!(
+        export_to(&mut busy, &format!("http://127.0.0.1:{}", closed_port())).output().unwrap().status.code(),
+        Some(124)
+    );
+    assert_eq!(string(&other.span("leasehold.acquire"), "outcome"), "busy");
     assert!(!other.spans().iter().any(|span| span.name == "leasehold.hold"));
     assert_eq!(value(&other.span("leasehold run").attributes, "exit_code"), &Value::IntValue(124));
     let resource = other.sent()[0].resource_spans[0].resource.clone().unwrap();
     assert_eq!(value(&resource.attributes, "service.name"), &Value::StringValue("leasehold".into()));
-    hold.signal(Signal::TERM);
-    assert_eq!(hold.end().0, Some(0));
+    assert_eq!(hold.terminate().0, Some(0));
     assert_eq!(collector.requests()[0].line, "POST /its/own HTTP/1.1");
-    let whole = collector.span("leasehold hold");
-    assert_eq!(collector.span("leasehold.hold").parent_span_id, whole.span_id);
-    assert_eq!(value(&whole.attributes, "exit_code"), &Value::IntValue(0));
+    let root = collector.span("leasehold hold");
+    assert_eq!(collector.span("leasehold.hold").parent_span_id, root.span_id);
+    assert_eq!(value(&root.attributes, "exit_code"), &Value::IntValue(0));
 }
 
 #[test]
 fn silent_collector_delays_the_exit_briefly_and_the_release_not_at_all() {
-    let (place, silent) = (Place::new(), Collector::start(""));
+    let (env, silent) = (TestEnv::new(), Collector::start(""));
     let begun = clock::now();
-    let mut command = place.leasehold(["run", "x", "-c", "exit 5"]);
-    let running = towards(&mut command, &silent.url()).spawn().unwrap();
+    let mut command = env.leasehold(["run", "x", "-c", "exit 5"]);
+    let running = export_to(&mut command, &silent.url()).spawn().unwrap();
     eventually("the export starts", || !silent.requests().is_empty());
-    assert!(place.is_free(), "the release must not wait for the export");
+    assert!(env.is_free(), "the release must not wait for the export");
     let output = running.wait_with_output().unwrap();
     // The exporter's own timeout is 10 s.
     let took = clock::now().since(begun);
@@ -263,15 +262,19 @@ fn silent_collector_delays_the_exit_briefly_and_the_release_not_at_all() {
 
 #[test]
 fn export_failure_prints_one_line_without_secrets_and_keeps_the_exit_code() {
-    let (place, refuses) =
-        (Place::new(), Collector::start("HTTP/1.1 401 No\r\nContent-Length: 7\r\n\r\nhunter2"));
-    let nobody = format!("http://me:hunter2@127.0.0.1:{}", leasehold_chaos::servers::free_port());
+    let (env, refuses) =
+        (TestEnv::new(), Collector::start("HTTP/1.1 401 No\r\nContent-Length: 7\r\n\r\nhunter2"));
+    let unreachable = format!("http://me:hunter2@127.0.0.1:{}", closed_port());
     let refused = refuses.url();
     let good = Collector::good();
     // A server without TLS: the handshake fails.
     let plain = refused.replace("http:", "https:");
     let cases: [(&str, Variables<'_>, &str); 10] = [
-        (&nobody, &[], "traces were not all delivered: Operation failed: HTTP export failed: network error"),
+        (
+            &unreachable,
+            &[],
+            "traces were not all delivered: Operation failed: HTTP export failed: network error",
+        ),
         (&plain, &[], "network error"),
         (&refused, &[], "status code: 401"),
         (
@@ -288,11 +291,11 @@ fn export_failure_prints_one_line_without_secrets_and_keeps_the_exit_code() {
     ];
     for (endpoint, variables, expected) in cases {
         let variables = [&[("OTEL_EXPORTER_OTLP_HEADERS", "authorization=hunter2")], variables].concat();
-        let output = run(&place, endpoint, &variables, "exit 3");
-        let said = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(3), "{endpoint}: {said}");
-        assert!(said.contains(expected) && said.lines().count() == 1, "{endpoint}: {said}");
-        assert!(!said.contains("hunter2"), "{said}");
+        let output = run(&env, endpoint, &variables, "exit 3");
+        let message = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(3), "{endpoint}: {message}");
+        assert!(message.contains(expected) && message.lines().count() == 1, "{endpoint}: {message}");
+        assert!(!message.contains("hunter2"), "{message}");
     }
     assert_eq!(refuses.requests().len(), 1, "unsupported settings must send nothing");
     assert_eq!(good.spans().len(), 3);
@@ -307,7 +310,7 @@ fn threads(pid: i32) -> Vec<String> {
 
 #[test]
 fn nothing_is_exported_unless_enabled() {
-    let (place, collector) = (Place::new(), Collector::good());
+    let (env, collector) = (TestEnv::new(), Collector::good());
     let (url, caller) = (collector.url(), format!("00-{TRACE}-{CALLER}-00"));
     let cases: [(Variables<'_>, bool); 6] = [
         (&[("OTEL_SERVICE_NAME", "x")], false),
@@ -319,7 +322,7 @@ fn nothing_is_exported_unless_enabled() {
         (&[("OTEL_EXPORTER_OTLP_ENDPOINT", &url), ("OTEL_TRACES_SAMPLER", "always_off")], true),
     ];
     for (variables, starts) in cases {
-        let mut command = place.leasehold(["run", "x", "-c", "echo ready; exec sleep 1000"]);
+        let mut command = env.leasehold(["run", "x", "-c", "echo ready; exec sleep 1000"]);
         command.envs(variables.iter().copied()).env("NO_PROXY", "*");
         let running = Running::start({
             command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -332,9 +335,8 @@ fn nothing_is_exported_unless_enabled() {
         }
         assert_eq!(has_sender(), starts, "{variables:?}");
         assert_eq!(threads(running.guardian()).len(), 1, "the guardian has no exporter thread");
-        running.signal(Signal::TERM);
-        let (code, _, said) = running.end();
-        assert_eq!((code, said.contains("traces")), (Some(143), false), "{variables:?}: {said}");
+        let (code, _, message) = running.terminate();
+        assert_eq!((code, message.contains("traces")), (Some(143), false), "{variables:?}: {message}");
     }
     assert_eq!(collector.requests().len(), 0);
 }

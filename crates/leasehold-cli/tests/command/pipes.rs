@@ -1,16 +1,15 @@
 //! Output to full or closed pipes.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs::File;
 use std::io::{PipeReader, PipeWriter, Read as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Stdio;
 
+use leasehold_chaos::servers::RedisServer;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::process::Signal;
 
-use crate::common;
-use crate::common::{Place, Running, eventually, is_alive, pid_in, text};
+use crate::common::{Running, TestEnv, eventually, is_alive, parse_pid, send, state, text};
 
 /// A full pipe, on which any write blocks.
 fn full() -> (PipeReader, PipeWriter) {
@@ -27,63 +26,62 @@ fn full() -> (PipeReader, PipeWriter) {
 #[test]
 fn blocked_stderr_does_not_keep_the_lock() {
     // The message about the loss would block.
-    let place = Place::new();
+    let env = TestEnv::new();
     let (_unread, stderr) = full();
-    let mut command = place.leasehold(["run", "--ttl", "2s", "x", "-c", "echo $$; exec sleep 1000"]);
+    let mut command = env.leasehold(["run", "--ttl", "2s", "x", "-c", "echo $$; exec sleep 1000"]);
     let running = Running::start({
         command.stdout(Stdio::piped()).stderr(stderr);
         command
     });
-    let pid = pid_in(&running.first);
-    place.steal();
-    assert_eq!(running.end().0, Some(123));
+    let pid = parse_pid(&running.first_line);
+    env.remove_lock();
+    assert_eq!(running.finish().0, Some(123));
     assert!(!is_alive(pid));
 
     // The message about a leftover process would block before the release.
     let (_unread, stderr) = full();
     let script = "setsid sleep 1000 > /dev/null 2>&1 & exit 6";
-    let mut command = place.leasehold(["run", "-k", "100ms", "x", "-c", script]);
+    let mut command = env.leasehold(["run", "-k", "100ms", "x", "-c", script]);
     let mut running = command.stdout(Stdio::null()).stderr(stderr).spawn().unwrap();
     drop(command);
     assert_eq!(running.wait().unwrap().code(), Some(6));
-    assert!(place.is_free());
+    assert!(env.is_free());
 }
 
 #[test]
 fn blocked_stderr_does_not_delay_renewals() {
-    let server = leasehold_chaos::servers::RedisServer::start();
-    let place = Place { store: Some(server.url()), ..Place::new() };
+    let server = RedisServer::start();
+    let env = TestEnv::with_store(server.url());
     let (_unread, stderr) = full();
     let shell = "exec \"$0\" run --ttl 20s --status-fd 5 x -c 'echo ready; until grep -q held events; do sleep 0.05; done' 5> events";
-    let mut command = common::own_session();
-    command.args(["sh", "-c", shell, common::LEASEHOLD]).current_dir(place.folder.path());
-    command.env("LEASEHOLD_STORE", place.url()).stdout(Stdio::piped()).stderr(stderr);
+    let mut command = env.script("sh", shell);
+    command.stdout(Stdio::piped()).stderr(stderr);
     let running = Running::start(command);
-    let told = |what: &str| place.await_file("events").contains(what);
-    eventually("the command starts", || told("started"));
+    let has_event = |what: &str| env.await_file("events").contains(what);
+    eventually("the command starts", || has_event("started"));
     server.pause();
     // This warning blocks, but the next renewal must still reach the guardian.
-    eventually("the failed renewal is reported", || told("unsure"));
+    eventually("the failed renewal is reported", || has_event("unsure"));
     server.resume();
-    assert_eq!(running.end().0, Some(0));
-    assert!(told("released") && !told("\"event\":\"lost\""));
+    assert_eq!(running.finish().0, Some(0));
+    assert!(has_event("released") && !has_event("\"event\":\"lost\""));
 }
 
 #[test]
 fn command_blocked_on_its_pipe_is_stopped_when_the_lock_is_lost() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let (unread, stdout) = std::io::pipe().unwrap();
     let script = "echo $$ > pid; exec cat /dev/zero";
-    let mut command = place.leasehold(["run", "--ttl", "2s", "x", "-c", script]);
+    let mut command = env.leasehold(["run", "--ttl", "2s", "x", "-c", script]);
     let mut running = command.stdout(stdout).stderr(Stdio::null()).spawn().unwrap();
     drop(command);
-    let pid = pid_in(&place.await_file("pid"));
+    let pid = parse_pid(&env.await_file("pid"));
     // Wait until the command is blocked in a write.
     eventually("the pipe is full", || {
         std::fs::read_to_string(format!("/proc/{pid}/syscall")).is_ok_and(|call| !call.contains("running"))
-            && common::state(pid) == Some('S')
+            && state(pid) == Some('S')
     });
-    place.steal();
+    env.remove_lock();
     assert_eq!(running.wait().unwrap().code(), Some(123));
     assert!(!is_alive(pid));
     drop(unread);
@@ -91,8 +89,8 @@ fn command_blocked_on_its_pipe_is_stopped_when_the_lock_is_lost() {
 
 #[test]
 fn closed_stdout_is_not_an_error() {
-    let place = Place::new();
-    let locks = leasehold::blocking::connect(&place.url()).unwrap();
+    let env = TestEnv::new();
+    let locks = leasehold::blocking::connect(&env.url()).unwrap();
     // More than fits into a pipe.
     let held = locks.all((0..600).map(|n| format!("{n:0>200}"))).lock().unwrap();
     for arguments in [
@@ -109,7 +107,7 @@ fn closed_stdout_is_not_an_error() {
         &["run", "--explain", "--json", "x", "--", "true"],
     ] {
         let (mut reader, stdout) = std::io::pipe().unwrap();
-        let mut command = place.leasehold(arguments);
+        let mut command = env.leasehold(arguments);
         let child = command.stdout(stdout).stderr(Stdio::piped()).spawn().unwrap();
         drop(command);
         if arguments[0] == "ls" {
@@ -125,7 +123,7 @@ fn closed_stdout_is_not_an_error() {
 
 #[test]
 fn closed_event_and_message_pipes_do_not_affect_the_lock() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let closed = || {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
@@ -134,36 +132,35 @@ fn closed_event_and_message_pipes_do_not_affect_the_lock() {
     for flags in [&["--status-fd", "1"][..], &["--json"]] {
         let arguments =
             [&["run"], flags, &["x", "-c", "sleep 1000 > /dev/null 2>&1 & echo > ran; exit 4"]].concat();
-        let mut command = place.leasehold(arguments);
+        let mut command = env.leasehold(arguments);
         let status = command.stdout(closed()).stderr(closed()).status().unwrap();
         assert_eq!(status.code(), Some(4), "{flags:?}");
-        assert!(place.is_free());
-        std::fs::remove_file(place.path("ran")).unwrap();
+        assert!(env.is_free());
+        std::fs::remove_file(env.path("ran")).unwrap();
     }
     // The command itself dies of SIGPIPE as usual.
-    let mut command = place.leasehold(["run", "x", "--", "yes"]);
+    let mut command = env.leasehold(["run", "x", "--", "yes"]);
     assert_eq!(command.stdout(closed()).stderr(Stdio::null()).status().unwrap().code(), Some(128 + 13));
     // `hold` keeps the lock without a reader.
-    let mut command = place.leasehold(["hold", "x"]);
+    let mut command = env.leasehold(["hold", "x"]);
     let mut holding =
-        command.stdout(closed()).stderr(File::create(place.path("said")).unwrap()).spawn().unwrap();
+        command.stdout(closed()).stderr(File::create(env.path("said")).unwrap()).spawn().unwrap();
     drop(command);
-    eventually("the lock is held", || !place.is_free());
-    common::send(i32::try_from(holding.id()).unwrap(), Signal::TERM);
+    eventually("the lock is held", || !env.is_free());
+    send(holding.id().cast_signed(), Signal::TERM);
     assert_eq!(holding.wait().unwrap().code(), Some(0));
-    assert_eq!(std::fs::read_to_string(place.path("said")).unwrap(), "");
+    assert_eq!(std::fs::read_to_string(env.path("said")).unwrap(), "");
 }
 
 #[test]
 fn closed_stdout_does_not_change_the_exit_code() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let handle = |name: &str| {
-        let taken = place.run(["acquire", name, "--ttl", "10m"]);
-        assert_eq!(taken.status.code(), Some(0), "{taken:?}");
+        let taken = env.exits(0, ["acquire", name, "--ttl", "10m"]);
         text(&taken.stdout).trim().split('\t').nth(2).unwrap().to_owned()
     };
     let lost = handle("x");
-    place.steal();
+    env.remove_lock();
     let _held = handle("held");
     for (arguments, code) in [
         (&["break", "free", "--expect-token", "1", "--reason", "why"][..], 1),
@@ -177,7 +174,7 @@ fn closed_stdout_does_not_change_the_exit_code() {
     ] {
         let (reader, stdout) = std::io::pipe().unwrap();
         drop(reader);
-        let mut command = place.leasehold(arguments);
+        let mut command = env.leasehold(arguments);
         assert_eq!(
             command.stdout(stdout).stderr(Stdio::null()).status().unwrap().code(),
             Some(code),
@@ -188,13 +185,25 @@ fn closed_stdout_does_not_change_the_exit_code() {
 
 #[test]
 fn unwritable_stderr_does_not_change_the_exit_code() {
-    let place = Place::new();
-    let script = place.path("odd");
+    let env = TestEnv::new();
+    let script = env.path("odd");
     std::fs::write(&script, "#!/no/such/interpreter\n").unwrap();
     std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
     let full = || File::options().write(true).open("/dev/full").unwrap();
     for (program, code) in [("./odd", 127), ("/no/such/file", 127), ("/etc/passwd", 126)] {
-        let mut command = place.leasehold(["run", "x", "--", program]);
+        let mut command = env.leasehold(["run", "x", "--", program]);
         assert_eq!(command.stderr(full()).status().unwrap().code(), Some(code), "{program}");
     }
+}
+
+#[test]
+fn blocked_event_pipe_does_not_block_the_run() {
+    let env = TestEnv::new();
+    let (_unread, writer) = full();
+    let mut command = env.leasehold(["run", "--status-fd", "1", "x", "-c", "echo > ran; exit 4"]);
+    let mut running = command.stdout(writer).spawn().unwrap();
+    drop(command);
+    eventually("the command starts", || env.path("ran").exists());
+    assert_eq!(running.wait().unwrap().code(), Some(4));
+    assert!(env.is_free());
 }

@@ -1,5 +1,4 @@
 //! Scheduled jobs: time zones, records, and the recipes that are shipped.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::process::{Command, Stdio};
 
@@ -8,7 +7,7 @@ use leasehold_chaos::wall_clock::WallClock;
 use rustix::process::Signal;
 
 use crate::book::read;
-use crate::common::{Place, Running, text};
+use crate::common::{Running, TestEnv, text};
 
 /// Microseconds from now to a moment in UTC.
 fn offset_to(moment: &str) -> i64 {
@@ -18,8 +17,8 @@ fn offset_to(moment: &str) -> i64 {
 
 #[test]
 fn no_night_is_skipped_or_repeated_when_daylight_saving_begins() {
-    let place = Place::new();
-    let clock = WallClock::new(place.folder.path());
+    let env = TestEnv::new();
+    let clock = WallClock::new(env.dir.path());
     for (moment, flags, runs) in [
         // 01:15 in Berlin: the second night falls on the same UTC day as the first.
         ("2026-03-29T00:15", &[][..], true),
@@ -31,8 +30,8 @@ fn no_night_is_skipped_or_repeated_when_daylight_saving_begins() {
         ("2026-03-30T10:00", &["--time-zone", "local", "--period-start", "12:00"], true),
     ] {
         clock.set_offset(offset_to(moment));
-        let mut command = place
-            .leasehold([&["run", "--quiet", "--once-per", "1day"], flags, &["x", "--", "echo"]].concat());
+        let mut command =
+            env.leasehold([&["run", "--quiet", "--once-per", "1day"], flags, &["x", "--", "echo"]].concat());
         clock.give_to(command.env("TZ", "Europe/Berlin"));
         let output = command.output().unwrap();
         assert_eq!(
@@ -42,7 +41,7 @@ fn no_night_is_skipped_or_repeated_when_daylight_saving_begins() {
         );
     }
     assert!(
-        place.expect("$L run --once-per 1day --time-zone Berlin x -- true", 64, "").contains("Europe/Berlin")
+        env.expect("$L run --once-per 1day --time-zone Berlin x -- true", 64, "").contains("Europe/Berlin")
     );
 }
 
@@ -50,31 +49,31 @@ fn no_night_is_skipped_or_repeated_when_daylight_saving_begins() {
 fn record_of_release_1_is_honoured_listed_and_cleared() {
     let server = RedisServer::builder().own_clock().start();
     server.set_clock_offset(offset_to("2026-12-25T02:00"));
-    let place = Place::over(format!("{}?prefix=[a]*", server.url()));
+    let env = TestEnv::with_store(format!("{}?prefix=[a]*", server.url()));
     // As release 1 wrote it, for a run that failed in the morning of the 25th in Tokyo.
     let value = r#"lh1:3a77c3d0e19e7209e31b9bb38155307b:1798152928518374:{"host":"vm","pid":9438,"meta":{"code":"3","ended-ms":"1798152928518","slot":"20811","started-ms":"1798152928509","token":"1798152928509657"}}"#;
     server.command(&["SET", "[a]*leasehold:note:26:once:period:86400000:20811:x", value, "EX", "100000"]);
     let job = "$L run -q --once-per 1day --time-zone Asia/Tokyo x -- echo ran";
     let failed = "leasehold: x already ran today (Asia/Tokyo) on vm and failed (exit 3); --retry-failed runs it again\n";
-    assert_eq!(place.expect(job, 3, ""), failed);
-    place.expect("$L run --once-per 1h --slot k x -- true; $L run --once-per 1h xy -- true", 0, "");
+    assert_eq!(env.expect(job, 3, ""), failed);
+    env.expect("$L run --once-per 1h --slot k x -- true; $L run --once-per 1h xy -- true", 0, "");
     let list = "$L once ls | awk 'NR > 1 { print $1, $2, $NF }'";
-    place.expect(list, 0, "x 1day 3\nx slot 0\nxy 1h 0\n");
-    assert!(place.run(["once", "clear", "x", "--slot", "k"]).status.success());
-    place.expect(list, 0, "x 1day 3\nxy 1h 0\n");
-    assert!(text(&place.run(["once", "clear", "x"]).stdout).starts_with("cleared 1 record of x"));
-    place.expect(list, 0, "xy 1h 0\n");
-    place.expect(job, 0, "ran\n");
+    env.expect(list, 0, "x 1day 3\nx slot 0\nxy 1h 0\n");
+    env.exits(0, ["once", "clear", "x", "--slot", "k"]);
+    env.expect(list, 0, "x 1day 3\nxy 1h 0\n");
+    assert!(text(&env.run(["once", "clear", "x"]).stdout).starts_with("cleared 1 record of x"));
+    env.expect(list, 0, "xy 1h 0\n");
+    env.expect(job, 0, "ran\n");
 }
 
 /// The nightly job of a recipe, with its options, for the lock `x` and another command.
-fn nightly(place: &Place, file: &str, script: &str) -> Command {
+fn nightly(env: &TestEnv, file: &str, script: &str) -> Command {
     let recipe = read(file).replace("\", \"", " ");
     let line =
         recipe.lines().find(|line| line.contains("leasehold run") && line.contains("report -- ")).unwrap();
     let words =
         line.split(' ').skip_while(|word| *word != "run").take_while(|word| !word.ends_with("report"));
-    let mut command = place.leasehold(words.chain(["x", "-c", script]));
+    let mut command = env.leasehold(words.chain(["x", "-c", script]));
     command.env("TZ", "UTC").env("LEASEHOLD_TTL", "3s").stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
@@ -83,7 +82,7 @@ fn nightly(place: &Place, file: &str, script: &str) -> Command {
 fn in_every_recipe_one_host_takes_over_from_a_dead_one() {
     let server = RedisServer::builder().own_clock().start();
     server.set_clock_offset(offset_to("2026-06-01T03:00"));
-    let place = Place::over(server.url());
+    let env = TestEnv::with_store(server.url());
     for file in [
         "packaging/crontab",
         "packaging/leasehold-report.service",
@@ -93,11 +92,11 @@ fn in_every_recipe_one_host_takes_over_from_a_dead_one() {
     ] {
         for signal in [Signal::KILL, Signal::TERM] {
             server.command(&["FLUSHALL"]);
-            let working = Running::start(nightly(&place, file, "echo; exec sleep 100"));
-            let others = [(); 2].map(|()| nightly(&place, file, "echo made").spawn().unwrap());
-            place.await_line(2);
+            let working = Running::start(nightly(&env, file, "echo; exec sleep 100"));
+            let others = [(); 2].map(|()| nightly(&env, file, "echo made").spawn().unwrap());
+            env.await_waiters(2);
             working.signal(signal);
-            working.end();
+            working.finish();
             let outputs = others.map(|other| other.wait_with_output().unwrap());
             assert!(outputs.iter().all(|output| output.status.success()), "{file}: {outputs:?}");
             assert_eq!(outputs.map(|output| output.stdout).concat(), b"made\n", "{file}");
@@ -108,15 +107,15 @@ fn in_every_recipe_one_host_takes_over_from_a_dead_one() {
 #[test]
 fn quorum_remembers_a_run_when_one_node_missed_it_and_another_is_down() {
     let mut servers = [(); 3].map(|()| RedisServer::start());
-    let place = Place::over(format!(
+    let env = TestEnv::with_store(format!(
         "quorum:?{}",
         servers.each_ref().map(|server| format!("node={}", server.url())).join("&")
     ));
     let job = "$L run --once-per 1h --slot k x -- echo ran";
     servers[2].kill9();
-    place.expect(job, 0, "ran\n");
+    env.expect(job, 0, "ran\n");
     servers[2].restart();
     servers[0].kill9();
-    place.expect(job, 0, "");
-    place.expect("$L once ls --json | wc -l", 0, "1\n");
+    env.expect(job, 0, "");
+    env.expect("$L once ls --json | wc -l", 0, "1\n");
 }

@@ -1,13 +1,12 @@
 //! Restricted containers. Runtimes from before 2021 deny `pidfd_open`, and custom seccomp profiles may deny
 //! any system call.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::process::{Child, Command, Stdio};
 
 use nix::libc;
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
 
-use crate::common::{Place, Running, eventually, is_alive, pid_in, text};
+use crate::common::{Running, TestEnv, eventually, is_alive, parse_pid, text};
 
 /// Starts a process in which these system calls fail with EPERM. Its descendants inherit the filter.
 fn start_without(calls: &[libc::c_long], mut command: Command) -> Child {
@@ -27,50 +26,38 @@ fn start_without(calls: &[libc::c_long], mut command: Command) -> Child {
 #[test]
 fn lost_lock_stops_all_processes_without_pidfds() {
     for forbidden in [libc::SYS_pidfd_open, libc::SYS_pidfd_send_signal] {
-        let place = Place::new();
+        let env = TestEnv::new();
         let script = "sleep 100 & echo $!; wait";
-        let mut command = place.leasehold(["run", "--ttl", "3s", "x", "-c", script]);
+        let mut command = env.leasehold(["run", "--ttl", "3s", "x", "-c", script]);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let running = Running::of(start_without(&[forbidden], command));
-        let worker = pid_in(&running.first);
-        place.steal();
+        let worker = parse_pid(&running.first_line);
+        env.remove_lock();
         eventually("the worker is stopped", || !is_alive(worker));
-        let (code, _, errors) = running.end();
-        assert_eq!(code, Some(123), "{errors}");
+        running.exits(123);
     }
 }
 
 #[test]
 fn hold_ends_with_its_parent_without_pidfds() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let mut parent = Command::new("sleep").arg("1000").spawn().unwrap();
-    let mut command = place.leasehold(["hold", "x", "--parent", &parent.id().to_string()]);
+    let mut command = env.leasehold(["hold", "x", "--parent", &parent.id().to_string()]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let holding = Running::of(start_without(&[libc::SYS_pidfd_open], command));
     // The parent is not reaped yet: a zombie must count as exited.
     parent.kill().unwrap();
-    assert_eq!(holding.end().0, Some(0));
-    assert!(place.is_free());
+    assert_eq!(holding.finish().0, Some(0));
+    assert!(env.is_free());
     parent.wait().unwrap();
 }
 
 #[test]
 fn file_size_limit_is_reported_and_the_command_still_gets_sigxfsz() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let limited = |limit: &str| {
-        let mut command = crate::common::own_session();
-        command.args([
-            "bash",
-            "-c",
-            "ulimit -f $0; exec \"$@\"",
-            limit,
-            crate::common::LEASEHOLD,
-            "run",
-            "x",
-        ]);
-        command.args(["-c", "head -c 3000000 /dev/zero > zeros; echo $?"]).current_dir(place.folder.path());
-        command.env("LEASEHOLD_STORE", place.url()).env("LEASEHOLD_CONFIG", "/dev/null");
-        command.output().unwrap()
+        let script = "head -c 3000000 /dev/zero > zeros; echo $?";
+        env.shell(&format!("ulimit -f {limit}; exec \"$L\" run x -c '{script}'")).output().unwrap()
     };
     let output = limited("1");
     let errors = text(&output.stderr);
@@ -88,13 +75,16 @@ fn run_takes_no_lock_if_an_essential_system_call_is_denied() {
         (libc::SYS_signalfd4, "signalfd"),
         (libc::SYS_timerfd_create, "timerfd_create"),
     ] {
-        let place = Place::new();
-        let mut command = place.leasehold(["run", "x", "--", "touch", "ran"]);
+        let env = TestEnv::new();
+        let mut command = env.leasehold(["run", "x", "--", "touch", "ran"]);
         command.stderr(Stdio::piped());
         let output = start_without(&[forbidden], command).wait_with_output().unwrap();
         let errors = text(&output.stderr);
         assert_eq!(output.status.code(), Some(125), "{name}: {errors}");
         assert!(errors.contains(name) && errors.contains("not permitted"), "{name}: {errors}");
-        assert!(!place.path("ran").exists() && !place.path("locks.db").exists(), "{name}: unexpected side effects");
+        assert!(
+            !env.path("ran").exists() && !env.path("locks.db").exists(),
+            "{name}: unexpected side effects"
+        );
     }
 }

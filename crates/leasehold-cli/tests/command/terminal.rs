@@ -1,9 +1,5 @@
 //! On a terminal, input, interrupts and job control work as if the shell had started the command directly.
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "tests fail by panicking and measure real time"
-)]
+#![allow(clippy::disallowed_methods, reason = "these tests use real time")]
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -17,52 +13,53 @@ use rustix::process::{Pid, Signal};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::tcgetpgrp;
 
-use crate::common;
-use crate::common::{LEASEHOLD, Place, children, eventually, is_alive, pid_in, state};
+use crate::common::{
+    LEASEHOLD, TestEnv, children, events, eventually, is_alive, new_session, parse_pid, send, state,
+};
 
 /// A pseudo-terminal and its session leader, by default a shell with job control.
 struct Terminal {
     keyboard: File,
     screen: Receiver<Vec<u8>>,
     seen: String,
-    first: Child,
+    leader: Child,
 }
 
 impl Terminal {
-    fn new(place: &Place) -> Self {
+    fn new(env: &TestEnv) -> Self {
         // Disable line editing, so that the shell does not echo the input.
-        let mut terminal = Self::with(place, &["bash", "--norc", "--noprofile", "--noediting", "-i"]);
-        terminal.types("stty -echo; echo on''line\n");
-        terminal.shows("online");
+        let mut terminal = Self::with(env, &["bash", "--norc", "--noprofile", "--noediting", "-i"]);
+        terminal.type_text("stty -echo; echo on''line\n");
+        terminal.wait_for("online");
         terminal
     }
 
     /// Starts `program` as the session leader.
-    fn with(place: &Place, program: &[&str]) -> Self {
+    fn with(env: &TestEnv, program: &[&str]) -> Self {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
         grantpt(&master).unwrap();
         unlockpt(&master).unwrap();
         let name = ptsname(&master, Vec::new()).unwrap();
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let slave = || Stdio::from(rustix::fs::open(&name, flags, Mode::empty()).unwrap());
-        let mut first = common::own_session();
-        first.arg("--ctty").args(program);
-        first.env("LEASEHOLD_STORE", place.url()).env("L", LEASEHOLD).env("PS1", "$ ").env("TERM", "dumb");
-        first.env("LEASEHOLD_CONFIG", "/dev/null");
-        first.stdin(slave()).stdout(slave()).stderr(slave()).current_dir(place.folder.path());
-        let first = first.spawn().unwrap();
+        let mut leader = new_session();
+        leader.arg("--ctty").args(program);
+        leader.env("LEASEHOLD_STORE", env.url()).env("L", LEASEHOLD).env("PS1", "$ ").env("TERM", "dumb");
+        leader.env("LEASEHOLD_CONFIG", "/dev/null");
+        leader.stdin(slave()).stdout(slave()).stderr(slave()).current_dir(env.dir.path());
+        let leader = leader.spawn().unwrap();
         let keyboard = File::from(master.try_clone().unwrap());
         let (sender, screen) = channel();
         std::thread::spawn(move || read_all(master, &sender));
-        Self { keyboard, screen, seen: String::new(), first }
+        Self { keyboard, screen, seen: String::new(), leader }
     }
 
-    fn types(&mut self, keys: &str) {
+    fn type_text(&mut self, keys: &str) {
         self.keyboard.write_all(keys.as_bytes()).unwrap();
     }
 
     /// Waits for `what` to appear. Consumes and returns the output up to and including it.
-    fn shows(&mut self, what: &str) -> String {
+    fn wait_for(&mut self, what: &str) -> String {
         let deadline = Instant::now() + leasehold_chaos::PATIENCE;
         loop {
             if let Some(at) = self.seen.find(what) {
@@ -79,22 +76,22 @@ impl Terminal {
     }
 
     /// Waits until the shell is in the foreground. Earlier input could go to the job instead.
-    fn prompts(&self) {
-        let shell = Pid::from_raw(i32::try_from(self.first.id()).unwrap());
+    fn wait_for_prompt(&self) {
+        let shell = Pid::from_raw(self.leader.id().cast_signed());
         eventually("the shell has the terminal", || tcgetpgrp(&self.keyboard).ok() == shell);
     }
 
     /// Waits until the shell has seen its background job stop. Before that, `fg` would not continue it.
-    fn sees_it_stopped(&mut self) {
-        self.types("until jobs | grep -q Stopped; do sleep 0.02; done; echo it st''ands\n");
-        self.shows("it stands");
+    fn wait_for_stopped_job(&mut self) {
+        self.type_text("until jobs | grep -q Stopped; do sleep 0.02; done; echo it st''ands\n");
+        self.wait_for("it stands");
     }
 
     /// Types a command that prints a line `pid N`, and waits for it.
     fn pid_after(&mut self, command: &str) -> i32 {
-        self.types(command);
-        self.shows("pid ");
-        pid_in(&self.shows("\r\n"))
+        self.type_text(command);
+        self.wait_for("pid ");
+        parse_pid(&self.wait_for("\r\n"))
     }
 }
 
@@ -112,8 +109,8 @@ impl Drop for Terminal {
     fn drop(&mut self) {
         // EOF makes the shell exit, which ends its jobs.
         let _ = self.keyboard.write_all(b"\x03\x04");
-        let _ = self.first.kill();
-        let _ = self.first.wait();
+        let _ = self.leader.kill();
+        let _ = self.leader.wait();
     }
 }
 
@@ -122,188 +119,187 @@ fn runner_of(command: i32) -> i32 {
     let parent = |pid: i32| -> i32 {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap();
-        pid_in(line)
+        parse_pid(line)
     };
     parent(parent(command))
 }
 
 #[test]
 fn command_reads_the_terminal_alone_and_in_a_pipeline() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
-    terminal.types("$L run x -- sh -c 'echo ask; read answer; echo got $answer'; echo code $?\n");
-    terminal.shows("ask");
-    terminal.types("yes\n");
-    terminal.shows("got yes");
-    terminal.shows("code 0");
-    terminal.types("$L run x -- sh -c 'echo ask; read answer < /dev/tty; echo got $answer' | tr a-z A-Z\n");
-    terminal.shows("ASK");
-    terminal.types("yes\n");
-    terminal.shows("GOT YES");
-    terminal.prompts();
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
+    terminal.type_text("$L run x -- sh -c 'echo ask; read answer; echo got $answer'; echo code $?\n");
+    terminal.wait_for("ask");
+    terminal.type_text("yes\n");
+    terminal.wait_for("got yes");
+    terminal.wait_for("code 0");
+    terminal
+        .type_text("$L run x -- sh -c 'echo ask; read answer < /dev/tty; echo got $answer' | tr a-z A-Z\n");
+    terminal.wait_for("ASK");
+    terminal.type_text("yes\n");
+    terminal.wait_for("GOT YES");
+    terminal.wait_for_prompt();
     // A pager reads the terminal at the other end of the pipeline.
-    terminal.types("$L run x -- echo text | sh -c 'cat; echo more; read key < /dev/tty; echo end $key'\n");
-    terminal.shows("more");
-    terminal.types("q\n");
-    terminal.shows("end q");
-    assert!(place.is_free());
+    terminal
+        .type_text("$L run x -- echo text | sh -c 'cat; echo more; read key < /dev/tty; echo end $key'\n");
+    terminal.wait_for("more");
+    terminal.type_text("q\n");
+    terminal.wait_for("end q");
+    assert!(env.is_free());
 }
 
 #[test]
 fn interrupt_goes_to_the_command_once() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
     // Each signal interrupts one `wait`. The script lingers after the first to catch a duplicate.
     let script = "trap \"echo hit; hit=1\" INT; echo pid $$; until [ $hit ]; do sleep 0.1 & wait $!; done; \
                   sleep 0.7 & wait $!; wait $!; exit 1";
     terminal.pid_after(&format!("$L run x -- bash -c '{script}'; echo code $?\n"));
-    terminal.types("\x03");
-    let until_the_end = terminal.shows("code 1");
+    terminal.type_text("\x03");
+    let until_the_end = terminal.wait_for("code 1");
     assert_eq!(until_the_end.matches("hit").count(), 1, "{until_the_end}");
     terminal.pid_after("$L run x -- sh -c 'echo pid $$; exec sleep 100'\n");
-    terminal.types("\x03");
-    terminal.prompts();
-    terminal.types("echo code $?\n");
-    terminal.shows("code 130");
-    assert!(place.is_free());
+    terminal.type_text("\x03");
+    terminal.wait_for_prompt();
+    terminal.type_text("echo code $?\n");
+    terminal.wait_for("code 130");
+    assert!(env.is_free());
 }
 
 #[test]
 fn interrupt_ends_the_wait_for_a_lock() {
-    let place = Place::new();
-    let holder = place.start(&[], "echo ready; exec sleep 100");
-    let mut terminal = Terminal::new(&place);
-    terminal.types("$L run x -- touch ran\n");
-    terminal.shows("waiting for x, held by");
-    terminal.types("\x03");
-    terminal.prompts();
-    terminal.types("echo code $?\n");
-    terminal.shows("code 130");
-    holder.signal(Signal::TERM);
-    holder.end();
-    assert!(place.is_free() && !place.path("ran").exists());
+    let env = TestEnv::new();
+    let holder = env.start(&[], "echo ready; exec sleep 100");
+    let mut terminal = Terminal::new(&env);
+    terminal.type_text("$L run x -- touch ran\n");
+    terminal.wait_for("waiting for x, held by");
+    terminal.type_text("\x03");
+    terminal.wait_for_prompt();
+    terminal.type_text("echo code $?\n");
+    terminal.wait_for("code 130");
+    holder.terminate();
+    assert!(env.is_free() && !env.path("ran").exists());
 }
 
 #[test]
 fn stopped_job_keeps_its_lease_and_resumes() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
     let command =
         terminal.pid_after("$L run --ttl 2s x -- sh -c 'echo pid $$; read line; echo got $line; exit 4'\n");
-    terminal.types("\x1a");
-    terminal.shows("Stopped");
+    terminal.type_text("\x1a");
+    terminal.wait_for("Stopped");
     eventually("the command is stopped", || state(command) == Some('T'));
     // For longer than a lease.
-    place.await_renewals(12);
-    assert_eq!(place.show()["held"], true);
+    env.await_renewals(12);
+    assert_eq!(env.show()["held"], true);
     assert_eq!(state(command), Some('T'));
-    terminal.types("fg\n");
+    terminal.type_text("fg\n");
     eventually("the command resumes", || state(command) == Some('S'));
-    terminal.types("on\n");
-    terminal.shows("got on");
-    terminal.prompts();
-    terminal.types("echo code $?\n");
-    terminal.shows("code 4");
-    assert!(place.is_free());
+    terminal.type_text("on\n");
+    terminal.wait_for("got on");
+    terminal.wait_for_prompt();
+    terminal.type_text("echo code $?\n");
+    terminal.wait_for("code 4");
+    assert!(env.is_free());
 }
 
 #[test]
 fn job_stopped_while_waiting_starts_when_resumed() {
-    let place = Place::new();
-    let holder = place.start(&[], "echo ready; exec sleep 100");
-    let mut terminal = Terminal::new(&place);
-    terminal.types("$L run --ttl 2s x -- sh -c 'echo >ran; echo it be''gan'; echo code $?\n");
-    terminal.shows("waiting for x, held by");
-    terminal.types("\x1a");
-    terminal.shows("Stopped");
-    let before = place.show()["holder"]["pid"].clone();
-    holder.signal(Signal::TERM);
-    holder.end();
+    let env = TestEnv::new();
+    let holder = env.start(&[], "echo ready; exec sleep 100");
+    let mut terminal = Terminal::new(&env);
+    terminal.type_text("$L run --ttl 2s x -- sh -c 'echo >ran; echo it be''gan'; echo code $?\n");
+    terminal.wait_for("waiting for x, held by");
+    terminal.type_text("\x1a");
+    terminal.wait_for("Stopped");
+    let before = env.show()["holder"]["pid"].clone();
+    holder.terminate();
     eventually("the command has the lock, and is stopped before it begins", || {
-        let holder = &place.show()["holder"]["pid"];
+        let holder = &env.show()["holder"]["pid"];
         let runner = holder.as_i64().filter(|_| *holder != before);
-        let family = runner.map(|runner| below(i32::try_from(runner).unwrap()));
+        let family = runner.map(|runner| descendants(i32::try_from(runner).unwrap()));
         family.is_some_and(|family| family.len() == 2 && state(family[1]) == Some('T'))
     });
     // Stay stopped for longer than a lease. Renewals must keep the start deadline moving.
-    place.await_renewals(12);
-    assert!(!place.path("ran").exists());
-    terminal.types("fg\n");
-    terminal.shows("it began");
-    terminal.prompts();
-    terminal.types("echo code $?\n");
-    terminal.shows("code 0");
-    assert!(place.is_free());
+    env.await_renewals(12);
+    assert!(!env.path("ran").exists());
+    terminal.type_text("fg\n");
+    terminal.wait_for("it began");
+    terminal.wait_for_prompt();
+    terminal.type_text("echo code $?\n");
+    terminal.wait_for("code 0");
+    assert!(env.is_free());
 }
 
 #[test]
 fn waiting_job_is_not_stopped_without_job_control() {
-    let place = Place::new();
-    let holder = place.start(&[], "echo ready; exec sleep 100");
+    let env = TestEnv::new();
+    let holder = env.start(&[], "echo ready; exec sleep 100");
     // As under `ssh -t` or in a container: `leasehold` leads the session, with no shell to resume it.
     let script = "echo it began; exit 4";
-    let mut terminal = Terminal::with(&place, &[LEASEHOLD, "run", "x", "--", "sh", "-c", script]);
-    terminal.shows("waiting for x, held by");
-    let front = i32::try_from(terminal.first.id()).unwrap();
+    let mut terminal = Terminal::with(&env, &[LEASEHOLD, "run", "x", "--", "sh", "-c", script]);
+    terminal.wait_for("waiting for x, held by");
+    let front = terminal.leader.id().cast_signed();
     eventually("the front waits", || state(front) == Some('S'));
     let before = sleeps(front);
-    terminal.types("\x1a");
+    terminal.type_text("\x1a");
     eventually("the front process has handled the signal", || {
         sleeps(front) > before && state(front) == Some('S')
     });
-    holder.signal(Signal::TERM);
-    holder.end();
-    terminal.shows("it began");
-    assert_eq!(terminal.first.wait().unwrap().code(), Some(4));
-    assert!(place.is_free());
+    holder.terminate();
+    terminal.wait_for("it began");
+    assert_eq!(terminal.leader.wait().unwrap().code(), Some(4));
+    assert!(env.is_free());
 }
 
 #[test]
 fn command_is_not_left_stopped_without_job_control() {
-    let place = Place::new();
+    let env = TestEnv::new();
     let script = "echo pid $$; until test -e over; do sleep 0.05; done; exit 4";
-    let mut terminal = Terminal::with(&place, &[LEASEHOLD, "run", "x", "--", "sh", "-c", script]);
-    terminal.shows("pid ");
-    let front = i32::try_from(terminal.first.id()).unwrap();
+    let mut terminal = Terminal::with(&env, &[LEASEHOLD, "run", "x", "--", "sh", "-c", script]);
+    terminal.wait_for("pid ");
+    let front = terminal.leader.id().cast_signed();
     eventually("the front waits", || state(front) == Some('S'));
     let before = sleeps(front);
-    terminal.types("\x1a");
+    terminal.type_text("\x1a");
     eventually("the front process has handled the signal", || {
         sleeps(front) > before && state(front) == Some('S')
     });
-    std::fs::write(place.path("over"), "").unwrap();
+    std::fs::write(env.path("over"), "").unwrap();
     eventually("the command finishes", || !is_alive(front));
-    assert_eq!(terminal.first.wait().unwrap().code(), Some(4));
-    assert!(place.is_free());
+    assert_eq!(terminal.leader.wait().unwrap().code(), Some(4));
+    assert!(env.is_free());
 }
 
 #[test]
 fn job_continued_while_stopping_keeps_running() {
-    let place = Place::new();
+    let env = TestEnv::new();
     // The front process scans all processes before it stops, so these widen the race to milliseconds.
     let sleeper = || {
         let mut sleep = Command::new("sleep");
         sleep.arg("100").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
     };
     let crowd: Vec<Child> = (0..300).map(|_| sleeper()).collect();
-    let mut terminal = Terminal::new(&place);
+    let mut terminal = Terminal::new(&env);
     // Python, because bash drops a signal that arrives while its trap is running.
     let script = "import os, signal\nsignal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])\nprint('pid', os.getpid(), flush=True)\n\
                   while signal.sigwait([signal.SIGUSR1]):\n    print('got', flush=True)\n";
-    std::fs::write(place.path("answer.py"), script).unwrap();
+    std::fs::write(env.path("answer.py"), script).unwrap();
     terminal.pid_after("$L run x -- python3 answer.py &\n");
     let front = terminal.pid_after("echo pid $!\n");
     for round in 0..100 {
-        common::send(front, Signal::TSTP);
+        send(front, Signal::TSTP);
         // Vary the delay: receiving the signal takes a fraction of a millisecond, and stopping takes several.
         std::thread::sleep(std::time::Duration::from_micros(round % 50 * 20));
-        common::send(front, Signal::CONT);
-        common::send(front, Signal::USR1);
-        terminal.shows("got");
+        send(front, Signal::CONT);
+        send(front, Signal::USR1);
+        terminal.wait_for("got");
     }
-    common::send(front, Signal::TERM);
+    send(front, Signal::TERM);
     eventually("the job ends", || !is_alive(front));
-    assert!(place.is_free());
+    assert!(env.is_free());
     for mut sleeper in crowd {
         sleeper.kill().unwrap();
         sleeper.wait().unwrap();
@@ -312,28 +308,28 @@ fn job_continued_while_stopping_keeps_running() {
 
 #[test]
 fn background_job_that_configures_the_terminal_resumes_in_the_foreground() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
-    terminal.types("$L run x -- sh -c 'stty -echo; echo fin''ished' &\n");
-    terminal.sees_it_stopped();
-    terminal.types("fg\n");
-    terminal.shows("finished");
-    terminal.prompts();
-    assert!(place.is_free());
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
+    terminal.type_text("$L run x -- sh -c 'stty -echo; echo fin''ished' &\n");
+    terminal.wait_for_stopped_job();
+    terminal.type_text("fg\n");
+    terminal.wait_for("finished");
+    terminal.wait_for_prompt();
+    assert!(env.is_free());
 }
 
 #[test]
 fn term_followed_by_tstp_terminates_the_command() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
     let command = terminal.pid_after("$L run x -- sh -c 'echo pid $$; exec sleep 100' &\n");
     let front = terminal.pid_after("echo pid $!\n");
-    common::send(front, Signal::TERM);
-    common::send(front, Signal::TSTP);
+    send(front, Signal::TERM);
+    send(front, Signal::TSTP);
     eventually("the command has ended", || !is_alive(command));
-    common::send(front, Signal::CONT);
+    send(front, Signal::CONT);
     eventually("the job has ended", || !is_alive(front));
-    assert!(place.is_free());
+    assert!(env.is_free());
 }
 
 /// How often a process has gone to sleep.
@@ -345,106 +341,109 @@ fn sleeps(pid: i32) -> u64 {
 
 #[test]
 fn hold_ignores_ctrl_z() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
-    terminal.types("$L hold --ttl 2s x; echo co''de $?\n");
-    terminal.shows("x\t");
-    let holder = place.show()["holder"]["pid"].clone();
-    terminal.types("\x1a");
-    place.await_renewals(3);
-    assert_eq!(place.show()["holder"]["pid"], holder);
-    terminal.types("\x03");
-    terminal.shows("code 0");
-    assert!(place.is_free());
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
+    terminal.type_text("$L hold --ttl 2s x; echo co''de $?\n");
+    terminal.wait_for("x\t");
+    let holder = env.show()["holder"]["pid"].clone();
+    terminal.type_text("\x1a");
+    env.await_renewals(3);
+    assert_eq!(env.show()["holder"]["pid"], holder);
+    terminal.type_text("\x03");
+    terminal.wait_for("code 0");
+    assert!(env.is_free());
 }
 
-fn below(pid: i32) -> Vec<i32> {
+fn descendants(pid: i32) -> Vec<i32> {
     let list = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
-    let children = list.split_whitespace().map(pid_in);
-    children.flat_map(|child| [vec![child], below(child)].concat()).collect()
+    let children = list.split_whitespace().map(parse_pid);
+    children.flat_map(|child| [vec![child], descendants(child)].concat()).collect()
 }
 
 #[test]
 fn unopened_status_fd_is_rejected_on_a_terminal() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
     for number in [0, 3, 4, 7] {
-        terminal.types(&format!("$L run --status-fd {number} x -- touch ran; echo co''de $?\n"));
-        let said = terminal.shows("code ");
-        assert_eq!(terminal.shows("\r\n").trim(), "64", "{number}: {said}");
+        terminal.type_text(&format!("$L run --status-fd {number} x -- touch ran; echo co''de $?\n"));
+        let message = terminal.wait_for("code ");
+        assert_eq!(terminal.wait_for("\r\n").trim(), "64", "{number}: {message}");
     }
-    assert!(!place.path("ran").exists());
-    terminal.types("$L run --status-fd 3 x 3>events -- touch ran; echo co''de $?\n");
-    terminal.shows("code 0");
-    assert_eq!(common::events(&place.path("events")).len(), 4);
+    assert!(!env.path("ran").exists());
+    terminal.type_text("$L run --status-fd 3 x 3>events -- touch ran; echo co''de $?\n");
+    terminal.wait_for("code 0");
+    assert_eq!(events(&env.path("events")).len(), 4);
 }
 
 #[test]
 fn front_process_waits_for_the_command_of_a_dead_runner_despite_unwritable_stderr() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
     let script = "trap : TERM; echo pid $$; while :; do sleep 0.1; done";
     let command = terminal.pid_after(&format!("$L run -k 2s x -- bash -c '{script}' 2>/dev/full &\n"));
-    common::send(runner_of(command), Signal::KILL);
-    terminal.types("wait $!; echo code $?; kill -0 ");
-    terminal.types(&format!("{command} || echo none left\n"));
-    terminal.shows("code 123");
-    terminal.shows("none left");
+    send(runner_of(command), Signal::KILL);
+    terminal.type_text("wait $!; echo code $?; kill -0 ");
+    terminal.type_text(&format!("{command} || echo none left\n"));
+    terminal.wait_for("code 123");
+    terminal.wait_for("none left");
 }
 
 #[test]
 fn background_job_stops_on_read_and_resumes_in_the_foreground() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
     let command = terminal.pid_after("$L run x -- sh -c 'echo pid $$; read line; echo got $line' &\n");
-    terminal.sees_it_stopped();
+    terminal.wait_for_stopped_job();
     assert_eq!(state(command), Some('T'));
-    terminal.types("fg\n");
+    terminal.type_text("fg\n");
     eventually("the command resumes", || state(command) == Some('S'));
-    terminal.types("in front\n");
-    terminal.shows("got in front");
+    terminal.type_text("in front\n");
+    terminal.wait_for("got in front");
 }
 
 #[test]
 fn signal_to_the_front_process_reaches_the_command() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
     let script = "trap \"echo got; exit 5\" USR1; echo pid $$; while :; do sleep 0.02; done";
     terminal.pid_after(&format!("$L run x -- bash -c '{script}' &\n"));
-    terminal.types("kill -USR1 $!; wait $!; echo code $?\n");
-    terminal.shows("got");
-    terminal.shows("code 5");
+    terminal.type_text("kill -USR1 $!; wait $!; echo code $?\n");
+    terminal.wait_for("got");
+    terminal.wait_for("code 5");
 }
 
 #[test]
 fn killing_the_front_or_the_runner_ends_the_command() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
     let line = "$L run -k 300ms x -- sh -c 'trap \"\" TERM; echo pid $$; while :; do sleep 0.1; done' &\n";
     let command = terminal.pid_after(line);
-    terminal.types("kill -KILL $!; wait $!; echo code $?\n");
-    terminal.shows("code 137");
+    terminal.type_text("kill -KILL $!; wait $!; echo code $?\n");
+    terminal.wait_for("code 137");
     eventually("the command is dead", || !is_alive(command));
-    eventually("the lock is released before it expires", || place.is_free());
+    eventually("the lock is released before it expires", || env.is_free());
 
-    terminal.types(line);
-    let said = terminal.shows("pid ");
-    assert!(said.contains("is gone; the command was stopped") && !said.contains("not renewed"), "{said}");
-    let command = pid_in(&terminal.shows("\r\n"));
+    terminal.type_text(line);
+    let message = terminal.wait_for("pid ");
+    assert!(
+        message.contains("is gone; the command was stopped") && !message.contains("not renewed"),
+        "{message}"
+    );
+    let command = parse_pid(&terminal.wait_for("\r\n"));
     let runner = runner_of(command);
     assert_eq!(children(runner).len(), 1);
-    common::send(runner, Signal::KILL);
-    terminal.shows("was ended by signal 9");
+    send(runner, Signal::KILL);
+    terminal.wait_for("was ended by signal 9");
     eventually("the command is dead", || !is_alive(command));
-    terminal.types("wait $!; echo code $?\n");
-    terminal.shows("code 123");
-    assert!(place.is_free());
+    terminal.type_text("wait $!; echo code $?\n");
+    terminal.wait_for("code 123");
+    assert!(env.is_free());
 }
 
 #[test]
 fn store_url_is_not_in_the_arguments_of_child_processes() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
     let command = terminal
         .pid_after("$L --store sqlite:$PWD/s3cr3t.db run x -- sh -c 'echo pid $$; exec sleep 100' &\n");
     let runner = runner_of(command);
@@ -452,76 +451,76 @@ fn store_url_is_not_in_the_arguments_of_child_processes() {
         let seen = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap();
         assert!(!String::from_utf8_lossy(&seen).contains("s3cr3t"), "{pid}");
     }
-    terminal.types("kill $!; wait $!; echo code $?\n");
-    terminal.shows("code 143");
+    terminal.type_text("kill $!; wait $!; echo code $?\n");
+    terminal.wait_for("code 143");
 }
 
 #[test]
 fn colours_require_a_terminal_and_respect_no_color() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
-    terminal.types("TERM=xterm $L doctor; echo over''over\n");
-    assert!(terminal.shows("overover").contains('\x1b'));
-    terminal.types("TERM=xterm NO_COLOR=1 $L doctor; echo over''over\n");
-    assert!(!terminal.shows("overover").contains('\x1b'));
-    terminal.types("TERM=xterm $L doctor | cat; echo over''over\n");
-    assert!(!terminal.shows("overover").contains('\x1b'));
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
+    terminal.type_text("TERM=xterm $L doctor; echo over''over\n");
+    assert!(terminal.wait_for("overover").contains('\x1b'));
+    terminal.type_text("TERM=xterm NO_COLOR=1 $L doctor; echo over''over\n");
+    assert!(!terminal.wait_for("overover").contains('\x1b'));
+    terminal.type_text("TERM=xterm $L doctor | cat; echo over''over\n");
+    assert!(!terminal.wait_for("overover").contains('\x1b'));
 }
 
 #[test]
 fn piped_configuration_is_rejected_on_a_terminal() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
-    terminal.types("unset LEASEHOLD_STORE; export HOME=$PWD\n");
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
+    terminal.type_text("unset LEASEHOLD_STORE; export HOME=$PWD\n");
     for given in ["--config <(cat c.toml)", "--config <(cat c.toml) --store sqlite:other.db"] {
-        std::fs::write(place.path("c.toml"), "store = 'sqlite:other.db'\n").unwrap();
-        terminal.types(&format!("$L {given} run x -- touch ran; echo co''de $?\n"));
-        let said = terminal.shows("code ");
-        assert_eq!(terminal.shows("\r\n").trim(), "64", "{said}");
-        assert!(said.contains("not a regular file"), "{said}");
+        std::fs::write(env.path("c.toml"), "store = 'sqlite:other.db'\n").unwrap();
+        terminal.type_text(&format!("$L {given} run x -- touch ran; echo co''de $?\n"));
+        let message = terminal.wait_for("code ");
+        assert_eq!(terminal.wait_for("\r\n").trim(), "64", "{message}");
+        assert!(message.contains("not a regular file"), "{message}");
     }
-    assert!(!place.path("ran").exists() && !place.path("other.db").exists());
+    assert!(!env.path("ran").exists() && !env.path("other.db").exists());
 }
 
 #[test]
 fn interrupt_ends_a_script_but_not_its_detached_hold() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
     terminal.pid_after("bash -c '$L run x -c \"echo pid 1; exec sleep 100\"; touch step2'\n");
-    terminal.types("\x03");
-    terminal.prompts();
-    assert!(place.is_free() && !place.path("step2").exists());
+    terminal.type_text("\x03");
+    terminal.wait_for_prompt();
+    assert!(env.is_free() && !env.path("step2").exists());
     let work = "sh -c \"echo pid 1; exec sleep 100\"";
     terminal.pid_after(&format!(
         "bash -c 'trap : INT; $L hold x --parent $$ --detach; {work}; $L run -w 1 x -- true; echo code $?'\n"
     ));
-    terminal.types("\x03");
-    terminal.shows("code 124");
-    eventually("the lock is released", || place.is_free());
+    terminal.type_text("\x03");
+    terminal.wait_for("code 124");
+    eventually("the lock is released", || env.is_free());
 }
 
 #[test]
 fn documented_interactive_shell_holds_the_lock_until_it_exits() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
-    terminal.types(&crate::book::shell_block("docs/jobs.md", "maintenance").replace("leasehold", "$L"));
-    terminal.types("echo holding $LEASEHOLD_NAME\n");
-    terminal.shows("holding maintenance");
-    place.expect("$L run -n maintenance -- true", 124, "");
-    terminal.types("exit\n");
-    place.expect("$L run maintenance -- true", 0, "");
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
+    terminal.type_text(&crate::book::shell_block("docs/jobs.md", "maintenance").replace("leasehold", "$L"));
+    terminal.type_text("echo holding $LEASEHOLD_NAME\n");
+    terminal.wait_for("holding maintenance");
+    env.expect("$L run -n maintenance -- true", 124, "");
+    terminal.type_text("exit\n");
+    env.expect("$L run maintenance -- true", 0, "");
 }
 
 #[test]
 fn interrupted_command_leaves_nothing_running_even_if_the_runner_is_late() {
-    let place = Place::new();
-    let mut terminal = Terminal::new(&place);
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
     let script = "trap \"exit 1\" INT; (trap \"\" INT; echo pid $$; exec sleep 100) & wait";
     let command = terminal.pid_after(&format!("$L run -o --ttl 5m x -c '{script}'\n"));
     let (worker, runner) = (children(command)[0], runner_of(command));
-    common::send(runner, Signal::STOP);
-    terminal.types("\x03");
+    send(runner, Signal::STOP);
+    terminal.type_text("\x03");
     eventually("the worker is stopped", || !is_alive(worker));
-    common::send(runner, Signal::CONT);
-    terminal.shows("left running by the command");
+    send(runner, Signal::CONT);
+    terminal.wait_for("left running by the command");
 }

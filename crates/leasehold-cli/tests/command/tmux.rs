@@ -1,117 +1,160 @@
 //! In a real terminal emulator: keys, job control, and a window that becomes narrow.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-use std::process::{Command, Output};
+use std::process::Command;
 
-use crate::common;
-use crate::common::{LEASEHOLD, Place, eventually, pid_in, state, text};
+use crate::common::{LEASEHOLD, TestEnv, children, eventually, is_alive, parse_pid, state, text};
 
-/// A tmux server with one window, in which a shell runs.
-struct Window<'a> {
-    place: &'a Place,
+const PLAIN_SHELL: &str = "exec bash --norc --noprofile --noediting";
+
+/// A shell in an 80 by 24 tmux window.
+pub(crate) struct Tmux {
+    dir: tempfile::TempDir,
 }
 
-impl<'a> Window<'a> {
-    fn open(place: &'a Place) -> Self {
-        let window = Self { place };
-        let shell = "exec bash --norc --noprofile --noediting";
-        window.tmux(&["-f", "/dev/null", "new-session", "-d", "-x", "100", "-y", "30", shell]);
-        window.types("PS1='$ '; clear");
-        window
+impl Tmux {
+    pub(crate) fn new(env: &TestEnv) -> Self {
+        Self::with_shell(env, "exec bash --norc --noprofile -i")
     }
 
-    fn ask(&self, arguments: &[&str]) -> Output {
-        let mut tmux = Command::new("env");
-        tmux.args(["--default-signal", "tmux"]);
-        tmux.arg("-S").arg(self.place.path("tmux")).args(arguments).current_dir(self.place.folder.path());
-        tmux.env("LEASEHOLD_STORE", self.place.url())
+    fn with_shell(env: &TestEnv, shell: &str) -> Self {
+        let terminal = Self { dir: tempfile::tempdir().unwrap() };
+        let size = ["new-session", "-d", "-x", "80", "-y", "24"];
+        let home = env.dir.path().to_str().unwrap();
+        let store = format!("LEASEHOLD_STORE={}", env.url());
+        let program = format!("L={LEASEHOLD}");
+        terminal.tmux(&[&size[..], &["-c", home, "-e", &store, "-e", &program, shell]].concat());
+        terminal.type_line("PS1='$ '; clear; echo on''line");
+        terminal.wait_until("the shell has started", |screen| screen.starts_with("online"));
+        terminal
+    }
+
+    pub(crate) fn tmux(&self, arguments: &[&str]) -> String {
+        let mut command = Command::new("env");
+        command.args(["--default-signal", "tmux"]);
+        command.arg("-S").arg(self.dir.path().join("tmux")).args(["-f", "/dev/null"]).args(arguments);
+        // Some tests check colours.
+        command
+            .env_remove("NO_COLOR")
+            .env_remove("TMUX")
             .env("LEASEHOLD_CONFIG", "/dev/null")
-            .env("L", LEASEHOLD);
-        tmux.env_remove("TMUX").output().expect("tmux is missing: apt-get install -y tmux")
-    }
-
-    fn tmux(&self, arguments: &[&str]) -> String {
-        let output = self.ask(arguments);
-        assert!(output.status.success(), "{arguments:?}: {output:?}");
+            .env("TERM", "xterm-256color")
+            .env("LC_ALL", "C.UTF-8");
+        let output = command.output().expect("tmux is needed: apt-get install tmux, or brew install tmux");
+        assert!(output.status.success(), "{arguments:?}: {}", text(&output.stderr));
         text(&output.stdout).to_owned()
     }
 
-    /// Types a line and the enter key.
-    fn types(&self, line: &str) {
+    /// Sends keys by their tmux names.
+    pub(crate) fn keys(&self, keys: &[&str]) {
+        self.tmux(&[&["send-keys"], keys].concat());
+    }
+
+    pub(crate) fn type_line(&self, line: &str) {
         self.tmux(&["send-keys", "-l", line]);
-        self.tmux(&["send-keys", "Enter"]);
+        self.keys(&["Enter"]);
     }
 
-    fn presses(&self, key: &str) {
-        self.tmux(&["send-keys", key]);
+    pub(crate) fn screen(&self) -> String {
+        self.tmux(&["capture-pane", "-p"])
     }
 
-    /// Waits until the shell has the terminal back, as one who types does: what is typed before is nobody's yet.
-    fn prompts(&self) {
+    /// Waits for `what` to appear and returns the screen, which may be only partly drawn.
+    pub(crate) fn wait_for(&self, what: &str) -> String {
+        self.wait_until(what, |screen| screen.contains(what))
+    }
+
+    /// Waits until exactly this line has been printed, with wrapped lines joined.
+    fn wait_for_line(&self, line: &str) {
+        let history = || self.tmux(&["capture-pane", "-p", "-J", "-S", "-"]);
+        self.wait_until(line, |_| history().lines().any(|shown| shown.trim_end() == line));
+    }
+
+    pub(crate) fn wait_until(&self, what: &str, matches: impl Fn(&str) -> bool) -> String {
+        let last = std::cell::RefCell::new(String::new());
+        let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            eventually(what, || {
+                last.replace(self.screen());
+                matches(&last.borrow())
+            });
+        }));
+        let screen = last.into_inner();
+        assert!(done.is_ok(), "{what}: the screen shows\n{screen}");
+        screen
+    }
+
+    /// Waits until the shell is in the foreground. Earlier input could go to the job instead.
+    pub(crate) fn wait_for_prompt(&self) {
         let in_front = || self.tmux(&["display-message", "-p", "#{pane_current_command}"]);
         eventually("the shell has the terminal", || in_front().trim() == "bash");
     }
 
-    /// Waits until exactly this line is on the screen, with wrapped lines joined.
-    fn shows(&self, line: &str) {
-        let mut screen = String::new();
-        let on_screen = || {
-            screen = self.tmux(&["capture-pane", "-p", "-J", "-S", "-"]);
-            screen.lines().any(|shown| shown.trim_end() == line)
-        };
-        eventually(&format!("the window shows {line:?}"), on_screen);
+    pub(crate) fn resize(&self, width: u16, height: u16) {
+        self.tmux(&["resize-window", "-x", &width.to_string(), "-y", &height.to_string()]);
+    }
+
+    /// The process that the shell runs.
+    pub(crate) fn job(&self) -> i32 {
+        let shell = parse_pid(&self.tmux(&["display-message", "-p", "#{pane_pid}"]));
+        let jobs = children(shell);
+        assert_eq!(jobs.len(), 1, "{jobs:?}");
+        jobs[0]
+    }
+
+    /// Two flags: whether the alternate screen is active and whether the cursor is visible.
+    pub(crate) fn state(&self) -> String {
+        self.tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag}"]).trim().to_owned()
     }
 }
 
-impl Drop for Window<'_> {
+impl Drop for Tmux {
     fn drop(&mut self) {
-        self.ask(&["kill-server"]);
+        let _ = Command::new("tmux").arg("-S").arg(self.dir.path().join("tmux")).arg("kill-server").output();
     }
 }
 
 #[test]
 fn interrupt_stop_and_foreground_work_as_without_leasehold() {
-    let place = Place::new();
-    let window = Window::open(&place);
-    window.types("$L run --ttl 2s x -- sh -c 'echo $$ > pid; exec sleep 1000'");
-    let pid = pid_in(&place.await_file("pid"));
-    window.presses("C-c");
-    eventually("the command has ended", || !common::is_alive(pid));
-    window.prompts();
-    window.types("echo code $?");
-    window.shows("code 130");
-    assert!(place.is_free());
-    std::fs::remove_file(place.path("pid")).unwrap();
+    let env = TestEnv::new();
+    let window = Tmux::with_shell(&env, PLAIN_SHELL);
+    window.type_line("$L run --ttl 2s x -- sh -c 'echo $$ > pid; exec sleep 1000'");
+    let pid = parse_pid(&env.await_file("pid"));
+    window.keys(&["C-c"]);
+    eventually("the command has ended", || !is_alive(pid));
+    window.wait_for_prompt();
+    window.type_line("echo code $?");
+    window.wait_for_line("code 130");
+    assert!(env.is_free());
+    std::fs::remove_file(env.path("pid")).unwrap();
 
-    window.types("$L run --ttl 2s x -- sh -c 'echo $$ > pid; read line; echo got $line; exit 4'");
-    let pid = pid_in(&place.await_file("pid"));
-    window.presses("C-z");
+    window.type_line("$L run --ttl 2s x -- sh -c 'echo $$ > pid; read line; echo got $line; exit 4'");
+    let pid = parse_pid(&env.await_file("pid"));
+    window.keys(&["C-z"]);
     eventually("the command is stopped", || state(pid) == Some('T'));
-    window.prompts();
-    window.types("echo still''here");
-    window.shows("stillhere");
-    assert_eq!(place.show()["held"], true);
-    window.types("fg");
+    window.wait_for_prompt();
+    window.type_line("echo still''here");
+    window.wait_for_line("stillhere");
+    assert_eq!(env.show()["held"], true);
+    window.type_line("fg");
     eventually("the command resumes", || state(pid) == Some('S'));
-    window.types("this");
-    window.shows("got this");
-    window.prompts();
-    window.types("echo code $?");
-    window.shows("code 4");
-    assert!(place.is_free());
+    window.type_line("this");
+    window.wait_for_line("got this");
+    window.wait_for_prompt();
+    window.type_line("echo code $?");
+    window.wait_for_line("code 4");
+    assert!(env.is_free());
 }
 
 #[test]
 fn resize_reaches_the_command_and_output_works_in_a_narrow_window() {
-    let place = Place::new();
-    let window = Window::open(&place);
-    let holder = place.start(&["--label", "a label that is wider than this window"], "echo; exec sleep 1000");
+    let env = TestEnv::new();
+    let window = Tmux::with_shell(&env, PLAIN_SHELL);
+    let holder = env.start(&["--label", "a label that is wider than this window"], "echo; exec sleep 1000");
     let script = "trap \"stty size > size; exit 3\" WINCH; echo > ready; while :; do sleep 0.05; done";
-    window.types(&format!("$L run y -- sh -c '{script}'; echo code $?"));
-    place.await_file("ready");
-    window.tmux(&["resize-window", "-x", "20", "-y", "12"]);
-    window.shows("code 3");
-    assert_eq!(place.await_file("size"), "12 20");
+    window.type_line(&format!("$L run y -- sh -c '{script}'; echo code $?"));
+    env.await_file("ready");
+    window.resize(20, 12);
+    window.wait_for_line("code 3");
+    assert_eq!(env.await_file("size"), "12 20");
     for (number, line) in [
         "$L ls",
         "$L show x",
@@ -125,9 +168,8 @@ fn resize_reaches_the_command_and_output_works_in_a_narrow_window() {
     .enumerate()
     {
         let code = if line.contains("-n") { 124 } else { 0 };
-        window.types(&format!("{line} > /dev/tty; echo {number} code $?"));
-        window.shows(&format!("{number} code {code}"));
+        window.type_line(&format!("{line} > /dev/tty; echo {number} code $?"));
+        window.wait_for_line(&format!("{number} code {code}"));
     }
-    holder.signal(rustix::process::Signal::TERM);
-    holder.end();
+    holder.terminate();
 }

@@ -1,8 +1,7 @@
 //! Several users of one machine. Without root these tests need subordinate ids (`/etc/subuid`).
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use crate::book::shell_block;
-use crate::common::Place;
+use crate::common::TestEnv;
 
 /// `as UID GROUPS COMMAND..` runs a command as that user, who may not be able to reach the build folder.
 const PREAMBLE: &str = r#"
@@ -17,10 +16,10 @@ const PREAMBLE: &str = r#"
 /// Runs a script as root, checks what it prints, and returns its standard error.
 #[track_caller]
 fn as_root(script: &str, printed: &str) -> String {
-    let place = Place::new();
-    std::fs::write(place.path("script"), [PREAMBLE, script].concat()).unwrap();
+    let env = TestEnv::new();
+    std::fs::write(env.path("script"), [PREAMBLE, script].concat()).unwrap();
     let root = if rustix::process::geteuid().is_root() { "" } else { "unshare --map-auto --map-root-user" };
-    place.expect(&format!("{root} bash script"), 0, printed)
+    env.expect(&format!("{root} bash script"), 0, printed)
 }
 
 #[test]
