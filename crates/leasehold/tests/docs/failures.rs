@@ -1,4 +1,4 @@
-//! The tests and examples that `docs/failures.md` and `docs/mission.md` name exist, and the commands of the latter run them.
+//! The tests and examples that `docs/failures.md` and `docs/features.md` name exist, and the commands of the latter run them.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -35,7 +35,7 @@ fn every_test_that_the_pages_name_exists() {
     let mut files = Vec::new();
     sources(&root().join("crates"), &mut files);
     let code: String = files.iter().map(|path| std::fs::read_to_string(path).unwrap()).collect();
-    for (page, least) in [("docs/failures.md", 100), ("docs/mission.md", 40)] {
+    for (page, least) in [("docs/failures.md", 100), ("docs/features.md", 40)] {
         let text = std::fs::read_to_string(root().join(page)).unwrap();
         let names: Vec<_> = quoted(&text)
             .filter(|name| name.matches('_').count() > 2 && !name.contains([' ', '/']))
@@ -49,7 +49,7 @@ fn every_test_that_the_pages_name_exists() {
 
 #[test]
 fn the_mission_has_all_rows_and_each_is_shown_by_something() {
-    let rows = rows("docs/mission.md");
+    let rows = rows("docs/features.md");
     let numbered: Vec<_> = rows.iter().filter(|row| !row.starts_with("| #")).collect();
     assert_eq!(numbered.len(), 21);
     for (row, number) in numbered.iter().zip(1..) {
@@ -93,7 +93,7 @@ fn run_by<'a>(command: &str, functions: &'a [String]) -> Vec<&'a str> {
 fn every_test_that_the_mission_names_is_run_by_the_command_beside_it() {
     let functions = functions();
     let mut looked = 0;
-    for row in rows("docs/mission.md").iter().filter(|row| !row.starts_with("| #")) {
+    for row in rows("docs/features.md").iter().filter(|row| !row.starts_with("| #")) {
         let cells: Vec<_> = row.split(" | ").collect();
         let run: Vec<_> = quoted(cells[3]).flat_map(|command| run_by(command, &functions)).collect();
         for name in
@@ -123,7 +123,7 @@ fn what_a_command_runs_is_read_as_the_script_reads_it() {
 
 #[test]
 fn every_example_that_the_mission_names_exists() {
-    let page = std::fs::read_to_string(root().join("docs/mission.md")).unwrap();
+    let page = std::fs::read_to_string(root().join("docs/features.md")).unwrap();
     let mut found = 0;
     for part in page.split("example").skip(1) {
         // `a`, `b`, `c` behind the word, one after the other.
