@@ -1,9 +1,9 @@
-# A small image with nothing but the command, linked statically. Built from the root of the repository:
+# A small image with only the statically linked command. Build it from the repository root:
 #
 #   docker build -f packaging/Dockerfile -t leasehold .
 #   docker run --rm -e LEASEHOLD_STORE=redis://db:6379 leasehold ls
 #
-# `run` needs a command to run: copy the program into an image of your own,
+# `run` needs a command to run: copy the program into your own image,
 #
 #   COPY --from=leasehold /leasehold /usr/local/bin/leasehold
 #

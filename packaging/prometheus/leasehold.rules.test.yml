@@ -1,4 +1,4 @@
-# `promtool test rules` runs these: each alert fires where it is to, and not where all is well.
+# `promtool test rules` runs these: each alert fires on its fault, and none fires on a healthy system.
 rule_files:
   - leasehold.rules.yml
 evaluation_interval: 1m
@@ -43,7 +43,7 @@ tests:
       - { eval_time: 30m, alertname: LeaseholdRunLostItsLock, exp_alerts: [] }
       - { eval_time: 30m, alertname: LeaseholdRunUnfinished, exp_alerts: [] }
 
-  - name: a run lost its lock, of another each one is killed, and a third goes well each hour
+  - name: lost, killed, stopped and healthy runs
     interval: 1m
     input_series:
       - series: leasehold_run_exit_code{lock="a",command="run"}
@@ -64,21 +64,21 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, lock: a, command: run }
             exp_annotations:
-              summary: "The last run under a lost it before its end"
-              description: "What it did may have gone on beside the next holder, unless the resource checks the fencing token."
+              summary: "The last run under a lost its lock"
+              description: "Its work may have overlapped with the next holder, unless the resource checks the fencing token."
       - eval_time: 27h
         alertname: LeaseholdRunUnfinished
         exp_alerts:
           - exp_labels: { severity: warning, lock: killed, command: run }
             exp_annotations:
               summary: "No run under killed has ended for 26 hours"
-              description: "Each was killed, or none began, or one goes on. The bound suits a run once a day."
+              description: "Runs were killed, never started, or are still running. The threshold assumes a daily job."
           - exp_labels: { severity: warning, lock: stopped, command: run }
             exp_annotations:
               summary: "No run under stopped has ended for 26 hours"
-              description: "Each was killed, or none began, or one goes on. The bound suits a run once a day."
+              description: "Runs were killed, never started, or are still running. The threshold assumes a daily job."
 
-  - name: a lock is lost, and its holder goes on to the end
+  - name: a lock is lost, and its holder keeps working
     interval: 1m
     input_series:
       - series: leasehold_lost_total{job="app",store="redis",lock="a",reason="removed"}
@@ -92,14 +92,14 @@ tests:
           - exp_labels: { severity: critical, job: app, store: redis, lock: a, reason: removed }
             exp_annotations:
               summary: "A lock on redis was lost while it was held (removed)"
-              description: "Whatever went on under the lock a may have gone on beside the next holder, unless the resource checks the fencing token. expired: the store did not answer renewals in time; removed: it was broken, or the store lost its data; max_hold: the program held it for longer than it had allowed itself."
+              description: "Work under the lock a may have overlapped with the next holder, unless the resource checks the fencing token. expired: the store did not answer renewals in time; removed: it was broken, or the store lost its data; max_hold: the program exceeded its own time limit."
       - eval_time: 7m
         alertname: LeaseholdReleasedLate
         exp_alerts:
           - exp_labels: { severity: warning, job: app, store: redis, lock: a }
             exp_annotations:
-              summary: "A lock on redis was given back that was not held any more"
-              description: "It was lost before, and the work that relied on a went on to its end."
+              summary: "A lock on redis was already lost when it was released"
+              description: "The work that relied on a continued without the lock."
 
   - name: the store gets slow, and then silent
     interval: 1m
@@ -120,17 +120,17 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: app, store: etcd }
             exp_annotations:
-              summary: "50% of the renewals on etcd are not answered"
-              description: "Held locks are unsure, and lost when their leases end: within a TTL."
+              summary: "50% of the renewals on etcd are failing"
+              description: "Held locks are unsure, and will be lost within a TTL unless renewals recover."
       - eval_time: 20m
         alertname: LeaseholdRenewalMarginLow
         exp_alerts:
           - exp_labels: { severity: warning, job: app, store: etcd }
             exp_annotations:
-              summary: "Renewals on etcd are answered with only 125ms of the lease left"
-              description: "The store is slow, or the process does not get to run. If it gets worse, locks are lost."
+              summary: "Renewals on etcd complete with only 125ms of the lease left"
+              description: "The store is slow, or the process is starved. If this gets worse, locks will be lost."
 
-  - name: a lock is waited for and waited for, and a run has failed
+  - name: long waits and a failed run
     interval: 1m
     input_series:
       - series: leasehold_wait_seconds_bucket{job="app",store="sqlite",lock="a",result="timeout",le="60"}
@@ -152,18 +152,18 @@ tests:
           - exp_labels: { severity: warning, job: app, store: sqlite, lock: a }
             exp_annotations:
               summary: "Waits for a on sqlite take longer than a minute"
-              description: "`leasehold show` tells who holds it and who waits; the event `still waiting` of whoever waits says why."
+              description: "`leasehold show` lists the holder and the waiters. The waiters' `still waiting` events give the reason."
       - eval_time: 30m
         alertname: LeaseholdNobodyHolds
         exp_alerts:
           - exp_labels: { severity: warning, job: app, store: sqlite, lock: a }
             exp_annotations:
-              summary: "a on sqlite is waited for, and none of the scraped processes holds it"
-              description: "Its holder has crashed and left a long lease, is stuck where nobody scrapes it, or is another program."
+              summary: "a on sqlite has waiters, but no scraped process holds it"
+              description: "Its holder has crashed and left a long lease, is stuck and not being scraped, or is another program."
       - eval_time: 30m
         alertname: LeaseholdRunFailed
         exp_alerts:
           - exp_labels: { severity: warning, lock: a, command: run }
             exp_annotations:
               summary: "The last run under a ended with exit code 124"
-              description: "123: the lock was lost; 124: it was not acquired in time; 125: Leasehold failed; else the command's own."
+              description: "123: the lock was lost; 124: it was not acquired in time; 125: Leasehold failed; otherwise the command's own code."

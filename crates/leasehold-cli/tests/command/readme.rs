@@ -1,13 +1,11 @@
-//! The commands of the README, run as they stand there.
+//! Runs the README's commands as written.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::path::Path;
 use std::process::Command;
 
-fn readme() -> String {
-    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../README.md")).unwrap()
-}
+use crate::book::read;
 
 /// The lines of the README's shell blocks.
 fn commands(text: &str) -> Vec<&str> {
@@ -24,25 +22,29 @@ fn commands(text: &str) -> Vec<&str> {
     lines
 }
 
+/// Runs `leasehold` with arguments parsed by a shell, expects success, and returns its output.
+fn run(arguments: &str, home: &Path) -> String {
+    let out = Command::new("/bin/sh")
+        .args(["-c", &format!("{} {arguments}", env!("CARGO_BIN_EXE_leasehold"))])
+        .env_clear()
+        .env("HOME", home)
+        .env("PATH", std::env::var_os("PATH").unwrap())
+        .output()
+        .unwrap();
+    assert!(out.status.success(), "{arguments}: {out:?}");
+    String::from_utf8(out.stdout).unwrap()
+}
+
 #[test]
-fn the_first_command_runs_the_main_job_on_the_embedded_store() {
-    let readme = readme();
+fn first_command_runs_a_job_without_a_server() {
+    let readme = read("README.md");
     let lines = commands(&readme);
     let (build, arguments) = lines[0].split_once(" -- ").unwrap();
     assert_eq!(build, "cargo run --bin leasehold");
     let home = tempfile::tempdir().unwrap();
     let mut tokens = Vec::new();
     for _ in 0..2 {
-        // The shell of the reader splits the line; the program in front is the one that cargo would build and run.
-        let out = Command::new("/bin/sh")
-            .args(["-c", &format!("{} {arguments}", env!("CARGO_BIN_EXE_leasehold"))])
-            .env_clear()
-            .env("HOME", home.path())
-            .env("PATH", std::env::var_os("PATH").unwrap())
-            .output()
-            .unwrap();
-        assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
-        let text = String::from_utf8(out.stdout).unwrap();
+        let text = run(arguments, home.path());
         let token = text.trim().strip_prefix("holding nightly-backup with token ").unwrap();
         tokens.push(token.parse::<u64>().unwrap());
     }
@@ -51,8 +53,8 @@ fn the_first_command_runs_the_main_job_on_the_embedded_store() {
 }
 
 #[test]
-fn there_are_two_set_up_commands_and_the_second_is_what_ci_runs() {
-    let readme = readme();
+fn second_command_is_what_ci_runs() {
+    let readme = read("README.md");
     let lines = commands(&readme);
     assert_eq!(lines[1], "scripts/test");
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
@@ -61,14 +63,12 @@ fn there_are_two_set_up_commands_and_the_second_is_what_ci_runs() {
 }
 
 #[test]
-fn every_other_command_is_one_that_the_program_knows() {
-    let readme = readme();
-    let mut seen = 0;
-    for line in commands(&readme).into_iter().filter_map(|line| line.strip_prefix("leasehold ")) {
-        let command = line.split(' ').find(|word| !word.starts_with("--") && !word.contains("://")).unwrap();
-        let help = Command::new(env!("CARGO_BIN_EXE_leasehold")).args([command, "--help"]).output().unwrap();
-        assert!(help.status.success(), "{command}");
-        seen += 1;
+fn installed_commands_work_as_written() {
+    let readme = read("README.md");
+    let home = tempfile::tempdir().unwrap();
+    let lines: Vec<_> = commands(&readme).iter().filter_map(|line| line.strip_prefix("leasehold ")).collect();
+    assert!(lines.len() >= 4, "{lines:?}");
+    for arguments in lines {
+        run(arguments, home.path());
     }
-    assert!(seen >= 5, "{seen}");
 }

@@ -1,10 +1,12 @@
-//! The examples, run on every store as they stand.
+//! Runs the single-process examples on memory, SQLite and Redis.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::time::Duration;
 
 use leasehold_chaos::servers::RedisServer;
+
+use crate::example_programs::sqlite;
 
 #[path = "../../examples/obtain_refresh.rs"]
 mod obtain_refresh;
@@ -27,8 +29,7 @@ async fn six_lines(url: &str, work: Duration) {
 }
 
 async fn obtain_refresh(url: &str) {
-    // A machine that is busy for longer than the 50 ms between two steps of the walk loses the lock earlier, and the
-    // walk says so: then it is walked again, which shows nothing less.
+    // The example has only 50 ms between steps, so a busy machine can lose the lock early. Retry then.
     for _ in 0..20 {
         let mut out = Vec::new();
         match obtain_refresh::obtain_refresh(url, &mut out).await {
@@ -49,14 +50,8 @@ async fn obtain_refresh(url: &str) {
     panic!("the machine was too busy twenty times in a row");
 }
 
-fn sqlite() -> (tempfile::TempDir, String) {
-    let folder = tempfile::tempdir().unwrap();
-    let url = format!("sqlite:{}", folder.path().join("locks.db").display());
-    (folder, url)
-}
-
 #[tokio::test]
-async fn six_lines_on_redis_as_it_stands() {
+async fn six_lines_on_redis() {
     let server = RedisServer::start();
     six_lines(&server.url(), Duration::from_secs(5)).await;
 }

@@ -1,5 +1,4 @@
-//! A stale holder really tries to write, to a row that is fenced and to a value in memory; and a late change that was made of what
-//! is no longer so, which a fence refuses only if the later holder has shown its token before it read.
+//! Fences reject stale writes, and prevent lost updates only if the token is raised before the read.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::time::Duration;
@@ -13,7 +12,7 @@ use leasehold_chaos::postgres::PostgresServer;
 use pollster::block_on;
 use rusqlite::{Connection, OptionalExtension};
 
-/// Takes the lock, waiting for the end of whoever has it.
+/// Takes the lock once the previous lease has expired.
 fn token(store: &SqliteStore, ttl: Duration) -> FencingToken {
     let claim = Claim::new(Name::new("report").unwrap(), clock::claim_id(), ttl);
     loop {
@@ -24,7 +23,7 @@ fn token(store: &SqliteStore, ttl: Duration) -> FencingToken {
     }
 }
 
-/// Writes the body of report 1 as the holder of `token`.
+/// Writes a report's body as the holder of `token`.
 fn write(
     database: &Connection,
     fence: &SqlFence,
@@ -41,7 +40,7 @@ fn write(
 }
 
 #[test]
-fn a_stale_holder_is_turned_away() {
+fn fence_rejects_a_stale_holder() {
     let folder = tempfile::tempdir().unwrap();
     let store = SqliteStore::open(&folder.path().join("locks.db"), &Options::default()).unwrap();
     let database = Connection::open_in_memory().unwrap();
@@ -56,12 +55,12 @@ fn a_stale_holder_is_turned_away() {
     let stale = token(&store, Duration::from_millis(20));
     write(&database, &fence, 1, "begun by the first", stale).unwrap();
     memory.admit(stale).unwrap();
-    // The first holder stands still past its lease, the second comes, and the first goes on.
+    // The first holder pauses past its lease, and resumes after the second has written.
     let current = token(&store, Duration::from_secs(60));
     write(&database, &fence, 1, "by the second", current).unwrap();
     memory.admit(current).unwrap();
-    let refused = write(&database, &fence, 1, "ended by the first", stale).unwrap_err();
-    let Refused::Stale(seen) = refused else { panic!("{refused}") };
+    let rejected = write(&database, &fence, 1, "ended by the first", stale).unwrap_err();
+    let Refused::Stale(seen) = rejected else { panic!("{rejected}") };
     assert_eq!((seen.presented, seen.newest), (stale, current));
     assert_eq!(memory.admit(stale), Err(seen));
 
@@ -71,11 +70,11 @@ fn a_stale_holder_is_turned_away() {
     assert_eq!(write(&database, &fence, 2, "nowhere", current), Err(Refused::Unmatched));
 }
 
-/// A count of coupons in a row, and how often it was written.
+/// A fenced counter in one row.
 struct Coupons(Connection);
 
 impl Coupons {
-    fn of(issued: i64) -> Self {
+    fn new(issued: i64) -> Self {
         let database = Connection::open_in_memory().unwrap();
         database
             .execute_batch("CREATE TABLE coupons (id INTEGER, issued INTEGER, lock_token BIGINT NOT NULL)")
@@ -91,7 +90,7 @@ impl Coupons {
         SqlFence::admitted(changed as u64, token, None)
     }
 
-    fn show(&self, token: FencingToken) -> Result<(), Refused> {
+    fn raise_token(&self, token: FencingToken) -> Result<(), Refused> {
         self.fenced("", token)
     }
 
@@ -99,7 +98,6 @@ impl Coupons {
         self.0.query_row("SELECT issued FROM coupons", [], |row| row.get(0)).unwrap()
     }
 
-    /// Writes what `token`'s holder has made of what it read.
     fn write(&self, issued: i64, token: FencingToken) -> Result<(), Refused> {
         self.fenced(&format!("issued = {issued}"), token)
     }
@@ -109,37 +107,37 @@ const FIRST: FencingToken = FencingToken::new(33);
 const SECOND: FencingToken = FencingToken::new(34);
 
 #[test]
-fn a_change_is_not_made_twice_if_the_token_is_shown_before_the_read() {
-    let coupons = Coupons::of(9);
-    coupons.show(FIRST).unwrap();
-    let read_by_the_first = coupons.read();
-    // It stands still, and the second has the lock.
-    coupons.show(SECOND).unwrap();
-    let read_by_the_second = coupons.read();
-    assert_eq!(coupons.write(read_by_the_first + 1, FIRST), Err(Refused::Unmatched));
-    coupons.write(read_by_the_second + 1, SECOND).unwrap();
-    assert_eq!((read_by_the_first, read_by_the_second, coupons.read()), (9, 9, 10));
-    assert_eq!(coupons.show(FIRST), Err(Refused::Unmatched));
+fn raising_the_token_before_reading_prevents_lost_updates() {
+    let coupons = Coupons::new(9);
+    coupons.raise_token(FIRST).unwrap();
+    let first_read = coupons.read();
+    // The first holder pauses, and the second gets the lock.
+    coupons.raise_token(SECOND).unwrap();
+    let second_read = coupons.read();
+    assert_eq!(coupons.write(first_read + 1, FIRST), Err(Refused::Unmatched));
+    coupons.write(second_read + 1, SECOND).unwrap();
+    assert_eq!((first_read, second_read, coupons.read()), (9, 9, 10));
+    assert_eq!(coupons.raise_token(FIRST), Err(Refused::Unmatched));
 
-    // A write that is not yet too late is in what the second reads.
-    let coupons = Coupons::of(9);
-    coupons.show(FIRST).unwrap();
+    // The second holder reads any write that preceded its raise.
+    let coupons = Coupons::new(9);
+    coupons.raise_token(FIRST).unwrap();
     coupons.write(coupons.read() + 1, FIRST).unwrap();
-    coupons.show(SECOND).unwrap();
+    coupons.raise_token(SECOND).unwrap();
     assert_eq!(coupons.read(), 10);
 }
 
 #[test]
-fn a_token_that_is_shown_at_the_write_alone_lets_a_change_be_made_twice() {
-    let coupons = Coupons::of(9);
-    let (read_by_the_first, read_by_the_second) = (coupons.read(), coupons.read());
-    coupons.write(read_by_the_first + 1, FIRST).unwrap();
-    coupons.write(read_by_the_second + 1, SECOND).unwrap();
+fn fencing_only_writes_allows_a_lost_update() {
+    let coupons = Coupons::new(9);
+    let (first_read, second_read) = (coupons.read(), coupons.read());
+    coupons.write(first_read + 1, FIRST).unwrap();
+    coupons.write(second_read + 1, SECOND).unwrap();
     assert_eq!(coupons.read(), 10, "two have issued the tenth");
 }
 
 #[tokio::test]
-async fn postgresql_takes_the_statements_of_the_page_on_fencing() {
+async fn documented_statements_work_on_postgresql() {
     let page = include_str!("../../../../docs/fencing.md");
     let server = PostgresServer::start();
     let (client, connection) = tokio_postgres::connect(&server.url(), tokio_postgres::NoTls).await.unwrap();
@@ -165,8 +163,8 @@ async fn postgresql_takes_the_statements_of_the_page_on_fencing() {
     let body: String = client.query_one("SELECT body FROM reports", &[]).await.unwrap().get(0);
     assert_eq!(body, "by the second");
 
-    // Why the token has the first number.
+    // PostgreSQL rejects gaps in parameter numbers, which is why the token is `$1`.
     let third = fence.with_token_parameter("$3").unwrap().update("", "id = $2").unwrap();
-    let refused = client.prepare(&third).await.unwrap_err();
-    assert_eq!(refused.code(), Some(&tokio_postgres::error::SqlState::INDETERMINATE_DATATYPE));
+    let rejected = client.prepare(&third).await.unwrap_err();
+    assert_eq!(rejected.code(), Some(&tokio_postgres::error::SqlState::INDETERMINATE_DATATYPE));
 }

@@ -1,4 +1,4 @@
-//! What `docs/guarantees.md` says in numbers is what each store says of itself.
+//! The tables in `docs/guarantees.md` match what each store reports.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::Duration;
@@ -12,14 +12,13 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 const PAGE: &str = include_str!("../../../../docs/guarantees.md");
-const HEADING: &str = "## The same in numbers";
+const HEADING: &str = "## Limits by store";
 
-fn told_by(url: &str) -> Guarantees {
+fn guarantees_of(url: &str) -> Guarantees {
     block_on(leasehold::connect(url)).unwrap_or_else(|error| panic!("{url}: {error}")).guarantees()
 }
 
-/// As a person would write it.
-fn shown(duration: Duration) -> String {
+fn format_duration(duration: Duration) -> String {
     let millis = duration.as_millis();
     match millis {
         _ if millis >= 86_400_000 && millis.is_multiple_of(86_400_000) && millis > 86_400_000 => {
@@ -31,11 +30,11 @@ fn shown(duration: Duration) -> String {
     }
 }
 
-fn row(store: &str, promised: &Guarantees) -> String {
-    let yes = |so: bool| if so { "yes" } else { "no" };
-    let mut slack = shown(promised.slack);
-    if promised.slack_ttls > 0 {
-        let ttls = match promised.slack_ttls {
+fn row(store: &str, guarantees: &Guarantees) -> String {
+    let yes = |value: bool| if value { "yes" } else { "no" };
+    let mut slack = format_duration(guarantees.slack);
+    if guarantees.slack_ttls > 0 {
+        let ttls = match guarantees.slack_ttls {
             1 => "another TTL".to_owned(),
             ttls => format!("{ttls} more TTLs"),
         };
@@ -43,17 +42,17 @@ fn row(store: &str, promised: &Guarantees) -> String {
     }
     format!(
         "| {store} | `{:?}` | {} | {} | {} | {} | {} | {} |",
-        promised.fencing,
-        yes(promised.fifo),
-        shown(promised.least_ttl),
-        shown(promised.most_ttl),
+        guarantees.fencing,
+        yes(guarantees.fifo),
+        format_duration(guarantees.least_ttl),
+        format_duration(guarantees.most_ttl),
         slack,
-        yes(promised.frees_at_process_death),
-        yes(promised.lost_at_failover)
+        yes(guarantees.frees_at_process_death),
+        yes(guarantees.lost_at_failover)
     )
 }
 
-/// The rows of the table below a heading, without its head.
+/// The body rows of the table under a heading.
 fn rows(heading: &str) -> Vec<&'static str> {
     let (_, section) = PAGE.split_once(heading).unwrap_or_else(|| panic!("no section {heading}"));
     let section = section.split("\n## ").next().unwrap();
@@ -61,7 +60,7 @@ fn rows(heading: &str) -> Vec<&'static str> {
 }
 
 #[test]
-fn the_table_of_numbers_is_what_each_store_says() {
+fn documented_limits_match_each_store() {
     let folder = tempfile::tempdir().unwrap();
     let servers: Vec<_> = (0..3).map(|_| RedisServer::start()).collect();
     let nodes: Vec<_> = servers.iter().map(|server| format!("node={}", server.url())).collect();
@@ -79,20 +78,12 @@ fn the_table_of_numbers_is_what_each_store_says() {
         ("etcd", etcd.url()),
         ("Consul", consul.url()),
     ];
-    let expected: Vec<_> = stores.iter().map(|(store, url)| row(store, &told_by(url))).collect();
+    let expected: Vec<_> = stores.iter().map(|(store, url)| row(store, &guarantees_of(url))).collect();
     assert_eq!(rows(HEADING), expected, "the rows should be:\n{}", expected.join("\n"));
 }
 
 #[test]
-fn every_store_has_its_row_and_its_page() {
-    let glance: Vec<_> = rows("## All stores at a glance").iter().map(|row| row.split('|').count()).collect();
-    assert_eq!(glance, [9; 9], "nine stores, seven cells each");
-    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
-    let mut pages = 0;
-    for link in PAGE.split("](").skip(1).filter_map(|rest| rest.split_once(')')) {
-        let Some(file) = link.0.split('#').next().filter(|file| !file.is_empty()) else { continue };
-        assert!(root.join(file).exists(), "no page {file}");
-        pages += 1;
-    }
-    assert!(pages > 10, "{pages}");
+fn failure_table_covers_every_store() {
+    let cells: Vec<_> = rows("## Failures by store").iter().map(|row| row.split(" | ").count()).collect();
+    assert_eq!(cells, [6; 9], "nine stores, six cells each");
 }

@@ -4,13 +4,14 @@
 mod support;
 
 mod architecture;
+mod citations;
 mod doc_examples;
 mod example_programs;
 mod examples;
-mod failures;
 mod fence_sql;
 mod guarantees;
 mod imports;
 mod manifest;
 mod pages;
 mod programs;
+mod repo;

@@ -1,14 +1,13 @@
-//! What a page of Markdown has in fences, and the commands in comments that go before it.
+//! Parses a page's fenced code blocks and their hidden set-up.
 
-/// A block between fences.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Block {
-    /// The number of its first line within the page, from 0.
+    /// The zero-based index of its first line in the page.
     pub(crate) at: usize,
-    /// What stands behind the fence, as in `console`.
+    /// The info string, such as `console`.
     pub(crate) info: String,
     pub(crate) lines: Vec<String>,
-    /// Commands that readers are not shown: comments that begin with `<!-- before`, since the last block.
+    /// Set-up commands from `<!-- before` comments since the previous block.
     pub(crate) before: Vec<String>,
 }
 
@@ -16,12 +15,11 @@ pub(crate) struct Block {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Step {
     pub(crate) command: Vec<String>,
-    /// The number of the first line of the output, within the block.
+    /// The index of the first output line in the block.
     pub(crate) at: usize,
     pub(crate) output: Vec<String>,
 }
 
-/// All blocks of a page.
 pub(crate) fn blocks(page: &str) -> Vec<Block> {
     let (mut found, mut before): (Vec<Block>, Vec<String>) = (Vec::new(), Vec::new());
     let (mut inside, mut comment) = (None::<Block>, false);
@@ -45,12 +43,12 @@ pub(crate) fn blocks(page: &str) -> Vec<Block> {
             inside = Some(Block { at: number + 1, info: info.trim().to_owned(), before, ..Block::default() });
         }
     }
-    assert!(inside.is_none() && !comment, "a block or a comment without an end");
+    assert!(inside.is_none() && !comment, "unterminated block or comment");
     found
 }
 
 impl Block {
-    /// Its commands: lines that begin with `$ `, which those with `> ` go on with.
+    /// Splits the block into commands, which start with `$ ` and continue with `> `.
     pub(crate) fn steps(&self) -> Vec<Step> {
         let mut steps: Vec<Step> = Vec::new();
         for (number, line) in self.lines.iter().enumerate() {
@@ -58,13 +56,13 @@ impl Block {
             if let Some(command) = line.strip_prefix("$ ") {
                 steps.push(Step { command: vec![command.to_owned()], at: number + 1, output: Vec::new() });
             } else if let (Some(more), Some(step)) = (line.strip_prefix("> "), step) {
-                assert!(step.output.is_empty(), "{line} goes on with no command");
+                assert!(step.output.is_empty(), "continuation after output: {line}");
                 step.command.push(more.to_owned());
                 step.at += 1;
             } else if let Some(step) = steps.last_mut() {
                 step.output.push(line.to_owned());
             } else {
-                panic!("a console block begins with a command, and this one with {line}");
+                panic!("a console block must start with a command: {line}");
             }
         }
         steps

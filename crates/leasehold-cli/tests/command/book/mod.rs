@@ -1,7 +1,7 @@
-//! The commands in the pages of `docs/`, run as they stand there: a block of the kind `console` is played, and prints what the page
-//! shows. What cannot be played is of another kind (`console,shown`, `sh,shown`), and counted here, so that no more of it creeps in unnoticed.
+//! Runs the pages' `console` blocks and compares their output. Other blocks are counted, so that untested
+//! ones cannot be added unnoticed.
 //!
-//! `LEASEHOLD_BLESS=1` writes what is printed into the pages, in place of what they show.
+//! `LEASEHOLD_BLESS=1` writes the actual output into the pages.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -10,43 +10,43 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-mod alike;
 mod blocks;
-mod play;
+mod compare;
+mod sandbox;
 
-use alike::alike;
 use blocks::{Block, blocks};
+use compare::output_matches;
 
-/// Blocks that are neither played nor compiled: what they are, and how many there are in a page.
-const NOT_PLAYED: &[(&str, &str, usize)] = &[
-    // Run by tests/readme.rs, or by whoever works on this.
+/// Blocks that are neither run here nor compiled, as (page, kind, count).
+const NOT_RUN: &[(&str, &str, usize)] = &[
+    // Run by the README tests, or by contributors.
     ("CONTRIBUTING.md", "sh", 1),
     ("README.md", "sh", 3),
-    // Events, and a deadlock, that cannot be timed.
+    // Output that depends on timing.
     ("docs/inspecting.md", "console,shown", 2),
-    // Run by users.rs and terminal.rs.
+    // Run by the multi-user and terminal tests.
     ("docs/jobs.md", "sh", 2),
-    // Minutes long.
+    // Takes many minutes.
     ("docs/failovers.md", "sh,shown", 1),
-    // Run by tests/fencing.rs, on a PostgreSQL.
+    // Run against PostgreSQL by the fencing tests.
     ("docs/fencing.md", "sh", 4),
-    // They install and build.
+    // Installation and builds.
     ("docs/install.md", "sh,shown", 2),
     ("docs/install.md", "toml", 1),
     ("docs/start.md", "sh,shown", 1),
     ("docs/start.md", "toml", 1),
-    // They need a cluster of Kubernetes.
+    // Needs a Kubernetes cluster.
     ("docs/kubernetes.md", "sh,shown", 5),
     ("docs/kubernetes.md", "yaml", 5),
-    // Settings of another program.
+    // Consul's configuration.
     ("docs/stores/consul.md", "hcl", 1),
-    // With a server's certificate, and the dependencies of a program.
+    // Needs a server certificate, or an application's manifest.
     ("docs/tls.md", "sh,shown", 1),
     ("docs/tls.md", "toml", 1),
 ];
 
-/// Kinds that need no such care: played, compiled (by `pages` in the library's lib.rs), or no commands.
-const KINDS: [&str; 4] = ["console", "rust", "rust,no_run", "text"];
+/// Kinds that are run, compiled as doctests, or plain text.
+const EXEMPT_KINDS: [&str; 4] = ["console", "rust", "rust,no_run", "text"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -84,78 +84,83 @@ pub(crate) fn read(page: &str) -> String {
     fs::read_to_string(root().join(page)).unwrap()
 }
 
-/// Plays a page; what it shows and is not printed. Blessed, the page is changed instead.
-fn wrong_in(page: &str) -> Vec<String> {
+/// Runs a page and returns its mismatches. With `LEASEHOLD_BLESS`, also updates the page.
+fn check_page(page: &str) -> Vec<String> {
     let text = read(page);
     let blocks = blocks(&text);
-    let played: Vec<&Block> = blocks.iter().filter(|block| block.info == "console").collect();
-    if played.is_empty() {
+    let consoles: Vec<&Block> = blocks.iter().filter(|block| block.info == "console").collect();
+    if consoles.is_empty() {
         return Vec::new();
     }
-    let printed = play::play(page, &played);
+    let printed = sandbox::run(page, &consoles);
     let steps: Vec<_> =
-        played.iter().flat_map(|block| block.steps().into_iter().map(|step| (block.at, step))).collect();
+        consoles.iter().flat_map(|block| block.steps().into_iter().map(|step| (block.at, step))).collect();
     assert_eq!(steps.len(), printed.len(), "{page}: {printed:#?}");
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
-    let mut wrong = Vec::new();
-    // From the end, so that the numbers of lines stay what they are.
+    let mut mismatches = Vec::new();
+    // Work backwards to keep line numbers valid.
     for ((at, step), printed) in steps.iter().zip(&printed).rev() {
-        if alike(&step.output, printed) {
+        if output_matches(&step.output, printed) {
             continue;
         }
         let (line, command) = (at + step.at, step.command.join(" "));
-        wrong.push(format!(
+        mismatches.push(format!(
             "{page}:{line}: $ {command}\nshown:\n{}\nprinted:\n{}\n",
             step.output.join("\n"),
             printed.join("\n")
         ));
         lines.splice(line..line + step.output.len(), printed.iter().cloned());
     }
-    if std::env::var_os("LEASEHOLD_BLESS").is_some() && !wrong.is_empty() {
+    if std::env::var_os("LEASEHOLD_BLESS").is_some() && !mismatches.is_empty() {
         fs::write(root().join(page), lines.join("\n") + "\n").unwrap();
     }
-    wrong.reverse();
-    wrong
+    mismatches.reverse();
+    mismatches
 }
 
 #[test]
-fn what_the_pages_show_is_what_the_commands_print() {
+fn console_blocks_match_actual_output() {
     let pages = pages();
-    // Each page measures servers of its own: more at a time than there are cores would measure each other.
+    // Pages measure their servers' latency, so run at most one per core.
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
     let next = AtomicUsize::new(0);
     let work = || {
         let taken = std::iter::from_fn(|| pages.get(next.fetch_add(1, Relaxed)));
-        taken.flat_map(|page| wrong_in(page)).collect::<Vec<_>>()
+        taken.flat_map(|page| check_page(page)).collect::<Vec<_>>()
     };
-    let wrong: Vec<String> = std::thread::scope(|scope| {
+    let mismatches: Vec<String> = std::thread::scope(|scope| {
         let working: Vec<_> = (0..workers).map(|_| scope.spawn(work)).collect();
         working.into_iter().flat_map(|worker| worker.join().unwrap()).collect()
     });
-    assert!(wrong.is_empty(), "{} outputs are others than shown:\n{}", wrong.len(), wrong.join("\n"));
-    let played =
+    assert!(
+        mismatches.is_empty(),
+        "{} outputs differ from the pages:\n{}",
+        mismatches.len(),
+        mismatches.join("\n")
+    );
+    let consoles =
         pages.iter().flat_map(|page| blocks(&read(page))).filter(|block| block.info == "console").count();
-    assert!(played > 20, "{played} blocks");
+    assert!(consoles > 20, "{consoles} blocks");
 }
 
 #[test]
-fn what_is_not_played_is_counted() {
+fn untested_blocks_are_accounted_for() {
     let mut found = BTreeMap::new();
     for page in pages() {
         for block in blocks(&read(&page)) {
             assert!(
                 block.info != "text" || !block.lines.iter().any(|line| line.starts_with("$ ")),
-                "{page}:{}: commands stand in a block of the kind console",
+                "{page}:{}: commands belong in a console block",
                 block.at
             );
-            if !KINDS.contains(&&*block.info) {
+            if !EXEMPT_KINDS.contains(&&*block.info) {
                 *found.entry((page.clone(), block.info)).or_insert(0) += 1;
             }
         }
     }
-    let counted: BTreeMap<_, _> = NOT_PLAYED
+    let counted: BTreeMap<_, _> = NOT_RUN
         .iter()
         .map(|(page, kind, count)| (((*page).to_owned(), (*kind).to_owned()), *count))
         .collect();
-    assert_eq!(found, counted, "left: what the pages have; right: what is known not to be run");
+    assert_eq!(found, counted, "left: the pages; right: NOT_RUN");
 }

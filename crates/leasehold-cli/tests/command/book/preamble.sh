@@ -1,10 +1,10 @@
-# What the pages of docs/ find before their first command: a machine of their own, named vm, with a loopback and nothing else.
-# Read by a shell that tests/book/play.rs starts in namespaces of its own, as root of them; $FOLDER is empty, $HOME a folder in it.
+# Set-up and helpers for the pages' commands. Runs as root of fresh namespaces, on a host named vm. $FOLDER is
+# a temporary directory that contains $HOME.
 hostname vm
 ip link set lo up
 mkdir -p "$HOME" "$FOLDER/etc" "$FOLDER/servers"
 cd "$HOME" || exit 1
-# No server of names is there: what these two files do not say does not exist.
+# There is no DNS: only these names resolve.
 cat >"$FOLDER/etc/hosts" <<'END'
 127.0.0.1 localhost vm
 127.0.1.1 redis-node-0.redis-headless.default.svc.cluster.local redis-node-0.redis-headless redis redis-master
@@ -15,35 +15,29 @@ echo 'hosts: files' >"$FOLDER/etc/nsswitch.conf"
 mount --bind "$FOLDER/etc/hosts" /etc/hosts
 mount --bind "$FOLDER/etc/nsswitch.conf" /etc/nsswitch.conf
 
-# held NAME [OPTION...]: somebody holds that lock from now on; freed NAME: not any more.
-declare -A holders
+# held NAME [OPTION...]: holds a lock in the background.
 held() {
   leasehold hold "$@" >/dev/null 2>&1 &
-  holders[$1]=$!
   leasehold wait "$1" --held-by vm -w 20s
 }
-freed() {
-  kill "${holders[$1]}"
-  wait "${holders[$1]}"
-}
 
-# program NAME TEXT: a shell script of that name in the current folder.
+# program NAME TEXT: creates a shell script in the current directory.
 program() {
   printf '#!/bin/sh\n%s\n' "$2" >"$1"
   chmod +x "$1"
 }
 
-# token_of NAME: of its holder.
+# token_of NAME: prints the holder's token.
 token_of() {
   leasehold show --json "$1" | sed 's/.*"token":\([0-9]*\).*/\1/'
 }
 
-# not_at_midnight: the day has at least a minute left, in UTC and in Berlin; what is played once for each day would else be played in two.
+# Waits out the last minute of the day in UTC and Berlin, so that a daily example does not span two days.
 not_at_midnight() {
   while [ "$(date -u +%H%M)" = 2359 ] || [ "$(TZ=CET-1CEST,M3.5.0,M10.5.0/3 date +%H%M)" = 2359 ]; do sleep 1; done
 }
 
-# redis_at ADDRESS PORT [OPTION...]: a server that answers there.
+# redis_at ADDRESS PORT [OPTION...]: starts a server and waits for it.
 redis_at() {
   local address=$1 port=$2
   mkdir -p "$FOLDER/servers/$address-$port"
@@ -54,7 +48,7 @@ redis_at() {
   done
 }
 
-# sentinel_at ADDRESS LINE...: a sentinel with these lines of configuration.
+# sentinel_at ADDRESS LINE...: starts a sentinel with this configuration.
 sentinel_at() {
   local folder=$FOLDER/servers/$1-26379
   mkdir -p "$folder"
@@ -66,7 +60,7 @@ sentinel_at() {
   done
 }
 
-# kubernetes: three pods as a chart of Redis with Sentinel makes them, with their names, and one password for servers and sentinels.
+# Simulates the three pods of a Redis chart with Sentinel, all with one password.
 kubernetes() {
   local number name replica
   for number in 0 1 2; do
@@ -88,18 +82,18 @@ kubernetes() {
   done
 }
 
-# outside: the names of the cluster mean nothing any more, and pods cannot be reached by their addresses, as on a desk.
+# Simulates a client outside the cluster, where pod names and addresses do not work.
 outside() {
   echo '127.0.0.1 localhost vm' >"$FOLDER/etc/hosts"
   ip route replace 10.244.0.0/16 dev lo
 }
 
-# sentinel_forwarded: as `kubectl port-forward svc/redis 26379` does it, one of the sentinels at 127.0.0.1.
+# Simulates `kubectl port-forward svc/redis 26379`.
 sentinel_forwarded() {
   forward 127.0.0.1 26379 127.0.1.1
 }
 
-# addresses_forwarded: a sentinel at 127.0.0.2 that knows its master by the address of a pod, 10.244.1.7, which nobody outside reaches.
+# Starts a sentinel at 127.0.0.2 that announces an unreachable pod address.
 addresses_forwarded() {
   ip address add 10.244.1.7/32 dev lo
   redis_at 10.244.1.7 6379 --requirepass s3cret
@@ -108,12 +102,12 @@ addresses_forwarded() {
   ip address del 10.244.1.7/32 dev lo
 }
 
-# forwarded_master: the master of kubernetes at 127.0.0.1.
+# Forwards 127.0.0.1 to the simulated master.
 forwarded_master() {
   forward 127.0.0.1 6379 127.0.1.1
 }
 
-# forward ADDRESS PORT TO: what comes to ADDRESS goes on to TO, at the same port.
+# forward ADDRESS PORT TO: relays connections to the same port on TO.
 forward() {
   python3 - "$@" <<'END' &
 import asyncio, sys
@@ -142,17 +136,17 @@ END
   done
 }
 
-# redis_stops, redis_goes_on: the server at 127.0.0.1 does nothing for a while, as if its disk hung.
-redis_stops() {
+# Freezes the server at 127.0.0.1 until resume_redis.
+pause_redis() {
   redis_pid=$(redis-cli -h 127.0.0.1 info server 2>/dev/null | tr -d '\r' | sed -n 's/^process_id://p')
   echo "$redis_pid" >"$FOLDER/stopped"
   kill -STOP "$redis_pid"
 }
-redis_goes_on() {
+resume_redis() {
   kill -CONT "$(cat "$FOLDER/stopped")"
 }
 
-# consul_at ADDRESS: an agent that is a server, too.
+# consul_at ADDRESS: starts a development server.
 consul_at() {
   mkdir -p "$FOLDER/servers/consul"
   (cd "$FOLDER/servers/consul" && exec consul agent -dev -bind "$1" -client "$1" >log 2>&1) &
