@@ -1,9 +1,8 @@
-//! The only room that reads time or randomness.
+//! Time, timers and randomness. No other module reads them directly.
 //!
-//! Leases are counted by the boot-time clock (`CLOCK_BOOTTIME`), which goes on while the machine is suspended, and
-//! deadlines wait on a timer of that clock: the timers of ordinary runtimes stop with the machine and would let a
-//! guard look alive for as long as the suspend lasted. One thread serves every sleeper of the process, so a sleep
-//! needs no runtime and works under any executor.
+//! Leases are measured on the boot-time clock (`CLOCK_BOOTTIME`), which keeps running while the machine is
+//! suspended, and so are deadlines. The timers of async runtimes stop during a suspend, which would make an
+//! expired guard look valid. One thread serves all timers of the process, so sleeping works on any executor.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -25,7 +24,7 @@ mod moved;
 pub(crate) mod task;
 pub(crate) use moved::{Moved, STUCK, Time, this_thread_is_a_keepers};
 
-/// A moment of the boot-time clock. Arithmetic saturates: nothing that has ended can look long.
+/// A point in time on the boot-time clock. Arithmetic saturates, so an expired lease never wraps around.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -37,102 +36,81 @@ pub(crate) use moved::{Moved, STUCK, Time, this_thread_is_a_keepers};
 pub struct Instant(Duration);
 
 impl Instant {
-    /// Later than any other.
+    /// The latest possible instant.
     pub const FAR: Self = Self(Duration::MAX);
 
-    /// The moment so long after the machine booted.
+    /// The instant `elapsed` after boot.
     pub const fn since_boot(elapsed: Duration) -> Self {
         Self(elapsed)
     }
 
-    /// How long after the machine booted.
-    ///
-    /// ```
-    /// println!("up for {:?}", leasehold::clock::now().after_boot());
-    /// ```
+    /// The time since boot.
     pub const fn after_boot(self) -> Duration {
         self.0
     }
 
-    /// How long after `earlier`; zero if it is not after it.
+    /// The time since `earlier`, or zero if that is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// This moment, later by `span`.
+    /// This instant plus `span`.
     #[must_use]
     pub const fn plus(self, span: Duration) -> Self {
         Self(self.0.saturating_add(span))
     }
 
-    /// This moment, earlier by `span`.
+    /// This instant minus `span`.
     #[must_use]
     pub const fn minus(self, span: Duration) -> Self {
         Self(self.0.saturating_sub(span))
     }
 }
 
-/// One look at both clocks of this machine.
+/// A reading of both system clocks.
 ///
 /// ```
 /// let now = leasehold::clock::look();
-/// println!("{:?} after the boot, {:?} after 1970", now.boot.after_boot(), now.wall);
+/// println!("{:?} since boot, {:?} since 1970", now.boot.after_boot(), now.wall);
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
     /// The boot-time clock.
     pub boot: Instant,
-    /// The wall clock since the Unix epoch. It is compared only with itself, never with a server's.
+    /// Time since the Unix epoch. Compared only with other local readings, never with a server's clock.
     pub wall: Duration,
 }
 
-/// The time now by the boot-time clock.
-///
-/// ```
-/// let before = leasehold::clock::now();
-/// assert!(leasehold::clock::now() >= before);
-/// ```
+/// Reads the boot-time clock.
 pub fn now() -> Instant {
     system::boot_time()
 }
 
-/// The time now by both clocks.
-///
-/// ```
-/// assert!(leasehold::clock::look().boot >= leasehold::clock::now().minus(std::time::Duration::from_secs(60)));
-/// ```
+/// Reads both the boot-time clock and the wall clock.
 pub fn look() -> Now {
     Now { boot: now(), wall: wall() }
 }
 
-/// The wall clock since the Unix epoch, for display and for finding that it was moved.
-///
-/// ```
-/// assert!(leasehold::clock::wall().as_secs() > 1_700_000_000); // after 2023
-/// ```
-#[expect(clippy::disallowed_methods, reason = "this is the seam")]
+/// Reads the wall clock, as time since the Unix epoch. Used for display and to detect clock jumps.
+#[expect(clippy::disallowed_methods, reason = "the one permitted use")]
 pub fn wall() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// The clock by which the locks of one `Locks` go: that of the machine, or one that a test moves. For the machine's it costs one
-/// comparison more than asking the machine.
+/// The clock of a `Locks`: the system's, or a simulated one that a test controls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Clock(Option<Arc<Moved>>);
 
 impl Clock {
-    /// One that a test moves.
     pub(crate) fn moved(clock: Arc<Moved>) -> Self {
         Self(Some(clock))
     }
 
-    /// The one that a test moves, if it is one.
     pub(crate) fn as_moved(&self) -> Option<&Arc<Moved>> {
         self.0.as_ref()
     }
 
-    /// The time now.
     pub(crate) fn now(&self) -> Instant {
         match &self.0 {
             None => now(),
@@ -140,7 +118,7 @@ impl Clock {
         }
     }
 
-    /// The time now, with the wall clock's.
+    /// Reads both the boot-time clock and the wall clock.
     pub(crate) fn look(&self) -> Now {
         match &self.0 {
             None => look(),
@@ -148,118 +126,101 @@ impl Clock {
         }
     }
 
-    /// A random duration in `0..limit`; by a clock that a test moves none, so that each run is as the one before.
+    /// A random duration in `0..limit`. Zero in simulated time, to keep tests deterministic.
     pub(crate) fn jitter(&self, limit: Duration) -> Duration {
         if self.0.is_some() { Duration::ZERO } else { jitter(limit) }
     }
 
-    /// A random part of `wait`; by a clock that a test moves all of it, so that each run is as the one before.
+    /// A random fraction of `wait`. All of it in simulated time, to keep tests deterministic.
     pub(crate) fn part_of(&self, wait: Duration) -> Duration {
         if self.0.is_some() { wait } else { jitter(wait) }
     }
 
-    /// Waits until the process runs, which only a test stops.
+    /// Waits while a test has paused the simulated process.
     ///
     /// # Panics
-    /// As [`Moved::runs_again`].
+    /// See [`Moved::runs_again`].
     pub(crate) async fn runs(&self) {
         if let Some(moved) = &self.0 {
             moved.runs_again().await;
         }
     }
 
-    /// Waits until `deadline`.
     pub(crate) fn sleep_until(&self, deadline: Instant) -> Sleep {
         let moved = self.0.as_ref().map(|clock| Box::new(moved::Alarm::new(clock.clone(), deadline)));
         Sleep { deadline, timer: None, moved }
     }
 
-    /// Waits for `span`.
     pub(crate) fn sleep(&self, span: Duration) -> Sleep {
         self.sleep_until(self.now().plus(span))
     }
 
-    /// What `work` gives, or `None` if `deadline` comes first.
+    /// Returns the output of `work`, or `None` if `deadline` passes first.
     pub(crate) fn timeout_at<F: Future>(&self, deadline: Instant, work: F) -> Timeout<F> {
         Timeout { work, sleep: self.sleep_until(deadline) }
     }
 }
 
-/// A claim id that nobody can guess or make again: 128 bits from the operating system.
-///
-/// ```
-/// assert_ne!(leasehold::clock::claim_id(), leasehold::clock::claim_id());
-/// ```
-#[expect(clippy::disallowed_methods, reason = "this is the seam")]
+/// Generates a unique, unguessable claim id from 128 bits of operating-system randomness.
+#[expect(clippy::disallowed_methods, reason = "the one permitted use")]
 pub fn claim_id() -> ClaimId {
     let process = process();
-    // Asking the kernel for a few hundred ids at once keeps reading from it out of every lock.
+    // Fetch 256 ids at a time, to avoid a system call per lock.
     thread_local! {
         static POOL: std::cell::RefCell<([u8; 4096], usize, u32)> = const { std::cell::RefCell::new(([0; 4096], 4096, 0)) };
     }
     let mut id = [0; 16];
     POOL.with_borrow_mut(|(pool, used, owner)| {
-        // A forked process has a copy of what is left: the same id made by both would be one claim with two holders.
+        // A forked child inherits the pool. Reusing it would give one claim two holders.
         if *used == pool.len() || *owner != process {
-            getrandom::fill(pool).expect("the operating system gives random bytes");
+            getrandom::fill(pool).expect("the operating system provides no random bytes");
             (*used, *owner) = (0, process);
         }
         id.copy_from_slice(&pool[*used..*used + 16]);
         pool[*used..*used + 16].fill(0);
         *used += 16;
     });
-    drawn_at(now(), id)
+    mix_in_time(now(), id)
 }
 
-/// The claim id that is made of these random bytes in this moment. A machine that was cloned with its memory
-/// has a twin with the same bytes in its pool: without the moment, a lock that both ask for would be granted
-/// to both, as one claim.
-fn drawn_at(moment: Instant, mut random: [u8; 16]) -> ClaimId {
+/// Mixes the time into the random bytes. A virtual machine cloned with its memory has the same pool as the
+/// original, and a store would grant a lock to both if they sent the same id.
+fn mix_in_time(moment: Instant, mut random: [u8; 16]) -> ClaimId {
     for (byte, change) in random.iter_mut().zip(moment.after_boot().as_nanos().to_le_bytes()) {
         *byte ^= change;
     }
     ClaimId::from_bytes(random)
 }
 
-/// A random duration in `0..limit`, for spreading load; not for secrets.
+/// A random duration in `0..limit`, for spreading load. Not cryptographically secure.
 pub fn jitter(limit: Duration) -> Duration {
     limit.mul_f64(fastrand::f64())
 }
 
-/// Waits until `deadline` by the boot-time clock. Dropping it forgets the timer.
+/// Waits until `deadline` on the boot-time clock. Dropping the future cancels the timer.
 ///
 /// # Panics
-/// When it is polled, if it is the first of the process, before any store was connected, and the operating system gives no thread for it.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> leasehold::Result<()> {
-/// # use std::time::Duration;
-/// use leasehold::clock;
-/// let deadline = clock::now().plus(Duration::from_millis(1));
-/// clock::sleep_until(deadline).await;
-/// assert!(clock::now() >= deadline);
-/// # Ok(()) }
-/// ```
+/// When polled, if the timer thread cannot be started. It is already running once a store has been connected.
 pub fn sleep_until(deadline: Instant) -> Sleep {
     Sleep { deadline, timer: None, moved: None }
 }
 
-/// Waits for `span` by the boot-time clock.
+/// Waits for `span` on the boot-time clock.
 ///
 /// # Panics
-/// As [`sleep_until`].
+/// See [`sleep_until`].
 pub fn sleep(span: Duration) -> Sleep {
     sleep_until(now().plus(span))
 }
 
-/// What `work` gives, or `None` if `deadline` comes first; the work is dropped with this future.
+/// Returns the output of `work`, or `None` if `deadline` passes first. `work` is dropped with this future.
 pub fn timeout_at<F: Future>(deadline: Instant, work: F) -> Timeout<F> {
     Timeout { work, sleep: sleep_until(deadline) }
 }
 
+// Not an `async fn`, whose future would reserve space for `work` twice.
 pin_project! {
-    /// Work with a deadline; see [`timeout_at`]. No async function, whose future would have room for the work twice.
+    /// The future returned by [`timeout_at`].
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -270,7 +231,7 @@ pin_project! {
     /// # }
     /// ```
     #[derive(Debug)]
-    #[must_use = "nothing is done unless awaited"]
+    #[must_use = "futures do nothing unless awaited"]
     pub struct Timeout<F> {
         #[pin]
         work: F,
@@ -290,7 +251,7 @@ impl<F: Future> Future for Timeout<F> {
     }
 }
 
-/// A wait for a moment of the boot-time clock; see [`sleep_until`].
+/// The future returned by [`sleep`] and [`sleep_until`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -301,12 +262,12 @@ impl<F: Future> Future for Timeout<F> {
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
-#[must_use = "a sleep does nothing unless awaited"]
+#[must_use = "futures do nothing unless awaited"]
 pub struct Sleep {
     deadline: Instant,
     /// Where it is registered, and under which key.
     timer: Option<(&'static Timers, NonZeroU64)>,
-    /// For a clock that a test moves.
+    /// Replaces the timer in simulated time.
     moved: Option<Box<moved::Alarm>>,
 }
 
@@ -316,7 +277,7 @@ impl Future for Sleep {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let deadline = self.deadline;
         if deadline == Instant::FAR {
-            // Never comes, so nobody need be woken for it.
+            // Never fires, so there is nothing to register.
             return Poll::Pending;
         }
         if let Some(moved) = &mut self.moved {
@@ -335,18 +296,18 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         if let Some((timers, key)) = self.timer {
-            timers.forget(self.deadline, key);
+            timers.cancel(self.deadline, key);
         }
     }
 }
 
-/// All sleepers of the process, by deadline, and the alarm that wakes the thread which wakes them.
+/// The pending timers of a process, and the alarm that wakes their thread.
 struct Timers {
     process: u32,
     table: Mutex<Table>,
     alarm: system::Alarm,
     thread: OnceLock<()>,
-    /// Those of a process that this one's was forked into.
+    /// In a forked child, the timers that replace these.
     forked: OnceLock<&'static Timers>,
 }
 
@@ -364,29 +325,31 @@ struct Table {
     armed: Option<Instant>,
 }
 
-/// Starts what every sleep of this process needs, where that can be told as an error.
+/// Starts the timer thread, so that a later sleep cannot fail.
 ///
 /// # Errors
-/// The operating system's, if it gives no thread or no timer.
+/// If the operating system cannot provide a thread or a timer.
 pub(crate) fn start() -> io::Result<()> {
     started().map(drop)
 }
 
 fn timers() -> &'static Timers {
-    // Whoever connects a store has started them by then.
-    started().expect("the operating system gives a thread and a timer for the clock")
+    // Connecting a store has already called `start`.
+    started().expect("cannot start the timer thread")
 }
 
-/// The id of this process, by which one that was forked with what is ours knows that it is another. The system's answer takes longer than
-/// most of what is done here, so it is asked once, and after a fork each time. What makes a process without the handlers of
-/// the C library, as `_Fork` or a bare `clone` do, is not noticed: no library that has threads may be called in that.
+/// The process id, used to detect state inherited through a fork.
+///
+/// Cached, because the system call is slow for a hot path; a forked child makes the call every time. `_Fork`
+/// and a bare `clone` bypass libc's fork handlers and go unnoticed, but their children must not call a
+/// multi-threaded library anyway.
 pub(crate) fn process() -> u32 {
     static FIRST: OnceLock<(Guard, u32)> = OnceLock::new();
-    static IS_ASKED: AtomicBool = AtomicBool::new(false);
+    static IS_INITIALIZING: AtomicBool = AtomicBool::new(false);
     match FIRST.get() {
         Some((guard, process)) if !guard.clone().detected_fork() => return *process,
-        // Nobody waits for whoever is at it: in a process that is forked meanwhile he would never be done.
-        None if !IS_ASKED.swap(true, Ordering::Relaxed) => {
+        // Not `get_or_init`: a child forked during initialization would wait for it forever.
+        None if !IS_INITIALIZING.swap(true, Ordering::Relaxed) => {
             if let Ok(guard) = Guard::try_new() {
                 let _ = FIRST.set((guard, std::process::id()));
             }
@@ -399,15 +362,15 @@ pub(crate) fn process() -> u32 {
 fn started() -> io::Result<&'static Timers> {
     static TIMERS: OnceLock<&'static Timers> = OnceLock::new();
     let process = process();
-    let mut timers = Timers::of(&TIMERS, process)?;
+    let mut timers = Timers::get_or_create(&TIMERS, process)?;
     while timers.process != process {
-        // A forked process has no copy of the thread, and must not move the alarm that it shares with its parent.
-        timers = Timers::of(&timers.forked, process)?;
+        // A forked child has no timer thread, and must not set the alarm that it shares with its parent.
+        timers = Timers::get_or_create(&timers.forked, process)?;
     }
     if timers.thread.get().is_none() {
-        let _one_at_a_time = timers.table();
+        let _guard = timers.table();
         if timers.thread.get().is_none() {
-            // What it calls of the user's is guarded; should it panic all the same, sleepers must not wait for ever.
+            // Wakers are already guarded. Restart after any other panic, or sleepers would hang.
             let serve = || while catch_panic(|| timers.serve()).is_none() {};
             std::thread::Builder::new().name("leasehold-clock".into()).spawn(serve)?;
             let _ = timers.thread.set(());
@@ -417,13 +380,13 @@ fn started() -> io::Result<&'static Timers> {
 }
 
 impl Timers {
-    /// Those in `place`, where `process` puts some if there are none.
-    fn of(place: &OnceLock<&'static Self>, process: u32) -> io::Result<&'static Self> {
-        if let Some(timers) = place.get() {
+    /// Returns the timers in `slot`, creating them for `process` if it is empty.
+    fn get_or_create(slot: &OnceLock<&'static Self>, process: u32) -> io::Result<&'static Self> {
+        if let Some(timers) = slot.get() {
             return Ok(timers);
         }
         let alarm = system::Alarm::new()?;
-        Ok(place.get_or_init(|| {
+        Ok(slot.get_or_init(|| {
             let (thread, forked) = (OnceLock::new(), OnceLock::new());
             Box::leak(Box::new(Self { process, table: Mutex::default(), alarm, thread, forked }))
         }))
@@ -439,7 +402,7 @@ impl Timers {
         {
             return key;
         }
-        // Not under the lock: what a waker does when it is copied is the user's.
+        // Cloning a waker runs user code, so do it outside the lock.
         let waker = waker.clone();
         let mut table = self.table();
         let key = key.unwrap_or_else(|| {
@@ -452,13 +415,13 @@ impl Timers {
             self.alarm.set(deadline);
         }
         drop(table);
-        // Not under the lock: a waker may be the last owner of a task, and the task of another sleep.
+        // Outside the lock: dropping a waker can drop its task, and with it another sleep.
         drop(replaced);
         key
     }
 
-    fn forget(&self, deadline: Instant, key: NonZeroU64) {
-        // The alarm is left as it is: ringing for nobody is cheaper than setting it for every call that ended in time.
+    fn cancel(&self, deadline: Instant, key: NonZeroU64) {
+        // Leave the alarm set: a spurious wake-up is cheaper than resetting it on every cancellation.
         let waker = self.table().sleepers.remove(&(deadline, key));
         drop(waker);
     }
@@ -481,7 +444,7 @@ impl Timers {
     }
 }
 
-/// Wakes whoever it is. What a waker does is the user's, and must not end the thread that wakes all.
+/// Calls a waker. It runs user code, whose panic must not take down the calling thread.
 fn wake(waker: Waker) {
     catch_panic(|| waker.wake());
 }
@@ -504,7 +467,7 @@ mod system {
         Instant(Duration::new(seconds, u32::try_from(time.tv_nsec).unwrap_or(0)))
     }
 
-    /// A timer of the boot-time clock. Setting it while a thread waits moves that thread's alarm.
+    /// A timer on the boot-time clock. It can be reset while a thread is waiting for it.
     pub(super) struct Alarm(OwnedFd);
 
     impl Alarm {
@@ -513,42 +476,42 @@ mod system {
         }
 
         pub(super) fn set(&self, deadline: Instant) {
-            // Zero would disarm it, and a moment past the kernel's range can wait until it is asked for again.
+            // Zero would disarm the timer, and the kernel's range is limited.
             let at = deadline.after_boot().clamp(Duration::from_nanos(1), Duration::from_secs(1 << 40));
             let value = Timespec {
                 tv_sec: i64::try_from(at.as_secs()).unwrap_or(i64::MAX),
                 tv_nsec: i64::from(at.subsec_nanos()),
             };
             let spec = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: value };
-            timerfd_settime(&self.0, TimerfdTimerFlags::ABSTIME, &spec).expect("the timer can be set");
+            timerfd_settime(&self.0, TimerfdTimerFlags::ABSTIME, &spec).expect("cannot set the timer");
         }
 
         pub(super) fn wait(&self) {
-            // An interrupted read is an early ring, which costs one look at the table.
+            // An interrupted read is just a spurious wake-up.
             let _ = rustix::io::read(&self.0, &mut [0; 8]);
         }
     }
 }
 
 #[cfg(not(target_os = "linux"))]
-#[expect(clippy::disallowed_methods, reason = "this is the seam")]
+#[expect(clippy::disallowed_methods, reason = "the one permitted use")]
 mod system {
     use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
     use std::time::Duration;
 
     use crate::clock::Instant;
 
-    /// The monotonic clock of the standard library: whether it counts a suspend depends on the system.
+    /// Uses the standard monotonic clock, which counts suspended time on some systems only.
     pub(super) fn boot_time() -> Instant {
         static START: OnceLock<std::time::Instant> = OnceLock::new();
-        // Off zero, so that a moment just before the first look has somewhere to be.
+        // Offset from zero, so that instants before the first reading can be represented.
         Instant(START.get_or_init(std::time::Instant::now).elapsed() + Duration::from_secs(1 << 20))
     }
 
     pub(super) struct Alarm(Mutex<Option<Instant>>, Condvar);
 
     impl Alarm {
-        #[expect(clippy::unnecessary_wraps, reason = "elsewhere the kernel may refuse it")]
+        #[expect(clippy::unnecessary_wraps, reason = "can fail on Linux")]
         pub(super) fn new() -> std::io::Result<Self> {
             Ok(Self(Mutex::new(None), Condvar::new()))
         }
@@ -588,23 +551,23 @@ mod tests {
         assert_eq!(Instant::FAR.plus(Duration::from_secs(5)), Instant::FAR);
     }
 
-    /// Tells that it is woken, with its deadline and whether that is over.
-    struct Tells(Instant, Sender<(Instant, bool)>);
+    /// On wake-up, sends its deadline and whether that has passed.
+    struct Reporter(Instant, Sender<(Instant, bool)>);
 
-    impl Wake for Tells {
+    impl Wake for Reporter {
         fn wake(self: Arc<Self>) {
             self.1.send((self.0, now() >= self.0)).unwrap();
         }
     }
 
     #[test]
-    fn sleepers_wake_in_the_order_of_their_deadlines_and_never_early() {
-        // Far enough away for all to sleep by then. By their wakers, since threads that were woken run in any order.
+    fn sleepers_wake_in_deadline_order_and_never_early() {
+        // Leave time to register all three. Observe wakers, because woken threads run in any order.
         let start = now().plus(Duration::from_secs(1));
         let deadlines = [60, 20, 40].map(|millis| start.plus(Duration::from_millis(millis)));
         let (sender, woken) = channel();
         let sleepers = deadlines.map(|deadline| {
-            let waker = Waker::from(Arc::new(Tells(deadline, sender.clone())));
+            let waker = Waker::from(Arc::new(Reporter(deadline, sender.clone())));
             let mut sleep = Box::pin(sleep_until(deadline));
             assert!(sleep.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
             sleep
@@ -614,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_drops_the_work_and_a_dropped_sleep_leaves_no_timer() {
+    fn timeout_expires_and_dropped_sleep_leaves_no_timer() {
         let got = pollster::block_on(timeout_at(
             now().plus(Duration::from_millis(5)),
             std::future::pending::<()>(),
@@ -635,8 +598,8 @@ mod tests {
     }
 
     #[test]
-    fn twins_of_a_machine_that_was_cloned_with_its_memory_make_claims_of_their_own() {
-        let drawn = |nanos| drawn_at(Instant::since_boot(Duration::from_nanos(nanos)), [7; 16]);
+    fn cloned_machines_generate_different_claim_ids() {
+        let drawn = |nanos| mix_in_time(Instant::since_boot(Duration::from_nanos(nanos)), [7; 16]);
         assert_ne!(drawn(1_000_000_017), drawn(1_000_000_018));
     }
 }

@@ -1,5 +1,5 @@
-//! The clock of a test: it stands until it is moved, and rings for those whose time has come. Each test has its own, and each
-//! `Locks` of a test looks at it as a process of its own, which can be stopped.
+//! Simulated time, which passes only when a test advances it. Each `Locks` of the test is a simulated process
+//! that can be paused.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,46 +12,45 @@ use std::time::Duration;
 
 use super::{Instant, Now};
 
-/// When such a clock begins: a machine that has been up for twelve days.
+/// The initial uptime.
 const BOOT: Duration = Duration::from_secs(12 * 24 * 3600);
-/// The wall clock in that moment: the beginning of 2026, so that tokens are the same in every run.
+/// The initial wall clock, 2026-01-01. Fixed so that tokens are the same in every run.
 const WALL: Duration = Duration::from_secs(1_767_225_600);
 
-/// How long one may wait, by the machine's clock, while nothing goes on in a world that could end it.
+/// The real time without activity after which a simulation counts as stuck.
 pub(crate) const STUCK: Duration = Duration::from_secs(10);
 
 thread_local! {
-    static IS_A_KEEPERS: Cell<bool> = const { Cell::new(false) };
+    static IS_KEEPER_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Says so: what waits on such a thread does not ask for itself.
+/// Marks the current thread as a keeper's. Its background work may wait indefinitely for a paused process.
 pub(crate) fn this_thread_is_a_keepers() {
-    IS_A_KEEPERS.set(true);
+    IS_KEEPER_THREAD.set(true);
 }
 
-/// A time that stands until it is moved.
+/// The time shared by all processes of a simulation.
 #[derive(Debug)]
 pub(crate) struct Time {
     state: Mutex<State>,
-    /// Counts who looks at it: while that grows something is going on.
-    looks: AtomicU64,
+    /// Counts uses of the clock. The simulation is busy while it grows.
+    activity: AtomicU64,
 }
 
 #[derive(Debug)]
 struct State {
     now: Instant,
     sleepers: BTreeMap<(Instant, u64), Sleeper>,
-    /// The last number given to a process or a sleeper.
-    last: u64,
-    stopped: BTreeSet<u64>,
-    /// What stopped processes wait with, until they go on.
-    held_up: Vec<Sleeper>,
-    /// Sleepers that were woken and have not looked yet.
-    unheard: BTreeSet<u64>,
-    /// The thread that moved it last, and whether one who was woken has looked on a thread of which nobody can tell when it is done: neither
-    /// that one nor a keeper's.
-    mover: Option<ThreadId>,
-    is_heard_elsewhere: bool,
+    /// The last id given to a process or sleeper.
+    last_id: u64,
+    paused: BTreeSet<u64>,
+    /// Tasks waiting for their process to resume.
+    blocked: Vec<Sleeper>,
+    /// Sleepers that were woken but have not been polled since.
+    unpolled: BTreeSet<u64>,
+    /// The thread that last advanced the time.
+    driver: Option<ThreadId>,
+    polled_elsewhere: bool,
 }
 
 #[derive(Debug)]
@@ -61,20 +60,20 @@ struct Sleeper {
 }
 
 impl State {
-    fn number(&mut self) -> u64 {
-        self.last += 1;
-        self.last
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    /// Takes out who is to be woken now.
+    /// Removes the sleepers that are due and returns their wakers.
     fn due(&mut self) -> Vec<Waker> {
-        let Self { sleepers, stopped, now, .. } = self;
-        let runs = |sleeper: &Sleeper| !stopped.contains(&sleeper.process);
+        let Self { sleepers, paused, now, .. } = self;
+        let runs = |sleeper: &Sleeper| !paused.contains(&sleeper.process);
         let due = sleepers.range(..=(*now, u64::MAX)).filter(|(_, sleeper)| runs(sleeper));
         let due: Vec<_> = due.map(|(key, _)| *key).collect();
         due.into_iter()
             .filter_map(|key| {
-                self.unheard.insert(key.1);
+                self.unpolled.insert(key.1);
                 self.sleepers.remove(&key).map(|sleeper| sleeper.waker)
             })
             .collect()
@@ -82,75 +81,75 @@ impl State {
 }
 
 impl Time {
-    /// A new one.
     pub(crate) fn new() -> Arc<Self> {
         let state = State {
             now: Instant::since_boot(BOOT),
             sleepers: BTreeMap::new(),
-            last: 0,
-            stopped: BTreeSet::new(),
-            held_up: Vec::new(),
-            unheard: BTreeSet::new(),
-            mover: None,
-            is_heard_elsewhere: false,
+            last_id: 0,
+            paused: BTreeSet::new(),
+            blocked: Vec::new(),
+            unpolled: BTreeSet::new(),
+            driver: None,
+            polled_elsewhere: false,
         };
-        Arc::new(Self { state: Mutex::new(state), looks: AtomicU64::new(0) })
+        Arc::new(Self { state: Mutex::new(state), activity: AtomicU64::new(0) })
     }
 
-    /// As another process sees it.
+    /// Adds a process and returns its clock.
     pub(crate) fn process(self: &Arc<Self>) -> Arc<Moved> {
-        Arc::new(Moved { time: self.clone(), process: self.state().number() })
+        Arc::new(Moved { time: self.clone(), process: self.state().next_id() })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The time, without counting as a look.
+    /// The current time. Does not count as activity.
     pub(crate) fn now(&self) -> Instant {
         self.state().now
     }
 
-    /// How often somebody looked.
     pub(crate) fn looks(&self) -> u64 {
-        self.looks.load(Ordering::SeqCst)
+        self.activity.load(Ordering::SeqCst)
     }
 
-    /// Whether somebody who was woken has not looked yet.
+    /// Whether a woken sleeper has yet to be polled.
     pub(crate) fn is_unheard(&self) -> bool {
-        !self.state().unheard.is_empty()
+        !self.state().unpolled.is_empty()
     }
 
-    /// Whether one who was woken has looked, since this was last asked, on a thread of which nobody can tell when it is done.
+    /// Whether, since the last call, a woken sleeper was polled on a thread other than a keeper's or the one
+    /// that advances the time. There is no way to know when such a thread is idle again.
     pub(crate) fn is_heard_elsewhere(&self) -> bool {
-        std::mem::take(&mut self.state().is_heard_elsewhere)
+        std::mem::take(&mut self.state().polled_elsewhere)
     }
 
-    /// Waits no more for those who were woken and have not looked: nobody polls them.
+    /// Stops waiting for woken sleepers that are never polled.
     pub(crate) fn forget_unheard(&self) {
-        self.state().unheard.clear();
+        self.state().unpolled.clear();
     }
 
-    /// When the first of those wakes who sleep and run.
+    /// The earliest deadline of any running process.
     pub(crate) fn next(&self) -> Option<Instant> {
         let state = self.state();
-        let mut running = state.sleepers.iter().filter(|(_, one)| !state.stopped.contains(&one.process));
+        let mut running =
+            state.sleepers.iter().filter(|(_, sleeper)| !state.paused.contains(&sleeper.process));
         running.next().map(|((deadline, _), _)| *deadline)
     }
 
-    /// Moves it on to `then`, never back, and wakes who has slept until now.
-    pub(crate) fn move_to(&self, then: Instant) {
+    /// Advances to `target`, unless that is in the past, and wakes the sleepers that are due.
+    pub(crate) fn move_to(&self, target: Instant) {
         let mut state = self.state();
-        state.now = state.now.max(then);
-        state.mover = Some(thread::current().id());
+        state.now = state.now.max(target);
+        state.driver = Some(thread::current().id());
         let due = state.due();
         drop(state);
-        // Not under the lock: who wakes may look at once.
+        // Outside the lock: a waker may poll immediately.
         due.into_iter().for_each(super::wake);
     }
 }
 
-/// Such a time as one process sees it.
+/// One process's view of simulated time.
 #[derive(Debug)]
 pub(crate) struct Moved {
     time: Arc<Time>,
@@ -158,13 +157,13 @@ pub(crate) struct Moved {
 }
 
 impl Moved {
-    fn look_at(&self) -> MutexGuard<'_, State> {
-        self.time.looks.fetch_add(1, Ordering::SeqCst);
+    fn touch(&self) -> MutexGuard<'_, State> {
+        self.time.activity.fetch_add(1, Ordering::SeqCst);
         self.time.state()
     }
 
     pub(super) fn now(&self) -> Instant {
-        self.look_at().now
+        self.touch().now
     }
 
     pub(super) fn look(&self) -> Now {
@@ -172,60 +171,60 @@ impl Moved {
         Now { boot, wall: WALL + boot.after_boot().saturating_sub(BOOT) }
     }
 
-    /// What changes as long as anything goes on in the world.
-    pub(crate) fn pulse(&self) -> (Instant, u64) {
+    /// A value that changes with any activity in the simulation.
+    fn progress(&self) -> (Instant, u64) {
         (self.time.now(), self.time.looks())
     }
 
-    /// Stops the process: nobody of it wakes.
+    /// Pauses the process: none of its timers fire.
     pub(crate) fn stop(&self) {
-        self.look_at().stopped.insert(self.process);
+        self.touch().paused.insert(self.process);
     }
 
-    /// Lets it go on, with all that has become due meanwhile.
+    /// Resumes the process and fires the timers that became due meanwhile.
     pub(crate) fn go_on(&self) {
-        let mut state = self.look_at();
-        state.stopped.remove(&self.process);
+        let mut state = self.touch();
+        state.paused.remove(&self.process);
         let mut due = state.due();
-        let (own, others) =
-            std::mem::take(&mut state.held_up).into_iter().partition(|one| one.process == self.process);
-        state.held_up = others;
+        let (own, others): (Vec<_>, _) = std::mem::take(&mut state.blocked)
+            .into_iter()
+            .partition(|sleeper| sleeper.process == self.process);
+        state.blocked = others;
         drop(state);
-        let own: Vec<Sleeper> = own;
         due.extend(own.into_iter().map(|sleeper| sleeper.waker));
         due.into_iter().for_each(super::wake);
     }
 
-    /// Waits until the process runs.
+    /// Waits while the process is paused.
     ///
     /// # Panics
-    /// If nothing goes on in the world meanwhile: nobody will let it go on. What the keeper's thread has under way may wait for ever.
+    /// If the simulation is stuck, since nothing will resume the process then. Never on a keeper's thread.
     pub(crate) async fn runs_again(&self) {
-        if IS_A_KEEPERS.get() {
+        if IS_KEEPER_THREAD.get() {
             return self.runs().await;
         }
         loop {
-            let before = self.pulse();
+            let before = self.progress();
             if super::timeout_at(super::now().plus(STUCK), self.runs()).await.is_some() {
                 return;
             }
             assert!(
-                self.pulse() != before,
-                "this process is stopped, and what it is asked for waits: World::resume lets it go on"
+                self.progress() != before,
+                "this call waits for a paused process: call World::resume first"
             );
         }
     }
 
-    /// Resolves when the process runs.
+    /// Waits while the process is paused, without a time limit.
     pub(crate) async fn runs(&self) {
         poll_fn(|cx| {
             let mut state = self.time.state();
-            if !state.stopped.contains(&self.process) {
+            if !state.paused.contains(&self.process) {
                 return Poll::Ready(());
             }
             let waker = cx.waker();
-            if !state.held_up.iter().any(|one| one.waker.will_wake(waker)) {
-                state.held_up.push(Sleeper { process: self.process, waker: waker.clone() });
+            if !state.blocked.iter().any(|sleeper| sleeper.waker.will_wake(waker)) {
+                state.blocked.push(Sleeper { process: self.process, waker: waker.clone() });
             }
             Poll::Pending
         })
@@ -233,7 +232,7 @@ impl Moved {
     }
 }
 
-/// One sleep by such a clock.
+/// A timer in simulated time.
 #[derive(Debug)]
 pub(super) struct Alarm {
     clock: Arc<Moved>,
@@ -248,35 +247,38 @@ impl Alarm {
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let (deadline, process) = (self.deadline, self.clock.process);
-        // Not under the lock: what a waker does when it is copied is the user's.
+        // Cloning a waker runs user code, so do it outside the lock.
         let waker = cx.waker().clone();
         let mut state = self.clock.time.state();
-        let is_over = state.now >= deadline && !state.stopped.contains(&process);
-        if is_over || self.key.is_none() {
-            // To be asked again and to have nothing new to say is nothing that goes on.
-            self.clock.time.looks.fetch_add(1, Ordering::SeqCst);
+        let is_due = state.now >= deadline && !state.paused.contains(&process);
+        if is_due || self.key.is_none() {
+            // A spurious poll does not count as activity.
+            self.clock.time.activity.fetch_add(1, Ordering::SeqCst);
         }
-        let key = *self.key.get_or_insert_with(|| state.number());
-        if state.unheard.remove(&key) && !IS_A_KEEPERS.get() && state.mover != Some(thread::current().id()) {
-            state.is_heard_elsewhere = true;
+        let key = *self.key.get_or_insert_with(|| state.next_id());
+        if state.unpolled.remove(&key)
+            && !IS_KEEPER_THREAD.get()
+            && state.driver != Some(thread::current().id())
+        {
+            state.polled_elsewhere = true;
         }
-        let before = if is_over {
+        let before = if is_due {
             state.sleepers.remove(&(deadline, key))
         } else {
             state.sleepers.insert((deadline, key), Sleeper { process, waker })
         };
         drop(state);
-        // Not under the lock: a waker may be the last owner of a task, and the task of another sleep.
+        // Outside the lock: dropping a waker can drop its task, and with it another sleep.
         drop(before);
-        if is_over { Poll::Ready(()) } else { Poll::Pending }
+        if is_due { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 
 impl Drop for Alarm {
     fn drop(&mut self) {
         let Some(key) = self.key else { return };
-        let mut state = self.clock.look_at();
-        state.unheard.remove(&key);
+        let mut state = self.clock.touch();
+        state.unpolled.remove(&key);
         let before = state.sleepers.remove(&(self.deadline, key));
         drop(state);
         drop(before);

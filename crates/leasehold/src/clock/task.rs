@@ -1,7 +1,4 @@
-//! Work done on another runtime than the caller's: where the connections live that it is about. What they bring then costs no
-//! change of threads for each piece, and only the outcome wakes the caller.
-//!
-//! And what keeps users' code from ending the threads that everything depends on: wakers and listeners may panic.
+//! Running work on another runtime, and protecting shared threads from panics in user code.
 
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,17 +10,17 @@ use pin_project_lite::pin_project;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-/// Has code of the user's run: a listener, a waker, a destructor. It may panic, and must not take with it what goes on here, such as the
-/// renewals of other locks. `None` if it did.
+/// Runs user code (a subscriber, waker or destructor) and returns `None` if it panics. Such a panic must not
+/// disrupt unrelated work, like the renewal of other locks.
 pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Option<T> {
-    // The panic was reported by the hook of the program, and what panicked is not ours to mend.
+    // The panic hook has already reported it.
     catch_unwind(AssertUnwindSafe(work)).ok()
 }
 
 pin_project! {
     /// See [`shielded`].
     #[derive(Debug)]
-    #[must_use = "nothing is done unless awaited"]
+    #[must_use = "futures do nothing unless awaited"]
     pub(crate) struct Shielded<F> {
         #[pin]
         work: F,
@@ -31,7 +28,7 @@ pin_project! {
     }
 }
 
-/// `work`, which is woken by a waker that never panics, whatever the caller's does: it is called by the threads that serve everybody.
+/// Polls `work` with a waker that catches panics of the caller's waker, because shared threads call it.
 pub(crate) fn shielded<F: Future>(work: F) -> Shielded<F> {
     Shielded { work, shield: None }
 }
@@ -41,15 +38,15 @@ impl<F: Future> Future for Shielded<F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
-        let theirs = cx.waker();
+        let waker = cx.waker();
         let known =
-            this.shield.take().filter(|shield| shield.0.as_ref().is_some_and(|of| of.will_wake(theirs)));
-        let shield = this.shield.insert(known.unwrap_or_else(|| Arc::new(Shield(Some(theirs.clone())))));
+            this.shield.take().filter(|shield| shield.0.as_ref().is_some_and(|inner| inner.will_wake(waker)));
+        let shield = this.shield.insert(known.unwrap_or_else(|| Arc::new(Shield(Some(waker.clone())))));
         this.work.poll(&mut Context::from_waker(&Waker::from(shield.clone())))
     }
 }
 
-/// A caller's waker; there until it is dropped.
+/// Wraps a caller's waker. `None` only during drop.
 #[derive(Debug)]
 struct Shield(Option<Waker>);
 
@@ -65,12 +62,12 @@ impl Wake for Shield {
 
 impl Drop for Shield {
     fn drop(&mut self) {
-        // It may be the last owner of a task, whose destructors run here then.
+        // Dropping a waker can run its task's destructors.
         catch_panic(|| drop(self.0.take()));
     }
 }
 
-/// Has `work` done on `runtime`, from now on.
+/// Spawns `work` on the runtime that owns its connections, so that only the result crosses threads.
 pub(crate) fn spawn_on<T: Send + 'static>(
     runtime: &Handle,
     work: impl Future<Output = T> + Send + 'static,
@@ -78,13 +75,13 @@ pub(crate) fn spawn_on<T: Send + 'static>(
     RemoteTask(runtime.spawn(work))
 }
 
-/// The runtime that did the work has ended.
+/// The task did not complete, normally because its runtime shut down.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ended;
 
-/// The outcome of work that is done elsewhere. Dropped, the work is too.
+/// A task on another runtime. Dropping the handle cancels it.
 #[derive(Debug)]
-#[must_use = "dropped, the work is too"]
+#[must_use = "dropping the handle cancels the task"]
 pub(crate) struct RemoteTask<T>(JoinHandle<T>);
 
 impl<T> Future for RemoteTask<T> {
@@ -109,10 +106,10 @@ mod tests {
 
     use super::*;
 
-    /// Counts how often it is woken and dropped, and panics each time.
-    struct Panics(Arc<AtomicUsize>);
+    /// Panics when woken (adding 1 to the counter) and when dropped (adding 100).
+    struct PanickingWaker(Arc<AtomicUsize>);
 
-    impl Wake for Panics {
+    impl Wake for PanickingWaker {
         fn wake(self: Arc<Self>) {
             self.wake_by_ref();
         }
@@ -122,40 +119,40 @@ mod tests {
         }
     }
 
-    impl Drop for Panics {
+    impl Drop for PanickingWaker {
         fn drop(&mut self) {
             self.0.fetch_add(100, Ordering::SeqCst);
-            panic!("the task does not like to go");
+            panic!("injected panic in drop");
         }
     }
 
     #[test]
-    fn a_waker_that_panics_does_so_to_nobody_who_wakes_it_and_keeps_no_other_from_being_woken() {
-        let (bell, count) = (Notify::new(), Arc::new(AtomicUsize::new(0)));
-        let mut bad = Box::pin(shielded(bell.notified()));
-        let waker = Waker::from(Arc::new(Panics(count.clone())));
+    fn panicking_waker_affects_neither_the_notifier_nor_other_wakers() {
+        let (notify, count) = (Notify::new(), Arc::new(AtomicUsize::new(0)));
+        let mut bad = Box::pin(shielded(notify.notified()));
+        let waker = Waker::from(Arc::new(PanickingWaker(count.clone())));
         assert!(bad.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
         let woken = Arc::new(AtomicUsize::new(0));
-        let mut good = Box::pin(shielded(bell.notified()));
-        let good_waker = Waker::from(Arc::new(Counts(woken.clone())));
+        let mut good = Box::pin(shielded(notify.notified()));
+        let good_waker = Waker::from(Arc::new(CountingWaker(woken.clone())));
         assert!(good.as_mut().poll(&mut Context::from_waker(&good_waker)).is_pending());
-        assert!(good.as_mut().poll(&mut Context::from_waker(&good_waker)).is_pending(), "asked once more");
-        bell.notify_waiters();
+        assert!(good.as_mut().poll(&mut Context::from_waker(&good_waker)).is_pending(), "polled again");
+        notify.notify_waiters();
         assert_eq!((count.load(Ordering::SeqCst), woken.load(Ordering::SeqCst)), (1, 1));
         assert!(good.as_mut().poll(&mut Context::from_waker(&good_waker)).is_ready());
-        // The last owner is here, and goes quietly.
+        // A shield catches the destructor's panic if it drops the last reference.
         std::mem::forget(waker.clone());
         let last = Shield(Some(waker));
         drop(bad);
         drop(last);
-        assert_eq!(count.load(Ordering::SeqCst), 1, "forgotten above");
-        drop(Shield(Some(Waker::from(Arc::new(Panics(count.clone()))))));
+        assert_eq!(count.load(Ordering::SeqCst), 1, "a reference was leaked above");
+        drop(Shield(Some(Waker::from(Arc::new(PanickingWaker(count.clone()))))));
         assert_eq!(count.load(Ordering::SeqCst), 101);
     }
 
-    struct Counts(Arc<AtomicUsize>);
+    struct CountingWaker(Arc<AtomicUsize>);
 
-    impl Wake for Counts {
+    impl Wake for CountingWaker {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::SeqCst);
         }

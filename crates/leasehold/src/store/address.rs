@@ -1,4 +1,4 @@
-//! The parts that the URLs of several stores have, and how each is read: neither an error nor `Debug` shows a secret.
+//! URL parsing shared by the stores. Neither errors nor `Debug` reveal a secret.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use url::Url;
 
 use crate::types::{Error, Escaped, Result, stray_advice, stray_character};
 
-/// A text that nothing prints.
+/// A string that is never printed.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Secret(String);
 
@@ -28,25 +28,26 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The URLs of one store.
+/// The URL syntax of one store.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Form {
-    /// How to write one: the advice of every error.
+    /// An example, given as advice with every error.
     pub(crate) example: &'static str,
-    /// What its secret is called.
+    /// The store's word for its secret, such as "password".
     pub(crate) secret: &'static str,
 }
 
 impl Form {
-    /// The error of a URL that is not written so.
+    /// The error for a malformed URL.
     pub(crate) fn bad(self, what: impl Into<String>) -> Error {
         Error::invalid(what.into()).advise(self.example)
     }
 
-    /// What `read` makes of a URL. An error of a URL in which an unescaped / ? or # may have cut a secret short names no part of it.
+    /// Parses a URL with `read`. If an unescaped `/`, `?` or `#` may have split a secret, the error quotes no
+    /// part of the URL.
     ///
     /// # Errors
-    /// That of `read`, and `Invalid` for a character that got into the URL unseen.
+    /// Those of `read`, and `Invalid` for a stray character.
     pub(crate) fn read<T>(self, url: &str, read: impl FnOnce() -> Result<T>) -> Result<T> {
         if let Some(what) = stray_character(url) {
             return Err(Error::invalid(what).advise(stray_advice(url)));
@@ -58,32 +59,29 @@ impl Form {
                 return error;
             }
             let secret = self.secret;
-            Error::new(error.kind(), format!("the URL cannot be read: an @ stands behind a / ? or #, which may be a part of the {secret}"))
+            let what =
+                format!("cannot parse the URL: an @ follows a / ? or #, which may be part of the {secret}");
+            Error::new(error.kind(), what)
                 .advise(format!("in a {secret} write # as %23, / as %2F, ? as %3F and @ as %40"))
         })
     }
 
-    /// A part of the URL, for an error.
+    /// A part of the URL in a form that is safe to quote in an error.
     pub(crate) fn shown(self, text: &str) -> String {
         if text.contains('@') {
-            return format!("(not shown, as it may be a part of the {})", self.secret);
+            return format!("(not shown, as it may be part of the {})", self.secret);
         }
         Escaped(text.as_bytes()).to_string()
     }
 
-    /// A part without its percent signs. A plus sign is itself: this is no form.
-    ///
-    /// # Errors
-    /// `Invalid` if it is no UTF-8.
+    /// Percent-decodes a part, which must yield UTF-8. Unlike in form data, `+` is not a space.
     pub(crate) fn decoded(self, text: &str, part: &str) -> Result<String> {
         String::from_utf8(percent_decoded(text))
-            .map_err(|_| self.bad(format!("the {part} is no text when percent-decoded")))
+            .map_err(|_| self.bad(format!("the {part} is not valid UTF-8 when percent-decoded")))
     }
 
-    /// The host, and the port or this one. One host however it is written: rings go by it, and a quorum must not count it for two.
-    ///
-    /// # Errors
-    /// `Invalid` if there is none.
+    /// The host and port. The host is normalized, because a ring hashes it and a quorum must not count one
+    /// server twice.
     pub(crate) fn host_of(self, url: &Url, default_port: u16) -> Result<(String, u16)> {
         let host = match url.host() {
             Some(url::Host::Ipv6(address)) => address.to_string(),
@@ -93,10 +91,7 @@ impl Form {
         Ok((host, url.port().unwrap_or(default_port)))
     }
 
-    /// Gives each parameter of the query to `take`, as it is written.
-    ///
-    /// # Errors
-    /// That of `take`, and `Invalid` for one that stands twice.
+    /// Passes each query parameter to `take`, undecoded. Rejects duplicates.
     pub(crate) fn parameters(
         self,
         query: &str,
@@ -106,7 +101,7 @@ impl Form {
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
             if seen.contains(&key) {
-                return Err(self.bad(format!("the parameter {} stands twice", self.shown(key))));
+                return Err(self.bad(format!("the parameter {} appears twice", self.shown(key))));
             }
             seen.push(key);
             take(key, value)?;
@@ -114,10 +109,7 @@ impl Form {
         Ok(())
     }
 
-    /// The path of a file.
-    ///
-    /// # Errors
-    /// `Invalid` if it is empty, or no text.
+    /// Parses a non-empty file path.
     pub(crate) fn file(self, text: &str, part: &str) -> Result<PathBuf> {
         if text.is_empty() {
             return Err(self.bad(format!("{part} names no file")));
@@ -125,10 +117,7 @@ impl Form {
         self.decoded(text, part).map(PathBuf::from)
     }
 
-    /// `250ms`, `2s`, `1m`.
-    ///
-    /// # Errors
-    /// `Invalid` for anything else.
+    /// Parses a duration such as `250ms`, `2s` or `1m`.
     pub(crate) fn duration(self, text: &str, part: &str) -> Result<Duration> {
         let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
         let (number, unit) = text.split_at(digits);
@@ -140,14 +129,11 @@ impl Form {
         };
         let millis = unit.and_then(|unit| number.parse::<u64>().ok()?.checked_mul(unit));
         millis.map(Duration::from_millis).ok_or_else(|| {
-            self.bad(format!("the {part} {} is none: write 250ms, 2s or 1m", self.shown(text)))
+            self.bad(format!("the {part} {} is not a duration: write 250ms, 2s or 1m", self.shown(text)))
         })
     }
 
-    /// A time in which to answer.
-    ///
-    /// # Errors
-    /// `Invalid` if it is under a millisecond or over ten minutes.
+    /// Checks the range of a request timeout.
     pub(crate) fn timeout(self, span: Duration) -> Result<Duration> {
         if (Duration::from_millis(1)..=Duration::from_secs(600)).contains(&span) {
             return Ok(span);
@@ -156,18 +142,17 @@ impl Form {
     }
 }
 
-/// The text, if there is any.
 pub(crate) fn non_empty(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-/// An environment variable with a login, without the line break that a secret taken from a file often ends with.
+/// Reads a credential from the environment, without the trailing newline that secret files often have.
 pub(crate) fn login_variable(name: &str) -> Option<String> {
     let text = std::env::var(name).ok()?;
     Some(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// The bytes that a text with percent signs stands for. A sign without two digits behind it is itself.
+/// A `%` that is not followed by two hexadecimal digits stands for itself.
 pub(crate) fn percent_decoded(text: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -198,18 +183,18 @@ mod tests {
     const FORM: Form = Form { example: "x://host", secret: "password" };
 
     #[test]
-    fn what_is_percent_encoded_is_read_and_the_rest_is_itself() {
-        for (text, is) in
+    fn only_valid_percent_escapes_are_decoded() {
+        for (text, expected) in
             [("a%20b", "a b"), ("a+b&c=d", "a+b&c=d"), ("%C3%a9", "é"), ("%", "%"), ("%4", "%4")]
         {
-            assert_eq!(FORM.decoded(text, "prefix").unwrap(), is);
+            assert_eq!(FORM.decoded(text, "prefix").unwrap(), expected);
         }
-        assert!(FORM.decoded("%ff", "prefix").unwrap_err().to_string().contains("the prefix is no text"));
+        assert!(FORM.decoded("%ff", "prefix").unwrap_err().to_string().contains("not valid UTF-8"));
         assert_eq!(percent_decoded("%zz%ff"), b"%zz\xff");
     }
 
     #[test]
-    fn times_are_read_with_their_unit_and_nothing_else_is() {
+    fn durations_need_a_known_unit() {
         let millis = |text| FORM.duration(text, "timeout").ok().map(|span| span.as_millis());
         assert_eq!(["250ms", "2s", "1m", "0s"].map(millis), [250, 2000, 60_000, 0].map(Some));
         assert_eq!(["", "2", "s", "-1s", "1.5s", "1h", "99999999999999999m"].map(millis), [None; 7]);
@@ -219,12 +204,12 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_a_secret_is_not_shown() {
+    fn possible_secrets_are_not_shown() {
         assert_eq!(FORM.shown("a\u{1b}b"), "a\\u{1b}b");
         assert!(!FORM.shown("hunter2@h").contains("hunter2"));
         assert_eq!(format!("{:?}", Secret::new("hunter2".into())), "(secret)");
         let error = FORM.parameters("a=1&b@=2&b@=3", |_, _| Ok(())).unwrap_err();
-        assert!(error.to_string().contains("stands twice") && !error.to_string().contains("b@"), "{error}");
+        assert!(error.to_string().contains("appears twice") && !error.to_string().contains("b@"), "{error}");
         let mut seen = Vec::new();
         let take = |key: &str, value: &str| {
             seen.push(format!("{key}:{value}"));

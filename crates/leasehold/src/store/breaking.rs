@@ -1,4 +1,4 @@
-//! Locks taken from their holders by hand, and holders who are asked to give theirs up.
+//! Breaking a lock, and asking a holder to release it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,23 +12,23 @@ use crate::types::{
     Released, Result, Revoked,
 };
 
-/// For how long it is written down that a lock was broken, where the store keeps anything so long.
-const KEPT: Duration = Duration::from_secs(30 * 24 * 3600);
-/// So much of who had it is written down.
-const HOLDER_CHARS: usize = 300;
-/// So much longer than the delay the lock stays with whoever broke it, so that it can still hand it to the next in line.
-const TO_PASS_ON: Duration = Duration::from_secs(2);
-/// For how long a holder is asked.
-const ASKED: Duration = Duration::from_secs(3600);
+/// How long the note about a broken lock is kept, if the store allows that TTL.
+const BREAK_NOTE_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
+/// The limit on the holder's description in that note.
+const MAX_HOLDER_CHARS: usize = 300;
+/// The breaker's lease outlasts the delay by this much, leaving time to hand the lock to the next waiter.
+const HAND_OFF_MARGIN: Duration = Duration::from_secs(2);
+/// How long a release request is kept.
+const ASK_NOTE_TTL: Duration = Duration::from_secs(3600);
 
-/// What came of [`Locks::break_lock`](crate::Locks::break_lock).
+/// The outcome of [`Locks::break_lock`](crate::Locks::break_lock).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # let locks = leasehold::connect("memory:").await?;
 /// # let guard = locks.mutex("bill").lock().await?;
-/// use leasehold::{Broken, FencingToken};
+/// use leasehold::{admin::Broken, FencingToken};
 /// let wrong = FencingToken::new(7);
 /// let broken = locks.break_lock("bill", wrong, "hangs", std::time::Duration::ZERO).await?;
 /// assert!(matches!(broken, Broken::HolderChanged(_)));
@@ -39,14 +39,16 @@ const ASKED: Duration = Duration::from_secs(3600);
 pub enum Broken {
     /// The lock was taken from its holder.
     Broken(Break),
-    /// Nobody holds it.
+    /// The lock is free.
     NotHeld,
-    /// Somebody else holds it by now, or the same with another token: nothing was touched.
+    /// The lock is held with a different token. Nothing was changed.
     HolderChanged(Holder),
 }
 
-/// A lock that was taken from its holder, and that nobody has yet. Dropped, it passes on by itself two seconds after the delay is over
-/// (as long as the shortest TTL of the store, if that is longer). On Consul it takes up to twice that and a lock-delay: 51 s for a
+/// A broken lock during the delay in which it cannot be acquired.
+///
+/// If this value is dropped, the lock becomes available two seconds after the delay, or after the store's
+/// minimum TTL if that is longer. On Consul it takes up to twice as long plus the lock-delay: 51 s for a
 /// delay of 15 s.
 ///
 /// ```
@@ -55,9 +57,10 @@ pub enum Broken {
 /// # let locks = leasehold::connect("memory:").await?;
 /// # let guard = locks.mutex("bill").lock().await?;
 /// # use std::time::Duration;
-/// use leasehold::Broken;
+/// use leasehold::admin::Broken;
 /// let token = guard.fencing_token();
-/// let Broken::Broken(taken) = locks.break_lock("bill", token, "hangs", Duration::ZERO).await? else { panic!() };
+/// let broken = locks.break_lock("bill", token, "hangs", Duration::ZERO).await?;
+/// let Broken::Broken(taken) = broken else { panic!("the holder changed") };
 /// println!("taken from {}", taken.holder);
 /// taken.pass_on().await?;
 /// # Ok(()) }
@@ -65,9 +68,9 @@ pub enum Broken {
 #[derive(Debug)]
 #[must_use = "waiters get the lock sooner if it is passed on"]
 pub struct Break {
-    /// From whom.
+    /// The previous holder.
     pub holder: Holder,
-    /// What kept the store from writing it down, if anything did: then no [`Note`] tells of it.
+    /// The error, if the [`Note`] about the break could not be written.
     pub unwritten: Option<Error>,
     store: Arc<dyn Store>,
     clock: Clock,
@@ -76,18 +79,18 @@ pub struct Break {
 }
 
 impl Break {
-    /// How long from now nobody can get the lock. No I/O.
+    /// The rest of the delay. No I/O.
     pub fn free_in(&self) -> Duration {
         self.free_at.since(self.clock.now())
     }
 
-    /// Waits until the delay is over, and then gives the lock to the next in line.
+    /// Waits for the delay to pass, then releases the lock to the next waiter.
     ///
     /// # Errors
-    /// The store's. The lock then passes on by itself, somewhat later.
+    /// Those of the store. The lock then expires a little later.
     ///
     /// # Cancel safety
-    /// Safe: dropped, the lock passes on by itself.
+    /// If cancelled, the lock expires a little later.
     ///
     /// # Round trips
     /// One, at the end.
@@ -97,27 +100,27 @@ impl Break {
     }
 }
 
-/// What came of [`Locks::ask`](crate::Locks::ask).
+/// The outcome of [`Locks::ask`](crate::Locks::ask).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # let locks = leasehold::connect("memory:").await?;
-/// use leasehold::Asked;
+/// use leasehold::admin::Asked;
 /// assert!(matches!(locks.ask("bill", "the month is over").await?, Asked::NotHeld));
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
 #[must_use]
 pub enum Asked {
-    /// The holder is asked; whether it hears is up to it.
+    /// The request was stored. The holder is free to ignore it.
     Asked(Holder),
-    /// Nobody holds it.
+    /// The lock is free.
     NotHeld,
 }
 
-/// Somebody asks the holder of a lock to give it up: what [`Guard::asked`](crate::Guard::asked) tells. Two of them are equal if it
-/// was asked once.
+/// A request to release a lock, as returned by [`Guard::asked`](crate::Guard::asked). Two values are equal if
+/// they stem from the same request.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -132,14 +135,14 @@ pub enum Asked {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Ask {
-    /// Who asks: host, process, and as `label` why.
+    /// The requester's host and process, with the reason as `label`.
     pub by: Record,
-    /// By which one is told from another that says the same.
+    /// Distinguishes requests with equal contents.
     note: ClaimId,
 }
 
 impl Ask {
-    /// Why, as far as it was said.
+    /// The reason, or an empty string.
     pub fn why(&self) -> &str {
         self.by.label.as_deref().unwrap_or_default()
     }
@@ -161,40 +164,42 @@ pub(crate) async fn break_lock(
     let (Some(id), Some(_)) = (holder.id, holder.token.filter(|token| *token == expected)) else {
         return Ok(Broken::HolderChanged(holder));
     };
-    record.metadata.insert("broken-holder".into(), holder.to_string().chars().take(HOLDER_CHARS).collect());
-    // Not cut to what is left of the lease: that look is old, the holder may renew before it is revoked and trust that.
+    record
+        .metadata
+        .insert("broken-holder".into(), holder.to_string().chars().take(MAX_HOLDER_CHARS).collect());
+    // Not capped at the remaining lease: the holder may renew between our read and the revocation.
     let guarantees = store.guarantees();
-    let ttl = delay.saturating_add(TO_PASS_ON).clamp(guarantees.least_ttl, guarantees.most_ttl);
+    let ttl = delay.saturating_add(HAND_OFF_MARGIN).clamp(guarantees.least_ttl, guarantees.most_ttl);
     let by = Claim::new(name.clone(), clock::claim_id(), ttl)
         .with_binding(Binding::Expiry)
         .with_record(record.encode().into());
     let held = Handle::new(name.clone(), id, expected).held();
-    let rest = match revoke(&*store, &held, &by).await? {
-        Revoked::Revoked(rest) => rest,
+    let remaining = match revoke(&*store, &held, &by).await? {
+        Revoked::Revoked(remaining) => remaining,
         Revoked::NotHeld => return Ok(Broken::NotHeld),
         Revoked::HeldByOther => {
             let now = holder_of(&*store, &name).await?;
             return Ok(now.map_or(Broken::NotHeld, Broken::HolderChanged));
         }
     };
-    let free_at = clock.now().plus(rest.min(delay));
-    let unwritten = note::write(&*store, note::BREAK, &name, &record, KEPT).await.err();
+    let free_at = clock.now().plus(remaining.min(delay));
+    let unwritten = note::write(&*store, note::BREAK, &name, &record, BREAK_NOTE_TTL).await.err();
     let by = Held { suspect: false, ..Held::unanswered(&by) };
     Ok(Broken::Broken(Break { holder, unwritten, store, clock: clock.clone(), by, free_at }))
 }
 
-/// Revokes, and asks once more if no answer came: the store answers the same claim alike.
+/// Revokes, retrying once after a lost reply. Revocation is idempotent for the same `by`.
 async fn revoke(store: &dyn Store, held: &Held, by: &Claim) -> Result<Revoked> {
     let unknown = match store.revoke(held, by).await {
         Err(error) if error.kind() == ErrorKind::Unknown => error,
-        answer => return answer,
+        reply => return reply,
     };
     match store.revoke(held, by).await {
-        Ok(Revoked::Revoked(rest)) => Ok(Revoked::Revoked(rest)),
-        // It may have been revoked all the same, and be somebody else's by now. The claim is not given back: if it has the lock, that
-        // would give it to the next before the delay is over.
+        Ok(Revoked::Revoked(remaining)) => Ok(Revoked::Revoked(remaining)),
+        // The first attempt may still have succeeded. Do not release `by`: if it holds the lock, the next
+        // waiter would get it before the delay has passed.
         _ => Err(unknown.advise(format!(
-            "if the lock was taken all the same, nobody gets it for {:?}, and then it passes on by itself: look who has it",
+            "if the lock was broken anyway, it becomes available after {:?}: check who holds it",
             by.ttl
         ))),
     }
@@ -203,7 +208,7 @@ async fn revoke(store: &dyn Store, held: &Held, by: &Claim) -> Result<Revoked> {
 /// See [`Locks::ask`](crate::Locks::ask).
 pub(crate) async fn ask(store: &dyn Store, name: &Name, why: &str) -> Result<Asked> {
     let mut record = Record { label: Some(why.to_owned()), ..Record::of_this_process() };
-    // As long as any: a text that does not fit is refused whoever holds the lock.
+    // A placeholder of the real length, so that an oversized reason is rejected even if the lock is free.
     record.metadata.insert("claim".into(), ClaimId::from_bytes([0; 16]).to_string());
     note::encoded(&record, name)?;
     let Some(holder) = holder_of(store, name).await? else { return Ok(Asked::NotHeld) };
@@ -212,11 +217,11 @@ pub(crate) async fn ask(store: &dyn Store, name: &Name, why: &str) -> Result<Ask
         return Err(Error::new(ErrorKind::Unsupported, what).on_store(&store.location()).for_name(name));
     };
     record.metadata.insert("claim".into(), id.to_string());
-    note::write(store, note::ASK, name, &record, ASKED).await?;
+    note::write(store, note::ASK, name, &record, ASK_NOTE_TTL).await?;
     Ok(Asked::Asked(holder))
 }
 
-/// What the holder of `held` is asked, if it is. One round trip.
+/// The release request addressed to `held`, if any. One round trip.
 pub(crate) async fn asked(store: &dyn Store, held: &Held) -> Result<Option<Ask>> {
     let note = note::read(store, note::ASK, &held.name).await?;
     let mine = store.shown_id(held).to_string();

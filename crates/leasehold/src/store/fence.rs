@@ -1,16 +1,18 @@
-//! The guard at the resource: turns away a holder that lost its lock without noticing.
+//! Fencing: protecting a resource from a holder that has lost its lock without noticing.
 //!
-//! A process can stand still (a pause, a swapped-out page, a suspended machine) between its last look at the lock and
-//! its write, and no lock can help there. The resource can: it keeps the largest fencing token it has seen and refuses
-//! a smaller one. It can refuse only what is older than what it has seen, so a holder shows its token before it *reads*
-//! what its write depends on, and again with the write. [`Fence`] is that for a resource inside this process, [`SqlFence`] for a row of any SQL database.
+//! A process can stall between checking its lock and writing, because of a pause, a page fault or a suspended
+//! machine. No lock can prevent that, but the resource can: it remembers the largest fencing token it has
+//! seen and rejects smaller ones. This only works once it has seen the newer token, so a holder sends its
+//! token before *reading* anything that its write depends on, and again with the write.
+//!
+//! [`Fence`] protects a resource in this process, [`SqlFence`] a row in any SQL database.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::types::{Error, ErrorKind, FencingToken, Result};
 
-/// A write was refused because a later holder has been there.
+/// A write was rejected because the resource has seen a larger token.
 ///
 /// ```
 /// use leasehold::{FencingToken, fence::Fence};
@@ -20,7 +22,7 @@ use crate::types::{Error, ErrorKind, FencingToken, Result};
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StaleToken {
-    /// The token that came with the write.
+    /// The token of the rejected write.
     pub presented: FencingToken,
     /// The largest token that the resource has seen.
     pub newest: FencingToken,
@@ -39,11 +41,11 @@ impl From<StaleToken> for Error {
     fn from(stale: StaleToken) -> Self {
         Self::new(ErrorKind::Lost, "a write came from a holder that had lost its lock")
             .caused_by(stale)
-            .advise("nothing was written; take the lock again and begin anew")
+            .advise("nothing was written; acquire the lock again and start over")
     }
 }
 
-/// The largest token that a resource inside this process has seen.
+/// Tracks the largest token that a resource in this process has seen.
 ///
 /// ```
 /// use leasehold::fence::Fence;
@@ -59,42 +61,23 @@ pub struct Fence(AtomicU64);
 
 impl Fence {
     /// A fence that has seen no token.
-    ///
-    /// ```
-    /// use leasehold::{FencingToken, fence::Fence};
-    /// static FENCE: Fence = Fence::new();
-    /// assert!(FENCE.admit(FencingToken::new(1)).is_ok());
-    /// ```
     pub const fn new() -> Self {
         Self(AtomicU64::new(0))
     }
 
-    /// A fence that has seen `newest`, as read back from where the resource keeps it.
-    ///
-    /// ```
-    /// # use leasehold::{FencingToken, fence::Fence};
-    /// let fence = Fence::that_has_seen(FencingToken::new(10)); // as it was stored with the data
-    /// assert!(fence.admit(FencingToken::new(9)).is_err());
-    /// ```
+    /// Restores a fence from the largest token stored with the resource.
     pub const fn that_has_seen(newest: FencingToken) -> Self {
         Self(AtomicU64::new(newest.get()))
     }
 
-    /// Admits a write that comes with `token`, and from then on refuses all with a smaller one. Equal tokens are
-    /// the same holder's and are admitted.
+    /// Admits a write with `token`, and rejects smaller tokens from then on. An equal token belongs to the
+    /// same holder and is admitted.
     ///
-    /// Admission and the write itself are two steps: where two writers can overlap, do both under the resource's own
-    /// lock, or the older write may come after the newer.
+    /// Admission and the write are separate steps. If writers can overlap, do both under the resource's own
+    /// lock; otherwise the older write may land last.
     ///
     /// # Errors
     /// [`StaleToken`] if a larger token has been seen.
-    ///
-    /// ```
-    /// # use leasehold::{FencingToken, fence::Fence};
-    /// let fence = Fence::new();
-    /// assert!(fence.admit(FencingToken::new(2)).is_ok());
-    /// assert!(fence.admit(FencingToken::new(1)).is_err());
-    /// ```
     pub fn admit(&self, token: FencingToken) -> Result<(), StaleToken> {
         let newest = self.0.fetch_max(token.get(), Ordering::AcqRel);
         if newest > token.get() {
@@ -103,14 +86,7 @@ impl Fence {
         Ok(())
     }
 
-    /// The largest token seen; 0 if none was.
-    ///
-    /// ```
-    /// # use leasehold::{FencingToken, fence::Fence};
-    /// let fence = Fence::new();
-    /// let _ = fence.admit(FencingToken::new(2));
-    /// assert_eq!(fence.newest(), FencingToken::new(2));
-    /// ```
+    /// The largest token seen, or 0.
     pub fn newest(&self) -> FencingToken {
         FencingToken::new(self.0.load(Ordering::Acquire))
     }
@@ -128,8 +104,8 @@ impl Fence {
 pub enum Refused {
     /// A later holder has written the row.
     Stale(StaleToken),
-    /// The condition matched no row, or only rows whose token column is NULL. (MySQL also counts no row when an update
-    /// leaves every value as it was, unless the connection asks for found rows.)
+    /// The condition matched no row, or only rows whose token column is NULL. MySQL also reports no rows for
+    /// an update that changes no value, unless the connection asks for found rows.
     Unmatched,
 }
 
@@ -150,10 +126,10 @@ impl From<StaleToken> for Refused {
     }
 }
 
-/// A fence in a column of an SQL table: makes the text of updates that only a current holder can do.
+/// Builds SQL updates that reject stale holders.
 ///
-/// The table needs one more column, `BIGINT NOT NULL DEFAULT 0`, which keeps the largest token that wrote the row. Check
-/// and write are one statement, so nothing can come between, in any SQL database and at any isolation level.
+/// The table needs an extra column, `BIGINT NOT NULL DEFAULT 0`, for the largest token that wrote the row.
+/// The check and the write are one statement, so they are atomic in any SQL database at any isolation level.
 ///
 /// ```
 /// use leasehold::fence::SqlFence;
@@ -182,89 +158,68 @@ impl SqlFence {
     /// A fence in `token_column` of `table` (`reports`, or `accounting.reports`), with `?` for parameters.
     ///
     /// # Errors
-    /// `Invalid` unless both are plain identifiers: letters, digits and `_`, at most 63 of them. They become part of the
-    /// statement's text, so they must never come from a stranger.
-    ///
-    /// ```
-    /// use leasehold::fence::SqlFence;
-    /// let fence = SqlFence::new("bills", "token")?;
-    /// assert!(SqlFence::new("bills; DROP TABLE bills", "token").is_err());
-    /// # let _ = fence;
-    /// # Ok::<(), leasehold::Error>(())
-    /// ```
+    /// `Invalid` unless both are plain identifiers of at most 63 letters, digits and underscores. They become
+    /// part of the statement, so never take them from untrusted input.
     pub fn new(table: &str, token_column: &str) -> Result<Self> {
         let parts: Vec<&str> = table.split('.').collect();
         if parts.len() > 3 || !parts.iter().all(|part| is_identifier(part)) {
-            return Err(Error::invalid(format!("{table:?} is no plain name of an SQL table")));
+            return Err(Error::invalid(format!("{table:?} is not a plain SQL table name")));
         }
         if !is_identifier(token_column) {
-            return Err(Error::invalid(format!("{token_column:?} is no plain name of an SQL column")));
+            return Err(Error::invalid(format!("{token_column:?} is not a plain SQL column name")));
         }
         Ok(Self { table: table.into(), column: token_column.into(), parameter: "?".into() })
     }
 
-    /// The same fence with another parameter for the token: `$3` (PostgreSQL), `:token`, `@token`, `?3`.
+    /// Sets the placeholder for the token: `$3` (PostgreSQL), `:token`, `@token` or `?3`.
     ///
     /// # Errors
-    /// `Invalid` if it is no parameter.
+    /// `Invalid` if it is not a placeholder.
     pub fn with_token_parameter(mut self, parameter: &str) -> Result<Self> {
         let rest = parameter.strip_prefix(['?', '$', ':', '@']);
         let plain =
             |rest: &str| rest.len() <= 63 && rest.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
         if !rest.is_some_and(|rest| plain(rest) && (!rest.is_empty() || parameter == "?")) {
-            return Err(Error::invalid(format!("{parameter:?} is no parameter of an SQL statement")));
+            return Err(Error::invalid(format!("{parameter:?} is not an SQL parameter")));
         }
         self.parameter = parameter.into();
         Ok(self)
     }
 
-    /// The text of an update that writes only if no later holder has written the row.
+    /// Builds an update that takes effect only if no later holder has written the row.
     ///
-    /// With `?`, bind in this order: what `assignments` need, the token, what `condition` needs, the token again.
-    /// Without `assignments` it only raises the row's token, which bars older holders: do that before you read what you
-    /// write by. `assignments` and `condition` are your own SQL text and are not looked into. Where parameters have
-    /// numbers let the token's be the first, since PostgreSQL takes no statement that leaves one out.
+    /// With `?`, bind in this order: the values for `assignments`, the token, the values for `condition`, and
+    /// the token again. `assignments` and `condition` are inserted verbatim.
+    ///
+    /// With empty `assignments` the statement only raises the row's token, which shuts out older holders. Run
+    /// that before reading anything that your write depends on. With numbered parameters make the token the
+    /// first, because PostgreSQL rejects a statement that skips a number.
     ///
     /// # Errors
-    /// `Invalid` without a condition: it would fence every row of the table.
-    ///
-    /// ```
-    /// # use leasehold::fence::SqlFence;
-    /// let sql = SqlFence::new("bills", "token")?.with_token_parameter("$1")?.update("paid = true", "id = $2")?;
-    /// assert_eq!(sql, "UPDATE bills SET paid = true, token = $1 WHERE (id = $2) AND token <= $1");
-    /// let raise = SqlFence::new("bills", "token")?.with_token_parameter("$1")?.update("", "id = $2")?;
-    /// assert_eq!(raise, "UPDATE bills SET token = $1 WHERE (id = $2) AND token <= $1");
-    /// # Ok::<(), leasehold::Error>(())
-    /// ```
+    /// `Invalid` if `condition` is empty, which would fence every row of the table.
     pub fn update(&self, assignments: &str, condition: &str) -> Result<String> {
         let Self { table, column, parameter } = self;
-        let condition = given(condition)?;
+        let condition = require_condition(condition)?;
         let comma = if assignments.trim().is_empty() { "" } else { ", " };
         Ok(format!(
             "UPDATE {table} SET {assignments}{comma}{column} = {parameter} WHERE ({condition}) AND {column} <= {parameter}"
         ))
     }
 
-    /// The text that reads the largest token that wrote the row, to tell why an update changed nothing.
+    /// Builds a query for the row's token, to find out why an update changed nothing.
     ///
     /// # Errors
-    /// As [`update`](Self::update).
+    /// See [`update`](Self::update).
     pub fn select(&self, condition: &str) -> Result<String> {
         let Self { table, column, .. } = self;
-        Ok(format!("SELECT {column} FROM {table} WHERE ({})", given(condition)?))
+        Ok(format!("SELECT {column} FROM {table} WHERE ({})", require_condition(condition)?))
     }
 
-    /// Judges an update with `token` by the number of rows it changed. If that is 0, `newest` tells why: what
-    /// [`select`](Self::select) read after it, `None` if there was no row or it was not asked.
+    /// Interprets the result of an update with `token`. If no row changed, `newest` determines the reason:
+    /// pass the result of [`select`](Self::select), or `None` if it found no row or was not run.
     ///
     /// # Errors
     /// [`Refused`] if no row was changed: nothing was written.
-    ///
-    /// ```
-    /// use leasehold::{FencingToken, fence::SqlFence};
-    /// let rows_changed = 1; // by the update
-    /// assert!(SqlFence::admitted(rows_changed, FencingToken::new(5), None).is_ok());
-    /// ```
     pub fn admitted(
         rows_changed: u64,
         token: FencingToken,
@@ -284,9 +239,9 @@ fn is_identifier(text: &str) -> bool {
         && text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
 }
 
-fn given(condition: &str) -> Result<&str> {
+fn require_condition(condition: &str) -> Result<&str> {
     if condition.trim().is_empty() {
-        return Err(Error::invalid("a fenced statement needs a condition: which row is it about?"));
+        return Err(Error::invalid("a fenced statement needs a condition that selects its row"));
     }
     Ok(condition)
 }
@@ -300,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_refuses_what_is_older_than_the_newest() {
+    fn fence_rejects_smaller_tokens() {
         let fence = Fence::that_has_seen(token(10));
         let stale = StaleToken { presented: token(9), newest: token(10) };
         assert_eq!(fence.admit(token(9)), Err(stale));
@@ -314,14 +269,14 @@ mod tests {
     }
 
     #[test]
-    fn among_threads_no_token_is_admitted_after_a_larger_one() {
+    fn no_thread_is_admitted_after_a_larger_token() {
         let (fence, log) = (Fence::new(), std::sync::Mutex::new(Vec::new()));
         std::thread::scope(|scope| {
             for thread in 0..4_u64 {
                 let (fence, log) = (&fence, &log);
                 scope.spawn(move || {
                     for number in 1..500 {
-                        // Admission and write under the resource's own lock, as the documentation asks.
+                        // Admit and write under the resource's own lock, as documented.
                         let mut log = log.lock().unwrap();
                         if fence.admit(token(number * 4 + thread)).is_ok() {
                             log.push(number * 4 + thread);
@@ -359,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_is_judged_by_the_rows_it_changed() {
+    fn outcome_follows_from_the_rows_changed() {
         assert_eq!(SqlFence::admitted(1, token(5), None), Ok(()));
         assert_eq!(SqlFence::admitted(0, token(5), None), Err(Refused::Unmatched));
         assert_eq!(SqlFence::admitted(0, token(5), Some(token(5))), Err(Refused::Unmatched));

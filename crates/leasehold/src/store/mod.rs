@@ -1,28 +1,29 @@
-//! The store contract: what every store does, in numbered clauses.
+//! The [`Store`] trait and the contract that every store fulfils.
 //!
-//! The clauses, each with one test of the same number in [`conformance`]:
+//! Each clause has a check with the same number in [`conformance`]:
 //!
-//! 1. One holder: between a grant and the end of its lease nobody else is granted the name.
-//! 2. The same claim presented twice yields the same grant and the same token.
-//! 3. Release by a claim that does not hold changes nothing and says which case it was.
-//! 4. Releasing twice, or after expiry, is an answer, never an error.
-//! 5. An unrenewed claim is free within its TTL and the store's slack ([`Guarantees::free_after`]); a waiter gets it then without any message.
-//! 6. Renewing after a loss says `Lost`, also if the same claim was granted anew. It never re-creates anything, and
-//!    renewing never shortens a lease.
-//! 7. Each grant of a name has a larger token than every earlier one, as far as [`Guarantees::fencing`] says; one that the
-//!    claim proposes ([`Claim::ballot`]) if it is larger than the last and not far ahead of the store's clock, nor far behind
-//!    it where no last one is known.
-//! 8. FIFO stores grant in the order of arrival; a claim that is not to queue neither waits nor joins the queue.
-//! 9. A cancelled acquire leaves neither a hold nor a place in the queue.
-//! 10. A lost reply is `Unknown`, not a failure: presenting again resolves it, or release frees the lock; a request that
-//!     arrives after its claim was released creates nothing.
-//! 11. Names never collide; an invalid one is refused before any I/O.
-//! 12. The lease is counted from before the request was sent; each store has a least and a most TTL and refuses others.
-//! 13. A dead waiter, or a host that vanishes with a hundred of them, delays the others by one lease at most.
-//! 14. A lock can be revoked from the grant that has it, and from no other: it is lost then, and the revoker's claim has the name
-//!     for its TTL.
-//! 15. A hold is known by its claim and token alone: who knows them renews and releases it, from wherever.
-//! 16. Notes beside a lock ([`Note`](crate::Note)) are claims on names that no lock has: no listing shows them.
+//! 1. No other claim is granted a lock before its lease expires.
+//! 2. Resending a claim yields the same grant and token.
+//! 3. A release by a non-holder changes nothing, and reports whether the lock is held.
+//! 4. Releasing twice, or after expiry, is not an error.
+//! 5. An unrenewed lock becomes free within its TTL plus the store's slack ([`Guarantees::free_after`]). A
+//!    waiter then gets it without any message.
+//! 6. Renewing a lost lock returns `Lost`, even if the same claim has been granted again. A renewal never
+//!    re-creates a lock and never shortens a lease.
+//! 7. Each grant of a name has a larger token than every earlier one, within the limits of
+//!    [`Guarantees::fencing`]. A proposed token ([`Claim::ballot`]) is accepted if it exceeds the last one
+//!    and is not far ahead of the store's clock, nor far behind it if the last one is unknown.
+//! 8. A FIFO store grants in order of arrival. A claim that does not ask to queue neither waits nor queues.
+//! 9. A cancelled acquire leaves neither a hold nor a queue entry.
+//! 10. After a lost reply the outcome is `Unknown`: resending the claim resolves it, and releasing it frees
+//!     the lock. A request that arrives after its claim was released has no effect.
+//! 11. Names never collide. An invalid name is rejected before any I/O.
+//! 12. A lease counts from before the request was sent. A TTL outside the store's range is rejected.
+//! 13. Dead waiters, even a hundred on one vanished host, delay the others by at most one lease.
+//! 14. Revocation affects only the specified grant. That grant is lost, and the revoker's claim holds the
+//!     lock for its own TTL.
+//! 15. A claim id and a token are enough to renew and release a lock, from any process.
+//! 16. A [`Note`](crate::Note) is a claim on a reserved name, which listings of locks omit.
 
 #[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain"))]
 pub(crate) mod address;
@@ -51,8 +52,8 @@ pub use crate::types::{
 };
 use crate::types::{Error, ErrorKind, Finding, LockView, Page, Query, Released, Result};
 
-/// The longest lease that a waiter is handed: what a waiter that died costs the others. A longer TTL begins with the
-/// first renewal.
+/// The longest lease that a hand-off grants, which bounds the delay caused by a dead waiter. A longer TTL
+/// takes effect at the first renewal.
 pub const HAND_OFF_TTL: Duration = Duration::from_secs(30);
 
 /// Why a waiter is woken.
@@ -63,27 +64,27 @@ pub const HAND_OFF_TTL: Duration = Duration::from_secs(30);
 /// use leasehold::{store::{Store, Woken}, stores::memory::MemoryStore, *};
 /// let store = MemoryStore::new();
 /// let claim = Claim::new(Name::new("bill")?, clock::claim_id(), std::time::Duration::from_secs(30));
-/// let nobody_in_line = Ticket::new(&claim);
-/// assert!(matches!(store.wait_for_grant(&nobody_in_line).await, Woken::Look));
+/// let not_queued = Ticket::new(&claim);
+/// assert!(matches!(store.wait_for_grant(&not_queued).await, Woken::Look));
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Woken {
-    /// The lock was handed to it.
+    /// The lock was handed to the waiter.
     Granted {
         /// The grant; its TTL counts from `sent`.
         grant: Grant,
-        /// A moment before the sending of a request of this claim that the store had when it granted.
+        /// A time before the waiter sent a request that the store received before granting.
         sent: Now,
     },
-    /// Still in line, and this is the place now.
+    /// The waiter is still queued, at this position.
     Waiting(Ticket),
-    /// Something may have changed: present the claim again.
+    /// Something may have changed: resend the claim.
     Look,
 }
 
-/// How often a waiter is to be heard of, so that it keeps its place: a third of its TTL, 3 s at most.
+/// How often a waiter must refresh its queue entry: every third of its TTL, and at least every 3 s.
 pub fn refresh_interval(ttl: Duration) -> Duration {
     (ttl / 3).clamp(Duration::from_millis(3), Duration::from_secs(3))
 }
@@ -91,14 +92,15 @@ pub fn refresh_interval(ttl: Duration) -> Duration {
 #[doc(hidden)]
 pub use refresh_interval as heard_every;
 
-/// For how long a waiter that was heard of counts as alive: two and a half of [`refresh_interval`], which is less than its TTL.
+/// How long a refresh keeps a waiter alive: 2.5 times [`refresh_interval`], which is less than its TTL.
 pub fn alive_for(ttl: Duration) -> Duration {
     refresh_interval(ttl) * 5 / 2
 }
 
-/// A place that keeps locks. See the [module](self) for the clauses it must keep.
+/// A backend that stores locks. The [module documentation](self) states its contract.
 ///
-/// Every method may be dropped at any await: what it began is then unknown, and the caller releases or presents again.
+/// Every method may be cancelled at any await. Its outcome is then unknown, and the caller releases or
+/// resends the claim.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -107,94 +109,97 @@ pub fn alive_for(ttl: Duration) -> Duration {
 /// # use leasehold::{Acquired, Claim, Held, Name, store::Store, stores::memory::MemoryStore};
 /// # let store = MemoryStore::new();
 /// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
-/// let Acquired::Granted(grant) = store.acquire(&claim).await? else { panic!("nobody has it") };
+/// let Acquired::Granted(grant) = store.acquire(&claim).await? else { panic!("the lock is busy") };
 /// store.release(&Held::new(&claim, &grant)).await?;
 /// # Ok(()) }
 /// ```
 #[async_trait]
 pub trait Store: Any + Debug + Send + Sync + 'static {
-    /// Presents a claim: granted, queued or busy. Idempotent for one claim id: it keeps its grant, or its place in line.
-    /// One round trip.
+    /// Submits a claim, in one round trip. Idempotent: a resent claim keeps its grant or queue position.
     ///
     /// # Errors
-    /// `Unavailable` if it was not sent, `Unknown` if no answer came, `QueueFull`, `Rejected` and `Invalid` for good.
+    /// `Unavailable` if the request was not sent, `Unknown` if no reply came. `QueueFull`, `Rejected` and
+    /// `Invalid` are final.
     async fn acquire(&self, claim: &Claim) -> Result<Acquired>;
 
-    /// Waits until a queued claim is handed the lock, or should be presented again; may be early. A store without a line may
-    /// answer `Queued` too, with a ticket that says so ([`Ticket::without_queue`]), and only ever has its waiters look. The store keeps the
-    /// place in line alive meanwhile, at no cost for each waiter. A message that got lost is made good for by
-    /// `Look` after some time.
+    /// Waits until a queued claim is granted or should be resent. May return spuriously.
+    ///
+    /// The store keeps the queue entry alive meanwhile, at no cost per waiter, and recovers from a lost
+    /// message by returning [`Woken::Look`] after a while. A store without a queue may issue tickets too
+    /// ([`Ticket::without_queue`]), and then always returns `Look`.
     ///
     /// # Cancel safety
-    /// Dropped, the claim stays in line; a grant that comes meanwhile is told by the next call.
+    /// If cancelled, the claim stays queued, and the next call reports any grant made in between.
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         self.woken(ticket).await
     }
 
-    /// Makes known, for some 30 s, that `owner` waits here, where the line itself does not tell ([`Query::Waits`]).
+    /// Records for about 30 s that `owner` waits here. Needed if the queue alone cannot answer
+    /// [`Query::Waits`].
     ///
     /// # Errors
-    /// As [`acquire`](Self::acquire).
+    /// See [`acquire`](Self::acquire).
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
         let _ = (ticket, owner);
         Ok(())
     }
 
-    /// Which names are renewed together: those of one number. A store made of several servers tells them apart here, so
-    /// that one that answers slowly holds up the renewals of no other.
+    /// Locks with equal group numbers are renewed together. A store with several servers uses one group per
+    /// server, so that a slow server does not delay the others.
     fn renewal_group(&self, name: &Name) -> u64 {
         self.company(name)
     }
 
-    /// Extends, or only confirms, what is held: one answer an item, in one round trip for as many as the store can.
+    /// Extends or confirms held locks, in as few round trips as possible. Returns one result per item.
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>>;
 
-    /// Waits until so many replicas of the store have what is held, or the time is up: how many had it then.
+    /// Waits until enough replicas have the lock or the timeout passes, and returns how many have it.
     ///
     /// # Errors
-    /// `Unsupported` for a store that has no replicas, or cannot tell; `Lost` if the claim does not hold the lock; else as
-    /// [`acquire`](Self::acquire).
-    async fn replicate(&self, held: &Held, wish: &Replication) -> Result<u32> {
-        let _ = (held, wish);
-        let unable =
-            Error::new(ErrorKind::Unsupported, "this store has no replicas that could be waited for");
-        Err(unable.on_store(&self.location()))
+    /// `Unsupported` if the store cannot wait for replicas, and `Lost` if the claim does not hold the lock.
+    /// Otherwise see [`acquire`](Self::acquire).
+    async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
+        let _ = (held, replication);
+        let unsupported = Error::new(ErrorKind::Unsupported, "this store has no replicas to wait for");
+        Err(unsupported.on_store(&self.location()))
     }
 
-    /// Gives a lock back if this claim holds it, handing it to the next in line; takes the claim out of the line if it
-    /// may wait there ([`Held::waiting`]). One round trip.
+    /// Releases the lock to the next waiter if this claim holds it, and removes the claim from the queue if
+    /// it may be there ([`Held::waiting`]). One round trip.
     ///
     /// # Errors
-    /// As [`acquire`](Self::acquire). Not holding it is an answer.
+    /// See [`acquire`](Self::acquire). Not holding the lock is not an error.
     async fn release(&self, held: &Held) -> Result<Released>;
 
-    /// Takes a lock away from what is held, if that grant still has it, by the hand of somebody else: its next renewal says
-    /// `Lost`. `by` has the name in its place for its TTL, so that nobody is granted it before whoever held it can have noticed;
-    /// releasing `by` gives the lock to the next. The next grant has a larger token than the one revoked. Asked again with the same
-    /// `by`, after a reply that got lost, it is `Revoked` as long as `by` has it. One to three round trips.
+    /// Takes the lock from `held` if that grant still holds it, so that its next renewal returns `Lost`. One
+    /// to three round trips.
+    ///
+    /// `by` then holds the lock for its TTL, which gives the previous holder time to notice. Releasing `by`
+    /// hands the lock to the next waiter, with a larger token than the revoked one. A retry with the same
+    /// `by` returns `Revoked` as long as `by` holds the lock.
     ///
     /// # Errors
-    /// As [`acquire`](Self::acquire). Not being held is an answer. After `Unknown` it was revoked or not: ask again, or look. `Unsupported` for a
-    /// store that cannot.
+    /// `Unsupported` if the store cannot revoke. Otherwise see [`acquire`](Self::acquire); after `Unknown`,
+    /// retry or inspect the lock. A free lock is not an error.
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         let _ = by;
-        let unable = Error::new(ErrorKind::Unsupported, "this store cannot take a lock from its holder");
-        Err(unable.on_store(&self.location()).for_name(&held.name))
+        let unsupported = Error::new(ErrorKind::Unsupported, "this store cannot take a lock from its holder");
+        Err(unsupported.on_store(&self.location()).for_name(&held.name))
     }
 
-    /// The claim id by which others know what is held: what [`inspect`](Self::inspect) shows. No I/O.
+    /// The claim id that [`inspect`](Self::inspect) reports for `held`. No I/O.
     fn shown_id(&self, held: &Held) -> ClaimId {
         held.id
     }
 
-    /// Who holds what.
+    /// Reads the state of the locks that match `query`.
     ///
     /// # Errors
-    /// As [`acquire`](Self::acquire).
+    /// See [`acquire`](Self::acquire).
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>>;
 
-    /// Resolves when what is held should be confirmed at once: its connection broke or was replaced, another server took over.
-    /// May be early; who calls it again hears of what happened meanwhile. Never, for a store that has nothing to tell.
+    /// Resolves when held locks must be revalidated, for example after a reconnect or failover. May resolve
+    /// spuriously. An event between two calls is reported by the second. By default it never resolves.
     ///
     /// # Cancel safety
     /// Safe.
@@ -202,29 +207,29 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
         self.disturbed().await;
     }
 
-    /// The store that it stands for, if it only connects that one when it is needed and has done so.
+    /// The underlying store of a lazy store, once it is connected.
     #[doc(hidden)]
     fn opened(&self) -> Option<Arc<dyn Store>> {
         None
     }
 
-    /// Whether [`guarantees`](Self::guarantees) are those of the server: not before a store is connected that waits for its first use.
+    /// False while a lazy store is not connected, and so does not know the server's guarantees.
     #[doc(hidden)]
     fn is_connected(&self) -> bool {
         true
     }
 
-    /// What it promises, as found when it was connected.
+    /// The store's guarantees, as determined when it connected.
     fn guarantees(&self) -> Guarantees;
 
-    /// Where it is, as a URL without secrets.
+    /// The store's URL, without secrets.
     fn location(&self) -> Arc<str>;
 
-    /// Looks the store over for an operator: reach, login, role, persistence, rights.
+    /// Runs health checks for an operator: reachability, login, role, persistence and permissions.
     async fn diagnose(&self) -> Vec<Finding>;
 
-    /// The file whose kernel lock says that this process lives, where the store goes by that. A child that inherits it
-    /// keeps the process's locks from passing on early.
+    /// The file whose kernel lock proves that this process is alive, if the store uses one. While a child
+    /// that inherited it runs, the process's locks are not freed early.
     fn liveness_file(&self) -> Option<Arc<File>> {
         self.lifeline()
     }
@@ -289,26 +294,24 @@ pub(crate) use former_names;
 
 const DEFAULT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-const DRIFT_PART: u32 = 100;
-const DRIFT_LEAST: Duration = Duration::from_millis(2);
+const DRIFT_DIVISOR: u32 = 100;
+const MIN_DRIFT: Duration = Duration::from_millis(2);
 
-/// How much of a TTL is not trusted: 1 % for clocks that run at different speeds, and 2 ms for their grain.
+/// The part of a TTL that is not trusted: 1 % for clock drift, plus 2 ms for clock resolution.
 pub(crate) fn drift(ttl: Duration) -> Duration {
-    (ttl / DRIFT_PART).saturating_add(DRIFT_LEAST)
+    (ttl / DRIFT_DIVISOR).saturating_add(MIN_DRIFT)
 }
 
-/// Refuses a TTL outside of what a store takes, before any I/O.
+/// Checks that the store supports a TTL. No I/O.
 ///
 /// # Errors
-/// `Invalid`, with the bounds.
+/// `Invalid`, stating the supported range.
 pub fn check_ttl(guarantees: &Guarantees, ttl: Duration) -> Result<()> {
-    let (least, most) = (guarantees.least_ttl, guarantees.most_ttl);
-    if (least..=most).contains(&ttl) {
+    let (min, max) = (guarantees.least_ttl, guarantees.most_ttl);
+    if (min..=max).contains(&ttl) {
         return Ok(());
     }
-    Err(Error::invalid(format!(
-        "a TTL of {ttl:?} is outside of what this store takes, {least:?} to {most:?}"
-    )))
+    Err(Error::invalid(format!("a TTL of {ttl:?} is outside this store's range of {min:?} to {max:?}")))
 }
 
 #[cfg(test)]
@@ -316,8 +319,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_waiter_that_is_silent_counts_as_gone_before_a_lease_of_its_ttl_ends() {
-        // So a process that is stopped is handed a lock once at most.
+    fn silent_waiter_is_dropped_within_its_ttl() {
+        // This ensures that a paused process gets at most one hand-off.
         for millis in 10..20_000 {
             let ttl = Duration::from_millis(millis);
             assert!(alive_for(ttl) < ttl, "{millis} ms");

@@ -1,4 +1,4 @@
-//! Notes beside a lock: what was done to it, or is asked of its holder, kept in the store for a time.
+//! Reading and writing [`Note`]s.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,29 +10,28 @@ use crate::types::{
     Note, Query, Record, Result,
 };
 
-/// Under which a hold that was broken is written down.
+/// The kind of note that records a broken lock.
 pub(crate) const BREAK: &str = "break";
-/// Under which the holder is asked to give the lock up.
+/// The kind of note that asks a holder to release.
 pub(crate) const ASK: &str = "ask";
-/// How often another writer may be first.
-const TRIES: usize = 5;
-/// Notes asked for at a time.
-const PAGE: usize = 2_500;
+/// Bounds the retries when concurrent writers keep winning.
+const MAX_ATTEMPTS: usize = 5;
+const PAGE_SIZE: usize = 2_500;
 
-/// What is written there, if anything is. One round trip.
+/// One round trip.
 pub(crate) async fn read(store: &dyn Store, kind: &str, lock: &Name) -> Result<Option<Note>> {
     let page = store.inspect(&Query::One(Name::of_note(kind, lock)?)).await?;
-    Ok(page.items.into_iter().find_map(of))
+    Ok(page.items.into_iter().find_map(from_view))
 }
 
 /// All notes of a store, each with its lock and kind.
 pub(crate) async fn list(store: &dyn Store) -> Result<Vec<(Name, String, Note)>> {
     let (mut notes, mut after) = (Vec::new(), None);
     loop {
-        let page = store.inspect(&Query::Prefix { prefix: NOTES.to_vec(), after, limit: PAGE }).await?;
+        let page = store.inspect(&Query::Prefix { prefix: NOTES.to_vec(), after, limit: PAGE_SIZE }).await?;
         notes.extend(page.items.into_iter().filter_map(|view| {
             let (kind, lock) = view.name.note_parts()?;
-            Some((lock, kind, of(view)?))
+            Some((lock, kind, from_view(view)?))
         }));
         after = page.next;
         if after.is_none() {
@@ -41,15 +40,14 @@ pub(crate) async fn list(store: &dyn Store) -> Result<Vec<(Name, String, Note)>>
     }
 }
 
-/// The note that a claim is.
-fn of(view: LockView) -> Option<Note> {
+fn from_view(view: LockView) -> Option<Note> {
     let holder = view.holder?;
     let Holder { id, remaining, since_unix_micros, record, .. } = holder;
     Some(Note { record: record.unwrap_or_default(), since_unix_micros, remaining, id: id? })
 }
 
-/// Writes it down for so long (within the bounds of the store's TTLs), in place of what was there. One round trip, three if
-/// something was.
+/// Creates or replaces a note, with `keep` clamped to the store's TTL range. One round trip to create, three
+/// to replace.
 pub(crate) async fn write(
     store: &dyn Store,
     kind: &str,
@@ -63,7 +61,7 @@ pub(crate) async fn write(
         let guarantees = store.guarantees();
         keep.clamp(guarantees.least_ttl, guarantees.most_ttl)
     };
-    for _ in 0..TRIES {
+    for _ in 0..MAX_ATTEMPTS {
         let ttl = allowed();
         let claim = Claim::new(name.clone(), clock::claim_id(), ttl)
             .with_binding(Binding::Expiry)
@@ -72,32 +70,29 @@ pub(crate) async fn write(
             Ok(Acquired::Granted(_)) => return Ok(()),
             Ok(Acquired::Busy(holder)) => erase_claim(store, &name, &holder).await?,
             Ok(Acquired::Queued(_)) => break,
-            // It was connected only now, and takes other TTLs than could be known before.
+            // A lazy store has just connected and learned its real TTL range.
             Err(error) if error.kind() == ErrorKind::Invalid && allowed() != ttl => {}
             Err(error) => return Err(error),
         }
     }
-    let what = format!("what is written beside it ({kind}) is being changed by others all the time");
+    let what = format!("other writers keep changing the note ({kind})");
     Err(Error::new(ErrorKind::Busy, what).on_store(&store.location()).for_name(lock))
 }
 
-/// The record as stores keep it.
-///
-/// # Errors
-/// `Invalid` if it is too long.
+/// Encodes a record and checks its size.
 pub(crate) fn encoded(record: &Record, lock: &Name) -> Result<Arc<str>> {
     let text = record.encode();
     if text.len() <= MAX_RECORD_BYTES {
         return Ok(text.into());
     }
     let what = format!(
-        "a text of {} bytes with what belongs to it, at most {MAX_RECORD_BYTES} are kept",
+        "the text and its metadata take {} bytes, at most {MAX_RECORD_BYTES} are allowed",
         text.len()
     );
     Err(Error::invalid(what).for_name(lock))
 }
 
-/// Takes away what is written there. Two round trips, one if nothing is.
+/// Deletes a note. Two round trips, or one if there is none.
 pub(crate) async fn erase(store: &dyn Store, kind: &str, lock: &Name) -> Result<()> {
     let name = Name::of_note(kind, lock)?;
     let page = store.inspect(&Query::One(name.clone())).await?;
@@ -109,7 +104,7 @@ pub(crate) async fn erase(store: &dyn Store, kind: &str, lock: &Name) -> Result<
 
 async fn erase_claim(store: &dyn Store, name: &Name, holder: &Holder) -> Result<()> {
     let (Some(id), Some(token)) = (holder.id, holder.token) else {
-        let what = "a value that is no note stands where one is to be kept";
+        let what = "the note's key holds a value that is not a note";
         return Err(Error::new(ErrorKind::Rejected, what).on_store(&store.location()).for_name(name));
     };
     store.release(&Handle::new(name.clone(), id, token).held()).await?;

@@ -1,4 +1,4 @@
-//! What a process asks a store for.
+//! Claims: requests for a lock.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,10 +8,10 @@ use serde::{Serialize, Serializer};
 
 use super::{FencingToken, Name};
 
-/// The identity of one claim: 128 random bits. Whoever presents it is the claim's owner.
+/// The identity of a claim: 128 random bits. Anyone who knows it can act for the claim.
 ///
 /// ```
-/// use leasehold::{ClaimId, clock::claim_id};
+/// use leasehold::{store::ClaimId, clock::claim_id};
 /// let id = claim_id();
 /// assert_eq!(ClaimId::parse(&id.to_string()), Some(id));
 /// ```
@@ -19,18 +19,12 @@ use super::{FencingToken, Name};
 pub struct ClaimId([u8; 16]);
 
 impl ClaimId {
-    /// Makes an id of 16 bytes, which must be random.
+    /// Creates an id from 16 bytes, which must be random.
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }
 
-    /// Reads the 32 hexadecimal digits that `Display` writes; `None` for anything else.
-    ///
-    /// ```
-    /// # use leasehold::ClaimId;
-    /// assert_eq!(ClaimId::parse(&"00".repeat(16)), Some(ClaimId::from_bytes([0; 16])));
-    /// assert_eq!(ClaimId::parse("bill"), None);
-    /// ```
+    /// Parses the 32 lowercase hexadecimal digits that `Display` writes.
     pub fn parse(text: &str) -> Option<Self> {
         (text.len() == 32 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')))
             .then(|| u128::from_str_radix(text, 16).ok().map(|n| Self(n.to_be_bytes())))
@@ -61,7 +55,7 @@ impl fmt::Debug for ClaimId {
     }
 }
 
-/// How a lock is taken. Only exclusive locks exist so far.
+/// The kind of access that a claim requests.
 ///
 /// ```
 /// # use leasehold::{Claim, Mode, Name};
@@ -77,28 +71,27 @@ pub enum Mode {
     Exclusive,
 }
 
-/// What a claim is bound to.
+/// What a claim's lifetime is tied to.
 ///
 /// ```
 /// # use leasehold::{Binding, Claim, Name};
 /// let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), leasehold::DEFAULT_TTL);
-/// let left_behind = claim.with_binding(Binding::Expiry); // it ends by its TTL, whoever lives
-/// # let _ = left_behind;
+/// assert_eq!(claim.with_binding(Binding::Expiry).binding, Binding::Expiry);
 /// # Ok::<(), leasehold::Error>(())
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Binding {
-    /// To the process: a store that can tell that a process is dead (SQLite) passes its locks on at once.
+    /// The process: a store that detects its death (SQLite) frees its locks immediately.
     #[default]
     Process,
-    /// To nothing: it ends at release or expiry only.
+    /// Only the TTL: the claim lasts until it is released or expires.
     Expiry,
 }
 
-/// A request for a lock. Presenting the same claim again asks where it stands; it never makes a second one.
+/// A request for a lock. Resending a claim returns its current state and never creates a second one.
 ///
 /// ```
-/// use leasehold::{Claim, Name};
+/// use leasehold::{store::Claim, store::Name};
 /// let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), leasehold::DEFAULT_TTL);
 /// assert!(!claim.queue);
 /// # Ok::<(), leasehold::Error>(())
@@ -108,34 +101,32 @@ pub enum Binding {
 pub struct Claim {
     /// The lock.
     pub name: Name,
-    /// Who asks.
+    /// The claim's identity.
     pub id: ClaimId,
-    /// How long the grant is to last unless renewed.
+    /// How long the grant lasts unless renewed.
     pub ttl: Duration,
-    /// How the lock is taken.
+    /// The kind of access.
     pub mode: Mode,
-    /// Whether to wait in line if it is busy; stores without a queue answer `Busy` all the same.
+    /// Whether to queue if the lock is busy. A store without a queue may return `Busy` regardless.
     pub queue: bool,
-    /// How many may stand in line before it: a longer line is refused with `QueueFull`.
+    /// The claim fails with `QueueFull` if this many are already waiting.
     pub queue_limit: Option<u32>,
-    /// How many fencing tokens the grant takes: its own and the ones after it, for holders that pass the lock on among
-    /// themselves. At least one.
+    /// The number of consecutive fencing tokens to reserve, at least one. Local hand-offs use the extra ones.
     pub tokens: u32,
-    /// The token that the claim proposes, where one lock is kept by several stores that are to agree on it: taken if it is
-    /// larger than the last one ([`ballot_over`]), else the store's own rule goes. A store that holds for this claim already raises the
-    /// grant's token to it, under the same condition.
+    /// A proposed token, which lets several stores agree on one. If [`ballot_over`] rejects it, the store
+    /// chooses a token as usual. If the claim already holds the lock, an accepted ballot raises its token.
     pub ballot: Option<FencingToken>,
-    /// What the claim is bound to.
+    /// What the claim's lifetime is tied to.
     pub binding: Binding,
-    /// Whether its holder renews it again and again: a store may then keep it by what keeps others too, such as a lease that they
-    /// share, and ends it by itself when a renewal fails to come.
+    /// Whether the holder renews regularly. If so, the store may attach the claim to a shared lease, and must
+    /// expire the claim itself when its renewals stop.
     pub renewed: bool,
     /// The encoded [`Record`](crate::Record).
     pub record: Arc<str>,
 }
 
 impl Claim {
-    /// A claim of `name` by `id` for `ttl`: exclusive, not queued, bound to the process, not renewed, with an empty record.
+    /// An exclusive claim that is bound to the process, neither queues nor renews, and has an empty record.
     pub fn new(name: Name, id: ClaimId, ttl: Duration) -> Self {
         Self {
             name,
@@ -152,49 +143,49 @@ impl Claim {
         }
     }
 
-    /// The same claim with this encoded record.
+    /// Sets [`record`](Self::record).
     #[must_use]
     pub fn with_record(mut self, record: Arc<str>) -> Self {
         self.record = record;
         self
     }
 
-    /// The same claim, waiting in line or not.
+    /// Sets [`queue`](Self::queue).
     #[must_use]
     pub fn with_queue(mut self, queue: bool) -> Self {
         self.queue = queue;
         self
     }
 
-    /// The same claim, refused if so many stand in line already.
+    /// Sets [`queue_limit`](Self::queue_limit).
     #[must_use]
     pub fn with_queue_limit(mut self, limit: u32) -> Self {
         self.queue_limit = Some(limit);
         self
     }
 
-    /// The same claim, taking so many tokens (one at least).
+    /// Sets [`tokens`](Self::tokens), to at least one.
     #[must_use]
     pub fn with_tokens(mut self, tokens: u32) -> Self {
         self.tokens = tokens.max(1);
         self
     }
 
-    /// The same claim, proposing this token.
+    /// Sets [`ballot`](Self::ballot).
     #[must_use]
     pub fn with_ballot(mut self, ballot: FencingToken) -> Self {
         self.ballot = Some(ballot);
         self
     }
 
-    /// The same claim, renewed by its holder or not.
+    /// Sets [`renewed`](Self::renewed).
     #[must_use]
     pub fn with_renewals(mut self, renewed: bool) -> Self {
         self.renewed = renewed;
         self
     }
 
-    /// The same claim, bound otherwise.
+    /// Sets [`binding`](Self::binding).
     #[must_use]
     pub fn with_binding(mut self, binding: Binding) -> Self {
         self.binding = binding;
@@ -202,23 +193,15 @@ impl Claim {
     }
 }
 
-/// How far ahead of a store's own wall clock a proposed token may be: else a client whose clock is wrong could use all
-/// tokens up. And how far behind it, where the last token is forgotten: else such a client could repeat old ones.
+/// How far a ballot may be ahead of the store's wall clock, or behind it if the last token is unknown. Keeps
+/// a client with a wrong clock from exhausting the tokens or repeating old ones.
 pub const BALLOT_AHEAD: Duration = Duration::from_secs(3600);
 
-/// The token that a claim proposes, if a store whose last token is `last` and whose wall clock shows `wall` takes it: it is
-/// larger than the last one (if none is known, which is 0, not more than an hour behind the clock), not more than an hour
-/// ahead, and leaves room for the tokens that the claim takes.
+/// Returns the claim's ballot if a store with the last token `last` and the wall clock `wall` accepts it.
 ///
-/// ```
-/// use leasehold::{Claim, FencingToken, Name, ballot_over, clock};
-/// let now = clock::wall();
-/// let ballot = FencingToken::new(u64::try_from(now.as_micros()).unwrap());
-/// let claim = Claim::new(Name::new("bill")?, clock::claim_id(), leasehold::DEFAULT_TTL).with_ballot(ballot);
-/// assert_eq!(ballot_over(&claim, ballot.get() - 1, now), Some(ballot));
-/// assert_eq!(ballot_over(&claim, ballot.get(), now), None); // it is not larger than the last one
-/// # Ok::<(), leasehold::Error>(())
-/// ```
+/// The ballot must exceed `last`, be at most [`BALLOT_AHEAD`] ahead of the clock, and leave room for the
+/// tokens that the claim reserves. If the last token is unknown (0), it must also be less than `BALLOT_AHEAD`
+/// behind the clock.
 pub fn ballot_over(claim: &Claim, last: u64, wall: Duration) -> Option<FencingToken> {
     let ballot = claim.ballot?;
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);

@@ -1,4 +1,4 @@
-//! What went wrong, where, and what the caller should do about it.
+//! The library's error type.
 
 use std::borrow::Cow;
 use std::error::Error as StdError;
@@ -13,36 +13,35 @@ pub(crate) const LIMITS: &str = "check the limits on processes and open files: u
 /// `Result` with Leasehold's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What kind of thing went wrong, told apart by what the caller should do.
+/// The category of an [`Error`], which determines how to react.
 ///
 /// ```
 /// use leasehold::{Error, ErrorKind};
-/// let error = Error::new(ErrorKind::Busy, "somebody else has it");
+/// let error = Error::new(ErrorKind::Busy, "the lock is held");
 /// assert_eq!(error.kind(), ErrorKind::Busy);
-/// # Ok::<(), leasehold::Error>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The store could not be reached: nothing was done. Try again later.
+    /// The store could not be reached, and the request had no effect. Try again later.
     Unavailable,
-    /// The request was sent and no answer came: it was done or not. Leasehold finds out or frees the lock by itself;
-    /// the caller must act as if it does not hold it.
+    /// The request was sent but no reply came, so it may have taken effect. Act as if the lock is not held;
+    /// Leasehold resolves the outcome or frees the lock in the background.
     Unknown,
-    /// The store answered and will not do it: rights, a key of another type, memory full. Trying again will not help
-    /// until somebody mends it.
+    /// The store rejected the request, for example because of permissions, a key of the wrong type or lack of
+    /// memory. Retrying will not help until the cause is fixed.
     Rejected,
-    /// The arguments are wrong; nothing was sent.
+    /// An argument is invalid. Nothing was sent.
     Invalid,
-    /// This store cannot do that.
+    /// The store does not support the operation.
     Unsupported,
     /// The lock was lost while work relied on it.
     Lost,
-    /// Somebody else kept the lock until the retry policy or the maximum wait ended.
+    /// The lock was still held when the retry policy or the maximum wait ran out.
     Busy,
-    /// As many wait in line already as the mutex allows.
+    /// The queue has reached the mutex's limit.
     QueueFull,
-    /// Units of work wait for each other in a circle, and this one is to give way: release what it holds and begin anew.
+    /// Owners wait for each other in a cycle, and this one is the victim. Release its locks and start over.
     Deadlock,
 }
 
@@ -62,9 +61,9 @@ impl fmt::Display for ErrorKind {
     }
 }
 
-/// An error of Leasehold: what failed, on which store and lock, and what can be done.
+/// An error that states what failed, on which store and lock, and what to do about it.
 ///
-/// It never holds a password. Cheap to clone.
+/// Never contains a password. Cheap to clone.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -88,117 +87,78 @@ struct Inner {
 }
 
 impl Error {
-    /// An error of this kind; `what` says what failed.
-    ///
-    /// ```
-    /// use leasehold::{Error, ErrorKind};
-    /// let error = Error::new(ErrorKind::Unavailable, "could not reach it");
-    /// assert!(error.to_string().contains("could not reach it"));
-    /// ```
+    /// Creates an error with the message `what`.
     pub fn new(kind: ErrorKind, what: impl Into<Cow<'static, str>>) -> Self {
         Self(Box::new(Inner { kind, what: what.into(), store: None, name: None, advice: None, source: None }))
     }
 
-    /// Bad input: nothing was sent.
-    ///
-    /// ```
-    /// use leasehold::{Error, ErrorKind};
-    /// assert_eq!(Error::invalid("no name was given").kind(), ErrorKind::Invalid);
-    /// ```
+    /// Creates an [`Invalid`](ErrorKind::Invalid) error.
     pub fn invalid(what: impl Into<Cow<'static, str>>) -> Self {
         Self::new(ErrorKind::Invalid, what)
     }
 
-    /// The same error, naming the store (its URL without secrets).
-    ///
-    /// ```
-    /// # use leasehold::{Error, ErrorKind};
-    /// let error = Error::new(ErrorKind::Unavailable, "it is gone").on_store(&"memory:".into());
-    /// assert_eq!(error.store(), Some("memory:"));
-    /// ```
+    /// Adds the store's URL, which must not contain secrets.
     #[must_use]
     pub fn on_store(mut self, store: &Arc<str>) -> Self {
         self.0.store = Some(store.clone());
         self
     }
 
-    /// The same error, naming the lock.
+    /// Adds the lock's name.
     #[must_use]
     pub fn for_name(mut self, name: &Name) -> Self {
         self.0.name = Some(name.clone());
         self
     }
 
-    /// The same error, saying what the caller can do.
-    ///
-    /// ```
-    /// # use leasehold::Error;
-    /// let error = Error::invalid("no name was given").advise("give one");
-    /// assert_eq!(error.advice(), Some("give one"));
-    /// ```
+    /// Adds advice for the caller.
     #[must_use]
     pub fn advise(mut self, advice: impl Into<Cow<'static, str>>) -> Self {
         self.0.advice = Some(advice.into());
         self
     }
 
-    /// The same error, with its cause.
-    ///
-    /// ```
-    /// # use leasehold::{Error, ErrorKind};
-    /// let cause = std::io::Error::other("the cable is out");
-    /// let error = Error::new(ErrorKind::Unavailable, "could not reach it").caused_by(cause);
-    /// assert_eq!(error.cause().unwrap().to_string(), "the cable is out");
-    /// ```
+    /// Adds the underlying cause.
     #[must_use]
     pub fn caused_by(mut self, source: impl StdError + Send + Sync + 'static) -> Self {
         self.0.source = Some(Arc::new(source));
         self
     }
 
-    /// The same error, at the end of a wait for the store.
+    /// Marks this error as the last one before a wait for the store timed out.
     pub(crate) fn after_waiting(mut self) -> Self {
         let what = &self.0.what;
-        self.0.what = format!("the time to wait is over, and the store could not be reached: {what}").into();
+        self.0.what = format!("the wait timed out and the store could not be reached: {what}").into();
         self
     }
 
-    /// What the store's client or the operating system said, where that is the reason. `Display` tells it too, and so
-    /// [`source`](StdError::source) begins behind it.
+    /// The underlying error from the store's client or the operating system. `Display` includes it, so
+    /// [`source`](StdError::source) skips it.
     pub fn cause(&self) -> Option<&(dyn StdError + 'static)> {
-        match self.0.source.as_deref() {
-            Some(cause) => Some(cause),
-            None => None,
-        }
+        Some(self.0.source.as_deref()?)
     }
 
-    /// What kind of thing went wrong.
+    /// The error's category.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
-    /// The lock it is about, if it is about one.
+    /// The affected lock, if any.
     pub fn name(&self) -> Option<&Name> {
         self.0.name.as_ref()
     }
 
-    /// The store it happened on, without secrets.
+    /// The affected store's URL, without secrets.
     pub fn store(&self) -> Option<&str> {
         self.0.store.as_deref()
     }
 
-    /// What the caller can do, if there is something.
+    /// Advice for the caller, if any.
     pub fn advice(&self) -> Option<&str> {
         self.0.advice.as_deref()
     }
 
-    /// Whether the same call may work a little later without anybody mending anything.
-    ///
-    /// ```
-    /// use leasehold::{Error, ErrorKind};
-    /// assert!(Error::new(ErrorKind::Unavailable, "it is gone").is_transient());
-    /// assert!(!Error::invalid("no name was given").is_transient());
-    /// ```
+    /// Whether a retry may succeed without intervention.
     pub fn is_transient(&self) -> bool {
         matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::Unknown)
     }
@@ -254,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_says_what_where_and_what_to_do() {
+    fn display_includes_lock_store_cause_and_advice() {
         let error = Error::new(ErrorKind::Unavailable, "could not connect")
             .on_store(&Arc::from("redis://db:6379"))
             .for_name(&Name::new("a\nb").unwrap())

@@ -1,29 +1,29 @@
-//! What a store promises, and what an operator's look at it found.
+//! The guarantees that a store gives.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
 
-/// How far tokens can be trusted to grow.
+/// The conditions under which fencing tokens keep growing.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # let locks = leasehold::connect("memory:").await?;
-/// use leasehold::Fencing;
+/// use leasehold::store::Fencing;
 /// assert!(locks.guarantees().fencing < Fencing::Strict);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Fencing {
-    /// Within the life of one process only.
+    /// Only during the life of one process.
     Process,
-    /// Whatever is lost of the store's data, as long as its clock does not also go back past the last grant: each token
-    /// is at least the store's time in microseconds.
+    /// Even after data loss, unless the store's clock also goes back past the last grant. Each token is at
+    /// least the store's time in microseconds.
     TimeFloor,
-    /// As long as the store keeps what it acknowledged; no clock is involved.
+    /// As long as the store keeps its acknowledged writes. No clock is involved.
     Strict,
 }
 
@@ -33,7 +33,7 @@ pub enum Fencing {
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # let locks = leasehold::connect("memory:").await?;
-/// use leasehold::Persistence;
+/// use leasehold::store::Persistence;
 /// assert_eq!(locks.guarantees().persistence, Persistence::None);
 /// # Ok(()) }
 /// ```
@@ -42,17 +42,17 @@ pub enum Fencing {
 pub enum Persistence {
     /// Nothing.
     None,
-    /// The state of some minutes ago.
+    /// A snapshot that may be minutes old.
     Snapshot,
-    /// All but about the last second.
+    /// Everything except about the last second.
     Log,
     /// Every acknowledged write.
     Durable,
-    /// The store would not say.
+    /// The store did not report its settings.
     Unknown,
 }
 
-/// What a store promises, as data, found by looking at this very server.
+/// A store's guarantees, derived from the configuration of the connected server.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -66,46 +66,42 @@ pub enum Persistence {
 #[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "a list of independent yes-or-no facts")]
 pub struct Guarantees {
-    /// How far tokens can be trusted to grow.
+    /// The conditions under which fencing tokens keep growing.
     pub fencing: Fencing,
     /// What survives a restart of the store.
     pub persistence: Persistence,
     /// Whether waiters are served in the order of arrival.
     pub fifo: bool,
-    /// Whether a killed process's locks pass on before their TTL has run out.
+    /// Whether the locks of a killed process are freed before they expire.
     pub frees_at_process_death: bool,
-    /// How much later than its TTL an unrenewed lock may become free.
+    /// How long after its TTL an unrenewed lock may stay held.
     pub slack: Duration,
-    /// ... and by how many TTLs besides: none, or as many as the store itself adds at most. See [`free_after`](Self::free_after).
+    /// Additional slack, in multiples of the TTL. See [`free_after`](Self::free_after).
     pub slack_ttls: u32,
-    /// The least TTL it takes.
+    /// The minimum TTL.
     pub least_ttl: Duration,
-    /// The largest TTL it takes.
+    /// The maximum TTL.
     pub most_ttl: Duration,
-    /// Whether a lock that is held can vanish because memory is full (an eviction policy that takes keys with a TTL).
+    /// Whether a held lock can be evicted when the server runs out of memory.
     pub may_evict: bool,
     /// Whether an acknowledged grant can be lost by a failover to a replica.
     pub lost_at_failover: bool,
-    /// Whether a claim may propose its token ([`Claim::ballot`](crate::Claim::ballot)) and take several
-    /// ([`Claim::tokens`](crate::Claim::tokens)). Not where the tokens are revisions of the store's own: a proposal is passed over
-    /// there, and more than one is `Unsupported`.
+    /// Whether a claim may propose a token ([`Claim::ballot`](crate::Claim::ballot)) or reserve several
+    /// ([`Claim::tokens`](crate::Claim::tokens)). A store whose tokens are its revision numbers ignores
+    /// ballots, and returns `Unsupported` for more than one token.
     pub takes_ballots: bool,
-    /// Whether the store knows who waits, and how much is left of others' leases. Where it does not, a look at a lock shows no
-    /// waiters ([`LockView::waiters`](crate::LockView::waiters) is 0), and a hold without an end known.
+    /// Whether the store can report waiters and the time left on a lease. If not,
+    /// [`LockView::waiters`](crate::LockView::waiters) is 0 and the remaining time is unknown.
     pub knows_waiters: bool,
-    /// Whether listings include a lock from its grant on. Otherwise they do from its first renewal on, about a second later.
+    /// Whether a lock is listed as soon as it is granted. If not, it appears at its first renewal, about a
+    /// second later.
     pub lists_at_once: bool,
-    /// The server and its version, for people.
+    /// The server's name and version, for display.
     pub server: Arc<str>,
 }
 
 impl Guarantees {
-    /// The strictest promise of a store of that name; a store lowers what it cannot keep.
-    ///
-    /// ```
-    /// let promised = leasehold::Guarantees::strict("my store 1.0");
-    /// assert_eq!(promised.fencing, leasehold::Fencing::Strict);
-    /// ```
+    /// The strictest guarantees, as a starting point. A store weakens those it cannot give.
     pub fn strict(server: impl Into<Arc<str>>) -> Self {
         Self {
             fencing: Fencing::Strict,
@@ -125,25 +121,19 @@ impl Guarantees {
         }
     }
 
-    /// After how long an unrenewed lock of this TTL is free at the latest, counted from its grant.
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// let ttl = Duration::from_secs(30);
-    /// assert!(leasehold::Guarantees::strict("my store").free_after(ttl) >= ttl);
-    /// ```
+    /// The longest time after its grant that an unrenewed lock with this TTL can stay held.
     pub fn free_after(&self, ttl: Duration) -> Duration {
         ttl.saturating_mul(self.slack_ttls.saturating_add(1)).saturating_add(self.slack)
     }
 }
 
-/// How a finding of [`diagnose`](crate::Locks::diagnose) bears on a lock.
+/// How serious a finding of [`diagnose`](crate::Locks::diagnose) is.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # let locks = leasehold::connect("memory:").await?;
-/// use leasehold::Severity;
+/// use leasehold::admin::Severity;
 /// let worst = locks.diagnose().await.into_iter().map(|finding| finding.severity).max();
 /// assert_eq!(worst, Some(Severity::Warning)); // in memory: for tests only
 /// # Ok(()) }
@@ -151,17 +141,17 @@ impl Guarantees {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// As it should be.
+    /// The check passed.
     Good,
-    /// Good to know.
+    /// For information only.
     Note,
-    /// Locks work, with less safety than they could have.
+    /// Locks work, but are less safe than they could be.
     Warning,
     /// Locks do not work.
     Failure,
 }
 
-/// One thing that was found out about a store, and what it means for a lock.
+/// The result of one health check of a store.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -174,24 +164,18 @@ pub enum Severity {
 /// ```
 #[derive(Clone, Debug, Serialize)]
 pub struct Finding {
-    /// What was looked at, in a word or two: `login`, `eviction policy`.
+    /// The name of the check, such as `login` or `eviction policy`.
     pub check: String,
-    /// How it bears on a lock.
+    /// How serious the result is.
     pub severity: Severity,
     /// What was found.
     pub found: String,
-    /// What that means for a lock, and what to do about it.
+    /// The consequence for locks, and what to do about it.
     pub meaning: String,
 }
 
 impl Finding {
-    /// A finding.
-    ///
-    /// ```
-    /// use leasehold::{Finding, Severity};
-    /// let finding = Finding::new("reach", Severity::Good, "it answers", "locks can be taken");
-    /// assert_eq!(finding.check, "reach");
-    /// ```
+    /// Creates a finding.
     pub fn new(
         check: impl Into<String>,
         severity: Severity,

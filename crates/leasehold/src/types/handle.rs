@@ -1,4 +1,4 @@
-//! A claim as one process hands it to another.
+//! The text form of a held lock, for passing it to another process.
 
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
@@ -6,18 +6,20 @@ use std::str::FromStr;
 use super::{Binding, ClaimId, FencingToken, Held, Name, stable_hash};
 use crate::types::InvalidName;
 
-/// The beginning of a handle: its format.
-const FORMAT: &str = "lh1";
-/// That of one whose hold has another token than its claim.
-const PASSED_ON: &str = "lh2";
-/// That of one whose claim was presented once without an answer: its release must forbid the claim. It has both tokens.
+/// The basic format, with one token.
+const PLAIN: &str = "lh1";
+/// The format after a local hand-off, with the guard's token and the claim's.
+const HANDED_OFF: &str = "lh2";
+/// The format for a suspect claim, whose release must leave a tombstone. Has both tokens.
 const SUSPECT: &str = "lh3";
 
-/// A hold, as text that another process can renew and release it by: made by [`Guard::hand_over`](crate::Guard::hand_over), used with
-/// [`Locks::renew`](crate::Locks::renew) and [`Locks::release`](crate::Locks::release).
+/// A held lock in a text form that another process can use. Created by
+/// [`Guard::hand_over`](crate::Guard::hand_over) and accepted by [`Locks::renew`](crate::Locks::renew) and
+/// [`Locks::release`](crate::Locks::release).
 ///
-/// Opaque: letters, digits, `.`, `-`, `_`, `~` and `%` only, so that it needs no quotes in a shell. It ends in a check sum: what was
-/// changed or cut off on the way is refused. Whoever has it can end the hold; it is no secret from those who can look at the store.
+/// The text is opaque. It contains only letters, digits and `.-_~%`, so it needs no shell quoting, and ends
+/// in a checksum that detects corruption and truncation. Anyone with the handle can release the lock, and
+/// anyone who can read the store can construct it.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -25,7 +27,7 @@ const SUSPECT: &str = "lh3";
 /// # let locks = leasehold::connect("memory:").await?;
 /// # let guard = locks.mutex("bill").lock().await?;
 /// let text = guard.hand_over().await?.to_string();
-/// let handle: leasehold::Handle = text.parse()?;
+/// let handle: leasehold::admin::Handle = text.parse()?;
 /// locks.release(&handle).await?;
 /// # Ok(()) }
 /// ```
@@ -34,9 +36,9 @@ pub struct Handle {
     name: Name,
     id: ClaimId,
     token: FencingToken,
-    /// By which the store knows the claim: less than that of the hold if it was passed on within a process.
+    /// The token known to the store. Less than `token` after a local hand-off.
     claimed: FencingToken,
-    /// Whether a presentation of the claim may still be under way.
+    /// Whether a request for the claim may still be in flight.
     is_suspect: bool,
 }
 
@@ -45,12 +47,11 @@ impl Handle {
         Self { name, id, token, claimed: token, is_suspect: false }
     }
 
-    /// The same hold, of a claim that the store knows by another token.
+    /// Sets the token known to the store.
     pub(crate) fn of_claim(self, claimed: FencingToken) -> Self {
         Self { claimed, ..self }
     }
 
-    /// The same hold, of a claim of which a presentation may still be under way.
     pub(crate) fn suspect(self, is_suspect: bool) -> Self {
         Self { is_suspect, ..self }
     }
@@ -65,18 +66,18 @@ impl Handle {
         self.id
     }
 
-    /// The fencing token of the hold: that of the guard.
+    /// The fencing token of the original guard.
     pub fn fencing_token(&self) -> FencingToken {
         self.token
     }
 
-    /// All of the text but its check sum.
-    fn unchecked(&self) -> String {
+    /// The text without its checksum.
+    fn payload(&self) -> String {
         let Self { id, token, claimed, .. } = self;
         let mut text = match self.is_suspect {
             true => format!("{SUSPECT}.{id}.{token}.{claimed}."),
-            false if token == claimed => format!("{FORMAT}.{id}.{token}."),
-            false => format!("{PASSED_ON}.{id}.{token}.{claimed}."),
+            false if token == claimed => format!("{PLAIN}.{id}.{token}."),
+            false => format!("{HANDED_OFF}.{id}.{token}.{claimed}."),
         };
         for byte in self.name.as_bytes() {
             if byte.is_ascii_alphanumeric() || b"-_~".contains(byte) {
@@ -88,7 +89,6 @@ impl Handle {
         text
     }
 
-    /// What a store needs to know of it.
     pub(crate) fn held(&self) -> Held {
         Held {
             name: self.name.clone(),
@@ -105,7 +105,7 @@ impl Handle {
 
 impl fmt::Display for Handle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = self.unchecked();
+        let text = self.payload();
         let sum = stable_hash(b"handle", text.as_bytes()) >> 32;
         write!(f, "{text}.{sum:08x}")
     }
@@ -116,7 +116,7 @@ impl FromStr for Handle {
 
     fn from_str(text: &str) -> Result<Self, InvalidName> {
         parse(text).ok_or_else(|| {
-            InvalidName::new("this is not the handle of a hold: give it as `acquire` printed it".into())
+            InvalidName::new("this is not a lock handle: pass it exactly as `acquire` printed it".into())
         })
     }
 }
@@ -125,8 +125,8 @@ fn parse(text: &str) -> Option<Handle> {
     let mut parts = text.split('.');
     let [format, id, token] = [parts.next()?, parts.next()?, parts.next()?];
     let claimed = match format {
-        FORMAT => token,
-        PASSED_ON | SUSPECT => parts.next()?,
+        PLAIN => token,
+        HANDED_OFF | SUSPECT => parts.next()?,
         _ => return None,
     };
     let number =
@@ -135,7 +135,7 @@ fn parse(text: &str) -> Option<Handle> {
     let handle = Handle::new(name, ClaimId::parse(id)?, number(token)?)
         .of_claim(number(claimed)?)
         .suspect(format == SUSPECT);
-    // One text for each hold, with its check sum: what was changed on the way is refused.
+    // The encoding is canonical, so re-encoding verifies the checksum and everything else.
     (handle.to_string() == text).then_some(handle)
 }
 
@@ -163,11 +163,11 @@ mod tests {
         format!("{text}.{:08x}", stable_hash(b"handle", text.as_bytes()) >> 32)
     }
 
-    fn reads_what_it_writes(handle: Handle) {
+    fn assert_round_trip(handle: Handle) {
         let text = handle.to_string();
         assert_eq!(text.parse::<Handle>(), Ok(handle));
         assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_~%".contains(&byte)), "{text}");
-        // Whatever character is changed, left out or put in.
+        // Replacing, deleting or inserting any character invalidates the handle.
         for at in 0..text.len() {
             let (before, after) = (&text[..at], &text[at + 1..]);
             for other in ["", "0", "1", "2", "a", "B", ".", "%", "~"] {
@@ -179,14 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn a_handle_reads_what_it_writes_and_nothing_else() {
+    fn handles_round_trip_and_corruption_is_rejected() {
         let id = ClaimId::from_bytes(*b"0123456789abcdef");
         for name in [&b"a"[..], b"a b/c.d", b"100%", b"\xff\0\n", "é{}".as_bytes(), &[b'x'; 512]] {
             let token = FencingToken::new(1_795_290_698_829_235);
             for claimed in [token, FencingToken::new(1_795_290_698_829_231)] {
                 let handle = Handle::new(Name::new(name).unwrap(), id, token).of_claim(claimed);
-                reads_what_it_writes(handle.clone());
-                reads_what_it_writes(handle.suspect(true));
+                assert_round_trip(handle.clone());
+                assert_round_trip(handle.suspect(true));
             }
         }
         // Handles outlive the version that made them.
@@ -196,9 +196,9 @@ mod tests {
             (handle.name(), handle.fencing_token().get()),
             (&Name::new("deploy").unwrap(), 1_795_295_223_219_634)
         );
-        let passed_on = with_sum(&format!("lh2.{id}.5.3.a")).parse::<Handle>().unwrap();
+        let handed_off = with_sum(&format!("lh2.{id}.5.3.a")).parse::<Handle>().unwrap();
         assert_eq!(
-            (passed_on.fencing_token().get(), passed_on.held().token),
+            (handed_off.fencing_token().get(), handed_off.held().token),
             (5, Some(FencingToken::new(3)))
         );
         for bad in [

@@ -1,9 +1,8 @@
-//! The hash by which names are shared out: part of what processes agree on, and so never to change.
+//! The hash that distributes names. All processes must agree on it, so it can never change.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// A number for `key` within `family`, the same in every process, on every machine and in every version: XXH3 (64 bits) of
-/// the key, seeded with that of the family.
+/// The 64-bit XXH3 of `key`, seeded with that of `family`.
 pub(crate) fn stable_hash(family: &[u8], key: &[u8]) -> u64 {
     xxh3_64_with_seed(key, xxh3_64(family))
 }
@@ -13,8 +12,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_is_the_one_that_its_specification_gives() {
-        // The empty input, as the specification of XXH3 has it; the others were found with python-xxhash too.
+    fn hash_matches_reference_values() {
+        // The first value is from the XXH3 specification; the others were checked with python-xxhash.
         assert_eq!(xxh3_64(b""), 0x2d06_8005_38d3_94c2);
         let golden = [
             ("", "", 0x412f_1275_e100_17f3),

@@ -1,17 +1,17 @@
-//! What a store says of locks to whoever looks.
+//! Queries for the state of locks, and their results.
 
 use serde::Serialize;
 
 use super::{ClaimId, FencingToken, Holder, Name, Record};
 
-/// What to look at.
+/// Selects the locks to inspect.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # let locks = leasehold::connect("memory:").await?;
 /// # let guard = locks.mutex("bill").lock().await?;
-/// use leasehold::{Name, Query};
+/// use leasehold::{store::Name, admin::Query};
 /// let page = locks.inspect(&Query::One(Name::new("bill")?)).await?;
 /// assert!(page.items[0].holder.is_some());
 /// # Ok(()) }
@@ -19,32 +19,32 @@ use super::{ClaimId, FencingToken, Holder, Name, Record};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Query {
-    /// One lock, exactly, held or not.
+    /// One lock, whether held or not.
     One(Name),
-    /// Locks held now whose names begin with `prefix`, in the order of their names, after `after`, at most `limit`.
+    /// A page of the held locks whose names start with `prefix`, sorted by name.
     Prefix {
-        /// The beginning of the names; empty for all. Notes are listed only under `leasehold:note:`.
+        /// Empty for all locks. Notes are listed only under `leasehold:note:`.
         prefix: Vec<u8>,
-        /// The last name of the page before.
+        /// The last name of the previous page.
         after: Option<Name>,
-        /// The most to return.
+        /// The maximum number of locks to return.
         limit: usize,
     },
-    /// Locks for which a claim of this owner (the `owner` of its [`Record`]) waits in line.
+    /// The locks that an owner is queued for.
     Waits {
-        /// The owner.
+        /// The `owner` in the waiting claim's [`Record`].
         owner: String,
     },
 }
 
-/// A part of a listing.
+/// One page of a listing.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # let locks = leasehold::connect("memory:").await?;
 /// # let guard = locks.mutex("bill").lock().await?;
-/// use leasehold::Query;
+/// use leasehold::admin::Query;
 /// let mut query = Query::Prefix { prefix: b"".to_vec(), after: None, limit: 100 };
 /// loop {
 ///     let page = locks.inspect(&query).await?;
@@ -58,11 +58,11 @@ pub enum Query {
 pub struct Page<T> {
     /// The items.
     pub items: Vec<T>,
-    /// Ask again after this name; `None` at the end.
+    /// The `after` for the next page, or `None` on the last page.
     pub next: Option<Name>,
 }
 
-/// A lock as an onlooker sees it.
+/// A snapshot of a lock's state.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -78,59 +78,53 @@ pub struct Page<T> {
 pub struct LockView {
     /// The lock.
     pub name: Name,
-    /// Who holds it, if anybody.
+    /// The current holder, if any.
     pub holder: Option<Holder>,
     /// The last token granted, if the store still knows.
     pub last_token: Option<FencingToken>,
-    /// How many wait in line.
+    /// The length of the queue.
     pub waiters: u64,
-    /// Who waits, in order, the next first: all of them for a look at one lock ([`Query::One`]), those of the owner asked
-    /// for in [`Query::Waits`] (a store may give the others too), none in a listing.
+    /// The waiters in queue order: all of them for [`Query::One`], at least the owner's for [`Query::Waits`],
+    /// and none in a listing.
     pub queue: Vec<Waiter>,
-    /// The store's wall clock at this moment, in microseconds of the Unix epoch, if it has one apart from this host's. Ages are counted
-    /// from it.
+    /// The store's wall clock in microseconds since the Unix epoch, if it is separate from this host's. Use
+    /// it to compute ages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub now_unix_micros: Option<u64>,
 }
 
-/// Somebody's place in line, as others see it.
+/// An entry in a lock's queue.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # let locks = leasehold::connect("memory:").await?;
 /// for waiter in locks.show("bill").await?.queue {
-///     println!("{} waits since {:?}", waiter.id, waiter.since_unix_micros);
+///     println!("{} queued at {:?}", waiter.id, waiter.since_unix_micros);
 /// }
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Waiter {
-    /// Whose claim.
+    /// The waiting claim.
     pub id: ClaimId,
-    /// When it joined the line, in microseconds of the Unix epoch by the store's wall clock (by the waiter's own where the store
-    /// has none), if known.
+    /// When it joined the queue, in microseconds since the Unix epoch, if known. Uses the store's wall clock,
+    /// or the waiter's if the store has none.
     pub since_unix_micros: Option<u64>,
-    /// Where it stands in the order in which claims joined the lines of this store, where the store has a better measure of that
-    /// than the time.
+    /// Its sequence number across all queues, if the store can order arrivals more exactly than by time.
     pub order: Option<u64>,
-    /// What the waiter says of itself.
+    /// The waiter's description.
     pub record: Option<Record>,
 }
 
 impl Waiter {
-    /// A place in line of `id`.
-    ///
-    /// ```
-    /// use leasehold::{Waiter, clock::claim_id};
-    /// assert_eq!(Waiter::new(claim_id(), None, None).order, None);
-    /// ```
+    /// Creates an entry without a sequence number.
     pub fn new(id: ClaimId, since_unix_micros: Option<u64>, record: Option<Record>) -> Self {
         Self { id, since_unix_micros, order: None, record }
     }
 
-    /// The same place, with its number in the order in which claims joined.
+    /// Sets [`order`](Self::order).
     #[must_use]
     pub fn with_order(mut self, order: Option<u64>) -> Self {
         self.order = order;
@@ -139,13 +133,7 @@ impl Waiter {
 }
 
 impl LockView {
-    /// A lock seen free, never granted so far as is known.
-    ///
-    /// ```
-    /// use leasehold::{LockView, Name};
-    /// assert!(LockView::free(Name::new("bill")?).holder.is_none());
-    /// # Ok::<(), leasehold::Error>(())
-    /// ```
+    /// A free lock with no known token.
     pub fn free(name: Name) -> Self {
         Self { name, holder: None, last_token: None, waiters: 0, queue: Vec::new(), now_unix_micros: None }
     }

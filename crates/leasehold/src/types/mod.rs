@@ -1,4 +1,4 @@
-//! Plain data: names, claims, grants, tokens and what the stores say about them.
+//! Plain data and errors.
 
 use std::fmt;
 use std::time::Duration;
@@ -37,14 +37,16 @@ pub use replication::Replication;
 pub(crate) use stray::{stray_advice, stray_character};
 pub use ticket::Ticket;
 
-/// The largest encoded [`Record`], in bytes.
+/// The maximum size of an encoded [`Record`].
 pub const MAX_RECORD_BYTES: usize = 4096;
 
-/// The number that comes with every grant of a name and is larger than that of every earlier grant of it.
+/// A number that increases with every grant of a lock.
 ///
-/// Give it to the resource with each write; a resource that refuses numbers smaller than the largest it has seen turns
-/// away a holder that lost its lock without noticing. Below 2^53, so that every language reads it without loss.
-/// (The idea: Burrows, "The Chubby lock service", 2006, as sequencers; the name: Kleppmann, 2016.)
+/// Send it with each write. A resource that rejects tokens below the largest it has seen is safe from a
+/// holder that lost its lock without noticing. Tokens are below 2^53, so every language can represent them
+/// exactly.
+///
+/// The idea is Chubby's sequencer (Burrows, "The Chubby lock service", 2006); the name is Kleppmann's (2016).
 ///
 /// ```
 /// use leasehold::FencingToken;
@@ -58,13 +60,7 @@ impl FencingToken {
     /// The largest token: 2^53 - 1.
     pub const MAX: u64 = (1 << 53) - 1;
 
-    /// Takes a number for a token, as read back from a resource.
-    ///
-    /// ```
-    /// # use leasehold::FencingToken;
-    /// let stored = 1_767_225_600_000_000; // what a resource remembers of it
-    /// assert_eq!(FencingToken::new(stored).get(), stored);
-    /// ```
+    /// Wraps a number, such as one stored with a resource.
     pub const fn new(number: u64) -> Self {
         Self(number)
     }
@@ -81,7 +77,7 @@ impl From<FencingToken> for u64 {
     }
 }
 
-/// For the columns of SQL databases. Tokens of stores are below 2^53; a larger one, which only [`FencingToken::new`] can make, becomes the largest `i64`.
+/// For SQL columns. Saturates, which can only affect a value made with [`FencingToken::new`].
 impl From<FencingToken> for i64 {
     fn from(token: FencingToken) -> Self {
         Self::try_from(token.0).unwrap_or(Self::MAX)
@@ -103,7 +99,7 @@ impl fmt::Display for FencingToken {
 /// # use leasehold::{Acquired, Claim, Held, Name, store::Store, stores::memory::MemoryStore};
 /// # let store = MemoryStore::new();
 /// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
-/// let Acquired::Granted(grant) = store.acquire(&claim).await? else { panic!("nobody has it") };
+/// let Acquired::Granted(grant) = store.acquire(&claim).await? else { panic!("the lock is busy") };
 /// println!("token {} for {:?}", grant.token, grant.ttl);
 /// # Ok(()) }
 /// ```
@@ -111,13 +107,13 @@ impl fmt::Display for FencingToken {
 pub struct Grant {
     /// The fencing token of this grant.
     pub token: FencingToken,
-    /// How long the store keeps it from the moment it answered; may differ from what was asked.
+    /// The lease, counted from the store's reply. May differ from the requested TTL.
     pub ttl: Duration,
-    /// Which of the store's connections the claim was presented on; 0 where that means nothing.
+    /// Identifies the connection that carried the claim; 0 if the store does not need it.
     pub session: u64,
 }
 
-/// A claim as its holder knows it: what a store needs to renew or release it.
+/// Everything a store needs to renew or release a claim.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -126,7 +122,7 @@ pub struct Grant {
 /// # use leasehold::{Acquired, Claim, Held, Name, store::Store, stores::memory::MemoryStore};
 /// # let store = MemoryStore::new();
 /// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
-/// let Acquired::Granted(grant) = store.acquire(&claim).await? else { panic!("nobody has it") };
+/// let Acquired::Granted(grant) = store.acquire(&claim).await? else { panic!("the lock is busy") };
 /// let held = Held::new(&claim, &grant);
 /// store.release(&held).await?;
 /// # Ok(()) }
@@ -136,38 +132,35 @@ pub struct Grant {
 pub struct Held {
     /// The lock.
     pub name: Name,
-    /// Whose claim.
+    /// The claim.
     pub id: ClaimId,
-    /// The token of the grant; `None` if the answer to the claim never came.
+    /// The token of the grant, or `None` if no grant was received.
     pub token: Option<FencingToken>,
-    /// For a renewal: how long from now it is to last at least. `None`: only confirm that it is still held.
+    /// For a renewal: the minimum lease from now on, or `None` to only confirm the lock.
     pub extend: Option<Duration>,
-    /// For a renewal: what it is bound to from now on.
+    /// For a renewal: the new binding.
     pub binding: Binding,
     /// The session of the grant.
     pub session: u64,
-    /// Whether a presentation of the claim may still be under way, so that release must forbid it for good.
+    /// Whether a request for the claim may still be in flight. If so, a release must leave a tombstone.
     pub suspect: bool,
-    /// Whether the claim may stand in line, so that release must take it out of there too.
+    /// Whether the claim may be queued. If so, a release must also remove it from the queue.
     pub waiting: bool,
 }
 
 impl Held {
-    /// What `claim` holds by `grant`; a renewal extends it by the claim's TTL.
+    /// A granted claim. Renewals extend it by the claim's TTL.
     pub fn new(claim: &Claim, grant: &Grant) -> Self {
         Self {
-            name: claim.name.clone(),
-            id: claim.id,
             token: Some(grant.token),
-            extend: Some(claim.ttl),
-            binding: claim.binding,
             session: grant.session,
             suspect: false,
             waiting: false,
+            ..Self::unanswered(claim)
         }
     }
 
-    /// What `claim` may hold, no answer having come: suspect, and in line if it was to queue.
+    /// A claim that got no reply. It may be granted, queued or still in flight.
     pub fn unanswered(claim: &Claim) -> Self {
         Self {
             name: claim.name.clone(),
@@ -181,13 +174,13 @@ impl Held {
         }
     }
 
-    /// What `claim` may hold that was put in line on `session`: the lock may have been handed to it meanwhile.
+    /// A claim that was queued on `session`. It may have been granted since.
     pub fn queued(claim: &Claim, session: u64) -> Self {
         Self { session, suspect: false, waiting: true, ..Self::unanswered(claim) }
     }
 }
 
-/// Somebody's hold of a lock, as others see it.
+/// The holder of a lock, as reported by the store.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -201,18 +194,18 @@ impl Held {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Holder {
-    /// Whose claim; `None` for a foreign holder.
+    /// The holder's claim; `None` for a foreign holder.
     pub id: Option<ClaimId>,
     /// The token of the grant; `None` for a foreign holder.
     pub token: Option<FencingToken>,
-    /// Time until it ends unless renewed; `None` if the store does not say or it never ends by itself.
+    /// The time until expiry; `None` if it is unknown or the lock never expires.
     #[serde(rename = "remaining_ms", serialize_with = "millis")]
     pub remaining: Option<Duration>,
-    /// When it was granted, in microseconds of the Unix epoch by the store's wall clock, if known.
+    /// The time of the grant on the store's wall clock, in microseconds since the Unix epoch, if known.
     pub since_unix_micros: Option<u64>,
-    /// What the holder says of itself.
+    /// The holder's description.
     pub record: Option<Record>,
-    /// For a holder that is not Leasehold's: the beginning of what stands in the store, safe to print.
+    /// For another library's lock: the start of its stored value, escaped for printing.
     pub foreign: Option<String>,
 }
 
@@ -246,7 +239,7 @@ impl fmt::Display for Holder {
     }
 }
 
-/// The answer to a claim. Busy is an answer, not an error.
+/// The reply to a claim. A busy lock is not an error.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -267,37 +260,37 @@ impl fmt::Display for Holder {
 pub enum Acquired {
     /// The claim holds the lock.
     Granted(Grant),
-    /// The claim waits in line.
+    /// The claim is queued.
     Queued(Ticket),
-    /// Somebody else holds it and the claim left no trace.
+    /// Another claim holds the lock, and this one was not stored.
     Busy(Holder),
 }
 
-/// The answer to a renewal.
+/// The reply to a renewal.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # let locks = leasehold::connect("memory:").await?;
 /// # let guard = locks.mutex("bill").lock().await?;
-/// use leasehold::Renewal;
+/// use leasehold::store::Renewal;
 /// let handle = guard.hand_over().await?;
 /// match locks.renew(&handle, leasehold::DEFAULT_TTL).await? {
 ///     Renewal::Renewed(left) => println!("for {left:?}"),
-///     Renewal::Lost => println!("somebody else may have it"),
+///     Renewal::Lost => println!("stop working"),
 /// }
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Renewal {
-    /// Still held, for this long from the moment the store answered.
+    /// The lock is held for this long, counted from the store's reply.
     Renewed(Duration),
-    /// No longer held; it will not come back.
+    /// The lock is no longer held. This is final.
     Lost,
 }
 
-/// The answer to a release.
+/// The reply to a release.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -306,18 +299,18 @@ pub enum Renewal {
 /// # let guard = locks.mutex("bill").lock().await?;
 /// use leasehold::Released;
 /// match guard.unlock().await? {
-///     Released::Released => println!("it was ours until now"),
-///     Released::NotHeld | Released::HeldByOther => println!("it had been lost before"),
+///     Released::Released => println!("held until now"),
+///     Released::NotHeld | Released::HeldByOther => println!("lost before the unlock"),
 /// }
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Released {
-    /// It was held by this claim and is free now.
+    /// The claim held the lock and has released it.
     Released,
-    /// Nobody held it: it had expired, was removed, or was released before.
+    /// The lock was already free: it had expired, or had been removed or released.
     NotHeld,
-    /// Somebody else holds it: the claim had lost it before. Theirs was not touched.
+    /// The claim had lost the lock, and another holds it now. Nothing was changed.
     HeldByOther,
 }
 
@@ -331,7 +324,7 @@ impl fmt::Display for Released {
     }
 }
 
-/// The answer to a revocation.
+/// The reply to a revocation.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -340,7 +333,7 @@ impl fmt::Display for Released {
 /// # use leasehold::{Acquired, Claim, Held, Name, store::Store, stores::memory::MemoryStore};
 /// # let store = MemoryStore::new();
 /// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
-/// use leasehold::Revoked;
+/// use leasehold::store::Revoked;
 /// let nobody = Held::unanswered(&claim);
 /// let by = Claim::new(claim.name.clone(), leasehold::clock::claim_id(), Duration::from_secs(5));
 /// assert_eq!(store.revoke(&nobody, &by).await?, Revoked::NotHeld);
@@ -349,11 +342,11 @@ impl fmt::Display for Released {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Revoked {
-    /// The claim has lost it, and the revoker's claim has it for so long from now, unless it is released before.
+    /// The revoker's claim now holds the lock for this long, unless it is released earlier.
     Revoked(Duration),
-    /// Nobody held it.
+    /// The lock was free.
     NotHeld,
-    /// Somebody else holds it, or the same claim by another grant: nothing was touched.
+    /// A different grant holds the lock, possibly of the same claim. Nothing was changed.
     HeldByOther,
 }
 
@@ -362,7 +355,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_bounded_and_the_reserved_prefix_is_refused() {
+    fn names_are_bounded_and_the_reserved_prefix_is_rejected() {
         for bad in ["", "leasehold:", "leasehold:{x}:fence:x", &"x".repeat(513), &"x".repeat(10 << 20)] {
             assert!(Name::new(bad).is_err(), "{bad:.20}");
         }
@@ -379,13 +372,13 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_safe_to_print() {
+    fn names_are_safe_to_print() {
         let name = Name::new(b"caf\xc3\xa9\n\x1b[31m\xff\xe2\x80\xae").unwrap();
         assert_eq!(name.to_string(), "café\\u{a}\\u{1b}[31m\\xff\\u{202e}");
     }
 
     #[test]
-    fn a_claim_id_reads_what_it_writes_and_nothing_else() {
+    fn claim_ids_round_trip_and_malformed_ones_are_rejected() {
         let id = ClaimId::from_bytes(*b"0123456789abcdef");
         assert_eq!(ClaimId::parse(&id.to_string()), Some(id));
         for bad in ["", "0", &"g".repeat(32), &"A".repeat(32), &"0".repeat(33), &"+".repeat(32)] {

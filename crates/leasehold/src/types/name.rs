@@ -1,4 +1,4 @@
-//! The name of a lock, and how bytes from others are shown.
+//! Lock names, and escaping of untrusted bytes for display.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,20 +6,20 @@ use std::sync::Arc;
 
 use serde::{Serialize, Serializer};
 
-/// The largest name, in bytes.
+/// The maximum length of a [`Name`].
 pub const MAX_NAME_BYTES: usize = 512;
-/// Names with this beginning belong to Leasehold's own keys and are refused.
+/// The prefix of Leasehold's internal keys. Lock names must not start with it.
 pub const RESERVED_PREFIX: &[u8] = b"leasehold:";
 
 /// The name of a lock: 1 to 512 bytes, compared byte for byte.
 ///
-/// Nothing is folded or normalised: `a`, `A`, `а` (Cyrillic) and `a ` are four locks. Any bytes will do, valid UTF-8
-/// or not, except names that begin with `leasehold:`, which Leasehold keeps for its own keys.
+/// There is no case folding or normalization: `a`, `A`, `а` (Cyrillic) and `a ` are four locks. Any bytes are
+/// allowed, including invalid UTF-8, but the prefix `leasehold:` is reserved.
 ///
-/// `Display` shows valid UTF-8 as it is and escapes the rest and every control character, so that a name is safe to print.
+/// `Display` escapes invalid UTF-8 and control characters, so a name is safe to print.
 ///
 /// ```
-/// use leasehold::Name;
+/// use leasehold::store::Name;
 /// assert_eq!(Name::new("tenant:17")?.to_string(), "tenant:17");
 /// # Ok::<(), leasehold::Error>(())
 /// ```
@@ -27,16 +27,10 @@ pub const RESERVED_PREFIX: &[u8] = b"leasehold:";
 pub struct Name(pub(super) Arc<[u8]>);
 
 impl Name {
-    /// Checks and takes a name.
+    /// Validates a name.
     ///
     /// # Errors
     /// [`InvalidName`] if it is empty, longer than 512 bytes or begins with `leasehold:`.
-    ///
-    /// ```
-    /// use leasehold::Name;
-    /// assert!(Name::new("any bytes\n").is_ok());
-    /// assert!(Name::new("").is_err() && Name::new("leasehold:x").is_err());
-    /// ```
     pub fn new(name: impl AsRef<[u8]>) -> Result<Self, InvalidName> {
         let bytes = name.as_ref();
         if bytes.is_empty() {
@@ -44,14 +38,15 @@ impl Name {
         }
         if bytes.len() > MAX_NAME_BYTES {
             return Err(InvalidName(format!(
-                "a lock's name has {} bytes, at most {MAX_NAME_BYTES} are allowed (it begins {}): name it by a digest instead",
+                "a lock's name has {} bytes, at most {MAX_NAME_BYTES} are allowed (it begins {}): \
+                 use a digest instead",
                 bytes.len(),
                 Escaped(&bytes[..24])
             )));
         }
         if bytes.starts_with(RESERVED_PREFIX) {
             return Err(InvalidName(format!(
-                "the name {} begins with leasehold:, which is kept for Leasehold's own keys",
+                "the name {} begins with leasehold:, which is reserved for Leasehold's own keys",
                 Escaped(&bytes[..bytes.len().min(48)])
             )));
         }
@@ -78,7 +73,7 @@ impl FromStr for Name {
     }
 }
 
-/// As text: a name that is valid UTF-8 as it is, any other as `Display` shows it.
+/// Serializes as a string: verbatim if the name is valid UTF-8, otherwise escaped as by `Display`.
 impl Serialize for Name {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match std::str::from_utf8(&self.0) {
@@ -94,10 +89,10 @@ impl fmt::Debug for Name {
     }
 }
 
-/// Why a name was refused, before anything was sent anywhere.
+/// The reason why a name is invalid.
 ///
 /// ```
-/// let error: leasehold::InvalidName = leasehold::Name::new("").unwrap_err();
+/// let error: leasehold::store::InvalidName = leasehold::store::Name::new("").unwrap_err();
 /// println!("{error}");
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,10 +112,10 @@ impl InvalidName {
     }
 }
 
-/// Bytes of a stranger, safe to print: valid UTF-8 stays, control characters and all else are escaped.
+/// Displays untrusted bytes safely, by escaping invalid UTF-8 and control characters.
 ///
 /// ```
-/// use leasehold::Escaped;
+/// use leasehold::store::Escaped;
 /// assert!(!Escaped(b"\x1b[2J").to_string().contains('\x1b')); // a terminal can show it
 /// ```
 #[derive(Clone, Copy, Debug)]
@@ -142,5 +137,6 @@ impl fmt::Display for Escaped<'_> {
 /// Control characters, and those that reorder or hide text on a terminal.
 fn is_deceptive(c: char) -> bool {
     c.is_control()
-        || matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
+        || matches!(c, '\u{61c}' | '\u{feff}')
+        || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
 }

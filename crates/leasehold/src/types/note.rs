@@ -1,17 +1,18 @@
-//! Small things that are written down beside a lock.
+//! Notes, and the reserved names under which they are stored.
 
 use std::time::Duration;
 
 use super::{ClaimId, InvalidName, MAX_NAME_BYTES, Name, RESERVED_PREFIX, Record};
 
-/// The most bytes of what [`Note`] goes by.
+/// The maximum length of a [`Note`]'s kind.
 pub const MAX_NOTE_KIND_BYTES: usize = 128;
-/// What the names of all notes begin with.
+/// The prefix of all note names.
 pub(crate) const NOTES: &[u8] = b"leasehold:note:";
 
-/// What somebody wrote down beside a lock, for a time: that it was broken, that its holder is asked to give it up, that a run is done.
+/// A small, expiring record attached to a lock, saying for example that the lock was broken, that its holder
+/// should release it, or that a run has finished.
 ///
-/// It is kept as a claim on a name of its own, which no lock of a user has and no listing of locks shows: with the same durability as locks.
+/// A note is stored as a claim on a reserved name, so it is as durable as a lock. Listings of locks omit it.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -26,37 +27,37 @@ pub(crate) const NOTES: &[u8] = b"leasehold:note:";
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Note {
-    /// Who wrote it, and what.
+    /// The author and the contents.
     pub record: Record,
-    /// When, in microseconds of the Unix epoch by the store's wall clock, if known.
+    /// The time of writing on the store's wall clock, in microseconds since the Unix epoch, if known.
     pub since_unix_micros: Option<u64>,
-    /// For how long it is still kept, if the store says.
+    /// The time until expiry, if known.
     pub remaining: Option<Duration>,
-    /// The claim by which it is kept.
+    /// The claim that stores the note.
     pub(crate) id: ClaimId,
 }
 
 impl Name {
-    /// The name by which a note of this kind beside this lock is kept: another one for each kind and lock.
+    /// The name under which a note is stored, unique for each kind and lock.
     ///
     /// # Errors
     /// [`InvalidName`] if the kind is empty or has more than 128 bytes.
     pub(crate) fn of_note(kind: &str, lock: &Self) -> Result<Self, InvalidName> {
         if kind.is_empty() || kind.len() > MAX_NOTE_KIND_BYTES {
             return Err(InvalidName::new(format!(
-                "what a note goes by has {} bytes; 1 to {MAX_NOTE_KIND_BYTES} are allowed",
+                "a note's kind has {} bytes; 1 to {MAX_NOTE_KIND_BYTES} are allowed",
                 kind.len()
             )));
         }
-        // The length says where the kind ends, whatever is in it.
+        // The length prefix allows any character in the kind.
         let bytes =
             [NOTES, kind.len().to_string().as_bytes(), b":", kind.as_bytes(), b":", lock.as_bytes()].concat();
         debug_assert!(bytes.starts_with(RESERVED_PREFIX) && lock.as_bytes().len() <= MAX_NAME_BYTES);
         Ok(Self(bytes.into()))
     }
 
-    /// A name as read from a store: that of a lock or of a note.
-    #[allow(dead_code, reason = "the memory store, which may be the only one, keeps names as they are")]
+    /// Validates a name read from a store, which may be a lock's or a note's.
+    #[allow(dead_code, reason = "unused in a build with only the memory store")]
     pub(crate) fn stored(bytes: impl AsRef<[u8]>) -> Option<Self> {
         let note = || Some(Self(bytes.as_ref().into())).filter(|name| name.note_parts().is_some());
         Self::new(&bytes).ok().or_else(note)
@@ -75,7 +76,6 @@ impl Name {
         self.0.starts_with(prefix) && self.is_of_note() == prefix.starts_with(NOTES)
     }
 
-    /// Whether it is the name of a note, and no lock's.
     pub(crate) fn is_of_note(&self) -> bool {
         self.0.starts_with(NOTES)
     }
@@ -86,13 +86,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_and_lock_has_a_name_of_its_own() {
+    fn note_names_are_unique_per_kind_and_lock() {
         let of = |kind: &str, lock: &str| Name::of_note(kind, &Name::new(lock).unwrap()).unwrap();
         assert_eq!(of("break", "a").as_bytes(), b"leasehold:note:5:break:a");
         assert_ne!(of("a:b", "c"), of("a", "b:c"));
         assert_ne!(of("a", "1:b"), of("a:1", "b"));
         assert!(of("break", "a").is_of_note() && !Name::new("note:5:break:a").unwrap().is_of_note());
-        assert!(Name::new(of("break", "a").as_bytes()).is_err(), "no user can take it for a lock");
+        assert!(Name::new(of("break", "a").as_bytes()).is_err(), "not valid as a lock name");
         assert_eq!(of("a:1:", "2:b").note_parts(), Some(("a:1:".into(), Name::new("2:b").unwrap())));
         for bad in ["", "9:a:b", "x:a:b", "1:ab", "1:a:"] {
             assert_eq!(Name::stored(format!("leasehold:note:{bad}")), None, "{bad}");

@@ -1,24 +1,25 @@
-//! Whose hold and whose wait: the unit of work that deadlock detection goes by.
+//! Owners: the units of work between which deadlocks are detected.
 
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
 use super::{ClaimId, Escaped};
 
-/// The longest text of an [`Owner`], in bytes.
+/// The maximum length of an [`Owner`]'s text.
 pub const MAX_OWNER_BYTES: usize = 128;
 
-/// A unit of work that takes several locks: one request, one job, one order being checked out.
+/// A unit of work that takes several locks, such as a request or a job.
 ///
-/// Give it to every [`Mutex`](crate::Mutex::owner) that the unit locks, and a circle of units that wait for each other is
-/// found, over any number of processes: one of them gets [`ErrorKind::Deadlock`](crate::ErrorKind::Deadlock) and the others
-/// go on. Locks without an owner take no part.
+/// Set it on every [`Mutex`](crate::Mutex::owner) that the unit locks. Leasehold then detects cycles of
+/// owners waiting for each other, across any number of processes. One of them gets
+/// [`ErrorKind::Deadlock`](crate::ErrorKind::Deadlock) and the others continue. Locks without an owner are
+/// ignored.
 ///
-/// **One unit of work does one thing at a time**: while it waits for a lock it does nothing else, and above all releases
-/// nothing. That is what makes a circle of waits a deadlock. Two tasks that go on independently of each other are two
-/// units: give each its own.
+/// **An owner must be sequential**: while it waits for a lock, it must not release another. Only then is a
+/// cycle a deadlock. Give independent tasks separate owners.
 ///
-/// Cheap to clone. `Display` gives the text; [`existing`](Self::existing) reads it back, in another process for instance.
+/// Cheap to clone. To use an owner in another process, pass its `Display` text to
+/// [`existing`](Self::existing).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -34,16 +35,8 @@ pub const MAX_OWNER_BYTES: usize = 128;
 pub struct Owner(Arc<str>);
 
 impl Owner {
-    /// The unit of work that has this text already: what `Display` of an owner wrote elsewhere, or an identity of your
-    /// own. It must be unique: two units with one text are one, and the locks of one would look like the other's.
-    ///
-    /// ```
-    /// use leasehold::Owner;
-    /// let here = Owner::new("checkout 17");
-    /// let there = Owner::existing(&here.to_string())?; // sent along with the job
-    /// assert_eq!(here, there);
-    /// # Ok::<(), leasehold::Error>(())
-    /// ```
+    /// Restores an owner from its `Display` text, or creates one from your own identifier. The text must be
+    /// unique, because units of work with equal text count as one owner.
     ///
     /// # Errors
     /// [`InvalidOwner`] if it is empty, longer than 128 bytes, or has characters that are not safe to print.
@@ -57,16 +50,16 @@ impl Owner {
                 "an owner's text has {length} bytes, at most {MAX_OWNER_BYTES} are allowed"
             )));
         }
-        let shown = Escaped(text.as_bytes()).to_string();
-        if shown != text {
+        let escaped = Escaped(text.as_bytes()).to_string();
+        if escaped != text {
             return Err(InvalidOwner(format!(
-                "an owner's text has characters that are not safe to print: {shown}"
+                "an owner's text has characters that are not safe to print: {escaped}"
             )));
         }
         Ok(Self(text.into()))
     }
 
-    /// `label`, made safe to print and cut to what fits, and 64 of the bits of `unique`.
+    /// Escapes `label`, truncates it to fit, and appends 64 bits of `unique`.
     pub(crate) fn labelled(label: &str, unique: ClaimId) -> Self {
         let unique = format!("#{:.16}", unique.to_string());
         let mut text = String::new();
@@ -99,10 +92,10 @@ impl fmt::Debug for Owner {
     }
 }
 
-/// Why a text was refused as an [`Owner`].
+/// The reason why a text is not a valid [`Owner`].
 ///
 /// ```
-/// let error: leasehold::InvalidOwner = leasehold::Owner::existing("").unwrap_err();
+/// let error: leasehold::store::InvalidOwner = leasehold::Owner::existing("").unwrap_err();
 /// println!("{error}");
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -125,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn one_label_makes_two_owners() {
+    fn equal_labels_make_distinct_owners() {
         let (one, other) = (Owner::labelled("job", unique(1)), Owner::labelled("job", unique(2)));
         assert_eq!(one.to_string(), "job#0101010101010101");
         assert_ne!(one, other);
@@ -133,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_the_label_an_owner_can_be_printed_carried_and_read_back() {
+    fn any_label_makes_a_printable_owner_that_round_trips() {
         for label in ["a\n\x1b[2J\u{202e}", &"é".repeat(500), &"\n".repeat(100), "caf\u{e9}", "\\u{a}"] {
             let owner = Owner::labelled(label, unique(255));
             assert!(owner.as_str().len() <= MAX_OWNER_BYTES, "{owner}");
@@ -144,10 +137,10 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_is_empty_long_or_unsafe_is_refused() {
+    fn empty_long_or_unsafe_text_is_rejected() {
         for bad in ["", "a\nb", "\u{202e}", &"x".repeat(129)] {
-            let refusal = Owner::existing(bad).unwrap_err().to_string();
-            assert!(!refusal.contains('\n') && refusal.len() < 200, "{refusal}");
+            let error = Owner::existing(bad).unwrap_err().to_string();
+            assert!(!error.contains('\n') && error.len() < 200, "{error}");
         }
         assert!(Owner::existing(&"x".repeat(128)).is_ok());
     }

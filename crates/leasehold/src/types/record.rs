@@ -1,20 +1,20 @@
-//! What a holder says of itself.
+//! The description stored with a claim.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 
-/// What people are told about a holder. Shown by `inspect`, never used for a decision.
+/// Describes a holder or waiter. Returned by `inspect`; never affects who is granted a lock.
 ///
 /// ```
-/// use leasehold::Record;
+/// use leasehold::admin::Record;
 /// let record = Record { label: Some("nightly run".into()), ..Record::of_this_process() };
 /// assert_eq!(Record::decode(record.encode().as_bytes()), Some(record));
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The unit of work that owns the claim, if the user named one: the text of an [`Owner`](crate::Owner).
+    /// The text of the claim's [`Owner`](crate::Owner), if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// Host name.
@@ -26,7 +26,7 @@ pub struct Record {
     /// Why the lock is taken.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
-    /// Whatever else the user wants shown.
+    /// User-defined key-value pairs.
     #[serde(default, rename = "meta", skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
 }
@@ -37,19 +37,19 @@ fn is_zero(n: &u32) -> bool {
 }
 
 impl Record {
-    /// What this process says of itself: host and process id, and nothing else.
+    /// A record with only this process's host name and process id.
     pub fn of_this_process() -> Self {
         static HOST: OnceLock<String> = OnceLock::new();
         let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
         Self { host: HOST.get_or_init(host).clone(), pid: std::process::id(), ..Self::default() }
     }
 
-    /// The record as the text that stores keep: one line of JSON.
+    /// Encodes the record in its stored form, a single line of JSON.
     pub fn encode(&self) -> String {
         serde_json::to_string(self).unwrap_or_else(|_| "{}".into())
     }
 
-    /// Reads a record; `None` if the text is no record.
+    /// Decodes a stored record. Returns `None` if it is malformed.
     pub fn decode(text: &[u8]) -> Option<Self> {
         serde_json::from_slice(text).ok()
     }

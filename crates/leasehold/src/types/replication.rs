@@ -1,38 +1,32 @@
-//! What is asked of a store's replicas.
+//! Replication requirements for a grant.
 
 use std::time::Duration;
 
-/// How many replicas are to have a grant, and for how long they are waited for.
+/// How many replicas must acknowledge a grant, and how long to wait for them.
 ///
 /// ```
 /// use std::time::Duration;
-/// let wish = leasehold::Replication::new(2, Duration::from_secs(1)).on_disk(true);
-/// assert_eq!(wish.replicas, 2);
+/// let replication = leasehold::store::Replication::new(2, Duration::from_secs(1)).on_disk(true);
+/// assert_eq!(replication.replicas, 2);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Replication {
-    /// How many: one at least.
+    /// The number of replicas, at least one.
     pub replicas: u32,
-    /// How long they are waited for: a millisecond at least.
+    /// The time to wait, at least a millisecond.
     pub timeout: Duration,
-    /// Whether they must have it on their disks too.
+    /// Whether the replicas must also write the grant to disk.
     pub on_disk: bool,
 }
 
 impl Replication {
-    /// So many replicas, in memory, within this time.
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// let wish = leasehold::Replication::new(1, Duration::from_secs(1));
-    /// assert!(!wish.on_disk);
-    /// ```
+    /// Requires `replicas` in-memory copies within `timeout`.
     pub fn new(replicas: u32, timeout: Duration) -> Self {
         Self { replicas, timeout, on_disk: false }
     }
 
-    /// The same, on their disks or not.
+    /// Sets whether the replicas must also write the grant to disk.
     #[must_use]
     pub fn on_disk(mut self, on_disk: bool) -> Self {
         self.on_disk = on_disk;

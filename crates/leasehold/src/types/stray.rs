@@ -1,20 +1,21 @@
-//! Characters that come into a setting unseen: from a file saved on Windows, a secret with a line break at its end, quotes that
-//! no shell removed.
+//! Detects characters that end up in a URL by accident: Windows line endings, a secret's trailing newline, or
+//! quotes that no shell removed.
 
-/// What to do about such a character in `url`.
+/// The advice for a stray character in `url`.
 pub(crate) fn stray_advice(url: &str) -> &'static str {
     let scheme = url.trim_start_matches(is_stray).split(':').next().unwrap_or_default();
     if scheme.eq_ignore_ascii_case("sqlite") {
-        // The path is taken as it is: with %XX it names another file than the one that older releases made.
-        return "remove it; if programs use a file with it in its path, first stop them all and rename the file, and its -wal if there is one";
+        // SQLite paths are not percent-decoded, so %XX would name a different file.
+        return "remove it; if programs already use that path, first stop them all and rename the file, \
+                and its -wal if there is one";
     }
-    "remove it, or write it as %XX if it is meant"
+    "remove it, or write it as %XX if it is intended"
 }
 
-/// The first such character of a URL, for people. Nothing is removed: a release or a program that does not remove the same would
-/// take other locks.
+/// Describes the first stray character in a URL. Trimming it would be unsafe: a program that does not trim
+/// would use different locks.
 pub(crate) fn stray_character(url: &str) -> Option<String> {
-    let what = |c: char| match c {
+    let describe = |c: char| match c {
         '\r' => "a carriage return (was a file saved on Windows?)".to_owned(),
         '\n' => "a line break".to_owned(),
         '\t' => "a tab".to_owned(),
@@ -23,33 +24,33 @@ pub(crate) fn stray_character(url: &str) -> Option<String> {
         c => format!("the character U+{:04X}", u32::from(c)),
     };
     if let Some(control) = url.chars().find(|c| c.is_control()) {
-        return Some(format!("the URL contains {}", what(control)));
+        return Some(format!("the URL contains {}", describe(control)));
     }
     let at_ends = |text: &str| {
         text.chars().next().filter(|&c| is_stray(c)).or(text.chars().next_back().filter(|&c| is_stray(c)))
     };
     if let Some(c) = at_ends(url) {
-        return Some(format!("the URL begins or ends with {}", what(c)));
+        return Some(format!("the URL begins or ends with {}", describe(c)));
     }
-    let (place, query) = url.split_once('?').unwrap_or((url, ""));
+    let (base, query) = url.split_once('?').unwrap_or((url, ""));
     let values = query.split('&').map(|pair| pair.split_once('=').map_or(pair, |(_, value)| value));
-    parts_of(place)
+    parts_of(base)
         .chain(values)
         .find_map(at_ends)
-        .map(|c| format!("a part of the URL begins or ends with {}", what(c)))
+        .map(|c| format!("a part of the URL begins or ends with {}", describe(c)))
 }
 
-/// What a URL has before its parameters: all behind the scheme, and where that is a host and a path, each part between slashes. A
-/// login is passed over, for a password may have any character.
-fn parts_of(place: &str) -> impl Iterator<Item = &str> {
-    let rest = place.split_once(':').map_or(place, |(_, rest)| rest);
+/// The parts to check in a URL without its query: the whole, everything after the scheme, and, if there is a
+/// host, the hosts and each path segment. Skips credentials, because a password may contain any character.
+fn parts_of(base: &str) -> impl Iterator<Item = &str> {
+    let rest = base.split_once(':').map_or(base, |(_, rest)| rest);
     let parts = rest.strip_prefix("//").filter(|parts| !parts.starts_with('/')).unwrap_or_default();
     let (authority, path) = parts.split_once('/').unwrap_or((parts, ""));
     let hosts = authority.rsplit('@').next();
-    [place, rest].into_iter().chain(hosts).chain(path.split('/'))
+    [base, rest].into_iter().chain(hosts).chain(path.split('/'))
 }
 
-/// Whether no URL begins or ends with it: a space, a quotation mark, or what is not to be seen, such as a byte order mark.
+/// Whitespace, quotation marks, and invisible characters such as a byte order mark.
 fn is_stray(c: char) -> bool {
     c.is_whitespace()
         || matches!(c, '"' | '\'' | '`' | '\u{ad}' | '\u{feff}')
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_character_that_got_into_a_url_unseen_is_named() {
+    fn stray_characters_are_named() {
         for (url, part) in [
             ("sqlite:/a.db\r", "carriage return"),
             ("redis://h\n", "line break"),

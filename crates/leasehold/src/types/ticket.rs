@@ -1,14 +1,14 @@
-//! A place in line, as the one who waits knows it.
+//! A waiter's view of its queue entry.
 
 use super::{Claim, ClaimId, Holder, Name};
 
-/// A place in line.
+/// A waiter's position in a queue.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # let locks = leasehold::connect("memory:").await?;
-/// let bill = locks.mutex("bill").on_wait(|ticket: &leasehold::Ticket| {
+/// let bill = locks.mutex("bill").on_wait(|ticket: &leasehold::store::Ticket| {
 ///     println!("{:?} ahead, held by {:?}", ticket.ahead(), ticket.holder());
 /// });
 /// # bill.lock().await?;
@@ -19,9 +19,9 @@ use super::{Claim, ClaimId, Holder, Name};
 pub struct Ticket {
     /// The lock.
     pub name: Name,
-    /// Who waits.
+    /// The waiting claim.
     pub id: ClaimId,
-    /// Which of the store's connections the claim was presented on; 0 where that means nothing.
+    /// Identifies the connection that carried the claim; 0 if the store does not need it.
     pub session: u64,
     ahead: Option<u64>,
     holder: Option<Holder>,
@@ -29,57 +29,57 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    /// A place in line for `claim`.
+    /// A ticket for a queued claim.
     pub fn new(claim: &Claim) -> Self {
         let (name, id) = (claim.name.clone(), claim.id);
         Self { name, id, session: 0, ahead: None, holder: None, is_queued: true }
     }
 
-    /// For a store without a line that wakes its waiters all the same: nothing of the claim is kept there, and whoever comes
-    /// first when the lock is free has it.
+    /// A ticket from a store that notifies waiters but has no queue. The claim is not stored, and the first
+    /// to ask for the free lock gets it.
     pub fn without_queue(claim: &Claim) -> Self {
         Self { is_queued: false, ..Self::new(claim) }
     }
 
-    /// The same place, presented on that connection.
+    /// Sets [`session`](Self::session).
     #[must_use]
     pub fn with_session(mut self, session: u64) -> Self {
         self.session = session;
         self
     }
 
-    /// The same place, with so many before it.
+    /// Sets the number of waiters ahead.
     #[must_use]
     pub fn with_ahead(mut self, ahead: u64) -> Self {
         self.ahead = Some(ahead);
         self
     }
 
-    /// The same place, behind that holder.
+    /// Sets the current holder.
     #[must_use]
     pub fn with_holder(mut self, holder: Option<Holder>) -> Self {
         self.holder = holder;
         self
     }
 
-    /// The same place, with so many before it as that one, behind that one's holder.
+    /// Copies the position and the holder from `other`.
     #[must_use]
     pub(crate) fn updated_from(mut self, other: &Self) -> Self {
         (self.ahead, self.holder) = (other.ahead, other.holder.clone());
         self
     }
 
-    /// Whether it is a place in a line that the store keeps.
+    /// Whether the store keeps the claim in a queue.
     pub fn is_queued(&self) -> bool {
         self.is_queued
     }
 
-    /// How many waiters were ahead when the store last said: 0 is the next in line. `None` if the store does not say.
+    /// The number of waiters ahead (0 at the head of the queue), as last reported by the store.
     pub fn ahead(&self) -> Option<u64> {
         self.ahead
     }
 
-    /// Who held the lock when the store last said.
+    /// The holder, as last reported by the store.
     pub fn holder(&self) -> Option<&Holder> {
         self.holder.as_ref()
     }

@@ -1,6 +1,6 @@
-//! The clauses about what is done to a lock by others than its holder.
+//! Clauses about operations by others than the holder: revocation, handles and notes.
 
-use super::steps::{GRACE, TTL, claim, fresh, grain, granted, refused, released, renewed};
+use super::steps::{GRACE, TTL, claim, expect_grant, poll_interval, rejected, release, renew, unique_name};
 use crate::clock;
 use crate::store::Store;
 use crate::store::note;
@@ -8,118 +8,118 @@ use crate::types::{
     Acquired, Binding, Claim, FencingToken, Grant, Held, Name, Query, Record, Released, Renewal, Revoked,
 };
 
-/// Clause 14: a lock is revoked from the grant that has it, and from no other; then the revoker's claim has it.
+/// Clause 14: revocation affects only the specified grant, and transfers the lock to the revoker's claim.
 pub async fn a_lock_is_revoked_from_one_grant_only(store: &dyn Store) {
-    let name = fresh("revoked");
+    let name = unique_name("revoked");
     let nobody = Held { token: Some(FencingToken::new(1)), ..Held::unanswered(&claim(&name, TTL)) };
-    assert_eq!(revoked(store, &nobody, &claim(&name, TTL)).await, Revoked::NotHeld);
+    assert_eq!(revoke(store, &nobody, &claim(&name, TTL)).await, Revoked::NotHeld);
     let mine = claim(&name, TTL);
-    let grant = granted(store, &mine).await;
+    let grant = expect_grant(store, &mine).await;
     let held = Held::new(&mine, &grant);
     let old = Held { token: Some(FencingToken::new(grant.token.get() - 1)), ..held.clone() };
     let stranger = Held { id: clock::claim_id(), ..held.clone() };
     for other in [&old, &stranger] {
-        assert_eq!(revoked(store, other, &claim(&name, TTL)).await, Revoked::HeldByOther);
+        assert_eq!(revoke(store, other, &claim(&name, TTL)).await, Revoked::HeldByOther);
     }
-    assert!(matches!(renewed(store, &held).await, Renewal::Renewed(_)), "a wrong token changed nothing");
+    assert!(matches!(renew(store, &held).await, Renewal::Renewed(_)), "a wrong token changed nothing");
     let waiter = claim(&name, TTL).with_queue(true);
-    refused(store, &waiter).await;
-    // Known by claim and token alone, as an operator knows it.
+    expect_busy(store, &waiter).await;
+    // An operator knows only the claim and the token.
     let seen = Held { session: 0, ..held.clone() };
     let by = claim(&name, TTL).with_binding(Binding::Expiry);
-    let Revoked::Revoked(span) = revoked(store, &seen, &by).await else { panic!("it was held") };
+    let Revoked::Revoked(span) = revoke(store, &seen, &by).await else { panic!("the lock was not revoked") };
     assert!(!span.is_zero() && span <= TTL, "{span:?}");
-    // Asked again, as after a reply that got lost: the same answer, and nothing more is done.
-    let Revoked::Revoked(again) = revoked(store, &seen, &by).await else { panic!("by the same claim") };
+    // A retry, as after a lost reply, gets the same reply and has no further effect.
+    let Revoked::Revoked(again) = revoke(store, &seen, &by).await else { panic!("the retry failed") };
     assert!(!again.is_zero() && again <= TTL, "{again:?}");
-    assert_eq!(renewed(store, &held).await, Renewal::Lost);
-    assert_ne!(released(store, &held).await, Released::Released);
-    assert_eq!(revoked(store, &seen, &claim(&name, TTL)).await, Revoked::HeldByOther, "by another claim");
-    // A late or repeated presentation of the claim that lost it does not get it back.
+    assert_eq!(renew(store, &held).await, Renewal::Lost);
+    assert_ne!(release(store, &held).await, Released::Released);
+    assert_eq!(revoke(store, &seen, &claim(&name, TTL)).await, Revoked::HeldByOther, "by another claim");
+    // Resending the revoked claim does not restore it.
     let late = store.acquire(&mine).await;
     assert!(!matches!(late, Ok(Acquired::Granted(_))), "{late:?}");
-    refused(store, &waiter).await;
-    refused(store, &claim(&name, TTL)).await;
+    expect_busy(store, &waiter).await;
+    expect_busy(store, &claim(&name, TTL)).await;
     let by = Held { suspect: false, ..Held::unanswered(&by) };
-    assert_eq!(released(store, &by).await, Released::Released);
-    let next = free_or_handed(store, &waiter).await;
+    unlock(store, &by).await;
+    let next = poll_for_grant(store, &waiter).await;
     assert!(next.token > grant.token, "{next:?} after {grant:?}");
-    assert_eq!(released(store, &Held::new(&waiter, &next)).await, Released::Released);
-    assert_eq!(revoked(store, &held, &claim(&name, TTL)).await, Revoked::NotHeld);
+    unlock(store, &Held::new(&waiter, &next)).await;
+    assert_eq!(revoke(store, &held, &claim(&name, TTL)).await, Revoked::NotHeld);
 }
 
-/// The grant of a claim that waited and whose turn it is.
-async fn free_or_handed(store: &dyn Store, waiter: &Claim) -> Grant {
-    let latest = clock::now().plus(GRACE);
+/// Polls until `waiter` is granted the lock.
+async fn poll_for_grant(store: &dyn Store, waiter: &Claim) -> Grant {
+    let deadline = clock::now().plus(GRACE);
     loop {
-        match store.acquire(waiter).await.expect("an acquire is answered") {
+        match store.acquire(waiter).await.expect("acquire failed") {
             Acquired::Granted(grant) => return grant,
-            _ if clock::now() < latest => clock::sleep(grain(store, 5)).await,
-            other => panic!("{} should have passed on by now: {other:?}", waiter.name),
+            _ if clock::now() < deadline => clock::sleep(poll_interval(store, 5)).await,
+            other => panic!("{} should have been handed off by now: {other:?}", waiter.name),
         }
     }
 }
 
-async fn revoked(store: &dyn Store, held: &Held, by: &Claim) -> Revoked {
-    store.revoke(held, by).await.expect("a revocation is answered")
+async fn revoke(store: &dyn Store, held: &Held, by: &Claim) -> Revoked {
+    store.revoke(held, by).await.expect("revoke failed")
 }
 
-/// Clause 15: a hold is known by its claim and its token alone.
+/// Clause 15: a claim id and a token are enough to renew and release a lock.
 pub async fn a_hold_is_known_by_its_claim(store: &dyn Store) {
     for renewed_by_holder in [false, true] {
-        let name = fresh("known");
+        let name = unique_name("known");
         let mine = claim(&name, TTL).with_renewals(renewed_by_holder);
-        let grant = granted(store, &mine).await;
-        let handed = Held { binding: Binding::Expiry, ..Held::new(&mine, &grant) };
-        assert!(matches!(renewed(store, &handed).await, Renewal::Renewed(_)));
-        let known = Held { session: 0, ..handed };
-        assert!(matches!(renewed(store, &known).await, Renewal::Renewed(left) if left <= TTL));
+        let grant = expect_grant(store, &mine).await;
+        let detached = Held { binding: Binding::Expiry, ..Held::new(&mine, &grant) };
+        assert!(matches!(renew(store, &detached).await, Renewal::Renewed(_)));
+        let known = Held { session: 0, ..detached };
+        assert!(matches!(renew(store, &known).await, Renewal::Renewed(left) if left <= TTL));
         let other = Held { token: Some(FencingToken::new(grant.token.get() - 1)), ..known.clone() };
-        assert_eq!(renewed(store, &other).await, Renewal::Lost, "another token");
-        assert!(matches!(renewed(store, &known).await, Renewal::Renewed(_)));
-        assert_eq!(released(store, &known).await, Released::Released);
-        assert_eq!(renewed(store, &known).await, Renewal::Lost);
-        assert_eq!(released(store, &known).await, Released::NotHeld);
+        assert_eq!(renew(store, &other).await, Renewal::Lost, "another token");
+        assert!(matches!(renew(store, &known).await, Renewal::Renewed(_)));
+        unlock(store, &known).await;
+        assert_eq!(renew(store, &known).await, Renewal::Lost);
+        assert_eq!(release(store, &known).await, Released::NotHeld);
     }
 }
 
-/// Clause 16: notes are claims on names that no lock has, and no listing shows them.
+/// Clause 16: notes are claims on reserved names, which listings of locks omit.
 pub async fn notes_are_no_locks(store: &dyn Store) {
-    let lock = fresh("noted");
+    let lock = unique_name("noted");
     let kind = "a kind: of\n\u{e9} {note}/%";
-    assert_eq!(note::read(store, kind, &lock).await.expect("answered"), None);
+    assert_eq!(note::read(store, kind, &lock).await.expect("request failed"), None);
     let mut record = Record { label: Some("first".into()), ..Record::of_this_process() };
     record.metadata.insert("key".into(), "value".into());
-    note::write(store, kind, &lock, &record, TTL).await.expect("written");
-    let read = note::read(store, kind, &lock).await.expect("answered").expect("it was written");
+    note::write(store, kind, &lock, &record, TTL).await.expect("write failed");
+    let read = note::read(store, kind, &lock).await.expect("request failed").expect("the note is missing");
     assert_eq!(read.record, record);
-    // The lock itself is another name, and free.
+    // The note does not occupy the lock.
     let mine = claim(&lock, TTL);
-    let held = Held::new(&mine, &granted(store, &mine).await);
-    assert!(matches!(renewed(store, &held).await, Renewal::Renewed(_)));
+    let held = Held::new(&mine, &expect_grant(store, &mine).await);
+    assert!(matches!(renew(store, &held).await, Renewal::Renewed(_)));
     for prefix in [&b""[..], b"leasehold:", lock.as_bytes()] {
         let names = listed(store, prefix).await;
         assert!(names.iter().all(|name| !name.is_of_note()), "{names:?}");
         assert_eq!(names.contains(&lock), lock.as_bytes().starts_with(prefix), "{names:?}");
     }
-    assert_eq!(released(store, &held).await, Released::Released);
+    unlock(store, &held).await;
     record.label = Some("second".into());
-    note::write(store, kind, &lock, &record, TTL).await.expect("written over");
-    let read = note::read(store, kind, &lock).await.expect("answered").expect("it was written");
+    note::write(store, kind, &lock, &record, TTL).await.expect("write failed");
+    let read = note::read(store, kind, &lock).await.expect("request failed").expect("the note is missing");
     assert_eq!(read.record.label.as_deref(), Some("second"));
-    assert_eq!(note::read(store, "another", &lock).await.expect("answered"), None);
+    assert_eq!(note::read(store, "another", &lock).await.expect("request failed"), None);
     for _ in 0..2 {
-        note::erase(store, kind, &lock).await.expect("erased");
-        assert_eq!(note::read(store, kind, &lock).await.expect("answered"), None);
+        note::erase(store, kind, &lock).await.expect("erase failed");
+        assert_eq!(note::read(store, kind, &lock).await.expect("request failed"), None);
     }
 }
 
-/// The names of all locks held that begin so.
+/// The names of all held locks that start with `prefix`.
 async fn listed(store: &dyn Store, prefix: &[u8]) -> Vec<Name> {
     let (mut names, mut after) = (Vec::new(), None);
     loop {
         let query = Query::Prefix { prefix: prefix.into(), after, limit: 500 };
-        let page = store.inspect(&query).await.expect("answered");
+        let page = store.inspect(&query).await.expect("request failed");
         names.extend(page.items.into_iter().map(|view| view.name));
         after = page.next;
         if after.is_none() {

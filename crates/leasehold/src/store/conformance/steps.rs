@@ -1,4 +1,4 @@
-//! What the clauses have in common: names and claims, requests whose answer is known, and how long things take.
+//! Helpers shared by the checks.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,94 +10,96 @@ use crate::types::{
 };
 
 pub(super) const TTL: Duration = Duration::from_secs(30);
-/// How long one who gives up stands in line at most: far shorter than a lease.
-pub(super) const MOMENT: Duration = Duration::from_millis(100);
+/// How long a waiter stays queued before it is cancelled. Much shorter than a lease.
+pub(super) const BRIEF_WAIT: Duration = Duration::from_millis(100);
 
-/// A name that no other test and no other run has.
-pub(super) fn fresh(what: &str) -> Name {
+/// A name that is unique across tests and runs.
+pub(super) fn unique_name(what: &str) -> Name {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     Name::new(format!("conformance:{}:{count}:{what}", &clock::claim_id().to_string()[..12]))
-        .expect("it is valid")
+        .expect("a valid name")
 }
 
 pub(super) fn claim(name: &Name, ttl: Duration) -> Claim {
     Claim::new(name.clone(), clock::claim_id(), ttl)
 }
 
-/// Presents a claim until it is answered: clause 10 says that an unknown outcome is resolved by presenting it again.
-pub(super) async fn presented(store: &dyn Store, claim: &Claim) -> Result<Acquired> {
-    let latest = clock::now().plus(GRACE);
+/// Sends a claim, resending it while the outcome is unknown (clause 10).
+pub(super) async fn submit(store: &dyn Store, claim: &Claim) -> Result<Acquired> {
+    let deadline = clock::now().plus(GRACE);
     loop {
         match store.acquire(claim).await {
-            Err(error) if error.kind() == ErrorKind::Unknown && clock::now() < latest => {}
-            answer => return answer,
+            Err(error) if error.kind() == ErrorKind::Unknown && clock::now() < deadline => {}
+            reply => return reply,
         }
     }
 }
 
-pub(super) async fn granted(store: &dyn Store, claim: &Claim) -> Grant {
-    let latest = clock::now().plus(GRACE);
+pub(super) async fn expect_grant(store: &dyn Store, claim: &Claim) -> Grant {
+    let deadline = clock::now().plus(GRACE);
     let mut is_unknown = false;
     loop {
         match store.acquire(claim).await {
             Ok(Acquired::Granted(grant)) => return grant,
-            Err(error) if error.kind() == ErrorKind::Unknown && clock::now() < latest => is_unknown = true,
-            // What it was granted without an answer may still be on its way back.
-            Ok(Acquired::Busy(_)) if is_unknown && clock::now() < latest => {}
+            Err(error) if error.kind() == ErrorKind::Unknown && clock::now() < deadline => is_unknown = true,
+            // The store may still be undoing a grant whose reply was lost.
+            Ok(Acquired::Busy(_)) if is_unknown && clock::now() < deadline => {}
             other => panic!("{} should have been granted: {other:?}", claim.name),
         }
-        clock::sleep(grain(store, 2)).await;
+        clock::sleep(poll_interval(store, 2)).await;
     }
 }
 
-pub(super) async fn refused(store: &dyn Store, claim: &Claim) -> Option<Holder> {
-    match presented(store, claim).await {
+pub(super) async fn expect_busy(store: &dyn Store, claim: &Claim) -> Option<Holder> {
+    match submit(store, claim).await {
         Ok(Acquired::Busy(holder)) => Some(holder),
         Ok(Acquired::Queued(_)) => None,
         other => panic!("{} should have been busy: {other:?}", claim.name),
     }
 }
 
-pub(super) async fn released(store: &dyn Store, held: &Held) -> Released {
-    store.release(held).await.expect("a release is answered")
+pub(super) async fn release(store: &dyn Store, held: &Held) -> Released {
+    store.release(held).await.expect("release failed")
 }
 
-pub(super) async fn renewed(store: &dyn Store, held: &Held) -> Renewal {
-    let mut answers = store.renew(std::slice::from_ref(held)).await;
-    assert_eq!(answers.len(), 1, "one answer for each item");
-    answers.remove(0).expect("a renewal is answered")
+/// Releases a lock that must still be held.
+pub(super) async fn unlock(store: &dyn Store, held: &Held) {
+    assert_eq!(released(store, held).await, Released::Released, "{}", held.name);
 }
 
-/// The moment by which `name` is free, waited for as a waiter would: by trying.
-pub(super) async fn free_by(store: &dyn Store, name: &Name, latest: Instant) -> Grant {
+pub(super) async fn renew(store: &dyn Store, held: &Held) -> Renewal {
+    let mut replies = store.renew(std::slice::from_ref(held)).await;
+    assert_eq!(replies.len(), 1, "expected one reply per item");
+    replies.remove(0).expect("renew failed")
+}
+
+/// Polls until a lock with this TTL has expired. Acquires and releases it, and returns that grant.
+pub(super) async fn wait_for_expiry(store: &dyn Store, name: &Name, ttl: Duration) -> Grant {
+    let deadline = clock::now().plus(store.guarantees().free_after(ttl)).plus(GRACE);
     let waiter = claim(name, TTL);
     loop {
-        let looked_at = clock::now();
-        match presented(store, &waiter).await.expect("an acquire is answered") {
+        let polled_at = clock::now();
+        match submit(store, &waiter).await.expect("acquire failed") {
             Acquired::Granted(grant) => {
-                released(store, &Held::new(&waiter, &grant)).await;
+                release(store, &Held::new(&waiter, &grant)).await;
                 return grant;
             }
-            _ if looked_at < latest => clock::sleep(grain(store, 5)).await,
+            _ if polled_at < deadline => clock::sleep(poll_interval(store, 5)).await,
             other => panic!("{name} should have been free by now: {other:?}"),
         }
     }
 }
 
-/// How long to wait between two looks: so many milliseconds, or more where leases are long and a look costs the servers a write.
-pub(super) fn grain(store: &dyn Store, millis: u64) -> Duration {
+/// `millis`, or longer for stores with long leases, where each poll costs a write.
+pub(super) fn poll_interval(store: &dyn Store, millis: u64) -> Duration {
     (store.guarantees().least_ttl / 100).max(Duration::from_millis(millis))
 }
 
-/// Whether the shortest lease is too long to be waited for again and again.
+/// Whether the minimum TTL is too long to wait for repeatedly.
 pub(super) fn is_slow(store: &dyn Store) -> bool {
     store.guarantees().least_ttl > Duration::from_secs(1)
 }
 
-/// Time that a busy test machine may take to come back to us; never a bound on the store itself.
+/// An allowance for scheduling delays on a busy machine. Not part of the contract.
 pub(super) const GRACE: Duration = Duration::from_secs(2);
-
-pub(super) fn free_again(guarantees: &Guarantees, ttl: Duration) -> Instant {
-    clock::now().plus(guarantees.free_after(ttl)).plus(GRACE)
-}

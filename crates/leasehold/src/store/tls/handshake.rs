@@ -1,7 +1,7 @@
-//! The handshake, by rustls.
+//! The TLS client, built on rustls.
 //!
-//! The provider of cryptography is always passed explicitly: rustls panics where a process has none by default and several
-//! are built in, as in an application with another one than ours. Nor is a default installed, which is for the application to do.
+//! The crypto provider is always passed explicitly, because rustls panics if several are compiled in and none
+//! is the default. Installing a default is left to the application.
 
 use std::error::Error as StdError;
 use std::fmt::{self, Write as _};
@@ -26,7 +26,7 @@ use tokio_rustls::client::TlsStream;
 use super::{Fingerprint, Options};
 use crate::types::{Error, ErrorKind, Result};
 
-/// Speaks TLS with the servers of one URL.
+/// A TLS client for the servers of one URL.
 #[derive(Clone)]
 pub(crate) struct Client(TlsConnector);
 
@@ -38,18 +38,18 @@ impl Client {
     /// Reads the files that the URL names. `protocols` are offered to the server (ALPN).
     ///
     /// # Errors
-    /// `Invalid` if a file cannot be read or does not hold what it should.
+    /// `Invalid` if a file is unreadable or malformed.
     pub(crate) fn new(options: &Options, protocols: &[&[u8]]) -> Result<Self> {
         config(options, protocols).map(|config| Self(Arc::new(config).into()))
     }
 
-    /// Begins TLS with `host`.
+    /// Performs the handshake with `host`.
     ///
     /// # Errors
-    /// `Unavailable`, saying why the server is not trusted or does not agree.
+    /// `Unavailable`, with the reason why verification or negotiation failed.
     pub(crate) async fn connect(&self, host: &str, stream: TcpStream) -> Result<TlsStream<TcpStream>> {
         let host = ServerName::try_from(host.to_owned())
-            .map_err(|error| Error::invalid("no certificate can be for this host").caused_by(error))?;
+            .map_err(|error| Error::invalid("the host is not a valid TLS server name").caused_by(error))?;
         self.0.connect(host, stream).await.map_err(|error| {
             failed(&error).unwrap_or_else(|| {
                 Error::new(ErrorKind::Unavailable, "the server ended the connection during the TLS handshake")
@@ -66,15 +66,10 @@ impl fmt::Debug for Client {
     }
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "as in a build without TLS")]
-pub(super) fn is_built_in() -> Result<()> {
-    Ok(())
-}
-
-/// How to speak TLS with the servers of one URL.
+/// Builds the client configuration for one URL.
 ///
 /// # Errors
-/// `Invalid` if a file cannot be read or does not hold what it should.
+/// `Invalid` if a file is unreadable or malformed.
 pub(crate) fn config(options: &Options, protocols: &[&[u8]]) -> Result<ClientConfig> {
     let provider = provider()?;
     let verifier = Arc::new(Verifier::new(options, provider.clone())?);
@@ -85,7 +80,7 @@ pub(crate) fn config(options: &Options, protocols: &[&[u8]]) -> Result<ClientCon
         .with_custom_certificate_verifier(verifier);
     let mut config = match (&options.cert, &options.key) {
         (Some(cert), Some(path)) => {
-            // Without the cause, which may show a part of the file.
+            // Omit the cause, which may quote the key file.
             let key = PrivateKeyDer::from_pem_slice(&read(path, "key")?)
                 .map_err(|_| Error::invalid(format!("key {} holds no private key", path.display())))?;
             builder.with_client_auth_cert(certificates(cert, "cert")?, key).map_err(|error| {
@@ -98,7 +93,7 @@ pub(crate) fn config(options: &Options, protocols: &[&[u8]]) -> Result<ClientCon
     Ok(config)
 }
 
-/// For a client that speaks none, and must be given one: it trusts nobody.
+/// A configuration that trusts no server, for an HTTP client that requires one even without TLS.
 #[cfg(feature = "consul")]
 pub(crate) fn unused() -> Result<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(provider()?);
@@ -106,12 +101,12 @@ pub(crate) fn unused() -> Result<ClientConfig> {
     Ok(builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth())
 }
 
-/// The provider that the application chose for the process, else the one that is built in.
+/// The application's default provider, or else the built-in one.
 fn provider() -> Result<Arc<CryptoProvider>> {
     let chosen = CryptoProvider::get_default().cloned().or_else(|| built_in().map(Arc::new));
     chosen.ok_or_else(|| {
-        Error::new(ErrorKind::Unsupported, "TLS has no provider of cryptography")
-            .advise("add the feature tls-aws-lc-rs or tls-ring of the crate leasehold, or install a default in rustls")
+        Error::new(ErrorKind::Unsupported, "TLS has no crypto provider")
+            .advise("enable leasehold's feature tls-aws-lc-rs or tls-ring, or install a default in rustls")
     })
 }
 
@@ -142,7 +137,7 @@ fn read(path: &Path, parameter: &str) -> Result<Vec<u8>> {
     })
 }
 
-/// The certificates in a PEM file: at least one.
+/// Reads the certificates of a PEM file, which must contain at least one.
 fn certificates(path: &Path, parameter: &str) -> Result<Vec<CertificateDer<'static>>> {
     let pem = read(path, parameter)?;
     let found: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
@@ -152,7 +147,7 @@ fn certificates(path: &Path, parameter: &str) -> Result<Vec<CertificateDer<'stat
     })
 }
 
-/// Decides whether a server is who it should be.
+/// Verifies a server's identity.
 #[derive(Debug)]
 struct Verifier {
     trust: Trust,
@@ -161,9 +156,9 @@ struct Verifier {
 
 #[derive(Debug)]
 enum Trust {
-    /// Any certificate by these authorities that is for the host, and these very certificates for any host.
+    /// Accepts certificates that these authorities issued for the host, and the listed ones for any host.
     Certificates(Arc<WebPkiServerVerifier>, Vec<CertificateDer<'static>>),
-    /// The certificates with these fingerprints, whatever they say.
+    /// Accepts exactly the certificates with these fingerprints, regardless of their contents.
     Fingerprints(Vec<Fingerprint>),
 }
 
@@ -172,10 +167,10 @@ impl Verifier {
         if !options.fingerprints.is_empty() {
             return Ok(Self { trust: Trust::Fingerprints(options.fingerprints.clone()), provider });
         }
-        let given = options.ca.as_ref().map(|path| certificates(path, "ca")).transpose()?.unwrap_or_default();
+        let pinned = options.ca.as_ref().map(|path| certificates(path, "ca")).transpose()?.unwrap_or_default();
         let mut roots = RootCertStore::empty();
         if options.ca.is_some() {
-            roots.add_parsable_certificates(given.iter().cloned());
+            roots.add_parsable_certificates(pinned.iter().cloned());
         } else {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
@@ -185,10 +180,10 @@ impl Verifier {
                 Some(path) => {
                     Error::invalid(format!("ca {} cannot be used", path.display())).caused_by(error)
                 }
-                None => Error::invalid("this system has no certificates of authorities")
-                    .advise("specify that of the server's with ?ca=FILE"),
+                None => Error::invalid("this system has no CA certificates")
+                    .advise("specify the server's CA with ?ca=FILE"),
             })?;
-        Ok(Self { trust: Trust::Certificates(authorities, given), provider })
+        Ok(Self { trust: Trust::Certificates(authorities, pinned), provider })
     }
 }
 
@@ -203,13 +198,13 @@ impl ServerCertVerifier for Verifier {
     ) -> std::result::Result<ServerCertVerified, rustls::Error> {
         match &self.trust {
             Trust::Fingerprints(accepted) => {
-                let shown = sha256(&self.provider, end_entity)?;
-                if accepted.contains(&shown) {
+                let actual = sha256(&self.provider, end_entity)?;
+                if accepted.contains(&actual) {
                     return Ok(ServerCertVerified::assertion());
                 }
-                Err(CertificateError::Other(OtherError(Arc::new(OtherFingerprint(shown)))).into())
+                Err(CertificateError::Other(OtherError(Arc::new(FingerprintMismatch(actual)))).into())
             }
-            Trust::Certificates(authorities, given) => {
+            Trust::Certificates(authorities, pinned) => {
                 let verified = authorities.verify_server_cert(
                     end_entity,
                     intermediates,
@@ -218,8 +213,8 @@ impl ServerCertVerifier for Verifier {
                     now,
                 );
                 match verified {
-                    // A self-signed certificate has no authority above it, and often another name than the host's.
-                    Err(error) if given.contains(end_entity) && !is_out_of_date(&error) => {
+                    // A self-signed certificate has no issuer to check, and often names another host.
+                    Err(error) if pinned.contains(end_entity) && !is_out_of_date(&error) => {
                         Ok(ServerCertVerified::assertion())
                     }
                     verified => verified,
@@ -257,20 +252,20 @@ fn is_out_of_date(error: &rustls::Error) -> bool {
     matches!(error, Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. })
 }
 
-/// By the hash function of a cipher suite: every provider has one with SHA-256.
+/// Borrows the hash function from a cipher suite; every provider has one with SHA-256.
 fn sha256(provider: &CryptoProvider, data: &[u8]) -> std::result::Result<Fingerprint, rustls::Error> {
     let hashes = provider.cipher_suites.iter().filter_map(SupportedCipherSuite::tls13);
     let mut hashes = hashes.map(|suite| suite.common.hash_provider);
     let hash = hashes.find(|hash| hash.algorithm() == HashAlgorithm::SHA256);
     let digest = hash.and_then(|hash| hash.hash(data).as_ref().try_into().ok());
-    digest.ok_or_else(|| rustls::Error::General("the provider of cryptography has no SHA-256".into()))
+    digest.ok_or_else(|| rustls::Error::General("the crypto provider has no SHA-256".into()))
 }
 
-/// The server's certificate is none of those that the URL allows.
+/// The server's certificate matches no fingerprint in the URL.
 #[derive(Debug)]
-struct OtherFingerprint(Fingerprint);
+struct FingerprintMismatch(Fingerprint);
 
-impl fmt::Display for OtherFingerprint {
+impl fmt::Display for FingerprintMismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("it has the fingerprint ")?;
         for (at, byte) in self.0.iter().enumerate() {
@@ -283,34 +278,34 @@ impl fmt::Display for OtherFingerprint {
     }
 }
 
-impl StdError for OtherFingerprint {}
+impl StdError for FingerprintMismatch {}
 
-/// What a TLS error means that is somewhere among the causes of this one.
+/// Explains the TLS error in the chain of causes, if there is one.
 pub(crate) fn failed(error: &(dyn StdError + 'static)) -> Option<Error> {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(error) = error.downcast_ref::<rustls::Error>() {
-            return Some(explained(error));
+            return Some(explain(error));
         }
-        // These two stand for the error that they hold: their source is the source of that.
-        let held = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+        // The `source` of these two wrappers skips the error that they wrap.
+        let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         let shared = error.downcast_ref::<Arc<dyn StdError + Send + Sync>>();
-        next = match held.or(shared.map(Arc::as_ref)) {
-            Some(held) => Some(held),
+        next = match inner.or(shared.map(Arc::as_ref)) {
+            Some(inner) => Some(inner),
             None => error.source(),
         };
     }
     None
 }
 
-fn explained(error: &rustls::Error) -> Error {
+fn explain(error: &rustls::Error) -> Error {
     use CertificateError::{NotValidForName, NotValidForNameContext, Other, UnknownIssuer};
     let unavailable = |what: &'static str| Error::new(ErrorKind::Unavailable, what);
     match error {
         rustls::Error::InvalidCertificate(UnknownIssuer) => {
             return unavailable("unknown certificate authority").advise("specify it with ?ca=FILE");
         }
-        rustls::Error::InvalidCertificate(Other(OtherError(reason))) if reason.is::<OtherFingerprint>() => {
+        rustls::Error::InvalidCertificate(Other(OtherError(reason))) if reason.is::<FingerprintMismatch>() => {
             return unavailable("the server's certificate is not the one that the URL allows")
                 .caused_by(reason.clone());
         }
@@ -318,7 +313,7 @@ fn explained(error: &rustls::Error) -> Error {
             "the server's certificate is for another host",
         )
         .advise(
-            "use a name that it has, or accept this very certificate with ?ca=FILE or ?fingerprint=SHA256",
+            "use a name from the certificate, or pin it with ?ca=FILE or ?fingerprint=SHA256",
         ),
         _ if is_out_of_date(error) => unavailable("the server's certificate has expired or is not valid yet")
             .advise("renew it, or correct the clock of this machine"),
@@ -332,7 +327,7 @@ fn explained(error: &rustls::Error) -> Error {
             return unavailable("the server asks for a client certificate")
                 .advise("specify one with ?cert=FILE&key=FILE");
         }
-        _ => unavailable("the server and Leasehold do not agree on TLS"),
+        _ => unavailable("TLS negotiation with the server failed"),
     }
     .caused_by(error.clone())
 }

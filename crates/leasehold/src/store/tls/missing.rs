@@ -1,17 +1,16 @@
-//! A build without TLS.
+//! Stubs for a build without TLS.
 
 use tokio::net::TcpStream;
 
-use super::Options;
-use crate::types::{Error, ErrorKind, Result};
+use super::options::{Options, unsupported};
+use crate::types::{Error, Result};
 
-/// No value of this exists.
 #[derive(Clone, Debug)]
 pub(crate) enum Client {}
 
 impl Client {
     pub(crate) fn new(_: &Options, _: &[&[u8]]) -> Result<Self> {
-        Err(missing())
+Err(unsupported())
     }
 
     #[expect(clippy::unused_async, reason = "as in a build that has TLS")]
@@ -22,13 +21,4 @@ impl Client {
 
 pub(crate) fn failed(_: &(dyn std::error::Error + 'static)) -> Option<Error> {
     None
-}
-
-pub(super) fn is_built_in() -> Result<()> {
-    Err(missing())
-}
-
-fn missing() -> Error {
-    Error::new(ErrorKind::Unsupported, "this build of Leasehold has no TLS")
-        .advise("add the feature tls-aws-lc-rs or tls-ring of the crate leasehold")
 }

@@ -1,36 +1,26 @@
-//! TLS for all stores: which certificates a server may show, as the URL says, and the handshake.
+//! The TLS parameters of a store URL.
 
 use std::path::PathBuf;
 
 use crate::store::address::Form;
-use crate::types::Result;
-
-#[cfg(feature = "tls")]
-#[path = "handshake.rs"]
-mod client;
-#[cfg(not(feature = "tls"))]
-#[path = "missing.rs"]
-mod client;
-
-pub(crate) use client::*;
+use crate::types::{Error, ErrorKind, Result};
 
 /// The SHA-256 digest of a certificate.
-type Fingerprint = [u8; 32];
+pub(super) type Fingerprint = [u8; 32];
 
-/// What a URL says about TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Options {
-    /// Authorities, or the very certificates of the servers.
+    /// CA certificates, or the servers' own certificates.
     pub(crate) ca: Option<PathBuf>,
-    /// Of the certificates that are accepted; if there are any, no others are.
+    /// If not empty, only certificates with these fingerprints are accepted.
     pub(crate) fingerprints: Vec<Fingerprint>,
-    /// The client's own certificate, and its private key.
+    /// The client certificate; `key` is its private key.
     pub(crate) cert: Option<PathBuf>,
     pub(crate) key: Option<PathBuf>,
 }
 
 impl Options {
-    /// Takes a parameter of the URL, if it is about TLS.
+    /// Applies a URL parameter. Returns `false` if it is not a TLS parameter.
     pub(crate) fn take_parameter(&mut self, form: Form, key: &str, value: &str) -> Result<bool> {
         match key {
             "ca" => self.ca = Some(form.file(value, key)?),
@@ -48,14 +38,15 @@ impl Options {
         Ok(true)
     }
 
-    /// Whether the parameters fit together and the URL, which asks for TLS or not; `scheme` is one that does.
+    /// Checks that the parameters are consistent with each other and with `is_tls`. Errors suggest `scheme`.
     ///
     /// # Errors
-    /// `Invalid` if they do not; `Unsupported` if this build has no TLS.
+    /// `Invalid` if they are not; `Unsupported` if this build has no TLS.
     pub(crate) fn check(&self, form: Form, is_tls: bool, scheme: &str) -> Result<()> {
-        if is_tls {
-            is_built_in()?;
-        } else if *self != Self::default() {
+        if is_tls && !cfg!(feature = "tls") {
+            return Err(unsupported());
+        }
+        if !is_tls && *self != Self::default() {
             return Err(form.bad(format!("ca, fingerprint, cert and key are for TLS: use {scheme}")));
         }
         if self.cert.is_some() != self.key.is_some() {
@@ -68,6 +59,11 @@ impl Options {
     }
 }
 
+pub(super) fn unsupported() -> Error {
+    Error::new(ErrorKind::Unsupported, "this build of Leasehold has no TLS")
+        .advise("enable leasehold's feature tls-aws-lc-rs or tls-ring")
+}
+
 /// Reads a fingerprint as tools print it: `sha256 Fingerprint=AB:CD..`, `SHA256:abcd..`, `ab cd ..`.
 fn fingerprint(text: &str) -> std::result::Result<Fingerprint, &'static str> {
     let text = text.rsplit('=').next().unwrap_or_default().trim().to_ascii_lowercase();
@@ -77,13 +73,13 @@ fn fingerprint(text: &str) -> std::result::Result<Fingerprint, &'static str> {
         .filter(|c| !matches!(c, ':' | '-' | ' '))
         .map(|c| c.to_digit(16).and_then(|digit| u8::try_from(digit).ok()))
         .collect();
-    let digits = digits.ok_or("the fingerprint has characters that are no hexadecimal digits")?;
+    let digits = digits.ok_or("the fingerprint contains non-hexadecimal characters")?;
     if digits.len() == 40 {
-        return Err("the fingerprint is one of SHA-1: use that of `openssl x509 -fingerprint -sha256`");
+        return Err("this is a SHA-1 fingerprint: use `openssl x509 -fingerprint -sha256`");
     }
     let bytes: Vec<u8> =
         digits.chunks(2).map(|pair| pair.iter().fold(0, |byte, digit| byte << 4 | digit)).collect();
-    let wrong_length = "the fingerprint has not the 64 hexadecimal digits of SHA-256";
+    let wrong_length = "a SHA-256 fingerprint must have 64 hexadecimal digits";
     if digits.len() == 64 { bytes.try_into().map_err(|_| wrong_length) } else { Err(wrong_length) }
 }
 
@@ -114,7 +110,7 @@ mod tests {
             (&plain[2..], "64"),
             (&plain[1..], "64"),
             (&plain[..40], "SHA-1"),
-            ("ssh", "no hexadecimal"),
+            ("ssh", "non-hexadecimal"),
         ] {
             assert!(fingerprint(text).unwrap_err().contains(part), "{text}");
         }
