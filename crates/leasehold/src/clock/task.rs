@@ -17,6 +17,11 @@ pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Option<T> {
     catch_unwind(AssertUnwindSafe(work)).ok()
 }
 
+/// Calls a waker. It runs user code, whose panic must not take down the calling thread.
+pub(super) fn wake(waker: Waker) {
+    catch_panic(|| waker.wake());
+}
+
 pin_project! {
     /// See [`shielded`].
     #[derive(Debug)]

@@ -211,3 +211,17 @@ pub fn ballot_over(claim: &Claim, last: u64, wall: Duration) -> Option<FencingTo
     let fits = ballot.get() <= latest && ballot.get().saturating_add(spare) <= FencingToken::MAX;
     (ballot.get() > last && fits).then_some(ballot)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claim_ids_round_trip_and_malformed_ones_are_rejected() {
+        let id = ClaimId::from_bytes(*b"0123456789abcdef");
+        assert_eq!(ClaimId::parse(&id.to_string()), Some(id));
+        for bad in ["", "0", &"g".repeat(32), &"A".repeat(32), &"0".repeat(33), &"+".repeat(32)] {
+            assert_eq!(ClaimId::parse(bad), None);
+        }
+    }
+}

@@ -140,3 +140,31 @@ fn is_deceptive(c: char) -> bool {
         || matches!(c, '\u{61c}' | '\u{feff}')
         || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_bounded_and_the_reserved_prefix_is_rejected() {
+        for bad in ["", "leasehold:", "leasehold:{x}:fence:x", &"x".repeat(513), &"x".repeat(10 << 20)] {
+            assert!(Name::new(bad).is_err(), "{bad:.20}");
+        }
+        for good in ["x", "leasehold", "Leasehold:x", " leasehold:", &"x".repeat(512)] {
+            assert!(Name::new(good).is_ok(), "{good:.20}");
+        }
+    }
+
+    #[test]
+    fn names_are_safe_to_print() {
+        let name = Name::new(b"caf\xc3\xa9\n\x1b[31m\xff\xe2\x80\xae").unwrap();
+        assert_eq!(name.to_string(), "café\\u{a}\\u{1b}[31m\\xff\\u{202e}");
+    }
+
+    #[test]
+    fn look_alike_names_differ() {
+        let names = ["a", "A", "а", "a ", " a", "a\0", "á", "a\u{301}", "{a}", "a{}", "{}a", "a/b", "a:b"];
+        let unique: std::collections::HashSet<_> = names.iter().map(|n| Name::new(n).unwrap()).collect();
+        assert_eq!(unique.len(), names.len());
+    }
+}

@@ -5,6 +5,9 @@ use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 
+/// The maximum size of an encoded [`Record`].
+pub const MAX_RECORD_BYTES: usize = 4096;
+
 /// Describes a holder or waiter. Returned by `inspect`; never affects who is granted a lock.
 ///
 /// ```

@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::{Fingerprint, Options};
+use super::options::{Fingerprint, Options};
 use crate::types::{Error, ErrorKind, Result};
 
 /// A TLS client for the servers of one URL.
@@ -167,7 +167,8 @@ impl Verifier {
         if !options.fingerprints.is_empty() {
             return Ok(Self { trust: Trust::Fingerprints(options.fingerprints.clone()), provider });
         }
-        let pinned = options.ca.as_ref().map(|path| certificates(path, "ca")).transpose()?.unwrap_or_default();
+        let pinned =
+            options.ca.as_ref().map(|path| certificates(path, "ca")).transpose()?.unwrap_or_default();
         let mut roots = RootCertStore::empty();
         if options.ca.is_some() {
             roots.add_parsable_certificates(pinned.iter().cloned());
@@ -305,16 +306,16 @@ fn explain(error: &rustls::Error) -> Error {
         rustls::Error::InvalidCertificate(UnknownIssuer) => {
             return unavailable("unknown certificate authority").advise("specify it with ?ca=FILE");
         }
-        rustls::Error::InvalidCertificate(Other(OtherError(reason))) if reason.is::<FingerprintMismatch>() => {
+        rustls::Error::InvalidCertificate(Other(OtherError(reason)))
+            if reason.is::<FingerprintMismatch>() =>
+        {
             return unavailable("the server's certificate is not the one that the URL allows")
                 .caused_by(reason.clone());
         }
-        rustls::Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }) => unavailable(
-            "the server's certificate is for another host",
-        )
-        .advise(
-            "use a name from the certificate, or pin it with ?ca=FILE or ?fingerprint=SHA256",
-        ),
+        rustls::Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }) => {
+            unavailable("the server's certificate is for another host")
+                .advise("use a name from the certificate, or pin it with ?ca=FILE or ?fingerprint=SHA256")
+        }
         _ if is_out_of_date(error) => unavailable("the server's certificate has expired or is not valid yet")
             .advise("renew it, or correct the clock of this machine"),
         rustls::Error::InvalidCertificate(_) => unavailable("the server's certificate cannot be verified")

@@ -10,7 +10,7 @@ pub(crate) enum Client {}
 
 impl Client {
     pub(crate) fn new(_: &Options, _: &[&[u8]]) -> Result<Self> {
-Err(unsupported())
+        Err(unsupported())
     }
 
     #[expect(clippy::unused_async, reason = "as in a build that has TLS")]

@@ -1,8 +1,11 @@
 //! Queries for the state of locks, and their results.
 
-use serde::Serialize;
+use std::fmt;
+use std::time::Duration;
 
-use super::{ClaimId, FencingToken, Holder, Name, Record};
+use serde::{Serialize, Serializer};
+
+use super::{ClaimId, Escaped, FencingToken, Name, Record};
 
 /// Selects the locks to inspect.
 ///
@@ -93,6 +96,72 @@ pub struct LockView {
     pub now_unix_micros: Option<u64>,
 }
 
+impl LockView {
+    /// A free lock with no known token.
+    pub fn free(name: Name) -> Self {
+        Self { name, holder: None, last_token: None, waiters: 0, queue: Vec::new(), now_unix_micros: None }
+    }
+}
+
+/// The holder of a lock, as reported by the store.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> leasehold::Result<()> {
+/// # let locks = leasehold::connect("memory:").await?;
+/// # let guard = locks.mutex("bill").lock().await?;
+/// let holder = locks.show("bill").await?.holder.unwrap();
+/// println!("held by {holder}");
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Holder {
+    /// The holder's claim; `None` for a foreign holder.
+    pub id: Option<ClaimId>,
+    /// The token of the grant; `None` for a foreign holder.
+    pub token: Option<FencingToken>,
+    /// The time until expiry; `None` if it is unknown or the lock never expires.
+    #[serde(rename = "remaining_ms", serialize_with = "millis")]
+    pub remaining: Option<Duration>,
+    /// The time of the grant on the store's wall clock, in microseconds since the Unix epoch, if known.
+    pub since_unix_micros: Option<u64>,
+    /// The holder's description.
+    pub record: Option<Record>,
+    /// For another library's lock: the start of its stored value, escaped for printing.
+    pub foreign: Option<String>,
+}
+
+#[expect(clippy::ref_option, reason = "the signature that serde asks for")]
+fn millis<S: Serializer>(span: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
+    span.map(|span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX)).serialize(serializer)
+}
+
+impl fmt::Display for Holder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.record, &self.foreign) {
+            (_, Some(foreign)) => write!(f, "another library's lock ({foreign})")?,
+            (Some(record), _) => {
+                match &record.owner {
+                    Some(owner) => write!(f, "{}", Escaped(owner.as_bytes()))?,
+                    None => write!(f, "{}:{}", Escaped(record.host.as_bytes()), record.pid)?,
+                }
+                if let Some(label) = &record.label {
+                    write!(f, " \"{}\"", Escaped(label.as_bytes()))?;
+                }
+            }
+            (None, None) => f.write_str("another claim")?,
+        }
+        if let Some(token) = self.token {
+            write!(f, ", token {token}")?;
+        }
+        if let Some(remaining) = self.remaining {
+            write!(f, ", {} ms left", remaining.as_millis())?;
+        }
+        Ok(())
+    }
+}
+
 /// An entry in a lock's queue.
 ///
 /// ```
@@ -129,12 +198,5 @@ impl Waiter {
     pub fn with_order(mut self, order: Option<u64>) -> Self {
         self.order = order;
         self
-    }
-}
-
-impl LockView {
-    /// A free lock with no known token.
-    pub fn free(name: Name) -> Self {
-        Self { name, holder: None, last_token: None, waiters: 0, queue: Vec::new(), now_unix_micros: None }
     }
 }

@@ -10,6 +10,8 @@ use std::task::{Context, Poll, Waker};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use super::task::wake;
+use super::timer::Timer;
 use super::{Instant, Now};
 
 /// The initial uptime.
@@ -145,7 +147,7 @@ impl Time {
         let due = state.due();
         drop(state);
         // Outside the lock: a waker may poll immediately.
-        due.into_iter().for_each(super::wake);
+        due.into_iter().for_each(wake);
     }
 }
 
@@ -192,7 +194,7 @@ impl Moved {
         state.blocked = others;
         drop(state);
         due.extend(own.into_iter().map(|sleeper| sleeper.waker));
-        due.into_iter().for_each(super::wake);
+        due.into_iter().for_each(wake);
     }
 
     /// Waits while the process is paused.
@@ -205,8 +207,11 @@ impl Moved {
         }
         loop {
             let before = self.progress();
-            if super::timeout_at(super::now().plus(STUCK), self.runs()).await.is_some() {
-                return;
+            let mut timer = Timer::new(super::now().plus(STUCK));
+            tokio::select! {
+                biased;
+                () = self.runs() => return,
+                () = poll_fn(|cx| timer.poll(cx)) => {}
             }
             assert!(
                 self.progress() != before,
@@ -234,13 +239,13 @@ impl Moved {
 
 /// A timer in simulated time.
 #[derive(Debug)]
-pub(super) struct Alarm {
+pub(super) struct SimulatedTimer {
     clock: Arc<Moved>,
     deadline: Instant,
     key: Option<u64>,
 }
 
-impl Alarm {
+impl SimulatedTimer {
     pub(super) fn new(clock: Arc<Moved>, deadline: Instant) -> Self {
         Self { clock, deadline, key: None }
     }
@@ -274,7 +279,7 @@ impl Alarm {
     }
 }
 
-impl Drop for Alarm {
+impl Drop for SimulatedTimer {
     fn drop(&mut self) {
         let Some(key) = self.key else { return };
         let mut state = self.clock.touch();

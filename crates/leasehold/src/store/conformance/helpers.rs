@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::clock::{self, Instant};
-use crate::store::Store;
+use crate::clock;
+use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, ErrorKind, Grant, Guarantees, Held, Holder, Name, Released, Renewal, Result,
+    Acquired, Claim, ErrorKind, Grant, Held, Holder, LockView, Name, Query, Released, Renewal, Result,
 };
 
 pub(super) const TTL: Duration = Duration::from_secs(30);
@@ -65,7 +65,7 @@ pub(super) async fn release(store: &dyn Store, held: &Held) -> Released {
 
 /// Releases a lock that must still be held.
 pub(super) async fn unlock(store: &dyn Store, held: &Held) {
-    assert_eq!(released(store, held).await, Released::Released, "{}", held.name);
+    assert_eq!(release(store, held).await, Released::Released, "{}", held.name);
 }
 
 pub(super) async fn renew(store: &dyn Store, held: &Held) -> Renewal {
@@ -103,3 +103,26 @@ pub(super) fn is_slow(store: &dyn Store) -> bool {
 
 /// An allowance for scheduling delays on a busy machine. Not part of the contract.
 pub(super) const GRACE: Duration = Duration::from_secs(2);
+
+/// Waits for a hand-off to `claim`, as a real waiter would.
+pub(super) async fn wait_for_hand_off(store: &dyn Store, claim: &Claim) -> Grant {
+    let deadline = clock::now().plus(GRACE);
+    loop {
+        match submit(store, claim).await.expect("acquire failed") {
+            Acquired::Granted(grant) => return grant,
+            Acquired::Queued(ticket) => {
+                match clock::timeout_at(deadline, store.wait_for_grant(&ticket)).await {
+                    Some(Woken::Granted { grant, .. }) => return grant,
+                    Some(_) => {}
+                    None => panic!("{} was not handed off", claim.name),
+                }
+            }
+            Acquired::Busy(_) if clock::now() < deadline => clock::sleep(Duration::from_millis(2)).await,
+            Acquired::Busy(holder) => panic!("{} is held by {holder}", claim.name),
+        }
+    }
+}
+
+pub(super) async fn view(store: &dyn Store, name: &Name) -> LockView {
+    store.inspect(&Query::One(name.clone())).await.expect("request failed").items.remove(0)
+}

@@ -1,9 +1,10 @@
 //! Clauses about operations by others than the holder: revocation, handles and notes.
 
-use super::steps::{GRACE, TTL, claim, expect_grant, poll_interval, rejected, release, renew, unique_name};
+use super::helpers::{
+    GRACE, TTL, claim, expect_busy, expect_grant, poll_interval, release, renew, unique_name, unlock,
+};
 use crate::clock;
-use crate::store::Store;
-use crate::store::note;
+use crate::store::{Store, note};
 use crate::types::{
     Acquired, Binding, Claim, FencingToken, Grant, Held, Name, Query, Record, Released, Renewal, Revoked,
 };
@@ -84,7 +85,7 @@ pub async fn a_hold_is_known_by_its_claim(store: &dyn Store) {
 }
 
 /// Clause 16: notes are claims on reserved names, which listings of locks omit.
-pub async fn notes_are_no_locks(store: &dyn Store) {
+pub async fn notes_are_not_locks(store: &dyn Store) {
     let lock = unique_name("noted");
     let kind = "a kind: of\n\u{e9} {note}/%";
     assert_eq!(note::read(store, kind, &lock).await.expect("request failed"), None);

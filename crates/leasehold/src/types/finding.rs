@@ -1,0 +1,62 @@
+//! The results of a store's health checks.
+
+use serde::Serialize;
+
+/// How serious a finding of [`diagnose`](crate::Locks::diagnose) is.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> leasehold::Result<()> {
+/// # let locks = leasehold::connect("memory:").await?;
+/// use leasehold::admin::Severity;
+/// let worst = locks.diagnose().await.into_iter().map(|finding| finding.severity).max();
+/// assert_eq!(worst, Some(Severity::Warning)); // in memory: for tests only
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// The check passed.
+    Good,
+    /// For information only.
+    Note,
+    /// Locks work, but are less safe than they could be.
+    Warning,
+    /// Locks do not work.
+    Failure,
+}
+
+/// The result of one health check of a store.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> leasehold::Result<()> {
+/// # let locks = leasehold::connect("memory:").await?;
+/// for finding in locks.diagnose().await {
+///     println!("{}: {} ({})", finding.check, finding.found, finding.meaning);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, Serialize)]
+pub struct Finding {
+    /// The name of the check, such as `login` or `eviction policy`.
+    pub check: String,
+    /// How serious the result is.
+    pub severity: Severity,
+    /// What was found.
+    pub found: String,
+    /// The consequence for locks, and what to do about it.
+    pub meaning: String,
+}
+
+impl Finding {
+    /// Creates a finding.
+    pub fn new(
+        check: impl Into<String>,
+        severity: Severity,
+        found: impl Into<String>,
+        meaning: impl Into<String>,
+    ) -> Self {
+        Self { check: check.into(), severity, found: found.into(), meaning: meaning.into() }
+    }
+}

@@ -1,0 +1,72 @@
+//! The reference to a claim in renewals and releases.
+
+use std::time::Duration;
+
+use super::{Binding, Claim, ClaimId, FencingToken, Grant, Name};
+
+/// Everything a store needs to renew or release a claim.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> leasehold::Result<()> {
+/// # use std::time::Duration;
+/// # use leasehold::{Acquired, Claim, Held, Name, store::Store, stores::memory::MemoryStore};
+/// # let store = MemoryStore::new();
+/// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
+/// let Acquired::Granted(grant) = store.acquire(&claim).await? else { panic!("the lock is busy") };
+/// let held = Held::new(&claim, &grant);
+/// store.release(&held).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Held {
+    /// The lock.
+    pub name: Name,
+    /// The claim.
+    pub id: ClaimId,
+    /// The token of the grant, or `None` if no grant was received.
+    pub token: Option<FencingToken>,
+    /// For a renewal: the minimum lease from now on, or `None` to only confirm the lock.
+    pub extend: Option<Duration>,
+    /// For a renewal: the new binding.
+    pub binding: Binding,
+    /// The session of the grant.
+    pub session: u64,
+    /// Whether a request for the claim may still be in flight. If so, a release must leave a tombstone.
+    pub suspect: bool,
+    /// Whether the claim may be queued. If so, a release must also remove it from the queue.
+    pub waiting: bool,
+}
+
+impl Held {
+    /// A granted claim. Renewals extend it by the claim's TTL.
+    pub fn new(claim: &Claim, grant: &Grant) -> Self {
+        Self {
+            token: Some(grant.token),
+            session: grant.session,
+            suspect: false,
+            waiting: false,
+            ..Self::unanswered(claim)
+        }
+    }
+
+    /// A claim that got no reply. It may be granted, queued or still in flight.
+    pub fn unanswered(claim: &Claim) -> Self {
+        Self {
+            name: claim.name.clone(),
+            id: claim.id,
+            token: None,
+            extend: Some(claim.ttl),
+            binding: claim.binding,
+            session: 0,
+            suspect: true,
+            waiting: claim.queue,
+        }
+    }
+
+    /// A claim that was queued on `session`. It may have been granted since.
+    pub fn queued(claim: &Claim, session: u64) -> Self {
+        Self { session, suspect: false, waiting: true, ..Self::unanswered(claim) }
+    }
+}
