@@ -1,5 +1,5 @@
-//! Faults that every server and every process can have: killed, restarted, frozen. Whatever happens, a later grant has a larger token, and a
-//! guard says that it lost its lock before another gets it.
+//! Servers and holders that are killed, restarted or frozen. In every case later grants have larger tokens,
+//! and a guard reports its loss before the lock is granted again.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::time::Duration;
@@ -50,15 +50,15 @@ server!(RedisServer, "");
 server!(EtcdServer, "");
 server!(ConsulAgent, "?lock_delay=0s&timeout=3s");
 
-/// Every scenario on one store, with the shortest TTL that it takes.
+/// Runs every scenario on one store, with a short TTL that it supports.
 macro_rules! suite {
     ($store:ident, $server:expr, $ttl:expr) => {
         suite! { @each $store, $server, $ttl;
-            a_restart_costs_neither_the_holder_nor_who_waits
-            a_server_that_is_gone_fails_fast_and_the_guard_is_lost_in_time
-            a_frozen_server_makes_lost_before_it_can_grant_anew
-            a_killed_holder_is_followed_in_the_time_that_the_store_promises
-            a_holder_stopped_past_its_lease_sees_at_the_first_look_that_it_lost
+            holder_and_waiter_survive_a_server_restart
+            dead_server_fails_fast_and_the_guard_expires
+            guard_is_lost_before_a_frozen_server_can_grant_again
+            killed_holders_lock_is_free_within_the_guaranteed_time
+            holder_paused_past_its_lease_sees_the_loss_immediately
         }
     };
     (@each $store:ident, $server:expr, $ttl:expr; $($scenario:ident)*) => {
@@ -81,29 +81,29 @@ suite!(
 suite!(etcd, EtcdServer::start(), ms(4_000));
 suite!(consul, ConsulAgent::builder().lasting().start(), ms(10_000));
 
-/// How long a lock may take to pass on when its holder is silent, and what a busy machine may add.
-fn soon(locks: &Locks, ttl: Duration) -> Duration {
+/// The time until an unrenewed lock is free, plus an allowance for a busy machine.
+fn time_to_expire(locks: &Locks, ttl: Duration) -> Duration {
     locks.guarantees().free_after(ttl) + PATIENCE
 }
 
-/// The lock, over errors that pass.
+/// Acquires the lock, retrying after transient errors.
 #[track_caller]
-fn lock_at_last(locks: &Locks, mutex: &Mutex, ttl: Duration) -> Guard {
+fn lock_eventually(locks: &Locks, mutex: &Mutex, ttl: Duration) -> Guard {
     let mutex = mutex.clone().wait_for_store(true);
-    block_on(mutex.lock_for(soon(locks, ttl))).unwrap().expect("the lock is free in time")
+    block_on(mutex.lock_for(time_to_expire(locks, ttl))).unwrap().expect("the lock is free in time")
 }
 
-fn a_restart_costs_neither_the_holder_nor_who_waits(server: &mut impl Server, _: Duration) {
+fn holder_and_waiter_survive_a_server_restart(server: &mut impl Server, _: Duration) {
     let (locks, others) = (connect(&server.url()), connect(&server.url()));
     let guard = lock(&locks.mutex("a").ttl(ms(60_000)));
     let waiter = Waiter::start(&others.mutex("a").ttl(ms(60_000)));
     server.kill9();
     server.restart();
     let before = guard.valid_until();
-    within(soon(&locks, ms(0)), "renewed by the server that came back", || {
+    within(time_to_expire(&locks, ms(0)), "the restarted server renews the lock", || {
         guard.valid_until() > before && guard.status() == Status::Held
     });
-    assert!(!waiter.has_ended(), "it waits as long as the lock is held");
+    assert!(!waiter.has_ended(), "the lock is still held");
     let token = guard.fencing_token();
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
     let next = waiter.guard();
@@ -111,62 +111,59 @@ fn a_restart_costs_neither_the_holder_nor_who_waits(server: &mut impl Server, _:
     assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
 }
 
-fn a_server_that_is_gone_fails_fast_and_the_guard_is_lost_in_time(server: &mut impl Server, ttl: Duration) {
+fn dead_server_fails_fast_and_the_guard_expires(server: &mut impl Server, ttl: Duration) {
     let locks = connect(&server.url());
     let guard = lock(&locks.mutex("a").ttl(ttl));
     server.kill9();
-    // The first may be sent before the broken connection was noticed: then nobody can know what became of it.
+    // The first request may be sent before the broken connection is noticed, so its outcome may be unknown.
     assert!(block_on(locks.mutex("b").lock()).unwrap_err().is_transient());
     let error = block_on(locks.mutex("b").lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     let until = guard.valid_until();
     assert_eq!(block_on(guard.lost()), Loss::Expired);
-    assert!(clock::now() >= until && guard.valid_until() == until, "no failure extended it");
+    assert!(clock::now() >= until && guard.valid_until() == until, "failed renewals extend nothing");
     assert!(block_on(guard.unlock()).unwrap_err().is_transient());
 }
 
-fn a_frozen_server_makes_lost_before_it_can_grant_anew(server: &mut impl Server, ttl: Duration) {
+fn guard_is_lost_before_a_frozen_server_can_grant_again(server: &mut impl Server, ttl: Duration) {
     let (locks, others) = (connect(&server.url()), connect(&server.url()));
     let guard = lock(&locks.mutex("a").ttl(ttl));
     let token = guard.fencing_token();
     server.pause();
     let frozen = clock::now();
-    // By its clock the lease ends while it is frozen: it could grant from the very moment that it wakes.
+    // The lease expires during the freeze, so the server could grant the lock as soon as it resumes.
     block_on(clock::sleep_until(frozen.plus(ttl)));
-    assert_eq!((guard.status(), guard.remaining()), (Status::Lost, ms(0)), "lost before that moment");
+    assert_eq!((guard.status(), guard.remaining()), (Status::Lost, ms(0)));
     assert!(block_on(others.mutex("b").lock()).unwrap_err().is_transient());
     server.resume();
-    // Renewals of the old holder may be in its socket: they come too late.
-    let next = lock_at_last(&others, &others.mutex("a").ttl(ms(60_000)), ttl);
+    // Renewals from the old holder may still be in the socket buffer. They must have no effect.
+    let next = lock_eventually(&others, &others.mutex("a").ttl(ms(60_000)), ttl);
     assert!(next.fencing_token() > token);
     assert_eq!(block_on(guard.lost()), Loss::Expired);
     assert_ne!(block_on(guard.unlock()).ok(), Some(Released::Released));
     assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
 }
 
-fn a_killed_holder_is_followed_in_the_time_that_the_store_promises(server: &mut impl Server, ttl: Duration) {
+fn killed_holders_lock_is_free_within_the_guaranteed_time(server: &mut impl Server, ttl: Duration) {
     let mut other = Other::waiting(&server.url());
     let token = other.hold("a", ttl);
     let locks = connect(&server.url());
     let waiter = Waiter::start(&locks.mutex("a"));
     other.kill9();
     let killed = clock::now();
-    let next = waiter.guard_within(soon(&locks, ttl));
+    let next = waiter.guard_within(time_to_expire(&locks, ttl));
     println!("free {:?} after the kill, with a TTL of {ttl:?}", clock::now().since(killed));
     assert!(next.fencing_token().get() > token);
 }
 
-fn a_holder_stopped_past_its_lease_sees_at_the_first_look_that_it_lost(
-    server: &mut impl Server,
-    ttl: Duration,
-) {
+fn holder_paused_past_its_lease_sees_the_loss_immediately(server: &mut impl Server, ttl: Duration) {
     let mut other = Other::waiting(&server.url());
     let token = other.hold("a", ttl);
     let locks = connect(&server.url());
     other.signal(Signal::STOP);
-    let next = lock_at_last(&locks, &locks.mutex("a"), ttl);
+    let next = lock_eventually(&locks, &locks.mutex("a"), ttl);
     assert!(next.fencing_token().get() > token);
-    // Sent while it is stopped: the look at its guard is the first thing that it does.
+    // Sent during the pause, so checking the guard is the first thing that the process does.
     other.order("unlock");
     other.signal(Signal::CONT);
     assert_eq!(other.hear(), "Lost Ok(HeldByOther)");

@@ -1,10 +1,13 @@
 //! The store contract, clause by clause, on every store.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+use std::any::{Any, TypeId};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use async_trait::async_trait;
-use leasehold::conformance::CLAUSES;
 use leasehold::store::Store;
+use leasehold::store::conformance::CLAUSES;
 use leasehold::stores::consul::{ConsulConfig, ConsulStore};
 use leasehold::stores::etcd::{EtcdConfig, EtcdStore};
 use leasehold::stores::memory::MemoryStore;
@@ -12,213 +15,122 @@ use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::redis::{ClusterConfig, ClusterStore, RedisConfig, RedisStore};
 use leasehold::stores::ring::{Node, RingStore};
 use leasehold::stores::sqlite::{Options, SqliteStore};
-use leasehold::{Acquired, Claim, Locks, Result};
+use leasehold::{Acquired, Claim, Result};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::{EtcdCluster, EtcdServer, Version};
 use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::{RedisServer, default_program};
+use tokio::runtime::Handle;
 
 use crate::support::hooked::{Hooked, Hooks};
 
-/// One test for each clause; the list is compared with `CLAUSES` below.
+/// One test per clause. `$make` yields the servers, which must stay alive, and the store.
 macro_rules! suite {
     ($store:ident, $make:expr) => {
         mod $store {
             use super::*;
-            suite! { @each $store, $make;
-                one_holder same_claim_same_grant release_by_a_stranger_changes_nothing releasing_again_is_an_answer
-                an_unrenewed_claim_becomes_free renewing_after_a_loss_says_lost tokens_grow
-                the_line_is_served_in_order a_cancelled_acquire_leaves_nothing
-                a_late_request_creates_nothing names_never_collide leases_are_bounded_and_counted_from_before
-                a_dead_waiter_delays_nobody_for_long a_lock_is_revoked_from_one_grant_only
-                a_hold_is_known_by_its_claim notes_are_no_locks
+            suite! { @each $make;
+                one_holder same_claim_same_grant release_by_a_stranger_changes_nothing
+                releasing_again_is_not_an_error an_unrenewed_claim_becomes_free
+                renewing_after_a_loss_says_lost tokens_grow the_queue_is_served_in_order
+                a_cancelled_acquire_leaves_nothing a_late_request_creates_nothing names_never_collide
+                leases_are_bounded_and_counted_from_before a_dead_waiter_delays_nobody_for_long
+                a_lock_is_revoked_from_one_grant_only a_hold_is_known_by_its_claim notes_are_not_locks
             }
         }
     };
-    (@each $store:ident, $make:expr; $($clause:ident)*) => {
+    (@each $make:expr; $($clause:ident)*) => {
         $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         async fn $clause() {
             let (_server, store) = $make.await;
-            leasehold::conformance::$clause(&*store).await;
+            leasehold::store::conformance::$clause(&*store).await;
         })*
 
-        #[test]
-        fn no_clause_is_forgotten() {
-            let here = [$(stringify!($clause)),*];
-            let all: Vec<_> = CLAUSES.iter().map(|clause| clause.name).collect();
-            assert_eq!(here[..], all[..]);
-        }
+        const _: () = assert!([$(stringify!($clause)),*].len() == CLAUSES.len(), "a clause has no test");
     };
 }
 
-#[expect(clippy::unused_async, reason = "every store is made in the same way")]
-async fn memory() -> ((), Arc<dyn Store>) {
-    ((), Arc::new(MemoryStore::new()))
-}
-
-async fn redis(program: &str) -> (RedisServer, Arc<dyn Store>) {
-    let server = RedisServer::builder().program(program).start();
-    let config = RedisConfig::from_url(&server.url()).expect("a URL of ours");
-    let store = RedisStore::connect(config, tokio::runtime::Handle::current()).await.expect("it runs");
-    (server, store)
-}
-
-/// One deployment for all clauses that run at the same time: it takes seconds to come up.
-async fn redis_sentinel() -> (Arc<Deployment>, Arc<dyn Store>) {
-    static SHARED: Mutex<Weak<Deployment>> = Mutex::new(Weak::new());
-    let deployment = {
-        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
-        shared.upgrade().unwrap_or_else(|| {
-            let deployment = Arc::new(Deployment::start());
-            *shared = Arc::downgrade(&deployment);
-            deployment
-        })
-    };
-    let config = RedisConfig::from_url(&deployment.url()).expect("a URL of ours");
-    let store = RedisStore::connect(config, tokio::runtime::Handle::current()).await.expect("it runs");
-    (deployment, store)
-}
-
-#[expect(clippy::unused_async, reason = "every store is made in the same way")]
-async fn sqlite() -> (tempfile::TempDir, Arc<dyn Store>) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = SqliteStore::open(&folder.path().join("locks.db"), &Options::default()).expect("it opens");
-    (folder, Arc::new(store))
-}
-
-/// Redis servers of this test's own, and a ring over them.
-async fn ring_of(members: &[fn(Node) -> Node]) -> (Vec<RedisServer>, Arc<dyn Store>) {
-    let (mut servers, mut nodes) = (Vec::new(), Vec::new());
-    for member in members {
-        let (server, store) = redis(&default_program()).await;
-        servers.push(server);
-        nodes.push(member(Node::new(store)));
-    }
-    (servers, Arc::new(RingStore::new(nodes).expect("a ring")))
-}
-
-async fn ring() -> (Vec<RedisServer>, Arc<dyn Store>) {
-    ring_of(&[|node| node, |node| node, |node| node]).await
-}
-
-/// Every name moves from one server to another.
-async fn moving() -> (Vec<RedisServer>, Arc<dyn Store>) {
-    ring_of(&[Node::removing, Node::adding]).await
-}
-
-/// A quorum over so many servers, of which the first `dead` are killed after it was connected.
-async fn quorum(nodes: usize, dead: usize) -> (Vec<RedisServer>, Arc<dyn Store>) {
-    let mut servers: Vec<RedisServer> = (0..nodes).map(|_| RedisServer::start()).collect();
-    let runtime = tokio::runtime::Handle::current();
-    let node = |server: &RedisServer| {
-        let (url, runtime) = (server.url(), runtime.clone());
-        NodeSource::new(server.url(), move || {
-            let (config, runtime) = (RedisConfig::from_url(&url).expect("a URL of ours"), runtime.clone());
-            Box::pin(async move { Ok(RedisStore::connect(config, runtime).await? as Arc<dyn Store>) })
-        })
-    };
-    let store = QuorumStore::connect(servers.iter().map(node).collect(), runtime.clone()).await;
-    servers[..dead].iter_mut().for_each(RedisServer::kill9);
-    (servers, store.expect("they run"))
-}
-
-suite!(quorum, quorum(5, 0));
-suite!(quorum_with_a_dead_node, quorum(5, 1));
-suite!(quorum_of_four, quorum(4, 0));
-suite!(memory, memory());
+suite!(memory, async { ((), Arc::new(MemoryStore::new())) });
+suite!(sqlite, async { sqlite() });
 suite!(redis, redis(&default_program()));
 suite!(redis_8, redis("redis-8"));
 suite!(valkey_8, redis("valkey-8"));
 suite!(valkey_9, redis("valkey-9"));
 suite!(redis_sentinel, redis_sentinel());
-/// One cluster for the clauses that run at a time; the last of them ends it.
-async fn redis_cluster() -> (Arc<Cluster>, Arc<dyn Store>) {
-    static SHARED: Mutex<Weak<Cluster>> = Mutex::new(Weak::new());
-    let cluster = {
-        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
-        shared.upgrade().unwrap_or_else(|| {
-            let cluster = Arc::new(Cluster::start());
-            *shared = Arc::downgrade(&cluster);
-            cluster
-        })
-    };
-    let config = ClusterConfig::from_url(&cluster.url()).expect("a URL of ours");
-    let store = ClusterStore::connect(config, tokio::runtime::Handle::current()).await.expect("it runs");
-    (cluster, store)
-}
-
-/// A cluster whose nodes know no messages of a shard, as those of Redis 6.
-async fn redis_cluster_plain() -> (Arc<Cluster>, Arc<dyn Store>) {
-    static SHARED: Mutex<Weak<Cluster>> = Mutex::new(Weak::new());
-    let cluster = shared(&SHARED, || Cluster::without_replicas(&["--rename-command", "SSUBSCRIBE", ""]));
-    let config = ClusterConfig::from_url(&cluster.url()).expect("a URL of ours");
-    let store = ClusterStore::connect(config, tokio::runtime::Handle::current()).await.expect("it runs");
-    (cluster, store)
-}
-
-/// One server, or one cluster, for the clauses that run at a time.
-fn shared<T>(place: &Mutex<Weak<T>>, start: impl FnOnce() -> T) -> Arc<T> {
-    let mut shared = place.lock().unwrap_or_else(PoisonError::into_inner);
-    shared.upgrade().unwrap_or_else(|| {
-        let new = Arc::new(start());
-        *shared = Arc::downgrade(&new);
-        new
-    })
-}
-
-async fn over_etcd(url: &str) -> Arc<dyn Store> {
-    let config = EtcdConfig::from_url(url).expect("a URL of ours");
-    EtcdStore::connect(config, tokio::runtime::Handle::current()).await.expect("it runs")
-}
-
-async fn etcd() -> (Arc<EtcdServer>, Arc<dyn Store>) {
-    static SHARED: Mutex<Weak<EtcdServer>> = Mutex::new(Weak::new());
-    let server = shared(&SHARED, EtcdServer::start);
-    let store = over_etcd(&server.url()).await;
-    (server, store)
-}
-
-async fn etcd_3_4() -> (Arc<EtcdServer>, Arc<dyn Store>) {
-    static SHARED: Mutex<Weak<EtcdServer>> = Mutex::new(Weak::new());
-    let server = shared(&SHARED, || EtcdServer::builder().version(Version::V3_4).start());
-    let store = over_etcd(&format!("{}/locks", server.url())).await;
-    (server, store)
-}
-
-async fn etcd_of_three() -> (Arc<EtcdCluster>, Arc<dyn Store>) {
-    static SHARED: Mutex<Weak<EtcdCluster>> = Mutex::new(Weak::new());
-    let cluster = shared(&SHARED, EtcdCluster::start);
-    let store = over_etcd(&cluster.url()).await;
-    (cluster, store)
-}
-
-suite!(etcd, etcd());
-suite!(etcd_3_4, etcd_3_4());
-suite!(etcd_of_three, etcd_of_three());
-suite!(redis_cluster, redis_cluster());
-suite!(redis_cluster_plain, redis_cluster_plain());
-suite!(sqlite, sqlite());
-
-/// One agent for the clauses that run at a time. No lock-delay: the clauses wait for leases long enough.
-async fn consul() -> (Arc<ConsulAgent>, Arc<dyn Store>) {
-    static SHARED: Mutex<Weak<ConsulAgent>> = Mutex::new(Weak::new());
-    let agent = {
-        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
-        shared.upgrade().unwrap_or_else(|| {
-            let agent = Arc::new(ConsulAgent::start());
-            *shared = Arc::downgrade(&agent);
-            agent
-        })
-    };
-    let config = ConsulConfig::from_url(&format!("{}?lock_delay=0s", agent.url())).expect("a URL of ours");
-    let store = ConsulStore::connect(config, tokio::runtime::Handle::current()).await.expect("it runs");
-    (agent, store)
-}
-
+suite!(redis_cluster, redis_cluster(shared("cluster", Cluster::start)));
+suite!(redis_cluster_plain, redis_cluster(shared("plain cluster", without_sharded_pubsub)));
+suite!(etcd, etcd(shared("etcd", EtcdServer::start), EtcdServer::url));
+suite!(etcd_3_4, etcd(shared("etcd 3.4", start_etcd_3_4), |server| format!("{}/locks", server.url())));
+suite!(etcd_of_three, etcd(shared("etcd cluster", EtcdCluster::start), EtcdCluster::url));
 suite!(consul, consul());
+suite!(consul_of_renewed_claims, consul_with_shared_sessions());
+suite!(quorum, quorum(5, 0));
+suite!(quorum_with_a_dead_node, quorum(5, 1));
+suite!(quorum_of_four, quorum(4, 0));
+suite!(ring, ring(&[|node| node, |node| node, |node| node]));
+suite!(ring_that_changes, ring(&[Node::removing, Node::adding]));
 
-/// A store all of whose claims are to be renewed by their holders: one that shares sessions does so with each of them.
+/// Shares servers, which can take seconds to start, between concurrent tests. The last user stops them.
+pub(crate) fn shared<T: Any + Send + Sync>(name: &'static str, start: impl FnOnce() -> T) -> Arc<T> {
+    type Running = BTreeMap<(TypeId, &'static str), Weak<dyn Any + Send + Sync>>;
+    static RUNNING: Mutex<Running> = Mutex::new(BTreeMap::new());
+    let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    let key = (TypeId::of::<T>(), name);
+    let servers = running.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(start()));
+    running.insert(key, Arc::downgrade(&servers));
+    servers.downcast().unwrap()
+}
+
+fn sqlite() -> (tempfile::TempDir, Arc<dyn Store>) {
+    let dir = tempfile::tempdir().unwrap();
+    let store = SqliteStore::open(&dir.path().join("locks.db"), &Options::default()).unwrap();
+    (dir, Arc::new(store))
+}
+
+async fn connect_redis(url: String, runtime: Handle) -> Result<Arc<dyn Store>> {
+    Ok(RedisStore::connect(RedisConfig::from_url(&url)?, runtime).await?)
+}
+
+async fn redis(program: &str) -> (RedisServer, Arc<dyn Store>) {
+    let server = RedisServer::builder().program(program).start();
+    let store = connect_redis(server.url(), Handle::current()).await.unwrap();
+    (server, store)
+}
+
+async fn redis_sentinel() -> (Arc<Deployment>, Arc<dyn Store>) {
+    let deployment = shared("sentinel", Deployment::start);
+    let store = connect_redis(deployment.url(), Handle::current()).await.unwrap();
+    (deployment, store)
+}
+
+async fn redis_cluster(cluster: Arc<Cluster>) -> (Arc<Cluster>, Arc<dyn Store>) {
+    let config = ClusterConfig::from_url(&cluster.url()).unwrap();
+    (cluster, ClusterStore::connect(config, Handle::current()).await.unwrap())
+}
+
+/// Behaves like a Redis 6 cluster.
+fn without_sharded_pubsub() -> Cluster {
+    Cluster::without_replicas(&["--rename-command", "SSUBSCRIBE", ""])
+}
+
+async fn etcd<T>(servers: Arc<T>, url: fn(&T) -> String) -> (Arc<T>, Arc<dyn Store>) {
+    let config = EtcdConfig::from_url(&url(&servers)).unwrap();
+    (servers, EtcdStore::connect(config, Handle::current()).await.unwrap())
+}
+
+fn start_etcd_3_4() -> EtcdServer {
+    EtcdServer::builder().version(Version::V3_4).start()
+}
+
+/// Without a lock-delay, because waiting for Consul's leases is slow enough.
+async fn consul() -> (Arc<ConsulAgent>, Arc<dyn Store>) {
+    let agent = shared("consul", ConsulAgent::start);
+    let config = ConsulConfig::from_url(&format!("{}?lock_delay=0s", agent.url())).unwrap();
+    (agent, ConsulStore::connect(config, Handle::current()).await.unwrap())
+}
+
+/// Marks every claim as renewed, which lets the store put it on a shared session.
 #[derive(Debug)]
 struct Renewing(Arc<dyn Store>);
 
@@ -232,14 +144,33 @@ impl Hooks for Renewing {
     }
 }
 
-async fn consul_of_renewed() -> (Arc<ConsulAgent>, Arc<dyn Store>) {
+async fn consul_with_shared_sessions() -> (Arc<ConsulAgent>, Arc<dyn Store>) {
     let (agent, store) = consul().await;
     (agent, Arc::new(Hooked(Renewing(store))))
 }
 
-suite!(consul_of_renewed_claims, consul_of_renewed());
-suite!(ring, ring());
-suite!(ring_that_changes, moving());
+/// A quorum of `nodes` servers, `dead` of which are killed after connecting.
+async fn quorum(nodes: usize, dead: usize) -> (Vec<RedisServer>, Arc<dyn Store>) {
+    let mut servers: Vec<_> = (0..nodes).map(|_| RedisServer::start()).collect();
+    let node = |server: &RedisServer| {
+        let (url, runtime) = (server.url(), Handle::current());
+        NodeSource::new(server.url(), move || Box::pin(connect_redis(url.clone(), runtime.clone())))
+    };
+    let store = QuorumStore::connect(servers.iter().map(node).collect(), Handle::current()).await.unwrap();
+    servers[..dead].iter_mut().for_each(RedisServer::kill9);
+    (servers, store)
+}
+
+/// A ring with one Redis server per role.
+async fn ring(roles: &[fn(Node) -> Node]) -> (Vec<RedisServer>, Arc<dyn Store>) {
+    let (mut servers, mut nodes) = (Vec::new(), Vec::new());
+    for role in roles {
+        let (server, store) = redis(&default_program()).await;
+        servers.push(server);
+        nodes.push(role(Node::new(store)));
+    }
+    (servers, Arc::new(RingStore::new(nodes).unwrap()))
+}
 
 #[test]
 fn every_clause_of_the_contract_has_a_check() {
@@ -263,5 +194,4 @@ fn no_store_is_forgotten() {
         assert!(suites.contains(&format!("\nsuite!({store}, ")), "the contract is not run on {store}");
     }
     assert!(seen >= 1);
-    let _: fn(Arc<dyn Store>) -> leasehold::Result<Locks> = Locks::over;
 }

@@ -1,5 +1,5 @@
-//! Many processes and a counter that is not atomic: nothing is lost, nobody is ever inside together, and every token is
-//! larger than the one before; also while a holder is killed with -9 every second.
+//! Many processes increment a non-atomic counter under the lock. No update is lost, no holds overlap, and
+//! tokens increase, even when a holder is killed every second.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -18,43 +18,43 @@ use crate::support::own_process::{self, test_path};
 
 const PROCESSES: usize = 8;
 const TASKS: usize = 16;
-/// Set for the processes that these tests start: the store, the folder of the counter, when to stop.
+/// Set for worker processes: the store's URL, the counter's directory, and the running time.
 const WORKER: &str = "LEASEHOLD_TEST_COUNTER";
 
-/// What a worker process does; no test of its own.
+/// The entry point of a worker process. Does nothing when run as a test.
 #[test]
 fn worker() {
     let Ok(task) = std::env::var(WORKER) else { return };
-    let [url, folder, millis] = task.split('|').collect::<Vec<_>>().try_into().unwrap();
+    let [url, dir, millis] = task.split('|').collect::<Vec<_>>().try_into().unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    runtime.block_on(work(url, Path::new(folder), Duration::from_millis(millis.parse().unwrap())));
+    runtime.block_on(work(url, Path::new(dir), Duration::from_millis(millis.parse().unwrap())));
 }
 
-async fn work(url: &str, folder: &Path, span: Duration) {
+async fn work(url: &str, dir: &Path, span: Duration) {
     let locks = leasehold::connect(url).await.unwrap();
-    // Its work does not look whether the lock is lost, so that a process that stands still for a lease counts wrongly. Where a holder
-    // that was killed keeps the lock for its lease, that has to be short all the same.
+    // Workers do not check for a loss, so one that stalls for a whole lease miscounts. Use a long TTL unless
+    // the test has to wait for a killed holder's lease to expire.
     let ttl = if locks.guarantees().frees_at_process_death { 30 } else { 2 };
     let end = clock::now().plus(span);
     let tasks: Vec<_> = (0..TASKS)
         .map(|task| {
             let retry = Retry::exponential(Duration::from_millis(1), Duration::from_millis(64)).with_jitter();
             let mutex = locks.mutex("counter").ttl(Duration::from_secs(ttl)).retry(retry);
-            let folder = folder.to_owned();
+            let dir = dir.to_owned();
             tokio::spawn(async move {
-                let path = folder.join(format!("history-{}-{task}", std::process::id()));
+                let path = dir.join(format!("history-{}-{task}", std::process::id()));
                 let mut history = fs::OpenOptions::new().create(true).append(true).open(path).unwrap();
                 while clock::now() < end {
                     let Some(guard) = mutex.lock_for(Duration::from_secs(20)).await.unwrap() else {
                         continue;
                     };
                     let start = boot_nanos();
-                    let counter = folder.join("counter");
+                    let counter = dir.join("counter");
                     let before: u64 = fs::read_to_string(&counter).unwrap().trim().parse().unwrap();
-                    // Time for another to read the same number, were it inside too.
+                    // Give a second holder, if there were one, time to read the same value.
                     tokio::task::yield_now().await;
                     clock::sleep(clock::jitter(Duration::from_millis(1))).await;
-                    write_whole(&counter, before + 1);
+                    write_atomically(&counter, before + 1);
                     let line = format!("{},{start},{},{}\n", before + 1, boot_nanos(), guard.fencing_token());
                     history.write_all(line.as_bytes()).unwrap();
                     guard.unlock().await.unwrap();
@@ -68,10 +68,10 @@ async fn work(url: &str, folder: &Path, span: Duration) {
 }
 
 /// A killed writer leaves the old number or the new one, never half of it.
-fn write_whole(path: &Path, number: u64) {
-    let aside = path.with_extension(std::process::id().to_string());
-    fs::write(&aside, number.to_string()).unwrap();
-    fs::rename(aside, path).unwrap();
+fn write_atomically(path: &Path, number: u64) {
+    let temporary = path.with_extension(std::process::id().to_string());
+    fs::write(&temporary, number.to_string()).unwrap();
+    fs::rename(temporary, path).unwrap();
 }
 
 struct Workers(Vec<Child>);
@@ -85,28 +85,27 @@ impl Drop for Workers {
     }
 }
 
-fn start(url: &str, folder: &Path, span: Duration) -> Child {
+fn start(url: &str, dir: &Path, span: Duration) -> Child {
     own_process::again(test_path!("worker"))
-        .env(WORKER, format!("{url}|{}|{}", folder.display(), span.as_millis()))
+        .env(WORKER, format!("{url}|{}|{}", dir.display(), span.as_millis()))
         .stdout(Stdio::null())
         .spawn()
         .unwrap()
 }
 
-/// Runs the workers for `span`, killing the holder so many times, and judges what they wrote down.
+/// Runs the workers for `span`, kills the holder `kills` times, and checks the recorded history.
 fn count(url: &str, span: Duration, kills: usize) {
-    let folder = tempfile::tempdir().unwrap();
-    write_whole(&folder.path().join("counter"), 0);
-    let mut workers = Workers((0..PROCESSES).map(|_| start(url, folder.path(), span)).collect());
+    let dir = tempfile::tempdir().unwrap();
+    write_atomically(&dir.path().join("counter"), 0);
+    let mut workers = Workers((0..PROCESSES).map(|_| start(url, dir.path(), span)).collect());
     let locks = leasehold::blocking::connect(url).unwrap();
     let mut killed = BTreeSet::new();
     for _ in 0..kills {
         pollster::block_on(clock::sleep(Duration::from_secs(1)));
-        // The holder of this moment, stopped in whatever it does.
         let child = loop {
             let holder = locks.show("counter").unwrap().holder;
             let pid = holder.and_then(|holder| holder.record).map(|record| record.pid);
-            // The one killed before may still have it, until its lease is over.
+            // The previous victim may hold the lock until its lease expires.
             if let Some(at) = workers.0.iter().position(|child| Some(child.id()) == pid) {
                 break &mut workers.0[at];
             }
@@ -115,19 +114,19 @@ fn count(url: &str, span: Duration, kills: usize) {
         child.kill().unwrap();
         child.wait().unwrap();
         killed.insert(child.id());
-        *child = start(url, folder.path(), span);
+        *child = start(url, dir.path(), span);
     }
     for child in &mut workers.0 {
         assert!(child.wait().unwrap().success(), "a worker failed");
     }
-    judge(folder.path(), kills as u64);
+    check_history(dir.path(), kills as u64);
     assert_eq!(killed.len(), kills);
 }
 
-fn judge(folder: &Path, kills: u64) {
+fn check_history(dir: &Path, kills: u64) {
     let mut values = BTreeSet::new();
     let mut holds = Vec::new();
-    let histories: Vec<PathBuf> = fs::read_dir(folder)
+    let histories: Vec<PathBuf> = fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with("history-"))
@@ -141,25 +140,25 @@ fn judge(folder: &Path, kills: u64) {
             holds.push(Hold { start, end, token });
         }
     }
-    let total: u64 = fs::read_to_string(folder.join("counter")).unwrap().parse().unwrap();
+    let total: u64 = fs::read_to_string(dir.join("counter")).unwrap().parse().unwrap();
     let written = values.len() as u64;
-    // A process killed between its write and its note leaves a number that nobody claims.
-    assert!(written <= total && total <= written + kills, "{written} written down, {total} counted");
-    assert!(written > 100, "only {written} increments: nothing was tried");
+    // A process killed between its write and its history entry leaves an unrecorded increment.
+    assert!(written <= total && total <= written + kills, "{written} recorded, {total} counted");
+    assert!(written > 100, "only {written} increments");
     assert_eq!(first_overlap(&mut holds), None);
     assert_eq!(first_token_step_back(&mut holds), None);
     println!("{written} increments, {kills} holders killed");
 }
 
 fn sqlite() -> (tempfile::TempDir, String) {
-    let folder = tempfile::tempdir().unwrap();
-    let url = format!("sqlite:{}", folder.path().join("locks.db").display());
-    (folder, url)
+    let dir = tempfile::tempdir().unwrap();
+    let url = format!("sqlite:{}", dir.path().join("locks.db").display());
+    (dir, url)
 }
 
 #[test]
 fn nothing_is_lost_on_sqlite() {
-    let (_folder, url) = sqlite();
+    let (_dir, url) = sqlite();
     count(&url, Duration::from_secs(2), 0);
 }
 
@@ -171,7 +170,7 @@ fn nothing_is_lost_on_redis() {
 
 #[test]
 fn nothing_is_lost_on_sqlite_with_a_holder_killed_every_second() {
-    let (_folder, url) = sqlite();
+    let (_dir, url) = sqlite();
     count(&url, Duration::from_secs(4), 3);
 }
 

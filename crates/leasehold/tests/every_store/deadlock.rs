@@ -1,11 +1,8 @@
-//! Owners that wait for each other: one of them is told, the others go on, and nobody is told without need.
-//!
-//! The suite is written over `Locks`: a store joins with one line below.
+//! Deadlock detection: exactly one owner of a cycle gets the error, and there are no false alarms.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::{BTreeMap, HashMap};
-use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,22 +14,23 @@ use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::servers::RedisServer;
 use tokio::task::{JoinHandle, JoinSet};
 
+use crate::support::bad_days::ms;
 use crate::support::hooked::{Hooked, Hooks};
 
-/// Every case on one store: `$make` gives what must live as long, and two handles as of two processes.
+/// Runs every case on one store. `$make` yields the server and two `Locks`, standing for two processes.
 macro_rules! suite {
     ($store:ident, $make:expr) => {
         suite! { @each $store, $make;
-            the_last_of_two_to_wait_is_told_the_whole_circle
-            a_ring_of_three_loses_its_last_comer_only
-            without_an_owner_there_is_no_alarm
-            who_waits_for_itself_is_told
-            an_owner_is_the_same_in_every_process
-            one_who_never_looks_is_never_told
-            a_line_behind_a_circle_is_not_told
-            a_deadlock_behind_a_thousand_other_waiters_is_found_in_the_usual_time
-            random_orders_of_locks_meet_true_circles_only
-            one_order_of_locks_meets_none
+            last_of_two_to_wait_gets_an_error_describing_the_cycle
+            only_the_last_to_wait_in_a_cycle_of_three_fails
+            waits_without_an_owner_are_ignored
+            owner_that_waits_for_itself_gets_an_error
+            owner_can_span_processes
+            waiter_with_detection_off_is_never_the_victim
+            waiter_outside_the_cycle_is_not_the_victim
+            a_thousand_other_waiters_do_not_slow_detection
+            random_lock_order_reports_only_real_cycles
+            consistent_lock_order_reports_no_cycle
         }
     };
     (@each $store:ident, $make:expr; $($case:ident)*) => {
@@ -48,51 +46,44 @@ macro_rules! suite {
     };
 }
 
-suite!(memory, memory());
+suite!(memory, async { ((), memory()) });
 suite!(redis, redis());
 suite!(sqlite, sqlite());
 suite!(etcd, etcd());
 
 async fn redis() -> (RedisServer, [Locks; 2]) {
     let server = RedisServer::start();
-    let locks = two(&server.url()).await;
+    let locks = connect_twice(&server.url()).await;
     (server, locks)
 }
 
 async fn sqlite() -> (tempfile::TempDir, [Locks; 2]) {
-    let folder = tempfile::tempdir().unwrap();
-    let locks = two(&format!("sqlite:{}", folder.path().join("locks.db").display())).await;
-    (folder, locks)
+    let dir = tempfile::tempdir().unwrap();
+    let locks = connect_twice(&format!("sqlite:{}", dir.path().join("locks.db").display())).await;
+    (dir, locks)
 }
 
 async fn etcd() -> (EtcdServer, [Locks; 2]) {
     let server = EtcdServer::start();
-    let locks = two(&server.url()).await;
+    let locks = connect_twice(&server.url()).await;
     (server, locks)
 }
 
-/// Two handles on a real store, each with a connection of its own.
-async fn two(url: &str) -> [Locks; 2] {
+async fn connect_twice(url: &str) -> [Locks; 2] {
     [leasehold::connect(url).await.unwrap(), leasehold::connect(url).await.unwrap()]
 }
 
-#[expect(clippy::unused_async, reason = "every store is made in the same way")]
-async fn memory() -> ((), [Locks; 2]) {
+fn memory() -> [Locks; 2] {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
-    ((), over(&store))
+    [(); 2].map(|()| Locks::over(Arc::new(Hooked(Delayed(store.clone())))).unwrap())
 }
 
-/// Two handles, as of two processes, on a store that is some way off.
-fn over(store: &Arc<dyn Store>) -> [Locks; 2] {
-    [(); 2].map(|()| Locks::over(Arc::new(Hooked(Distant(store.clone())))).unwrap())
-}
-
-/// Looks take some time, and what is released or given up is so a little later: what a walk finds is seldom true.
+/// Delays reads and releases, so that a scan often sees stale state.
 #[derive(Debug)]
-struct Distant(Arc<dyn Store>);
+struct Delayed(Arc<dyn Store>);
 
 #[async_trait::async_trait]
-impl Hooks for Distant {
+impl Hooks for Delayed {
     fn inner(&self) -> &dyn Store {
         &*self.0
     }
@@ -106,16 +97,12 @@ impl Hooks for Distant {
     }
 }
 
-fn ms(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
-
 async fn in_time<T>(what: &str, work: impl Future<Output = T>) -> T {
-    let latest = clock::now().plus(Duration::from_secs(20));
-    clock::timeout_at(latest, work).await.unwrap_or_else(|| panic!("did not come about: {what}"))
+    let deadline = clock::now().plus(Duration::from_secs(20));
+    clock::timeout_at(deadline, work).await.unwrap_or_else(|| panic!("timed out waiting until {what}"))
 }
 
-/// Locks `name` for `owner` in a task of its own; returns when it stands in line, or has been told already.
+/// Spawns a task that locks `name` for `owner`. Returns once it is queued or has failed.
 async fn wait_for(
     locks: &Locks,
     name: &str,
@@ -125,7 +112,7 @@ async fn wait_for(
     let before = locks.show(name).await.unwrap().waiters;
     let mutex = locks.mutex(name).owner(owner).deadlock_after(after);
     let task = tokio::spawn(async move { mutex.lock().await });
-    in_time("it stands in line", async {
+    in_time("the waiter is queued", async {
         while locks.show(name).await.unwrap().waiters == before && !task.is_finished() {
             clock::sleep(ms(2)).await;
         }
@@ -134,21 +121,21 @@ async fn wait_for(
     task
 }
 
-/// Returns when so many wait.
-async fn waiting(locks: &Locks, name: &str, count: u64) {
+/// Waits until the queue has `count` entries.
+async fn until_queued(locks: &Locks, name: &str, count: u64) {
     while locks.show(name).await.unwrap().waiters != count {
         clock::sleep(ms(20)).await;
     }
 }
 
-async fn told(waiter: JoinHandle<leasehold::Result<Guard>>) -> Error {
-    let error = in_time("somebody is told", waiter).await.unwrap().expect_err("nobody can have it");
+async fn expect_deadlock(waiter: JoinHandle<leasehold::Result<Guard>>) -> Error {
+    let error = in_time("the deadlock is reported", waiter).await.unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Deadlock, "{error}");
     error
 }
 
-async fn the_last_of_two_to_wait_is_told_the_whole_circle(locks: &[Locks; 2]) {
-    // Both ways round, so that the rule and not the order of the owners decides.
+async fn last_of_two_to_wait_gets_an_error_describing_the_cycle(locks: &[Locks; 2]) {
+    // Try both orders, to show that the order of waiting decides and not that of the names.
     for (n, first) in [(0, 0), (1, 1), (2, 0), (3, 1)] {
         let names = [format!("a\n{n}"), format!("b\n{n}")];
         let owners = [Owner::new("left\x1b"), Owner::new("right\x1b")];
@@ -158,10 +145,10 @@ async fn the_last_of_two_to_wait_is_told_the_whole_circle(locks: &[Locks; 2]) {
             guards.push(Some(mutex.lock().await.unwrap()));
         }
         let last = 1 - first;
-        // The one that goes on looks first, when the circle is there already: it is not its turn to be told.
-        let goes_on = wait_for(&locks[first], &names[last], &owners[first], ms(100)).await;
-        let gives_way = wait_for(&locks[last], &names[first], &owners[last], ms(500)).await;
-        let error = told(gives_way).await;
+        // The survivor checks first and finds the cycle, but is not the victim.
+        let survivor = wait_for(&locks[first], &names[last], &owners[first], ms(100)).await;
+        let victim = wait_for(&locks[last], &names[first], &owners[last], ms(500)).await;
+        let error = expect_deadlock(victim).await;
         assert_eq!(error.name().unwrap().as_bytes(), names[first].as_bytes());
         let text = error.to_string();
         for at in [0, 1] {
@@ -180,19 +167,14 @@ async fn the_last_of_two_to_wait_is_told_the_whole_circle(locks: &[Locks; 2]) {
         assert!(text.contains(&format!("{} was the last to wait", owners[last])), "{text}");
         assert!(!text.contains(['\n', '\x1b']), "{text:?}");
         assert!(error.advice().unwrap().contains("one order"), "{text}");
-        assert!(!goes_on.is_finished());
-        in_time("its claim is withdrawn", async {
-            while locks[0].show(&names[first]).await.unwrap().waiters > 0 {
-                clock::sleep(ms(2)).await;
-            }
-        })
-        .await;
+        assert!(!survivor.is_finished());
+        in_time("the victim leaves the queue", until_queued(&locks[0], &names[first], 0)).await;
         guards[last].take().unwrap().unlock().await.unwrap();
-        drop(in_time("the other gets its lock", goes_on).await.unwrap().unwrap());
+        drop(in_time("the other gets its lock", survivor).await.unwrap().unwrap());
     }
 }
 
-async fn a_ring_of_three_loses_its_last_comer_only(locks: &[Locks; 2]) {
+async fn only_the_last_to_wait_in_a_cycle_of_three_fails(locks: &[Locks; 2]) {
     for last in 0..3 {
         let names: Vec<_> = (0..3).map(|at| format!("ring {last} {at}")).collect();
         let owners: Vec<_> = (0..3).map(|at| Owner::new(format!("member {at}"))).collect();
@@ -205,21 +187,21 @@ async fn a_ring_of_three_loses_its_last_comer_only(locks: &[Locks; 2]) {
             let at = (last + step) % 3;
             waiters[at] = Some(wait_for(&locks[at % 2], &names[(at + 1) % 3], &owners[at], ms(60)).await);
         }
-        let error = told(waiters[last].take().unwrap()).await;
+        let error = expect_deadlock(waiters[last].take().unwrap()).await;
         for owner in &owners {
             assert_eq!(error.to_string().matches(&format!("{owner} holds")).count(), 1, "{error}");
         }
-        // What it gives back lets one after the other go on.
+        // Once the victim releases, the others proceed in turn.
         guards[last].take();
         for step in [2, 1] {
             let at = (last + step) % 3;
-            let guard = in_time("the others go on", waiters[at].take().unwrap()).await.unwrap();
+            let guard = in_time("the others proceed", waiters[at].take().unwrap()).await.unwrap();
             drop((guard.unwrap(), guards[at].take()));
         }
     }
 }
 
-async fn without_an_owner_there_is_no_alarm(locks: &[Locks; 2]) {
+async fn waits_without_an_owner_are_ignored(locks: &[Locks; 2]) {
     let owner = Owner::new("the only one");
     for named in [&[][..], &[0][..], &[1][..]] {
         let mutexes: Vec<_> = (0..4)
@@ -237,73 +219,73 @@ async fn without_an_owner_there_is_no_alarm(locks: &[Locks; 2]) {
     }
 }
 
-async fn who_waits_for_itself_is_told(locks: &[Locks; 2]) {
+async fn owner_that_waits_for_itself_gets_an_error(locks: &[Locks; 2]) {
     let owner = Owner::new("absent-minded");
     let mutex = locks[0].mutex("twice").owner(&owner);
     let guard = mutex.lock().await.unwrap();
-    let began = clock::now();
-    let error = in_time("it is told", mutex.lock()).await.unwrap_err();
+    let start = clock::now();
+    let error = in_time("the deadlock is reported", mutex.lock()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Deadlock);
     let text = error.to_string();
     let token = guard.fencing_token();
     assert!(text.contains(&format!("{owner} holds twice (token {token}, ")), "{text}");
     assert!(text.contains(&format!("and waits for twice; {owner} waits for itself")), "{text}");
-    let after = clock::now().since(began);
+    let after = clock::now().since(start);
     assert!(
         after >= Duration::from_secs(1) && after < Duration::from_secs(4),
-        "{after:?}: not at the first look"
+        "{after:?}: not found by the first check"
     );
-    assert!(mutex.try_lock().await.unwrap().is_none(), "not waiting is no deadlock");
+    assert!(mutex.try_lock().await.unwrap().is_none(), "try_lock cannot deadlock");
 }
 
-async fn an_owner_is_the_same_in_every_process(locks: &[Locks; 2]) {
+async fn owner_can_span_processes(locks: &[Locks; 2]) {
     let (one, other) = (Owner::new("one"), Owner::new("other"));
     let _x = locks[0].mutex("x").owner(&one).lock().await.unwrap();
     let y = locks[0].mutex("y").owner(&other).lock().await.unwrap();
-    let goes_on = wait_for(&locks[1], "y", &Owner::existing(&one.to_string()).unwrap(), ms(60)).await;
-    told(wait_for(&locks[1], "x", &Owner::existing(other.as_str()).unwrap(), ms(60)).await).await;
+    let survivor = wait_for(&locks[1], "y", &Owner::existing(&one.to_string()).unwrap(), ms(60)).await;
+    expect_deadlock(wait_for(&locks[1], "x", &Owner::existing(other.as_str()).unwrap(), ms(60)).await).await;
     drop(y);
-    drop(in_time("the other goes on", goes_on).await.unwrap().unwrap());
+    drop(in_time("the survivor proceeds", survivor).await.unwrap().unwrap());
 }
 
-async fn one_who_never_looks_is_never_told(locks: &[Locks; 2]) {
+async fn waiter_with_detection_off_is_never_the_victim(locks: &[Locks; 2]) {
     let (one, other) = (Owner::new("one"), Owner::new("other"));
     let _x = locks[0].mutex("x").owner(&one).lock().await.unwrap();
     let _y = locks[1].mutex("y").owner(&other).lock().await.unwrap();
     let first = wait_for(&locks[0], "y", &one, ms(20)).await;
     let last = locks[1].mutex("x").owner(&other).deadlock_after(Duration::MAX);
     assert!(last.lock_for(ms(1500)).await.unwrap().is_none());
-    assert!(!first.is_finished(), "only the last to wait may be told");
+    assert!(!first.is_finished(), "only the last to wait can be the victim");
     first.abort();
 }
 
-async fn a_line_behind_a_circle_is_not_told(locks: &[Locks; 2]) {
+async fn waiter_outside_the_cycle_is_not_the_victim(locks: &[Locks; 2]) {
     let owners: Vec<_> = (0..3).map(|at| Owner::new(format!("{at}"))).collect();
     let _x = locks[0].mutex("x").owner(&owners[0]).lock().await.unwrap();
     let y = locks[1].mutex("y").owner(&owners[1]).lock().await.unwrap();
     let first = wait_for(&locks[0], "y", &owners[0], ms(20)).await;
-    // The last to wait, and looking all the time: but nobody waits for it.
+    // The bystander joins last and checks early, but holds nothing that the others wait for.
     let last = wait_for(&locks[1], "x", &owners[1], ms(2000)).await;
-    let onlooker = wait_for(&locks[0], "x", &owners[2], ms(20)).await;
-    told(last).await;
-    assert!(!onlooker.is_finished());
+    let bystander = wait_for(&locks[0], "x", &owners[2], ms(20)).await;
+    expect_deadlock(last).await;
+    assert!(!bystander.is_finished());
     drop(y);
-    drop(in_time("the first goes on", first).await.unwrap().unwrap());
-    onlooker.abort();
+    drop(in_time("the survivor proceeds", first).await.unwrap().unwrap());
+    bystander.abort();
 }
 
-async fn a_deadlock_behind_a_thousand_other_waiters_is_found_in_the_usual_time(locks: &[Locks; 2]) {
+async fn a_thousand_other_waiters_do_not_slow_detection(locks: &[Locks; 2]) {
     let (one, other) = (Owner::new("one"), Owner::new("other"));
     let _x = locks[0].mutex("x").owner(&one).lock().await.unwrap();
     let _y = locks[1].mutex("y").owner(&other).lock().await.unwrap();
     let found_after = async || {
         let before = locks[0].show("y").await.unwrap().waiters;
         let first = wait_for(&locks[0], "y", &one, ms(100)).await;
-        let began = clock::now();
-        told(wait_for(&locks[1], "x", &other, ms(500)).await).await;
-        let waited = clock::now().since(began);
+        let start = clock::now();
+        expect_deadlock(wait_for(&locks[1], "x", &other, ms(500)).await).await;
+        let waited = clock::now().since(start);
         first.abort();
-        in_time("it leaves the queue", waiting(&locks[0], "y", before)).await;
+        in_time("it leaves the queue", until_queued(&locks[0], "y", before)).await;
         waited
     };
     let usual = found_after().await;
@@ -313,61 +295,62 @@ async fn a_deadlock_behind_a_thousand_other_waiters_is_found_in_the_usual_time(l
             let mutex = locks[1].mutex("y").owner(&Owner::new("crowd")).deadlock_after(Duration::MAX);
             crowd.spawn(async move { mutex.lock().await.map(drop) });
         }
-        in_time("they are in the queue", waiting(&locks[0], "y", count)).await;
+        in_time("they are in the queue", until_queued(&locks[0], "y", count)).await;
     }
     let behind = found_after().await;
     println!("found after {behind:?}, without the crowd after {usual:?}");
     assert!(behind < usual * 2 + ms(1_000), "{behind:?}, without the crowd {usual:?}");
 }
 
-/// Who holds and waits for what, as the workers themselves know it: what is in it is true for sure.
+/// The true wait-for graph, maintained by the workers.
 #[derive(Default)]
 struct Reference {
     holder: HashMap<usize, String>,
     waits: BTreeMap<String, usize>,
-    /// The members of every circle that there has been and nobody was told of.
-    circles: Vec<Vec<String>>,
+    /// The members of each cycle that has occurred and has not been reported.
+    cycles: Vec<Vec<String>>,
 }
 
 impl Reference {
-    /// Every member of a circle held what it holds before it began to wait: the last of the waits closes it.
+    /// Members acquire their locks before they wait, so only a wait can close a cycle.
     fn waits(&mut self, owner: &str, lock: usize) {
         self.waits.insert(owner.to_owned(), lock);
-        self.circles.extend(self.circle(owner));
+        self.cycles.extend(self.cycle(owner));
     }
 
-    /// How large the circle is that an error tells of: there must have been just that one, and no other member was told
-    /// of it. (That it is there still cannot be asked for: one of the others may have given up in this moment.)
-    fn told(&mut self, owner: &str, error: &Error) -> usize {
+    /// Checks that the reported cycle occurred and was not reported before, and returns its length. It need
+    /// not still exist, since another member may just have timed out.
+    fn verify_report(&mut self, owner: &str, error: &Error) -> usize {
         let text = error.to_string();
-        let is_told = |circle: &Vec<String>| {
-            circle.iter().any(|member| member == owner)
-                && circle.iter().all(|member| text.contains(&format!("{member} holds ")))
-                && circle.len() == text.matches(" (token ").count()
+        let is_reported = |cycle: &Vec<String>| {
+            cycle.iter().any(|member| member == owner)
+                && cycle.iter().all(|member| text.contains(&format!("{member} holds ")))
+                && cycle.len() == text.matches(" (token ").count()
         };
-        let at = self.circles.iter().position(is_told).unwrap_or_else(|| panic!("a false alarm: {text}"));
-        self.circles.swap_remove(at).len()
+        let at = self.cycles.iter().position(is_reported).unwrap_or_else(|| panic!("a false alarm: {text}"));
+        self.cycles.swap_remove(at).len()
     }
 
-    /// The owners on the way from `owner` back to itself.
-    fn circle(&self, owner: &str) -> Option<Vec<String>> {
-        let (mut at, mut way) = (owner.to_owned(), Vec::new());
-        while way.len() <= self.waits.len() {
-            way.push(at.clone());
+    /// The owners on the path from `owner` back to itself.
+    fn cycle(&self, owner: &str) -> Option<Vec<String>> {
+        let (mut at, mut path) = (owner.to_owned(), Vec::new());
+        while path.len() <= self.waits.len() {
+            path.push(at.clone());
             at.clone_from(self.holder.get(self.waits.get(&at)?)?);
             if at == owner {
-                return Some(way);
+                return Some(path);
             }
         }
         None
     }
 }
 
+#[derive(Default)]
 struct Churn {
     reference: Mutex<Reference>,
     alarms: AtomicU64,
     units: AtomicU64,
-    longest_circle: AtomicU64,
+    longest_cycle: AtomicU64,
     random: bool,
 }
 
@@ -378,7 +361,8 @@ impl Churn {
         self.reference.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether too little was done to say anything, as on a busy machine. The time limit of a test ends it in any case.
+    /// Whether too little has happened to be meaningful, as on a busy machine. The test's time limit still
+    /// applies.
     fn is_too_short(&self) -> bool {
         let alarms = if self.random { 5 } else { 0 };
         self.units.load(Ordering::Relaxed) <= 50 || self.alarms.load(Ordering::Relaxed) < alarms
@@ -394,24 +378,24 @@ impl Churn {
         all
     }
 
-    /// The answer to a wait, once it has been compared with what is true.
-    fn settled(
+    /// Checks the outcome of a wait against the reference, and updates the reference.
+    fn record_outcome(
         &self,
         owner: &Owner,
         lock: usize,
         got: leasehold::Result<Option<Guard>>,
     ) -> Result<Guard, ErrorKind> {
         let got = match got {
-            // A patience shorter than a slow store's first answer.
+            // The timeout passed before a slow store's first reply.
             Err(error) if error.kind() == ErrorKind::Unknown => Ok(None),
             got => got,
         };
         let mut reference = self.reference();
         if let Err(error) = &got {
             assert_eq!(error.kind(), ErrorKind::Deadlock, "{error}");
-            let members = reference.told(owner.as_str(), error) as u64;
+            let members = reference.verify_report(owner.as_str(), error) as u64;
             self.alarms.fetch_add(1, Ordering::Relaxed);
-            self.longest_circle.fetch_max(members, Ordering::Relaxed);
+            self.longest_cycle.fetch_max(members, Ordering::Relaxed);
         }
         reference.waits.remove(owner.as_str());
         let guard = got.map_err(|error| error.kind())?.ok_or(ErrorKind::Busy)?;
@@ -419,28 +403,27 @@ impl Churn {
         Ok(guard)
     }
 
-    /// One unit of work: its locks one after the other, then all of them back.
+    /// One unit of work: acquires its locks one by one, then releases them.
     async fn unit(&self, locks: &Locks) {
         let owner = Owner::new("unit");
         let mut guards = Vec::new();
         for lock in self.choose() {
             self.reference().waits(owner.as_str(), lock);
             let mutex = locks.mutex(format!("lock {lock}")).owner(&owner).deadlock_after(ms(2));
-            // (Looks come sooner than releases here, so that the second look has something to do.)
-            // Some give up by themselves: their places in line stay for a moment.
-            let patience =
-                if fastrand::u8(..8) == 0 { clock::jitter(ms(200)) + ms(1) } else { Duration::MAX };
-            let got = in_time("the lock, or an alarm", mutex.lock_for(patience)).await;
-            match self.settled(&owner, lock, got) {
+            // Checks run sooner than releases arrive, which exercises the confirming scan. Some waits time
+            // out and briefly leave stale queue entries.
+            let timeout = if fastrand::u8(..8) == 0 { clock::jitter(ms(200)) + ms(1) } else { Duration::MAX };
+            let got = in_time("the wait ends", mutex.lock_for(timeout)).await;
+            match self.record_outcome(&owner, lock, got) {
                 Ok(guard) => guards.push((lock, guard)),
-                // A unit that could not have its lock goes on without it, or lets go of everything.
+                // After a timeout, either continue without the lock or release everything.
                 Err(ErrorKind::Busy) if fastrand::bool() => {}
                 Err(_) => break,
             }
             if fastrand::u8(..4) == 0 {
                 clock::sleep(clock::jitter(ms(5))).await;
             }
-            // Some go on without what they had: the release is under way while they wait for the next.
+            // Sometimes leave a release in flight during the next wait.
             if fastrand::u8(..3) == 0
                 && let Some((lock, guard)) = guards.pop()
             {
@@ -459,16 +442,10 @@ impl Churn {
     }
 }
 
-/// `LEASEHOLD_CHURN_SECONDS` makes it long.
+/// Set `LEASEHOLD_CHURN_SECONDS` for a longer run.
 async fn churn(locks: &[Locks; 2], random: bool, seconds: u64) -> Arc<Churn> {
     let seconds = std::env::var("LEASEHOLD_CHURN_SECONDS").map_or(seconds, |text| text.parse().unwrap());
-    let churn = Arc::new(Churn {
-        reference: Mutex::default(),
-        alarms: AtomicU64::new(0),
-        units: AtomicU64::new(0),
-        longest_circle: AtomicU64::new(0),
-        random,
-    });
+    let churn = Arc::new(Churn { random, ..Churn::default() });
     let end = clock::now().plus(Duration::from_secs(seconds));
     let workers: Vec<_> = (0..12)
         .map(|n| {
@@ -485,19 +462,19 @@ async fn churn(locks: &[Locks; 2], random: bool, seconds: u64) -> Arc<Churn> {
     }
     let count = |number: &AtomicU64| number.load(Ordering::Relaxed);
     eprintln!(
-        "random order {random}: {} units of work, {} alarms, longest circle {}",
+        "random order {random}: {} units of work, {} alarms, longest cycle {}",
         count(&churn.units),
         count(&churn.alarms),
-        count(&churn.longest_circle)
+        count(&churn.longest_cycle)
     );
     churn
 }
 
-async fn random_orders_of_locks_meet_true_circles_only(locks: &[Locks; 2]) {
+async fn random_lock_order_reports_only_real_cycles(locks: &[Locks; 2]) {
     churn(locks, true, 10).await;
 }
 
-async fn one_order_of_locks_meets_none(locks: &[Locks; 2]) {
+async fn consistent_lock_order_reports_no_cycle(locks: &[Locks; 2]) {
     let churn = churn(locks, false, 5).await;
     assert_eq!(churn.alarms.load(Ordering::Relaxed), 0);
 }

@@ -1,5 +1,5 @@
-//! Revocation at one server, and its bad days: renewals at the same moment, a line of waiters, lost replies, a full memory, keys that hold
-//! something else, slots that move.
+//! Revocation on Redis, and on clusters, rings and quorums of it: concurrent renewals, queues, lost replies,
+//! full memory, foreign keys and migrating slots.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
 
 const TTL: Duration = Duration::from_secs(30);
-/// Of the revokers' claims: shorter, so that a renewal which lengthened one would be seen.
-const SHORT: Duration = Duration::from_secs(10);
-/// For an answer, on a machine that has no time.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The revoker's TTL. Shorter than `TTL`, so that a stray renewal would show.
+const REVOKER_TTL: Duration = Duration::from_secs(10);
+/// A request timeout that is long enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(10);
 const HOUR: u64 = 3_600_000_000;
 
 async fn store(url: &str) -> Arc<RedisStore> {
-    let config = RedisConfig::from_url(url).unwrap().with_timeout(PATIENCE).unwrap();
+    let config = RedisConfig::from_url(url).unwrap().with_timeout(TIMEOUT).unwrap();
     RedisStore::connect(config, tokio::runtime::Handle::current()).await.unwrap()
 }
 
@@ -34,40 +34,41 @@ fn claim(name: &str) -> Claim {
     Claim::new(Name::new(name).unwrap(), clock::claim_id(), TTL)
 }
 
-fn lasting(ttl: Duration, mut claim: Claim) -> Claim {
+fn with_ttl(ttl: Duration, mut claim: Claim) -> Claim {
     claim.ttl = ttl;
     claim
 }
 
 /// A revoker's claim.
-fn by(name: &str) -> Claim {
-    lasting(SHORT, claim(name).with_binding(Binding::Expiry))
+fn revoker(name: &str) -> Claim {
+    with_ttl(REVOKER_TTL, claim(name).with_binding(Binding::Expiry))
 }
 
-async fn granted(store: &dyn Store, claim: &Claim) -> (Held, Grant) {
+async fn acquire(store: &dyn Store, claim: &Claim) -> (Held, Grant) {
     match store.acquire(claim).await {
         Ok(Acquired::Granted(grant)) => (Held::new(claim, &grant), grant),
         other => panic!("{other:?}"),
     }
 }
 
-async fn revoked(store: &dyn Store, held: &Held, by: &Claim) -> Duration {
+async fn revoke(store: &dyn Store, held: &Held, by: &Claim) -> Duration {
     match store.revoke(held, by).await {
         Ok(Revoked::Revoked(left)) => left,
         other => panic!("{other:?}"),
     }
 }
 
-async fn renewed(store: &dyn Store, held: &Held) -> Renewal {
+async fn renew(store: &dyn Store, held: &Held) -> Renewal {
     store.renew(std::slice::from_ref(held)).await.remove(0).unwrap()
 }
 
-async fn holder(store: &dyn Store, name: &str) -> Option<Holder> {
+pub(crate) async fn holder(store: &dyn Store, name: &str) -> Option<Holder> {
     let page = store.inspect(&Query::One(Name::new(name).unwrap())).await.unwrap();
     page.items.into_iter().next().and_then(|view| view.holder)
 }
 
-fn mine(by: &Claim) -> Held {
+/// A claim identified by its id alone, whose release leaves no tombstone.
+pub(crate) fn by_id(by: &Claim) -> Held {
     let mut held = Held::unanswered(by);
     held.suspect = false;
     held
@@ -84,72 +85,74 @@ async fn no_renewal_succeeds_after_the_revocation_that_it_races() {
     let mut renewed_before = 0;
     for round in 0..200 {
         let name = format!("raced-{round}");
-        let (held, grant) = granted(&*holders, &claim(&name)).await;
+        let (held, grant) = acquire(&*holders, &claim(&name)).await;
         let answered = Arc::new(AtomicUsize::new(0));
         let renewals: Vec<_> = (0..4)
             .map(|_| {
                 let (holders, held, answered) = (holders.clone(), held.clone(), answered.clone());
                 tokio::spawn(async move {
-                    let mut answers = Vec::new();
-                    while answers.last() != Some(&Renewal::Lost) {
-                        answers.push(renewed(&*holders, &held).await);
+                    let mut replies = Vec::new();
+                    while replies.last() != Some(&Renewal::Lost) {
+                        replies.push(renew(&*holders, &held).await);
                         answered.fetch_add(1, Ordering::SeqCst);
                     }
-                    answers
+                    replies
                 })
             })
             .collect();
-        // In the midst of them, or before the first.
+        // Revoke during the renewals in even rounds, and before the first in odd ones.
         while round % 2 == 0 && answered.load(Ordering::SeqCst) < 4 {
             tokio::task::yield_now().await;
         }
-        let by = by(&name);
-        assert!(revoked(&*operator, &held, &by).await <= SHORT);
-        // Begun after the answer.
+        let by = revoker(&name);
+        assert!(revoke(&*operator, &held, &by).await <= REVOKER_TTL);
+        // These renewals start after the revocation has completed.
         for store in [&*holders, &*operator] {
-            assert_eq!(renewed(store, &held).await, Renewal::Lost);
+            assert_eq!(renew(store, &held).await, Renewal::Lost);
         }
         for renewals in renewals {
-            let answers = renewals.await.unwrap();
-            renewed_before += answers.len() - 1;
+            let replies = renewals.await.unwrap();
+            renewed_before += replies.len() - 1;
         }
-        // And none of them touched what the revoker's claim has.
-        let now = holder(&*operator, &name).await.expect("the revoker has it");
+        // No renewal has extended the revoker's lease.
+        let now = holder(&*operator, &name).await.expect("held by the revoker");
         assert_eq!(now.id, Some(by.id));
-        assert!(now.remaining.unwrap() <= SHORT && now.token.unwrap() > grant.token, "{now}");
+        assert!(now.remaining.unwrap() <= REVOKER_TTL && now.token.unwrap() > grant.token, "{now}");
     }
-    assert!(renewed_before > 200, "they did race: {renewed_before}");
+    assert!(renewed_before > 200, "too few renewals for a race: {renewed_before}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_line_stays_as_it_is_and_goes_on_when_the_revoker_lets_go() {
+async fn queue_survives_a_revocation_and_is_served_after_the_revoker_releases() {
     let server = RedisServer::start();
     let (holders, others, operator) =
         (store(&server.url()).await, store(&server.url()).await, store(&server.url()).await);
-    let (held, grant) = granted(&*holders, &claim("a")).await;
+    let (held, grant) = acquire(&*holders, &claim("a")).await;
     let mut waiting = Vec::new();
     for _ in 0..3 {
         let waiter = claim("a").with_queue(true);
-        let Ok(Acquired::Queued(ticket)) = others.acquire(&waiter).await else { panic!("it is held") };
+        let Ok(Acquired::Queued(ticket)) = others.acquire(&waiter).await else {
+            panic!("the lock should be held")
+        };
         waiting.push((waiter, ticket));
     }
-    let by = by("a");
-    revoked(&*operator, &held, &by).await;
+    let by = revoker("a");
+    revoke(&*operator, &held, &by).await;
     let value = server.cli(&["GET", "a"]);
-    assert!(value.starts_with(&format!("lh1:{}!", by.id)), "still marked as one that has a line: {value}");
+    assert!(value.starts_with(&format!("lh1:{}!", by.id)), "the queue marker is missing: {value}");
     assert!(server.cli(&["GET", &fence("a")]).ends_with('!'));
     let mut last = grant.token;
-    let mut holding = mine(&by);
+    let mut holding = by_id(&by);
     for (waiter, ticket) in &waiting {
         assert_eq!(operator.release(&holding).await.unwrap(), Released::Released);
         let next = loop {
             match others.wait_for_grant(ticket).await {
                 Woken::Granted { grant, .. } => break grant,
                 Woken::Waiting(_) => {}
-                other => panic!("it is called, and need not look: {other:?}"),
+                other => panic!("expected a hand-off message: {other:?}"),
             }
         };
-        assert!(next.token > last, "in the order of their arrival");
+        assert!(next.token > last, "not in order of arrival");
         last = next.token;
         holding = Held::new(waiter, &next);
     }
@@ -157,84 +160,86 @@ async fn the_line_stays_as_it_is_and_goes_on_when_the_revoker_lets_go() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_gets_the_lock_though_the_revoker_is_never_heard_of_again() {
+async fn waiter_gets_the_lock_if_the_revoker_disappears() {
     let server = RedisServer::start();
     let (holders, others) = (store(&server.url()).await, store(&server.url()).await);
     for revokers_ttl in [Duration::from_millis(10), Duration::from_secs(4)] {
         let name = format!("left-{}", revokers_ttl.as_millis());
-        let mine = lasting(Duration::from_secs(3), claim(&name));
-        let began = clock::now();
-        let (held, _) = granted(&*holders, &mine).await;
+        let mine = with_ttl(Duration::from_secs(3), claim(&name));
+        let start = clock::now();
+        let (held, _) = acquire(&*holders, &mine).await;
         let waiter = claim(&name).with_queue(true);
-        let Ok(Acquired::Queued(ticket)) = others.acquire(&waiter).await else { panic!("it is held") };
-        // Before the end that the waiter knows of, or after it.
-        let by = lasting(revokers_ttl, by(&name));
-        revoked(&*holders, &held, &by).await;
-        let mut answer = others.wait_for_grant(&ticket).await;
-        while !matches!(answer, Woken::Granted { .. }) {
-            assert!(clock::now().since(began) < Duration::from_secs(20), "{answer:?}");
+        let Ok(Acquired::Queued(ticket)) = others.acquire(&waiter).await else {
+            panic!("the lock should be held")
+        };
+        // The revoker's lease expires before, or after, the expiry that the waiter knows.
+        let by = with_ttl(revokers_ttl, revoker(&name));
+        revoke(&*holders, &held, &by).await;
+        let mut reply = others.wait_for_grant(&ticket).await;
+        while !matches!(reply, Woken::Granted { .. }) {
+            assert!(clock::now().since(start) < Duration::from_secs(20), "{reply:?}");
             if let Ok(Acquired::Granted(grant)) = others.acquire(&waiter).await {
-                answer = Woken::Granted { grant, sent: clock::look() };
+                reply = Woken::Granted { grant, sent: clock::look() };
             } else {
-                answer = others.wait_for_grant(&ticket).await;
+                reply = others.wait_for_grant(&ticket).await;
             }
         }
     }
 }
 
 #[tokio::test]
-async fn a_revocation_whose_reply_is_lost_is_asked_again_and_is_one() {
+async fn revocation_is_idempotent_after_a_lost_reply() {
     let server = RedisServer::start();
     let proxy = Proxy::start(server.port());
     let (holders, operator) = (store(&server.url()).await, store(&proxy.url()).await);
     let warm_up = claim("warm-up");
-    let (held, _) = granted(&*holders, &warm_up).await;
-    revoked(&*operator, &held, &by("warm-up")).await;
-    let (held, _) = granted(&*holders, &claim("a")).await;
-    let by = by("a");
+    let (held, _) = acquire(&*holders, &warm_up).await;
+    revoke(&*operator, &held, &revoker("warm-up")).await;
+    let (held, _) = acquire(&*holders, &claim("a")).await;
+    let by = revoker("a");
     proxy.forget();
     let cut = proxy.inject(Fault::CutBeforeReply, Command::is_script);
     assert_eq!(operator.revoke(&held, &by).await.unwrap_err().kind(), ErrorKind::Unknown);
     cut.wait();
     let (before, last) = (server.cli(&["GET", "a"]), server.cli(&["GET", &fence("a")]));
-    assert!(revoked(&*operator, &held, &by).await <= SHORT);
+    assert!(revoke(&*operator, &held, &by).await <= REVOKER_TTL);
     assert_eq!(proxy.count(Command::is_script), 2, "one command each");
     assert_eq!((server.cli(&["GET", "a"]), server.cli(&["GET", &fence("a")])), (before, last));
-    assert_eq!(operator.release(&mine(&by)).await.unwrap(), Released::Released);
+    assert_eq!(operator.release(&by_id(&by)).await.unwrap(), Released::Released);
     assert_eq!(operator.revoke(&held, &by).await.unwrap(), Revoked::NotHeld);
 }
 
 #[tokio::test]
-async fn a_revocation_that_comes_after_the_revoker_gave_up_does_nothing() {
+async fn late_revocation_by_a_withdrawn_claim_has_no_effect() {
     let server = RedisServer::start();
     let store = store(&server.url()).await;
-    let (held, _) = granted(&*store, &claim("a")).await;
-    let by = by("a");
+    let (held, _) = acquire(&*store, &claim("a")).await;
+    let by = revoker("a");
     assert_eq!(store.release(&Held::unanswered(&by)).await.unwrap(), Released::HeldByOther);
     assert_eq!(store.revoke(&held, &by).await.unwrap_err().kind(), ErrorKind::Rejected);
-    assert!(matches!(renewed(&*store, &held).await, Renewal::Renewed(_)));
-    // So also where the fence is gone, with its mark.
+    assert!(matches!(renew(&*store, &held).await, Renewal::Renewed(_)));
+    // The same holds if the fence key, with its marker, is gone.
     server.cli(&["DEL", &fence("a")]);
     assert_eq!(store.revoke(&held, &by).await.unwrap_err().kind(), ErrorKind::Rejected);
-    assert!(matches!(renewed(&*store, &held).await, Renewal::Renewed(_)));
+    assert!(matches!(renew(&*store, &held).await, Renewal::Renewed(_)));
 }
 
 #[tokio::test]
-async fn a_full_memory_refuses_the_revocation_and_repeats_no_token() {
+async fn full_memory_rejects_a_revocation_and_repeats_no_token() {
     let server = RedisServer::start();
     let store = store(&server.url()).await;
-    let (held, grant) = granted(&*store, &claim("a")).await;
+    let (held, grant) = acquire(&*store, &claim("a")).await;
     server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
-    let by = by("a");
+    let by = revoker("a");
     let error = store.revoke(&held, &by).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert!(error.to_string().contains("maxmemory"), "{error}");
-    assert!(matches!(renewed(&*store, &held).await, Renewal::Renewed(_)), "it was left to its holder");
+    assert!(matches!(renew(&*store, &held).await, Renewal::Renewed(_)), "the holder keeps the lock");
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
-    revoked(&*store, &held, &by).await;
+    revoke(&*store, &held, &by).await;
     let revokers = holder(&*store, "a").await.unwrap().token.unwrap();
-    assert_eq!(store.release(&mine(&by)).await.unwrap(), Released::Released);
-    let (_, next) = granted(&*store, &claim("a")).await;
+    assert_eq!(store.release(&by_id(&by)).await.unwrap(), Released::Released);
+    let (_, next) = acquire(&*store, &claim("a")).await;
     assert!(grant.token < revokers && revokers < next.token, "{grant:?}, {revokers}, {next:?}");
 }
 
@@ -242,8 +247,8 @@ async fn a_full_memory_refuses_the_revocation_and_repeats_no_token() {
 async fn the_fence_is_written_before_the_lock() {
     let server = RedisServer::start();
     let store = store(&server.url()).await;
-    let (held, grant) = granted(&*store, &claim("a")).await;
-    // The commands that the script calls, as a monitor hears them: a crash between the two costs a number.
+    let (held, grant) = acquire(&*store, &claim("a")).await;
+    // In this order, a crash between the two writes only skips a token.
     let mut monitor = std::process::Command::new("redis-cli")
         .args(["-p", &server.port().to_string(), "MONITOR"])
         .stdout(std::process::Stdio::piped())
@@ -251,8 +256,8 @@ async fn the_fence_is_written_before_the_lock() {
         .expect("redis-cli is needed: run scripts/install-test-tools");
     let mut lines = std::io::BufRead::lines(std::io::BufReader::new(monitor.stdout.take().unwrap()));
     assert_eq!(lines.next().unwrap().unwrap(), "OK");
-    let by = by("a");
-    revoked(&*store, &held, &by).await;
+    let by = revoker("a");
+    revoke(&*store, &held, &by).await;
     let mut set = lines.map_while(Result::ok).filter(|line| line.contains("lua] \"SET\""));
     let (first, second) = (set.next().unwrap(), set.next().unwrap());
     assert!(first.contains(&fence("a")), "{first}");
@@ -263,101 +268,101 @@ async fn the_fence_is_written_before_the_lock() {
 }
 
 #[tokio::test]
-async fn a_token_ahead_of_the_clock_whose_fence_is_gone_is_exceeded_all_the_same() {
+async fn token_ahead_of_the_clock_is_exceeded_even_without_its_fence() {
     let server = RedisServer::start();
     let store = store(&server.url()).await;
     let ahead = u64::try_from(clock::wall().as_micros()).unwrap() + HOUR / 2;
-    let (held, grant) = granted(&*store, &claim("a").with_ballot(FencingToken::new(ahead))).await;
+    let (held, grant) = acquire(&*store, &claim("a").with_ballot(FencingToken::new(ahead))).await;
     assert_eq!(grant.token.get(), ahead);
     server.cli(&["DEL", &fence("a")]);
-    let by = by("a");
-    revoked(&*store, &held, &by).await;
+    let by = revoker("a");
+    revoke(&*store, &held, &by).await;
     assert!(holder(&*store, "a").await.unwrap().token.unwrap() > grant.token);
     let kept: u64 = server.cli(&["PTTL", &fence("a")]).parse().unwrap();
     assert!(kept > 25 * HOUR / 1000, "until the clock has caught up: {kept} ms");
-    assert_eq!(store.release(&mine(&by)).await.unwrap(), Released::Released);
-    let (_, next) = granted(&*store, &claim("a")).await;
+    assert_eq!(store.release(&by_id(&by)).await.unwrap(), Released::Released);
+    let (_, next) = acquire(&*store, &claim("a")).await;
     assert!(next.token.get() > ahead + 1, "{next:?}");
 }
 
 #[tokio::test]
-async fn what_another_library_has_is_not_revoked() {
+async fn foreign_lock_is_not_revoked() {
     let server = RedisServer::start();
     let store = store(&server.url()).await;
-    let (mut held, _) = granted(&*store, &claim("a")).await;
+    let (mut held, _) = acquire(&*store, &claim("a")).await;
     for words in [&["SET", "a", "a uuid"][..], &["SET", "a", "lh2:x"], &["HSET", "a", "field", "1"]] {
         server.cli(&["DEL", "a"]);
         server.cli(words);
         for token in [held.token, None] {
             held.token = token;
-            assert_eq!(store.revoke(&held, &by("a")).await.unwrap(), Revoked::HeldByOther, "{words:?}");
+            assert_eq!(store.revoke(&held, &revoker("a")).await.unwrap(), Revoked::HeldByOther, "{words:?}");
         }
         assert_eq!(server.cli(&["EXISTS", "a"]), "1");
         assert_eq!(server.cli(&["TTL", "a"]), "-1", "left as it is");
     }
-    // A fence that is none: nothing is touched, and the error says what to look at.
-    let (held, _) = granted(&*store, &claim("b")).await;
+    // With a corrupt fence key nothing changes, and the error names the problem.
+    let (held, _) = acquire(&*store, &claim("b")).await;
     server.cli(&["SET", &fence("b"), "not a number"]);
-    let error = store.revoke(&held, &by("b")).await.unwrap_err();
+    let error = store.revoke(&held, &revoker("b")).await.unwrap_err();
     assert!(error.to_string().contains("last token"), "{error}");
-    assert!(matches!(renewed(&*store, &held).await, Renewal::Renewed(_)));
+    assert!(matches!(renew(&*store, &held).await, Renewal::Renewed(_)));
 }
 
 #[tokio::test]
-async fn bad_claims_are_refused_and_an_unknown_script_is_sent() {
+async fn invalid_revoker_is_rejected_and_a_flushed_script_is_reloaded() {
     let server = RedisServer::start();
     let store = store(&server.url()).await;
-    let (held, _) = granted(&*store, &claim("a")).await;
+    let (held, _) = acquire(&*store, &claim("a")).await;
     for bad in [
-        lasting(Duration::ZERO, by("a")),
-        by("a").with_record("x".repeat(leasehold::MAX_RECORD_BYTES + 1).into()),
+        with_ttl(Duration::ZERO, revoker("a")),
+        revoker("a").with_record("x".repeat(leasehold::MAX_RECORD_BYTES + 1).into()),
     ] {
         assert_eq!(store.revoke(&held, &bad).await.unwrap_err().kind(), ErrorKind::Invalid);
     }
-    assert!(matches!(renewed(&*store, &held).await, Renewal::Renewed(_)));
+    assert!(matches!(renew(&*store, &held).await, Renewal::Renewed(_)));
     server.cli(&["SCRIPT", "FLUSH"]);
-    revoked(&*store, &held, &by("a")).await;
+    revoke(&*store, &held, &revoker("a")).await;
 }
 
 #[tokio::test]
-async fn the_rights_that_a_lock_needs_are_enough() {
+async fn documented_permissions_allow_revocation() {
     let page = include_str!("../../../../docs/stores/redis.md");
     let line = page.lines().find(|line| line.starts_with("ACL SETUSER ")).unwrap().replace("PASSWORD", "pw");
     let server = RedisServer::start();
     assert_eq!(server.cli(&line.split(' ').collect::<Vec<_>>()), "OK");
     let store = store(&format!("redis://locks:pw@127.0.0.1:{}?prefix=lock:", server.port())).await;
-    let (held, _) = granted(&*store, &claim("a")).await;
-    let by = by("a");
-    // Also where the fence has marks, and where it is gone.
+    let (held, _) = acquire(&*store, &claim("a")).await;
+    let by = revoker("a");
+    // Cover a fence key with markers, and a missing one.
     assert_eq!(store.release(&Held::unanswered(&claim("a"))).await.unwrap(), Released::HeldByOther);
-    revoked(&*store, &held, &by).await;
+    revoke(&*store, &held, &by).await;
     server.cli(&["DEL", &fence("lock:a")]);
-    revoked(&*store, &mine(&by), &claim("a")).await;
+    revoke(&*store, &by_id(&by), &claim("a")).await;
 }
 
 #[tokio::test]
-async fn a_lock_whose_slot_moves_is_revoked_where_it_is() {
+async fn revocation_follows_a_migrating_slot() {
     let cluster = Cluster::without_replicas(&[]);
-    let config = ClusterConfig::from_url(&cluster.url()).unwrap().with_timeout(PATIENCE).unwrap();
+    let config = ClusterConfig::from_url(&cluster.url()).unwrap().with_timeout(TIMEOUT).unwrap();
     let store = ClusterStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
     let names: Vec<String> = (0..3).map(|number| cluster.name_at(0, &format!("moves-{number}-"))).collect();
     let mut held = Vec::new();
     for name in &names {
-        held.push(granted(&*store, &claim(name)).await.0);
+        held.push(acquire(&*store, &claim(name)).await.0);
     }
     let slots: Vec<u16> = names.iter().map(|name| cluster.slot(name.as_bytes())).collect();
-    // Given away, half way there with its keys, and half way without them.
+    // One slot has moved, one is migrating with its keys moved, and one with its keys still in place.
     cluster.give(slots[0], 0, 1);
     cluster.begin_move(slots[1], 0, 1);
     cluster.move_keys(slots[1], 0, 1, |_| true);
     cluster.begin_move(slots[2], 0, 1);
     for (name, held) in names.iter().zip(&held) {
-        let by = by(name);
-        revoked(&*store, held, &by).await;
-        assert_eq!(renewed(&*store, held).await, Renewal::Lost);
+        let by = revoker(name);
+        revoke(&*store, held, &by).await;
+        assert_eq!(renew(&*store, held).await, Renewal::Lost);
         assert_eq!(holder(&*store, name).await.unwrap().id, Some(by.id));
-        // In a slot on its way it may be told so only the second time that it is asked.
-        assert_ne!(store.release(&mine(&by)).await.unwrap(), Released::HeldByOther);
+        // In a migrating slot the release may be retried, and then finds the lock free.
+        assert_ne!(store.release(&by_id(&by)).await.unwrap(), Released::HeldByOther);
         let there = cluster.nodes.iter().map(|node| node.cli(&["KEYS", name]));
         assert!(
             there.clone().all(|keys| keys.is_empty()),
@@ -368,62 +373,62 @@ async fn a_lock_whose_slot_moves_is_revoked_where_it_is() {
     assert!(cluster.errors("MOVED") > 0 && cluster.errors("ASK") > 0);
 }
 
-/// Two servers, each behind a link, and a ring in which every name moves from the first to the second.
+/// Two servers behind proxies, and a ring that moves every name from the first to the second.
 async fn moving_ring() -> (Vec<RedisServer>, Vec<Proxy>, Vec<Arc<RedisStore>>, RingStore) {
     let servers: Vec<_> = (0..2).map(|_| RedisServer::start()).collect();
-    let links: Vec<_> = servers.iter().map(|server| Proxy::start(server.port())).collect();
-    let (old, new) = (store(&links[0].url()).await, store(&links[1].url()).await);
+    let proxies: Vec<_> = servers.iter().map(|server| Proxy::start(server.port())).collect();
+    let (old, new) = (store(&proxies[0].url()).await, store(&proxies[1].url()).await);
     let ring = RingStore::new(vec![Node::new(old).removing(), Node::new(new).adding()]).unwrap();
-    let places = vec![store(&servers[0].url()).await, store(&servers[1].url()).await];
-    (servers, links, places, ring)
+    let nodes = vec![store(&servers[0].url()).await, store(&servers[1].url()).await];
+    (servers, proxies, nodes, ring)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_that_moves_is_revoked_at_both_places_the_old_one_first() {
-    let (_servers, links, places, ring) = moving_ring().await;
+async fn moving_name_is_revoked_on_the_old_node_then_the_new() {
+    let (_servers, proxies, nodes, ring) = moving_ring().await;
     for round in 0..2 {
         let name = format!("moves-{round}");
-        let (held, grant) = granted(&ring, &claim(&name)).await;
-        let by = by(&name).with_record(Record::of_this_process().encode().into());
-        let brings_the_record = |command: &Command| command.is_script() && command.contains("\"host\"");
+        let (held, grant) = acquire(&ring, &claim(&name)).await;
+        let by = revoker(&name).with_record(Record::of_this_process().encode().into());
+        let has_record = |command: &Command| command.is_script() && command.contains("\"host\"");
         if round == 1 {
-            // The new place is not reached.
-            let cut = links[1].inject(Fault::CutBeforeRequest, brings_the_record);
+            // The request to the new node is lost.
+            let cut = proxies[1].inject(Fault::CutBeforeRequest, has_record);
             let error = ring.revoke(&held, &by).await.unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
             cut.wait();
-            assert_eq!(holder(&*places[0], &name).await.unwrap().id, Some(by.id), "taken there");
-            assert_eq!(holder(&*places[1], &name).await.unwrap().id, Some(held.id), "and not yet here");
-            assert_eq!(renewed(&ring, &held).await, Renewal::Lost, "held at one place is not held");
+            assert_eq!(holder(&*nodes[0], &name).await.unwrap().id, Some(by.id), "revoked on the old node");
+            assert_eq!(holder(&*nodes[1], &name).await.unwrap().id, Some(held.id), "not yet on the new");
+            assert_eq!(renew(&ring, &held).await, Renewal::Lost, "one node is not enough");
         }
         assert!(matches!(ring.revoke(&held, &by).await.unwrap(), Revoked::Revoked(_)), "round {round}");
         let mut tokens = Vec::new();
-        for place in &places {
-            let now = holder(&**place, &name).await.expect("the revoker has it");
+        for node in &nodes {
+            let now = holder(&**node, &name).await.expect("held by the revoker");
             assert_eq!(now.id, Some(by.id));
             tokens.push(now.token.unwrap());
         }
         assert!(tokens[0] > grant.token && tokens[1] > grant.token, "{tokens:?} after {grant:?}");
-        assert_eq!(ring.release(&mine(&by)).await.unwrap(), Released::Released);
-        let (_, next) = granted(&ring, &claim(&name)).await;
+        assert_eq!(ring.release(&by_id(&by)).await.unwrap(), Released::Released);
+        let (_, next) = acquire(&ring, &claim(&name)).await;
         assert!(next.token > *tokens.iter().max().unwrap());
     }
 }
 
 #[tokio::test]
-async fn where_a_place_was_lost_already_the_revoker_keeps_others_out_of_it() {
-    let (servers, _links, places, ring) = moving_ring().await;
+async fn revoker_also_takes_a_node_that_had_lost_the_lock() {
+    let (servers, _proxies, nodes, ring) = moving_ring().await;
     for lost in [0, 1] {
         let name = format!("half-{lost}");
-        let (held, _) = granted(&ring, &claim(&name)).await;
+        let (held, _) = acquire(&ring, &claim(&name)).await;
         servers[lost].cli(&["DEL", &name]);
-        let by = by(&name);
-        revoked(&ring, &held, &by).await;
-        for place in &places {
-            assert_eq!(holder(&**place, &name).await.unwrap().id, Some(by.id));
-            assert!(matches!(place.acquire(&claim(&name)).await.unwrap(), Acquired::Busy(_)));
+        let by = revoker(&name);
+        revoke(&ring, &held, &by).await;
+        for node in &nodes {
+            assert_eq!(holder(&**node, &name).await.unwrap().id, Some(by.id));
+            assert!(matches!(node.acquire(&claim(&name)).await.unwrap(), Acquired::Busy(_)));
         }
-        assert_eq!(ring.release(&mine(&by)).await.unwrap(), Released::Released);
+        assert_eq!(ring.release(&by_id(&by)).await.unwrap(), Released::Released);
     }
 }
 
@@ -438,8 +443,8 @@ async fn quorum_of_five() -> (Vec<RedisServer>, Vec<Arc<RedisStore>>, Arc<Quorum
     (servers, nodes, quorum)
 }
 
-/// Waits until every one of these has it for that claim.
-async fn settled(nodes: &[Arc<RedisStore>], held: &Held) {
+/// Waits until `held` holds the lock on every node.
+async fn until_held_everywhere(nodes: &[Arc<RedisStore>], held: &Held) {
     for node in nodes {
         while holder(&**node, "a").await.and_then(|holder| holder.id) != Some(held.id) {
             clock::sleep(Duration::from_millis(5)).await;
@@ -448,53 +453,54 @@ async fn settled(nodes: &[Arc<RedisStore>], held: &Held) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quorum_revokes_at_every_node_whatever_its_token_and_no_late_request_undoes_it() {
+async fn quorum_revokes_on_every_node_and_no_late_request_undoes_it() {
     let (servers, nodes, quorum) = quorum_of_five().await;
-    let mine_at_first = claim("a");
-    let (held, grant) = granted(&*quorum, &mine_at_first).await;
-    settled(&nodes, &held).await;
-    // A minority has another token, as after a late presentation; one has nothing, and one another library's.
+    let original = claim("a");
+    let (held, grant) = acquire(&*quorum, &original).await;
+    until_held_everywhere(&nodes, &held).await;
+    // One node has a different token, as after a late request, and one loses the lock.
     let raised = FencingToken::new(grant.token.get() + 1_000_000);
-    for node in &nodes[..1] {
-        let (_, there) = granted(&**node, &mine_at_first.clone().with_ballot(raised)).await;
-        assert_eq!(there.token, raised);
-    }
+    assert_eq!(acquire(&*nodes[0], &original.clone().with_ballot(raised)).await.1.token, raised);
     let mut other = held.clone();
     other.token = Some(raised);
-    assert_eq!(quorum.revoke(&other, &by("a")).await.unwrap(), Revoked::HeldByOther, "not what most have");
+    assert_eq!(
+        quorum.revoke(&other, &revoker("a")).await.unwrap(),
+        Revoked::HeldByOther,
+        "a minority's token"
+    );
     servers[2].cli(&["DEL", "a"]);
-    let by = by("a");
-    revoked(&*quorum, &held, &by).await;
-    assert_eq!(renewed(&*quorum, &held).await, Renewal::Lost);
+    let by = revoker("a");
+    revoke(&*quorum, &held, &by).await;
+    assert_eq!(renew(&*quorum, &held).await, Renewal::Lost);
     for node in &nodes {
-        let now = holder(&**node, "a").await.expect("the revoker has it");
+        let now = holder(&**node, "a").await.expect("held by the revoker");
         assert!(now.id == Some(by.id) && now.token.unwrap() > raised, "{now}");
     }
-    assert_eq!(quorum.release(&mine(&by)).await.unwrap(), Released::Released);
-    // A presentation that was on its way all the time creates nothing, at any node.
+    assert_eq!(quorum.release(&by_id(&by)).await.unwrap(), Released::Released);
+    // A delayed request of the revoked claim has no effect on any node.
     for node in &nodes {
-        assert_eq!(node.acquire(&mine_at_first).await.unwrap_err().kind(), ErrorKind::Rejected);
+        assert_eq!(node.acquire(&original).await.unwrap_err().kind(), ErrorKind::Rejected);
     }
-    assert_eq!(renewed(&*quorum, &held).await, Renewal::Lost);
-    let (_, next) = granted(&*quorum, &claim("a")).await;
+    assert_eq!(renew(&*quorum, &held).await, Renewal::Lost);
+    let (_, next) = acquire(&*quorum, &claim("a")).await;
     assert!(next.token > raised);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quorum_revokes_with_a_majority_and_does_nothing_without_one() {
+async fn quorum_revokes_only_with_a_majority() {
     let (mut servers, nodes, quorum) = quorum_of_five().await;
-    let (held, _) = granted(&*quorum, &claim("a")).await;
-    settled(&nodes, &held).await;
+    let (held, _) = acquire(&*quorum, &claim("a")).await;
+    until_held_everywhere(&nodes, &held).await;
     servers[..2].iter_mut().for_each(RedisServer::kill9);
-    let first = by("a");
-    assert!(revoked(&*quorum, &held, &first).await <= SHORT, "three are enough");
-    assert_eq!(renewed(&*quorum, &held).await, Renewal::Lost);
-    // As after a reply that got lost.
-    revoked(&*quorum, &held, &first).await;
-    let mut second = mine(&first);
+    let first = revoker("a");
+    assert!(revoke(&*quorum, &held, &first).await <= REVOKER_TTL, "three are enough");
+    assert_eq!(renew(&*quorum, &held).await, Renewal::Lost);
+    // A retry, as after a lost reply.
+    revoke(&*quorum, &held, &first).await;
+    let mut second = by_id(&first);
     second.token = holder(&*quorum, "a").await.unwrap().token;
     servers[2].kill9();
-    let error = quorum.revoke(&second, &by("a")).await.unwrap_err();
+    let error = quorum.revoke(&second, &revoker("a")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     for node in &nodes[3..] {
         assert_eq!(holder(&**node, "a").await.unwrap().id, Some(first.id), "nothing was done");
