@@ -1,8 +1,8 @@
-//! Ten coupons for the first ten users, handed out by three shops: three processes that share one count of them.
+//! Three shops, each a separate process, hand out ten coupons from a shared counter.
 //!
-//! `cargo run --example coupon -- redis://127.0.0.1:6379`, and once more with `--without-lock`.
+//! Run `cargo run --example coupon -- redis://127.0.0.1:6379`, then add `--without-lock`.
 //!
-//! With the lock ten users get a coupon. Without it the shops read the same count before one of them writes the next, and thirty do.
+//! With the lock, ten users get a coupon. Without it, the shops read the same count and issue thirty.
 
 mod common;
 
@@ -30,7 +30,7 @@ async fn serve(shop: &Worker) -> Outcome {
     Ok(())
 }
 
-/// Gives this user a coupon; false if there is none left.
+/// Issues a coupon to `user`. Returns `false` if none is left.
 async fn issue(shared: &Shared, user: &str) -> Outcome<bool> {
     let count: usize = shared.read("count")?.map_or(Ok(0), |text| text.parse())?;
     if count == COUPONS {
@@ -43,7 +43,7 @@ async fn issue(shared: &Shared, user: &str) -> Outcome<bool> {
     Ok(true)
 }
 
-fn judge(mut parent: Parent) -> Outcome<ExitCode> {
+fn check_result(mut parent: Parent) -> Outcome<ExitCode> {
     parent.wait_for_workers()?;
     let issued = parent.shared.list("issued")?.len();
     println!("{issued} users have one of {COUPONS} coupons.");
@@ -52,8 +52,8 @@ fn judge(mut parent: Parent) -> Outcome<ExitCode> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Outcome<ExitCode> {
-    match common::begin(SHOPS).await? {
+    match common::start(SHOPS).await? {
         Role::Worker(shop) => serve(&shop).await.map(|()| ExitCode::SUCCESS),
-        Role::Parent(parent) => judge(parent),
+        Role::Parent(parent) => check_result(parent),
     }
 }

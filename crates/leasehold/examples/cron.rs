@@ -1,9 +1,9 @@
-//! Two hosts have the same job in their crontab, for each second here, and it is to run once each time.
+//! Two hosts schedule the same job every second, and it must run only once per period.
 //!
-//! `cargo run --example cron -- redis://127.0.0.1:6379`, and once more with `--without-lock`.
+//! Run `cargo run --example cron -- redis://127.0.0.1:6379`, then add `--without-lock`.
 //!
-//! With the lock each period has one run: who comes second finds a note, kept beside the lock, that this period's run is done; had the first one
-//! died in it, the second would do it. Without the lock neither host finds the note, and each period has two runs.
+//! With the lock, the second host finds a note that the period is done. If the first host had crashed, the
+//! second would run the job instead. Without the lock, neither finds the note and the job runs twice.
 
 mod common;
 
@@ -11,17 +11,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use common::{Outcome, Parent, Role, Worker};
-use leasehold::{Record, clock};
+use leasehold::admin::Record;
+use leasehold::clock;
 
 const HOSTS: u32 = 2;
 const PERIOD: Duration = Duration::from_secs(1);
 const PERIODS: u64 = 3;
 const NAME: &str = "example:cron";
-/// Under which the number of the last period that had its run is written down beside the lock.
+/// The kind of the note that records the last completed period.
 const DONE: &str = "done";
 
-/// Comes at the beginning of each period.
-async fn come_each_period(host: &Worker) -> Outcome {
+async fn run_schedule(host: &Worker) -> Outcome {
     let first = agree_on_first(host).await?;
     for period in first..first + PERIODS {
         let start = PERIOD * u32::try_from(period)?;
@@ -30,7 +30,7 @@ async fn come_each_period(host: &Worker) -> Outcome {
             run_once(host, period).await?;
             continue;
         }
-        // Waits for the other host's run to end, or its lease.
+        // Waits until the other host finishes or its lease expires.
         let guard = host.locks.mutex(NAME).lock().await?;
         run_once(host, period).await?;
         guard.unlock().await?;
@@ -38,7 +38,7 @@ async fn come_each_period(host: &Worker) -> Outcome {
     Ok(())
 }
 
-/// Runs the job, unless this period has had its run.
+/// Runs the job unless it has already run in this period.
 async fn run_once(host: &Worker, period: u64) -> Outcome {
     let note = host.locks.note(NAME, DONE).await?;
     let last = note.and_then(|note| note.record.label).map_or(Ok(0), |text| text.parse::<u64>())?;
@@ -58,7 +58,7 @@ async fn run_once(host: &Worker, period: u64) -> Outcome {
 async fn agree_on_first(host: &Worker) -> Outcome<u64> {
     let period = clock::wall().as_secs() / PERIOD.as_secs();
     host.shared.add("periods", &period.to_string())?;
-    host.shared.meet("all know").await?;
+    host.shared.barrier("all know").await?;
     let mut latest = 0;
     for period in host.shared.list("periods")? {
         latest = latest.max(period.parse()?);
@@ -66,21 +66,21 @@ async fn agree_on_first(host: &Worker) -> Outcome<u64> {
     Ok(latest + 1)
 }
 
-fn judge(mut parent: Parent) -> Outcome<ExitCode> {
+fn check_result(mut parent: Parent) -> Outcome<ExitCode> {
     parent.wait_for_workers()?;
     let runs = parent.shared.list("runs")?;
     let mut periods = runs.clone();
     periods.sort_unstable();
     periods.dedup();
     println!("{} periods had {} runs.", periods.len(), runs.len());
-    let is_right = u64::try_from(periods.len())? == PERIODS && runs.len() == periods.len();
-    Ok(if is_right { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let is_correct = u64::try_from(periods.len())? == PERIODS && runs.len() == periods.len();
+    Ok(if is_correct { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Outcome<ExitCode> {
-    match common::begin(HOSTS).await? {
-        Role::Worker(host) => come_each_period(&host).await.map(|()| ExitCode::SUCCESS),
-        Role::Parent(parent) => judge(parent),
+    match common::start(HOSTS).await? {
+        Role::Worker(host) => run_schedule(&host).await.map(|()| ExitCode::SUCCESS),
+        Role::Parent(parent) => check_result(parent),
     }
 }

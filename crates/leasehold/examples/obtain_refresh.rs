@@ -1,4 +1,4 @@
-//! Obtain a lock for 100 ms, look at its time, refresh it, and let it run out.
+//! Obtain a lock for 100 ms, check its TTL, extend it, and let it expire.
 //!
 //! `cargo run --example obtain_refresh -- redis://127.0.0.1:6379`
 
@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use leasehold::clock;
 
-/// Runs the walk on the store at `url` and prints to `out`.
+/// Runs the example on the store at `url` and prints to `out`.
 pub(crate) async fn obtain_refresh(
     url: &str,
     out: &mut impl Write,
 ) -> Result<(), Box<dyn std::error::Error>> {
     const TTL: Duration = Duration::from_millis(100);
     let locks = leasehold::connect(url).await?;
-    let mutex = locks.mutex("my-key").ttl(TTL).renew(false); // nothing renews it behind our back
+    let mutex = locks.mutex("my-key").ttl(TTL).renew(false); // no automatic renewal
 
-    // Busy is an answer, not an error.
+    // A busy lock is not an error.
     let Some(lock) = mutex.try_lock().await? else {
         writeln!(out, "Could not obtain lock!")?;
         return Ok(());
@@ -30,12 +30,12 @@ pub(crate) async fn obtain_refresh(
 
     lock.extend(TTL).await?;
     clock::sleep(TTL).await;
-    // The lock is gone by now; whoever asks the guard is told so too.
+    // The lock has expired by now, and the guard knows it.
     if lock.ttl().await?.is_zero() {
         writeln!(out, "Now, my lock has expired!")?;
     }
     writeln!(out, "The guard says: {:?}.", lock.status())?;
-    lock.unlock().await?; // a calm answer, not an error
+    lock.unlock().await?; // unlocking an expired lock is not an error
     Ok(())
 }
 

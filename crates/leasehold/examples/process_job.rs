@@ -1,9 +1,9 @@
-//! A queue that delivers each job to three workers, as queues do now and then, and a bill that must be sent once.
+//! A queue delivers each job to three workers, as queues sometimes do, but each bill must be sent only once.
 //!
-//! `cargo run --example process_job -- redis://127.0.0.1:6379`, and once more with `--without-lock`.
+//! Run `cargo run --example process_job -- redis://127.0.0.1:6379`, then add `--without-lock`.
 //!
-//! With the lock each bill is sent once: who finds a job busy leaves it alone, who comes later finds it done. Without it all workers find the job
-//! not done, and each customer gets three bills.
+//! With the lock, a worker skips a job that is in progress or done. Without it, every worker sees the job as
+//! pending and each customer gets three bills.
 
 mod common;
 
@@ -14,7 +14,6 @@ use common::{Outcome, Parent, Role, Worker};
 const WORKERS: u32 = 3;
 const JOBS: [u32; 3] = [17, 18, 19];
 
-/// Processes every job that comes.
 async fn work(worker: &Worker) -> Outcome {
     for job in JOBS {
         if !worker.with_lock {
@@ -26,8 +25,8 @@ async fn work(worker: &Worker) -> Outcome {
                 process(worker, job).await?;
                 guard.unlock().await?;
             }
-            // Busy is an answer: somebody else is at it. That one may crash, so a real queue gets no acknowledgement from us
-            // here and delivers the job again.
+            // Another worker has the job. It may still crash, so with a real queue, do not acknowledge the
+            // job here: let it be delivered again.
             None => println!("worker {} leaves job {job} to another", worker.number),
         }
     }
@@ -48,19 +47,19 @@ async fn process(worker: &Worker, job: u32) -> Outcome {
     Ok(())
 }
 
-fn judge(mut parent: Parent) -> Outcome<ExitCode> {
+fn check_result(mut parent: Parent) -> Outcome<ExitCode> {
     parent.wait_for_workers()?;
     let bills = parent.shared.list("bills")?;
     let is_billed_once = |job: &u32| bills.iter().filter(|bill| **bill == job.to_string()).count() == 1;
-    let is_right = JOBS.iter().all(is_billed_once);
+    let is_correct = JOBS.iter().all(is_billed_once);
     println!("{} bills were sent for {} jobs.", bills.len(), JOBS.len());
-    Ok(if is_right { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_correct { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Outcome<ExitCode> {
-    match common::begin(WORKERS).await? {
+    match common::start(WORKERS).await? {
         Role::Worker(worker) => work(&worker).await.map(|()| ExitCode::SUCCESS),
-        Role::Parent(parent) => judge(parent),
+        Role::Parent(parent) => check_result(parent),
     }
 }

@@ -1,4 +1,4 @@
-//! A lock is taken, refused twice while it is held, released, taken again and released: six lines, on any store.
+//! Acquires a lock, fails twice to acquire it while it is held, then releases and reacquires it.
 //!
 //! `cargo run --example six_lines -- redis://127.0.0.1:6379`
 
@@ -17,7 +17,7 @@ pub(crate) async fn six_lines(
     let my_lock = locks.mutex("my_lock").ttl(Duration::from_secs(10));
 
     let Some(first) = my_lock.try_lock().await? else {
-        return Err("somebody else holds my_lock: is the demonstration running twice?".into());
+        return Err("my_lock is already held: is the example running twice?".into());
     };
     writeln!(out, "First lock acquired!")?;
 

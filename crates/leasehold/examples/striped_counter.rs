@@ -1,9 +1,8 @@
-//! Three workers count the views of twelve pages, under four locks that the pages share: `locks.striped`.
+//! Three workers count the views of twelve pages, which share four locks through `locks.striped`.
 //!
-//! `cargo run --example striped_counter -- redis://127.0.0.1:6379`, and once more with `--without-lock`.
+//! Run `cargo run --example striped_counter -- redis://127.0.0.1:6379`, then add `--without-lock`.
 //!
-//! With the locks 36 of 36 views are counted. Without them all three workers read the same number before one of them writes the next, and
-//! 12 are.
+//! With the locks, all 36 views are counted. Without them, the workers overwrite each other and count 12.
 
 mod common;
 
@@ -40,7 +39,7 @@ fn views(shared: &Shared, page: &str) -> Outcome<u32> {
     Ok(shared.read(page)?.map_or(Ok(0), |text| text.parse())?)
 }
 
-fn judge(mut parent: Parent) -> Outcome<ExitCode> {
+fn check_result(mut parent: Parent) -> Outcome<ExitCode> {
     parent.wait_for_workers()?;
     let mut total = 0;
     for page in 1..=PAGES {
@@ -52,8 +51,8 @@ fn judge(mut parent: Parent) -> Outcome<ExitCode> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Outcome<ExitCode> {
-    match common::begin(WORKERS).await? {
+    match common::start(WORKERS).await? {
         Role::Worker(worker) => count_views(&worker).await.map(|()| ExitCode::SUCCESS),
-        Role::Parent(parent) => judge(parent),
+        Role::Parent(parent) => check_result(parent),
     }
 }

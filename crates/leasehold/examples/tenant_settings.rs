@@ -1,9 +1,9 @@
-//! Four hosts change four settings of one tenant at the same time. The settings are one document: read, changed, written.
+//! Four hosts each change one setting of a tenant, by reading and rewriting the same document.
 //!
-//! `cargo run --example tenant_settings -- redis://127.0.0.1:6379`, and once more with `--without-lock`.
+//! Run `cargo run --example tenant_settings -- redis://127.0.0.1:6379`, then add `--without-lock`.
 //!
-//! With locks by key (`KeyedMutex`, injected) all four changes are there. With an injected object that locks nothing only the last one is:
-//! the other three were made to a document that somebody else wrote over.
+//! With an injected `KeyedMutex`, all four changes survive. With a stub that locks nothing, only the last
+//! does.
 
 mod common;
 
@@ -15,13 +15,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common::{Outcome, Parent, Role, Shared, Worker};
-use leasehold::{FencingToken, KeyedFuture, KeyedLocks, KeyedMutex, Released};
+use leasehold::keyed::{KeyedFuture, KeyedLocks, KeyedMutex};
+use leasehold::{FencingToken, Released};
 
 const TENANT: u32 = 123;
 const CHANGES: [(&str, &str); 4] =
     [("currency", "EUR"), ("language", "fr"), ("theme", "dark"), ("time zone", "Europe/Paris")];
 
-/// The part of an application that knows of tenants. What locks is given to it.
+/// A tenant service with injected locking.
 struct Tenants {
     locks: Arc<dyn KeyedMutex>,
     shared: Shared,
@@ -29,16 +30,16 @@ struct Tenants {
 
 impl Tenants {
     async fn change(&self, tenant: u32, name: &str, value: &str) -> Outcome {
-        // Two statements: `format_args!` must not live during the await, or no task could be spawned with this.
+        // Two statements, because holding `format_args!` across an await makes the future non-`Send`.
         let acquired = self.locks.acquire(format_args!("example:tenant:{tenant}:settings"));
         acquired.await?;
-        let changed = self.change_alone(tenant, name, value).await;
+        let changed = self.update(tenant, name, value).await;
         let released = self.locks.release(format_args!("example:tenant:{tenant}:settings"));
         released.await?;
         changed
     }
 
-    async fn change_alone(&self, tenant: u32, name: &str, value: &str) -> Outcome {
+    async fn update(&self, tenant: u32, name: &str, value: &str) -> Outcome {
         let mut settings = settings(&self.shared, tenant)?;
         self.shared.pause(&format!("{} settings", settings.len())).await?;
         settings.insert(name.into(), value.into());
@@ -54,9 +55,9 @@ fn settings(shared: &Shared, tenant: u32) -> Outcome<BTreeMap<String, String>> {
 
 /// Locks nothing.
 #[derive(Debug)]
-struct Unlocked;
+struct NoLocking;
 
-impl KeyedMutex for Unlocked {
+impl KeyedMutex for NoLocking {
     fn acquire(&self, _: fmt::Arguments<'_>) -> KeyedFuture<'_, FencingToken> {
         Box::pin(ready(Ok(FencingToken::new(0))))
     }
@@ -76,7 +77,7 @@ impl KeyedMutex for Unlocked {
 
 async fn change_one(host: Worker) -> Outcome {
     let locks: Arc<dyn KeyedMutex> =
-        if host.with_lock { Arc::new(KeyedLocks::new(&host.locks)) } else { Arc::new(Unlocked) };
+        if host.with_lock { Arc::new(KeyedLocks::new(&host.locks)) } else { Arc::new(NoLocking) };
     let tenants = Tenants { locks, shared: host.shared };
     let (name, value) = CHANGES[usize::try_from(host.number - 1)?];
     tenants.change(TENANT, name, value).await?;
@@ -84,7 +85,7 @@ async fn change_one(host: Worker) -> Outcome {
     Ok(())
 }
 
-fn judge(mut parent: Parent) -> Outcome<ExitCode> {
+fn check_result(mut parent: Parent) -> Outcome<ExitCode> {
     parent.wait_for_workers()?;
     let settings = settings(&parent.shared, TENANT)?;
     println!("tenant {TENANT}: {settings:?}");
@@ -94,8 +95,8 @@ fn judge(mut parent: Parent) -> Outcome<ExitCode> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Outcome<ExitCode> {
-    match common::begin(u32::try_from(CHANGES.len())?).await? {
+    match common::start(u32::try_from(CHANGES.len())?).await? {
         Role::Worker(host) => change_one(host).await.map(|()| ExitCode::SUCCESS),
-        Role::Parent(parent) => judge(parent),
+        Role::Parent(parent) => check_result(parent),
     }
 }

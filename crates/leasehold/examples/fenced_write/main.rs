@@ -1,11 +1,11 @@
-//! A holder stands still past the end of its lease, another one takes over and writes, and then the first one's write
-//! comes: the data base turns it away by its fencing token. No lock can do that; the resource can.
+//! A holder stalls past the end of its lease, and a second holder takes over and writes. When the first one's
+//! write arrives, the database rejects its fencing token. Only the resource can do that; no lock can.
 //!
-//! `cargo run --example fenced_write -- --into postgres://user@localhost/database` (it makes a table and removes it
-//! again) or `--into redis://127.0.0.1:6379`, and once more with `--without-fence`. The lock is in an embedded file unless
-//! a store is named too: `fenced_write redis://127.0.0.1:6379 --into ...`.
+//! Run `cargo run --example fenced_write -- --into postgres://user@localhost/database`, which creates and
+//! drops a table, or use `--into redis://127.0.0.1:6379`. Then add `--without-fence`. The lock is in SQLite
+//! unless you name a store: `fenced_write redis://127.0.0.1:6379 --into ...`.
 //!
-//! With the fence the report is that of the second holder in the end. Without it the late write has replaced it.
+//! With the fence, the second holder's report survives. Without it, the late write replaces it.
 
 mod postgres;
 mod redis;
@@ -22,21 +22,21 @@ use rustix::process::{Pid, Signal, kill_process};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
-/// The lease of the one who stands still. Some stores take no TTL as short as this; it is their shortest then.
+/// Raised to the store's minimum TTL if necessary.
 const LEASE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Parser)]
 struct Args {
-    /// Where the lock is: redis://127.0.0.1:6379, sqlite:/path/to/file.db or any other store; `sqlite:` if nothing is said
+    /// The lock store, such as redis://127.0.0.1:6379 or sqlite:/path/to/file.db
     #[arg(env = "LEASEHOLD_STORE", hide_env_values = true, default_value = "sqlite:")]
     store: String,
-    /// Where the report is: postgres://user@host/database or redis://host
+    /// The database for the report: postgres://user@host/database or redis://host
     #[arg(long, value_name = "URL", env = "FENCED_WRITE_INTO", hide_env_values = true)]
     into: String,
-    /// Writes without looking at tokens, to show what happens then
+    /// Ignore fencing tokens, to show what goes wrong
     #[arg(long)]
     without_fence: bool,
-    /// This process is the first holder, which is going to stand still
+    /// Act as the first holder, which gets paused
     #[arg(long, hide = true)]
     first: bool,
 }
@@ -58,14 +58,14 @@ impl Resource {
         Err("--into takes postgres://user@host/database or redis://host".into())
     }
 
-    async fn make(&mut self) -> Outcome {
+    async fn create(&mut self) -> Outcome {
         match self {
-            Self::Postgres(table) => table.make().await,
+            Self::Postgres(table) => table.create().await,
             Self::Redis(key) => key.remove(),
         }
     }
 
-    /// Writes as the holder with this token, or without regard to tokens.
+    /// A fenced write if there is a token, otherwise a plain one.
     async fn write(&mut self, text: &str, token: Option<FencingToken>) -> Outcome<Result<(), Refused>> {
         match (self, token) {
             (Self::Postgres(table), Some(token)) => table.write(text, token).await,
@@ -94,36 +94,36 @@ fn report_lock(locks: &Locks) -> Mutex {
     locks.mutex("example:report").ttl(LEASE.max(locks.guarantees().least_ttl))
 }
 
-/// What the first holder does, in a process of its own.
-async fn be_first(args: &Args) -> Outcome {
+/// Runs in a child process.
+async fn run_first_holder(args: &Args) -> Outcome {
     let locks = leasehold::connect(&args.store).await?;
     let mut report = Resource::connect(&args.into).await?;
     let guard = report_lock(&locks).lock().await?;
     let token = guard.fencing_token();
     println!("The first holder has the lock, with token {token}.");
 
-    // Here it is stopped: by a signal, as it may be by a debugger, a suspended machine or a full disk.
+    // The parent pauses this process here, as a debugger, a suspend or a full disk might.
     io::stdin().read_line(&mut String::new())?;
 
-    // It wakes in the midst of its work, and the next thing that it does is to write.
+    // It resumes in the middle of its work, and writes without checking the lock.
     match report.write("written by the first holder", (!args.without_fence).then_some(token)).await? {
-        Ok(()) => println!("The first holder goes on, and writes."),
-        Err(refused) => println!("The first holder goes on, and is refused: {refused}."),
+        Ok(()) => println!("The first holder resumes and writes."),
+        Err(refused) => println!("The first holder resumes and is rejected: {refused}."),
     }
     println!("It finds that its lock is {:?}.", guard.status());
     Ok(())
 }
 
 /// The process of the first holder.
-struct First {
+struct FirstHolder {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
-impl First {
+impl FirstHolder {
     fn start(args: &Args) -> Outcome<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        // By the environment, for others can read arguments, and there may be passwords in them.
+        // The URLs may contain passwords, and other users can read a process's arguments.
         command.env("LEASEHOLD_STORE", &args.store).env("FENCED_WRITE_INTO", &args.into).arg("--first");
         if args.without_fence {
             command.arg("--without-fence");
@@ -133,9 +133,9 @@ impl First {
         Ok(Self { child, lines: BufReader::new(stdout).lines() })
     }
 
-    /// Prints the next line that it says.
-    fn tell(&mut self) -> Outcome {
-        println!("{}", self.lines.next().ok_or("the first holder failed; it says above why")??);
+    /// Prints the child's next line of output.
+    fn relay_line(&mut self) -> Outcome {
+        println!("{}", self.lines.next().ok_or("the first holder failed; see its error above")??);
         Ok(())
     }
 
@@ -149,7 +149,7 @@ impl First {
     }
 }
 
-impl Drop for First {
+impl Drop for FirstHolder {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -158,12 +158,12 @@ impl Drop for First {
 
 async fn demonstrate(args: &Args, report: &mut Resource) -> Outcome<ExitCode> {
     let locks = leasehold::connect(&args.store).await?;
-    let mut first = First::start(args)?;
-    first.tell()?;
+    let mut first = FirstHolder::start(args)?;
+    first.relay_line()?;
     first.stop()?;
-    println!("It stands still.");
+    println!("It is paused.");
 
-    // Waits until the lease of the first holder has ended.
+    // Waits until the first holder's lease expires.
     let guard = report_lock(&locks).lock().await?;
     let token = guard.fencing_token();
     println!("The second holder has the lock, with token {token}.");
@@ -172,8 +172,8 @@ async fn demonstrate(args: &Args, report: &mut Resource) -> Outcome<ExitCode> {
     println!("The second holder has written, and unlocked.");
 
     first.wake()?;
-    first.tell()?;
-    first.tell()?;
+    first.relay_line()?;
+    first.relay_line()?;
     let text = report.read().await?;
     println!("The report was {text}.");
     Ok(if text == "written by the second holder" { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -183,14 +183,14 @@ async fn demonstrate(args: &Args, report: &mut Resource) -> Outcome<ExitCode> {
 async fn main() -> Outcome<ExitCode> {
     let args = Args::parse();
     if args.first {
-        return be_first(&args).await.map(|()| ExitCode::SUCCESS);
+        return run_first_holder(&args).await.map(|()| ExitCode::SUCCESS);
     }
     if args.store == "memory:" {
         return Err("memory: is for one process, and this example starts another".into());
     }
     let mut report = Resource::connect(&args.into).await?;
-    report.make().await?;
-    let ended = demonstrate(&args, &mut report).await;
+    report.create().await?;
+    let outcome = demonstrate(&args, &mut report).await;
     report.remove().await?;
-    ended
+    outcome
 }

@@ -1,4 +1,4 @@
-//! The report as a row of a PostgreSQL table, with one more column for the newest token that wrote it.
+//! The report as a PostgreSQL row, with an extra column for the newest token that wrote it.
 
 use std::error::Error as _;
 
@@ -8,7 +8,7 @@ use tokio_postgres::{Client, NoTls};
 
 use super::Outcome;
 
-const MAKE: &str = "\
+const CREATE: &str = "\
     DROP TABLE IF EXISTS leasehold_example_reports;
     CREATE TABLE leasehold_example_reports (
         id INTEGER PRIMARY KEY,
@@ -33,12 +33,12 @@ impl Table {
         Ok(Self { client, fence })
     }
 
-    pub(crate) async fn make(&self) -> Outcome {
-        Ok(self.client.batch_execute(MAKE).await?)
+    pub(crate) async fn create(&self) -> Outcome {
+        Ok(self.client.batch_execute(CREATE).await?)
     }
 
-    /// Writes if no later holder has written: `UPDATE leasehold_example_reports SET body = $1, lock_token = $2 WHERE (id = 1) AND
-    /// lock_token <= $2`.
+    /// Writes unless a later holder has:
+    /// `UPDATE ... SET body = $1, lock_token = $2 WHERE (id = 1) AND lock_token <= $2`.
     pub(crate) async fn write(&self, text: &str, token: FencingToken) -> Outcome<Result<(), Refused>> {
         let update = self.fence.update("body = $1", "id = 1")?;
         let changed = self.client.execute(&update, &[&text, &i64::from(token)]).await?;
@@ -46,7 +46,7 @@ impl Table {
         Ok(SqlFence::admitted(changed, token, newest))
     }
 
-    /// What tells why an update changed nothing.
+    /// Reads the row's token, to explain an update that changed nothing.
     async fn newest_token(&self) -> Outcome<Option<FencingToken>> {
         let row = self.client.query_opt(&self.fence.select("id = 1")?, &[]).await?;
         let number = row.map(|row| row.try_get::<_, i64>(0)).transpose()?;

@@ -1,4 +1,4 @@
-//! The report as a key of Redis, with a key beside it for the newest token that wrote it.
+//! The report as a Redis key, with a second key for the newest token that wrote it.
 
 use leasehold::FencingToken;
 use leasehold::fence::{Refused, StaleToken};
@@ -7,7 +7,7 @@ use redis::{Commands as _, Connection, Script, Value};
 
 use super::Outcome;
 
-// In a cluster both must have one slot, so both have the tag in braces.
+// The hash tag puts both keys in the same cluster slot.
 const DATA: &str = "{leasehold-example}:report";
 const TOKEN: &str = "{leasehold-example}:report:token";
 
@@ -18,11 +18,11 @@ impl Key {
         Ok(Self(redis::Client::open(url)?.get_connection()?))
     }
 
-    /// Writes if no later holder has written, by a script that any client can run.
+    /// Writes unless a later holder has. Any Redis client can run this script.
     pub(crate) fn write(&mut self, text: &str, token: FencingToken) -> Outcome<Result<(), Refused>> {
         let script = Script::new(FENCED_SET);
-        let answer = script.key(DATA).key(TOKEN).arg(token.get()).arg(text).invoke(&mut self.0)?;
-        match answer {
+        let reply = script.key(DATA).key(TOKEN).arg(token.get()).arg(text).invoke(&mut self.0)?;
+        match reply {
             Value::Int(1) => Ok(Ok(())),
             newest => {
                 let newest = FencingToken::new(redis::from_redis_value(newest)?);
