@@ -1,4 +1,5 @@
-// Lock and unlock with node-redlock over the first port, and over all that are given: prints the medians in us of interleaved rounds.
+// Times lock + unlock with node-redlock on the first port given, and on all of them. Prints the medians of
+// interleaved rounds in microseconds.
 const Redis = require('ioredis');
 const required = require('redlock');
 const Redlock = required.default || required;
@@ -28,7 +29,7 @@ async function main() {
   for (let number = -1; number < rounds; number++) {
     for (const [at, redlock] of several.entries()) {
       const time = await round(redlock);
-      // The first is for the engine to warm up.
+      // The first round warms up the JIT.
       if (number >= 0) medians[at].push(time);
     }
   }

@@ -1,46 +1,48 @@
-//! What one call of the command costs: `leasehold run n -- true` beside `flock f true` and `consul lock n true`, and `leasehold ls` of
-//! ten thousand locks. Prints medians of interleaved rounds and their ratios; asserts nothing.
+//! The cost of the command: `leasehold run n -- true` compared with `flock f true` and `consul lock n true`,
+//! and `leasehold ls` with ten thousand locks.
 //!
-//! `cargo build --release -p leasehold-cli && cargo run --profile bench -p leasehold-bench --bin command`; it takes the `leasehold` that lies
-//! beside it. On a terminal `run` is one process more.
+//! `cargo build --release -p leasehold-cli && cargo run --profile bench -p leasehold-bench --bin command`
+//!
+//! Measures the `leasehold` binary in the same directory. On a terminal, `run` starts one more process.
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
-#![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
+#![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use leasehold_bench::median;
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::servers::RedisServer;
 
 const ROUNDS: usize = 41;
-/// `consul lock` takes its time.
+/// Fewer, because `consul lock` is slow.
 const SLOW_ROUNDS: usize = 5;
 const LOCKS: usize = 10_000;
 
 fn main() {
     let program = std::env::current_exe().unwrap().with_file_name("leasehold");
     assert!(program.exists(), "{} is missing: cargo build --release -p leasehold-cli", program.display());
-    let folder = std::env::temp_dir().join(format!("leasehold-bench-{}", std::process::id()));
-    std::fs::create_dir_all(&folder).unwrap();
-    runs(&program, &folder);
+    let dir = std::env::temp_dir().join(format!("leasehold-bench-{}", std::process::id()));
+    std::fs::create_dir_all(&dir).unwrap();
+    runs(&program, &dir);
     frozen_node(&program);
-    lists(&program, &folder);
-    std::fs::remove_dir_all(&folder).unwrap();
+    lists(&program, &dir);
+    std::fs::remove_dir_all(&dir).unwrap();
 }
 
-fn leasehold(program: &PathBuf, store: &str, arguments: &[&str]) -> Command {
+fn leasehold(program: &Path, store: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(["--store", store]).args(arguments).env("LEASEHOLD_CONFIG", "/dev/null");
     command
 }
 
-fn runs(program: &PathBuf, folder: &std::path::Path) {
+fn runs(program: &Path, dir: &Path) {
     let agent = ConsulAgent::start();
-    let embedded = format!("sqlite:{}", folder.join("run.db").display());
+    let embedded = format!("sqlite:{}", dir.join("run.db").display());
     let mut bare = Command::new("true");
     let mut flock = Command::new("flock");
-    flock.arg(folder.join("file")).arg("true");
+    flock.arg(dir.join("file")).arg("true");
     let mut ours = leasehold(program, &embedded, &["run", "n", "--", "true"]);
     let mut version = leasehold(program, &embedded, &["--version"]);
     let mut over_consul = leasehold(program, &agent.url(), &["run", "n", "--", "true"]);
@@ -77,7 +79,7 @@ fn runs(program: &PathBuf, folder: &std::path::Path) {
     println!("{:>34} {over_consul:>10.2?}  {:.3} of it", "leasehold (Consul)", ratio(over_consul, consul));
 }
 
-fn frozen_node(program: &PathBuf) {
+fn frozen_node(program: &Path) {
     let servers = [(); 5].map(|()| RedisServer::start());
     let nodes = servers.each_ref().map(|server| format!("node={}", server.url()));
     let mut run = leasehold(program, &format!("quorum:?{}", nodes.join("&")), &["run", "n", "--", "true"]);
@@ -92,9 +94,9 @@ fn frozen_node(program: &PathBuf) {
     println!("{:>34} {:>10.2?}", "with one node frozen", median(&mut frozen));
 }
 
-fn lists(program: &PathBuf, folder: &std::path::Path) {
+fn lists(program: &Path, dir: &Path) {
     let server = RedisServer::start();
-    let file = format!("sqlite:{}", folder.join("ls.db").display());
+    let file = format!("sqlite:{}", dir.join("ls.db").display());
     println!("\nls of {LOCKS} locks, medians of 7");
     for (store, url) in [("Redis", format!("{}?timeout=30s", server.url())), ("a file", file)] {
         let locks = leasehold::blocking::connect(&url).unwrap();
@@ -103,7 +105,7 @@ fn lists(program: &PathBuf, folder: &std::path::Path) {
         let held: Vec<_> =
             names.chunks(1000).map(|names| locks.all(names).ttl(ttl).lock().unwrap()).collect();
         let mut list = leasehold(program, &url, &["ls", "--json"]);
-        // On Redis a lock stands in the listing from its first renewal on.
+        // Redis lists a lock only after its first renewal.
         while std::str::from_utf8(&list.output().unwrap().stdout).unwrap().lines().count() < LOCKS {}
         let mut times: Vec<_> = (0..7).map(|_| timed(&mut list)).collect();
         println!("{store:>34} {:>10.2?}", median(&mut times));
@@ -113,18 +115,13 @@ fn lists(program: &PathBuf, folder: &std::path::Path) {
 
 fn timed(command: &mut Command) -> Duration {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let began = Instant::now();
+    let start = Instant::now();
     let status = command.status().unwrap();
-    let took = began.elapsed();
+    let took = start.elapsed();
     assert!(status.success(), "{command:?}");
     took
 }
 
 fn ratio(one: Duration, other: Duration) -> f64 {
     one.as_secs_f64() / other.as_secs_f64()
-}
-
-fn median(times: &mut [Duration]) -> Duration {
-    times.sort_unstable();
-    times[times.len() / 2]
 }

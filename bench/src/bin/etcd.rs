@@ -1,18 +1,16 @@
-//! Lock and unlock over one etcd, beside the same two transactions sent raw by the same client crate, and beside the mutex of
-//! etcd's own Go client (`clientv3/concurrency`), all in one run; then how long a lock takes from one holder to the next. Prints
-//! medians of interleaved rounds and their ratios; asserts nothing.
+//! Lock and unlock on etcd, compared with two raw transactions from the same client crate and with the mutex
+//! of etcd's Go client (`clientv3/concurrency`). Also measures hand-offs.
 //!
-//! `cargo run --profile bench -p leasehold-bench --bin etcd`, after `scripts/install-test-tools`; a version after it (`3.4`) measures
-//! that server.
+//! `cargo run --profile bench -p leasehold-bench --bin etcd [3.4]`, after `scripts/install-test-tools`.
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
-#![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
+#![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use leasehold::Locks;
-use leasehold_bench::{lock_and_unlock, measure, median, runtime};
+use leasehold_bench::{driver, lock_and_unlock, measure, median, runtime};
 use leasehold_chaos::etcd::{EtcdServer, Version};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -30,7 +28,7 @@ fn main() {
     };
     let server = EtcdServer::builder().version(version).start();
     println!(
-        "etcd {version:?}: lock + unlock cycles a second, medians of {ROUNDS} interleaved rounds of {SPAN:?}"
+        "etcd {version:?}: lock + unlock cycles per second, medians of {ROUNDS} interleaved rounds of {SPAN:?}"
     );
     println!("{:>8} {:>12} {:>12} {:>12}", "workers", "raw", "leasehold", "concurrency");
     for workers in [1, 64] {
@@ -47,15 +45,14 @@ fn main() {
             our / their
         );
     }
-    println!(
-        "hand-off, one waiter, from before the unlock until the waiter has it: us, median and p99 of {HAND_OFFS}"
-    );
+    println!("hand-off to one waiter, from unlock to grant: us, median and p99 of {HAND_OFFS}");
     for round in 1..=3 {
         let round_trip = raw_round_trip(&server);
         let (ours, p99) = hand_off(&server);
         let theirs = peer(&server, &["handoff", &HAND_OFFS.to_string()]);
         println!(
-            "round {round}: raw transaction {round_trip:.0}; leasehold {ours:.0}, {p99:.0} ({:.2} transactions); \
+            "round {round}: raw transaction {round_trip:.0}; \
+             leasehold {ours:.0}, {p99:.0} ({:.2} transactions); \
              concurrency {:.0}, {:.0}",
             ours / round_trip,
             theirs[0],
@@ -64,7 +61,7 @@ fn main() {
     }
 }
 
-/// What the program over etcd's Go client prints.
+/// Runs the Go program and parses the numbers that it prints.
 fn peer(server: &EtcdServer, arguments: &[&str]) -> Vec<f64> {
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/test-tools/peers/concurrency");
     assert!(
@@ -84,7 +81,7 @@ fn leasehold(server: &EtcdServer, workers: usize) -> f64 {
     lock_and_unlock(&connect(server), workers, SPAN)
 }
 
-/// Connects, and has its lease.
+/// Connects, and locks once so that the lease exists.
 fn connect(server: &EtcdServer) -> Locks {
     runtime(1).block_on(async {
         let locks = leasehold::connect(&server.url()).await.unwrap();
@@ -103,19 +100,18 @@ fn hand_off(server: &EtcdServer) -> (f64, f64) {
         let mutex = waiter.mutex("handoff");
         let waiting = runtime.spawn(async move { (mutex.lock().await.unwrap(), Instant::now()) });
         runtime.block_on(async { tokio::time::sleep(Duration::from_millis(5)).await });
-        let began = Instant::now();
+        let start = Instant::now();
         let _ = runtime.block_on(guard.unlock()).unwrap();
         let (next, got) = runtime.block_on(waiting).unwrap();
-        times.push((got - began).as_secs_f64() * 1e6);
+        times.push((got - start).as_secs_f64() * 1e6);
         guard = next;
         std::mem::swap(&mut holder, &mut waiter);
     }
     (median(&mut times), times[times.len() * 99 / 100])
 }
 
-/// The driver on a thread of its own, as Leasehold's is.
 fn connect_raw(server: &EtcdServer) -> (tokio::runtime::Runtime, Raw) {
-    let driver = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let driver = driver();
     let endpoint = Endpoint::from_shared(server.endpoint()).unwrap().tcp_nodelay(true);
     let channel = driver.block_on(driver.spawn(async move { endpoint.connect().await.unwrap() })).unwrap();
     let mut raw = Raw { channel, lease: 0 };
@@ -141,12 +137,12 @@ fn raw(server: &EtcdServer, workers: usize) -> f64 {
     cycles
 }
 
-/// Microseconds of half of a cycle, by one worker.
+/// The time of one raw transaction, in microseconds.
 fn raw_round_trip(server: &EtcdServer) -> f64 {
     5e5 / raw(server, 1)
 }
 
-/// The calls, as plain as they can be.
+/// The baseline: minimal gRPC calls.
 #[derive(Clone)]
 struct Raw {
     channel: Channel,
@@ -167,26 +163,26 @@ impl Raw {
     }
 
     async fn grant(&mut self) -> i64 {
-        let answer: Granted = self.call("/etcdserverpb.Lease/LeaseGrant", Grant { ttl: 600 }).await;
-        answer.id
+        let reply: Granted = self.call("/etcdserverpb.Lease/LeaseGrant", Grant { ttl: 600 }).await;
+        reply.id
     }
 
-    /// A key that is not there is put with the lease, and the first of its lock is read.
+    /// Creates the key on the lease, and reads the lock's oldest key.
     async fn put_if_absent(&mut self, key: Vec<u8>) {
         let compare = Compare { result: 0, target: 1, key: key.clone(), create_revision: Some(0) };
         let until = [&key[..key.len() - 1], b"~"].concat();
         let put = Put { key: key.clone(), value: vec![b'x'; 120], lease: self.lease };
         let range = Range { key, until, limit: 1, sort_order: 1, sort_target: 2 };
         let txn = Txn { compare: vec![compare], success: vec![RequestOp::put(put), RequestOp::range(range)] };
-        let answer: TxnAnswer = self.call("/etcdserverpb.KV/Txn", txn).await;
-        assert!(answer.succeeded);
+        let reply: TxnReply = self.call("/etcdserverpb.KV/Txn", txn).await;
+        assert!(reply.succeeded);
     }
 
     async fn delete(&mut self, key: Vec<u8>) {
         let compare = Compare { result: 1, target: 1, key: key.clone(), create_revision: Some(0) };
         let txn = Txn { compare: vec![compare], success: vec![RequestOp::delete(Delete { key })] };
-        let answer: TxnAnswer = self.call("/etcdserverpb.KV/Txn", txn).await;
-        assert!(answer.succeeded);
+        let reply: TxnReply = self.call("/etcdserverpb.KV/Txn", txn).await;
+        assert!(reply.succeeded);
     }
 }
 
@@ -279,7 +275,7 @@ struct Txn {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct TxnAnswer {
+struct TxnReply {
     #[prost(bool, tag = "2")]
     succeeded: bool,
 }

@@ -1,11 +1,11 @@
-//! What waiting for one lock costs an etcd server: processor time while many join the queue, while they wait for a lock that stays
-//! held, and while the lock goes from one to the next. Prints the server's own count (`process_cpu_seconds_total`).
+//! The CPU time of an etcd server (`process_cpu_seconds_total`) while many waiters join the queue of one
+//! lock, wait, and are served.
 //!
-//! `cargo run --profile bench -p leasehold-bench --bin etcd_waiters`, after `scripts/install-test-tools`. Arguments, each optional: the
-//! number of waiters (10000), over how many connections they are spread, as over so many processes (1), and `owner` for waiters
-//! that look for deadlocks.
+//! `cargo run --profile bench -p leasehold-bench --bin etcd_waiters [WAITERS [CONNECTIONS [owner]]]`, after
+//! `scripts/install-test-tools`. The defaults are 10000 waiters on one connection. Each connection stands for
+//! a process, and `owner` turns on deadlock detection.
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
-#![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
+#![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use leasehold::stores::etcd::{EtcdConfig, EtcdStore};
 use leasehold::{Locks, Owner};
+use leasehold_bench::runtime;
 use leasehold_chaos::etcd::EtcdServer;
 
 const WAITING: Duration = Duration::from_secs(30);
@@ -22,24 +23,24 @@ const JOINING: usize = 64;
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let number = |at: usize, usual: usize| arguments.get(at).map_or(usual, |text| text.parse().unwrap());
+    let number = |at: usize, default: usize| arguments.get(at).map_or(default, |text| text.parse().unwrap());
     let (waiters, connections) = (number(0, 10_000), number(1, 1));
     let has_owner = arguments.get(2).is_some_and(|word| word == "owner");
     let server = EtcdServer::builder().args(["--quota-backend-bytes", "8000000000"]).start();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = runtime(2);
     runtime.block_on(measure(&server, waiters, connections, has_owner));
     runtime.shutdown_background();
 }
 
-/// What the server used since the last look: processor seconds, and of how many seconds.
-struct Used<'a>(&'a EtcdServer, f64, Instant);
+/// A reading of the server's CPU seconds, and when it was taken.
+struct CpuMeter<'a>(&'a EtcdServer, f64, Instant);
 
-impl<'a> Used<'a> {
+impl<'a> CpuMeter<'a> {
     fn of(server: &'a EtcdServer) -> Self {
         Self(server, server.metric("process_cpu_seconds_total", &[]), Instant::now())
     }
 
-    fn tell(&mut self, what: &str) {
+    fn report(&mut self, what: &str) {
         let now = Self::of(self.0);
         let (cpu, time) = (now.1 - self.1, (now.2 - self.2).as_secs_f64());
         println!("{what}: {cpu:.1} s of processor time in {time:.1} s, {:.2} cores", cpu / time);
@@ -63,15 +64,15 @@ async fn measure(server: &EtcdServer, waiters: usize, connections: usize, has_ow
     let owner = Owner::new("holder");
     let held = first.mutex("job").owner(&owner).lock().await.unwrap();
     let (joined, served) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let mut used = Used::of(server);
+    let mut meter = CpuMeter::of(server);
     for number in 0..waiters {
         while number >= joined.load(Ordering::Acquire) + JOINING {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let (joined, served) = (joined.clone(), served.clone());
-        let is_told = std::sync::atomic::AtomicBool::new(false);
+        let has_joined = std::sync::atomic::AtomicBool::new(false);
         let mutex = locks[number % connections].mutex("job").on_wait(move |_: &leasehold::Ticket| {
-            if !is_told.swap(true, Ordering::AcqRel) {
+            if !has_joined.swap(true, Ordering::AcqRel) {
                 joined.fetch_add(1, Ordering::AcqRel);
             }
         });
@@ -89,16 +90,16 @@ async fn measure(server: &EtcdServer, waiters: usize, connections: usize, has_ow
     while joined.load(Ordering::Acquire) < waiters {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    used.tell("joining");
+    meter.report("joining");
     tokio::time::sleep(Duration::from_secs(10)).await;
-    used.tell("the first ten seconds");
+    meter.report("the first ten seconds");
     tokio::time::sleep(WAITING).await;
-    used.tell("waiting");
+    meter.report("waiting");
     let _ = held.unlock().await.unwrap();
     let until = Instant::now() + HAND_OFFS;
     while Instant::now() < until && served.load(Ordering::Acquire) < waiters {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    used.tell(&format!("{} hand-offs", served.load(Ordering::Acquire)));
+    meter.report(&format!("{} hand-offs", served.load(Ordering::Acquire)));
     std::process::exit(0);
 }

@@ -1,14 +1,13 @@
-//! Lock and unlock over five nodes, beside one server and beside five of which one stands still; and how often the nodes
-//! have to be asked a second time for a token. Prints medians of interleaved rounds and their ratios; asserts nothing.
+//! Lock and unlock on a quorum of five, compared with one server and with a quorum that has a frozen node.
+//! Also measures how often agreeing on a token takes a second round.
 //!
-//! All servers share the machine with the client, which then does five times the work: that is measured as it is, and once
-//! more with answers that take a millisecond, as over a network. What five servers cost at least on this machine shows the raw
-//! row: the same two commands, sent to all five by the same client crate, a majority waited for, and nothing else done; and
-//! what others come to show the rows of node-redlock, beside itself over one server.
+//! All servers share the client's machine, so the benchmark runs twice: on loopback, and with replies delayed
+//! by a millisecond to simulate a network. The raw row is the lower bound: two plain commands sent to all
+//! five servers, waiting for a majority. node-redlock is compared with itself on one server.
 //!
 //! `cargo run --profile bench -p leasehold-bench --bin quorum`
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
-#![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
+#![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
 use std::path::Path;
 use std::process::Command;
@@ -22,11 +21,12 @@ use leasehold::Locks;
 use leasehold::store::Store;
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
+use leasehold_bench::{connect_redis, cycles, driver, percentile, runtime};
 use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::servers::RedisServer;
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Cmd, IntoConnectionInfo, Script, Value};
-use tokio::runtime::{Builder, Handle, Runtime};
+use redis::{Cmd, Script, Value};
+use tokio::runtime::{Handle, Runtime};
 
 const RELEASE: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
@@ -36,21 +36,21 @@ const CYCLES: usize = 400;
 
 fn main() {
     let nodes: Vec<RedisServer> = (0..5).map(|_| RedisServer::start()).collect();
-    let lame: Vec<RedisServer> = (0..5).map(|_| RedisServer::start()).collect();
+    let degraded: Vec<RedisServer> = (0..5).map(|_| RedisServer::start()).collect();
     let single = RedisServer::start();
     let direct = |servers: &[RedisServer]| -> Vec<String> { servers.iter().map(RedisServer::url).collect() };
-    beside_each_other("on the loopback", &single.url(), &direct(&nodes), &direct(&lame), &lame[0]);
+    compare("on the loopback", &single.url(), &direct(&nodes), &direct(&degraded), &degraded[0]);
     node_redlock(&nodes);
-    let links = |servers: &[RedisServer]| -> Vec<Proxy> {
-        let links: Vec<Proxy> = servers.iter().map(|server| Proxy::start(server.port())).collect();
-        for link in &links {
-            link.delay_replies(Duration::from_millis(1));
+    let proxies = |servers: &[RedisServer]| -> Vec<Proxy> {
+        let proxies: Vec<Proxy> = servers.iter().map(|server| Proxy::start(server.port())).collect();
+        for proxy in &proxies {
+            proxy.delay_replies(Duration::from_millis(1));
         }
-        links
+        proxies
     };
-    let (one, five, others) = (links(std::slice::from_ref(&single)), links(&nodes), links(&lame));
-    let urls = |links: &[Proxy]| -> Vec<String> { links.iter().map(Proxy::url).collect() };
-    beside_each_other("answers take 1 ms", &one[0].url(), &urls(&five), &urls(&others), &lame[0]);
+    let (one, five, others) = (proxies(std::slice::from_ref(&single)), proxies(&nodes), proxies(&degraded));
+    let urls = |proxies: &[Proxy]| -> Vec<String> { proxies.iter().map(Proxy::url).collect() };
+    compare("replies take 1 ms", &one[0].url(), &urls(&five), &urls(&others), &degraded[0]);
     println!("\nshare of locks that took more than one round, five nodes");
     for clients in [1, 16] {
         let (locks, rounds) = second_rounds(&direct(&nodes), clients);
@@ -60,8 +60,7 @@ fn main() {
     }
 }
 
-/// What another library that locks a majority takes on the same machine, over one of these servers and over all. Its modules are
-/// installed by scripts/install-test-tools.
+/// Measures node-redlock on one server and on all. `scripts/install-test-tools` installs its modules.
 fn node_redlock(nodes: &[RedisServer]) {
     let bench = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut command = Command::new("node");
@@ -77,8 +76,8 @@ fn node_redlock(nodes: &[RedisServer]) {
     println!("{:>28} {five:>8.0}\u{b5}s {:>21.2}", "node-redlock, five nodes", five / one);
 }
 
-fn beside_each_other(what: &str, single: &str, five: &[String], others: &[String], lame: &RedisServer) {
-    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+fn compare(what: &str, single: &str, five: &[String], others: &[String], degraded: &RedisServer) {
+    let runtime = runtime(1);
     let connect = |url: &str| runtime.block_on(leasehold::connect(url)).unwrap();
     let stores = [connect(single), connect(&quorum_url(five)), connect(&quorum_url(others))];
     let mut times: [Vec<Duration>; 3] = Default::default();
@@ -89,8 +88,8 @@ fn beside_each_other(what: &str, single: &str, five: &[String], others: &[String
         cycles(&runtime, locks, 50);
     }
     raw.cycles(&runtime, 50);
-    lame.pause();
-    // Until it is noticed, which the first locks do.
+    degraded.pause();
+    // Let the quorum notice the frozen node.
     cycles(&runtime, &stores[2], 5);
     std::thread::sleep(Duration::from_millis(600));
     for _ in 0..ROUNDS {
@@ -101,30 +100,30 @@ fn beside_each_other(what: &str, single: &str, five: &[String], others: &[String
         }
         raws.push(percentile(&mut raw.cycles(&runtime, CYCLES), 50));
     }
-    lame.resume();
+    degraded.resume();
     println!("\nlock + unlock, one client, {what}: medians of {ROUNDS} interleaved rounds of {CYCLES}");
     println!("{:>28} {:>10} {:>10} {:>10}", "", "median", "p99", "ratio");
     let single = percentile(&mut medians[0], 50);
     let raw = percentile(&mut raws, 50);
     println!("{:>28} {raw:>10.0?} {:>21.2}", "raw, five nodes", raw.as_secs_f64() / single.as_secs_f64());
     let healthy = percentile(&mut medians[1], 50);
-    let rows = [("one server", single), ("five nodes", single), ("five, one standing still", healthy)];
+    let rows = [("one server", single), ("five nodes", single), ("five, one frozen", healthy)];
     let p99_healthy = percentile(&mut times[1].clone(), 99);
-    for (number, (row, beside)) in rows.into_iter().enumerate() {
+    for (number, (row, baseline)) in rows.into_iter().enumerate() {
         let (median, p99) = (percentile(&mut medians[number], 50), percentile(&mut times[number], 99));
-        let ratio = median.as_secs_f64() / beside.as_secs_f64();
+        let ratio = median.as_secs_f64() / baseline.as_secs_f64();
         println!("{row:>28} {median:>10.0?} {p99:>10.0?} {ratio:>10.2}");
         if number == 2 {
             println!(
                 "{:>28} {:>32.2}",
-                "its p99 beside five's",
+                "p99 relative to five nodes",
                 p99.as_secs_f64() / p99_healthy.as_secs_f64()
             );
         }
     }
 }
 
-/// Connections to nodes, whose driver has a thread of its own, as Leasehold's has.
+/// The baseline: plain connections to all nodes.
 struct Raw {
     nodes: Vec<MultiplexedConnection>,
     _driver: Runtime,
@@ -132,24 +131,17 @@ struct Raw {
 
 impl Raw {
     fn connect(urls: &[String]) -> Self {
-        let driver = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let driver = driver();
         let connect = |url: &String| {
-            let info = url.as_str().into_connection_info().unwrap();
-            let info = info.clone().set_tcp_settings(info.tcp_settings().clone().set_nodelay(true));
-            let connecting = async move {
-                let config = AsyncConnectionConfig::new().set_response_timeout(None);
-                let client = redis::Client::open(info).unwrap();
-                let mut node = client.get_multiplexed_async_connection_with_config(&config).await.unwrap();
-                Script::new(RELEASE).load_async(&mut node).await.unwrap();
-                node
-            };
-            driver.block_on(driver.spawn(connecting)).unwrap()
+            let mut node = connect_redis(&driver, url);
+            driver.block_on(Script::new(RELEASE).load_async(&mut node)).unwrap();
+            node
         };
         Self { nodes: urls.iter().map(connect).collect(), _driver: driver }
     }
 
-    /// Sends a command to all nodes, and waits for a majority of the answers.
-    async fn at_a_majority(&self, command: &Cmd) {
+    /// Sends a command to all nodes and waits for a majority of the replies.
+    async fn broadcast(&self, command: &Cmd) {
         let calls = self.nodes.iter().cloned().map(|mut node| async move {
             let _: Value = command.query_async(&mut node).await.unwrap();
         });
@@ -162,36 +154,18 @@ impl Raw {
     fn cycles(&self, runtime: &Runtime, count: usize) -> Vec<Duration> {
         let release = Script::new(RELEASE);
         let cycle = |number: usize| {
-            let began = Instant::now();
-            let (mut acquire, mut give_back) = (redis::cmd("SET"), redis::cmd("EVALSHA"));
+            let start = Instant::now();
+            let (mut acquire, mut unlock) = (redis::cmd("SET"), redis::cmd("EVALSHA"));
             acquire.arg("raw").arg(number).arg("NX").arg("PX").arg(30_000);
-            give_back.arg(release.get_hash()).arg(1).arg("raw").arg(number);
+            unlock.arg(release.get_hash()).arg(1).arg("raw").arg(number);
             runtime.block_on(async {
-                self.at_a_majority(&acquire).await;
-                self.at_a_majority(&give_back).await;
+                self.broadcast(&acquire).await;
+                self.broadcast(&unlock).await;
             });
-            began.elapsed()
+            start.elapsed()
         };
         (0..count).map(cycle).collect()
     }
-}
-
-fn percentile(times: &mut [Duration], percent: usize) -> Duration {
-    times.sort_unstable();
-    times[(times.len() - 1) * percent / 100]
-}
-
-fn cycles(runtime: &Runtime, locks: &Locks, count: usize) -> Vec<Duration> {
-    let mutex = locks.mutex("bench");
-    let cycle = |_| {
-        let began = Instant::now();
-        runtime.block_on(async {
-            let guard = mutex.lock().await.unwrap();
-            let _ = guard.unlock().await.unwrap();
-        });
-        began.elapsed()
-    };
-    (0..count).map(cycle).collect()
 }
 
 fn quorum_url(nodes: &[String]) -> String {
@@ -199,10 +173,10 @@ fn quorum_url(nodes: &[String]) -> String {
     format!("quorum:?{}", nodes.join("&"))
 }
 
-/// How many locks that many clients had in two seconds, and the rounds beyond the first.
+/// Returns the number of grants to `clients` clients in two seconds, and the number of extra rounds.
 fn second_rounds(urls: &[String], clients: usize) -> (u64, u64) {
-    let connections = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let connections = driver();
+    let runtime = runtime(2);
     let stores: Vec<Arc<QuorumStore>> = (0..clients)
         .map(|_| {
             let sources = urls.iter().map(|url| source(url, connections.handle())).collect();

@@ -1,21 +1,17 @@
-//! Lock and unlock on one Redis server, beside the same two round trips sent raw by the same client crate, whose driver
-//! is on another thread too. Prints medians of interleaved rounds, their ratio and how far that of single rounds spreads;
-//! asserts nothing. Two minutes.
+//! Lock and unlock on one Redis server, compared with two raw round trips from the same client crate. Prints
+//! the medians of interleaved rounds, their ratio, and its spread. Takes two minutes.
 //!
-//! `cargo run --profile bench -p leasehold-bench --bin redis`; a number after it measures that many workers only.
-#![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
+//! `cargo run --profile bench -p leasehold-bench --bin redis [WORKERS]`
+#![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use leasehold::Locks;
-use leasehold_bench::{lock_and_unlock, measure, median, runtime};
+use leasehold_bench::{connect_redis, driver, lock_and_unlock, measure, median, runtime};
 use leasehold_chaos::servers::RedisServer;
-use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, IntoConnectionInfo, Script};
+use redis::Script;
 
-/// What one worker gets depends on where the system puts three threads on two processors: of five rounds the ratio came out
-/// anywhere from 0.97 to 1.40.
+/// A single worker's speed depends on thread placement: with five rounds the ratio ranged from 0.97 to 1.40.
 const ROUNDS: usize = 25;
 const SPAN: Duration = Duration::from_millis(800);
 const RELEASE: &str =
@@ -23,7 +19,7 @@ const RELEASE: &str =
 
 fn main() {
     let server = RedisServer::start();
-    println!("lock + unlock cycles a second, medians of {ROUNDS} interleaved rounds of {SPAN:?}");
+    println!("lock + unlock cycles per second, medians of {ROUNDS} interleaved rounds of {SPAN:?}");
     println!("{:>8} {:>12} {:>12} {:>26}", "workers", "raw", "leasehold", "leasehold / raw");
     let asked = std::env::args().nth(1).map(|workers| vec![workers.parse().unwrap()]);
     for workers in asked.unwrap_or_else(|| vec![1, 64, 512]) {
@@ -47,27 +43,9 @@ fn main() {
 }
 
 fn raw(url: &str, workers: usize) -> f64 {
-    // The driver on a thread of its own, as Leasehold's is.
-    let driver = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let info = url.into_connection_info().unwrap();
-    let info = info.clone().set_tcp_settings(info.tcp_settings().clone().set_nodelay(true));
-    let connection: MultiplexedConnection = driver
-        .block_on(driver.spawn(async move {
-            let config = AsyncConnectionConfig::new().set_response_timeout(None);
-            redis::Client::open(info)
-                .unwrap()
-                .get_multiplexed_async_connection_with_config(&config)
-                .await
-                .unwrap()
-        }))
-        .unwrap();
-    let script = Script::new(RELEASE);
-    let sha = script.get_hash().to_owned();
-    {
-        let mut connection = connection.clone();
-        let load = async move { script.load_async(&mut connection).await.unwrap() };
-        driver.block_on(load);
-    }
+    let driver = driver();
+    let mut connection = connect_redis(&driver, url);
+    let sha = driver.block_on(Script::new(RELEASE).load_async(&mut connection)).unwrap();
     let unique = AtomicU64::new(0);
     let cycles = measure(workers, SPAN, |worker| {
         let (connection, sha) = (connection.clone(), sha.clone());
@@ -92,9 +70,5 @@ fn raw(url: &str, workers: usize) -> f64 {
 }
 
 fn leasehold(url: &str, workers: usize) -> f64 {
-    lock_and_unlock(&connect(url).unwrap(), workers, SPAN)
-}
-
-fn connect(url: &str) -> leasehold::Result<Locks> {
-    runtime(1).block_on(leasehold::connect(url))
+    lock_and_unlock(&runtime(1).block_on(leasehold::connect(url)).unwrap(), workers, SPAN)
 }

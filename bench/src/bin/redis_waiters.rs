@@ -1,8 +1,8 @@
-//! What large numbers of waiters for one lock cost a Redis server: docs/stores/redis.md has the figures. Asserts nothing.
+//! The load that many waiters for one lock put on a Redis server. docs/stores/redis.md has the results.
 //!
-//! `cargo run --profile bench -p leasehold-bench --bin redis_waiters`, or with some of: restart, processes, claims, dead.
+//! `cargo run --profile bench -p leasehold-bench --bin redis_waiters [claims] [dead] [restart] [processes]`
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
-#![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
+#![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -11,10 +11,9 @@ use std::time::{Duration, Instant};
 use leasehold::store::Store;
 use leasehold::stores::redis::{RedisConfig, RedisStore};
 use leasehold::{Acquired, Claim, ClaimId, Held, Locks, Name, clock};
-use leasehold_bench::median;
+use leasehold_bench::{median, notify_on_wait, runtime};
 use leasehold_chaos::servers::RedisServer;
 use redis::Connection;
-use tokio::runtime::{Builder, Runtime};
 
 fn main() {
     let wanted: Vec<String> = std::env::args().skip(1).collect();
@@ -27,15 +26,11 @@ fn main() {
     }
 }
 
-fn runtime() -> Runtime {
-    Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
-}
-
 fn raw(server: &RedisServer) -> Connection {
     redis::Client::open(server.url()).unwrap().get_connection().unwrap()
 }
 
-/// A store with a connection of its own, as each process has.
+/// A store with its own connection, standing for one process.
 async fn store(server: &RedisServer) -> Arc<RedisStore> {
     let config = RedisConfig::from_url(&server.url()).unwrap();
     RedisStore::connect(config, tokio::runtime::Handle::current()).await.unwrap()
@@ -46,7 +41,7 @@ fn claim() -> Claim {
 }
 
 async fn wait(store: &RedisStore, claim: &Claim) {
-    assert!(matches!(store.acquire(claim).await.unwrap(), Acquired::Queued(_)), "somebody has it");
+    assert!(matches!(store.acquire(claim).await.unwrap(), Acquired::Queued(_)));
 }
 
 /// The processor time that the server has used.
@@ -59,20 +54,20 @@ fn server_time(connection: &mut Connection) -> Duration {
     Duration::from_secs_f64(seconds("used_cpu_user") + seconds("used_cpu_sys"))
 }
 
-/// Calls the server until `ends`; how long the slowest call took.
-fn slowest_ping(server: &RedisServer, ends: Arc<AtomicBool>) -> std::thread::JoinHandle<Duration> {
+/// Pings the server until `stop` is set, and returns the slowest reply time.
+fn slowest_ping(server: &RedisServer, stop: Arc<AtomicBool>) -> std::thread::JoinHandle<Duration> {
     let url = server.url();
     std::thread::spawn(move || {
         let connect = || redis::Client::open(url.as_str()).unwrap().get_connection();
         let mut slowest = Duration::ZERO;
         let mut connection = connect();
-        while !ends.load(Ordering::Relaxed) {
-            let began = Instant::now();
+        while !stop.load(Ordering::Relaxed) {
+            let start = Instant::now();
             let is_answered = connection.as_mut().is_ok_and(|open| redis::cmd("PING").exec(open).is_ok());
             if is_answered {
-                slowest = slowest.max(began.elapsed());
+                slowest = slowest.max(start.elapsed());
             } else {
-                // The server is down; that it does not answer then is not what is measured.
+                // Downtime is not part of the measurement.
                 connection = connect();
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -81,14 +76,14 @@ fn slowest_ping(server: &RedisServer, ends: Arc<AtomicBool>) -> std::thread::Joi
     })
 }
 
-/// The server's time for one claim that joins the queue, and for one that leaves it, behind others.
+/// The server time to join and to leave a long queue.
 fn claims() {
     println!("server time of one claim, us (medians of 300)");
     println!("{:>10} {:>8} {:>8}", "waiting", "joins", "leaves");
     for waiting in [100, 1_000, 10_000] {
         let server = RedisServer::start();
         let mut raw = raw(&server);
-        runtime().block_on(async {
+        runtime(2).block_on(async {
             let (others, mine) = (store(&server).await, store(&server).await);
             drop(others.acquire(&claim()).await.unwrap());
             for _ in 0..waiting {
@@ -120,13 +115,13 @@ fn claims() {
     }
 }
 
-/// Waiters whose connections closed, in front of one that lives.
+/// The hand-off time to a live waiter behind disconnected ones.
 fn dead() {
-    println!("a free lock gets to a living waiter behind others whose connections are closed");
+    println!("hand-off to a live waiter behind disconnected ones");
     for count in [100, 1_000, 3_000] {
         let server = RedisServer::start();
-        let gone = runtime();
-        let here = runtime();
+        let gone = runtime(2);
+        let here = runtime(2);
         let holder = here.block_on(store(&server));
         let held = claim();
         let Acquired::Granted(grant) = here.block_on(holder.acquire(&held)).unwrap() else { panic!("free") };
@@ -138,26 +133,23 @@ fn dead() {
             }
         });
         let locks = Locks::over(here.block_on(store(&server))).unwrap();
-        let (told, waits) = std::sync::mpsc::channel();
-        let mutex = locks.mutex("job").on_wait(move |_| {
-            let _ = told.send(());
-        });
+        let (mutex, queued) = notify_on_wait(locks.mutex("job"));
         let waiter = here.spawn(async move { mutex.lock().await.unwrap() });
-        waits.recv().unwrap();
+        queued.recv().unwrap();
         gone.shutdown_timeout(Duration::from_secs(5));
-        let began = Instant::now();
+        let start = Instant::now();
         here.block_on(holder.release(&Held::new(&held, &grant))).unwrap();
         let guard = here.block_on(waiter).unwrap();
-        println!("{count:>10} dead: {:.0} ms", began.elapsed().as_secs_f64() * 1000.0);
+        println!("{count:>10} dead: {:.0} ms", start.elapsed().as_secs_f64() * 1000.0);
         here.block_on(guard.unlock()).unwrap();
     }
 }
 
-/// Ten thousand tasks wait, the server restarts and has forgotten everything.
+/// Ten thousand tasks are waiting when the server restarts without its data.
 fn restart() {
     const WAITERS: usize = 10_000;
     let mut server = RedisServer::start();
-    let runtime = runtime();
+    let runtime = runtime(2);
     let locks = Locks::over(runtime.block_on(store(&server))).unwrap();
     let holder = runtime.block_on(locks.mutex("job").lock()).unwrap();
     let (joined, served, errors) =
@@ -187,21 +179,22 @@ fn restart() {
     while joined.load(Ordering::Relaxed) < WAITERS {
         std::thread::sleep(Duration::from_millis(10));
     }
-    let ends = Arc::new(AtomicBool::new(false));
-    let pings = slowest_ping(&server, ends.clone());
+    let stop = Arc::new(AtomicBool::new(false));
+    let pings = slowest_ping(&server, stop.clone());
     server.kill9();
     server.restart();
-    let began = Instant::now();
+    let start = Instant::now();
     runtime.block_on(async {
         let _ = holder.unlock().await;
         for task in tasks {
             task.await.unwrap();
         }
     });
-    let took = began.elapsed();
-    ends.store(true, Ordering::Relaxed);
+    let took = start.elapsed();
+    stop.store(true, Ordering::Relaxed);
     println!(
-        "{WAITERS} waiters in one process, the server restarts: {} served and {} errors in {:.1} s; slowest PING of another client {:.1} ms",
+        "{WAITERS} waiters in one process, the server restarts: {} served and {} errors in {:.1} s; \
+         slowest PING of another client {:.1} ms",
         served.load(Ordering::Relaxed),
         errors.load(Ordering::Relaxed),
         took.as_secs_f64(),
@@ -209,26 +202,23 @@ fn restart() {
     );
 }
 
-/// Connections that wait as processes do, each with one claim.
+/// The steady load of many processes with one waiter each.
 fn processes() {
     const SPAN: Duration = Duration::from_secs(20);
-    /// How often a process says that it still waits.
+    /// How often a process refreshes its waiters.
     const REFRESH: Duration = Duration::from_secs(3);
     for count in [1_000_u32, 3_000] {
         let server = RedisServer::start();
         let mut raw = raw(&server);
-        let runtime = runtime();
+        let runtime = runtime(2);
         let holder = Locks::over(runtime.block_on(store(&server))).unwrap();
         let guard = runtime.block_on(holder.mutex("job").lock()).unwrap();
         let waiters: Vec<_> = (0..count)
             .map(|_| {
                 let locks = Locks::over(runtime.block_on(store(&server))).unwrap();
-                let (told, waits) = std::sync::mpsc::channel();
-                let mutex = locks.mutex("job").on_wait(move |_| {
-                    let _ = told.send(());
-                });
+                let (mutex, queued) = notify_on_wait(locks.mutex("job"));
                 let task = runtime.spawn(async move { mutex.lock().await.map(drop) });
-                waits.recv().unwrap();
+                queued.recv().unwrap();
                 (locks, task)
             })
             .collect();
@@ -239,26 +229,27 @@ fn processes() {
         drop((waiters, guard));
         let mut clients: Vec<_> = (0..count).map(|_| self::raw(&server)).collect();
         let pings = share_of_core(&mut raw, || {
-            let began = Instant::now();
+            let start = Instant::now();
             for number in 0.. {
                 let due = REFRESH * number / count;
                 if due >= SPAN {
                     break;
                 }
-                std::thread::sleep(due.saturating_sub(began.elapsed()));
+                std::thread::sleep(due.saturating_sub(start.elapsed()));
                 redis::cmd("PING").exec(&mut clients[(number % count) as usize]).unwrap();
             }
         });
         println!(
-            "{count} processes wait: {waiting:.1} % of a core of the server; a PING from each every {REFRESH:?}: {pings:.1} %"
+            "{count} processes wait: {waiting:.1} % of a server core; \
+             a PING from each every {REFRESH:?}: {pings:.1} %"
         );
     }
 }
 
-/// How much of a core the server uses while `work` goes on, in percent.
+/// The server's CPU use during `work`, in percent of one core.
 fn share_of_core(connection: &mut Connection, work: impl FnOnce()) -> f64 {
-    let (before, began) = (server_time(connection), Instant::now());
+    let (before, start) = (server_time(connection), Instant::now());
     work();
     let used = server_time(connection).checked_sub(before).unwrap();
-    100.0 * used.as_secs_f64() / began.elapsed().as_secs_f64()
+    100.0 * used.as_secs_f64() / start.elapsed().as_secs_f64()
 }

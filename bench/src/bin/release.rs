@@ -1,9 +1,9 @@
-//! The release of one lock that nobody waits for: Leasehold's script beside the native compare-and-delete of Valkey 9
-//! (`DELIFEQ`). Prints medians of interleaved rounds; asserts nothing. docs/adr/0012 tells what came of it.
+//! An uncontended release: Leasehold's script compared with Valkey 9's native compare-and-delete (`DELIFEQ`).
+//! docs/adr/0012 has the conclusion.
 //!
-//! `cargo run --profile bench -p leasehold-bench --bin release`; a program after it (`valkey-9`, or a path) is measured instead.
+//! `cargo run --profile bench -p leasehold-bench --bin release [SERVER]`; the default is `valkey-9`.
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
-#![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
+#![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use redis::{Cmd, Connection, Script};
 const ROUNDS: usize = 9;
 /// Releases in a round.
 const COUNT: usize = 20_000;
-/// Commands sent at once where only the server's time is to count.
+/// The pipeline depth, large enough to make round trips negligible.
 const PIPELINE: usize = 100;
 
 /// The script that Leasehold sends.
@@ -24,10 +24,10 @@ const RELEASE: &str = concat!(
 );
 
 #[derive(Clone, Copy)]
-enum How {
+enum Method {
     Script,
-    /// One call of the script for all of a pipeline.
-    Together,
+    /// One script call for a whole batch.
+    Batched,
     Native,
 }
 
@@ -37,24 +37,22 @@ fn main() {
     let mut connection = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
     let digest: String = redis::cmd("SCRIPT").arg("LOAD").arg(RELEASE).query(&mut connection).unwrap();
     assert_eq!(digest, Script::new(RELEASE).get_hash());
-    println!(
-        "the release of a lock that nobody waits for, us; medians of {ROUNDS} interleaved rounds of {COUNT}"
-    );
+    println!("uncontended release, us; medians of {ROUNDS} interleaved rounds of {COUNT}");
     println!("{:>42} {:>8} {:>8} {:>8}", "", "script", "DELIFEQ", "ratio");
     for (what, pipeline) in [("one after the other, with its round trip", 1), ("100 sent together", PIPELINE)]
     {
         let (mut scripts, mut natives) = (Vec::new(), Vec::new());
         for _ in 0..ROUNDS {
-            scripts.push(round(&mut connection, &digest, How::Script, pipeline));
-            natives.push(round(&mut connection, &digest, How::Native, pipeline));
+            scripts.push(round(&mut connection, &digest, Method::Script, pipeline));
+            natives.push(round(&mut connection, &digest, Method::Native, pipeline));
         }
         print(what, median(&mut scripts, |times| times.0), median(&mut natives, |times| times.0));
         if pipeline > 1 {
             let (script, native) = (median(&mut scripts, |t| t.1), median(&mut natives, |t| t.1));
-            print("of which in the command, says the server", script, native);
-            // As Leasehold sends releases that are ready at the same moment.
+            print("of which server time", script, native);
+            // Leasehold batches concurrent releases this way.
             let mut together: Vec<_> =
-                (0..ROUNDS).map(|_| round(&mut connection, &digest, How::Together, pipeline)).collect();
+                (0..ROUNDS).map(|_| round(&mut connection, &digest, Method::Batched, pipeline)).collect();
             print(
                 "100 in one call of the script",
                 median(&mut together, |t| t.0),
@@ -83,13 +81,13 @@ fn value(number: usize) -> String {
     format!("{}1795300000000000:{record}", owner(number))
 }
 
-fn call(digest: &str, how: How, number: usize) -> Cmd {
+fn call(digest: &str, method: Method, number: usize) -> Cmd {
     let name = format!("tenant:{number}:report");
     let mut call = Cmd::new();
-    match how {
-        How::Script => call.arg("EVALSHA").arg(digest).arg(1).arg(name).arg(owner(number)),
-        How::Native => call.arg("DELIFEQ").arg(name).arg(value(number)),
-        How::Together => unreachable!("it has calls of its own"),
+    match method {
+        Method::Script => call.arg("EVALSHA").arg(digest).arg(1).arg(name).arg(owner(number)),
+        Method::Native => call.arg("DELIFEQ").arg(name).arg(value(number)),
+        Method::Batched => unreachable!("see call_together"),
     };
     call
 }
@@ -102,9 +100,9 @@ fn call_together(digest: &str, numbers: std::ops::Range<usize>) -> Cmd {
     call
 }
 
-/// Microseconds for a release: by the caller's clock, and inside the command as the server counts them.
+/// Microseconds per release, measured by the client and by the server.
 #[expect(clippy::cast_precision_loss, reason = "far below 2^52")]
-fn round(connection: &mut Connection, digest: &str, how: How, pipeline: usize) -> (f64, f64) {
+fn round(connection: &mut Connection, digest: &str, method: Method, pipeline: usize) -> (f64, f64) {
     for first in (0..COUNT).step_by(PIPELINE) {
         let mut sets = redis::Pipeline::new();
         for number in first..first + PIPELINE {
@@ -114,30 +112,30 @@ fn round(connection: &mut Connection, digest: &str, how: How, pipeline: usize) -
         sets.exec(connection).unwrap();
     }
     redis::cmd("CONFIG").arg("RESETSTAT").exec(connection).unwrap();
-    let began = Instant::now();
+    let start = Instant::now();
     for first in (0..COUNT).step_by(pipeline) {
         let numbers = first..first + pipeline;
-        let answers: Vec<u8> = if let How::Together = how {
+        let replies: Vec<u8> = if let Method::Batched = method {
             call_together(digest, numbers).query(connection).unwrap()
         } else {
             let mut calls = redis::Pipeline::new();
             for number in numbers {
-                calls.add_command(call(digest, how, number));
+                calls.add_command(call(digest, method, number));
             }
             calls.query(connection).unwrap()
         };
-        assert!(answers.iter().all(|released| *released == 1));
+        assert!(replies.iter().all(|released| *released == 1));
     }
-    let micros = began.elapsed().as_secs_f64() * 1e6 / COUNT as f64;
-    (micros, inside(connection, how))
+    let micros = start.elapsed().as_secs_f64() * 1e6 / COUNT as f64;
+    (micros, server_time(connection, method))
 }
 
-/// Microseconds a call, by the server's statistics.
-fn inside(connection: &mut Connection, how: How) -> f64 {
+/// Microseconds per call, from the server's statistics.
+fn server_time(connection: &mut Connection, method: Method) -> f64 {
     let info: String = redis::cmd("INFO").arg("commandstats").query(connection).unwrap();
-    let name = match how {
-        How::Script | How::Together => "cmdstat_evalsha:",
-        How::Native => "cmdstat_delifeq:",
+    let name = match method {
+        Method::Script | Method::Batched => "cmdstat_evalsha:",
+        Method::Native => "cmdstat_delifeq:",
     };
     let line = info.lines().find(|line| line.starts_with(name)).unwrap();
     let field = line.split(',').find_map(|field| field.strip_prefix("usec_per_call=")).unwrap();

@@ -1,13 +1,13 @@
-//! A thousand locks at once beside a thousand one after another, on one Redis server: medians of interleaved rounds and their
-//! ratio; asserts nothing.
+//! Acquiring a thousand locks on Redis as a set, compared with one at a time.
 //!
-//! `cargo run --profile bench -p leasehold-bench --bin several`; a number after it is the number of names.
+//! `cargo run --profile bench -p leasehold-bench --bin several [LOCKS]`
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
-#![expect(clippy::unwrap_used, reason = "a benchmark has nobody to report to")]
+#![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
 use std::time::{Duration, Instant};
 
 use leasehold::Locks;
+use leasehold_bench::median;
 use leasehold_chaos::servers::RedisServer;
 
 const ROUNDS: usize = 7;
@@ -34,8 +34,8 @@ async fn main() {
 async fn at_once(locks: &Locks, names: &[String]) -> Duration {
     let start = Instant::now();
     let guards = locks.all(names).lock().await.unwrap();
-    for (_, answer) in guards.unlock().await {
-        answer.unwrap();
+    for (_, reply) in guards.unlock().await {
+        reply.unwrap();
     }
     start.elapsed()
 }
@@ -50,9 +50,4 @@ async fn one_by_one(locks: &Locks, names: &[String]) -> Duration {
         guard.unlock().await.unwrap();
     }
     start.elapsed()
-}
-
-fn median(times: &mut [Duration]) -> Duration {
-    times.sort_unstable();
-    times[times.len() / 2]
 }

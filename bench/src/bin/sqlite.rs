@@ -1,13 +1,9 @@
-//! Measures the embedded store: lock and unlock cycles a second by 1 task, by 16 tasks, and by 8 processes, all on
-//! distinct names, and the longest that any of them waited for one request; how long a lock takes from one process to
-//! another that waits in line; and 8 processes that pass one lock around. About fifteen seconds.
+//! The SQLite store: throughput and worst latency on distinct locks, hand-off latency between two processes,
+//! and throughput of eight processes on one lock. Takes about fifteen seconds.
 //!
-//! `cargo run --profile bench -p leasehold-bench --bin sqlite [FOLDER]`; the folder's disk is what is measured.
-#![expect(
-    clippy::disallowed_methods,
-    clippy::unwrap_used,
-    reason = "a program that measures, on a machine that is up"
-)]
+//! `cargo run --profile bench -p leasehold-bench --bin sqlite [DIRECTORY]` measures that directory's disk.
+#![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
+#![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -98,7 +94,7 @@ fn show(what: &str, figures: &Figures) {
     );
 }
 
-/// Presents `claim` and waits in line for it.
+/// Submits `claim` and waits for its grant.
 async fn wait(store: &SqliteStore, claim: &Claim) -> Grant {
     loop {
         match store.acquire(claim).await.unwrap() {
@@ -108,7 +104,7 @@ async fn wait(store: &SqliteStore, claim: &Claim) -> Grant {
                     return grant;
                 }
             }
-            Acquired::Busy(holder) => panic!("it is to queue: {holder}"),
+            Acquired::Busy(holder) => panic!("not queued behind {holder}"),
         }
     }
 }
@@ -132,7 +128,7 @@ fn start(path: &Path, role: &str) -> Child {
         .unwrap()
 }
 
-/// Told to on its input, waits in line, says when it got the lock, and gives it back.
+/// For each line of input: waits for the lock, prints the time of the grant, and releases.
 async fn waiter(store: SqliteStore) {
     for line in std::io::stdin().lines() {
         line.unwrap();
@@ -143,18 +139,18 @@ async fn waiter(store: SqliteStore) {
     }
 }
 
-/// From just before a release here to the grant there, sorted. The other process waits as on an idle machine: for some
+/// The sorted times from a release here to the grant in another process, which has been idle for a few
 /// milliseconds.
 async fn hand_offs(store: SqliteStore, path: &Path) -> Vec<Duration> {
     let mut child = start(path, "--waiter");
-    let mut tell = child.stdin.take().unwrap();
+    let mut stdin = child.stdin.take().unwrap();
     let mut granted = lines(&mut child);
     let mut took = Vec::new();
     let query = Query::One(Name::new("one").unwrap());
     while took.len() < HAND_OFFS {
         let claim = one_lock();
         let grant = wait(&store, &claim).await;
-        tell.write_all(b"\n").unwrap();
+        stdin.write_all(b"\n").unwrap();
         while store.inspect(&query).await.unwrap().items[0].waiters == 0 {}
         clock::sleep(Duration::from_millis(2)).await;
         let released = clock::now().after_boot().as_nanos();
@@ -162,14 +158,14 @@ async fn hand_offs(store: SqliteStore, path: &Path) -> Vec<Duration> {
         let nanos = granted.next().unwrap() - released;
         took.push(Duration::from_nanos(u64::try_from(nanos).unwrap()));
     }
-    drop(tell);
+    drop(stdin);
     child.wait().unwrap();
     took.sort();
     took
 }
 
-/// Takes the one lock and gives it back for a while; says how often.
-async fn passer(store: SqliteStore) {
+/// Locks and unlocks the shared lock for a while, then prints the count.
+async fn contender(store: SqliteStore) {
     let (until, mut count) = (Instant::now() + SPAN, 0);
     while Instant::now() < until {
         let claim = one_lock();
@@ -180,8 +176,8 @@ async fn passer(store: SqliteStore) {
     println!("{count}");
 }
 
-fn one_lock_for_all(path: &Path) {
-    let mut children: Vec<Child> = (0..PROCESSES).map(|_| start(path, "--passer")).collect();
+fn show_contention(path: &Path) {
+    let mut children: Vec<Child> = (0..PROCESSES).map(|_| start(path, "--contender")).collect();
     let counts: Vec<u128> = children.iter_mut().map(|child| lines(child).next().unwrap()).collect();
     for mut child in children {
         child.wait().unwrap();
@@ -222,13 +218,13 @@ fn main() {
         let store = open(Path::new(path));
         match role.as_str() {
             "--waiter" => runtime.block_on(waiter(store)),
-            _ => runtime.block_on(passer(store)),
+            _ => runtime.block_on(contender(store)),
         }
         return;
     }
     let base = arguments.first().map_or_else(std::env::temp_dir, PathBuf::from);
-    let folder = base.join(format!("leasehold-bench-{}", clock::claim_id()));
-    let path = folder.join("locks.db");
+    let dir = base.join(format!("leasehold-bench-{}", clock::claim_id()));
+    let path = dir.join("locks.db");
     for tasks in [1, 16] {
         show(&format!("one process, {tasks} task(s)"), &run(open(&path), tasks));
     }
@@ -236,6 +232,6 @@ fn main() {
         show(&format!("{PROCESSES} processes, {tasks} task(s) each"), &processes(&path, tasks));
     }
     show_hand_offs(&path);
-    one_lock_for_all(&path);
-    std::fs::remove_dir_all(folder).unwrap();
+    show_contention(&path);
+    std::fs::remove_dir_all(dir).unwrap();
 }
