@@ -1,10 +1,10 @@
-//! The lock of rslock, for the tests of exclusion with other libraries. `crates/leasehold/tests/peers/python/contend.py` describes
-//! what each of these programs does. An example, so that `cargo test` builds it, with the dependencies that are built anyway.
+//! The rslock peer of the interoperability tests. `crates/leasehold/tests/peers/python/contend.py` describes
+//! the interface. It is an example so that `cargo test` builds it without extra dependencies.
 #![allow(
     clippy::unwrap_used,
     clippy::disallowed_methods,
     clippy::panic,
-    reason = "a program of the tests, and a stranger to our clock"
+    reason = "a test program that does not use Leasehold's clock"
 )]
 
 use std::fs::{self, OpenOptions};
@@ -36,7 +36,7 @@ async fn main() {
     let words: Vec<_> = std::env::args().skip(1).collect();
     let [mode, port, name, rest @ ..] = words.as_slice() else { panic!("MODE PORT NAME") };
     let mut manager = LockManager::new(vec![format!("redis://127.0.0.1:{port}")]);
-    // One look, without waiting.
+    // A single attempt, without waiting.
     manager.set_retry(1, Duration::from_millis(1));
     if mode == "try" {
         let lock = take(&manager, name, Duration::from_secs(30)).await;

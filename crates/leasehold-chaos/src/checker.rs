@@ -1,7 +1,7 @@
-//! The judge of histories: it knows only what the holders wrote down, nothing of how they came to hold.
+//! Checks histories of holds for overlaps and token order, independently of the workload.
 //!
-//! Every process appends one line `start,end,token` for each hold to a file of its own, by the boot-time clock that all
-//! processes of a machine share: `start` is read after the lock was granted, `end` before it is given back.
+//! Each process appends one line `start,end,token` per hold to a separate file. Times come from the boot-time
+//! clock, which all processes share: `start` is read after the grant and `end` before the release.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -10,9 +10,9 @@ use std::path::Path;
 /// One hold of one lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Hold {
-    /// When the holder was inside for certain, in nanoseconds of the boot-time clock.
+    /// The start of the period in which the lock was certainly held, in boot-time nanoseconds.
     pub start: u64,
-    /// Until when it was inside for certain.
+    /// The end of that period.
     pub end: u64,
     /// Its fencing token.
     pub token: u64,
@@ -25,14 +25,14 @@ pub fn boot_nanos() -> u64 {
     seconds.unwrap_or(0) * 1_000_000_000 + nanos.unwrap_or(0)
 }
 
-/// The first two holds that were inside together, if any two were. Sorts by start.
+/// The first two overlapping holds, if any. Sorts `holds` by start.
 pub fn first_overlap(holds: &mut [Hold]) -> Option<(Hold, Hold)> {
     holds.sort_unstable();
-    // If no neighbours meet, each ends before the next begins, and so no two of all meet.
+    // In sorted order, any overlap implies an overlap of neighbours.
     holds.windows(2).find(|pair| pair[0].end > pair[1].start).map(|pair| (pair[0], pair[1]))
 }
 
-/// The first two holds in the order of time whose tokens do not grow, if there are any. Sorts by start.
+/// The first two consecutive holds whose tokens do not grow, if any. Sorts `holds` by start.
 pub fn first_token_step_back(holds: &mut [Hold]) -> Option<(Hold, Hold)> {
     holds.sort_unstable();
     holds.windows(2).find(|pair| pair[0].token >= pair[1].token).map(|pair| (pair[0], pair[1]))
@@ -43,21 +43,21 @@ pub fn first_token_step_back(holds: &mut [Hold]) -> Option<(Hold, Hold)> {
 pub struct History(File);
 
 impl History {
-    /// Opens or makes the file.
+    /// Opens or creates the file.
     pub fn append_to(path: &Path) -> io::Result<Self> {
         Ok(Self(OpenOptions::new().append(true).create(true).open(path)?))
     }
 
-    /// Writes one hold down, in one write.
+    /// Appends a hold in a single write.
     pub fn record(&mut self, hold: Hold) -> io::Result<()> {
         self.0.write_all(format!("{},{},{}\n", hold.start, hold.end, hold.token).as_bytes())
     }
 }
 
-/// Reads all the histories of a folder. A last line without its end is that of a killed process, and left out.
+/// Reads all histories in a directory. Skips an unterminated last line, which a killed process may leave.
 ///
 /// # Panics
-/// If another line is not a hold: the judge must not overlook what it cannot read.
+/// If any other line is malformed, because skipping it could hide a violation.
 pub fn read_histories(folder: &Path) -> io::Result<Vec<Hold>> {
     let mut holds = Vec::new();
     for entry in fs::read_dir(folder)? {
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overlap_is_found_wherever_it_is() {
+    fn overlap_is_found_at_any_position() {
         let long = hold(0, 100, 1);
         assert_eq!(
             first_overlap(&mut [hold(50, 60, 3), long, hold(110, 120, 4)]),
@@ -104,14 +104,14 @@ mod tests {
     }
 
     #[test]
-    fn every_overlap_of_a_small_world_is_found() {
+    fn overlap_check_matches_its_definition_exhaustively() {
         // All pairs and triples of intervals over 0..5, against the definition.
         let all: Vec<Hold> = (0..5).flat_map(|s| (s..5).map(move |e| hold(s, e, 0))).collect();
         let meet = |a: Hold, b: Hold| a.start.max(b.start) < a.end.min(b.end);
         for a in &all {
             for b in &all {
                 for c in &all {
-                    // An empty hold inside another proves nothing by the definition: leave them out.
+                    // The definition does not cover empty holds.
                     if [a, b, c].iter().any(|hold| hold.start == hold.end) {
                         continue;
                     }
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn histories_of_many_processes_are_read_and_a_torn_last_line_is_left_out() {
+    fn histories_are_merged_and_a_torn_last_line_is_skipped() {
         let folder = tempfile::tempdir().unwrap();
         let start = boot_nanos();
         let mut history = History::append_to(&folder.path().join("1")).unwrap();
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "not a hold")]
-    fn a_hold_that_ends_before_it_starts_is_no_hold() {
+    fn hold_that_ends_before_it_starts_is_rejected() {
         parse("5,4,1");
     }
 }

@@ -1,4 +1,4 @@
-//! A real Redis Cluster: masters and replicas on free ports of the loopback, gone with the test that started them.
+//! A real Redis Cluster.
 
 use std::time::{Duration, Instant};
 
@@ -11,58 +11,46 @@ use crate::servers::{RedisServer, free_port};
 pub const SLOTS: u16 = 16384;
 const MASTERS: u16 = 3;
 
-/// Three masters that share the slots evenly, then their replicas, in the same order.
+/// Three masters that share the slots evenly, optionally with one replica each.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The servers: masters as started first.
+    /// The initial masters, followed by their replicas in the same order.
     pub nodes: Vec<RedisServer>,
-    /// What clients are told to dial, where the cluster is behind links: one for each node.
+    /// The proxy that each node announces to clients. Empty unless started behind proxies.
     pub links: Vec<Proxy>,
     ids: Vec<String>,
     replicas: bool,
-    /// Who has the certificates, where there are some.
+    /// The server whose directory has the TLS certificates.
     authority: Option<RedisServer>,
 }
 
 impl Cluster {
-    /// Three masters with a replica each. A dead master is replaced after about a second.
-    ///
-    /// # Panics
-    /// If a server is missing, with the line that gets it, or the cluster does not come up.
+    /// Starts three masters with one replica each. Failover takes about a second.
     #[must_use]
     #[track_caller]
     pub fn start() -> Self {
         Self::build(true, false, &[], None, false)
     }
 
-    /// Three masters without replicas, each started with these arguments too.
-    ///
-    /// # Panics
-    /// As [`start`](Self::start).
+    /// Starts three masters with extra server arguments.
     #[must_use]
     #[track_caller]
     pub fn without_replicas(arguments: &[&str]) -> Self {
         Self::build(false, false, arguments, None, false)
     }
 
-    /// Three masters without replicas, whose clients all come by [`links`](Self::links).
-    ///
-    /// # Panics
-    /// As [`start`](Self::start).
+    /// Starts three masters that clients reach only through proxies.
     #[must_use]
     #[track_caller]
     pub fn behind_links() -> Self {
         Self::build(false, true, &[], None, false)
     }
 
-    /// Three masters without replicas that speak TLS to clients, by [`tls_url`](Self::tls_url), and among themselves.
-    ///
-    /// # Panics
-    /// As [`start`](Self::start).
+    /// Starts three masters that use TLS for clients and on the cluster bus.
     #[must_use]
     #[track_caller]
     pub fn with_tls() -> Self {
-        // One that only makes the certificates, which all share.
+        // This server only provides the shared certificates.
         let authority = RedisServer::builder().tls().start();
         let file = |name: &str| authority.folder().join(name).to_string_lossy().into_owned();
         let (certificate, key, ca) = (file("server.crt"), file("server.key"), file("ca.crt"));
@@ -73,17 +61,14 @@ impl Cluster {
         cluster
     }
 
-    /// The URL for TLS, with the authority's certificate.
+    /// The TLS URL, including the CA certificate.
     pub fn tls_url(&self) -> String {
         let hosts: Vec<_> = self.nodes.iter().map(|node| format!("127.0.0.1:{}", node.tls_port())).collect();
         let ca = self.authority.as_ref().map(RedisServer::ca_certificate).unwrap_or_default();
         format!("rediss+cluster://{}?ca={}", hosts.join(","), ca.display())
     }
 
-    /// Three masters without replicas that ask the default user for this password.
-    ///
-    /// # Panics
-    /// As [`start`](Self::start).
+    /// Starts three masters that require this password for the default user.
     #[must_use]
     #[track_caller]
     pub fn with_password(password: &str) -> Self {
@@ -95,7 +80,7 @@ impl Cluster {
         let count = if replicas { 2 * MASTERS } else { MASTERS };
         let nodes: Vec<_> = (0..count)
             .map(|_| {
-                // Patience with a busy machine, and a failover within a second or two.
+                // The node timeout tolerates a busy machine but allows failover within two seconds.
                 let bus = free_port().to_string();
                 let own =
                     ["--cluster-enabled", "yes", "--cluster-node-timeout", "1000", "--cluster-port", &bus];
@@ -126,7 +111,7 @@ impl Cluster {
         let cluster = Self { nodes, links, ids, replicas, authority: None };
         cluster.settle(&buses);
         if !replicas {
-            // Nobody could take over from one that stands still for a moment; if it was given up, none would serve.
+            // Without replicas, marking a briefly stalled node as failed would take the cluster down.
             for node in &cluster.nodes {
                 ok(node, &["CONFIG", "SET", "cluster-node-timeout", "3000"]);
             }
@@ -134,12 +119,12 @@ impl Cluster {
         cluster
     }
 
-    /// Gives each master its replica, and waits until all agree that all is well.
+    /// Joins the nodes, assigns the replicas, and waits until all nodes agree on the layout.
     fn settle(&self, buses: &[String]) {
         let all = format!("cluster_known_nodes:{}", self.nodes.len());
         let mut begun = None;
         eventually("the nodes know each other", || {
-            // A handshake that takes longer than a second, on a busy machine, is given up: it is begun anew.
+            // Repeat the handshake, which times out after a second on a busy machine.
             if begun.is_none_or(|begun: Instant| begun.elapsed() > Duration::from_secs(1)) {
                 begun = Some(Instant::now());
                 for (node, bus) in self.nodes.iter().zip(buses).skip(1) {
@@ -147,7 +132,7 @@ impl Cluster {
                 }
             }
             self.nodes.iter().all(|node| {
-                // One in handshake has no slots and no master yet.
+                // A node that is still in its handshake has no slots and no master.
                 node.cli(&["CLUSTER", "INFO"]).contains(&all)
                     && !node.cli(&["CLUSTER", "NODES"]).contains("handshake")
             })
@@ -155,11 +140,11 @@ impl Cluster {
         if self.replicas {
             let masters = usize::from(MASTERS);
             for (replica, master) in self.nodes[masters..].iter().zip(&self.ids) {
-                eventually("a replica takes its master", || {
+                eventually("the replica is assigned", || {
                     replica.cli(&["CLUSTER", "REPLICATE", master]) == "OK"
                 });
             }
-            eventually("the replicas are in step", || {
+            eventually("the replicas are in sync", || {
                 let is_up =
                     |node: &RedisServer| node.cli(&["INFO", "replication"]).contains("master_link_status:up");
                 self.nodes[masters..].iter().all(is_up)
@@ -167,7 +152,7 @@ impl Cluster {
         }
         self.wait_until_ok();
         let shares = usize::from(MASTERS);
-        eventually("everybody knows who has which slots", || {
+        eventually("all nodes know the slot map", || {
             let lists = |node: &RedisServer| node.cli(&["CLUSTER", "NODES"]);
             let known = |list: &str| {
                 list.lines()
@@ -183,15 +168,15 @@ impl Cluster {
         });
     }
 
-    /// Waits until every node that runs says that the cluster is whole.
+    /// Waits until every running node reports `cluster_state:ok`.
     pub fn wait_until_ok(&self) {
-        eventually("the cluster is whole", || {
+        eventually("the cluster is healthy", || {
             let is_ok = |node: &RedisServer| node.cli(&["CLUSTER", "INFO"]).contains("cluster_state:ok");
             self.nodes.iter().filter(|node| node.is_running()).all(is_ok)
         });
     }
 
-    /// Its URL: the masters as started, without any password.
+    /// The URL of the initial masters, without a password.
     pub fn url(&self) -> String {
         let ports = self.nodes[..usize::from(MASTERS)]
             .iter()
@@ -201,7 +186,7 @@ impl Cluster {
         format!("redis+cluster://{}", hosts.join(","))
     }
 
-    /// The slot of a key, as a node says.
+    /// The slot of a key, according to the server.
     pub fn slot(&self, key: &[u8]) -> u16 {
         let running = self.nodes.iter().find(|node| node.is_running()).expect("a node runs");
         match running.command(&[b"CLUSTER", b"KEYSLOT".as_slice(), key]) {
@@ -210,28 +195,28 @@ impl Cluster {
         }
     }
 
-    /// The master, by its number, that was started with the slot of a key.
+    /// The index of the master that initially owned the key's slot.
     pub fn home(&self, key: &str) -> usize {
         let slot = self.slot(key.as_bytes());
-        usize::from((0..MASTERS).find(|number| slot <= share(*number).1).expect("each slot has a home"))
+        usize::from((0..MASTERS).find(|number| slot <= share(*number).1).expect("every slot has a master"))
     }
 
-    /// A name that begins with `beginning` and was given to that master.
+    /// A name with this prefix whose slot initially belonged to `master`.
     pub fn name_at(&self, master: usize, beginning: &str) -> String {
         (0..10_000)
             .map(|number| format!("{beginning}{number}"))
             .find(|name| self.home(name) == master)
-            .expect("one of three, unless a tag in braces decides")
+            .expect("a matching name exists unless the prefix has a hash tag")
     }
 
-    /// Begins to move a slot: what is there stays for now, what is not is asked for at the new place.
+    /// Starts migrating a slot. Existing keys stay; requests for missing keys are redirected.
     pub fn begin_move(&self, slot: u16, from: usize, to: usize) {
         let slot = slot.to_string();
         ok(&self.nodes[to], &["CLUSTER", "SETSLOT", &slot, "IMPORTING", &self.ids[from]]);
         ok(&self.nodes[from], &["CLUSTER", "SETSLOT", &slot, "MIGRATING", &self.ids[to]]);
     }
 
-    /// Moves the keys of a slot that `which` picks; answers how many were moved.
+    /// Migrates the slot's keys that match `which`, and returns their number.
     pub fn move_keys(&self, slot: u16, from: usize, to: usize, which: impl Fn(&str) -> bool) -> usize {
         let found = self.nodes[from].command(&["CLUSTER", "GETKEYSINSLOT", &slot.to_string(), "10000"]);
         let Reply::Array(Some(keys)) = found else { panic!("CLUSTER GETKEYSINSLOT: {found:?}") };
@@ -239,13 +224,13 @@ impl Cluster {
         let port = self.nodes[to].port().to_string();
         for key in &keys {
             let reply = self.nodes[from].cli(&["MIGRATE", "127.0.0.1", &port, key, "0", "5000"]);
-            // One that has ended since it was listed is none to move.
+            // A key may have expired since it was listed.
             assert!(reply == "OK" || reply == "NOKEY", "MIGRATE {key}: {reply}");
         }
         keys.len()
     }
 
-    /// Ends the move of a slot: everybody is told.
+    /// Finishes a migration by announcing the new owner to all masters.
     pub fn end_move(&self, slot: u16, to: usize) {
         let slot = slot.to_string();
         ok(&self.nodes[to], &["CLUSTER", "SETSLOT", &slot, "NODE", &self.ids[to]]);
@@ -254,14 +239,14 @@ impl Cluster {
         }
     }
 
-    /// Gives a slot with all its keys to another master.
+    /// Migrates a slot with all its keys.
     pub fn give(&self, slot: u16, from: usize, to: usize) {
         self.begin_move(slot, from, to);
         self.move_keys(slot, from, to, |_| true);
         self.end_move(slot, to);
     }
 
-    /// How many messages of a kind, such as `publish` or `publishshard`, the nodes that run got from each other over their bus.
+    /// The number of cluster bus messages of a kind, such as `publish`, received by the running nodes.
     pub fn bus(&self, kind: &str) -> u64 {
         let key = format!("cluster_stats_messages_{kind}_received:");
         let of = |node: &RedisServer| {
@@ -271,7 +256,7 @@ impl Cluster {
         self.nodes.iter().filter(|node| node.is_running()).map(of).sum()
     }
 
-    /// How often a command, as INFO calls it, was run at a node.
+    /// How often a node has run a command, named as in `INFO commandstats`.
     pub fn calls(&self, node: usize, command: &str) -> u64 {
         let key = format!("cmdstat_{command}:calls=");
         let stats = self.nodes[node].cli(&["INFO", "commandstats"]);
@@ -279,7 +264,7 @@ impl Cluster {
         line.map_or(0, |count| count.parse().expect("a number"))
     }
 
-    /// How often the nodes that run answered with an error of this code.
+    /// The number of error replies with this code from the running nodes.
     pub fn errors(&self, code: &str) -> u64 {
         let key = format!("errorstat_{code}:count=");
         let of = |node: &RedisServer| {

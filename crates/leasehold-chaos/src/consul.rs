@@ -1,4 +1,4 @@
-//! Real Consul agents: one, or three servers that elect a leader.
+//! A single Consul agent, or a cluster of three servers.
 
 mod lock;
 
@@ -15,16 +15,13 @@ use crate::servers::free_port;
 use crate::{tls, within};
 pub use lock::ConsulLock;
 
-/// The token of the operator, for agents with [`Builder::acl`].
+/// The management token of agents started with [`Builder::acl`].
 pub const MASTER_TOKEN: &str = "6f0d6c5e-5c3a-4f0e-9b5e-1d6a0c0ffee0";
 
-/// How long an agent may take to follow a leader and to take a write: elections are drawn by lot, and repeated.
+/// The timeout for an agent to find a leader and accept writes. Elections are randomized and may repeat.
 const SETTLES_WITHIN: Duration = Duration::from_secs(90);
 
-/// The `consul` program, which is agent, command line and lock client in one.
-///
-/// # Panics
-/// If it is missing, with the line that gets it.
+/// The path of the `consul` binary.
 #[track_caller]
 pub fn program() -> PathBuf {
     let program =
@@ -38,7 +35,6 @@ fn found(program: PathBuf) -> PathBuf {
     program
 }
 
-/// Whether it speaks TLS, and with whom.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Tls {
     #[default]
@@ -47,7 +43,7 @@ enum Tls {
     WithCertificates,
 }
 
-/// How an agent is to be started. Without options: everything in memory, no TLS, everybody may do everything.
+/// Options for an agent. By default it keeps its data in memory and uses neither TLS nor ACLs.
 #[derive(Clone, Debug, Default)]
 pub struct Builder {
     lasting: bool,
@@ -58,52 +54,49 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Keeps its data in its folder: it has them again after a [`restart`](ConsulAgent::restart).
+    /// Stores data on disk, so that it survives a [`restart`](ConsulAgent::restart).
     #[must_use]
     pub fn lasting(mut self) -> Self {
         self.lasting = true;
         self
     }
 
-    /// Refuses what no token allows: [`MASTER_TOKEN`] allows all, [`ConsulAgent::token`] makes others.
+    /// Enables ACLs that deny by default. See [`MASTER_TOKEN`] and [`ConsulAgent::token`].
     #[must_use]
     pub fn acl(mut self) -> Self {
         self.acl = true;
         self
     }
 
-    /// Speaks TLS on a port of its own too: [`ConsulAgent::tls_port`].
+    /// Also serves HTTPS, on [`ConsulAgent::tls_port`].
     #[must_use]
     pub fn tls(mut self) -> Self {
         self.tls = Tls::WithAll;
         self
     }
 
-    /// Speaks TLS, and only with clients that have a certificate of the authority: [`ConsulAgent::certificate`] is one.
+    /// Also serves HTTPS and requires a client certificate, such as [`ConsulAgent::certificate`].
     #[must_use]
     pub fn client_certificates(mut self) -> Self {
         self.tls = Tls::WithCertificates;
         self
     }
 
-    /// Takes sessions with a TTL as short as this; Consul's own least is 10 s.
+    /// Sets the minimum session TTL. Consul's default is 10 s.
     #[must_use]
     pub fn session_ttl_min(mut self, least: Duration) -> Self {
         self.session_ttl_min = Some(least);
         self
     }
 
-    /// Adds a setting to its configuration: `"\"limits\": {\"http_max_conns_per_client\": 10}"`.
+    /// Adds a JSON member to the configuration, such as `"limits": {"http_max_conns_per_client": 10}`.
     #[must_use]
     pub fn setting(mut self, json: &str) -> Self {
         self.settings.push(json.into());
         self
     }
 
-    /// Starts it, and returns when it leads itself and takes sessions.
-    ///
-    /// # Panics
-    /// If the program is missing, with the line that gets it, or does not come up, with what it printed.
+    /// Starts one agent and waits until it can create sessions.
     #[track_caller]
     #[must_use]
     pub fn start(self) -> ConsulAgent {
@@ -122,10 +115,7 @@ impl Builder {
         panic!("no port stayed free for consul:\n{last}");
     }
 
-    /// Starts three servers, and returns when all follow one leader and each takes sessions.
-    ///
-    /// # Panics
-    /// As [`start`](Self::start).
+    /// Starts three servers and waits until each can create sessions.
     #[track_caller]
     #[must_use]
     pub fn start_cluster(self) -> ConsulCluster {
@@ -166,7 +156,7 @@ impl Ports {
     }
 }
 
-/// A running agent that is a server too, killed when dropped.
+/// A running agent in server mode, killed on drop.
 #[derive(Debug)]
 pub struct ConsulAgent {
     builder: Builder,
@@ -182,14 +172,14 @@ impl ConsulAgent {
         Builder::default()
     }
 
-    /// Starts an agent without options.
+    /// Starts an agent with the default options.
     #[must_use]
     #[track_caller]
     pub fn start() -> Self {
         Self::builder().start()
     }
 
-    /// `join` has the gossip ports of all servers; none for an agent that stays alone.
+    /// `join` lists the gossip ports of all servers. It is empty for a single agent.
     fn new(builder: Builder, ports: Ports, join: &[u16]) -> Self {
         let folder =
             tempfile::Builder::new().prefix("leasehold-consul-").tempdir().expect("a temporary folder");
@@ -197,7 +187,7 @@ impl ConsulAgent {
             tls::make_certificates(folder.path());
         }
         let agent = Self { builder, folder, ports, process: None };
-        fs::write(agent.file("agent.json"), agent.configuration(join)).expect("a file in a folder of ours");
+        fs::write(agent.file("agent.json"), agent.configuration(join)).expect("the temporary directory is writable");
         agent
     }
 
@@ -213,7 +203,7 @@ impl ConsulAgent {
              \"disable_update_check\": true, \"disable_host_node_id\": true"
         ));
         if self.builder.lasting {
-            // The low multiplier has a leader that fell silent replaced after a second, not after five.
+            // The low multiplier replaces a silent leader after one second instead of five.
             settings.push(format!(
                 "\"server\": true, \"data_dir\": \"{}\", \"performance\": {{\"raft_multiplier\": 1}}, \
                  \"leave_on_terminate\": false, \"skip_leave_on_interrupt\": true",
@@ -257,8 +247,8 @@ impl ConsulAgent {
 
     #[track_caller]
     fn launch(&mut self) {
-        let log = fs::File::create(self.file("log")).expect("a file in a folder of ours");
-        let errors = log.try_clone().expect("a second handle of it");
+        let log = fs::File::create(self.file("log")).expect("the temporary directory is writable");
+        let errors = log.try_clone().expect("the log handle can be cloned");
         let conf = self.file("agent.json");
         let dev = (!self.builder.lasting).then_some("-dev");
         let process = Process::start(&program().to_string_lossy(), |command: &mut Command| {
@@ -269,7 +259,7 @@ impl ConsulAgent {
             Some(process.unwrap_or_else(|error| panic!("setpriv: {error}: apt-get install -y util-linux")));
     }
 
-    /// Waits until it follows a leader and takes sessions; else what it printed.
+    /// Waits until the agent is ready. Returns its log on failure.
     fn settle(&mut self) -> Result<(), String> {
         let deadline = Instant::now() + SETTLES_WITHIN;
         while !self.is_ready() {
@@ -282,7 +272,7 @@ impl ConsulAgent {
         Ok(())
     }
 
-    /// Whether it follows a leader and takes sessions just now: for these it must have told the leader of itself.
+    /// Whether the agent can create sessions, which requires it to be registered with a leader.
     pub fn is_ready(&self) -> bool {
         let put = |path: &str| {
             let token = ("X-Consul-Token", MASTER_TOKEN);
@@ -295,42 +285,42 @@ impl ConsulAgent {
         session.is_some_and(|id| put(&format!("/v1/session/destroy/{id}")).is_some())
     }
 
-    /// The port of the loopback that it answers HTTP on.
+    /// The HTTP port.
     pub fn port(&self) -> u16 {
         self.ports.http
     }
 
-    /// The port it answers HTTPS on, if started so; the certificate is by [`ca_certificate`](Self::ca_certificate).
+    /// The HTTPS port, if TLS is enabled.
     pub fn tls_port(&self) -> u16 {
         self.ports.https
     }
 
-    /// The file with the certificate of the authority, if started with TLS.
+    /// The CA certificate, if TLS is enabled.
     pub fn ca_certificate(&self) -> PathBuf {
         self.file("ca.crt")
     }
 
-    /// The file with a certificate by that authority, which a client may use too, if started with TLS.
+    /// The server's certificate, which is also valid for clients.
     pub fn certificate(&self) -> PathBuf {
         self.file("server.crt")
     }
 
-    /// The file with the key of [`certificate`](Self::certificate).
+    /// The private key of [`certificate`](Self::certificate).
     pub fn certificate_key(&self) -> PathBuf {
         self.file("server.key")
     }
 
-    /// Its URL for Leasehold, without any token.
+    /// The store URL, without a token.
     pub fn url(&self) -> String {
         format!("consul://127.0.0.1:{}", self.ports.http)
     }
 
-    /// Its address for other clients: `CONSUL_HTTP_ADDR`.
+    /// The value of `CONSUL_HTTP_ADDR` for other clients.
     pub fn http_address(&self) -> String {
         format!("http://127.0.0.1:{}", self.ports.http)
     }
 
-    /// The `consul` program, pointed at this agent and, with ACLs, as the operator.
+    /// A `consul` command for this agent, with the management token if ACLs are enabled.
     pub fn consul(&self) -> Command {
         let mut command = Command::new(program());
         command.env("CONSUL_HTTP_ADDR", self.http_address());
@@ -340,10 +330,7 @@ impl ConsulAgent {
         command
     }
 
-    /// One request as the operator, on a connection of its own.
-    ///
-    /// # Panics
-    /// If no answer comes.
+    /// Sends a request with the management token on a new connection.
     #[track_caller]
     pub fn call(&self, method: &str, path: &str, body: &str) -> Response {
         let token: &[_] = if self.builder.acl { &[("X-Consul-Token", MASTER_TOKEN)] } else { &[] };
@@ -351,10 +338,7 @@ impl ConsulAgent {
             .unwrap_or_else(|error| panic!("{method} {path}: {error}\n{}", self.printed()))
     }
 
-    /// The body of the answer to one request as the operator.
-    ///
-    /// # Panics
-    /// If no answer comes, or one that is not 200.
+    /// Like [`call`](Self::call), but asserts status 200 and returns the body.
     #[track_caller]
     pub fn ask(&self, method: &str, path: &str, body: &str) -> String {
         let answer = self.call(method, path, body);
@@ -362,10 +346,7 @@ impl ConsulAgent {
         answer.body
     }
 
-    /// Makes a token that allows what these rules say: `key_prefix "app/" { policy = "write" }`.
-    ///
-    /// # Panics
-    /// If started without ACLs, or the rules are refused.
+    /// Creates an ACL token with rules such as `key_prefix "app/" { policy = "write" }`.
     #[track_caller]
     pub fn token(&self, name: &str, rules: &str) -> String {
         let rules = rules.replace('"', "\\\"");
@@ -375,23 +356,23 @@ impl ConsulAgent {
         text_field(&token, "SecretID").unwrap_or_else(|| panic!("no token in {token}"))
     }
 
-    /// The session that has a key, if any.
+    /// The session that holds a key, if any.
     pub fn session_of(&self, key: &str) -> Option<String> {
         text_field(&self.call("GET", &format!("/v1/kv/{key}"), "").body, "Session")
     }
 
-    /// Ends a session, as an operator would.
+    /// Destroys a session.
     #[track_caller]
     pub fn destroy_session(&self, session: &str) {
         assert_eq!(self.ask("PUT", &format!("/v1/session/destroy/{session}"), "").trim(), "true");
     }
 
-    /// How many sessions there are.
+    /// The number of sessions.
     pub fn sessions(&self) -> usize {
         self.ask("GET", "/v1/session/list", "").matches("\"ID\"").count()
     }
 
-    /// The address at which the servers reach the leader that it follows; empty if it knows none.
+    /// The Raft address of the leader, or an empty string if the agent knows none.
     pub fn leader(&self) -> String {
         let answer = http::request_within(
             Duration::from_secs(5),
@@ -404,60 +385,55 @@ impl ConsulAgent {
         answer.map_or_else(|_| String::new(), |answer| answer.body.trim().trim_matches('"').to_owned())
     }
 
-    /// The last lines that it printed.
+    /// The last lines of the log.
     pub fn printed(&self) -> String {
         let text = fs::read_to_string(self.file("log")).unwrap_or_default();
         let lines: Vec<_> = text.lines().collect();
         lines[lines.len().saturating_sub(40)..].join("\n")
     }
 
-    /// Its process id.
-    ///
-    /// # Panics
-    /// If it does not run.
+    /// The ID of the running process.
     pub fn pid(&self) -> u32 {
         self.running().pid()
     }
 
     fn running(&self) -> &Process {
-        self.process.as_ref().expect("the agent runs")
+        self.process.as_ref().expect("the agent is running")
     }
 
-    /// Whether it was started and not killed since.
+    /// Whether the agent has not been killed since it was last started.
     pub fn is_running(&self) -> bool {
         self.process.is_some()
     }
 
-    /// Stops the process where it stands (SIGSTOP), until [`resume`](Self::resume); returns when all its threads stand.
+    /// Sends SIGSTOP and waits until all threads have stopped.
     pub fn pause(&self) {
         self.running().pause();
     }
 
-    /// Lets a paused process go on (SIGCONT).
+    /// Sends SIGCONT.
     pub fn resume(&self) {
         self.running().resume();
     }
 
-    /// Kills it, and waits for its end.
+    /// Sends SIGKILL and waits for the exit.
     pub fn kill9(&mut self) {
         if let Some(process) = self.process.take() {
             process.kill();
         }
     }
 
-    /// Starts it again on the same ports and in the same folder, killing it first if it runs, and waits until it takes sessions.
-    ///
-    /// # Panics
-    /// If it does not come up.
+    /// Kills the agent if it is running, restarts it with the same ports and data, and waits until it is
+    /// ready.
     #[track_caller]
     pub fn restart(&mut self) {
         self.restart_without_waiting();
         if let Err(printed) = self.settle() {
-            panic!("consul did not come up again:\n{printed}");
+            panic!("consul failed to restart:\n{printed}");
         }
     }
 
-    /// As [`restart`](Self::restart), without the wait.
+    /// Like [`restart`](Self::restart), but does not wait.
     #[track_caller]
     pub fn restart_without_waiting(&mut self) {
         self.kill9();
@@ -467,7 +443,7 @@ impl ConsulAgent {
 
 impl Drop for ConsulAgent {
     fn drop(&mut self) {
-        // Without its own words nobody can tell what went wrong in a test.
+        // The log helps to diagnose a failed test.
         if std::thread::panicking() {
             println!("consul, port {}:\n{}", self.ports.http, self.printed());
         }
@@ -475,7 +451,7 @@ impl Drop for ConsulAgent {
     }
 }
 
-/// Three servers, any of which may lead. Killed with this.
+/// Three servers, killed on drop.
 #[derive(Debug)]
 pub struct ConsulCluster {
     /// The servers.
@@ -483,36 +459,27 @@ pub struct ConsulCluster {
 }
 
 impl ConsulCluster {
-    /// Starts three servers without options.
+    /// Starts three servers with the default options.
     #[must_use]
     #[track_caller]
     pub fn start() -> Self {
         ConsulAgent::builder().start_cluster()
     }
 
-    /// Which server the others that run follow.
-    ///
-    /// # Panics
-    /// If that does not come about.
+    /// Waits until the running servers agree on a leader, and returns its index.
     #[track_caller]
     pub fn leader(&self) -> usize {
         self.leader_seen_by(0..self.agents.len())
     }
 
-    /// Which server those that run and are not `old` follow, when it is another one.
-    ///
-    /// # Panics
-    /// If that does not come about.
+    /// Like [`leader`](Self::leader), but ignores the server `old`.
     #[track_caller]
     pub fn leader_after(&self, old: usize) -> usize {
         self.leader_seen_by((0..self.agents.len()).filter(|number| *number != old))
     }
 
-    /// Waits until every server has a vote: one that was away for long is taken out of the count, and is given its vote
-    /// back some ten seconds after it has come back. Before that the others cannot do without one of them.
-    ///
-    /// # Panics
-    /// If that does not come about.
+    /// Waits until every server is a voter. A server that was down for long regains its vote about ten
+    /// seconds after it returns. Until then the cluster tolerates no further failure.
     #[track_caller]
     pub fn vote_together(&self) {
         within(SETTLES_WITHIN, "every server has a vote", || {
@@ -526,7 +493,7 @@ impl ConsulCluster {
     fn leader_seen_by(&self, numbers: impl Iterator<Item = usize>) -> usize {
         let numbers: Vec<_> = numbers.filter(|number| self.agents[*number].is_running()).collect();
         let mut leader = None;
-        within(SETTLES_WITHIN, "the servers that run follow one of them, and take sessions", || {
+        within(SETTLES_WITHIN, "the running servers agree on a leader and are ready", || {
             let seen: Vec<_> = numbers.iter().map(|number| self.agents[*number].leader()).collect();
             leader = numbers
                 .iter()
@@ -536,11 +503,11 @@ impl ConsulCluster {
                 && seen.iter().all(|other| *other == seen[0])
                 && numbers.iter().all(|number| self.agents[*number].is_ready())
         });
-        leader.expect("one was found")
+        leader.expect("the wait succeeded")
     }
 }
 
-/// The text of a field that stands in an answer in JSON.
+/// Extracts a string field from JSON.
 fn text_field(json: &str, field: &str) -> Option<String> {
     let (_, rest) = json.split_once(&format!("\"{field}\":"))?;
     let (text, _) = rest.trim_start().strip_prefix('"')?.split_once('"')?;
@@ -552,7 +519,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_keeps_its_data_if_told_to_and_else_forgets() {
+    fn data_survives_a_restart_only_if_persistent() {
         for (builder, kept) in [(ConsulAgent::builder(), 404), (ConsulAgent::builder().lasting(), 200)] {
             let mut agent = builder.start();
             assert_eq!(agent.ask("PUT", "/v1/kv/a", "1").trim(), "true");
@@ -562,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn a_paused_agent_is_silent_until_it_goes_on() {
+    fn paused_agent_is_silent_until_resumed() {
         let agent = ConsulAgent::start();
         agent.pause();
         let silent = Duration::from_millis(200);
@@ -572,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_asked_for_and_limited() {
+    fn acl_tokens_are_required_and_scoped() {
         let agent = ConsulAgent::builder().acl().start();
         let nobody = http::request(agent.port(), "PUT", "/v1/kv/a", &[], "1").unwrap();
         assert_eq!(nobody.status, 403, "{nobody:?}");
@@ -587,14 +554,14 @@ mod tests {
     }
 
     #[test]
-    fn tls_is_spoken_with_the_certificate_of_the_authority() {
+    fn tls_requires_a_client_certificate() {
         let agent = ConsulAgent::builder().client_certificates().start();
         let address = format!("https://127.0.0.1:{}", agent.tls_port());
         let info = |command: &mut Command| {
             command.env("CONSUL_HTTP_ADDR", &address).env("CONSUL_CACERT", agent.ca_certificate());
             command.args(["kv", "get", "-recurse", ""]).output().unwrap().status.success()
         };
-        assert!(!info(&mut Command::new(program())), "without a certificate of its own");
+        assert!(!info(&mut Command::new(program())), "a client certificate is required");
         let (certificate, key) = (agent.certificate(), agent.certificate_key());
         assert!(info(
             Command::new(program()).env("CONSUL_CLIENT_CERT", certificate).env("CONSUL_CLIENT_KEY", key)
@@ -602,7 +569,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_shorter_than_consuls_least_are_taken_if_told_to() {
+    fn minimum_session_ttl_can_be_lowered() {
         let short = "{\"TTL\": \"1s\"}";
         let agent = ConsulAgent::start();
         let refused = agent.call("PUT", "/v1/session/create", short);
@@ -627,7 +594,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "run scripts/install-test-tools")]
-    fn a_missing_program_says_how_to_get_it() {
+    fn missing_program_has_an_install_hint() {
         let _ = found("/no/such/test-tools/consul".into());
     }
 }

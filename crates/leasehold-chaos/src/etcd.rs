@@ -1,4 +1,4 @@
-//! Real etcd servers: one member or several, on free ports of the loopback, gone with the test that started them.
+//! Real etcd servers: a single member, or a cluster of three.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -15,17 +15,17 @@ use crate::process::{self, Process};
 use crate::servers::free_port;
 use crate::{PATIENCE, eventually, tls};
 
-/// Which etcd is started.
+/// The etcd version to start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Version {
-    /// The last line before; it syncs every write to the disk.
+    /// etcd 3.4, which cannot turn off fsync.
     V3_4,
-    /// What [`Builder`] starts if it is asked for nothing else.
+    /// etcd 3.5.
     #[default]
     V3_5,
 }
 
-/// Something that `scripts/install-test-tools` fetches.
+/// The path of a binary that `scripts/install-test-tools` installs.
 #[track_caller]
 fn tool(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/test-tools/servers").join(name);
@@ -33,7 +33,7 @@ fn tool(name: &str) -> PathBuf {
     path
 }
 
-/// How etcd is to be started. Without options: version 3.5, no TLS, no auth, etcd's own time-outs.
+/// Options for etcd. The defaults are version 3.5 with its standard timeouts, without TLS or authentication.
 #[derive(Clone, Debug, Default)]
 pub struct Builder {
     version: Version,
@@ -43,48 +43,42 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Starts this version.
+    /// Selects the version.
     #[must_use]
     pub fn version(mut self, version: Version) -> Self {
         self.version = version;
         self
     }
 
-    /// Adds arguments as on the command line of the server: `["--quota-backend-bytes", "1000000"]`.
+    /// Adds server arguments, such as `["--quota-backend-bytes", "1000000"]`.
     #[must_use]
     pub fn args<A: Into<String>>(mut self, args: impl IntoIterator<Item = A>) -> Self {
         self.args.extend(args.into_iter().map(Into::into));
         self
     }
 
-    /// Speaks TLS with clients, by a certificate for 127.0.0.1 of [`EtcdServer::ca_certificate`].
+    /// Serves clients over TLS, with a certificate signed by [`EtcdServer::ca_certificate`].
     #[must_use]
     pub fn tls(mut self) -> Self {
         self.tls = true;
         self
     }
 
-    /// Speaks TLS with clients, and only with those that have a certificate: [`EtcdServer::certificate`] is one.
+    /// Enables TLS and requires a client certificate, such as [`EtcdServer::certificate`].
     #[must_use]
     pub fn client_certificates(mut self) -> Self {
         self.client_certificates = true;
         self.tls()
     }
 
-    /// Starts one member, and returns when it answers linearizable reads.
-    ///
-    /// # Panics
-    /// If a program is missing, with the line that gets it, or does not come up, with what it printed.
+    /// Starts one member and waits until it serves linearizable reads.
     #[must_use]
     #[track_caller]
     pub fn start(self) -> EtcdServer {
         self.start_members(1).remove(0)
     }
 
-    /// Starts three members, and returns when each answers linearizable reads.
-    ///
-    /// # Panics
-    /// As [`start`](Self::start).
+    /// Starts three members and waits until each serves linearizable reads.
     #[must_use]
     #[track_caller]
     pub fn start_cluster(self) -> EtcdCluster {
@@ -146,7 +140,7 @@ struct Ports {
 
 type Lines = Arc<Mutex<VecDeque<String>>>;
 
-/// A running member, killed when dropped. Alone it is a cluster of one.
+/// A running member, killed on drop.
 #[derive(Debug)]
 pub struct EtcdServer {
     builder: Builder,
@@ -168,7 +162,7 @@ impl EtcdServer {
         Builder::default()
     }
 
-    /// Starts one member without options.
+    /// Starts one member with the default options.
     #[must_use]
     #[track_caller]
     pub fn start() -> Self {
@@ -183,7 +177,7 @@ impl EtcdServer {
             let lines = Arc::clone(&lines);
             std::thread::spawn(move || {
                 let lines_of = BufReader::new(printed).lines().map_while(Result::ok);
-                // It complains of each question after its health that comes too early.
+                // Skip the warnings about health checks during start-up.
                 for line in lines_of.filter(|line| !line.contains("etcdhttp")) {
                     let mut lines = lines.lock().unwrap_or_else(PoisonError::into_inner);
                     lines.push_back(line);
@@ -202,12 +196,12 @@ impl EtcdServer {
         command.args(["--listen-client-urls", &self.endpoint(), "--advertise-client-urls", &self.endpoint()]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
         command.args(["--initial-cluster", &self.all, "--initial-cluster-state", "new"]);
-        // In the clear and on a port of its own, so that questions of the test are not those of a client.
+        // A separate plaintext port keeps the test's queries apart from client traffic.
         command.args(["--listen-metrics-urls", &format!("http://127.0.0.1:{}", self.ports.metrics)]);
         command.args(["--logger", "zap", "--log-level", "warn"]);
-        // A member that was stopped for a while shall not depose the leader when it comes back.
+        // A member that was paused must not depose the leader when it returns.
         command.arg("--pre-vote=true");
-        // Passwords of tests need no protection, and hashing them well was most of the work of some tests.
+        // At the default cost, password hashing dominates some tests.
         command.args(["--bcrypt-cost", "4"]);
         if self.builder.version == Version::V3_5 {
             command.arg("--unsafe-no-fsync");
@@ -224,7 +218,7 @@ impl EtcdServer {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     }
 
-    /// Waits until it answers; if it does not, says what it printed.
+    /// Waits until the member is healthy. Returns its log on failure.
     fn wait_until_ready(&self) -> Result<(), String> {
         let deadline = Instant::now() + 2 * PATIENCE;
         while !self.is_healthy() {
@@ -237,24 +231,21 @@ impl EtcdServer {
         Ok(())
     }
 
-    /// Whether it answers a linearizable read and has no alarm, by its own word.
+    /// Whether the member reports that it serves linearizable reads and has no alarm.
     pub fn is_healthy(&self) -> bool {
         self.http("/health").is_ok_and(|body| body.contains(r#""health":"true""#))
     }
 
-    /// Waits until it answers linearizable reads.
-    ///
-    /// # Panics
-    /// If it does not come to that.
+    /// Waits until [`is_healthy`](Self::is_healthy) is true.
     #[track_caller]
     pub fn wait_until_healthy(&self) {
         eventually("the member is healthy", || self.is_healthy());
     }
 
-    /// What its port for questions says to a GET.
+    /// Sends a GET request to the metrics port.
     fn http(&self, path: &str) -> std::io::Result<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.ports.metrics))?;
-        // Longer than its own patience with a cluster without a leader.
+        // Longer than etcd's own timeout when there is no leader.
         stream.set_read_timeout(Some(Duration::from_secs(10)))?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
         let mut answer = String::new();
@@ -262,13 +253,10 @@ impl EtcdServer {
         Ok(answer)
     }
 
-    /// The sum of a counter or gauge of `/metrics` over all series that have these labels, given as `name="value"`.
-    ///
-    /// # Panics
-    /// If it cannot be asked.
+    /// The sum of a metric over all series with these labels, each given as `name="value"`.
     #[track_caller]
     pub fn metric(&self, name: &str, labels: &[&str]) -> f64 {
-        let text = self.http("/metrics").expect("the member answers");
+        let text = self.http("/metrics").expect("the member replies");
         let series = text.lines().filter(|line| {
             line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']))
                 && labels.iter().all(|label| line.contains(label))
@@ -276,7 +264,7 @@ impl EtcdServer {
         series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
     }
 
-    /// How many calls of this method it has begun to serve: `"Txn"`, `"Range"`, `"LeaseKeepAlive"` (a stream is one call).
+    /// The number of started calls of a gRPC method, such as `Txn`. A stream counts as one call.
     #[track_caller]
     pub fn calls(&self, method: &str) -> u64 {
         self.count("grpc_server_started_total", &[&format!("grpc_method=\"{method}\"")])
@@ -300,34 +288,34 @@ impl EtcdServer {
         self.metric(name, labels) as u64
     }
 
-    /// Whether it takes itself for the leader.
+    /// Whether the member considers itself the leader.
     pub fn is_leader(&self) -> bool {
         let text = self.http("/metrics").unwrap_or_default();
         text.lines().any(|line| line == "etcd_server_is_leader 1")
     }
 
-    /// The port it serves clients on.
+    /// The client port.
     pub fn port(&self) -> u16 {
         self.ports.client
     }
 
-    /// The address for etcd's own tools: `http://127.0.0.1:PORT`, or with https.
+    /// The HTTP or HTTPS endpoint for etcd's own tools.
     pub fn endpoint(&self) -> String {
         let scheme = if self.builder.tls { "https" } else { "http" };
         format!("{scheme}://127.0.0.1:{}", self.ports.client)
     }
 
-    /// Its URL for Leasehold, without any user; with TLS it names the authority's certificate.
+    /// The store URL, without a user. With TLS it includes the CA certificate.
     pub fn url(&self) -> String {
         url_of(std::slice::from_ref(self))
     }
 
-    /// The file with the certificate of the authority, if started with TLS.
+    /// The CA certificate. Requires TLS.
     pub fn ca_certificate(&self) -> PathBuf {
         self.certificates().join("ca.crt")
     }
 
-    /// A file with a certificate that is also good for a client, if started with TLS; it is in the name of `localhost`.
+    /// The server's certificate for `localhost`, which is also valid for clients. Requires TLS.
     pub fn certificate(&self) -> PathBuf {
         self.certificates().join("server.crt")
     }
@@ -341,80 +329,74 @@ impl EtcdServer {
         self.authority.as_ref().expect("started with TLS").path()
     }
 
-    /// Its process id.
-    ///
-    /// # Panics
-    /// If it does not run.
+    /// The ID of the running process.
     pub fn pid(&self) -> u32 {
         self.running().pid()
     }
 
     fn running(&self) -> &Process {
-        &self.process.as_ref().expect("the member runs").0
+        &self.process.as_ref().expect("the member is running").0
     }
 
-    /// The last lines that it printed.
+    /// The last lines of the log.
     pub fn printed(&self) -> String {
-        let Some((_, lines)) = &self.process else { return "it does not run\n".into() };
+        let Some((_, lines)) = &self.process else { return "not running\n".into() };
         let lines = lines.lock().unwrap_or_else(PoisonError::into_inner);
         lines.iter().fold(String::new(), |all, line| all + line + "\n")
     }
 
-    /// Whether it was started and not ended since.
+    /// Whether the member has not been stopped or killed since it was last started.
     pub fn is_running(&self) -> bool {
         self.process.is_some()
     }
 
-    /// Stops it as an operator would (SIGTERM: a leader hands over), and waits for its end.
+    /// Sends SIGTERM, on which a leader transfers leadership, and waits for the exit.
     pub fn stop(&mut self) {
-        self.process.take().expect("the member runs").0.end_by(Signal::TERM);
+        self.process.take().expect("the member is running").0.end_by(Signal::TERM);
     }
 
-    /// Kills it, and waits for its end.
+    /// Sends SIGKILL and waits for the exit.
     pub fn kill9(&mut self) {
         if let Some((process, _)) = self.process.take() {
             process.kill();
         }
     }
 
-    /// Stops the process where it stands (SIGSTOP), until [`resume`](Self::resume); returns when all its threads stand.
+    /// Sends SIGSTOP and waits until all threads have stopped.
     pub fn pause(&self) {
         self.running().pause();
     }
 
-    /// Lets a paused process go on (SIGCONT).
+    /// Sends SIGCONT.
     pub fn resume(&self) {
         self.running().resume();
     }
 
-    /// Starts it again on its ports and its data, and kills it before if it runs. Does not wait until it serves:
-    /// [`wait_until_healthy`](Self::wait_until_healthy) does.
+    /// Kills the member if it is running and restarts it with the same ports and data. Does not [wait until
+    /// it is healthy](Self::wait_until_healthy).
     pub fn restart(&mut self) {
         self.kill9();
         self.launch();
     }
 
-    /// Runs `etcdctl` (API 3, as root if auth is on) against this member alone; its output without the last line end.
-    ///
-    /// # Panics
-    /// If it fails, with what it printed.
+    /// Runs `etcdctl` against this member, as root if authentication is on. Returns stdout without the final
+    /// newline.
     #[track_caller]
     pub fn etcdctl(&self, args: &[&str]) -> String {
         run(self.etcdctl_command(), args).unwrap_or_else(|error| panic!("etcdctl {args:?}: {error}"))
     }
 
-    /// As [`etcdctl`](Self::etcdctl), but a failure is an answer: what it printed.
+    /// Like [`etcdctl`](Self::etcdctl), but returns stderr on failure instead of panicking.
     pub fn try_etcdctl(&self, args: &[&str]) -> Result<String, String> {
         run(self.etcdctl_command(), args)
     }
 
-    /// `etcdctl`, told how to reach this member, for more arguments.
+    /// An `etcdctl` command configured for this member.
     pub fn etcdctl_command(&self) -> Command {
         etcdctl_for(std::slice::from_ref(self))
     }
 
-    /// Makes root and [`APP`], who may read and write what begins with `prefix` and nothing else, and demands passwords from
-    /// now on; [`etcdctl`](Self::etcdctl) goes on as root.
+    /// Enables authentication with two users: root, and [`APP`], which may only access keys under `prefix`.
     #[track_caller]
     pub fn enable_auth(&mut self, prefix: &str) {
         enable_auth(std::slice::from_mut(self), prefix);
@@ -423,7 +405,7 @@ impl EtcdServer {
 
 impl Drop for EtcdServer {
     fn drop(&mut self) {
-        // Without its own words nobody can tell what went wrong in a test.
+        // The log helps to diagnose a failed test.
         if std::thread::panicking() && self.is_running() {
             println!("member {} at {}:\n{}", self.number, self.endpoint(), self.printed());
         }
@@ -431,7 +413,7 @@ impl Drop for EtcdServer {
     }
 }
 
-/// The user of limited rights that [`EtcdServer::enable_auth`] makes.
+/// The restricted user that [`EtcdServer::enable_auth`] creates.
 pub const APP: &str = "app";
 /// The password of [`APP`].
 pub const APP_PASSWORD: &str = "hunter2";
@@ -487,39 +469,34 @@ fn url_of(members: &[EtcdServer]) -> String {
     }
 }
 
-/// Three members that elect one leader among them.
+/// Three members, killed on drop.
 #[derive(Debug)]
 pub struct EtcdCluster {
-    /// The members, each stopped, killed, paused and started again by itself.
+    /// The members.
     pub members: Vec<EtcdServer>,
 }
 
 impl EtcdCluster {
-    /// Starts three members without options.
+    /// Starts three members with the default options.
     #[must_use]
     #[track_caller]
     pub fn start() -> Self {
         EtcdServer::builder().start_cluster()
     }
 
-    /// Its URL: all members in their order, without any user.
+    /// The store URL with all members in order, without a user.
     pub fn url(&self) -> String {
         url_of(&self.members)
     }
 
-    /// Which member leads, by the word of exactly one that runs.
-    ///
-    /// # Panics
-    /// If none comes to lead in time. A paused member must be resumed first, or left out by [`leader_but`](Self::leader_but).
+    /// Waits until exactly one running member claims to lead, and returns its index. If a member is paused,
+    /// use [`leader_but`](Self::leader_but).
     #[track_caller]
     pub fn leader(&self) -> usize {
         self.leader_but(usize::MAX)
     }
 
-    /// Which member other than `left_out` leads; waits until one does.
-    ///
-    /// # Panics
-    /// If none comes to lead in time.
+    /// Like [`leader`](Self::leader), but ignores the member `left_out`.
     #[track_caller]
     pub fn leader_but(&self, left_out: usize) -> usize {
         let mut leader = None;
@@ -532,22 +509,16 @@ impl EtcdCluster {
             leader = (leaders.len() == 1).then(|| leaders[0]);
             leader.is_some()
         });
-        leader.expect("one was found")
+        leader.expect("the wait succeeded")
     }
 
-    /// Waits until all members that run answer linearizable reads.
-    ///
-    /// # Panics
-    /// If they do not come to that.
+    /// Waits until all running members serve linearizable reads.
     #[track_caller]
     pub fn wait_until_healthy(&self) {
         self.members.iter().filter(|member| member.is_running()).for_each(EtcdServer::wait_until_healthy);
     }
 
-    /// Runs `etcdctl` with all members that run as endpoints, as [`EtcdServer::etcdctl`] does.
-    ///
-    /// # Panics
-    /// If it fails, with what it printed.
+    /// Like [`EtcdServer::etcdctl`], with all running members as endpoints.
     #[track_caller]
     pub fn etcdctl(&self, args: &[&str]) -> String {
         let mut command = etcdctl_for(&self.members);
@@ -557,7 +528,7 @@ impl EtcdCluster {
         run(command, args).unwrap_or_else(|error| panic!("etcdctl {args:?}: {error}"))
     }
 
-    /// As [`EtcdServer::enable_auth`], for all members.
+    /// Like [`EtcdServer::enable_auth`], for all members.
     #[track_caller]
     pub fn enable_auth(&mut self, prefix: &str) {
         enable_auth(&mut self.members, prefix);
@@ -569,7 +540,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_of_either_version_comes_up_and_remembers_after_kill_9() {
+    fn both_versions_start_and_keep_their_data_after_a_kill() {
         for (version, says) in [(Version::V3_4, "3.4."), (Version::V3_5, "3.5.")] {
             let mut server = EtcdServer::builder().version(version).start();
             let status = server.etcdctl(&["endpoint", "status", "-w", "json"]);
@@ -585,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_leader_is_replaced_and_follows_when_it_is_back() {
+    fn killed_leader_is_replaced_and_rejoins() {
         let mut cluster = EtcdCluster::start();
         let old = cluster.leader();
         cluster.members[old].kill9();
@@ -597,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn a_paused_leader_is_replaced() {
+    fn paused_leader_is_replaced() {
         let cluster = EtcdCluster::start();
         let old = cluster.leader();
         cluster.members[old].pause();
@@ -607,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_and_client_certificates_are_asked_for() {
+    fn tls_requires_a_client_certificate() {
         let server = EtcdServer::builder().client_certificates().start();
         assert_eq!(server.etcdctl(&["put", "a", "1"]), "OK");
         assert!(server.url().starts_with("etcds://127.0.0.1:"), "{}", server.url());
@@ -622,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limited_user_has_the_prefix_and_nothing_else() {
+    fn restricted_user_can_only_access_its_prefix() {
         let mut server = EtcdServer::start();
         server.enable_auth("locks/");
         let as_app = |args: &[&str]| {

@@ -1,6 +1,6 @@
-/* Preloaded into a program: its first call of getppid forks it, as a server that forks its workers does.
- * (Rust code cannot call fork without unsafe.) The child goes on in the copy of the calling thread.
- * It must be a call that no library makes by itself, as spin loops do with sched_yield. */
+/* A preload library that forks the program on its first call of getppid, like a pre-forking server.
+ * Safe Rust cannot call fork. The child continues in its copy of the calling thread.
+ * The trigger must be a call that no library makes, which rules out sched_yield (spin loops use it). */
 #include <stdlib.h>
 #include <unistd.h>
 

@@ -1,7 +1,7 @@
-//! A link between clients and a gRPC server that counts, holds, loses and cuts what goes through it.
+//! A gRPC proxy that records traffic and injects faults.
 //!
-//! It ends HTTP/2 on both sides, so that a fault hits exactly the message that the test names, also one of many on a stream, and
-//! the test learns by an event that it was hit.
+//! It terminates HTTP/2 on both sides, so a fault can target a single message, even within a stream, and a
+//! test can wait for the fault to happen.
 
 mod gate;
 
@@ -19,36 +19,36 @@ use tokio::sync::watch;
 use crate::PATIENCE;
 use gate::Gate;
 
-/// A message of a client or of the server.
+/// A gRPC message in either direction.
 #[derive(Clone, Debug)]
 pub struct Message {
-    /// Which connection of the proxy it is on, counted from 1.
+    /// The connection's number, starting at 1.
     pub connection: u64,
     /// The last part of the call's path: `Txn`, `Watch`.
     pub method: String,
-    /// As it was encoded.
+    /// The encoded protobuf message.
     pub body: Bytes,
 }
 
 impl Message {
-    /// Whether it has these bytes anywhere: keys and values stand in messages as they are.
+    /// Whether the body contains these bytes. Protobuf encodes keys and values verbatim.
     pub fn has(&self, bytes: impl AsRef<[u8]>) -> bool {
         let bytes = bytes.as_ref();
         self.body.windows(bytes.len()).any(|window| window == bytes)
     }
 }
 
-/// What happens to a message of a client that was named.
+/// What happens to a matching request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The server acts on it; its answer is thrown away and the connection cut.
+    /// The server executes the request. Its reply is dropped and the connection is closed.
     CutBeforeReply,
-    /// The connection is cut and the server never sees it.
+    /// The connection is closed before the server sees the request.
     CutBeforeRequest,
-    /// The server acts on it; its answer waits for [`Injected::release`].
+    /// The server executes the request. Its reply is held until the test releases it.
     HoldReply,
-    /// It, the only one of its call, waits for [`Injected::release`]; then the server acts on it, even if the client has given
-    /// up by then.
+    /// The request, which must be unary, is held until the test releases it. The server then executes it even
+    /// if the client has given up.
     HoldRequest,
 }
 
@@ -62,10 +62,10 @@ struct Rule {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Progress {
-    /// The message was hit: for a fault of the reply, the reply has come.
+    /// The fault has happened. For a reply fault, this means that the reply has arrived.
     hit: bool,
     released: bool,
-    /// The server has answered a held request; a held reply was passed on.
+    /// The server has replied to the held request, or the held reply has been forwarded.
     passed: bool,
 }
 
@@ -80,18 +80,18 @@ struct State {
     clients: HashMap<u64, TcpStream>,
     rules: Vec<Rule>,
     progress: HashMap<u64, Progress>,
-    /// Which messages of the server get lost, and how many did so far.
+    /// Matches the server messages to drop.
     losing: Option<Like>,
     lost: usize,
-    /// Of which methods the server's messages wait.
+    /// The methods whose server messages are held.
     muted: Vec<String>,
 }
 
 struct Shared {
     state: Mutex<State>,
-    /// For the test's threads.
+    /// Wakes the test's threads.
     changed: Condvar,
-    /// For the proxy's tasks.
+    /// Wakes the proxy's tasks.
     version: watch::Sender<u64>,
     gate: gate::Switch,
 }
@@ -101,7 +101,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the state and tells all who wait for a change.
+    /// Updates the state and wakes all waiting threads and tasks.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let out = change(&mut self.state());
         self.changed.notify_all();
@@ -109,7 +109,7 @@ impl Shared {
         out
     }
 
-    /// Lets a task of the proxy wait; no limit, as the test says when.
+    /// Waits until `done` or until the proxy is dropped. There is no timeout, because the test is in control.
     async fn until(&self, mut done: impl FnMut(&State) -> bool) {
         let mut version = self.version.subscribe();
         while !{
@@ -122,7 +122,7 @@ impl Shared {
         }
     }
 
-    /// Blocks the test until `done`, for as long as its patience lasts.
+    /// Blocks the test until `done`. Panics after [`PATIENCE`].
     #[track_caller]
     fn wait_until(&self, what: &str, mut done: impl FnMut(&State) -> bool) {
         let (state, timeout) = self
@@ -149,8 +149,7 @@ impl Shared {
     }
 }
 
-/// A link to a server that speaks gRPC in the clear. Faults are injected from the test's own thread; dropping it cuts all its
-/// connections.
+/// A proxy for a plaintext gRPC server. Dropping it closes all its connections.
 pub struct GrpcProxy {
     port: u16,
     shared: Arc<Shared>,
@@ -163,10 +162,7 @@ impl std::fmt::Debug for GrpcProxy {
 }
 
 impl GrpcProxy {
-    /// Listens on a free port of the loopback and forwards to `upstream`, a port of the loopback.
-    ///
-    /// # Panics
-    /// If no port is free.
+    /// Listens on a free loopback port and forwards to the loopback port `upstream`.
     #[must_use]
     pub fn start(upstream: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
@@ -186,27 +182,27 @@ impl GrpcProxy {
         Self { port, shared }
     }
 
-    /// The port it listens on.
+    /// The proxy's port.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The messages of clients, in the order of their arrival, since the last [`forget`](Self::forget).
+    /// The client messages since the last [`forget`](Self::forget), in order of arrival.
     pub fn messages(&self) -> Vec<Message> {
         self.shared.state().log.clone()
     }
 
-    /// Their methods.
+    /// The method of each recorded message.
     pub fn methods(&self) -> Vec<String> {
         self.shared.state().log.iter().map(|message| message.method.clone()).collect()
     }
 
-    /// How many messages of clients are like this.
+    /// The number of matching recorded messages.
     pub fn count(&self, like: impl Fn(&Message) -> bool) -> usize {
         self.shared.state().log.iter().filter(|message| like(message)).count()
     }
 
-    /// Forgets the messages counted so far.
+    /// Clears the recorded messages.
     pub fn forget(&self) {
         self.shared.state().log.clear();
     }
@@ -216,10 +212,7 @@ impl GrpcProxy {
         self.shared.state().accepted
     }
 
-    /// Waits until so many messages like this were received since the last [`forget`](Self::forget).
-    ///
-    /// # Panics
-    /// After [`PATIENCE`].
+    /// Waits until at least `count` recorded messages match.
     #[track_caller]
     pub fn wait_for(&self, count: usize, like: impl Fn(&Message) -> bool) {
         self.shared.wait_until(&format!("{count} messages"), |state| {
@@ -227,7 +220,7 @@ impl GrpcProxy {
         });
     }
 
-    /// Lets `fault` happen to the first message of a client from now on that is like this, once.
+    /// Applies `fault` to the next matching client message.
     pub fn inject(&self, fault: Fault, like: impl Fn(&Message) -> bool + Send + 'static) -> Injected {
         let id = self.shared.change(|state| {
             state.next_id += 1;
@@ -238,7 +231,7 @@ impl GrpcProxy {
         Injected { id, shared: Arc::clone(&self.shared) }
     }
 
-    /// Loses every message of the server from now on that is like this; the stream goes on without it.
+    /// Drops all matching server messages from now on. Their streams stay open.
     pub fn lose(&self, like: impl Fn(&Message) -> bool + Send + 'static) {
         self.shared.change(|state| state.losing = Some(Box::new(like)));
     }
@@ -248,12 +241,12 @@ impl GrpcProxy {
         self.shared.change(|state| state.losing = None);
     }
 
-    /// How many messages of the server were lost.
+    /// The number of dropped server messages.
     pub fn lost(&self) -> usize {
         self.shared.state().lost
     }
 
-    /// Lets the server's messages of this method wait, or go on, in their order.
+    /// Holds the server's messages for this method, or forwards them again in order.
     pub fn mute(&self, method: &str, on: bool) {
         self.shared.change(|state| {
             state.muted.retain(|muted| muted != method);
@@ -263,18 +256,18 @@ impl GrpcProxy {
         });
     }
 
-    /// A black hole, or not: connections are accepted and kept, and nothing goes through in either direction. What was
-    /// sent meanwhile goes through when it ends, as on a network that heals.
+    /// Simulates a partition. Connections are accepted and stay open, but no data flows. Pending data is
+    /// delivered when the partition ends.
     pub fn black_hole(&self, on: bool) {
         self.shared.gate.close(on);
     }
 
-    /// Closes new connections at once, or not. Those that are open are left alone.
+    /// Sets whether new connections are closed immediately. Open ones are not affected.
     pub fn refuse(&self, on: bool) {
         self.shared.change(|state| state.refusing = on);
     }
 
-    /// Cuts every open connection on the client's side; what is held stays held.
+    /// Closes the client side of every connection. Held messages stay held.
     pub fn cut_all(&self) {
         for client in self.shared.state().clients.values() {
             let _ = client.shutdown(Shutdown::Both);
@@ -290,8 +283,8 @@ impl Drop for GrpcProxy {
     }
 }
 
-/// A fault that waits for its message, or has hit it.
-#[must_use = "a test that does not look at its fault cannot know that it happened"]
+/// A handle to an injected fault.
+#[must_use = "check that the fault happened"]
 pub struct Injected {
     id: u64,
     shared: Arc<Shared>,
@@ -305,34 +298,29 @@ impl std::fmt::Debug for Injected {
 }
 
 impl Injected {
-    /// Whether it has happened.
+    /// Whether the fault has happened.
     pub fn happened(&self) -> bool {
         self.shared.state().progress[&self.id].hit
     }
 
-    /// Waits until it has happened: for a fault of the reply, the server has acted by then.
-    ///
-    /// # Panics
-    /// After [`PATIENCE`].
+    /// Waits until the fault has happened. For a reply fault, the server has executed the request by then.
     #[track_caller]
     pub fn wait(&self) {
         self.shared
             .wait_until("the message that a fault was injected for", |state| state.progress[&self.id].hit);
     }
 
-    /// Lets go what is held, and waits until the server has answered the request, or the reply is passed on.
-    ///
-    /// # Panics
-    /// After [`PATIENCE`], as when nothing was held.
+    /// Releases the held message. Waits until the server has replied to it or, for a reply, until it is
+    /// forwarded.
     #[track_caller]
     pub fn release(&self) {
         self.shared.mark(self.id, |progress| progress.released = true);
-        self.shared.wait_until("what was held to be passed on", |state| state.progress[&self.id].passed);
+        self.shared.wait_until("the held message to be forwarded", |state| state.progress[&self.id].passed);
     }
 }
 
 async fn accept(shared: Arc<Shared>, listener: TcpListener) {
-    listener.set_nonblocking(true).expect("a socket of ours");
+    listener.set_nonblocking(true).expect("the socket can be made non-blocking");
     let listener = tokio::net::TcpListener::from_std(listener).expect("within a runtime");
     loop {
         let client = tokio::select! {
@@ -351,7 +339,7 @@ async fn serve(shared: Arc<Shared>, client: tokio::net::TcpStream) {
         let state = shared.state();
         (state.refusing, state.upstream)
     };
-    // A server that is down refuses the client too, by closing the connection.
+    // If the server is down, close the client's connection.
     let server =
         if refusing { None } else { tokio::net::TcpStream::connect(("127.0.0.1", upstream)).await.ok() };
     let (Some(server), Ok(client)) = (server, client.into_std()) else { return };
@@ -384,7 +372,7 @@ async fn serve_streams(
         let _ = connection.await;
         drop(ended);
     });
-    // A thousand small messages at once, or calls given up, are no attack here.
+    // Raise h2's abuse limits: bursts of small messages and cancelled calls are normal in tests.
     let mut server = h2::server::Builder::new();
     server.max_pending_accept_reset_streams(1 << 16).data_frame_budget(1 << 30);
     let mut streams = server.handshake(Gate::new(client, &shared.gate)).await?;
@@ -399,10 +387,10 @@ async fn serve_streams(
     }
 }
 
-/// What hit a stream, until the server's answer to it comes.
+/// The fault of a call that is waiting for the server's reply.
 type Pending = Arc<Mutex<Option<(u64, Fault)>>>;
 
-/// One call, which may be a stream of messages in both directions.
+/// Forwards one call, which may stream in both directions.
 async fn forward(
     shared: Arc<Shared>,
     connection: u64,
@@ -417,7 +405,7 @@ async fn forward(
     let Ok((response, to_server)) = upstream.send_request(Request::from_parts(head, ()), false) else {
         return respond.send_reset(Reason::REFUSED_STREAM);
     };
-    // A connection lives as long as there is a handle to it, and this is over when all is sent.
+    // This handle would keep the connection open.
     drop(upstream);
     let requests = tokio::spawn(link.clone().pass_requests(from_client, to_server));
     match response.await {
@@ -428,11 +416,11 @@ async fn forward(
         }
         Err(error) => respond.send_reset(error.reason().unwrap_or(Reason::CANCEL)),
     }
-    // A server may end a stream while the client still could send.
+    // The server may end a stream while the client side is still open.
     requests.abort();
 }
 
-/// A call on its way.
+/// A call in flight.
 #[derive(Clone)]
 struct Link {
     shared: Arc<Shared>,
@@ -450,7 +438,7 @@ impl Link {
         let mut buffer = BytesMut::new();
         while let Some(data) = from.data().await {
             let Ok(data) = data else {
-                // The client gave the call up.
+                // The client cancelled the call.
                 return to.send_reset(Reason::CANCEL);
             };
             let _ = from.flow_control().release_capacity(data.len());
@@ -460,7 +448,7 @@ impl Link {
                     Some((_, Fault::CutBeforeRequest)) => return self.shared.cut(self.connection),
                     Some((rule, Fault::HoldRequest)) => {
                         self.shared.until(|state| state.progress[&rule].released).await;
-                        // As it would have come, had it been on its way all the time: whole, whatever the client did since.
+                        // Deliver the complete request as if it had been delayed, even if it was cancelled.
                         let _ = to.send_data(framed, true);
                         return;
                     }
@@ -474,7 +462,7 @@ impl Link {
         let _ = to.send_data(Bytes::new(), true);
     }
 
-    /// Writes a message of the client down, and says what it meets.
+    /// Records a client message and returns the fault to apply.
     fn note(&self, framed: &Bytes) -> Option<(u64, Fault)> {
         let message = self.message(framed);
         let fault = self.shared.change(|state| {
@@ -542,14 +530,14 @@ impl Link {
         }
     }
 
-    /// The server has answered: what hit the request now happens.
+    /// Applies the pending fault once the server has replied.
     async fn meet_answer(&self) {
         let Some((rule, fault)) = self.pending().take() else { return };
         self.shared.mark(rule, |progress| progress.hit = true);
         match fault {
             Fault::CutBeforeReply => {
                 self.shared.cut(self.connection);
-                // The answer goes nowhere, for as long as there is this proxy.
+                // Never forward the reply.
                 self.shared.until(|_| false).await;
             }
             Fault::HoldReply => self.shared.until(|state| state.progress[&rule].released).await,
@@ -568,7 +556,7 @@ impl Link {
     }
 }
 
-/// The first message of what has arrived, with the five bytes before it: whether it is compressed, and its length.
+/// Takes the first complete message from the buffer, including its five-byte header (compression, length).
 fn take_message(buffer: &mut BytesMut) -> Option<Bytes> {
     let mut length = buffer.get(1..5)?;
     let whole = 5 + usize::try_from(length.get_u32()).ok()?;
@@ -587,7 +575,7 @@ mod tests {
         (server, proxy)
     }
 
-    /// `etcdctl` by way of the proxy.
+    /// An `etcdctl` command that connects through the proxy.
     fn etcdctl(server: &EtcdServer, proxy: &GrpcProxy, args: &[&str]) -> Command {
         let mut command = server.etcdctl_command();
         command.env("ETCDCTL_ENDPOINTS", format!("http://127.0.0.1:{}", proxy.port())).args(args);
@@ -608,13 +596,13 @@ mod tests {
         assert_eq!(proxy.methods(), ["Put", "Range"]);
         assert_eq!(proxy.count(|message| message.method == "Put" && message.has("value")), 1);
         proxy.forget();
-        // Whoever lists nothing is answered by an error: a reply without a message.
+        // An error is a reply without a message.
         assert!(!etcdctl(&server, &proxy, &["compaction", "1000000"]).status().unwrap().success());
         proxy.wait_for(1, |message| message.method == "Compact");
     }
 
     #[test]
-    fn a_held_request_reaches_the_server_after_its_client_is_gone() {
+    fn held_request_reaches_the_server_after_its_client_is_gone() {
         let (server, proxy) = linked();
         let held = proxy.inject(Fault::HoldRequest, |message| message.method == "Put");
         let mut child = etcdctl(&server, &proxy, &["put", "key", "late"]).spawn().unwrap();
@@ -627,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_is_held_or_lost_after_the_server_has_acted() {
+    fn reply_is_held_or_lost_after_the_server_has_acted() {
         let (server, proxy) = linked();
         let held = proxy.inject(Fault::HoldReply, |message| message.method == "Put");
         let child = etcdctl(&server, &proxy, &["put", "key", "1"]).spawn().unwrap();
@@ -646,11 +634,11 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_lost_and_the_stream_goes_on() {
+    fn stream_continues_after_a_dropped_event() {
         let (server, proxy) = linked();
         proxy.lose(|message| message.method == "Watch" && message.has("first"));
         let mut watching = etcdctl(&server, &proxy, &["watch", "key"]).spawn().unwrap();
-        crate::eventually("it watches", || server.metric("etcd_debugging_mvcc_watcher_total", &[]) > 0.0);
+        crate::eventually("the watch is registered", || server.metric("etcd_debugging_mvcc_watcher_total", &[]) > 0.0);
         server.etcdctl(&["put", "key", "first"]);
         server.etcdctl(&["put", "key", "second"]);
         let mut lines = std::io::BufRead::lines(std::io::BufReader::new(watching.stdout.take().unwrap()));
@@ -661,7 +649,7 @@ mod tests {
     }
 
     #[test]
-    fn a_black_hole_swallows_and_gives_back() {
+    fn black_hole_delivers_pending_data_when_it_ends() {
         let (server, proxy) = linked();
         proxy.black_hole(true);
         let failing = ["put", "key", "1", "--command-timeout", "300ms"];
@@ -672,7 +660,7 @@ mod tests {
             &["put", "key", "2", "--command-timeout", "20s", "--dial-timeout", "20s"],
         );
         let child = { child }.spawn().unwrap();
-        crate::eventually("it has dialled", || proxy.accepted() >= 2);
+        crate::eventually("the client has connected", || proxy.accepted() >= 2);
         proxy.black_hole(false);
         assert!(ended(child));
         proxy.refuse(true);

@@ -1,4 +1,4 @@
-//! The little of HTTP/1.1 that tests need: framing in both directions, and a client of one request a connection.
+//! Minimal HTTP/1.1: message framing, and a client that uses one connection per request.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -6,23 +6,22 @@ use std::time::Duration;
 
 use crate::PATIENCE;
 
-/// An answer of a server.
+/// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
-    /// The status, as 200.
+    /// The status code.
     pub status: u16,
-    /// The header lines as they came, without the status line.
+    /// The raw header lines, without the status line.
     pub head: String,
     /// The body, without its framing.
     pub body: String,
 }
 
-/// Where the head of a message ends, after its empty line.
+/// The offset just past the empty line that ends the head.
 fn head_end(bytes: &[u8]) -> Option<usize> {
     bytes.windows(4).position(|window| window == b"\r\n\r\n").map(|at| at + 4)
 }
 
-/// The value of a header, by its name in lower case.
 fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
     head.lines().find_map(|line| {
         let (key, value) = line.split_once(':')?;
@@ -30,7 +29,7 @@ fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
     })
 }
 
-/// The body that begins at `from`, and where the next message begins; `None` if it is not whole yet.
+/// The body that starts at `from` and the offset of the next message, or `None` if incomplete.
 fn body(head: &str, bytes: &[u8], from: usize) -> Option<(Vec<u8>, usize)> {
     if header(head, "transfer-encoding").is_some_and(|coding| coding.eq_ignore_ascii_case("chunked")) {
         return chunked(bytes, from);
@@ -55,7 +54,8 @@ fn chunked(bytes: &[u8], mut at: usize) -> Option<(Vec<u8>, usize)> {
     }
 }
 
-/// The first request in `bytes` as (method, path with its query, body) and its length; `None` if it is not whole yet.
+/// Parses the first request into method, path with query, and body. Also returns its length. Returns `None`
+/// if it is incomplete.
 pub(crate) fn parse_request(bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
     let start = head_end(bytes)?;
     let head = String::from_utf8_lossy(&bytes[..start]).into_owned();
@@ -65,7 +65,7 @@ pub(crate) fn parse_request(bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
     Some((vec![method, path, body], end))
 }
 
-/// The first answer in `bytes` and its length; `None` if it is not whole yet.
+/// The first response in `bytes` and its length, or `None` if incomplete.
 pub(crate) fn parse_response(bytes: &[u8]) -> Option<(Response, usize)> {
     let start = head_end(bytes)?;
     let head = String::from_utf8_lossy(&bytes[..start]).into_owned();
@@ -80,7 +80,7 @@ pub(crate) fn parse_response(bytes: &[u8]) -> Option<(Response, usize)> {
     Some((Response { status, head: fields.into(), body }, end))
 }
 
-/// Sends one request to a port of the loopback on a connection of its own, and waits for the answer.
+/// Sends a request to a loopback port on a new connection and waits for the response.
 pub fn request(
     port: u16,
     method: &str,
@@ -91,7 +91,7 @@ pub fn request(
     request_within(PATIENCE, port, method, path, headers, body)
 }
 
-/// As [`request`], and gives up after so long a silence.
+/// Like [`request`], with a custom read timeout.
 pub fn request_within(
     patience: Duration,
     port: u16,
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_framed_by_length_and_by_chunks() {
+    fn responses_are_framed_by_length_and_by_chunks() {
         let plain = b"HTTP/1.1 409 Conflict\r\nContent-Length: 2\r\nX-A: b\r\n\r\n[]";
         let (response, length) = parse_response(plain).unwrap();
         assert_eq!((response.status, &*response.body, length), (409, "[]", plain.len()));
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_tells_requests_apart_and_loses_the_answer_to_one() {
+    fn proxy_drops_only_the_matching_response() {
         use crate::proxy::{Fault, Proxy};
         let agent = crate::consul::ConsulAgent::start();
         let proxy = Proxy::start_http(agent.port());

@@ -1,20 +1,20 @@
-//! Real servers, proxies and faults for the tests of Leasehold.
+//! Real servers, fault-injecting proxies and history checkers for Leasehold's tests.
 //!
-//! - [`servers`]: a real `redis-server` on a free port, stopped with the test that started it.
-//! - [`sentinel`]: a master, its replicas and the sentinels that watch over them.
-//! - [`cluster`]: a Redis Cluster of them.
-//! - [`consul`]: Consul agents, alone or three that elect a leader, and the real `consul lock`.
-//! - [`http`]: the little of HTTP that these need.
-//! - [`etcd`]: real etcd servers, one or three.
-//! - [`postgres`]: a PostgreSQL server, for what is written under a lock.
-//! - [`proxy`]: a link to it that counts, holds, cuts and delays what goes through.
-//! - [`grpc`]: the same for servers that speak gRPC.
-//! - [`checker`]: the judge of what many processes wrote down; it knows only their histories.
-//! - [`wall_clock`]: a wall clock for one process, that can be stepped.
-//! - [`resp`]: the little of the Redis protocol that these need.
+//! - Redis: [`servers`], [`sentinel`] and [`cluster`].
+//! - Other servers: [`etcd`], [`consul`], and [`postgres`] as a target for fenced writes.
+//! - Faults: [`proxy`] for Redis and HTTP, [`grpc`] for etcd, and [`wall_clock`] for clock steps.
+//! - [`checker`] finds overlapping holds and tokens that do not grow.
+//! - [`resp`] and [`http`] are minimal protocol implementations.
+//!
+//! Every server uses free loopback ports and a temporary directory, and dies with the test that started it.
+//!
+//! # Panics
+//! Functions that return no `Result` panic on failure. If a program is missing, the message says how to
+//! install it. If a server does not start, it includes the log. Waits panic after a timeout, which is
+//! [`PATIENCE`] except for start-up and elections.
 #![allow(
     clippy::disallowed_methods,
-    reason = "the seam for time belongs to the library under test; this crate stands outside of it"
+    reason = "this crate is independent of the library's clock"
 )]
 
 pub mod checker;
@@ -34,13 +34,13 @@ pub mod wall_clock;
 
 use std::time::{Duration, Instant};
 
-/// How long any wait of this crate goes on before it panics: long, because it is only ever reached by a failure.
+/// The default timeout for waits. It is generous, because only a failing test reaches it.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The exit code of a test that `scripts/test quick` leaves out.
+/// The exit code of a test that `scripts/test quick` skips.
 pub const SKIPPED: i32 = 77;
 
-/// Every start of a server calls this: it ends a test that `scripts/test quick` runs, which counts it as skipped.
+/// Skips the current test under `scripts/test quick`. Called before any server is started.
 pub fn needs_a_server() {
     if std::env::var_os("LEASEHOLD_TEST_QUICK").is_some() {
         eprintln!("skipped: this test needs a server");
@@ -48,19 +48,16 @@ pub fn needs_a_server() {
     }
 }
 
-/// Asks `done` again and again until it says yes; for facts that send no event, such as a counter of a server.
+/// Polls `done` until it returns true. For conditions without an event, such as a server's counters.
 ///
 /// # Panics
-/// After [`PATIENCE`], saying `what` did not come true.
+/// After [`PATIENCE`], with `what` in the message.
 #[track_caller]
 pub fn eventually(what: &str, done: impl FnMut() -> bool) {
     within(PATIENCE, what, done);
 }
 
-/// As [`eventually`], with a patience of its own.
-///
-/// # Panics
-/// After `patience`, saying `what` did not come true.
+/// Like [`eventually`], with a custom timeout.
 #[track_caller]
 pub fn within(patience: Duration, what: &str, mut done: impl FnMut() -> bool) {
     let deadline = Instant::now() + patience;
@@ -69,8 +66,8 @@ pub fn within(patience: Duration, what: &str, mut done: impl FnMut() -> bool) {
         if done() {
             return;
         }
-        assert!(Instant::now() < deadline, "did not come true within {patience:?}: {what}");
-        // Some checks start a process: they leave most of the processor to what is waited for.
+        assert!(Instant::now() < deadline, "timed out after {patience:?} waiting until: {what}");
+        // Some checks spawn a process. Back off so that they use at most about a quarter of a CPU.
         std::thread::sleep((3 * asked.elapsed()).clamp(Duration::from_millis(5), Duration::from_millis(200)));
     }
 }

@@ -1,4 +1,4 @@
-//! A real PostgreSQL server: on a free port of the loopback, in a folder of its own, gone with the test that started it.
+//! A real PostgreSQL server.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -13,10 +13,10 @@ use crate::PATIENCE;
 use crate::process::{self, Process};
 use crate::servers::free_port;
 
-/// `nobody`: PostgreSQL refuses to run as root, and tests may be run so.
+/// The user `nobody`. Tests may run as root, which PostgreSQL refuses to do.
 const ORDINARY_USER: u32 = 65_534;
 
-/// A running server, gone when dropped. It keeps nothing, and lets in whoever comes from this machine.
+/// A throwaway server that trusts all local clients. Stopped on drop.
 #[derive(Debug)]
 pub struct PostgresServer {
     folder: TempDir,
@@ -26,10 +26,7 @@ pub struct PostgresServer {
 }
 
 impl PostgresServer {
-    /// Starts it, and returns when it takes connections.
-    ///
-    /// # Panics
-    /// If a program is missing, with the line that gets it, or does not come up, with what it printed.
+    /// Starts a server and waits until it accepts connections.
     #[must_use]
     #[track_caller]
     pub fn start() -> Self {
@@ -40,7 +37,7 @@ impl PostgresServer {
             tempfile::Builder::new().prefix("leasehold-postgres-").tempdir().expect("a temporary folder");
         if geteuid().is_root() {
             let user = Some(ORDINARY_USER);
-            chown(folder.path(), user, user).expect("root gives a folder away");
+            chown(folder.path(), user, user).expect("root can change the owner");
         }
         let mut server = Self { folder, bin, port: 0, process: None };
         server.make_data();
@@ -56,7 +53,7 @@ impl PostgresServer {
         panic!("no port stayed free for postgres:\n{last}");
     }
 
-    /// How clients name it: the user and the database that it was made with, without a password.
+    /// The connection URL. No password is needed.
     pub fn url(&self) -> String {
         format!("postgres://tester@127.0.0.1:{}/postgres", self.port)
     }
@@ -65,13 +62,13 @@ impl PostgresServer {
         self.folder.path().join(name)
     }
 
-    /// Makes the program run as an ordinary user: what to call, and what to put before the program's own arguments.
+    /// The command line that runs `program` as an unprivileged user.
     fn as_ordinary_user(&self, program: &str) -> Vec<String> {
         let mut line = Vec::new();
         if geteuid().is_root() {
             let user = ORDINARY_USER.to_string();
             let setpriv = ["setpriv", "--reuid", &user, "--regid", &user, "--clear-groups"];
-            // Once more, for another user is another asker to be told of the end of this process.
+            // Changing the user clears the parent-death signal, so set it again.
             line.extend(
                 setpriv.map(String::from).into_iter().chain(["--pdeathsig", "KILL", "--"].map(String::from)),
             );
@@ -103,7 +100,7 @@ impl PostgresServer {
         assert!(output.status.success(), "initdb: {}", String::from_utf8_lossy(&output.stderr));
     }
 
-    /// Starts it on a port; if it does not come up, what it printed.
+    /// Starts the server on a free port. Returns its log on failure.
     fn launch(&mut self) -> Result<(), String> {
         self.port = free_port();
         let log = fs::File::create(self.path("log")).map_err(|error| error.to_string())?;
@@ -131,13 +128,13 @@ impl PostgresServer {
 impl Drop for PostgresServer {
     fn drop(&mut self) {
         if let Some(process) = self.process.take() {
-            // At once, and with its own children; killed it would leave a piece of shared memory behind.
+            // Immediate shutdown, including child processes. SIGKILL would leak shared memory.
             process.end_by(Signal::QUIT);
         }
     }
 }
 
-/// Where its programs are: in the path, or, as Debian has them, below `versions` in a folder for each version.
+/// Finds PostgreSQL's binaries on `path`, or in Debian's per-version directories under `versions`.
 #[track_caller]
 fn folder_of_programs(versions: &Path, path: &OsStr) -> PathBuf {
     let entries = fs::read_dir(versions).into_iter().flatten().flatten();
@@ -155,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_takes_connections_and_is_gone_when_dropped() {
+    fn server_accepts_connections_until_dropped() {
         let server = PostgresServer::start();
         let port = server.port;
         TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -165,7 +162,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "apt-get install -y postgresql")]
-    fn a_missing_server_says_how_to_get_it() {
+    fn missing_server_has_an_install_hint() {
         let _ = folder_of_programs(Path::new("/no/such/folder"), OsStr::new("/nor/this"));
     }
 }

@@ -1,4 +1,4 @@
-//! The processes of servers: children that die with the process of the test, even if it is killed, and are ended by their pid.
+//! Starting and controlling server processes. They die with the test process, even if it is killed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,71 +15,66 @@ type Request = (Command, Sender<io::Result<Child>>);
 pub(crate) struct Process(Child);
 
 impl Process {
-    /// Starts `program` so that the kernel kills it when this process is gone.
+    /// Starts `program` so that the kernel kills it when this process exits.
     pub(crate) fn start(program: &str, configure: impl FnOnce(&mut Command)) -> io::Result<Self> {
         spawn(program, configure).map(Self)
     }
 
-    /// What it prints, if that was asked for and not taken yet.
     pub(crate) fn stdout(&mut self) -> Option<ChildStdout> {
         self.0.stdout.take()
     }
 
-    /// What it complains of, likewise.
     pub(crate) fn stderr(&mut self) -> Option<ChildStderr> {
         self.0.stderr.take()
     }
 
-    /// Its process id.
     pub(crate) fn pid(&self) -> u32 {
         self.0.id()
     }
 
-    /// Whether it has ended by itself.
     pub(crate) fn has_ended(&mut self) -> bool {
         !matches!(self.0.try_wait(), Ok(None))
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.0), signal).expect("a child of ours takes a signal");
+        kill_process(Pid::from_child(&self.0), signal).expect("the child can be signalled");
     }
 
-    /// Stops it where it stands (SIGSTOP), until [`resume`](Self::resume); returns when all its threads stand.
+    /// Sends SIGSTOP and waits until all threads have stopped.
     pub(crate) fn pause(&self) {
         self.signal(Signal::STOP);
         let threads = PathBuf::from(format!("/proc/{}/task", self.pid()));
-        crate::eventually("all threads of the process stand", || {
+        crate::eventually("all threads have stopped", || {
             std::fs::read_dir(&threads)
                 .is_ok_and(|mut threads| threads.all(|thread| thread.is_ok_and(|t| stands(&t.path()))))
         });
     }
 
-    /// Lets it go on (SIGCONT).
     pub(crate) fn resume(&self) {
         self.signal(Signal::CONT);
     }
 
-    /// Asks it to end, and waits until it has.
+    /// Sends `signal` and waits for the exit.
     pub(crate) fn end_by(mut self, signal: Signal) {
         self.signal(signal);
-        self.0.wait().expect("a child of ours can be waited for");
+        self.0.wait().expect("the child can be reaped");
     }
 
-    /// Kills it, and waits for its end.
+    /// Sends SIGKILL and waits for the exit.
     pub(crate) fn kill(mut self) {
-        self.0.kill().expect("a child of ours can be killed");
-        self.0.wait().expect("a child of ours can be waited for");
+        self.0.kill().expect("the child can be killed");
+        self.0.wait().expect("the child can be reaped");
     }
 }
 
-/// Whether a thread is stopped, by its folder under `/proc`.
+/// Whether the thread with this `/proc` directory is stopped or gone.
 fn stands(thread: &Path) -> bool {
     let Ok(facts) = std::fs::read_to_string(thread.join("stat")) else { return true };
     facts.rsplit_once(')').is_some_and(|(_, rest)| rest.trim_start().starts_with('T'))
 }
 
-/// The kernel sends that signal when the *thread* that forked ends, and a test's thread ends long before a server that
-/// is shared by many tests: so one thread that lives as long as the process starts them all.
+/// Spawns `program` with a parent-death signal. The kernel sends it when the spawning *thread* exits, and a
+/// shared server must outlive a test's thread, so one long-lived thread spawns all servers.
 pub(crate) fn spawn(program: &str, configure: impl FnOnce(&mut Command)) -> io::Result<Child> {
     static SPAWNER: OnceLock<Mutex<Sender<Request>>> = OnceLock::new();
     crate::needs_a_server();
@@ -107,7 +102,6 @@ pub(crate) fn spawn(program: &str, configure: impl FnOnce(&mut Command)) -> io::
     child.recv().map_err(|_| io::Error::other("the spawner is gone"))?
 }
 
-/// Whether a program of that name can be found.
 pub(crate) fn is_installed(program: &str) -> bool {
     if program.contains('/') {
         return std::path::Path::new(program).exists();

@@ -1,7 +1,7 @@
-//! A link between clients and a server of Redis or of HTTP that counts, holds, cuts and delays what goes through it.
+//! A Redis or HTTP proxy that records traffic and injects faults.
 //!
-//! It reads the framing of both directions, so that a fault hits exactly the command that the test names, and the test
-//! learns by an event, not by a sleep, that it was hit.
+//! It parses both directions, so a fault can target a single command, and a test can wait for the fault to
+//! happen instead of sleeping.
 
 mod language;
 mod pushes;
@@ -20,9 +20,9 @@ use pushes::{PushRule, Writer};
 /// A command as a client sent it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Command {
-    /// Which connection of the proxy it came on, counted from 1.
+    /// The connection's number, starting at 1.
     pub connection: u64,
-    /// Its words: the first is the command's name. Of HTTP: the method, the path with its query, the body.
+    /// The command name and its arguments. For HTTP: the method, the path with its query, and the body.
     pub args: Vec<Vec<u8>>,
 }
 
@@ -44,52 +44,52 @@ impl Command {
         matches!(self.name().as_str(), "EVAL" | "EVALSHA" | "FCALL")
     }
 
-    /// Whether one of its arguments is exactly this.
+    /// Whether any argument equals `arg`.
     pub fn mentions(&self, arg: impl AsRef<[u8]>) -> bool {
         self.args.iter().skip(1).any(|found| found == arg.as_ref())
     }
 
-    /// Whether one of its words has this in it.
+    /// Whether the name or any argument contains `part`.
     pub fn contains(&self, part: &str) -> bool {
         self.args.iter().any(|arg| arg.windows(part.len()).any(|window| window == part.as_bytes()))
     }
 }
 
-/// What happens to a command that was named.
+/// What happens to a matching command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The server runs it; its reply is thrown away and the connection cut.
+    /// The server runs the command. Its reply is dropped and the connection is closed.
     CutBeforeReply,
-    /// The connection is cut and the server never sees it.
+    /// The connection is closed before the server sees the command.
     CutBeforeRequest,
-    /// The server runs it; its reply, and all that follow on the connection, wait for [`Injected::release`].
+    /// The server runs the command. This and all later replies on the connection are held until released.
     HoldReply,
-    /// It, and all that follow on the connection, wait for [`Injected::release`]; then the server runs it, even if the
-    /// client's connection is gone by then.
+    /// This and all later commands on the connection are held until released. The server then runs them even
+    /// if the client has disconnected.
     HoldRequest,
 }
 
 struct Rule {
     id: u64,
     matches: Box<dyn Fn(&Command) -> bool + Send>,
-    /// How many more that match go by before the one that is hit.
+    /// The number of matching commands still to let through.
     skip: usize,
     fault: Fault,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Progress {
-    /// The command was hit: for a fault of the reply, the reply has come.
+    /// The fault has happened. For a reply fault, this means that the reply has arrived.
     hit: bool,
     connection: u64,
     released: bool,
-    /// For a held request: the server has run it; for a held reply: it was written to the client.
+    /// The server has run the held request, or the held reply has been forwarded.
     passed: bool,
 }
 
 struct Connection {
     client: TcpStream,
-    /// Commands under way, in order: each with the rule that hit it.
+    /// The commands in flight, in order, each with the rule that matched it.
     pending: VecDeque<Option<(u64, Fault)>>,
 }
 
@@ -122,14 +122,14 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the state and tells all who wait for a change.
+    /// Updates the state and wakes all waiting threads.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let out = change(&mut self.state());
         self.changed.notify_all();
         out
     }
 
-    /// Blocks a thread of the proxy for as long as `while_true` says; no limit, as the test says when.
+    /// Blocks a proxy thread while the condition holds. There is no timeout, because the test is in control.
     fn block_while(&self, mut while_true: impl FnMut(&State) -> bool) {
         let state = self.state();
         drop(
@@ -139,7 +139,7 @@ impl Shared {
         );
     }
 
-    /// Blocks the test until `done`, for as long as its patience lasts.
+    /// Blocks the test until `done`. Panics after [`PATIENCE`].
     #[track_caller]
     fn wait_until(&self, what: &str, mut done: impl FnMut(&State) -> bool) {
         let state = self.state();
@@ -157,7 +157,7 @@ impl Shared {
     }
 }
 
-/// A link to a server. Faults are injected from the test's own thread; dropping it cuts all its connections.
+/// A proxy for one server. Dropping it closes all its connections.
 pub struct Proxy {
     port: u16,
     shared: Arc<Shared>,
@@ -170,19 +170,13 @@ impl std::fmt::Debug for Proxy {
 }
 
 impl Proxy {
-    /// Listens on a free port of the loopback and forwards to `upstream`, a port of the loopback.
-    ///
-    /// # Panics
-    /// If no port is free.
+    /// Listens on a free loopback port and forwards to the Redis server on the loopback port `upstream`.
     #[must_use]
     pub fn start(upstream: u16) -> Self {
         Self::start_with(upstream, Language::Redis)
     }
 
-    /// As [`start`](Self::start), for a server that speaks HTTP/1.1.
-    ///
-    /// # Panics
-    /// If no port is free.
+    /// Like [`start`](Self::start), for an HTTP/1.1 server.
     #[must_use]
     pub fn start_http(upstream: u16) -> Self {
         Self::start_with(upstream, Language::Http)
@@ -205,27 +199,27 @@ impl Proxy {
         Self { port, shared }
     }
 
-    /// The port it listens on.
+    /// The proxy's port.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The URL of the server by way of this link.
+    /// The Redis URL of the proxy.
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
-    /// All commands received from clients, in the order of their arrival, since the last [`forget`](Self::forget).
+    /// The commands received since the last [`forget`](Self::forget), in order of arrival.
     pub fn commands(&self) -> Vec<Command> {
         self.shared.state().log.clone()
     }
 
-    /// How many of the commands received from clients are like this.
+    /// The number of matching recorded commands.
     pub fn count(&self, mut like: impl FnMut(&Command) -> bool) -> usize {
         self.shared.state().log.iter().filter(|command| like(command)).count()
     }
 
-    /// How often clients sent something while nothing of theirs was under way: what they had to wait for.
+    /// How often a client sent data on a connection that had no command in flight.
     pub fn round_trips(&self) -> u64 {
         self.shared.state().round_trips
     }
@@ -240,7 +234,7 @@ impl Proxy {
         self.shared.state().connections.len()
     }
 
-    /// Forgets the commands, round trips and messages counted so far.
+    /// Clears the recorded commands, round trips and push messages.
     pub fn forget(&self) {
         let mut state = self.shared.state();
         state.log.clear();
@@ -248,10 +242,7 @@ impl Proxy {
         state.round_trips = 0;
     }
 
-    /// Waits until so many commands like this were received since the last [`forget`](Self::forget).
-    ///
-    /// # Panics
-    /// After [`PATIENCE`].
+    /// Waits until at least `count` recorded commands match.
     #[track_caller]
     pub fn wait_for(&self, count: usize, mut like: impl FnMut(&Command) -> bool) {
         self.shared.wait_until(&format!("{count} commands"), |state| {
@@ -259,12 +250,12 @@ impl Proxy {
         });
     }
 
-    /// Lets `fault` happen to the first command from now on that is like this, once.
+    /// Applies `fault` to the next matching command.
     pub fn inject(&self, fault: Fault, like: impl Fn(&Command) -> bool + Send + 'static) -> Injected {
         self.inject_nth(1, fault, like)
     }
 
-    /// Lets `fault` happen to the `nth` command from now on that is like this, counted from 1, once.
+    /// Applies `fault` to the `nth` matching command from now, counting from 1.
     pub fn inject_nth(
         &self,
         nth: usize,
@@ -281,28 +272,28 @@ impl Proxy {
         Injected { id, shared: Arc::clone(&self.shared) }
     }
 
-    /// Lets every reply of the server wait for so long before it is passed on.
+    /// Delays every reply.
     pub fn delay_replies(&self, delay: Duration) {
         self.shared.change(|state| state.delay = delay);
     }
 
-    /// A black hole, or not: connections are accepted and kept, and nothing goes through in either direction. What was
-    /// sent meanwhile goes through when it ends, as on a network that heals.
+    /// Simulates a partition. Connections are accepted and stay open, but no data flows. Pending data is
+    /// delivered when the partition ends.
     pub fn black_hole(&self, on: bool) {
         self.shared.change(|state| state.frozen = on);
     }
 
-    /// Closes new connections at once, or not. Those that are open are left alone.
+    /// Sets whether new connections are closed immediately. Open ones are not affected.
     pub fn refuse(&self, on: bool) {
         self.shared.change(|state| state.refusing = on);
     }
 
-    /// Forwards new connections to another port of the loopback.
+    /// Forwards new connections to another loopback port.
     pub fn set_upstream(&self, port: u16) {
         self.shared.change(|state| state.upstream = port);
     }
 
-    /// Cuts every open connection on the client's side; the server learns of it when all sent before has arrived.
+    /// Closes the client side of every connection. The server still receives everything sent before.
     pub fn cut_all(&self) {
         for connection in self.shared.state().connections.values() {
             let _ = connection.client.shutdown(Shutdown::Both);
@@ -314,14 +305,14 @@ impl Drop for Proxy {
     fn drop(&mut self) {
         self.shared.change(|state| state.closed = true);
         self.cut_all();
-        // Wakes the thread that accepts, which then ends.
+        // Wake the accepting thread so that it exits.
         let _ = TcpStream::connect(("127.0.0.1", self.port));
     }
 }
 
-/// A fault that waits for its command, or has hit it.
+/// A handle to an injected fault.
 #[derive(Clone)]
-#[must_use = "a test that does not look at its fault cannot know that it happened"]
+#[must_use = "check that the fault happened"]
 pub struct Injected {
     id: u64,
     shared: Arc<Shared>,
@@ -341,26 +332,19 @@ impl Injected {
         self.shared.state().progress.get(&self.id).copied().unwrap_or_default()
     }
 
-    /// Whether it has happened.
+    /// Whether the fault has happened.
     pub fn happened(&self) -> bool {
         self.progress().hit
     }
 
-    /// Waits until it has happened: for a fault of the reply, the server has run the command by then.
-    ///
-    /// # Panics
-    /// After [`PATIENCE`].
+    /// Waits until the fault has happened. For a reply fault, the server has run the command by then.
     #[track_caller]
     pub fn wait(&self) {
         self.shared
             .wait_until("the command that a fault was injected for", |state| state.progress[&self.id].hit);
     }
 
-    /// Lets go what is held, and waits until it was passed on: a request was run by the server, a reply was written to
-    /// the client.
-    ///
-    /// # Panics
-    /// After [`PATIENCE`], as when nothing was held.
+    /// Releases the held message. Waits until the server has run it or, for a reply, until it is forwarded.
     #[track_caller]
     pub fn release(&self) {
         self.shared.change(|state| {
@@ -368,10 +352,10 @@ impl Injected {
                 progress.released = true;
             }
         });
-        self.shared.wait_until("what was held to be passed on", |state| state.progress[&self.id].passed);
+        self.shared.wait_until("the held message to be forwarded", |state| state.progress[&self.id].passed);
     }
 
-    /// Cuts the client's side of the connection that was hit; what is held stays held.
+    /// Closes the client side of the affected connection. A held message stays held.
     pub fn cut_client(&self) {
         let connection = self.progress().connection;
         if let Some(connection) = self.shared.state().connections.get(&connection) {
@@ -388,7 +372,7 @@ fn accept(shared: &Arc<Shared>, client: TcpStream) {
     if refusing {
         return;
     }
-    // A server that is down refuses the client too, by closing the connection.
+    // If the server is down, close the client's connection.
     let Ok(server) = TcpStream::connect(("127.0.0.1", upstream)) else { return };
     let halves = (client.try_clone(), server.try_clone(), client.try_clone(), client.try_clone());
     let (Ok(client_reader), Ok(server_writer), Ok(client_writer), Ok(client_closer)) = halves else { return };
@@ -442,15 +426,15 @@ fn forward_requests(shared: &Shared, id: u64, mut client: TcpStream, server: &Tc
     }
 }
 
-/// What is to become of a command.
+/// What to do with a command.
 enum Meets {
     Nothing,
     Fault(u64, Fault),
-    /// Its connection was cut before it was read.
+    /// The connection was closed before the command was read.
     TheEnd,
 }
 
-/// Writes a command down and finds the fault that it is to meet.
+/// Records a command and matches it against the rules.
 fn note_request(shared: &Shared, id: u64, args: Vec<Vec<u8>>, first_of_chunk: bool) -> Meets {
     let command = Command { connection: id, args };
     shared.change(|state| {
@@ -477,7 +461,7 @@ fn note_request(shared: &Shared, id: u64, args: Vec<Vec<u8>>, first_of_chunk: bo
             if first_of_chunk && connection.pending.is_empty() {
                 state.round_trips += 1;
             }
-            // What subscribes is answered by messages, not by a reply.
+            // Subscription commands are confirmed by push messages instead of replies.
             if !command.name().contains("SUBSCRIBE") {
                 connection.pending.push_back(hit);
             }
@@ -522,7 +506,7 @@ fn forward_replies(shared: &Arc<Shared>, id: u64, mut server: &TcpStream, client
             if let Some((rule, Fault::HoldReply)) = hit {
                 shared.change(|state| state.progress.entry(rule).or_default().passed = true);
             }
-            // The server may still have to run what a fault holds back: its answers are taken in, for nobody.
+            // Keep reading replies without a client, because a held request may still have to run.
             client_gone |= written.is_err();
         }
     }
@@ -532,7 +516,7 @@ fn note_reply(shared: &Shared, id: u64) -> Option<(u64, Fault)> {
     shared.change(|state| {
         let hit = state.connections.get_mut(&id)?.pending.pop_front().flatten();
         if let Some((_, Fault::CutBeforeReply)) = hit {
-            // Commands of this connection that were read and not yet sent are lost with it.
+            // This also discards commands that were read but not yet forwarded.
             state.connections.remove(&id);
         }
         match hit {
@@ -556,7 +540,7 @@ mod tests {
         let server = RedisServer::start();
         let proxy = Proxy::start(server.port());
         let mut client = Client::connect(("127.0.0.1", proxy.port())).unwrap();
-        // Connected is not yet accepted: the reply shows that it is.
+        // A reply proves that the proxy has accepted the connection.
         client.call(&["PING"]).unwrap();
         proxy.forget();
         (server, proxy, client)
@@ -574,7 +558,7 @@ mod tests {
         let names: Vec<_> = proxy.commands().iter().map(Command::name).collect();
         assert_eq!((names, proxy.round_trips()), (vec!["SET".to_owned(), "GET".into()], 2));
         proxy.forget();
-        // Five in one go are one round trip: the server stands still so that none of them can come after a reply.
+        // Five pipelined commands are one round trip. Pause the server so that no reply comes between them.
         server.pause();
         for _ in 0..5 {
             client.send(&["incr", "n"]).unwrap();
@@ -590,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_cut_before_the_reply_has_run_the_command() {
+    fn cut_before_reply_runs_the_command() {
         let (server, proxy, mut client) = linked();
         let cut = proxy.inject_nth(2, Fault::CutBeforeReply, |command| command.name() == "SET");
         client.call(&["SET", "a", "1"]).unwrap();
@@ -601,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_cut_before_the_request_has_not() {
+    fn cut_before_request_does_not_run_the_command() {
         let (server, proxy, mut client) = linked();
         let cut = proxy.inject(Fault::CutBeforeRequest, |command| command.mentions("a"));
         assert!(client.call(&["SET", "a", "1"]).is_err());
@@ -610,7 +594,7 @@ mod tests {
     }
 
     #[test]
-    fn a_held_reply_comes_when_it_is_released() {
+    fn held_reply_arrives_when_released() {
         let (server, proxy, mut client) = linked();
         let held = proxy.inject(Fault::HoldReply, |_| true);
         client.send(&["SET", "a", "1"]).unwrap();
@@ -622,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn a_held_request_runs_after_its_connection_died() {
+    fn held_request_runs_after_its_connection_closed() {
         let (server, proxy, mut client) = linked();
         let late = proxy.inject(Fault::HoldRequest, |_| true);
         client.send(&["SET", "a", "late"]).unwrap();
@@ -637,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn a_black_hole_accepts_and_passes_nothing_until_it_heals() {
+    fn black_hole_delivers_pending_data_when_it_ends() {
         let (server, proxy, mut client) = linked();
         proxy.black_hole(true);
         let mut second = Client::connect(("127.0.0.1", proxy.port())).unwrap();

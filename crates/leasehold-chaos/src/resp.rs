@@ -1,4 +1,4 @@
-//! The Redis protocol, as far as tests need it: framing in both directions, and a client of a few lines.
+//! Minimal RESP, the Redis protocol: message framing and a blocking client.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -8,7 +8,7 @@ use std::time::Duration;
 /// A reply of a server.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// `+OK` and its like.
+    /// A simple string, such as `OK`.
     Simple(String),
     /// An error, with its code.
     Error(String),
@@ -16,12 +16,12 @@ pub enum Reply {
     Int(i64),
     /// Bytes, or null.
     Bulk(Option<Vec<u8>>),
-    /// A list, or null; maps and sets of RESP3 come as lists too.
+    /// An array, or null. RESP3 maps and sets are flattened into arrays.
     Array(Option<Vec<Reply>>),
 }
 
 impl fmt::Display for Reply {
-    /// As `redis-cli` prints into a pipe: one item a line, null as nothing.
+    /// Formats like `redis-cli` writing to a pipe: one item per line, and nothing for null.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Simple(text) | Self::Error(text) => f.write_str(text),
@@ -41,7 +41,7 @@ impl fmt::Display for Reply {
     }
 }
 
-/// The bytes of a command.
+/// Encodes a command.
 pub fn encode<A: AsRef<[u8]>>(args: &[A]) -> Vec<u8> {
     let mut out = format!("*{}\r\n", args.len()).into_bytes();
     for arg in args {
@@ -53,7 +53,7 @@ pub fn encode<A: AsRef<[u8]>>(args: &[A]) -> Vec<u8> {
     out
 }
 
-/// The line that begins at `from` without its end, and where the next begins; `None` if it is not whole yet.
+/// The line at `from` without its terminator and the offset of the next, or `None` if incomplete.
 fn line(bytes: &[u8], from: usize) -> Option<(&[u8], usize)> {
     let rest = bytes.get(from..)?;
     let end = rest.windows(2).position(|pair| pair == b"\r\n")?;
@@ -64,7 +64,7 @@ fn number(digits: &[u8]) -> i64 {
     std::str::from_utf8(digits).ok().and_then(|text| text.parse().ok()).unwrap_or(-1)
 }
 
-/// The first command in `bytes` and its length; `None` if it is not whole yet. Inline commands are one line.
+/// The first command in `bytes` and its length, or `None` if incomplete. Accepts inline commands.
 pub fn parse_command(bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
     let (first, mut at) = line(bytes, 0)?;
     if first.first() != Some(&b'*') {
@@ -85,7 +85,7 @@ pub fn parse_command(bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
     Some((args, at))
 }
 
-/// The first reply in `bytes` and its length; `None` if it is not whole yet.
+/// The first reply in `bytes` and its length, or `None` if incomplete.
 pub fn parse_reply(bytes: &[u8]) -> Option<(Reply, usize)> {
     let (first, at) = line(bytes, 0)?;
     let (kind, rest) = first.split_first()?;
@@ -119,7 +119,7 @@ pub fn parse_reply(bytes: &[u8]) -> Option<(Reply, usize)> {
     }
 }
 
-/// A connection for tests: one command at a time, no more.
+/// A blocking Redis connection.
 #[derive(Debug)]
 pub struct Client {
     stream: TcpStream,
@@ -127,7 +127,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects; every later read and write ends after [`PATIENCE`](crate::PATIENCE).
+    /// Connects. Reads and writes time out after [`PATIENCE`](crate::PATIENCE).
     pub fn connect(address: impl ToSocketAddrs) -> io::Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
@@ -141,7 +141,7 @@ impl Client {
         self.stream.write_all(&encode(args))
     }
 
-    /// Takes the next reply, waiting for at most this long.
+    /// Reads the next reply, with a custom timeout.
     pub fn receive_within(&mut self, patience: Duration) -> io::Result<Reply> {
         self.stream.set_read_timeout(Some(patience))?;
         let mut chunk = [0; 16 * 1024];
@@ -157,7 +157,7 @@ impl Client {
         }
     }
 
-    /// Sends a command and takes its reply.
+    /// Sends a command and reads its reply.
     pub fn call<A: AsRef<[u8]>>(&mut self, args: &[A]) -> io::Result<Reply> {
         self.send(args)?;
         self.receive_within(crate::PATIENCE)
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_whole_or_not_there() {
+    fn command_is_parsed_only_when_complete() {
         let bytes = encode(&["SET", "a\r\nb", ""]);
         for cut in 0..bytes.len() {
             assert_eq!(parse_command(&bytes[..cut]), None, "cut at {cut}");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_is_whole_or_not_there() {
+    fn reply_is_parsed_only_when_complete() {
         let bytes = b"*4\r\n:7\r\n$3\r\nabc\r\n*1\r\n$-1\r\n%1\r\n+k\r\n_\r\n";
         for cut in 0..bytes.len() {
             assert_eq!(parse_reply(&bytes[..cut]), None, "cut at {cut}");

@@ -1,4 +1,4 @@
-//! A master, its replicas and the sentinels that watch over them, as real processes.
+//! A real Redis Sentinel deployment: a master, its replicas and the sentinels.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use crate::servers::{Builder, RedisServer};
 use crate::within;
 
-/// The name by which the sentinels of these tests know the master.
+/// The master's name in the sentinels' configuration.
 pub const MASTER: &str = "mymaster";
 
-/// How long sentinels may take to put all in order: when the machine stood still for two seconds they mistrust their clock
-/// and do nothing for half a minute ("tilt").
+/// The timeout for sentinels to converge. After a stall of two seconds they enter TILT mode and do nothing
+/// for 30 s.
 const SETTLES_WITHIN: Duration = Duration::from_secs(150);
 
-/// How such a deployment is to be started.
+/// Options for a [`Deployment`].
 #[derive(Clone, Debug)]
 pub struct Layout {
     replicas: usize,
@@ -26,8 +26,8 @@ pub struct Layout {
 }
 
 impl Default for Layout {
-    /// Two replicas, three sentinels of which two must agree, and a second and a half of silence to call a master down. (Less
-    /// makes sentinels mistrust each new master: they wait a second before they connect to it.)
+    /// Two replicas, and three sentinels with a quorum of two. A master is down after 1.5 s of silence. With
+    /// less, sentinels would suspect every new master, because they wait a second before connecting to it.
     fn default() -> Self {
         Self {
             replicas: 2,
@@ -42,45 +42,42 @@ impl Default for Layout {
 }
 
 impl Layout {
-    /// Adds arguments for the master and its replicas, as on the command line of the server.
+    /// Adds server arguments for the master and its replicas.
     #[must_use]
     pub fn args<A: Into<String>>(mut self, args: impl IntoIterator<Item = A>) -> Self {
         self.args.extend(args.into_iter().map(Into::into));
         self
     }
 
-    /// Asks the clients of the sentinels for this password.
+    /// Makes the sentinels require this password.
     #[must_use]
     pub fn sentinel_password(mut self, password: &str) -> Self {
         self.sentinel_password = Some(password.into());
         self
     }
 
-    /// Adds a user of the sentinels by its rule, as in `ACL SETUSER`.
+    /// Adds a user to the sentinels, with a rule as in `ACL SETUSER`.
     #[must_use]
     pub fn sentinel_user(mut self, rule: &str) -> Self {
         self.sentinel_user = Some(rule.into());
         self
     }
 
-    /// Gives each server a wall clock of its own, moved by [`RedisServer::set_clock_offset`]; needs `cc`.
+    /// Enables [`RedisServer::set_clock_offset`] on each server. Requires `cc`.
     #[must_use]
     pub fn own_clocks(mut self) -> Self {
         self.own_clocks = true;
         self
     }
 
-    /// Has so many sentinels watch.
+    /// Sets the number of sentinels.
     #[must_use]
     pub fn sentinels(mut self, count: usize) -> Self {
         self.sentinels = count;
         self
     }
 
-    /// Starts one sentinel alone, that takes the server on this port of the loopback for the master.
-    ///
-    /// # Panics
-    /// If it does not come up.
+    /// Starts a single sentinel that monitors the master on this loopback port.
     #[track_caller]
     #[must_use]
     pub fn watching(&self, master: u16) -> RedisServer {
@@ -88,15 +85,12 @@ impl Layout {
     }
 
     fn server(&self) -> Builder {
-        // Replicas that come back or change their master shall not wait for each other.
+        // Frequent pings help replicas catch up quickly after a restart or failover.
         let server = RedisServer::builder().args(["--repl-ping-replica-period", "1"]).args(self.args.clone());
         if self.own_clocks { server.own_clock() } else { server }
     }
 
-    /// Starts it, and returns when every sentinel knows every server and every other sentinel.
-    ///
-    /// # Panics
-    /// If a program is missing or does not come up.
+    /// Starts the deployment and waits until it has [settled](Deployment::settle).
     #[track_caller]
     #[must_use]
     pub fn start(self) -> Deployment {
@@ -137,33 +131,30 @@ impl Layout {
     }
 }
 
-/// A master with replicas, and its sentinels.
+/// A master with its replicas and sentinels, all killed on drop.
 #[derive(Debug)]
 pub struct Deployment {
-    /// All that hold data; any of them may be the master. Killed with this.
+    /// The data servers. Any of them may be the master.
     pub servers: Vec<RedisServer>,
-    /// All that watch.
+    /// The sentinels.
     pub sentinels: Vec<RedisServer>,
 }
 
 impl Deployment {
-    /// Starts one as [`Layout::default`] says.
+    /// Starts a deployment with [`Layout::default`].
     #[track_caller]
     #[must_use]
     pub fn start() -> Self {
         Layout::default().start()
     }
 
-    /// The URL of the master by way of all sentinels.
+    /// The store URL with all sentinels.
     pub fn url(&self) -> String {
         let ports: Vec<_> = self.sentinels.iter().map(RedisServer::port).collect();
         url_by(&ports)
     }
 
-    /// Which of the servers a sentinel calls the master.
-    ///
-    /// # Panics
-    /// If the sentinel does not answer, or names a stranger.
+    /// The index of the master according to this sentinel.
     #[track_caller]
     pub fn master_by(&self, sentinel: usize) -> usize {
         let answer = self.sentinels[sentinel].cli(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER]);
@@ -172,18 +163,17 @@ impl Deployment {
         known.unwrap_or_else(|| panic!("sentinel {sentinel} names {answer}"))
     }
 
-    /// Which of the servers is the master, by the first sentinel.
+    /// The index of the master according to the first sentinel.
     #[track_caller]
     pub fn master(&self) -> usize {
         self.master_by(0)
     }
 
-    /// Waits until every sentinel knows of all others and has seen for itself that all replicas are replicas, which are linked to the
-    /// master. (A sentinel looks at a replica every ten seconds. One that still takes an old master for a master makes it a replica by
-    /// itself, also when the others have just promoted it: then nobody is the master until they notice, half a minute later.)
+    /// Waits until every sentinel knows the others and has seen each replica report its role, and all
+    /// replicas are connected.
     ///
-    /// # Panics
-    /// If that does not come about.
+    /// A sentinel polls a replica every ten seconds. If it still sees a former master as a master, it demotes
+    /// that server even if the others have just promoted it, which leaves no master for 30 s.
     #[track_caller]
     pub fn settle(&self) {
         for (number, sentinel) in self.sentinels.iter().enumerate() {
@@ -213,11 +203,8 @@ impl Deployment {
         });
     }
 
-    /// Waits until a sentinel names another master than `old`, which then is one; returns which, and when that was seen. (The
-    /// server itself was made a master up to a second before: sentinels look at it once a second.)
-    ///
-    /// # Panics
-    /// If that does not come about.
+    /// Waits until a sentinel reports a master other than `old`. Returns its index and the time of the
+    /// report, which is up to a second after the promotion.
     #[track_caller]
     pub fn promoted(&self, old: usize) -> (usize, Instant) {
         let mut new = None;
@@ -227,15 +214,11 @@ impl Deployment {
             new = running.iter().map(|number| self.master_by(*number)).find(|master| *master != old);
             new.is_some()
         });
-        (new.expect("one was found"), Instant::now())
+        (new.expect("the wait succeeded"), Instant::now())
     }
 
-    /// Has the sentinels make another server the master, with both running; returns which. (They give a failover up if the
-    /// server that they chose does not tell them in time that it is the master, as one may that was made a replica just before: then
-    /// they are asked again, as an operator would.)
-    ///
-    /// # Panics
-    /// If they refuse, or it does not come about.
+    /// Forces a failover while the master is running, and returns the new master's index. Retries if the
+    /// sentinels abort it, which happens when a newly demoted server is slow to confirm its promotion.
     #[track_caller]
     pub fn fail_over(&self) -> usize {
         let old = self.master();
@@ -244,7 +227,7 @@ impl Deployment {
             let is_under_way =
                 |(key, value): &(String, String)| key == "flags" && value.contains("failover_in_progress");
             if self.master() == old && !facts.iter().any(is_under_way) {
-                // Refused if it has begun meanwhile.
+                // Fails harmlessly if a failover has just started.
                 self.sentinels[0].cli(&["SENTINEL", "FAILOVER", MASTER]);
             }
             (0..self.sentinels.len()).any(|number| self.master_by(number) != old)
@@ -252,12 +235,12 @@ impl Deployment {
         self.promoted(old).0
     }
 
-    /// Whether a server calls itself a replica just now.
+    /// Whether the server currently reports itself as a replica.
     pub fn is_replica(&self, number: usize) -> bool {
         self.servers[number].ask(&["ROLE"]).starts_with("slave")
     }
 
-    /// Starts a killed server again, on its port, as an operator would: with the settings it had at first.
+    /// Restarts a killed server with its original port and settings.
     #[track_caller]
     pub fn revive(&mut self, number: usize) {
         self.servers[number].restart();
@@ -266,7 +249,7 @@ impl Deployment {
 
 impl Drop for Deployment {
     fn drop(&mut self) {
-        // Without their own words nobody can tell what went wrong in a test.
+        // The logs help to diagnose a failed test.
         if std::thread::panicking() {
             for (number, server) in self.servers.iter().enumerate() {
                 println!("server {number}, port {}:\n{}", server.port(), server.printed());
@@ -278,23 +261,23 @@ impl Drop for Deployment {
     }
 }
 
-/// The URL of the master by way of sentinels on these ports of the loopback.
+/// The store URL for sentinels on these loopback ports.
 pub fn url_by(ports: &[u16]) -> String {
     let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     format!("redis+sentinel://{}/{MASTER}", hosts.join(","))
 }
 
-/// The pairs of an answer that lists names and values in turn.
+/// Parses a reply of alternating names and values.
 fn fields(text: &str) -> Vec<(String, String)> {
     let lines: Vec<_> = text.lines().collect();
     lines.chunks(2).filter(|pair| pair.len() == 2).map(|pair| (pair[0].into(), pair[1].into())).collect()
 }
 
-/// Writes what a sentinel is configured by into its folder, where it also keeps what it learns.
+/// Writes a sentinel's configuration file unless it exists, because the sentinel also keeps its state there.
 pub(crate) fn write_conf(folder: &std::path::Path, conf: &str) -> std::path::PathBuf {
     let path = folder.join("sentinel.conf");
     if !path.exists() {
-        fs::write(&path, conf).expect("a file in a folder of ours");
+        fs::write(&path, conf).expect("the temporary directory is writable");
     }
     path
 }
@@ -305,7 +288,7 @@ mod tests {
     use crate::eventually;
 
     #[test]
-    fn a_killed_master_is_replaced_and_comes_back_as_a_replica() {
+    fn killed_master_is_replaced_and_returns_as_a_replica() {
         let mut deployment = Deployment::start();
         let old = deployment.master();
         deployment.servers[old].kill9();
@@ -313,6 +296,6 @@ mod tests {
         assert!(deployment.servers[new].cli(&["ROLE"]).starts_with("master"));
         deployment.revive(old);
         eventually("the old master is a replica", || deployment.is_replica(old));
-        eventually("the first sentinel has heard of it", || deployment.master() == new);
+        eventually("the first sentinel knows the new master", || deployment.master() == new);
     }
 }

@@ -1,4 +1,4 @@
-//! Real servers: each on a free port of the loopback, in a folder of its own, gone with the test that started it.
+//! Real Redis and Valkey servers.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Read};
@@ -17,16 +17,16 @@ use crate::sentinel::write_conf;
 use crate::wall_clock::WallClock;
 use crate::{PATIENCE, tls};
 
-/// The servers that `scripts/install-test-tools` unpacks beside the system's, by the names that [`Builder::program`] takes.
+/// The servers that `scripts/install-test-tools` installs, as names for [`Builder::program`].
 pub const NEWER: [&str; 3] = ["valkey-8", "redis-8", "valkey-9"];
 
-/// The program that tests start as long as they ask for no other: what `LEASEHOLD_TEST_REDIS_SERVER` names, one of [`NEWER`]
-/// or any other as [`Builder::program`] takes it; without that `redis-server`.
+/// The default server binary: `LEASEHOLD_TEST_REDIS_SERVER`, interpreted as by [`Builder::program`], or else
+/// `redis-server`.
 pub fn default_program() -> String {
     program_named(&std::env::var("LEASEHOLD_TEST_REDIS_SERVER").unwrap_or_else(|_| "redis-server".into()))
 }
 
-/// What to start for a name: of [`NEWER`] the path, else the name itself.
+/// Resolves a name in [`NEWER`] to its path. Other names are returned unchanged.
 fn program_named(name: &str) -> String {
     if !NEWER.contains(&name) {
         return name.into();
@@ -35,7 +35,6 @@ fn program_named(name: &str) -> String {
     tools.join(name).to_string_lossy().into_owned()
 }
 
-/// How to get a program that is missing.
 fn how_to_get(program: &str) -> &'static str {
     if program.contains("test-tools") {
         "run scripts/install-test-tools"
@@ -46,7 +45,7 @@ fn how_to_get(program: &str) -> &'static str {
     }
 }
 
-/// How a server is to be started. Without options: no password, nothing saved, port only.
+/// Options for a server. By default it has no password or persistence and listens only on a TCP port.
 #[derive(Clone, Debug)]
 pub struct Builder {
     program: String,
@@ -55,84 +54,81 @@ pub struct Builder {
     unix_socket: bool,
     tls: bool,
     own_clock: bool,
-    /// What it is configured by, if it is a sentinel.
+    /// The configuration, if this is a sentinel.
     sentinel: Option<String>,
 }
 
 impl Builder {
-    /// Adds arguments as on the command line of the server: `["--appendonly", "yes"]`.
+    /// Adds server arguments, such as `["--appendonly", "yes"]`.
     #[must_use]
     pub fn args<A: Into<String>>(mut self, args: impl IntoIterator<Item = A>) -> Self {
         self.args.extend(args.into_iter().map(Into::into));
         self
     }
 
-    /// Starts another program that takes the same arguments: one of [`NEWER`], or whatever the path or name leads to.
+    /// Selects the binary: one of [`NEWER`], or the name or path of a compatible server.
     #[must_use]
     pub fn program(mut self, program: &str) -> Self {
         self.program = program_named(program);
         self
     }
 
-    /// Asks the default user for this password.
+    /// Requires this password for the default user.
     #[must_use]
     pub fn requirepass(mut self, password: &str) -> Self {
         self.password = Some(password.into());
         self.args(["--requirepass", password])
     }
 
-    /// Runs it as a sentinel, by this configuration. Other options are the server's, not a sentinel's.
+    /// Runs a sentinel with this configuration. The other server options do not apply.
     #[must_use]
     pub fn sentinel(mut self, conf: String) -> Self {
         self.sentinel = Some(conf);
         self
     }
 
-    /// Logs in with this password, which the server asks for by its configuration.
+    /// Sets the password for the test's connections, if the configuration file already requires one.
     #[must_use]
     pub(crate) fn password_is(mut self, password: &str) -> Self {
         self.password = Some(password.into());
         self
     }
 
-    /// Adds a user by its rule, as in `ACL SETUSER`: `"app on >secret ~* &* +@all"`.
+    /// Adds a user with a rule as in `ACL SETUSER`, such as `app on >secret ~* &* +@all`.
     #[must_use]
     pub fn user(self, rule: &str) -> Self {
         let words = rule.split_whitespace().map(String::from).collect::<Vec<_>>();
         self.args(["--user".to_owned()]).args(words)
     }
 
-    /// Listens on a unix socket too: [`RedisServer::socket`].
+    /// Also listens on the Unix socket [`RedisServer::socket`].
     #[must_use]
     pub fn unix_socket(mut self) -> Self {
         self.unix_socket = true;
         self
     }
 
-    /// Listens with TLS on a port of its own too: [`RedisServer::tls_port`].
+    /// Also serves TLS, on [`RedisServer::tls_port`].
     #[must_use]
     pub fn tls(mut self) -> Self {
         self.tls = true;
         self
     }
 
-    /// Follows the server on this port of the loopback.
+    /// Replicates the server on this loopback port.
     #[must_use]
     pub fn replica_of(self, port: u16) -> Self {
         self.args(["--replicaof".to_owned(), "127.0.0.1".to_owned(), port.to_string()])
     }
 
-    /// Gives the server a wall clock of its own, moved by [`RedisServer::set_clock_offset`]; needs `cc`.
+    /// Enables [`RedisServer::set_clock_offset`]. Requires `cc`.
     #[must_use]
     pub fn own_clock(mut self) -> Self {
         self.own_clock = true;
         self
     }
 
-    /// Starts it and waits until it serves.
-    ///
-    /// # Panics
-    /// If the program is missing, with the line that gets it, or does not come up, with what it printed.
+    /// Starts the server and waits until it is ready.
     #[track_caller]
     pub fn start(self) -> RedisServer {
         RedisServer::start_with(self)
@@ -150,7 +146,7 @@ pub struct RedisServer {
     process: Option<(Process, Arc<Output>)>,
 }
 
-/// What a server printed.
+/// A server's log.
 #[derive(Debug, Default)]
 struct Output {
     state: Mutex<Printed>,
@@ -169,7 +165,7 @@ impl Output {
         std::thread::spawn(move || {
             for line in BufReader::new(printed).lines().map_while(Result::ok) {
                 let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-                // A sentinel says its id instead, when it serves.
+                // A sentinel logs its ID instead of a ready message.
                 state.ready |=
                     line.contains("Ready to accept connections") || line.contains("Sentinel ID is");
                 state.last_lines.push_back(line);
@@ -183,7 +179,7 @@ impl Output {
         });
     }
 
-    /// Whether it came up; if not, what it printed.
+    /// Waits for the ready message. Returns the log on failure.
     fn wait_until_ready(&self) -> Result<(), String> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let (state, timeout) = self
@@ -214,7 +210,7 @@ impl RedisServer {
         }
     }
 
-    /// Starts a server without options.
+    /// Starts a server with the default options.
     #[must_use]
     #[track_caller]
     pub fn start() -> Self {
@@ -297,148 +293,130 @@ impl RedisServer {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     }
 
-    /// The port of the loopback it listens on.
+    /// The plaintext port.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The port it speaks TLS on, if started so; the certificate is by [`ca_certificate`](Self::ca_certificate).
+    /// The TLS port, if TLS is enabled.
     pub fn tls_port(&self) -> u16 {
         self.tls_port
     }
 
-    /// The file with the certificate of the authority, if started with TLS.
+    /// The CA certificate, if TLS is enabled.
     pub fn ca_certificate(&self) -> PathBuf {
         self.folder.path().join("ca.crt")
     }
 
-    /// The unix socket, if started with one.
+    /// The Unix socket, if enabled.
     pub fn socket(&self) -> PathBuf {
         self.folder.path().join("redis.sock")
     }
 
-    /// The folder it runs in.
+    /// The working directory.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// Its URL, without any password.
+    /// The store URL, without a password.
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
-    /// Its process id.
-    ///
-    /// # Panics
-    /// If it does not run.
+    /// The ID of the running process.
     pub fn pid(&self) -> u32 {
         self.running().pid()
     }
 
     fn running(&self) -> &Process {
-        &self.process.as_ref().expect("the server runs").0
+        &self.process.as_ref().expect("the server is running").0
     }
 
-    /// The last lines that it printed.
+    /// The last lines of the log.
     pub fn printed(&self) -> String {
-        let Some((_, output)) = &self.process else { return "it does not run\n".into() };
+        let Some((_, output)) = &self.process else { return "not running\n".into() };
         let state = output.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.last_lines.iter().fold(String::new(), |all, line| all + line + "\n")
     }
 
-    /// Whether it was started and not killed since.
+    /// Whether the server has not been stopped or killed since it was last started.
     pub fn is_running(&self) -> bool {
         self.process.is_some()
     }
 
-    /// Stops it as an operator would (SIGTERM: it saves, if it saves at all), and waits for its end.
+    /// Sends SIGTERM, on which the server saves its data if configured to, and waits for the exit.
     pub fn stop(&mut self) {
-        self.process.take().expect("the server runs").0.end_by(Signal::TERM);
+        self.process.take().expect("the server is running").0.end_by(Signal::TERM);
     }
 
-    /// Kills it, and waits for its end.
+    /// Sends SIGKILL and waits for the exit.
     pub fn kill9(&mut self) {
         if let Some((process, _)) = self.process.take() {
             process.kill();
         }
     }
 
-    /// Starts it again on the same port and in the same folder, killing it first if it runs.
-    ///
-    /// # Panics
-    /// If it does not come up.
+    /// Kills the server if it is running and restarts it with the same port and directory.
     #[track_caller]
     pub fn restart(&mut self) {
         self.kill9();
         if let Err(printed) = self.launch() {
-            panic!("the server did not come up again:\n{printed}");
+            panic!("the server failed to restart:\n{printed}");
         }
     }
 
-    /// As [`restart`](Self::restart), and returns as soon as it takes connections: it may be loading its data still.
+    /// Like [`restart`](Self::restart), but returns once the port is open. The server may still be loading.
     #[track_caller]
     pub fn restart_without_waiting(&mut self) {
         self.kill9();
         if let Err(printed) = self.launch_without_waiting() {
             panic!("the server did not start again: {printed}");
         }
-        crate::eventually("the server takes connections", || {
+        crate::eventually("the server accepts connections", || {
             TcpStream::connect(("127.0.0.1", self.port)).is_ok()
         });
     }
 
-    /// Stops the process where it stands (SIGSTOP), until [`resume`](Self::resume); returns when all its threads stand.
+    /// Sends SIGSTOP and waits until all threads have stopped.
     pub fn pause(&self) {
         self.running().pause();
     }
 
-    /// Lets a paused process go on (SIGCONT).
+    /// Sends SIGCONT.
     pub fn resume(&self) {
         self.running().resume();
     }
 
-    /// Moves the server's wall clock by so many microseconds from the true time, at once.
-    ///
-    /// # Panics
-    /// If it was not started with [`Builder::own_clock`].
+    /// Sets the offset of the server's wall clock from real time. Requires [`Builder::own_clock`].
     pub fn set_clock_offset(&self, microseconds: i64) {
         self.wall_clock.as_ref().expect("started with own_clock").set_offset(microseconds);
     }
 
-    /// A connection to it, logged in as the default user.
-    ///
-    /// # Panics
-    /// If it cannot be reached.
+    /// Opens a connection as the default user.
     #[track_caller]
     pub fn connect(&self) -> Client {
-        let mut client = Client::connect(("127.0.0.1", self.port)).expect("the server takes connections");
+        let mut client = Client::connect(("127.0.0.1", self.port)).expect("the server accepts connections");
         if let Some(password) = &self.builder.password {
-            let reply = client.call(&["AUTH", password]).expect("the server answers");
+            let reply = client.call(&["AUTH", password]).expect("the server replies");
             assert_eq!(reply, Reply::Simple("OK".into()), "AUTH");
         }
         client
     }
 
-    /// The reply to one command, on a connection of its own.
-    ///
-    /// # Panics
-    /// If the server cannot be reached or does not answer. An error is a reply.
+    /// Runs a command on a new connection. An error reply is returned like any other.
     #[track_caller]
     pub fn command<A: AsRef<[u8]>>(&self, args: &[A]) -> Reply {
-        self.connect().call(args).expect("the server answers")
+        self.connect().call(args).expect("the server replies")
     }
 
-    /// As [`cli`](Self::cli), or nothing if the connection ended before the reply: sentinels end those of a server whose part they
-    /// change.
+    /// Like [`cli`](Self::cli), but returns an empty string if the connection fails. Sentinels disconnect a
+    /// server's clients when they change its role.
     pub fn ask(&self, args: &[&str]) -> String {
         let reply = Client::connect(("127.0.0.1", self.port)).and_then(|mut client| client.call(args));
         reply.map_or_else(|_| String::new(), |reply| reply.to_string())
     }
 
-    /// The reply to one command as text, as `redis-cli` prints it into a pipe.
-    ///
-    /// # Panics
-    /// As [`command`](Self::command).
+    /// Runs a command and formats its reply like `redis-cli`.
     #[track_caller]
     pub fn cli(&self, args: &[&str]) -> String {
         self.command(args).to_string()
@@ -451,20 +429,17 @@ impl Drop for RedisServer {
     }
 }
 
-/// A port of the loopback that was free a moment ago.
-///
-/// # Panics
-/// If there is none.
+/// A loopback port that was free a moment ago.
 pub fn free_port() -> u16 {
-    // Below the range from which connections take theirs: those would take it again before a server has it. Each port once, and each
-    // process begins elsewhere.
+    // Stay below the ephemeral range, where an outgoing connection could take the port first. Each process
+    // starts at a different offset and tries each port once.
     const FIRST: u32 = 10_240;
     const COUNT: u32 = 22_000;
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let begin = std::process::id().wrapping_mul(7_919);
     let mut ports = (0..COUNT).map(|_| {
         let next = begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % COUNT;
-        u16::try_from(FIRST + next).expect("it is small")
+        u16::try_from(FIRST + next).expect("the range fits in u16")
     });
     ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a free port")
 }
@@ -474,7 +449,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_comes_up_forgets_by_default_and_keeps_its_port() {
+    fn restart_keeps_the_port_and_loses_the_data_by_default() {
         let mut server = RedisServer::start();
         assert_eq!(server.cli(&["SET", "a", "1"]), "OK");
         let (port, pid) = (server.port(), server.pid());
@@ -486,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_appends_remembers_after_kill_9() {
+    fn append_only_server_keeps_its_data_after_a_kill() {
         let mut server =
             RedisServer::builder().args(["--appendonly", "yes", "--appendfsync", "always"]).start();
         server.cli(&["SET", "a", "1"]);
@@ -495,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn a_paused_server_answers_only_when_resumed() {
+    fn paused_server_replies_only_when_resumed() {
         let server = RedisServer::start();
         let mut client = server.connect();
         server.pause();
@@ -506,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn passwords_and_users_are_asked_for() {
+    fn passwords_and_acls_are_enforced() {
         let server = RedisServer::builder().requirepass("open").user("app on >secret ~app:* +get").start();
         let mut stranger = Client::connect(("127.0.0.1", server.port())).unwrap();
         assert!(stranger.call(&["GET", "a"]).unwrap().to_string().starts_with("NOAUTH"));
@@ -516,16 +491,16 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_follows() {
+    fn replica_follows_its_master() {
         let master = RedisServer::start();
         let replica = RedisServer::builder().replica_of(master.port()).start();
         master.cli(&["SET", "a", "1"]);
-        crate::eventually("the replica has it", || replica.cli(&["GET", "a"]) == "1");
+        crate::eventually("the key is replicated", || replica.cli(&["GET", "a"]) == "1");
         assert!(replica.cli(&["SET", "a", "2"]).starts_with("READONLY"));
     }
 
     #[test]
-    fn the_clock_of_a_server_can_be_moved_while_it_runs() {
+    fn clock_can_be_moved_while_the_server_runs() {
         let server = RedisServer::builder().own_clock().start();
         let seconds = || server.cli(&["TIME"]).lines().next().unwrap().parse::<i64>().unwrap();
         server.cli(&["SET", "a", "1", "EX", "60"]);
@@ -535,7 +510,7 @@ mod tests {
         assert_eq!(server.cli(&["EXISTS", "a"]), "1");
         server.set_clock_offset(3600 * 1_000_000 + 1);
         assert!((3600..3700).contains(&(seconds() - before)));
-        assert_eq!(server.cli(&["EXISTS", "a"]), "0", "a server expires by its wall clock");
+        assert_eq!(server.cli(&["EXISTS", "a"]), "0", "keys expire by the wall clock");
     }
 
     #[test]
@@ -559,19 +534,19 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "apt-get install -y redis-server")]
-    fn a_missing_program_says_how_to_get_it() {
+    fn missing_program_has_an_install_hint() {
         let _ = RedisServer::builder().program("no-such-server").start();
     }
 
     #[test]
     #[should_panic(expected = "run scripts/install-test-tools")]
-    fn a_missing_newer_server_says_how_to_get_it() {
+    fn missing_newer_server_has_an_install_hint() {
         let nowhere = NEWER[0].replace("valkey", "test-tools/valkey");
         let _ = RedisServer::builder().program(&nowhere).start();
     }
 
     #[test]
-    fn the_newer_servers_are_what_they_are_called() {
+    fn newer_servers_report_the_expected_versions() {
         for name in NEWER {
             let server = RedisServer::builder().program(name).start();
             let info = server.cli(&["INFO", "server"]);
@@ -581,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_server_is_gone() {
+    fn dropped_server_is_killed() {
         let server = RedisServer::start();
         let port = server.port();
         drop(server);

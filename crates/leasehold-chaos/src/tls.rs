@@ -1,4 +1,4 @@
-//! A certificate authority of the day, and a server certificate by it, made by the `openssl` command.
+//! A short-lived certificate authority and a server certificate, generated with `openssl`.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +7,7 @@ use std::process::Command;
 pub(crate) fn make_certificates(folder: &Path) {
     let extensions = "subjectAltName=IP:127.0.0.1,DNS:localhost\n\
                       basicConstraints=CA:FALSE\nextendedKeyUsage=serverAuth,clientAuth\n";
-    std::fs::write(folder.join("extensions"), extensions).expect("the temporary folder can be written");
+    std::fs::write(folder.join("extensions"), extensions).expect("the temporary directory is writable");
     let new_key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"];
     let authority =
         ["req", "-x509", "-days", "2", "-subj", "/CN=test authority", "-keyout", "ca.key", "-out", "ca.crt"];

@@ -1,6 +1,6 @@
-/* Preloaded into a server: its wall clock is off by the microseconds that stand in the file $WALL_CLOCK_OFFSET.
- * Only the wall clock: timers and intervals go on by the monotonic clock, as after a step of a real clock.
- * (libfaketime would do, but it and the jemalloc of redis-server call each other until neither comes up.) */
+/* A preload library that shifts the wall clock by the microseconds in the file $WALL_CLOCK_OFFSET.
+ * The monotonic clock is not affected, as with a real clock step.
+ * libfaketime is not an option: it and redis-server's jemalloc call each other recursively at start-up. */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <stdint.h>

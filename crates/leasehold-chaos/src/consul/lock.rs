@@ -5,15 +5,12 @@ use std::process::{Child, Command, Stdio};
 use super::{ConsulAgent, MASTER_TOKEN, program};
 use crate::{PATIENCE, process, within};
 
-/// A `consul lock` that runs a command while it holds the lock; killed when dropped.
+/// A `consul lock` process, killed on drop.
 #[derive(Debug)]
 pub struct ConsulLock(Child);
 
 impl ConsulLock {
-    /// Starts `consul lock NAME COMMAND`; more options of `consul lock` come before them.
-    ///
-    /// # Panics
-    /// If it cannot be started.
+    /// Starts `consul lock OPTIONS NAME COMMAND`.
     #[track_caller]
     pub fn start(agent: &ConsulAgent, options: &[&str], name: &str, command: &str) -> Self {
         let address = agent.http_address();
@@ -26,21 +23,18 @@ impl ConsulLock {
         Self(child.unwrap_or_else(|error| panic!("setpriv: {error}: apt-get install -y util-linux")))
     }
 
-    /// Kills `consul lock` itself (SIGKILL): it releases nothing, and the command that it started may live on.
+    /// Kills `consul lock` without letting it release. Its command may keep running.
     pub fn kill9(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 
-    /// Whether it has ended, and how.
+    /// The exit status, if the process has exited.
     pub fn ended(&mut self) -> Option<std::process::ExitStatus> {
         self.0.try_wait().ok().flatten()
     }
 
-    /// Waits for its end; its status.
-    ///
-    /// # Panics
-    /// After [`PATIENCE`] and as long again.
+    /// Waits for the exit, for up to twice [`PATIENCE`].
     #[track_caller]
     pub fn end(mut self) -> std::process::ExitStatus {
         let mut status = None;
@@ -48,7 +42,7 @@ impl ConsulLock {
             status = self.ended();
             status.is_some()
         });
-        status.expect("it ended")
+        status.expect("the process exited")
     }
 }
 
@@ -68,9 +62,9 @@ mod tests {
         let lock = ConsulLock::start(&agent, &[], "job", "true");
         assert!(lock.end().success());
         let mut lock = ConsulLock::start(&agent, &[], "job", "sleep 60");
-        crate::eventually("it holds", || agent.session_of("job/.lock").is_some());
+        crate::eventually("the lock is held", || agent.session_of("job/.lock").is_some());
         lock.kill9();
-        let session = agent.session_of("job/.lock").expect("nobody released it");
+        let session = agent.session_of("job/.lock").expect("the lock is still held");
         agent.destroy_session(&session);
         assert_eq!(agent.session_of("job/.lock"), None);
     }

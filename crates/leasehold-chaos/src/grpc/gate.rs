@@ -1,4 +1,4 @@
-//! A connection through which nothing goes while a switch says so.
+//! A TCP stream whose reads and writes can be suspended.
 
 use std::io;
 use std::pin::Pin;
@@ -14,7 +14,7 @@ struct State {
     waiting: Vec<Waker>,
 }
 
-/// Opens and closes all gates that were made with it.
+/// Opens and closes all gates created with it.
 #[derive(Clone, Default)]
 pub(super) struct Switch(Arc<Mutex<State>>);
 

@@ -1,9 +1,8 @@
-//! The framing of what goes over a link.
+//! Message framing for the protocols that the proxy supports.
 
 use crate::http;
 use crate::resp::{Reply, parse_command, parse_reply};
 
-/// What is spoken over a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Language {
     #[default]
@@ -12,7 +11,7 @@ pub(super) enum Language {
 }
 
 impl Language {
-    /// The first command in `bytes` and its length; `None` if it is not whole yet.
+    /// The first command in `bytes` and its length, or `None` if incomplete.
     pub(super) fn parse_command(self, bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
         match self {
             Self::Redis => parse_command(bytes),
@@ -20,7 +19,7 @@ impl Language {
         }
     }
 
-    /// The first reply in `bytes` and its length; `None` if it is not whole yet.
+    /// The first reply in `bytes` and its length, or `None` if incomplete.
     pub(super) fn parse_reply(self, bytes: &[u8]) -> Option<(Reply, usize)> {
         match self {
             Self::Redis => parse_reply(bytes),

@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use super::{Injected, Progress, Proxy, Shared};
 use crate::resp::Reply;
 
-/// What happens to a message that was named.
+/// What happens to a matching push message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PushFault {
-    /// It is thrown away.
+    /// The message is dropped.
     Drop,
-    /// It waits for [`Injected::release`], while all that comes after it on the connection goes on.
+    /// The message is held until released. Later data on the connection overtakes it.
     Hold,
 }
 
@@ -25,8 +25,7 @@ pub(super) struct PushRule {
 }
 
 impl Proxy {
-    /// The messages that the server sent to subscribers, in the order of their arrival here, since the last
-    /// [`forget`](Self::forget); also those that met a fault.
+    /// The push messages since the last [`forget`](Self::forget) in order, including dropped and held ones.
     pub fn messages(&self) -> Vec<Vec<u8>> {
         self.shared.state().messages.clone()
     }
@@ -40,7 +39,7 @@ impl Proxy {
         self.shared.wait_until(&format!("{count} messages"), |state| state.messages.len() >= count);
     }
 
-    /// Lets `fault` happen to the first message from now on that is like this, once.
+    /// Applies `fault` to the next matching push message.
     pub fn inject_push(&self, fault: PushFault, like: impl Fn(&[u8]) -> bool + Send + 'static) -> Injected {
         let id = self.shared.change(|state| {
             state.next_id += 1;
@@ -53,7 +52,7 @@ impl Proxy {
     }
 }
 
-/// Writes a message down, and finds the fault that it is to meet.
+/// Records a push message and returns the fault to apply.
 pub(super) fn note(shared: &Shared, connection: u64, push: &Reply) -> Option<(u64, PushFault)> {
     let Reply::Array(Some(parts)) = push else { return None };
     let [Reply::Bulk(Some(kind)), _, Reply::Bulk(Some(message))] = parts.as_slice() else { return None };
@@ -73,7 +72,7 @@ pub(super) fn note(shared: &Shared, connection: u64, push: &Reply) -> Option<(u6
     })
 }
 
-/// The side of a connection on which the client reads: held messages are written by a thread of their own.
+/// The stream to the client, shared with the threads that deliver held push messages.
 #[derive(Clone)]
 pub(super) struct Writer(pub(super) Arc<Mutex<TcpStream>>);
 
@@ -82,7 +81,7 @@ impl Writer {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).write_all(bytes)
     }
 
-    /// Writes it when its fault is released, whatever has become of the connection by then.
+    /// Writes `bytes` when the fault is released. Write errors are ignored.
     pub(super) fn write_later(&self, shared: Arc<Shared>, rule: u64, bytes: Vec<u8>) {
         let writer = self.clone();
         std::thread::spawn(move || {
@@ -101,7 +100,7 @@ mod tests {
     use crate::servers::RedisServer;
 
     #[test]
-    fn messages_are_counted_dropped_and_held_and_nothing_else_is() {
+    fn push_messages_are_recorded_dropped_and_held() {
         let server = RedisServer::start();
         let proxy = Proxy::start(server.port());
         let mut client = Client::connect(("127.0.0.1", proxy.port())).unwrap();

@@ -1,4 +1,4 @@
-//! Clients that want one lock all the time, and the judge of who held it when.
+//! Clients that contend for one lock, and a check of their history.
 #![allow(unreachable_pub, clippy::unwrap_used, reason = "a part of test programs")]
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -11,13 +11,13 @@ use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_step
 use leasehold_chaos::eventually;
 use pollster::block_on;
 
-/// A quorum of these.
+/// The URL of a quorum of these nodes.
 pub fn url_of(nodes: &[String]) -> String {
     let nodes: Vec<String> = nodes.iter().map(|url| format!("node={url}")).collect();
     format!("quorum:?{}", nodes.join("&"))
 }
 
-/// Clients that take a lock in turns, each on a thread of its own with a store of its own, and write down when they had it.
+/// Clients that lock in a loop and record their holds. Each has a separate thread and store.
 pub struct Contest {
     over: Arc<AtomicBool>,
     held: Arc<Mutex<Vec<Hold>>>,
@@ -36,7 +36,7 @@ impl Contest {
             std::thread::spawn(move || {
                 let mutex = locks.mutex(name).ttl(ttl);
                 while !over.load(Ordering::Acquire) {
-                    // An outage is an error, and the next try comes after a little.
+                    // Avoid spinning during an outage.
                     let Ok(Some(guard)) = block_on(mutex.lock_for(Duration::from_secs(1))) else {
                         block_on(clock::sleep(Duration::from_millis(5)));
                         continue;
@@ -44,7 +44,7 @@ impl Contest {
                     let start = boot_nanos();
                     block_on(clock::sleep(clock::jitter(Duration::from_millis(3))));
                     let end = boot_nanos();
-                    // Read after the end: it was held at that moment, by what the holder knows.
+                    // The status is read after `end`, so the holder trusted its lock until then.
                     if guard.status() != Status::Lost {
                         let token = guard.fencing_token().get();
                         held.lock().unwrap().push(Hold { start, end, token });
@@ -58,21 +58,21 @@ impl Contest {
         Self { clients, ..contest }
     }
 
-    /// Waits until the lock was had so many times more.
+    /// Waits for `more` additional grants.
     #[track_caller]
     pub fn goes_on(&self, more: usize) {
         let from = self.wins.load(Ordering::Acquire);
-        eventually("the lock is had again", || self.wins.load(Ordering::Acquire) >= from + more);
+        eventually("the clients make progress", || self.wins.load(Ordering::Acquire) >= from + more);
     }
 
-    /// Ends it and judges: never two holders (`one_holder`), and tokens that grow (`token_order`).
+    /// Stops the clients, asserts `one_holder` and `token_order`, and returns the number of holds.
     #[track_caller]
     pub fn judge(self) -> usize {
         self.over.store(true, Ordering::Release);
         self.clients.into_iter().for_each(|client| client.join().unwrap());
         let mut held = std::mem::take(&mut *self.held.lock().unwrap());
         assert_eq!(first_overlap(&mut held), None, "two holders at one time");
-        assert_eq!(first_token_step_back(&mut held), None, "a token that does not grow");
+        assert_eq!(first_token_step_back(&mut held), None, "the token did not grow");
         held.len()
     }
 }

@@ -1,4 +1,4 @@
-//! A store that does what another one does, except where a test says otherwise.
+//! A store wrapper whose methods a test can override individually.
 
 use std::fmt::Debug;
 use std::fs::File;
@@ -11,7 +11,7 @@ use leasehold::{
     Replication, Result, Revoked, Ticket,
 };
 
-/// What a test changes about a store: whatever it leaves out is done by [`inner`](Self::inner).
+/// Overrides for a store's methods. Each defaults to calling [`inner`](Self::inner).
 #[async_trait::async_trait]
 pub(crate) trait Hooks: Debug + Send + Sync + 'static {
     fn inner(&self) -> &dyn Store;
@@ -39,7 +39,7 @@ pub(crate) trait Hooks: Debug + Send + Sync + 'static {
     }
 }
 
-/// The store that these hooks make.
+/// Implements [`Store`] through [`Hooks`].
 #[derive(Debug, Default)]
 pub(crate) struct Hooked<H>(pub(crate) H);
 

@@ -1,9 +1,9 @@
-//! What the tests of several areas share: servers, other processes, and stores that fail on demand.
+//! Helpers shared by the test binaries: servers, child processes, and stores that fail on demand.
 #![allow(
     dead_code,
     unused_imports,
     clippy::unwrap_used,
-    reason = "compiled into every test program, each of which uses its part and fails by panicking"
+    reason = "each test binary uses only some helpers, and tests fail by panicking"
 )]
 
 pub(crate) mod bad_days;

@@ -1,4 +1,4 @@
-//! This test program run again, for a test that needs a second process or one of its own.
+//! Re-runs the test binary, for tests that need a second process or process isolation.
 
 use std::process::{Command, Stdio};
 
@@ -12,21 +12,21 @@ macro_rules! test_path {
 }
 pub(crate) use test_path;
 
-/// A command that runs only this test, in another process. Its path comes from [`test_path`].
+/// The arguments that select only this test. Its path comes from [`test_path`].
 pub(crate) fn arguments(test: &str) -> [&str; 4] {
     let (_, test) = test.split_once("::").expect("a path begins with the name of its crate");
     ["--exact", test, "--nocapture", "--test-threads=1"]
 }
 
-/// Runs this program again, with this one test.
+/// A command that runs only this test in a new process.
 pub(crate) fn again(test: &str) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("the path of this program"));
     command.args(arguments(test));
     command
 }
 
-/// For a test that changes its whole process, such as one that sets the global subscriber. `true` in a process that runs nothing
-/// else; otherwise starts that process, requires it to succeed, and returns `false`: the calling test is done then.
+/// Isolates a test that changes process-wide state, such as the global subscriber. Returns `true` in the
+/// isolated process. Otherwise runs that process, asserts that it passed, and returns `false`.
 pub(crate) fn is_alone(test: &str) -> bool {
     if std::env::var_os(ALONE).is_some() {
         return true;

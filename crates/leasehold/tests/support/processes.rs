@@ -1,5 +1,4 @@
-//! Other processes for the tests of the embedded store: this same test program, told by its environment to be
-//! `another_process`.
+//! Child processes for the SQLite tests. Each re-runs the test binary with a task in its environment.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -17,11 +16,11 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::own_process;
 
-/// Far more than a slow machine needs, so that what never happens fails and does not hang.
+/// A timeout that is generous for slow machines but keeps a failing test from hanging.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 const MARK: &str = "@@ ";
 
-/// Another process, which says what it does line by line. Dropping it kills it.
+/// A child process that reports its progress line by line. Killed on drop.
 pub struct Process {
     pub child: Child,
     lines: BufReader<ChildStderr>,
@@ -32,7 +31,7 @@ impl Process {
         Self::start_by(&mut own_process::again(test), task, path, ttl)
     }
 
-    /// Starts it by another program's command line, which ends before the program to run.
+    /// Starts the child through a wrapper command, such as `unshare`.
     pub fn start_in(wrapper: &[&str], test: &str, task: &str, path: &Path, ttl: Duration) -> Self {
         let mut command = Command::new(wrapper[0]);
         command.args(&wrapper[1..]).arg(std::env::current_exe().unwrap()).args(own_process::arguments(test));
@@ -60,7 +59,7 @@ impl Process {
             let read = self.lines.read_line(&mut line).unwrap();
             assert!(
                 read > 0,
-                "it ended early: {seen} (is unshare of util-linux there, and are user namespaces allowed?)"
+                "the child exited early: {seen} (is unshare installed, and are user namespaces allowed?)"
             );
             if let Some(said) = line.strip_prefix(MARK) {
                 return said.trim_end().to_owned();
@@ -69,7 +68,7 @@ impl Process {
         }
     }
 
-    /// Writes a line to its input.
+    /// Writes a line to the child's stdin.
     pub fn tell(&mut self, what: &str) {
         let input = self.child.stdin.as_mut().unwrap();
         input.write_all(format!("{what}\n").as_bytes()).unwrap();
@@ -97,8 +96,8 @@ impl Drop for Process {
     }
 }
 
-/// Says a line to the process that started this one.
+/// Sends a line from the child to its parent.
 pub fn say(text: &str) {
-    // In one write, so that nothing gets between.
+    // A single write cannot be interleaved with other output.
     std::io::stderr().write_all(format!("{MARK}{text}\n").as_bytes()).unwrap();
 }

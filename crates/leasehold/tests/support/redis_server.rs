@@ -19,7 +19,7 @@ use leasehold_chaos::servers::{default_program, free_port};
 use pollster::block_on;
 use tempfile::TempDir;
 
-/// A server of this test's own.
+/// A Redis server, killed on drop.
 pub struct Server {
     pub port: u16,
     pub folder: Arc<TempDir>,
@@ -27,17 +27,17 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts one that keeps nothing, with these further arguments.
+    /// Starts a server without persistence, with extra arguments.
     pub fn start(arguments: &[&str]) -> Self {
         Self::start_in(&Arc::new(tempfile::tempdir().unwrap()), arguments)
     }
 
-    /// Starts one in that folder, until it accepts connections.
+    /// Starts a server in `folder` and waits until it accepts connections.
     pub fn start_in(folder: &Arc<TempDir>, arguments: &[&str]) -> Self {
         Self::start_until("eady to accept connections", folder, arguments)
     }
 
-    /// Starts one in that folder, until its log says so.
+    /// Starts a server in `folder` and waits until its log contains `sign`.
     pub fn start_until(sign: &str, folder: &Arc<TempDir>, arguments: &[&str]) -> Self {
         for _ in 0..5 {
             let port = free_port();
@@ -59,7 +59,7 @@ impl Server {
         self.folder.path().join(name)
     }
 
-    /// A plain connection, to look behind the store's back.
+    /// A direct connection that bypasses the store.
     pub fn raw(&self) -> redis::Connection {
         redis::Client::open(self.url()).unwrap().get_connection().unwrap()
     }
@@ -68,20 +68,19 @@ impl Server {
         self.child.id()
     }
 
-    /// Stops it in its tracks, or lets it go on.
+    /// Stops or resumes the process.
     pub fn freeze(&self, frozen: bool) {
         let pid = rustix::process::Pid::from_child(&self.child);
         let signal = if frozen { rustix::process::Signal::STOP } else { rustix::process::Signal::CONT };
         rustix::process::kill_process(pid, signal).unwrap();
     }
 
-    /// Kills it as a crash would.
     pub fn kill(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
-    /// Kills it and starts it anew on the same port and in the same folder.
+    /// Kills the server and restarts it with the same port and directory.
     pub fn restart(&mut self, arguments: &[&str]) {
         self.kill();
         let mut command = Command::new(default_program());
@@ -99,7 +98,7 @@ impl Drop for Server {
     }
 }
 
-/// `None` if it ended before its log gave the sign.
+/// Returns `None` if the server exits before it logs `sign`.
 fn start(mut command: Command, sign: &str) -> Option<Child> {
     leasehold_chaos::needs_a_server();
     let mut child = command
@@ -123,12 +122,12 @@ fn start(mut command: Command, sign: &str) -> Option<Child> {
     Some(child)
 }
 
-/// A store at that URL, its connection on a runtime that ends with the test's process.
+/// Connects a store on the shared [`runtime`].
 pub async fn store(url: &str) -> leasehold::Result<Arc<RedisStore>> {
     RedisStore::connect(RedisConfig::from_url(url)?, runtime()).await
 }
 
-/// The runtime of every connection.
+/// A runtime that lives as long as the process.
 pub fn runtime() -> tokio::runtime::Handle {
     static RUNTIME: std::sync::OnceLock<tokio::runtime::Runtime> = std::sync::OnceLock::new();
     RUNTIME
@@ -139,7 +138,7 @@ pub fn runtime() -> tokio::runtime::Handle {
         .clone()
 }
 
-/// Runs openssl, quietly.
+/// Runs `openssl` and asserts success.
 pub fn openssl(folder: &Path, arguments: &[&str]) {
     let output = Command::new("openssl")
         .current_dir(folder)
@@ -149,7 +148,7 @@ pub fn openssl(folder: &Path, arguments: &[&str]) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// A claim that lasts half a minute.
+/// A claim with a TTL of 30 s.
 pub fn claim(name: impl AsRef<[u8]>) -> Claim {
     Claim::new(Name::new(name).unwrap(), clock::claim_id(), Duration::from_secs(30))
 }
@@ -172,7 +171,7 @@ pub fn fresh() -> (Server, Arc<RedisStore>) {
     (server, store)
 }
 
-/// What the server itself answers.
+/// Runs a command directly on the server.
 pub fn cmd<T: redis::FromRedisValue>(raw: &mut redis::Connection, words: &[&[u8]]) -> T {
     let mut cmd = redis::cmd(std::str::from_utf8(words[0]).unwrap());
     cmd.arg(&words[1..]);

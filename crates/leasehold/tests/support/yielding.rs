@@ -1,4 +1,4 @@
-//! Futures dropped at every await, and a store that has some.
+//! Helpers for testing cancellation at every await point.
 #![allow(unreachable_pub, reason = "each test program uses its part")]
 
 use std::future::Future;
@@ -13,8 +13,7 @@ use leasehold::{Acquired, Claim, Held, Released, Renewal, Result};
 
 use super::hooked::{Hooked, Hooks};
 
-/// A store that yields before and after each call, so that there are awaits to be dropped at. Made silent, it answers no claim and no
-/// renewal.
+/// A store that yields before and after each call. While `silent` is set, claims and renewals never complete.
 #[derive(Debug)]
 pub struct Yielding {
     inner: Arc<MemoryStore>,
@@ -59,7 +58,7 @@ impl Hooks for Yielding {
     }
 }
 
-/// Polls a future so often and drops it. True if it was ready before.
+/// Polls a future at most `polls` times, then drops it. Returns whether it completed.
 pub async fn drop_after(polls: usize, work: impl Future<Output = ()>) -> bool {
     let mut work = pin!(work);
     let mut left = polls;

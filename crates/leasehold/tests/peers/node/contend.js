@@ -1,4 +1,4 @@
-// What every peer in JavaScript does with its library's lock; ../python/contend.py tells it.
+// The driver shared by the JavaScript peers. ../python/contend.py describes its interface.
 'use strict';
 
 const fs = require('fs');
@@ -15,26 +15,26 @@ async function inside(folder) {
   fs.appendFileSync(path.join(folder, 'turns'), 't');
 }
 
-// `make(client, name, ttl in ms)` gives an object with `take()`, which does not wait, and `giveBack()`.
+// `make(client, name, ttlMs)` returns an object with `tryAcquire()` and `release()`.
 module.exports = async function contend(make) {
   const [mode, port, name, folder] = process.argv.slice(2);
   const client = new Redis(Number(port), '127.0.0.1');
   if (mode === 'try') {
-    console.log((await make(client, name, 30000).take()) ? 'true' : 'false');
-    process.exit(0); // Without giving it back, and without the timers that would renew it.
+    console.log((await make(client, name, 30000).tryAcquire()) ? 'true' : 'false');
+    process.exit(0); // Neither release nor renew the lock.
   }
   const lock = make(client, name, 10000);
   await client.ping();
   console.log('ready');
   let count = 0;
   while (!fs.existsSync(path.join(folder, 'stop'))) {
-    if (!(await lock.take())) {
+    if (!(await lock.tryAcquire())) {
       await sleep(1);
       continue;
     }
     await inside(folder);
     count += 1;
-    await lock.giveBack();
+    await lock.release();
     await sleep(Math.random() * 10);
   }
   console.log(count);

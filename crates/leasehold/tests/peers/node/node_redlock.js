@@ -8,7 +8,7 @@ contend((client, name, ttl) => {
   const redlock = new Redlock([client], { retryCount: 0 });
   let held;
   return {
-    async take() {
+    async tryAcquire() {
       try {
         held = await redlock.lock(name, ttl);
         return true;
@@ -17,6 +17,6 @@ contend((client, name, ttl) => {
         return false;
       }
     },
-    giveBack: () => held.unlock(),
+    release: () => held.unlock(),
   };
 });

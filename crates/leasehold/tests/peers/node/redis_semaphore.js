@@ -6,5 +6,5 @@ const contend = require('./contend');
 
 contend((client, name, ttl) => {
   const mutex = new Mutex(client, name, { lockTimeout: ttl, acquireAttemptsLimit: 1 });
-  return { take: () => mutex.tryAcquire(), giveBack: () => mutex.release() };
+  return { tryAcquire: () => mutex.tryAcquire(), release: () => mutex.release() };
 });

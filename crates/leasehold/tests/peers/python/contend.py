@@ -1,8 +1,9 @@
-"""What every peer in Python does with its library's lock: `try PORT NAME`, or `contend PORT NAME FOLDER`.
+"""The driver shared by the Python peers. Peers in all languages have the same two modes.
 
-`try` takes the lock for 30 seconds, says whether it did, and ends without giving it back. `contend` says `ready`, then takes the
-lock again and again and counts up the number in FOLDER/counter, in two steps that lose a count unless it is alone, until there is
-FOLDER/stop; then it says how often it did.
+`try PORT NAME` tries to lock for 30 seconds, prints `true` or `false`, and exits without releasing.
+
+`contend PORT NAME FOLDER` prints `ready`, then repeatedly increments FOLDER/counter under the lock. The
+increment is not atomic, so overlapping holders lose updates. When FOLDER/stop appears, it prints its count.
 """
 
 import os
@@ -12,22 +13,22 @@ import time
 
 
 def main(make):
-    """`make(port, name, ttl)` gives an object with `take()`, which does not wait, and `give_back()`."""
+    """`make(port, name, ttl)` returns an object with `try_acquire()` and `release()`."""
     mode, port, name = sys.argv[1], int(sys.argv[2]), sys.argv[3]
     if mode == "try":
-        print("true" if make(port, name, 30).take() else "false")
+        print("true" if make(port, name, 30).try_acquire() else "false")
         return
     folder = sys.argv[4]
     lock = make(port, name, 10)
     print("ready", flush=True)
     count = 0
     while not os.path.exists(os.path.join(folder, "stop")):
-        if not lock.take():
+        if not lock.try_acquire():
             time.sleep(0.001)
             continue
         inside(folder)
         count += 1
-        lock.give_back()
+        lock.release()
         time.sleep(random.random() * 0.01)
     print(count)
 

@@ -11,13 +11,13 @@ class Peer:
     def __init__(self, port, name, ttl):
         self.lock = redis_lock.Lock(redis.StrictRedis(port=port), name, expire=ttl)
 
-    def take(self):
+    def try_acquire(self):
         return self.lock.acquire(blocking=False)
 
-    def give_back(self):
+    def release(self):
         self.lock.release()
 
 
-# It warns of every lock that it finds busy.
+# The library logs a warning whenever a lock is busy.
 logging.getLogger("redis_lock").setLevel(logging.ERROR)
 contend.main(Peer)

@@ -9,10 +9,10 @@ class Peer:
     def __init__(self, port, name, ttl):
         self.lock = Lock(redis.Redis(port=port), name, timeout=ttl)
 
-    def take(self):
+    def try_acquire(self):
         return self.lock.acquire(blocking=False)
 
-    def give_back(self):
+    def release(self):
         self.lock.release()
 
 

@@ -1,4 +1,4 @@
-//! What the tests of bad days share: a server, a link to it that can be made to fail, and locks by way of that link.
+//! Helpers for fault tests: blocking lock calls, waiter threads, and a proxied Redis with command matchers.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, reason = "each test program uses its part")]
 
 pub mod other;
@@ -21,12 +21,12 @@ pub fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// A server, a link to it, and locks by way of the link. The server knows all scripts already.
+/// A server, a proxy, and a client that connects through the proxy. The scripts are already loaded.
 pub fn linked() -> (RedisServer, Proxy, Locks) {
     linked_to(RedisServer::start(), "")
 }
 
-/// As [`linked`], to this server and with these parameters of the URL.
+/// Like [`linked`], with a given server and URL parameters.
 pub fn linked_to(server: RedisServer, parameters: &str) -> (RedisServer, Proxy, Locks) {
     let proxy = Proxy::start(server.port());
     let locks = connect(&format!("{}{parameters}", proxy.url()));
@@ -39,7 +39,7 @@ pub fn connect(url: &str) -> Locks {
     block_on(leasehold::connect(url)).unwrap()
 }
 
-/// Lets the server learn the scripts, so that a fault hits the command that is meant and not its NOSCRIPT.
+/// Loads the scripts, so that a fault hits the intended command and not an attempt that gets NOSCRIPT.
 pub fn warm_up(locks: &Locks) {
     let guard = lock(&locks.mutex("warm-up"));
     block_on(guard.extend(ms(60_000))).unwrap();
@@ -50,19 +50,19 @@ pub fn lock(mutex: &Mutex) -> Guard {
     block_on(mutex.lock()).unwrap()
 }
 
-/// What `lock` gives, or a failure after ten seconds: much longer than any TTL here.
+/// Like [`lock`], but panics after ten seconds.
 pub fn lock_soon(mutex: &Mutex) -> Guard {
     block_on(mutex.lock_for(ms(10_000))).unwrap().expect("the lock is free within ten seconds")
 }
 
-/// A thread that waits for a lock, and is in line.
+/// A thread that is queued for a lock.
 pub struct Waiter {
     thread: JoinHandle<Guard>,
     places: Receiver<Option<u64>>,
 }
 
 impl Waiter {
-    /// Starts one; returns when it is in line.
+    /// Starts the thread and waits until it is queued.
     #[track_caller]
     pub fn start(mutex: &Mutex) -> Self {
         let (sender, places) = channel();
@@ -74,23 +74,23 @@ impl Waiter {
         waiter
     }
 
-    /// Returns when it has been told its place once more.
+    /// Waits for the next report of the waiter's position.
     #[track_caller]
     pub fn joins_line(&self) {
-        self.places.recv_timeout(PATIENCE).expect("it joins the line, in time");
+        self.places.recv_timeout(PATIENCE).expect("the waiter joins the queue");
     }
 
     pub fn has_ended(&self) -> bool {
         self.thread.is_finished()
     }
 
-    /// The guard that it gets.
+    /// Waits for the grant.
     #[track_caller]
     pub fn guard(self) -> Guard {
         self.guard_within(PATIENCE)
     }
 
-    /// The same, from a store that may need longer.
+    /// Waits for the grant, with a custom timeout.
     #[track_caller]
     pub fn guard_within(self, patience: Duration) -> Guard {
         within(patience, "the waiter gets the lock", || self.thread.is_finished());
@@ -98,14 +98,14 @@ impl Waiter {
     }
 }
 
-/// How many claims wait for a lock.
+/// The number of queued claims.
 pub fn in_line(server: &RedisServer, name: &str) -> usize {
     let side = |kind: &str| format!("leasehold:{{{name}}}:{kind}:{name}");
     let count = |command: &str, kind: &str| server.cli(&[command, &side(kind)]).parse::<usize>().unwrap();
     count("LLEN", "queue") + count("ZCARD", "order")
 }
 
-/// What the server knows of each claim that waits for a lock.
+/// The stored entry of each queued claim.
 pub fn entries(server: &RedisServer, name: &str) -> Vec<String> {
     let side = |kind: &str| format!("leasehold:{{{name}}}:{kind}:{name}");
     let listed = server.cli(&["LRANGE", &side("queue"), "0", "-1"]);
@@ -114,11 +114,11 @@ pub fn entries(server: &RedisServer, name: &str) -> Vec<String> {
     listed.lines().map(str::to_owned).chain(others).collect()
 }
 
-/// Nothing of a line is left at the server for that lock, which is free.
+/// Waits until the lock is free and its queue keys are gone.
 #[track_caller]
 pub fn assert_no_line(server: &RedisServer, name: &str) {
     let side = |kind: &str| format!("leasehold:{{{name}}}:{kind}:{name}");
-    eventually("the lock is free and its line is gone", || {
+    eventually("the lock is free and its queue is gone", || {
         server.cli(&["EXISTS", name, &side("queue"), &side("alive"), &side("order")]) == "0"
     });
 }
@@ -127,17 +127,17 @@ fn has(command: &Command, part: &str) -> bool {
     command.args.iter().any(|arg| arg.windows(part.len()).any(|window| window == part.as_bytes()))
 }
 
-/// Whether it presents a claim of the lock `name`: it brings the record.
+/// Matches a claim of the lock `name`, which carries the holder's record.
 pub fn acquires(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
     move |command| command.is_script() && command.mentions(name) && has(command, "\"host\"")
 }
 
-/// Whether it renews the lock `name`, perhaps among others.
+/// Matches a renewal that includes the lock `name`.
 pub fn renews(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
     move |command| command.is_script() && command.mentions(name) && has(command, "leasehold:index:")
 }
 
-/// Whether it keeps waiters for the lock `name` in line.
+/// Matches a refresh of the waiters for the lock `name`.
 pub fn refreshes(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
     move |command| {
         command.is_script()
@@ -147,12 +147,12 @@ pub fn refreshes(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy 
     }
 }
 
-/// Whether it asks for messages.
 pub fn subscribes(command: &Command) -> bool {
     command.name() == "SUBSCRIBE"
 }
 
-/// Whether it releases the lock `name`, or leaves its line: of the rest only these bring the beginning of a value.
+/// Matches releasing the lock `name` or leaving its queue. Apart from claims and renewals, only these carry a
+/// value prefix.
 pub fn releases(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
     move |command| {
         command.is_script()
@@ -163,12 +163,12 @@ pub fn releases(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy +
     }
 }
 
-/// Whether it is about the lock `name` at all.
+/// Matches any command that mentions the lock `name`.
 pub fn about(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
     move |command| has(command, name)
 }
 
-/// Polls `work` until `stop` says so, and drops it in the middle of what it does; panics if it ends before.
+/// Polls `work` until `stop` returns true, then drops it. Panics if it completes first.
 pub fn abandon<T>(work: impl Future<Output = T>, mut stop: impl FnMut() -> bool) {
     struct Unpark(std::thread::Thread);
     impl Wake for Unpark {
@@ -182,12 +182,12 @@ pub fn abandon<T>(work: impl Future<Output = T>, mut stop: impl FnMut() -> bool)
     loop {
         assert!(
             work.as_mut().poll(&mut Context::from_waker(&waker)).is_pending(),
-            "it ended before it was dropped"
+            "the future completed before it was dropped"
         );
         if stop() {
             return;
         }
-        assert!(clock::now() < latest, "never came to the point where it is dropped");
+        assert!(clock::now() < latest, "timed out before the future could be dropped");
         std::thread::park_timeout(ms(5));
     }
 }

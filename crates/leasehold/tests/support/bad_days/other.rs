@@ -1,4 +1,4 @@
-//! The other process of a test: the same test program, run again with the URL of the server in its environment.
+//! A second client process: the test binary, re-run with the server's URL in its environment.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -17,10 +17,10 @@ use super::{connect, ms};
 use crate::support::own_process::{self, test_path};
 
 const URL: &str = "LEASEHOLD_TEST_URL";
-/// The test that is the other process of [`Other::waiting`].
+/// The test that [`Other::waiting`] runs in the child.
 pub const SERVE: &str = test_path!("serve");
 
-/// Another process, killed when dropped.
+/// A child process, killed on drop.
 pub struct Other {
     pub process: Child,
     input: ChildStdin,
@@ -28,7 +28,7 @@ pub struct Other {
 }
 
 impl Other {
-    /// Runs that test of this program in a process of its own.
+    /// Runs `test` in a child process.
     pub fn start(test: &str, url: &str, adjust: impl FnOnce(&mut Command)) -> Self {
         let mut command = own_process::again(test);
         command.env(URL, url);
@@ -47,20 +47,20 @@ impl Other {
         Self { process, input, said }
     }
 
-    /// A process that takes and waits for locks on request: see [`serve`].
+    /// Starts a child that locks on request. See [`serve`].
     pub fn waiting(url: &str) -> Self {
         let mut other = Self::start(SERVE, url, |_| {});
         assert_eq!(other.hear(), "ready");
         other
     }
 
-    /// The next line that it said.
+    /// Waits for the child's next message.
     #[track_caller]
     pub fn hear(&mut self) -> String {
-        self.said.recv_timeout(PATIENCE).expect("the other process says something, in time")
+        self.said.recv_timeout(PATIENCE).expect("the child replies in time")
     }
 
-    /// What it said and nobody heard yet.
+    /// Takes all pending messages without waiting.
     pub fn heard_meanwhile(&self) -> Vec<String> {
         self.said.try_iter().collect()
     }
@@ -69,19 +69,19 @@ impl Other {
         self.order("go on");
     }
 
-    /// Tells it to do something: see [`serve`].
+    /// Sends a command. See [`serve`].
     pub fn order(&mut self, order: &str) {
         self.input.write_all(format!("{order}\n").as_bytes()).unwrap();
     }
 
-    /// Lets so many of its tasks wait for a lock, one after the other; returns when all are in line, or hold it.
+    /// Starts `count` waiters in order. Returns when each is queued or holds the lock.
     #[track_caller]
     pub fn wait_in_line(&mut self, name: &str, ttl: u64, count: usize, mode: &str) {
         self.order(&format!("wait {name} {ttl} {count} {mode}"));
         assert_eq!(self.hear(), "in line");
     }
 
-    /// Lets one of its tasks take a lock that is free, and keep it; returns the token.
+    /// Makes the child acquire and keep a free lock. Returns the token.
     #[track_caller]
     pub fn hold(&mut self, name: &str, ttl: Duration) -> u64 {
         self.order(&format!("wait {name} {} 1 hold", ttl.as_millis()));
@@ -91,7 +91,7 @@ impl Other {
         token_and_time(&said[0]).0
     }
 
-    /// The next hold that it tells of: token, and since when, by the boot-time clock in nanoseconds.
+    /// Waits for the child's next grant. Returns its token and its time in boot-time nanoseconds.
     #[track_caller]
     pub fn hear_hold(&mut self) -> (u64, u64) {
         token_and_time(&self.hear())
@@ -101,14 +101,14 @@ impl Other {
         kill_process(Pid::from_child(&self.process), signal).unwrap();
     }
 
-    /// Kills it with -9, and returns when it is gone.
+    /// Sends SIGKILL and waits for the exit.
     pub fn kill9(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
     }
 }
 
-/// What it says of a hold.
+/// Parses a `held` message.
 #[track_caller]
 fn token_and_time(said: &str) -> (u64, u64) {
     let mut words = said.split(' ');
@@ -124,18 +124,18 @@ impl Drop for Other {
     }
 }
 
-/// In the other process: the URL it is to use.
+/// The server's URL in the child, or `None` in the parent.
 pub fn other_role() -> Option<String> {
     std::env::var(URL).ok()
 }
 
-/// In the other process: says a line.
+/// Sends a message from the child to its parent.
 pub fn say(text: &str) {
-    // The name of the test stands on the line already.
+    // The test harness has already printed the test's name on the current line.
     println!("\nsaid: {text}");
 }
 
-/// In the other process: the next order; ends with the first process.
+/// Reads the parent's next command. Exits if the parent is gone.
 fn next_order() -> String {
     let mut line = String::new();
     if std::io::stdin().read_line(&mut line).unwrap_or(0) == 0 {
@@ -144,20 +144,20 @@ fn next_order() -> String {
     line.trim_end().to_owned()
 }
 
-/// In the other process: waits for the first to go on; ends with it.
+/// Blocks the child until the parent sends a line. Exits if the parent is gone.
 pub fn wait_to_be_told() {
     next_order();
 }
 
 type Guards = Arc<Mutex<Vec<Guard>>>;
 
-/// The other process of a test: carries out the orders on its standard input. No test of its own.
+/// The child's entry point, not a real test. Executes commands from stdin:
 ///
-/// - `wait NAME TTL COUNT MODE`: tasks join the line one after the other, then it says `in line`; each says
-///   `held TOKEN NANOS` when it holds the lock, and `failed ..` if it never will. Mode `pass` unlocks at once, `hold` keeps.
-/// - `confirm`: waits until the oldest guard is sure, then says its status as it was and is.
-/// - `unlock`: unlocks the oldest guard and says how that stood.
-/// - `cancel`: drops all that wait, and says `cancelled` when the store has heard of it.
+/// - `wait NAME TTL COUNT MODE` queues tasks in order, then replies `in line`. Each task reports `held TOKEN
+///   NANOS` or `failed ERROR`. Mode `pass` unlocks at once and `hold` keeps the lock.
+/// - `confirm` waits until the oldest guard is confirmed, and replies with its status before and after.
+/// - `unlock` unlocks the oldest guard, and replies with its status and the result.
+/// - `cancel` drops all waiters, and replies `cancelled` once they have left the queue.
 #[test]
 fn serve() {
     let Some(url) = other_role() else { return };
@@ -199,12 +199,12 @@ fn serve() {
                 block_on(locks.clone().close());
                 say("cancelled");
             }
-            _ => panic!("no such order: {order}"),
+            _ => panic!("unknown command: {order}"),
         }
     }
 }
 
-/// Starts a task that waits, and returns when it is in line or holds.
+/// Spawns a waiter and returns when it is queued or holds the lock.
 async fn join_line(locks: &Locks, name: &str, ttl: u64, mode: &str, guards: &Guards) -> JoinHandle<()> {
     let (sender, mut joined) = tokio::sync::mpsc::unbounded_channel();
     let told = sender.clone();

@@ -19,7 +19,7 @@ import (
 
 type peer struct{ mutex *concurrency.Mutex }
 
-func (p *peer) Take() bool {
+func (p *peer) TryAcquire() bool {
 	err := p.mutex.TryLock(context.Background())
 	if errors.Is(err, concurrency.ErrLocked) {
 		return false
@@ -28,7 +28,7 @@ func (p *peer) Take() bool {
 	return true
 }
 
-func (p *peer) GiveBack() { contend.Check(p.mutex.Unlock(context.Background())) }
+func (p *peer) Release() { contend.Check(p.mutex.Unlock(context.Background())) }
 
 func open(port string, ttl time.Duration) *concurrency.Session {
 	client, err := clientv3.New(clientv3.Config{Endpoints: []string{"127.0.0.1:" + port}, DialTimeout: 5 * time.Second})
@@ -57,7 +57,7 @@ func number(argument int) int {
 	return value
 }
 
-// cycles prints how many times a second so many workers lock and unlock, each a lock of its own, all by one session.
+// cycles prints the lock and unlock cycles per second of workers that share a session but not a lock.
 func cycles(port string, workers int, span time.Duration) {
 	session := open(port, 30*time.Second)
 	ctx := context.Background()
@@ -84,7 +84,8 @@ func cycles(port string, workers int, span time.Duration) {
 	fmt.Println(float64(sum) / time.Since(began).Seconds())
 }
 
-// handOff prints the median and the 99th percentile, in microseconds, from before the call of Unlock to the return of the waiter's Lock.
+// handOff prints the median and 99th percentile of the microseconds from calling Unlock until the waiter's
+// Lock returns.
 func handOff(port string, rounds int) {
 	ctx := context.Background()
 	holder := concurrency.NewMutex(open(port, 30*time.Second), "concurrency/handoff")

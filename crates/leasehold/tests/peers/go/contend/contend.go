@@ -1,4 +1,4 @@
-// Package contend is what every peer in Go does with its library's lock; ../../python/contend.py tells it.
+// Package contend is the driver shared by the Go peers. ../../python/contend.py describes its interface.
 package contend
 
 import (
@@ -13,15 +13,15 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-// Lock is one lock of a library.
+// Lock adapts a library's lock.
 type Lock interface {
-	// Take does not wait; it says whether the lock is ours now.
-	Take() bool
-	// GiveBack releases it.
-	GiveBack()
+	// TryAcquire makes one attempt and reports whether it got the lock.
+	TryAcquire() bool
+	// Release releases the lock.
+	Release()
 }
 
-// Check ends the program if there is an error.
+// Check exits on an error.
 func Check(err error) {
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -29,18 +29,18 @@ func Check(err error) {
 	}
 }
 
-// Main does what the arguments say with the lock that `open` makes.
+// Main runs the mode given on the command line, with a lock created by `open`.
 func Main(open func(client *redis.Client, name string, ttl time.Duration) Lock) {
 	MainAt(func(port string, name string, ttl time.Duration) Lock {
 		return open(redis.NewClient(&redis.Options{Addr: "127.0.0.1:" + port}), name, ttl)
 	})
 }
 
-// MainAt does what the arguments say with the lock that `open` makes at a server on that port.
+// MainAt is like Main, but passes the server's port to `open`.
 func MainAt(open func(port string, name string, ttl time.Duration) Lock) {
 	mode, port, name := os.Args[1], os.Args[2], os.Args[3]
 	if mode == "try" {
-		fmt.Println(open(port, name, 30*time.Second).Take())
+		fmt.Println(open(port, name, 30*time.Second).TryAcquire())
 		return
 	}
 	folder := os.Args[4]
@@ -48,13 +48,13 @@ func MainAt(open func(port string, name string, ttl time.Duration) Lock) {
 	fmt.Println("ready")
 	count := 0
 	for !exists(filepath.Join(folder, "stop")) {
-		if !lock.Take() {
+		if !lock.TryAcquire() {
 			time.Sleep(time.Millisecond)
 			continue
 		}
 		inside(folder)
 		count++
-		lock.GiveBack()
+		lock.Release()
 		time.Sleep(time.Duration(rand.Intn(10000)) * time.Microsecond)
 	}
 	fmt.Println(count)

@@ -19,7 +19,7 @@ type peer struct {
 	held   *redislock.Lock
 }
 
-func (p *peer) Take() bool {
+func (p *peer) TryAcquire() bool {
 	held, err := p.client.Obtain(context.Background(), p.name, p.ttl, nil)
 	if errors.Is(err, redislock.ErrNotObtained) {
 		return false
@@ -29,7 +29,7 @@ func (p *peer) Take() bool {
 	return true
 }
 
-func (p *peer) GiveBack() { contend.Check(p.held.Release(context.Background())) }
+func (p *peer) Release() { contend.Check(p.held.Release(context.Background())) }
 
 func main() {
 	contend.Main(func(client *redis.Client, name string, ttl time.Duration) contend.Lock {

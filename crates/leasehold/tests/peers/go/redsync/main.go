@@ -14,7 +14,7 @@ import (
 
 type peer struct{ mutex *redsync.Mutex }
 
-func (p peer) Take() bool {
+func (p peer) TryAcquire() bool {
 	err := p.mutex.TryLock()
 	var taken *redsync.ErrTaken
 	if errors.As(err, &taken) || errors.Is(err, redsync.ErrFailed) {
@@ -24,7 +24,7 @@ func (p peer) Take() bool {
 	return true
 }
 
-func (p peer) GiveBack() {
+func (p peer) Release() {
 	released, err := p.mutex.Unlock()
 	contend.Check(err)
 	if !released {
