@@ -12,10 +12,7 @@
 //! Functions that return no `Result` panic on failure. If a program is missing, the message says how to
 //! install it. If a server does not start, it includes the log. Waits panic after a timeout, which is
 //! [`PATIENCE`] except for start-up and elections.
-#![allow(
-    clippy::disallowed_methods,
-    reason = "this crate is independent of the library's clock"
-)]
+#![allow(clippy::disallowed_methods, reason = "this crate is independent of the library's clock")]
 
 pub mod checker;
 pub mod cluster;

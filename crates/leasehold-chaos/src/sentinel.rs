@@ -1,6 +1,5 @@
 //! A real Redis Sentinel deployment: a master, its replicas and the sentinels.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
 use crate::servers::{Builder, RedisServer};
@@ -271,15 +270,6 @@ pub fn url_by(ports: &[u16]) -> String {
 fn fields(text: &str) -> Vec<(String, String)> {
     let lines: Vec<_> = text.lines().collect();
     lines.chunks(2).filter(|pair| pair.len() == 2).map(|pair| (pair[0].into(), pair[1].into())).collect()
-}
-
-/// Writes a sentinel's configuration file unless it exists, because the sentinel also keeps its state there.
-pub(crate) fn write_conf(folder: &std::path::Path, conf: &str) -> std::path::PathBuf {
-    let path = folder.join("sentinel.conf");
-    if !path.exists() {
-        fs::write(&path, conf).expect("the temporary directory is writable");
-    }
-    path
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ use tempfile::TempDir;
 
 use crate::process::{self, Process};
 use crate::resp::{Client, Reply};
-use crate::sentinel::write_conf;
 use crate::wall_clock::WallClock;
 use crate::{PATIENCE, tls};
 
@@ -427,6 +426,15 @@ impl Drop for RedisServer {
     fn drop(&mut self) {
         self.kill9();
     }
+}
+
+/// Writes a sentinel's configuration file unless it exists, because the sentinel also keeps its state there.
+fn write_conf(folder: &Path, conf: &str) -> PathBuf {
+    let path = folder.join("sentinel.conf");
+    if !path.exists() {
+        std::fs::write(&path, conf).expect("the temporary directory is writable");
+    }
+    path
 }
 
 /// A loopback port that was free a moment ago.

@@ -2,7 +2,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use super::{ConsulAgent, MASTER_TOKEN, program};
+use super::agent::{ConsulAgent, MASTER_TOKEN, program};
 use crate::{PATIENCE, process, within};
 
 /// A `consul lock` process, killed on drop.

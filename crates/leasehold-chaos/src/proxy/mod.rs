@@ -3,159 +3,18 @@
 //! It parses both directions, so a fault can target a single command, and a test can wait for the fault to
 //! happen instead of sleeping.
 
-mod language;
-mod pushes;
+mod forward;
+mod protocol;
+mod state;
 
-use std::collections::{HashMap, VecDeque};
-use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use crate::PATIENCE;
-use language::Language;
-pub use pushes::PushFault;
-use pushes::{PushRule, Writer};
-
-/// A command as a client sent it.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Command {
-    /// The connection's number, starting at 1.
-    pub connection: u64,
-    /// The command name and its arguments. For HTTP: the method, the path with its query, and the body.
-    pub args: Vec<Vec<u8>>,
-}
-
-impl std::fmt::Debug for Command {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let words: Vec<_> = self.args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
-        write!(f, "{}: {words:?}", self.connection)
-    }
-}
-
-impl Command {
-    /// The name in upper case.
-    pub fn name(&self) -> String {
-        self.args.first().map(|name| String::from_utf8_lossy(name).to_uppercase()).unwrap_or_default()
-    }
-
-    /// Whether it runs a script.
-    pub fn is_script(&self) -> bool {
-        matches!(self.name().as_str(), "EVAL" | "EVALSHA" | "FCALL")
-    }
-
-    /// Whether any argument equals `arg`.
-    pub fn mentions(&self, arg: impl AsRef<[u8]>) -> bool {
-        self.args.iter().skip(1).any(|found| found == arg.as_ref())
-    }
-
-    /// Whether the name or any argument contains `part`.
-    pub fn contains(&self, part: &str) -> bool {
-        self.args.iter().any(|arg| arg.windows(part.len()).any(|window| window == part.as_bytes()))
-    }
-}
-
-/// What happens to a matching command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
-    /// The server runs the command. Its reply is dropped and the connection is closed.
-    CutBeforeReply,
-    /// The connection is closed before the server sees the command.
-    CutBeforeRequest,
-    /// The server runs the command. This and all later replies on the connection are held until released.
-    HoldReply,
-    /// This and all later commands on the connection are held until released. The server then runs them even
-    /// if the client has disconnected.
-    HoldRequest,
-}
-
-struct Rule {
-    id: u64,
-    matches: Box<dyn Fn(&Command) -> bool + Send>,
-    /// The number of matching commands still to let through.
-    skip: usize,
-    fault: Fault,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Progress {
-    /// The fault has happened. For a reply fault, this means that the reply has arrived.
-    hit: bool,
-    connection: u64,
-    released: bool,
-    /// The server has run the held request, or the held reply has been forwarded.
-    passed: bool,
-}
-
-struct Connection {
-    client: TcpStream,
-    /// The commands in flight, in order, each with the rule that matched it.
-    pending: VecDeque<Option<(u64, Fault)>>,
-}
-
-#[derive(Default)]
-struct State {
-    upstream: u16,
-    language: Language,
-    closed: bool,
-    refusing: bool,
-    frozen: bool,
-    delay: Duration,
-    log: Vec<Command>,
-    round_trips: u64,
-    accepted: u64,
-    next_id: u64,
-    connections: HashMap<u64, Connection>,
-    rules: Vec<Rule>,
-    messages: Vec<Vec<u8>>,
-    push_rules: Vec<PushRule>,
-    progress: HashMap<u64, Progress>,
-}
-
-struct Shared {
-    state: Mutex<State>,
-    changed: Condvar,
-}
-
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Updates the state and wakes all waiting threads.
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let out = change(&mut self.state());
-        self.changed.notify_all();
-        out
-    }
-
-    /// Blocks a proxy thread while the condition holds. There is no timeout, because the test is in control.
-    fn block_while(&self, mut while_true: impl FnMut(&State) -> bool) {
-        let state = self.state();
-        drop(
-            self.changed
-                .wait_while(state, |state| !state.closed && while_true(state))
-                .unwrap_or_else(PoisonError::into_inner),
-        );
-    }
-
-    /// Blocks the test until `done`. Panics after [`PATIENCE`].
-    #[track_caller]
-    fn wait_until(&self, what: &str, mut done: impl FnMut(&State) -> bool) {
-        let state = self.state();
-        let (state, timeout) = self
-            .changed
-            .wait_timeout_while(state, PATIENCE, |state| !done(state))
-            .unwrap_or_else(PoisonError::into_inner);
-        if timeout.timed_out() {
-            let last: Vec<_> = state.log.iter().rev().take(10).map(Command::name).collect();
-            panic!(
-                "the proxy waited {PATIENCE:?} for {what}; of {} commands the last were {last:?}",
-                state.log.len()
-            );
-        }
-    }
-}
+use forward::accept;
+use protocol::Language;
+pub use state::{Command, Fault, PushFault};
+use state::{Progress, PushRule, Rule, Shared, State};
 
 /// A proxy for one server. Dropping it closes all its connections.
 pub struct Proxy {
@@ -272,6 +131,32 @@ impl Proxy {
         Injected { id, shared: Arc::clone(&self.shared) }
     }
 
+    /// The push messages since the last [`forget`](Self::forget) in order, including dropped and held ones.
+    pub fn messages(&self) -> Vec<Vec<u8>> {
+        self.shared.state().messages.clone()
+    }
+
+    /// Waits until so many messages came since the last [`forget`](Self::forget).
+    ///
+    /// # Panics
+    /// After [`PATIENCE`](crate::PATIENCE).
+    #[track_caller]
+    pub fn wait_for_messages(&self, count: usize) {
+        self.shared.wait_until(&format!("{count} messages"), |state| state.messages.len() >= count);
+    }
+
+    /// Applies `fault` to the next matching push message.
+    pub fn inject_push(&self, fault: PushFault, like: impl Fn(&[u8]) -> bool + Send + 'static) -> Injected {
+        let id = self.shared.change(|state| {
+            state.next_id += 1;
+            let id = state.next_id;
+            state.push_rules.push(PushRule { id, matches: Box::new(like), fault });
+            state.progress.insert(id, Progress::default());
+            id
+        });
+        Injected { id, shared: Arc::clone(&self.shared) }
+    }
+
     /// Delays every reply.
     pub fn delay_replies(&self, delay: Duration) {
         self.shared.change(|state| state.delay = delay);
@@ -364,175 +249,10 @@ impl Injected {
     }
 }
 
-fn accept(shared: &Arc<Shared>, client: TcpStream) {
-    let (refusing, upstream) = {
-        let state = shared.state();
-        (state.refusing, state.upstream)
-    };
-    if refusing {
-        return;
-    }
-    // If the server is down, close the client's connection.
-    let Ok(server) = TcpStream::connect(("127.0.0.1", upstream)) else { return };
-    let halves = (client.try_clone(), server.try_clone(), client.try_clone(), client.try_clone());
-    let (Ok(client_reader), Ok(server_writer), Ok(client_writer), Ok(client_closer)) = halves else { return };
-    let _ = (client.set_nodelay(true), server.set_nodelay(true));
-    let id = shared.change(|state| {
-        state.accepted += 1;
-        state.connections.insert(state.accepted, Connection { client, pending: VecDeque::new() });
-        state.accepted
-    });
-    let requests = Arc::clone(shared);
-    std::thread::spawn(move || {
-        forward_requests(&requests, id, client_reader, &server_writer);
-        let _ = server_writer.shutdown(Shutdown::Write);
-    });
-    let replies = Arc::clone(shared);
-    std::thread::spawn(move || {
-        let writer = Writer(Arc::new(Mutex::new(client_writer)));
-        forward_replies(&replies, id, &server, &writer);
-        let _ = (client_closer.shutdown(Shutdown::Both), server.shutdown(Shutdown::Both));
-        replies.change(|state| state.connections.remove(&id));
-    });
-}
-
-fn forward_requests(shared: &Shared, id: u64, mut client: TcpStream, server: &TcpStream) {
-    let (mut buffer, mut chunk) = (Vec::new(), vec![0; 64 * 1024]);
-    let language = shared.state().language;
-    loop {
-        match client.read(&mut chunk) {
-            Ok(0) | Err(_) => return,
-            Ok(read) => buffer.extend_from_slice(&chunk[..read]),
-        }
-        let mut first_of_chunk = true;
-        while let Some((args, length)) = language.parse_command(&buffer) {
-            let request: Vec<u8> = buffer.drain(..length).collect();
-            match note_request(shared, id, args, std::mem::take(&mut first_of_chunk)) {
-                Meets::TheEnd => return,
-                Meets::Fault(_, Fault::CutBeforeRequest) => {
-                    let _ = client.shutdown(Shutdown::Both);
-                    return;
-                }
-                Meets::Fault(rule, Fault::HoldRequest) => {
-                    shared.block_while(|state| !state.progress[&rule].released);
-                }
-                _ => {}
-            }
-            shared.block_while(|state| state.frozen);
-            if { server }.write_all(&request).is_err() {
-                return;
-            }
-        }
-    }
-}
-
-/// What to do with a command.
-enum Meets {
-    Nothing,
-    Fault(u64, Fault),
-    /// The connection was closed before the command was read.
-    TheEnd,
-}
-
-/// Records a command and matches it against the rules.
-fn note_request(shared: &Shared, id: u64, args: Vec<Vec<u8>>, first_of_chunk: bool) -> Meets {
-    let command = Command { connection: id, args };
-    shared.change(|state| {
-        if !state.connections.contains_key(&id) {
-            return Meets::TheEnd;
-        }
-        let mut hit = None;
-        for (index, rule) in state.rules.iter_mut().enumerate() {
-            if (rule.matches)(&command) {
-                if rule.skip == 0 {
-                    hit = Some(index);
-                    break;
-                }
-                rule.skip -= 1;
-            }
-        }
-        let hit = hit.map(|index| state.rules.remove(index)).map(|rule| (rule.id, rule.fault));
-        if let Some((rule, fault)) = hit {
-            let progress = state.progress.entry(rule).or_default();
-            progress.connection = id;
-            progress.hit = matches!(fault, Fault::CutBeforeRequest | Fault::HoldRequest);
-        }
-        if let Some(connection) = state.connections.get_mut(&id) {
-            if first_of_chunk && connection.pending.is_empty() {
-                state.round_trips += 1;
-            }
-            // Subscription commands are confirmed by push messages instead of replies.
-            if !command.name().contains("SUBSCRIBE") {
-                connection.pending.push_back(hit);
-            }
-        }
-        state.log.push(command);
-        hit.map_or(Meets::Nothing, |(rule, fault)| Meets::Fault(rule, fault))
-    })
-}
-
-fn forward_replies(shared: &Arc<Shared>, id: u64, mut server: &TcpStream, client: &Writer) {
-    let (mut buffer, mut chunk) = (Vec::new(), vec![0; 64 * 1024]);
-    let mut client_gone = false;
-    let language = shared.state().language;
-    loop {
-        match server.read(&mut chunk) {
-            Ok(0) | Err(_) => return,
-            Ok(read) => buffer.extend_from_slice(&chunk[..read]),
-        }
-        while let Some((parsed, length)) = language.parse_reply(&buffer) {
-            let reply: Vec<u8> = buffer.drain(..length).collect();
-            let is_push = reply[0] == b'>';
-            match if is_push { pushes::note(shared, id, &parsed) } else { None } {
-                Some((_, PushFault::Drop)) => continue,
-                Some((rule, PushFault::Hold)) => {
-                    client.write_later(Arc::clone(shared), rule, reply);
-                    continue;
-                }
-                None => {}
-            }
-            let hit = if is_push { None } else { note_reply(shared, id) };
-            match hit {
-                Some((_, Fault::CutBeforeReply)) => return,
-                Some((rule, Fault::HoldReply)) => shared.block_while(|state| !state.progress[&rule].released),
-                _ => {}
-            }
-            let delay = shared.state().delay;
-            if !delay.is_zero() {
-                std::thread::sleep(delay);
-            }
-            shared.block_while(|state| state.frozen);
-            let written = if client_gone { Ok(()) } else { client.write(&reply) };
-            if let Some((rule, Fault::HoldReply)) = hit {
-                shared.change(|state| state.progress.entry(rule).or_default().passed = true);
-            }
-            // Keep reading replies without a client, because a held request may still have to run.
-            client_gone |= written.is_err();
-        }
-    }
-}
-
-fn note_reply(shared: &Shared, id: u64) -> Option<(u64, Fault)> {
-    shared.change(|state| {
-        let hit = state.connections.get_mut(&id)?.pending.pop_front().flatten();
-        if let Some((_, Fault::CutBeforeReply)) = hit {
-            // This also discards commands that were read but not yet forwarded.
-            state.connections.remove(&id);
-        }
-        match hit {
-            Some((rule, Fault::CutBeforeReply | Fault::HoldReply)) => {
-                state.progress.entry(rule).or_default().hit = true;
-            }
-            Some((rule, Fault::HoldRequest)) => state.progress.entry(rule).or_default().passed = true,
-            _ => {}
-        }
-        hit
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::PATIENCE;
     use crate::resp::{Client, Reply};
     use crate::servers::RedisServer;
 
@@ -662,5 +382,26 @@ mod tests {
         let start = std::time::Instant::now();
         client.call(&["PING"]).unwrap();
         assert!(start.elapsed() >= Duration::from_millis(30));
+    }
+
+    #[test]
+    fn push_messages_are_recorded_dropped_and_held() {
+        let server = RedisServer::start();
+        let proxy = Proxy::start(server.port());
+        let mut client = Client::connect(("127.0.0.1", proxy.port())).unwrap();
+        client.call(&["HELLO", "3"]).unwrap();
+        client.call(&["SUBSCRIBE", "news"]).unwrap();
+        let dropped = proxy.inject_push(PushFault::Drop, |message| message == b"one");
+        let held = proxy.inject_push(PushFault::Hold, |message| message == b"two");
+        for message in ["zero", "one", "two", "three"] {
+            assert_eq!(server.cli(&["PUBLISH", "news", message]), "1");
+        }
+        let mut next = || client.receive_within(PATIENCE).unwrap().to_string();
+        assert_eq!((next(), next()), ("message\nnews\nzero".into(), "message\nnews\nthree".into()));
+        assert!(dropped.happened() && held.happened());
+        held.release();
+        assert_eq!(next(), "message\nnews\ntwo");
+        assert_eq!(proxy.messages(), [&b"zero"[..], b"one", b"two", b"three"]);
+        assert_eq!(client.call(&["PING"]).unwrap().to_string(), "PONG");
     }
 }

@@ -1,7 +1,5 @@
 //! A single Consul agent, or a cluster of three servers.
 
-mod lock;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -13,7 +11,6 @@ use crate::http::{self, Response};
 use crate::process::Process;
 use crate::servers::free_port;
 use crate::{tls, within};
-pub use lock::ConsulLock;
 
 /// The management token of agents started with [`Builder::acl`].
 pub const MASTER_TOKEN: &str = "6f0d6c5e-5c3a-4f0e-9b5e-1d6a0c0ffee0";
@@ -47,7 +44,7 @@ enum Tls {
 #[derive(Clone, Debug, Default)]
 pub struct Builder {
     lasting: bool,
-    acl: bool,
+    pub(super) acl: bool,
     tls: Tls,
     session_ttl_min: Option<Duration>,
     settings: Vec<String>,
@@ -159,7 +156,7 @@ impl Ports {
 /// A running agent in server mode, killed on drop.
 #[derive(Debug)]
 pub struct ConsulAgent {
-    builder: Builder,
+    pub(super) builder: Builder,
     folder: TempDir,
     ports: Ports,
     process: Option<Process>,
@@ -187,7 +184,8 @@ impl ConsulAgent {
             tls::make_certificates(folder.path());
         }
         let agent = Self { builder, folder, ports, process: None };
-        fs::write(agent.file("agent.json"), agent.configuration(join)).expect("the temporary directory is writable");
+        fs::write(agent.file("agent.json"), agent.configuration(join))
+            .expect("the temporary directory is writable");
         agent
     }
 

@@ -1,0 +1,7 @@
+//! Real Consul agents, and the real `consul lock`.
+
+mod agent;
+mod lock;
+
+pub use agent::{Builder, ConsulAgent, ConsulCluster, MASTER_TOKEN, program};
+pub use lock::ConsulLock;

@@ -1,0 +1,215 @@
+//! The threads that forward each connection and apply the faults.
+
+use std::collections::VecDeque;
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpStream};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::state::{Command, Connection, Fault, PushFault, Shared};
+use crate::resp::Reply;
+
+pub(super) fn accept(shared: &Arc<Shared>, client: TcpStream) {
+    let (refusing, upstream) = {
+        let state = shared.state();
+        (state.refusing, state.upstream)
+    };
+    if refusing {
+        return;
+    }
+    // If the server is down, close the client's connection.
+    let Ok(server) = TcpStream::connect(("127.0.0.1", upstream)) else { return };
+    let halves = (client.try_clone(), server.try_clone(), client.try_clone(), client.try_clone());
+    let (Ok(client_reader), Ok(server_writer), Ok(client_writer), Ok(client_closer)) = halves else { return };
+    let _ = (client.set_nodelay(true), server.set_nodelay(true));
+    let id = shared.change(|state| {
+        state.accepted += 1;
+        state.connections.insert(state.accepted, Connection { client, pending: VecDeque::new() });
+        state.accepted
+    });
+    let requests = Arc::clone(shared);
+    std::thread::spawn(move || {
+        forward_requests(&requests, id, client_reader, &server_writer);
+        let _ = server_writer.shutdown(Shutdown::Write);
+    });
+    let replies = Arc::clone(shared);
+    std::thread::spawn(move || {
+        let writer = Writer(Arc::new(Mutex::new(client_writer)));
+        forward_replies(&replies, id, &server, &writer);
+        let _ = (client_closer.shutdown(Shutdown::Both), server.shutdown(Shutdown::Both));
+        replies.change(|state| state.connections.remove(&id));
+    });
+}
+
+fn forward_requests(shared: &Shared, id: u64, mut client: TcpStream, server: &TcpStream) {
+    let (mut buffer, mut chunk) = (Vec::new(), vec![0; 64 * 1024]);
+    let language = shared.state().language;
+    loop {
+        match client.read(&mut chunk) {
+            Ok(0) | Err(_) => return,
+            Ok(read) => buffer.extend_from_slice(&chunk[..read]),
+        }
+        let mut first_of_chunk = true;
+        while let Some((args, length)) = language.parse_command(&buffer) {
+            let request: Vec<u8> = buffer.drain(..length).collect();
+            match note_request(shared, id, args, std::mem::take(&mut first_of_chunk)) {
+                Meets::TheEnd => return,
+                Meets::Fault(_, Fault::CutBeforeRequest) => {
+                    let _ = client.shutdown(Shutdown::Both);
+                    return;
+                }
+                Meets::Fault(rule, Fault::HoldRequest) => {
+                    shared.block_while(|state| !state.progress[&rule].released);
+                }
+                _ => {}
+            }
+            shared.block_while(|state| state.frozen);
+            if { server }.write_all(&request).is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// What to do with a command.
+enum Meets {
+    Nothing,
+    Fault(u64, Fault),
+    /// The connection was closed before the command was read.
+    TheEnd,
+}
+
+/// Records a command and matches it against the rules.
+fn note_request(shared: &Shared, id: u64, args: Vec<Vec<u8>>, first_of_chunk: bool) -> Meets {
+    let command = Command { connection: id, args };
+    shared.change(|state| {
+        if !state.connections.contains_key(&id) {
+            return Meets::TheEnd;
+        }
+        let mut hit = None;
+        for (index, rule) in state.rules.iter_mut().enumerate() {
+            if (rule.matches)(&command) {
+                if rule.skip == 0 {
+                    hit = Some(index);
+                    break;
+                }
+                rule.skip -= 1;
+            }
+        }
+        let hit = hit.map(|index| state.rules.remove(index)).map(|rule| (rule.id, rule.fault));
+        if let Some((rule, fault)) = hit {
+            let progress = state.progress.entry(rule).or_default();
+            progress.connection = id;
+            progress.hit = matches!(fault, Fault::CutBeforeRequest | Fault::HoldRequest);
+        }
+        if let Some(connection) = state.connections.get_mut(&id) {
+            if first_of_chunk && connection.pending.is_empty() {
+                state.round_trips += 1;
+            }
+            // Subscription commands are confirmed by push messages instead of replies.
+            if !command.name().contains("SUBSCRIBE") {
+                connection.pending.push_back(hit);
+            }
+        }
+        state.log.push(command);
+        hit.map_or(Meets::Nothing, |(rule, fault)| Meets::Fault(rule, fault))
+    })
+}
+
+fn forward_replies(shared: &Arc<Shared>, id: u64, mut server: &TcpStream, client: &Writer) {
+    let (mut buffer, mut chunk) = (Vec::new(), vec![0; 64 * 1024]);
+    let mut client_gone = false;
+    let language = shared.state().language;
+    loop {
+        match server.read(&mut chunk) {
+            Ok(0) | Err(_) => return,
+            Ok(read) => buffer.extend_from_slice(&chunk[..read]),
+        }
+        while let Some((parsed, length)) = language.parse_reply(&buffer) {
+            let reply: Vec<u8> = buffer.drain(..length).collect();
+            let is_push = reply[0] == b'>';
+            match if is_push { note(shared, id, &parsed) } else { None } {
+                Some((_, PushFault::Drop)) => continue,
+                Some((rule, PushFault::Hold)) => {
+                    client.write_later(Arc::clone(shared), rule, reply);
+                    continue;
+                }
+                None => {}
+            }
+            let hit = if is_push { None } else { note_reply(shared, id) };
+            match hit {
+                Some((_, Fault::CutBeforeReply)) => return,
+                Some((rule, Fault::HoldReply)) => shared.block_while(|state| !state.progress[&rule].released),
+                _ => {}
+            }
+            let delay = shared.state().delay;
+            if !delay.is_zero() {
+                std::thread::sleep(delay);
+            }
+            shared.block_while(|state| state.frozen);
+            let written = if client_gone { Ok(()) } else { client.write(&reply) };
+            if let Some((rule, Fault::HoldReply)) = hit {
+                shared.change(|state| state.progress.entry(rule).or_default().passed = true);
+            }
+            // Keep reading replies without a client, because a held request may still have to run.
+            client_gone |= written.is_err();
+        }
+    }
+}
+
+fn note_reply(shared: &Shared, id: u64) -> Option<(u64, Fault)> {
+    shared.change(|state| {
+        let hit = state.connections.get_mut(&id)?.pending.pop_front().flatten();
+        if let Some((_, Fault::CutBeforeReply)) = hit {
+            // This also discards commands that were read but not yet forwarded.
+            state.connections.remove(&id);
+        }
+        match hit {
+            Some((rule, Fault::CutBeforeReply | Fault::HoldReply)) => {
+                state.progress.entry(rule).or_default().hit = true;
+            }
+            Some((rule, Fault::HoldRequest)) => state.progress.entry(rule).or_default().passed = true,
+            _ => {}
+        }
+        hit
+    })
+}
+
+/// Records a push message and returns the fault to apply.
+fn note(shared: &Shared, connection: u64, push: &Reply) -> Option<(u64, PushFault)> {
+    let Reply::Array(Some(parts)) = push else { return None };
+    let [Reply::Bulk(Some(kind)), _, Reply::Bulk(Some(message))] = parts.as_slice() else { return None };
+    if kind != b"message" && kind != b"smessage" {
+        return None;
+    }
+    shared.change(|state| {
+        let hit = state.push_rules.iter().position(|rule| (rule.matches)(message));
+        let hit = hit.map(|index| state.push_rules.remove(index)).map(|rule| (rule.id, rule.fault));
+        if let Some((rule, _)) = hit {
+            let progress = state.progress.entry(rule).or_default();
+            progress.hit = true;
+            progress.connection = connection;
+        }
+        state.messages.push(message.clone());
+        hit
+    })
+}
+
+/// The stream to the client, shared with the threads that deliver held push messages.
+#[derive(Clone)]
+struct Writer(Arc<Mutex<TcpStream>>);
+
+impl Writer {
+    fn write(&self, bytes: &[u8]) -> std::io::Result<()> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).write_all(bytes)
+    }
+
+    /// Writes `bytes` when the fault is released. Write errors are ignored.
+    fn write_later(&self, shared: Arc<Shared>, rule: u64, bytes: Vec<u8>) {
+        let writer = self.clone();
+        std::thread::spawn(move || {
+            shared.block_while(|state| !state.progress[&rule].released);
+            let _ = writer.write(&bytes);
+            shared.change(|state| state.progress.entry(rule).or_default().passed = true);
+        });
+    }
+}
