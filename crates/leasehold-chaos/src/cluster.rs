@@ -76,7 +76,7 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn build(replicas: bool, linked: bool, arguments: &[&str], password: Option<&str>, tls: bool) -> Self {
+    fn build(replicas: bool, proxied: bool, arguments: &[&str], password: Option<&str>, tls: bool) -> Self {
         let count = if replicas { 2 * MASTERS } else { MASTERS };
         let nodes: Vec<_> = (0..count)
             .map(|_| {
@@ -95,14 +95,14 @@ impl Cluster {
             })
             .collect();
         let links: Vec<_> =
-            nodes.iter().filter(|_| linked).map(|(node, _)| Proxy::start(node.port())).collect();
-        for ((node, _), link) in nodes.iter().zip(&links) {
-            ok(node, &["CONFIG", "SET", "cluster-announce-port", &link.port().to_string()]);
+            nodes.iter().filter(|_| proxied).map(|(node, _)| Proxy::start(node.port())).collect();
+        for ((node, _), proxy) in nodes.iter().zip(&links) {
+            ok(node, &["CONFIG", "SET", "cluster-announce-port", &proxy.port().to_string()]);
         }
         for (number, (node, _)) in (0_u16..).zip(&nodes) {
             ok(node, &["CLUSTER", "SET-CONFIG-EPOCH", &(number + 1).to_string()]);
             if number < MASTERS {
-                let (first, last) = share(number);
+                let (first, last) = slot_range(number);
                 ok(node, &["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()]);
             }
         }
@@ -122,11 +122,11 @@ impl Cluster {
     /// Joins the nodes, assigns the replicas, and waits until all nodes agree on the layout.
     fn settle(&self, buses: &[String]) {
         let all = format!("cluster_known_nodes:{}", self.nodes.len());
-        let mut begun = None;
+        let mut started = None;
         eventually("the nodes know each other", || {
             // Repeat the handshake, which times out after a second on a busy machine.
-            if begun.is_none_or(|begun: Instant| begun.elapsed() > Duration::from_secs(1)) {
-                begun = Some(Instant::now());
+            if started.is_none_or(|started: Instant| started.elapsed() > Duration::from_secs(1)) {
+                started = Some(Instant::now());
                 for (node, bus) in self.nodes.iter().zip(buses).skip(1) {
                     ok(&self.nodes[0], &["CLUSTER", "MEET", "127.0.0.1", &node.port().to_string(), bus]);
                 }
@@ -198,13 +198,15 @@ impl Cluster {
     /// The index of the master that initially owned the key's slot.
     pub fn home(&self, key: &str) -> usize {
         let slot = self.slot(key.as_bytes());
-        usize::from((0..MASTERS).find(|number| slot <= share(*number).1).expect("every slot has a master"))
+        usize::from(
+            (0..MASTERS).find(|number| slot <= slot_range(*number).1).expect("every slot has a master"),
+        )
     }
 
     /// A name with this prefix whose slot initially belonged to `master`.
-    pub fn name_at(&self, master: usize, beginning: &str) -> String {
+    pub fn name_at(&self, master: usize, prefix: &str) -> String {
         (0..10_000)
-            .map(|number| format!("{beginning}{number}"))
+            .map(|number| format!("{prefix}{number}"))
             .find(|name| self.home(name) == master)
             .expect("a matching name exists unless the prefix has a hash tag")
     }
@@ -277,7 +279,7 @@ impl Cluster {
 }
 
 /// The first and the last slot of a master.
-fn share(number: u16) -> (u16, u16) {
+fn slot_range(number: u16) -> (u16, u16) {
     let each = SLOTS / MASTERS;
     let last = if number + 1 == MASTERS { SLOTS - 1 } else { (number + 1) * each - 1 };
     (number * each, last)

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::process::{self, Process};
+use crate::process::{self, Process, tool};
 use crate::servers::free_port;
 use crate::{PATIENCE, eventually, tls};
 
@@ -23,14 +23,6 @@ pub enum Version {
     /// etcd 3.5.
     #[default]
     V3_5,
-}
-
-/// The path of a binary that `scripts/install-test-tools` installs.
-#[track_caller]
-fn tool(name: &str) -> PathBuf {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/test-tools/servers").join(name);
-    assert!(path.exists(), "{} is missing: run scripts/install-test-tools", path.display());
-    path
 }
 
 /// Options for etcd. The defaults are version 3.5 with its standard timeouts, without TLS or authentication.
@@ -90,13 +82,11 @@ impl Builder {
         let program = tool(if self.version == Version::V3_4 { "etcd-3.4" } else { "etcd-3.5" });
         assert!(process::is_installed("setpriv"), "setpriv is not installed: apt-get install -y util-linux");
         let authority = self.tls.then(|| {
-            let folder = new_folder();
+            let folder = process::temp_dir("etcd");
             tls::make_certificates(folder.path());
             Arc::new(folder)
         });
-        // Between finding a free port and taking it somebody else may: then all begin anew with others.
-        let mut last = String::new();
-        for _ in 0..20 {
+        process::retry_port_conflicts("etcd", || {
             let ports: Vec<_> = (0..count).map(|_| (free_port(), free_port(), free_port())).collect();
             let all: Vec<_> = (0..)
                 .zip(&ports)
@@ -108,7 +98,7 @@ impl Builder {
                     builder: self.clone(),
                     program: program.clone(),
                     number,
-                    folder: new_folder(),
+                    folder: process::temp_dir("etcd"),
                     authority: authority.clone(),
                     ports: Ports { client: *client, peer: *peer, metrics: *metrics },
                     all: all.join(","),
@@ -117,18 +107,9 @@ impl Builder {
                 })
                 .collect();
             members.iter_mut().for_each(EtcdServer::launch);
-            match members.iter().try_for_each(EtcdServer::wait_until_ready) {
-                Ok(()) => return members,
-                Err(printed) if printed.contains("address already in use") => last = printed,
-                Err(printed) => panic!("{} did not come up:\n{printed}", program.display()),
-            }
-        }
-        panic!("no port stayed free for {}:\n{last}", program.display());
+            members.iter().try_for_each(EtcdServer::wait_until_ready).map(|()| members)
+        })
     }
-}
-
-fn new_folder() -> TempDir {
-    tempfile::Builder::new().prefix("leasehold-etcd-").tempdir().expect("a temporary folder")
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -248,9 +229,9 @@ impl EtcdServer {
         // Longer than etcd's own timeout when there is no leader.
         stream.set_read_timeout(Some(Duration::from_secs(10)))?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
+        let mut reply = String::new();
+        stream.read_to_string(&mut reply)?;
+        Ok(reply)
     }
 
     /// The sum of a metric over all series with these labels, each given as `name="value"`.
@@ -266,26 +247,9 @@ impl EtcdServer {
 
     /// The number of started calls of a gRPC method, such as `Txn`. A stream counts as one call.
     #[track_caller]
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a counter")]
     pub fn calls(&self, method: &str) -> u64 {
-        self.count("grpc_server_started_total", &[&format!("grpc_method=\"{method}\"")])
-    }
-
-    /// How many messages of clients it has read on streams of this method: `"LeaseKeepAlive"`, `"Watch"`.
-    #[track_caller]
-    pub fn messages(&self, method: &str) -> u64 {
-        self.count("grpc_server_msg_received_total", &[&format!("grpc_method=\"{method}\"")])
-    }
-
-    /// How many messages it has sent to clients on streams of this method.
-    #[track_caller]
-    pub fn messages_sent(&self, method: &str) -> u64 {
-        self.count("grpc_server_msg_sent_total", &[&format!("grpc_method=\"{method}\"")])
-    }
-
-    #[track_caller]
-    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counters")]
-    fn count(&self, name: &str, labels: &[&str]) -> u64 {
-        self.metric(name, labels) as u64
+        self.metric("grpc_server_started_total", &[&format!("grpc_method=\"{method}\"")]) as u64
     }
 
     /// Whether the member considers itself the leader.
@@ -352,7 +316,7 @@ impl EtcdServer {
 
     /// Sends SIGTERM, on which a leader transfers leadership, and waits for the exit.
     pub fn stop(&mut self) {
-        self.process.take().expect("the member is running").0.end_by(Signal::TERM);
+        self.process.take().expect("the member is running").0.stop_with(Signal::TERM);
     }
 
     /// Sends SIGKILL and waits for the exit.
@@ -496,12 +460,12 @@ impl EtcdCluster {
         self.leader_but(usize::MAX)
     }
 
-    /// Like [`leader`](Self::leader), but ignores the member `left_out`.
+    /// Like [`leader`](Self::leader), but ignores the member `excluded`.
     #[track_caller]
-    pub fn leader_but(&self, left_out: usize) -> usize {
+    pub fn leader_but(&self, excluded: usize) -> usize {
         let mut leader = None;
         eventually("a member leads", || {
-            let asked = (0..).zip(&self.members).filter(|(number, _)| *number != left_out);
+            let asked = (0..).zip(&self.members).filter(|(number, _)| *number != excluded);
             let leaders: Vec<usize> = asked
                 .filter(|(_, member)| member.is_running() && member.is_leader())
                 .map(|(number, _)| number)
@@ -541,10 +505,10 @@ mod tests {
 
     #[test]
     fn both_versions_start_and_keep_their_data_after_a_kill() {
-        for (version, says) in [(Version::V3_4, "3.4."), (Version::V3_5, "3.5.")] {
+        for (version, expected) in [(Version::V3_4, "3.4."), (Version::V3_5, "3.5.")] {
             let mut server = EtcdServer::builder().version(version).start();
             let status = server.etcdctl(&["endpoint", "status", "-w", "json"]);
-            assert!(status.contains(&format!("\"version\":\"{says}")), "{status}");
+            assert!(status.contains(&format!("\"version\":\"{expected}")), "{status}");
             let before = server.calls("Put");
             assert_eq!(server.etcdctl(&["put", "a", "1"]), "OK");
             assert_eq!(server.calls("Put"), before + 1);

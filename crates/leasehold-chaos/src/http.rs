@@ -93,7 +93,7 @@ pub fn request(
 
 /// Like [`request`], with a custom read timeout.
 pub fn request_within(
-    patience: Duration,
+    timeout: Duration,
     port: u16,
     method: &str,
     path: &str,
@@ -101,7 +101,7 @@ pub fn request_within(
     body: &str,
 ) -> io::Result<Response> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(patience))?;
+    stream.set_read_timeout(Some(timeout))?;
     let fields = headers.iter().fold(String::new(), |all, (name, value)| all + name + ": " + value + "\r\n");
     let length = body.len();
     stream.write_all(

@@ -56,15 +56,17 @@ pub fn eventually(what: &str, done: impl FnMut() -> bool) {
 
 /// Like [`eventually`], with a custom timeout.
 #[track_caller]
-pub fn within(patience: Duration, what: &str, mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + patience;
+pub fn within(timeout: Duration, what: &str, mut done: impl FnMut() -> bool) {
+    let deadline = Instant::now() + timeout;
     loop {
-        let asked = Instant::now();
+        let started = Instant::now();
         if done() {
             return;
         }
-        assert!(Instant::now() < deadline, "timed out after {patience:?} waiting until: {what}");
+        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting until: {what}");
         // Some checks spawn a process. Back off so that they use at most about a quarter of a CPU.
-        std::thread::sleep((3 * asked.elapsed()).clamp(Duration::from_millis(5), Duration::from_millis(200)));
+        std::thread::sleep(
+            (3 * started.elapsed()).clamp(Duration::from_millis(5), Duration::from_millis(200)),
+        );
     }
 }

@@ -31,26 +31,17 @@ impl PostgresServer {
     #[track_caller]
     pub fn start() -> Self {
         let path = std::env::var_os("PATH").unwrap_or_default();
-        let bin = folder_of_programs(Path::new("/usr/lib/postgresql"), &path);
+        let bin = find_bin_dir(Path::new("/usr/lib/postgresql"), &path);
         assert!(process::is_installed("setpriv"), "setpriv is not installed: apt-get install -y util-linux");
-        let folder =
-            tempfile::Builder::new().prefix("leasehold-postgres-").tempdir().expect("a temporary folder");
+        let folder = process::temp_dir("postgres");
         if geteuid().is_root() {
             let user = Some(ORDINARY_USER);
             chown(folder.path(), user, user).expect("root can change the owner");
         }
         let mut server = Self { folder, bin, port: 0, process: None };
-        server.make_data();
-        // Between finding a free port and taking it somebody else may: then another port is found.
-        let mut last = String::new();
-        for _ in 0..20 {
-            match server.launch() {
-                Ok(()) => return server,
-                Err(printed) if printed.contains("Address already in use") => last = printed,
-                Err(printed) => panic!("postgres did not come up:\n{printed}"),
-            }
-        }
-        panic!("no port stayed free for postgres:\n{last}");
+        server.init_db();
+        process::retry_port_conflicts("postgres", || server.launch());
+        server
     }
 
     /// The connection URL. No password is needed.
@@ -78,7 +69,7 @@ impl PostgresServer {
     }
 
     #[track_caller]
-    fn make_data(&self) {
+    fn init_db(&self) {
         let line = self.as_ordinary_user("initdb");
         let output = Command::new(&line[0])
             .args(&line[1..])
@@ -112,12 +103,12 @@ impl PostgresServer {
         });
         let mut process = process.map_err(|error| error.to_string())?;
         let printed = || fs::read_to_string(self.path("log")).unwrap_or_default();
-        let mut has_ended = false;
+        let mut has_exited = false;
         crate::within(PATIENCE, "postgres is ready or ends", || {
-            has_ended = process.has_ended();
-            has_ended || printed().contains("ready to accept connections")
+            has_exited = process.has_exited();
+            has_exited || printed().contains("ready to accept connections")
         });
-        if has_ended {
+        if has_exited {
             return Err(printed());
         }
         self.process = Some(process);
@@ -129,14 +120,14 @@ impl Drop for PostgresServer {
     fn drop(&mut self) {
         if let Some(process) = self.process.take() {
             // Immediate shutdown, including child processes. SIGKILL would leak shared memory.
-            process.end_by(Signal::QUIT);
+            process.stop_with(Signal::QUIT);
         }
     }
 }
 
 /// Finds PostgreSQL's binaries on `path`, or in Debian's per-version directories under `versions`.
 #[track_caller]
-fn folder_of_programs(versions: &Path, path: &OsStr) -> PathBuf {
+fn find_bin_dir(versions: &Path, path: &OsStr) -> PathBuf {
     let entries = fs::read_dir(versions).into_iter().flatten().flatten();
     let mut folders: Vec<_> = entries.map(|entry| entry.path().join("bin")).collect();
     folders.sort_unstable();
@@ -163,6 +154,6 @@ mod tests {
     #[test]
     #[should_panic(expected = "apt-get install -y postgresql")]
     fn missing_server_has_an_install_hint() {
-        let _ = folder_of_programs(Path::new("/no/such/folder"), OsStr::new("/nor/this"));
+        let _ = find_bin_dir(Path::new("/no/such/folder"), OsStr::new("/nor/this"));
     }
 }

@@ -7,6 +7,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
 
 type Request = (Command, Sender<io::Result<Child>>);
 
@@ -32,7 +33,7 @@ impl Process {
         self.0.id()
     }
 
-    pub(crate) fn has_ended(&mut self) -> bool {
+    pub(crate) fn has_exited(&mut self) -> bool {
         !matches!(self.0.try_wait(), Ok(None))
     }
 
@@ -46,7 +47,7 @@ impl Process {
         let threads = PathBuf::from(format!("/proc/{}/task", self.pid()));
         crate::eventually("all threads have stopped", || {
             std::fs::read_dir(&threads)
-                .is_ok_and(|mut threads| threads.all(|thread| thread.is_ok_and(|t| stands(&t.path()))))
+                .is_ok_and(|mut threads| threads.all(|thread| thread.is_ok_and(|t| is_stopped(&t.path()))))
         });
     }
 
@@ -55,7 +56,7 @@ impl Process {
     }
 
     /// Sends `signal` and waits for the exit.
-    pub(crate) fn end_by(mut self, signal: Signal) {
+    pub(crate) fn stop_with(mut self, signal: Signal) {
         self.signal(signal);
         self.0.wait().expect("the child can be reaped");
     }
@@ -68,9 +69,9 @@ impl Process {
 }
 
 /// Whether the thread with this `/proc` directory is stopped or gone.
-fn stands(thread: &Path) -> bool {
-    let Ok(facts) = std::fs::read_to_string(thread.join("stat")) else { return true };
-    facts.rsplit_once(')').is_some_and(|(_, rest)| rest.trim_start().starts_with('T'))
+fn is_stopped(thread: &Path) -> bool {
+    let Ok(info) = std::fs::read_to_string(thread.join("stat")) else { return true };
+    info.rsplit_once(')').is_some_and(|(_, rest)| rest.trim_start().starts_with('T'))
 }
 
 /// Spawns `program` with a parent-death signal. The kernel sends it when the spawning *thread* exits, and a
@@ -83,8 +84,8 @@ pub(crate) fn spawn(program: &str, configure: impl FnOnce(&mut Command)) -> io::
         std::thread::Builder::new()
             .name("spawner".into())
             .spawn(move || {
-                for (mut command, answer) in requests {
-                    let _ = answer.send(command.spawn());
+                for (mut command, reply) in requests {
+                    let _ = reply.send(command.spawn());
                 }
             })
             .expect("a thread can be started");
@@ -93,11 +94,11 @@ pub(crate) fn spawn(program: &str, configure: impl FnOnce(&mut Command)) -> io::
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "--", program]);
     configure(&mut command);
-    let (answer, child) = channel();
+    let (reply, child) = channel();
     spawner
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
-        .send((command, answer))
+        .send((command, reply))
         .map_err(|_| io::Error::other("the spawner is gone"))?;
     child.recv().map_err(|_| io::Error::other("the spawner is gone"))?
 }
@@ -108,4 +109,33 @@ pub(crate) fn is_installed(program: &str) -> bool {
     }
     std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|folder| folder.join(program).exists()))
+}
+
+/// The path of a binary that `scripts/install-test-tools` installs.
+#[track_caller]
+pub(crate) fn tool(name: &str) -> PathBuf {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/test-tools/servers").join(name);
+    assert!(path.exists(), "{} is missing: run scripts/install-test-tools", path.display());
+    path
+}
+
+pub(crate) fn temp_dir(server: &str) -> TempDir {
+    TempDir::with_prefix(format!("leasehold-{server}-")).expect("a temporary directory")
+}
+
+/// Calls `start` again if another process took one of its ports first. On failure `start` returns the log.
+#[track_caller]
+pub(crate) fn retry_port_conflicts<T>(server: &str, mut start: impl FnMut() -> Result<T, String>) -> T {
+    let mut log = String::new();
+    for _ in 0..20 {
+        log = match start() {
+            Ok(started) => return started,
+            Err(log) => log,
+        };
+        // Consul prints the second message if two of its ports are equal.
+        let is_conflict =
+            log.to_lowercase().contains("address already in use") || log.contains("already configured for");
+        assert!(is_conflict, "{server} failed to start:\n{log}");
+    }
+    panic!("no port stayed free for {server}:\n{log}");
 }

@@ -142,8 +142,8 @@ impl Client {
     }
 
     /// Reads the next reply, with a custom timeout.
-    pub fn receive_within(&mut self, patience: Duration) -> io::Result<Reply> {
-        self.stream.set_read_timeout(Some(patience))?;
+    pub fn receive_within(&mut self, timeout: Duration) -> io::Result<Reply> {
+        self.stream.set_read_timeout(Some(timeout))?;
         let mut chunk = [0; 16 * 1024];
         loop {
             if let Some((reply, length)) = parse_reply(&self.buffer) {

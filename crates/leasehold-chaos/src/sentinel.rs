@@ -10,7 +10,7 @@ pub const MASTER: &str = "mymaster";
 
 /// The timeout for sentinels to converge. After a stall of two seconds they enter TILT mode and do nothing
 /// for 30 s.
-const SETTLES_WITHIN: Duration = Duration::from_secs(150);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Options for a [`Deployment`].
 #[derive(Clone, Debug)]
@@ -80,30 +80,6 @@ impl Layout {
     #[track_caller]
     #[must_use]
     pub fn watching(&self, master: u16) -> RedisServer {
-        self.start_sentinel(master)
-    }
-
-    fn server(&self) -> Builder {
-        // Frequent pings help replicas catch up quickly after a restart or failover.
-        let server = RedisServer::builder().args(["--repl-ping-replica-period", "1"]).args(self.args.clone());
-        if self.own_clocks { server.own_clock() } else { server }
-    }
-
-    /// Starts the deployment and waits until it has [settled](Deployment::settle).
-    #[track_caller]
-    #[must_use]
-    pub fn start(self) -> Deployment {
-        let master = self.server().start();
-        let mut servers: Vec<_> =
-            (0..self.replicas).map(|_| self.server().replica_of(master.port()).start()).collect();
-        servers.insert(0, master);
-        let sentinels: Vec<_> = (0..self.sentinels).map(|_| self.start_sentinel(servers[0].port())).collect();
-        let deployment = Deployment { servers, sentinels };
-        deployment.settle();
-        deployment
-    }
-
-    fn start_sentinel(&self, master: u16) -> RedisServer {
         let mut conf = format!(
             "sentinel monitor {MASTER} 127.0.0.1 {master} {}\n\
              sentinel down-after-milliseconds {MASTER} {}\n\
@@ -124,9 +100,29 @@ impl Layout {
         }
         let mut builder = RedisServer::builder().sentinel(conf);
         if let Some(password) = &self.sentinel_password {
-            builder = builder.password_is(password);
+            builder = builder.client_password(password);
         }
         builder.start()
+    }
+
+    fn server(&self) -> Builder {
+        // Frequent pings help replicas catch up quickly after a restart or failover.
+        let server = RedisServer::builder().args(["--repl-ping-replica-period", "1"]).args(self.args.clone());
+        if self.own_clocks { server.own_clock() } else { server }
+    }
+
+    /// Starts the deployment and waits until it has [settled](Deployment::settle).
+    #[track_caller]
+    #[must_use]
+    pub fn start(self) -> Deployment {
+        let master = self.server().start();
+        let mut servers: Vec<_> =
+            (0..self.replicas).map(|_| self.server().replica_of(master.port()).start()).collect();
+        servers.insert(0, master);
+        let sentinels: Vec<_> = (0..self.sentinels).map(|_| self.watching(servers[0].port())).collect();
+        let deployment = Deployment { servers, sentinels };
+        deployment.settle();
+        deployment
     }
 }
 
@@ -156,10 +152,10 @@ impl Deployment {
     /// The index of the master according to this sentinel.
     #[track_caller]
     pub fn master_by(&self, sentinel: usize) -> usize {
-        let answer = self.sentinels[sentinel].cli(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER]);
-        let port = answer.lines().nth(1).unwrap_or_default().to_owned();
+        let reply = self.sentinels[sentinel].cli(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER]);
+        let port = reply.lines().nth(1).unwrap_or_default().to_owned();
         let known = self.servers.iter().position(|server| server.port().to_string() == port);
-        known.unwrap_or_else(|| panic!("sentinel {sentinel} names {answer}"))
+        known.unwrap_or_else(|| panic!("sentinel {sentinel} names {reply}"))
     }
 
     /// The index of the master according to the first sentinel.
@@ -176,25 +172,25 @@ impl Deployment {
     #[track_caller]
     pub fn settle(&self) {
         for (number, sentinel) in self.sentinels.iter().enumerate() {
-            within(SETTLES_WITHIN, "every sentinel knows the others, the master and its replicas", || {
-                let facts = fields(&sentinel.cli(&["SENTINEL", "MASTER", MASTER]));
+            within(SETTLE_TIMEOUT, "every sentinel knows the others, the master and its replicas", || {
+                let info = fields(&sentinel.cli(&["SENTINEL", "MASTER", MASTER]));
                 let replicas = fields(&sentinel.cli(&["SENTINEL", "REPLICAS", MASTER]));
-                let all_say = |key: &str, value: &str| {
-                    let said = replicas.iter().filter(|(k, v)| k == key && v == value);
-                    said.count() == self.servers.len() - 1
+                let all_report = |key: &str, value: &str| {
+                    let matching = replicas.iter().filter(|(k, v)| k == key && v == value);
+                    matching.count() == self.servers.len() - 1
                 };
                 let has =
-                    |key: &str, value: usize| facts.iter().any(|(k, v)| k == key && *v == value.to_string());
-                facts.iter().any(|(key, value)| key == "flags" && value == "master")
+                    |key: &str, value: usize| info.iter().any(|(k, v)| k == key && *v == value.to_string());
+                info.iter().any(|(key, value)| key == "flags" && value == "master")
                     && has("num-other-sentinels", self.sentinels.len() - 1)
                     && has("num-slaves", self.servers.len() - 1)
-                    && all_say("flags", "slave")
-                    && all_say("role-reported", "slave")
+                    && all_report("flags", "slave")
+                    && all_report("role-reported", "slave")
                     && self.master_by(number) == self.master()
             });
         }
         let count = format!("connected_slaves:{}", self.servers.len() - 1);
-        within(SETTLES_WITHIN, "the master has its replicas", || {
+        within(SETTLE_TIMEOUT, "the master has its replicas", || {
             let info = self.servers[self.master()].ask(&["INFO", "replication"]);
             info.contains("role:master")
                 && info.contains(&count)
@@ -209,7 +205,7 @@ impl Deployment {
         let mut new = None;
         let running: Vec<_> =
             (0..self.sentinels.len()).filter(|number| self.sentinels[*number].is_running()).collect();
-        within(SETTLES_WITHIN, "a sentinel names another master", || {
+        within(SETTLE_TIMEOUT, "a sentinel names another master", || {
             new = running.iter().map(|number| self.master_by(*number)).find(|master| *master != old);
             new.is_some()
         });
@@ -221,11 +217,11 @@ impl Deployment {
     #[track_caller]
     pub fn fail_over(&self) -> usize {
         let old = self.master();
-        within(SETTLES_WITHIN, "the sentinels make another server the master", || {
-            let facts = fields(&self.sentinels[0].cli(&["SENTINEL", "MASTER", MASTER]));
-            let is_under_way =
+        within(SETTLE_TIMEOUT, "the sentinels make another server the master", || {
+            let info = fields(&self.sentinels[0].cli(&["SENTINEL", "MASTER", MASTER]));
+            let is_in_progress =
                 |(key, value): &(String, String)| key == "flags" && value.contains("failover_in_progress");
-            if self.master() == old && !facts.iter().any(is_under_way) {
+            if self.master() == old && !info.iter().any(is_in_progress) {
                 // Fails harmlessly if a failover has just started.
                 self.sentinels[0].cli(&["SENTINEL", "FAILOVER", MASTER]);
             }

@@ -34,7 +34,7 @@ fn program_named(name: &str) -> String {
     tools.join(name).to_string_lossy().into_owned()
 }
 
-fn how_to_get(program: &str) -> &'static str {
+fn install_hint(program: &str) -> &'static str {
     if program.contains("test-tools") {
         "run scripts/install-test-tools"
     } else if program.contains("valkey") {
@@ -88,7 +88,7 @@ impl Builder {
 
     /// Sets the password for the test's connections, if the configuration file already requires one.
     #[must_use]
-    pub(crate) fn password_is(mut self, password: &str) -> Self {
+    pub(crate) fn client_password(mut self, password: &str) -> Self {
         self.password = Some(password.into());
         self
     }
@@ -219,28 +219,22 @@ impl RedisServer {
     #[track_caller]
     fn start_with(builder: Builder) -> Self {
         let program = builder.program.as_str();
-        for (program, help) in [(program, how_to_get(program)), ("setpriv", "apt-get install -y util-linux")]
+        for (program, help) in
+            [(program, install_hint(program)), ("setpriv", "apt-get install -y util-linux")]
         {
             assert!(process::is_installed(program), "{program} is not installed: {help}");
         }
-        let folder =
-            tempfile::Builder::new().prefix("leasehold-redis-").tempdir().expect("a temporary folder");
+        let folder = process::temp_dir("redis");
         if builder.tls {
             tls::make_certificates(folder.path());
         }
         let wall_clock = builder.own_clock.then(|| WallClock::new(folder.path()));
         let mut server = Self { builder, folder, wall_clock, port: 0, tls_port: 0, process: None };
-        // Between finding a free port and taking it somebody else may: then another port is found.
-        let mut last = String::new();
-        for _ in 0..20 {
+        process::retry_port_conflicts(&server.builder.program.clone(), || {
             (server.port, server.tls_port) = (free_port(), free_port());
-            match server.launch() {
-                Ok(()) => return server,
-                Err(printed) if printed.contains("Address already in use") => last = printed,
-                Err(printed) => panic!("{} did not come up:\n{printed}", server.builder.program),
-            }
-        }
-        panic!("no port stayed free for {}:\n{last}", server.builder.program);
+            server.launch()
+        });
+        server
     }
 
     fn launch(&mut self) -> Result<(), String> {
@@ -345,7 +339,7 @@ impl RedisServer {
 
     /// Sends SIGTERM, on which the server saves its data if configured to, and waits for the exit.
     pub fn stop(&mut self) {
-        self.process.take().expect("the server is running").0.end_by(Signal::TERM);
+        self.process.take().expect("the server is running").0.stop_with(Signal::TERM);
     }
 
     /// Sends SIGKILL and waits for the exit.
@@ -491,10 +485,10 @@ mod tests {
     #[test]
     fn passwords_and_acls_are_enforced() {
         let server = RedisServer::builder().requirepass("open").user("app on >secret ~app:* +get").start();
-        let mut stranger = Client::connect(("127.0.0.1", server.port())).unwrap();
-        assert!(stranger.call(&["GET", "a"]).unwrap().to_string().starts_with("NOAUTH"));
-        assert_eq!(stranger.call(&["AUTH", "app", "secret"]).unwrap(), Reply::Simple("OK".into()));
-        assert!(stranger.call(&["SET", "app:a", "1"]).unwrap().to_string().starts_with("NOPERM"));
+        let mut anonymous = Client::connect(("127.0.0.1", server.port())).unwrap();
+        assert!(anonymous.call(&["GET", "a"]).unwrap().to_string().starts_with("NOAUTH"));
+        assert_eq!(anonymous.call(&["AUTH", "app", "secret"]).unwrap(), Reply::Simple("OK".into()));
+        assert!(anonymous.call(&["SET", "app:a", "1"]).unwrap().to_string().starts_with("NOPERM"));
         assert_eq!(server.cli(&["SET", "a", "1"]), "OK");
     }
 

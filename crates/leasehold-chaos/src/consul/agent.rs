@@ -1,14 +1,14 @@
 //! A single Consul agent, or a cluster of three servers.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
 use crate::http::{self, Response};
-use crate::process::Process;
+use crate::process::{self, Process};
 use crate::servers::free_port;
 use crate::{tls, within};
 
@@ -16,28 +16,20 @@ use crate::{tls, within};
 pub const MASTER_TOKEN: &str = "6f0d6c5e-5c3a-4f0e-9b5e-1d6a0c0ffee0";
 
 /// The timeout for an agent to find a leader and accept writes. Elections are randomized and may repeat.
-const SETTLES_WITHIN: Duration = Duration::from_secs(90);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The path of the `consul` binary.
 #[track_caller]
 pub fn program() -> PathBuf {
-    let program =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/test-tools/servers").join("consul");
-    found(program)
-}
-
-#[track_caller]
-fn found(program: PathBuf) -> PathBuf {
-    assert!(program.exists(), "{} is not installed: run scripts/install-test-tools", program.display());
-    program
+    process::tool("consul")
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Tls {
     #[default]
     Off,
-    WithAll,
-    WithCertificates,
+    On,
+    Mutual,
 }
 
 /// Options for an agent. By default it keeps its data in memory and uses neither TLS nor ACLs.
@@ -68,21 +60,21 @@ impl Builder {
     /// Also serves HTTPS, on [`ConsulAgent::tls_port`].
     #[must_use]
     pub fn tls(mut self) -> Self {
-        self.tls = Tls::WithAll;
+        self.tls = Tls::On;
         self
     }
 
     /// Also serves HTTPS and requires a client certificate, such as [`ConsulAgent::certificate`].
     #[must_use]
     pub fn client_certificates(mut self) -> Self {
-        self.tls = Tls::WithCertificates;
+        self.tls = Tls::Mutual;
         self
     }
 
     /// Sets the minimum session TTL. Consul's default is 10 s.
     #[must_use]
-    pub fn session_ttl_min(mut self, least: Duration) -> Self {
-        self.session_ttl_min = Some(least);
+    pub fn session_ttl_min(mut self, min: Duration) -> Self {
+        self.session_ttl_min = Some(min);
         self
     }
 
@@ -98,18 +90,11 @@ impl Builder {
     #[must_use]
     pub fn start(self) -> ConsulAgent {
         let _ = program();
-        let mut last = String::new();
-        // Between finding free ports and taking them somebody else may: then others are found.
-        for _ in 0..20 {
+        process::retry_port_conflicts("consul", || {
             let mut agent = ConsulAgent::new(self.clone(), Ports::find(), &[]);
             agent.launch();
-            match agent.settle() {
-                Ok(()) => return agent,
-                Err(printed) if is_taken(&printed) => last = printed,
-                Err(printed) => panic!("consul did not come up:\n{printed}"),
-            }
-        }
-        panic!("no port stayed free for consul:\n{last}");
+            agent.settle().map(|()| agent)
+        })
     }
 
     /// Starts three servers and waits until each can create sessions.
@@ -117,26 +102,15 @@ impl Builder {
     #[must_use]
     pub fn start_cluster(self) -> ConsulCluster {
         let _ = program();
-        let mut last = String::new();
-        for _ in 0..20 {
+        process::retry_port_conflicts("consul", || {
             let ports = [Ports::find(), Ports::find(), Ports::find()];
             let lan = ports.map(|ports| ports.serf_lan);
             let agents = ports.map(|ports| ConsulAgent::new(self.clone().lasting(), ports, &lan));
             let mut cluster = ConsulCluster { agents: agents.into() };
             cluster.agents.iter_mut().for_each(ConsulAgent::launch);
-            match cluster.agents.iter_mut().try_for_each(ConsulAgent::settle) {
-                Ok(()) => return cluster,
-                Err(printed) if is_taken(&printed) => last = printed,
-                Err(printed) => panic!("three consul servers did not come up:\n{printed}"),
-            }
-        }
-        panic!("no port stayed free for consul:\n{last}");
+            cluster.agents.iter_mut().try_for_each(ConsulAgent::settle).map(|()| cluster)
+        })
     }
-}
-
-fn is_taken(printed: &str) -> bool {
-    // Two of our own ports may be the same one: each is free when it is looked for.
-    printed.contains("address already in use") || printed.contains("already configured for")
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -178,8 +152,7 @@ impl ConsulAgent {
 
     /// `join` lists the gossip ports of all servers. It is empty for a single agent.
     fn new(builder: Builder, ports: Ports, join: &[u16]) -> Self {
-        let folder =
-            tempfile::Builder::new().prefix("leasehold-consul-").tempdir().expect("a temporary folder");
+        let folder = process::temp_dir("consul");
         if builder.tls != Tls::Off {
             tls::make_certificates(folder.path());
         }
@@ -230,11 +203,11 @@ impl ConsulAgent {
                 path("ca.crt"),
                 path("server.crt"),
                 path("server.key"),
-                self.builder.tls == Tls::WithCertificates
+                self.builder.tls == Tls::Mutual
             ));
         }
-        if let Some(least) = self.builder.session_ttl_min {
-            settings.push(format!("\"session_ttl_min\": \"{}ms\"", least.as_millis()));
+        if let Some(min) = self.builder.session_ttl_min {
+            settings.push(format!("\"session_ttl_min\": \"{}ms\"", min.as_millis()));
         }
         format!("{{{}}}\n", settings.join(",\n"))
     }
@@ -259,9 +232,9 @@ impl ConsulAgent {
 
     /// Waits until the agent is ready. Returns its log on failure.
     fn settle(&mut self) -> Result<(), String> {
-        let deadline = Instant::now() + SETTLES_WITHIN;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         while !self.is_ready() {
-            let ended = self.process.as_mut().is_none_or(Process::has_ended);
+            let ended = self.process.as_mut().is_none_or(Process::has_exited);
             if ended || Instant::now() > deadline {
                 return Err(self.printed());
             }
@@ -274,12 +247,12 @@ impl ConsulAgent {
     pub fn is_ready(&self) -> bool {
         let put = |path: &str| {
             let token = ("X-Consul-Token", MASTER_TOKEN);
-            let answer =
+            let reply =
                 http::request_within(Duration::from_secs(5), self.ports.http, "PUT", path, &[token], "")
                     .ok()?;
-            (answer.status == 200).then_some(answer.body)
+            (reply.status == 200).then_some(reply.body)
         };
-        let session = put("/v1/session/create").and_then(|answer| text_field(&answer, "ID"));
+        let session = put("/v1/session/create").and_then(|reply| text_field(&reply, "ID"));
         session.is_some_and(|id| put(&format!("/v1/session/destroy/{id}")).is_some())
     }
 
@@ -339,9 +312,9 @@ impl ConsulAgent {
     /// Like [`call`](Self::call), but asserts status 200 and returns the body.
     #[track_caller]
     pub fn ask(&self, method: &str, path: &str, body: &str) -> String {
-        let answer = self.call(method, path, body);
-        assert_eq!(answer.status, 200, "{method} {path}: {}", answer.body);
-        answer.body
+        let reply = self.call(method, path, body);
+        assert_eq!(reply.status, 200, "{method} {path}: {}", reply.body);
+        reply.body
     }
 
     /// Creates an ACL token with rules such as `key_prefix "app/" { policy = "write" }`.
@@ -372,7 +345,7 @@ impl ConsulAgent {
 
     /// The Raft address of the leader, or an empty string if the agent knows none.
     pub fn leader(&self) -> String {
-        let answer = http::request_within(
+        let reply = http::request_within(
             Duration::from_secs(5),
             self.ports.http,
             "GET",
@@ -380,7 +353,7 @@ impl ConsulAgent {
             &[],
             "",
         );
-        answer.map_or_else(|_| String::new(), |answer| answer.body.trim().trim_matches('"').to_owned())
+        reply.map_or_else(|_| String::new(), |reply| reply.body.trim().trim_matches('"').to_owned())
     }
 
     /// The last lines of the log.
@@ -480,10 +453,10 @@ impl ConsulCluster {
     /// seconds after it returns. Until then the cluster tolerates no further failure.
     #[track_caller]
     pub fn vote_together(&self) {
-        within(SETTLES_WITHIN, "every server has a vote", || {
+        within(SETTLE_TIMEOUT, "every server has a vote", || {
             let asked = self.agents.iter().find(|agent| agent.is_running());
-            let answer = asked.map(|agent| agent.call("GET", "/v1/operator/raft/configuration", ""));
-            answer.is_some_and(|answer| answer.body.matches("\"Voter\":true").count() == self.agents.len())
+            let reply = asked.map(|agent| agent.call("GET", "/v1/operator/raft/configuration", ""));
+            reply.is_some_and(|reply| reply.body.matches("\"Voter\":true").count() == self.agents.len())
         });
     }
 
@@ -491,7 +464,7 @@ impl ConsulCluster {
     fn leader_seen_by(&self, numbers: impl Iterator<Item = usize>) -> usize {
         let numbers: Vec<_> = numbers.filter(|number| self.agents[*number].is_running()).collect();
         let mut leader = None;
-        within(SETTLES_WITHIN, "the running servers agree on a leader and are ready", || {
+        within(SETTLE_TIMEOUT, "the running servers agree on a leader and are ready", || {
             let seen: Vec<_> = numbers.iter().map(|number| self.agents[*number].leader()).collect();
             leader = numbers
                 .iter()
@@ -593,6 +566,6 @@ mod tests {
     #[test]
     #[should_panic(expected = "run scripts/install-test-tools")]
     fn missing_program_has_an_install_hint() {
-        let _ = found("/no/such/test-tools/consul".into());
+        let _ = process::tool("no-such-tool");
     }
 }

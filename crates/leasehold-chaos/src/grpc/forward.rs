@@ -61,7 +61,7 @@ async fn serve_streams(
         .data_frame_budget(1 << 30)
         .handshake(Gate::new(server, &shared.gate))
         .await?;
-    let (ended, mut has_ended) = watch::channel(());
+    let (ended, mut closed) = watch::channel(());
     tokio::spawn(async move {
         let _ = connection.await;
         drop(ended);
@@ -73,7 +73,7 @@ async fn serve_streams(
     loop {
         let stream = tokio::select! {
             stream = streams.accept() => stream,
-            _ = has_ended.changed() => return Ok(()),
+            _ = closed.changed() => return Ok(()),
         };
         let Some(stream) = stream else { return Ok(()) };
         let (request, respond) = stream?;
@@ -94,17 +94,17 @@ async fn forward(
 ) {
     let (head, from_client) = request.into_parts();
     let method = head.uri.path().rsplit('/').next().unwrap_or_default().to_owned();
-    let link = Link { shared, connection, method, pending: Pending::default() };
+    let call = Call { shared, connection, method, pending: Pending::default() };
     let Ok(mut upstream) = upstream.ready().await else { return respond.send_reset(Reason::REFUSED_STREAM) };
     let Ok((response, to_server)) = upstream.send_request(Request::from_parts(head, ()), false) else {
         return respond.send_reset(Reason::REFUSED_STREAM);
     };
     // This handle would keep the connection open.
     drop(upstream);
-    let requests = tokio::spawn(link.clone().pass_requests(from_client, to_server));
+    let requests = tokio::spawn(call.clone().forward_requests(from_client, to_server));
     match response.await {
         Ok(response) => {
-            if link.pass_replies(response, &mut respond).await.is_err() {
+            if call.forward_replies(response, &mut respond).await.is_err() {
                 respond.send_reset(Reason::CANCEL);
             }
         }
@@ -116,19 +116,19 @@ async fn forward(
 
 /// A call in flight.
 #[derive(Clone)]
-struct Link {
+struct Call {
     shared: Arc<Shared>,
     connection: u64,
     method: String,
     pending: Pending,
 }
 
-impl Link {
+impl Call {
     fn pending(&self) -> MutexGuard<'_, Option<(u64, Fault)>> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn pass_requests(self, mut from: RecvStream, mut to: SendStream<Bytes>) {
+    async fn forward_requests(self, mut from: RecvStream, mut to: SendStream<Bytes>) {
         let mut buffer = BytesMut::new();
         while let Some(data) = from.data().await {
             let Ok(data) = data else {
@@ -138,7 +138,7 @@ impl Link {
             let _ = from.flow_control().release_capacity(data.len());
             buffer.extend_from_slice(&data);
             while let Some(framed) = take_message(&mut buffer) {
-                match self.note(&framed) {
+                match self.record_message(&framed) {
                     Some((_, Fault::CutBeforeRequest)) => return self.shared.cut(self.connection),
                     Some((rule, Fault::HoldRequest)) => {
                         self.shared.until(|state| state.progress[&rule].released).await;
@@ -157,10 +157,10 @@ impl Link {
     }
 
     /// Records a client message and returns the fault to apply.
-    fn note(&self, framed: &Bytes) -> Option<(u64, Fault)> {
+    fn record_message(&self, framed: &Bytes) -> Option<(u64, Fault)> {
         let message = self.message(framed);
         let fault = self.shared.change(|state| {
-            let at = state.rules.iter().position(|rule| (rule.like)(&message));
+            let at = state.rules.iter().position(|rule| (rule.matches)(&message));
             state.log.push(message);
             let rule = at.map(|at| state.rules.remove(at))?;
             if matches!(rule.fault, Fault::CutBeforeRequest | Fault::HoldRequest) {
@@ -178,7 +178,7 @@ impl Link {
         Message { connection: self.connection, method: self.method.clone(), body: framed.slice(5..) }
     }
 
-    async fn pass_replies(
+    async fn forward_replies(
         &self,
         response: Response<RecvStream>,
         respond: &mut SendResponse<Bytes>,
@@ -186,7 +186,7 @@ impl Link {
         let (head, mut from) = response.into_parts();
         let response = Response::from_parts(head, ());
         if from.is_end_stream() {
-            self.meet_answer().await;
+            self.apply_reply_fault().await;
             respond.send_response(response, true)?;
             return Ok(());
         }
@@ -198,8 +198,8 @@ impl Link {
             let _ = from.flow_control().release_capacity(data.len());
             buffer.extend_from_slice(&data);
             while let Some(framed) = take_message(&mut buffer) {
-                self.meet_answer().await;
-                if self.gets_lost(&framed) {
+                self.apply_reply_fault().await;
+                if self.should_drop(&framed) {
                     continue;
                 }
                 self.shared.until(|state| !state.muted.contains(&self.method)).await;
@@ -211,7 +211,7 @@ impl Link {
                 }
             }
         }
-        self.meet_answer().await;
+        self.apply_reply_fault().await;
         let trailers = from.trailers().await?;
         let mut to = match (to, head) {
             (Some(to), _) => to,
@@ -225,7 +225,7 @@ impl Link {
     }
 
     /// Applies the pending fault once the server has replied.
-    async fn meet_answer(&self) {
+    async fn apply_reply_fault(&self) {
         let Some((rule, fault)) = self.pending().take() else { return };
         self.shared.mark(rule, |progress| progress.hit = true);
         match fault {
@@ -237,13 +237,13 @@ impl Link {
             Fault::HoldReply => self.shared.until(|state| state.progress[&rule].released).await,
             Fault::CutBeforeRequest | Fault::HoldRequest => {}
         }
-        self.shared.mark(rule, |progress| progress.passed = true);
+        self.shared.mark(rule, |progress| progress.forwarded = true);
     }
 
-    fn gets_lost(&self, framed: &Bytes) -> bool {
+    fn should_drop(&self, framed: &Bytes) -> bool {
         let message = self.message(framed);
         self.shared.change(|state| {
-            let lost = state.losing.as_ref().is_some_and(|like| like(&message));
+            let lost = state.losing.as_ref().is_some_and(|matches| matches(&message));
             state.lost += usize::from(lost);
             lost
         })

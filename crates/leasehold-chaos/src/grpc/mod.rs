@@ -65,8 +65,8 @@ impl GrpcProxy {
     }
 
     /// The number of matching recorded messages.
-    pub fn count(&self, like: impl Fn(&Message) -> bool) -> usize {
-        self.shared.state().log.iter().filter(|message| like(message)).count()
+    pub fn count(&self, matches: impl Fn(&Message) -> bool) -> usize {
+        self.shared.state().log.iter().filter(|message| matches(message)).count()
     }
 
     /// Clears the recorded messages.
@@ -81,17 +81,17 @@ impl GrpcProxy {
 
     /// Waits until at least `count` recorded messages match.
     #[track_caller]
-    pub fn wait_for(&self, count: usize, like: impl Fn(&Message) -> bool) {
+    pub fn wait_for(&self, count: usize, matches: impl Fn(&Message) -> bool) {
         self.shared.wait_until(&format!("{count} messages"), |state| {
-            state.log.iter().filter(|message| like(message)).count() >= count
+            state.log.iter().filter(|message| matches(message)).count() >= count
         });
     }
 
     /// Applies `fault` to the next matching client message.
-    pub fn inject(&self, fault: Fault, like: impl Fn(&Message) -> bool + Send + 'static) -> Injected {
+    pub fn inject(&self, fault: Fault, matches: impl Fn(&Message) -> bool + Send + 'static) -> Injected {
         let id = self.shared.change(|state| {
             state.next_id += 1;
-            state.rules.push(Rule { id: state.next_id, like: Box::new(like), fault });
+            state.rules.push(Rule { id: state.next_id, matches: Box::new(matches), fault });
             state.progress.insert(state.next_id, Progress::default());
             state.next_id
         });
@@ -99,13 +99,8 @@ impl GrpcProxy {
     }
 
     /// Drops all matching server messages from now on. Their streams stay open.
-    pub fn lose(&self, like: impl Fn(&Message) -> bool + Send + 'static) {
-        self.shared.change(|state| state.losing = Some(Box::new(like)));
-    }
-
-    /// Loses no more.
-    pub fn lose_nothing(&self) {
-        self.shared.change(|state| state.losing = None);
+    pub fn lose(&self, matches: impl Fn(&Message) -> bool + Send + 'static) {
+        self.shared.change(|state| state.losing = Some(Box::new(matches)));
     }
 
     /// The number of dropped server messages.
@@ -182,7 +177,8 @@ impl Injected {
     #[track_caller]
     pub fn release(&self) {
         self.shared.mark(self.id, |progress| progress.released = true);
-        self.shared.wait_until("the held message to be forwarded", |state| state.progress[&self.id].passed);
+        self.shared
+            .wait_until("the held message to be forwarded", |state| state.progress[&self.id].forwarded);
     }
 }
 
@@ -192,7 +188,7 @@ mod tests {
     use crate::etcd::EtcdServer;
     use std::process::{Child, Command, Stdio};
 
-    fn linked() -> (EtcdServer, GrpcProxy) {
+    fn proxied() -> (EtcdServer, GrpcProxy) {
         let server = EtcdServer::start();
         let proxy = GrpcProxy::start(server.port());
         (server, proxy)
@@ -212,7 +208,7 @@ mod tests {
 
     #[test]
     fn messages_pass_and_are_counted() {
-        let (server, proxy) = linked();
+        let (server, proxy) = proxied();
         assert!(etcdctl(&server, &proxy, &["put", "key", "value"]).status().unwrap().success());
         let out = etcdctl(&server, &proxy, &["get", "key", "--print-value-only"]).output().unwrap();
         assert_eq!(out.stdout, b"value\n");
@@ -226,7 +222,7 @@ mod tests {
 
     #[test]
     fn held_request_reaches_the_server_after_its_client_is_gone() {
-        let (server, proxy) = linked();
+        let (server, proxy) = proxied();
         let held = proxy.inject(Fault::HoldRequest, |message| message.method == "Put");
         let mut child = etcdctl(&server, &proxy, &["put", "key", "late"]).spawn().unwrap();
         held.wait();
@@ -239,7 +235,7 @@ mod tests {
 
     #[test]
     fn reply_is_held_or_lost_after_the_server_has_acted() {
-        let (server, proxy) = linked();
+        let (server, proxy) = proxied();
         let held = proxy.inject(Fault::HoldReply, |message| message.method == "Put");
         let child = etcdctl(&server, &proxy, &["put", "key", "1"]).spawn().unwrap();
         held.wait();
@@ -258,7 +254,7 @@ mod tests {
 
     #[test]
     fn stream_continues_after_a_dropped_event() {
-        let (server, proxy) = linked();
+        let (server, proxy) = proxied();
         proxy.lose(|message| message.method == "Watch" && message.has("first"));
         let mut watching = etcdctl(&server, &proxy, &["watch", "key"]).spawn().unwrap();
         crate::eventually("the watch is registered", || {
@@ -275,7 +271,7 @@ mod tests {
 
     #[test]
     fn black_hole_delivers_pending_data_when_it_ends() {
-        let (server, proxy) = linked();
+        let (server, proxy) = proxied();
         proxy.black_hole(true);
         let failing = ["put", "key", "1", "--command-timeout", "300ms"];
         assert!(!etcdctl(&server, &proxy, &failing).status().unwrap().success());

@@ -43,11 +43,11 @@ pub enum Fault {
     HoldRequest,
 }
 
-pub(super) type Like = Box<dyn Fn(&Message) -> bool + Send>;
+pub(super) type Matcher = Box<dyn Fn(&Message) -> bool + Send>;
 
 pub(super) struct Rule {
     pub(super) id: u64,
-    pub(super) like: Like,
+    pub(super) matches: Matcher,
     pub(super) fault: Fault,
 }
 
@@ -57,7 +57,7 @@ pub(super) struct Progress {
     pub(super) hit: bool,
     pub(super) released: bool,
     /// The server has replied to the held request, or the held reply has been forwarded.
-    pub(super) passed: bool,
+    pub(super) forwarded: bool,
 }
 
 #[derive(Default)]
@@ -72,7 +72,7 @@ pub(super) struct State {
     pub(super) rules: Vec<Rule>,
     pub(super) progress: HashMap<u64, Progress>,
     /// Matches the server messages to drop.
-    pub(super) losing: Option<Like>,
+    pub(super) losing: Option<Matcher>,
     pub(super) lost: usize,
     /// The methods whose server messages are held.
     pub(super) muted: Vec<String>,

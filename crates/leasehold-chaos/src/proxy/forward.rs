@@ -42,22 +42,22 @@ pub(super) fn accept(shared: &Arc<Shared>, client: TcpStream) {
 
 fn forward_requests(shared: &Shared, id: u64, mut client: TcpStream, server: &TcpStream) {
     let (mut buffer, mut chunk) = (Vec::new(), vec![0; 64 * 1024]);
-    let language = shared.state().language;
+    let protocol = shared.state().protocol;
     loop {
         match client.read(&mut chunk) {
             Ok(0) | Err(_) => return,
             Ok(read) => buffer.extend_from_slice(&chunk[..read]),
         }
         let mut first_of_chunk = true;
-        while let Some((args, length)) = language.parse_command(&buffer) {
+        while let Some((args, length)) = protocol.parse_command(&buffer) {
             let request: Vec<u8> = buffer.drain(..length).collect();
-            match note_request(shared, id, args, std::mem::take(&mut first_of_chunk)) {
-                Meets::TheEnd => return,
-                Meets::Fault(_, Fault::CutBeforeRequest) => {
+            match record_request(shared, id, args, std::mem::take(&mut first_of_chunk)) {
+                Action::Close => return,
+                Action::Fault(_, Fault::CutBeforeRequest) => {
                     let _ = client.shutdown(Shutdown::Both);
                     return;
                 }
-                Meets::Fault(rule, Fault::HoldRequest) => {
+                Action::Fault(rule, Fault::HoldRequest) => {
                     shared.block_while(|state| !state.progress[&rule].released);
                 }
                 _ => {}
@@ -71,19 +71,19 @@ fn forward_requests(shared: &Shared, id: u64, mut client: TcpStream, server: &Tc
 }
 
 /// What to do with a command.
-enum Meets {
-    Nothing,
+enum Action {
+    Forward,
     Fault(u64, Fault),
     /// The connection was closed before the command was read.
-    TheEnd,
+    Close,
 }
 
 /// Records a command and matches it against the rules.
-fn note_request(shared: &Shared, id: u64, args: Vec<Vec<u8>>, first_of_chunk: bool) -> Meets {
+fn record_request(shared: &Shared, id: u64, args: Vec<Vec<u8>>, first_of_chunk: bool) -> Action {
     let command = Command { connection: id, args };
     shared.change(|state| {
         if !state.connections.contains_key(&id) {
-            return Meets::TheEnd;
+            return Action::Close;
         }
         let mut hit = None;
         for (index, rule) in state.rules.iter_mut().enumerate() {
@@ -111,23 +111,23 @@ fn note_request(shared: &Shared, id: u64, args: Vec<Vec<u8>>, first_of_chunk: bo
             }
         }
         state.log.push(command);
-        hit.map_or(Meets::Nothing, |(rule, fault)| Meets::Fault(rule, fault))
+        hit.map_or(Action::Forward, |(rule, fault)| Action::Fault(rule, fault))
     })
 }
 
 fn forward_replies(shared: &Arc<Shared>, id: u64, mut server: &TcpStream, client: &Writer) {
     let (mut buffer, mut chunk) = (Vec::new(), vec![0; 64 * 1024]);
     let mut client_gone = false;
-    let language = shared.state().language;
+    let protocol = shared.state().protocol;
     loop {
         match server.read(&mut chunk) {
             Ok(0) | Err(_) => return,
             Ok(read) => buffer.extend_from_slice(&chunk[..read]),
         }
-        while let Some((parsed, length)) = language.parse_reply(&buffer) {
+        while let Some((parsed, length)) = protocol.parse_reply(&buffer) {
             let reply: Vec<u8> = buffer.drain(..length).collect();
             let is_push = reply[0] == b'>';
-            match if is_push { note(shared, id, &parsed) } else { None } {
+            match if is_push { record_message(shared, id, &parsed) } else { None } {
                 Some((_, PushFault::Drop)) => continue,
                 Some((rule, PushFault::Hold)) => {
                     client.write_later(Arc::clone(shared), rule, reply);
@@ -135,7 +135,7 @@ fn forward_replies(shared: &Arc<Shared>, id: u64, mut server: &TcpStream, client
                 }
                 None => {}
             }
-            let hit = if is_push { None } else { note_reply(shared, id) };
+            let hit = if is_push { None } else { record_reply(shared, id) };
             match hit {
                 Some((_, Fault::CutBeforeReply)) => return,
                 Some((rule, Fault::HoldReply)) => shared.block_while(|state| !state.progress[&rule].released),
@@ -148,7 +148,7 @@ fn forward_replies(shared: &Arc<Shared>, id: u64, mut server: &TcpStream, client
             shared.block_while(|state| state.frozen);
             let written = if client_gone { Ok(()) } else { client.write(&reply) };
             if let Some((rule, Fault::HoldReply)) = hit {
-                shared.change(|state| state.progress.entry(rule).or_default().passed = true);
+                shared.change(|state| state.progress.entry(rule).or_default().forwarded = true);
             }
             // Keep reading replies without a client, because a held request may still have to run.
             client_gone |= written.is_err();
@@ -156,7 +156,7 @@ fn forward_replies(shared: &Arc<Shared>, id: u64, mut server: &TcpStream, client
     }
 }
 
-fn note_reply(shared: &Shared, id: u64) -> Option<(u64, Fault)> {
+fn record_reply(shared: &Shared, id: u64) -> Option<(u64, Fault)> {
     shared.change(|state| {
         let hit = state.connections.get_mut(&id)?.pending.pop_front().flatten();
         if let Some((_, Fault::CutBeforeReply)) = hit {
@@ -167,7 +167,7 @@ fn note_reply(shared: &Shared, id: u64) -> Option<(u64, Fault)> {
             Some((rule, Fault::CutBeforeReply | Fault::HoldReply)) => {
                 state.progress.entry(rule).or_default().hit = true;
             }
-            Some((rule, Fault::HoldRequest)) => state.progress.entry(rule).or_default().passed = true,
+            Some((rule, Fault::HoldRequest)) => state.progress.entry(rule).or_default().forwarded = true,
             _ => {}
         }
         hit
@@ -175,7 +175,7 @@ fn note_reply(shared: &Shared, id: u64) -> Option<(u64, Fault)> {
 }
 
 /// Records a push message and returns the fault to apply.
-fn note(shared: &Shared, connection: u64, push: &Reply) -> Option<(u64, PushFault)> {
+fn record_message(shared: &Shared, connection: u64, push: &Reply) -> Option<(u64, PushFault)> {
     let Reply::Array(Some(parts)) = push else { return None };
     let [Reply::Bulk(Some(kind)), _, Reply::Bulk(Some(message))] = parts.as_slice() else { return None };
     if kind != b"message" && kind != b"smessage" {
@@ -209,7 +209,7 @@ impl Writer {
         std::thread::spawn(move || {
             shared.block_while(|state| !state.progress[&rule].released);
             let _ = writer.write(&bytes);
-            shared.change(|state| state.progress.entry(rule).or_default().passed = true);
+            shared.change(|state| state.progress.entry(rule).or_default().forwarded = true);
         });
     }
 }

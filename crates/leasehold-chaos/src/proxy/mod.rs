@@ -12,7 +12,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use forward::accept;
-use protocol::Language;
+use protocol::Protocol;
 pub use state::{Command, Fault, PushFault};
 use state::{Progress, PushRule, Rule, Shared, State};
 
@@ -32,19 +32,19 @@ impl Proxy {
     /// Listens on a free loopback port and forwards to the Redis server on the loopback port `upstream`.
     #[must_use]
     pub fn start(upstream: u16) -> Self {
-        Self::start_with(upstream, Language::Redis)
+        Self::start_with(upstream, Protocol::Redis)
     }
 
     /// Like [`start`](Self::start), for an HTTP/1.1 server.
     #[must_use]
     pub fn start_http(upstream: u16) -> Self {
-        Self::start_with(upstream, Language::Http)
+        Self::start_with(upstream, Protocol::Http)
     }
 
-    fn start_with(upstream: u16, language: Language) -> Self {
+    fn start_with(upstream: u16, protocol: Protocol) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = listener.local_addr().expect("a bound socket has an address").port();
-        let state = State { upstream, language, ..State::default() };
+        let state = State { upstream, protocol, ..State::default() };
         let shared = Arc::new(Shared { state: Mutex::new(state), changed: Condvar::new() });
         let accepting = Arc::clone(&shared);
         std::thread::spawn(move || {
@@ -74,8 +74,8 @@ impl Proxy {
     }
 
     /// The number of matching recorded commands.
-    pub fn count(&self, mut like: impl FnMut(&Command) -> bool) -> usize {
-        self.shared.state().log.iter().filter(|command| like(command)).count()
+    pub fn count(&self, mut matches: impl FnMut(&Command) -> bool) -> usize {
+        self.shared.state().log.iter().filter(|command| matches(command)).count()
     }
 
     /// How often a client sent data on a connection that had no command in flight.
@@ -103,15 +103,15 @@ impl Proxy {
 
     /// Waits until at least `count` recorded commands match.
     #[track_caller]
-    pub fn wait_for(&self, count: usize, mut like: impl FnMut(&Command) -> bool) {
+    pub fn wait_for(&self, count: usize, mut matches: impl FnMut(&Command) -> bool) {
         self.shared.wait_until(&format!("{count} commands"), |state| {
-            state.log.iter().filter(|command| like(command)).count() >= count
+            state.log.iter().filter(|command| matches(command)).count() >= count
         });
     }
 
     /// Applies `fault` to the next matching command.
-    pub fn inject(&self, fault: Fault, like: impl Fn(&Command) -> bool + Send + 'static) -> Injected {
-        self.inject_nth(1, fault, like)
+    pub fn inject(&self, fault: Fault, matches: impl Fn(&Command) -> bool + Send + 'static) -> Injected {
+        self.inject_nth(1, fault, matches)
     }
 
     /// Applies `fault` to the `nth` matching command from now, counting from 1.
@@ -119,12 +119,12 @@ impl Proxy {
         &self,
         nth: usize,
         fault: Fault,
-        like: impl Fn(&Command) -> bool + Send + 'static,
+        matches: impl Fn(&Command) -> bool + Send + 'static,
     ) -> Injected {
         let id = self.shared.change(|state| {
             state.next_id += 1;
             let id = state.next_id;
-            state.rules.push(Rule { id, matches: Box::new(like), skip: nth.saturating_sub(1), fault });
+            state.rules.push(Rule { id, matches: Box::new(matches), skip: nth.saturating_sub(1), fault });
             state.progress.insert(id, Progress::default());
             id
         });
@@ -136,21 +136,16 @@ impl Proxy {
         self.shared.state().messages.clone()
     }
 
-    /// Waits until so many messages came since the last [`forget`](Self::forget).
-    ///
-    /// # Panics
-    /// After [`PATIENCE`](crate::PATIENCE).
-    #[track_caller]
-    pub fn wait_for_messages(&self, count: usize) {
-        self.shared.wait_until(&format!("{count} messages"), |state| state.messages.len() >= count);
-    }
-
     /// Applies `fault` to the next matching push message.
-    pub fn inject_push(&self, fault: PushFault, like: impl Fn(&[u8]) -> bool + Send + 'static) -> Injected {
+    pub fn inject_push(
+        &self,
+        fault: PushFault,
+        matches: impl Fn(&[u8]) -> bool + Send + 'static,
+    ) -> Injected {
         let id = self.shared.change(|state| {
             state.next_id += 1;
             let id = state.next_id;
-            state.push_rules.push(PushRule { id, matches: Box::new(like), fault });
+            state.push_rules.push(PushRule { id, matches: Box::new(matches), fault });
             state.progress.insert(id, Progress::default());
             id
         });
@@ -237,7 +232,8 @@ impl Injected {
                 progress.released = true;
             }
         });
-        self.shared.wait_until("the held message to be forwarded", |state| state.progress[&self.id].passed);
+        self.shared
+            .wait_until("the held message to be forwarded", |state| state.progress[&self.id].forwarded);
     }
 
     /// Closes the client side of the affected connection. A held message stays held.
@@ -256,7 +252,7 @@ mod tests {
     use crate::resp::{Client, Reply};
     use crate::servers::RedisServer;
 
-    fn linked() -> (RedisServer, Proxy, Client) {
+    fn proxied() -> (RedisServer, Proxy, Client) {
         let server = RedisServer::start();
         let proxy = Proxy::start(server.port());
         let mut client = Client::connect(("127.0.0.1", proxy.port())).unwrap();
@@ -272,7 +268,7 @@ mod tests {
 
     #[test]
     fn commands_and_round_trips_are_counted() {
-        let (server, proxy, mut client) = linked();
+        let (server, proxy, mut client) = proxied();
         assert_eq!(client.call(&["SET", "a", "1"]).unwrap(), ok());
         assert_eq!(client.call(&["GET", "a"]).unwrap(), Reply::Bulk(Some(b"1".to_vec())));
         let names: Vec<_> = proxy.commands().iter().map(Command::name).collect();
@@ -295,7 +291,7 @@ mod tests {
 
     #[test]
     fn cut_before_reply_runs_the_command() {
-        let (server, proxy, mut client) = linked();
+        let (server, proxy, mut client) = proxied();
         let cut = proxy.inject_nth(2, Fault::CutBeforeReply, |command| command.name() == "SET");
         client.call(&["SET", "a", "1"]).unwrap();
         assert!(!cut.happened());
@@ -306,7 +302,7 @@ mod tests {
 
     #[test]
     fn cut_before_request_does_not_run_the_command() {
-        let (server, proxy, mut client) = linked();
+        let (server, proxy, mut client) = proxied();
         let cut = proxy.inject(Fault::CutBeforeRequest, |command| command.mentions("a"));
         assert!(client.call(&["SET", "a", "1"]).is_err());
         cut.wait();
@@ -315,7 +311,7 @@ mod tests {
 
     #[test]
     fn held_reply_arrives_when_released() {
-        let (server, proxy, mut client) = linked();
+        let (server, proxy, mut client) = proxied();
         let held = proxy.inject(Fault::HoldReply, |_| true);
         client.send(&["SET", "a", "1"]).unwrap();
         held.wait();
@@ -327,7 +323,7 @@ mod tests {
 
     #[test]
     fn held_request_runs_after_its_connection_closed() {
-        let (server, proxy, mut client) = linked();
+        let (server, proxy, mut client) = proxied();
         let late = proxy.inject(Fault::HoldRequest, |_| true);
         client.send(&["SET", "a", "late"]).unwrap();
         late.wait();
@@ -342,7 +338,7 @@ mod tests {
 
     #[test]
     fn black_hole_delivers_pending_data_when_it_ends() {
-        let (server, proxy, mut client) = linked();
+        let (server, proxy, mut client) = proxied();
         proxy.black_hole(true);
         let mut second = Client::connect(("127.0.0.1", proxy.port())).unwrap();
         for client in [&mut client, &mut second] {
@@ -359,7 +355,7 @@ mod tests {
 
     #[test]
     fn new_connections_can_be_refused_and_sent_elsewhere() {
-        let (_server, proxy, mut client) = linked();
+        let (_server, proxy, mut client) = proxied();
         proxy.refuse(true);
         assert!(
             Client::connect(("127.0.0.1", proxy.port())).and_then(|mut new| new.call(&["PING"])).is_err()
@@ -377,7 +373,7 @@ mod tests {
 
     #[test]
     fn replies_can_be_delayed() {
-        let (_server, proxy, mut client) = linked();
+        let (_server, proxy, mut client) = proxied();
         proxy.delay_replies(Duration::from_millis(30));
         let start = std::time::Instant::now();
         client.call(&["PING"]).unwrap();

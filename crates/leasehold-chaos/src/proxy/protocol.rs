@@ -4,13 +4,13 @@ use crate::http;
 use crate::resp::{Reply, parse_command, parse_reply};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Language {
+pub(super) enum Protocol {
     #[default]
     Redis,
     Http,
 }
 
-impl Language {
+impl Protocol {
     /// The first command in `bytes` and its length, or `None` if incomplete.
     pub(super) fn parse_command(self, bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
         match self {

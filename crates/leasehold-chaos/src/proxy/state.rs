@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::protocol::Language;
+use super::protocol::Protocol;
 use crate::PATIENCE;
 
 /// A command as a client sent it.
@@ -69,11 +69,11 @@ pub enum PushFault {
     Hold,
 }
 
-pub(super) type Likeness = dyn Fn(&[u8]) -> bool + Send;
+pub(super) type PushMatcher = dyn Fn(&[u8]) -> bool + Send;
 
 pub(super) struct PushRule {
     pub(super) id: u64,
-    pub(super) matches: Box<Likeness>,
+    pub(super) matches: Box<PushMatcher>,
     pub(super) fault: PushFault,
 }
 
@@ -92,7 +92,7 @@ pub(super) struct Progress {
     pub(super) connection: u64,
     pub(super) released: bool,
     /// The server has run the held request, or the held reply has been forwarded.
-    pub(super) passed: bool,
+    pub(super) forwarded: bool,
 }
 
 pub(super) struct Connection {
@@ -104,7 +104,7 @@ pub(super) struct Connection {
 #[derive(Default)]
 pub(super) struct State {
     pub(super) upstream: u16,
-    pub(super) language: Language,
+    pub(super) protocol: Protocol,
     pub(super) closed: bool,
     pub(super) refusing: bool,
     pub(super) frozen: bool,

@@ -1,5 +1,4 @@
 //! Clients that contend for one lock, and a check of their history.
-#![allow(unreachable_pub, clippy::unwrap_used, reason = "a part of test programs")]
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};

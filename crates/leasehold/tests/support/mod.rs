@@ -2,6 +2,8 @@
 #![allow(
     dead_code,
     unused_imports,
+    unreachable_pub,
+    missing_debug_implementations,
     clippy::unwrap_used,
     reason = "each test binary uses only some helpers, and tests fail by panicking"
 )]

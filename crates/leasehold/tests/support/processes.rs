@@ -1,10 +1,4 @@
 //! Child processes for the SQLite tests. Each re-runs the test binary with a task in its environment.
-#![allow(
-    dead_code,
-    unreachable_pub,
-    missing_debug_implementations,
-    reason = "each test program uses its part"
-)]
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -61,8 +55,8 @@ impl Process {
                 read > 0,
                 "the child exited early: {seen} (is unshare installed, and are user namespaces allowed?)"
             );
-            if let Some(said) = line.strip_prefix(MARK) {
-                return said.trim_end().to_owned();
+            if let Some(output) = line.strip_prefix(MARK) {
+                return output.trim_end().to_owned();
             }
             seen += &line;
         }

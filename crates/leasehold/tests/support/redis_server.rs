@@ -1,10 +1,4 @@
 //! Real servers for the tests of the Redis store.
-#![allow(
-    dead_code,
-    unreachable_pub,
-    missing_debug_implementations,
-    reason = "each test program uses its part"
-)]
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -37,14 +31,11 @@ impl Server {
         Self::start_until("eady to accept connections", folder, arguments)
     }
 
-    /// Starts a server in `folder` and waits until its log contains `sign`.
-    pub fn start_until(sign: &str, folder: &Arc<TempDir>, arguments: &[&str]) -> Self {
+    /// Starts a server in `folder` and waits until its log contains `marker`.
+    pub fn start_until(marker: &str, folder: &Arc<TempDir>, arguments: &[&str]) -> Self {
         for _ in 0..5 {
             let port = free_port();
-            let mut command = Command::new(default_program());
-            command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--dir"]);
-            command.arg(folder.path()).args(arguments);
-            if let Some(child) = start(command, sign) {
+            if let Some(child) = start(port, folder.path(), arguments, marker) {
                 return Self { port, folder: folder.clone(), child };
             }
         }
@@ -83,11 +74,8 @@ impl Server {
     /// Kills the server and restarts it with the same port and directory.
     pub fn restart(&mut self, arguments: &[&str]) {
         self.kill();
-        let mut command = Command::new(default_program());
-        command.args(["--port", &self.port.to_string(), "--bind", "127.0.0.1", "--save", "", "--dir"]);
-        command.arg(self.folder.path()).args(arguments);
-        self.child =
-            start(command, "eady to accept connections").expect("the server starts again on its port");
+        self.child = start(self.port, self.folder.path(), arguments, "eady to accept connections")
+            .expect("the server starts again on its port");
     }
 }
 
@@ -98,10 +86,13 @@ impl Drop for Server {
     }
 }
 
-/// Returns `None` if the server exits before it logs `sign`.
-fn start(mut command: Command, sign: &str) -> Option<Child> {
+/// Returns `None` if the server exits before it logs `marker`.
+fn start(port: u16, folder: &Path, arguments: &[&str], marker: &str) -> Option<Child> {
     leasehold_chaos::needs_a_server();
-    let mut child = command
+    let mut child = Command::new(default_program())
+        .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--dir"])
+        .arg(folder)
+        .args(arguments)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
@@ -109,7 +100,7 @@ fn start(mut command: Command, sign: &str) -> Option<Child> {
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
     let mut log = Vec::new();
     let is_up = lines.by_ref().any(|line| {
-        let is_ready = line.contains(sign);
+        let is_ready = line.contains(marker);
         log.push(line);
         is_ready
     });

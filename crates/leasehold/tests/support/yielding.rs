@@ -1,5 +1,4 @@
 //! Helpers for testing cancellation at every await point.
-#![allow(unreachable_pub, reason = "each test program uses its part")]
 
 use std::future::Future;
 use std::pin::pin;
@@ -40,21 +39,21 @@ impl Hooks for Yielding {
     }
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.begin().await;
-        let answer = self.inner.acquire(claim).await;
+        let reply = self.inner.acquire(claim).await;
         tokio::task::yield_now().await;
-        answer
+        reply
     }
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
         self.begin().await;
-        let answer = self.inner.renew(held).await;
+        let reply = self.inner.renew(held).await;
         tokio::task::yield_now().await;
-        answer
+        reply
     }
     async fn release(&self, held: &Held) -> Result<Released> {
         tokio::task::yield_now().await;
-        let answer = self.inner.release(held).await;
+        let reply = self.inner.release(held).await;
         tokio::task::yield_now().await;
-        answer
+        reply
     }
 }
 

@@ -1,5 +1,4 @@
 //! Helpers for fault tests: blocking lock calls, waiter threads, and a proxied Redis with command matchers.
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used, reason = "each test program uses its part")]
 
 pub mod other;
 
@@ -58,18 +57,18 @@ pub fn lock_soon(mutex: &Mutex) -> Guard {
 /// A thread that is queued for a lock.
 pub struct Waiter {
     thread: JoinHandle<Guard>,
-    places: Receiver<Option<u64>>,
+    positions: Receiver<Option<u64>>,
 }
 
 impl Waiter {
     /// Starts the thread and waits until it is queued.
     #[track_caller]
     pub fn start(mutex: &Mutex) -> Self {
-        let (sender, places) = channel();
+        let (sender, positions) = channel();
         let mutex = mutex.clone().on_wait(move |ticket| {
             let _ = sender.send(ticket.ahead());
         });
-        let waiter = Self { thread: std::thread::spawn(move || lock(&mutex)), places };
+        let waiter = Self { thread: std::thread::spawn(move || lock(&mutex)), positions };
         waiter.joins_line();
         waiter
     }
@@ -77,7 +76,7 @@ impl Waiter {
     /// Waits for the next report of the waiter's position.
     #[track_caller]
     pub fn joins_line(&self) {
-        self.places.recv_timeout(PATIENCE).expect("the waiter joins the queue");
+        self.positions.recv_timeout(PATIENCE).expect("the waiter joins the queue");
     }
 
     pub fn has_ended(&self) -> bool {
@@ -92,8 +91,8 @@ impl Waiter {
 
     /// Waits for the grant, with a custom timeout.
     #[track_caller]
-    pub fn guard_within(self, patience: Duration) -> Guard {
-        within(patience, "the waiter gets the lock", || self.thread.is_finished());
+    pub fn guard_within(self, timeout: Duration) -> Guard {
+        within(timeout, "the waiter gets the lock", || self.thread.is_finished());
         self.thread.join().unwrap()
     }
 }
@@ -123,18 +122,14 @@ pub fn assert_no_line(server: &RedisServer, name: &str) {
     });
 }
 
-fn has(command: &Command, part: &str) -> bool {
-    command.args.iter().any(|arg| arg.windows(part.len()).any(|window| window == part.as_bytes()))
-}
-
 /// Matches a claim of the lock `name`, which carries the holder's record.
 pub fn acquires(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
-    move |command| command.is_script() && command.mentions(name) && has(command, "\"host\"")
+    move |command| command.is_script() && command.mentions(name) && command.contains("\"host\"")
 }
 
 /// Matches a renewal that includes the lock `name`.
 pub fn renews(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
-    move |command| command.is_script() && command.mentions(name) && has(command, "leasehold:index:")
+    move |command| command.is_script() && command.mentions(name) && command.contains("leasehold:index:")
 }
 
 /// Matches a refresh of the waiters for the lock `name`.
@@ -142,7 +137,7 @@ pub fn refreshes(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy 
     move |command| {
         command.is_script()
             && command.mentions(name)
-            && has(command, "leasehold:push:")
+            && command.contains("leasehold:push:")
             && !acquires(name)(command)
     }
 }
@@ -165,7 +160,7 @@ pub fn releases(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy +
 
 /// Matches any command that mentions the lock `name`.
 pub fn about(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
-    move |command| has(command, name)
+    move |command| command.contains(name)
 }
 
 /// Polls `work` until `stop` returns true, then drops it. Panics if it completes first.
@@ -178,7 +173,7 @@ pub fn abandon<T>(work: impl Future<Output = T>, mut stop: impl FnMut() -> bool)
     }
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     let mut work = pin!(work);
-    let latest = clock::now().plus(leasehold_chaos::PATIENCE);
+    let deadline = clock::now().plus(leasehold_chaos::PATIENCE);
     loop {
         assert!(
             work.as_mut().poll(&mut Context::from_waker(&waker)).is_pending(),
@@ -187,7 +182,7 @@ pub fn abandon<T>(work: impl Future<Output = T>, mut stop: impl FnMut() -> bool)
         if stop() {
             return;
         }
-        assert!(clock::now() < latest, "timed out before the future could be dropped");
+        assert!(clock::now() < deadline, "timed out before the future could be dropped");
         std::thread::park_timeout(ms(5));
     }
 }

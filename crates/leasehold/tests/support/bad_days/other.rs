@@ -24,7 +24,7 @@ pub const SERVE: &str = test_path!("serve");
 pub struct Other {
     pub process: Child,
     input: ChildStdin,
-    said: Receiver<String>,
+    output: Receiver<String>,
 }
 
 impl Other {
@@ -35,16 +35,16 @@ impl Other {
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         adjust(&mut command);
         let mut process = command.spawn().unwrap();
-        let (input, output) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());
-        let (sender, said) = channel();
+        let (input, stdout) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());
+        let (sender, output) = channel();
         std::thread::spawn(move || {
-            for line in BufReader::new(output).lines().map_while(Result::ok) {
-                if let Some(said) = line.trim_end().strip_prefix("said: ") {
-                    let _ = sender.send(said.to_owned());
+            for line in BufReader::new(stdout).lines().map_while(Result::ok) {
+                if let Some(output) = line.trim_end().strip_prefix("said: ") {
+                    let _ = sender.send(output.to_owned());
                 }
             }
         });
-        Self { process, input, said }
+        Self { process, input, output }
     }
 
     /// Starts a child that locks on request. See [`serve`].
@@ -57,12 +57,12 @@ impl Other {
     /// Waits for the child's next message.
     #[track_caller]
     pub fn hear(&mut self) -> String {
-        self.said.recv_timeout(PATIENCE).expect("the child replies in time")
+        self.output.recv_timeout(PATIENCE).expect("the child replies in time")
     }
 
     /// Takes all pending messages without waiting.
     pub fn heard_meanwhile(&self) -> Vec<String> {
-        self.said.try_iter().collect()
+        self.output.try_iter().collect()
     }
 
     pub fn tell(&mut self) {
@@ -85,10 +85,10 @@ impl Other {
     #[track_caller]
     pub fn hold(&mut self, name: &str, ttl: Duration) -> u64 {
         self.order(&format!("wait {name} {} 1 hold", ttl.as_millis()));
-        let mut said = [self.hear(), self.hear()];
-        said.sort();
-        assert_eq!(said[1], "in line", "{said:?}");
-        token_and_time(&said[0]).0
+        let mut output = [self.hear(), self.hear()];
+        output.sort();
+        assert_eq!(output[1], "in line", "{output:?}");
+        token_and_time(&output[0]).0
     }
 
     /// Waits for the child's next grant. Returns its token and its time in boot-time nanoseconds.
@@ -110,9 +110,9 @@ impl Other {
 
 /// Parses a `held` message.
 #[track_caller]
-fn token_and_time(said: &str) -> (u64, u64) {
-    let mut words = said.split(' ');
-    assert_eq!(words.next(), Some("held"), "{said}");
+fn token_and_time(output: &str) -> (u64, u64) {
+    let mut words = output.split(' ');
+    assert_eq!(words.next(), Some("held"), "{output}");
     let mut number = || words.next().unwrap().parse().unwrap();
     (number(), number())
 }
@@ -136,7 +136,7 @@ pub fn say(text: &str) {
 }
 
 /// Reads the parent's next command. Exits if the parent is gone.
-fn next_order() -> String {
+fn next_command() -> String {
     let mut line = String::new();
     if std::io::stdin().read_line(&mut line).unwrap_or(0) == 0 {
         std::process::exit(1);
@@ -146,7 +146,7 @@ fn next_order() -> String {
 
 /// Blocks the child until the parent sends a line. Exits if the parent is gone.
 pub fn wait_to_be_told() {
-    next_order();
+    next_command();
 }
 
 type Guards = Arc<Mutex<Vec<Guard>>>;
@@ -166,13 +166,13 @@ fn serve() {
     let (guards, mut tasks) = (Guards::default(), Vec::new());
     say("ready");
     loop {
-        let order = next_order();
+        let order = next_command();
         let words: Vec<_> = order.split(' ').collect();
         let oldest = || guards.lock().unwrap_or_else(PoisonError::into_inner).remove(0);
         match words.as_slice() {
             ["wait", name, ttl, count, mode] => {
                 for _ in 0..count.parse().unwrap() {
-                    tasks.push(runtime.block_on(join_line(
+                    tasks.push(runtime.block_on(spawn_waiter(
                         &locks,
                         name,
                         ttl.parse().unwrap(),
@@ -205,11 +205,11 @@ fn serve() {
 }
 
 /// Spawns a waiter and returns when it is queued or holds the lock.
-async fn join_line(locks: &Locks, name: &str, ttl: u64, mode: &str, guards: &Guards) -> JoinHandle<()> {
+async fn spawn_waiter(locks: &Locks, name: &str, ttl: u64, mode: &str, guards: &Guards) -> JoinHandle<()> {
     let (sender, mut joined) = tokio::sync::mpsc::unbounded_channel();
-    let told = sender.clone();
+    let queued = sender.clone();
     let mutex = locks.mutex(name).ttl(ms(ttl)).on_wait(move |_| {
-        let _ = told.send(());
+        let _ = queued.send(());
     });
     let (holds, guards) = (mode == "hold", guards.clone());
     let task = tokio::spawn(async move {
