@@ -1,4 +1,4 @@
-//! A distributed mutex that tells the truth.
+//! A distributed mutex with leases, fencing tokens and fair queues, on Redis, etcd, Consul or SQLite.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -10,52 +10,54 @@
 //! let report = locks.mutex("tenant:123:report"); // cheap handle, no I/O
 //!
 //! let guard = report.lock().await?; // waits its turn; renewed in the background
-//! write_report(guard.fencing_token()).await; // the resource refuses older tokens
-//! guard.unlock().await?; // tells whether it was still ours; dropping also releases
+//! write_report(guard.fencing_token()).await; // the resource rejects older tokens
+//! guard.unlock().await?; // reports whether it was still held; dropping also releases
 //!
 //! if let Some(guard) = report.try_lock().await? {
 //!     write_report(guard.fencing_token()).await; // it was free
 //! }
 //! let Some(guard) = report.lock_for(Duration::from_secs(5)).await? else {
-//!     return Ok(()); // somebody else has had it for five seconds
+//!     return Ok(()); // still busy after five seconds
 //! };
 //! write_report(guard.fencing_token()).await;
 //! # Ok(()) }
 //! ```
 //!
-//! [`try_lock`](Mutex::try_lock) and [`lock_for`](Mutex::lock_for) give `None` if the lock is busy. Write `let Some(guard) = .. else`, as
-//! above: `let guard = ..` compiles too, and the code below it then runs without the lock.
+//! [`try_lock`](Mutex::try_lock) and [`lock_for`](Mutex::lock_for) return `None` if the lock is busy. Write
+//! `let Some(guard) = .. else`, as above: `let guard = ..` also compiles, and then continues without the
+//! lock.
 //!
 //! # Which store?
 //!
-//! | you have | take | what it promises |
+//! | you have | use | guarantee |
 //! |---|---|---|
-//! | one machine, no server | `sqlite:` | exclusion between all processes of the machine; a killed holder's locks pass on at once |
-//! | Redis or Valkey | `redis://` | exclusion as long as that server keeps its data; tokens that grow even if it does not |
-//! | several of these, for load | `ring:?node=URL&node=URL` | each name lives on one of them |
-//! | three or more independent servers | `quorum:` | exclusion while a majority lives and keeps its data; one token that grows |
-//! | a Redis or Valkey cluster | `redis+cluster://` | the same at the node of each lock; slots may move meanwhile |
-//! | ... with Sentinel | `redis+sentinel://` | the same through failovers, which can lose the last grants: holders are told at once |
-//! | etcd | `etcd://a,b,c/prefix` | exclusion and growing tokens for as long as the cluster keeps its majority's data; `etcdctl lock` respects it |
-//! | Consul | `consul://host:8500/prefix` | exclusion and growing tokens for as long as the servers keep a majority's data; `consul lock` respects it |
+//! | one machine | `sqlite:` | exclusion between its processes; a killed holder's locks are freed at once |
+//! | Redis or Valkey | `redis://` | exclusion while the server keeps its data; tokens grow regardless |
+//! | ... as a cluster | `redis+cluster://` | the same at each lock's node, even while slots move |
+//! | ... with Sentinel | `redis+sentinel://` | a failover can lose recent grants; holders learn at once |
+//! | several servers, for load | `ring:?node=URL&node=URL` | that of the node a name is on |
+//! | 3 or more servers | `quorum:` | exclusion and growing tokens while a majority keeps its data |
+//! | etcd | `etcd://a,b,c/prefix` | the same; compatible with `etcdctl lock` |
+//! | Consul | `consul://host:8500/prefix` | the same; compatible with `consul lock` |
 //! | a test | `memory:`, or [`testing::World`] | one process |
 //!
-//! [`Locks::guarantees`] tells what holds on your very server, and `docs/guarantees.md` in the repository compares them.
+//! [`Locks::guarantees`] returns the guarantees of your server, and `docs/guarantees.md` in the repository
+//! compares the stores. To implement a store, see [`store`].
 //!
 //! # What a lock cannot promise
 //!
-//! While a process does not run at all (a stopped process, a suspended virtual machine, a long garbage collection in
-//! another language) it cannot notice that its lease has ended. When it wakes, its very next write may be too late. A
-//! guard says so at the first look ([`Guard::status`]), or, if the host had paused the whole virtual machine and its clocks, at the next renewal. But no client can look between every two instructions. The
-//! resource can: show it [`Guard::fencing_token`] before you read and with each write, and let it refuse older ones
-//! ([`fence`]).
+//! A paused process (stopped by a signal, in a suspended virtual machine, in a long garbage collection)
+//! cannot notice that its lease has expired, so its next write may come too late. [`Guard::status`] reports
+//! the loss as soon as the process resumes, or at the next renewal if the clocks were paused too. But no
+//! client can check between every two instructions. The resource can: send it the [`Guard::fencing_token`]
+//! before reading and with every write, and have it reject older tokens ([`fence`]).
 //!
 //! # Runtimes
 //!
-//! Futures of this crate need no runtime of yours: connections and renewals live on a thread of Leasehold's own, and
-//! timers are served by another. [`blocking`] has the same names without async.
+//! The futures of this crate work on any executor: connections and renewals run on a background thread, and
+//! timers on another. [`blocking`] offers the same API without async.
 
-/// The code in the README and in the pages of `docs/` is compiled and run too.
+/// Runs the code in the README and in `docs/` as doctests.
 #[cfg(doctest)]
 mod pages {
     #[doc = include_str!("../../../README.md")]
@@ -84,7 +86,7 @@ mod pages {
     mod which_store {}
 }
 
-/// What the compiler says of a lock that is dropped at once. Of an `Option` with a guard in it, it says nothing.
+/// The compiler warns about an unused guard (but not about one inside an `Option`).
 #[cfg(doctest)]
 mod ignored {
     mod guard {
@@ -140,8 +142,8 @@ pub use store::fence;
 pub use store::lease::{DEFAULT_TTL, Loss, Status};
 pub use types::{Error, ErrorKind, Fairness, FencingToken, Owner, Released, Result};
 
-/// Looking at locks and operating them: who holds what, who waits, what is noted beside a lock, taking it from a holder that is stuck, and handing
-/// it to another process.
+/// Administration: inspecting holders, waiters and notes, breaking a stuck holder's lock, and handing a lock
+/// to another process.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -165,7 +167,8 @@ pub mod admin {
     };
 }
 
-// What is documented in a module is here too, where it was before. Each by its name: of a glob, what comes from further modules would be shown.
+// These items are documented in their modules, and also exported here for compatibility. They are listed by
+// name because rustdoc would show part of a glob import.
 #[doc(hidden)]
 pub use acquire::retry::Waits;
 #[doc(hidden)]

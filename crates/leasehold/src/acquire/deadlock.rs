@@ -1,22 +1,21 @@
-//! Finds circles of owners that wait for each other, over all processes that use a store.
+//! Detects cycles of owners that wait for each other, across all processes that use a store.
 //!
-//! An edge is a claim in line: its owner waits for a lock that another owner holds. Every waiter that has an owner walks
-//! these edges from its own, and only over claims that joined their lines before its own did. So of each circle exactly
-//! one member can come back to itself, the one that joined last by the store's clock (ties: the larger claim id): it is
-//! the one that closed the circle, and the one to give way. The others see nothing and wait on.
+//! Each queued claim is an edge from its owner to the owner that holds the lock. Every waiter with an owner
+//! searches from its own edge, and follows only claims queued before its own. So exactly one member of a
+//! cycle finds it: the one queued last by the store's clock (on a tie, the larger claim ID). That member is
+//! the victim; the others find nothing and keep waiting.
 //!
-//! A walk reads one owner after the other, but every claim that it goes over was in line already when the walker joined
-//! and has been since: an owner does one thing at a time, so all of them have been stuck together from then on, and have
-//! released nothing. That is exact but for what the store has not been told yet: a wait that was given up, or a guard that
-//! was dropped, its release being under way. Therefore the second look: after a pause, in which such a request arrives,
-//! each edge is read again, and each must be the same claim waiting for the same hold, by claim id and token. Neither ever
-//! comes back once it has ended, so all of them were there together between the two looks.
+//! The search is not atomic, but every claim it follows has been queued since before the searcher's. An owner
+//! does one thing at a time, so all of them have been blocked since then and have released nothing. The
+//! exception is a release still in flight, from a cancelled wait or a dropped guard. So a cycle is confirmed
+//! after a pause that lets such a request arrive: each edge is read again, and must be the same claim waiting
+//! for the same hold (by claim ID and token). Neither reappears once it is gone, so all edges existed
+//! together between the two reads.
 //!
-//! The ends of leases do not count. From outside a holder that died looks like one that lives until its lease ends; if
-//! such a circle is reported, its victim began anew a little earlier than it had to, and no lock was lost.
+//! Lease expiry is ignored. A dead holder looks alive until its lease expires; if such a cycle is reported,
+//! the victim restarts slightly earlier than necessary and no lock is lost.
 //!
-//! An owner with several waits at once is against the definition, but not refused: each of them counts as an edge of its
-//! own, and a circle over any one of them is a circle.
+//! An owner should not wait for several locks at once, but that is tolerated: each wait is a separate edge.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -32,29 +31,27 @@ use crate::types::{
     ClaimId, Error, ErrorKind, Escaped, FencingToken, LockView, Name, Owner, Query, Record, Result, Ticket,
 };
 
-/// Users filter their logs by this.
+/// Stable, because users filter their logs by it.
 const LOG_TARGET: &str = "leasehold::deadlock";
 
-/// From one look of a waiter to its next.
 const LOOK_AGAIN: Duration = Duration::from_secs(3);
-/// From a circle found to the second look: at least this, and up to twice as long.
+/// The pause before a cycle is confirmed. Jitter can double it.
 const PAUSE: Duration = Duration::from_millis(100);
-/// A look that takes longer is given up.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most owners that one walk visits.
+/// The maximum number of owners that one search visits.
 const MOST_OWNERS: usize = 64;
-/// Of a label, so much is told.
+/// Labels in the error message are truncated to this length.
 const MOST_LABEL: usize = 80;
 
 impl Owner {
-    /// A new unit of work: the label, made safe to print and cut if it is long, and a random part, so that two units with
-    /// one label are two.
+    /// Creates a unit of work. Its name is `label`, escaped and truncated, plus a random part that
+    /// distinguishes units with the same label.
     pub fn new(label: impl AsRef<str>) -> Self {
         Self::labelled(label.as_ref(), clock::claim_id())
     }
 }
 
-/// A claim in line and the hold that it waits for.
+/// A queued claim and the hold that it waits for.
 #[derive(Clone, Debug)]
 struct Edge {
     owner: String,
@@ -62,13 +59,12 @@ struct Edge {
     since: u64,
     waiter: Record,
     name: Name,
-    /// Who holds it, by claim and token.
     hold: (ClaimId, FencingToken),
     holder: Record,
 }
 
 impl Edge {
-    /// Who joined later gives way first.
+    /// The edge with the highest rank in a cycle is the victim.
     fn rank(&self) -> (u64, ClaimId) {
         (self.since, self.claim)
     }
@@ -82,7 +78,7 @@ impl Edge {
     }
 }
 
-/// What `owner` waits for that another owner, or itself, holds.
+/// The waits of `owner` for locks whose holder has an owner (possibly the same one).
 async fn waits_of(store: &dyn Store, owner: &str) -> Result<Vec<Edge>> {
     let query = Query::Waits { owner: owner.to_owned() };
     let views = store.inspect(&query).await?.items;
@@ -113,13 +109,12 @@ fn edges(view: LockView, owner: &str) -> Vec<Edge> {
     own.collect()
 }
 
-/// Owners that wait for each other, beginning with the one that is to give way; each waits for what the next one holds,
-/// the last for what the first holds.
+/// Owners that wait for each other, starting with the victim. Each waits for the next, and the last for the
+/// first.
 #[derive(Debug)]
 pub(crate) struct Circle(Vec<Edge>);
 
 impl Circle {
-    /// What the waiter that is to give way is told.
     pub(crate) fn into_error(self, store: &dyn Store) -> Error {
         let first = &self.0[0];
         Error::new(ErrorKind::Deadlock, format!("deadlock: {self}"))
@@ -149,7 +144,7 @@ impl fmt::Display for Circle {
     }
 }
 
-/// Where a claim comes from, and why it was made.
+/// Displays a claim's host, process ID and label.
 struct Whereabouts<'a>(&'a Record);
 
 impl fmt::Display for Whereabouts<'_> {
@@ -163,10 +158,7 @@ impl fmt::Display for Whereabouts<'_> {
     }
 }
 
-/// The circle that `ticket` closes for `owner`, if there is one and this is the claim that is to give way.
-///
-/// # Errors
-/// The store's.
+/// Finds and confirms a cycle whose victim is `ticket`.
 pub(crate) async fn look(
     store: &dyn Store,
     clock: &Clock,
@@ -184,14 +176,14 @@ pub(crate) async fn look(
     Ok(Some(found))
 }
 
-/// Breadth first over claims older than the own, each owner read once.
+/// Searches breadth-first over claims older than `ticket`, reading each owner once.
 async fn walk(store: &dyn Store, ticket: &Ticket, owner: &str) -> Result<Option<Circle>> {
     let own = waits_of(store, owner).await?;
     let Some(first) = own.into_iter().find(|edge| edge.claim == ticket.id && edge.name == ticket.name) else {
         return Ok(None);
     };
     let rank = first.rank();
-    // Each with the place of the one that led to it.
+    // Each edge with the index of its predecessor.
     let mut trail: Vec<(Edge, usize)> = vec![(first, 0)];
     let mut visited: HashSet<String> = HashSet::new();
     let mut at = 0;
@@ -209,7 +201,7 @@ async fn walk(store: &dyn Store, ticket: &Ticket, owner: &str) -> Result<Option<
     Ok(None)
 }
 
-/// The way from the first edge to the one at `last`.
+/// The path from the first edge to the one at `last`.
 fn circle(mut trail: Vec<(Edge, usize)>, last: usize) -> Circle {
     let mut at = last;
     let mut way = Vec::new();
@@ -220,33 +212,30 @@ fn circle(mut trail: Vec<(Edge, usize)>, last: usize) -> Circle {
         }
         at = trail[at].1;
     }
-    // From the end, so that taking one out moves none that is still needed.
+    // Remove from the back, so that no edge that is still needed moves.
     let mut edges: Vec<Edge> = way.into_iter().map(|at| trail.swap_remove(at).0).collect();
     edges.reverse();
     Circle(edges)
 }
 
-/// A waiter's watch for circles, while it stands in line.
+/// Checks periodically for a deadlock while a claim is queued.
 pub(crate) struct Lookout {
     store: Arc<dyn Store>,
     clock: Clock,
     owner: Owner,
     next: Instant,
-    /// The look that is under way: it goes on where it was when the waiter has been elsewhere.
+    /// The check in progress. It is stored here so that it survives the waiter's wake-ups.
     look: Option<Pin<Box<dyn Future<Output = Option<Circle>> + Send>>>,
 }
 
 impl Lookout {
-    /// For a claim of `owner` that begins to wait; it looks for the first time `after` so long.
+    /// The first check runs `after` from now.
     pub(crate) fn new(store: &Arc<dyn Store>, clock: &Clock, owner: &Owner, after: Duration) -> Self {
         let next = clock.now().plus(after);
         Self { store: store.clone(), clock: clock.clone(), owner: owner.clone(), next, look: None }
     }
 
-    /// What `work` gives, unless a circle is found before.
-    ///
-    /// # Errors
-    /// `Deadlock`.
+    /// Runs `work`, and fails with `Deadlock` if a cycle is found first.
     pub(crate) async fn beside<T>(
         lookout: Option<&mut Self>,
         ticket: &Ticket,
@@ -264,7 +253,7 @@ impl Lookout {
         first.await.map_err(|circle| circle.into_error(&*store))
     }
 
-    /// Looks when it is time, until there is a circle. Dropped, it goes on with the next call.
+    /// Runs checks until one finds a cycle. If cancelled, the next call resumes.
     async fn alarm(&mut self, ticket: &Ticket) -> Circle {
         loop {
             if self.look.is_none() {
@@ -284,7 +273,7 @@ impl Lookout {
     }
 }
 
-/// One look that the others can see too. What goes wrong is no reason not to wait on.
+/// Makes this wait visible to others, then checks for a cycle. Failures are logged and do not end the wait.
 async fn announced_look(store: Arc<dyn Store>, clock: Clock, ticket: Ticket, owner: Owner) -> Option<Circle> {
     let work = async {
         store.announce(&ticket, owner.as_str()).await?;

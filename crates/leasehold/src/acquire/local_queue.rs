@@ -1,11 +1,11 @@
-//! Passing a lock on within the process: those that wait for it here line up here, and only the first of them has a claim
-//! at the store.
+//! Hand-offs within the process (`Fairness::LocalFirst`). Local waiters queue here, and only the first has a
+//! claim in the store.
 //!
-//! What is passed on is one [`Cell`]: the keeper goes on renewing the same claim whoever holds it, so there is no moment in
-//! which nobody watches the lease, and a renewal that is under way meanwhile is settled as always.
+//! Successive holders share one [`Cell`]. The keeper renews the same claim throughout, so the lease is always
+//! monitored, and a renewal in flight during a hand-off completes as usual.
 //!
-//! Whatever travels to a waiter (a [`Turn`], a [`Holding`]) takes care of itself when it is dropped. So a waiter may go at
-//! any moment, also between the sending and the taking up: the next one gets it, or the lock is released.
+//! Everything sent to a waiter (a [`Turn`], a [`Holding`]) cleans up when dropped. So a waiter can be
+//! cancelled at any time, even with a message pending: the next waiter gets it, or the lock is released.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, Weak};
@@ -22,30 +22,30 @@ use crate::keeper::held_lock::{Cell, lock};
 use crate::observe::{Attempt, Hold};
 use crate::types::{Error, FencingToken, Name, Released, Replication, Result};
 
-/// How often a claim can be passed on, if so often is allowed, before it is known how often that is wanted.
+/// How many hand-offs a claim reserves tokens for (within the limit) until demand is known.
 const USUAL_PASSES: u32 = 16;
 
-/// What those must agree in who pass a lock on among themselves: all that others see of it, and what its lease goes by.
+/// What waiters must have in common to share a claim: everything that is visible to others or affects the
+/// lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Terms {
     pub(crate) name: Name,
     pub(crate) record: Arc<str>,
     pub(crate) ttl: Duration,
     pub(crate) max_hold: Option<Duration>,
-    /// The replicas that are waited for, and whether they are required.
+    /// The replication to wait for, and whether it is required.
     pub(crate) replicas: Option<(Replication, bool)>,
-    /// How often it is passed on, at most.
+    /// The maximum number of hand-offs per claim.
     pub(crate) passes: u32,
-    /// Whether they wait for a store that cannot be reached: what fails the others does not fail these.
+    /// Part of the key because an outage that fails other waiters must not fail these.
     pub(crate) wait_for_store: bool,
 }
 
-/// The lines of one `Locks`: those that somebody has a handle on.
+/// The local queues of one `Locks`. A queue exists while something refers to it.
 #[derive(Debug, Default)]
 pub(crate) struct Lines(Mutex<HashMap<Terms, Weak<Line>>>);
 
 impl Lines {
-    /// The line of those who agree in `terms`.
     pub(crate) fn line(self: &Arc<Self>, terms: Terms) -> Arc<Line> {
         let mut table = lock(&self.0);
         if let Some(line) = table.get(&terms).and_then(Weak::upgrade) {
@@ -57,7 +57,7 @@ impl Lines {
     }
 }
 
-/// Those of this process who want one lock.
+/// The tasks of this process that want one lock.
 #[derive(Debug)]
 pub(crate) struct Line {
     terms: Terms,
@@ -67,17 +67,17 @@ pub(crate) struct Line {
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Whether somebody has the turn.
+    /// Whether a task has the turn.
     taken: bool,
-    /// How many passes the last claim gives reason to expect of the next. Tokens that are taken and never used let a
-    /// lock's tokens run ahead of the store's time, which is what makes up for tokens that a store lost.
+    /// The hand-offs expected of the next claim, judging by the last. Reserving too many would push the
+    /// lock's tokens ahead of the store's clock, which is what restores tokens after data loss.
     expected: u32,
     next: u64,
-    /// In order of arrival, and of their numbers.
+    /// In order of arrival, and therefore sorted by number.
     waiting: VecDeque<(u64, oneshot::Sender<Baton>)>,
 }
 
-/// What a waiter is sent.
+/// A message to a waiter.
 #[derive(Debug)]
 enum Baton {
     Turn(Turn),
@@ -85,22 +85,22 @@ enum Baton {
     Failed(Error),
 }
 
-/// How waiting in a line ended.
+/// How a wait in a local queue ended.
 #[derive(Debug)]
 pub(crate) enum Entered {
-    /// The lock was passed on to it.
+    /// The previous holder passed the lock on.
     Passed(Holding),
-    /// It is to claim the lock at the store.
+    /// The waiter must claim the lock from the store.
     Turn(Turn),
-    /// The time or the policy ended first.
+    /// The deadline passed or the policy ran out.
     Over,
 }
 
 impl Line {
-    /// Waits for the turn to claim the lock, or to be passed it.
+    /// Waits for a hand-off, or for the turn to claim the lock.
     ///
     /// # Errors
-    /// That of the one before, if the store did not answer it.
+    /// The error of the task that had the turn, if it could not reach the store.
     pub(crate) async fn enter(
         self: &Arc<Self>,
         clock: &Clock,
@@ -116,7 +116,7 @@ impl Line {
         let mut until = if retry.is_endless() { Instant::FAR } else { clock.now() };
         attempt.waits(None, None);
         loop {
-            // Only then: what wakes it before, to say why it still waits, is no try.
+            // An earlier wake-up, to log a slow wait, must not consume the policy.
             if clock.now() >= until {
                 match policy_until(clock, waits.get_or_insert_with(|| retry.waits_by(clock)), POLICY_STEP) {
                     Some(later) => until = later,
@@ -127,7 +127,7 @@ impl Line {
                 Some(Ok(Baton::Turn(turn))) => return Ok(Entered::Turn(turn)),
                 Some(Ok(Baton::Holding(holding))) => return Ok(holding.taken_up(attempt)),
                 Some(Ok(Baton::Failed(error))) => return Err(error),
-                // Forgotten by whoever had the turn, which only a panic can bring about.
+                // The sender was dropped, which only a panic can cause.
                 Some(Err(_)) => match self.join() {
                     Ok(turn) => return Ok(Entered::Turn(turn)),
                     Err(again) => place = again,
@@ -138,7 +138,7 @@ impl Line {
         }
     }
 
-    /// The turn, if nobody has it; else a place in line.
+    /// Takes the turn if it is free, and otherwise joins the queue.
     fn join(self: &Arc<Self>) -> std::result::Result<Turn, Place> {
         let mut queue = lock(&self.queue);
         if !queue.taken {
@@ -157,7 +157,7 @@ impl Line {
         queue.expected.max(USUAL_PASSES).min(self.terms.passes)
     }
 
-    /// Whether somebody waits to whom a claim may be passed on that was passed on `used` times and can be `left` times.
+    /// Whether to pass on a claim with `used` hand-offs done and `left` remaining. Also updates the forecast.
     fn is_awaited(&self, used: u32, left: u32) -> bool {
         let mut queue = lock(&self.queue);
         let awaited = !queue.waiting.is_empty();
@@ -169,7 +169,7 @@ impl Line {
         lock(&self.queue).waiting.pop_front().map(|(_, sender)| sender)
     }
 
-    /// As [`next`](Self::next), with how often its claim can be passed on; if there is none, the turn is anybody's.
+    /// Pops the next waiter, with the hand-offs that its claim may make. Frees the turn if there is none.
     fn next_or_free(&self) -> Option<(oneshot::Sender<Baton>, u32)> {
         let mut queue = lock(&self.queue);
         let next = queue.waiting.pop_front();
@@ -181,14 +181,14 @@ impl Line {
 impl Drop for Line {
     fn drop(&mut self) {
         let mut table = lock(&self.lines.0);
-        // Another one of the same terms may have been made since the last handle on this one went.
+        // A new queue with the same key may already have replaced this one.
         if table.get(&self.terms).is_some_and(|line| line.strong_count() == 0) {
             table.remove(&self.terms);
         }
     }
 }
 
-/// A place in line, left when dropped. What was sent to it by then is dropped too, and so goes to the next.
+/// A waiter's entry. Dropping it leaves the queue, and forwards a pending turn or lock to the next waiter.
 #[derive(Debug)]
 struct Place {
     line: Arc<Line>,
@@ -208,11 +208,11 @@ impl Drop for Place {
     }
 }
 
-/// The right of one in the line to claim the lock and to hold it. Dropped, it goes to the next.
+/// The right to claim and hold the lock. Dropping it passes it to the next waiter.
 #[derive(Debug)]
 pub(crate) struct Turn {
     line: Arc<Line>,
-    /// How often what is claimed in it can be passed on.
+    /// How many hand-offs this turn's claim may make.
     passes: u32,
     awaited: bool,
     armed: bool,
@@ -224,12 +224,12 @@ impl Turn {
         self.passes.saturating_add(1)
     }
 
-    /// Whether it was waited for.
+    /// Whether the task had to queue for this turn.
     pub(crate) fn was_awaited(&self) -> bool {
         self.awaited
     }
 
-    /// Tells all that wait now of an error that each of them would find too.
+    /// Fails all current waiters with an error that each of them would get too.
     pub(crate) fn fail(self, error: &Error) {
         let waiting = std::mem::take(&mut lock(&self.line.queue).waiting);
         for (_, sender) in waiting {
@@ -253,24 +253,24 @@ impl Drop for Turn {
     }
 }
 
-/// A lock held. Dropped, it is passed on or released.
+/// One holder's reference to a [`Cell`]. Dropping it passes the lock on or releases it.
 #[derive(Debug)]
 pub(crate) struct Holding {
     keeper: Arc<Keeper>,
     cell: Arc<Cell>,
     token: FencingToken,
     share: Option<Share>,
-    /// What is told of it, and, until it is taken up, the span of the hold before.
     hold: Option<Box<Hold>>,
+    /// The previous hold's span, until the hand-off is accepted.
     follows: Option<Arc<Span>>,
     armed: bool,
 }
 
-/// What a holder needs to pass it on.
+/// The state needed for local hand-offs.
 #[derive(Debug)]
 struct Share {
     turn: Turn,
-    /// How often it may still be passed on.
+    /// The remaining hand-offs.
     left: u32,
 }
 
@@ -281,12 +281,11 @@ impl Share {
 }
 
 impl Holding {
-    /// What `cell` keeps, held with `token` and passed on to nobody.
     pub(crate) fn new(keeper: Arc<Keeper>, cell: Arc<Cell>, token: FencingToken) -> Self {
         Self { keeper, cell, token, share: None, hold: None, follows: None, armed: true }
     }
 
-    /// The same, told of as what `attempt` was granted.
+    /// Starts the metrics and the span of this hold.
     #[inline]
     pub(crate) fn begun(mut self, attempt: &Attempt<'_>) -> Self {
         if attempt.is_silent() {
@@ -305,7 +304,7 @@ impl Holding {
         }
     }
 
-    /// The same, to be passed on in the line of `turn`.
+    /// Enables hand-offs to the queue of `turn`.
     pub(crate) fn shared_with(mut self, turn: Turn) -> Self {
         let left = turn.passes;
         self.share = Some(Share { turn, left });
@@ -324,26 +323,23 @@ impl Holding {
         self.token
     }
 
-    /// Leaves it to its TTL.
+    /// Leaves the lock to expire instead of releasing it.
     pub(crate) fn leave(&mut self) {
         self.ends("left");
         self.armed = false;
     }
 
-    /// Passes it on, or releases it and says how it stood.
-    ///
-    /// # Errors
-    /// The store's.
+    /// Passes the lock on, or releases it and returns the store's reply.
     pub(crate) async fn unlock(mut self) -> Result<Released> {
         if self.pass() {
             return Ok(Released::Released);
         }
         self.armed = false;
-        // The next of this process claims it while this claim is being released: one round trip for both.
+        // The next local waiter submits its claim during this release, so both share one round trip.
         drop(self.share.take());
         self.ends("unlocked");
         let answer = self.keeper.release_now(&self.cell).await;
-        // What was not answered is released in the background, which tells of it.
+        // After an error the keeper retries the release and reports the result.
         if let Ok(answer) = answer {
             let keys = self.hold.as_ref().and_then(|hold| hold.told().keys.as_deref());
             let (observer, is_counted) = (self.keeper.observer(), self.hold.is_some());
@@ -352,7 +348,7 @@ impl Holding {
         answer
     }
 
-    /// Whether a waiter of this process has it now.
+    /// Tries to pass the lock to a local waiter.
     fn pass(&mut self) -> bool {
         let Some(mut share) = self.share.take_if(|share| share.is_awaited()) else {
             return false;
@@ -381,14 +377,14 @@ impl Holding {
             };
             next = back;
         }
-        // They have all gone meanwhile.
+        // All waiters have left in the meantime.
         next.armed = false;
         self.share = next.share.take();
         false
     }
 
-    /// For the waiter it was sent to: the lock, or, if it was left lying until too little of the lease was left, the turn
-    /// to claim it anew.
+    /// Accepts a hand-off. If too little of the lease is left by now, releases the lock and returns the turn
+    /// to claim it again.
     fn taken_up(mut self, attempt: &Attempt<'_>) -> Entered {
         let max_hold = self.share.as_ref().and_then(|share| share.turn.line.terms.max_hold);
         if self.cell.take_up(max_hold) {
@@ -438,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_shared_while_somebody_has_it_and_then_forgotten() {
+    fn queue_is_shared_while_in_use_and_then_removed() {
         let lines = Arc::new(Lines::default());
         let one = lines.line(terms("a"));
         assert!(Arc::ptr_eq(&one, &lines.line(terms("a"))));
@@ -452,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_was_left_takes_no_room() {
+    fn cancelled_waiters_are_removed() {
         let line = Arc::new(Lines::default()).line(terms("a"));
         let turn = turn(&line);
         let places: Vec<_> = (0..10).map(|_| line.join().unwrap_err()).collect();
@@ -464,13 +460,13 @@ mod tests {
     }
 
     #[test]
-    fn the_turn_goes_round_in_order_and_past_those_who_went() {
+    fn turn_passes_in_order_and_skips_cancelled_waiters() {
         let line = Arc::new(Lines::default()).line(terms("a"));
         let first = turn(&line);
         let mut places: VecDeque<_> = (0..4).map(|_| line.join().unwrap_err()).collect();
         drop(places.remove(1));
         drop(first);
-        // Sent to the first, who goes before taking it: the next has it.
+        // The first waiter leaves without receiving the turn, so the next one gets it.
         drop(places.pop_front());
         let mut next = places.pop_front().unwrap();
         assert!(matches!(next.baton.try_recv(), Ok(Baton::Turn(turn)) if turn.was_awaited()));
@@ -482,7 +478,7 @@ mod tests {
         assert!(line.join().is_ok());
     }
 
-    /// One who goes in the moment between being chosen and being sent to.
+    /// A waiter that is cancelled after it was popped and before the message is sent.
     fn gone(line: &Arc<Line>) -> Place {
         let mut place = line.join().unwrap_err();
         place.baton.close();
@@ -490,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_in_the_moment_of_being_sent_to_is_passed_by() {
+    fn waiter_cancelled_during_a_hand_off_is_skipped() {
         let keeper = PendingKeeper::start()
             .unwrap()
             .keep(Arc::new(MemoryStore::new()), Duration::from_secs(1))
@@ -516,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_takes_tokens_as_they_are_wanted() {
+    fn reserved_tokens_follow_demand() {
         let line = Arc::new(Lines::default()).line(Terms { passes: 100, ..terms("a") });
         let tokens = || turn(&line).tokens();
         assert_eq!(tokens(), 17);
@@ -537,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_told_to_all_who_wait() {
+    fn error_reaches_all_waiters() {
         let line = Arc::new(Lines::default()).line(terms("a"));
         let first = turn(&line);
         let (machine, retry) = (Clock::default(), Retry::default());

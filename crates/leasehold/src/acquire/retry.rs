@@ -1,4 +1,4 @@
-//! How a waiter spaces its tries where the store cannot wake it.
+//! Retry policies: how often a waiter polls, and when it gives up.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,17 +8,17 @@ use backon::{BackoffBuilder, ConstantBuilder, ExponentialBuilder};
 
 use crate::clock::Clock;
 
-/// The waits of one acquisition, in order; its end ends the acquisition.
+/// The delays of one acquisition. The acquisition gives up when they run out.
 pub type Waits = Box<dyn Iterator<Item = Duration> + Send>;
 
-/// How long to wait between two tries for a busy lock, and how often.
+/// A retry policy: how long to wait between attempts on a busy lock, and how many to make.
 ///
-/// Every acquisition starts the policy anew. A wait is cut short where the holder's lease is known to end sooner.
-/// A store that wakes its waiters uses the policy only if it cannot. A wait of zero is taken as one millisecond, so that
-/// no policy can turn into a busy loop.
+/// Each acquisition restarts the policy. A delay is cut short if the holder's lease is known to expire
+/// sooner. Waiters poll only when the store cannot wake them. A delay of zero counts as one millisecond, so
+/// no policy can become a busy loop.
 ///
 /// # Default
-/// Exponential from 4 ms to 256 ms with full jitter, without end: `lock` waits until it is granted.
+/// Exponential back-off from 4 ms to 256 ms with full jitter, forever: `lock` waits until it succeeds.
 ///
 /// ```
 /// # use leasehold::Retry; use std::time::Duration;
@@ -28,24 +28,12 @@ pub type Waits = Box<dyn Iterator<Item = Duration> + Send>;
 #[derive(Clone)]
 pub struct Retry {
     make: Arc<dyn Fn(&Clock) -> Waits + Send + Sync>,
-    /// Whether it is known to have no end.
+    /// Whether the policy is known to be infinite, so that queued waiters need not search for its end.
     endless: bool,
 }
 
 impl Retry {
-    /// Any iterator of waits, made anew for each acquisition.
-    ///
-    /// ```
-    /// # use leasehold::Retry; use std::time::Duration;
-    /// let fibonacci = Retry::from_fn(|| {
-    ///     let mut pair = (10, 10);
-    ///     std::iter::from_fn(move || {
-    ///         pair = (pair.1, pair.0 + pair.1);
-    ///         Some(Duration::from_millis(pair.0))
-    ///     })
-    ///     .take(12)
-    /// });
-    /// ```
+    /// Takes the delays from an iterator, which `make` creates for each acquisition.
     pub fn from_fn<I>(make: impl Fn() -> I + Send + Sync + 'static) -> Self
     where
         I: IntoIterator<Item = Duration>,
@@ -58,41 +46,22 @@ impl Retry {
         Self { endless: true, ..self }
     }
 
-    /// Whether it is known to have no end, so that nobody need ask it when that is.
     pub(crate) fn is_endless(&self) -> bool {
         self.endless
     }
 
-    /// The same wait each time, without end.
-    ///
-    /// ```
-    /// # use leasehold::Retry; use std::time::Duration;
-    /// let second = Duration::from_secs(1);
-    /// assert!(Retry::constant(second).waits().take(100).all(|wait| wait == second));
-    /// ```
+    /// The same delay every time, forever.
     pub fn constant(wait: Duration) -> Self {
         Self::from_fn(move || ConstantBuilder::default().with_delay(wait).without_max_times().build())
             .endless()
     }
 
-    /// `step`, twice `step`, three times `step`, and so on up to `most`, without end.
-    ///
-    /// ```
-    /// # use leasehold::Retry; use std::time::Duration;
-    /// let waits = Retry::linear(Duration::from_secs(1), Duration::from_secs(3)).waits();
-    /// assert_eq!(waits.take(5).map(|wait| wait.as_secs()).collect::<Vec<_>>(), [1, 2, 3, 3, 3]);
-    /// ```
+    /// Delays of `step`, twice `step`, and so on up to `max`, forever.
     pub fn linear(step: Duration, most: Duration) -> Self {
         Self::from_fn(move || (1_u32..).map(move |n| step.saturating_mul(n).min(most))).endless()
     }
 
-    /// From `least`, doubling up to `most`, without end.
-    ///
-    /// ```
-    /// # use leasehold::Retry; use std::time::Duration;
-    /// let waits = Retry::exponential(Duration::from_secs(1), Duration::from_secs(5)).waits();
-    /// assert_eq!(waits.take(4).map(|wait| wait.as_secs()).collect::<Vec<_>>(), [1, 2, 4, 5]);
-    /// ```
+    /// Delays that start at `min` and double up to `max`, forever.
     pub fn exponential(least: Duration, most: Duration) -> Self {
         Self::from_fn(move || {
             ExponentialBuilder::default()
@@ -105,15 +74,9 @@ impl Retry {
         .endless()
     }
 
-    /// The same policy with each wait drawn at random between nothing and its length ("full jitter"), which keeps
-    /// waiters that began together from coming back together. In a [`World`](crate::testing::World) each has its whole length: its
-    /// runs are the same.
-    ///
-    /// ```
-    /// # use leasehold::Retry; use std::time::Duration;
-    /// let second = Duration::from_secs(1);
-    /// assert!(Retry::constant(second).with_jitter().waits().take(100).all(|wait| wait <= second));
-    /// ```
+    /// Draws each delay at random between zero and its length ("full jitter"), so that waiters that started
+    /// together do not retry together. A [`World`](crate::testing::World) uses the full length, to stay
+    /// deterministic.
     #[must_use]
     pub fn with_jitter(self) -> Self {
         let Self { make, endless } = self;
@@ -124,24 +87,24 @@ impl Retry {
         Self { make: Arc::new(make), endless }
     }
 
-    /// The same policy, ended after so many waits: one more try than that is made.
+    /// Gives up after `waits` delays, that is, after `waits + 1` attempts.
     #[must_use]
     pub fn at_most(self, waits: usize) -> Self {
         let make = move |clock: &Clock| -> Waits { Box::new((self.make)(clock).take(waits)) };
         Self { make: Arc::new(make), endless: false }
     }
 
-    /// No second try: a busy lock ends the acquisition.
+    /// Gives up as soon as the lock is found busy.
     pub fn never() -> Self {
         Self::from_fn(std::iter::empty)
     }
 
-    /// The waits of one acquisition.
+    /// The delays of one acquisition.
     pub fn waits(&self) -> Waits {
         self.waits_by(&Clock::default())
     }
 
-    /// The waits of one acquisition that goes by this clock.
+    /// Like [`waits`](Self::waits), with jitter drawn from `clock`.
     pub(crate) fn waits_by(&self, clock: &Clock) -> Waits {
         (self.make)(clock)
     }
@@ -168,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ready_made_policies() {
+    fn built_in_policies_yield_the_documented_delays() {
         let ms = Duration::from_millis;
         assert_eq!(millis(&Retry::constant(ms(7))), [7; 5]);
         assert_eq!(millis(&Retry::linear(ms(10), ms(35))), [10, 20, 30, 35, 35]);

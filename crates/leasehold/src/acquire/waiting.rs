@@ -1,5 +1,5 @@
-//! Acquiring: present the claim; wait in line to be handed the lock, or, where there is no line, for the timer; present
-//! it again.
+//! Acquires a lock from the store: submits the claim, waits for a hand-off (or for a timer if the store has
+//! no queue), and submits it again.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,29 +14,28 @@ use crate::store::Woken;
 use crate::store::lease::valid_until;
 use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Held, Holder, Owner, Result, Ticket};
 
-/// How often one look at a lock is presented when its answers are lost, or come too late to be believed.
+/// How often a claim is submitted in a row when the replies are lost, or arrive after the lease has expired.
 const PRESENTATIONS: u32 = 3;
-/// A wait is never shorter, whatever the policy says.
+/// The shortest delay, regardless of the policy.
 const LEAST_WAIT: Duration = Duration::from_millis(1);
-/// How far ahead a retry policy is asked how long it goes on, by one who waits in line and needs no tries: at first, and
-/// then twice as far each time, at most.
+/// How far ahead a queued waiter reads its policy to find out when it ends. The step doubles up to the
+/// maximum.
 pub(crate) const POLICY_STEP: Duration = Duration::from_millis(50);
 const POLICY_STEP_MOST: Duration = Duration::from_secs(60);
 
-/// For how long a waiter rides out an outage at least: a server that restarts and loads its data, or a failover, takes so long,
-/// however short the TTL is.
+/// The shortest outage that a waiter tolerates. A restart or failover takes this long, however short the TTL.
 const LEAST_OUTAGE: Duration = Duration::from_secs(30);
-/// How long a waiter that rides out an outage waits before it tries again.
+/// The delay before a set or a local queue retries during an outage.
 pub(crate) const OUTAGE_STEP: Duration = Duration::from_millis(50);
-/// How long one waits between two tries whose policy was asked further ahead already.
+/// The delay between attempts if the policy has already been read further ahead.
 const STEP: Duration = Duration::from_millis(250);
-/// The longest pause between two tries during an outage.
+/// The longest pause between attempts during an outage.
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
-/// How long one who gives up waits to hear that it has left the line.
+/// How long a waiter that gives up waits for confirmation that it has left the queue.
 const LEAVING: Duration = Duration::from_millis(100);
 
-/// Who is told where a waiter stands in line.
+/// The callback of `on_wait`.
 #[derive(Clone)]
 pub(crate) struct Watcher(pub(crate) Arc<dyn Fn(&Ticket) + Send + Sync>);
 
@@ -49,27 +48,26 @@ impl fmt::Debug for Watcher {
 /// How one acquisition waits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Patience<'a> {
-    /// `None`: one look, no waiting.
+    /// `None` means a single attempt.
     pub(crate) retry: Option<&'a Retry>,
     pub(crate) deadline: Instant,
-    /// Whether a store that cannot be reached is waited for like a busy lock: from the first look on, until the deadline or the
-    /// end of the policy.
+    /// Whether to wait for an unreachable store as for a busy lock, even on the first attempt.
     pub(crate) waits_for_store: bool,
     pub(crate) watcher: Option<&'a Watcher>,
-    /// The unit of work that waits, and after how long in line it looks for a deadlock.
+    /// The owner, and how long it is queued before it checks for a deadlock.
     pub(crate) owner: Option<(&'a Owner, Duration)>,
-    /// Who tells of it.
+    /// Records metrics and spans.
     pub(crate) attempt: &'a Attempt<'a>,
 }
 
-/// A grant, with what its holder must know of how it came about.
+/// A grant, and how it was obtained.
 #[derive(Debug)]
 pub(crate) struct Won {
     pub(crate) grant: Grant,
     pub(crate) sent: Now,
-    /// Whether another presentation of the claim may still be under way.
+    /// Whether another request for the claim may still be in flight.
     pub(crate) suspect: bool,
-    /// Whether it was handed over by who had it before, with a lease that may be shorter than asked.
+    /// Whether it was a hand-off, whose lease may be shorter than requested.
     pub(crate) was_handed: bool,
 }
 
@@ -77,30 +75,30 @@ pub(crate) struct Won {
 #[derive(Debug)]
 pub(crate) enum Ended {
     Won(Won),
-    /// The time or the policy ended first.
+    /// The deadline passed or the policy ran out.
     Busy(Option<Holder>),
 }
 
-/// For how long a waiter with this TTL rides out an outage, unless it was told to wait for the store.
+/// The longest outage that a waiter with this TTL tolerates without `wait_for_store`.
 pub(crate) fn longest_outage(ttl: Duration) -> Duration {
     ttl.max(LEAST_OUTAGE)
 }
 
-/// A store that has not answered since, and what it failed with last.
+/// When the store stopped replying, and its latest error.
 struct Outage {
     since: Instant,
     error: Error,
 }
 
 impl Outage {
-    /// How long to leave the store alone at least: the longer, the longer it has been away. Thousands of waiters that come back at once, and again
-    /// as soon as that has failed, keep a server that has just started from answering any of them.
+    /// The minimum pause, which grows with the outage. Otherwise thousands of retrying waiters would
+    /// overwhelm a server that has just restarted.
     fn pause(&self, clock: &Clock) -> Duration {
         let half = (clock.now().since(self.since) / 8).min(LONGEST_PAUSE / 2);
         half + clock.part_of(half)
     }
 
-    /// How an acquisition ends whose time is up: busy, unless it was waiting for the store.
+    /// The result of a timeout: busy, or the store's error if the caller was waiting for the store.
     fn end(outage: Option<Self>, patience: &Patience<'_>, holder: Option<Holder>) -> Result<Ended> {
         match outage.filter(|_| patience.waits_for_store) {
             Some(outage) => Err(outage.error.after_waiting()),
@@ -109,9 +107,9 @@ impl Outage {
     }
 }
 
-/// Presents `claim` until it is granted, the deadline has come, or the policy ends.
+/// Submits `claim` until it is granted, the deadline passes, or the policy runs out.
 ///
-/// Dropped at any await it leaves nothing behind: the keeper releases what may have been granted.
+/// Cancel-safe: the keeper releases anything that may have been granted.
 pub(crate) async fn acquire(keeper: &Keeper, claim: &Claim, patience: Patience<'_>) -> Result<Ended> {
     let Patience { retry, deadline, .. } = patience;
     let clock = keeper.clock();
@@ -134,7 +132,7 @@ pub(crate) async fn acquire(keeper: &Keeper, claim: &Claim, patience: Patience<'
                 outage = None;
                 let Some(retry) = retry else { return Ok(Ended::Busy(ticket.holder().cloned())) };
                 let waits = waits.get_or_insert_with(|| retry.waits_by(clock));
-                // Boxed, for what is rare must not make the common case carry its room.
+                // Boxed to keep the common future small.
                 match Box::pin(armed.in_line(ticket, waits, patience)).await {
                     Line::Won(won) => {
                         armed.disarm();
@@ -148,7 +146,8 @@ pub(crate) async fn acquire(keeper: &Keeper, claim: &Claim, patience: Patience<'
                     Line::Failed(error) => return Err(error),
                 }
             }
-            // Unless told to wait for the store, it fails fast at the first look, and a waiter rides out an outage for a while.
+            // Without `wait_for_store` the first attempt fails fast, and later ones tolerate a limited
+            // outage.
             Some(Err(error)) => {
                 let since = outage.take().map_or_else(|| clock.now(), |outage| outage.since);
                 let is_over = waits.is_none() || clock.now().since(since) > longest_outage(claim.ttl);
@@ -170,7 +169,7 @@ pub(crate) async fn acquire(keeper: &Keeper, claim: &Claim, patience: Patience<'
         if holder.is_some() {
             patience.attempt.waits(holder.as_ref(), None);
         }
-        // The holder's lease ends then at the latest, renewed or not worth waiting for longer.
+        // Retry no later than when the holder's lease expires.
         let remaining = holder.as_ref().and_then(|holder| holder.remaining);
         let until_end = remaining.map_or(Duration::MAX, |left| left.saturating_add(LEAST_WAIT));
         let again = clock.now().plus(wait.min(until_end).max(LEAST_WAIT));
@@ -182,12 +181,12 @@ pub(crate) async fn acquire(keeper: &Keeper, claim: &Claim, patience: Patience<'
     }
 }
 
-/// How long a policy goes on from now, as far as `step` asks; `None` if it has ended.
+/// Reads the policy about `step` ahead and returns the time reached, or `None` if it has run out.
 pub(crate) fn policy_until(clock: &Clock, waits: &mut Waits, step: Duration) -> Option<Instant> {
     policy_span(waits, step).map(|span| clock.now().plus(span))
 }
 
-/// As many waits of a policy as make up `step`, one at least; `None` if it has ended.
+/// Sums delays (at least one) until they reach `step`. Returns `None` if the policy has run out.
 fn policy_span(waits: &mut Waits, step: Duration) -> Option<Duration> {
     let mut total = waits.next()?.max(LEAST_WAIT);
     while total < step {
@@ -211,21 +210,21 @@ enum Looked {
     Queued(Ticket),
 }
 
-/// A claim that may be at the store: dropped, it is released there.
+/// A claim that may exist in the store. Dropping it releases the claim there.
 struct Armed<'a> {
     keeper: &'a Keeper,
     claim: &'a Claim,
-    /// Whether a presentation went unanswered.
+    /// Whether a request went unanswered, and may still arrive.
     suspect: bool,
-    /// Whether an answer is due.
+    /// Whether a reply is outstanding.
     in_flight: bool,
-    /// The session on which the claim was put in line.
+    /// The session on which the claim was queued.
     queued: Option<u64>,
-    /// The position and the holder that its watcher was last notified of.
+    /// The position and holder last passed to the callback.
     reported: Option<(Option<u64>, Option<ClaimId>)>,
-    /// For a claim in line that has an owner.
+    /// Set once a claim with an owner is queued.
     lookout: Option<Lookout>,
-    /// Until when the policy was seen to go on, and how far to look next: kept however often the claim is presented again.
+    /// How far the policy has been read, and the next step. Survives resubmissions.
     policy: Option<(Instant, Duration)>,
 }
 
@@ -245,17 +244,16 @@ impl<'a> Armed<'a> {
 }
 
 impl Armed<'_> {
-    /// Waits in line until the lock is handed over, there is reason to look again, or the patience is at its end.
+    /// Waits for a hand-off or the end of the wait. Returns `None` if the claim must be submitted again.
     async fn in_line(&mut self, mut ticket: Ticket, waits: &mut Waits, patience: Patience<'_>) -> Line {
         let clock = self.keeper.clock();
-        // A policy without end need not be asked when that is, some hundred waits ahead.
         let endless = patience.retry.is_some_and(Retry::is_endless);
         let begin = || (if endless { Instant::FAR } else { clock.now() }, POLICY_STEP);
         let (mut until, mut step) = *self.policy.get_or_insert_with(begin);
         let state = |ticket: &Ticket| (ticket.ahead(), ticket.holder().and_then(|holder| holder.id));
         let mut news = self.reported != Some(state(&ticket));
         let mut is_fresh = true;
-        // Where nobody stands in line nobody is seen to wait.
+        // Only queued waiters are visible to deadlock detection.
         if let Some((owner, after)) = patience.owner.filter(|_| ticket.is_queued()) {
             self.lookout.get_or_insert_with(|| Lookout::new(self.keeper.store(), clock, owner, after));
         }
@@ -267,7 +265,7 @@ impl Armed<'_> {
                 tell(&ticket);
             }
             if clock.now() >= until {
-                // The policy spaces no tries here; what counts is how long it goes on.
+                // A queued waiter does not poll, so only the policy's total length matters.
                 match policy_until(clock, waits, step) {
                     Some(later) => {
                         (until, step) = (later, (step * 2).min(POLICY_STEP_MOST));
@@ -302,15 +300,15 @@ impl Armed<'_> {
         }
     }
 
-    /// The rest of the time for which the policy's waits were already taken while the claim was queued.
+    /// The part of the policy that was read ahead while the claim was queued, and has not elapsed yet.
     fn rest_of_policy(&self) -> Option<Duration> {
         let (until, _) = self.policy?;
         let rest = until.since(self.keeper.clock().now());
         (until != Instant::FAR && !rest.is_zero()).then_some(rest)
     }
 
-    /// Leaves the line before it is told that the time is up: an unlock just after must not hand the lock to it. Should that
-    /// take long, or this be dropped, the keeper does it.
+    /// Leaves the queue before a timeout is reported, so that an unlock right afterwards does not hand the
+    /// lock to this claim. If this is slow or cancelled, the keeper takes over.
     async fn leave(&mut self) {
         let Some(session) = self.queued.filter(|_| !self.suspect) else { return };
         let held = Held::queued(self.claim, session);
@@ -321,7 +319,7 @@ impl Armed<'_> {
         }
     }
 
-    /// Presents the claim until it has one known answer.
+    /// Submits the claim until the store gives a usable reply. Also returns when that request was sent.
     async fn look(&mut self) -> Result<Looked> {
         let mut tries = 0;
         loop {
@@ -339,7 +337,7 @@ impl Armed<'_> {
                             was_handed: self.queued.is_some(),
                         }));
                     }
-                    // Granted, but the answer took the whole lease: ask how it stands now.
+                    // The lease expired before the reply arrived. Ask for the current state.
                     self.suspect = true;
                     if tries >= PRESENTATIONS {
                         return Err(self.too_slow());
@@ -352,7 +350,7 @@ impl Armed<'_> {
                 }
                 Ok(Acquired::Queued(ticket)) => {
                     self.in_flight = false;
-                    // Without a place it is not known to be in line: the presentation that was to join it went unanswered.
+                    // No position means that the request to join the queue went unanswered.
                     self.suspect |= ticket.is_queued() && ticket.ahead().is_none();
                     self.queued = Some(ticket.session);
                     return Ok(Looked::Queued(ticket));
@@ -371,7 +369,7 @@ impl Armed<'_> {
         }
     }
 
-    /// An error that nothing was done is not true any more if an earlier presentation went unanswered.
+    /// `Unavailable` promises that nothing happened, which is not certain after an unanswered request.
     fn told(&self, error: Error) -> Error {
         if self.suspect && error.kind() == ErrorKind::Unavailable {
             return Error::new(ErrorKind::Unknown, "the store went away before it answered the claim")
@@ -382,7 +380,7 @@ impl Armed<'_> {
         error.for_name(&self.claim.name)
     }
 
-    /// The time was up before anybody said that the lock is busy.
+    /// The error for a deadline that passed before the store's first reply.
     fn unheard(&self) -> Error {
         Error::new(ErrorKind::Unknown, "the store did not answer before the time was up")
             .for_name(&self.claim.name)

@@ -1,4 +1,4 @@
-//! The proof of holding a lock.
+//! `Guard`: a held lock, as its holder sees it.
 
 use std::fmt;
 use std::future::Future;
@@ -15,26 +15,27 @@ use crate::store::check_ttl;
 use crate::store::lease::{Loss, Status};
 use crate::types::{Binding, ClaimId, FencingToken, Handle, Held, Name, Query, Released, Result};
 
-/// How often a guard looks whether it is asked for its lock, at most.
+/// The shortest interval at which `asked` polls the store.
 const LEAST_BETWEEN_LOOKS: Duration = Duration::from_millis(250);
 
-/// A lock held, renewed in the background until it is unlocked or dropped.
+/// A held lock, renewed in the background until it is unlocked or dropped.
 ///
-/// Dropping it releases the lock soon after, without telling how that went; [`unlock`](Self::unlock) waits and tells. A
-/// guard may be dropped anywhere, also outside any runtime. Forgetting it (`std::mem::forget`) keeps the lock renewed for
-/// as long as the process lives.
+/// Dropping a guard releases the lock in the background; [`unlock`](Self::unlock) waits and returns the
+/// result. A guard can be dropped anywhere, even outside a runtime. After `std::mem::forget` the lock is
+/// renewed for as long as the process lives.
 ///
-/// # At the end of the process
-/// A guard that is never dropped releases nothing, and neither does a process that ends before its releases were sent: the others then wait
-/// until the TTL is over. So it is with a guard in a `static`, with `std::process::exit` and `abort`, with a panic where `panic = "abort"` is set,
-/// and with [`Locks`](crate::Locks) in a `static`, whose last handle is never dropped and so waits for nothing. Before the process ends, drop or
-/// [unlock](Self::unlock) all guards, and then await [`Locks::close`](crate::Locks::close) on a clone.
+/// # Process exit
+/// If a guard is never dropped, or the process exits before the release is sent, others wait until the TTL
+/// expires. This happens with a guard or [`Locks`](crate::Locks) in a `static`, with `std::process::exit` and
+/// `abort`, and with a panic under `panic = "abort"`. Before exiting, drop or [unlock](Self::unlock) all
+/// guards, then await [`Locks::close`](crate::Locks::close) on a clone.
 ///
-/// # What it knows
-/// A guard is a belief, and this one knows its limits: [`status`](Self::status) and [`remaining`](Self::remaining) go by
-/// the clock, counted from before the request was sent, and [`lost`](Self::lost) resolves before the store can give the
-/// lock to somebody else. (In a virtual machine that its host pauses, the clocks may stand still too: then the next renewal tells.) While the process itself does not run, nothing in it can notice anything: only a resource that
-/// checks [`fencing_token`](Self::fencing_token) is safe from a holder that was paused and wakes too late.
+/// # What a guard can know
+/// [`status`](Self::status) and [`remaining`](Self::remaining) count the lease from before the request was
+/// sent, and [`lost`](Self::lost) resolves before the store can grant the lock to another claim. (The clocks
+/// of a paused virtual machine may stop too; the next renewal then reports the loss.) But a paused process
+/// notices nothing. Only a resource that checks the [`fencing_token`](Self::fencing_token) is safe from a
+/// holder that resumes too late.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -63,7 +64,6 @@ impl Guard {
         self.holding.keeper()
     }
 
-    /// The clock that it goes by.
     pub(crate) fn clock(&self) -> &Clock {
         self.keeper().clock()
     }
@@ -73,41 +73,42 @@ impl Guard {
         &self.cell().held().name
     }
 
-    /// The identity of this claim, as it stands in the store. Guards to which the lock is passed on within a process
+    /// The ID of this claim in the store. Guards that hand the lock to each other within a process
     /// ([`Fairness::LocalFirst`](crate::Fairness)) share one claim.
     pub fn claim_id(&self) -> ClaimId {
         self.cell().held().id
     }
 
-    /// The number to give to the resource with every write; see [`FencingToken`] and [`fence`](crate::fence).
+    /// The token to send to the protected resource with every write; see [`FencingToken`] and
+    /// [`fence`](crate::fence).
     pub fn fencing_token(&self) -> FencingToken {
         self.holding.token()
     }
 
-    /// How many replicas of the store had acknowledged the lock when it was granted, as far as was heard in time; `None` if
-    /// that was not asked for ([`Mutex::replicas`](crate::Mutex::replicas)). No I/O.
+    /// How many replicas acknowledged the grant in time, or `None` without
+    /// [`Mutex::replicas`](crate::Mutex::replicas). No I/O.
     pub fn replicas(&self) -> Option<u32> {
         lock(&self.cell().state).replicas
     }
 
-    /// How sure the holder can be now. Reads the clock; no I/O.
+    /// Whether the lock is held, in doubt or lost. Reads the clock; no I/O.
     pub fn status(&self) -> Status {
         self.cell().status()
     }
 
-    /// Time left in which nobody else can be granted the lock, as far as is confirmed. Zero once lost. No I/O.
+    /// The confirmed time during which no other claim can get the lock. Zero once lost. No I/O.
     pub fn remaining(&self) -> Duration {
         self.cell().remaining()
     }
 
-    /// The moment at which the lock can no longer be trusted, unless it is renewed before. No I/O.
+    /// When the lock expires unless it is renewed. No I/O.
     pub fn valid_until(&self) -> Instant {
         self.cell().valid_until()
     }
 
-    /// Resolves when the lock is lost, before the store can grant it anew; with the reason. It does not borrow the guard,
-    /// and it tells nothing any more once the guard was unlocked or dropped: then it resolves when the lease would have
-    /// ended.
+    /// Resolves with the reason when the lock is lost, before the store can grant it again. The future does
+    /// not borrow the guard. After the guard is unlocked or dropped, it resolves when the lease would have
+    /// expired.
     ///
     /// # Cancel safety
     /// Safe: it only watches.
@@ -128,14 +129,16 @@ impl Guard {
         shielded(self.cell().clone().lost(self.fencing_token()))
     }
 
-    /// Resolves when somebody asks for the lock ([`Locks::ask`](crate::Locks::ask)): who, and why. Giving it up is up to you. It does
-    /// not borrow the guard. Never, once the lock is lost, unlocked or left.
+    /// Resolves when another party asks for the lock ([`Locks::ask`](crate::Locks::ask)). Whether to release
+    /// it is up to you. The future does not borrow the guard, and never resolves once the lock is lost,
+    /// unlocked or leaked.
     ///
     /// # Cancel safety
-    /// Safe: it only reads; the next call tells it again.
+    /// Safe: it only reads, and the next call returns the same request.
     ///
     /// # Round trips
-    /// One at each look: at once, and then each tenth of the TTL (250 ms at least). What a look fails by is looked for again.
+    /// One immediately, then one every tenth of the TTL (at least 250 ms apart). Polling continues after
+    /// errors.
     pub fn asked(&self) -> impl Future<Output = Ask> + Send + 'static + use<> {
         let (cell, store, token) = (self.cell().clone(), self.keeper().store().clone(), self.fencing_token());
         shielded(async move {
@@ -158,16 +161,16 @@ impl Guard {
         shielded(self.cell().clone().next_change())
     }
 
-    /// Makes the lease last at least `ttl` from now and returns the trustworthy time left. It never shortens a lease and
-    /// never passes the maximum hold. Background renewals go on with the TTL of the mutex.
+    /// Extends the lease to at least `ttl` from now, and returns the [remaining](Self::remaining) time. Never
+    /// shortens the lease or exceeds the maximum hold. Background renewals continue with the mutex's TTL.
     ///
     /// # Errors
-    /// [`ErrorKind::Lost`](crate::ErrorKind::Lost) if the lock is lost, `Invalid` for a TTL the store does not take, else the store's; after
-    /// `Unknown` nothing is assumed to be extended.
+    /// [`ErrorKind::Lost`](crate::ErrorKind::Lost) if the lock is lost, `Invalid` for a TTL outside the
+    /// store's range, or any store error. After `Unknown` the lease counts as not extended.
     ///
     /// # Cancel safety
-    /// Safe: dropped, the lease was extended or not, and the guard counts on it only if the store had answered by then. It is done in the
-    /// background, so that one who awaits it and is not polled meanwhile holds up no renewal.
+    /// Safe: the guard relies on the extension only if the store had already replied. The request runs in the
+    /// background, so a future that is not polled does not block renewals.
     ///
     /// # Round trips
     /// One.
@@ -175,7 +178,7 @@ impl Guard {
         self.extending(ttl).await
     }
 
-    /// As [`extend`](Self::extend), without the guard: once that is given back, nothing more is sent.
+    /// Like [`extend`](Self::extend), without borrowing the guard. Sends nothing once the guard is released.
     pub(crate) fn extending(
         &self,
         ttl: Duration,
@@ -190,10 +193,10 @@ impl Guard {
         }
     }
 
-    /// Asks the store how long the lock would last if nothing renewed it. Zero if this claim does not hold it any more.
+    /// Reads the lock's remaining TTL from the store. Zero if this claim no longer holds it.
     ///
     /// # Errors
-    /// The store's.
+    /// Any store error.
     ///
     /// # Cancel safety
     /// Safe: it only reads.
@@ -208,33 +211,33 @@ impl Guard {
         Ok(mine.and_then(|holder| holder.remaining).unwrap_or_default())
     }
 
-    /// Gives the lock back and tells how it stood: [`Released::Released`] if it was this claim's until now,
-    /// `NotHeld` or `HeldByOther` if it had been lost before. After a known answer nothing is ever sent for this claim.
+    /// Releases the lock. Returns [`Released::Released`] if this claim held it until now, and `NotHeld` or
+    /// `HeldByOther` if it was already lost. Once the store has replied, nothing more is sent for this claim.
     ///
-    /// A lock that is passed on within the process ([`Fairness::LocalFirst`](crate::Fairness)) is `Released` too, without
-    /// asking the store: it was [`Held`](Status::Held) in that moment.
+    /// A hand-off within the process ([`Fairness::LocalFirst`](crate::Fairness)) returns `Released` without a
+    /// request, because the lock was [`Held`](Status::Held) at that moment.
     ///
     /// # Errors
-    /// The store's. After `Unknown` or `Unavailable` the keeper goes on releasing in the background until the lease has
-    /// ended, and never renews.
+    /// Any store error. After `Unknown` or `Unavailable` the keeper retries the release until the lease
+    /// expires, and never renews it.
     ///
     /// # Cancel safety
-    /// Safe: dropped, the release goes on in the background.
+    /// Safe: the release continues in the background.
     ///
     /// # Round trips
-    /// One; none if it is passed on.
+    /// One; none for a hand-off within the process.
     pub async fn unlock(self) -> Result<Released> {
         shielded(self.holding.unlock()).await
     }
 
-    /// Leaves the lock held, renewed once more to its full TTL and then by nobody: it ends by itself, whether or not this
-    /// process lives.
+    /// Renews the lock to its full TTL one last time and leaves it held. It expires after that TTL, whether
+    /// or not this process is alive.
     ///
     /// # Errors
     /// As [`extend`](Self::extend); the lock is then released.
     ///
     /// # Cancel safety
-    /// Dropped before it is ready, the lock is released.
+    /// Dropping the future releases the lock.
     ///
     /// # Round trips
     /// One.
@@ -243,21 +246,21 @@ impl Guard {
         Ok(self.fencing_token())
     }
 
-    /// As [`leak`](Self::leak), with what another process needs to renew and release it: [`Locks::renew`](crate::Locks::renew),
-    /// [`Locks::release`](crate::Locks::release).
+    /// Like [`leak`](Self::leak), but returns a handle that another process can pass to
+    /// [`Locks::renew`](crate::Locks::renew) and [`Locks::release`](crate::Locks::release).
     ///
     /// # Errors
     /// As [`leak`](Self::leak).
     ///
     /// # Cancel safety
-    /// Dropped before it is ready, the lock is released.
+    /// Dropping the future releases the lock.
     ///
     /// # Round trips
     /// One.
     pub async fn hand_over(mut self) -> Result<Handle> {
         self.leave().await?;
         let held = self.cell().held();
-        // The store knows it by the token of its claim: a lock that was passed on within the process has a larger one.
+        // The store knows the lock by the claim's token. After local hand-offs the guard's token is larger.
         let (token, claimed) = (self.fencing_token(), held.token.unwrap_or_else(|| self.fencing_token()));
         Ok(Handle::new(held.name.clone(), self.keeper().store().shown_id(held), token)
             .of_claim(claimed)
@@ -265,7 +268,7 @@ impl Guard {
     }
 
     async fn leave(&mut self) -> Result<()> {
-        // First, so that no renewal in the background follows, which would bind it to this process again.
+        // Stop first: a later background renewal would bind the lock to this process again.
         self.keeper().leave(self.cell());
         let held = Held { binding: Binding::Expiry, ..self.cell().held().clone() };
         self.keeper().renew_now(self.cell(), held).await?;

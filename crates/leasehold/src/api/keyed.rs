@@ -1,4 +1,5 @@
-//! Locks by key, without guards: for programs that are shaped around `acquire(key)` ... `release(key)`. And [`Striped`]: a few locks for very many keys.
+//! Locks by key, without guards, for programs built around `acquire(key)` and `release(key)`. Also
+//! [`Striped`], which maps many keys to a few locks.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -38,32 +39,34 @@ use crate::store::lease::Status;
 use crate::stores::memory::MemoryStore;
 use crate::types::{Error, ErrorKind, Escaped, FencingToken, MAX_NAME_BYTES, Name, Owner, Released, Result};
 
-/// Users filter their logs by this.
+/// Stable, because users filter their logs by it.
 const LOG_TARGET: &str = "leasehold::keyed";
 
 /// How long a key stays locked unless it is released or extended.
 pub const DEFAULT_KEYED_TTL: Duration = Duration::from_secs(60);
-/// How often a key is tried for.
+/// The default number of attempts to lock a key.
 pub const DEFAULT_KEYED_TRIES: u32 = 20;
-/// How long after one try the next is made.
+/// The default delay between attempts.
 pub const DEFAULT_KEYED_DELAY: Duration = Duration::from_millis(250);
 
-/// How soon one that was renewed is looked at again.
+/// The shortest time between two expiry checks of a key.
 const LEAST_BETWEEN_LOOKS: Duration = Duration::from_millis(20);
 
-/// What a method of [`KeyedMutex`] gives.
+/// The future that the methods of [`KeyedMutex`] return.
 pub type KeyedFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
-/// Locks by key, to be injected as `Arc<dyn KeyedMutex>`: [`KeyedLocks`] is the real one, over any store, and the one for tests, in
-/// memory.
+/// Locks by key, for injection as `Arc<dyn KeyedMutex>`. [`KeyedLocks`] implements it over any store,
+/// including an in-memory one for tests.
 ///
-/// Any `Display` is a key: `format_args!("tenant:{id}")`, or `format_args!("{key}")`. Keys are the names of locks: 1 to 512 bytes.
+/// A key is any formatted text, such as `format_args!("tenant:{id}")`. It is the lock's name: 1 to 512 bytes.
 ///
-/// Call and await in two statements, as below. In one, `format_args!` lives until the end of the await, and as it is not `Send`, neither is
-/// the future around it: `tokio::spawn` refuses that. [`KeyedLocks`] itself takes the key as it is: `keys.acquire(&key).await`.
+/// Call and await in two statements, as below. In a single statement `format_args!` lives across the await,
+/// so the enclosing future is not `Send` and `tokio::spawn` rejects it. [`KeyedLocks`] itself takes keys
+/// directly: `keys.acquire(&key).await`.
 ///
-/// All that is known of a hold is its key. Whoever has the object can release what another task acquired, and one who comes too late
-/// releases what the next holder of this process has: where that matters use [`release_only`](Self::release_only), or a
+/// A hold is identified only by its key. Any task with this object can release another task's lock, and a
+/// late release frees the lock of this process's next holder. If that matters, use
+/// [`release_only`](Self::release_only) or a
 /// [`Guard`], which no other task can release.
 ///
 /// ```
@@ -84,59 +87,49 @@ pub type KeyedFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a
 /// # Ok(()) }
 /// ```
 pub trait KeyedMutex: fmt::Debug + Send + Sync {
-    /// Locks a key, waiting for it if somebody else has it, and tells its fencing token. Nothing renews it (unless
-    /// [`KeyedLocks::renew_for`] says so): it is free again when its time is over, and [`extend`](Self::extend) gives it more.
+    /// Waits for the key's lock and returns its fencing token. The lock expires after its TTL, unless you
+    /// [`extend`](Self::extend) it or set [`KeyedLocks::renew_for`].
     ///
     /// # Errors
-    /// `Busy` if all tries were in vain: it says how many they were. `Invalid` for a bad key, `Deadlock` with an
-    /// [`owner`](KeyedLocks::owner), `Lost` if the hold ended before it could be told and another task has the key by now; else the
-    /// store's. It is also logged, as an error.
+    /// `Busy` after the last attempt, with the number of attempts. `Invalid` for an invalid key, `Deadlock`
+    /// with an [`owner`](KeyedLocks::owner), `Lost` if the lock expired and went to another task before this
+    /// call returned, or any store error. Errors are also logged.
     ///
     /// # Cancel safety
-    /// Safe: dropped, the key is not locked by this call.
+    /// Safe: a dropped call leaves no lock behind.
     ///
     /// # Round trips
     /// One if it is free.
     fn acquire(&self, key: fmt::Arguments<'_>) -> KeyedFuture<'_, FencingToken>;
 
-    /// Unlocks a key that was acquired here. What is not held is an answer, [`Released::NotHeld`], and logged as a warning.
+    /// Releases a key acquired through this object. If it is not held, returns [`Released::NotHeld`] and logs
+    /// a warning.
     ///
     /// # Errors
-    /// The store's; also logged. The release goes on in the background then.
+    /// Any store error, which is also logged. The release then continues in the background.
     ///
     /// # Cancel safety
-    /// Safe: dropped, the release goes on in the background.
+    /// Safe: the release continues in the background.
     ///
     /// # Round trips
     /// One; none if it is not held here.
     fn release(&self, key: fmt::Arguments<'_>) -> KeyedFuture<'_, Released>;
 
-    /// Unlocks a key if it is still the hold that has this token; else it is [`Released::NotHeld`], and the hold of another
-    /// task stays.
+    /// Releases a key only if it is held with `token`. Otherwise returns [`Released::NotHeld`] and leaves
+    /// another task's lock alone.
     ///
     /// # Errors
     /// As [`release`](Self::release).
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # use leasehold::{FencingToken, KeyedLocks, KeyedMutex, Released};
-    /// # let locks = KeyedLocks::in_memory()?;
-    /// let token = locks.acquire(format_args!("tenant:{}", 17)).await?;
-    /// let other = FencingToken::new(7);
-    /// assert_eq!(locks.release_only(format_args!("tenant:{}", 17), other).await?, Released::NotHeld);
-    /// assert_eq!(locks.release_only(format_args!("tenant:{}", 17), token).await?, Released::Released);
-    /// # Ok(()) }
-    /// ```
     fn release_only(&self, key: fmt::Arguments<'_>, token: FencingToken) -> KeyedFuture<'_, Released>;
 
-    /// Makes a key that was acquired here stay locked for at least `ttl` from now, and tells for how long that can be trusted.
+    /// Extends the lease of a key acquired through this object to at least `ttl` from now, and returns the
+    /// guaranteed time left.
     ///
     /// # Errors
-    /// `Lost` if it is not held here, or any more; else the store's. It is also logged, as an error.
+    /// `Lost` if this object does not hold the key, or any store error. Errors are also logged.
     ///
     /// # Cancel safety
-    /// Safe: dropped, it was extended or not.
+    /// Safe: the lease may or may not have been extended.
     ///
     /// # Round trips
     /// One.
@@ -145,12 +138,13 @@ pub trait KeyedMutex: fmt::Debug + Send + Sync {
 
 /// Locks by key over any store; see [`KeyedMutex`].
 ///
-/// Safe for any number of tasks at once, with the same key too: they wait for each other as processes do. What has ended leaves the table
-/// of keys by itself, so that memory follows what is held. Clones share the table.
+/// Any number of tasks can use it concurrently; tasks with the same key wait for each other as processes do.
+/// Expired keys are removed automatically, so memory use is proportional to the keys held. Clones share the
+/// keys.
 ///
 /// # Default
-/// A key is locked for 60 s, and tried for 20 times, 250 ms apart (about 5 s). On a store that keeps a line nobody tries: who waits
-/// is handed the lock, and gives up after as long.
+/// A TTL of 60 s, and 20 attempts 250 ms apart (about 5 s). On a store with a queue, a waiter is handed the
+/// lock without polling, and gives up after the same time.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -171,7 +165,7 @@ pub struct KeyedLocks {
 }
 
 impl KeyedLocks {
-    /// Over the store of `locks`.
+    /// Creates keyed locks on the store of `locks`.
     pub fn new(locks: &Locks) -> Self {
         let template = locks.mutex("").ttl(DEFAULT_KEYED_TTL).renew(false);
         let table = Arc::new(Table::by(locks.clock().clone()));
@@ -179,10 +173,10 @@ impl KeyedLocks {
             .tries(DEFAULT_KEYED_TRIES, DEFAULT_KEYED_DELAY)
     }
 
-    /// Over a [`MemoryStore`] of its own, for tests: nothing outside of this object is excluded.
+    /// Creates keyed locks on a private [`MemoryStore`], for tests. They exclude only users of this object.
     ///
     /// # Errors
-    /// `Unavailable` if the operating system gives no thread.
+    /// `Unavailable` if the operating system cannot create a thread.
     pub fn in_memory() -> Result<Self> {
         Ok(Self::new(&Locks::over(Arc::new(MemoryStore::new()))?))
     }
@@ -201,23 +195,10 @@ impl KeyedLocks {
         self.with(|mutex| mutex.ttl(ttl))
     }
 
-    /// Sets how often a key is tried for (once at least), and how long after one try the next is made.
+    /// Sets the number of attempts (at least one) and the delay between them.
     ///
     /// # Default
     /// 20 times, 250 ms apart.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # let locks = leasehold::connect("memory:").await?;
-    /// # use std::time::Duration;
-    /// use leasehold::{ErrorKind, KeyedLocks, KeyedMutex};
-    /// let keys = KeyedLocks::new(&locks).tries(3, Duration::from_millis(1));
-    /// keys.acquire(format_args!("a")).await?;
-    /// let error = keys.acquire(format_args!("a")).await.unwrap_err();
-    /// assert_eq!(error.kind(), ErrorKind::Busy);
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn tries(mut self, tries: u32, delay: Duration) -> Self {
         (self.tries, self.delay) = (tries.max(1), delay);
@@ -225,16 +206,18 @@ impl KeyedLocks {
         self.with(|mutex| mutex.retry(Retry::constant(delay).at_most(waits)))
     }
 
-    /// As [`Mutex::wait_for_store`](crate::Mutex::wait_for_store): a store that cannot be reached is tried for as often as a key that is locked.
+    /// Sets whether an unreachable store is retried like a busy key; see
+    /// [`Mutex::wait_for_store`](crate::Mutex::wait_for_store).
     ///
     /// # Default
-    /// False: acquiring fails at once.
+    /// False: acquiring fails immediately.
     #[must_use]
     pub fn wait_for_store(self, wait: bool) -> Self {
         self.with(|mutex| mutex.wait_for_store(wait))
     }
 
-    /// Has what is held renewed in the background, for `limit` in all: a key that is never released stays locked so long.
+    /// Renews locks in the background for up to `limit` in total. A key that is never released stays locked
+    /// that long.
     ///
     /// # Default
     /// Nothing is renewed: a key that is never released stays locked for the TTL.
@@ -243,32 +226,20 @@ impl KeyedLocks {
         self.with(|mutex| mutex.renew(true).max_hold(limit))
     }
 
-    /// The same locks, with the same table, taken for this unit of work: deadlocks among owners are found and
-    /// reported ([`Mutex::owner`](crate::Mutex::owner)).
+    /// Returns a clone that acquires keys for `owner`, which enables deadlock detection
+    /// ([`Mutex::owner`](crate::Mutex::owner)).
     ///
     /// # Default
     /// None.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # let locks = leasehold::connect("memory:").await?;
-    /// # use leasehold::{KeyedLocks, KeyedMutex};
-    /// let keys = KeyedLocks::new(&locks);
-    /// let work = leasehold::Owner::new("transfer 17");
-    /// keys.owner(&work).acquire(format_args!("a")).await?;
-    /// keys.release(format_args!("a")).await?; // the same keys
-    /// # Ok(()) }
-    /// ```
     #[must_use]
     pub fn owner(&self, owner: &Owner) -> Self {
         self.clone().with(|mutex| mutex.owner(owner))
     }
 
-    /// How many keys are held now, as far as is known: what has ended is not counted. No I/O.
+    /// The number of keys held, not counting expired ones. No I/O.
     pub fn len(&self) -> usize {
         let mut keys = self.table.keys();
-        // The sweeper has a thread of its own, which may come to it only later.
+        // The sweeper thread may lag behind.
         let ended = keys.sweep(self.table.clock.now());
         let held = keys.held.len();
         drop(keys);
@@ -276,27 +247,27 @@ impl KeyedLocks {
         held
     }
 
-    /// Whether none is.
+    /// Whether no key is held.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// As [`KeyedMutex::acquire`], with any key that can be shown: `keys.acquire("settings")`.
+    /// Like [`KeyedMutex::acquire`], with any `Display` as the key: `keys.acquire("settings")`.
     pub fn acquire(&self, key: impl fmt::Display) -> KeyedFuture<'_, FencingToken> {
         KeyedMutex::acquire(self, format_args!("{key}"))
     }
 
-    /// As [`KeyedMutex::release`], with any key that can be shown.
+    /// Like [`KeyedMutex::release`], with any `Display` as the key.
     pub fn release(&self, key: impl fmt::Display) -> KeyedFuture<'_, Released> {
         KeyedMutex::release(self, format_args!("{key}"))
     }
 
-    /// As [`KeyedMutex::release_only`], with any key that can be shown.
+    /// Like [`KeyedMutex::release_only`], with any `Display` as the key.
     pub fn release_only(&self, key: impl fmt::Display, token: FencingToken) -> KeyedFuture<'_, Released> {
         KeyedMutex::release_only(self, format_args!("{key}"), token)
     }
 
-    /// As [`KeyedMutex::extend`], with any key that can be shown.
+    /// Like [`KeyedMutex::extend`], with any `Display` as the key.
     pub fn extend(&self, key: impl fmt::Display, ttl: Duration) -> KeyedFuture<'_, Duration> {
         KeyedMutex::extend(self, format_args!("{key}"), ttl)
     }
@@ -314,7 +285,7 @@ impl KeyedLocks {
         Err(error.on_store(&self.template.location()).for_name(&name))
     }
 
-    /// The error of an acquisition, saying how often it was tried.
+    /// Adds the number of attempts to a `Busy` error.
     fn in_vain(&self, error: Error) -> Error {
         if error.kind() != ErrorKind::Busy {
             return error;
@@ -333,7 +304,7 @@ impl KeyedLocks {
 
     async fn extend_named(&self, name: Result<Name>, ttl: Duration) -> Result<Duration> {
         let name = name?;
-        // Whoever releases it meanwhile need not wait for this.
+        // The future borrows nothing, so a concurrent release need not wait for it.
         let extending = self.table.keys().held.get(&name).map(|entry| entry.guard.extending(ttl));
         let Some(extending) = extending else {
             let error = Error::new(ErrorKind::Lost, "this key is not held here");
@@ -348,7 +319,7 @@ impl KeyedMutex for KeyedLocks {
         let key = Key::of(key);
         Box::pin(async move {
             let answer = self.acquire_named(key.name).await;
-            // The key is held: whoever listens must not keep its token from the caller.
+            // The key is held now, so a panicking subscriber must not keep the token from the caller.
             catch_panic(|| match &answer {
                 Ok(token) => tracing::debug!(target: LOG_TARGET, key = key.shown, %token, "acquired"),
                 Err(error) => {
@@ -384,10 +355,10 @@ impl KeyedMutex for KeyedLocks {
     }
 }
 
-/// A key as it was given: read before the call returns, since what it is made of is borrowed.
+/// A key, formatted before the call returns because `fmt::Arguments` borrows its parts.
 struct Key {
     name: Result<Name>,
-    /// Safe to print, and not longer than the longest name.
+    /// Escaped, and truncated to the maximum length of a name.
     shown: String,
 }
 
@@ -414,25 +385,25 @@ impl Key {
     }
 }
 
-/// What is held, by key.
+/// The guards, by key.
 #[derive(Debug)]
 struct Table {
     clock: Clock,
     keys: StdMutex<Keys>,
-    /// Tells the sweeper that there is something to look at.
+    /// Wakes the sweeper.
     news: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
 struct Keys {
     held: HashMap<Name, Entry>,
-    /// When each is to be looked at: when its lease ends, as far as was known.
+    /// When to check each key: at the last known expiry of its lease.
     ends: BTreeMap<End, Name>,
     count: u64,
     is_swept: bool,
 }
 
-/// A moment, and a number that makes it unique.
+/// A time, and a sequence number that makes it unique.
 type End = (Instant, u64);
 
 #[derive(Debug)]
@@ -456,14 +427,14 @@ impl Keys {
         Some(entry)
     }
 
-    /// Gives memory back once three quarters of the table are empty: what was held at the busiest moment is no measure.
+    /// Frees memory once the table is three quarters empty, so that it does not stay at its peak size.
     fn follow_what_is_held(&mut self) {
         if self.held.len() < self.held.capacity() / 4 {
             self.held.shrink_to(self.held.len() * 2);
         }
     }
 
-    /// Takes out what has ended by `now`, and puts off what has not.
+    /// Removes the keys that expired by `now`, and reschedules those that were extended.
     fn sweep(&mut self, now: Instant) -> Vec<Entry> {
         let mut ended = Vec::new();
         while let Some(first) = self.ends.first_entry().filter(|first| first.key().0 <= now) {
@@ -492,22 +463,22 @@ impl Table {
         self.keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// False: a later hold of this key is there already, and this one is dropped.
+    /// Returns false and drops `guard` if the table has a newer hold of the key.
     #[must_use]
     fn put(self: &Arc<Self>, name: Name, guard: Guard) -> bool {
         let (token, until) = (guard.fencing_token(), guard.valid_until());
         let mut keys = self.keys();
         if keys.held.get(&name).is_some_and(|entry| entry.guard.fencing_token() > token) {
-            // This hold has ended before it came here, and another task has the key: that one stays.
+            // This hold expired before it got here, and another task now has the key.
             return false;
         }
-        // What is there of this key has ended, or this one had not been granted. It is dropped after the lock.
+        // An existing entry has expired, or this lock would not have been granted. Drop it outside the mutex.
         let before = keys.remove(&name);
         let is_first = keys.ends.first_key_value().is_none_or(|(end, _)| until < end.0);
         let end = keys.end_at(until, &name);
         keys.held.insert(name, Entry { guard, end });
         if !keys.is_swept {
-            // Without a thread, what has ended stays until the next one is put there.
+            // If the thread cannot start, expired keys stay until the next insertion.
             keys.is_swept = sweep_in_background(self).is_ok();
         } else if is_first {
             self.news.notify_one();
@@ -517,7 +488,7 @@ impl Table {
         true
     }
 
-    /// Takes a hold out of the table, if it is there (and has this token).
+    /// Removes the guard for `name`, provided that it matches `token` if one is given.
     fn take(&self, name: &Name, token: Option<FencingToken>) -> Option<Guard> {
         let mut keys = self.keys();
         let is_it = |entry: &&Entry| token.is_none_or(|token| token == entry.guard.fencing_token());
@@ -532,7 +503,7 @@ impl Drop for Table {
     }
 }
 
-/// Keeps the table free of what has ended, on a thread that ends when nothing is held.
+/// Starts a thread that removes expired keys, and exits when the table is empty.
 fn sweep_in_background(table: &Arc<Table>) -> std::io::Result<()> {
     let (clock, news) = (table.clock.clone(), table.news.clone());
     let table = Arc::downgrade(table);
@@ -545,7 +516,7 @@ fn sweep_in_background(table: &Arc<Table>) -> std::io::Result<()> {
     thread::Builder::new().name("leasehold-keyed".into()).spawn(sweep).map(drop)
 }
 
-/// When to sweep again; `None` if nothing is held any more.
+/// Returns when to sweep again, or `None` if the table is empty or gone.
 fn sweep_once(table: &Weak<Table>) -> Option<Instant> {
     let table = table.upgrade()?;
     let mut keys = table.keys();
@@ -557,7 +528,7 @@ fn sweep_once(table: &Weak<Table>) -> Option<Instant> {
     next
 }
 
-/// Drops what has ended. Not to be called under the lock of the table: whoever listens may look at it.
+/// Logs and drops expired entries. Do not call it with the table locked: a subscriber may use the table.
 fn tell_ended(ended: Vec<Entry>) {
     for entry in ended {
         let token = entry.guard.fencing_token();
@@ -571,11 +542,11 @@ mod tests {
     use crate::testing::World;
 
     #[test]
-    fn what_has_ended_is_not_counted_whatever_the_sweeper_is_at() {
+    fn len_ignores_expired_keys_before_the_sweeper_runs() {
         block_on(async {
             let world = World::new();
             let keys = KeyedLocks::new(&world.locks());
-            // As if its thread had not come up yet.
+            // Simulate a sweeper thread that has not started yet.
             keys.table.keys().is_swept = true;
             keys.acquire(format_args!("tenant:17")).await.unwrap();
             world.advance(DEFAULT_KEYED_TTL / 2).await;

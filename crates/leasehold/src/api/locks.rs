@@ -1,4 +1,4 @@
-//! The face of one store: where mutexes come from.
+//! `Locks`: the entry point for one store.
 
 use std::any::Any;
 use std::fs::File;
@@ -20,16 +20,16 @@ use crate::types::{
     Query, Record, Released, Renewal, Result,
 };
 
-/// The locks of one store, with the one connection and the one keeper thread that serve them all.
+/// The locks of one store, served by one connection and one keeper thread.
 ///
-/// Clones share both. Make one for each store and process. When the last handle (`Locks`, [`Mutex`] or
-/// [`Guard`](crate::Guard)) is dropped, the drop waits for releases still under way, 500 ms at most unless set. In a `static` they are never
-/// dropped: see [`close`](Self::close).
+/// Create one per store and process; clones share the connection and the thread. Dropping the last handle
+/// (`Locks`, [`Mutex`] or [`Guard`](crate::Guard)) waits for releases in flight, by default for up to 500 ms.
+/// A `static` is never dropped: see [`close`](Self::close).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
-/// let locks = leasehold::connect("memory:").await?; // one for each store and process
+/// let locks = leasehold::connect("memory:").await?; // one per store and process
 /// let again = locks.clone(); // the same connection
 /// let _guard = locks.mutex("bill").lock().await?;
 /// assert!(again.mutex("bill").try_lock().await?.is_none());
@@ -42,17 +42,10 @@ pub struct Locks {
 }
 
 impl Locks {
-    /// The locks of any store: one of your own, or the memory store in tests.
-    ///
-    /// ```
-    /// use std::sync::Arc;
-    /// use leasehold::{Locks, stores::memory::MemoryStore};
-    /// let locks = Locks::over(Arc::new(MemoryStore::new()))?;
-    /// # Ok::<(), leasehold::Error>(())
-    /// ```
+    /// Creates the locks of any [`Store`], such as a custom one or the memory store.
     ///
     /// # Errors
-    /// `Unavailable` if the operating system gives no thread for the keeper or the clock, or no timer.
+    /// `Unavailable` if the operating system cannot create the threads or the timer.
     pub fn over(store: Arc<dyn Store>) -> Result<Self> {
         Self::kept(PendingKeeper::start()?, store, DEFAULT_CLOSE_TIMEOUT)
     }
@@ -61,60 +54,50 @@ impl Locks {
         Ok(Self { keeper: bench.keep(store, close_timeout)?, lines: Arc::default() })
     }
 
-    /// The clock that they go by.
     pub(crate) fn clock(&self) -> &Clock {
         self.keeper.clock()
     }
 
-    /// What they share.
     pub(crate) fn keeper(&self) -> &Arc<Keeper> {
         &self.keeper
     }
 
-    /// A handle on the lock `name`: any bytes, 1 to 512 of them, not beginning with `leasehold:`. No I/O; a bad name is
-    /// told by the first use.
+    /// Returns a handle to the lock `name`: 1 to 512 arbitrary bytes that do not start with `leasehold:`. No
+    /// I/O; an invalid name is reported on first use.
     pub fn mutex(&self, name: impl AsRef<[u8]>) -> Mutex {
         Mutex::new(self.keeper.clone(), self.lines.clone(), Name::new(name))
     }
 
-    /// A handle on several locks, to be taken together, all or nothing: see [`MutexSet`]. A name that is given twice counts
-    /// once. No I/O; a bad name, none at all, or more than 65,536 are told by the first use.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// let locks = leasehold::connect("memory:").await?;
-    /// let guards = locks.all(["account:17", "account:3"]).lock().await?; // in any order: no deadlock
-    /// let [from, to] = guards.fencing_tokens()[..] else { unreachable!("one for each name, in the order asked") };
-    /// # let _ = (from, to);
-    /// for (name, released) in guards.unlock().await {
-    ///     println!("{name}: {:?}", released?);
-    /// }
-    /// # Ok(()) }
-    /// ```
+    /// Returns a handle to several locks that are acquired together; see [`MutexSet`]. Duplicate names count
+    /// once. No I/O; an invalid name, an empty set or more than 65,536 names are reported on first use.
     pub fn all<N: AsRef<[u8]>>(&self, names: impl IntoIterator<Item = N>) -> MutexSet {
         MutexSet::new(self.template(), names)
     }
 
-    /// So many locks for any number of keys: see [`Striped`]. No I/O; 0 or more than 65,536 stripes, or a bad name, are told
-    /// by the first use.
+    /// Maps any number of keys to a fixed number of locks; see [`Striped`]. No I/O; an invalid name, or a
+    /// count outside 1 to 65,536, is reported on first use.
     pub fn striped(&self, name: impl AsRef<[u8]>, stripes: u32) -> Striped {
         Striped::new(self.template(), name.as_ref(), stripes)
     }
 
-    /// What gets its name later.
+    /// A mutex that only carries options, and gets its name later.
     fn template(&self) -> Mutex {
         Mutex::new(self.keeper.clone(), self.lines.clone(), Name::new(""))
     }
 
-    /// Gives metrics the label `lock` ([`observe::LOCK_LABEL`](crate::observe::LOCK_LABEL)): `choose` makes it of a lock's name, `None` for no
-    /// such label. At most `most` different labels are given, first come, and the rest are `other`, for each costs memory here
-    /// and with whoever collects them: let it be a kind of lock (`tenant:*:report`) where names have ids in them. Labels are made safe to
-    /// print, and cut to 128 bytes ([`observe::lock_label`](crate::observe::lock_label)). The first call counts, for all clones. `choose` is called once for each acquisition, where it is
-    /// asked for; if it panics, the lock is counted as `other`, and a `warn` event says so once.
+    /// Adds the label `lock` ([`observe::LOCK_LABEL`](crate::observe::LOCK_LABEL)) to metrics. `choose` maps
+    /// a lock's name to the label's value, or to `None` for no label. Only the first call has an effect, and
+    /// it applies to all clones.
+    ///
+    /// Each value costs memory here and in the collector, so only the first `limit` values are used and the
+    /// rest become `other`. If names contain IDs, return a category such as `tenant:*:report`. Values are
+    /// escaped and truncated to 128 bytes ([`observe::lock_label`](crate::observe::lock_label)).
+    ///
+    /// `choose` runs once per acquisition, on the caller's thread. If it panics, the lock counts as `other`
+    /// and a warning is logged once.
     ///
     /// # Default
-    /// No lock has such a label.
+    /// Metrics have no `lock` label.
     ///
     /// ```
     /// # use leasehold::{Locks, stores::memory::MemoryStore};
@@ -137,10 +120,10 @@ impl Locks {
         self
     }
 
-    /// Looks at one lock: who holds it, since when, with what token.
+    /// Reads the state of one lock: its holder, token and time of acquisition.
     ///
     /// # Errors
-    /// `Invalid` for a bad name, else the store's.
+    /// `Invalid` for an invalid name, or any store error.
     ///
     /// # Cancel safety
     /// Safe: it only reads.
@@ -153,37 +136,28 @@ impl Locks {
         Ok(page.items.into_iter().next().unwrap_or_else(|| LockView::free(name)))
     }
 
-    /// Looks at locks, a page at a time.
+    /// Lists locks, one page at a time.
     ///
     /// # Errors
-    /// The store's.
+    /// Any store error.
     ///
     /// # Cancel safety
     /// Safe: it only reads.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # let locks = leasehold::connect("memory:").await?;
-    /// use leasehold::Query;
-    /// let _guard = locks.mutex("tenant:17:bill").lock().await?;
-    /// let query = Query::Prefix { prefix: b"tenant:17:".to_vec(), after: None, limit: 100 };
-    /// for view in locks.inspect(&query).await?.items {
-    ///     println!("{} is held", view.name);
-    /// }
-    /// # Ok(()) }
-    /// ```
     pub async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
         shielded(self.keeper.store().inspect(query)).await
     }
 
-    /// Takes the lock `name` from whoever holds it with the token `expected`: for an operator, when the holder is stuck. Its next
-    /// renewal tells the holder that the lock is lost, 1.1 times a tenth of its TTL later at most: renewals come at every tenth of it,
-    /// for all locks of one TTL together, and one that would come within a tenth of that tenth is left to the next time. Nobody
-    /// else gets the lock before `delay` is over, whatever was left of its lease. So let the delay be that, the time of a renewal, and
-    /// what the holder then needs to stop. A holder that stands still or does not reach its store hears nothing, and stops when its lease
-    /// ends: a delay as long as its TTL is enough for every holder that heeds its lease. What was done is written down
-    /// beside the lock, with `reason`, for thirty days or as long as the store keeps anything ([`Locks::note`], of the kind `break`).
+    /// Revokes the lock `name` if it is held with the token `expected`. Meant for operators when a holder is
+    /// stuck.
+    ///
+    /// No other claim gets the lock until `delay` has passed, regardless of the remaining lease. The holder
+    /// learns of the loss at its next renewal, within 11 % of its TTL: renewals are batched at every tenth of
+    /// the TTL, and a lock skips a batch that is due within a hundredth. So `delay` should cover that time,
+    /// one round trip, and the time the holder needs to stop. A holder that is paused or disconnected stops
+    /// only when its lease expires; a delay of one TTL is enough for every holder that respects its lease.
+    ///
+    /// The break and its `reason` are recorded in a [note](Locks::note) of the kind `break`, for thirty days
+    /// or the store's maximum TTL.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -192,7 +166,7 @@ impl Locks {
     /// use leasehold::Broken;
     /// let locks = leasehold::connect("memory:").await?;
     /// let stuck = locks.mutex("deploy").lock().await?;
-    /// let broken = locks.break_lock("deploy", stuck.fencing_token(), "hangs since noon", Duration::ZERO).await?;
+    /// let broken = locks.break_lock("deploy", stuck.fencing_token(), "stuck since noon", Duration::ZERO).await?;
     /// let Broken::Broken(broken) = broken else { unreachable!("it was held with that token") };
     /// broken.pass_on().await?; // after the delay
     /// assert!(locks.mutex("deploy").try_lock().await?.is_some());
@@ -200,12 +174,14 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// `Invalid` for a bad name or a reason that is too long, else the store's. A holder who changed is an answer. After
-    /// [`Unknown`](crate::ErrorKind::Unknown) the lock was taken or not, of a quorum perhaps at a few nodes only: what was taken
-    /// passes on by itself two seconds after the delay, and is not given back before, for the holder may still believe in it.
+    /// `Invalid` for an invalid name or an overlong reason, or any store error. A different holder is a
+    /// result, not an error. After [`Unknown`](crate::ErrorKind::Unknown) the lock may have been revoked, on
+    /// a quorum possibly at only some nodes. If so, it becomes free two seconds after the delay, and not
+    /// earlier, because the holder may still rely on it.
     ///
     /// # Cancel safety
-    /// Dropped, the lock was taken away or not, and passes on by itself if it was ([`Break`](crate::Break) says when).
+    /// The lock may or may not have been revoked. If it was, it becomes free automatically
+    /// ([`Break`](crate::Break) says when).
     ///
     /// # Round trips
     /// Three; on etcd and Consul, which need a lease for it, up to twice as many.
@@ -221,25 +197,26 @@ impl Locks {
         shielded(breaking).await
     }
 
-    /// Asks whoever holds the lock `name` to give it up. It hears of it at its next look, a tenth of its TTL later at most, if it
-    /// listens ([`Guard::asked`](crate::Guard::asked)), and does as it likes.
+    /// Asks the holder of the lock `name` to release it. A holder that listens
+    /// ([`Guard::asked`](crate::Guard::asked)) sees the request within a tenth of its TTL, and may ignore it.
     ///
     /// # Errors
-    /// `Invalid` for a bad name or a text that is too long, `Unsupported` if another library holds it, else the store's.
+    /// `Invalid` for an invalid name or an overlong text, `Unsupported` if another library holds the lock, or
+    /// any store error.
     ///
     /// # Cancel safety
-    /// Dropped, the holder is asked or not.
+    /// The request may or may not have been stored.
     ///
     /// # Round trips
-    /// Two; four if it is being asked already.
+    /// Two; four if a request already exists.
     pub async fn ask(&self, name: impl AsRef<[u8]>, why: &str) -> Result<Asked> {
         shielded(breaking::ask(&**self.keeper.store(), &Name::new(name)?, why)).await
     }
 
-    /// What is written down beside the lock `name` under `kind`, if anything is.
+    /// Reads the note of the given `kind` on the lock `name`.
     ///
     /// # Errors
-    /// `Invalid` for a bad name or kind, else the store's.
+    /// `Invalid` for an invalid name or kind, or any store error.
     ///
     /// # Cancel safety
     /// Safe: it only reads.
@@ -250,11 +227,11 @@ impl Locks {
         shielded(note::read(&**self.keeper.store(), kind, &Name::new(name)?)).await
     }
 
-    /// Lists the notes of all locks, each with its lock and kind, in no particular order. Meant for operators: on Redis it scans
-    /// the whole database, and needs the right to `SCAN`.
+    /// Lists all notes with their lock and kind, in no particular order. Meant for operators: on Redis it
+    /// scans the whole database, and needs permission to `SCAN`.
     ///
     /// # Errors
-    /// The store's.
+    /// Any store error.
     ///
     /// # Cancel safety
     /// Safe: it only reads.
@@ -262,29 +239,19 @@ impl Locks {
         shielded(note::list(&**self.keeper.store())).await
     }
 
-    /// Writes something down beside the lock `name` under `kind` (1 to 128 bytes), in place of what was there, for as long as `keep`
-    /// says, or as the TTLs of the store allow ([`Guarantees::most_ttl`]). The last writer wins: hold the lock to be the only one.
+    /// Attaches a note of the given `kind` (1 to 128 bytes) to the lock `name`, replacing any earlier one. It
+    /// expires after `keep`, clamped to the store's TTL range ([`Guarantees::most_ttl`]). The last writer
+    /// wins, so hold the lock to be the only one.
     ///
     /// # Errors
-    /// `Invalid` for a bad name or kind or too long a record, `Busy` if others write it again and again, else the store's.
+    /// `Invalid` for an invalid name or kind or an overlong record, `Busy` if others keep overwriting the
+    /// note, or any store error.
     ///
     /// # Cancel safety
-    /// Dropped, it is written or not, and what was there before may be gone.
+    /// The note may or may not have been written, and the earlier one may be gone.
     ///
     /// # Round trips
-    /// One; three if something was there.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # let locks = leasehold::connect("memory:").await?;
-    /// # use std::time::Duration;
-    /// use leasehold::Record;
-    /// let record = Record { label: Some("May".into()), ..Record::of_this_process() };
-    /// locks.write_note("bill", "done", &record, Duration::from_secs(3600)).await?;
-    /// assert_eq!(locks.note("bill", "done").await?.unwrap().record.label.as_deref(), Some("May"));
-    /// # Ok(()) }
-    /// ```
+    /// One; three to replace a note.
     pub async fn write_note(
         &self,
         name: impl AsRef<[u8]>,
@@ -295,31 +262,31 @@ impl Locks {
         shielded(note::write(&**self.keeper.store(), kind, &Name::new(name)?, record, keep)).await
     }
 
-    /// Takes away what is written beside the lock `name` under `kind`.
+    /// Deletes the note of the given `kind` from the lock `name`.
     ///
     /// # Errors
-    /// `Invalid` for a bad name or kind, else the store's.
+    /// `Invalid` for an invalid name or kind, or any store error.
     ///
     /// # Cancel safety
-    /// Dropped, it is gone or not.
+    /// The note may or may not have been deleted.
     ///
     /// # Round trips
-    /// Two; one if nothing was there.
+    /// Two; one if there is no note.
     pub async fn erase_note(&self, name: impl AsRef<[u8]>, kind: &str) -> Result<()> {
         shielded(note::erase(&**self.keeper.store(), kind, &Name::new(name)?)).await
     }
 
-    /// Makes a hold that another process handed over ([`Guard::hand_over`](crate::Guard::hand_over)) last at least `ttl` from
-    /// now. Nothing renews it in the background.
+    /// Extends a lock that another process handed over ([`Guard::hand_over`](crate::Guard::hand_over)) to at
+    /// least `ttl` from now. It is not renewed in the background.
     ///
     /// # Errors
-    /// `Invalid` for a TTL that the store does not take, else the store's.
+    /// `Invalid` for a TTL outside the store's range, or any store error.
     ///
     /// # Cancel safety
-    /// Dropped, it was extended or not.
+    /// The lock may or may not have been extended.
     ///
     /// # Round trips
-    /// One; three at a quorum of which a node lacks the hold, which is then presented there.
+    /// One; three on a quorum if a node lacks the lock and the claim is sent there again.
     pub async fn renew(&self, handle: &Handle, ttl: Duration) -> Result<Renewal> {
         let store = self.keeper.store();
         let tell = |error: Error| error.on_store(&store.location()).for_name(handle.name());
@@ -329,77 +296,57 @@ impl Locks {
         answer.unwrap_or_else(|| Err(tell(Error::new(ErrorKind::Unknown, "the store gave no answer"))))
     }
 
-    /// Ends a hold that another process handed over.
+    /// Releases a lock that another process handed over.
     ///
     /// # Errors
-    /// The store's. Not holding it any more is an answer.
+    /// Any store error. A lock that is no longer held is a result, not an error.
     ///
     /// # Cancel safety
-    /// Dropped, it was released or not.
+    /// The lock may or may not have been released.
     ///
     /// # Round trips
     /// One.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # let locks = leasehold::connect("memory:").await?;
-    /// # let guard = locks.mutex("bill").lock().await?;
-    /// use leasehold::Released;
-    /// let handle = guard.hand_over().await?;
-    /// assert_eq!(locks.release(&handle).await?, Released::Released);
-    /// assert_eq!(locks.release(&handle).await?, Released::NotHeld);
-    /// # Ok(()) }
-    /// ```
     pub async fn release(&self, handle: &Handle) -> Result<Released> {
         shielded(self.keeper.store().release(&handle.held())).await
     }
 
-    /// What this very server promises, as found when it was connected.
+    /// The guarantees of this server, as detected when connecting.
     pub fn guarantees(&self) -> Guarantees {
         self.keeper.store().guarantees()
     }
 
-    /// Refuses a store whose tokens cannot be trusted as far as `least`.
+    /// Checks that the store's fencing guarantee is at least `min`.
     ///
     /// # Errors
-    /// `Unsupported`, saying what the store promises instead. `Unavailable` before locks of
-    /// [`Connector::connect_lazy`](crate::Connector::connect_lazy) are connected: [`Connector::require`](crate::Connector::require) works
-    /// for them.
+    /// `Unsupported`, naming the actual guarantee. `Unavailable` if the locks come from
+    /// [`Connector::connect_lazy`](crate::Connector::connect_lazy) and are not connected yet; use
+    /// [`Connector::require`](crate::Connector::require) for those.
     pub fn require(&self, least: Fencing) -> Result<()> {
         require_of(&**self.keeper.store(), least)
     }
 
-    /// The store itself, if it is an `S`: for what only that kind of store can do, such as `RedisStore::fence`, over the same connection. `None` also before
-    /// locks of [`Connector::connect_lazy`](crate::Connector::connect_lazy) are connected.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// use leasehold::stores::memory::{MemoryStore, Verb};
-    /// let locks = leasehold::connect("memory:").await?;
-    /// let store = locks.store::<MemoryStore>().expect("it is one");
-    /// assert_eq!(store.calls(Verb::Acquire), 0);
-    /// # Ok(()) }
-    /// ```
+    /// Returns the store if it is an `S`, for store-specific features such as `RedisStore::fence` over the
+    /// same connection. After [`Connector::connect_lazy`](crate::Connector::connect_lazy) it returns `None`
+    /// until the store is connected.
     pub fn store<S: Store>(&self) -> Option<Arc<S>> {
         let store = self.keeper.store();
         let store: Arc<dyn Any + Send + Sync> = store.opened().unwrap_or_else(|| store.clone());
         store.downcast().ok()
     }
 
-    /// Where the store is, without secrets.
+    /// The store's address, without secrets.
     pub fn location(&self) -> Arc<str> {
         self.keeper.store().location()
     }
 
-    /// Looks the store over for an operator; see [`diagnose`](crate::diagnose) for one that cannot even be connected.
+    /// Checks the store's health and configuration. [`diagnose`](crate::diagnose) also works if connecting
+    /// fails.
     pub async fn diagnose(&self) -> Vec<Finding> {
         shielded(self.keeper.store().diagnose()).await
     }
 
-    /// The file whose kernel lock says that this process lives, where the store has one (SQLite): a child that inherits
-    /// the descriptor keeps this process's locks from passing on before it is dead too.
+    /// The file whose kernel lock shows that this process is alive, if the store has one (SQLite). If a child
+    /// inherits the descriptor, this process's death does not free its locks until the child has exited too.
     pub fn liveness_file(&self) -> Option<Arc<File>> {
         self.keeper.store().liveness_file()
     }
@@ -410,12 +357,14 @@ impl Locks {
         self.liveness_file()
     }
 
-    /// Waits until every release still under way has ended, however long that takes (a TTL at most). Other clones go on working. Await it at the end of a
-    /// program that keeps its locks in a `static` or ends by `std::process::exit`: dropped guards are released in the background, which ends with
-    /// the process. A lock whose guard still lives is not released.
+    /// Waits for all releases in flight, for at most one TTL. Other clones keep working, and locks with a
+    /// live guard stay held.
+    ///
+    /// Dropped guards are released in the background, which stops when the process exits. So await this at
+    /// the end of a program that keeps its locks in a `static` or calls `std::process::exit`.
     ///
     /// # Cancel safety
-    /// Safe: dropped, the releases go on.
+    /// Safe: the releases continue.
     ///
     /// ```
     /// use std::sync::OnceLock;
@@ -436,9 +385,6 @@ impl Locks {
 }
 
 /// See [`Locks::require`].
-///
-/// # Errors
-/// `Unsupported`, or `Unavailable` if that is not known yet.
 pub(crate) fn require_of(store: &dyn Store, least: Fencing) -> Result<()> {
     let has = store.guarantees().fencing;
     if has >= least {

@@ -1,4 +1,4 @@
-//! What users call.
+//! The public API.
 
 pub mod blocking;
 pub(crate) mod guard;

@@ -1,4 +1,4 @@
-//! One named lock, not yet taken.
+//! A named lock, and the steps from a call of `lock` to a guard.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -21,14 +21,15 @@ use crate::types::{
     Record, Released, Replication, Result,
 };
 
-/// How long one whose time is up waits to hear whether the store can be reached.
+/// How long a waiter that timed out spends checking whether the store is reachable.
 const LAST_LOOK: Duration = Duration::from_millis(250);
-/// The most passes of one claim, which takes one token more.
+/// The limit on local hand-offs per claim. The claim reserves one token more than this.
 const MAX_PASSES: u32 = 999_999;
 
-/// A handle on one named lock. Cheap: making, cloning and dropping it does no I/O.
+/// A handle to a named lock. Creating, cloning and dropping it is cheap and does no I/O.
 ///
-/// Each acquisition is a claim of its own: two tasks that lock one `Mutex` exclude each other like two machines.
+/// Each acquisition is a separate claim: two tasks that lock the same `Mutex` exclude each other just as two
+/// machines do.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -44,10 +45,10 @@ pub struct Mutex {
     keeper: Arc<Keeper>,
     name: std::result::Result<Name, InvalidName>,
     options: Arc<LockOptions>,
-    /// The encoded record, made once from the settings.
+    /// The encoded record, cached until the options change.
     record: Arc<OnceLock<Result<Arc<str>>>>,
     lines: Arc<Lines>,
-    /// The line of this process, once it is known.
+    /// The local queue, cached until the name or the options change.
     line: OnceLock<Arc<Line>>,
 }
 
@@ -61,7 +62,7 @@ impl Mutex {
         Self { keeper, name, options, record: Arc::default(), lines, line: OnceLock::new() }
     }
 
-    /// The same options for another name.
+    /// Returns a mutex with the same options and another name.
     pub(crate) fn named(&self, name: std::result::Result<Name, InvalidName>) -> Self {
         Self { name, line: OnceLock::new(), ..self.clone() }
     }
@@ -86,12 +87,10 @@ impl Mutex {
         self.options.wait_for_store
     }
 
-    /// The clock that it goes by.
     pub(crate) fn clock(&self) -> &Clock {
         self.keeper.clock()
     }
 
-    /// Where it is kept.
     pub(crate) fn location(&self) -> Arc<str> {
         self.keeper.store().location()
     }
@@ -108,28 +107,31 @@ impl Mutex {
     /// The name of the lock.
     ///
     /// # Errors
-    /// [`InvalidName`] if [`Locks::mutex`](crate::Locks::mutex) was given a bad one.
+    /// [`InvalidName`] if [`Locks::mutex`](crate::Locks::mutex) was given an invalid name.
     pub fn name(&self) -> std::result::Result<&Name, InvalidName> {
         self.name.as_ref().map_err(Clone::clone)
     }
 
-    /// Waits for the lock, as long as the retry policy goes.
+    /// Waits for the lock, by default forever.
     ///
     /// # Errors
-    /// `Unavailable` if the store cannot be reached (see [`wait_for_store`](Self::wait_for_store)), `Unknown` if answers were lost, `Busy` if the retry policy ended, `QueueFull`, `Deadlock` (only
-    /// with an [`owner`](Self::owner)), `Rejected`, `Invalid`.
+    /// - `Unavailable` if the store is unreachable (see [`wait_for_store`](Self::wait_for_store)).
+    /// - `Unknown` if its replies were lost.
+    /// - `Busy` if the maximum wait or the retry policy ran out.
+    /// - `QueueFull`, `Deadlock` (only with an [`owner`](Self::owner)), `Rejected`, `Invalid`.
     ///
     /// # Cancel safety
-    /// Safe: dropped at any moment, it leaves neither a hold nor a place in a queue; the release, where one may be needed,
-    /// goes on in the background.
+    /// Safe: dropping the future at any point leaves neither a lock nor a queue entry behind. Any necessary
+    /// release continues in the background.
     ///
     /// # Round trips
-    /// One if the lock is free. An error after a wait tells who has the lock, for which one more is taken, 250 ms at most.
+    /// One if the lock is free. Giving up after a wait takes one more (at most 250 ms), to name the holder in
+    /// the error.
     pub async fn lock(&self) -> Result<Guard> {
         match self.acquire(Some(&self.options.retry), Instant::FAR).await? {
             Ok(guard) => Ok(guard),
             Err(gave_up) => {
-                // Boxed, for what is rare must not make the common case carry its room.
+                // Boxed to keep the common future small.
                 let (clock, store, name) = (self.clock(), self.keeper.store(), self.name.clone()?);
                 let why = Box::pin(shielded(gave_up.explained(clock, &**store, &name))).await;
                 Err(self.error(
@@ -140,10 +142,10 @@ impl Mutex {
         }
     }
 
-    /// Takes the lock if it is free now; `None` if somebody else has it. Neither waits nor queues.
+    /// Acquires the lock if it is free, and returns `None` otherwise. Never waits or queues.
     ///
-    /// `let _guard = bill.try_lock().await?` and `if let Ok(_guard) = bill.try_lock().await` go on when it is busy too, and the compiler
-    /// does not warn: take the guard out of the `Some`, as in the example.
+    /// Match on the `Some`, as in the example. `let _guard = bill.try_lock().await?` and `if let Ok(_guard) =
+    /// bill.try_lock().await` also continue when the lock is busy, without a compiler warning.
     ///
     /// # Errors
     /// As [`lock`](Self::lock), but never `Busy`.
@@ -159,7 +161,7 @@ impl Mutex {
     /// # async fn main() -> leasehold::Result<()> {
     /// # let locks = leasehold::connect("memory:").await?;
     /// let Some(guard) = locks.mutex("bill").try_lock().await? else {
-    ///     return Ok(()); // somebody else has it
+    ///     return Ok(()); // busy
     /// };
     /// println!("held with token {}", guard.fencing_token());
     /// # Ok(()) }
@@ -168,15 +170,14 @@ impl Mutex {
         Ok(self.acquire(None, Instant::FAR).await?.ok())
     }
 
-    /// Waits for the lock for `patience` at most; `None` if somebody else had it all the time. At least one look is taken.
-    /// Who stood in line has left it by then, for which one more round trip is waited, 100 ms at most; should that not do, the
-    /// claim is withdrawn in the background.
+    /// Waits up to `timeout` for the lock, and returns `None` if it stayed busy. Makes at least one attempt.
+    /// Leaving the queue takes one more round trip; after 100 ms that continues in the background.
     ///
-    /// Take the guard out of the `Some`: `let Some(_guard) = bill.lock_for(limit).await? else { return .. };`. Where busy should be an error,
-    /// so that `?` ends the function, write `bill.max_wait(limit).lock().await?`.
+    /// Match on the `Some`: `let Some(_guard) = bill.lock_for(limit).await? else { return .. };`. To treat a
+    /// busy lock as an error, write `bill.max_wait(limit).lock().await?`.
     ///
     /// # Errors
-    /// As [`lock`](Self::lock), but never `Busy`; `Unknown` if the store had not answered once when the time was up.
+    /// As [`lock`](Self::lock), but never `Busy`; `Unknown` if the store never replied before the timeout.
     ///
     /// # Cancel safety
     /// As [`lock`](Self::lock).
@@ -191,17 +192,18 @@ impl Mutex {
         Ok(self.acquire(Some(&self.options.retry), deadline).await?.ok())
     }
 
-    /// Waits for the lock, runs `work` under it, and releases it after the work has ended.
+    /// Waits for the lock, runs `work`, and releases the lock.
     ///
-    /// Should the lock be lost, the work is dropped at its next await, and only then the lock is let go: before the lease can
-    /// end if it runs out, and at the next renewal if the store no longer has the lock. Work that blocks its thread cannot be stopped: give it the fencing token.
+    /// If the lock is lost, `work` is dropped at its next await, and only then is the lock released. An
+    /// expiring lease is noticed before it expires in the store; a removed lock is noticed at the next
+    /// renewal. Work that blocks its thread cannot be stopped, so protect it with the fencing token.
     ///
     /// # Errors
-    /// As [`lock`](Self::lock); [`ErrorKind::Lost`] if the lock was lost before the work was done: its result, if it got
-    /// that far, is dropped too, since it was not reached under the lock.
+    /// As [`lock`](Self::lock); [`ErrorKind::Lost`] if the lock was lost before `work` finished. Any result
+    /// is then discarded, because the lock did not protect it.
     ///
     /// # Cancel safety
-    /// Safe: dropped, the work is dropped first, then the lock released.
+    /// Safe: dropping the future drops `work` first, then releases the lock.
     ///
     /// # Round trips
     /// Two if the lock is free.

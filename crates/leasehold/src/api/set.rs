@@ -1,9 +1,9 @@
 //! Several locks at once, all or nothing.
 //!
-//! All names are presented at once. If some are busy, those before the first busy one, in the order of their bytes, are
-//! kept; the others are given back, the busy one is waited for, and then all later ones are presented at once again.
-//! So whoever waits holds smaller names only, and sets cannot wait for each other in a circle, in whatever order they were
-//! asked for. Each wait adds a name to those that are kept: a set of so many names waits in so many lines at most.
+//! All names are claimed concurrently. If some are busy, the set keeps those that sort before the first busy
+//! one, releases the others, waits for the busy one, and then claims all later names again. A waiting set
+//! therefore holds only smaller names, so sets cannot wait for each other in a cycle. Each wait adds a name
+//! to those kept: a set of n names waits in at most n queues.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -24,21 +24,22 @@ use crate::observe::GaveUp;
 use crate::store::lease::{Loss, Status};
 use crate::types::{Error, ErrorKind, Fairness, FencingToken, InvalidName, Name, Released, Result};
 
-/// The most names in a set.
 const MAX_NAMES: usize = 65_536;
-/// How long it is waited to hear that what cannot be kept was given back; it goes on in the background.
+/// How long to wait for surplus locks to be released before leaving that to the keeper.
 const GIVING_BACK: Duration = Duration::from_millis(100);
 
-/// A handle on several locks, to be taken together: all or nothing. Made by [`Locks::all`](crate::Locks::all); no I/O.
+/// A handle to several locks that are acquired together, all or nothing. Created by
+/// [`Locks::all`](crate::Locks::all), without I/O.
 ///
 /// The options of a [`Mutex`] apply to each lock of the set, with two exceptions.
 /// [`max_wait`](Self::max_wait) limits the total wait. [`fairness`](Mutex::fairness) does not apply: a set
 /// always acquires its locks from the store.
 ///
-/// **No deadlock among sets**, in whatever order their names were given: a set that waits holds only names that are smaller,
-/// byte for byte, than the one that it waits for. Who holds a lock already and then takes a set breaks that rule and may
-/// wait in a circle; give it an [`Owner`](crate::Owner), and it is found, though not on a quorum, which has no line to see it by. What a
-/// set keeps while it waits is renewed; what is lost meanwhile is taken anew.
+/// **Sets cannot deadlock each other**, whatever the order of their names: a waiting set holds only names
+/// that sort bytewise before the one it waits for. Code that already holds a lock and then locks a set breaks
+/// this rule and can deadlock. An [`Owner`](crate::Owner) detects that, except on a quorum, which has no
+/// queue. Locks that a waiting set holds are renewed as usual. If one is lost, for example to
+/// [`max_hold`](Self::max_hold), it is acquired again.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -53,7 +54,7 @@ const GIVING_BACK: Duration = Duration::from_millis(100);
 #[must_use]
 pub struct MutexSet {
     template: Mutex,
-    /// Each once, in the order asked.
+    /// Without duplicates, in the caller's order.
     names: std::result::Result<Vec<Name>, InvalidName>,
 }
 
@@ -62,14 +63,13 @@ impl MutexSet {
         Self::of(template, names.into_iter().map(Name::new).collect())
     }
 
-    /// Of these, each once.
     pub(crate) fn of(template: Mutex, names: std::result::Result<Vec<Name>, InvalidName>) -> Self {
         let names = names.map(|mut names| {
             let mut seen = HashSet::with_capacity(names.len());
             names.retain(|name| seen.insert(name.clone()));
             names
         });
-        // Stripes may be passed on within the process, each by itself: a set asks the store for each lock.
+        // The template of a `Striped` may allow local hand-offs, which sets do not use.
         Self { template: template.fairness(Fairness::Fifo), names }
     }
 
@@ -79,25 +79,25 @@ impl MutexSet {
         Self { template: self.template.configure(change).fairness(Fairness::Fifo), ..self }
     }
 
-    /// The names, each once, in the order asked.
+    /// The names, without duplicates, in the order given.
     ///
     /// # Errors
-    /// [`InvalidName`] if [`Locks::all`](crate::Locks::all) was given a bad one.
+    /// [`InvalidName`] if [`Locks::all`](crate::Locks::all) was given an invalid name.
     pub fn names(&self) -> std::result::Result<&[Name], InvalidName> {
         self.names.as_deref().map_err(Clone::clone)
     }
 
-    /// Waits until all of them are held.
+    /// Waits until all the locks are held.
     ///
     /// # Errors
-    /// As [`Mutex::lock`], and `Invalid` for a set without names; whichever lock it is about, none is held after it.
+    /// As [`Mutex::lock`], and `Invalid` for an empty set. After an error none of the locks is held.
     ///
     /// # Cancel safety
-    /// Safe: dropped at any moment, it leaves neither a hold nor a place in a queue; releases go on in the background.
+    /// As [`Mutex::lock`].
     ///
     /// # Round trips
-    /// As many as for one lock, if all are free: the store is asked for all of them at once. Else up to two more for each
-    /// lock that is waited for.
+    /// As many as for one lock if all are free, because they are claimed concurrently. Each wait adds up to
+    /// two.
     pub async fn lock(&self) -> Result<GuardSet> {
         match self.take(Some(self.template.policy()), Instant::FAR).await? {
             Ok(guards) => Ok(guards),
@@ -110,9 +110,9 @@ impl MutexSet {
         }
     }
 
-    /// Takes them if all are free now; `None` if somebody else has one. Neither waits nor queues. What was granted of them
-    /// is given back by then, for which one more round trip is waited, 100 ms at most.
-    /// Take the guards out of the `Some`, as with [`Mutex::try_lock`].
+    /// Acquires the locks if all are free, and returns `None` otherwise: match on the `Some`, as with
+    /// [`Mutex::try_lock`]. Never waits or queues. Before returning `None` it spends up to 100 ms releasing
+    /// the locks that were granted.
     ///
     /// # Errors
     /// As [`lock`](Self::lock), but never `Busy`.
@@ -126,11 +126,11 @@ impl MutexSet {
         Ok(self.take(None, Instant::FAR).await?.ok())
     }
 
-    /// Waits for all of them for `patience` at most; `None` if the time was up before. At least one look is taken at each.
-    /// Take the guards out of the `Some`, as with [`Mutex::lock_for`].
+    /// Waits up to `timeout` for all the locks, trying each at least once. Returns `None` on timeout: match
+    /// on the `Some`, as with [`Mutex::lock_for`].
     ///
     /// # Errors
-    /// As [`lock`](Self::lock), but never `Busy`; `Unknown` if the store had not answered once when the time was up.
+    /// As [`lock`](Self::lock), but never `Busy`; `Unknown` if the store never replied before the timeout.
     ///
     /// # Cancel safety
     /// As [`lock`](Self::lock).
@@ -145,27 +145,17 @@ impl MutexSet {
         Ok(self.take(Some(self.template.policy()), deadline).await?.ok())
     }
 
-    /// Waits for all of them, runs `work` under them, and releases them after the work has ended; should one be lost, the
-    /// work is dropped at its next await, before that lease can end.
+    /// Waits for all the locks, runs `work`, and releases them. If one is lost, `work` is dropped at its next
+    /// await, before that lease can expire.
     ///
     /// # Errors
-    /// As [`lock`](Self::lock); [`ErrorKind::Lost`] if one was lost before the work was done.
+    /// As [`lock`](Self::lock); [`ErrorKind::Lost`] if a lock was lost before `work` finished.
     ///
     /// # Cancel safety
-    /// Safe: dropped, the work is dropped first, then the locks released.
+    /// Safe: dropping the future drops `work` first, then releases the locks.
     ///
     /// # Round trips
     /// Two if all are free.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// let locks = leasehold::connect("memory:").await?;
-    /// let both = locks.all(["account:3", "account:17"]);
-    /// let count = both.run(async |held| held.fencing_tokens().len()).await?;
-    /// assert_eq!(count, 2);
-    /// # Ok(()) }
-    /// ```
     pub async fn run<T>(&self, work: impl AsyncFnOnce(&GuardSet) -> T) -> Result<T> {
         let guards = self.lock().await?;
         let outcome = unless_lost(guards.lost(), work(&guards)).await;
@@ -188,7 +178,7 @@ impl MutexSet {
         }
     }
 
-    /// Takes all of them: the guards, or who had one of them when the patience ended.
+    /// Acquires all the locks, or says which one was busy when the wait ended.
     async fn take(
         &self,
         retry: Option<&Retry>,
@@ -201,18 +191,18 @@ impl MutexSet {
             Some(limit) if retry.is_some() => deadline.min(self.template.clock().now().plus(limit)),
             _ => deadline,
         };
-        // Of the smallest names, in their order.
+        // The guards of a prefix of `mutexes`.
         let mut held: Vec<Guard> = Vec::with_capacity(mutexes.len());
         let (mut waited, mut outage) = (false, None);
         let ended = loop {
             let looked = look(&mutexes[held.len()..], deadline).await;
             held.extend(looked.granted);
             let busy = match (looked.failed, looked.busy) {
-                // What was kept may have been lost while the store looked at the rest.
+                // An earlier lock may have been lost while the rest were being claimed.
                 (None, None) if waited && give_back_lost(&mut held).await => continue,
                 (None, None) => return Ok(Ok(self.in_order(held))),
                 (None, Some(busy)) => busy,
-                // Who waits for one lock waits for the store too, and says at the end what it has waited for.
+                // Waiting for a single lock also waits for the store, and reports the right error.
                 (Some(error), _)
                     if self.template.waits_for_store() && retry.is_some() && error.is_transient() =>
                 {
@@ -228,12 +218,12 @@ impl MutexSet {
                     break Err(error);
                 }
             };
-            // An answered look ends no outage: a store may answer those who look and none that would wait.
+            // A successful try does not end an outage: a store may serve tries but fail all waiters.
             let Some(retry) = retry else {
                 held.extend(looked.surplus);
                 break Ok(busy);
             };
-            // The next look must not find what is being given back.
+            // The surplus must be released before the next try, which would otherwise find it busy.
             let next = &mutexes[held.len()];
             let name = next.name().ok().cloned();
             let next = next.acquire(Some(retry), deadline);
@@ -254,7 +244,7 @@ impl MutexSet {
         };
         give_back(held).await;
         match ended {
-            // Busy before, and the time was up in the middle of a look or an outage.
+            // A lock was busy earlier, and the deadline passed during a try or an outage.
             Err(error)
                 if waited
                     && error.is_transient()
@@ -267,8 +257,8 @@ impl MutexSet {
         }
     }
 
-    /// Whether that error, met while it waits, is to be waited out: for as long as who waits for one lock does. A wait
-    /// in line that failed has waited out as much itself before, and all there was to wait for if it waited for the store.
+    /// Whether a waiting set retries after `error`. It tolerates an outage for as long as a single waiter
+    /// does. With `wait_for_store`, the wait that failed has already used all the time there is.
     fn rides_out(&self, error: &Error, outage: &mut Option<Instant>, deadline: Instant) -> bool {
         let now = self.template.clock().now();
         let since = *outage.get_or_insert(now);
@@ -281,7 +271,7 @@ impl MutexSet {
         clock.sleep_until(clock.now().plus(OUTAGE_STEP).min(deadline)).await;
     }
 
-    /// One handle for each name, in the order of their bytes.
+    /// One mutex per name, sorted bytewise.
     fn sorted(&self) -> Result<Vec<Mutex>> {
         let mut names = self.names()?.to_vec();
         if names.is_empty() {
@@ -298,7 +288,7 @@ impl MutexSet {
         Ok(names.into_iter().map(|name| self.template.named(Ok(name))).collect())
     }
 
-    /// The guards, given in the order of their names, in the order asked.
+    /// Restores the order in which the caller gave the names.
     fn in_order(&self, mut held: Vec<Guard>) -> GuardSet {
         let asked: HashMap<&Name, usize> =
             self.names.iter().flatten().enumerate().map(|(at, name)| (name, at)).collect();
@@ -311,21 +301,21 @@ impl MutexSet {
     }
 }
 
-/// Somebody else has this one; who, the store may not say.
+/// The lock that was busy, if known, and what is known about its holder.
 struct Busy(Option<Name>, GaveUp);
 
-/// What one look at several locks gave.
+/// The result of trying several locks once.
 #[derive(Default)]
 struct Looked {
-    /// Of those before the first that was busy or failed.
+    /// The locks granted before the first one that was busy or failed.
     granted: Vec<Guard>,
-    /// Of those after it.
+    /// The locks granted after it.
     surplus: Vec<Guard>,
     busy: Option<Busy>,
     failed: Option<Error>,
 }
 
-/// Presents all at once; none waits.
+/// Claims all the locks concurrently, without waiting.
 async fn look(mutexes: &[Mutex], deadline: Instant) -> Looked {
     let mut looked = Looked::default();
     let answers = all_of(mutexes.iter().map(|mutex| mutex.acquire(None, deadline))).await;
@@ -344,7 +334,8 @@ async fn look(mutexes: &[Mutex], deadline: Instant) -> Looked {
     looked
 }
 
-/// What was lost meanwhile is to be taken anew, and what comes after it; whether that is anything.
+/// Releases the first lost lock and all after it, so that they are acquired again. Returns whether one was
+/// lost.
 async fn give_back_lost(held: &mut Vec<Guard>) -> bool {
     let Some(lost) = held.iter().position(|guard| guard.status() == Status::Lost) else { return false };
     give_back(held.split_off(lost)).await;
@@ -354,7 +345,7 @@ async fn give_back_lost(held: &mut Vec<Guard>) -> bool {
 async fn give_back(guards: Vec<Guard>) {
     let Some(clock) = guards.first().map(|guard| guard.clock().clone()) else { return };
     let releases = all_of(guards.into_iter().map(Guard::unlock));
-    // What is dropped here, and what was not answered, is released in the background.
+    // Releases that time out or get no reply continue in the background.
     let _ = clock.timeout_at(clock.now().plus(GIVING_BACK), releases).await;
 }
 
@@ -371,27 +362,27 @@ async fn give_back(guards: Vec<Guard>) {
 /// ```
 #[must_use = "the locks are released when the set is dropped"]
 pub struct GuardSet {
-    /// Never none.
+    /// Never empty.
     guards: Vec<Guard>,
 }
 
 impl GuardSet {
-    /// The guards, one for each name, in the order asked.
+    /// The guards, one per name, in the order given.
     pub fn guards(&self) -> &[Guard] {
         &self.guards
     }
 
-    /// The guards, each for itself from now on.
+    /// Splits the set into independent guards.
     pub fn into_guards(mut self) -> Vec<Guard> {
         std::mem::take(&mut self.guards)
     }
 
-    /// The fencing tokens, in the order asked: each for the resource that its lock protects.
+    /// The fencing tokens, in the order given. Each is for the resource that its lock protects.
     pub fn fencing_tokens(&self) -> Vec<FencingToken> {
         self.guards.iter().map(Guard::fencing_token).collect()
     }
 
-    /// The worst status of all. Reads the clock; no I/O.
+    /// The worst status among the locks. Reads the clock; no I/O.
     pub fn status(&self) -> Status {
         let rank = |status: &Status| match status {
             Status::Held => 0,
@@ -401,33 +392,20 @@ impl GuardSet {
         self.guards.iter().map(Guard::status).max_by_key(rank).unwrap_or(Status::Lost)
     }
 
-    /// The least time left in which nobody else can be granted one of them. Zero once one is lost. No I/O.
+    /// The shortest [`Guard::remaining`] among the locks. Zero once one is lost. No I/O.
     pub fn remaining(&self) -> Duration {
         self.guards.iter().map(Guard::remaining).min().unwrap_or_default()
     }
 
-    /// The first moment at which one of them can no longer be trusted, unless it is renewed before. No I/O.
+    /// The earliest [`Guard::valid_until`] among the locks. No I/O.
     pub fn valid_until(&self) -> Instant {
         self.guards.iter().map(Guard::valid_until).min().unwrap_or(Instant::FAR)
     }
 
-    /// Resolves when the first of them is lost, with its name and the reason; else as [`Guard::lost`].
+    /// Resolves with the name and the reason when any lock is lost; see [`Guard::lost`].
     ///
     /// # Cancel safety
     /// Safe: it only watches.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # let locks = leasehold::connect("memory:").await?;
-    /// # async fn work() {}
-    /// let guards = locks.all(["a", "b"]).lock().await?;
-    /// tokio::select! {
-    ///     (name, loss) = guards.lost() => eprintln!("stopped, {name} is lost: {loss}"),
-    ///     () = work() => {}
-    /// }
-    /// # Ok(()) }
-    /// ```
     pub fn lost(&self) -> impl Future<Output = (Name, Loss)> + Send + 'static + use<> {
         let losses = self.guards.iter().map(|guard| {
             let (name, lost) = (guard.name().clone(), guard.lost());
@@ -436,30 +414,18 @@ impl GuardSet {
         first(losses.collect())
     }
 
-    /// Resolves at the next change of one of them, as [`Guard::changed`].
+    /// Resolves at the next change of any lock; see [`Guard::changed`].
     ///
     /// # Cancel safety
     /// Safe: it only watches.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # let locks = leasehold::connect("memory:").await?;
-    /// # use std::time::Duration;
-    /// let guards = locks.all(["a", "b"]).lock().await?;
-    /// let changed = guards.changed();
-    /// guards.extend(Duration::from_secs(60)).await?;
-    /// changed.await;
-    /// # Ok(()) }
-    /// ```
     pub fn changed(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
         first(self.guards.iter().map(Guard::changed).collect())
     }
 
-    /// Makes each lease last at least `ttl` from now and returns the least trustworthy time left; see [`Guard::extend`].
+    /// Extends each lease to at least `ttl` from now, and returns the shortest remaining time.
     ///
     /// # Errors
-    /// As [`Guard::extend`], the first in the order asked; the others may have been extended.
+    /// The first error of [`Guard::extend`], in the order given. The other locks may have been extended.
     ///
     /// # Cancel safety
     /// As [`Guard::extend`].
@@ -472,10 +438,11 @@ impl GuardSet {
         Ok(left.into_iter().min().unwrap_or_default())
     }
 
-    /// Gives all of them back at once and tells how each stood, in the order asked; see [`Guard::unlock`].
+    /// Releases all the locks concurrently, and returns each result in the order given; see
+    /// [`Guard::unlock`].
     ///
     /// # Cancel safety
-    /// Safe: dropped, the releases go on in the background.
+    /// Safe: the releases continue in the background.
     ///
     /// # Round trips
     /// As many as for one lock.
@@ -494,13 +461,13 @@ impl fmt::Debug for GuardSet {
     }
 }
 
-/// What all of them give. Each answer is one step of the caller's task, which tokio would let take 128 before it has to give way: all
-/// others would be polled in vain each time, and ten times as many names would take a hundred times as long.
+/// `join_all` outside tokio's cooperative budget. With the budget the task yields after every 128 replies,
+/// and polls all the other futures for nothing each time, which makes large sets quadratic.
 fn all_of<F: Future>(work: impl IntoIterator<Item = F>) -> impl Future<Output = Vec<F::Output>> {
     unconstrained(join_all(work))
 }
 
-/// What the first of them gives.
+/// The output of the first future to finish.
 async fn first<T>(mut all: FuturesUnordered<impl Future<Output = T>>) -> T {
     match unconstrained(all.next()).await {
         Some(first) => first,

@@ -4,18 +4,18 @@ use crate::api::mutex::Mutex;
 use crate::api::set::MutexSet;
 use crate::types::{InvalidName, Name, stable_hash};
 
-/// The most stripes.
+/// The maximum number of stripes.
 pub const MAX_STRIPES: u32 = 65_536;
 
-/// A fixed number of locks that share any number of keys among themselves: for keys that are too many, or come from
-/// outside, so that a lock for each would fill the store. Made by [`Locks::striped`](crate::Locks::striped); no I/O.
+/// A fixed number of locks shared by any number of keys. Use it when keys are so numerous, or untrusted, that
+/// one lock per key could fill the store. Created by [`Locks::striped`](crate::Locks::striped), without I/O.
 ///
-/// A key belongs to the same stripe in every process and in every version, as long as name and number of stripes are the
-/// same: to change the number, stop all users first. The stripes are the locks `coupon:0`, `coupon:1` and so on, and can be
-/// looked at under these names.
+/// A key maps to the same stripe in every process and version, given the same name and number of stripes.
+/// Stop all users before changing that number. The stripes are ordinary locks named `NAME:0`, `NAME:1` and so
+/// on.
 ///
-/// **Two keys may have one stripe**: work on two of them waits for each other, and who holds the lock of one key and then
-/// waits for that of another may wait for itself. Take both at once: [`all_for`](Self::all_for).
+/// **Two keys can share a stripe.** They then exclude each other, and a task that holds one and waits for the
+/// other deadlocks. Lock both with [`all_for`](Self::all_for).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -38,31 +38,32 @@ impl Striped {
         Self { template, name: name.to_vec(), stripes }
     }
 
-    /// Sets the options that each stripe has.
+    /// Sets the options of all stripes.
     pub fn options(mut self, set: impl FnOnce(Mutex) -> Mutex) -> Self {
         self.template = set(self.template);
         self
     }
 
-    /// How many there are.
+    /// The number of stripes.
     pub fn stripes(&self) -> u32 {
         self.stripes
     }
 
-    /// The number of the stripe that `key` belongs to: from 0 on, and less than the number of stripes.
+    /// The zero-based index of the stripe that `key` belongs to.
     pub fn stripe_of(&self, key: impl AsRef<[u8]>) -> u32 {
         let hash = u128::from(stable_hash(&self.name, key.as_ref()));
-        // As the hash is to all hashes, so is the stripe to all stripes.
+        // Scales the 64-bit hash to `0..stripes`.
         u32::try_from((hash * u128::from(self.stripes)) >> 64).unwrap_or_default()
     }
 
-    /// The lock of `key`: any bytes, as many as you like. No I/O; a bad name or number of stripes is told by the first use.
+    /// The lock for `key`, which can have any length. No I/O; an invalid name or number of stripes is
+    /// reported on first use.
     #[must_use]
     pub fn stripe_for(&self, key: impl AsRef<[u8]>) -> Mutex {
         self.template.named(self.stripe_name(self.stripe_of(key)))
     }
 
-    /// The locks of several keys at once, all or nothing; keys of one stripe share it.
+    /// The locks for several keys, to be acquired together. A shared stripe is locked once.
     pub fn all_for<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> MutexSet {
         let names = keys.into_iter().map(|key| self.stripe_name(self.stripe_of(key)));
         MutexSet::of(self.template.clone(), names.collect())
@@ -75,7 +76,7 @@ impl Striped {
                 self.stripes
             )));
         }
-        // An empty one would be valid with its number.
+        // The suffix would make an empty name valid.
         Name::new(&self.name)?;
         Name::new([&self.name, format!(":{stripe}").as_bytes()].concat())
     }
@@ -94,8 +95,8 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_the_same_stripe_in_every_version() {
-        // Found with another implementation of the hash too (python-xxhash).
+    fn key_maps_to_the_same_stripe_in_every_version() {
+        // Cross-checked with python-xxhash.
         let coupons = striped("coupon", 16);
         for (key, stripe) in [("", 5), ("a", 12), ("customer 17", 11), ("é", 2)] {
             assert_eq!(coupons.stripe_of(key), stripe, "{key}: processes of two versions would both hold it");

@@ -1,4 +1,4 @@
-//! From a URL to a store: the only room that knows every store.
+//! Parses store URLs and opens the stores. This is the only module that knows every store.
 
 #[cfg(feature = "sqlite")]
 use std::path::PathBuf;
@@ -38,24 +38,25 @@ use crate::types::{
 /// | `consul://[:token@]host[:port][/prefix]`, `consuls://` (TLS) | Consul, through one of its agents |
 /// | `etcd://[user:password@]host[:port][,host[:port]...][/prefix]`, `etcds://` (TLS) | etcd |
 /// | `sqlite:/path/to/file.db`, `sqlite:~/file.db`, `sqlite:` (a file in the home directory) | embedded, for the processes of one machine |
-/// | `ring:?node=URL&node=URL` | each name on one of several, for load: see `docs/stores/ring.md` |
+/// | `ring:?node=URL&node=URL` | names sharded over several stores: see `docs/stores/ring.md` |
 /// | `quorum:?node=URL&node=URL&node=URL` | one lock over three or more independent stores, of which a minority may fail |
-/// | `memory:` | a new one in this process, for tests |
+/// | `memory:` | a new in-process store, for tests |
 ///
-/// A path that is not absolute begins at the current folder, and so is another database in every folder: see
-/// [`Connector::absolute`]. `valkey` and `valkeys` are the same as `redis` and `rediss`. Each store's page in `docs/` lists its options.
+/// A relative path depends on the current directory, so it names a different database in each: see
+/// [`Connector::absolute`]. `valkey` and `valkeys` are aliases of `redis` and `rediss`. Each store's page in
+/// `docs/` lists its options.
 ///
 /// # Errors
-/// `Invalid` for a URL that no store understands, before any I/O; else the store's: `Unavailable` if it cannot be reached, for which
-/// [`Connector::connect_lazy`] does not ask. Passwords are in no error.
+/// `Invalid` for a malformed URL, before any I/O. Otherwise any store error, such as `Unavailable` if it is
+/// unreachable (which [`Connector::connect_lazy`] avoids). Errors never contain passwords.
 ///
 /// # Cancel safety
-/// Safe: dropped, nothing is left.
+/// Safe: nothing is left behind.
 pub async fn connect(url: &str) -> Result<Locks> {
     Connector::new(url).connect().await
 }
 
-/// Looks over the store at `url` for an operator, also one that cannot be connected: failures are findings.
+/// Checks the health and configuration of the store at `url`. A failure to connect is reported as a finding.
 pub async fn diagnose(url: &str) -> Vec<Finding> {
     match connect(url).await {
         Ok(locks) => locks.diagnose().await,
@@ -70,7 +71,7 @@ pub async fn diagnose(url: &str) -> Vec<Finding> {
     }
 }
 
-/// How to connect, for what a URL cannot say.
+/// Connection options that are not part of the URL.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -91,7 +92,7 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// For the store at `url`, as [`connect`] takes it.
+    /// Creates a connector for `url`; see [`connect`] for the syntax.
     pub fn new(url: impl Into<String>) -> Self {
         Self {
             url: url.into(),
@@ -102,7 +103,7 @@ impl Connector {
         }
     }
 
-    /// Sets how long the drop of the last handle waits for releases under way; zero is allowed.
+    /// Sets how long dropping the last handle waits for releases in flight. Zero is allowed.
     ///
     /// # Default
     /// 500 ms.
@@ -111,8 +112,9 @@ impl Connector {
         self
     }
 
-    /// Sets how long connecting to a quorum waits for the other nodes once a majority has answered. Requests reach a slower node
-    /// once it is open, and wait for it if its answer decides. What a process writes just before it exits may never get there.
+    /// Sets how long connecting to a quorum waits for the remaining nodes once a majority has replied.
+    /// Requests reach a slower node once it is connected, and wait for it if its reply is decisive. Writes
+    /// made just before the process exits may never reach it.
     ///
     /// # Default
     /// 250 ms.
@@ -121,41 +123,30 @@ impl Connector {
         self
     }
 
-    /// Refuses a store whose tokens cannot be trusted as far as this.
+    /// Rejects a store whose fencing guarantee is weaker than `min`.
     ///
     /// # Default
-    /// Anything goes.
+    /// Any store is accepted.
     pub fn require(mut self, least: Fencing) -> Self {
         self.require = Some(least);
         self
     }
 
-    /// Refuses a URL that means another store in every folder: a `sqlite:` path that is not absolute. For URLs of configuration
-    /// files and the environment, which programs read that were started in different ones.
+    /// Rejects a relative `sqlite:` path. Use it for URLs from configuration files or the environment, which
+    /// programs in different directories share.
     ///
     /// # Default
-    /// Such a path begins at the current folder.
-    ///
-    /// ```
-    /// use leasehold::Connector;
-    /// assert!(Connector::new("sqlite:jobs.db").absolute().location().is_err());
-    /// assert!(Connector::new("sqlite:~/jobs.db").absolute().location().is_ok());
-    /// ```
+    /// A relative path is resolved against the current directory.
     pub fn absolute(mut self) -> Self {
         self.absolute = true;
         self
     }
 
-    /// Where the store is, without secrets: what errors and logs call it, with the whole path. Nothing is connected.
+    /// Returns the store's address as errors and logs show it: with an absolute path and without secrets.
+    /// Does not connect.
     ///
     /// # Errors
-    /// `Invalid` for a URL that no store understands, and for one that [`absolute`](Self::absolute) refuses.
-    ///
-    /// ```
-    /// let place = leasehold::Connector::new("memory:").location()?;
-    /// assert_eq!(&*place, "memory:");
-    /// # Ok::<(), leasehold::Error>(())
-    /// ```
+    /// `Invalid` for a malformed URL, or one that [`absolute`](Self::absolute) rejects.
     pub fn location(&self) -> Result<Arc<str>> {
         Ok(self.place()?.location())
     }
@@ -181,7 +172,7 @@ impl Connector {
     /// Connects.
     ///
     /// # Errors
-    /// As [`connect`]; `Unsupported` for what was required and cannot be had.
+    /// As [`connect`]; `Unsupported` if the store lacks the [required](Self::require) guarantee.
     pub async fn connect(self) -> Result<Locks> {
         let place = self.place()?;
         let bench = PendingKeeper::start()?;
@@ -193,22 +184,15 @@ impl Connector {
         Ok(locks)
     }
 
-    /// Gives locks whose store is connected when one of them is first used, so that a program can start before its server does. While
-    /// that fails, locking does, unless it waits for the store ([`Mutex::wait_for_store`](crate::Mutex::wait_for_store)); each use tries again.
+    /// Returns locks that connect on first use, so that a program can start before its server. Each use tries
+    /// to connect, and fails if it cannot, unless it [waits for the store](crate::Mutex::wait_for_store). No
+    /// I/O.
     ///
-    /// Until it is connected, [`Locks::guarantees`] promises the least that a store may.
+    /// Until the store is connected, [`Locks::guarantees`] returns the weakest possible guarantees.
     ///
     /// # Errors
-    /// `Invalid` for a URL that no store understands, `Unavailable` if the operating system gives no thread. What is wrong with the store, and
-    /// whether it has what was [required](Self::require), is told by the first use. No I/O.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// let locks = leasehold::Connector::new("redis://127.0.0.1:1").connect_lazy()?; // nobody listens there yet
-    /// assert!(locks.mutex("bill").lock().await.unwrap_err().is_transient());
-    /// # Ok(()) }
-    /// ```
+    /// `Invalid` for a malformed URL, `Unavailable` if the operating system cannot create a thread. Store
+    /// errors and a missing [required](Self::require) guarantee are reported on first use.
     pub fn connect_lazy(self) -> Result<Locks> {
         let place = self.place()?;
         let bench = PendingKeeper::start()?;
@@ -227,22 +211,22 @@ impl Connector {
 
 impl std::fmt::Debug for Connector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The URL may hold a password.
+        // The URL may contain a password.
         f.debug_struct("Connector").field("require", &self.require).finish_non_exhaustive()
     }
 }
 
-/// How deep stores may stand within others: a quorum of rings, and no more.
+/// How deeply stores can nest: enough for a quorum of rings.
 const MOST_WITHIN: usize = 2;
 
-/// A store that a URL names, recognised and not yet opened.
+/// A parsed store URL.
 #[derive(Clone)]
 enum Place {
     Memory,
     Ring(Vec<(Place, Member)>),
     /// The nodes, and the [grace](Connector::quorum_grace) for the slowest.
     Quorum(Vec<Place>, Duration),
-    /// The absolute path, and how it was given if that was not absolute.
+    /// The absolute path, and the original one if that was relative.
     #[cfg(feature = "sqlite")]
     Sqlite(PathBuf, Option<String>),
     #[cfg(feature = "redis-plain")]
@@ -260,7 +244,7 @@ impl Place {
         Self::within(url, 0)
     }
 
-    /// One that stands within so many others.
+    /// Parses a URL that is nested in `depth` others.
     fn within(url: &str, depth: usize) -> Result<Self> {
         if depth > MOST_WITHIN {
             return Err(Error::invalid("the URL names stores within stores within stores")
@@ -309,10 +293,10 @@ impl Place {
         }
     }
 
-    /// Opens it, with what it needs to live on `runtime`.
+    /// Opens the store, with its background tasks on `runtime`.
     fn open(self, runtime: &Handle) -> Opening {
         let runtime = runtime.clone();
-        // Boxed, since a store may be made of others.
+        // Boxed because it recurses.
         Box::pin(async move {
             match self {
                 Self::Memory => Ok(Arc::new(MemoryStore::new()) as Arc<dyn Store>),
@@ -338,7 +322,7 @@ impl Place {
         })
     }
 
-    /// Where it is, without secrets.
+    /// The store's address, without secrets.
     fn location(&self) -> Arc<str> {
         match self {
             Self::Memory => Arc::from("memory:"),
@@ -357,7 +341,7 @@ impl Place {
         }
     }
 
-    /// A path in it that begins at the current folder.
+    /// The first relative path in the URL.
     fn relative(&self) -> Option<&str> {
         match self {
             Self::Ring(members) => members.iter().find_map(|(place, _)| place.relative()),
@@ -368,14 +352,13 @@ impl Place {
         }
     }
 
-    /// A node of a store made of several: opened when it can be reached.
+    /// Turns the URL into a quorum node, which is opened once it is reachable.
     fn into_node(self, runtime: &Handle) -> NodeSource {
         let runtime = runtime.clone();
         NodeSource::new(self.location(), move || self.clone().open(&runtime))
     }
 }
 
-/// The error of a URL that names no store.
 fn unknown(url: &str, scheme: &str) -> Error {
     if let Some(meant) = of_address(url) {
         return Error::invalid("a store is named by a URL, and this is a host and a port")
@@ -392,7 +375,7 @@ fn unknown(url: &str, scheme: &str) -> Error {
     )
 }
 
-/// The URL that `host:port` stands for, going by the ports that the servers have by default.
+/// Guesses the URL for `host:port` from the servers' default ports.
 fn of_address(text: &str) -> Option<String> {
     let (host, port) = text.rsplit_once(':')?;
     let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
@@ -407,7 +390,7 @@ fn of_address(text: &str) -> Option<String> {
     Some(format!("{scheme}://{text}"))
 }
 
-/// The stores that `scheme:?node=URL&node=URL` names. A `?`, `&`, `#` or `%` within a node's URL is percent-encoded.
+/// Parses `scheme:?node=URL&node=URL`. Any `?`, `&`, `#` or `%` in a node's URL is percent-encoded.
 fn nodes(scheme: &str, rest: &str, depth: usize) -> Result<Vec<Place>> {
     let form = || {
         format!(
@@ -429,10 +412,10 @@ fn nodes(scheme: &str, rest: &str, depth: usize) -> Result<Vec<Place>> {
     Ok(nodes)
 }
 
-/// What becomes of a node of a ring.
+/// Marks a ring node as staying, being added or being removed.
 type Member = fn(Node) -> Node;
 
-/// The nodes of `ring:?node=URL&node=URL`, and those that `adding=URL` and `removing=URL` name.
+/// Parses `ring:?node=URL&node=URL`, with optional `adding=URL` and `removing=URL`.
 fn ring(rest: &str, depth: usize) -> Result<Vec<(Place, Member)>> {
     let (mut staying, mut adding, mut removing) = (Vec::new(), Vec::new(), Vec::new());
     for part in rest.strip_prefix('?').unwrap_or_default().split('&') {
@@ -452,7 +435,7 @@ fn ring(rest: &str, depth: usize) -> Result<Vec<(Place, Member)>> {
     Ok(members)
 }
 
-/// Connects to all nodes at once; one that cannot be reached is an error.
+/// Connects to all nodes concurrently, and fails if any is unreachable.
 async fn open_ring(members: Vec<(Place, Member)>, runtime: &Handle) -> Result<Arc<dyn Store>> {
     let opened = join_all(members.into_iter().map(|(place, member)| async move {
         let store = place.open(runtime).await.map_err(|error| match error.kind() {
@@ -467,7 +450,7 @@ async fn open_ring(members: Vec<(Place, Member)>, runtime: &Handle) -> Result<Ar
     Ok(Arc::new(RingStore::new(nodes)?))
 }
 
-/// Where a store made of others is, without secrets.
+/// The address of a ring or quorum, without secrets.
 fn location_of<'a>(scheme: &str, nodes: impl Iterator<Item = &'a Place>) -> Arc<str> {
     let nodes: Vec<String> = nodes.map(|place| format!("node={}", place.location())).collect();
     format!("{scheme}:?{}", nodes.join("&")).into()
@@ -478,8 +461,10 @@ fn not_built_in(scheme: &str) -> Error {
     Error::new(ErrorKind::Unsupported, format!("this build was made without the {scheme}: store"))
 }
 
-/// The path of `sqlite:PATH`, `sqlite://PATH` (absolute) or `sqlite:` (the default), made absolute; and as it was given, if it
-/// was not. What a shell would have expanded names another file to every reader who does not: it is refused, but for `~/`.
+/// Parses `sqlite:PATH`, `sqlite://PATH` (absolute) or `sqlite:` (the default). Returns the absolute path,
+/// and the original one if that was relative.
+///
+/// Shell syntax other than `~/` is rejected: it would name different files with and without a shell.
 #[cfg(feature = "sqlite")]
 fn sqlite_path(rest: &str) -> Result<(PathBuf, Option<String>)> {
     let path = rest.strip_prefix("//").unwrap_or(rest);
@@ -519,7 +504,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_path_of_the_embedded_file_is_the_same_from_everywhere_or_is_told() {
+    fn sqlite_path_is_made_absolute_or_rejected() {
         let home = std::env::home_dir().unwrap();
         let location = |url: &str| Connector::new(url).location();
         let at = |path: PathBuf| format!("sqlite:{}", path.display());

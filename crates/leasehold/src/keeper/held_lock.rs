@@ -1,4 +1,4 @@
-//! What the keeper and a guard share of one held lock: its lease, and who is told when it changes.
+//! The state of one held lock, shared by the keeper and the guard.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,49 +12,48 @@ use crate::observe::{Keys, Observer, Teller, Told};
 use crate::store::lease::{Lease, Loss, Margin, Next, Outcome, Status};
 use crate::types::{FencingToken, Held, Renewal, Result};
 
-/// Locks a mutex whoever panicked with it.
+/// Locks a mutex, ignoring poisoning.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic elsewhere must not cost the other locks of the process their renewal; all states here are whole at any time.
+    // A panic must not stop the renewal of other locks, and the protected states are always consistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What the keeper and a guard know of one held lock.
+/// A granted claim and its lease.
 #[derive(Debug)]
 pub(crate) struct Cell {
     pub(crate) clock: Clock,
-    /// The claim: one, however often the lock is passed on within the process. Its token is that of the first holder.
+    /// The claim, with the first holder's token. Local hand-offs do not change it.
     pub(crate) held: Held,
     pub(crate) state: Mutex<State>,
     changed: Notify,
 }
 
-/// What changes about it.
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) lease: Lease,
-    /// The token of who holds it now.
+    /// The current holder's token.
     token: FencingToken,
-    /// Since when it is passed on to a waiter of this process who has not taken it up yet.
+    /// When the lock was passed to a local waiter that has not accepted it yet.
     offered: Option<Instant>,
-    /// Its place in the keeper's table.
+    /// The lock's key in the keeper's schedule.
     pub(crate) due: Option<Instant>,
     pub(crate) phase: Phase,
-    /// Whether a renewal of it is under way: there is one at most.
+    /// Whether a renewal is in flight. There is at most one.
     pub(crate) in_flight: bool,
-    /// Until when the store may have extended it without our having heard of it.
+    /// The latest expiry that an unconfirmed extension may have set.
     pub(crate) perhaps_until: Instant,
-    /// How many replicas had it when it was granted, if that was asked.
+    /// How many replicas acknowledged the grant, if requested.
     pub(crate) replicas: Option<u32>,
-    /// Counts changes that `changed` tells.
+    /// Incremented for each change that `changed` signals.
     pub(crate) version: u64,
-    /// Where it is told what happens to the hold, if somebody listens.
+    /// Set if a recorder or subscriber is installed.
     told: Option<Arc<Told>>,
-    /// Whether its loss was told: once, whoever finds it.
+    /// A loss is reported once, by the first code that notices it.
     is_loss_told: bool,
 }
 
 impl State {
-    /// The loss that was found and that nobody has told of yet. Once it is nobody's to renew there is none.
+    /// Returns a known loss once, and only while the lock is being kept.
     pub(crate) fn loss_to_tell(&mut self) -> Option<Loss> {
         let is_news = self.phase == Phase::Held && !self.is_loss_told;
         let loss = self.lease.found_loss().filter(|_| is_news)?;
@@ -62,11 +61,11 @@ impl State {
         Some(loss)
     }
 
-    /// For how long a renewal that is due has to be put off: another one is under way, or nobody has taken up what was
-    /// passed on. Such a lock is not kept for a waiter that may have been forgotten: it ends by its TTL.
+    /// How long to postpone a due renewal, if another is in flight or a hand-off has not been accepted. The
+    /// waiter's future may have been leaked, so such a lock is left to expire.
     pub(crate) fn put_off(&self, now: Instant) -> Option<Duration> {
         if self.in_flight {
-            // An extension that the guard asked for: it may yet be dropped with its turn, so look again soon.
+            // The guard's extension may still be cancelled, so check again soon.
             return Some(Duration::from_millis(50));
         }
         let interval = self.lease.interval().max(Duration::from_millis(1));
@@ -74,17 +73,15 @@ impl State {
     }
 }
 
-/// Whether it is still the keeper's to renew.
+/// Whether the keeper is still responsible for the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Kept.
     Held,
-    /// Being released, or left alone: never renewed again.
+    /// Being released or left to expire. The keeper schedules no more renewals.
     Done,
 }
 
 impl Cell {
-    /// A lock held by `held` since a grant with `token`, for as long as `lease` goes.
     pub(crate) fn new(clock: Clock, held: Held, token: FencingToken, lease: Lease) -> Self {
         let state = State {
             lease,
@@ -102,12 +99,11 @@ impl Cell {
         Self { clock, held, state: Mutex::new(state), changed: Notify::new() }
     }
 
-    /// The claim as held.
     pub(crate) fn held(&self) -> &Held {
         &self.held
     }
 
-    /// Makes it the hold of `token`, for a waiter of this process to take up, if the lease is good enough for that.
+    /// Offers the lock to a local waiter under `token`, if enough of the lease is left.
     pub(crate) fn offer(&self, token: FencingToken) -> bool {
         let now = self.clock.look();
         let mut state = lock(&self.state);
@@ -119,7 +115,7 @@ impl Cell {
         true
     }
 
-    /// Takes up what was passed on, if the lease is still good enough: from here on it may be held for `max_hold`.
+    /// Accepts an offer and restarts `max_hold`, if enough of the lease is still left.
     pub(crate) fn take_up(&self, max_hold: Option<Duration>) -> bool {
         let now = self.clock.look();
         let mut state = lock(&self.state);
@@ -131,17 +127,15 @@ impl Cell {
         true
     }
 
-    /// How sure the holder can be now.
     pub(crate) fn status(&self) -> Status {
         lock(&self.state).lease.status(self.clock.look())
     }
 
-    /// Time left that can be trusted.
     pub(crate) fn remaining(&self) -> Duration {
         lock(&self.state).lease.remaining(self.clock.now())
     }
 
-    /// How often the hold of `token` is renewed; `None` once it is lost, passed on, or nobody's to renew.
+    /// The renewal interval, or `None` once the hold of `token` is lost, passed on or no longer kept.
     pub(crate) fn interval(&self, token: FencingToken) -> Option<Duration> {
         let mut state = lock(&self.state);
         let is_its = state.phase == Phase::Held && state.token == token;
@@ -149,13 +143,13 @@ impl Cell {
         is_kept.then(|| state.lease.interval())
     }
 
-    /// Until when it can be trusted, as far as is known.
     pub(crate) fn valid_until(&self) -> Instant {
         lock(&self.state).lease.valid_until()
     }
 
-    /// Resolves at the loss, before the store can give the lock away: by the clock, whatever the keeper does. Once it
-    /// was passed on, the hold of `token` has nothing to lose any more: then at the end that was last known of it.
+    /// Resolves when the lock is lost, before the store can grant it again. It watches the clock, so it does
+    /// not depend on the keeper. After a hand-off it resolves at the last expiry known to the hold of
+    /// `token`.
     pub(crate) fn lost(self: Arc<Self>, token: FencingToken) -> impl Future<Output = Loss> + Send + use<> {
         let mut until = self.valid_until();
         async move {
@@ -179,7 +173,7 @@ impl Cell {
         }
     }
 
-    /// Resolves at the next change: a renewal confirmed or failed, or the loss.
+    /// Resolves at the next successful or failed renewal, or when the lock is lost.
     pub(crate) fn next_change(self: Arc<Self>) -> impl Future<Output = ()> + Send + use<> {
         let seen = lock(&self.state).version;
         async move {
@@ -199,7 +193,7 @@ impl Cell {
         }
     }
 
-    /// Ends the keeping: it is not to be renewed after this. A loss that nobody has told of is told, also if nobody had found it.
+    /// Stops renewals, and reports a loss that has not been reported or even noticed yet.
     pub(crate) fn end(&self, observer: &Observer) {
         let now = Observer::is_heard().then(|| self.clock.now());
         let mut state = lock(&self.state);
@@ -214,7 +208,7 @@ impl Cell {
         }
     }
 
-    /// Tells of the loss. Not to be called under a lock: whoever listens may look at the guard.
+    /// Do not call it with a mutex locked: a subscriber may use the guard.
     pub(crate) fn tell_loss(&self, observer: &Observer, loss: Loss) {
         self.tell(observer, |teller, told| {
             if let Some(told) = told {
@@ -235,12 +229,12 @@ impl Cell {
         catch_panic(|| tell(teller, told.as_deref()));
     }
 
-    /// What happens to it is told there from now on.
+    /// Sets where the events of the current hold are reported.
     pub(crate) fn is_told_in(&self, told: &Arc<Told>) {
         let mut state = lock(&self.state);
         let before = state.told.replace(told.clone());
         let is_over = state.is_loss_told;
-        // What it takes the place of is dropped when the state is free: whoever listens may look at the guard.
+        // Drop the old one outside the mutex: closing its span calls the subscriber, which may use the guard.
         drop(state);
         drop(before);
         if is_over {
@@ -248,18 +242,18 @@ impl Cell {
         }
     }
 
-    /// What its hold counts in, if somebody counted when it began.
+    /// The hold's metric keys, if a recorder was installed when it began.
     pub(crate) fn keys(&self) -> Option<Arc<Keys>> {
         lock(&self.state).told.as_ref().and_then(|told| told.keys.clone())
     }
 
-    /// Wakes those who wait for a change. Whoever they are, what they do then ends neither the keeper nor what it has yet to do.
+    /// Wakes the tasks that wait for a change. A panicking waker does not affect the keeper.
     pub(crate) fn tell_changed(&self) {
         catch_panic(|| self.changed.notify_waiters());
     }
 
-    /// Takes in a renewal's answer. What is next comes with what is to be told when it is planned: by
-    /// [`tell_changed`](Self::tell_changed) and [`tell_renewal`](Self::tell_renewal).
+    /// Applies the reply to a renewal. The caller schedules the next step, and then calls `tell_changed` and
+    /// `tell_renewal`.
     pub(crate) fn settle_renewal(
         &self,
         sent: Now,
@@ -278,7 +272,7 @@ impl Cell {
         (next, News { margin: is_news.then_some(margin), loss })
     }
 
-    /// Tells of a renewal. Not to be called under a lock, and last of all: whoever listens may look at the guard, and may panic.
+    /// Call it last, with no mutex locked: a subscriber may use the guard, or panic.
     pub(crate) fn tell_renewal(&self, observer: &Observer, answer: &Result<Renewal>, news: &News) {
         if let Some(margin) = news.margin {
             self.tell(observer, |teller, _| teller.renewal(answer.as_ref(), margin));
@@ -288,7 +282,7 @@ impl Cell {
         }
     }
 
-    /// Waits until no renewal of it is under way.
+    /// Waits until no renewal is in flight.
     pub(crate) async fn idle(&self) {
         loop {
             let notified = self.changed.notified();
@@ -302,27 +296,26 @@ impl Cell {
     }
 }
 
-/// What is to be told of a renewal.
 #[derive(Debug)]
 pub(crate) struct News {
-    /// What was left when it was answered, if it was held until then.
+    /// The lease that was left when the reply arrived, if the lock was still held.
     margin: Option<Margin>,
     loss: Option<Loss>,
 }
 
-/// The right to renew, given back if whatever had it is dropped before the answer.
+/// The exclusive right to renew a lock. Dropping it before the reply frees it again.
 #[derive(Debug)]
 pub(crate) struct Turn(Option<Arc<Cell>>);
 
 impl Turn {
-    /// Takes the turn of `cell`, which must be free; the caller holds its state.
+    /// Takes the permit, which must be free. `state` is the lock's state.
     pub(crate) fn take(cell: Arc<Cell>, state: &mut State) -> Self {
         debug_assert!(!state.in_flight);
         state.in_flight = true;
         Self(Some(cell))
     }
 
-    /// Ends the turn without giving it back: its answer has come and does that.
+    /// Consumes the permit without freeing it, which `settle_renewal` does instead.
     pub(crate) fn answered(mut self) -> Option<Arc<Cell>> {
         self.0.take()
     }

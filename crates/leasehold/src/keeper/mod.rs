@@ -1,8 +1,8 @@
-//! The keeper: one thread for each `Locks`, with a runtime of its own, that renews what is held in batches, releases what
-//! was dropped, and notices what was lost.
+//! The keeper: one thread per `Locks`, with its own runtime. It renews held locks in batches, releases
+//! dropped guards, and detects losses.
 //!
-//! It is the only one that renews, and all connection drivers live on its runtime, so that a user's blocked executor,
-//! dropped runtime or panic costs no lock.
+//! All renewals and connection drivers run there, so no lock is lost if the user's executor blocks, shuts
+//! down or panics.
 
 pub(crate) mod held_lock;
 
@@ -26,18 +26,18 @@ use crate::store::Store;
 use crate::store::lease::{Lease, Loss, Next, drift};
 use crate::types::{Claim, ClaimId, Error, ErrorKind, Grant, Held, LIMITS, Released, Renewal, Result};
 
-/// How long the last handle waits, unless set, for releases still under way.
+/// How long dropping the last handle waits for releases in flight.
 pub(crate) const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Between two times at which all that is held is confirmed because the store was disturbed: at first, and at most where it is
-/// disturbed again and again, as by a connection that breaks as soon as it is made.
+/// The gap between revalidations. It doubles up to the maximum while the store keeps asking for them, as with
+/// a flapping connection.
 const CALM_LEAST: Duration = Duration::from_millis(100);
 const CALM_MOST: Duration = Duration::from_secs(1);
-/// The most claims in one call of the store's `renew`.
+/// The maximum number of claims per call of `Store::renew`.
 const BATCH: usize = 1_000;
-/// What is said of what can only be so because somebody's code has panicked.
+/// Only a panic can cause this.
 const ENDED: &str = "the thread that keeps the locks has ended";
 
-/// The runtime of a keeper before it has a store: connections are dialled on it.
+/// A keeper that has no store yet. Connections are opened on its runtime.
 #[derive(Debug)]
 pub(crate) struct PendingKeeper {
     runtime: Handle,
@@ -46,25 +46,22 @@ pub(crate) struct PendingKeeper {
 }
 
 impl PendingKeeper {
-    /// Starts the thread. Dropping the bench ends it.
+    /// Starts the thread, which exits if the result is dropped.
     ///
     /// # Errors
-    /// `Unavailable` if the operating system gives no thread for it, or none for the clock, or no timer.
+    /// `Unavailable` if the operating system cannot create the threads or the timer.
     pub(crate) fn start() -> Result<Self> {
         Self::start_by(Clock::default(), Builder::new_current_thread().enable_all())
     }
 
-    /// Starts it by another clock than the machine's, on a runtime built so.
-    ///
-    /// # Errors
-    /// As [`start`](Self::start).
+    /// Like [`start`](Self::start), with a custom clock and runtime.
     pub(crate) fn start_by(clock: Clock, builder: &mut Builder) -> Result<Self> {
         let unable = |e| {
             Error::new(ErrorKind::Unavailable, "could not start the keeper's thread")
                 .caused_by(e)
                 .advise(LIMITS)
         };
-        // Here, where it can be told: without a clock nothing is renewed.
+        // Nothing is renewed without the clock, so start it here, where a failure can be reported.
         clock::start().map_err(|e| {
             Error::new(ErrorKind::Unavailable, "could not start the clock").caused_by(e).advise(LIMITS)
         })?;
@@ -82,11 +79,11 @@ impl PendingKeeper {
                         shared.serve_on().await;
                     }
                 }));
-                // A store's blocked worker must not hold up the end of the thread.
+                // A store's blocked worker must not keep this thread from exiting.
                 runtime.shutdown_background();
             })
             .map_err(unable)?;
-        // Built with tokio's signals it panics where it is given no socket for them.
+        // With tokio's signal feature, `build` panics if it cannot create a socket.
         let built =
             catch_panic(|| builder.build()).unwrap_or_else(|| Err(io::Error::other("no runtime for it")));
         let runtime: Runtime = built.map_err(unable)?;
@@ -95,15 +92,15 @@ impl PendingKeeper {
         Ok(Self { runtime: handle, clock, store })
     }
 
-    /// Where connection drivers are to live.
+    /// The runtime for connection drivers.
     pub(crate) fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
-    /// Takes up the keeper's work for `store`.
+    /// Starts serving `store`.
     ///
     /// # Errors
-    /// `Unavailable` if its thread has ended: nothing would ever be renewed.
+    /// `Unavailable` if the thread has exited, because nothing would be renewed.
     pub(crate) fn keep(self, store: Arc<dyn Store>, close_timeout: Duration) -> Result<Arc<Keeper>> {
         let shared = Arc::new(Shared {
             observer: Arc::new(Observer::new(self.clock.clone(), store.location())),
@@ -122,7 +119,7 @@ impl PendingKeeper {
             phase: self.clock.jitter(Duration::from_secs(3600)),
             clock: self.clock,
         });
-        // The thread waits for exactly this; it can only be gone if it panicked.
+        // The thread is waiting for this message, unless it panicked.
         if self.store.send(shared.clone()).is_err() {
             return Err(Error::new(ErrorKind::Unavailable, ENDED).on_store(&shared.store.location()));
         }
@@ -130,10 +127,10 @@ impl PendingKeeper {
     }
 }
 
-/// The handle that `Locks`, mutexes and guards share. The last one dropped waits, bounded, for releases under way.
+/// The handle that `Locks`, mutexes and guards share. Dropping it waits up to `close_timeout` for releases in
+/// flight.
 pub(crate) struct Keeper {
     shared: Arc<Shared>,
-    /// That of its thread.
     runtime: Handle,
     close_timeout: Duration,
 }
@@ -147,75 +144,72 @@ struct Shared {
     bell: Notify,
     idle: Condvar,
     idle_bell: Notify,
-    /// Rung for releases that wait to be tried again.
+    /// Wakes releases that are backing off.
     disturbed: Notify,
-    /// Where the renewal grid of this process lies, so that processes do not renew in step.
+    /// A random offset for renewal times, so that processes do not renew in lockstep.
     phase: Duration,
 }
 
 #[derive(Debug)]
 struct Table {
-    /// What is to be looked at, by time.
+    /// The held locks, by the time of their next renewal or expiry check.
     due: BTreeMap<(Instant, ClaimId), Arc<Cell>>,
-    /// Posted by drops, to be begun.
+    /// Releases posted and not yet started.
     releases: Vec<Posted>,
     /// Releases posted and not finished.
     outstanding: usize,
-    /// Until when the thread sleeps.
+    /// When the thread wakes next.
     planned: Instant,
     closing: bool,
 }
 
-/// What is to be done now, and when to look again.
+/// The work that is due now, and when to wake next.
 struct Due {
-    /// To be renewed, each batch of one TTL and of names that go together.
+    /// Renewals, batched by TTL and renewal group.
     batches: Vec<Vec<(Turn, Held)>>,
     releases: Vec<Posted>,
-    /// What was found to be lost, with the loss where that is still to be told.
+    /// Lost locks, with the reason if it has not been reported yet.
     lost: Vec<(Arc<Cell>, Option<Loss>)>,
     next: Instant,
     closing: bool,
 }
 
-/// A release to be tried.
+/// A release to retry in the background until `until`.
 #[derive(Debug)]
 struct Posted {
     held: Held,
     until: Instant,
-    /// What it counts in.
     keys: Option<Arc<Keys>>,
 }
 
 impl fmt::Debug for Keeper {
-    // Not what it keeps: that may be ten thousand locks.
+    // Omits the locks, of which there may be thousands.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Keeper").field(&self.shared.store.location()).finish()
     }
 }
 
 impl Keeper {
-    /// The store.
     pub(crate) fn store(&self) -> &Arc<dyn Store> {
         &self.shared.store
     }
 
-    /// The clock that its leases are counted by.
+    /// The clock that measures leases.
     pub(crate) fn clock(&self) -> &Clock {
         &self.shared.clock
     }
 
-    /// Has everything that is kept confirmed now.
+    /// Renews all held locks now.
     pub(crate) fn hasten(&self) {
         self.shared.hasten();
         self.shared.bell.notify_one();
     }
 
-    /// What is told of its locks.
     pub(crate) fn observer(&self) -> &Arc<Observer> {
         &self.shared.observer
     }
 
-    /// Begins to keep what `claim` was granted in answer to a request sent at `sent`.
+    /// Starts keeping a lock that was granted by a request sent at `sent`.
     pub(crate) fn keep(
         &self,
         claim: &Claim,
@@ -227,7 +221,7 @@ impl Keeper {
     ) -> Arc<Cell> {
         let mut held = Held::new(claim, grant);
         held.suspect = suspect;
-        // A presentation that comes late may put it in line behind its own hold.
+        // A delayed request could queue the claim behind its own hold.
         held.waiting = suspect && claim.queue;
         let lease = Lease::new(sent, claim.ttl, grant.ttl, renewing, max_hold);
         let first = lease.first(self.clock().now(), self.shared.phase);
@@ -238,7 +232,7 @@ impl Keeper {
         cell
     }
 
-    /// Posts the release of what `held` may hold, to be tried until `until` and counted in `keys`. Never blocks.
+    /// Releases `held` in the background, retrying until `until`. Never blocks.
     pub(crate) fn post_release(&self, held: Held, until: Instant, keys: Option<Arc<Keys>>) {
         let mut table = lock(&self.shared.table);
         table.outstanding += 1;
@@ -247,7 +241,7 @@ impl Keeper {
         self.shared.bell.notify_one();
     }
 
-    /// Waits until every release under way has ended.
+    /// Waits until no release is in flight.
     pub(crate) async fn settled(&self) {
         loop {
             let notified = self.shared.idle_bell.notified();
@@ -298,7 +292,7 @@ impl Shared {
         }
     }
 
-    /// Serves until the last handle is gone, whatever panics meanwhile: a store's own code runs here too.
+    /// Runs until the last handle is dropped. Restarts after a panic, because a store's code runs here too.
     async fn serve_on(self: Arc<Self>) {
         loop {
             let mut serving = pin!(self.clone().serve());
@@ -324,7 +318,7 @@ impl Shared {
             for posted in releases {
                 tokio::spawn(self.clone().release(posted));
             }
-            // Last of all: whoever is told, or listens to what is logged, may come back to the table.
+            // Report last: wakers and subscribers may call back into the keeper.
             for (cell, loss) in lost {
                 cell.tell_changed();
                 if let Some(loss) = loss {
@@ -348,20 +342,21 @@ impl Shared {
         }
     }
 
-    /// Resolves when the store is disturbed, but not before `calm`: what happened until then is heard of then.
+    /// Resolves when the store asks for revalidation, but not before `earliest`. Earlier requests are
+    /// delayed, not lost.
     async fn disturbed_after(&self, calm: Instant) {
         self.clock.sleep_until(calm).await;
         self.store.revalidation_needed().await;
     }
 
-    /// Has everything that is kept confirmed at once, and what is to be released tried again.
+    /// Makes all renewals due now, and retries pending releases.
     fn hasten(&self) {
         self.disturbed.notify_waiters();
         let now = self.clock.now();
         let mut table = lock(&self.table);
         let due = std::mem::take(&mut table.due);
         for ((at, id), cell) in due {
-            // An earlier moment than planned: whatever is due already stays in its order.
+            // Locks that are already due keep their order.
             let soon = at.min(now);
             lock(&cell.state).due = Some(soon);
             table.due.insert((soon, id), cell);
@@ -369,7 +364,6 @@ impl Shared {
         table.planned = now;
     }
 
-    /// Takes what is due now.
     fn collect(&self) -> Due {
         let now = self.clock.now();
         let mut together: HashMap<(Duration, u64), Vec<(Turn, Held)>> = HashMap::new();
@@ -408,8 +402,8 @@ impl Shared {
             together.entry((ttl, company)).or_default().push((turn, held));
         }
         let first = table.due.first_key_value().map_or(Instant::FAR, |((due, _), _)| *due);
-        // What was planned stays planned, also when the lock that it was for is gone: the next lock then finds the thread
-        // due early enough and need not wake it. Waking once for nothing is cheaper than once for each lock.
+        // Keep the planned wake-up even if its lock is gone, so that the next lock need not wake the thread.
+        // One spurious wake-up is cheaper than one per lock.
         let next = if table.planned > now { first.min(table.planned) } else { first };
         table.planned = next;
         let releases = std::mem::take(&mut table.releases);
@@ -432,7 +426,7 @@ impl Shared {
         renewing.settle(answers);
     }
 
-    /// Ends a turn with the answer to its renewal, and plans the next.
+    /// Applies the reply to a renewal, and schedules the next one.
     fn settle(&self, turn: Turn, sent: Now, answer: &Result<Renewal>, now: Now) {
         let Some(cell) = turn.answered() else { return };
         let (next, news) = cell.settle_renewal(sent, answer, now, self.phase);
@@ -443,7 +437,7 @@ impl Shared {
         cell.tell_renewal(&self.observer, answer, &news);
     }
 
-    /// Renews one, which is to be in that phase, as `held` says.
+    /// Renews one lock as `held` specifies, provided that it is still in `phase`.
     async fn renew_one(self: Arc<Self>, cell: Arc<Cell>, mut held: Held, phase: Phase) -> Result<Duration> {
         let turn = loop {
             cell.idle().await;
@@ -452,7 +446,7 @@ impl Shared {
                 return Err(lost_error(&cell.held, loss));
             }
             if state.phase != phase {
-                // After a release that was answered nothing is sent.
+                // Nothing may be sent after a confirmed release.
                 let what = "the lock was given back before it could be extended";
                 return Err(Error::new(ErrorKind::Lost, what).for_name(&held.name));
             }
@@ -470,7 +464,7 @@ impl Shared {
         let answer = self.store.renew(std::slice::from_ref(&held)).await.into_iter().next();
         let answer = answer.unwrap_or_else(|| Err(Error::new(ErrorKind::Unknown, "no answer")));
         if answer.is_err() {
-            // It may have been done just now.
+            // The store may have applied it just now.
             unheard_of(self.clock.now());
         }
         self.settle(turn, sent, &answer, self.clock.look());
@@ -483,7 +477,7 @@ impl Shared {
         }
     }
 
-    /// Releases until the store answers or the lease has ended anyway.
+    /// Retries a release until the store replies or the lease has expired anyway.
     async fn release(self: Arc<Self>, Posted { held, until, keys }: Posted) {
         let _outstanding = Outstanding(&self);
         let mut back_off = Duration::from_millis(20);
@@ -506,7 +500,7 @@ impl Shared {
     }
 }
 
-/// A batch whose renewal is under way. Each of its claims is settled, whatever becomes of it: also if the store panics.
+/// A renewal batch in flight. Every claim in it gets a result, even if the store panics.
 struct Renewing {
     shared: Arc<Shared>,
     turns: Vec<Turn>,
@@ -530,7 +524,7 @@ impl Drop for Renewing {
     }
 }
 
-/// A release under way in the background: counted until it has ended, however it does.
+/// Counts a background release as outstanding until it ends, even by a panic.
 struct Outstanding<'a>(&'a Shared);
 
 impl Drop for Outstanding<'_> {
@@ -547,13 +541,13 @@ impl Drop for Outstanding<'_> {
     }
 }
 
-/// Operations of a guard on what it holds.
+/// The operations behind a guard.
 impl Keeper {
-    /// Asks the store now to renew what `held` says of `cell`, and gives the time left. It is done, and settled, on the keeper's thread: a
-    /// caller that looks no more at it holds up no renewal. Dropped, it is given up.
+    /// Renews the lock now as `held` specifies, and returns the remaining time. This runs on the keeper's
+    /// thread, so a caller that stops polling does not block renewals. Dropping the future cancels it.
     ///
     /// # Errors
-    /// `Lost` if it is lost, or was given back meanwhile; else the store's.
+    /// `Lost` if the lock is lost or already released, or any store error.
     pub(crate) fn renew_now(
         &self,
         cell: &Arc<Cell>,
@@ -569,7 +563,7 @@ impl Keeper {
         }
     }
 
-    /// Ends the keeping: nothing of it is renewed after this. What comes next is up to the caller.
+    /// Stops renewing the lock, without releasing it.
     fn stop(&self, cell: &Cell) {
         cell.end(self.observer());
         self.shared.unplan(cell);
@@ -580,18 +574,15 @@ impl Keeper {
         self.stop(cell);
     }
 
-    /// Posts its release.
     pub(crate) fn drop_lock(&self, cell: &Cell) {
         self.stop(cell);
-        // Also if it was removed: some nodes of a quorum may have it still, and a request of it that is under
-        // way must be forbidden.
+        // Even if the lock was lost: some quorum nodes may still have it, and a request in flight needs a
+        // tombstone.
         self.post_release(cell.held.clone(), release_deadline(cell), cell.keys());
     }
 
-    /// Releases it and says how it stood. If this future is dropped, or no answer came, the keeper goes on releasing.
-    ///
-    /// # Errors
-    /// The store's. After `Unknown` or `Unavailable` the keeper tries on until the lease has ended.
+    /// Releases the lock and returns the store's reply. After an error or cancellation, the keeper retries
+    /// until the lease has expired.
     pub(crate) async fn release_now(&self, cell: &Arc<Cell>) -> Result<Released> {
         self.stop(cell);
         let armed = Releasing { keeper: self, cell };
@@ -599,19 +590,19 @@ impl Keeper {
         if let Err(error) = &answer
             && error.is_transient()
         {
-            // A server that restarted closes its connections: the second try, on a new one, is the answer.
+            // A restarted server has closed the old connection, so try once more on a new one.
             let again = self.store().release(&cell.held).await;
             if matches!(again, Ok(Released::Released)) || error.kind() == ErrorKind::Unavailable {
                 answer = again;
             } else if again.is_ok() {
-                // It is gone, but whether by our first request or before it nobody can say.
+                // The lock is gone, but it is unknown whether the first request released it.
                 std::mem::forget(armed);
                 return answer;
             }
         }
         if answer.is_ok() {
             std::mem::forget(armed);
-            // A renewal that was sent before is answered by now or will be soon; after this nothing more is sent.
+            // Wait for a renewal in flight, so that nothing is sent after this returns.
             cell.idle().await;
         }
         answer
@@ -622,8 +613,8 @@ fn lost_error(held: &Held, loss: Loss) -> Error {
     Error::new(ErrorKind::Lost, format!("the lock was lost: {loss}")).for_name(&held.name)
 }
 
-/// When even a release that never got through has become pointless: the store may have run a renewal just now whose
-/// answer did not come, or an extension before that asked for more.
+/// When the lock has certainly expired, and retrying its release is pointless. Allows for a renewal or a
+/// longer extension that the store applied without its reply arriving.
 fn release_deadline(cell: &Cell) -> Instant {
     let state = lock(&cell.state);
     let ttl = state.lease.ttl();
@@ -631,7 +622,7 @@ fn release_deadline(cell: &Cell) -> Instant {
     state.lease.valid_until().plus(drift(ttl)).max(perhaps.plus(Duration::from_secs(1)))
 }
 
-/// A release under way: dropped before its answer, it is handed to the keeper.
+/// A release in flight. Dropping it hands the release to the keeper.
 struct Releasing<'a> {
     keeper: &'a Keeper,
     cell: &'a Arc<Cell>,

@@ -1,4 +1,4 @@
-//! One acquisition, from asking for the lock to having it or giving up, and what can be said of the wait.
+//! Metrics, the span and the events of one acquisition.
 
 use std::fmt;
 use std::future::Future;
@@ -17,15 +17,15 @@ use crate::clock::{Clock, Instant};
 use crate::store::Store;
 use crate::types::{Claim, Error, ErrorKind, FencingToken, Grant, Holder, LockView, Name, Query};
 
-/// How long one who gives up waits for a look at who has the lock.
+/// How long a waiter that gave up spends looking up the holder.
 const LAST_LOOK: Duration = Duration::from_millis(250);
-/// A holder whose lease was not seen to be renewed for so long is said to be so: with the default TTL one renewal and a half.
+/// A lease is reported as not renewed after this time: a little more than the default renewal interval.
 const UNRENEWED: Duration = Duration::from_secs(4);
-/// Two looks at one lease see the same end if they differ by no more than that.
+/// Two readings of a lease's expiry count as equal within this tolerance.
 const SAME_END: Duration = Duration::from_millis(100);
 
 impl Observer {
-    /// An acquisition begins.
+    /// Starts observing an acquisition.
     pub(crate) fn attempt<'a>(
         self: &'a Arc<Self>,
         name: Option<&'a Name>,
@@ -64,26 +64,26 @@ impl Observer {
     }
 }
 
-/// An acquisition under way; what became of it is told when it is dropped. Where nobody listens it is nothing, until it waits.
+/// An acquisition in progress, which reports its result when dropped. Without a recorder or subscriber it
+/// does no work until it has to wait.
 #[derive(Debug)]
 pub(crate) struct Attempt<'a> {
     pub(super) observer: &'a Arc<Observer>,
-    /// If somebody counts.
+    /// Set if a recorder is installed.
     pub(super) keys: Option<Arc<Keys>>,
-    /// If somebody listens.
+    /// Set if a recorder or subscriber is installed.
     started: Option<Instant>,
     pub(super) traced: Option<Box<Traced>>,
     slow_after: Duration,
-    /// Once it waits.
+    /// Set once the acquisition waits.
     story: Mutex<Option<Box<Story>>>,
     end: End,
 }
 
-/// Where it is traced.
 #[derive(Debug)]
 pub(super) struct Traced {
     pub(super) span: Span,
-    /// What the caller was at.
+    /// The caller's span.
     pub(super) outer: Span,
 }
 
@@ -93,8 +93,8 @@ impl Traced {
     }
 }
 
-/// What is done is within a span until this is dropped. A listener that panics at the end must not cost the caller what was granted
-/// meanwhile; nor the whole process, if this is dropped because something else has panicked.
+/// An entered span that catches a subscriber's panic on exit. That panic would cost the caller a granted
+/// lock, or abort the process if it is already unwinding.
 struct Within<'a>(Option<Entered<'a>>);
 
 impl Drop for Within<'_> {
@@ -103,7 +103,7 @@ impl Drop for Within<'_> {
     }
 }
 
-/// What was seen while it waited.
+/// What a waiter has observed so far.
 #[derive(Debug)]
 struct Story {
     started: Instant,
@@ -116,17 +116,17 @@ struct Story {
     next_tell: Instant,
 }
 
-/// A holder that was seen.
 #[derive(Debug)]
 struct Seen {
     holder: Holder,
-    /// When its lease was first seen to end when it was last seen to end.
+    /// When the current value of `end` was first seen.
     steady_since: Instant,
     end: Option<Instant>,
     last: Instant,
 }
 
 impl Story {
+    /// Returns whether the holder is a new one.
     fn see(&mut self, holder: Option<&Holder>, now: Instant) -> bool {
         let Some(holder) = holder else { return false };
         let end = holder.remaining.map(|left| now.plus(left));
@@ -175,12 +175,12 @@ impl Story {
 }
 
 impl Attempt<'_> {
-    /// Whether nobody listens.
+    /// Whether there is neither a recorder nor a subscriber.
     pub(crate) fn is_silent(&self) -> bool {
         self.started.is_none()
     }
 
-    /// `work` within its span.
+    /// Runs `work` in the acquisition's span.
     pub(crate) fn within<'w, F: Future>(
         &'w self,
         mut work: Pin<&'w mut F>,
@@ -191,7 +191,7 @@ impl Attempt<'_> {
         })
     }
 
-    /// It waits: for that holder, with so many ahead of it in line, as far as is known.
+    /// Records a wait, with the holder and the number of waiters ahead if known.
     pub(crate) fn waits(&self, holder: Option<&Holder>, ahead: Option<u64>) {
         let now = self.observer.clock.now();
         let mut story = lock(&self.story);
@@ -228,7 +228,7 @@ impl Attempt<'_> {
         });
     }
 
-    /// Says in the span who is waited for.
+    /// Records the holder in `span`, and links to the holder's span if it is local.
     fn link(&self, span: &Span, holder: &Holder) {
         span.record("holder", tracing::field::display(holder));
         if let Some(token) = holder.token {
@@ -242,7 +242,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// It had the lock from a hold of this process.
+    /// Links to the local hold that passed the lock on.
     pub(crate) fn follows(&self, hold: Option<&Span>) {
         if let Some((traced, hold)) = self.traced.as_ref().zip(hold) {
             catch_panic(|| {
@@ -251,19 +251,19 @@ impl Attempt<'_> {
         }
     }
 
-    /// The store did not answer a look.
+    /// Records that the store is not replying.
     pub(crate) fn unanswered(&self) {
         if let Some(story) = &mut *lock(&self.story) {
             story.outage.get_or_insert_with(|| self.observer.clock.now());
         }
     }
 
-    /// When [`tell_if_slow`](Self::tell_if_slow) has something to tell.
+    /// When [`tell_if_slow`](Self::tell_if_slow) is next due.
     pub(crate) fn slow_at(&self) -> Instant {
         lock(&self.story).as_ref().map_or(Instant::FAR, |story| story.next_tell)
     }
 
-    /// Says, now and then, why it is not over yet.
+    /// Logs why the wait continues, each time its length has doubled.
     pub(crate) fn tell_if_slow(&self, name: &Name) {
         let now = self.observer.clock.now();
         let why = {
@@ -279,7 +279,7 @@ impl Attempt<'_> {
         });
     }
 
-    /// The store granted it.
+    /// Records a grant from the store.
     pub(crate) fn granted(&self, claim: &Claim, grant: &Grant, was_handed: bool) {
         catch_panic(|| {
             if let Some(keys) = self.keys.as_ref().filter(|_| was_handed) {
@@ -289,7 +289,7 @@ impl Attempt<'_> {
         });
     }
 
-    /// The holder before, of this process, passed it on.
+    /// Records a hand-off within the process.
     pub(crate) fn passed(&self, name: &Name, token: FencingToken) {
         catch_panic(|| {
             if let Some(keys) = &self.keys {
@@ -299,7 +299,6 @@ impl Attempt<'_> {
         });
     }
 
-    /// It has the lock.
     pub(crate) fn end_granted(&mut self, token: FencingToken) {
         self.end = End::Granted;
         if let Some(traced) = &self.traced {
@@ -309,7 +308,6 @@ impl Attempt<'_> {
         }
     }
 
-    /// It failed.
     pub(crate) fn end_failed(&mut self, error: &Error) {
         self.end = match error.kind() {
             ErrorKind::Unavailable => End::Unavailable,
@@ -324,7 +322,7 @@ impl Attempt<'_> {
         };
     }
 
-    /// Somebody else has the lock, and the patience is over: what is known of that.
+    /// Records that the lock stayed busy, and returns the explanation.
     pub(crate) fn end_busy(&mut self, name: Option<&Name>, holder: Option<Holder>) -> GaveUp {
         let story = lock(&self.story).take();
         let Some(story) = story else {
@@ -359,7 +357,7 @@ impl Drop for Attempt<'_> {
             });
         }
         if let Some(traced) = self.traced.take() {
-            // A panic here would come after the lock was granted, and before the caller has it; two at once would end the process.
+            // A panic here would lose a granted lock on its way to the caller, and a second one would abort.
             let Traced { span, outer } = *traced;
             catch_panic(|| {
                 span.record("outcome", RESULTS[end]);
@@ -371,7 +369,7 @@ impl Drop for Attempt<'_> {
     }
 }
 
-/// Why an acquisition ended without the lock: who has it, and how the wait went, if there was one.
+/// Why an acquisition did not get the lock: the holder, and a summary of the wait if there was one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GaveUp {
     pub(crate) holder: Option<Holder>,
@@ -380,7 +378,7 @@ pub(crate) struct GaveUp {
 }
 
 impl GaveUp {
-    /// `story` so far, for the holder that was told last.
+    /// `holder` defaults to the last one seen.
     fn of(story: &Story, holder: Option<Holder>, now: Instant) -> Self {
         let seen = || story.holder.as_ref().map(|seen| seen.holder.clone());
         Self { holder: holder.or_else(seen), waited: now.since(story.started), story: Some(story.text(now)) }
@@ -391,8 +389,8 @@ impl GaveUp {
         text.trim_start_matches([':', ';', ' ']).to_owned()
     }
 
-    /// All of it in words, with a fresh look at the lock if there was a wait: one round trip, 250 ms at most. Not knowing more is no
-    /// failure.
+    /// The explanation as text. After a wait it reads the lock's current state, in one round trip of at most
+    /// 250 ms, and falls back on what is known if that fails.
     pub(crate) async fn explained(self, clock: &Clock, store: &dyn Store, name: &Name) -> String {
         if self.story.is_none() {
             return self.to_string();
@@ -403,7 +401,7 @@ impl GaveUp {
         view.map_or_else(|| self.to_string(), |view| self.with(&view, clock.look().wall))
     }
 
-    /// `wall` is the wall clock now.
+    /// `wall` is the current wall-clock time.
     fn with(&self, view: &LockView, wall: Duration) -> String {
         let mut parts = vec![match &view.holder {
             Some(holder) => format!(": held by {holder}"),
@@ -422,7 +420,7 @@ impl GaveUp {
     }
 }
 
-/// As the end of a sentence.
+/// Formats as a suffix for an error message.
 impl fmt::Display for GaveUp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(holder) = &self.holder {
@@ -456,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_story_tells_of_places_hands_renewals_and_outages() {
+    fn summary_covers_position_hand_offs_renewals_and_outages() {
         let mut story = Story {
             started: at(0),
             holder: None,
@@ -484,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_up_ends_a_sentence() {
+    fn explanation_formats_as_a_message_suffix() {
         let mut gave_up = GaveUp::default();
         assert_eq!(gave_up.to_string(), "");
         gave_up.story = Some("waited 1.0s".into());

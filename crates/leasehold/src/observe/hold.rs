@@ -1,4 +1,4 @@
-//! One hold, from the grant until it is given back, passed on or dropped.
+//! Metrics and the span of one hold, from the grant until it is released, passed on or dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,18 +12,18 @@ use crate::clock::task::catch_panic;
 use crate::clock::{Clock, Instant};
 use crate::types::{ClaimId, FencingToken, Name};
 
-/// Where it is told what happens to a hold: shared with the cell of its lock.
+/// Where the events of a hold are reported. Shared with its `Cell`.
 #[derive(Debug)]
 pub(crate) struct Told {
-    /// What it counts in, chosen where it was asked for.
+    /// The metric keys that the acquisition chose.
     pub(crate) keys: Option<Arc<Keys>>,
     pub(crate) span: Option<Arc<Span>>,
-    /// Whether the gauge of what is held has it.
+    /// Whether the gauge of held locks includes this hold.
     is_held: AtomicBool,
 }
 
 impl Told {
-    /// It is not held any more: lost, or at its end.
+    /// Removes the hold from the gauge of held locks. Idempotent.
     pub(crate) fn is_over(&self) {
         if let Some(keys) = self.keys.as_ref().filter(|_| self.is_held.swap(false, Ordering::Relaxed)) {
             add(&keys.held, -1.0);
@@ -33,22 +33,22 @@ impl Told {
 
 impl Drop for Told {
     fn drop(&mut self) {
-        // Its last owner may be the keeper, and whoever listens is told of the end of the span.
+        // Closing the span calls the subscriber, possibly on the keeper's thread.
         catch_panic(|| drop(self.span.take()));
     }
 }
 
-/// A hold; its end is told when it is dropped.
+/// Measures a hold, and reports its end when dropped.
 #[derive(Debug)]
 pub(crate) struct Hold {
     told: Arc<Told>,
-    /// Since when, by which clock; if somebody listens.
+    /// The start time and its clock, if a recorder or subscriber is installed.
     since: Option<(Instant, Clock)>,
     outcome: &'static str,
     listed: Option<Listed>,
 }
 
-/// The span of a hold, and where it can be found.
+/// A hold's span, registered so that local waiters can link to it.
 #[derive(Debug)]
 struct Listed {
     span: Arc<Span>,
@@ -57,7 +57,7 @@ struct Listed {
 }
 
 impl Hold {
-    /// A hold begins with the end of `attempt`; others see its claim as `shown`.
+    /// Starts measuring the hold that `attempt` acquired. `shown` returns the claim ID that others see.
     pub(crate) fn begin(
         attempt: &Attempt<'_>,
         name: &Name,
@@ -77,19 +77,17 @@ impl Hold {
         Self { told, since, outcome: "dropped", listed }
     }
 
-    /// Where it is told of.
     pub(crate) fn told(&self) -> &Arc<Told> {
         &self.told
     }
 
-    /// Says how it ends.
     pub(crate) fn ends(&mut self, outcome: &'static str) {
         self.outcome = outcome;
     }
 }
 
 fn list(attempt: &Attempt<'_>, traced: &Traced, name: &Name, token: FencingToken, claim: ClaimId) -> Listed {
-    // Beside the acquisition and not below it: that one is over now.
+    // A sibling of the acquisition's span, not a child, because that one ends now.
     let span = tracing::info_span!(
         target: TARGET,
         parent: &traced.outer,

@@ -1,4 +1,4 @@
-//! The metrics of one store, and of one lock where locks have labels of their own.
+//! Metric keys, and the calls into the recorder.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -16,10 +16,11 @@ use super::{
 use crate::clock::Clock;
 use crate::types::{ClaimId, Escaped, Name, stable_hash};
 
-/// The longest text of a store's or a lock's label, in bytes.
+/// The maximum length of a store or lock label.
 const MOST_LABEL_BYTES: usize = 128;
 
-/// The keys of all metrics, with their labels: made once, for making one takes longer than counting.
+/// The keys of all metrics for one store and lock label. Cached, because building a key costs more than using
+/// it.
 #[derive(Debug)]
 pub(crate) struct Keys {
     pub(super) acquisitions: [Key; 12],
@@ -55,9 +56,9 @@ impl Keys {
         }
     }
 
-    /// Tells the recorder what there is to count, once: a counter that begins at 1 would not be seen to have grown.
+    /// Registers counters and gauges at zero, once. A counter that first appears as 1 shows no increase.
     fn begin(&self) {
-        // Forced: a recorder that panicked the first time is asked again.
+        // Try again if the recorder panicked the first time.
         self.is_known.call_once_force(|_| {
             metrics::with_recorder(|recorder| {
                 let counters =
@@ -87,15 +88,15 @@ fn each<const N: usize>(
     })
 }
 
-/// Makes a label of a lock's name.
+/// Maps a lock's name to its label.
 type Choose = dyn Fn(&Name) -> Option<String> + Send + Sync;
 
-/// The function that gives locks their labels, and those that it gave.
+/// The user's label function, and the labels that it has returned.
 struct Labels {
     choose: Box<Choose>,
     most: usize,
     known: Mutex<HashMap<String, Arc<Keys>>>,
-    /// Told once that `choose` panicked.
+    /// A panic in `choose` is logged once.
     panicked: Once,
     others: Arc<Keys>,
 }
@@ -106,22 +107,20 @@ impl fmt::Debug for Labels {
     }
 }
 
-/// What is told of the locks of one store.
+/// Reports metrics and events for the locks of one store.
 #[derive(Debug)]
 pub(crate) struct Observer {
-    /// That of the locks.
     pub(super) clock: Clock,
     /// Without secrets.
     pub(super) location: Arc<str>,
     plain: Arc<Keys>,
     labels: OnceLock<Labels>,
-    /// The spans of what this process holds, by the claim as others see it; only while somebody listens. Shared, for copying a span
-    /// calls whoever listens.
+    /// The spans of this process's traced holds, by the claim ID that others see. In an `Arc`, because
+    /// cloning a span calls the subscriber.
     holds: Mutex<HashMap<ClaimId, Arc<Span>>>,
 }
 
 impl Observer {
-    /// For the store at `location`, whose locks go by `clock`.
     pub(crate) fn new(clock: Clock, location: Arc<str>) -> Self {
         describe();
         Self {
@@ -133,7 +132,7 @@ impl Observer {
         }
     }
 
-    /// Labels locks as `choose` says, with `most` different labels. The first call counts.
+    /// Labels locks with `choose`, up to `most` distinct values. Only the first call has an effect.
     pub(crate) fn label(
         &self,
         most: usize,
@@ -145,7 +144,7 @@ impl Observer {
         let _ = self.labels.set(labels);
     }
 
-    /// The metrics that the lock `name` counts in. Calls the user's function for labels: for the caller's thread only.
+    /// The keys for the lock `name`. Runs the user's label function, so call it only on the user's thread.
     pub(crate) fn keys(&self, name: Option<&Name>) -> Arc<Keys> {
         let keys = self.chosen(name);
         keys.begin();
@@ -154,7 +153,7 @@ impl Observer {
 
     fn chosen(&self, name: Option<&Name>) -> Arc<Keys> {
         let Some((labels, name)) = self.labels.get().zip(name) else { return self.plain.clone() };
-        // Outside of the lock, for it is the user's, and may panic: what is counted is no reason not to get a lock.
+        // User code runs outside the mutex, and its panic must not fail the acquisition.
         let label = match catch_unwind(AssertUnwindSafe(|| (labels.choose)(name))) {
             Ok(Some(label)) => label,
             Ok(None) => return self.plain.clone(),
@@ -178,14 +177,14 @@ impl Observer {
         keys
     }
 
-    /// What counts where nobody had chosen a label: an acquisition from before there was a recorder.
+    /// The keys for a lock that was acquired before the recorder was installed.
     pub(super) fn unchosen(&self) -> &Keys {
         let keys = self.labels.get().map_or(&self.plain, |labels| &labels.others);
         keys.begin();
         keys
     }
 
-    /// The span of the hold of `claim`, if it is of this process and somebody listens.
+    /// The span of `claim`'s hold, if it is local and traced.
     pub(super) fn hold(&self, claim: ClaimId) -> Option<Arc<Span>> {
         lock(&self.holds).get(&claim).cloned()
     }
@@ -195,7 +194,7 @@ impl Observer {
         drop(before);
     }
 
-    /// Forgets the hold, unless the claim was passed on and is another's by now.
+    /// Unregisters the span, unless the claim's next holder has already replaced it.
     pub(super) fn end_hold(&self, claim: ClaimId, span: &Arc<Span>) {
         let mut holds = lock(&self.holds);
         if holds.get(&claim).is_some_and(|listed| Arc::ptr_eq(listed, span)) {
@@ -204,12 +203,11 @@ impl Observer {
     }
 }
 
-/// Locks a mutex whoever panicked with it: what is in it is whole at any time.
+/// Locks a mutex, ignoring poisoning: the protected states are always consistent.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// What kind of store a location is of: its scheme.
 fn kind(location: &str) -> &str {
     let end = location.find(|c: char| !c.is_ascii_alphanumeric() && !"+-.".contains(c));
     match &location[..end.unwrap_or(location.len()).min(MOST_LABEL_BYTES)] {
@@ -230,7 +228,7 @@ pub(super) fn printable(label: &str) -> String {
     text
 }
 
-/// Tells the recorder, if there is one, what the metrics mean.
+/// Sends units and help texts to the recorder.
 fn describe() {
     metrics::with_recorder(|recorder| {
         for metric in METRICS {
@@ -254,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kind_of_a_store_is_its_scheme_and_no_more() {
+    fn store_label_is_only_the_scheme() {
         for (location, expected) in [
             ("redis+sentinel://a,b/master", "redis+sentinel"),
             ("sqlite:/path", "sqlite"),
@@ -267,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_bounded_printable_and_the_rest_is_other() {
+    fn labels_are_escaped_truncated_and_limited_in_number() {
         let observer = Observer::new(Clock::default(), Arc::from("memory:"));
         assert_eq!(label(&observer, "a"), None);
         observer.label(2, |name| {
@@ -281,11 +279,11 @@ mod tests {
         {
             assert_eq!(label(&observer, name).as_deref(), expected, "{name}");
         }
-        // What is cut stays apart.
+        // Truncated labels stay distinct.
         let (one, two) = (printable(&"é".repeat(200)), printable(&"é".repeat(201)));
         assert!(one != two && one.len() <= MOST_LABEL_BYTES && one.starts_with("éé"), "{one} {two}");
         assert_eq!(printable(&"x".repeat(MOST_LABEL_BYTES)), "x".repeat(MOST_LABEL_BYTES));
-        // The first function counts.
+        // The first function stays in effect.
         observer.label(9, |_| Some("late".into()));
         assert_eq!(label(&observer, "a").as_deref(), Some("a"));
     }

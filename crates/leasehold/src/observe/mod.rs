@@ -1,32 +1,32 @@
-//! What is told of locks to whoever listens: metrics by the [`metrics`] facade, spans and events by [`tracing`], all under
-//! fixed names. Nothing is exported from here; a program that installs no recorder and no subscriber pays next to nothing.
+//! Metrics through the [`metrics`] facade, and spans and events through [`tracing`], all with stable names.
+//! This crate has no exporter. Without a recorder or subscriber the cost is negligible.
 //!
-//! Metrics are those of [`METRICS`], each with the label [`STORE_LABEL`] (`redis`, `sqlite`, ..: the scheme of the store's
-//! URL, never the URL), and with [`LOCK_LABEL`] only if [`Locks::metric_labels`](crate::Locks::metric_labels) was given. Install the
-//! recorder before the store is connected: gauges count from then on, and descriptions are given then. A recorder whose type has
-//! no field at all (its size is zero) cannot be told from none, and is taken for none.
+//! [`METRICS`] lists the metrics. Each has the label [`STORE_LABEL`] (the URL's scheme, such as `redis`,
+//! never the URL), and [`LOCK_LABEL`] if [`Locks::metric_labels`](crate::Locks::metric_labels) is set.
+//! Install the recorder before connecting, which is when metrics are described and gauges start counting. A
+//! zero-sized recorder is indistinguishable from none, and is ignored.
 //!
-//! Spans and events have the target [`TARGET`]. Names in them are safe to print, and no password is ever in one.
+//! Spans and events have the target [`TARGET`]. Names in them are escaped, and they never contain passwords.
 //!
 //! | span or event | level | fields |
 //! |---|---|---|
-//! | span [`ACQUIRE_SPAN`]: from asking for a lock to having it, or giving up | info | `store`, `lock`, `ttl_ms`, `waits`; `outcome` (as the label `result`), `waited_ms`; `token` if it was granted; if it was waited for `position` (0: the next in line), `holder`, `holder_token`, `holder_claim` |
-//! | span [`HOLD_SPAN`]: from the grant until it was given back, passed on or dropped | info | `store`, `lock`, `claim`, `token`; `outcome`, `held_ms` |
-//! | `acquired` | debug | `lock`, `claim`, `token`, `handed` (by who had it before) |
+//! | span [`ACQUIRE_SPAN`]: from asking for a lock to having it, or giving up | info | `store`, `lock`, `ttl_ms`, `waits`; `outcome` (as the label `result`), `waited_ms`; `token` if granted; after a wait `position` (0: first in the queue), `holder`, `holder_token`, `holder_claim` |
+//! | span [`HOLD_SPAN`]: from the grant until it is released, passed on or dropped | info | `store`, `lock`, `claim`, `token`; `outcome`, `held_ms` |
+//! | `acquired` | debug | `lock`, `claim`, `token`, `handed` (true for a hand-off) |
 //! | `passed on within the process` | debug | `lock`, `token` |
-//! | `still waiting` (after 10 s, then at twice the time, and so on) | info | `lock`, `waited_ms`, `why`: who holds it and where the waiter stands |
+//! | `still waiting` (after 10 s, then whenever the wait has doubled) | info | `lock`, `waited_ms`, `why`: the holder and the waiter's position |
 //! | `gave up waiting` | info | `lock`, `waited_ms`, `why` |
 //! | `released` | debug | `lock`, `claim`, `token`, `answer` |
-//! | `withdrawn`: given up before it was known to be granted | debug | `lock`, `claim`, `answer` |
+//! | `withdrawn`: cancelled before any grant was seen | debug | `lock`, `claim`, `answer` |
 //! | `could not release; it ends by its TTL` | warn | `lock`, `claim` |
-//! | `renewed late`: less than half of what was granted before (`ttl_ms`) was left at the answer, not where the maximum hold ends the lease | warn | `lock`, `token`, `margin_ms`, `ttl_ms` |
+//! | `renewed late`: less than half of the previous lease (`ttl_ms`) was left, unless the maximum hold caps it | warn | `lock`, `token`, `margin_ms`, `ttl_ms` |
 //! | `renewal failed, trying again` | warn | `lock`, `token`, `margin_ms`, `error` |
 //! | `lock lost` | warn | `lock`, `token`, `loss` |
 //! | `the function for labels of locks panicked` (once; such locks are counted as `other`) | warn | `lock` |
 //!
-//! A span [`ACQUIRE_SPAN`] follows from (`follows_from`) the span [`HOLD_SPAN`] of whoever it waited for, if that is in this process; else its
-//! fields `holder_token` and `holder_claim` are those of the span [`HOLD_SPAN`] over there. Stores log what they do besides, under targets of their own
-//! (`leasehold::stores::..`) and without a promise to keep it.
+//! An [`ACQUIRE_SPAN`] `follows_from` the [`HOLD_SPAN`] it waited for, if that is in this process. Otherwise
+//! its fields `holder_token` and `holder_claim` match the [`HOLD_SPAN`] in the other process. Stores log
+//! further events under `leasehold::stores::..`; those are not stable.
 
 mod attempt;
 mod hold;
@@ -52,40 +52,40 @@ pub const HOLD_SPAN: &str = "leasehold.hold";
 
 /// The label of every metric: the scheme of the store's URL.
 pub const STORE_LABEL: &str = "store";
-/// The label that [`Locks::metric_labels`](crate::Locks::metric_labels) gives.
+/// The label that [`Locks::metric_labels`](crate::Locks::metric_labels) adds.
 pub const LOCK_LABEL: &str = "lock";
-/// What [`LOCK_LABEL`] is of locks for which there was no room any more.
+/// The value of [`LOCK_LABEL`] for locks beyond the limit on distinct values.
 pub const OTHER_LOCKS: &str = "other";
 
-/// Acquisitions that have ended, by `result`.
+/// Finished acquisitions, by `result`.
 pub const ACQUISITIONS: &str = "leasehold_acquisitions_total";
-/// From asking for a lock to the end of the acquisition, by `result`.
+/// The duration of acquisitions, by `result`.
 pub const WAIT: &str = "leasehold_wait_seconds";
-/// From the grant to the end of a hold.
+/// The duration of holds.
 pub const HOLD: &str = "leasehold_hold_seconds";
-/// Answers to renewals, by `result`.
+/// Renewals, by `result`.
 pub const RENEWALS: &str = "leasehold_renewals_total";
-/// How much of the lease was left when the answer to a renewal came.
+/// How much of the lease was left when a renewal was confirmed.
 pub const RENEWAL_MARGIN: &str = "leasehold_renewal_margin_seconds";
 /// Locks lost, by `reason`.
 pub const LOST: &str = "leasehold_lost_total";
-/// Answers to releases, by `result`.
+/// Releases, by `result`.
 pub const RELEASES: &str = "leasehold_releases_total";
-/// Locks had from the holder before without asking for them again, by who passed them on: `by`.
+/// Locks received from the previous holder without a new request. The label `by` is `store` or `process`.
 pub const HAND_OFFS: &str = "leasehold_handoffs_total";
-/// Acquisitions under way that found the lock held.
+/// Acquisitions currently waiting for a busy lock.
 pub const WAITERS: &str = "leasehold_waiters";
-/// Locks held: granted, not given back, and not known to be lost.
+/// Locks held: granted, not released, and not known to be lost.
 pub const HELD: &str = "leasehold_held";
 
-/// Bounds for the buckets of all histograms, in seconds: from a round trip to a long run, and close together about the usual TTLs. The
-/// dashboard and the alerts are made for them, and the command uses them.
+/// Bucket bounds for all histograms, in seconds. They range from a round trip to a long job, and are densest
+/// around common TTLs. The command, the dashboard and the alerts use them.
 pub const BUCKETS: &[f64] = &[
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 15.0, 20.0, 25.0, 30.0,
     60.0, 120.0, 300.0, 900.0, 3600.0, 14400.0, 86400.0,
 ];
 
-/// What a metric measures.
+/// The type of a metric.
 ///
 /// ```
 /// use leasehold::observe::{Kind, METRICS};
@@ -97,15 +97,15 @@ pub const BUCKETS: &[f64] = &[
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Kind {
-    /// It counts, and only grows.
+    /// A count that only grows.
     Counter,
     /// A number that goes up and down.
     Gauge,
-    /// Seconds, spread over buckets.
+    /// A distribution of durations, in seconds.
     Histogram,
 }
 
-/// One metric, as documentation and dashboards may rely on it.
+/// The stable description of a metric.
 ///
 /// ```
 /// let lost = leasehold::observe::METRICS.iter().find(|metric| metric.name == leasehold::observe::LOST).unwrap();
@@ -115,13 +115,13 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Metric {
-    /// Its name.
+    /// The metric's name.
     pub name: &'static str,
-    /// What it measures.
+    /// The metric's type.
     pub kind: Kind,
-    /// Its label besides [`STORE_LABEL`] and [`LOCK_LABEL`], with all values that it can have.
+    /// The label besides [`STORE_LABEL`] and [`LOCK_LABEL`], with all its possible values.
     pub label: Option<(&'static str, &'static [&'static str])>,
-    /// What it means.
+    /// The help text.
     pub help: &'static str,
 }
 
@@ -147,14 +147,14 @@ const REASONS: [&str; 3] = ["expired", "removed", "max_hold"];
 const BY: &str = "by";
 const HANDERS: [&str; 2] = ["store", "process"];
 
-/// Everything that is counted and measured.
+/// All metrics.
 pub const METRICS: &[Metric] = &[
     Metric {
         name: ACQUISITIONS,
         kind: Kind::Counter,
         label: Some((RESULT, &RESULTS)),
-        help: "Acquisitions that have ended. busy: held, and it was not to be waited for; timeout: the time or the policy ended \
-               first; cancelled: the caller went away; else granted, or the kind of error",
+        help: "Finished acquisitions. busy: held, and the caller did not wait; timeout: the time or the retry \
+               policy ran out; cancelled: the caller went away; otherwise granted, or the kind of error",
     },
     Metric {
         name: WAIT,
@@ -172,50 +172,51 @@ pub const METRICS: &[Metric] = &[
         name: RENEWALS,
         kind: Kind::Counter,
         label: Some((RESULT, &RENEWED)),
-        help: "Answers to renewals and extensions. failed: no answer, or an error; it is tried again inside the lease",
+        help: "Renewals and extensions. failed: no reply or an error; retried while the lease lasts",
     },
     Metric {
         name: RENEWAL_MARGIN,
         kind: Kind::Histogram,
         label: None,
-        help: "Seconds of the lease that were left when a renewal was answered, before it counted; not where the maximum hold \
-               ends the lease",
+        help: "Seconds left of the old lease when a renewal was confirmed, except for leases capped by the \
+               maximum hold",
     },
     Metric {
         name: LOST,
         kind: Kind::Counter,
         label: Some((REASON, &REASONS)),
-        help: "Locks lost while they were held. expired: no renewal was confirmed in time; removed: the store no longer has it \
-               under this claim; max_hold: the maximum hold was reached",
+        help: "Locks lost while held. expired: no renewal was confirmed in time; removed: the store no \
+               longer has the claim; max_hold: the maximum hold was reached",
     },
     Metric {
         name: RELEASES,
         kind: Kind::Counter,
         label: Some((RESULT, &RELEASED)),
-        help: "Releases that have ended. not_held and held_by_other: it had been lost; failed: not confirmed, and it ends by its TTL",
+        help: "Finished releases. not_held and held_by_other: the lock was already lost; failed: not \
+               confirmed, so the lock is left to expire",
     },
     Metric {
         name: HAND_OFFS,
         kind: Kind::Counter,
         label: Some((BY, &HANDERS)),
-        help: "Grants that were handed over by the holder before: by the store to the next in line, or within the process",
+        help: "Locks received from the previous holder, through the store's queue or within the process",
     },
     Metric {
         name: WAITERS,
         kind: Kind::Gauge,
         label: None,
-        help: "Acquisitions under way that found the lock held",
+        help: "Acquisitions currently waiting for a busy lock",
     },
     Metric {
         name: HELD,
         kind: Kind::Gauge,
         label: None,
-        help: "Locks that this process holds: granted, not given back, and not known to be lost",
+        help: "Locks that this process holds: granted, not released, and not known to be lost",
     },
 ];
 
-/// The value of the label [`LOCK_LABEL`] for a text that a lock is labelled with: safe to print, and of 128 bytes at most. What is
-/// longer is cut and ends in `~` and a hash of all of it, so that two long names stay two, and each is the same everywhere.
+/// Converts `text` to a value of [`LOCK_LABEL`]: escaped, and at most 128 bytes. Longer text is truncated and
+/// ends in `~` and a stable hash, so that different names keep different values.
 ///
 /// ```
 /// use leasehold::observe::lock_label;
@@ -226,7 +227,7 @@ pub fn lock_label(text: &str) -> String {
     keys::printable(text)
 }
 
-/// How an acquisition ended: a place in [`RESULTS`].
+/// How an acquisition ended, as an index into [`RESULTS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     Granted,
@@ -245,9 +246,9 @@ enum End {
 
 static METADATA: Metadata<'static> = Metadata::new(TARGET, Level::INFO, Some(TARGET));
 
-// Keys are made once: registering anew each time finds a recorder that was installed late, and costs little where there is none.
+// Metrics are registered on every use. That picks up a recorder installed late, and is cheap without one.
 
-/// Whether a recorder is installed. The one that stands for none has no state, and nothing else tells it apart.
+/// Whether a recorder is installed. The no-op recorder can be recognised only by its size of zero.
 fn is_listening() -> bool {
     metrics::with_recorder(|recorder| size_of_val(recorder) > 0)
 }
@@ -268,7 +269,8 @@ fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Who tells: a lock as held, the metrics that its hold counts in, if they are known, and the span of its hold.
+/// Reports the renewals and the loss of a hold. Do not use it with a mutex locked: a subscriber may use the
+/// guard.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Teller<'a> {
     pub(crate) observer: &'a Observer,
@@ -279,7 +281,7 @@ pub(crate) struct Teller<'a> {
 }
 
 impl Teller<'_> {
-    /// A renewal was answered, or not, when `margin` of the lease was left. Not to be called under a lock.
+    /// Reports a renewal that finished with `margin` of the lease left.
     pub(crate) fn renewal(self, answer: Result<&Renewal, &Error>, margin: Margin) {
         let Self { observer, keys, span, name, token } = self;
         let place = match answer {
@@ -305,7 +307,6 @@ impl Teller<'_> {
         }
     }
 
-    /// It is lost. Not to be called under a lock: whoever listens may look at the guard.
     pub(crate) fn loss(self, loss: Loss) {
         let Self { observer, keys, span, name, token } = self;
         let place = match loss {
@@ -325,15 +326,15 @@ impl Observer {
         is_listening() || catch_panic(is_logged).unwrap_or(true)
     }
 
-    /// Has something counted, if somebody counts: with those `keys` that the caller's acquisition had chosen. The function for labels is
-    /// the user's, and is never called here: this may be the keeper's thread.
+    /// Calls `count` with the keys that the acquisition chose, if a recorder is installed. Never calls the
+    /// user's label function, because this may be the keeper's thread.
     fn counted(&self, keys: Option<&Keys>, count: impl FnOnce(&Keys)) {
         if is_listening() {
             catch_panic(|| count(keys.unwrap_or_else(|| self.unchosen())));
         }
     }
 
-    /// A release of what `held` held with `token` was answered; `keys`: what its hold counted in.
+    /// Reports the reply to a release.
     pub(crate) fn released(
         &self,
         held: &Held,
@@ -355,16 +356,16 @@ impl Observer {
         });
     }
 
-    /// A release in the background failed, and is tried again.
+    /// Reports a failed background release that will be retried.
     pub(crate) fn release_failed(held: &Held, error: &Error) {
         catch_panic(
             || tracing::debug!(lock = %held.name, claim = %held.id, %error, "release failed, trying again"),
         );
     }
 
-    /// What `held` may have held was released after a drop, or could not be.
+    /// Reports the end of a background release: its reply, or `None` if it was abandoned.
     pub(crate) fn released_behind(&self, held: &Held, keys: Option<&Keys>, answer: Option<Released>) {
-        // Without a token it was given up before it was known to be granted.
+        // A claim without a token was cancelled before any grant was seen.
         match (held.token, answer) {
             (Some(token), Some(answer)) => self.released(held, keys, token, answer, true),
             (None, Some(answer)) => {
@@ -389,7 +390,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_end_has_its_word() {
+    fn outcomes_index_their_label_values() {
         let ends = [
             End::Granted,
             End::Busy,

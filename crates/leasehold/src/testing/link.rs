@@ -1,4 +1,4 @@
-//! The way from one process of a test to the store, which can be cut, and on which nothing goes while the process is stopped.
+//! A simulated process's connection to the store. It can be cut, and stalls while the process is paused.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +29,7 @@ impl Link {
         self.is_down.load(Ordering::SeqCst) || self.is_cut_off.load(Ordering::SeqCst)
     }
 
-    /// Waits until the process runs, and fails if the way is cut.
+    /// Waits until the process is running, and fails if the connection is cut.
     async fn pass(&self) -> Result<()> {
         self.clock.runs_again().await;
         if self.is_cut() {
@@ -50,7 +50,7 @@ impl Store for Link {
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         self.clock.runs().await;
         let woken = self.store.wait_for_grant(ticket).await;
-        // A message that comes to a process that is stopped is read when it goes on.
+        // A paused process reads the message when it resumes.
         self.clock.runs().await;
         if self.is_cut() { Woken::Look } else { woken }
     }
@@ -77,7 +77,7 @@ impl Store for Link {
         self.store.inspect(query).await
     }
 
-    /// Once the world has ended nothing is in the way any more: what is to be released is tried again.
+    /// Resolves when the world ends, which clears all faults, so that pending releases are retried.
     async fn revalidation_needed(&self) {
         let _ended = self.world.clone().changed().await;
     }

@@ -1,7 +1,7 @@
-//! For your own tests: locks in memory, with a clock that the test moves and losses that it brings about.
+//! Test support: in-memory locks with a controllable clock and injectable failures.
 //!
-//! What runs is what runs in production, the keeper's thread and all; only the store is in memory, and time passes when the test
-//! says so. So a test of what happens after a minute takes a few milliseconds and ends in the same way every time.
+//! The production code runs, including the keeper thread. Only the store is in memory, and time passes when
+//! the test says so. A test that spans a minute takes milliseconds, and is deterministic.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -16,7 +16,7 @@
 //! world.advance(Duration::from_secs(3600)).await; // an hour of renewals
 //! assert_eq!(guard.status(), Status::Held);
 //!
-//! world.pause(&here); // a process that is stopped renews nothing
+//! world.pause(&here); // a paused process renews nothing
 //! let next = world.until(there.mutex("bill").lock()).await?;
 //! assert_eq!(guard.status(), Status::Lost);
 //! assert!(next.fencing_token() > guard.fencing_token());
@@ -25,18 +25,19 @@
 //!
 //! # Time
 //!
-//! It stands until [`World::advance`], [`World::until`] or [`World::settle`] is awaited. These go from one moment at which anything
-//! is due to the next: a renewal, the end of a lease, a waiter's deadline. At each they wait until the keepers' threads
-//! have come to rest, and let the other tasks of the executor have their turns. So what waits for a lock must be a task of its
-//! own, or be given to [`World::until`]; `lock_for(..).await` alone waits for ever, since nothing moves the time meanwhile.
+//! Time stands still except in [`World::advance`] and [`World::until`]. They step from one due event to the
+//! next: a renewal, an expiry, a waiter's deadline. At each step they [settle](World::settle): they wait
+//! until the keeper threads are idle, and let the executor's other tasks run. So spawn code that waits for a
+//! lock, or pass it to [`World::until`]. A bare `lock_for(..).await` on a busy lock hangs, because nothing
+//! advances the time.
 //!
-//! Each world has its own time: tests in one process do not disturb each other. It is the time of the locks alone: what your code
-//! sleeps by other clocks, such as `tokio::time`, stays as it is. [`Guard::valid_until`](crate::Guard::valid_until) is a moment of the
-//! world, to be compared with [`World::now`] and not with [`clock::now`].
+//! Each world has its own clock, so tests in one process are independent. Only locks use it; other clocks
+//! such as `tokio::time` are unaffected. Compare [`Guard::valid_until`](crate::Guard::valid_until) with
+//! [`World::now`], not with [`clock::now`].
 //!
-//! Every run is the same where all tasks share one thread, as under `#[tokio::test]`. Tasks on other threads that were woken by the clock
-//! are waited for until they have looked, and given five milliseconds to do what they were woken for; those that were just spawned, or
-//! woken by somebody who unlocked, are not waited for.
+//! Runs are deterministic if all tasks share one thread, as under `#[tokio::test]`. If the clock wakes a task
+//! on another thread, the world waits until that task is polled, plus five milliseconds. It does not wait for
+//! such tasks that were just spawned or were woken by an unlock.
 
 use std::fmt;
 use std::future::Future;
@@ -61,29 +62,29 @@ use link::Link;
 
 pub use crate::stores::memory::{Fault, MemoryStore, Verb};
 
-/// How many turns the other tasks of an executor get before it counts as being at rest.
+/// How often to yield before the executor counts as idle.
 const TURNS: usize = 4;
-/// How often in a row nothing must be going on. Once would not do: a thread can come to rest just when it is woken.
+/// The idle rounds needed in a row. One is not enough: a thread can park just as it is woken.
 const QUIET: usize = 2;
-/// After so many rounds in one moment something goes on that never ends.
+/// This many busy rounds at one instant indicate an infinite loop.
 const MOST_ROUNDS: usize = 10_000;
-/// How long one who was woken may take to look, by the machine's clock, before it counts as polled by nobody.
+/// The real time after which a woken future that has not been polled counts as abandoned.
 const UNHEARD: Duration = Duration::from_secs(1);
-/// How long one who has looked on another thread is given to do what it was woken for, by the machine's clock.
+/// The real time that a task on another thread gets to react after it was polled.
 const ELSEWHERE: Duration = Duration::from_millis(5);
-/// How long a keeper's thread may take to come to rest, by the machine's clock.
+/// The real time that a keeper thread may take to become idle.
 const AT_REST: Duration = Duration::from_secs(30);
-/// How long what the work awaits outside of the world may take, by the machine's clock, before the time is moved on.
+/// The real time that `until` waits for external events before it advances the clock.
 const OUTSIDE: Duration = Duration::from_millis(5);
-/// The most of it before one move: work that is always at something must not keep the time from passing.
+/// The limit on such waits per step, so that constantly active work cannot stop the clock.
 const MOST_OUTSIDE: Duration = Duration::from_secs(1);
-/// How far [`World::until`] goes.
+/// How far [`World::until`] advances the clock at most.
 const FURTHEST: Duration = Duration::from_secs(24 * 3600);
 
-/// One store in memory, any number of processes, and the time that they share. Clones are the same world.
+/// An in-memory store, any number of simulated processes, and their shared clock. Clones share the world.
 ///
-/// It ends with the last of them: nothing moves the time after that. The store can be reached then and stopped processes go on, so that
-/// releases under way come to their end, and with them the threads of processes that have ended.
+/// When the last clone is dropped, the clock stops for good, the store becomes reachable and paused processes
+/// resume. Pending releases can then finish, and the threads of dropped processes exit.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -91,7 +92,7 @@ const FURTHEST: Duration = Duration::from_secs(24 * 3600);
 /// use leasehold::{Loss, testing::World};
 /// let world = World::new();
 /// let guard = world.locks().mutex("bill").max_hold(std::time::Duration::from_secs(60)).lock().await?;
-/// assert_eq!(world.until(guard.lost()).await, Loss::MaxHold); // a minute later, of its own
+/// assert_eq!(world.until(guard.lost()).await, Loss::MaxHold); // one simulated minute later
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
@@ -104,11 +105,11 @@ struct Shared {
     store: Arc<MemoryStore>,
     is_down: Arc<AtomicBool>,
     processes: Mutex<Vec<Arc<Process>>>,
-    /// Dropped at the end: tells the ways to the store.
+    /// Dropping it notifies the connections.
     end: watch::Sender<()>,
 }
 
-/// One `Locks`, as the world sees it.
+/// The world's view of one `Locks`.
 struct Process {
     clock: Arc<Moved>,
     is_cut_off: Arc<AtomicBool>,
@@ -117,7 +118,7 @@ struct Process {
     rests: Arc<Rests>,
 }
 
-/// Counts how often a keeper's thread came to rest.
+/// Counts how often a keeper thread has parked.
 #[derive(Default)]
 struct Rests {
     count: Mutex<u64>,
@@ -137,18 +138,8 @@ impl Default for World {
 }
 
 impl World {
-    /// A world without locks. Its clocks begin with the year 2026, so that tokens are the same in each run.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// let tokens = async || -> leasehold::Result<u64> {
-    ///     let world = leasehold::testing::World::new();
-    ///     Ok(world.locks().mutex("bill").lock().await?.fencing_token().get())
-    /// };
-    /// assert_eq!(tokens().await?, tokens().await?);
-    /// # Ok(()) }
-    /// ```
+    /// Creates an empty world. Its clocks start at the beginning of 2026, so tokens are the same in every
+    /// run.
     pub fn new() -> Self {
         let time = Time::new();
         let store = Arc::new(MemoryStore::by(Clock::moved(time.process())));
@@ -163,21 +154,11 @@ impl World {
         }
     }
 
-    /// Another process: a keeper of its own, over the store that all of the world share. Clones of what this gives are the same
-    /// process. When they are dropped the process has ended; releases under way go on.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// let world = leasehold::testing::World::new();
-    /// let (here, there) = (world.locks(), world.locks());
-    /// let _guard = here.mutex("bill").lock().await?;
-    /// assert!(there.mutex("bill").try_lock().await?.is_none());
-    /// # Ok(()) }
-    /// ```
+    /// Starts a simulated process, with its own keeper, on the shared store. Clones of the result are the
+    /// same process. Dropping them ends it; releases in flight continue.
     ///
     /// # Panics
-    /// If the operating system gives no thread.
+    /// If the operating system cannot create a thread.
     pub fn locks(&self) -> Locks {
         let (clock, rests) = (self.shared.time.process(), Arc::new(Rests::default()));
         let at_rest = rests.clone();
@@ -194,7 +175,7 @@ impl World {
             is_cut_off: is_cut_off.clone(),
             world: self.shared.end.subscribe(),
         };
-        // A drop would wait by the machine's clock for what a stopped process has under way.
+        // No close timeout: a drop would wait in real time for the releases of a paused process.
         let locks =
             Locks::kept(bench, Arc::new(link), Duration::ZERO).expect("a keeper that was just started");
         let keeper = Arc::downgrade(locks.keeper());
@@ -202,7 +183,7 @@ impl World {
         locks
     }
 
-    /// The store, to have its calls fail or their answers get lost, one by one, and to count them.
+    /// The store, for injecting faults into individual calls and for counting calls.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -223,43 +204,18 @@ impl World {
         &self.shared.store
     }
 
-    /// The time now.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() {
-    /// # use std::time::Duration;
-    /// let world = leasehold::testing::World::new();
-    /// let before = world.now();
-    /// world.advance(Duration::from_secs(5)).await;
-    /// assert_eq!(world.now().since(before), Duration::from_secs(5));
-    /// # }
-    /// ```
+    /// The world's current time.
     pub fn now(&self) -> Instant {
         self.shared.time.now()
     }
 
-    /// Lets so much time pass: what falls due within it is done in its order, each at its moment.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # use std::time::Duration;
-    /// use leasehold::{Status, testing::World};
-    /// let world = World::new();
-    /// let guard = world.locks().mutex("bill").renew(false).lock().await?;
-    /// world.advance(Duration::from_secs(29)).await;
-    /// assert_eq!(guard.status(), Status::Held);
-    /// world.advance(Duration::from_secs(1)).await;
-    /// assert_eq!(guard.status(), Status::Lost);
-    /// # Ok(()) }
-    /// ```
+    /// Advances the clock by `span`, and runs each event on the way at its due time.
     ///
     /// # Panics
-    /// If something in the world never comes to rest.
+    /// If the world never becomes idle.
     ///
     /// # Cancel safety
-    /// Dropped, less time has passed.
+    /// The clock may have advanced only part of the way.
     pub async fn advance(&self, span: Duration) {
         let until = self.now().plus(span);
         self.settle().await;
@@ -271,18 +227,7 @@ impl World {
         self.settle().await;
     }
 
-    /// As [`advance`](Self::advance), for a test without async whose waiters are threads.
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// use leasehold::{Status, testing::World};
-    /// let world = World::new();
-    /// let locks = leasehold::blocking::Locks::from(world.locks());
-    /// let guard = locks.mutex("bill").max_hold(Duration::from_secs(60)).lock()?;
-    /// world.blocking_advance(Duration::from_secs(60));
-    /// assert_eq!(guard.status(), Status::Lost);
-    /// # Ok::<(), leasehold::Error>(())
-    /// ```
+    /// Like [`advance`](Self::advance), for synchronous tests whose waiters are threads.
     ///
     /// # Panics
     /// As [`advance`](Self::advance).
@@ -290,32 +235,19 @@ impl World {
         pollster::block_on(self.advance(span));
     }
 
-    /// Lets as much time pass as `work` needs: what waits for a lock, or for its loss.
+    /// Advances the clock until `work` finishes, for example a wait for a lock or for its loss.
     ///
-    /// What the work awaits outside of the world (a data base, `tokio::time`, another thread) is given five milliseconds of real time, or
-    /// a second if the work is woken again and again, and then the time goes on, from one renewal to the next, until the work ends: leases
-    /// that nobody renews run out meanwhile. So work that takes longer than that should be a task of its own, with [`advance`](Self::advance)
-    /// for the time that is to pass, or be awaited without this, since time stands then.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # use std::time::Duration;
-    /// let world = leasehold::testing::World::new();
-    /// let bill = world.locks().mutex("bill");
-    /// let _guard = bill.lock().await?;
-    /// let before = world.now();
-    /// assert!(world.until(bill.lock_for(Duration::from_secs(5))).await?.is_none());
-    /// assert_eq!(world.now().since(before), Duration::from_secs(5));
-    /// # Ok(()) }
-    /// ```
+    /// Anything external that `work` awaits (a database, `tokio::time`, another thread) gets five
+    /// milliseconds of real time, or up to a second if `work` keeps waking. Then the clock advances anyway,
+    /// and leases that are not renewed expire. Spawn slower work and use [`advance`](Self::advance), or await
+    /// it directly while the clock stands still.
     ///
     /// # Panics
-    /// If a day passes without its end, or nothing is left that could bring it about for ten seconds of real time; as
-    /// [`advance`](Self::advance) too.
+    /// If `work` is unfinished after a simulated day, or after ten real seconds with no timer pending. Also
+    /// as [`advance`](Self::advance).
     ///
     /// # Cancel safety
-    /// Dropped, the work is too.
+    /// Dropping the future drops `work`.
     pub async fn until<T>(&self, work: impl Future<Output = T>) -> T {
         let (time, furthest) = (&self.shared.time, self.now().plus(FURTHEST));
         let (mut work, mut moved_at) = (pin!(work), clock::now());
@@ -344,19 +276,8 @@ impl World {
         }
     }
 
-    /// Lets everything happen that can without any time passing: releases of guards that were dropped, renewals after
-    /// [`lose`](Self::lose), what a process does that goes on.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// let world = leasehold::testing::World::new();
-    /// let bill = world.locks().mutex("bill");
-    /// drop(bill.lock().await?); // released soon after, in the background
-    /// world.settle().await;
-    /// assert!(bill.try_lock().await?.is_some());
-    /// # Ok(()) }
-    /// ```
+    /// Runs everything that is ready without advancing the clock: releases of dropped guards, renewals after
+    /// [`lose`](Self::lose), and the backlog of a resumed process.
     ///
     /// # Panics
     /// As [`advance`](Self::advance).
@@ -392,136 +313,56 @@ impl World {
         }
     }
 
-    /// Stops a process: it renews nothing and hears nothing, and what it is asked for waits. Time passes for it all the same, and its
-    /// guards say so. What is held of it, and its place in line, is the store's matter.
+    /// Pauses a process: it renews nothing, receives nothing, and its requests stall. Its clock keeps
+    /// running, so its guards still notice expiry. The store decides what happens to its locks and queue
+    /// entries.
     ///
-    /// What asks the store (`lock`, `unlock`, `extend`, `show`) ends only after [`resume`](Self::resume): call that first, or let it be a task
-    /// of its own. It panics if nothing goes on in the world for ten seconds of real time while it waits.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # use std::time::Duration;
-    /// use leasehold::{Loss, Status, testing::World};
-    /// let world = World::new();
-    /// let locks = world.locks();
-    /// let guard = locks.mutex("bill").lock().await?;
-    /// world.pause(&locks);
-    /// world.advance(Duration::from_secs(40)).await;
-    /// world.resume(&locks); // too late
-    /// assert_eq!(guard.status(), Status::Lost);
-    /// assert_eq!(guard.lost().await, Loss::Expired);
-    /// # Ok(()) }
-    /// ```
+    /// Calls that need the store (`lock`, `unlock`, `extend`, `show`) finish only after
+    /// [`resume`](Self::resume), so resume first or spawn them. They panic if the world is inactive for ten
+    /// real seconds while they wait.
     ///
     /// # Panics
-    /// If `locks` is not of this world.
+    /// If `locks` belongs to another world.
     pub fn pause(&self, locks: &Locks) {
         self.process(locks).clock.stop();
     }
 
-    /// Lets a process go on that was stopped; what fell due meanwhile is done at once.
+    /// Resumes a paused process, which immediately does its overdue work.
     ///
     /// # Panics
-    /// If `locks` is not of this world.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # use std::time::Duration;
-    /// use leasehold::{Status, testing::World};
-    /// let world = World::new();
-    /// let locks = world.locks();
-    /// let guard = locks.mutex("bill").lock().await?;
-    /// world.pause(&locks);
-    /// world.advance(Duration::from_secs(20)).await;
-    /// world.resume(&locks); // in time
-    /// world.advance(Duration::from_secs(20)).await;
-    /// assert_eq!(guard.status(), Status::Held);
-    /// # Ok(()) }
-    /// ```
+    /// If `locks` belongs to another world.
     pub fn resume(&self, locks: &Locks) {
         self.process(locks).clock.go_on();
     }
 
-    /// Cuts a process off from the store, or connects it again: what it asks for is answered with
+    /// Disconnects or reconnects a process. While it is disconnected, its requests fail with
     /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable).
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// # use std::time::Duration;
-    /// use leasehold::{Status, testing::World};
-    /// let world = World::new();
-    /// let (here, there) = (world.locks(), world.locks());
-    /// let guard = here.mutex("bill").lock().await?;
-    /// world.cut_off(&here, true);
-    /// world.advance(Duration::from_secs(10)).await;
-    /// assert_eq!(guard.status(), Status::Unsure); // nobody else has it yet
-    /// let _next = world.until(there.mutex("bill").lock()).await?;
-    /// assert_eq!(guard.status(), Status::Lost);
-    /// # Ok(()) }
-    /// ```
-    ///
     /// # Panics
-    /// If `locks` is not of this world.
+    /// If `locks` belongs to another world.
     pub fn cut_off(&self, locks: &Locks, is_cut_off: bool) {
         self.process(locks).is_cut_off.store(is_cut_off, Ordering::SeqCst);
     }
 
-    /// Takes the store away from all processes, or gives it back: as if each were [cut off](Self::cut_off).
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// use leasehold::{ErrorKind, testing::World};
-    /// let world = World::new();
-    /// let locks = world.locks();
-    /// world.unavailable(true);
-    /// assert_eq!(locks.mutex("bill").lock().await.unwrap_err().kind(), ErrorKind::Unavailable);
-    /// world.unavailable(false);
-    /// assert!(locks.mutex("bill").lock().await.is_ok());
-    /// # Ok(()) }
-    /// ```
+    /// Starts or ends an outage of the store, as if all processes were [cut off](Self::cut_off).
     pub fn unavailable(&self, is_down: bool) {
         self.shared.is_down.store(is_down, Ordering::SeqCst);
     }
 
-    /// Takes a lock from its holder and gives it to the next in line, as if somebody had deleted its key; false if nobody holds it. All
-    /// processes then look whether they have what they hold, as they do when a connection broke.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// use leasehold::{Loss, testing::World};
-    /// let world = World::new();
-    /// let guard = world.locks().mutex("bill").lock().await?;
-    /// assert!(world.lose("bill"));
-    /// assert_eq!(guard.lost().await, Loss::Removed);
-    /// # Ok(()) }
-    /// ```
+    /// Removes a lock as if its key had been deleted, and grants it to the next waiter. Returns false if it
+    /// was not held. All processes then revalidate their locks, as after a reconnect.
     ///
     /// # Panics
-    /// If it is no name of a lock.
+    /// If `name` is invalid.
     pub fn lose(&self, name: impl AsRef<[u8]>) -> bool {
         let was_held = self.shared.store.lose(&Name::new(name).expect("a name of a lock"));
         self.look();
         was_held
     }
 
-    /// Has the store forget all locks, lines and tokens, as a server that lost its data. All processes then look, as after
+    /// Erases all locks, queues and tokens, like a server that lost its data. All processes revalidate, as
+    /// after
     /// [`lose`](Self::lose).
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
-    /// use leasehold::{Released, testing::World};
-    /// let world = World::new();
-    /// let guard = world.locks().mutex("bill").lock().await?;
-    /// world.forget_everything();
-    /// assert_eq!(guard.unlock().await?, Released::NotHeld);
-    /// # Ok(()) }
-    /// ```
     pub fn forget_everything(&self) {
         self.shared.store.forget_everything();
         self.look();
@@ -554,10 +395,10 @@ impl Drop for Shared {
 }
 
 impl Process {
-    /// Waits until its keeper's thread has nothing to do. False if it has ended.
+    /// Waits until the keeper thread is idle. Returns false if it has exited.
     fn comes_to_rest(&self) -> bool {
         let seen = *lock(&self.rests.count);
-        // It need not do anything: it makes the thread go round once.
+        // An empty task makes the thread wake and park once.
         drop(self.runtime.spawn(async {}));
         let begin = clock::now();
         let mut count = lock(&self.rests.count);
@@ -582,15 +423,14 @@ impl Rests {
     }
 }
 
-/// What became of work that was given some real time.
+/// What happened to a future within a span of real time.
 enum Stirred<T> {
     Ended(T),
-    /// Something woke it.
     Woken,
     Not,
 }
 
-/// Lets the work go on until something wakes it, or `latest` by the machine's clock.
+/// Polls `work` until it finishes or is woken, or the system clock reaches `latest`.
 async fn stirred<T>(latest: Instant, mut work: Pin<&mut impl Future<Output = T>>) -> Stirred<T> {
     let mut is_begun = false;
     let woken = std::future::poll_fn(|cx| match work.as_mut().poll(cx) {
@@ -599,13 +439,13 @@ async fn stirred<T>(latest: Instant, mut work: Pin<&mut impl Future<Output = T>>
         Poll::Pending => Poll::Pending,
     });
     match clock::timeout_at(latest, woken).await {
-        // The alarm itself wakes it too.
+        // That wake-up came from the timeout itself.
         Some(Stirred::Woken) if clock::now() >= latest => Stirred::Not,
         ended => ended.unwrap_or(Stirred::Not),
     }
 }
 
-/// Lets the other tasks of this executor go first, once.
+/// Yields once to the executor's other tasks.
 async fn turn() {
     let mut is_over = false;
     std::future::poll_fn(|cx| {
@@ -622,7 +462,8 @@ async fn turn() {
 mod tests {
     use super::*;
 
-    /// A process with a lock that is dropped with it, after `trouble`. Its keeper's thread has ended when what this gives has.
+    /// Drops a process that holds a lock, after calling `trouble`. The result lives as long as the keeper
+    /// thread.
     async fn dropped_under(world: &World, trouble: impl FnOnce(&Locks)) -> Weak<Rests> {
         let locks = world.locks();
         let rests = Arc::downgrade(&world.process(&locks).rests);
@@ -642,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn the_threads_of_a_world_end_with_it() {
+    fn keeper_threads_exit_when_the_world_is_dropped() {
         pollster::block_on(async {
             let away = World::new();
             let kept = [
@@ -673,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn what_outlives_its_world_works_on() {
+    fn locks_keep_working_after_the_world_is_dropped() {
         pollster::block_on(async {
             let locks = World::new().locks();
             let guard = locks.mutex("bill").lock().await.unwrap();

@@ -1,4 +1,4 @@
-//! A held lock, for code that blocks.
+//! The blocking version of `Guard`.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::store::breaking::Ask;
 use crate::store::lease::{Loss, Status};
 use crate::types::{ClaimId, FencingToken, Handle, Name, Released, Result};
 
-/// A lock held; see [`leasehold::Guard`](crate::Guard).
+/// A held lock; see [`leasehold::Guard`](crate::Guard).
 ///
 /// ```
 /// # let locks = leasehold::blocking::connect("memory:")?;
@@ -27,49 +27,49 @@ impl Guard {
         self.0.name()
     }
 
-    /// The identity of this claim.
+    /// The ID of this claim.
     pub fn claim_id(&self) -> ClaimId {
         self.0.claim_id()
     }
 
-    /// The number to give to the resource with every write.
+    /// The token to send to the protected resource with every write.
     pub fn fencing_token(&self) -> FencingToken {
         self.0.fencing_token()
     }
 
-    /// How many replicas had acknowledged the lock when it was granted; see [`Guard::replicas`](crate::Guard::replicas).
+    /// How many replicas acknowledged the grant; see [`Guard::replicas`](crate::Guard::replicas).
     pub fn replicas(&self) -> Option<u32> {
         self.0.replicas()
     }
 
-    /// How sure the holder can be now.
+    /// Whether the lock is held, in doubt or lost.
     pub fn status(&self) -> Status {
         self.0.status()
     }
 
-    /// Time left that can be trusted.
+    /// The time for which the lock is still guaranteed.
     pub fn remaining(&self) -> Duration {
         self.0.remaining()
     }
 
-    /// Until when it can be trusted, unless it is renewed before.
+    /// When the lock expires unless it is renewed.
     pub fn valid_until(&self) -> Instant {
         self.0.valid_until()
     }
 
-    /// Waits until the lock is lost, and says why: for a thread that watches while another works.
+    /// Blocks until the lock is lost, and returns the reason. Call it from a second thread.
     pub fn lost(&self) -> Loss {
         block_on(self.0.lost())
     }
 
-    /// Waits until somebody asks for the lock, so long at most; `None` if nobody did.
+    /// Waits up to `timeout` for a request to release the lock; see [`Guard::asked`](crate::Guard::asked).
     pub fn asked(&self, patience: Duration) -> Option<Ask> {
         let asked = self.0.asked();
         let clock = self.0.clock();
         block_on(clock.timeout_at(clock.now().plus(patience), asked))
     }
 
-    /// Makes the lease last at least `ttl` from now.
+    /// Extends the lease to at least `ttl` from now.
     ///
     /// # Errors
     /// As [`Guard::extend`](crate::Guard::extend).
@@ -77,7 +77,7 @@ impl Guard {
         block_on(self.0.extend(ttl))
     }
 
-    /// Asks the store how long the lock would last.
+    /// Reads the lock's remaining TTL from the store.
     ///
     /// # Errors
     /// As [`Guard::ttl`](crate::Guard::ttl).
@@ -85,7 +85,7 @@ impl Guard {
         block_on(self.0.ttl())
     }
 
-    /// Gives the lock back and tells how it stood.
+    /// Releases the lock and reports whether it was still held.
     ///
     /// # Errors
     /// As [`Guard::unlock`](crate::Guard::unlock).
@@ -93,7 +93,7 @@ impl Guard {
         block_on(self.0.unlock())
     }
 
-    /// Leaves the lock held until it ends by itself.
+    /// Leaves the lock held until it expires.
     ///
     /// # Errors
     /// As [`Guard::leak`](crate::Guard::leak).

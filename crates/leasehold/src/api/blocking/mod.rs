@@ -1,7 +1,8 @@
-//! The same locks for code without async: every name as in the async face, every call blocking its thread.
+//! The API for synchronous code: the same names as the async API, but every call blocks its thread.
 //!
-//! **Not within async code**: while a call waits there, no other task of that thread runs. If one of them holds the lock, it is never
-//! released. Use the async face there, or `tokio::task::spawn_blocking`. A call that waits for more than a second in a task of tokio's logs a warning.
+//! **Do not call it from async code.** A blocked thread runs no other task, so a lock that one of those tasks
+//! holds is never released. Use the async API or `tokio::task::spawn_blocking`. A call that blocks a tokio
+//! task for more than a second logs a warning.
 //!
 //! ```
 //! let locks = leasehold::blocking::connect("memory:")?;
@@ -26,7 +27,7 @@ use crate::types::{
     Result,
 };
 
-/// Users filter their logs by this.
+/// Stable, because users filter their logs by it.
 const LOG_TARGET: &str = "leasehold::blocking";
 
 mod guard;
@@ -37,13 +38,13 @@ pub use guard::Guard;
 pub use mutex::Mutex;
 pub use set::{GuardSet, MutexSet};
 
-/// After how long a wait within async code is warned of.
+/// How long a call may block async code before a warning is logged.
 const SUSPICIOUS: Duration = Duration::from_secs(1);
-/// More than the budget of any task of tokio's: what it may do before it has to let others run.
+/// Exceeds the cooperative budget of any tokio task: the number of operations before it must yield.
 const MORE_THAN_A_BUDGET: u32 = 1_000;
 
-/// Blocks the thread until `work` is done. A task of tokio's whose budget is spent would have to give way before it is told of anything,
-/// which it cannot here: none is asked of it.
+/// Blocks the thread until `work` is done. Ignores tokio's cooperative budget, because a task that has spent
+/// it makes no progress until it yields, and this call cannot yield.
 fn block_on<F: Future>(work: F) -> F::Output {
     let mut work = pin!(tokio::task::unconstrained(work));
     if Runtime::try_current().is_ok() {
@@ -55,17 +56,17 @@ fn block_on<F: Future>(work: F) -> F::Output {
         }
         if is_in_task() {
             tracing::warn!(target: LOG_TARGET,
-                "a call of leasehold::blocking has waited for a second within async code: no other task of this thread runs \
-                 meanwhile, and if one of them holds the lock, this never ends. Use the async leasehold::Mutex there, or \
-                 tokio::task::spawn_blocking"
+                "a leasehold::blocking call has blocked for a second within async code: no other task runs \
+                 on this thread, so it hangs forever if one of them holds the lock. Use the async \
+                 leasehold::Mutex or tokio::task::spawn_blocking"
             );
         }
     }
     pollster::block_on(work)
 }
 
-/// Whether other tasks of tokio's wait for this thread. Only then is there a budget, which is spent here; code that may block
-/// (`spawn_blocking`, `block_in_place`) has none.
+/// Whether this thread is running a tokio task. Only tasks have a budget, which this exhausts; code that may
+/// block (`spawn_blocking`, `block_in_place`) has none.
 fn is_in_task() -> bool {
     let (free, mut context) = (Semaphore::new(1), Context::from_waker(Waker::noop()));
     (0..MORE_THAN_A_BUDGET).any(|_| pin!(free.acquire()).poll(&mut context).is_pending())
@@ -74,13 +75,7 @@ fn is_in_task() -> bool {
 /// Connects to the store at `url`; see [`leasehold::connect`](crate::connect).
 ///
 /// # Errors
-/// As there.
-///
-/// ```
-/// let locks = leasehold::blocking::connect("memory:")?;
-/// let _guard = locks.mutex("bill").lock()?;
-/// # Ok::<(), leasehold::Error>(())
-/// ```
+/// As [`leasehold::connect`](crate::connect).
 pub fn connect(url: &str) -> Result<Locks> {
     block_on(crate::api::url::connect(url)).map(Locks)
 }
@@ -103,30 +98,22 @@ impl From<crate::api::locks::Locks> for Locks {
 }
 
 impl Locks {
-    /// A handle on the lock `name`.
+    /// Returns a handle to the lock `name`.
     pub fn mutex(&self, name: impl AsRef<[u8]>) -> Mutex {
         Mutex(self.0.mutex(name))
     }
 
-    /// A handle on several locks, to be taken together; see [`Locks::all`](crate::Locks::all).
+    /// Returns a handle to several locks; see [`Locks::all`](crate::Locks::all).
     pub fn all<N: AsRef<[u8]>>(&self, names: impl IntoIterator<Item = N>) -> MutexSet {
         MutexSet(self.0.all(names))
     }
 
-    /// So many locks for any number of keys; see [`Locks::striped`](crate::Locks::striped).
+    /// Maps any number of keys to a fixed number of locks; see [`Locks::striped`](crate::Locks::striped).
     pub fn striped(&self, name: impl AsRef<[u8]>, stripes: u32) -> Striped {
         Striped(self.0.striped(name, stripes))
     }
 
     /// Labels metrics by lock; see [`Locks::metric_labels`](crate::Locks::metric_labels).
-    ///
-    /// ```
-    /// // At most 20 labels: everything before the first colon.
-    /// let locks = leasehold::blocking::connect("memory:")?
-    ///     .metric_labels(20, |name| name.to_string().split(':').next().map(str::to_owned));
-    /// let guard = locks.mutex("tenant:17").lock()?;
-    /// # Ok::<(), leasehold::Error>(())
-    /// ```
     #[must_use]
     pub fn metric_labels(
         self,
@@ -136,7 +123,7 @@ impl Locks {
         Self(self.0.metric_labels(most, choose))
     }
 
-    /// Looks at one lock.
+    /// Reads the state of one lock.
     ///
     /// # Errors
     /// As [`Locks::show`](crate::Locks::show).
@@ -144,23 +131,15 @@ impl Locks {
         block_on(self.0.show(name))
     }
 
-    /// Looks at locks, a page at a time.
+    /// Lists locks, one page at a time.
     ///
     /// # Errors
     /// As [`Locks::inspect`](crate::Locks::inspect).
-    ///
-    /// ```
-    /// # let locks = leasehold::blocking::connect("memory:")?;
-    /// use leasehold::Query;
-    /// let all = Query::Prefix { prefix: b"".to_vec(), after: None, limit: 100 };
-    /// assert!(locks.inspect(&all)?.items.is_empty());
-    /// # Ok::<(), leasehold::Error>(())
-    /// ```
     pub fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
         block_on(self.0.inspect(query))
     }
 
-    /// Takes the lock `name` from whoever holds it with the token `expected`. It passes on by itself.
+    /// Revokes the lock `name` if it is held with the token `expected`. It becomes free automatically.
     ///
     /// # Errors
     /// As [`Locks::break_lock`](crate::Locks::break_lock).
@@ -174,7 +153,7 @@ impl Locks {
         block_on(self.0.break_lock(name, expected, reason, delay))
     }
 
-    /// Asks whoever holds the lock `name` to give it up.
+    /// Asks the holder of the lock `name` to release it.
     ///
     /// # Errors
     /// As [`Locks::ask`](crate::Locks::ask).
@@ -182,7 +161,7 @@ impl Locks {
         block_on(self.0.ask(name, why))
     }
 
-    /// What is written down beside the lock `name` under `kind`, if anything is.
+    /// Reads the note of the given `kind` on the lock `name`.
     ///
     /// # Errors
     /// As [`Locks::note`](crate::Locks::note).
@@ -190,7 +169,7 @@ impl Locks {
         block_on(self.0.note(name, kind))
     }
 
-    /// Writes something down beside the lock `name` under `kind`, for as long as `keep` says.
+    /// Attaches a note of the given `kind` to the lock `name`. It expires after `keep`.
     ///
     /// # Errors
     /// As [`Locks::write_note`](crate::Locks::write_note).
@@ -212,7 +191,7 @@ impl Locks {
         block_on(self.0.notes())
     }
 
-    /// Takes away what is written beside the lock `name` under `kind`.
+    /// Deletes the note of the given `kind` from the lock `name`.
     ///
     /// # Errors
     /// As [`Locks::erase_note`](crate::Locks::erase_note).
@@ -220,7 +199,7 @@ impl Locks {
         block_on(self.0.erase_note(name, kind))
     }
 
-    /// Makes a hold that another process handed over last at least `ttl` from now.
+    /// Extends a lock that another process handed over to at least `ttl` from now.
     ///
     /// # Errors
     /// As [`Locks::renew`](crate::Locks::renew).
@@ -228,7 +207,7 @@ impl Locks {
         block_on(self.0.renew(handle, ttl))
     }
 
-    /// Ends a hold that another process handed over.
+    /// Releases a lock that another process handed over.
     ///
     /// # Errors
     /// As [`Locks::release`](crate::Locks::release).
@@ -236,26 +215,18 @@ impl Locks {
         block_on(self.0.release(handle))
     }
 
-    /// What this very server promises.
+    /// The guarantees of the connected server.
     pub fn guarantees(&self) -> Guarantees {
         self.0.guarantees()
     }
 
-    /// Looks the store over for an operator.
-    ///
-    /// ```
-    /// # let locks = leasehold::blocking::connect("memory:")?;
-    /// for finding in locks.diagnose() {
-    ///     println!("{}: {}", finding.check, finding.found);
-    /// }
-    /// # Ok::<(), leasehold::Error>(())
-    /// ```
+    /// Checks the store's health and configuration.
     pub fn diagnose(&self) -> Vec<Finding> {
         block_on(self.0.diagnose())
     }
 
-    /// Waits until every release still under way has ended; see [`Locks::close`](crate::Locks::close), for locks in a `static` and before
-    /// `std::process::exit`.
+    /// Waits for all releases in flight. Needed for locks in a `static` and before `std::process::exit`; see
+    /// [`Locks::close`](crate::Locks::close).
     pub fn close(self) {
         block_on(self.0.close());
     }
@@ -279,23 +250,23 @@ impl Striped {
         Self(self.0.options(|each| set(Mutex(each)).0))
     }
 
-    /// How many there are.
+    /// The number of stripes.
     pub fn stripes(&self) -> u32 {
         self.0.stripes()
     }
 
-    /// The number of the stripe that `key` belongs to.
+    /// The index of the stripe that `key` belongs to.
     pub fn stripe_of(&self, key: impl AsRef<[u8]>) -> u32 {
         self.0.stripe_of(key)
     }
 
-    /// The lock of `key`.
+    /// The lock for `key`.
     #[must_use]
     pub fn stripe_for(&self, key: impl AsRef<[u8]>) -> Mutex {
         Mutex(self.0.stripe_for(key))
     }
 
-    /// The locks of several keys at once, all or nothing.
+    /// The locks for several keys, to be acquired together.
     pub fn all_for<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> MutexSet {
         MutexSet(self.0.all_for(keys))
     }

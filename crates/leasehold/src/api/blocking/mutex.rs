@@ -1,4 +1,4 @@
-//! One lock, as a handle that blocks.
+//! The blocking version of `Mutex`.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::api::options::{LockOptions, option_methods};
 use crate::store::lease::Status;
 use crate::types::{Error, ErrorKind, Released, Result};
 
-/// A handle on one named lock; see [`leasehold::Mutex`](crate::Mutex).
+/// A handle to a named lock; see [`leasehold::Mutex`](crate::Mutex).
 ///
 /// ```
 /// # let locks = leasehold::blocking::connect("memory:")?;
@@ -34,7 +34,7 @@ impl Mutex {
         block_on(self.0.lock()).map(Guard)
     }
 
-    /// Takes the lock if it is free now; `None` if somebody else has it: take the guard out of the `Some`.
+    /// Acquires the lock if it is free. Match on the `Some`: `None` means that it is busy.
     ///
     /// # Errors
     /// As [`Mutex::try_lock`](crate::Mutex::try_lock).
@@ -42,7 +42,7 @@ impl Mutex {
         Ok(block_on(self.0.try_lock())?.map(Guard))
     }
 
-    /// Waits for the lock for `patience` at most; `None` if somebody else has it: take the guard out of the `Some`.
+    /// Waits up to `timeout` for the lock. Match on the `Some`: `None` means that it stayed busy.
     ///
     /// # Errors
     /// As [`Mutex::lock_for`](crate::Mutex::lock_for).
@@ -50,8 +50,8 @@ impl Mutex {
         Ok(block_on(self.0.lock_for(patience))?.map(Guard))
     }
 
-    /// Waits for the lock, runs `work` under it, and releases it. A thread cannot be stopped: long work looks at
-    /// [`Guard::status`] between its steps.
+    /// Waits for the lock, runs `work`, and releases the lock. A thread cannot be cancelled, so long-running
+    /// work should check [`Guard::status`] between steps.
     ///
     /// # Errors
     /// As [`Mutex::run`](crate::Mutex::run).

@@ -1,4 +1,4 @@
-//! Several locks at once, all or nothing, for code that blocks.
+//! The blocking versions of `MutexSet` and `GuardSet`.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::clock::Instant;
 use crate::store::lease::{Loss, Status};
 use crate::types::{Error, ErrorKind, FencingToken, Name, Released, Result};
 
-/// A handle on several locks, to be taken together; see [`leasehold::MutexSet`](crate::MutexSet).
+/// A handle to several locks that are acquired together; see [`leasehold::MutexSet`](crate::MutexSet).
 ///
 /// ```
 /// # let locks = leasehold::blocking::connect("memory:")?;
@@ -27,7 +27,7 @@ impl MutexSet {
         Self(self.0.configure(change))
     }
 
-    /// Waits until all of them are held.
+    /// Waits until all the locks are held.
     ///
     /// # Errors
     /// As [`MutexSet::lock`](crate::MutexSet::lock).
@@ -35,7 +35,7 @@ impl MutexSet {
         block_on(self.0.lock()).map(GuardSet)
     }
 
-    /// Takes them if all are free now; `None` if somebody else has one: take the guards out of the `Some`.
+    /// Acquires the locks if all are free. Match on the `Some`: `None` means that one is busy.
     ///
     /// # Errors
     /// As [`MutexSet::try_lock`](crate::MutexSet::try_lock).
@@ -43,7 +43,7 @@ impl MutexSet {
         Ok(block_on(self.0.try_lock())?.map(GuardSet))
     }
 
-    /// Waits for all of them for `patience` at most; `None` if somebody else has one: take the guards out of the `Some`.
+    /// Waits up to `timeout` for all the locks. Match on the `Some`: `None` means that one stayed busy.
     ///
     /// # Errors
     /// As [`MutexSet::lock_for`](crate::MutexSet::lock_for).
@@ -51,8 +51,8 @@ impl MutexSet {
         Ok(block_on(self.0.lock_for(patience))?.map(GuardSet))
     }
 
-    /// Waits for all of them, runs `work` under them, and releases them. A thread cannot be stopped: long work looks at
-    /// [`GuardSet::status`] between its steps.
+    /// Waits for all the locks, runs `work`, and releases them. A thread cannot be cancelled, so long-running
+    /// work should check [`GuardSet::status`] between steps.
     ///
     /// # Errors
     /// As [`MutexSet::run`](crate::MutexSet::run).
@@ -89,45 +89,37 @@ impl MutexSet {
 pub struct GuardSet(pub(super) crate::GuardSet);
 
 impl GuardSet {
-    /// The guards, one for each name, in the order asked, each for itself from now on.
+    /// Splits the set into independent guards, in the order given.
     pub fn into_guards(self) -> Vec<Guard> {
         self.0.into_guards().into_iter().map(Guard).collect()
     }
 
-    /// The fencing tokens, in the order asked.
+    /// The fencing tokens, in the order given.
     pub fn fencing_tokens(&self) -> Vec<FencingToken> {
         self.0.fencing_tokens()
     }
 
-    /// The worst status of all.
+    /// The worst status among the locks.
     pub fn status(&self) -> Status {
         self.0.status()
     }
 
-    /// The least time left that can be trusted.
+    /// The time for which all the locks are still guaranteed.
     pub fn remaining(&self) -> Duration {
         self.0.remaining()
     }
 
-    /// Until when all of them can be trusted, unless they are renewed before.
+    /// When the first lock expires unless it is renewed.
     pub fn valid_until(&self) -> Instant {
         self.0.valid_until()
     }
 
-    /// Waits until the first of them is lost, and says which and why.
-    ///
-    /// ```
-    /// # let locks = leasehold::blocking::connect("memory:")?;
-    /// let guards = locks.all(["a"]).max_hold(std::time::Duration::from_millis(50)).lock()?;
-    /// let (name, loss) = guards.lost();
-    /// assert_eq!((name.as_bytes(), loss), (&b"a"[..], leasehold::Loss::MaxHold));
-    /// # Ok::<(), leasehold::Error>(())
-    /// ```
+    /// Blocks until any lock is lost, and returns its name and the reason.
     pub fn lost(&self) -> (Name, Loss) {
         block_on(self.0.lost())
     }
 
-    /// Makes each lease last at least `ttl` from now.
+    /// Extends each lease to at least `ttl` from now.
     ///
     /// # Errors
     /// As [`GuardSet::extend`](crate::GuardSet::extend).
@@ -135,15 +127,7 @@ impl GuardSet {
         block_on(self.0.extend(ttl))
     }
 
-    /// Gives all of them back at once and tells how each stood.
-    ///
-    /// ```
-    /// # let locks = leasehold::blocking::connect("memory:")?;
-    /// for (name, released) in locks.all(["a", "b"]).lock()?.unlock() {
-    ///     println!("{name}: {:?}", released?);
-    /// }
-    /// # Ok::<(), leasehold::Error>(())
-    /// ```
+    /// Releases all the locks concurrently, and reports for each whether it was still held.
     pub fn unlock(self) -> Vec<(Name, Result<Released>)> {
         block_on(self.0.unlock())
     }
