@@ -34,14 +34,14 @@ use crate::types::{
 /// Stable, because users filter their logs by it.
 const LOG_TARGET: &str = "leasehold::deadlock";
 
-const LOOK_AGAIN: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause before a cycle is confirmed. Jitter can double it.
-const PAUSE: Duration = Duration::from_millis(100);
-const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
+const CONFIRM_DELAY: Duration = Duration::from_millis(100);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of owners that one search visits.
-const MOST_OWNERS: usize = 64;
+const MAX_OWNERS: usize = 64;
 /// Labels in the error message are truncated to this length.
-const MOST_LABEL: usize = 80;
+const MAX_LABEL_CHARS: usize = 80;
 
 impl Owner {
     /// Creates a unit of work. Its name is `label`, escaped and truncated, plus a random part that
@@ -95,12 +95,12 @@ fn edges(view: LockView, owner: &str) -> Vec<Edge> {
         return Vec::new();
     }
     let own = queue.into_iter().filter_map(|waiter| {
-        let says = waiter.record.filter(|record| record.owner.as_deref() == Some(owner))?;
+        let waiter_record = waiter.record.filter(|record| record.owner.as_deref() == Some(owner))?;
         Some(Edge {
             owner: owner.to_owned(),
             claim: waiter.id,
             since: waiter.order.or(waiter.since_unix_micros).unwrap_or_default(),
-            waiter: says,
+            waiter: waiter_record,
             name: name.clone(),
             hold: (id, token),
             holder: record.clone(),
@@ -112,61 +112,56 @@ fn edges(view: LockView, owner: &str) -> Vec<Edge> {
 /// Owners that wait for each other, starting with the victim. Each waits for the next, and the last for the
 /// first.
 #[derive(Debug)]
-pub(crate) struct Circle(Vec<Edge>);
+struct Cycle(Vec<Edge>);
 
-impl Circle {
-    pub(crate) fn into_error(self, store: &dyn Store) -> Error {
+impl Cycle {
+    fn into_error(self, store: &dyn Store) -> Error {
         let first = &self.0[0];
         Error::new(ErrorKind::Deadlock, format!("deadlock: {self}"))
             .for_name(&first.name)
             .on_store(&store.location())
-            .advise("release what this unit of work holds and begin it anew, or take locks in one order everywhere")
+            .advise("release this owner's locks and retry, or take locks in one order everywhere")
     }
 }
 
-impl fmt::Display for Circle {
+impl fmt::Display for Cycle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let before = self.0.iter().cycle().skip(self.0.len() - 1);
         for (held, edge) in before.zip(&self.0) {
             let owner = Escaped(edge.owner.as_bytes());
-            let (token, at) = (held.hold.1, Whereabouts(&held.holder));
+            let (token, at) = (held.hold.1, Origin(&held.holder));
             write!(f, "{owner} holds {} (token {token}, {at}) and waits for {}", held.name, edge.name)?;
             if (&edge.waiter.host, edge.waiter.pid) != (&held.holder.host, held.holder.pid) {
-                write!(f, " ({})", Whereabouts(&edge.waiter))?;
+                write!(f, " ({})", Origin(&edge.waiter))?;
             }
             f.write_str("; ")?;
         }
         let first = Escaped(self.0[0].owner.as_bytes());
         match self.0.len() {
             1 => write!(f, "{first} waits for itself"),
-            _ => write!(f, "{first} was the last to wait and is to give way"),
+            _ => write!(f, "{first} was the last to wait and must back off"),
         }
     }
 }
 
 /// Displays a claim's host, process ID and label.
-struct Whereabouts<'a>(&'a Record);
+struct Origin<'a>(&'a Record);
 
-impl fmt::Display for Whereabouts<'_> {
+impl fmt::Display for Origin<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Record { host, pid, label, .. } = self.0;
         write!(f, "{}:{pid}", Escaped(host.as_bytes()))?;
         let Some(label) = label else { return Ok(()) };
-        let end = label.char_indices().nth(MOST_LABEL).map_or(label.len(), |(at, _)| at);
+        let end = label.char_indices().nth(MAX_LABEL_CHARS).map_or(label.len(), |(at, _)| at);
         let dots = if end < label.len() { "..." } else { "" };
         write!(f, " \"{}{dots}\"", Escaped(&label.as_bytes()[..end]))
     }
 }
 
 /// Finds and confirms a cycle whose victim is `ticket`.
-pub(crate) async fn look(
-    store: &dyn Store,
-    clock: &Clock,
-    ticket: &Ticket,
-    owner: &Owner,
-) -> Result<Option<Circle>> {
-    let Some(found) = walk(store, ticket, owner.as_str()).await? else { return Ok(None) };
-    clock.sleep(PAUSE + clock.jitter(PAUSE)).await;
+async fn check(store: &dyn Store, clock: &Clock, ticket: &Ticket, owner: &Owner) -> Result<Option<Cycle>> {
+    let Some(found) = search(store, ticket, owner.as_str()).await? else { return Ok(None) };
+    clock.sleep(CONFIRM_DELAY + clock.jitter(CONFIRM_DELAY)).await;
     for edge in &found.0 {
         let now = waits_of(store, &edge.owner).await?;
         if !now.iter().any(|again| again.is_same(edge)) {
@@ -177,7 +172,7 @@ pub(crate) async fn look(
 }
 
 /// Searches breadth-first over claims older than `ticket`, reading each owner once.
-async fn walk(store: &dyn Store, ticket: &Ticket, owner: &str) -> Result<Option<Circle>> {
+async fn search(store: &dyn Store, ticket: &Ticket, owner: &str) -> Result<Option<Cycle>> {
     let own = waits_of(store, owner).await?;
     let Some(first) = own.into_iter().find(|edge| edge.claim == ticket.id && edge.name == ticket.name) else {
         return Ok(None);
@@ -190,9 +185,9 @@ async fn walk(store: &dyn Store, ticket: &Ticket, owner: &str) -> Result<Option<
     while at < trail.len() {
         let next = trail[at].0.held_by().to_owned();
         if next == owner {
-            return Ok(Some(circle(trail, at)));
+            return Ok(Some(cycle(trail, at)));
         }
-        if visited.len() < MOST_OWNERS && visited.insert(next.clone()) {
+        if visited.len() < MAX_OWNERS && visited.insert(next.clone()) {
             let older = waits_of(store, &next).await?.into_iter().filter(|edge| edge.rank() < rank);
             trail.extend(older.map(|edge| (edge, at)));
         }
@@ -202,91 +197,96 @@ async fn walk(store: &dyn Store, ticket: &Ticket, owner: &str) -> Result<Option<
 }
 
 /// The path from the first edge to the one at `last`.
-fn circle(mut trail: Vec<(Edge, usize)>, last: usize) -> Circle {
+fn cycle(mut trail: Vec<(Edge, usize)>, last: usize) -> Cycle {
     let mut at = last;
-    let mut way = Vec::new();
+    let mut path = Vec::new();
     loop {
-        way.push(at);
+        path.push(at);
         if at == 0 {
             break;
         }
         at = trail[at].1;
     }
     // Remove from the back, so that no edge that is still needed moves.
-    let mut edges: Vec<Edge> = way.into_iter().map(|at| trail.swap_remove(at).0).collect();
+    let mut edges: Vec<Edge> = path.into_iter().map(|at| trail.swap_remove(at).0).collect();
     edges.reverse();
-    Circle(edges)
+    Cycle(edges)
 }
 
 /// Checks periodically for a deadlock while a claim is queued.
-pub(crate) struct Lookout {
+pub(crate) struct DeadlockDetector {
     store: Arc<dyn Store>,
     clock: Clock,
     owner: Owner,
     next: Instant,
     /// The check in progress. It is stored here so that it survives the waiter's wake-ups.
-    look: Option<Pin<Box<dyn Future<Output = Option<Circle>> + Send>>>,
+    check: Option<Pin<Box<dyn Future<Output = Option<Cycle>> + Send>>>,
 }
 
-impl Lookout {
+impl DeadlockDetector {
     /// The first check runs `after` from now.
     pub(crate) fn new(store: &Arc<dyn Store>, clock: &Clock, owner: &Owner, after: Duration) -> Self {
         let next = clock.now().plus(after);
-        Self { store: store.clone(), clock: clock.clone(), owner: owner.clone(), next, look: None }
+        Self { store: store.clone(), clock: clock.clone(), owner: owner.clone(), next, check: None }
     }
 
     /// Runs `work`, and fails with `Deadlock` if a cycle is found first.
-    pub(crate) async fn beside<T>(
-        lookout: Option<&mut Self>,
+    pub(crate) async fn watch<T>(
+        detector: Option<&mut Self>,
         ticket: &Ticket,
         work: impl Future<Output = T>,
     ) -> Result<T> {
-        let Some(lookout) = lookout else { return Ok(work.await) };
-        let store = lookout.store.clone();
-        let (mut work, mut alarm) = (pin!(work), pin!(lookout.alarm(ticket)));
+        let Some(detector) = detector else { return Ok(work.await) };
+        let store = detector.store.clone();
+        let (mut work, mut detect) = (pin!(work), pin!(detector.detect(ticket)));
         let first = std::future::poll_fn(|cx| {
             if let Poll::Ready(out) = work.as_mut().poll(cx) {
                 return Poll::Ready(Ok(out));
             }
-            alarm.as_mut().poll(cx).map(Err)
+            detect.as_mut().poll(cx).map(Err)
         });
-        first.await.map_err(|circle| circle.into_error(&*store))
+        first.await.map_err(|cycle| cycle.into_error(&*store))
     }
 
     /// Runs checks until one finds a cycle. If cancelled, the next call resumes.
-    async fn alarm(&mut self, ticket: &Ticket) -> Circle {
+    async fn detect(&mut self, ticket: &Ticket) -> Cycle {
         loop {
-            if self.look.is_none() {
+            if self.check.is_none() {
                 self.clock.sleep_until(self.next).await;
             }
-            let look = self.look.get_or_insert_with(|| {
+            let check = self.check.get_or_insert_with(|| {
                 let (store, clock) = (self.store.clone(), self.clock.clone());
-                Box::pin(announced_look(store, clock, ticket.clone(), self.owner.clone()))
+                Box::pin(announce_and_check(store, clock, ticket.clone(), self.owner.clone()))
             });
-            let found = look.as_mut().await;
-            self.look = None;
-            self.next = self.clock.now().plus(LOOK_AGAIN);
-            if let Some(circle) = found {
-                return circle;
+            let found = check.as_mut().await;
+            self.check = None;
+            self.next = self.clock.now().plus(CHECK_INTERVAL);
+            if let Some(cycle) = found {
+                return cycle;
             }
         }
     }
 }
 
 /// Makes this wait visible to others, then checks for a cycle. Failures are logged and do not end the wait.
-async fn announced_look(store: Arc<dyn Store>, clock: Clock, ticket: Ticket, owner: Owner) -> Option<Circle> {
+async fn announce_and_check(
+    store: Arc<dyn Store>,
+    clock: Clock,
+    ticket: Ticket,
+    owner: Owner,
+) -> Option<Cycle> {
     let work = async {
         store.announce(&ticket, owner.as_str()).await?;
-        look(&*store, &clock, &ticket, &owner).await
+        check(&*store, &clock, &ticket, &owner).await
     };
-    match clock.timeout_at(clock.now().plus(LOOK_TIMEOUT), work).await {
+    match clock.timeout_at(clock.now().plus(CHECK_TIMEOUT), work).await {
         Some(Ok(found)) => found,
         Some(Err(error)) => {
-            tracing::debug!(target: LOG_TARGET, lock = %ticket.name, %owner, %error, "could not look for a deadlock");
+            tracing::debug!(target: LOG_TARGET, lock = %ticket.name, %owner, %error, "deadlock check failed");
             None
         }
         None => {
-            tracing::debug!(target: LOG_TARGET, lock = %ticket.name, %owner, "a look for a deadlock took too long");
+            tracing::debug!(target: LOG_TARGET, lock = %ticket.name, %owner, "deadlock check timed out");
             None
         }
     }

@@ -1,10 +1,10 @@
 //! Hand-offs within the process (`Fairness::LocalFirst`). Local waiters queue here, and only the first has a
 //! claim in the store.
 //!
-//! Successive holders share one [`Cell`]. The keeper renews the same claim throughout, so the lease is always
+//! Successive holders share one [`HeldLock`]. The keeper renews the same claim throughout, so the lease is always
 //! monitored, and a renewal in flight during a hand-off completes as usual.
 //!
-//! Everything sent to a waiter (a [`Turn`], a [`Holding`]) cleans up when dropped. So a waiter can be
+//! Everything sent to a waiter (a [`QueueTurn`], a [`LockRef`]) cleans up when dropped. So a waiter can be
 //! cancelled at any time, even with a message pending: the next waiter gets it, or the lock is released.
 
 use std::collections::{HashMap, VecDeque};
@@ -18,17 +18,17 @@ use crate::acquire::retry::Retry;
 use crate::acquire::waiting::{POLICY_STEP, policy_until};
 use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;
-use crate::keeper::held_lock::{Cell, lock};
-use crate::observe::{Attempt, Hold};
+use crate::keeper::held_lock::{HeldLock, locked};
+use crate::observe::{Attempt, HoldTracker};
 use crate::types::{Error, FencingToken, Name, Released, Replication, Result};
 
 /// How many hand-offs a claim reserves tokens for (within the limit) until demand is known.
-const USUAL_PASSES: u32 = 16;
+const INITIAL_PASSES: u32 = 16;
 
 /// What waiters must have in common to share a claim: everything that is visible to others or affects the
 /// lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Terms {
+pub(crate) struct QueueKey {
     pub(crate) name: Name,
     pub(crate) record: Arc<str>,
     pub(crate) ttl: Duration,
@@ -43,30 +43,30 @@ pub(crate) struct Terms {
 
 /// The local queues of one `Locks`. A queue exists while something refers to it.
 #[derive(Debug, Default)]
-pub(crate) struct Lines(Mutex<HashMap<Terms, Weak<Line>>>);
+pub(crate) struct LocalQueues(Mutex<HashMap<QueueKey, Weak<LocalQueue>>>);
 
-impl Lines {
-    pub(crate) fn line(self: &Arc<Self>, terms: Terms) -> Arc<Line> {
-        let mut table = lock(&self.0);
-        if let Some(line) = table.get(&terms).and_then(Weak::upgrade) {
-            return line;
+impl LocalQueues {
+    pub(crate) fn get(self: &Arc<Self>, key: QueueKey) -> Arc<LocalQueue> {
+        let mut table = locked(&self.0);
+        if let Some(queue) = table.get(&key).and_then(Weak::upgrade) {
+            return queue;
         }
-        let line = Arc::new(Line { terms: terms.clone(), lines: self.clone(), queue: Mutex::default() });
-        table.insert(terms, Arc::downgrade(&line));
-        line
+        let queue = Arc::new(LocalQueue { key: key.clone(), queues: self.clone(), state: Mutex::default() });
+        table.insert(key, Arc::downgrade(&queue));
+        queue
     }
 }
 
 /// The tasks of this process that want one lock.
 #[derive(Debug)]
-pub(crate) struct Line {
-    terms: Terms,
-    lines: Arc<Lines>,
-    queue: Mutex<Queue>,
+pub(crate) struct LocalQueue {
+    key: QueueKey,
+    queues: Arc<LocalQueues>,
+    state: Mutex<QueueState>,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct QueueState {
     /// Whether a task has the turn.
     taken: bool,
     /// The hand-offs expected of the next claim, judging by the last. Reserving too many would push the
@@ -74,14 +74,14 @@ struct Queue {
     expected: u32,
     next: u64,
     /// In order of arrival, and therefore sorted by number.
-    waiting: VecDeque<(u64, oneshot::Sender<Baton>)>,
+    waiting: VecDeque<(u64, oneshot::Sender<Message>)>,
 }
 
 /// A message to a waiter.
 #[derive(Debug)]
-enum Baton {
-    Turn(Turn),
-    Holding(Holding),
+enum Message {
+    Turn(QueueTurn),
+    Lock(LockRef),
     Failed(Error),
 }
 
@@ -89,14 +89,14 @@ enum Baton {
 #[derive(Debug)]
 pub(crate) enum Entered {
     /// The previous holder passed the lock on.
-    Passed(Holding),
+    Passed(LockRef),
     /// The waiter must claim the lock from the store.
-    Turn(Turn),
+    Turn(QueueTurn),
     /// The deadline passed or the policy ran out.
-    Over,
+    TimedOut,
 }
 
-impl Line {
+impl LocalQueue {
     /// Waits for a hand-off, or for the turn to claim the lock.
     ///
     /// # Errors
@@ -108,9 +108,9 @@ impl Line {
         deadline: Instant,
         attempt: &Attempt<'_>,
     ) -> Result<Entered> {
-        let mut place = match self.join() {
+        let mut waiter = match self.join() {
             Ok(turn) => return Ok(Entered::Turn(turn)),
-            Err(place) => place,
+            Err(waiter) => waiter,
         };
         let mut waits = None;
         let mut until = if retry.is_endless() { Instant::FAR } else { clock.now() };
@@ -118,107 +118,107 @@ impl Line {
         loop {
             // An earlier wake-up, to log a slow wait, must not consume the policy.
             if clock.now() >= until {
-                match policy_until(clock, waits.get_or_insert_with(|| retry.waits_by(clock)), POLICY_STEP) {
+                match policy_until(clock, waits.get_or_insert_with(|| retry.waits_with(clock)), POLICY_STEP) {
                     Some(later) => until = later,
-                    None => return Ok(Entered::Over),
+                    None => return Ok(Entered::TimedOut),
                 }
             }
-            match clock.timeout_at(until.min(deadline).min(attempt.slow_at()), &mut place.baton).await {
-                Some(Ok(Baton::Turn(turn))) => return Ok(Entered::Turn(turn)),
-                Some(Ok(Baton::Holding(holding))) => return Ok(holding.taken_up(attempt)),
-                Some(Ok(Baton::Failed(error))) => return Err(error),
+            match clock.timeout_at(until.min(deadline).min(attempt.slow_at()), &mut waiter.receiver).await {
+                Some(Ok(Message::Turn(turn))) => return Ok(Entered::Turn(turn)),
+                Some(Ok(Message::Lock(lock))) => return Ok(lock.accept(attempt)),
+                Some(Ok(Message::Failed(error))) => return Err(error),
                 // The sender was dropped, which only a panic can cause.
                 Some(Err(_)) => match self.join() {
                     Ok(turn) => return Ok(Entered::Turn(turn)),
-                    Err(again) => place = again,
+                    Err(again) => waiter = again,
                 },
-                None if clock.now() >= deadline => return Ok(Entered::Over),
-                None => attempt.tell_if_slow(&self.terms.name),
+                None if clock.now() >= deadline => return Ok(Entered::TimedOut),
+                None => attempt.log_if_slow(&self.key.name),
             }
         }
     }
 
     /// Takes the turn if it is free, and otherwise joins the queue.
-    fn join(self: &Arc<Self>) -> std::result::Result<Turn, Place> {
-        let mut queue = lock(&self.queue);
-        if !queue.taken {
-            queue.taken = true;
-            let passes = self.passes(&queue);
-            return Ok(Turn { line: self.clone(), passes, awaited: false, armed: true });
+    fn join(self: &Arc<Self>) -> std::result::Result<QueueTurn, Waiter> {
+        let mut state = locked(&self.state);
+        if !state.taken {
+            state.taken = true;
+            let passes = self.passes(&state);
+            return Ok(QueueTurn { queue: self.clone(), passes, awaited: false, armed: true });
         }
-        let (sender, baton) = oneshot::channel();
-        queue.next += 1;
-        let number = queue.next;
-        queue.waiting.push_back((number, sender));
-        Err(Place { line: self.clone(), number, baton })
+        let (sender, receiver) = oneshot::channel();
+        state.next += 1;
+        let number = state.next;
+        state.waiting.push_back((number, sender));
+        Err(Waiter { queue: self.clone(), number, receiver })
     }
 
-    fn passes(&self, queue: &Queue) -> u32 {
-        queue.expected.max(USUAL_PASSES).min(self.terms.passes)
+    fn passes(&self, state: &QueueState) -> u32 {
+        state.expected.max(INITIAL_PASSES).min(self.key.passes)
     }
 
     /// Whether to pass on a claim with `used` hand-offs done and `left` remaining. Also updates the forecast.
-    fn is_awaited(&self, used: u32, left: u32) -> bool {
-        let mut queue = lock(&self.queue);
-        let awaited = !queue.waiting.is_empty();
-        queue.expected = if awaited { used.saturating_mul(2) } else { used };
+    fn should_pass(&self, used: u32, left: u32) -> bool {
+        let mut state = locked(&self.state);
+        let awaited = !state.waiting.is_empty();
+        state.expected = if awaited { used.saturating_mul(2) } else { used };
         awaited && left > 0
     }
 
-    fn next(&self) -> Option<oneshot::Sender<Baton>> {
-        lock(&self.queue).waiting.pop_front().map(|(_, sender)| sender)
+    fn next(&self) -> Option<oneshot::Sender<Message>> {
+        locked(&self.state).waiting.pop_front().map(|(_, sender)| sender)
     }
 
     /// Pops the next waiter, with the hand-offs that its claim may make. Frees the turn if there is none.
-    fn next_or_free(&self) -> Option<(oneshot::Sender<Baton>, u32)> {
-        let mut queue = lock(&self.queue);
-        let next = queue.waiting.pop_front();
-        queue.taken = next.is_some();
-        next.map(|(_, sender)| (sender, self.passes(&queue)))
+    fn next_or_free(&self) -> Option<(oneshot::Sender<Message>, u32)> {
+        let mut state = locked(&self.state);
+        let next = state.waiting.pop_front();
+        state.taken = next.is_some();
+        next.map(|(_, sender)| (sender, self.passes(&state)))
     }
 }
 
-impl Drop for Line {
+impl Drop for LocalQueue {
     fn drop(&mut self) {
-        let mut table = lock(&self.lines.0);
+        let mut table = locked(&self.queues.0);
         // A new queue with the same key may already have replaced this one.
-        if table.get(&self.terms).is_some_and(|line| line.strong_count() == 0) {
-            table.remove(&self.terms);
+        if table.get(&self.key).is_some_and(|queue| queue.strong_count() == 0) {
+            table.remove(&self.key);
         }
     }
 }
 
 /// A waiter's entry. Dropping it leaves the queue, and forwards a pending turn or lock to the next waiter.
 #[derive(Debug)]
-struct Place {
-    line: Arc<Line>,
+struct Waiter {
+    queue: Arc<LocalQueue>,
     number: u64,
-    baton: oneshot::Receiver<Baton>,
+    receiver: oneshot::Receiver<Message>,
 }
 
-impl Drop for Place {
+impl Drop for Waiter {
     fn drop(&mut self) {
-        let mut queue = lock(&self.line.queue);
-        let gone = match queue.waiting.binary_search_by_key(&self.number, |(number, _)| *number) {
-            Ok(at) => queue.waiting.remove(at),
+        let mut state = locked(&self.queue.state);
+        let cancelled = match state.waiting.binary_search_by_key(&self.number, |(number, _)| *number) {
+            Ok(at) => state.waiting.remove(at),
             Err(_) => None,
         };
-        drop(queue);
-        drop(gone);
+        drop(state);
+        drop(cancelled);
     }
 }
 
 /// The right to claim and hold the lock. Dropping it passes it to the next waiter.
 #[derive(Debug)]
-pub(crate) struct Turn {
-    line: Arc<Line>,
+pub(crate) struct QueueTurn {
+    queue: Arc<LocalQueue>,
     /// How many hand-offs this turn's claim may make.
     passes: u32,
     awaited: bool,
     armed: bool,
 }
 
-impl Turn {
+impl QueueTurn {
     /// How many tokens a claim needs.
     pub(crate) fn tokens(&self) -> u32 {
         self.passes.saturating_add(1)
@@ -231,88 +231,89 @@ impl Turn {
 
     /// Fails all current waiters with an error that each of them would get too.
     pub(crate) fn fail(self, error: &Error) {
-        let waiting = std::mem::take(&mut lock(&self.line.queue).waiting);
+        let waiting = std::mem::take(&mut locked(&self.queue.state).waiting);
         for (_, sender) in waiting {
-            let _ = sender.send(Baton::Failed(error.clone()));
+            let _ = sender.send(Message::Failed(error.clone()));
         }
     }
 }
 
-impl Drop for Turn {
+impl Drop for QueueTurn {
     fn drop(&mut self) {
         if !self.armed {
             return;
         }
-        while let Some((sender, passes)) = self.line.next_or_free() {
-            let turn = Self { line: self.line.clone(), passes, awaited: true, armed: true };
-            match sender.send(Baton::Turn(turn)) {
-                Err(Baton::Turn(mut back)) => back.armed = false,
+        while let Some((sender, passes)) = self.queue.next_or_free() {
+            let turn = Self { queue: self.queue.clone(), passes, awaited: true, armed: true };
+            match sender.send(Message::Turn(turn)) {
+                Err(Message::Turn(mut back)) => back.armed = false,
                 _ => return,
             }
         }
     }
 }
 
-/// One holder's reference to a [`Cell`]. Dropping it passes the lock on or releases it.
+/// One holder's reference to a [`HeldLock`]. Dropping it passes the lock on or releases it.
 #[derive(Debug)]
-pub(crate) struct Holding {
+pub(crate) struct LockRef {
     keeper: Arc<Keeper>,
-    cell: Arc<Cell>,
+    lock: Arc<HeldLock>,
     token: FencingToken,
-    share: Option<Share>,
-    hold: Option<Box<Hold>>,
+    hand_off: Option<HandOff>,
+    tracker: Option<Box<HoldTracker>>,
     /// The previous hold's span, until the hand-off is accepted.
-    follows: Option<Arc<Span>>,
+    previous_span: Option<Arc<Span>>,
     armed: bool,
 }
 
 /// The state needed for local hand-offs.
 #[derive(Debug)]
-struct Share {
-    turn: Turn,
+struct HandOff {
+    turn: QueueTurn,
     /// The remaining hand-offs.
     left: u32,
 }
 
-impl Share {
-    fn is_awaited(&self) -> bool {
-        self.turn.line.is_awaited(self.turn.passes - self.left, self.left)
+impl HandOff {
+    fn should_pass(&self) -> bool {
+        self.turn.queue.should_pass(self.turn.passes - self.left, self.left)
     }
 }
 
-impl Holding {
-    pub(crate) fn new(keeper: Arc<Keeper>, cell: Arc<Cell>, token: FencingToken) -> Self {
-        Self { keeper, cell, token, share: None, hold: None, follows: None, armed: true }
+impl LockRef {
+    pub(crate) fn new(keeper: Arc<Keeper>, lock: Arc<HeldLock>, token: FencingToken) -> Self {
+        Self { keeper, lock, token, hand_off: None, tracker: None, previous_span: None, armed: true }
     }
 
     /// Starts the metrics and the span of this hold.
     #[inline]
-    pub(crate) fn begun(mut self, attempt: &Attempt<'_>) -> Self {
+    pub(crate) fn tracked(mut self, attempt: &Attempt<'_>) -> Self {
         if attempt.is_silent() {
             return self;
         }
-        let held = self.cell.held();
-        let hold = Hold::begin(attempt, &held.name, self.token, || self.keeper.store().shown_id(held));
-        self.cell.is_told_in(hold.told());
-        self.hold = Some(Box::new(hold));
+        let held = self.lock.held();
+        let tracker =
+            HoldTracker::begin(attempt, &held.name, self.token, || self.keeper.store().shown_id(held));
+        self.lock.set_telemetry(tracker.telemetry());
+        self.tracker = Some(Box::new(tracker));
         self
     }
 
-    fn ends(&mut self, outcome: &'static str) {
-        if let Some(hold) = &mut self.hold {
-            hold.ends(outcome);
+    fn set_outcome(&mut self, outcome: &'static str) {
+        if let Some(tracker) = &mut self.tracker {
+            tracker.set_outcome(outcome);
         }
     }
 
     /// Enables hand-offs to the queue of `turn`.
-    pub(crate) fn shared_with(mut self, turn: Turn) -> Self {
+    pub(crate) fn shared_with(mut self, turn: QueueTurn) -> Self {
         let left = turn.passes;
-        self.share = Some(Share { turn, left });
+        self.hand_off = Some(HandOff { turn, left });
         self
     }
 
-    pub(crate) fn cell(&self) -> &Arc<Cell> {
-        &self.cell
+    pub(crate) fn held_lock(&self) -> &Arc<HeldLock> {
+        &self.lock
     }
 
     pub(crate) fn keeper(&self) -> &Keeper {
@@ -325,7 +326,7 @@ impl Holding {
 
     /// Leaves the lock to expire instead of releasing it.
     pub(crate) fn leave(&mut self) {
-        self.ends("left");
+        self.set_outcome("left");
         self.armed = false;
     }
 
@@ -336,42 +337,42 @@ impl Holding {
         }
         self.armed = false;
         // The next local waiter submits its claim during this release, so both share one round trip.
-        drop(self.share.take());
-        self.ends("unlocked");
-        let answer = self.keeper.release_now(&self.cell).await;
+        drop(self.hand_off.take());
+        self.set_outcome("unlocked");
+        let reply = self.keeper.release_now(&self.lock).await;
         // After an error the keeper retries the release and reports the result.
-        if let Ok(answer) = answer {
-            let keys = self.hold.as_ref().and_then(|hold| hold.told().keys.as_deref());
-            let (observer, is_counted) = (self.keeper.observer(), self.hold.is_some());
-            observer.released(self.cell.held(), keys, self.token, answer, is_counted);
+        if let Ok(reply) = reply {
+            let keys = self.tracker.as_ref().and_then(|tracker| tracker.telemetry().keys.as_deref());
+            let (observer, is_counted) = (self.keeper.observer(), self.tracker.is_some());
+            observer.released(self.lock.held(), keys, self.token, reply, is_counted);
         }
-        answer
+        reply
     }
 
     /// Tries to pass the lock to a local waiter.
     fn pass(&mut self) -> bool {
-        let Some(mut share) = self.share.take_if(|share| share.is_awaited()) else {
+        let Some(mut hand_off) = self.hand_off.take_if(|hand_off| hand_off.should_pass()) else {
             return false;
         };
         let token = FencingToken::new(self.token.get() + 1);
-        if token.get() > FencingToken::MAX || !self.cell.offer(token) {
-            self.share = Some(share);
+        if token.get() > FencingToken::MAX || !self.lock.offer(token) {
+            self.hand_off = Some(hand_off);
             return false;
         }
-        let line = share.turn.line.clone();
-        share.turn.awaited = true;
+        let queue = hand_off.turn.queue.clone();
+        hand_off.turn.awaited = true;
         let mut next = Self {
             keeper: self.keeper.clone(),
-            cell: self.cell.clone(),
+            lock: self.lock.clone(),
             token,
-            share: Some(Share { left: share.left - 1, ..share }),
-            hold: None,
-            follows: self.hold.as_ref().and_then(|hold| hold.told().span.clone()),
+            hand_off: Some(HandOff { left: hand_off.left - 1, ..hand_off }),
+            tracker: None,
+            previous_span: self.tracker.as_ref().and_then(|tracker| tracker.telemetry().span.clone()),
             armed: true,
         };
-        while let Some(sender) = line.next() {
-            let Err(Baton::Holding(back)) = sender.send(Baton::Holding(next)) else {
-                self.ends("passed_on");
+        while let Some(sender) = queue.next() {
+            let Err(Message::Lock(back)) = sender.send(Message::Lock(next)) else {
+                self.set_outcome("passed_on");
                 self.armed = false;
                 return true;
             };
@@ -379,29 +380,29 @@ impl Holding {
         }
         // All waiters have left in the meantime.
         next.armed = false;
-        self.share = next.share.take();
+        self.hand_off = next.hand_off.take();
         false
     }
 
     /// Accepts a hand-off. If too little of the lease is left by now, releases the lock and returns the turn
     /// to claim it again.
-    fn taken_up(mut self, attempt: &Attempt<'_>) -> Entered {
-        let max_hold = self.share.as_ref().and_then(|share| share.turn.line.terms.max_hold);
-        if self.cell.take_up(max_hold) {
-            attempt.follows(self.follows.take().as_deref());
-            attempt.passed(&self.cell.held().name, self.token);
-            return Entered::Passed(self.begun(attempt));
+    fn accept(mut self, attempt: &Attempt<'_>) -> Entered {
+        let max_hold = self.hand_off.as_ref().and_then(|hand_off| hand_off.turn.queue.key.max_hold);
+        if self.lock.accept(max_hold) {
+            attempt.follows(self.previous_span.take().as_deref());
+            attempt.passed(&self.lock.held().name, self.token);
+            return Entered::Passed(self.tracked(attempt));
         }
-        let turn = self.share.take().map(|share| share.turn);
+        let turn = self.hand_off.take().map(|hand_off| hand_off.turn);
         drop(self);
-        turn.map_or(Entered::Over, Entered::Turn)
+        turn.map_or(Entered::TimedOut, Entered::Turn)
     }
 }
 
-impl Drop for Holding {
+impl Drop for LockRef {
     fn drop(&mut self) {
         if self.armed && !self.pass() {
-            self.keeper.drop_lock(&self.cell);
+            self.keeper.release_in_background(&self.lock);
         }
     }
 }
@@ -417,8 +418,8 @@ mod tests {
     use crate::stores::memory::MemoryStore;
     use crate::types::{Claim, Grant};
 
-    fn terms(name: &str) -> Terms {
-        Terms {
+    fn key(name: &str) -> QueueKey {
+        QueueKey {
             name: Name::new(name).unwrap(),
             record: Arc::from("{}"),
             ttl: Duration::from_secs(1),
@@ -429,124 +430,124 @@ mod tests {
         }
     }
 
-    fn turn(line: &Arc<Line>) -> Turn {
-        line.join().expect("nobody has the turn")
+    fn turn(queue: &Arc<LocalQueue>) -> QueueTurn {
+        queue.join().expect("the turn is free")
     }
 
     #[test]
     fn queue_is_shared_while_in_use_and_then_removed() {
-        let lines = Arc::new(Lines::default());
-        let one = lines.line(terms("a"));
-        assert!(Arc::ptr_eq(&one, &lines.line(terms("a"))));
-        assert!(!Arc::ptr_eq(&one, &lines.line(terms("b"))));
-        assert_eq!(lock(&lines.0).len(), 1);
+        let queues = Arc::new(LocalQueues::default());
+        let one = queues.get(key("a"));
+        assert!(Arc::ptr_eq(&one, &queues.get(key("a"))));
+        assert!(!Arc::ptr_eq(&one, &queues.get(key("b"))));
+        assert_eq!(locked(&queues.0).len(), 1);
         let turn = turn(&one);
         drop(one);
-        assert_eq!(lock(&lines.0).len(), 1);
+        assert_eq!(locked(&queues.0).len(), 1);
         drop(turn);
-        assert_eq!(lock(&lines.0).len(), 0);
+        assert_eq!(locked(&queues.0).len(), 0);
     }
 
     #[test]
     fn cancelled_waiters_are_removed() {
-        let line = Arc::new(Lines::default()).line(terms("a"));
-        let turn = turn(&line);
-        let places: Vec<_> = (0..10).map(|_| line.join().unwrap_err()).collect();
-        let stays = line.join().unwrap_err();
-        drop(places);
-        assert_eq!(lock(&line.queue).waiting.len(), 1);
+        let queue = Arc::new(LocalQueues::default()).get(key("a"));
+        let turn = turn(&queue);
+        let waiters: Vec<_> = (0..10).map(|_| queue.join().unwrap_err()).collect();
+        let stays = queue.join().unwrap_err();
+        drop(waiters);
+        assert_eq!(locked(&queue.state).waiting.len(), 1);
         drop((turn, stays));
-        assert!(!lock(&line.queue).taken);
+        assert!(!locked(&queue.state).taken);
     }
 
     #[test]
     fn turn_passes_in_order_and_skips_cancelled_waiters() {
-        let line = Arc::new(Lines::default()).line(terms("a"));
-        let first = turn(&line);
-        let mut places: VecDeque<_> = (0..4).map(|_| line.join().unwrap_err()).collect();
-        drop(places.remove(1));
+        let queue = Arc::new(LocalQueues::default()).get(key("a"));
+        let first = turn(&queue);
+        let mut waiters: VecDeque<_> = (0..4).map(|_| queue.join().unwrap_err()).collect();
+        drop(waiters.remove(1));
         drop(first);
         // The first waiter leaves without receiving the turn, so the next one gets it.
-        drop(places.pop_front());
-        let mut next = places.pop_front().unwrap();
-        assert!(matches!(next.baton.try_recv(), Ok(Baton::Turn(turn)) if turn.was_awaited()));
-        let mut last = places.pop_front().unwrap();
-        let got = last.baton.try_recv();
-        assert!(matches!(got, Ok(Baton::Turn(_))), "{got:?}");
-        assert!(line.join().is_err(), "the last one has it");
+        drop(waiters.pop_front());
+        let mut next = waiters.pop_front().unwrap();
+        assert!(matches!(next.receiver.try_recv(), Ok(Message::Turn(turn)) if turn.was_awaited()));
+        let mut last = waiters.pop_front().unwrap();
+        let got = last.receiver.try_recv();
+        assert!(matches!(got, Ok(Message::Turn(_))), "{got:?}");
+        assert!(queue.join().is_err(), "the last one has it");
         drop(got);
-        assert!(line.join().is_ok());
+        assert!(queue.join().is_ok());
     }
 
     /// A waiter that is cancelled after it was popped and before the message is sent.
-    fn gone(line: &Arc<Line>) -> Place {
-        let mut place = line.join().unwrap_err();
-        place.baton.close();
-        place
+    fn cancelled(queue: &Arc<LocalQueue>) -> Waiter {
+        let mut waiter = queue.join().unwrap_err();
+        waiter.receiver.close();
+        waiter
     }
 
     #[test]
     fn waiter_cancelled_during_a_hand_off_is_skipped() {
         let keeper = PendingKeeper::start()
             .unwrap()
-            .keep(Arc::new(MemoryStore::new()), Duration::from_secs(1))
+            .attach(Arc::new(MemoryStore::new()), Duration::from_secs(1))
             .unwrap();
-        let line = Arc::new(Lines::default()).line(terms("a"));
-        let held = |turn: Turn| {
+        let queue = Arc::new(LocalQueues::default()).get(key("a"));
+        let held = |turn: QueueTurn| {
             let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(30));
             let grant = Grant { token: FencingToken::new(7), ttl: claim.ttl, session: 0 };
-            let cell = keeper.keep(&claim, &grant, clock::look(), true, None, false);
-            Holding::new(keeper.clone(), cell, grant.token).shared_with(turn)
+            let lock = keeper.keep(&claim, &grant, clock::look(), true, None, false);
+            LockRef::new(keeper.clone(), lock, grant.token).shared_with(turn)
         };
-        let first = turn(&line);
-        let (_one, mut two) = (gone(&line), line.join().unwrap_err());
+        let first = turn(&queue);
+        let (_one, mut two) = (cancelled(&queue), queue.join().unwrap_err());
         drop(first);
-        let Ok(Baton::Turn(turn)) = two.baton.try_recv() else { panic!("the second has the turn") };
-        let (_one, mut two) = (gone(&line), line.join().unwrap_err());
+        let Ok(Message::Turn(turn)) = two.receiver.try_recv() else { panic!("the second has the turn") };
+        let (_one, mut two) = (cancelled(&queue), queue.join().unwrap_err());
         drop(held(turn));
-        let Ok(Baton::Holding(holding)) = two.baton.try_recv() else { panic!("the second has the lock") };
-        assert_eq!(holding.token.get(), 8);
-        let (_one, _two) = (gone(&line), gone(&line));
-        drop(holding);
-        assert!(line.join().is_ok(), "nobody has it");
+        let Ok(Message::Lock(lock)) = two.receiver.try_recv() else { panic!("the second has the lock") };
+        assert_eq!(lock.token.get(), 8);
+        let (_one, _two) = (cancelled(&queue), cancelled(&queue));
+        drop(lock);
+        assert!(queue.join().is_ok(), "the turn is free");
     }
 
     #[test]
     fn reserved_tokens_follow_demand() {
-        let line = Arc::new(Lines::default()).line(Terms { passes: 100, ..terms("a") });
-        let tokens = || turn(&line).tokens();
+        let queue = Arc::new(LocalQueues::default()).get(QueueKey { passes: 100, ..key("a") });
+        let tokens = || turn(&queue).tokens();
         assert_eq!(tokens(), 17);
-        let (held, place) = (turn(&line), line.join().unwrap_err());
-        assert!(line.is_awaited(15, 1));
-        assert!(!line.is_awaited(16, 0));
-        drop((place, held));
+        let (held, waiter) = (turn(&queue), queue.join().unwrap_err());
+        assert!(queue.should_pass(15, 1));
+        assert!(!queue.should_pass(16, 0));
+        drop((waiter, held));
         assert_eq!(tokens(), 33);
-        assert!(!line.is_awaited(20, 12));
+        assert!(!queue.should_pass(20, 12));
         assert_eq!(tokens(), 21);
-        let (held, place) = (turn(&line), line.join().unwrap_err());
-        assert!(!line.is_awaited(80, 0));
-        drop((place, held));
-        assert_eq!(tokens(), 101, "no more than is allowed");
-        assert!(!line.is_awaited(0, 100));
+        let (held, waiter) = (turn(&queue), queue.join().unwrap_err());
+        assert!(!queue.should_pass(80, 0));
+        drop((waiter, held));
+        assert_eq!(tokens(), 101, "capped by the limit");
+        assert!(!queue.should_pass(0, 100));
         assert_eq!(tokens(), 17);
-        assert_eq!(turn(&Arc::new(Lines::default()).line(terms("b"))).tokens(), 4);
+        assert_eq!(turn(&Arc::new(LocalQueues::default()).get(key("b"))).tokens(), 4);
     }
 
     #[test]
     fn error_reaches_all_waiters() {
-        let line = Arc::new(Lines::default()).line(terms("a"));
-        let first = turn(&line);
-        let (machine, retry) = (Clock::default(), Retry::default());
-        let observer = Arc::new(Observer::new(machine.clone(), Arc::from("memory:")));
+        let queue = Arc::new(LocalQueues::default()).get(key("a"));
+        let first = turn(&queue);
+        let (clock, retry) = (Clock::default(), Retry::default());
+        let observer = Arc::new(Observer::new(clock.clone(), Arc::from("memory:")));
         let attempt = observer.attempt(None, Duration::ZERO, true, Duration::MAX);
         let mut waiting: Vec<_> =
-            (0..3).map(|_| Box::pin(line.enter(&machine, &retry, Instant::FAR, &attempt))).collect();
+            (0..3).map(|_| Box::pin(queue.enter(&clock, &retry, Instant::FAR, &attempt))).collect();
         let mut cx = Context::from_waker(Waker::noop());
         assert!(waiting.iter_mut().all(|waiting| waiting.as_mut().poll(&mut cx).is_pending()));
         first.fail(&Error::invalid("on purpose"));
         for waiting in &mut waiting {
             assert!(matches!(waiting.as_mut().poll(&mut cx), Poll::Ready(Err(_))));
         }
-        assert!(line.join().is_ok());
+        assert!(queue.join().is_ok());
     }
 }

@@ -57,16 +57,16 @@ impl Retry {
     }
 
     /// Delays of `step`, twice `step`, and so on up to `max`, forever.
-    pub fn linear(step: Duration, most: Duration) -> Self {
-        Self::from_fn(move || (1_u32..).map(move |n| step.saturating_mul(n).min(most))).endless()
+    pub fn linear(step: Duration, max: Duration) -> Self {
+        Self::from_fn(move || (1_u32..).map(move |n| step.saturating_mul(n).min(max))).endless()
     }
 
     /// Delays that start at `min` and double up to `max`, forever.
-    pub fn exponential(least: Duration, most: Duration) -> Self {
+    pub fn exponential(min: Duration, max: Duration) -> Self {
         Self::from_fn(move || {
             ExponentialBuilder::default()
-                .with_min_delay(least)
-                .with_max_delay(most)
+                .with_min_delay(min)
+                .with_max_delay(max)
                 .with_factor(2.0)
                 .without_max_times()
                 .build()
@@ -81,8 +81,8 @@ impl Retry {
     pub fn with_jitter(self) -> Self {
         let Self { make, endless } = self;
         let make = move |clock: &Clock| -> Waits {
-            let own = clock.clone();
-            Box::new(make(clock).map(move |wait| own.part_of(wait)))
+            let jitter_source = clock.clone();
+            Box::new(make(clock).map(move |wait| jitter_source.part_of(wait)))
         };
         Self { make: Arc::new(make), endless }
     }
@@ -101,11 +101,11 @@ impl Retry {
 
     /// The delays of one acquisition.
     pub fn waits(&self) -> Waits {
-        self.waits_by(&Clock::default())
+        self.waits_with(&Clock::default())
     }
 
     /// Like [`waits`](Self::waits), with jitter drawn from `clock`.
-    pub(crate) fn waits_by(&self, clock: &Clock) -> Waits {
+    pub(crate) fn waits_with(&self, clock: &Clock) -> Waits {
         (self.make)(clock)
     }
 }
@@ -142,6 +142,6 @@ mod tests {
         assert!(!Retry::default().at_most(9).with_jitter().is_endless() && !Retry::never().is_endless());
         let long = Retry::default().waits().take(2_000).collect::<Vec<_>>();
         assert!(long.len() == 2_000 && long.iter().all(|wait| *wait <= ms(256)));
-        assert!(long.iter().collect::<std::collections::HashSet<_>>().len() > 100, "jitter is at work");
+        assert!(long.iter().collect::<std::collections::HashSet<_>>().len() > 100, "the delays vary");
     }
 }

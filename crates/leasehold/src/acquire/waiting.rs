@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::acquire::deadlock::Lookout;
+use crate::acquire::deadlock::DeadlockDetector;
 use crate::acquire::retry::{Retry, Waits};
 use crate::clock::{Clock, Instant, Now};
 use crate::keeper::Keeper;
@@ -15,31 +15,31 @@ use crate::store::lease::valid_until;
 use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Held, Holder, Owner, Result, Ticket};
 
 /// How often a claim is submitted in a row when the replies are lost, or arrive after the lease has expired.
-const PRESENTATIONS: u32 = 3;
+const MAX_SUBMISSIONS: u32 = 3;
 /// The shortest delay, regardless of the policy.
-const LEAST_WAIT: Duration = Duration::from_millis(1);
+const MIN_DELAY: Duration = Duration::from_millis(1);
 /// How far ahead a queued waiter reads its policy to find out when it ends. The step doubles up to the
 /// maximum.
 pub(crate) const POLICY_STEP: Duration = Duration::from_millis(50);
-const POLICY_STEP_MOST: Duration = Duration::from_secs(60);
+const MAX_POLICY_STEP: Duration = Duration::from_secs(60);
 
 /// The shortest outage that a waiter tolerates. A restart or failover takes this long, however short the TTL.
-const LEAST_OUTAGE: Duration = Duration::from_secs(30);
+const MIN_TOLERATED_OUTAGE: Duration = Duration::from_secs(30);
 /// The delay before a set or a local queue retries during an outage.
-pub(crate) const OUTAGE_STEP: Duration = Duration::from_millis(50);
+pub(crate) const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The delay between attempts if the policy has already been read further ahead.
-const STEP: Duration = Duration::from_millis(250);
+const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 /// The longest pause between attempts during an outage.
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const MAX_OUTAGE_PAUSE: Duration = Duration::from_secs(2);
 
 /// How long a waiter that gives up waits for confirmation that it has left the queue.
-const LEAVING: Duration = Duration::from_millis(100);
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The callback of `on_wait`.
 #[derive(Clone)]
-pub(crate) struct Watcher(pub(crate) Arc<dyn Fn(&Ticket) + Send + Sync>);
+pub(crate) struct WaitCallback(pub(crate) Arc<dyn Fn(&Ticket) + Send + Sync>);
 
-impl fmt::Debug for Watcher {
+impl fmt::Debug for WaitCallback {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Watcher")
     }
@@ -47,13 +47,13 @@ impl fmt::Debug for Watcher {
 
 /// How one acquisition waits.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience<'a> {
+pub(crate) struct WaitOptions<'a> {
     /// `None` means a single attempt.
     pub(crate) retry: Option<&'a Retry>,
     pub(crate) deadline: Instant,
     /// Whether to wait for an unreachable store as for a busy lock, even on the first attempt.
-    pub(crate) waits_for_store: bool,
-    pub(crate) watcher: Option<&'a Watcher>,
+    pub(crate) wait_for_store: bool,
+    pub(crate) on_wait: Option<&'a WaitCallback>,
     /// The owner, and how long it is queued before it checks for a deadlock.
     pub(crate) owner: Option<(&'a Owner, Duration)>,
     /// Records metrics and spans.
@@ -62,26 +62,26 @@ pub(crate) struct Patience<'a> {
 
 /// A grant, and how it was obtained.
 #[derive(Debug)]
-pub(crate) struct Won {
+pub(crate) struct ReceivedGrant {
     pub(crate) grant: Grant,
     pub(crate) sent: Now,
     /// Whether another request for the claim may still be in flight.
     pub(crate) suspect: bool,
     /// Whether it was a hand-off, whose lease may be shorter than requested.
-    pub(crate) was_handed: bool,
+    pub(crate) was_hand_off: bool,
 }
 
 /// How an acquisition ended without an error.
 #[derive(Debug)]
 pub(crate) enum Ended {
-    Won(Won),
+    ReceivedGrant(ReceivedGrant),
     /// The deadline passed or the policy ran out.
     Busy(Option<Holder>),
 }
 
 /// The longest outage that a waiter with this TTL tolerates without `wait_for_store`.
-pub(crate) fn longest_outage(ttl: Duration) -> Duration {
-    ttl.max(LEAST_OUTAGE)
+pub(crate) fn tolerated_outage(ttl: Duration) -> Duration {
+    ttl.max(MIN_TOLERATED_OUTAGE)
 }
 
 /// When the store stopped replying, and its latest error.
@@ -94,13 +94,13 @@ impl Outage {
     /// The minimum pause, which grows with the outage. Otherwise thousands of retrying waiters would
     /// overwhelm a server that has just restarted.
     fn pause(&self, clock: &Clock) -> Duration {
-        let half = (clock.now().since(self.since) / 8).min(LONGEST_PAUSE / 2);
+        let half = (clock.now().since(self.since) / 8).min(MAX_OUTAGE_PAUSE / 2);
         half + clock.part_of(half)
     }
 
     /// The result of a timeout: busy, or the store's error if the caller was waiting for the store.
-    fn end(outage: Option<Self>, patience: &Patience<'_>, holder: Option<Holder>) -> Result<Ended> {
-        match outage.filter(|_| patience.waits_for_store) {
+    fn end(outage: Option<Self>, options: &WaitOptions<'_>, holder: Option<Holder>) -> Result<Ended> {
+        match outage.filter(|_| options.wait_for_store) {
             Some(outage) => Err(outage.error.after_waiting()),
             None => Ok(Ended::Busy(holder)),
         }
@@ -110,19 +110,19 @@ impl Outage {
 /// Submits `claim` until it is granted, the deadline passes, or the policy runs out.
 ///
 /// Cancel-safe: the keeper releases anything that may have been granted.
-pub(crate) async fn acquire(keeper: &Keeper, claim: &Claim, patience: Patience<'_>) -> Result<Ended> {
-    let Patience { retry, deadline, .. } = patience;
+pub(crate) async fn acquire(keeper: &Keeper, claim: &Claim, options: WaitOptions<'_>) -> Result<Ended> {
+    let WaitOptions { retry, deadline, .. } = options;
     let clock = keeper.clock();
-    let mut armed = Armed::new(keeper, claim);
+    let mut pending = PendingClaim::new(keeper, claim);
     let mut waits: Option<Waits> = None;
     let mut outage: Option<Outage> = None;
     loop {
-        let holder = match clock.timeout_at(deadline, armed.look()).await {
-            None if waits.is_none() => return Err(armed.unheard()),
-            None => return Outage::end(outage, &patience, None),
-            Some(Ok(Looked::Won(won))) => {
-                armed.disarm();
-                return Ok(Ended::Won(won));
+        let holder = match clock.timeout_at(deadline, pending.submit()).await {
+            None if waits.is_none() => return Err(pending.no_reply()),
+            None => return Outage::end(outage, &options, None),
+            Some(Ok(Looked::ReceivedGrant(received))) => {
+                pending.disarm();
+                return Ok(Ended::ReceivedGrant(received));
             }
             Some(Ok(Looked::Busy(holder))) => {
                 outage = None;
@@ -131,15 +131,15 @@ pub(crate) async fn acquire(keeper: &Keeper, claim: &Claim, patience: Patience<'
             Some(Ok(Looked::Queued(ticket))) => {
                 outage = None;
                 let Some(retry) = retry else { return Ok(Ended::Busy(ticket.holder().cloned())) };
-                let waits = waits.get_or_insert_with(|| retry.waits_by(clock));
+                let waits = waits.get_or_insert_with(|| retry.waits_with(clock));
                 // Boxed to keep the common future small.
-                match Box::pin(armed.in_line(ticket, waits, patience)).await {
-                    Line::Won(won) => {
-                        armed.disarm();
-                        return Ok(Ended::Won(won));
+                match Box::pin(pending.wait_in_queue(ticket, waits, options)).await {
+                    Line::ReceivedGrant(received) => {
+                        pending.disarm();
+                        return Ok(Ended::ReceivedGrant(received));
                     }
                     Line::Over(holder) => {
-                        Box::pin(armed.leave()).await;
+                        Box::pin(pending.leave()).await;
                         return Ok(Ended::Busy(holder));
                     }
                     Line::Look => continue,
@@ -150,33 +150,33 @@ pub(crate) async fn acquire(keeper: &Keeper, claim: &Claim, patience: Patience<'
             // outage.
             Some(Err(error)) => {
                 let since = outage.take().map_or_else(|| clock.now(), |outage| outage.since);
-                let is_over = waits.is_none() || clock.now().since(since) > longest_outage(claim.ttl);
-                if retry.is_none() || !error.is_transient() || is_over && !patience.waits_for_store {
+                let gives_up = waits.is_none() || clock.now().since(since) > tolerated_outage(claim.ttl);
+                if retry.is_none() || !error.is_transient() || gives_up && !options.wait_for_store {
                     return Err(error);
                 }
                 outage = Some(Outage { since, error });
-                patience.attempt.unanswered();
+                options.attempt.unanswered();
                 None
             }
         };
         let Some(retry) = retry else { return Ok(Ended::Busy(holder)) };
-        let waits = waits.get_or_insert_with(|| retry.waits_by(clock));
+        let waits = waits.get_or_insert_with(|| retry.waits_with(clock));
         let pause = outage.as_ref().map_or(Duration::ZERO, |outage| outage.pause(clock));
-        let rest = armed.rest_of_policy().map(|rest| rest.min(pause.max(STEP)));
+        let rest = pending.rest_of_policy().map(|rest| rest.min(pause.max(FALLBACK_DELAY)));
         let Some(wait) = rest.or_else(|| policy_span(waits, pause)) else {
-            return Outage::end(outage, &patience, holder);
+            return Outage::end(outage, &options, holder);
         };
         if holder.is_some() {
-            patience.attempt.waits(holder.as_ref(), None);
+            options.attempt.waits(holder.as_ref(), None);
         }
         // Retry no later than when the holder's lease expires.
         let remaining = holder.as_ref().and_then(|holder| holder.remaining);
-        let until_end = remaining.map_or(Duration::MAX, |left| left.saturating_add(LEAST_WAIT));
-        let again = clock.now().plus(wait.min(until_end).max(LEAST_WAIT));
+        let until_end = remaining.map_or(Duration::MAX, |left| left.saturating_add(MIN_DELAY));
+        let again = clock.now().plus(wait.min(until_end).max(MIN_DELAY));
         clock.sleep_until(again.min(deadline)).await;
-        patience.attempt.tell_if_slow(&claim.name);
+        options.attempt.log_if_slow(&claim.name);
         if clock.now() >= deadline {
-            return Outage::end(outage, &patience, holder);
+            return Outage::end(outage, &options, holder);
         }
     }
 }
@@ -188,30 +188,30 @@ pub(crate) fn policy_until(clock: &Clock, waits: &mut Waits, step: Duration) -> 
 
 /// Sums delays (at least one) until they reach `step`. Returns `None` if the policy has run out.
 fn policy_span(waits: &mut Waits, step: Duration) -> Option<Duration> {
-    let mut total = waits.next()?.max(LEAST_WAIT);
+    let mut total = waits.next()?.max(MIN_DELAY);
     while total < step {
         let Some(wait) = waits.next() else { break };
-        total = total.saturating_add(wait.max(LEAST_WAIT));
+        total = total.saturating_add(wait.max(MIN_DELAY));
     }
     Some(total)
 }
 
 /// How a stay in line ended.
 enum Line {
-    Won(Won),
+    ReceivedGrant(ReceivedGrant),
     Over(Option<Holder>),
     Look,
     Failed(Error),
 }
 
 enum Looked {
-    Won(Won),
+    ReceivedGrant(ReceivedGrant),
     Busy(Holder),
     Queued(Ticket),
 }
 
 /// A claim that may exist in the store. Dropping it releases the claim there.
-struct Armed<'a> {
+struct PendingClaim<'a> {
     keeper: &'a Keeper,
     claim: &'a Claim,
     /// Whether a request went unanswered, and may still arrive.
@@ -223,12 +223,12 @@ struct Armed<'a> {
     /// The position and holder last passed to the callback.
     reported: Option<(Option<u64>, Option<ClaimId>)>,
     /// Set once a claim with an owner is queued.
-    lookout: Option<Lookout>,
+    detector: Option<DeadlockDetector>,
     /// How far the policy has been read, and the next step. Survives resubmissions.
     policy: Option<(Instant, Duration)>,
 }
 
-impl<'a> Armed<'a> {
+impl<'a> PendingClaim<'a> {
     fn new(keeper: &'a Keeper, claim: &'a Claim) -> Self {
         Self {
             keeper,
@@ -237,65 +237,76 @@ impl<'a> Armed<'a> {
             in_flight: false,
             queued: None,
             reported: None,
-            lookout: None,
+            detector: None,
             policy: None,
         }
     }
 }
 
-impl Armed<'_> {
+impl PendingClaim<'_> {
     /// Waits for a hand-off or the end of the wait. Returns `None` if the claim must be submitted again.
-    async fn in_line(&mut self, mut ticket: Ticket, waits: &mut Waits, patience: Patience<'_>) -> Line {
+    async fn wait_in_queue(
+        &mut self,
+        mut ticket: Ticket,
+        waits: &mut Waits,
+        options: WaitOptions<'_>,
+    ) -> Line {
         let clock = self.keeper.clock();
-        let endless = patience.retry.is_some_and(Retry::is_endless);
+        let endless = options.retry.is_some_and(Retry::is_endless);
         let begin = || (if endless { Instant::FAR } else { clock.now() }, POLICY_STEP);
         let (mut until, mut step) = *self.policy.get_or_insert_with(begin);
         let state = |ticket: &Ticket| (ticket.ahead(), ticket.holder().and_then(|holder| holder.id));
-        let mut news = self.reported != Some(state(&ticket));
+        let mut should_notify = self.reported != Some(state(&ticket));
         let mut is_fresh = true;
         // Only queued waiters are visible to deadlock detection.
-        if let Some((owner, after)) = patience.owner.filter(|_| ticket.is_queued()) {
-            self.lookout.get_or_insert_with(|| Lookout::new(self.keeper.store(), clock, owner, after));
+        if let Some((owner, after)) = options.owner.filter(|_| ticket.is_queued()) {
+            self.detector
+                .get_or_insert_with(|| DeadlockDetector::new(self.keeper.store(), clock, owner, after));
         }
         loop {
-            if let Some(Watcher(tell)) = patience.watcher
-                && std::mem::take(&mut news)
+            if let Some(WaitCallback(callback)) = options.on_wait
+                && std::mem::take(&mut should_notify)
             {
                 self.reported = Some(state(&ticket));
-                tell(&ticket);
+                callback(&ticket);
             }
             if clock.now() >= until {
                 // A queued waiter does not poll, so only the policy's total length matters.
                 match policy_until(clock, waits, step) {
                     Some(later) => {
-                        (until, step) = (later, (step * 2).min(POLICY_STEP_MOST));
+                        (until, step) = (later, (step * 2).min(MAX_POLICY_STEP));
                         self.policy = Some((until, step));
                     }
                     None => return Line::Over(ticket.holder().cloned()),
                 }
             }
             if std::mem::take(&mut is_fresh) {
-                patience.attempt.waits(ticket.holder(), ticket.ahead());
+                options.attempt.waits(ticket.holder(), ticket.ahead());
             }
             let woken = self.keeper.store().wait_for_grant(&ticket);
-            let woken = clock.timeout_at(until.min(patience.deadline).min(patience.attempt.slow_at()), woken);
-            let woken = match Lookout::beside(self.lookout.as_mut(), &ticket, woken).await {
+            let woken = clock.timeout_at(until.min(options.deadline).min(options.attempt.slow_at()), woken);
+            let woken = match DeadlockDetector::watch(self.detector.as_mut(), &ticket, woken).await {
                 Ok(woken) => woken,
                 Err(deadlock) => return Line::Failed(deadlock),
             };
             match woken {
                 Some(Woken::Granted { grant, sent }) => {
                     if valid_until(sent.boot, grant.ttl) > clock.now() {
-                        return Line::Won(Won { grant, sent, suspect: self.suspect, was_handed: true });
+                        return Line::ReceivedGrant(ReceivedGrant {
+                            grant,
+                            sent,
+                            suspect: self.suspect,
+                            was_hand_off: true,
+                        });
                     }
                     return Line::Look;
                 }
                 Some(Woken::Waiting(now)) => {
-                    (ticket, news, is_fresh) = (now, true, true);
+                    (ticket, should_notify, is_fresh) = (now, true, true);
                 }
                 Some(Woken::Look) => return Line::Look,
-                None if clock.now() >= patience.deadline => return Line::Over(ticket.holder().cloned()),
-                None => patience.attempt.tell_if_slow(&ticket.name),
+                None if clock.now() >= options.deadline => return Line::Over(ticket.holder().cloned()),
+                None => options.attempt.log_if_slow(&ticket.name),
             }
         }
     }
@@ -314,32 +325,32 @@ impl Armed<'_> {
         let held = Held::queued(self.claim, session);
         let left = self.keeper.store().release(&held);
         let clock = self.keeper.clock();
-        if let Some(Ok(_)) = clock.timeout_at(clock.now().plus(LEAVING), left).await {
+        if let Some(Ok(_)) = clock.timeout_at(clock.now().plus(LEAVE_TIMEOUT), left).await {
             self.disarm();
         }
     }
 
     /// Submits the claim until the store gives a usable reply. Also returns when that request was sent.
-    async fn look(&mut self) -> Result<Looked> {
+    async fn submit(&mut self) -> Result<Looked> {
         let mut tries = 0;
         loop {
             tries += 1;
             let sent = self.keeper.clock().look();
             self.in_flight = true;
-            let answer = self.keeper.store().acquire(self.claim).await;
-            match answer {
+            let reply = self.keeper.store().acquire(self.claim).await;
+            match reply {
                 Ok(Acquired::Granted(grant)) => {
                     if valid_until(sent.boot, grant.ttl) > self.keeper.clock().now() {
-                        return Ok(Looked::Won(Won {
+                        return Ok(Looked::ReceivedGrant(ReceivedGrant {
                             grant,
                             sent,
                             suspect: self.suspect,
-                            was_handed: self.queued.is_some(),
+                            was_hand_off: self.queued.is_some(),
                         }));
                     }
                     // The lease expired before the reply arrived. Ask for the current state.
                     self.suspect = true;
-                    if tries >= PRESENTATIONS {
+                    if tries >= MAX_SUBMISSIONS {
                         return Err(self.too_slow());
                     }
                 }
@@ -357,22 +368,22 @@ impl Armed<'_> {
                 }
                 Err(error) if error.kind() == ErrorKind::Unknown => {
                     self.suspect = true;
-                    if tries >= PRESENTATIONS {
+                    if tries >= MAX_SUBMISSIONS {
                         return Err(error.for_name(&self.claim.name));
                     }
                 }
                 Err(error) => {
                     self.in_flight = false;
-                    return Err(self.told(error));
+                    return Err(self.qualify(error));
                 }
             }
         }
     }
 
     /// `Unavailable` promises that nothing happened, which is not certain after an unanswered request.
-    fn told(&self, error: Error) -> Error {
+    fn qualify(&self, error: Error) -> Error {
         if self.suspect && error.kind() == ErrorKind::Unavailable {
-            return Error::new(ErrorKind::Unknown, "the store went away before it answered the claim")
+            return Error::new(ErrorKind::Unknown, "the store became unreachable before it replied")
                 .for_name(&self.claim.name)
                 .caused_by(error)
                 .advise("the lock, if it was granted, is being released in the background");
@@ -381,8 +392,8 @@ impl Armed<'_> {
     }
 
     /// The error for a deadline that passed before the store's first reply.
-    fn unheard(&self) -> Error {
-        Error::new(ErrorKind::Unknown, "the store did not answer before the time was up")
+    fn no_reply(&self) -> Error {
+        Error::new(ErrorKind::Unknown, "the store did not reply before the deadline")
             .for_name(&self.claim.name)
             .on_store(&self.keeper.store().location())
             .advise("the lock, if it was granted, is being released in the background")
@@ -392,7 +403,7 @@ impl Armed<'_> {
         let ttl = self.claim.ttl;
         Error::new(
             ErrorKind::Unavailable,
-            format!("the store's answers take longer than the TTL of {ttl:?} allows"),
+            format!("the store's replies take longer than the TTL of {ttl:?} allows"),
         )
         .for_name(&self.claim.name)
         .advise("use a longer TTL")
@@ -405,7 +416,7 @@ impl Armed<'_> {
     }
 }
 
-impl Drop for Armed<'_> {
+impl Drop for PendingClaim<'_> {
     fn drop(&mut self) {
         let held = match self.queued {
             _ if self.suspect || self.in_flight => Held::unanswered(self.claim),

@@ -5,18 +5,18 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::acquire::local_queue::Holding;
+use crate::acquire::local_queue::LockRef;
 use crate::clock::task::shielded;
 use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;
-use crate::keeper::held_lock::{Cell, lock};
+use crate::keeper::held_lock::{HeldLock, locked};
 use crate::store::breaking::{self, Ask};
 use crate::store::check_ttl;
 use crate::store::lease::{Loss, Status};
 use crate::types::{Binding, ClaimId, FencingToken, Handle, Held, Name, Query, Released, Result};
 
 /// The shortest interval at which `asked` polls the store.
-const LEAST_BETWEEN_LOOKS: Duration = Duration::from_millis(250);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A held lock, renewed in the background until it is unlocked or dropped.
 ///
@@ -48,20 +48,20 @@ const LEAST_BETWEEN_LOOKS: Duration = Duration::from_millis(250);
 /// ```
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct Guard {
-    holding: Holding,
+    lock: LockRef,
 }
 
 impl Guard {
-    pub(crate) fn new(holding: Holding) -> Self {
-        Self { holding }
+    pub(crate) fn new(lock: LockRef) -> Self {
+        Self { lock }
     }
 
-    fn cell(&self) -> &Arc<Cell> {
-        self.holding.cell()
+    fn held_lock(&self) -> &Arc<HeldLock> {
+        self.lock.held_lock()
     }
 
     fn keeper(&self) -> &Keeper {
-        self.holding.keeper()
+        self.lock.keeper()
     }
 
     pub(crate) fn clock(&self) -> &Clock {
@@ -70,40 +70,40 @@ impl Guard {
 
     /// The name of the lock.
     pub fn name(&self) -> &Name {
-        &self.cell().held().name
+        &self.held_lock().held().name
     }
 
     /// The ID of this claim in the store. Guards that hand the lock to each other within a process
     /// ([`Fairness::LocalFirst`](crate::Fairness)) share one claim.
     pub fn claim_id(&self) -> ClaimId {
-        self.cell().held().id
+        self.held_lock().held().id
     }
 
     /// The token to send to the protected resource with every write; see [`FencingToken`] and
     /// [`fence`](crate::fence).
     pub fn fencing_token(&self) -> FencingToken {
-        self.holding.token()
+        self.lock.token()
     }
 
     /// How many replicas acknowledged the grant in time, or `None` without
     /// [`Mutex::replicas`](crate::Mutex::replicas). No I/O.
     pub fn replicas(&self) -> Option<u32> {
-        lock(&self.cell().state).replicas
+        locked(&self.held_lock().state).replicas
     }
 
     /// Whether the lock is held, in doubt or lost. Reads the clock; no I/O.
     pub fn status(&self) -> Status {
-        self.cell().status()
+        self.held_lock().status()
     }
 
     /// The confirmed time during which no other claim can get the lock. Zero once lost. No I/O.
     pub fn remaining(&self) -> Duration {
-        self.cell().remaining()
+        self.held_lock().remaining()
     }
 
     /// When the lock expires unless it is renewed. No I/O.
     pub fn valid_until(&self) -> Instant {
-        self.cell().valid_until()
+        self.held_lock().valid_until()
     }
 
     /// Resolves with the reason when the lock is lost, before the store can grant it again. The future does
@@ -126,7 +126,7 @@ impl Guard {
     /// # Ok(()) }
     /// ```
     pub fn lost(&self) -> impl Future<Output = Loss> + Send + 'static + use<> {
-        shielded(self.cell().clone().lost(self.fencing_token()))
+        shielded(self.held_lock().clone().lost(self.fencing_token()))
     }
 
     /// Resolves when another party asks for the lock ([`Locks::ask`](crate::Locks::ask)). Whether to release
@@ -140,15 +140,16 @@ impl Guard {
     /// One immediately, then one every tenth of the TTL (at least 250 ms apart). Polling continues after
     /// errors.
     pub fn asked(&self) -> impl Future<Output = Ask> + Send + 'static + use<> {
-        let (cell, store, token) = (self.cell().clone(), self.keeper().store().clone(), self.fencing_token());
+        let (lock, store, token) =
+            (self.held_lock().clone(), self.keeper().store().clone(), self.fencing_token());
         shielded(async move {
-            while let Some(interval) = cell.interval(token) {
-                if let Ok(Some(ask)) = breaking::asked(&*store, cell.held()).await {
+            while let Some(interval) = lock.interval(token) {
+                if let Ok(Some(ask)) = breaking::asked(&*store, lock.held()).await {
                     return ask;
                 }
-                cell.clock.sleep(interval.max(LEAST_BETWEEN_LOOKS)).await;
+                lock.clock.sleep(interval.max(MIN_POLL_INTERVAL)).await;
             }
-            drop((cell, store));
+            drop((lock, store));
             std::future::pending().await
         })
     }
@@ -158,7 +159,7 @@ impl Guard {
     /// # Cancel safety
     /// Safe: it only watches.
     pub fn changed(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
-        shielded(self.cell().clone().next_change())
+        shielded(self.held_lock().clone().next_change())
     }
 
     /// Extends the lease to at least `ttl` from now, and returns the [remaining](Self::remaining) time. Never
@@ -185,8 +186,8 @@ impl Guard {
     ) -> impl Future<Output = Result<Duration>> + Send + 'static + use<> {
         let store = self.keeper().store();
         let checked = check_ttl(&store.guarantees(), ttl).map_err(|error| error.on_store(&store.location()));
-        let held = Held { extend: Some(ttl), ..self.cell().held().clone() };
-        let renewal = self.keeper().renew_now(self.cell(), held);
+        let held = Held { extend: Some(ttl), ..self.held_lock().held().clone() };
+        let renewal = self.keeper().renew_now(self.held_lock(), held);
         async move {
             checked?;
             renewal.await
@@ -206,7 +207,7 @@ impl Guard {
     pub async fn ttl(&self) -> Result<Duration> {
         let page = shielded(self.keeper().store().inspect(&Query::One(self.name().clone()))).await?;
         let holder = page.items.into_iter().next().and_then(|view| view.holder);
-        let own = self.keeper().store().shown_id(self.cell().held());
+        let own = self.keeper().store().shown_id(self.held_lock().held());
         let mine = holder.filter(|holder| holder.id == Some(own));
         Ok(mine.and_then(|holder| holder.remaining).unwrap_or_default())
     }
@@ -227,7 +228,7 @@ impl Guard {
     /// # Round trips
     /// One; none for a hand-off within the process.
     pub async fn unlock(self) -> Result<Released> {
-        shielded(self.holding.unlock()).await
+        shielded(self.lock.unlock()).await
     }
 
     /// Renews the lock to its full TTL one last time and leaves it held. It expires after that TTL, whether
@@ -259,7 +260,7 @@ impl Guard {
     /// One.
     pub async fn hand_over(mut self) -> Result<Handle> {
         self.leave().await?;
-        let held = self.cell().held();
+        let held = self.held_lock().held();
         // The store knows the lock by the claim's token. After local hand-offs the guard's token is larger.
         let (token, claimed) = (self.fencing_token(), held.token.unwrap_or_else(|| self.fencing_token()));
         Ok(Handle::new(held.name.clone(), self.keeper().store().shown_id(held), token)
@@ -269,10 +270,10 @@ impl Guard {
 
     async fn leave(&mut self) -> Result<()> {
         // Stop first: a later background renewal would bind the lock to this process again.
-        self.keeper().leave(self.cell());
-        let held = Held { binding: Binding::Expiry, ..self.cell().held().clone() };
-        self.keeper().renew_now(self.cell(), held).await?;
-        self.holding.leave();
+        self.keeper().leave(self.held_lock());
+        let held = Held { binding: Binding::Expiry, ..self.held_lock().held().clone() };
+        self.keeper().renew_now(self.held_lock(), held).await?;
+        self.lock.leave();
         Ok(())
     }
 }

@@ -50,7 +50,7 @@ pub const DEFAULT_KEYED_TRIES: u32 = 20;
 pub const DEFAULT_KEYED_DELAY: Duration = Duration::from_millis(250);
 
 /// The shortest time between two expiry checks of a key.
-const LEAST_BETWEEN_LOOKS: Duration = Duration::from_millis(20);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The future that the methods of [`KeyedMutex`] return.
 pub type KeyedFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
@@ -168,7 +168,7 @@ impl KeyedLocks {
     /// Creates keyed locks on the store of `locks`.
     pub fn new(locks: &Locks) -> Self {
         let template = locks.mutex("").ttl(DEFAULT_KEYED_TTL).renew(false);
-        let table = Arc::new(Table::by(locks.clock().clone()));
+        let table = Arc::new(Table::new(locks.clock().clone()));
         Self { template, tries: 0, delay: Duration::ZERO, table }
             .tries(DEFAULT_KEYED_TRIES, DEFAULT_KEYED_DELAY)
     }
@@ -240,10 +240,10 @@ impl KeyedLocks {
     pub fn len(&self) -> usize {
         let mut keys = self.table.keys();
         // The sweeper thread may lag behind.
-        let ended = keys.sweep(self.table.clock.now());
+        let expired = keys.sweep(self.table.clock.now());
         let held = keys.held.len();
         drop(keys);
-        tell_ended(ended);
+        log_expired(expired);
         held
     }
 
@@ -275,23 +275,23 @@ impl KeyedLocks {
     async fn acquire_named(&self, name: Result<Name>) -> Result<FencingToken> {
         let name = name?;
         let guard =
-            self.template.named(Ok(name.clone())).lock().await.map_err(|error| self.in_vain(error))?;
+            self.template.named(Ok(name.clone())).lock().await.map_err(|error| self.with_attempts(error))?;
         let token = guard.fencing_token();
-        if self.table.put(name.clone(), guard) {
+        if self.table.insert(name.clone(), guard) {
             return Ok(token);
         }
         let error =
-            Error::new(ErrorKind::Lost, "it ended before it could be told, and another task has this key");
+            Error::new(ErrorKind::Lost, "the lock has already expired, and another task holds this key");
         Err(error.on_store(&self.template.location()).for_name(&name))
     }
 
     /// Adds the number of attempts to a `Busy` error.
-    fn in_vain(&self, error: Error) -> Error {
+    fn with_attempts(&self, error: Error) -> Error {
         if error.kind() != ErrorKind::Busy {
             return error;
         }
         let (tries, delay) = (self.tries, self.delay);
-        error.advise(format!("it was tried for {tries} times, {delay:?} apart: see KeyedLocks::tries"))
+        error.advise(format!("tried {tries} times, {delay:?} apart: see KeyedLocks::tries"))
     }
 
     async fn release_named(&self, name: &Result<Name>, token: Option<FencingToken>) -> Result<Released> {
@@ -316,41 +316,41 @@ impl KeyedLocks {
 
 impl KeyedMutex for KeyedLocks {
     fn acquire(&self, key: fmt::Arguments<'_>) -> KeyedFuture<'_, FencingToken> {
-        let key = Key::of(key);
+        let key = Key::new(key);
         Box::pin(async move {
-            let answer = self.acquire_named(key.name).await;
+            let reply = self.acquire_named(key.name).await;
             // The key is held now, so a panicking subscriber must not keep the token from the caller.
-            catch_panic(|| match &answer {
+            catch_panic(|| match &reply {
                 Ok(token) => tracing::debug!(target: LOG_TARGET, key = key.shown, %token, "acquired"),
                 Err(error) => {
                     tracing::error!(target: LOG_TARGET, key = key.shown, %error, "could not acquire");
                 }
             });
-            answer
+            reply
         })
     }
 
     fn release(&self, key: fmt::Arguments<'_>) -> KeyedFuture<'_, Released> {
-        let key = Key::of(key);
-        Box::pin(async move { key.tell_release(self.release_named(&key.name, None).await) })
+        let key = Key::new(key);
+        Box::pin(async move { key.log_release(self.release_named(&key.name, None).await) })
     }
 
     fn release_only(&self, key: fmt::Arguments<'_>, token: FencingToken) -> KeyedFuture<'_, Released> {
-        let key = Key::of(key);
-        Box::pin(async move { key.tell_release(self.release_named(&key.name, Some(token)).await) })
+        let key = Key::new(key);
+        Box::pin(async move { key.log_release(self.release_named(&key.name, Some(token)).await) })
     }
 
     fn extend(&self, key: fmt::Arguments<'_>, ttl: Duration) -> KeyedFuture<'_, Duration> {
-        let key = Key::of(key);
+        let key = Key::new(key);
         Box::pin(async move {
-            let answer = self.extend_named(key.name, ttl).await;
-            catch_panic(|| match &answer {
+            let reply = self.extend_named(key.name, ttl).await;
+            catch_panic(|| match &reply {
                 Ok(left) => tracing::debug!(target: LOG_TARGET, key = key.shown, ?left, "extended"),
                 Err(error) => {
                     tracing::error!(target: LOG_TARGET, key = key.shown, %error, "could not extend");
                 }
             });
-            answer
+            reply
         })
     }
 }
@@ -363,25 +363,25 @@ struct Key {
 }
 
 impl Key {
-    fn of(key: fmt::Arguments<'_>) -> Self {
+    fn new(key: fmt::Arguments<'_>) -> Self {
         let text = key.to_string();
         let shown = &text.as_bytes()[..text.len().min(MAX_NAME_BYTES)];
         Self { shown: Escaped(shown).to_string(), name: Name::new(&text).map_err(Error::from) }
     }
 
-    fn tell_release(&self, answer: Result<Released>) -> Result<Released> {
+    fn log_release(&self, reply: Result<Released>) -> Result<Released> {
         let key = &self.shown;
-        catch_panic(|| match &answer {
+        catch_panic(|| match &reply {
             Ok(Released::Released) => tracing::debug!(target: LOG_TARGET, key, "released"),
             Ok(Released::NotHeld) => {
-                tracing::warn!(target: LOG_TARGET, key, "released although it was not held");
+                tracing::warn!(target: LOG_TARGET, key, "tried to release a key that is not held");
             }
             Ok(Released::HeldByOther) => {
-                tracing::warn!(target: LOG_TARGET, key, "released although somebody else holds it");
+                tracing::warn!(target: LOG_TARGET, key, "tried to release a key that another claim holds");
             }
             Err(error) => tracing::error!(target: LOG_TARGET, key, %error, "could not release"),
         });
-        answer
+        reply
     }
 }
 
@@ -391,44 +391,44 @@ struct Table {
     clock: Clock,
     keys: StdMutex<Keys>,
     /// Wakes the sweeper.
-    news: Arc<Notify>,
+    wake: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
 struct Keys {
     held: HashMap<Name, Entry>,
     /// When to check each key: at the last known expiry of its lease.
-    ends: BTreeMap<End, Name>,
-    count: u64,
-    is_swept: bool,
+    expiries: BTreeMap<Expiry, Name>,
+    sequence: u64,
+    has_sweeper: bool,
 }
 
 /// A time, and a sequence number that makes it unique.
-type End = (Instant, u64);
+type Expiry = (Instant, u64);
 
 #[derive(Debug)]
 struct Entry {
     guard: Guard,
-    end: End,
+    expiry: Expiry,
 }
 
 impl Keys {
-    fn end_at(&mut self, at: Instant, name: &Name) -> End {
-        self.count += 1;
-        let end = (at, self.count);
-        self.ends.insert(end, name.clone());
-        end
+    fn schedule(&mut self, at: Instant, name: &Name) -> Expiry {
+        self.sequence += 1;
+        let expiry = (at, self.sequence);
+        self.expiries.insert(expiry, name.clone());
+        expiry
     }
 
     fn remove(&mut self, name: &Name) -> Option<Entry> {
         let entry = self.held.remove(name)?;
-        self.ends.remove(&entry.end);
-        self.follow_what_is_held();
+        self.expiries.remove(&entry.expiry);
+        self.shrink();
         Some(entry)
     }
 
     /// Frees memory once the table is three quarters empty, so that it does not stay at its peak size.
-    fn follow_what_is_held(&mut self) {
+    fn shrink(&mut self) {
         if self.held.len() < self.held.capacity() / 4 {
             self.held.shrink_to(self.held.len() * 2);
         }
@@ -436,27 +436,27 @@ impl Keys {
 
     /// Removes the keys that expired by `now`, and reschedules those that were extended.
     fn sweep(&mut self, now: Instant) -> Vec<Entry> {
-        let mut ended = Vec::new();
-        while let Some(first) = self.ends.first_entry().filter(|first| first.key().0 <= now) {
+        let mut expired = Vec::new();
+        while let Some(first) = self.expiries.first_entry().filter(|first| first.key().0 <= now) {
             let name = first.remove();
             let Some(entry) = self.held.get(&name) else { continue };
             if entry.guard.status() == Status::Lost {
-                ended.extend(self.held.remove(&name));
+                expired.extend(self.held.remove(&name));
                 continue;
             }
-            let end = self.end_at(entry.guard.valid_until().max(now.plus(LEAST_BETWEEN_LOOKS)), &name);
+            let expiry = self.schedule(entry.guard.valid_until().max(now.plus(MIN_CHECK_INTERVAL)), &name);
             if let Some(entry) = self.held.get_mut(&name) {
-                entry.end = end;
+                entry.expiry = expiry;
             }
         }
-        self.follow_what_is_held();
-        ended
+        self.shrink();
+        expired
     }
 }
 
 impl Table {
-    fn by(clock: Clock) -> Self {
-        Self { clock, keys: StdMutex::default(), news: Arc::default() }
+    fn new(clock: Clock) -> Self {
+        Self { clock, keys: StdMutex::default(), wake: Arc::default() }
     }
 
     fn keys(&self) -> MutexGuard<'_, Keys> {
@@ -465,7 +465,7 @@ impl Table {
 
     /// Returns false and drops `guard` if the table has a newer hold of the key.
     #[must_use]
-    fn put(self: &Arc<Self>, name: Name, guard: Guard) -> bool {
+    fn insert(self: &Arc<Self>, name: Name, guard: Guard) -> bool {
         let (token, until) = (guard.fencing_token(), guard.valid_until());
         let mut keys = self.keys();
         if keys.held.get(&name).is_some_and(|entry| entry.guard.fencing_token() > token) {
@@ -474,14 +474,14 @@ impl Table {
         }
         // An existing entry has expired, or this lock would not have been granted. Drop it outside the mutex.
         let before = keys.remove(&name);
-        let is_first = keys.ends.first_key_value().is_none_or(|(end, _)| until < end.0);
-        let end = keys.end_at(until, &name);
-        keys.held.insert(name, Entry { guard, end });
-        if !keys.is_swept {
+        let is_first = keys.expiries.first_key_value().is_none_or(|(expiry, _)| until < expiry.0);
+        let expiry = keys.schedule(until, &name);
+        keys.held.insert(name, Entry { guard, expiry });
+        if !keys.has_sweeper {
             // If the thread cannot start, expired keys stay until the next insertion.
-            keys.is_swept = sweep_in_background(self).is_ok();
+            keys.has_sweeper = sweep_in_background(self).is_ok();
         } else if is_first {
-            self.news.notify_one();
+            self.wake.notify_one();
         }
         drop(keys);
         drop(before);
@@ -491,26 +491,26 @@ impl Table {
     /// Removes the guard for `name`, provided that it matches `token` if one is given.
     fn take(&self, name: &Name, token: Option<FencingToken>) -> Option<Guard> {
         let mut keys = self.keys();
-        let is_it = |entry: &&Entry| token.is_none_or(|token| token == entry.guard.fencing_token());
-        keys.held.get(name).filter(is_it)?;
+        let matches = |entry: &&Entry| token.is_none_or(|token| token == entry.guard.fencing_token());
+        keys.held.get(name).filter(matches)?;
         keys.remove(name).map(|entry| entry.guard)
     }
 }
 
 impl Drop for Table {
     fn drop(&mut self) {
-        self.news.notify_one();
+        self.wake.notify_one();
     }
 }
 
 /// Starts a thread that removes expired keys, and exits when the table is empty.
 fn sweep_in_background(table: &Arc<Table>) -> std::io::Result<()> {
-    let (clock, news) = (table.clock.clone(), table.news.clone());
+    let (clock, wake) = (table.clock.clone(), table.wake.clone());
     let table = Arc::downgrade(table);
     let sweep = move || {
         while let Some(next) = sweep_once(&table) {
-            // On the heap, because `news` points into this future, and a forked process reuses this stack.
-            let _ = block_on(clock.timeout_at(next, Box::pin(news.notified())));
+            // On the heap, because `wake` points into this future, and a forked process reuses this stack.
+            let _ = block_on(clock.timeout_at(next, Box::pin(wake.notified())));
         }
     };
     thread::Builder::new().name("leasehold-keyed".into()).spawn(sweep).map(drop)
@@ -520,19 +520,19 @@ fn sweep_in_background(table: &Arc<Table>) -> std::io::Result<()> {
 fn sweep_once(table: &Weak<Table>) -> Option<Instant> {
     let table = table.upgrade()?;
     let mut keys = table.keys();
-    let ended = keys.sweep(table.clock.now());
-    let next = keys.ends.first_key_value().map(|(end, _)| end.0);
-    keys.is_swept = next.is_some();
+    let expired = keys.sweep(table.clock.now());
+    let next = keys.expiries.first_key_value().map(|(expiry, _)| expiry.0);
+    keys.has_sweeper = next.is_some();
     drop(keys);
-    tell_ended(ended);
+    log_expired(expired);
     next
 }
 
 /// Logs and drops expired entries. Do not call it with the table locked: a subscriber may use the table.
-fn tell_ended(ended: Vec<Entry>) {
-    for entry in ended {
+fn log_expired(expired: Vec<Entry>) {
+    for entry in expired {
         let token = entry.guard.fencing_token();
-        catch_panic(|| tracing::debug!(target: LOG_TARGET, %token, "a key that was not released has ended"));
+        catch_panic(|| tracing::debug!(target: LOG_TARGET, %token, "a key expired without being released"));
     }
 }
 
@@ -547,7 +547,7 @@ mod tests {
             let world = World::new();
             let keys = KeyedLocks::new(&world.locks());
             // Simulate a sweeper thread that has not started yet.
-            keys.table.keys().is_swept = true;
+            keys.table.keys().has_sweeper = true;
             keys.acquire(format_args!("tenant:17")).await.unwrap();
             world.advance(DEFAULT_KEYED_TTL / 2).await;
             assert_eq!((keys.len(), keys.is_empty()), (1, false));

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::acquire::local_queue::Lines;
+use crate::acquire::local_queue::LocalQueues;
 use crate::api::mutex::Mutex;
 use crate::api::set::MutexSet;
 use crate::api::striped::Striped;
@@ -38,7 +38,7 @@ use crate::types::{
 #[derive(Clone, Debug)]
 pub struct Locks {
     keeper: Arc<Keeper>,
-    lines: Arc<Lines>,
+    queues: Arc<LocalQueues>,
 }
 
 impl Locks {
@@ -47,11 +47,15 @@ impl Locks {
     /// # Errors
     /// `Unavailable` if the operating system cannot create the threads or the timer.
     pub fn over(store: Arc<dyn Store>) -> Result<Self> {
-        Self::kept(PendingKeeper::start()?, store, DEFAULT_CLOSE_TIMEOUT)
+        Self::with_keeper(PendingKeeper::start()?, store, DEFAULT_CLOSE_TIMEOUT)
     }
 
-    pub(crate) fn kept(bench: PendingKeeper, store: Arc<dyn Store>, close_timeout: Duration) -> Result<Self> {
-        Ok(Self { keeper: bench.keep(store, close_timeout)?, lines: Arc::default() })
+    pub(crate) fn with_keeper(
+        keeper: PendingKeeper,
+        store: Arc<dyn Store>,
+        close_timeout: Duration,
+    ) -> Result<Self> {
+        Ok(Self { keeper: keeper.attach(store, close_timeout)?, queues: Arc::default() })
     }
 
     pub(crate) fn clock(&self) -> &Clock {
@@ -65,7 +69,7 @@ impl Locks {
     /// Returns a handle to the lock `name`: 1 to 512 arbitrary bytes that do not start with `leasehold:`. No
     /// I/O; an invalid name is reported on first use.
     pub fn mutex(&self, name: impl AsRef<[u8]>) -> Mutex {
-        Mutex::new(self.keeper.clone(), self.lines.clone(), Name::new(name))
+        Mutex::new(self.keeper.clone(), self.queues.clone(), Name::new(name))
     }
 
     /// Returns a handle to several locks that are acquired together; see [`MutexSet`]. Duplicate names count
@@ -82,7 +86,7 @@ impl Locks {
 
     /// A mutex that only carries options, and gets its name later.
     fn template(&self) -> Mutex {
-        Mutex::new(self.keeper.clone(), self.lines.clone(), Name::new(""))
+        Mutex::new(self.keeper.clone(), self.queues.clone(), Name::new(""))
     }
 
     /// Adds the label `lock` ([`observe::LOCK_LABEL`](crate::observe::LOCK_LABEL)) to metrics. `choose` maps
@@ -113,10 +117,10 @@ impl Locks {
     #[must_use]
     pub fn metric_labels(
         self,
-        most: usize,
+        limit: usize,
         choose: impl Fn(&Name) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        self.keeper.observer().label(most, choose);
+        self.keeper.observer().label(limit, choose);
         self
     }
 
@@ -289,11 +293,11 @@ impl Locks {
     /// One; three on a quorum if a node lacks the lock and the claim is sent there again.
     pub async fn renew(&self, handle: &Handle, ttl: Duration) -> Result<Renewal> {
         let store = self.keeper.store();
-        let tell = |error: Error| error.on_store(&store.location()).for_name(handle.name());
-        check_ttl(&store.guarantees(), ttl).map_err(tell)?;
+        let with_context = |error: Error| error.on_store(&store.location()).for_name(handle.name());
+        check_ttl(&store.guarantees(), ttl).map_err(with_context)?;
         let held = Held { extend: Some(ttl), ..handle.held() };
-        let answer = shielded(store.renew(std::slice::from_ref(&held))).await.pop();
-        answer.unwrap_or_else(|| Err(tell(Error::new(ErrorKind::Unknown, "the store gave no answer"))))
+        let reply = shielded(store.renew(std::slice::from_ref(&held))).await.pop();
+        reply.unwrap_or_else(|| Err(with_context(Error::new(ErrorKind::Unknown, "the store did not reply"))))
     }
 
     /// Releases a lock that another process handed over.
@@ -321,8 +325,8 @@ impl Locks {
     /// `Unsupported`, naming the actual guarantee. `Unavailable` if the locks come from
     /// [`Connector::connect_lazy`](crate::Connector::connect_lazy) and are not connected yet; use
     /// [`Connector::require`](crate::Connector::require) for those.
-    pub fn require(&self, least: Fencing) -> Result<()> {
-        require_of(&**self.keeper.store(), least)
+    pub fn require(&self, min: Fencing) -> Result<()> {
+        check_fencing(&**self.keeper.store(), min)
     }
 
     /// Returns the store if it is an `S`, for store-specific features such as `RedisStore::fence` over the
@@ -380,26 +384,24 @@ impl Locks {
     /// # }
     /// ```
     pub async fn close(self) {
-        shielded(self.keeper.settled()).await;
+        shielded(self.keeper.releases_finished()).await;
     }
 }
 
 /// See [`Locks::require`].
-pub(crate) fn require_of(store: &dyn Store, least: Fencing) -> Result<()> {
-    let has = store.guarantees().fencing;
-    if has >= least {
+pub(crate) fn check_fencing(store: &dyn Store, min: Fencing) -> Result<()> {
+    let actual = store.guarantees().fencing;
+    if actual >= min {
         return Ok(());
     }
     if !store.is_connected() {
-        let what = format!(
-            "fencing {least:?} is required, and what the store gives is known when it has been connected"
-        );
-        return Err(Error::new(ErrorKind::Unavailable, what).on_store(&store.location()).advise(
-            "use Connector::require, which is checked when it connects, or ask again after the first lock",
+        let message = format!("fencing {min:?} is required, but the store is not connected yet");
+        return Err(Error::new(ErrorKind::Unavailable, message).on_store(&store.location()).advise(
+            "use Connector::require, which checks on connecting, or try again after the first lock",
         ));
     }
-    let what = format!("fencing {least:?} is required and this store gives {has:?}");
-    Err(Error::new(ErrorKind::Unsupported, what)
+    let message = format!("fencing {min:?} is required, but this store provides {actual:?}");
+    Err(Error::new(ErrorKind::Unsupported, message)
         .on_store(&store.location())
-        .advise("etcd and Consul give Strict; see docs/guarantees.md"))
+        .advise("etcd and Consul provide Strict; see docs/guarantees.md"))
 }

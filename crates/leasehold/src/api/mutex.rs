@@ -4,16 +4,16 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::acquire::local_queue::{Entered, Holding, Line, Lines, Terms, Turn};
+use crate::acquire::local_queue::{Entered, LocalQueue, LocalQueues, LockRef, QueueKey, QueueTurn};
 use crate::acquire::retry::Retry;
-use crate::acquire::waiting::{self, Ended, OUTAGE_STEP, Patience};
+use crate::acquire::waiting::{self, Ended, OUTAGE_RETRY_DELAY, WaitOptions};
 use crate::api::guard::Guard;
 use crate::api::options::{LockOptions, option_methods};
 use crate::clock::task::shielded;
 use crate::clock::{self, Clock, Instant};
 use crate::keeper::Keeper;
-use crate::keeper::held_lock::lock;
-use crate::observe::{Attempt, GaveUp};
+use crate::keeper::held_lock::locked;
+use crate::observe::{Attempt, BusyReport};
 use crate::store::lease::Status;
 use crate::store::{HAND_OFF_TTL, check_ttl};
 use crate::types::{
@@ -22,7 +22,7 @@ use crate::types::{
 };
 
 /// How long a waiter that timed out spends checking whether the store is reachable.
-const LAST_LOOK: Duration = Duration::from_millis(250);
+const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The limit on local hand-offs per claim. The claim reserves one token more than this.
 const MAX_PASSES: u32 = 999_999;
 
@@ -47,24 +47,24 @@ pub struct Mutex {
     options: Arc<LockOptions>,
     /// The encoded record, cached until the options change.
     record: Arc<OnceLock<Result<Arc<str>>>>,
-    lines: Arc<Lines>,
+    queues: Arc<LocalQueues>,
     /// The local queue, cached until the name or the options change.
-    line: OnceLock<Arc<Line>>,
+    queue: OnceLock<Arc<LocalQueue>>,
 }
 
 impl Mutex {
     pub(crate) fn new(
         keeper: Arc<Keeper>,
-        lines: Arc<Lines>,
+        queues: Arc<LocalQueues>,
         name: std::result::Result<Name, InvalidName>,
     ) -> Self {
         let options = Arc::default();
-        Self { keeper, name, options, record: Arc::default(), lines, line: OnceLock::new() }
+        Self { keeper, name, options, record: Arc::default(), queues, queue: OnceLock::new() }
     }
 
     /// Returns a mutex with the same options and another name.
     pub(crate) fn named(&self, name: std::result::Result<Name, InvalidName>) -> Self {
-        Self { name, line: OnceLock::new(), ..self.clone() }
+        Self { name, queue: OnceLock::new(), ..self.clone() }
     }
 
     /// How it tries again.
@@ -78,8 +78,8 @@ impl Mutex {
     }
 
     /// For how long a waiter outlasts an outage.
-    pub(crate) fn longest_outage(&self) -> Duration {
-        waiting::longest_outage(self.options.ttl)
+    pub(crate) fn tolerated_outage(&self) -> Duration {
+        waiting::tolerated_outage(self.options.ttl)
     }
 
     /// Whether a store that cannot be reached is waited for.
@@ -98,7 +98,7 @@ impl Mutex {
     pub(super) fn configure(mut self, change: impl FnOnce(&mut LockOptions)) -> Self {
         change(Arc::make_mut(&mut self.options));
         self.record = Arc::default();
-        self.line = OnceLock::new();
+        self.queue = OnceLock::new();
         self
     }
 
@@ -130,14 +130,11 @@ impl Mutex {
     pub async fn lock(&self) -> Result<Guard> {
         match self.acquire(Some(&self.options.retry), Instant::FAR).await? {
             Ok(guard) => Ok(guard),
-            Err(gave_up) => {
+            Err(report) => {
                 // Boxed to keep the common future small.
                 let (clock, store, name) = (self.clock(), self.keeper.store(), self.name.clone()?);
-                let why = Box::pin(shielded(gave_up.explained(clock, &**store, &name))).await;
-                Err(self.error(
-                    ErrorKind::Busy,
-                    format!("the maximum wait or the retry policy ended before the lock was free{why}"),
-                ))
+                let why = Box::pin(shielded(report.explain(clock, &**store, &name))).await;
+                Err(self.error(ErrorKind::Busy, format!("gave up waiting for the lock{why}")))
             }
         }
     }
@@ -184,11 +181,11 @@ impl Mutex {
     ///
     /// # Round trips
     /// One if the lock is free.
-    pub async fn lock_for(&self, patience: Duration) -> Result<Option<Guard>> {
-        if patience.is_zero() {
+    pub async fn lock_for(&self, timeout: Duration) -> Result<Option<Guard>> {
+        if timeout.is_zero() {
             return self.try_lock().await;
         }
-        let deadline = self.clock().now().plus(patience);
+        let deadline = self.clock().now().plus(timeout);
         Ok(self.acquire(Some(&self.options.retry), deadline).await?.ok())
     }
 
@@ -211,14 +208,12 @@ impl Mutex {
         let guard = self.lock().await?;
         let outcome = unless_lost(guard.lost(), work(&guard)).await;
         let in_time = guard.status() != Status::Lost;
-        let answer = guard.unlock().await;
+        let reply = guard.unlock().await;
         match outcome {
-            Err(loss) => {
-                Err(self.error(ErrorKind::Lost, format!("the work was stopped, the lock was lost: {loss}")))
-            }
-            Ok(_) if !in_time || matches!(answer, Ok(Released::NotHeld | Released::HeldByOther)) => {
-                Err(self
-                    .error(ErrorKind::Lost, "the work ended, but the lock had been lost before".to_owned()))
+            Err(loss) => Err(self
+                .error(ErrorKind::Lost, format!("the work was cancelled because the lock was lost: {loss}"))),
+            Ok(_) if !in_time || matches!(reply, Ok(Released::NotHeld | Released::HeldByOther)) => {
+                Err(self.error(ErrorKind::Lost, "the lock was lost before the work finished".to_owned()))
             }
             // An unanswered release takes nothing from work that was done in time; the keeper releases on.
             Ok(out) => Ok(out),
@@ -230,7 +225,7 @@ impl Mutex {
         &self,
         retry: Option<&Retry>,
         deadline: Instant,
-    ) -> Result<std::result::Result<Guard, GaveUp>> {
+    ) -> Result<std::result::Result<Guard, BusyReport>> {
         let (name, LockOptions { ttl, tell_after, max_wait, .. }) = (self.name.as_ref().ok(), &*self.options);
         // No time to wait is one look, which takes what it takes.
         let retry = retry.filter(|_| *max_wait != Some(Duration::ZERO));
@@ -239,12 +234,12 @@ impl Mutex {
             Some(limit) if retry.is_some() => deadline.min(self.clock().now().plus(limit)),
             _ => deadline,
         };
-        let line = if retry.is_some() { self.line() } else { Ok(None) };
-        let admitted = match (line, retry) {
+        let queue = if retry.is_some() { self.local_queue() } else { Ok(None) };
+        let admitted = match (queue, retry) {
             (Err(error), _) => Err(error),
-            (Ok(Some(line)), Some(retry)) => {
+            (Ok(Some(queue)), Some(retry)) => {
                 // Boxed, for what is rare must not make the common case carry its room.
-                let mut entering = Box::pin(shielded(self.enter(&line, retry, deadline, &attempt)));
+                let mut entering = Box::pin(shielded(self.enter(&queue, retry, deadline, &attempt)));
                 attempt.within(entering.as_mut()).await
             }
             (Ok(_), retry) => {
@@ -271,21 +266,21 @@ impl Mutex {
     /// Waits in the line of this process, and claims it at the store when its turn comes there.
     async fn enter(
         &self,
-        line: &Arc<Line>,
+        queue: &Arc<LocalQueue>,
         retry: &Retry,
         deadline: Instant,
         attempt: &Attempt<'_>,
     ) -> Result<std::result::Result<Guard, Option<Holder>>> {
-        match line.enter(self.clock(), retry, deadline, attempt).await? {
-            Entered::Passed(holding) => Ok(Ok(Guard::new(holding))),
-            Entered::Over => {
+        match queue.enter(self.clock(), retry, deadline, attempt).await? {
+            Entered::Passed(lock) => Ok(Ok(Guard::new(lock))),
+            Entered::TimedOut => {
                 if self.options.wait_for_store {
-                    self.is_reached().await?;
+                    self.check_reachable().await?;
                 }
                 Ok(Err(None))
             }
             Entered::Turn(turn) => match self.claim_in_turn(retry, deadline, &turn, attempt).await {
-                Ok(claimed) => Ok(claimed.map(|holding| Guard::new(holding.shared_with(turn)))),
+                Ok(claimed) => Ok(claimed.map(|lock| Guard::new(lock.shared_with(turn)))),
                 Err(error) => {
                     if error.is_transient() && self.clock().now() < deadline && !self.options.wait_for_store {
                         turn.fail(&error);
@@ -300,11 +295,11 @@ impl Mutex {
     ///
     /// # Errors
     /// That it cannot be reached.
-    async fn is_reached(&self) -> Result<()> {
+    async fn check_reachable(&self) -> Result<()> {
         let query = Query::One(self.name.clone()?);
-        let look = self.keeper.store().inspect(&query);
-        match self.clock().timeout_at(self.clock().now().plus(LAST_LOOK), look).await {
-            Some(Err(error)) if error.is_transient() => Err(self.tell(error).after_waiting()),
+        let inspect = self.keeper.store().inspect(&query);
+        match self.clock().timeout_at(self.clock().now().plus(INSPECT_TIMEOUT), inspect).await {
+            Some(Err(error)) if error.is_transient() => Err(self.with_context(error).after_waiting()),
             _ => Ok(()),
         }
     }
@@ -314,16 +309,16 @@ impl Mutex {
         &self,
         retry: &Retry,
         deadline: Instant,
-        turn: &Turn,
+        turn: &QueueTurn,
         attempt: &Attempt<'_>,
-    ) -> Result<std::result::Result<Holding, Option<Holder>>> {
-        let until = self.clock().now().plus(self.longest_outage()).min(deadline);
+    ) -> Result<std::result::Result<LockRef, Option<Holder>>> {
+        let until = self.clock().now().plus(self.tolerated_outage()).min(deadline);
         loop {
             match self.claim(Some(retry), deadline, turn.tokens(), attempt).await {
                 // It has waited for the store already.
                 Err(error) if self.options.wait_for_store => return Err(error),
                 Err(error) if turn.was_awaited() && error.is_transient() && self.clock().now() < until => {
-                    self.clock().sleep_until(self.clock().now().plus(OUTAGE_STEP).min(until)).await;
+                    self.clock().sleep_until(self.clock().now().plus(OUTAGE_RETRY_DELAY).min(until)).await;
                 }
                 // The time was up while others of this process had it, and the store could not be asked any more.
                 Err(error)
@@ -342,36 +337,36 @@ impl Mutex {
         deadline: Instant,
         tokens: u32,
         attempt: &Attempt<'_>,
-    ) -> Result<std::result::Result<Holding, Option<Holder>>> {
+    ) -> Result<std::result::Result<LockRef, Option<Holder>>> {
         let mut claim = Claim::new(self.name.clone()?, clock::claim_id(), self.options.ttl)
             .with_record(self.record.get_or_init(|| self.encode_record()).clone()?)
             .with_tokens(tokens)
             .with_renewals(self.options.renew);
         claim.queue = retry.is_some();
         claim.queue_limit = self.options.max_queue;
-        if let Some((wish, _)) = self.options.replicas
-            && (wish.replicas == 0 || wish.timeout < Duration::from_millis(1))
+        if let Some((replication, _)) = self.options.replicas
+            && (replication.replicas == 0 || replication.timeout < Duration::from_millis(1))
         {
-            let what = "to wait for replicas takes one at least, and a millisecond at least";
-            return Err(self.error(ErrorKind::Invalid, what.to_owned()));
+            let message = "waiting for replicas needs at least one replica and a timeout of at least 1 ms";
+            return Err(self.error(ErrorKind::Invalid, message.to_owned()));
         }
         let guarantees = self.keeper.store().guarantees();
-        check_ttl(&guarantees, claim.ttl).map_err(|bad| self.tell(bad))?;
+        check_ttl(&guarantees, claim.ttl).map_err(|error| self.with_context(error))?;
         if let Some(limit) = self.options.max_hold {
             // A holder that is stuck does not give the lock back: the store must free it.
             claim.ttl = claim.ttl.min(limit.max(guarantees.least_ttl));
         }
-        let LockOptions { watcher, owner, deadlock_after, .. } = &*self.options;
+        let LockOptions { on_wait, owner, deadlock_after, .. } = &*self.options;
         let owner = owner.as_ref().map(|owner| (owner, *deadlock_after));
-        let patience = Patience {
+        let timeout = WaitOptions {
             retry,
             deadline,
-            waits_for_store: self.options.wait_for_store,
-            watcher: watcher.as_ref(),
+            wait_for_store: self.options.wait_for_store,
+            on_wait: on_wait.as_ref(),
             owner,
             attempt,
         };
-        let ended = match waiting::acquire(&self.keeper, &claim, patience).await {
+        let ended = match waiting::acquire(&self.keeper, &claim, timeout).await {
             // It was connected only now, and takes longer TTLs than could be known before.
             Err(error)
                 if error.kind() == ErrorKind::Invalid
@@ -383,70 +378,79 @@ impl Mutex {
         };
         match ended {
             Ended::Busy(holder) => Ok(Err(holder)),
-            Ended::Won(won) => {
+            Ended::ReceivedGrant(received) => {
                 let LockOptions { renew, max_hold, .. } = *self.options;
-                let cell = self.keeper.keep(&claim, &won.grant, won.sent, renew, max_hold, won.suspect);
+                let lock = self.keeper.keep(
+                    &claim,
+                    &received.grant,
+                    received.sent,
+                    renew,
+                    max_hold,
+                    received.suspect,
+                );
                 // First of all: from here on it is released, whatever panics.
-                let holding = Holding::new(self.keeper.clone(), cell, won.grant.token);
-                attempt.granted(&claim, &won.grant, won.was_handed);
-                let holding = holding.begun(attempt);
-                let is_short = won.was_handed || won.grant.ttl <= HAND_OFF_TTL;
-                if !renew && won.grant.ttl < claim.ttl && is_short {
+                let lock = LockRef::new(self.keeper.clone(), lock, received.grant.token);
+                attempt.granted(&claim, &received.grant, received.was_hand_off);
+                let lock = lock.tracked(attempt);
+                let is_short = received.was_hand_off || received.grant.ttl <= HAND_OFF_TTL;
+                if !renew && received.grant.ttl < claim.ttl && is_short {
                     // What is handed over is short at first, and nobody else will lengthen it. Should this
                     // not be answered, the keeper asks again.
-                    lock(&holding.cell().state).lease.owe_the_rest();
-                    let held = Held { extend: Some(claim.ttl), ..holding.cell().held().clone() };
-                    let _ = Box::pin(self.keeper.renew_now(holding.cell(), held)).await;
+                    locked(&lock.held_lock().state).lease.owe_the_rest();
+                    let held = Held { extend: Some(claim.ttl), ..lock.held_lock().held().clone() };
+                    let _ = Box::pin(self.keeper.renew_now(lock.held_lock(), held)).await;
                 }
-                if let Some((wish, is_required)) = self.options.replicas {
-                    let lease = won.grant.ttl.min(claim.ttl);
-                    return Box::pin(self.replicated(holding, wish, is_required, lease)).await.map(Ok);
+                if let Some((replication, is_required)) = self.options.replicas {
+                    let lease = received.grant.ttl.min(claim.ttl);
+                    return Box::pin(self.wait_for_replicas(lock, replication, is_required, lease))
+                        .await
+                        .map(Ok);
                 }
-                Ok(Ok(holding))
+                Ok(Ok(lock))
             }
         }
     }
 
     /// The same holding, once the replicas have it that are waited for.
-    async fn replicated(
+    async fn wait_for_replicas(
         &self,
-        holding: Holding,
-        wish: Replication,
+        lock: LockRef,
+        replication: Replication,
         is_required: bool,
         lease: Duration,
-    ) -> Result<Holding> {
-        let bounded = Replication { timeout: wish.timeout.min(lease / 3), ..wish };
-        let answer = self.keeper.store().replicate(holding.cell().held(), &bounded).await;
-        let refused = match answer {
-            Ok(count) if count >= wish.replicas || !is_required => {
-                lock(&holding.cell().state).replicas = Some(count);
-                return Ok(holding);
+    ) -> Result<LockRef> {
+        let bounded = Replication { timeout: replication.timeout.min(lease / 3), ..replication };
+        let reply = self.keeper.store().replicate(lock.held_lock().held(), &bounded).await;
+        let error = match reply {
+            Ok(count) if count >= replication.replicas || !is_required => {
+                locked(&lock.held_lock().state).replicas = Some(count);
+                return Ok(lock);
             }
             Ok(count) => self
                 .error(
                     ErrorKind::Unavailable,
                     format!(
-                        "{count} of the {} replicas that are required had the lock after {:?}, and it was given back",
-                        wish.replicas, bounded.timeout
+                        "only {count} of {} required replicas had the lock after {:?}, so it was released",
+                        replication.replicas, bounded.timeout
                     ),
                 )
-                .advise("are they running and linked to their master?"),
+                .advise("are they running and connected to their master?"),
             Err(error) if error.is_transient() && !is_required => {
-                tracing::warn!(lock = %holding.cell().held().name, %error, "its replicas could not be asked");
-                lock(&holding.cell().state).replicas = Some(0);
-                return Ok(holding);
+                tracing::warn!(lock = %lock.held_lock().held().name, %error, "could not wait for replicas");
+                locked(&lock.held_lock().state).replicas = Some(0);
+                return Ok(lock);
             }
-            Err(error) => self.tell(error),
+            Err(error) => self.with_context(error),
         };
         // Should this not be answered, the keeper goes on releasing.
-        let _ = holding.unlock().await;
-        Err(refused)
+        let _ = lock.unlock().await;
+        Err(error)
     }
 
     /// The line of this process, where its locks may be passed on.
-    fn line(&self) -> Result<Option<Arc<Line>>> {
-        if let Some(line) = self.line.get() {
-            return Ok(Some(line.clone()));
+    fn local_queue(&self) -> Result<Option<Arc<LocalQueue>>> {
+        if let Some(queue) = self.queue.get() {
+            return Ok(Some(queue.clone()));
         }
         let passes = match self.options.fairness {
             Fairness::LocalFirst { max } => max.min(MAX_PASSES),
@@ -460,7 +464,7 @@ impl Mutex {
         if is_fifo || !guarantees.fifo || !guarantees.takes_ballots {
             return Ok(None);
         }
-        let terms = Terms {
+        let key = QueueKey {
             name: self.name.clone()?,
             record: self.record.get_or_init(|| self.encode_record()).clone()?,
             ttl: self.options.ttl,
@@ -469,8 +473,8 @@ impl Mutex {
             passes,
             wait_for_store: self.options.wait_for_store,
         };
-        let line = self.lines.line(terms);
-        Ok(Some(self.line.get_or_init(|| line).clone()))
+        let queue = self.queues.get(key);
+        Ok(Some(self.queue.get_or_init(|| queue).clone()))
     }
 
     fn encode_record(&self) -> Result<Arc<str>> {
@@ -483,19 +487,19 @@ impl Mutex {
         let text = record.encode();
         if text.len() > MAX_RECORD_BYTES {
             return Err(Error::invalid(format!(
-                "label and metadata take {} bytes, at most {MAX_RECORD_BYTES} are kept with a lock",
+                "label and metadata take {} bytes; the limit is {MAX_RECORD_BYTES}",
                 text.len()
             )));
         }
         Ok(text.into())
     }
 
-    fn error(&self, kind: ErrorKind, what: String) -> Error {
-        self.tell(Error::new(kind, what))
+    fn error(&self, kind: ErrorKind, message: String) -> Error {
+        self.with_context(Error::new(kind, message))
     }
 
     /// The error, naming store and lock.
-    fn tell(&self, error: Error) -> Error {
+    fn with_context(&self, error: Error) -> Error {
         let error = error.on_store(&self.keeper.store().location());
         match &self.name {
             Ok(name) => error.for_name(name),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::acquire::retry::Retry;
-use crate::acquire::waiting::Watcher;
+use crate::acquire::waiting::WaitCallback;
 use crate::store::lease::DEFAULT_TTL;
 use crate::types::{Fairness, Owner, Replication};
 
@@ -36,7 +36,7 @@ pub struct LockOptions {
     pub(super) max_wait: Option<Duration>,
     pub(super) wait_for_store: bool,
     pub(super) max_queue: Option<u32>,
-    pub(super) watcher: Option<Watcher>,
+    pub(super) on_wait: Option<WaitCallback>,
     pub(super) owner: Option<Owner>,
     pub(super) deadlock_after: Duration,
     pub(super) tell_after: Duration,
@@ -57,7 +57,7 @@ impl Default for LockOptions {
             max_wait: None,
             wait_for_store: false,
             max_queue: None,
-            watcher: None,
+            on_wait: None,
             owner: None,
             deadlock_after: Duration::from_secs(1),
             tell_after: Duration::from_secs(10),
@@ -173,7 +173,7 @@ macro_rules! option_methods {
         /// None.
         #[must_use = "this returns the changed value"]
         pub fn on_wait(self, callback: impl Fn(&$crate::types::Ticket) + Send + Sync + 'static) -> Self {
-            self.configure(|options| options.watcher = Some($crate::acquire::waiting::Watcher(std::sync::Arc::new(callback))))
+            self.configure(|options| options.on_wait = Some($crate::acquire::waiting::WaitCallback(std::sync::Arc::new(callback))))
         }
 
         /// Names the unit of work that takes the lock, which shows it to others and enables deadlock

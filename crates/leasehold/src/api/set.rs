@@ -15,18 +15,18 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::task::unconstrained;
 
 use crate::acquire::retry::Retry;
-use crate::acquire::waiting::OUTAGE_STEP;
+use crate::acquire::waiting::OUTAGE_RETRY_DELAY;
 use crate::api::guard::Guard;
 use crate::api::mutex::{Mutex, unless_lost};
 use crate::api::options::{LockOptions, option_methods};
 use crate::clock::Instant;
-use crate::observe::GaveUp;
+use crate::observe::BusyReport;
 use crate::store::lease::{Loss, Status};
 use crate::types::{Error, ErrorKind, Fairness, FencingToken, InvalidName, Name, Released, Result};
 
 const MAX_NAMES: usize = 65_536;
 /// How long to wait for surplus locks to be released before leaving that to the keeper.
-const GIVING_BACK: Duration = Duration::from_millis(100);
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A handle to several locks that are acquired together, all or nothing. Created by
 /// [`Locks::all`](crate::Locks::all), without I/O.
@@ -99,12 +99,11 @@ impl MutexSet {
     /// As many as for one lock if all are free, because they are claimed concurrently. Each wait adds up to
     /// two.
     pub async fn lock(&self) -> Result<GuardSet> {
-        match self.take(Some(self.template.policy()), Instant::FAR).await? {
+        match self.acquire(Some(self.template.policy()), Instant::FAR).await? {
             Ok(guards) => Ok(guards),
-            Err(Busy(name, gave_up)) => {
-                let what =
-                    format!("the maximum wait or the retry policy ended before all locks were free{gave_up}");
-                let error = self.error(ErrorKind::Busy, what);
+            Err(Busy(name, report)) => {
+                let message = format!("gave up waiting for a lock of the set{report}");
+                let error = self.error(ErrorKind::Busy, message);
                 Err(name.iter().fold(error, Error::for_name))
             }
         }
@@ -123,7 +122,7 @@ impl MutexSet {
     /// # Round trips
     /// As many as for one lock; one more if one is busy.
     pub async fn try_lock(&self) -> Result<Option<GuardSet>> {
-        Ok(self.take(None, Instant::FAR).await?.ok())
+        Ok(self.acquire(None, Instant::FAR).await?.ok())
     }
 
     /// Waits up to `timeout` for all the locks, trying each at least once. Returns `None` on timeout: match
@@ -137,12 +136,12 @@ impl MutexSet {
     ///
     /// # Round trips
     /// As [`lock`](Self::lock).
-    pub async fn lock_for(&self, patience: Duration) -> Result<Option<GuardSet>> {
-        if patience.is_zero() {
+    pub async fn lock_for(&self, timeout: Duration) -> Result<Option<GuardSet>> {
+        if timeout.is_zero() {
             return self.try_lock().await;
         }
-        let deadline = self.template.clock().now().plus(patience);
-        Ok(self.take(Some(self.template.policy()), deadline).await?.ok())
+        let deadline = self.template.clock().now().plus(timeout);
+        Ok(self.acquire(Some(self.template.policy()), deadline).await?.ok())
     }
 
     /// Waits for all the locks, runs `work`, and releases them. If one is lost, `work` is dropped at its next
@@ -160,26 +159,26 @@ impl MutexSet {
         let guards = self.lock().await?;
         let outcome = unless_lost(guards.lost(), work(&guards)).await;
         let in_time = guards.status() != Status::Lost;
-        let answers = guards.unlock().await;
-        let gone = answers
+        let replies = guards.unlock().await;
+        let gone = replies
             .into_iter()
-            .find(|(_, answer)| matches!(answer, Ok(Released::NotHeld | Released::HeldByOther)));
-        let lost = |what: String| self.error(ErrorKind::Lost, what);
+            .find(|(_, reply)| matches!(reply, Ok(Released::NotHeld | Released::HeldByOther)));
+        let lost = |message: String| self.error(ErrorKind::Lost, message);
         match (outcome, gone) {
             (Err((name, loss)), _) => {
-                Err(lost(format!("the work was stopped, a lock was lost: {loss}")).for_name(&name))
+                Err(lost(format!("the work was cancelled because a lock was lost: {loss}")).for_name(&name))
             }
             (Ok(_), Some((name, _))) => {
-                Err(lost("the work ended, but a lock had been lost before".into()).for_name(&name))
+                Err(lost("a lock was lost before the work finished".into()).for_name(&name))
             }
-            (Ok(_), None) if !in_time => Err(lost("the work ended, but a lock had been lost before".into())),
+            (Ok(_), None) if !in_time => Err(lost("a lock was lost before the work finished".into())),
             // An unanswered release takes nothing from work that was done in time; the keeper releases on.
             (Ok(out), None) => Ok(out),
         }
     }
 
     /// Acquires all the locks, or says which one was busy when the wait ended.
-    async fn take(
+    async fn acquire(
         &self,
         retry: Option<&Retry>,
         deadline: Instant,
@@ -195,32 +194,32 @@ impl MutexSet {
         let mut held: Vec<Guard> = Vec::with_capacity(mutexes.len());
         let (mut waited, mut outage) = (false, None);
         let ended = loop {
-            let looked = look(&mutexes[held.len()..], deadline).await;
-            held.extend(looked.granted);
-            let busy = match (looked.failed, looked.busy) {
+            let tried = try_all(&mutexes[held.len()..], deadline).await;
+            held.extend(tried.granted);
+            let busy = match (tried.failed, tried.busy) {
                 // An earlier lock may have been lost while the rest were being claimed.
-                (None, None) if waited && give_back_lost(&mut held).await => continue,
+                (None, None) if waited && release_from_first_lost(&mut held).await => continue,
                 (None, None) => return Ok(Ok(self.in_order(held))),
                 (None, Some(busy)) => busy,
                 // Waiting for a single lock also waits for the store, and reports the right error.
                 (Some(error), _)
                     if self.template.waits_for_store() && retry.is_some() && error.is_transient() =>
                 {
-                    Busy(None, GaveUp::default())
+                    Busy(None, BusyReport::default())
                 }
                 (Some(error), _) => {
-                    if waited && self.rides_out(&error, &mut outage, deadline) {
-                        join(self.outage_step(deadline), give_back(looked.surplus)).await;
-                        give_back_lost(&mut held).await;
+                    if waited && self.tolerates(&error, &mut outage, deadline) {
+                        join(self.outage_delay(deadline), release_all(tried.surplus)).await;
+                        release_from_first_lost(&mut held).await;
                         continue;
                     }
-                    held.extend(looked.surplus);
+                    held.extend(tried.surplus);
                     break Err(error);
                 }
             };
             // A successful try does not end an outage: a store may serve tries but fail all waiters.
             let Some(retry) = retry else {
-                held.extend(looked.surplus);
+                held.extend(tried.surplus);
                 break Ok(busy);
             };
             // The surplus must be released before the next try, which would otherwise find it busy.
@@ -228,21 +227,21 @@ impl MutexSet {
             let name = next.name().ok().cloned();
             let next = next.acquire(Some(retry), deadline);
             waited = true;
-            let (answer, ()) = join(next, give_back(looked.surplus)).await;
-            match answer {
+            let (reply, ()) = join(next, release_all(tried.surplus)).await;
+            match reply {
                 Ok(Ok(guard)) => {
                     outage = None;
                     held.push(guard);
                 }
-                Ok(Err(gave_up)) => break Ok(Busy(name, gave_up)),
-                Err(error) if self.rides_out(&error, &mut outage, deadline) => {
-                    self.outage_step(deadline).await;
+                Ok(Err(report)) => break Ok(Busy(name, report)),
+                Err(error) if self.tolerates(&error, &mut outage, deadline) => {
+                    self.outage_delay(deadline).await;
                 }
                 Err(error) => break Err(error),
             }
-            give_back_lost(&mut held).await;
+            release_from_first_lost(&mut held).await;
         };
-        give_back(held).await;
+        release_all(held).await;
         match ended {
             // A lock was busy earlier, and the deadline passed during a try or an outage.
             Err(error)
@@ -251,7 +250,7 @@ impl MutexSet {
                     && !self.template.waits_for_store()
                     && self.template.clock().now() >= deadline =>
             {
-                Ok(Err(Busy(None, GaveUp::default())))
+                Ok(Err(Busy(None, BusyReport::default())))
             }
             ended => ended.map(Err),
         }
@@ -259,16 +258,16 @@ impl MutexSet {
 
     /// Whether a waiting set retries after `error`. It tolerates an outage for as long as a single waiter
     /// does. With `wait_for_store`, the wait that failed has already used all the time there is.
-    fn rides_out(&self, error: &Error, outage: &mut Option<Instant>, deadline: Instant) -> bool {
+    fn tolerates(&self, error: &Error, outage: &mut Option<Instant>, deadline: Instant) -> bool {
         let now = self.template.clock().now();
         let since = *outage.get_or_insert(now);
-        let is_out_of_time = now >= deadline || now.since(since) > self.template.longest_outage();
+        let is_out_of_time = now >= deadline || now.since(since) > self.template.tolerated_outage();
         error.is_transient() && !is_out_of_time && !self.template.waits_for_store()
     }
 
-    async fn outage_step(&self, deadline: Instant) {
+    async fn outage_delay(&self, deadline: Instant) {
         let clock = self.template.clock();
-        clock.sleep_until(clock.now().plus(OUTAGE_STEP).min(deadline)).await;
+        clock.sleep_until(clock.now().plus(OUTAGE_RETRY_DELAY).min(deadline)).await;
     }
 
     /// One mutex per name, sorted bytewise.
@@ -278,11 +277,8 @@ impl MutexSet {
             return Err(Error::invalid("a set of locks has no names"));
         }
         if names.len() > MAX_NAMES {
-            let what =
-                format!("a set of locks has {} names, at most {MAX_NAMES} are taken together", names.len());
-            return Err(
-                Error::invalid(what).advise("have one lock stand for several things: see Locks::striped")
-            );
+            let message = format!("a set of locks has {} names; the limit is {MAX_NAMES}", names.len());
+            return Err(Error::invalid(message).advise("let several keys share a lock: see Locks::striped"));
         }
         names.sort_unstable();
         Ok(names.into_iter().map(|name| self.template.named(Ok(name))).collect())
@@ -290,23 +286,23 @@ impl MutexSet {
 
     /// Restores the order in which the caller gave the names.
     fn in_order(&self, mut held: Vec<Guard>) -> GuardSet {
-        let asked: HashMap<&Name, usize> =
+        let positions: HashMap<&Name, usize> =
             self.names.iter().flatten().enumerate().map(|(at, name)| (name, at)).collect();
-        held.sort_by_cached_key(|guard| asked.get(guard.name()).copied());
+        held.sort_by_cached_key(|guard| positions.get(guard.name()).copied());
         GuardSet { guards: held }
     }
 
-    fn error(&self, kind: ErrorKind, what: String) -> Error {
-        Error::new(kind, what).on_store(&self.template.location())
+    fn error(&self, kind: ErrorKind, message: String) -> Error {
+        Error::new(kind, message).on_store(&self.template.location())
     }
 }
 
 /// The lock that was busy, if known, and what is known about its holder.
-struct Busy(Option<Name>, GaveUp);
+struct Busy(Option<Name>, BusyReport);
 
 /// The result of trying several locks once.
 #[derive(Default)]
-struct Looked {
+struct TryResult {
     /// The locks granted before the first one that was busy or failed.
     granted: Vec<Guard>,
     /// The locks granted after it.
@@ -316,37 +312,37 @@ struct Looked {
 }
 
 /// Claims all the locks concurrently, without waiting.
-async fn look(mutexes: &[Mutex], deadline: Instant) -> Looked {
-    let mut looked = Looked::default();
-    let answers = all_of(mutexes.iter().map(|mutex| mutex.acquire(None, deadline))).await;
-    for (mutex, answer) in mutexes.iter().zip(answers) {
-        match answer {
-            Ok(Ok(guard)) if looked.busy.is_none() && looked.failed.is_none() => looked.granted.push(guard),
-            Ok(Ok(guard)) => looked.surplus.push(guard),
-            Ok(Err(gave_up)) => {
-                looked.busy.get_or_insert_with(|| Busy(mutex.name().ok().cloned(), gave_up));
+async fn try_all(mutexes: &[Mutex], deadline: Instant) -> TryResult {
+    let mut tried = TryResult::default();
+    let replies = join_unconstrained(mutexes.iter().map(|mutex| mutex.acquire(None, deadline))).await;
+    for (mutex, reply) in mutexes.iter().zip(replies) {
+        match reply {
+            Ok(Ok(guard)) if tried.busy.is_none() && tried.failed.is_none() => tried.granted.push(guard),
+            Ok(Ok(guard)) => tried.surplus.push(guard),
+            Ok(Err(report)) => {
+                tried.busy.get_or_insert_with(|| Busy(mutex.name().ok().cloned(), report));
             }
             Err(error) => {
-                looked.failed.get_or_insert(error);
+                tried.failed.get_or_insert(error);
             }
         }
     }
-    looked
+    tried
 }
 
 /// Releases the first lost lock and all after it, so that they are acquired again. Returns whether one was
 /// lost.
-async fn give_back_lost(held: &mut Vec<Guard>) -> bool {
+async fn release_from_first_lost(held: &mut Vec<Guard>) -> bool {
     let Some(lost) = held.iter().position(|guard| guard.status() == Status::Lost) else { return false };
-    give_back(held.split_off(lost)).await;
+    release_all(held.split_off(lost)).await;
     true
 }
 
-async fn give_back(guards: Vec<Guard>) {
+async fn release_all(guards: Vec<Guard>) {
     let Some(clock) = guards.first().map(|guard| guard.clock().clone()) else { return };
-    let releases = all_of(guards.into_iter().map(Guard::unlock));
+    let releases = join_unconstrained(guards.into_iter().map(Guard::unlock));
     // Releases that time out or get no reply continue in the background.
-    let _ = clock.timeout_at(clock.now().plus(GIVING_BACK), releases).await;
+    let _ = clock.timeout_at(clock.now().plus(RELEASE_TIMEOUT), releases).await;
 }
 
 /// Several locks held together. Dropping it releases them all.
@@ -433,8 +429,8 @@ impl GuardSet {
     /// # Round trips
     /// As many as for one lock.
     pub async fn extend(&self, ttl: Duration) -> Result<Duration> {
-        let answers = all_of(self.guards.iter().map(|guard| guard.extend(ttl))).await;
-        let left = answers.into_iter().collect::<Result<Vec<_>>>()?;
+        let replies = join_unconstrained(self.guards.iter().map(|guard| guard.extend(ttl))).await;
+        let left = replies.into_iter().collect::<Result<Vec<_>>>()?;
         Ok(left.into_iter().min().unwrap_or_default())
     }
 
@@ -451,7 +447,7 @@ impl GuardSet {
             let name = guard.name().clone();
             (name, guard.unlock().await)
         });
-        all_of(releases).await
+        join_unconstrained(releases).await
     }
 }
 
@@ -463,7 +459,7 @@ impl fmt::Debug for GuardSet {
 
 /// `join_all` outside tokio's cooperative budget. With the budget the task yields after every 128 replies,
 /// and polls all the other futures for nothing each time, which makes large sets quadratic.
-fn all_of<F: Future>(work: impl IntoIterator<Item = F>) -> impl Future<Output = Vec<F::Output>> {
+fn join_unconstrained<F: Future>(work: impl IntoIterator<Item = F>) -> impl Future<Output = Vec<F::Output>> {
     unconstrained(join_all(work))
 }
 

@@ -72,7 +72,7 @@ impl Striped {
     fn stripe_name(&self, stripe: u32) -> Result<Name, InvalidName> {
         if !(1..=MAX_STRIPES).contains(&self.stripes) {
             return Err(InvalidName::new(format!(
-                "a lock cannot have {} stripes: 1 to {MAX_STRIPES} are possible",
+                "a lock cannot have {} stripes; the range is 1 to {MAX_STRIPES}",
                 self.stripes
             )));
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::runtime::Handle;
 
-use crate::api::locks::{Locks, require_of};
+use crate::api::locks::{Locks, check_fencing};
 use crate::clock::task::shielded;
 use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, PendingKeeper};
 use crate::store::Store;
@@ -62,9 +62,9 @@ pub async fn diagnose(url: &str) -> Vec<Finding> {
         Ok(locks) => locks.diagnose().await,
         Err(error) => {
             let meaning = match error.kind() {
-                ErrorKind::Invalid => "the URL is wrong; nothing was tried",
-                ErrorKind::Unavailable => "it does not answer: nobody can take a lock there now",
-                _ => "it answers, but will not serve locks as it is",
+                ErrorKind::Invalid => "the URL is invalid; no connection was attempted",
+                ErrorKind::Unavailable => "the store is unreachable: no lock can be acquired",
+                _ => "the store is reachable, but cannot serve locks as configured",
             };
             vec![Finding::new("connect", Severity::Failure, error.to_string(), meaning)]
         }
@@ -127,8 +127,8 @@ impl Connector {
     ///
     /// # Default
     /// Any store is accepted.
-    pub fn require(mut self, least: Fencing) -> Self {
-        self.require = Some(least);
+    pub fn require(mut self, min: Fencing) -> Self {
+        self.require = Some(min);
         self
     }
 
@@ -148,24 +148,23 @@ impl Connector {
     /// # Errors
     /// `Invalid` for a malformed URL, or one that [`absolute`](Self::absolute) rejects.
     pub fn location(&self) -> Result<Arc<str>> {
-        Ok(self.place()?.location())
+        Ok(self.parsed()?.location())
     }
 
-    fn place(&self) -> Result<Place> {
-        let place = match Place::parse(&self.url)? {
-            Place::Quorum(nodes, _) => Place::Quorum(nodes, self.quorum_grace),
-            place => place,
+    fn parsed(&self) -> Result<StoreUrl> {
+        let parsed = match StoreUrl::parse(&self.url)? {
+            StoreUrl::Quorum(nodes, _) => StoreUrl::Quorum(nodes, self.quorum_grace),
+            parsed => parsed,
         };
-        match place.relative() {
+        match parsed.relative() {
             Some(path) if self.absolute => {
-                let what = format!(
-                    "the path {} of the lock database begins at the current folder: it would be another database in every one",
+                let message = format!(
+                    "the path {} of the lock database is relative: it would depend on the current directory",
                     Escaped(path.as_bytes())
                 );
-                Err(Error::invalid(what)
-                    .advise("write the whole path, or ~/ and the path from the home folder on"))
+                Err(Error::invalid(message).advise("use an absolute path, or one that starts with ~/"))
             }
-            _ => Ok(place),
+            _ => Ok(parsed),
         }
     }
 
@@ -174,12 +173,12 @@ impl Connector {
     /// # Errors
     /// As [`connect`]; `Unsupported` if the store lacks the [required](Self::require) guarantee.
     pub async fn connect(self) -> Result<Locks> {
-        let place = self.place()?;
-        let bench = PendingKeeper::start()?;
-        let store = shielded(place.open(bench.runtime())).await?;
-        let locks = Locks::kept(bench, store, self.close_timeout)?;
-        if let Some(least) = self.require {
-            locks.require(least)?;
+        let parsed = self.parsed()?;
+        let keeper = PendingKeeper::start()?;
+        let store = shielded(parsed.open(keeper.runtime())).await?;
+        let locks = Locks::with_keeper(keeper, store, self.close_timeout)?;
+        if let Some(min) = self.require {
+            locks.require(min)?;
         }
         Ok(locks)
     }
@@ -194,18 +193,18 @@ impl Connector {
     /// `Invalid` for a malformed URL, `Unavailable` if the operating system cannot create a thread. Store
     /// errors and a missing [required](Self::require) guarantee are reported on first use.
     pub fn connect_lazy(self) -> Result<Locks> {
-        let place = self.place()?;
-        let bench = PendingKeeper::start()?;
-        let (runtime, require) = (bench.runtime().clone(), self.require);
-        let store = LazyStore::new(place.location(), runtime.clone(), move || {
-            let opening = place.clone().open(&runtime);
+        let parsed = self.parsed()?;
+        let keeper = PendingKeeper::start()?;
+        let (runtime, require) = (keeper.runtime().clone(), self.require);
+        let store = LazyStore::new(parsed.location(), runtime.clone(), move || {
+            let opening = parsed.clone().open(&runtime);
             Box::pin(async move {
                 let store = opening.await?;
-                require.map_or(Ok(()), |least| require_of(&*store, least))?;
+                require.map_or(Ok(()), |min| check_fencing(&*store, min))?;
                 Ok(store)
             })
         });
-        Locks::kept(bench, Arc::new(store), self.close_timeout)
+        Locks::with_keeper(keeper, Arc::new(store), self.close_timeout)
     }
 }
 
@@ -217,15 +216,15 @@ impl std::fmt::Debug for Connector {
 }
 
 /// How deeply stores can nest: enough for a quorum of rings.
-const MOST_WITHIN: usize = 2;
+const MAX_NESTING: usize = 2;
 
 /// A parsed store URL.
 #[derive(Clone)]
-enum Place {
+enum StoreUrl {
     Memory,
-    Ring(Vec<(Place, Member)>),
+    Ring(Vec<(StoreUrl, Membership)>),
     /// The nodes, and the [grace](Connector::quorum_grace) for the slowest.
-    Quorum(Vec<Place>, Duration),
+    Quorum(Vec<StoreUrl>, Duration),
     /// The absolute path, and the original one if that was relative.
     #[cfg(feature = "sqlite")]
     Sqlite(PathBuf, Option<String>),
@@ -239,21 +238,21 @@ enum Place {
     Etcd(Box<EtcdConfig>),
 }
 
-impl Place {
+impl StoreUrl {
     fn parse(url: &str) -> Result<Self> {
-        Self::within(url, 0)
+        Self::parse_nested(url, 0)
     }
 
     /// Parses a URL that is nested in `depth` others.
-    fn within(url: &str, depth: usize) -> Result<Self> {
-        if depth > MOST_WITHIN {
-            return Err(Error::invalid("the URL names stores within stores within stores")
-                .advise("a node is one server, or made of such"));
+    fn parse_nested(url: &str, depth: usize) -> Result<Self> {
+        if depth > MAX_NESTING {
+            return Err(Error::invalid("the URL nests stores too deeply")
+                .advise("a node is a single store, or a ring or quorum of single stores"));
         }
-        if let Some(what) = stray_character(url) {
-            return Err(Error::invalid(what).advise(stray_advice(url)));
+        if let Some(message) = stray_character(url) {
+            return Err(Error::invalid(message).advise(stray_advice(url)));
         }
-        let Some((scheme, rest)) = url.split_once(':') else { return Err(unknown(url, "")) };
+        let Some((scheme, rest)) = url.split_once(':') else { return Err(unknown_store(url, "")) };
         match scheme.to_ascii_lowercase().as_str() {
             "memory" if rest.is_empty() => Ok(Self::Memory),
             "memory" => Err(Error::invalid("memory: takes nothing after the colon")),
@@ -289,7 +288,7 @@ impl Place {
             "redis+cluster" | "rediss+cluster" | "valkey+cluster" | "valkeys+cluster" => {
                 Err(not_built_in(scheme))
             }
-            other => Err(unknown(url, other)),
+            other => Err(unknown_store(url, other)),
         }
     }
 
@@ -301,8 +300,8 @@ impl Place {
             match self {
                 Self::Memory => Ok(Arc::new(MemoryStore::new()) as Arc<dyn Store>),
                 Self::Ring(members) => open_ring(members, &runtime).await,
-                Self::Quorum(places, grace) => {
-                    let nodes = places.into_iter().map(|place| place.into_node(&runtime)).collect();
+                Self::Quorum(urls, grace) => {
+                    let nodes = urls.into_iter().map(|parsed| parsed.into_node(&runtime)).collect();
                     Ok(QuorumStore::connect_with_grace(nodes, runtime, grace).await? as Arc<dyn Store>)
                 }
                 #[cfg(feature = "sqlite")]
@@ -326,8 +325,8 @@ impl Place {
     fn location(&self) -> Arc<str> {
         match self {
             Self::Memory => Arc::from("memory:"),
-            Self::Ring(members) => location_of("ring", members.iter().map(|(place, _)| place)),
-            Self::Quorum(places, _) => location_of("quorum", places.iter()),
+            Self::Ring(members) => location_of("ring", members.iter().map(|(parsed, _)| parsed)),
+            Self::Quorum(urls, _) => location_of("quorum", urls.iter()),
             #[cfg(feature = "sqlite")]
             Self::Sqlite(path, _) => format!("sqlite:{}", path.display()).into(),
             #[cfg(feature = "redis-plain")]
@@ -344,8 +343,8 @@ impl Place {
     /// The first relative path in the URL.
     fn relative(&self) -> Option<&str> {
         match self {
-            Self::Ring(members) => members.iter().find_map(|(place, _)| place.relative()),
-            Self::Quorum(places, _) => places.iter().find_map(Self::relative),
+            Self::Ring(members) => members.iter().find_map(|(parsed, _)| parsed.relative()),
+            Self::Quorum(urls, _) => urls.iter().find_map(Self::relative),
             #[cfg(feature = "sqlite")]
             Self::Sqlite(_, given) => given.as_deref(),
             _ => None,
@@ -359,24 +358,24 @@ impl Place {
     }
 }
 
-fn unknown(url: &str, scheme: &str) -> Error {
-    if let Some(meant) = of_address(url) {
-        return Error::invalid("a store is named by a URL, and this is a host and a port")
-            .advise(format!("did you mean {meant}?"));
+fn unknown_store(url: &str, scheme: &str) -> Error {
+    if let Some(guess) = guess_url(url) {
+        return Error::invalid("expected a store URL, but found a host and port")
+            .advise(format!("did you mean {guess}?"));
     }
     // `password@host:port` has its password before the first colon.
     if scheme.is_empty() || !scheme.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b)) {
-        return Error::invalid("a store is named by a URL, and this begins with no scheme")
+        return Error::invalid("the store URL has no scheme")
             .advise("try redis://127.0.0.1:6379 or sqlite:/path/to/file.db");
     }
     Error::invalid(format!("no store has the scheme {scheme}:")).advise(
-        "known are redis:, rediss:, valkey:, valkeys:, redis+unix:, redis+sentinel:, redis+cluster:, \
+        "supported: redis:, rediss:, valkey:, valkeys:, redis+unix:, redis+sentinel:, redis+cluster:, \
          etcd:, etcds:, consul:, consuls:, sqlite:, ring:, quorum: and memory:",
     )
 }
 
 /// Guesses the URL for `host:port` from the servers' default ports.
-fn of_address(text: &str) -> Option<String> {
+fn guess_url(text: &str) -> Option<String> {
     let (host, port) = text.rsplit_once(':')?;
     let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
@@ -391,15 +390,15 @@ fn of_address(text: &str) -> Option<String> {
 }
 
 /// Parses `scheme:?node=URL&node=URL`. Any `?`, `&`, `#` or `%` in a node's URL is percent-encoded.
-fn nodes(scheme: &str, rest: &str, depth: usize) -> Result<Vec<Place>> {
+fn nodes(scheme: &str, rest: &str, depth: usize) -> Result<Vec<StoreUrl>> {
     let form = || {
         format!(
             "{scheme}:?node=redis://a:6379&node=redis://b:6379, with ? & # and % in a node's URL percent-encoded"
         )
     };
-    let query = rest
-        .strip_prefix('?')
-        .ok_or_else(|| Error::invalid(format!("{scheme}: names its nodes in parameters")).advise(form()))?;
+    let query = rest.strip_prefix('?').ok_or_else(|| {
+        Error::invalid(format!("{scheme}: takes its nodes as query parameters")).advise(form())
+    })?;
     let mut nodes = Vec::new();
     for (key, node) in url::form_urlencoded::parse(query.replace('+', "%2B").as_bytes()) {
         if key != "node" {
@@ -407,16 +406,16 @@ fn nodes(scheme: &str, rest: &str, depth: usize) -> Result<Vec<Place>> {
                 Error::invalid(format!("{scheme}: has a parameter that is not a node")).advise(form())
             );
         }
-        nodes.push(Place::within(&node, depth)?);
+        nodes.push(StoreUrl::parse_nested(&node, depth)?);
     }
     Ok(nodes)
 }
 
 /// Marks a ring node as staying, being added or being removed.
-type Member = fn(Node) -> Node;
+type Membership = fn(Node) -> Node;
 
 /// Parses `ring:?node=URL&node=URL`, with optional `adding=URL` and `removing=URL`.
-fn ring(rest: &str, depth: usize) -> Result<Vec<(Place, Member)>> {
+fn ring(rest: &str, depth: usize) -> Result<Vec<(StoreUrl, Membership)>> {
     let (mut staying, mut adding, mut removing) = (Vec::new(), Vec::new(), Vec::new());
     for part in rest.strip_prefix('?').unwrap_or_default().split('&') {
         match part.split_once('=') {
@@ -425,34 +424,34 @@ fn ring(rest: &str, depth: usize) -> Result<Vec<(Place, Member)>> {
             _ => staying.push(part.to_owned()),
         }
     }
-    let mut members: Vec<(Place, Member)> = Vec::new();
-    let sorts: [(Vec<String>, Member); 3] =
+    let mut members: Vec<(StoreUrl, Membership)> = Vec::new();
+    let groups: [(Vec<String>, Membership); 3] =
         [(staying, |node| node), (adding, Node::adding), (removing, Node::removing)];
-    for (parts, member) in sorts {
+    for (parts, membership) in groups {
         let rest = if rest.starts_with('?') { format!("?{}", parts.join("&")) } else { rest.to_owned() };
-        members.extend(nodes("ring", &rest, depth)?.into_iter().map(|place| (place, member)));
+        members.extend(nodes("ring", &rest, depth)?.into_iter().map(|parsed| (parsed, membership)));
     }
     Ok(members)
 }
 
 /// Connects to all nodes concurrently, and fails if any is unreachable.
-async fn open_ring(members: Vec<(Place, Member)>, runtime: &Handle) -> Result<Arc<dyn Store>> {
-    let opened = join_all(members.into_iter().map(|(place, member)| async move {
-        let store = place.open(runtime).await.map_err(|error| match error.kind() {
+async fn open_ring(members: Vec<(StoreUrl, Membership)>, runtime: &Handle) -> Result<Arc<dyn Store>> {
+    let opened = join_all(members.into_iter().map(|(parsed, membership)| async move {
+        let store = parsed.open(runtime).await.map_err(|error| match error.kind() {
             ErrorKind::Unavailable => {
-                error.advise("a ring connects when all of its nodes answer: see docs/stores/ring.md")
+                error.advise("a ring needs all of its nodes to connect: see docs/stores/ring.md")
             }
             _ => error,
         });
-        store.map(|store| member(Node::new(store)))
+        store.map(|store| membership(Node::new(store)))
     }));
     let nodes = opened.await.into_iter().collect::<Result<Vec<_>>>()?;
     Ok(Arc::new(RingStore::new(nodes)?))
 }
 
 /// The address of a ring or quorum, without secrets.
-fn location_of<'a>(scheme: &str, nodes: impl Iterator<Item = &'a Place>) -> Arc<str> {
-    let nodes: Vec<String> = nodes.map(|place| format!("node={}", place.location())).collect();
+fn location_of<'a>(scheme: &str, nodes: impl Iterator<Item = &'a StoreUrl>) -> Arc<str> {
+    let nodes: Vec<String> = nodes.map(|parsed| format!("node={}", parsed.location())).collect();
     format!("{scheme}:?{}", nodes.join("&")).into()
 }
 
@@ -470,31 +469,27 @@ fn sqlite_path(rest: &str) -> Result<(PathBuf, Option<String>)> {
     let path = rest.strip_prefix("//").unwrap_or(rest);
     match path {
         "" => sqlite::default_path().map(|path| (path, None)),
-        ":memory:" => Err(Error::invalid("sqlite::memory: would be a lock of its own for each process")
+        ":memory:" => Err(Error::invalid("sqlite::memory: would give each process separate locks")
             .advise("use memory: for tests in one process, or a path")),
         path if path.contains(['?', '#']) => Err(Error::invalid("a sqlite: URL takes a path and no options")
             .advise("a path with ? or # in it cannot be used")),
         path if path.contains('$') => Err(Error::invalid("there is a $ in the path of a sqlite: URL")
-            .advise(
-                "nobody has put in the value of a variable there: write the path itself, or begin it with ~/",
-            )),
+            .advise("variables are not expanded: use a literal path, or one that starts with ~/")),
         path if rest.starts_with("//") && !path.starts_with('/') => Err(Error::invalid(
-            "sqlite:// is followed by an absolute path, as in sqlite:///var/lib/app/locks.db",
+            "sqlite:// must be followed by an absolute path, as in sqlite:///var/lib/app/locks.db",
         )),
         path if path.starts_with('~') => match path.strip_prefix("~/") {
             Some(below) => Ok((sqlite::home()?.join(below.trim_start_matches('/')), None)),
-            None => Err(Error::invalid("the path of a sqlite: URL begins with ~, and not with ~/")
-                .advise("~/ is the home folder; write the path itself, or ./~ for a file of that name")),
+            None => Err(Error::invalid("the path of a sqlite: URL starts with ~ but not with ~/")
+                .advise("~/ is the home directory; use a literal path, or ./~ for a file of that name")),
         },
         path => {
-            let whole = std::path::absolute(path).map_err(|error| {
-                Error::invalid(
-                    "the current folder, at which the path of the lock database begins, is not known",
-                )
-                .caused_by(error)
+            let absolute = std::path::absolute(path).map_err(|error| {
+                Error::invalid("could not resolve the lock database's path against the current directory")
+                    .caused_by(error)
             })?;
             let given = (!path.starts_with('/')).then(|| path.to_owned());
-            Ok((whole, given))
+            Ok((absolute, given))
         }
     }
 }
@@ -525,7 +520,7 @@ mod tests {
         {
             let error = Connector::new(relative).absolute().location().unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Invalid, "{relative}: {error}");
-            assert!(error.to_string().contains("another database in every"), "{error}");
+            assert!(error.to_string().contains("is relative"), "{error}");
             assert!(location(relative).is_ok(), "{relative}");
         }
         for absolute in ["sqlite:", "sqlite:/b.db", "sqlite:///b.db", "sqlite:~/b.db", "memory:"] {

@@ -8,19 +8,19 @@ use tracing::Span;
 
 use crate::clock::task::catch_panic;
 use crate::clock::{Clock, Instant, Now};
-use crate::observe::{Keys, Observer, Teller, Told};
+use crate::observe::{HoldReporter, HoldTelemetry, Keys, Observer};
 use crate::store::lease::{Lease, Loss, Margin, Next, Outcome, Status};
 use crate::types::{FencingToken, Held, Renewal, Result};
 
 /// Locks a mutex, ignoring poisoning.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // A panic must not stop the renewal of other locks, and the protected states are always consistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A granted claim and its lease.
 #[derive(Debug)]
-pub(crate) struct Cell {
+pub(crate) struct HeldLock {
     pub(crate) clock: Clock,
     /// The claim, with the first holder's token. Local hand-offs do not change it.
     pub(crate) held: Held,
@@ -41,29 +41,29 @@ pub(crate) struct State {
     /// Whether a renewal is in flight. There is at most one.
     pub(crate) in_flight: bool,
     /// The latest expiry that an unconfirmed extension may have set.
-    pub(crate) perhaps_until: Instant,
+    pub(crate) unconfirmed_until: Instant,
     /// How many replicas acknowledged the grant, if requested.
     pub(crate) replicas: Option<u32>,
     /// Incremented for each change that `changed` signals.
     pub(crate) version: u64,
     /// Set if a recorder or subscriber is installed.
-    told: Option<Arc<Told>>,
+    telemetry: Option<Arc<HoldTelemetry>>,
     /// A loss is reported once, by the first code that notices it.
-    is_loss_told: bool,
+    is_loss_reported: bool,
 }
 
 impl State {
     /// Returns a known loss once, and only while the lock is being kept.
-    pub(crate) fn loss_to_tell(&mut self) -> Option<Loss> {
-        let is_news = self.phase == Phase::Held && !self.is_loss_told;
-        let loss = self.lease.found_loss().filter(|_| is_news)?;
-        self.is_loss_told = true;
+    pub(crate) fn take_unreported_loss(&mut self) -> Option<Loss> {
+        let should_report = self.phase == Phase::Held && !self.is_loss_reported;
+        let loss = self.lease.found_loss().filter(|_| should_report)?;
+        self.is_loss_reported = true;
         Some(loss)
     }
 
     /// How long to postpone a due renewal, if another is in flight or a hand-off has not been accepted. The
     /// waiter's future may have been leaked, so such a lock is left to expire.
-    pub(crate) fn put_off(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn renewal_delay(&self, now: Instant) -> Option<Duration> {
         if self.in_flight {
             // The guard's extension may still be cancelled, so check again soon.
             return Some(Duration::from_millis(50));
@@ -78,10 +78,10 @@ impl State {
 pub(crate) enum Phase {
     Held,
     /// Being released or left to expire. The keeper schedules no more renewals.
-    Done,
+    Stopped,
 }
 
-impl Cell {
+impl HeldLock {
     pub(crate) fn new(clock: Clock, held: Held, token: FencingToken, lease: Lease) -> Self {
         let state = State {
             lease,
@@ -90,11 +90,11 @@ impl Cell {
             due: None,
             phase: Phase::Held,
             in_flight: false,
-            perhaps_until: Instant::since_boot(Duration::ZERO),
+            unconfirmed_until: Instant::since_boot(Duration::ZERO),
             replicas: None,
             version: 0,
-            told: None,
-            is_loss_told: false,
+            telemetry: None,
+            is_loss_reported: false,
         };
         Self { clock, held, state: Mutex::new(state), changed: Notify::new() }
     }
@@ -106,7 +106,7 @@ impl Cell {
     /// Offers the lock to a local waiter under `token`, if enough of the lease is left.
     pub(crate) fn offer(&self, token: FencingToken) -> bool {
         let now = self.clock.look();
-        let mut state = lock(&self.state);
+        let mut state = locked(&self.state);
         if state.phase != Phase::Held || !state.lease.may_pass(now) {
             return false;
         }
@@ -116,9 +116,9 @@ impl Cell {
     }
 
     /// Accepts an offer and restarts `max_hold`, if enough of the lease is still left.
-    pub(crate) fn take_up(&self, max_hold: Option<Duration>) -> bool {
+    pub(crate) fn accept(&self, max_hold: Option<Duration>) -> bool {
         let now = self.clock.look();
-        let mut state = lock(&self.state);
+        let mut state = locked(&self.state);
         if !state.lease.may_pass(now) {
             return false;
         }
@@ -128,23 +128,23 @@ impl Cell {
     }
 
     pub(crate) fn status(&self) -> Status {
-        lock(&self.state).lease.status(self.clock.look())
+        locked(&self.state).lease.status(self.clock.look())
     }
 
     pub(crate) fn remaining(&self) -> Duration {
-        lock(&self.state).lease.remaining(self.clock.now())
+        locked(&self.state).lease.remaining(self.clock.now())
     }
 
     /// The renewal interval, or `None` once the hold of `token` is lost, passed on or no longer kept.
     pub(crate) fn interval(&self, token: FencingToken) -> Option<Duration> {
-        let mut state = lock(&self.state);
-        let is_its = state.phase == Phase::Held && state.token == token;
-        let is_kept = is_its && state.lease.loss(self.clock.now()).is_none();
+        let mut state = locked(&self.state);
+        let is_current = state.phase == Phase::Held && state.token == token;
+        let is_kept = is_current && state.lease.loss(self.clock.now()).is_none();
         is_kept.then(|| state.lease.interval())
     }
 
     pub(crate) fn valid_until(&self) -> Instant {
-        lock(&self.state).lease.valid_until()
+        locked(&self.state).lease.valid_until()
     }
 
     /// Resolves when the lock is lost, before the store can grant it again. It watches the clock, so it does
@@ -158,7 +158,7 @@ impl Cell {
                 tokio::pin!(notified);
                 notified.as_mut().enable();
                 {
-                    let mut state = lock(&self.state);
+                    let mut state = locked(&self.state);
                     if state.token == token {
                         if let Some(loss) = state.lease.loss(self.clock.now()) {
                             return loss;
@@ -175,14 +175,14 @@ impl Cell {
 
     /// Resolves at the next successful or failed renewal, or when the lock is lost.
     pub(crate) fn next_change(self: Arc<Self>) -> impl Future<Output = ()> + Send + use<> {
-        let seen = lock(&self.state).version;
+        let seen = locked(&self.state).version;
         async move {
             loop {
                 let notified = self.changed.notified();
                 tokio::pin!(notified);
                 notified.as_mut().enable();
                 let until = {
-                    let mut state = lock(&self.state);
+                    let mut state = locked(&self.state);
                     if state.version != seen || state.lease.loss(self.clock.now()).is_some() {
                         return;
                     }
@@ -195,90 +195,95 @@ impl Cell {
 
     /// Stops renewals, and reports a loss that has not been reported or even noticed yet.
     pub(crate) fn end(&self, observer: &Observer) {
-        let now = Observer::is_heard().then(|| self.clock.now());
-        let mut state = lock(&self.state);
+        let now = Observer::reports_losses().then(|| self.clock.now());
+        let mut state = locked(&self.state);
         if let Some(now) = now {
             state.lease.loss(now);
         }
-        let loss = state.loss_to_tell();
-        state.phase = Phase::Done;
+        let loss = state.take_unreported_loss();
+        state.phase = Phase::Stopped;
         drop(state);
         if let Some(loss) = loss {
-            self.tell_loss(observer, loss);
+            self.report_loss(observer, loss);
         }
     }
 
     /// Do not call it with a mutex locked: a subscriber may use the guard.
-    pub(crate) fn tell_loss(&self, observer: &Observer, loss: Loss) {
-        self.tell(observer, |teller, told| {
-            if let Some(told) = told {
-                told.is_over();
+    pub(crate) fn report_loss(&self, observer: &Observer, loss: Loss) {
+        self.report(observer, |reporter, telemetry| {
+            if let Some(telemetry) = telemetry {
+                telemetry.mark_ended();
             }
-            teller.loss(loss);
+            reporter.loss(loss);
         });
     }
 
-    fn tell(&self, observer: &Observer, tell: impl FnOnce(Teller<'_>, Option<&Told>)) {
-        let state = lock(&self.state);
-        let (token, told) = (state.token, state.told.clone());
+    fn report(&self, observer: &Observer, report: impl FnOnce(HoldReporter<'_>, Option<&HoldTelemetry>)) {
+        let state = locked(&self.state);
+        let (token, telemetry) = (state.token, state.telemetry.clone());
         drop(state);
-        let nowhere = Span::none();
-        let span = told.as_ref().and_then(|told| told.span.as_deref()).unwrap_or(&nowhere);
-        let keys = told.as_ref().and_then(|told| told.keys.as_deref());
-        let teller = Teller { observer, keys, span, name: &self.held.name, token };
-        catch_panic(|| tell(teller, told.as_deref()));
+        let no_span = Span::none();
+        let span = telemetry.as_ref().and_then(|telemetry| telemetry.span.as_deref()).unwrap_or(&no_span);
+        let keys = telemetry.as_ref().and_then(|telemetry| telemetry.keys.as_deref());
+        let reporter = HoldReporter { observer, keys, span, name: &self.held.name, token };
+        catch_panic(|| report(reporter, telemetry.as_deref()));
     }
 
     /// Sets where the events of the current hold are reported.
-    pub(crate) fn is_told_in(&self, told: &Arc<Told>) {
-        let mut state = lock(&self.state);
-        let before = state.told.replace(told.clone());
-        let is_over = state.is_loss_told;
+    pub(crate) fn set_telemetry(&self, telemetry: &Arc<HoldTelemetry>) {
+        let mut state = locked(&self.state);
+        let before = state.telemetry.replace(telemetry.clone());
+        let is_lost = state.is_loss_reported;
         // Drop the old one outside the mutex: closing its span calls the subscriber, which may use the guard.
         drop(state);
         drop(before);
-        if is_over {
-            told.is_over();
+        if is_lost {
+            telemetry.mark_ended();
         }
     }
 
     /// The hold's metric keys, if a recorder was installed when it began.
     pub(crate) fn keys(&self) -> Option<Arc<Keys>> {
-        lock(&self.state).told.as_ref().and_then(|told| told.keys.clone())
+        locked(&self.state).telemetry.as_ref().and_then(|telemetry| telemetry.keys.clone())
     }
 
     /// Wakes the tasks that wait for a change. A panicking waker does not affect the keeper.
-    pub(crate) fn tell_changed(&self) {
+    pub(crate) fn notify_changed(&self) {
         catch_panic(|| self.changed.notify_waiters());
     }
 
-    /// Applies the reply to a renewal. The caller schedules the next step, and then calls `tell_changed` and
-    /// `tell_renewal`.
-    pub(crate) fn settle_renewal(
+    /// Applies the reply to a renewal. The caller schedules the next step, and then calls `notify_changed` and
+    /// `report_renewal`.
+    pub(crate) fn apply_renewal(
         &self,
         sent: Now,
-        answer: &Result<Renewal>,
+        reply: &Result<Renewal>,
         now: Now,
-        phase: Duration,
-    ) -> (Next, News) {
-        let mut state = lock(&self.state);
+        offset: Duration,
+    ) -> (Next, RenewalReport) {
+        let mut state = locked(&self.state);
         state.in_flight = false;
-        let outcome = answer.as_ref().map_or(Outcome::Failed, |answer| Outcome::Answered(*answer));
+        let outcome = reply.as_ref().map_or(Outcome::Failed, |reply| Outcome::Answered(*reply));
         let (was_lost, margin) = (state.lease.loss(now.boot).is_some(), state.lease.margin(now.boot));
-        let next = state.lease.after_renewal(sent, outcome, now, phase);
+        let next = state.lease.after_renewal(sent, outcome, now, offset);
         state.version += 1;
-        let loss = state.lease.loss(now.boot).and_then(|_| state.loss_to_tell());
-        let is_news = state.phase == Phase::Held && !was_lost;
-        (next, News { margin: is_news.then_some(margin), loss })
+        let loss = state.lease.loss(now.boot).and_then(|_| state.take_unreported_loss());
+        let should_report = state.phase == Phase::Held && !was_lost;
+        (next, RenewalReport { margin: should_report.then_some(margin), loss })
     }
 
     /// Call it last, with no mutex locked: a subscriber may use the guard, or panic.
-    pub(crate) fn tell_renewal(&self, observer: &Observer, answer: &Result<Renewal>, news: &News) {
-        if let Some(margin) = news.margin {
-            self.tell(observer, |teller, _| teller.renewal(answer.as_ref(), margin));
+    pub(crate) fn report_renewal(
+        &self,
+        observer: &Observer,
+        reply: &Result<Renewal>,
+        report: &RenewalReport,
+    ) {
+        if let Some(margin) = report.margin {
+            self.report(observer, |reporter, _| reporter.renewal(reply.as_ref(), margin));
         }
-        if let Some(loss) = news.loss {
-            self.tell_loss(observer, loss);
+        if let Some(loss) = report.loss {
+            self.report_loss(observer, loss);
         }
     }
 
@@ -288,7 +293,7 @@ impl Cell {
             let notified = self.changed.notified();
             tokio::pin!(notified);
             notified.as_mut().enable();
-            if !lock(&self.state).in_flight {
+            if !locked(&self.state).in_flight {
                 return;
             }
             notified.await;
@@ -297,7 +302,7 @@ impl Cell {
 }
 
 #[derive(Debug)]
-pub(crate) struct News {
+pub(crate) struct RenewalReport {
     /// The lease that was left when the reply arrived, if the lock was still held.
     margin: Option<Margin>,
     loss: Option<Loss>,
@@ -305,29 +310,29 @@ pub(crate) struct News {
 
 /// The exclusive right to renew a lock. Dropping it before the reply frees it again.
 #[derive(Debug)]
-pub(crate) struct Turn(Option<Arc<Cell>>);
+pub(crate) struct RenewalPermit(Option<Arc<HeldLock>>);
 
-impl Turn {
+impl RenewalPermit {
     /// Takes the permit, which must be free. `state` is the lock's state.
-    pub(crate) fn take(cell: Arc<Cell>, state: &mut State) -> Self {
+    pub(crate) fn take(lock: Arc<HeldLock>, state: &mut State) -> Self {
         debug_assert!(!state.in_flight);
         state.in_flight = true;
-        Self(Some(cell))
+        Self(Some(lock))
     }
 
-    /// Consumes the permit without freeing it, which `settle_renewal` does instead.
-    pub(crate) fn answered(mut self) -> Option<Arc<Cell>> {
+    /// Consumes the permit without freeing it, which `apply_renewal` does instead.
+    pub(crate) fn into_lock(mut self) -> Option<Arc<HeldLock>> {
         self.0.take()
     }
 }
 
-impl Drop for Turn {
+impl Drop for RenewalPermit {
     fn drop(&mut self) {
-        let Some(cell) = self.0.take() else { return };
-        let mut state = lock(&cell.state);
+        let Some(lock) = self.0.take() else { return };
+        let mut state = locked(&lock.state);
         state.in_flight = false;
         state.version += 1;
         drop(state);
-        cell.tell_changed();
+        lock.notify_changed();
     }
 }

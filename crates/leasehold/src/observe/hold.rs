@@ -12,9 +12,9 @@ use crate::clock::task::catch_panic;
 use crate::clock::{Clock, Instant};
 use crate::types::{ClaimId, FencingToken, Name};
 
-/// Where the events of a hold are reported. Shared with its `Cell`.
+/// Where the events of a hold are reported. Shared with its `HeldLock`.
 #[derive(Debug)]
-pub(crate) struct Told {
+pub(crate) struct HoldTelemetry {
     /// The metric keys that the acquisition chose.
     pub(crate) keys: Option<Arc<Keys>>,
     pub(crate) span: Option<Arc<Span>>,
@@ -22,16 +22,16 @@ pub(crate) struct Told {
     is_held: AtomicBool,
 }
 
-impl Told {
+impl HoldTelemetry {
     /// Removes the hold from the gauge of held locks. Idempotent.
-    pub(crate) fn is_over(&self) {
+    pub(crate) fn mark_ended(&self) {
         if let Some(keys) = self.keys.as_ref().filter(|_| self.is_held.swap(false, Ordering::Relaxed)) {
             add(&keys.held, -1.0);
         }
     }
 }
 
-impl Drop for Told {
+impl Drop for HoldTelemetry {
     fn drop(&mut self) {
         // Closing the span calls the subscriber, possibly on the keeper's thread.
         catch_panic(|| drop(self.span.take()));
@@ -40,23 +40,23 @@ impl Drop for Told {
 
 /// Measures a hold, and reports its end when dropped.
 #[derive(Debug)]
-pub(crate) struct Hold {
-    told: Arc<Told>,
+pub(crate) struct HoldTracker {
+    telemetry: Arc<HoldTelemetry>,
     /// The start time and its clock, if a recorder or subscriber is installed.
     since: Option<(Instant, Clock)>,
     outcome: &'static str,
-    listed: Option<Listed>,
+    registered: Option<RegisteredSpan>,
 }
 
 /// A hold's span, registered so that local waiters can link to it.
 #[derive(Debug)]
-struct Listed {
+struct RegisteredSpan {
     span: Arc<Span>,
     observer: Arc<Observer>,
     claim: ClaimId,
 }
 
-impl Hold {
+impl HoldTracker {
     /// Starts measuring the hold that `attempt` acquired. `shown` returns the claim ID that others see.
     pub(crate) fn begin(
         attempt: &Attempt<'_>,
@@ -69,24 +69,31 @@ impl Hold {
             catch_panic(|| add(&keys.held, 1.0));
         }
         let traced = attempt.traced.as_deref();
-        let listed = traced.and_then(|traced| catch_panic(|| list(attempt, traced, name, token, shown())));
+        let registered =
+            traced.and_then(|traced| catch_panic(|| register_span(attempt, traced, name, token, shown())));
         let clock = &attempt.observer.clock;
-        let since = (keys.is_some() || listed.is_some()).then(|| (clock.now(), clock.clone()));
-        let span = listed.as_ref().map(|listed| listed.span.clone());
-        let told = Arc::new(Told { is_held: AtomicBool::new(keys.is_some()), keys, span });
-        Self { told, since, outcome: "dropped", listed }
+        let since = (keys.is_some() || registered.is_some()).then(|| (clock.now(), clock.clone()));
+        let span = registered.as_ref().map(|registered| registered.span.clone());
+        let telemetry = Arc::new(HoldTelemetry { is_held: AtomicBool::new(keys.is_some()), keys, span });
+        Self { telemetry, since, outcome: "dropped", registered }
     }
 
-    pub(crate) fn told(&self) -> &Arc<Told> {
-        &self.told
+    pub(crate) fn telemetry(&self) -> &Arc<HoldTelemetry> {
+        &self.telemetry
     }
 
-    pub(crate) fn ends(&mut self, outcome: &'static str) {
+    pub(crate) fn set_outcome(&mut self, outcome: &'static str) {
         self.outcome = outcome;
     }
 }
 
-fn list(attempt: &Attempt<'_>, traced: &Traced, name: &Name, token: FencingToken, claim: ClaimId) -> Listed {
+fn register_span(
+    attempt: &Attempt<'_>,
+    traced: &Traced,
+    name: &Name,
+    token: FencingToken,
+    claim: ClaimId,
+) -> RegisteredSpan {
     // A sibling of the acquisition's span, not a child, because that one ends now.
     let span = tracing::info_span!(
         target: TARGET,
@@ -104,20 +111,20 @@ fn list(attempt: &Attempt<'_>, traced: &Traced, name: &Name, token: FencingToken
     });
     let span = Arc::new(span);
     attempt.observer.begin_hold(claim, span.clone());
-    Listed { span, observer: attempt.observer.clone(), claim }
+    RegisteredSpan { span, observer: attempt.observer.clone(), claim }
 }
 
-impl Drop for Hold {
+impl Drop for HoldTracker {
     fn drop(&mut self) {
         let Some((since, clock)) = &self.since else { return };
         let held = clock.now().since(*since);
-        if let Some(keys) = &self.told.keys {
+        if let Some(keys) = &self.telemetry.keys {
             catch_panic(|| {
-                self.told.is_over();
+                self.telemetry.mark_ended();
                 measure(&keys.hold, held);
             });
         }
-        if let Some(Listed { span, observer, claim }) = self.listed.take() {
+        if let Some(RegisteredSpan { span, observer, claim }) = self.registered.take() {
             observer.end_hold(claim, &span);
             catch_panic(|| {
                 span.record("outcome", self.outcome);

@@ -9,15 +9,15 @@ use metrics::{Key, Label, SharedString, Unit};
 use tracing::Span;
 
 use super::{
-    ACQUISITIONS, BY, HAND_OFFS, HANDERS, HELD, HOLD, Kind, LOCK_LABEL, LOST, METADATA, METRICS, OTHER_LOCKS,
-    REASON, REASONS, RELEASED, RELEASES, RENEWAL_MARGIN, RENEWALS, RENEWED, RESULT, RESULTS, STORE_LABEL,
-    TARGET, WAIT, WAITERS,
+    ACQUISITIONS, BY, HAND_OFF_KINDS, HAND_OFFS, HELD, HOLD, Kind, LOCK_LABEL, LOST, METADATA, METRICS,
+    OTHER_LOCKS, REASON, REASONS, RELEASE_RESULTS, RELEASES, RENEWAL_MARGIN, RENEWAL_RESULTS, RENEWALS,
+    RESULT, RESULTS, STORE_LABEL, TARGET, WAIT, WAITERS,
 };
 use crate::clock::Clock;
 use crate::types::{ClaimId, Escaped, Name, stable_hash};
 
 /// The maximum length of a store or lock label.
-const MOST_LABEL_BYTES: usize = 128;
+const MAX_LABEL_BYTES: usize = 128;
 
 /// The keys of all metrics for one store and lock label. Cached, because building a key costs more than using
 /// it.
@@ -33,7 +33,7 @@ pub(crate) struct Keys {
     pub(super) hand_offs: [Key; 2],
     pub(super) waiters: Key,
     pub(super) held: Key,
-    is_known: Once,
+    registered: Once,
 }
 
 impl Keys {
@@ -45,21 +45,21 @@ impl Keys {
             acquisitions: each(ACQUISITIONS, &base, RESULT, RESULTS),
             wait: each(WAIT, &base, RESULT, RESULTS),
             hold: plain(HOLD),
-            renewals: each(RENEWALS, &base, RESULT, RENEWED),
+            renewals: each(RENEWALS, &base, RESULT, RENEWAL_RESULTS),
             margin: plain(RENEWAL_MARGIN),
             lost: each(LOST, &base, REASON, REASONS),
-            releases: each(RELEASES, &base, RESULT, RELEASED),
-            hand_offs: each(HAND_OFFS, &base, BY, HANDERS),
+            releases: each(RELEASES, &base, RESULT, RELEASE_RESULTS),
+            hand_offs: each(HAND_OFFS, &base, BY, HAND_OFF_KINDS),
             waiters: plain(WAITERS),
             held: plain(HELD),
-            is_known: Once::new(),
+            registered: Once::new(),
         }
     }
 
     /// Registers counters and gauges at zero, once. A counter that first appears as 1 shows no increase.
-    fn begin(&self) {
+    fn register(&self) {
         // Try again if the recorder panicked the first time.
-        self.is_known.call_once_force(|_| {
+        self.registered.call_once_force(|_| {
             metrics::with_recorder(|recorder| {
                 let counters =
                     [&self.acquisitions[..], &self.renewals, &self.lost, &self.releases, &self.hand_offs];
@@ -94,7 +94,7 @@ type Choose = dyn Fn(&Name) -> Option<String> + Send + Sync;
 /// The user's label function, and the labels that it has returned.
 struct Labels {
     choose: Box<Choose>,
-    most: usize,
+    limit: usize,
     known: Mutex<HashMap<String, Arc<Keys>>>,
     /// A panic in `choose` is logged once.
     panicked: Once,
@@ -103,7 +103,7 @@ struct Labels {
 
 impl fmt::Debug for Labels {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Labels").field("most", &self.most).finish_non_exhaustive()
+        f.debug_struct("Labels").field("most", &self.limit).finish_non_exhaustive()
     }
 }
 
@@ -125,33 +125,38 @@ impl Observer {
         describe();
         Self {
             clock,
-            plain: Arc::new(Keys::new(kind(&location), None)),
+            plain: Arc::new(Keys::new(scheme(&location), None)),
             location,
             labels: OnceLock::new(),
             holds: Mutex::default(),
         }
     }
 
-    /// Labels locks with `choose`, up to `most` distinct values. Only the first call has an effect.
+    /// Labels locks with `choose`, up to `limit` distinct values. Only the first call has an effect.
     pub(crate) fn label(
         &self,
-        most: usize,
+        limit: usize,
         choose: impl Fn(&Name) -> Option<String> + Send + Sync + 'static,
     ) {
-        let others = Arc::new(Keys::new(kind(&self.location), Some(OTHER_LOCKS)));
-        let labels =
-            Labels { choose: Box::new(choose), most, known: Mutex::default(), panicked: Once::new(), others };
+        let others = Arc::new(Keys::new(scheme(&self.location), Some(OTHER_LOCKS)));
+        let labels = Labels {
+            choose: Box::new(choose),
+            limit,
+            known: Mutex::default(),
+            panicked: Once::new(),
+            others,
+        };
         let _ = self.labels.set(labels);
     }
 
     /// The keys for the lock `name`. Runs the user's label function, so call it only on the user's thread.
     pub(crate) fn keys(&self, name: Option<&Name>) -> Arc<Keys> {
-        let keys = self.chosen(name);
-        keys.begin();
+        let keys = self.choose_keys(name);
+        keys.register();
         keys
     }
 
-    fn chosen(&self, name: Option<&Name>) -> Arc<Keys> {
+    fn choose_keys(&self, name: Option<&Name>) -> Arc<Keys> {
         let Some((labels, name)) = self.labels.get().zip(name) else { return self.plain.clone() };
         // User code runs outside the mutex, and its panic must not fail the acquisition.
         let label = match catch_unwind(AssertUnwindSafe(|| (labels.choose)(name))) {
@@ -164,64 +169,64 @@ impl Observer {
                 return labels.others.clone();
             }
         };
-        let label = printable(&label);
-        let mut known = lock(&labels.known);
+        let label = lock_label(&label);
+        let mut known = locked(&labels.known);
         if let Some(keys) = known.get(&label) {
             return keys.clone();
         }
-        if known.len() >= labels.most || label == OTHER_LOCKS {
+        if known.len() >= labels.limit || label == OTHER_LOCKS {
             return labels.others.clone();
         }
-        let keys = Arc::new(Keys::new(kind(&self.location), Some(&label)));
+        let keys = Arc::new(Keys::new(scheme(&self.location), Some(&label)));
         known.insert(label, keys.clone());
         keys
     }
 
     /// The keys for a lock that was acquired before the recorder was installed.
-    pub(super) fn unchosen(&self) -> &Keys {
+    pub(super) fn default_keys(&self) -> &Keys {
         let keys = self.labels.get().map_or(&self.plain, |labels| &labels.others);
-        keys.begin();
+        keys.register();
         keys
     }
 
     /// The span of `claim`'s hold, if it is local and traced.
     pub(super) fn hold(&self, claim: ClaimId) -> Option<Arc<Span>> {
-        lock(&self.holds).get(&claim).cloned()
+        locked(&self.holds).get(&claim).cloned()
     }
 
     pub(super) fn begin_hold(&self, claim: ClaimId, span: Arc<Span>) {
-        let before = lock(&self.holds).insert(claim, span);
+        let before = locked(&self.holds).insert(claim, span);
         drop(before);
     }
 
     /// Unregisters the span, unless the claim's next holder has already replaced it.
     pub(super) fn end_hold(&self, claim: ClaimId, span: &Arc<Span>) {
-        let mut holds = lock(&self.holds);
-        if holds.get(&claim).is_some_and(|listed| Arc::ptr_eq(listed, span)) {
+        let mut holds = locked(&self.holds);
+        if holds.get(&claim).is_some_and(|registered| Arc::ptr_eq(registered, span)) {
             holds.remove(&claim);
         }
     }
 }
 
 /// Locks a mutex, ignoring poisoning: the protected states are always consistent.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-fn kind(location: &str) -> &str {
+fn scheme(location: &str) -> &str {
     let end = location.find(|c: char| !c.is_ascii_alphanumeric() && !"+-.".contains(c));
-    match &location[..end.unwrap_or(location.len()).min(MOST_LABEL_BYTES)] {
+    match &location[..end.unwrap_or(location.len()).min(MAX_LABEL_BYTES)] {
         "" => "unnamed",
         scheme => scheme,
     }
 }
 
 /// Safe to print, and not too long: what is cut ends in a hash of all of it.
-pub(super) fn printable(label: &str) -> String {
+pub(super) fn lock_label(label: &str) -> String {
     let mut text = Escaped(label.as_bytes()).to_string();
-    if text.len() > MOST_LABEL_BYTES {
+    if text.len() > MAX_LABEL_BYTES {
         let hash = format!("~{:016x}", stable_hash(LOCK_LABEL.as_bytes(), text.as_bytes()));
-        let end = (0..=MOST_LABEL_BYTES - hash.len()).rev().find(|&end| text.is_char_boundary(end));
+        let end = (0..=MAX_LABEL_BYTES - hash.len()).rev().find(|&end| text.is_char_boundary(end));
         text.truncate(end.unwrap_or(0));
         text.push_str(&hash);
     }
@@ -260,7 +265,7 @@ mod tests {
             ("", "unnamed"),
             ("user:password@host", "user"),
         ] {
-            assert_eq!(kind(location), expected);
+            assert_eq!(scheme(location), expected);
         }
     }
 
@@ -274,15 +279,15 @@ mod tests {
         });
         assert_eq!(label(&observer, "a").as_deref(), Some("a"));
         let evil = label(&observer, "evil").unwrap();
-        assert!(evil.len() <= MOST_LABEL_BYTES && !evil.contains(['\n', '\u{1b}']), "{evil:?}");
+        assert!(evil.len() <= MAX_LABEL_BYTES && !evil.contains(['\n', '\u{1b}']), "{evil:?}");
         for (name, expected) in [("b", Some("other")), ("c", Some("other")), ("a", Some("a")), ("none", None)]
         {
             assert_eq!(label(&observer, name).as_deref(), expected, "{name}");
         }
         // Truncated labels stay distinct.
-        let (one, two) = (printable(&"é".repeat(200)), printable(&"é".repeat(201)));
-        assert!(one != two && one.len() <= MOST_LABEL_BYTES && one.starts_with("éé"), "{one} {two}");
-        assert_eq!(printable(&"x".repeat(MOST_LABEL_BYTES)), "x".repeat(MOST_LABEL_BYTES));
+        let (one, two) = (lock_label(&"é".repeat(200)), lock_label(&"é".repeat(201)));
+        assert!(one != two && one.len() <= MAX_LABEL_BYTES && one.starts_with("éé"), "{one} {two}");
+        assert_eq!(lock_label(&"x".repeat(MAX_LABEL_BYTES)), "x".repeat(MAX_LABEL_BYTES));
         // The first function stays in effect.
         observer.label(9, |_| Some("late".into()));
         assert_eq!(label(&observer, "a").as_deref(), Some("a"));

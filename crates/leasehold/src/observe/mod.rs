@@ -18,7 +18,7 @@
 //! | `gave up waiting` | info | `lock`, `waited_ms`, `why` |
 //! | `released` | debug | `lock`, `claim`, `token`, `answer` |
 //! | `withdrawn`: cancelled before any grant was seen | debug | `lock`, `claim`, `answer` |
-//! | `could not release; it ends by its TTL` | warn | `lock`, `claim` |
+//! | `could not release; it outcomes by its TTL` | warn | `lock`, `claim` |
 //! | `renewed late`: less than half of the previous lease (`ttl_ms`) was left, unless the maximum hold caps it | warn | `lock`, `token`, `margin_ms`, `ttl_ms` |
 //! | `renewal failed, trying again` | warn | `lock`, `token`, `margin_ms`, `error` |
 //! | `lock lost` | warn | `lock`, `token`, `loss` |
@@ -36,8 +36,8 @@ use std::time::Duration;
 
 use metrics::{Key, Level, Metadata};
 
-pub(crate) use self::attempt::{Attempt, GaveUp};
-pub(crate) use self::hold::{Hold, Told};
+pub(crate) use self::attempt::{Attempt, BusyReport};
+pub(crate) use self::hold::{HoldTelemetry, HoldTracker};
 pub(crate) use self::keys::{Keys, Observer};
 use crate::clock::task::catch_panic;
 use crate::store::lease::{Loss, Margin};
@@ -140,12 +140,12 @@ const RESULTS: [&str; 12] = [
     "unsupported",
     "lost",
 ];
-const RENEWED: [&str; 3] = ["renewed", "lost", "failed"];
-const RELEASED: [&str; 4] = ["released", "not_held", "held_by_other", "failed"];
+const RENEWAL_RESULTS: [&str; 3] = ["renewed", "lost", "failed"];
+const RELEASE_RESULTS: [&str; 4] = ["released", "not_held", "held_by_other", "failed"];
 const REASON: &str = "reason";
 const REASONS: [&str; 3] = ["expired", "removed", "max_hold"];
 const BY: &str = "by";
-const HANDERS: [&str; 2] = ["store", "process"];
+const HAND_OFF_KINDS: [&str; 2] = ["store", "process"];
 
 /// All metrics.
 pub const METRICS: &[Metric] = &[
@@ -171,7 +171,7 @@ pub const METRICS: &[Metric] = &[
     Metric {
         name: RENEWALS,
         kind: Kind::Counter,
-        label: Some((RESULT, &RENEWED)),
+        label: Some((RESULT, &RENEWAL_RESULTS)),
         help: "Renewals and extensions. failed: no reply or an error; retried while the lease lasts",
     },
     Metric {
@@ -191,14 +191,14 @@ pub const METRICS: &[Metric] = &[
     Metric {
         name: RELEASES,
         kind: Kind::Counter,
-        label: Some((RESULT, &RELEASED)),
+        label: Some((RESULT, &RELEASE_RESULTS)),
         help: "Finished releases. not_held and held_by_other: the lock was already lost; failed: not \
                confirmed, so the lock is left to expire",
     },
     Metric {
         name: HAND_OFFS,
         kind: Kind::Counter,
-        label: Some((BY, &HANDERS)),
+        label: Some((BY, &HAND_OFF_KINDS)),
         help: "Locks received from the previous holder, through the store's queue or within the process",
     },
     Metric {
@@ -224,12 +224,12 @@ pub const METRICS: &[Metric] = &[
 /// assert_eq!(lock_label(&"long".repeat(99)).len(), 128);
 /// ```
 pub fn lock_label(text: &str) -> String {
-    keys::printable(text)
+    keys::lock_label(text)
 }
 
 /// How an acquisition ended, as an index into [`RESULTS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum Outcome {
     Granted,
     Busy,
     Timeout,
@@ -249,7 +249,7 @@ static METADATA: Metadata<'static> = Metadata::new(TARGET, Level::INFO, Some(TAR
 // Metrics are registered on every use. That picks up a recorder installed late, and is cheap without one.
 
 /// Whether a recorder is installed. The no-op recorder can be recognised only by its size of zero.
-fn is_listening() -> bool {
+fn has_recorder() -> bool {
     metrics::with_recorder(|recorder| size_of_val(recorder) > 0)
 }
 
@@ -257,22 +257,24 @@ fn count(key: &Key) {
     metrics::with_recorder(|recorder| recorder.register_counter(key, &METADATA).increment(1));
 }
 
-fn measure(key: &Key, span: Duration) {
-    metrics::with_recorder(|recorder| recorder.register_histogram(key, &METADATA).record(span.as_secs_f64()));
+fn measure(key: &Key, duration: Duration) {
+    metrics::with_recorder(|recorder| {
+        recorder.register_histogram(key, &METADATA).record(duration.as_secs_f64())
+    });
 }
 
 fn add(key: &Key, difference: f64) {
     metrics::with_recorder(|recorder| recorder.register_gauge(key, &METADATA).increment(difference));
 }
 
-fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Reports the renewals and the loss of a hold. Do not use it with a mutex locked: a subscriber may use the
 /// guard.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Teller<'a> {
+pub(crate) struct HoldReporter<'a> {
     pub(crate) observer: &'a Observer,
     pub(crate) keys: Option<&'a Keys>,
     pub(crate) span: &'a tracing::Span,
@@ -280,18 +282,18 @@ pub(crate) struct Teller<'a> {
     pub(crate) token: FencingToken,
 }
 
-impl Teller<'_> {
+impl HoldReporter<'_> {
     /// Reports a renewal that finished with `margin` of the lease left.
     pub(crate) fn renewal(self, answer: Result<&Renewal, &Error>, margin: Margin) {
         let Self { observer, keys, span, name, token } = self;
-        let place = match answer {
+        let index = match answer {
             Ok(Renewal::Renewed(_)) => 0,
             Ok(Renewal::Lost) => 1,
             Err(_) => 2,
         };
-        observer.counted(keys, |keys| {
-            count(&keys.renewals[place]);
-            if place == 0 && !margin.is_capped {
+        observer.with_keys(keys, |keys| {
+            count(&keys.renewals[index]);
+            if index == 0 && !margin.is_capped {
                 measure(&keys.margin, margin.left);
             }
         });
@@ -309,28 +311,28 @@ impl Teller<'_> {
 
     pub(crate) fn loss(self, loss: Loss) {
         let Self { observer, keys, span, name, token } = self;
-        let place = match loss {
+        let index = match loss {
             Loss::Expired => 0,
             Loss::Removed => 1,
             Loss::MaxHold => 2,
         };
-        observer.counted(keys, |keys| count(&keys.lost[place]));
+        observer.with_keys(keys, |keys| count(&keys.lost[index]));
         tracing::warn!(target: TARGET, parent: span, lock = %name, %token, %loss, "lock lost");
     }
 }
 
 impl Observer {
     /// Whether a loss would be counted or logged.
-    pub(crate) fn is_heard() -> bool {
+    pub(crate) fn reports_losses() -> bool {
         let is_logged = || tracing::enabled!(target: TARGET, tracing::Level::WARN);
-        is_listening() || catch_panic(is_logged).unwrap_or(true)
+        has_recorder() || catch_panic(is_logged).unwrap_or(true)
     }
 
     /// Calls `count` with the keys that the acquisition chose, if a recorder is installed. Never calls the
     /// user's label function, because this may be the keeper's thread.
-    fn counted(&self, keys: Option<&Keys>, count: impl FnOnce(&Keys)) {
-        if is_listening() {
-            catch_panic(|| count(keys.unwrap_or_else(|| self.unchosen())));
+    fn with_keys(&self, keys: Option<&Keys>, count: impl FnOnce(&Keys)) {
+        if has_recorder() {
+            catch_panic(|| count(keys.unwrap_or_else(|| self.default_keys())));
         }
     }
 
@@ -343,13 +345,13 @@ impl Observer {
         answer: Released,
         is_counted: bool,
     ) {
-        let place = match answer {
+        let index = match answer {
             Released::Released => 0,
             Released::NotHeld => 1,
             Released::HeldByOther => 2,
         };
         if is_counted {
-            self.counted(keys, |keys| count(&keys.releases[place]));
+            self.with_keys(keys, |keys| count(&keys.releases[index]));
         }
         catch_panic(|| {
             tracing::debug!(target: TARGET, lock = %held.name, claim = %held.id, %token, ?answer, "released");
@@ -364,7 +366,7 @@ impl Observer {
     }
 
     /// Reports the end of a background release: its reply, or `None` if it was abandoned.
-    pub(crate) fn released_behind(&self, held: &Held, keys: Option<&Keys>, answer: Option<Released>) {
+    pub(crate) fn released_in_background(&self, held: &Held, keys: Option<&Keys>, answer: Option<Released>) {
         // A claim without a token was cancelled before any grant was seen.
         match (held.token, answer) {
             (Some(token), Some(answer)) => self.released(held, keys, token, answer, true),
@@ -375,7 +377,7 @@ impl Observer {
             }
             (token, None) => {
                 if token.is_some() {
-                    self.counted(keys, |keys| count(&keys.releases[3]));
+                    self.with_keys(keys, |keys| count(&keys.releases[3]));
                 }
                 catch_panic(|| {
                     tracing::warn!(target: TARGET, lock = %held.name, claim = %held.id, "could not release; it ends by its TTL");
@@ -391,24 +393,24 @@ mod tests {
 
     #[test]
     fn outcomes_index_their_label_values() {
-        let ends = [
-            End::Granted,
-            End::Busy,
-            End::Timeout,
-            End::Cancelled,
-            End::Deadlock,
-            End::QueueFull,
-            End::Unavailable,
-            End::Unknown,
-            End::Rejected,
-            End::Invalid,
-            End::Unsupported,
-            End::Lost,
+        let outcomes = [
+            Outcome::Granted,
+            Outcome::Busy,
+            Outcome::Timeout,
+            Outcome::Cancelled,
+            Outcome::Deadlock,
+            Outcome::QueueFull,
+            Outcome::Unavailable,
+            Outcome::Unknown,
+            Outcome::Rejected,
+            Outcome::Invalid,
+            Outcome::Unsupported,
+            Outcome::Lost,
         ];
-        assert_eq!(ends.len(), RESULTS.len());
-        for (place, end) in ends.into_iter().enumerate() {
-            assert_eq!(end as usize, place);
-            assert_eq!(format!("{end:?}").to_lowercase(), RESULTS[place].replace('_', ""));
+        assert_eq!(outcomes.len(), RESULTS.len());
+        for (index, outcome) in outcomes.into_iter().enumerate() {
+            assert_eq!(outcome as usize, index);
+            assert_eq!(format!("{outcome:?}").to_lowercase(), RESULTS[index].replace('_', ""));
         }
     }
 }

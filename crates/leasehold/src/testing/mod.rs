@@ -52,34 +52,34 @@ use tokio::sync::watch;
 
 use crate::api::locks::Locks;
 use crate::clock::{self, Clock, Instant, Moved, STUCK, Time};
-use crate::keeper::held_lock::lock;
+use crate::keeper::held_lock::locked;
 use crate::keeper::{Keeper, PendingKeeper};
 use crate::types::Name;
 
-mod link;
+mod connection;
 
-use link::Link;
+use connection::Connection;
 
 pub use crate::stores::memory::{Fault, MemoryStore, Verb};
 
 /// How often to yield before the executor counts as idle.
-const TURNS: usize = 4;
+const YIELDS: usize = 4;
 /// The idle rounds needed in a row. One is not enough: a thread can park just as it is woken.
-const QUIET: usize = 2;
+const IDLE_ROUNDS: usize = 2;
 /// This many busy rounds at one instant indicate an infinite loop.
-const MOST_ROUNDS: usize = 10_000;
+const MAX_BUSY_ROUNDS: usize = 10_000;
 /// The real time after which a woken future that has not been polled counts as abandoned.
-const UNHEARD: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The real time that a task on another thread gets to react after it was polled.
-const ELSEWHERE: Duration = Duration::from_millis(5);
+const OTHER_THREAD_GRACE: Duration = Duration::from_millis(5);
 /// The real time that a keeper thread may take to become idle.
-const AT_REST: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The real time that `until` waits for external events before it advances the clock.
-const OUTSIDE: Duration = Duration::from_millis(5);
+const EXTERNAL_WAIT: Duration = Duration::from_millis(5);
 /// The limit on such waits per step, so that constantly active work cannot stop the clock.
-const MOST_OUTSIDE: Duration = Duration::from_secs(1);
+const MAX_EXTERNAL_WAIT: Duration = Duration::from_secs(1);
 /// How far [`World::until`] advances the clock at most.
-const FURTHEST: Duration = Duration::from_secs(24 * 3600);
+const MAX_ADVANCE: Duration = Duration::from_secs(24 * 3600);
 
 /// An in-memory store, any number of simulated processes, and their shared clock. Clones share the world.
 ///
@@ -115,12 +115,12 @@ struct Process {
     is_cut_off: Arc<AtomicBool>,
     keeper: Weak<Keeper>,
     runtime: Handle,
-    rests: Arc<Rests>,
+    parks: Arc<ParkCounter>,
 }
 
 /// Counts how often a keeper thread has parked.
 #[derive(Default)]
-struct Rests {
+struct ParkCounter {
     count: Mutex<u64>,
     changed: Condvar,
 }
@@ -160,15 +160,15 @@ impl World {
     /// # Panics
     /// If the operating system cannot create a thread.
     pub fn locks(&self) -> Locks {
-        let (clock, rests) = (self.shared.time.process(), Arc::new(Rests::default()));
-        let at_rest = rests.clone();
+        let (clock, parks) = (self.shared.time.process(), Arc::new(ParkCounter::default()));
+        let counter = parks.clone();
         let mut builder = Builder::new_current_thread();
-        let builder = builder.enable_all().on_thread_park(move || at_rest.tell());
-        let bench =
-            PendingKeeper::start_by(Clock::moved(clock.clone()), builder).expect("a thread for the keeper");
-        let runtime = bench.runtime().clone();
+        let builder = builder.enable_all().on_thread_park(move || counter.increment());
+        let keeper =
+            PendingKeeper::start_with(Clock::moved(clock.clone()), builder).expect("a thread for the keeper");
+        let runtime = keeper.runtime().clone();
         let is_cut_off = Arc::new(AtomicBool::new(false));
-        let link = Link {
+        let connection = Connection {
             store: self.shared.store.clone(),
             clock: clock.clone(),
             is_down: self.shared.is_down.clone(),
@@ -176,10 +176,10 @@ impl World {
             world: self.shared.end.subscribe(),
         };
         // No close timeout: a drop would wait in real time for the releases of a paused process.
-        let locks =
-            Locks::kept(bench, Arc::new(link), Duration::ZERO).expect("a keeper that was just started");
+        let locks = Locks::with_keeper(keeper, Arc::new(connection), Duration::ZERO)
+            .expect("a keeper that was just started");
         let keeper = Arc::downgrade(locks.keeper());
-        lock(&self.shared.processes).push(Arc::new(Process { clock, is_cut_off, keeper, runtime, rests }));
+        locked(&self.shared.processes).push(Arc::new(Process { clock, is_cut_off, keeper, runtime, parks }));
         locks
     }
 
@@ -249,28 +249,28 @@ impl World {
     /// # Cancel safety
     /// Dropping the future drops `work`.
     pub async fn until<T>(&self, work: impl Future<Output = T>) -> T {
-        let (time, furthest) = (&self.shared.time, self.now().plus(FURTHEST));
+        let (time, furthest) = (&self.shared.time, self.now().plus(MAX_ADVANCE));
         let (mut work, mut moved_at) = (pin!(work), clock::now());
         loop {
-            let mut rest = pin!(self.settle());
+            let mut settled = pin!(self.settle());
             let ended = std::future::poll_fn(|cx| match work.as_mut().poll(cx) {
                 Poll::Ready(out) => Poll::Ready(Some(out)),
-                Poll::Pending => rest.as_mut().poll(cx).map(|()| None),
+                Poll::Pending => settled.as_mut().poll(cx).map(|()| None),
             });
             if let Some(out) = ended.await {
                 return out;
             }
-            let (patience, most) =
-                if time.next().is_some() { (OUTSIDE, MOST_OUTSIDE) } else { (STUCK, STUCK) };
-            let (looks, latest) = (time.looks(), clock::now().plus(patience).min(moved_at.plus(most)));
-            match stirred(latest, work.as_mut()).await {
-                Stirred::Ended(out) => return out,
-                Stirred::Woken => continue,
-                Stirred::Not if time.looks() != looks => continue,
-                Stirred::Not => {}
+            let (wait, max_wait) =
+                if time.next().is_some() { (EXTERNAL_WAIT, MAX_EXTERNAL_WAIT) } else { (STUCK, STUCK) };
+            let (looks, latest) = (time.looks(), clock::now().plus(wait).min(moved_at.plus(max_wait)));
+            match wait_for_progress(latest, work.as_mut()).await {
+                Progress::Finished(out) => return out,
+                Progress::Woken => continue,
+                Progress::Idle if time.looks() != looks => continue,
+                Progress::Idle => {}
             }
-            let next = time.next().expect("nobody sleeps any more, and the work has not ended");
-            assert!(next <= furthest, "a day of this world has passed, and the work has not ended");
+            let next = time.next().expect("no timer is pending, and the work has not finished");
+            assert!(next <= furthest, "a simulated day has passed, and the work has not finished");
             time.move_to(next);
             moved_at = clock::now();
         }
@@ -283,32 +283,29 @@ impl World {
     /// As [`advance`](Self::advance).
     pub async fn settle(&self) {
         let time = &self.shared.time;
-        let (mut quiet, mut restless, begin) = (0, 0, clock::now());
+        let (mut idle_rounds, mut busy_rounds, begin) = (0, 0, clock::now());
         let mut busy_until = begin;
-        while quiet < QUIET {
+        while idle_rounds < IDLE_ROUNDS {
             let looks = time.looks();
-            for _ in 0..TURNS {
-                turn().await;
+            for _ in 0..YIELDS {
+                yield_now().await;
             }
-            lock(&self.shared.processes).retain(|process| process.comes_to_rest());
+            locked(&self.shared.processes).retain(|process| process.wait_until_idle());
             let now = clock::now();
             if time.is_heard_elsewhere() {
-                busy_until = now.plus(ELSEWHERE);
+                busy_until = now.plus(OTHER_THREAD_GRACE);
             }
-            if now.since(begin) > UNHEARD {
+            if now.since(begin) > POLL_TIMEOUT {
                 time.forget_unheard();
             }
             if time.is_unheard() || now < busy_until {
-                quiet = 0;
+                idle_rounds = 0;
                 std::thread::yield_now();
             } else if time.looks() == looks {
-                quiet += 1;
+                idle_rounds += 1;
             } else {
-                (quiet, restless) = (0, restless + 1);
-                assert!(
-                    restless < MOST_ROUNDS,
-                    "something in this world goes on and on without any time passing"
-                );
+                (idle_rounds, busy_rounds) = (0, busy_rounds + 1);
+                assert!(busy_rounds < MAX_BUSY_ROUNDS, "the world stays busy without any time passing");
             }
         }
     }
@@ -355,8 +352,8 @@ impl World {
     /// # Panics
     /// If `name` is invalid.
     pub fn lose(&self, name: impl AsRef<[u8]>) -> bool {
-        let was_held = self.shared.store.lose(&Name::new(name).expect("a name of a lock"));
-        self.look();
+        let was_held = self.shared.store.lose(&Name::new(name).expect("a valid lock name"));
+        self.revalidate();
         was_held
     }
 
@@ -365,21 +362,21 @@ impl World {
     /// [`lose`](Self::lose).
     pub fn forget_everything(&self) {
         self.shared.store.forget_everything();
-        self.look();
+        self.revalidate();
     }
 
-    fn look(&self) {
-        let processes = lock(&self.shared.processes).clone();
+    fn revalidate(&self) {
+        let processes = locked(&self.shared.processes).clone();
         for keeper in processes.iter().filter_map(|process| process.keeper.upgrade()) {
-            keeper.hasten();
+            keeper.revalidate();
         }
     }
 
     fn process(&self, locks: &Locks) -> Arc<Process> {
-        let known = lock(&self.shared.processes);
+        let known = locked(&self.shared.processes);
         let own = Arc::as_ptr(locks.keeper());
         let process = known.iter().find(|process| std::ptr::eq(process.keeper.as_ptr(), own));
-        process.expect("locks of this world").clone()
+        process.expect("the locks must belong to this world").clone()
     }
 }
 
@@ -387,7 +384,7 @@ impl Drop for Shared {
     fn drop(&mut self) {
         self.is_down.store(false, Ordering::SeqCst);
         self.store.without_faults();
-        for process in lock(&self.processes).iter() {
+        for process in locked(&self.processes).iter() {
             process.is_cut_off.store(false, Ordering::SeqCst);
             process.clock.go_on();
         }
@@ -396,60 +393,60 @@ impl Drop for Shared {
 
 impl Process {
     /// Waits until the keeper thread is idle. Returns false if it has exited.
-    fn comes_to_rest(&self) -> bool {
-        let seen = *lock(&self.rests.count);
+    fn wait_until_idle(&self) -> bool {
+        let seen = *locked(&self.parks.count);
         // An empty task makes the thread wake and park once.
         drop(self.runtime.spawn(async {}));
         let begin = clock::now();
-        let mut count = lock(&self.rests.count);
+        let mut count = locked(&self.parks.count);
         while *count == seen {
-            let patience = Duration::from_millis(20);
-            let waited = self.rests.changed.wait_timeout_while(count, patience, |count| *count == seen);
+            let wait = Duration::from_millis(20);
+            let waited = self.parks.changed.wait_timeout_while(count, wait, |count| *count == seen);
             let (now, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
             count = now;
             if timeout.timed_out() && self.keeper.strong_count() == 0 {
                 return false;
             }
-            assert!(clock::now().since(begin) < AT_REST, "the keeper's thread does not come to rest");
+            assert!(clock::now().since(begin) < IDLE_TIMEOUT, "the keeper thread does not become idle");
         }
         true
     }
 }
 
-impl Rests {
-    fn tell(&self) {
-        *lock(&self.count) += 1;
+impl ParkCounter {
+    fn increment(&self) {
+        *locked(&self.count) += 1;
         self.changed.notify_all();
     }
 }
 
 /// What happened to a future within a span of real time.
-enum Stirred<T> {
-    Ended(T),
+enum Progress<T> {
+    Finished(T),
     Woken,
-    Not,
+    Idle,
 }
 
 /// Polls `work` until it finishes or is woken, or the system clock reaches `latest`.
-async fn stirred<T>(latest: Instant, mut work: Pin<&mut impl Future<Output = T>>) -> Stirred<T> {
-    let mut is_begun = false;
+async fn wait_for_progress<T>(latest: Instant, mut work: Pin<&mut impl Future<Output = T>>) -> Progress<T> {
+    let mut was_polled = false;
     let woken = std::future::poll_fn(|cx| match work.as_mut().poll(cx) {
-        Poll::Ready(out) => Poll::Ready(Stirred::Ended(out)),
-        Poll::Pending if std::mem::replace(&mut is_begun, true) => Poll::Ready(Stirred::Woken),
+        Poll::Ready(out) => Poll::Ready(Progress::Finished(out)),
+        Poll::Pending if std::mem::replace(&mut was_polled, true) => Poll::Ready(Progress::Woken),
         Poll::Pending => Poll::Pending,
     });
     match clock::timeout_at(latest, woken).await {
         // That wake-up came from the timeout itself.
-        Some(Stirred::Woken) if clock::now() >= latest => Stirred::Not,
-        ended => ended.unwrap_or(Stirred::Not),
+        Some(Progress::Woken) if clock::now() >= latest => Progress::Idle,
+        ended => ended.unwrap_or(Progress::Idle),
     }
 }
 
 /// Yields once to the executor's other tasks.
-async fn turn() {
-    let mut is_over = false;
+async fn yield_now() {
+    let mut has_yielded = false;
     std::future::poll_fn(|cx| {
-        if std::mem::replace(&mut is_over, true) {
+        if std::mem::replace(&mut has_yielded, true) {
             return Poll::Ready(());
         }
         cx.waker().wake_by_ref();
@@ -462,24 +459,24 @@ async fn turn() {
 mod tests {
     use super::*;
 
-    /// Drops a process that holds a lock, after calling `trouble`. The result lives as long as the keeper
+    /// Drops a process that holds a lock, after calling `inject_fault`. The result lives as long as the keeper
     /// thread.
-    async fn dropped_under(world: &World, trouble: impl FnOnce(&Locks)) -> Weak<Rests> {
+    async fn drop_process_after(world: &World, inject_fault: impl FnOnce(&Locks)) -> Weak<ParkCounter> {
         let locks = world.locks();
-        let rests = Arc::downgrade(&world.process(&locks).rests);
+        let parks = Arc::downgrade(&world.process(&locks).parks);
         let guard = locks.mutex("bill").lock().await.unwrap();
-        trouble(&locks);
+        inject_fault(&locks);
         drop((guard, locks));
         world.settle().await;
-        rests
+        parks
     }
 
-    fn ends(rests: &Weak<Rests>) -> bool {
+    fn thread_exits(parks: &Weak<ParkCounter>) -> bool {
         let latest = clock::now().plus(Duration::from_secs(30));
-        while rests.strong_count() > 0 && clock::now() < latest {
+        while parks.strong_count() > 0 && clock::now() < latest {
             pollster::block_on(clock::sleep(Duration::from_millis(1)));
         }
-        rests.strong_count() == 0
+        parks.strong_count() == 0
     }
 
     #[test]
@@ -487,28 +484,25 @@ mod tests {
         pollster::block_on(async {
             let away = World::new();
             let kept = [
-                dropped_under(&away, |_| away.unavailable(true)).await,
-                dropped_under(&World::new(), |_| {}).await,
+                drop_process_after(&away, |_| away.unavailable(true)).await,
+                drop_process_after(&World::new(), |_| {}).await,
             ];
-            assert!(
-                kept[0].strong_count() > 0,
-                "what is to be released is tried again while the world lasts"
-            );
+            assert!(kept[0].strong_count() > 0, "releases are retried while the world exists");
             let store = away.shared.store.clone();
             drop(away);
-            assert!(kept.iter().all(ends), "the store is there again");
-            assert_eq!(store.calls(Verb::Release), 1, "it was given back");
+            assert!(kept.iter().all(thread_exits), "the store is reachable again");
+            assert_eq!(store.calls(Verb::Release), 1, "the lock was released");
 
             let world = World::new();
-            let stopped = dropped_under(&world, |locks| world.pause(locks)).await;
+            let stopped = drop_process_after(&world, |locks| world.pause(locks)).await;
             let other = World::new();
-            let cut = dropped_under(&other, |locks| other.cut_off(locks, true)).await;
+            let cut = drop_process_after(&other, |locks| other.cut_off(locks, true)).await;
             let third = World::new();
             let refused =
-                dropped_under(&third, |_| third.store().inject(Verb::Release, [Fault::Refuse; 9])).await;
+                drop_process_after(&third, |_| third.store().inject(Verb::Release, [Fault::Refuse; 9])).await;
             drop((world, other, third));
-            for (rests, which) in [(stopped, "stopped"), (cut, "cut off"), (refused, "refused")] {
-                assert!(ends(&rests), "{which}");
+            for (parks, which) in [(stopped, "stopped"), (cut, "cut off"), (refused, "refused")] {
+                assert!(thread_exits(&parks), "{which}");
             }
         });
     }
@@ -520,16 +514,16 @@ mod tests {
             let guard = locks.mutex("bill").lock().await.unwrap();
             assert!(locks.mutex("bill").try_lock().await.unwrap().is_none());
             assert_eq!(guard.unlock().await.unwrap(), crate::types::Released::Released);
-            let rests = {
+            let parks = {
                 let world = World::new();
                 let locks = world.locks();
-                let rests = Arc::downgrade(&world.process(&locks).rests);
+                let parks = Arc::downgrade(&world.process(&locks).parks);
                 world.pause(&locks);
                 drop(world);
                 drop(locks.mutex("bill").lock().await.unwrap());
-                rests
+                parks
             };
-            assert!(ends(&rests));
+            assert!(thread_exits(&parks));
         });
     }
 }

@@ -31,9 +31,9 @@ async fn only_a_failed_wait_costs_a_read_for_its_explanation() {
         "\"night\\u{1b}ly\"",
         &token,
         "ms left; held for about ",
-        "wait in line",
+        " waiting; ",
         "waited ",
-        "1 ahead in line",
+        "1 ahead in the queue",
         "lock a",
         "on memory:",
     ] {

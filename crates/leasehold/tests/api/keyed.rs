@@ -32,7 +32,7 @@ async fn injected_keyed_mutex_locks_by_formatted_key() {
     let busy = locks.acquire(format_args!("tenant:7")).await.unwrap_err();
     assert_eq!(busy.kind(), ErrorKind::Busy);
     let text = busy.to_string();
-    assert!(text.contains("tenant:7") && text.contains("tried for 2 times, 10ms apart"), "{text}");
+    assert!(text.contains("tenant:7") && text.contains("tried 2 times, 10ms apart"), "{text}");
     locks.acquire(format_args!("tenant:{}", 8)).await.unwrap();
     assert_eq!(locks.release(format_args!("tenant:{tenant}")).await.unwrap(), Released::Released);
     assert_eq!(locks.release(format_args!("tenant:{tenant}")).await.unwrap(), Released::NotHeld);
@@ -56,7 +56,7 @@ async fn default_ttl_is_a_minute_and_default_wait_five_seconds() {
     let busy = other.acquire(format_args!("k")).await.unwrap_err();
     let waited = clock::now().since(start);
     assert!(waited >= ms(4_700) && waited < ms(9_000), "{waited:?}");
-    assert!(busy.to_string().contains("tried for 20 times, 250ms apart"), "{busy}");
+    assert!(busy.to_string().contains("tried 20 times, 250ms apart"), "{busy}");
     one.release(format_args!("k")).await.unwrap();
     other.acquire(format_args!("k")).await.unwrap();
 }

@@ -280,7 +280,7 @@ async fn long_waits_and_timeouts_log_the_reason() {
             why.starts_with("held by ") && why.contains("\"stuck\"") && why.contains("; waited "),
             "{why}"
         );
-        assert!(why.ends_with("next in line"), "{why}");
+        assert!(why.ends_with("first in the queue"), "{why}");
     }
     // `try_lock` logs neither event, and a short wait logs no progress.
     assert!(locks.mutex("slow").try_lock().await.unwrap().is_none());

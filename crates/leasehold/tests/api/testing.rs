@@ -390,14 +390,14 @@ async fn unpolled_future_does_not_block_advance() {
 }
 
 #[tokio::test]
-#[should_panic(expected = "locks of this world")]
+#[should_panic(expected = "must belong to this world")]
 async fn locks_of_another_world_are_rejected() {
     let world = World::new();
     World::new().pause(&world.locks());
 }
 
 #[tokio::test]
-#[should_panic(expected = "the work has not ended")]
+#[should_panic(expected = "the work has not finished")]
 async fn until_panics_if_the_work_can_never_complete() {
     let world = World::new();
     world.until(std::future::pending::<()>()).await;

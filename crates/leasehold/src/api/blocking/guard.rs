@@ -63,10 +63,10 @@ impl Guard {
     }
 
     /// Waits up to `timeout` for a request to release the lock; see [`Guard::asked`](crate::Guard::asked).
-    pub fn asked(&self, patience: Duration) -> Option<Ask> {
+    pub fn asked(&self, timeout: Duration) -> Option<Ask> {
         let asked = self.0.asked();
         let clock = self.0.clock();
-        block_on(clock.timeout_at(clock.now().plus(patience), asked))
+        block_on(clock.timeout_at(clock.now().plus(timeout), asked))
     }
 
     /// Extends the lease to at least `ttl` from now.

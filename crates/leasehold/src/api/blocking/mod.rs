@@ -39,7 +39,7 @@ pub use mutex::Mutex;
 pub use set::{GuardSet, MutexSet};
 
 /// How long a call may block async code before a warning is logged.
-const SUSPICIOUS: Duration = Duration::from_secs(1);
+const WARN_AFTER: Duration = Duration::from_secs(1);
 /// Exceeds the cooperative budget of any tokio task: the number of operations before it must yield.
 const MORE_THAN_A_BUDGET: u32 = 1_000;
 
@@ -48,7 +48,7 @@ const MORE_THAN_A_BUDGET: u32 = 1_000;
 fn block_on<F: Future>(work: F) -> F::Output {
     let mut work = pin!(tokio::task::unconstrained(work));
     if Runtime::try_current().is_ok() {
-        let soon = clock::now().plus(SUSPICIOUS);
+        let soon = clock::now().plus(WARN_AFTER);
         if let Some(done) =
             pollster::block_on(tokio::task::unconstrained(clock::timeout_at(soon, work.as_mut())))
         {
@@ -117,10 +117,10 @@ impl Locks {
     #[must_use]
     pub fn metric_labels(
         self,
-        most: usize,
+        limit: usize,
         choose: impl Fn(&Name) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        Self(self.0.metric_labels(most, choose))
+        Self(self.0.metric_labels(limit, choose))
     }
 
     /// Reads the state of one lock.

@@ -46,8 +46,8 @@ impl Mutex {
     ///
     /// # Errors
     /// As [`Mutex::lock_for`](crate::Mutex::lock_for).
-    pub fn lock_for(&self, patience: Duration) -> Result<Option<Guard>> {
-        Ok(block_on(self.0.lock_for(patience))?.map(Guard))
+    pub fn lock_for(&self, timeout: Duration) -> Result<Option<Guard>> {
+        Ok(block_on(self.0.lock_for(timeout))?.map(Guard))
     }
 
     /// Waits for the lock, runs `work`, and releases the lock. A thread cannot be cancelled, so long-running
@@ -59,9 +59,9 @@ impl Mutex {
         let guard = self.lock()?;
         let out = work(&guard);
         let in_time = guard.status() != Status::Lost;
-        let answer = guard.unlock();
-        if !in_time || matches!(answer, Ok(Released::NotHeld | Released::HeldByOther)) {
-            return Err(Error::new(ErrorKind::Lost, "the work ended, but the lock had been lost before"));
+        let reply = guard.unlock();
+        if !in_time || matches!(reply, Ok(Released::NotHeld | Released::HeldByOther)) {
+            return Err(Error::new(ErrorKind::Lost, "the lock was lost before the work finished"));
         }
         Ok(out)
     }

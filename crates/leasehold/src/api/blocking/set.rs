@@ -47,8 +47,8 @@ impl MutexSet {
     ///
     /// # Errors
     /// As [`MutexSet::lock_for`](crate::MutexSet::lock_for).
-    pub fn lock_for(&self, patience: Duration) -> Result<Option<GuardSet>> {
-        Ok(block_on(self.0.lock_for(patience))?.map(GuardSet))
+    pub fn lock_for(&self, timeout: Duration) -> Result<Option<GuardSet>> {
+        Ok(block_on(self.0.lock_for(timeout))?.map(GuardSet))
     }
 
     /// Waits for all the locks, runs `work`, and releases them. A thread cannot be cancelled, so long-running
@@ -60,17 +60,14 @@ impl MutexSet {
         let guards = self.lock()?;
         let out = work(&guards);
         let in_time = guards.status() != Status::Lost;
-        let answers = guards.unlock();
+        let replies = guards.unlock();
         let is_gone =
-            |answer: &Result<Released>| matches!(answer, Ok(Released::NotHeld | Released::HeldByOther));
-        match answers.iter().find(|(_, answer)| is_gone(answer)) {
+            |reply: &Result<Released>| matches!(reply, Ok(Released::NotHeld | Released::HeldByOther));
+        match replies.iter().find(|(_, reply)| is_gone(reply)) {
             Some((name, _)) => {
-                Err(Error::new(ErrorKind::Lost, "the work ended, but a lock had been lost before")
-                    .for_name(name))
+                Err(Error::new(ErrorKind::Lost, "a lock was lost before the work finished").for_name(name))
             }
-            None if !in_time => {
-                Err(Error::new(ErrorKind::Lost, "the work ended, but a lock had been lost before"))
-            }
+            None if !in_time => Err(Error::new(ErrorKind::Lost, "a lock was lost before the work finished")),
             None => Ok(out),
         }
     }
@@ -80,8 +77,12 @@ impl MutexSet {
 ///
 /// ```
 /// # let locks = leasehold::blocking::connect("memory:")?;
-/// let guards = locks.all(["a", "b"]).lock()?;
-/// drop(guards); // releases both
+/// let guards = locks.all(["a", "b"]).max_hold(std::time::Duration::from_millis(50)).lock()?;
+/// let (_name, loss) = guards.lost();
+/// assert_eq!(loss, leasehold::Loss::MaxHold);
+/// for (name, released) in guards.unlock() {
+///     println!("{name}: {:?}", released?);
+/// }
 /// # Ok::<(), leasehold::Error>(())
 /// ```
 #[derive(Debug)]

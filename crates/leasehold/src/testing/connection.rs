@@ -15,7 +15,7 @@ use crate::types::{
 };
 
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct Connection {
     pub(super) store: Arc<MemoryStore>,
     pub(super) clock: Arc<Moved>,
     pub(super) is_down: Arc<AtomicBool>,
@@ -24,16 +24,16 @@ pub(super) struct Link {
     pub(super) world: watch::Receiver<()>,
 }
 
-impl Link {
+impl Connection {
     fn is_cut(&self) -> bool {
         self.is_down.load(Ordering::SeqCst) || self.is_cut_off.load(Ordering::SeqCst)
     }
 
     /// Waits until the process is running, and fails if the connection is cut.
-    async fn pass(&self) -> Result<()> {
+    async fn ready(&self) -> Result<()> {
         self.clock.runs_again().await;
         if self.is_cut() {
-            let what = "the store cannot be reached: the test says so";
+            let what = "the store is unreachable (simulated)";
             return Err(Error::new(ErrorKind::Unavailable, what).on_store(&self.location()));
         }
         Ok(())
@@ -41,9 +41,9 @@ impl Link {
 }
 
 #[async_trait]
-impl Store for Link {
+impl Store for Connection {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        self.pass().await?;
+        self.ready().await?;
         self.store.acquire(claim).await
     }
 
@@ -56,24 +56,24 @@ impl Store for Link {
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        match self.pass().await {
+        match self.ready().await {
             Ok(()) => self.store.renew(held).await,
             Err(error) => held.iter().map(|held| Err(error.clone().for_name(&held.name))).collect(),
         }
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        self.pass().await?;
+        self.ready().await?;
         self.store.release(held).await
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.pass().await?;
+        self.ready().await?;
         self.store.revoke(held, by).await
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        self.pass().await?;
+        self.ready().await?;
         self.store.inspect(query).await
     }
 
