@@ -291,7 +291,7 @@ impl LockRef {
         if attempt.is_silent() {
             return self;
         }
-        let held = self.lock.held();
+        let held = &self.lock.held;
         let tracker =
             HoldTracker::begin(attempt, &held.name, self.token, || self.keeper.store().shown_id(held));
         self.lock.set_telemetry(tracker.telemetry());
@@ -344,7 +344,7 @@ impl LockRef {
         if let Ok(reply) = reply {
             let keys = self.tracker.as_ref().and_then(|tracker| tracker.telemetry().keys.as_deref());
             let (observer, is_counted) = (self.keeper.observer(), self.tracker.is_some());
-            observer.released(self.lock.held(), keys, self.token, reply, is_counted);
+            observer.released(&self.lock.held, keys, self.token, reply, is_counted);
         }
         reply
     }
@@ -390,7 +390,7 @@ impl LockRef {
         let max_hold = self.hand_off.as_ref().and_then(|hand_off| hand_off.turn.queue.key.max_hold);
         if self.lock.accept(max_hold) {
             attempt.follows(self.previous_span.take().as_deref());
-            attempt.passed(&self.lock.held().name, self.token);
+            attempt.passed(&self.lock.held.name, self.token);
             return Entered::Passed(self.tracked(attempt));
         }
         let turn = self.hand_off.take().map(|hand_off| hand_off.turn);
@@ -413,7 +413,7 @@ mod tests {
 
     use super::*;
     use crate::clock;
-    use crate::keeper::PendingKeeper;
+    use crate::keeper::{PendingKeeper, ReceivedGrant};
     use crate::observe::Observer;
     use crate::stores::memory::MemoryStore;
     use crate::types::{Claim, Grant};
@@ -496,8 +496,9 @@ mod tests {
         let held = |turn: QueueTurn| {
             let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(30));
             let grant = Grant { token: FencingToken::new(7), ttl: claim.ttl, session: 0 };
-            let lock = keeper.keep(&claim, &grant, clock::look(), true, None, false);
-            LockRef::new(keeper.clone(), lock, grant.token).shared_with(turn)
+            let received = ReceivedGrant { grant, sent: clock::look(), suspect: false, was_hand_off: false };
+            let lock = keeper.keep(&claim, &received, true, None);
+            LockRef::new(keeper.clone(), lock, received.grant.token).shared_with(turn)
         };
         let first = turn(&queue);
         let (_one, mut two) = (cancelled(&queue), queue.join().unwrap_err());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::acquire::deadlock::DeadlockDetector;
 use crate::acquire::retry::{Retry, Waits};
 use crate::clock::{Clock, Instant, Now};
-use crate::keeper::Keeper;
+use crate::keeper::{Keeper, ReceivedGrant};
 use crate::observe::Attempt;
 use crate::store::Woken;
 use crate::store::lease::valid_until;
@@ -46,7 +46,7 @@ impl fmt::Debug for WaitCallback {
 }
 
 /// How one acquisition waits.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(crate) struct WaitOptions<'a> {
     /// `None` means a single attempt.
     pub(crate) retry: Option<&'a Retry>,
@@ -60,21 +60,10 @@ pub(crate) struct WaitOptions<'a> {
     pub(crate) attempt: &'a Attempt<'a>,
 }
 
-/// A grant, and how it was obtained.
-#[derive(Debug)]
-pub(crate) struct ReceivedGrant {
-    pub(crate) grant: Grant,
-    pub(crate) sent: Now,
-    /// Whether another request for the claim may still be in flight.
-    pub(crate) suspect: bool,
-    /// Whether it was a hand-off, whose lease may be shorter than requested.
-    pub(crate) was_hand_off: bool,
-}
-
 /// How an acquisition ended without an error.
 #[derive(Debug)]
-pub(crate) enum Ended {
-    ReceivedGrant(ReceivedGrant),
+pub(crate) enum Outcome<T> {
+    Granted(T),
     /// The deadline passed or the policy ran out.
     Busy(Option<Holder>),
 }
@@ -99,10 +88,14 @@ impl Outage {
     }
 
     /// The result of a timeout: busy, or the store's error if the caller was waiting for the store.
-    fn end(outage: Option<Self>, options: &WaitOptions<'_>, holder: Option<Holder>) -> Result<Ended> {
+    fn end(
+        outage: Option<Self>,
+        options: &WaitOptions<'_>,
+        holder: Option<Holder>,
+    ) -> Result<Outcome<ReceivedGrant>> {
         match outage.filter(|_| options.wait_for_store) {
             Some(outage) => Err(outage.error.after_waiting()),
-            None => Ok(Ended::Busy(holder)),
+            None => Ok(Outcome::Busy(holder)),
         }
     }
 }
@@ -110,8 +103,12 @@ impl Outage {
 /// Submits `claim` until it is granted, the deadline passes, or the policy runs out.
 ///
 /// Cancel-safe: the keeper releases anything that may have been granted.
-pub(crate) async fn acquire(keeper: &Keeper, claim: &Claim, options: WaitOptions<'_>) -> Result<Ended> {
-    let WaitOptions { retry, deadline, .. } = options;
+pub(crate) async fn acquire(
+    keeper: &Keeper,
+    claim: &Claim,
+    options: &WaitOptions<'_>,
+) -> Result<Outcome<ReceivedGrant>> {
+    let WaitOptions { retry, deadline, .. } = *options;
     let clock = keeper.clock();
     let mut pending = PendingClaim::new(keeper, claim);
     let mut waits: Option<Waits> = None;
@@ -119,32 +116,24 @@ pub(crate) async fn acquire(keeper: &Keeper, claim: &Claim, options: WaitOptions
     loop {
         let holder = match clock.timeout_at(deadline, pending.submit()).await {
             None if waits.is_none() => return Err(pending.no_reply()),
-            None => return Outage::end(outage, &options, None),
-            Some(Ok(Looked::ReceivedGrant(received))) => {
-                pending.disarm();
-                return Ok(Ended::ReceivedGrant(received));
-            }
-            Some(Ok(Looked::Busy(holder))) => {
+            None => return Outage::end(outage, options, None),
+            Some(Ok((Acquired::Granted(grant), sent))) => return Ok(pending.granted(grant, sent)),
+            Some(Ok((Acquired::Busy(holder), _))) => {
                 outage = None;
                 Some(holder)
             }
-            Some(Ok(Looked::Queued(ticket))) => {
+            Some(Ok((Acquired::Queued(ticket), _))) => {
                 outage = None;
-                let Some(retry) = retry else { return Ok(Ended::Busy(ticket.holder().cloned())) };
+                let Some(retry) = retry else { return Ok(Outcome::Busy(ticket.holder().cloned())) };
                 let waits = waits.get_or_insert_with(|| retry.waits_with(clock));
                 // Boxed to keep the common future small.
-                match Box::pin(pending.wait_in_queue(ticket, waits, options)).await {
-                    Line::ReceivedGrant(received) => {
-                        pending.disarm();
-                        return Ok(Ended::ReceivedGrant(received));
-                    }
-                    Line::Over(holder) => {
-                        Box::pin(pending.leave()).await;
-                        return Ok(Ended::Busy(holder));
-                    }
-                    Line::Look => continue,
-                    Line::Failed(error) => return Err(error),
+                let Some(outcome) = Box::pin(pending.wait_in_queue(ticket, waits, options)).await? else {
+                    continue;
+                };
+                if matches!(outcome, Outcome::Busy(_)) {
+                    Box::pin(pending.leave()).await;
                 }
+                return Ok(outcome);
             }
             // Without `wait_for_store` the first attempt fails fast, and later ones tolerate a limited
             // outage.
@@ -159,12 +148,12 @@ pub(crate) async fn acquire(keeper: &Keeper, claim: &Claim, options: WaitOptions
                 None
             }
         };
-        let Some(retry) = retry else { return Ok(Ended::Busy(holder)) };
+        let Some(retry) = retry else { return Ok(Outcome::Busy(holder)) };
         let waits = waits.get_or_insert_with(|| retry.waits_with(clock));
         let pause = outage.as_ref().map_or(Duration::ZERO, |outage| outage.pause(clock));
         let rest = pending.rest_of_policy().map(|rest| rest.min(pause.max(FALLBACK_DELAY)));
         let Some(wait) = rest.or_else(|| policy_span(waits, pause)) else {
-            return Outage::end(outage, &options, holder);
+            return Outage::end(outage, options, holder);
         };
         if holder.is_some() {
             options.attempt.waits(holder.as_ref(), None);
@@ -176,7 +165,7 @@ pub(crate) async fn acquire(keeper: &Keeper, claim: &Claim, options: WaitOptions
         clock.sleep_until(again.min(deadline)).await;
         options.attempt.log_if_slow(&claim.name);
         if clock.now() >= deadline {
-            return Outage::end(outage, &options, holder);
+            return Outage::end(outage, options, holder);
         }
     }
 }
@@ -194,20 +183,6 @@ fn policy_span(waits: &mut Waits, step: Duration) -> Option<Duration> {
         total = total.saturating_add(wait.max(MIN_DELAY));
     }
     Some(total)
-}
-
-/// How a stay in line ended.
-enum Line {
-    ReceivedGrant(ReceivedGrant),
-    Over(Option<Holder>),
-    Look,
-    Failed(Error),
-}
-
-enum Looked {
-    ReceivedGrant(ReceivedGrant),
-    Busy(Holder),
-    Queued(Ticket),
 }
 
 /// A claim that may exist in the store. Dropping it releases the claim there.
@@ -241,16 +216,14 @@ impl<'a> PendingClaim<'a> {
             policy: None,
         }
     }
-}
 
-impl PendingClaim<'_> {
     /// Waits for a hand-off or the end of the wait. Returns `None` if the claim must be submitted again.
     async fn wait_in_queue(
         &mut self,
         mut ticket: Ticket,
         waits: &mut Waits,
-        options: WaitOptions<'_>,
-    ) -> Line {
+        options: &WaitOptions<'_>,
+    ) -> Result<Option<Outcome<ReceivedGrant>>> {
         let clock = self.keeper.clock();
         let endless = options.retry.is_some_and(Retry::is_endless);
         let begin = || (if endless { Instant::FAR } else { clock.now() }, POLICY_STEP);
@@ -277,7 +250,7 @@ impl PendingClaim<'_> {
                         (until, step) = (later, (step * 2).min(MAX_POLICY_STEP));
                         self.policy = Some((until, step));
                     }
-                    None => return Line::Over(ticket.holder().cloned()),
+                    None => return Ok(Some(Outcome::Busy(ticket.holder().cloned()))),
                 }
             }
             if std::mem::take(&mut is_fresh) {
@@ -285,27 +258,18 @@ impl PendingClaim<'_> {
             }
             let woken = self.keeper.store().wait_for_grant(&ticket);
             let woken = clock.timeout_at(until.min(options.deadline).min(options.attempt.slow_at()), woken);
-            let woken = match DeadlockDetector::watch(self.detector.as_mut(), &ticket, woken).await {
-                Ok(woken) => woken,
-                Err(deadlock) => return Line::Failed(deadlock),
-            };
-            match woken {
+            match DeadlockDetector::watch(self.detector.as_mut(), &ticket, woken).await? {
                 Some(Woken::Granted { grant, sent }) => {
-                    if valid_until(sent.boot, grant.ttl) > clock.now() {
-                        return Line::ReceivedGrant(ReceivedGrant {
-                            grant,
-                            sent,
-                            suspect: self.suspect,
-                            was_hand_off: true,
-                        });
-                    }
-                    return Line::Look;
+                    let is_valid = valid_until(sent.boot, grant.ttl) > clock.now();
+                    return Ok(is_valid.then(|| self.granted(grant, sent)));
                 }
                 Some(Woken::Waiting(now)) => {
                     (ticket, should_notify, is_fresh) = (now, true, true);
                 }
-                Some(Woken::Look) => return Line::Look,
-                None if clock.now() >= options.deadline => return Line::Over(ticket.holder().cloned()),
+                Some(Woken::Look) => return Ok(None),
+                None if clock.now() >= options.deadline => {
+                    return Ok(Some(Outcome::Busy(ticket.holder().cloned())));
+                }
                 None => options.attempt.log_if_slow(&ticket.name),
             }
         }
@@ -331,7 +295,7 @@ impl PendingClaim<'_> {
     }
 
     /// Submits the claim until the store gives a usable reply. Also returns when that request was sent.
-    async fn submit(&mut self) -> Result<Looked> {
+    async fn submit(&mut self) -> Result<(Acquired, Now)> {
         let mut tries = 0;
         loop {
             tries += 1;
@@ -341,12 +305,7 @@ impl PendingClaim<'_> {
             match reply {
                 Ok(Acquired::Granted(grant)) => {
                     if valid_until(sent.boot, grant.ttl) > self.keeper.clock().now() {
-                        return Ok(Looked::ReceivedGrant(ReceivedGrant {
-                            grant,
-                            sent,
-                            suspect: self.suspect,
-                            was_hand_off: self.queued.is_some(),
-                        }));
+                        return Ok((Acquired::Granted(grant), sent));
                     }
                     // The lease expired before the reply arrived. Ask for the current state.
                     self.suspect = true;
@@ -357,14 +316,14 @@ impl PendingClaim<'_> {
                 Ok(Acquired::Busy(holder)) => {
                     self.in_flight = false;
                     self.queued = None;
-                    return Ok(Looked::Busy(holder));
+                    return Ok((Acquired::Busy(holder), sent));
                 }
                 Ok(Acquired::Queued(ticket)) => {
                     self.in_flight = false;
                     // No position means that the request to join the queue went unanswered.
                     self.suspect |= ticket.is_queued() && ticket.ahead().is_none();
                     self.queued = Some(ticket.session);
-                    return Ok(Looked::Queued(ticket));
+                    return Ok((Acquired::Queued(ticket), sent));
                 }
                 Err(error) if error.kind() == ErrorKind::Unknown => {
                     self.suspect = true;
@@ -407,6 +366,14 @@ impl PendingClaim<'_> {
         )
         .for_name(&self.claim.name)
         .advise("use a longer TTL")
+    }
+
+    /// From here on the caller is responsible for the release.
+    fn granted(&mut self, grant: Grant, sent: Now) -> Outcome<ReceivedGrant> {
+        let received =
+            ReceivedGrant { grant, sent, suspect: self.suspect, was_hand_off: self.queued.is_some() };
+        self.disarm();
+        Outcome::Granted(received)
     }
 
     fn disarm(&mut self) {

@@ -9,7 +9,7 @@ use crate::acquire::local_queue::LockRef;
 use crate::clock::task::shielded;
 use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;
-use crate::keeper::held_lock::{HeldLock, locked};
+use crate::keeper::held_lock::HeldLock;
 use crate::store::breaking::{self, Ask};
 use crate::store::check_ttl;
 use crate::store::lease::{Loss, Status};
@@ -70,13 +70,13 @@ impl Guard {
 
     /// The name of the lock.
     pub fn name(&self) -> &Name {
-        &self.held_lock().held().name
+        &self.held_lock().held.name
     }
 
     /// The ID of this claim in the store. Guards that hand the lock to each other within a process
     /// ([`Fairness::LocalFirst`](crate::Fairness)) share one claim.
     pub fn claim_id(&self) -> ClaimId {
-        self.held_lock().held().id
+        self.held_lock().held.id
     }
 
     /// The token to send to the protected resource with every write; see [`FencingToken`] and
@@ -88,7 +88,7 @@ impl Guard {
     /// How many replicas acknowledged the grant in time, or `None` without
     /// [`Mutex::replicas`](crate::Mutex::replicas). No I/O.
     pub fn replicas(&self) -> Option<u32> {
-        locked(&self.held_lock().state).replicas
+        self.held_lock().state().replicas
     }
 
     /// Whether the lock is held, in doubt or lost. Reads the clock; no I/O.
@@ -144,7 +144,7 @@ impl Guard {
             (self.held_lock().clone(), self.keeper().store().clone(), self.fencing_token());
         shielded(async move {
             while let Some(interval) = lock.interval(token) {
-                if let Ok(Some(ask)) = breaking::asked(&*store, lock.held()).await {
+                if let Ok(Some(ask)) = breaking::asked(&*store, &lock.held).await {
                     return ask;
                 }
                 lock.clock.sleep(interval.max(MIN_POLL_INTERVAL)).await;
@@ -186,7 +186,7 @@ impl Guard {
     ) -> impl Future<Output = Result<Duration>> + Send + 'static + use<> {
         let store = self.keeper().store();
         let checked = check_ttl(&store.guarantees(), ttl).map_err(|error| error.on_store(&store.location()));
-        let held = Held { extend: Some(ttl), ..self.held_lock().held().clone() };
+        let held = Held { extend: Some(ttl), ..self.held_lock().held.clone() };
         let renewal = self.keeper().renew_now(self.held_lock(), held);
         async move {
             checked?;
@@ -207,7 +207,7 @@ impl Guard {
     pub async fn ttl(&self) -> Result<Duration> {
         let page = shielded(self.keeper().store().inspect(&Query::One(self.name().clone()))).await?;
         let holder = page.items.into_iter().next().and_then(|view| view.holder);
-        let own = self.keeper().store().shown_id(self.held_lock().held());
+        let own = self.keeper().store().shown_id(&self.held_lock().held);
         let mine = holder.filter(|holder| holder.id == Some(own));
         Ok(mine.and_then(|holder| holder.remaining).unwrap_or_default())
     }
@@ -260,7 +260,7 @@ impl Guard {
     /// One.
     pub async fn hand_over(mut self) -> Result<Handle> {
         self.leave().await?;
-        let held = self.held_lock().held();
+        let held = &self.held_lock().held;
         // The store knows the lock by the claim's token. After local hand-offs the guard's token is larger.
         let (token, claimed) = (self.fencing_token(), held.token.unwrap_or_else(|| self.fencing_token()));
         Ok(Handle::new(held.name.clone(), self.keeper().store().shown_id(held), token)
@@ -270,8 +270,8 @@ impl Guard {
 
     async fn leave(&mut self) -> Result<()> {
         // Stop first: a later background renewal would bind the lock to this process again.
-        self.keeper().leave(self.held_lock());
-        let held = Held { binding: Binding::Expiry, ..self.held_lock().held().clone() };
+        self.keeper().stop(self.held_lock());
+        let held = Held { binding: Binding::Expiry, ..self.held_lock().held.clone() };
         self.keeper().renew_now(self.held_lock(), held).await?;
         self.lock.leave();
         Ok(())

@@ -75,7 +75,7 @@ impl Locks {
     /// Returns a handle to several locks that are acquired together; see [`MutexSet`]. Duplicate names count
     /// once. No I/O; an invalid name, an empty set or more than 65,536 names are reported on first use.
     pub fn all<N: AsRef<[u8]>>(&self, names: impl IntoIterator<Item = N>) -> MutexSet {
-        MutexSet::new(self.template(), names)
+        MutexSet::new(self.template(), names.into_iter().map(Name::new).collect())
     }
 
     /// Maps any number of keys to a fixed number of locks; see [`Striped`]. No I/O; an invalid name, or a
@@ -86,7 +86,7 @@ impl Locks {
 
     /// A mutex that only carries options, and gets its name later.
     fn template(&self) -> Mutex {
-        Mutex::new(self.keeper.clone(), self.queues.clone(), Name::new(""))
+        self.mutex("")
     }
 
     /// Adds the label `lock` ([`observe::LOCK_LABEL`](crate::observe::LOCK_LABEL)) to metrics. `choose` maps

@@ -6,21 +6,22 @@ use std::time::Duration;
 
 use crate::acquire::local_queue::{Entered, LocalQueue, LocalQueues, LockRef, QueueKey, QueueTurn};
 use crate::acquire::retry::Retry;
-use crate::acquire::waiting::{self, Ended, OUTAGE_RETRY_DELAY, WaitOptions};
+use crate::acquire::waiting::{self, OUTAGE_RETRY_DELAY, Outcome, WaitOptions};
 use crate::api::guard::Guard;
 use crate::api::options::{LockOptions, option_methods};
 use crate::clock::task::shielded;
 use crate::clock::{self, Clock, Instant};
-use crate::keeper::Keeper;
-use crate::keeper::held_lock::locked;
-use crate::observe::{Attempt, BusyReport};
+use crate::keeper::{Keeper, ReceivedGrant};
+use crate::observe::BusyReport;
 use crate::store::lease::Status;
 use crate::store::{HAND_OFF_TTL, check_ttl};
 use crate::types::{
-    Claim, Error, ErrorKind, Fairness, Held, Holder, InvalidName, MAX_RECORD_BYTES, Name, Owner, Query,
-    Record, Released, Replication, Result,
+    Claim, Error, ErrorKind, Fairness, Held, InvalidName, MAX_RECORD_BYTES, Name, Owner, Query, Record,
+    Released, Replication, Result,
 };
 
+/// Stable, because users filter their logs by it.
+const LOG_TARGET: &str = "leasehold::mutex";
 /// How long a waiter that timed out spends checking whether the store is reachable.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The limit on local hand-offs per claim. The claim reserves one token more than this.
@@ -44,7 +45,7 @@ const MAX_PASSES: u32 = 999_999;
 pub struct Mutex {
     keeper: Arc<Keeper>,
     name: std::result::Result<Name, InvalidName>,
-    options: Arc<LockOptions>,
+    pub(super) options: Arc<LockOptions>,
     /// The encoded record, cached until the options change.
     record: Arc<OnceLock<Result<Arc<str>>>>,
     queues: Arc<LocalQueues>,
@@ -65,26 +66,6 @@ impl Mutex {
     /// Returns a mutex with the same options and another name.
     pub(crate) fn named(&self, name: std::result::Result<Name, InvalidName>) -> Self {
         Self { name, queue: OnceLock::new(), ..self.clone() }
-    }
-
-    /// How it tries again.
-    pub(crate) fn policy(&self) -> &Retry {
-        &self.options.retry
-    }
-
-    /// The longest time to wait for it, if that is limited.
-    pub(crate) fn longest_wait(&self) -> Option<Duration> {
-        self.options.max_wait
-    }
-
-    /// For how long a waiter outlasts an outage.
-    pub(crate) fn tolerated_outage(&self) -> Duration {
-        waiting::tolerated_outage(self.options.ttl)
-    }
-
-    /// Whether a store that cannot be reached is waited for.
-    pub(crate) fn waits_for_store(&self) -> bool {
-        self.options.wait_for_store
     }
 
     pub(crate) fn clock(&self) -> &Clock {
@@ -207,55 +188,69 @@ impl Mutex {
     pub async fn run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
         let guard = self.lock().await?;
         let outcome = unless_lost(guard.lost(), work(&guard)).await;
-        let in_time = guard.status() != Status::Lost;
+        let unlocked = self.unlock_after_work(guard).await;
+        let output = outcome.map_err(|loss| {
+            self.error(ErrorKind::Lost, format!("the work was cancelled because the lock was lost: {loss}"))
+        })?;
+        unlocked.map(|()| output)
+    }
+
+    /// Releases the lock, and fails if it had been lost. A failed release does not invalidate work that
+    /// finished in time; the keeper retries it.
+    pub(super) async fn unlock_after_work(&self, guard: Guard) -> Result<()> {
+        let was_lost = guard.status() == Status::Lost;
         let reply = guard.unlock().await;
-        match outcome {
-            Err(loss) => Err(self
-                .error(ErrorKind::Lost, format!("the work was cancelled because the lock was lost: {loss}"))),
-            Ok(_) if !in_time || matches!(reply, Ok(Released::NotHeld | Released::HeldByOther)) => {
-                Err(self.error(ErrorKind::Lost, "the lock was lost before the work finished".to_owned()))
-            }
-            // An unanswered release takes nothing from work that was done in time; the keeper releases on.
-            Ok(out) => Ok(out),
+        if was_lost || matches!(reply, Ok(Released::NotHeld | Released::HeldByOther)) {
+            return Err(self.error(ErrorKind::Lost, "the lock was lost before the work finished".to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Applies `max_wait` to a policy and a deadline. Zero means a single attempt, however long it takes.
+    pub(super) fn limit_wait<'a>(
+        &self,
+        retry: Option<&'a Retry>,
+        deadline: Instant,
+    ) -> (Option<&'a Retry>, Instant) {
+        match self.options.max_wait {
+            Some(limit) if limit.is_zero() => (None, deadline),
+            Some(limit) if retry.is_some() => (retry, deadline.min(self.clock().now().plus(limit))),
+            _ => (retry, deadline),
         }
     }
 
-    /// Claims it: the guard, or who had it when the patience ended. Without a policy it neither waits nor queues.
-    pub(crate) async fn acquire(
+    /// Acquires the lock, or explains why it stayed busy. Without a policy it neither waits nor queues.
+    pub(super) async fn acquire(
         &self,
         retry: Option<&Retry>,
         deadline: Instant,
     ) -> Result<std::result::Result<Guard, BusyReport>> {
-        let (name, LockOptions { ttl, tell_after, max_wait, .. }) = (self.name.as_ref().ok(), &*self.options);
-        // No time to wait is one look, which takes what it takes.
-        let retry = retry.filter(|_| *max_wait != Some(Duration::ZERO));
-        let mut attempt = self.keeper.observer().attempt(name, *ttl, retry.is_some(), *tell_after);
-        let deadline = match *max_wait {
-            Some(limit) if retry.is_some() => deadline.min(self.clock().now().plus(limit)),
-            _ => deadline,
+        let (name, options) = (self.name.as_ref().ok(), &*self.options);
+        let (retry, deadline) = self.limit_wait(retry, deadline);
+        let mut attempt =
+            self.keeper.observer().attempt(name, options.ttl, retry.is_some(), options.tell_after);
+        let wait = WaitOptions {
+            retry,
+            deadline,
+            wait_for_store: options.wait_for_store,
+            on_wait: options.on_wait.as_ref(),
+            owner: options.owner.as_ref().map(|owner| (owner, options.deadlock_after)),
+            attempt: &attempt,
         };
-        let queue = if retry.is_some() { self.local_queue() } else { Ok(None) };
-        let admitted = match (queue, retry) {
-            (Err(error), _) => Err(error),
-            (Ok(Some(queue)), Some(retry)) => {
-                // Boxed, for what is rare must not make the common case carry its room.
-                let mut entering = Box::pin(shielded(self.enter(&queue, retry, deadline, &attempt)));
-                attempt.within(entering.as_mut()).await
+        let outcome = match retry.map(|retry| (self.local_queue(), retry)) {
+            Some((Err(error), _)) => Err(error),
+            Some((Ok(Some(queue)), retry)) => {
+                // Boxed to keep the common future small.
+                attempt.within(Box::pin(shielded(self.queue_locally(&queue, retry, &wait))).as_mut()).await
             }
-            (Ok(_), retry) => {
-                let claiming = pin!(shielded(self.claim(retry, deadline, 1, &attempt)));
-                match attempt.within(claiming).await {
-                    Ok(claimed) => Ok(claimed.map(Guard::new)),
-                    Err(error) => Err(error),
-                }
-            }
+            _ => attempt.within(pin!(shielded(self.claim(1, &wait)))).await,
         };
-        match admitted {
-            Ok(Ok(guard)) => {
-                attempt.end_granted(guard.fencing_token());
-                Ok(Ok(guard))
+        match outcome {
+            Ok(Outcome::Granted(lock)) => {
+                attempt.end_granted(lock.token());
+                Ok(Ok(Guard::new(lock)))
             }
-            Ok(Err(holder)) => Ok(Err(attempt.end_busy(name, holder))),
+            Ok(Outcome::Busy(holder)) => Ok(Err(attempt.end_busy(name, holder))),
             Err(error) => {
                 attempt.end_failed(&error);
                 Err(error)
@@ -263,38 +258,35 @@ impl Mutex {
         }
     }
 
-    /// Waits in the line of this process, and claims it at the store when its turn comes there.
-    async fn enter(
+    /// Waits in the local queue for a hand-off, or for the turn to claim the lock from the store.
+    async fn queue_locally(
         &self,
         queue: &Arc<LocalQueue>,
         retry: &Retry,
-        deadline: Instant,
-        attempt: &Attempt<'_>,
-    ) -> Result<std::result::Result<Guard, Option<Holder>>> {
-        match queue.enter(self.clock(), retry, deadline, attempt).await? {
-            Entered::Passed(lock) => Ok(Ok(Guard::new(lock))),
+        wait: &WaitOptions<'_>,
+    ) -> Result<Outcome<LockRef>> {
+        match queue.enter(self.clock(), retry, wait.deadline, wait.attempt).await? {
+            Entered::Passed(lock) => Ok(Outcome::Granted(lock)),
             Entered::TimedOut => {
-                if self.options.wait_for_store {
+                if wait.wait_for_store {
                     self.check_reachable().await?;
                 }
-                Ok(Err(None))
+                Ok(Outcome::Busy(None))
             }
-            Entered::Turn(turn) => match self.claim_in_turn(retry, deadline, &turn, attempt).await {
-                Ok(claimed) => Ok(claimed.map(|lock| Guard::new(lock.shared_with(turn)))),
-                Err(error) => {
-                    if error.is_transient() && self.clock().now() < deadline && !self.options.wait_for_store {
-                        turn.fail(&error);
-                    }
+            Entered::Turn(turn) => match self.claim_in_turn(&turn, wait).await {
+                Ok(Outcome::Granted(lock)) => Ok(Outcome::Granted(lock.shared_with(turn))),
+                Err(error)
+                    if error.is_transient() && self.clock().now() < wait.deadline && !wait.wait_for_store =>
+                {
+                    turn.fail(&error);
                     Err(error)
                 }
+                other => other,
             },
         }
     }
 
-    /// Finds out whether it was the store that was waited for, where another one of this process had the turn to ask it.
-    ///
-    /// # Errors
-    /// That it cannot be reached.
+    /// Distinguishes an outage from a busy lock, for a waiter that timed out while another task had the turn.
     async fn check_reachable(&self) -> Result<()> {
         let query = Query::One(self.name.clone()?);
         let inspect = self.keeper.store().inspect(&query);
@@ -304,114 +296,79 @@ impl Mutex {
         }
     }
 
-    /// Claims it for a local queue. A task that waited in it outlasts an outage, as every waiter does.
-    async fn claim_in_turn(
-        &self,
-        retry: &Retry,
-        deadline: Instant,
-        turn: &QueueTurn,
-        attempt: &Attempt<'_>,
-    ) -> Result<std::result::Result<LockRef, Option<Holder>>> {
-        let until = self.clock().now().plus(self.tolerated_outage()).min(deadline);
+    /// Claims the lock for a local queue. A task that waited there tolerates an outage, like any waiter.
+    async fn claim_in_turn(&self, turn: &QueueTurn, wait: &WaitOptions<'_>) -> Result<Outcome<LockRef>> {
+        let clock = self.clock();
+        let until = clock.now().plus(waiting::tolerated_outage(self.options.ttl)).min(wait.deadline);
+        // With `wait_for_store`, `claim` has already waited as long as allowed.
+        let tolerates = |error: &Error| turn.was_awaited() && error.is_transient() && !wait.wait_for_store;
         loop {
-            match self.claim(Some(retry), deadline, turn.tokens(), attempt).await {
-                // It has waited for the store already.
-                Err(error) if self.options.wait_for_store => return Err(error),
-                Err(error) if turn.was_awaited() && error.is_transient() && self.clock().now() < until => {
-                    self.clock().sleep_until(self.clock().now().plus(OUTAGE_RETRY_DELAY).min(until)).await;
+            match self.claim(turn.tokens(), wait).await {
+                Err(error) if tolerates(&error) && clock.now() < until => {
+                    clock.sleep_until(clock.now().plus(OUTAGE_RETRY_DELAY).min(until)).await;
                 }
-                // The time was up while others of this process had it, and the store could not be asked any more.
-                Err(error)
-                    if turn.was_awaited() && error.is_transient() && self.clock().now() >= deadline =>
-                {
-                    return Ok(Err(None));
+                // Local holders used up the time, and the store did not reply in what was left.
+                Err(error) if tolerates(&error) && clock.now() >= wait.deadline => {
+                    return Ok(Outcome::Busy(None));
                 }
-                ended => return ended,
+                other => return other,
             }
         }
     }
 
-    async fn claim(
-        &self,
-        retry: Option<&Retry>,
-        deadline: Instant,
-        tokens: u32,
-        attempt: &Attempt<'_>,
-    ) -> Result<std::result::Result<LockRef, Option<Holder>>> {
-        let mut claim = Claim::new(self.name.clone()?, clock::claim_id(), self.options.ttl)
-            .with_record(self.record.get_or_init(|| self.encode_record()).clone()?)
+    /// Validates the options and claims the lock from the store, reserving `tokens` fencing tokens.
+    async fn claim(&self, tokens: u32, wait: &WaitOptions<'_>) -> Result<Outcome<LockRef>> {
+        let LockOptions { ttl, renew, max_hold, max_queue, replicas, .. } = *self.options;
+        let mut claim = Claim::new(self.name.clone()?, clock::claim_id(), ttl)
+            .with_record(self.record()?)
             .with_tokens(tokens)
-            .with_renewals(self.options.renew);
-        claim.queue = retry.is_some();
-        claim.queue_limit = self.options.max_queue;
-        if let Some((replication, _)) = self.options.replicas
+            .with_renewals(renew);
+        claim.queue = wait.retry.is_some();
+        claim.queue_limit = max_queue;
+        if let Some((replication, _)) = replicas
             && (replication.replicas == 0 || replication.timeout < Duration::from_millis(1))
         {
             let message = "waiting for replicas needs at least one replica and a timeout of at least 1 ms";
             return Err(self.error(ErrorKind::Invalid, message.to_owned()));
         }
         let guarantees = self.keeper.store().guarantees();
-        check_ttl(&guarantees, claim.ttl).map_err(|error| self.with_context(error))?;
-        if let Some(limit) = self.options.max_hold {
-            // A holder that is stuck does not give the lock back: the store must free it.
-            claim.ttl = claim.ttl.min(limit.max(guarantees.least_ttl));
+        check_ttl(&guarantees, ttl).map_err(|error| self.with_context(error))?;
+        if let Some(limit) = max_hold {
+            // A stuck holder never releases, so the lock must expire in the store.
+            claim.ttl = ttl.min(limit.max(guarantees.least_ttl));
         }
-        let LockOptions { on_wait, owner, deadlock_after, .. } = &*self.options;
-        let owner = owner.as_ref().map(|owner| (owner, *deadlock_after));
-        let timeout = WaitOptions {
-            retry,
-            deadline,
-            wait_for_store: self.options.wait_for_store,
-            on_wait: on_wait.as_ref(),
-            owner,
-            attempt,
-        };
-        let ended = match waiting::acquire(&self.keeper, &claim, timeout).await {
-            // It was connected only now, and takes longer TTLs than could be known before.
+        let received = match waiting::acquire(&self.keeper, &claim, wait).await {
+            Ok(Outcome::Granted(received)) => received,
+            Ok(Outcome::Busy(holder)) => return Ok(Outcome::Busy(holder)),
+            // A lazy store has just connected, and its minimum TTL is higher than assumed.
             Err(error)
                 if error.kind() == ErrorKind::Invalid
                     && self.keeper.store().guarantees().least_ttl > guarantees.least_ttl =>
             {
-                return Box::pin(self.claim(retry, deadline, tokens, attempt)).await;
+                return Box::pin(self.claim(tokens, wait)).await;
             }
-            ended => ended?,
+            Err(error) => return Err(error),
         };
-        match ended {
-            Ended::Busy(holder) => Ok(Err(holder)),
-            Ended::ReceivedGrant(received) => {
-                let LockOptions { renew, max_hold, .. } = *self.options;
-                let lock = self.keeper.keep(
-                    &claim,
-                    &received.grant,
-                    received.sent,
-                    renew,
-                    max_hold,
-                    received.suspect,
-                );
-                // First of all: from here on it is released, whatever panics.
-                let lock = LockRef::new(self.keeper.clone(), lock, received.grant.token);
-                attempt.granted(&claim, &received.grant, received.was_hand_off);
-                let lock = lock.tracked(attempt);
-                let is_short = received.was_hand_off || received.grant.ttl <= HAND_OFF_TTL;
-                if !renew && received.grant.ttl < claim.ttl && is_short {
-                    // What is handed over is short at first, and nobody else will lengthen it. Should this
-                    // not be answered, the keeper asks again.
-                    locked(&lock.held_lock().state).lease.owe_the_rest();
-                    let held = Held { extend: Some(claim.ttl), ..lock.held_lock().held().clone() };
-                    let _ = Box::pin(self.keeper.renew_now(lock.held_lock(), held)).await;
-                }
-                if let Some((replication, is_required)) = self.options.replicas {
-                    let lease = received.grant.ttl.min(claim.ttl);
-                    return Box::pin(self.wait_for_replicas(lock, replication, is_required, lease))
-                        .await
-                        .map(Ok);
-                }
-                Ok(Ok(lock))
-            }
+        let held_lock = self.keeper.keep(&claim, &received, renew, max_hold);
+        let ReceivedGrant { grant, was_hand_off, .. } = received;
+        // Before any user code runs: from here on a panic releases the lock.
+        let lock = LockRef::new(self.keeper.clone(), held_lock, grant.token);
+        wait.attempt.granted(&claim, &grant, was_hand_off);
+        let mut lock = lock.tracked(wait.attempt);
+        if !renew && grant.ttl < claim.ttl && (was_hand_off || grant.ttl <= HAND_OFF_TTL) {
+            // A hand-off has a short lease, and no renewal will extend it. If this fails, the keeper retries.
+            lock.held_lock().state().lease.owe_the_rest();
+            let held = Held { extend: Some(claim.ttl), ..lock.held_lock().held.clone() };
+            let _ = Box::pin(self.keeper.renew_now(lock.held_lock(), held)).await;
         }
+        if let Some((replication, is_required)) = replicas {
+            let lease = grant.ttl.min(claim.ttl);
+            lock = Box::pin(self.wait_for_replicas(lock, replication, is_required, lease)).await?;
+        }
+        Ok(Outcome::Granted(lock))
     }
 
-    /// The same holding, once the replicas have it that are waited for.
+    /// Waits for replicas to acknowledge the lock, and releases it on failure.
     async fn wait_for_replicas(
         &self,
         lock: LockRef,
@@ -420,10 +377,10 @@ impl Mutex {
         lease: Duration,
     ) -> Result<LockRef> {
         let bounded = Replication { timeout: replication.timeout.min(lease / 3), ..replication };
-        let reply = self.keeper.store().replicate(lock.held_lock().held(), &bounded).await;
+        let reply = self.keeper.store().replicate(&lock.held_lock().held, &bounded).await;
         let error = match reply {
             Ok(count) if count >= replication.replicas || !is_required => {
-                locked(&lock.held_lock().state).replicas = Some(count);
+                lock.held_lock().state().replicas = Some(count);
                 return Ok(lock);
             }
             Ok(count) => self
@@ -436,18 +393,19 @@ impl Mutex {
                 )
                 .advise("are they running and connected to their master?"),
             Err(error) if error.is_transient() && !is_required => {
-                tracing::warn!(lock = %lock.held_lock().held().name, %error, "could not wait for replicas");
-                locked(&lock.held_lock().state).replicas = Some(0);
+                let name = &lock.held_lock().held.name;
+                tracing::warn!(target: LOG_TARGET, lock = %name, %error, "could not wait for replicas");
+                lock.held_lock().state().replicas = Some(0);
                 return Ok(lock);
             }
             Err(error) => self.with_context(error),
         };
-        // Should this not be answered, the keeper goes on releasing.
+        // If this fails, the keeper retries.
         let _ = lock.unlock().await;
         Err(error)
     }
 
-    /// The line of this process, where its locks may be passed on.
+    /// The local queue, if the options and the store allow hand-offs within the process.
     fn local_queue(&self) -> Result<Option<Arc<LocalQueue>>> {
         if let Some(queue) = self.queue.get() {
             return Ok(Some(queue.clone()));
@@ -456,17 +414,16 @@ impl Mutex {
             Fairness::LocalFirst { max } => max.min(MAX_PASSES),
             Fairness::Fifo => 0,
         };
-        // Without renewals what is left of the lease gets less with every holder; without a line there is no turn of
-        // others to be kept; and each holder needs a token of its own.
+        // Local hand-offs need renewals (or each holder inherits less lease), a queue in the store (to be
+        // fair to other processes), and a token per holder. Deadlocks are found only in the store's queue.
         let guarantees = self.keeper.store().guarantees();
-        // A unit of work that waits for itself is found in the store's line, and only there.
         let is_fifo = passes == 0 || !self.options.renew || self.options.owner.is_some();
         if is_fifo || !guarantees.fifo || !guarantees.takes_ballots {
             return Ok(None);
         }
         let key = QueueKey {
             name: self.name.clone()?,
-            record: self.record.get_or_init(|| self.encode_record()).clone()?,
+            record: self.record()?,
             ttl: self.options.ttl,
             max_hold: self.options.max_hold,
             replicas: self.options.replicas,
@@ -475,6 +432,10 @@ impl Mutex {
         };
         let queue = self.queues.get(key);
         Ok(Some(self.queue.get_or_init(|| queue).clone()))
+    }
+
+    fn record(&self) -> Result<Arc<str>> {
+        self.record.get_or_init(|| self.encode_record()).clone()
     }
 
     fn encode_record(&self) -> Result<Arc<str>> {
@@ -498,7 +459,7 @@ impl Mutex {
         self.with_context(Error::new(kind, message))
     }
 
-    /// The error, naming store and lock.
+    /// Adds the store and the lock's name to `error`.
     fn with_context(&self, error: Error) -> Error {
         let error = error.on_store(&self.keeper.store().location());
         match &self.name {
@@ -508,14 +469,14 @@ impl Mutex {
     }
 }
 
-/// What `work` gives, or the loss if that comes before: the work is dropped then.
+/// Runs `work`, and drops it if `lost` resolves first.
 pub(crate) async fn unless_lost<T, L>(
     lost: impl Future<Output = L>,
     work: impl Future<Output = T>,
 ) -> std::result::Result<T, L> {
     let (mut lost, mut work) = (pin!(lost), pin!(work));
     std::future::poll_fn(|cx| {
-        // The loss first: work that is ready in the same moment was not finished under the lock for sure.
+        // Poll the loss first: work that is ready at the same time may not have been protected.
         if let std::task::Poll::Ready(loss) = lost.as_mut().poll(cx) {
             return std::task::Poll::Ready(Err(loss));
         }

@@ -173,7 +173,8 @@ macro_rules! option_methods {
         /// None.
         #[must_use = "this returns the changed value"]
         pub fn on_wait(self, callback: impl Fn(&$crate::types::Ticket) + Send + Sync + 'static) -> Self {
-            self.configure(|options| options.on_wait = Some($crate::acquire::waiting::WaitCallback(std::sync::Arc::new(callback))))
+            let callback = $crate::acquire::waiting::WaitCallback(std::sync::Arc::new(callback));
+            self.configure(|options| options.on_wait = Some(callback))
         }
 
         /// Names the unit of work that takes the lock, which shows it to others and enables deadlock

@@ -15,7 +15,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::task::unconstrained;
 
 use crate::acquire::retry::Retry;
-use crate::acquire::waiting::OUTAGE_RETRY_DELAY;
+use crate::acquire::waiting::{OUTAGE_RETRY_DELAY, tolerated_outage};
 use crate::api::guard::Guard;
 use crate::api::mutex::{Mutex, unless_lost};
 use crate::api::options::{LockOptions, option_methods};
@@ -59,11 +59,7 @@ pub struct MutexSet {
 }
 
 impl MutexSet {
-    pub(crate) fn new<N: AsRef<[u8]>>(template: Mutex, names: impl IntoIterator<Item = N>) -> Self {
-        Self::of(template, names.into_iter().map(Name::new).collect())
-    }
-
-    pub(crate) fn of(template: Mutex, names: std::result::Result<Vec<Name>, InvalidName>) -> Self {
+    pub(crate) fn new(template: Mutex, names: std::result::Result<Vec<Name>, InvalidName>) -> Self {
         let names = names.map(|mut names| {
             let mut seen = HashSet::with_capacity(names.len());
             names.retain(|name| seen.insert(name.clone()));
@@ -99,7 +95,7 @@ impl MutexSet {
     /// As many as for one lock if all are free, because they are claimed concurrently. Each wait adds up to
     /// two.
     pub async fn lock(&self) -> Result<GuardSet> {
-        match self.acquire(Some(self.template.policy()), Instant::FAR).await? {
+        match self.acquire(Some(&self.template.options.retry), Instant::FAR).await? {
             Ok(guards) => Ok(guards),
             Err(Busy(name, report)) => {
                 let message = format!("gave up waiting for a lock of the set{report}");
@@ -141,7 +137,7 @@ impl MutexSet {
             return self.try_lock().await;
         }
         let deadline = self.template.clock().now().plus(timeout);
-        Ok(self.acquire(Some(self.template.policy()), deadline).await?.ok())
+        Ok(self.acquire(Some(&self.template.options.retry), deadline).await?.ok())
     }
 
     /// Waits for all the locks, runs `work`, and releases them. If one is lost, `work` is dropped at its next
@@ -158,22 +154,24 @@ impl MutexSet {
     pub async fn run<T>(&self, work: impl AsyncFnOnce(&GuardSet) -> T) -> Result<T> {
         let guards = self.lock().await?;
         let outcome = unless_lost(guards.lost(), work(&guards)).await;
-        let in_time = guards.status() != Status::Lost;
+        let unlocked = self.unlock_after_work(guards).await;
+        let output = outcome.map_err(|(name, loss)| {
+            let message = format!("the work was cancelled because a lock was lost: {loss}");
+            self.error(ErrorKind::Lost, message).for_name(&name)
+        })?;
+        unlocked.map(|()| output)
+    }
+
+    /// Like [`Mutex::unlock_after_work`], for all the locks.
+    pub(super) async fn unlock_after_work(&self, guards: GuardSet) -> Result<()> {
+        let was_lost = guards.status() == Status::Lost;
         let replies = guards.unlock().await;
-        let gone = replies
-            .into_iter()
-            .find(|(_, reply)| matches!(reply, Ok(Released::NotHeld | Released::HeldByOther)));
-        let lost = |message: String| self.error(ErrorKind::Lost, message);
-        match (outcome, gone) {
-            (Err((name, loss)), _) => {
-                Err(lost(format!("the work was cancelled because a lock was lost: {loss}")).for_name(&name))
-            }
-            (Ok(_), Some((name, _))) => {
-                Err(lost("a lock was lost before the work finished".into()).for_name(&name))
-            }
-            (Ok(_), None) if !in_time => Err(lost("a lock was lost before the work finished".into())),
-            // An unanswered release takes nothing from work that was done in time; the keeper releases on.
-            (Ok(out), None) => Ok(out),
+        let lost = || self.error(ErrorKind::Lost, "a lock was lost before the work finished".into());
+        match replies.iter().find(|(_, reply)| matches!(reply, Ok(Released::NotHeld | Released::HeldByOther)))
+        {
+            Some((name, _)) => Err(lost().for_name(name)),
+            None if was_lost => Err(lost()),
+            None => Ok(()),
         }
     }
 
@@ -184,12 +182,7 @@ impl MutexSet {
         deadline: Instant,
     ) -> Result<std::result::Result<GuardSet, Busy>> {
         let mutexes = self.sorted()?;
-        // No time to wait is one look, as of one lock.
-        let retry = retry.filter(|_| self.template.longest_wait() != Some(Duration::ZERO));
-        let deadline = match self.template.longest_wait() {
-            Some(limit) if retry.is_some() => deadline.min(self.template.clock().now().plus(limit)),
-            _ => deadline,
-        };
+        let (retry, deadline) = self.template.limit_wait(retry, deadline);
         // The guards of a prefix of `mutexes`.
         let mut held: Vec<Guard> = Vec::with_capacity(mutexes.len());
         let (mut waited, mut outage) = (false, None);
@@ -203,7 +196,7 @@ impl MutexSet {
                 (None, Some(busy)) => busy,
                 // Waiting for a single lock also waits for the store, and reports the right error.
                 (Some(error), _)
-                    if self.template.waits_for_store() && retry.is_some() && error.is_transient() =>
+                    if self.template.options.wait_for_store && retry.is_some() && error.is_transient() =>
                 {
                     Busy(None, BusyReport::default())
                 }
@@ -247,7 +240,7 @@ impl MutexSet {
             Err(error)
                 if waited
                     && error.is_transient()
-                    && !self.template.waits_for_store()
+                    && !self.template.options.wait_for_store
                     && self.template.clock().now() >= deadline =>
             {
                 Ok(Err(Busy(None, BusyReport::default())))
@@ -261,8 +254,9 @@ impl MutexSet {
     fn tolerates(&self, error: &Error, outage: &mut Option<Instant>, deadline: Instant) -> bool {
         let now = self.template.clock().now();
         let since = *outage.get_or_insert(now);
-        let is_out_of_time = now >= deadline || now.since(since) > self.template.tolerated_outage();
-        error.is_transient() && !is_out_of_time && !self.template.waits_for_store()
+        let is_out_of_time =
+            now >= deadline || now.since(since) > tolerated_outage(self.template.options.ttl);
+        error.is_transient() && !is_out_of_time && !self.template.options.wait_for_store
     }
 
     async fn outage_delay(&self, deadline: Instant) {
@@ -369,8 +363,8 @@ impl GuardSet {
     }
 
     /// Splits the set into independent guards.
-    pub fn into_guards(mut self) -> Vec<Guard> {
-        std::mem::take(&mut self.guards)
+    pub fn into_guards(self) -> Vec<Guard> {
+        self.guards
     }
 
     /// The fencing tokens, in the order given. Each is for the resource that its lock protects.

@@ -24,7 +24,7 @@ pub(crate) struct HeldLock {
     pub(crate) clock: Clock,
     /// The claim, with the first holder's token. Local hand-offs do not change it.
     pub(crate) held: Held,
-    pub(crate) state: Mutex<State>,
+    state: Mutex<State>,
     changed: Notify,
 }
 
@@ -36,16 +36,16 @@ pub(crate) struct State {
     /// When the lock was passed to a local waiter that has not accepted it yet.
     offered: Option<Instant>,
     /// The lock's key in the keeper's schedule.
-    pub(crate) due: Option<Instant>,
-    pub(crate) phase: Phase,
+    pub(super) due: Option<Instant>,
+    pub(super) phase: Phase,
     /// Whether a renewal is in flight. There is at most one.
-    pub(crate) in_flight: bool,
+    pub(super) in_flight: bool,
     /// The latest expiry that an unconfirmed extension may have set.
-    pub(crate) unconfirmed_until: Instant,
+    pub(super) unconfirmed_until: Instant,
     /// How many replicas acknowledged the grant, if requested.
     pub(crate) replicas: Option<u32>,
     /// Incremented for each change that `changed` signals.
-    pub(crate) version: u64,
+    pub(super) version: u64,
     /// Set if a recorder or subscriber is installed.
     telemetry: Option<Arc<HoldTelemetry>>,
     /// A loss is reported once, by the first code that notices it.
@@ -99,14 +99,14 @@ impl HeldLock {
         Self { clock, held, state: Mutex::new(state), changed: Notify::new() }
     }
 
-    pub(crate) fn held(&self) -> &Held {
-        &self.held
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        locked(&self.state)
     }
 
     /// Offers the lock to a local waiter under `token`, if enough of the lease is left.
     pub(crate) fn offer(&self, token: FencingToken) -> bool {
         let now = self.clock.look();
-        let mut state = locked(&self.state);
+        let mut state = self.state();
         if state.phase != Phase::Held || !state.lease.may_pass(now) {
             return false;
         }
@@ -118,7 +118,7 @@ impl HeldLock {
     /// Accepts an offer and restarts `max_hold`, if enough of the lease is still left.
     pub(crate) fn accept(&self, max_hold: Option<Duration>) -> bool {
         let now = self.clock.look();
-        let mut state = locked(&self.state);
+        let mut state = self.state();
         if !state.lease.may_pass(now) {
             return false;
         }
@@ -128,23 +128,23 @@ impl HeldLock {
     }
 
     pub(crate) fn status(&self) -> Status {
-        locked(&self.state).lease.status(self.clock.look())
+        self.state().lease.status(self.clock.look())
     }
 
     pub(crate) fn remaining(&self) -> Duration {
-        locked(&self.state).lease.remaining(self.clock.now())
+        self.state().lease.remaining(self.clock.now())
     }
 
     /// The renewal interval, or `None` once the hold of `token` is lost, passed on or no longer kept.
     pub(crate) fn interval(&self, token: FencingToken) -> Option<Duration> {
-        let mut state = locked(&self.state);
+        let mut state = self.state();
         let is_current = state.phase == Phase::Held && state.token == token;
         let is_kept = is_current && state.lease.loss(self.clock.now()).is_none();
         is_kept.then(|| state.lease.interval())
     }
 
     pub(crate) fn valid_until(&self) -> Instant {
-        locked(&self.state).lease.valid_until()
+        self.state().lease.valid_until()
     }
 
     /// Resolves when the lock is lost, before the store can grant it again. It watches the clock, so it does
@@ -158,7 +158,7 @@ impl HeldLock {
                 tokio::pin!(notified);
                 notified.as_mut().enable();
                 {
-                    let mut state = locked(&self.state);
+                    let mut state = self.state();
                     if state.token == token {
                         if let Some(loss) = state.lease.loss(self.clock.now()) {
                             return loss;
@@ -175,14 +175,14 @@ impl HeldLock {
 
     /// Resolves at the next successful or failed renewal, or when the lock is lost.
     pub(crate) fn next_change(self: Arc<Self>) -> impl Future<Output = ()> + Send + use<> {
-        let seen = locked(&self.state).version;
+        let seen = self.state().version;
         async move {
             loop {
                 let notified = self.changed.notified();
                 tokio::pin!(notified);
                 notified.as_mut().enable();
                 let until = {
-                    let mut state = locked(&self.state);
+                    let mut state = self.state();
                     if state.version != seen || state.lease.loss(self.clock.now()).is_some() {
                         return;
                     }
@@ -196,7 +196,7 @@ impl HeldLock {
     /// Stops renewals, and reports a loss that has not been reported or even noticed yet.
     pub(crate) fn end(&self, observer: &Observer) {
         let now = Observer::reports_losses().then(|| self.clock.now());
-        let mut state = locked(&self.state);
+        let mut state = self.state();
         if let Some(now) = now {
             state.lease.loss(now);
         }
@@ -219,7 +219,7 @@ impl HeldLock {
     }
 
     fn report(&self, observer: &Observer, report: impl FnOnce(HoldReporter<'_>, Option<&HoldTelemetry>)) {
-        let state = locked(&self.state);
+        let state = self.state();
         let (token, telemetry) = (state.token, state.telemetry.clone());
         drop(state);
         let no_span = Span::none();
@@ -231,7 +231,7 @@ impl HeldLock {
 
     /// Sets where the events of the current hold are reported.
     pub(crate) fn set_telemetry(&self, telemetry: &Arc<HoldTelemetry>) {
-        let mut state = locked(&self.state);
+        let mut state = self.state();
         let before = state.telemetry.replace(telemetry.clone());
         let is_lost = state.is_loss_reported;
         // Drop the old one outside the mutex: closing its span calls the subscriber, which may use the guard.
@@ -244,7 +244,7 @@ impl HeldLock {
 
     /// The hold's metric keys, if a recorder was installed when it began.
     pub(crate) fn keys(&self) -> Option<Arc<Keys>> {
-        locked(&self.state).telemetry.as_ref().and_then(|telemetry| telemetry.keys.clone())
+        self.state().telemetry.as_ref().and_then(|telemetry| telemetry.keys.clone())
     }
 
     /// Wakes the tasks that wait for a change. A panicking waker does not affect the keeper.
@@ -261,7 +261,7 @@ impl HeldLock {
         now: Now,
         offset: Duration,
     ) -> (Next, RenewalReport) {
-        let mut state = locked(&self.state);
+        let mut state = self.state();
         state.in_flight = false;
         let outcome = reply.as_ref().map_or(Outcome::Failed, |reply| Outcome::Answered(*reply));
         let (was_lost, margin) = (state.lease.loss(now.boot).is_some(), state.lease.margin(now.boot));
@@ -293,7 +293,7 @@ impl HeldLock {
             let notified = self.changed.notified();
             tokio::pin!(notified);
             notified.as_mut().enable();
-            if !locked(&self.state).in_flight {
+            if !self.state().in_flight {
                 return;
             }
             notified.await;
@@ -329,7 +329,7 @@ impl RenewalPermit {
 impl Drop for RenewalPermit {
     fn drop(&mut self) {
         let Some(lock) = self.0.take() else { return };
-        let mut state = locked(&lock.state);
+        let mut state = lock.state();
         state.in_flight = false;
         state.version += 1;
         drop(state);

@@ -127,6 +127,18 @@ impl PendingKeeper {
     }
 }
 
+/// A grant, and how it was obtained.
+#[derive(Debug)]
+pub(crate) struct ReceivedGrant {
+    pub(crate) grant: Grant,
+    /// When the request was sent. The lease counts from then.
+    pub(crate) sent: Now,
+    /// Whether another request for the claim may still be in flight.
+    pub(crate) suspect: bool,
+    /// Whether it was a hand-off, whose lease may be shorter than requested.
+    pub(crate) was_hand_off: bool,
+}
+
 /// The handle that `Locks`, mutexes and guards share. Dropping it waits up to `close_timeout` for releases in
 /// flight.
 pub(crate) struct Keeper {
@@ -209,16 +221,15 @@ impl Keeper {
         &self.worker.observer
     }
 
-    /// Starts keeping a lock that was granted by a request sent at `sent`.
+    /// Starts keeping a granted lock.
     pub(crate) fn keep(
         &self,
         claim: &Claim,
-        grant: &Grant,
-        sent: Now,
+        received: &ReceivedGrant,
         renewing: bool,
         max_hold: Option<Duration>,
-        suspect: bool,
     ) -> Arc<HeldLock> {
+        let ReceivedGrant { ref grant, sent, suspect, .. } = *received;
         let mut held = Held::new(claim, grant);
         held.suspect = suspect;
         // A delayed request could queue the claim behind its own hold.
@@ -271,7 +282,7 @@ impl Drop for Keeper {
 impl Worker {
     fn schedule_at(&self, lock: &Arc<HeldLock>, due: Instant) {
         let mut schedule = locked(&self.schedule);
-        let mut state = locked(&lock.state);
+        let mut state = lock.state();
         if state.phase != Phase::Held {
             return;
         }
@@ -287,7 +298,7 @@ impl Worker {
 
     fn unschedule(&self, lock: &HeldLock) {
         let mut schedule = locked(&self.schedule);
-        if let Some(due) = locked(&lock.state).due.take() {
+        if let Some(due) = lock.state().due.take() {
             schedule.due.remove(&(due, lock.held.id));
         }
     }
@@ -358,7 +369,7 @@ impl Worker {
         for ((at, id), lock) in due {
             // Locks that are already due keep their order.
             let soon = at.min(now);
-            locked(&lock.state).due = Some(soon);
+            lock.state().due = Some(soon);
             schedule.due.insert((soon, id), lock);
         }
         schedule.wake_at = now;
@@ -374,7 +385,7 @@ impl Worker {
                 break;
             }
             let lock = entry.remove();
-            let mut state = locked(&lock.state);
+            let mut state = lock.state();
             state.due = None;
             if state.phase != Phase::Held {
                 continue;
@@ -446,7 +457,7 @@ impl Worker {
     ) -> Result<Duration> {
         let permit = loop {
             lock.idle().await;
-            let mut state = locked(&lock.state);
+            let mut state = lock.state();
             if let Some(loss) = state.lease.loss(self.clock.now()) {
                 return Err(lost_error(&lock.held, loss));
             }
@@ -460,9 +471,9 @@ impl Worker {
             }
         };
         let sent = self.clock.look();
-        held.extend = held.extend.and_then(|wanted| locked(&lock.state).lease.bounded(sent.boot, wanted));
+        held.extend = held.extend.and_then(|wanted| lock.state().lease.bounded(sent.boot, wanted));
         let record_unconfirmed = |from: Instant| {
-            let mut state = locked(&lock.state);
+            let mut state = lock.state();
             state.unconfirmed_until = state.unconfirmed_until.max(from.plus(held.extend.unwrap_or_default()));
         };
         record_unconfirmed(sent.boot);
@@ -474,7 +485,7 @@ impl Worker {
         }
         self.finish_renewal(permit, sent, &reply, self.clock.look());
         let _ = reply?;
-        let mut state = locked(&lock.state);
+        let mut state = lock.state();
         let now = self.clock.now();
         match state.lease.loss(now) {
             Some(loss) => Err(lost_error(&lock.held, loss)),
@@ -561,7 +572,7 @@ impl Keeper {
         held: Held,
     ) -> impl Future<Output = Result<Duration>> + Send + 'static + use<> {
         let (worker, runtime, lock) = (self.worker.clone(), self.runtime.clone(), lock.clone());
-        let phase = locked(&lock.state).phase;
+        let phase = lock.state().phase;
         async move {
             worker.clock.runs().await;
             let name = held.name.clone();
@@ -571,14 +582,9 @@ impl Keeper {
     }
 
     /// Stops renewing the lock, without releasing it.
-    fn stop(&self, lock: &HeldLock) {
+    pub(crate) fn stop(&self, lock: &HeldLock) {
         lock.end(self.observer());
         self.worker.unschedule(lock);
-    }
-
-    /// Stops keeping it and leaves it to its TTL.
-    pub(crate) fn leave(&self, lock: &HeldLock) {
-        self.stop(lock);
     }
 
     pub(crate) fn release_in_background(&self, lock: &HeldLock) {
@@ -623,7 +629,7 @@ fn lost_error(held: &Held, loss: Loss) -> Error {
 /// When the lock has certainly expired, and retrying its release is pointless. Allows for a renewal or a
 /// longer extension that the store applied without its reply arriving.
 fn release_deadline(lock: &HeldLock) -> Instant {
-    let state = locked(&lock.state);
+    let state = lock.state();
     let ttl = state.lease.ttl();
     let unconfirmed = state.unconfirmed_until.max(lock.clock.now().plus(ttl));
     state.lease.valid_until().plus(drift(ttl)).max(unconfirmed.plus(Duration::from_secs(1)))

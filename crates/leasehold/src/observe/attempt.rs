@@ -126,7 +126,27 @@ struct SeenHolder {
 }
 
 impl WaitHistory {
-    /// Returns whether the holder is a new one.
+    fn new(started: Instant, slow_after: Duration) -> Self {
+        Self {
+            started,
+            holder: None,
+            changes: 0,
+            position: None,
+            outage: None,
+            longest_outage: Duration::ZERO,
+            next_log: started.plus(slow_after),
+        }
+    }
+
+    /// Records a reply from the store, which ends any outage. Returns whether the holder is a new one.
+    fn record_reply(&mut self, holder: Option<&Holder>, ahead: Option<u64>, now: Instant) -> bool {
+        if let Some(since) = self.outage.take() {
+            self.longest_outage = self.longest_outage.max(now.since(since));
+        }
+        self.position = ahead.or(self.position);
+        self.observe(holder, now)
+    }
+
     fn observe(&mut self, holder: Option<&Holder>, now: Instant) -> bool {
         let Some(holder) = holder else { return false };
         let expiry = holder.remaining.map(|left| now.plus(left));
@@ -196,23 +216,8 @@ impl Attempt<'_> {
         let now = self.observer.clock.now();
         let mut history = locked(&self.history);
         let is_first = history.is_none();
-        let current = history.get_or_insert_with(|| {
-            let started = self.started.unwrap_or(now);
-            Box::new(WaitHistory {
-                started,
-                holder: None,
-                changes: 0,
-                position: None,
-                outage: None,
-                longest_outage: Duration::ZERO,
-                next_log: started.plus(self.slow_after),
-            })
-        });
-        if let Some(since) = current.outage.take() {
-            current.longest_outage = current.longest_outage.max(now.since(since));
-        }
-        current.position = ahead.or(current.position);
-        let is_new = current.observe(holder, now);
+        let start = || Box::new(WaitHistory::new(self.started.unwrap_or(now), self.slow_after));
+        let is_new = history.get_or_insert_with(start).record_reply(holder, ahead, now);
         drop(history);
         if let Some(keys) = self.keys.as_ref().filter(|_| is_first) {
             add(&keys.waiters, 1.0);
@@ -459,15 +464,7 @@ mod tests {
 
     #[test]
     fn summary_covers_position_hand_offs_renewals_and_outages() {
-        let mut history = WaitHistory {
-            started: at(0),
-            holder: None,
-            changes: 0,
-            position: None,
-            outage: None,
-            longest_outage: Duration::ZERO,
-            next_log: Instant::FAR,
-        };
+        let mut history = WaitHistory::new(at(0), Duration::MAX);
         assert_eq!(history.summary(at(1)), "waited 1.0s");
         assert!(history.observe(Some(&holder(1, 30)), at(0)));
         assert!(!history.observe(Some(&holder(1, 27)), at(3)), "the same");

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use super::{Guard, block_on};
 use crate::api::options::{LockOptions, option_methods};
-use crate::store::lease::Status;
-use crate::types::{Error, ErrorKind, Released, Result};
+use crate::types::Result;
 
 /// A handle to a named lock; see [`leasehold::Mutex`](crate::Mutex).
 ///
@@ -58,11 +57,6 @@ impl Mutex {
     pub fn run<T>(&self, work: impl FnOnce(&Guard) -> T) -> Result<T> {
         let guard = self.lock()?;
         let out = work(&guard);
-        let in_time = guard.status() != Status::Lost;
-        let reply = guard.unlock();
-        if !in_time || matches!(reply, Ok(Released::NotHeld | Released::HeldByOther)) {
-            return Err(Error::new(ErrorKind::Lost, "the lock was lost before the work finished"));
-        }
-        Ok(out)
+        block_on(self.0.unlock_after_work(guard.0)).map(|()| out)
     }
 }

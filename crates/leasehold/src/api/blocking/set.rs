@@ -6,7 +6,7 @@ use super::{Guard, block_on};
 use crate::api::options::{LockOptions, option_methods};
 use crate::clock::Instant;
 use crate::store::lease::{Loss, Status};
-use crate::types::{Error, ErrorKind, FencingToken, Name, Released, Result};
+use crate::types::{FencingToken, Name, Released, Result};
 
 /// A handle to several locks that are acquired together; see [`leasehold::MutexSet`](crate::MutexSet).
 ///
@@ -59,17 +59,7 @@ impl MutexSet {
     pub fn run<T>(&self, work: impl FnOnce(&GuardSet) -> T) -> Result<T> {
         let guards = self.lock()?;
         let out = work(&guards);
-        let in_time = guards.status() != Status::Lost;
-        let replies = guards.unlock();
-        let is_gone =
-            |reply: &Result<Released>| matches!(reply, Ok(Released::NotHeld | Released::HeldByOther));
-        match replies.iter().find(|(_, reply)| is_gone(reply)) {
-            Some((name, _)) => {
-                Err(Error::new(ErrorKind::Lost, "a lock was lost before the work finished").for_name(name))
-            }
-            None if !in_time => Err(Error::new(ErrorKind::Lost, "a lock was lost before the work finished")),
-            None => Ok(out),
-        }
+        block_on(self.0.unlock_after_work(guards.0)).map(|()| out)
     }
 }
 
