@@ -127,12 +127,12 @@ pub mod testing;
 mod types;
 
 pub use acquire::retry::Retry;
+pub use api::connect::{Connector, connect};
 pub use api::guard::Guard;
 pub use api::locks::Locks;
 pub use api::mutex::Mutex;
 pub use api::options::LockOptions;
 pub use api::set::{GuardSet, MutexSet};
-pub use api::url::{Connector, connect};
 pub use api::{blocking, keyed};
 #[cfg(feature = "conformance")]
 #[doc(hidden)]
@@ -158,7 +158,7 @@ pub use types::{Error, ErrorKind, Fairness, FencingToken, Owner, Released, Resul
 /// # Ok(()) }
 /// ```
 pub mod admin {
-    pub use crate::api::url::diagnose;
+    pub use crate::api::connect::diagnose;
     pub use crate::store::breaking::{Ask, Asked, Break, Broken};
     pub use crate::store::lease::RENEWALS_PER_TTL;
     pub use crate::types::{

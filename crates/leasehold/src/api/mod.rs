@@ -1,6 +1,7 @@
 //! The public API.
 
 pub mod blocking;
+pub(crate) mod connect;
 pub(crate) mod guard;
 pub mod keyed;
 pub(crate) mod locks;
@@ -8,4 +9,4 @@ pub(crate) mod mutex;
 pub(crate) mod options;
 pub(crate) mod set;
 mod striped;
-pub(crate) mod url;
+mod url;

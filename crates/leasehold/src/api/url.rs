@@ -8,9 +8,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::runtime::Handle;
 
-use crate::api::locks::{Locks, check_fencing};
-use crate::clock::task::shielded;
-use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, PendingKeeper};
 use crate::store::Store;
 #[cfg(feature = "consul")]
 use crate::stores::consul::{ConsulConfig, ConsulStore};
@@ -24,206 +21,17 @@ use crate::stores::redis::{ClusterConfig, ClusterStore, RedisConfig, RedisStore}
 use crate::stores::ring::{Node, RingStore};
 #[cfg(feature = "sqlite")]
 use crate::stores::sqlite::{self, SqliteStore};
-use crate::types::{
-    Error, ErrorKind, Escaped, Fencing, Finding, Result, Severity, stray_advice, stray_character,
-};
-
-/// Connects to the store at `url`.
-///
-/// | URL | store |
-/// |---|---|
-/// | `redis://[user:password@]host[:port][/database]`, `rediss://` (TLS), `redis+unix:///path` | Redis or Valkey, one server |
-/// | `redis+sentinel://[user:password@]host[:port],host../master[/database]`, `rediss+sentinel://` (TLS) | Redis or Valkey, the master that sentinels name |
-/// | `redis+cluster://[user:password@]host[:port][,host[:port]...]`, `rediss+cluster://` (TLS) | Redis or Valkey, a cluster |
-/// | `consul://[:token@]host[:port][/prefix]`, `consuls://` (TLS) | Consul, through one of its agents |
-/// | `etcd://[user:password@]host[:port][,host[:port]...][/prefix]`, `etcds://` (TLS) | etcd |
-/// | `sqlite:/path/to/file.db`, `sqlite:~/file.db`, `sqlite:` (a file in the home directory) | embedded, for the processes of one machine |
-/// | `ring:?node=URL&node=URL` | names sharded over several stores: see `docs/stores/ring.md` |
-/// | `quorum:?node=URL&node=URL&node=URL` | one lock over three or more independent stores, of which a minority may fail |
-/// | `memory:` | a new in-process store, for tests |
-///
-/// A relative path depends on the current directory, so it names a different database in each: see
-/// [`Connector::absolute`]. `valkey` and `valkeys` are aliases of `redis` and `rediss`. Each store's page in
-/// `docs/` lists its options.
-///
-/// # Errors
-/// `Invalid` for a malformed URL, before any I/O. Otherwise any store error, such as `Unavailable` if it is
-/// unreachable (which [`Connector::connect_lazy`] avoids). Errors never contain passwords.
-///
-/// # Cancel safety
-/// Safe: nothing is left behind.
-pub async fn connect(url: &str) -> Result<Locks> {
-    Connector::new(url).connect().await
-}
-
-/// Checks the health and configuration of the store at `url`. A failure to connect is reported as a finding.
-pub async fn diagnose(url: &str) -> Vec<Finding> {
-    match connect(url).await {
-        Ok(locks) => locks.diagnose().await,
-        Err(error) => {
-            let meaning = match error.kind() {
-                ErrorKind::Invalid => "the URL is invalid; no connection was attempted",
-                ErrorKind::Unavailable => "the store is unreachable: no lock can be acquired",
-                _ => "the store is reachable, but cannot serve locks as configured",
-            };
-            vec![Finding::new("connect", Severity::Failure, error.to_string(), meaning)]
-        }
-    }
-}
-
-/// Connection options that are not part of the URL.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> leasehold::Result<()> {
-/// use leasehold::{Connector, Fencing};
-/// let refused = Connector::new("memory:").require(Fencing::Strict).connect().await;
-/// assert!(refused.is_err());
-/// # Ok(()) }
-/// ```
-#[derive(Clone)]
-#[must_use]
-pub struct Connector {
-    url: String,
-    close_timeout: Duration,
-    require: Option<Fencing>,
-    absolute: bool,
-    quorum_grace: Duration,
-}
-
-impl Connector {
-    /// Creates a connector for `url`; see [`connect`] for the syntax.
-    pub fn new(url: impl Into<String>) -> Self {
-        Self {
-            url: url.into(),
-            close_timeout: DEFAULT_CLOSE_TIMEOUT,
-            require: None,
-            absolute: false,
-            quorum_grace: NODE_TIMEOUT,
-        }
-    }
-
-    /// Sets how long dropping the last handle waits for releases in flight. Zero is allowed.
-    ///
-    /// # Default
-    /// 500 ms.
-    pub fn close_timeout(mut self, timeout: Duration) -> Self {
-        self.close_timeout = timeout;
-        self
-    }
-
-    /// Sets how long connecting to a quorum waits for the remaining nodes once a majority has replied.
-    /// Requests reach a slower node once it is connected, and wait for it if its reply is decisive. Writes
-    /// made just before the process exits may never reach it.
-    ///
-    /// # Default
-    /// 250 ms.
-    pub fn quorum_grace(mut self, grace: Duration) -> Self {
-        self.quorum_grace = grace;
-        self
-    }
-
-    /// Rejects a store whose fencing guarantee is weaker than `min`.
-    ///
-    /// # Default
-    /// Any store is accepted.
-    pub fn require(mut self, min: Fencing) -> Self {
-        self.require = Some(min);
-        self
-    }
-
-    /// Rejects a relative `sqlite:` path. Use it for URLs from configuration files or the environment, which
-    /// programs in different directories share.
-    ///
-    /// # Default
-    /// A relative path is resolved against the current directory.
-    pub fn absolute(mut self) -> Self {
-        self.absolute = true;
-        self
-    }
-
-    /// Returns the store's address as errors and logs show it: with an absolute path and without secrets.
-    /// Does not connect.
-    ///
-    /// # Errors
-    /// `Invalid` for a malformed URL, or one that [`absolute`](Self::absolute) rejects.
-    pub fn location(&self) -> Result<Arc<str>> {
-        Ok(self.parsed()?.location())
-    }
-
-    fn parsed(&self) -> Result<StoreUrl> {
-        let parsed = match StoreUrl::parse(&self.url)? {
-            StoreUrl::Quorum(nodes, _) => StoreUrl::Quorum(nodes, self.quorum_grace),
-            parsed => parsed,
-        };
-        match parsed.relative() {
-            Some(path) if self.absolute => {
-                let message = format!(
-                    "the path {} of the lock database is relative: it would depend on the current directory",
-                    Escaped(path.as_bytes())
-                );
-                Err(Error::invalid(message).advise("use an absolute path, or one that starts with ~/"))
-            }
-            _ => Ok(parsed),
-        }
-    }
-
-    /// Connects.
-    ///
-    /// # Errors
-    /// As [`connect`]; `Unsupported` if the store lacks the [required](Self::require) guarantee.
-    pub async fn connect(self) -> Result<Locks> {
-        let parsed = self.parsed()?;
-        let keeper = PendingKeeper::start()?;
-        let store = shielded(parsed.open(keeper.runtime())).await?;
-        let locks = Locks::with_keeper(keeper, store, self.close_timeout)?;
-        if let Some(min) = self.require {
-            locks.require(min)?;
-        }
-        Ok(locks)
-    }
-
-    /// Returns locks that connect on first use, so that a program can start before its server. Each use tries
-    /// to connect, and fails if it cannot, unless it [waits for the store](crate::Mutex::wait_for_store). No
-    /// I/O.
-    ///
-    /// Until the store is connected, [`Locks::guarantees`] returns the weakest possible guarantees.
-    ///
-    /// # Errors
-    /// `Invalid` for a malformed URL, `Unavailable` if the operating system cannot create a thread. Store
-    /// errors and a missing [required](Self::require) guarantee are reported on first use.
-    pub fn connect_lazy(self) -> Result<Locks> {
-        let parsed = self.parsed()?;
-        let keeper = PendingKeeper::start()?;
-        let (runtime, require) = (keeper.runtime().clone(), self.require);
-        let store = LazyStore::new(parsed.location(), runtime.clone(), move || {
-            let opening = parsed.clone().open(&runtime);
-            Box::pin(async move {
-                let store = opening.await?;
-                require.map_or(Ok(()), |min| check_fencing(&*store, min))?;
-                Ok(store)
-            })
-        });
-        Locks::with_keeper(keeper, Arc::new(store), self.close_timeout)
-    }
-}
-
-impl std::fmt::Debug for Connector {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The URL may contain a password.
-        f.debug_struct("Connector").field("require", &self.require).finish_non_exhaustive()
-    }
-}
+use crate::types::{Error, ErrorKind, Result, stray_advice, stray_character};
 
 /// How deeply stores can nest: enough for a quorum of rings.
 const MAX_NESTING: usize = 2;
 
 /// A parsed store URL.
 #[derive(Clone)]
-enum StoreUrl {
+pub(super) enum StoreUrl {
     Memory,
     Ring(Vec<(StoreUrl, Membership)>),
-    /// The nodes, and the [grace](Connector::quorum_grace) for the slowest.
+    /// The nodes, and the [grace](crate::Connector::quorum_grace) for the slowest.
     Quorum(Vec<StoreUrl>, Duration),
     /// The absolute path, and the original one if that was relative.
     #[cfg(feature = "sqlite")]
@@ -239,7 +47,7 @@ enum StoreUrl {
 }
 
 impl StoreUrl {
-    fn parse(url: &str) -> Result<Self> {
+    pub(super) fn parse(url: &str) -> Result<Self> {
         Self::parse_nested(url, 0)
     }
 
@@ -293,7 +101,7 @@ impl StoreUrl {
     }
 
     /// Opens the store, with its background tasks on `runtime`.
-    fn open(self, runtime: &Handle) -> Opening {
+    pub(super) fn open(self, runtime: &Handle) -> Opening {
         let runtime = runtime.clone();
         // Boxed because it recurses.
         Box::pin(async move {
@@ -322,7 +130,7 @@ impl StoreUrl {
     }
 
     /// The store's address, without secrets.
-    fn location(&self) -> Arc<str> {
+    pub(super) fn location(&self) -> Arc<str> {
         match self {
             Self::Memory => Arc::from("memory:"),
             Self::Ring(members) => location_of("ring", members.iter().map(|(parsed, _)| parsed)),
@@ -341,7 +149,7 @@ impl StoreUrl {
     }
 
     /// The first relative path in the URL.
-    fn relative(&self) -> Option<&str> {
+    pub(super) fn relative(&self) -> Option<&str> {
         match self {
             Self::Ring(members) => members.iter().find_map(|(parsed, _)| parsed.relative()),
             Self::Quorum(urls, _) => urls.iter().find_map(Self::relative),
@@ -497,6 +305,7 @@ fn sqlite_path(rest: &str) -> Result<(PathBuf, Option<String>)> {
 #[cfg(all(test, feature = "sqlite"))]
 mod tests {
     use super::*;
+    use crate::Connector;
 
     #[test]
     fn sqlite_path_is_made_absolute_or_rejected() {

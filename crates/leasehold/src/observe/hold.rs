@@ -6,11 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tracing::Span;
 use tracing::field::Empty;
 
-use super::attempt::Traced;
-use super::{Attempt, Keys, Observer, TARGET, add, measure, millis};
+use super::attempt::{Attempt, Traced};
+use super::catalog::TARGET;
+use super::keys::{Keys, add, count, measure};
+use super::observer::{Observer, millis};
 use crate::clock::task::catch_panic;
 use crate::clock::{Clock, Instant};
-use crate::types::{ClaimId, FencingToken, Name};
+use crate::store::lease::{Loss, Margin};
+use crate::types::{ClaimId, Error, FencingToken, Name, Renewal};
 
 /// Where the events of a hold are reported. Shared with its `HeldLock`.
 #[derive(Debug)]
@@ -132,5 +135,55 @@ impl Drop for HoldTracker {
             });
             catch_panic(|| drop(span));
         }
+    }
+}
+
+/// Reports the renewals and the loss of a hold. Do not use it with a mutex locked: a subscriber may use the
+/// guard.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HoldReporter<'a> {
+    pub(crate) observer: &'a Observer,
+    pub(crate) keys: Option<&'a Keys>,
+    pub(crate) span: &'a tracing::Span,
+    pub(crate) name: &'a Name,
+    pub(crate) token: FencingToken,
+}
+
+impl HoldReporter<'_> {
+    /// Reports a renewal that finished with `margin` of the lease left.
+    pub(crate) fn renewal(self, answer: Result<&Renewal, &Error>, margin: Margin) {
+        let Self { observer, keys, span, name, token } = self;
+        let index = match answer {
+            Ok(Renewal::Renewed(_)) => 0,
+            Ok(Renewal::Lost) => 1,
+            Err(_) => 2,
+        };
+        observer.with_keys(keys, |keys| {
+            count(&keys.renewals[index]);
+            if index == 0 && !margin.is_capped {
+                measure(&keys.margin, margin.left);
+            }
+        });
+        let margin_ms = millis(margin.left);
+        match answer {
+            Err(error) => {
+                tracing::warn!(target: TARGET, parent: span, lock = %name, %token, margin_ms, %error, "renewal failed, trying again");
+            }
+            Ok(Renewal::Renewed(_)) if margin.is_late() => {
+                tracing::warn!(target: TARGET, parent: span, lock = %name, %token, margin_ms, ttl_ms = millis(margin.granted), "renewed late");
+            }
+            Ok(_) => {}
+        }
+    }
+
+    pub(crate) fn loss(self, loss: Loss) {
+        let Self { observer, keys, span, name, token } = self;
+        let index = match loss {
+            Loss::Expired => 0,
+            Loss::Removed => 1,
+            Loss::MaxHold => 2,
+        };
+        observer.with_keys(keys, |keys| count(&keys.lost[index]));
+        tracing::warn!(target: TARGET, parent: span, lock = %name, %token, %loss, "lock lost");
     }
 }

@@ -1,23 +1,15 @@
 //! Metric keys, and the calls into the recorder.
 
-use std::collections::HashMap;
-use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, Once, OnceLock};
+use std::sync::Once;
+use std::time::Duration;
 
-use metrics::{Key, Label, SharedString, Unit};
-use tracing::Span;
+use metrics::{Key, Label, Level, Metadata, SharedString, Unit};
 
-use super::{
-    ACQUISITIONS, BY, HAND_OFF_KINDS, HAND_OFFS, HELD, HOLD, Kind, LOCK_LABEL, LOST, METADATA, METRICS,
-    OTHER_LOCKS, REASON, REASONS, RELEASE_RESULTS, RELEASES, RENEWAL_MARGIN, RENEWAL_RESULTS, RENEWALS,
-    RESULT, RESULTS, STORE_LABEL, TARGET, WAIT, WAITERS,
+use super::catalog::{
+    ACQUISITIONS, BY, HAND_OFF_KINDS, HAND_OFFS, HELD, HOLD, Kind, LOCK_LABEL, LOST, METRICS, REASON,
+    REASONS, RELEASE_RESULTS, RELEASES, RENEWAL_MARGIN, RENEWAL_RESULTS, RENEWALS, RESULT, RESULTS,
+    STORE_LABEL, TARGET, WAIT, WAITERS,
 };
-use crate::clock::Clock;
-use crate::types::{ClaimId, Escaped, Name, stable_hash};
-
-/// The maximum length of a store or lock label.
-const MAX_LABEL_BYTES: usize = 128;
 
 /// The keys of all metrics for one store and lock label. Cached, because building a key costs more than using
 /// it.
@@ -37,7 +29,7 @@ pub(crate) struct Keys {
 }
 
 impl Keys {
-    fn new(store: &str, lock: Option<&str>) -> Self {
+    pub(super) fn new(store: &str, lock: Option<&str>) -> Self {
         let mut base = vec![Label::new(STORE_LABEL, store.to_owned())];
         base.extend(lock.map(|lock| Label::new(LOCK_LABEL, lock.to_owned())));
         let plain = |name: &'static str| Key::from_parts(name, base.clone());
@@ -57,7 +49,7 @@ impl Keys {
     }
 
     /// Registers counters and gauges at zero, once. A counter that first appears as 1 shows no increase.
-    fn register(&self) {
+    pub(super) fn register(&self) {
         // Try again if the recorder panicked the first time.
         self.registered.call_once_force(|_| {
             metrics::with_recorder(|recorder| {
@@ -88,153 +80,31 @@ fn each<const N: usize>(
     })
 }
 
-/// Maps a lock's name to its label.
-type Choose = dyn Fn(&Name) -> Option<String> + Send + Sync;
+static METADATA: Metadata<'static> = Metadata::new(TARGET, Level::INFO, Some(TARGET));
 
-/// The user's label function, and the labels that it has returned.
-struct Labels {
-    choose: Box<Choose>,
-    limit: usize,
-    known: Mutex<HashMap<String, Arc<Keys>>>,
-    /// A panic in `choose` is logged once.
-    panicked: Once,
-    others: Arc<Keys>,
+// Metrics are registered on every use. That picks up a recorder installed late, and is cheap without one.
+
+/// Whether a recorder is installed. The no-op recorder can be recognised only by its size of zero.
+pub(super) fn has_recorder() -> bool {
+    metrics::with_recorder(|recorder| size_of_val(recorder) > 0)
 }
 
-impl fmt::Debug for Labels {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Labels").field("most", &self.limit).finish_non_exhaustive()
-    }
+pub(super) fn count(key: &Key) {
+    metrics::with_recorder(|recorder| recorder.register_counter(key, &METADATA).increment(1));
 }
 
-/// Reports metrics and events for the locks of one store.
-#[derive(Debug)]
-pub(crate) struct Observer {
-    pub(super) clock: Clock,
-    /// Without secrets.
-    pub(super) location: Arc<str>,
-    plain: Arc<Keys>,
-    labels: OnceLock<Labels>,
-    /// The spans of this process's traced holds, by the claim ID that others see. In an `Arc`, because
-    /// cloning a span calls the subscriber.
-    holds: Mutex<HashMap<ClaimId, Arc<Span>>>,
+pub(super) fn measure(key: &Key, duration: Duration) {
+    metrics::with_recorder(|recorder| {
+        recorder.register_histogram(key, &METADATA).record(duration.as_secs_f64())
+    });
 }
 
-impl Observer {
-    pub(crate) fn new(clock: Clock, location: Arc<str>) -> Self {
-        describe();
-        Self {
-            clock,
-            plain: Arc::new(Keys::new(scheme(&location), None)),
-            location,
-            labels: OnceLock::new(),
-            holds: Mutex::default(),
-        }
-    }
-
-    /// Labels locks with `choose`, up to `limit` distinct values. Only the first call has an effect.
-    pub(crate) fn label(
-        &self,
-        limit: usize,
-        choose: impl Fn(&Name) -> Option<String> + Send + Sync + 'static,
-    ) {
-        let others = Arc::new(Keys::new(scheme(&self.location), Some(OTHER_LOCKS)));
-        let labels = Labels {
-            choose: Box::new(choose),
-            limit,
-            known: Mutex::default(),
-            panicked: Once::new(),
-            others,
-        };
-        let _ = self.labels.set(labels);
-    }
-
-    /// The keys for the lock `name`. Runs the user's label function, so call it only on the user's thread.
-    pub(crate) fn keys(&self, name: Option<&Name>) -> Arc<Keys> {
-        let keys = self.choose_keys(name);
-        keys.register();
-        keys
-    }
-
-    fn choose_keys(&self, name: Option<&Name>) -> Arc<Keys> {
-        let Some((labels, name)) = self.labels.get().zip(name) else { return self.plain.clone() };
-        // User code runs outside the mutex, and its panic must not fail the acquisition.
-        let label = match catch_unwind(AssertUnwindSafe(|| (labels.choose)(name))) {
-            Ok(Some(label)) => label,
-            Ok(None) => return self.plain.clone(),
-            Err(_) => {
-                labels.panicked.call_once_force(|_| {
-                    tracing::warn!(target: TARGET, lock = %name, "the function for labels of locks panicked");
-                });
-                return labels.others.clone();
-            }
-        };
-        let label = lock_label(&label);
-        let mut known = locked(&labels.known);
-        if let Some(keys) = known.get(&label) {
-            return keys.clone();
-        }
-        if known.len() >= labels.limit || label == OTHER_LOCKS {
-            return labels.others.clone();
-        }
-        let keys = Arc::new(Keys::new(scheme(&self.location), Some(&label)));
-        known.insert(label, keys.clone());
-        keys
-    }
-
-    /// The keys for a lock that was acquired before the recorder was installed.
-    pub(super) fn default_keys(&self) -> &Keys {
-        let keys = self.labels.get().map_or(&self.plain, |labels| &labels.others);
-        keys.register();
-        keys
-    }
-
-    /// The span of `claim`'s hold, if it is local and traced.
-    pub(super) fn hold(&self, claim: ClaimId) -> Option<Arc<Span>> {
-        locked(&self.holds).get(&claim).cloned()
-    }
-
-    pub(super) fn begin_hold(&self, claim: ClaimId, span: Arc<Span>) {
-        let before = locked(&self.holds).insert(claim, span);
-        drop(before);
-    }
-
-    /// Unregisters the span, unless the claim's next holder has already replaced it.
-    pub(super) fn end_hold(&self, claim: ClaimId, span: &Arc<Span>) {
-        let mut holds = locked(&self.holds);
-        if holds.get(&claim).is_some_and(|registered| Arc::ptr_eq(registered, span)) {
-            holds.remove(&claim);
-        }
-    }
-}
-
-/// Locks a mutex, ignoring poisoning: the protected states are always consistent.
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}
-
-fn scheme(location: &str) -> &str {
-    let end = location.find(|c: char| !c.is_ascii_alphanumeric() && !"+-.".contains(c));
-    match &location[..end.unwrap_or(location.len()).min(MAX_LABEL_BYTES)] {
-        "" => "unnamed",
-        scheme => scheme,
-    }
-}
-
-/// Safe to print, and not too long: what is cut ends in a hash of all of it.
-pub(super) fn lock_label(label: &str) -> String {
-    let mut text = Escaped(label.as_bytes()).to_string();
-    if text.len() > MAX_LABEL_BYTES {
-        let hash = format!("~{:016x}", stable_hash(LOCK_LABEL.as_bytes(), text.as_bytes()));
-        let end = (0..=MAX_LABEL_BYTES - hash.len()).rev().find(|&end| text.is_char_boundary(end));
-        text.truncate(end.unwrap_or(0));
-        text.push_str(&hash);
-    }
-    text
+pub(super) fn add(key: &Key, difference: f64) {
+    metrics::with_recorder(|recorder| recorder.register_gauge(key, &METADATA).increment(difference));
 }
 
 /// Sends units and help texts to the recorder.
-fn describe() {
+pub(super) fn describe() {
     metrics::with_recorder(|recorder| {
         for metric in METRICS {
             let (name, help) = (metric.name.into(), SharedString::const_str(metric.help));
@@ -245,51 +115,4 @@ fn describe() {
             }
         }
     });
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn label(observer: &Observer, name: &str) -> Option<String> {
-        let keys = observer.keys(Some(&Name::new(name).unwrap()));
-        keys.held.labels().find(|label| label.key() == LOCK_LABEL).map(|label| label.value().to_owned())
-    }
-
-    #[test]
-    fn store_label_is_only_the_scheme() {
-        for (location, expected) in [
-            ("redis+sentinel://a,b/master", "redis+sentinel"),
-            ("sqlite:/path", "sqlite"),
-            ("memory:", "memory"),
-            ("", "unnamed"),
-            ("user:password@host", "user"),
-        ] {
-            assert_eq!(scheme(location), expected);
-        }
-    }
-
-    #[test]
-    fn labels_are_escaped_truncated_and_limited_in_number() {
-        let observer = Observer::new(Clock::default(), Arc::from("memory:"));
-        assert_eq!(label(&observer, "a"), None);
-        observer.label(2, |name| {
-            let text = name.to_string();
-            (text != "none").then(|| if text == "evil" { "e\n\u{1b}".repeat(40) } else { text })
-        });
-        assert_eq!(label(&observer, "a").as_deref(), Some("a"));
-        let evil = label(&observer, "evil").unwrap();
-        assert!(evil.len() <= MAX_LABEL_BYTES && !evil.contains(['\n', '\u{1b}']), "{evil:?}");
-        for (name, expected) in [("b", Some("other")), ("c", Some("other")), ("a", Some("a")), ("none", None)]
-        {
-            assert_eq!(label(&observer, name).as_deref(), expected, "{name}");
-        }
-        // Truncated labels stay distinct.
-        let (one, two) = (lock_label(&"é".repeat(200)), lock_label(&"é".repeat(201)));
-        assert!(one != two && one.len() <= MAX_LABEL_BYTES && one.starts_with("éé"), "{one} {two}");
-        assert_eq!(lock_label(&"x".repeat(MAX_LABEL_BYTES)), "x".repeat(MAX_LABEL_BYTES));
-        // The first function stays in effect.
-        observer.label(9, |_| Some("late".into()));
-        assert_eq!(label(&observer, "a").as_deref(), Some("a"));
-    }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::block_on;
+use super::executor::block_on;
 use crate::clock::Instant;
 use crate::store::breaking::Ask;
 use crate::store::lease::{Loss, Status};

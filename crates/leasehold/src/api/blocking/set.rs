@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::{Guard, block_on};
+use super::Guard;
+use super::executor::block_on;
 use crate::api::options::{LockOptions, option_methods};
 use crate::clock::Instant;
 use crate::store::lease::{Loss, Status};

@@ -1,0 +1,378 @@
+//! The keeper thread's loop: its schedule, batched renewals and background releases.
+
+use std::collections::{BTreeMap, HashMap};
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Condvar, Mutex};
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use crate::clock::task::catch_panic;
+use crate::clock::{Clock, Instant, Now};
+use crate::keeper::held_lock::{HeldLock, Phase, RenewalPermit, locked};
+use crate::observe::{Keys, Observer};
+use crate::store::Store;
+use crate::store::lease::{Loss, Next};
+use crate::types::{ClaimId, Error, ErrorKind, Held, Renewal, Result};
+
+/// The gap between revalidations. It doubles up to the maximum while the store keeps asking for them, as with
+/// a flapping connection.
+const MIN_REVALIDATION_GAP: Duration = Duration::from_millis(100);
+const MAX_REVALIDATION_GAP: Duration = Duration::from_secs(1);
+/// The maximum number of claims per call of `Store::renew`.
+const MAX_BATCH: usize = 1_000;
+
+/// The state that the keeper thread shares with its handle.
+#[derive(Debug)]
+pub(super) struct Worker {
+    pub(super) store: Arc<dyn Store>,
+    pub(super) clock: Clock,
+    pub(super) observer: Arc<Observer>,
+    pub(super) schedule: Mutex<Schedule>,
+    pub(super) wake: Notify,
+    /// Both are signalled when the last outstanding release finishes.
+    pub(super) idle: Condvar,
+    pub(super) idle_async: Notify,
+    /// Wakes releases that are backing off.
+    retry_releases: Notify,
+    /// A random offset for renewal times, so that processes do not renew in lockstep.
+    pub(super) offset: Duration,
+}
+
+#[derive(Debug)]
+pub(super) struct Schedule {
+    /// The held locks, by the time of their next renewal or expiry check.
+    due: BTreeMap<(Instant, ClaimId), Arc<HeldLock>>,
+    /// Releases posted and not yet started.
+    pub(super) releases: Vec<PendingRelease>,
+    /// Releases posted and not finished.
+    pub(super) outstanding: usize,
+    /// When the thread wakes next.
+    wake_at: Instant,
+    pub(super) closing: bool,
+}
+
+/// The work that is due now, and when to wake next.
+struct DueWork {
+    /// Renewals, batched by TTL and renewal group.
+    batches: Vec<Vec<(RenewalPermit, Held)>>,
+    releases: Vec<PendingRelease>,
+    /// Lost locks, with the reason if it has not been reported yet.
+    lost: Vec<(Arc<HeldLock>, Option<Loss>)>,
+    next: Instant,
+    closing: bool,
+}
+
+/// A release to retry in the background until `until`.
+#[derive(Debug)]
+pub(super) struct PendingRelease {
+    pub(super) held: Held,
+    pub(super) until: Instant,
+    pub(super) keys: Option<Arc<Keys>>,
+}
+
+impl Worker {
+    pub(super) fn new(store: Arc<dyn Store>, clock: Clock) -> Self {
+        Self {
+            observer: Arc::new(Observer::new(clock.clone(), store.location())),
+            store,
+            schedule: Mutex::new(Schedule {
+                due: BTreeMap::new(),
+                releases: Vec::new(),
+                outstanding: 0,
+                wake_at: Instant::FAR,
+                closing: false,
+            }),
+            wake: Notify::new(),
+            idle: Condvar::new(),
+            idle_async: Notify::new(),
+            retry_releases: Notify::new(),
+            offset: clock.jitter(Duration::from_secs(3600)),
+            clock,
+        }
+    }
+
+    pub(super) fn schedule_at(&self, lock: &Arc<HeldLock>, due: Instant) {
+        let mut schedule = locked(&self.schedule);
+        let mut state = lock.state();
+        if state.phase != Phase::Held {
+            return;
+        }
+        if let Some(old) = state.due.replace(due) {
+            schedule.due.remove(&(old, lock.held.id));
+        }
+        schedule.due.insert((due, lock.held.id), lock.clone());
+        if due < schedule.wake_at {
+            schedule.wake_at = due;
+            self.wake.notify_one();
+        }
+    }
+
+    pub(super) fn unschedule(&self, lock: &HeldLock) {
+        let mut schedule = locked(&self.schedule);
+        if let Some(due) = lock.state().due.take() {
+            schedule.due.remove(&(due, lock.held.id));
+        }
+    }
+
+    /// Runs until the last handle is dropped. Restarts after a panic, because a store's code runs here too.
+    pub(super) async fn run(self: Arc<Self>) {
+        loop {
+            let mut serving = pin!(self.clone().serve());
+            let is_done = poll_fn(|cx| match catch_panic(|| serving.as_mut().poll(cx)) {
+                Some(polled) => polled.map(|()| true),
+                None => Poll::Ready(false),
+            });
+            if is_done.await {
+                return;
+            }
+            self.clock.sleep(MIN_REVALIDATION_GAP).await;
+        }
+    }
+
+    async fn serve(self: Arc<Self>) {
+        let (mut revalidated_at, mut gap) = (self.clock.now(), MIN_REVALIDATION_GAP);
+        let mut revalidation = Box::pin(self.revalidation_needed(revalidated_at));
+        loop {
+            let DueWork { batches, releases, lost, next, closing } = self.take_due();
+            for batch in batches {
+                tokio::spawn(self.clone().renew(batch));
+            }
+            for release in releases {
+                tokio::spawn(self.clone().release(release));
+            }
+            // Report last: wakers and subscribers may call back into the keeper.
+            for (lock, loss) in lost {
+                lock.notify_changed();
+                if let Some(loss) = loss {
+                    lock.report_loss(&self.observer, loss);
+                }
+            }
+            if closing && locked(&self.schedule).outstanding == 0 {
+                return;
+            }
+            tokio::select! {
+                () = self.wake.notified() => {}
+                () = self.clock.sleep_until(next) => {}
+                () = &mut revalidation => {
+                    let now = self.clock.now();
+                    gap = if now.since(revalidated_at) > MAX_REVALIDATION_GAP * 2 { MIN_REVALIDATION_GAP } else { (gap * 2).min(MAX_REVALIDATION_GAP) };
+                    revalidated_at = now;
+                    revalidation.set(self.revalidation_needed(now.plus(gap)));
+                    self.revalidate();
+                }
+            }
+        }
+    }
+
+    /// Resolves when the store asks for revalidation, but not before `earliest`. Earlier requests are
+    /// delayed, not lost.
+    async fn revalidation_needed(&self, earliest: Instant) {
+        self.clock.sleep_until(earliest).await;
+        self.store.revalidation_needed().await;
+    }
+
+    /// Makes all renewals due now, and retries pending releases.
+    pub(super) fn revalidate(&self) {
+        self.retry_releases.notify_waiters();
+        let now = self.clock.now();
+        let mut schedule = locked(&self.schedule);
+        let due = std::mem::take(&mut schedule.due);
+        for ((at, id), lock) in due {
+            // Locks that are already due keep their order.
+            let soon = at.min(now);
+            lock.state().due = Some(soon);
+            schedule.due.insert((soon, id), lock);
+        }
+        schedule.wake_at = now;
+    }
+
+    fn take_due(&self) -> DueWork {
+        let now = self.clock.now();
+        let mut groups: HashMap<(Duration, u64), Vec<(RenewalPermit, Held)>> = HashMap::new();
+        let mut lost = Vec::new();
+        let mut schedule = locked(&self.schedule);
+        while let Some(entry) = schedule.due.first_entry() {
+            if entry.key().0 > now {
+                break;
+            }
+            let lock = entry.remove();
+            let mut state = lock.state();
+            state.due = None;
+            if state.phase != Phase::Held {
+                continue;
+            }
+            if state.lease.loss(now).is_some() {
+                state.version += 1;
+                let loss = state.take_unreported_loss();
+                drop(state);
+                lost.push((lock, loss));
+                continue;
+            }
+            if let Some(wait) = state.renewal_delay(now) {
+                let soon = now.plus(wait);
+                state.due = Some(soon);
+                drop(state);
+                schedule.due.insert((soon, lock.held.id), lock);
+                continue;
+            }
+            let permit = RenewalPermit::take(lock.clone(), &mut state);
+            let mut held = lock.held.clone();
+            held.extend = state.lease.extension(now);
+            let ttl = state.lease.ttl();
+            drop(state);
+            let group = catch_panic(|| self.store.renewal_group(&held.name)).unwrap_or_default();
+            groups.entry((ttl, group)).or_default().push((permit, held));
+        }
+        let first = schedule.due.first_key_value().map_or(Instant::FAR, |((due, _), _)| *due);
+        // Keep the planned wake-up even if its lock is gone, so that the next lock need not wake the thread.
+        // One spurious wake-up is cheaper than one per lock.
+        let next = if schedule.wake_at > now { first.min(schedule.wake_at) } else { first };
+        schedule.wake_at = next;
+        let releases = std::mem::take(&mut schedule.releases);
+        let closing = schedule.closing;
+        drop(schedule);
+        let mut batches = Vec::new();
+        for (_, mut locks) in groups {
+            while !locks.is_empty() {
+                let rest = locks.split_off(locks.len().min(MAX_BATCH));
+                batches.push(std::mem::replace(&mut locks, rest));
+            }
+        }
+        DueWork { batches, releases, lost, next, closing }
+    }
+
+    async fn renew(self: Arc<Self>, batch: Vec<(RenewalPermit, Held)>) {
+        let (permits, held): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        let mut renewing = RenewalInFlight { sent: self.clock.look(), worker: self, permits };
+        let replies = renewing.worker.store.renew(&held).await;
+        renewing.finish_renewal(replies);
+    }
+
+    /// Applies the reply to a renewal, and schedules the next one.
+    fn finish_renewal(&self, permit: RenewalPermit, sent: Now, reply: &Result<Renewal>, now: Now) {
+        let Some(lock) = permit.into_lock() else { return };
+        let (next, report) = lock.apply_renewal(sent, reply, now, self.offset);
+        if let Next::At(due) = next {
+            self.schedule_at(&lock, due);
+        }
+        lock.notify_changed();
+        lock.report_renewal(&self.observer, reply, &report);
+    }
+
+    /// Renews one lock as `held` specifies, provided that it is still in `phase`.
+    pub(super) async fn renew_one(
+        self: Arc<Self>,
+        lock: Arc<HeldLock>,
+        mut held: Held,
+        phase: Phase,
+    ) -> Result<Duration> {
+        let permit = loop {
+            lock.idle().await;
+            let mut state = lock.state();
+            if let Some(loss) = state.lease.loss(self.clock.now()) {
+                return Err(lost_error(&lock.held, loss));
+            }
+            if state.phase != phase {
+                // Nothing may be sent after a confirmed release.
+                let what = "the lock was released before it could be extended";
+                return Err(Error::new(ErrorKind::Lost, what).for_name(&held.name));
+            }
+            if !state.in_flight {
+                break RenewalPermit::take(lock.clone(), &mut state);
+            }
+        };
+        let sent = self.clock.look();
+        held.extend = held.extend.and_then(|wanted| lock.state().lease.bounded(sent.boot, wanted));
+        let record_unconfirmed = |from: Instant| {
+            let mut state = lock.state();
+            state.unconfirmed_until = state.unconfirmed_until.max(from.plus(held.extend.unwrap_or_default()));
+        };
+        record_unconfirmed(sent.boot);
+        let reply = self.store.renew(std::slice::from_ref(&held)).await.into_iter().next();
+        let reply = reply.unwrap_or_else(|| Err(Error::new(ErrorKind::Unknown, "the store did not reply")));
+        if reply.is_err() {
+            // The store may have applied it just now.
+            record_unconfirmed(self.clock.now());
+        }
+        self.finish_renewal(permit, sent, &reply, self.clock.look());
+        let _ = reply?;
+        let mut state = lock.state();
+        let now = self.clock.now();
+        match state.lease.loss(now) {
+            Some(loss) => Err(lost_error(&lock.held, loss)),
+            None => Ok(state.lease.remaining(now)),
+        }
+    }
+
+    /// Retries a release until the store replies or the lease has expired anyway.
+    async fn release(self: Arc<Self>, PendingRelease { held, until, keys }: PendingRelease) {
+        let _outstanding = OutstandingRelease(&self);
+        let mut back_off = Duration::from_millis(20);
+        loop {
+            match self.store.release(&held).await {
+                Ok(reply) => {
+                    self.observer.released_in_background(&held, keys.as_deref(), Some(reply));
+                    break;
+                }
+                Err(error) => Observer::release_failed(&held, &error),
+            }
+            let again = self.clock.now().plus(back_off);
+            if again >= until {
+                self.observer.released_in_background(&held, keys.as_deref(), None);
+                break;
+            }
+            let _ = self.clock.timeout_at(again, self.retry_releases.notified()).await;
+            back_off = (back_off * 2).min(Duration::from_secs(1));
+        }
+    }
+}
+
+/// A renewal batch in flight. Every claim in it gets a result, even if the store panics.
+struct RenewalInFlight {
+    worker: Arc<Worker>,
+    permits: Vec<RenewalPermit>,
+    sent: Now,
+}
+
+impl RenewalInFlight {
+    fn finish_renewal(&mut self, replies: Vec<Result<Renewal>>) {
+        let now = self.worker.clock.look();
+        let mut replies = replies.into_iter();
+        for permit in std::mem::take(&mut self.permits) {
+            let reply = replies
+                .next()
+                .unwrap_or_else(|| Err(Error::new(ErrorKind::Unknown, "the store did not reply")));
+            self.worker.finish_renewal(permit, self.sent, &reply, now);
+        }
+    }
+}
+
+impl Drop for RenewalInFlight {
+    fn drop(&mut self) {
+        self.finish_renewal(Vec::new());
+    }
+}
+
+/// Counts a background release as outstanding until it ends, even by a panic.
+struct OutstandingRelease<'a>(&'a Worker);
+
+impl Drop for OutstandingRelease<'_> {
+    fn drop(&mut self) {
+        let mut schedule = locked(&self.0.schedule);
+        schedule.outstanding -= 1;
+        let idle = schedule.outstanding == 0;
+        drop(schedule);
+        if idle {
+            self.0.idle.notify_all();
+            self.0.idle_async.notify_waiters();
+            self.0.wake.notify_one();
+        }
+    }
+}
+
+fn lost_error(held: &Held, loss: Loss) -> Error {
+    Error::new(ErrorKind::Lost, format!("the lock was lost: {loss}")).for_name(&held.name)
+}

@@ -1,0 +1,285 @@
+//! The observer of one store: its lock labels, the spans of its holds, and the reporting of releases.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex, Once, OnceLock};
+use std::time::Duration;
+
+use tracing::Span;
+
+use super::catalog::{LOCK_LABEL, OTHER_LOCKS, TARGET};
+use super::keys::{Keys, count, describe, has_recorder};
+use crate::clock::Clock;
+use crate::clock::task::catch_panic;
+use crate::types::{ClaimId, Error, Escaped, FencingToken, Held, Name, Released, stable_hash};
+
+/// The maximum length of a store or lock label.
+const MAX_LABEL_BYTES: usize = 128;
+
+/// Maps a lock's name to its label.
+type Choose = dyn Fn(&Name) -> Option<String> + Send + Sync;
+
+/// The user's label function, and the labels that it has returned.
+struct Labels {
+    choose: Box<Choose>,
+    limit: usize,
+    known: Mutex<HashMap<String, Arc<Keys>>>,
+    /// A panic in `choose` is logged once.
+    panicked: Once,
+    others: Arc<Keys>,
+}
+
+impl fmt::Debug for Labels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Labels").field("most", &self.limit).finish_non_exhaustive()
+    }
+}
+
+/// Reports metrics and events for the locks of one store.
+#[derive(Debug)]
+pub(crate) struct Observer {
+    pub(super) clock: Clock,
+    /// Without secrets.
+    pub(super) location: Arc<str>,
+    plain: Arc<Keys>,
+    labels: OnceLock<Labels>,
+    /// The spans of this process's traced holds, by the claim ID that others see. In an `Arc`, because
+    /// cloning a span calls the subscriber.
+    holds: Mutex<HashMap<ClaimId, Arc<Span>>>,
+}
+
+impl Observer {
+    pub(crate) fn new(clock: Clock, location: Arc<str>) -> Self {
+        describe();
+        Self {
+            clock,
+            plain: Arc::new(Keys::new(scheme(&location), None)),
+            location,
+            labels: OnceLock::new(),
+            holds: Mutex::default(),
+        }
+    }
+
+    /// Labels locks with `choose`, up to `limit` distinct values. Only the first call has an effect.
+    pub(crate) fn label(
+        &self,
+        limit: usize,
+        choose: impl Fn(&Name) -> Option<String> + Send + Sync + 'static,
+    ) {
+        let others = Arc::new(Keys::new(scheme(&self.location), Some(OTHER_LOCKS)));
+        let labels = Labels {
+            choose: Box::new(choose),
+            limit,
+            known: Mutex::default(),
+            panicked: Once::new(),
+            others,
+        };
+        let _ = self.labels.set(labels);
+    }
+
+    /// The keys for the lock `name`. Runs the user's label function, so call it only on the user's thread.
+    pub(crate) fn keys(&self, name: Option<&Name>) -> Arc<Keys> {
+        let keys = self.choose_keys(name);
+        keys.register();
+        keys
+    }
+
+    fn choose_keys(&self, name: Option<&Name>) -> Arc<Keys> {
+        let Some((labels, name)) = self.labels.get().zip(name) else { return self.plain.clone() };
+        // User code runs outside the mutex, and its panic must not fail the acquisition.
+        let label = match catch_unwind(AssertUnwindSafe(|| (labels.choose)(name))) {
+            Ok(Some(label)) => label,
+            Ok(None) => return self.plain.clone(),
+            Err(_) => {
+                labels.panicked.call_once_force(|_| {
+                    tracing::warn!(target: TARGET, lock = %name, "the function for labels of locks panicked");
+                });
+                return labels.others.clone();
+            }
+        };
+        let label = lock_label(&label);
+        let mut known = locked(&labels.known);
+        if let Some(keys) = known.get(&label) {
+            return keys.clone();
+        }
+        if known.len() >= labels.limit || label == OTHER_LOCKS {
+            return labels.others.clone();
+        }
+        let keys = Arc::new(Keys::new(scheme(&self.location), Some(&label)));
+        known.insert(label, keys.clone());
+        keys
+    }
+
+    /// The keys for a lock that was acquired before the recorder was installed.
+    pub(super) fn default_keys(&self) -> &Keys {
+        let keys = self.labels.get().map_or(&self.plain, |labels| &labels.others);
+        keys.register();
+        keys
+    }
+
+    /// The span of `claim`'s hold, if it is local and traced.
+    pub(super) fn hold(&self, claim: ClaimId) -> Option<Arc<Span>> {
+        locked(&self.holds).get(&claim).cloned()
+    }
+
+    pub(super) fn begin_hold(&self, claim: ClaimId, span: Arc<Span>) {
+        let before = locked(&self.holds).insert(claim, span);
+        drop(before);
+    }
+
+    /// Unregisters the span, unless the claim's next holder has already replaced it.
+    pub(super) fn end_hold(&self, claim: ClaimId, span: &Arc<Span>) {
+        let mut holds = locked(&self.holds);
+        if holds.get(&claim).is_some_and(|registered| Arc::ptr_eq(registered, span)) {
+            holds.remove(&claim);
+        }
+    }
+
+    /// Whether a loss would be counted or logged.
+    pub(crate) fn reports_losses() -> bool {
+        let is_logged = || tracing::enabled!(target: TARGET, tracing::Level::WARN);
+        has_recorder() || catch_panic(is_logged).unwrap_or(true)
+    }
+
+    /// Calls `count` with the keys that the acquisition chose, if a recorder is installed. Never calls the
+    /// user's label function, because this may be the keeper's thread.
+    pub(super) fn with_keys(&self, keys: Option<&Keys>, count: impl FnOnce(&Keys)) {
+        if has_recorder() {
+            catch_panic(|| count(keys.unwrap_or_else(|| self.default_keys())));
+        }
+    }
+
+    /// Reports the reply to a release.
+    pub(crate) fn released(
+        &self,
+        held: &Held,
+        keys: Option<&Keys>,
+        token: FencingToken,
+        answer: Released,
+        is_counted: bool,
+    ) {
+        let index = match answer {
+            Released::Released => 0,
+            Released::NotHeld => 1,
+            Released::HeldByOther => 2,
+        };
+        if is_counted {
+            self.with_keys(keys, |keys| count(&keys.releases[index]));
+        }
+        catch_panic(|| {
+            tracing::debug!(target: TARGET, lock = %held.name, claim = %held.id, %token, ?answer, "released");
+        });
+    }
+
+    /// Reports a failed background release that will be retried.
+    pub(crate) fn release_failed(held: &Held, error: &Error) {
+        catch_panic(
+            || tracing::debug!(target: "leasehold::observe", lock = %held.name, claim = %held.id, %error, "release failed, trying again"),
+        );
+    }
+
+    /// Reports the end of a background release: its reply, or `None` if it was abandoned.
+    pub(crate) fn released_in_background(&self, held: &Held, keys: Option<&Keys>, answer: Option<Released>) {
+        // A claim without a token was cancelled before any grant was seen.
+        match (held.token, answer) {
+            (Some(token), Some(answer)) => self.released(held, keys, token, answer, true),
+            (None, Some(answer)) => {
+                catch_panic(|| {
+                    tracing::debug!(target: TARGET, lock = %held.name, claim = %held.id, ?answer, "withdrawn");
+                });
+            }
+            (token, None) => {
+                if token.is_some() {
+                    self.with_keys(keys, |keys| count(&keys.releases[3]));
+                }
+                catch_panic(|| {
+                    tracing::warn!(target: TARGET, lock = %held.name, claim = %held.id, "could not release; it ends by its TTL");
+                });
+            }
+        }
+    }
+}
+
+pub(super) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Locks a mutex, ignoring poisoning: the protected states are always consistent.
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
+fn scheme(location: &str) -> &str {
+    let end = location.find(|c: char| !c.is_ascii_alphanumeric() && !"+-.".contains(c));
+    match &location[..end.unwrap_or(location.len()).min(MAX_LABEL_BYTES)] {
+        "" => "unnamed",
+        scheme => scheme,
+    }
+}
+
+/// Converts `label` to a value of [`LOCK_LABEL`]: escaped, and at most 128 bytes. Longer text is truncated and
+/// ends in `~` and a stable hash, so that different names keep different values.
+///
+/// ```
+/// use leasehold::observe::lock_label;
+/// assert_eq!(lock_label("report"), "report");
+/// assert_eq!(lock_label(&"long".repeat(99)).len(), 128);
+/// ```
+pub fn lock_label(label: &str) -> String {
+    let mut text = Escaped(label.as_bytes()).to_string();
+    if text.len() > MAX_LABEL_BYTES {
+        let hash = format!("~{:016x}", stable_hash(LOCK_LABEL.as_bytes(), text.as_bytes()));
+        let end = (0..=MAX_LABEL_BYTES - hash.len()).rev().find(|&end| text.is_char_boundary(end));
+        text.truncate(end.unwrap_or(0));
+        text.push_str(&hash);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn label(observer: &Observer, name: &str) -> Option<String> {
+        let keys = observer.keys(Some(&Name::new(name).unwrap()));
+        keys.held.labels().find(|label| label.key() == LOCK_LABEL).map(|label| label.value().to_owned())
+    }
+
+    #[test]
+    fn store_label_is_only_the_scheme() {
+        for (location, expected) in [
+            ("redis+sentinel://a,b/master", "redis+sentinel"),
+            ("sqlite:/path", "sqlite"),
+            ("memory:", "memory"),
+            ("", "unnamed"),
+            ("user:password@host", "user"),
+        ] {
+            assert_eq!(scheme(location), expected);
+        }
+    }
+
+    #[test]
+    fn labels_are_escaped_truncated_and_limited_in_number() {
+        let observer = Observer::new(Clock::default(), Arc::from("memory:"));
+        assert_eq!(label(&observer, "a"), None);
+        observer.label(2, |name| {
+            let text = name.to_string();
+            (text != "none").then(|| if text == "evil" { "e\n\u{1b}".repeat(40) } else { text })
+        });
+        assert_eq!(label(&observer, "a").as_deref(), Some("a"));
+        let evil = label(&observer, "evil").unwrap();
+        assert!(evil.len() <= MAX_LABEL_BYTES && !evil.contains(['\n', '\u{1b}']), "{evil:?}");
+        for (name, expected) in [("b", Some("other")), ("c", Some("other")), ("a", Some("a")), ("none", None)]
+        {
+            assert_eq!(label(&observer, name).as_deref(), expected, "{name}");
+        }
+        // Truncated labels stay distinct.
+        let (one, two) = (lock_label(&"é".repeat(200)), lock_label(&"é".repeat(201)));
+        assert!(one != two && one.len() <= MAX_LABEL_BYTES && one.starts_with("éé"), "{one} {two}");
+        assert_eq!(lock_label(&"x".repeat(MAX_LABEL_BYTES)), "x".repeat(MAX_LABEL_BYTES));
+        // The first function stays in effect.
+        observer.label(9, |_| Some("late".into()));
+        assert_eq!(label(&observer, "a").as_deref(), Some("a"));
+    }
+}
