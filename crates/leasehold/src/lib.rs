@@ -6,7 +6,7 @@
 //! # async fn write_report(_: leasehold::FencingToken) {}
 //! use std::time::Duration;
 //!
-//! let locks = leasehold::connect("memory:").await?; // or redis://127.0.0.1:6379, sqlite:/var/lib/app/locks.db
+//! let locks = leasehold::connect("memory:").await?; // or redis://127.0.0.1:6379, sqlite:~/locks.db
 //! let report = locks.mutex("tenant:123:report"); // cheap handle, no I/O
 //!
 //! let guard = report.lock().await?; // waits its turn; renewed in the background
@@ -139,7 +139,7 @@ pub use api::{blocking, keyed};
 pub use store::conformance;
 #[doc(inline)]
 pub use store::fence;
-pub use store::lease::{DEFAULT_TTL, Loss, Status};
+pub use store::lease::{Loss, Status};
 pub use types::{Error, ErrorKind, Fairness, FencingToken, Owner, Released, Result};
 
 /// Administration: inspecting holders, waiters and notes, breaking a stuck holder's lock, and handing a lock
@@ -160,7 +160,7 @@ pub use types::{Error, ErrorKind, Fairness, FencingToken, Owner, Released, Resul
 pub mod admin {
     pub use crate::api::connect::diagnose;
     pub use crate::store::breaking::{Ask, Asked, Break, Broken};
-    pub use crate::store::lease::RENEWALS_PER_TTL;
+    pub use crate::store::lease::{DEFAULT_TTL, RENEWALS_PER_TTL};
     pub use crate::types::{
         Finding, Handle, Holder, LockView, MAX_NOTE_KIND_BYTES, MAX_RECORD_BYTES, Note, Page, Query, Record,
         Severity, Waiter,
@@ -173,8 +173,8 @@ pub mod admin {
 pub use acquire::retry::Waits;
 #[doc(hidden)]
 pub use admin::{
-    Ask, Asked, Break, Broken, Finding, Handle, Holder, LockView, MAX_NOTE_KIND_BYTES, MAX_RECORD_BYTES,
-    Note, Page, Query, RENEWALS_PER_TTL, Record, Severity, Waiter, diagnose,
+    Ask, Asked, Break, Broken, DEFAULT_TTL, Finding, Handle, Holder, LockView, MAX_NOTE_KIND_BYTES,
+    MAX_RECORD_BYTES, Note, Page, Query, RENEWALS_PER_TTL, Record, Severity, Waiter, diagnose,
 };
 #[doc(hidden)]
 pub use keyed::{

@@ -46,6 +46,21 @@ const MAX_LABEL_CHARS: usize = 80;
 impl Owner {
     /// Creates a unit of work. Its name is `label`, escaped and truncated, plus a random part that
     /// distinguishes units with the same label.
+    ///
+    /// ```
+    /// # use leasehold::{ErrorKind, Owner};
+    /// # let locks = leasehold::blocking::connect("memory:")?;
+    /// let (_from, _to) = loop {
+    ///     let owner = Owner::new("transfer from a to b");
+    ///     let from = locks.mutex("a").owner(&owner).lock()?;
+    ///     match locks.mutex("b").owner(&owner).lock() {
+    ///         // A transfer in the other direction is waiting. Dropping `from` lets it continue.
+    ///         Err(error) if error.kind() == ErrorKind::Deadlock => continue,
+    ///         to => break (from, to?),
+    ///     }
+    /// };
+    /// # Ok::<(), leasehold::Error>(())
+    /// ```
     pub fn new(label: impl AsRef<str>) -> Self {
         Self::labelled(label.as_ref(), clock::claim_id())
     }

@@ -1,8 +1,8 @@
 //! Hand-offs within the process (`Fairness::LocalFirst`). Local waiters queue here, and only the first has a
 //! claim in the store.
 //!
-//! Successive holders share one [`HeldLock`]. The keeper renews the same claim throughout, so the lease is always
-//! monitored, and a renewal in flight during a hand-off completes as usual.
+//! Successive holders share one [`HeldLock`]. The keeper renews the same claim throughout, so the lease is
+//! always monitored, and a renewal in flight during a hand-off completes as usual.
 //!
 //! Everything sent to a waiter (a [`QueueTurn`], a [`LockRef`]) cleans up when dropped. So a waiter can be
 //! cancelled at any time, even with a message pending: the next waiter gets it, or the lock is released.

@@ -22,8 +22,8 @@ pub type Waits = Box<dyn Iterator<Item = Duration> + Send>;
 ///
 /// ```
 /// # use leasehold::Retry; use std::time::Duration;
-/// let patient = Retry::exponential(Duration::from_millis(10), Duration::from_secs(1)).with_jitter().at_most(30);
-/// assert_eq!(patient.waits().count(), 30);
+/// let retry = Retry::exponential(Duration::from_millis(10), Duration::from_secs(1)).at_most(30);
+/// assert_eq!(retry.with_jitter().waits().count(), 30);
 /// ```
 #[derive(Clone)]
 pub struct Retry {

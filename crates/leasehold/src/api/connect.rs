@@ -60,8 +60,8 @@ pub async fn diagnose(url: &str) -> Vec<Finding> {
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// use leasehold::{Connector, Fencing};
-/// let refused = Connector::new("memory:").require(Fencing::Strict).connect().await;
-/// assert!(refused.is_err());
+/// let rejected = Connector::new("memory:").require(Fencing::Strict).connect().await;
+/// assert!(rejected.is_err());
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]

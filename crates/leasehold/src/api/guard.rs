@@ -154,7 +154,8 @@ impl Guard {
         })
     }
 
-    /// Resolves at the next change of [`valid_until`](Self::valid_until) or [`status`](Self::status) after this call.
+    /// Resolves at the next change of [`valid_until`](Self::valid_until) or [`status`](Self::status) after
+    /// this call.
     ///
     /// # Cancel safety
     /// Safe: it only watches.

@@ -170,7 +170,7 @@ impl Locks {
     /// use leasehold::Broken;
     /// let locks = leasehold::connect("memory:").await?;
     /// let stuck = locks.mutex("deploy").lock().await?;
-    /// let broken = locks.break_lock("deploy", stuck.fencing_token(), "stuck since noon", Duration::ZERO).await?;
+    /// let broken = locks.break_lock("deploy", stuck.fencing_token(), "stuck", Duration::ZERO).await?;
     /// let Broken::Broken(broken) = broken else { unreachable!("it was held with that token") };
     /// broken.pass_on().await?; // after the delay
     /// assert!(locks.mutex("deploy").try_lock().await?.is_some());

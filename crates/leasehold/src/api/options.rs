@@ -195,7 +195,8 @@ macro_rules! option_methods {
         }
 
         /// Sets how long a waiter with an [`owner`](Self::owner) is queued before it checks for a deadlock.
-        /// It then checks every 3 s. With `Duration::MAX` it never checks, and a cycle that it closes remains.
+        /// It then checks every 3 s. With `Duration::MAX` it never checks, and a cycle that it closes
+        /// remains.
         ///
         /// # Default
         /// 1 s, so that most waits cost nothing. A check takes one request for each owner it reaches (at most
@@ -206,7 +207,8 @@ macro_rules! option_methods {
         }
 
         /// Sets when a waiter first logs `still waiting`, with the holder and its own position (see
-        /// [`observe`](crate::observe)). The event repeats whenever the wait has doubled, and costs no request.
+        /// [`observe`](crate::observe)). The event repeats whenever the wait has doubled, and costs no
+        /// request.
         ///
         /// # Default
         /// 10 s.

@@ -13,7 +13,6 @@ use crate::store::Store;
 use crate::stores::consul::{ConsulConfig, ConsulStore};
 #[cfg(feature = "etcd-plain")]
 use crate::stores::etcd::{EtcdConfig, EtcdStore};
-use crate::stores::lazy::LazyStore;
 use crate::stores::memory::MemoryStore;
 use crate::stores::quorum::{NODE_TIMEOUT, NodeSource, Opening, QuorumStore};
 #[cfg(feature = "redis-plain")]
@@ -201,7 +200,8 @@ fn guess_url(text: &str) -> Option<String> {
 fn nodes(scheme: &str, rest: &str, depth: usize) -> Result<Vec<StoreUrl>> {
     let form = || {
         format!(
-            "{scheme}:?node=redis://a:6379&node=redis://b:6379, with ? & # and % in a node's URL percent-encoded"
+            "{scheme}:?node=redis://a:6379&node=redis://b:6379, with ? & # and % in a node's URL \
+             percent-encoded"
         )
     };
     let query = rest.strip_prefix('?').ok_or_else(|| {
@@ -298,42 +298,6 @@ fn sqlite_path(rest: &str) -> Result<(PathBuf, Option<String>)> {
             })?;
             let given = (!path.starts_with('/')).then(|| path.to_owned());
             Ok((absolute, given))
-        }
-    }
-}
-
-#[cfg(all(test, feature = "sqlite"))]
-mod tests {
-    use super::*;
-    use crate::Connector;
-
-    #[test]
-    fn sqlite_path_is_made_absolute_or_rejected() {
-        let home = std::env::home_dir().unwrap();
-        let location = |url: &str| Connector::new(url).location();
-        let at = |path: PathBuf| format!("sqlite:{}", path.display());
-        assert_eq!(*location("sqlite:~/a/b.db").unwrap(), at(home.join("a/b.db")));
-        assert_eq!(*location("sqlite:~//etc/b.db").unwrap(), at(home.join("etc/b.db")));
-        let here = std::env::current_dir().unwrap();
-        assert_eq!(*location("sqlite:b.db").unwrap(), at(here.join("b.db")));
-        assert_eq!(
-            *location("ring:?node=sqlite:b.db").unwrap(),
-            format!("ring:?node={}", at(here.join("b.db")))
-        );
-        for bad in ["~", "~me/b.db", "~b.db", "$HOME/b.db", "/srv/${NAME}.db", "//~/b.db"] {
-            let error = location(&format!("sqlite:{bad}")).unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::Invalid, "{bad}: {error}");
-        }
-        for relative in
-            ["sqlite:b.db", "sqlite:./b.db", "sqlite:../b.db", "ring:?node=memory:&node=sqlite%3Ab.db"]
-        {
-            let error = Connector::new(relative).absolute().location().unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::Invalid, "{relative}: {error}");
-            assert!(error.to_string().contains("is relative"), "{error}");
-            assert!(location(relative).is_ok(), "{relative}");
-        }
-        for absolute in ["sqlite:", "sqlite:/b.db", "sqlite:///b.db", "sqlite:~/b.db", "memory:"] {
-            assert!(Connector::new(absolute).absolute().location().is_ok(), "{absolute}");
         }
     }
 }

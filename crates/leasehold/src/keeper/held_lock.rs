@@ -252,8 +252,8 @@ impl HeldLock {
         catch_panic(|| self.changed.notify_waiters());
     }
 
-    /// Applies the reply to a renewal. The caller schedules the next step, and then calls `notify_changed` and
-    /// `report_renewal`.
+    /// Applies the reply to a renewal. The caller schedules the next step, and then calls `notify_changed`
+    /// and `report_renewal`.
     pub(crate) fn apply_renewal(
         &self,
         sent: Now,

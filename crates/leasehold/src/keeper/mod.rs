@@ -66,7 +66,8 @@ impl PendingKeeper {
             .spawn(move || {
                 clock::this_thread_is_a_keepers();
                 let Ok(runtime) = take.recv() else { return };
-                // On the heap, because a `Notify` points into the futures that wait for it, and a forked process reuses this stack.
+                // On the heap, because a `Notify` points into the futures that wait for it, and a forked
+                // process reuses this stack.
                 runtime.block_on(Box::pin(async {
                     if let Ok(worker) = ready.await {
                         worker.run().await;

@@ -158,7 +158,8 @@ impl Worker {
                 () = self.clock.sleep_until(next) => {}
                 () = &mut revalidation => {
                     let now = self.clock.now();
-                    gap = if now.since(revalidated_at) > MAX_REVALIDATION_GAP * 2 { MIN_REVALIDATION_GAP } else { (gap * 2).min(MAX_REVALIDATION_GAP) };
+                    let was_quiet = now.since(revalidated_at) > MAX_REVALIDATION_GAP * 2;
+                    gap = if was_quiet { MIN_REVALIDATION_GAP } else { (gap * 2).min(MAX_REVALIDATION_GAP) };
                     revalidated_at = now;
                     revalidation.set(self.revalidation_needed(now.plus(gap)));
                     self.revalidate();

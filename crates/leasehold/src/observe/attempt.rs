@@ -193,7 +193,10 @@ impl Attempt<'_> {
             if let Some(keys) = self.keys.as_ref().filter(|_| was_hand_off) {
                 count(&keys.hand_offs[0]);
             }
-            tracing::debug!(target: TARGET, lock = %claim.name, claim = %claim.id, token = %grant.token, handed = was_hand_off, "acquired");
+            tracing::debug!(
+                target: TARGET, lock = %claim.name, claim = %claim.id, token = %grant.token,
+                handed = was_hand_off, "acquired"
+            );
         });
     }
 
@@ -243,7 +246,9 @@ impl Attempt<'_> {
             let _entered = self.traced.as_ref().map(|traced| traced.enter());
             let waited_ms = millis(report.waited);
             catch_panic(|| {
-                tracing::info!(target: TARGET, lock = %name, waited_ms, why = report.plain(), "gave up waiting");
+                tracing::info!(
+                    target: TARGET, lock = %name, waited_ms, why = report.plain(), "gave up waiting"
+                );
             });
         }
         *locked(&self.history) = Some(history);

@@ -65,7 +65,9 @@ pub enum Kind {
 /// The stable description of a metric.
 ///
 /// ```
-/// let lost = leasehold::observe::METRICS.iter().find(|metric| metric.name == leasehold::observe::LOST).unwrap();
+/// use leasehold::observe::{LOST, METRICS};
+///
+/// let lost = METRICS.iter().find(|metric| metric.name == LOST).unwrap();
 /// let (label, reasons) = lost.label.unwrap();
 /// println!("{} by {label} ({}): {}", lost.name, reasons.join(", "), lost.help);
 /// ```
@@ -110,8 +112,8 @@ pub const METRICS: &[Metric] = &[
         name: ACQUISITIONS,
         kind: Kind::Counter,
         label: Some((RESULT, &RESULTS)),
-        help: "Finished acquisitions. busy: held, and the caller did not wait; timeout: the time or the retry \
-               policy ran out; cancelled: the caller went away; otherwise granted, or the kind of error",
+        help: "Finished acquisitions. busy: held, and the caller did not wait; timeout: the time or the \
+               retry policy ran out; cancelled: the caller went away; otherwise granted, or the error kind",
     },
     Metric {
         name: WAIT,

@@ -167,10 +167,16 @@ impl HoldReporter<'_> {
         let margin_ms = millis(margin.left);
         match answer {
             Err(error) => {
-                tracing::warn!(target: TARGET, parent: span, lock = %name, %token, margin_ms, %error, "renewal failed, trying again");
+                tracing::warn!(
+                    target: TARGET, parent: span, lock = %name, %token, margin_ms, %error,
+                    "renewal failed, trying again"
+                );
             }
             Ok(Renewal::Renewed(_)) if margin.is_late() => {
-                tracing::warn!(target: TARGET, parent: span, lock = %name, %token, margin_ms, ttl_ms = millis(margin.granted), "renewed late");
+                tracing::warn!(
+                    target: TARGET, parent: span, lock = %name, %token, margin_ms,
+                    ttl_ms = millis(margin.granted), "renewed late"
+                );
             }
             Ok(_) => {}
         }

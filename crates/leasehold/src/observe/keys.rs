@@ -95,7 +95,7 @@ pub(super) fn count(key: &Key) {
 
 pub(super) fn measure(key: &Key, duration: Duration) {
     metrics::with_recorder(|recorder| {
-        recorder.register_histogram(key, &METADATA).record(duration.as_secs_f64())
+        recorder.register_histogram(key, &METADATA).record(duration.as_secs_f64());
     });
 }
 

@@ -174,9 +174,12 @@ impl Observer {
 
     /// Reports a failed background release that will be retried.
     pub(crate) fn release_failed(held: &Held, error: &Error) {
-        catch_panic(
-            || tracing::debug!(target: "leasehold::observe", lock = %held.name, claim = %held.id, %error, "release failed, trying again"),
-        );
+        catch_panic(|| {
+            tracing::debug!(
+                target: "leasehold::observe", lock = %held.name, claim = %held.id, %error,
+                "release failed, trying again"
+            );
+        });
     }
 
     /// Reports the end of a background release: its reply, or `None` if it was abandoned.
@@ -186,7 +189,9 @@ impl Observer {
             (Some(token), Some(answer)) => self.released(held, keys, token, answer, true),
             (None, Some(answer)) => {
                 catch_panic(|| {
-                    tracing::debug!(target: TARGET, lock = %held.name, claim = %held.id, ?answer, "withdrawn");
+                    tracing::debug!(
+                        target: TARGET, lock = %held.name, claim = %held.id, ?answer, "withdrawn"
+                    );
                 });
             }
             (token, None) => {
@@ -194,7 +199,10 @@ impl Observer {
                     self.with_keys(keys, |keys| count(&keys.releases[3]));
                 }
                 catch_panic(|| {
-                    tracing::warn!(target: TARGET, lock = %held.name, claim = %held.id, "could not release; it ends by its TTL");
+                    tracing::warn!(
+                        target: TARGET, lock = %held.name, claim = %held.id,
+                        "could not release; it ends by its TTL"
+                    );
                 });
             }
         }
@@ -218,8 +226,8 @@ fn scheme(location: &str) -> &str {
     }
 }
 
-/// Converts `label` to a value of [`LOCK_LABEL`]: escaped, and at most 128 bytes. Longer text is truncated and
-/// ends in `~` and a stable hash, so that different names keep different values.
+/// Converts `label` to a value of [`LOCK_LABEL`]: escaped, and at most 128 bytes. Longer text is truncated
+/// and ends in `~` and a stable hash, so that different names keep different values.
 ///
 /// ```
 /// use leasehold::observe::lock_label;

@@ -459,8 +459,8 @@ async fn yield_now() {
 mod tests {
     use super::*;
 
-    /// Drops a process that holds a lock, after calling `inject_fault`. The result lives as long as the keeper
-    /// thread.
+    /// Drops a process that holds a lock, after calling `inject_fault`. The result lives as long as the
+    /// keeper thread.
     async fn drop_process_after(world: &World, inject_fault: impl FnOnce(&Locks)) -> Weak<ParkCounter> {
         let locks = world.locks();
         let parks = Arc::downgrade(&world.process(&locks).parks);

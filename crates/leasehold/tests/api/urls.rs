@@ -235,3 +235,30 @@ fn errors_suggest_the_likely_fix() {
         assert!(message.contains(part) && !message.contains("Wc90"), "{url}: {message}");
     }
 }
+
+#[test]
+fn sqlite_path_is_made_absolute_or_rejected() {
+    let home = std::env::home_dir().unwrap();
+    let location = |url: &str| Connector::new(url).location();
+    let at = |path: std::path::PathBuf| format!("sqlite:{}", path.display());
+    assert_eq!(*location("sqlite:~/a/b.db").unwrap(), at(home.join("a/b.db")));
+    assert_eq!(*location("sqlite:~//etc/b.db").unwrap(), at(home.join("etc/b.db")));
+    let here = std::env::current_dir().unwrap();
+    assert_eq!(*location("sqlite:b.db").unwrap(), at(here.join("b.db")));
+    assert_eq!(*location("ring:?node=sqlite:b.db").unwrap(), format!("ring:?node={}", at(here.join("b.db"))));
+    for bad in ["~", "~me/b.db", "~b.db", "$HOME/b.db", "/srv/${NAME}.db", "//~/b.db"] {
+        let error = location(&format!("sqlite:{bad}")).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Invalid, "{bad}: {error}");
+    }
+    for relative in
+        ["sqlite:b.db", "sqlite:./b.db", "sqlite:../b.db", "ring:?node=memory:&node=sqlite%3Ab.db"]
+    {
+        let error = Connector::new(relative).absolute().location().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Invalid, "{relative}: {error}");
+        assert!(error.to_string().contains("is relative"), "{error}");
+        assert!(location(relative).is_ok(), "{relative}");
+    }
+    for absolute in ["sqlite:", "sqlite:/b.db", "sqlite:///b.db", "sqlite:~/b.db", "memory:"] {
+        assert!(Connector::new(absolute).absolute().location().is_ok(), "{absolute}");
+    }
+}

@@ -8,7 +8,7 @@
 //! use leasehold::{KeyedLocks, KeyedMutex};
 //!
 //! # let (tenant, resource) = (123, "settings");
-//! let locks: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::in_memory()?); // KeyedLocks::new(&locks) for a real store
+//! let locks: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::in_memory()?); // or KeyedLocks::new(&locks)
 //! let acquired = locks.acquire(format_args!("tenant:{tenant}:resource:{resource}"));
 //! acquired.await?;
 //! // one at a time
