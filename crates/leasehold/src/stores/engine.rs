@@ -71,7 +71,7 @@ pub(crate) enum Change<'a, E> {
         last_token: u64,
         binding: Binding,
     },
-    /// Replace the hold with a waiter's, and wake that waiter.
+    /// Replace the hold with a waiter's, and wake that waiter. Always follows its `Dequeue`.
     HandOff {
         hold: Hold,
         last_token: u64,
@@ -104,7 +104,7 @@ impl<Q: Queue> State<Q> {
         let mut changes = Vec::new();
         let mut hold = match &self.hold {
             Some(hold) => hold.clone(),
-            None => match self.pop(|it| it.is_alive || it.claim == claim.id, &mut changes)? {
+            None => match self.next_or_clear(|it| it.is_alive || it.claim == claim.id, &mut changes)? {
                 Some(waiter) if waiter.claim != claim.id => self.hand_off(waiter, &mut changes)?,
                 _ => return Ok((self.grant(claim, &mut changes)?.granted(), changes)),
             },
@@ -164,7 +164,7 @@ impl<Q: Queue> State<Q> {
             Some(_) => return Ok((Released::HeldByOther, changes)),
         };
         if let Some(waiter) =
-            self.pop(|it| it.is_alive && !(held.waiting && it.claim == held.id), &mut changes)?
+            self.next_or_clear(|it| it.is_alive && !(held.waiting && it.claim == held.id), &mut changes)?
         {
             self.hand_off(waiter, &mut changes)?;
         }
@@ -175,7 +175,7 @@ impl<Q: Queue> State<Q> {
     pub(crate) fn advance(&self) -> Result<Outcome<'static, (), Q::Entry>> {
         let mut changes = Vec::new();
         if self.hold.is_none()
-            && let Some(waiter) = self.pop(|it| it.is_alive, &mut changes)?
+            && let Some(waiter) = self.next_or_clear(|it| it.is_alive, &mut changes)?
         {
             self.hand_off(waiter, &mut changes)?;
         }
@@ -190,7 +190,7 @@ impl<Q: Queue> State<Q> {
     }
 
     /// Dequeues waiters up to and including the first eligible one. Clears the lock if there is none.
-    fn pop(
+    fn next_or_clear(
         &self,
         is_eligible: impl Fn(&Waiter<Q::Entry>) -> bool,
         changes: &mut Vec<Change<'_, Q::Entry>>,

@@ -200,20 +200,20 @@ async fn sqlite_agrees_with_the_engine() {
 #[tokio::test]
 async fn redis_agrees_with_the_engine() {
     let server = RedisServer::start();
-    let config = RedisConfig::from_url(&server.url()).unwrap();
+    let config = RedisConfig::from_url(&format!("{}?timeout=30s", server.url())).unwrap();
     compare(&*RedisStore::connect(config, Handle::current()).await.unwrap()).await;
 }
 
 #[tokio::test]
 async fn etcd_agrees_with_the_engine() {
     let server = EtcdServer::start();
-    let config = EtcdConfig::from_url(&server.url()).unwrap();
+    let config = EtcdConfig::from_url(&format!("{}?timeout=30s", server.url())).unwrap();
     compare(&*EtcdStore::connect(config, Handle::current()).await.unwrap()).await;
 }
 
 #[tokio::test]
 async fn consul_agrees_with_the_engine() {
     let agent = ConsulAgent::start();
-    let config = ConsulConfig::from_url(&format!("{}?lock_delay=0s", agent.url())).unwrap();
+    let config = ConsulConfig::from_url(&format!("{}?lock_delay=0s&timeout=30s", agent.url())).unwrap();
     compare(&*ConsulStore::connect(config, Handle::current()).await.unwrap()).await;
 }

@@ -125,10 +125,10 @@ impl Acquisition<'_> {
         }
         let sent = clock::now();
         let mut race = Race::new(calls, &quorum.runtime, sent.plus(NODE_TIMEOUT));
-        let usual = sent.plus(NODE_TIMEOUT.min(self.claim.ttl / 3));
-        let longest = sent.plus(NEEDED_NODE_TIMEOUT.min(self.claim.ttl / 3));
+        let soft_deadline = sent.plus(NODE_TIMEOUT.min(self.claim.ttl / 3));
+        let hard_deadline = sent.plus(NEEDED_NODE_TIMEOUT.min(self.claim.ttl / 3));
         while !is_decided(&self.tally) {
-            let deadline = if self.tally.is_responsive() { usual } else { longest };
+            let deadline = if self.tally.is_responsive() { soft_deadline } else { hard_deadline };
             let Some((index, reply)) = race.next_before(deadline).await else { break };
             self.tally.record(index, reply, sent);
             if let Some(token) = Tally::holder(&self.tally.outcomes[index]).and_then(|holder| holder.token) {

@@ -199,7 +199,7 @@ impl Attempt {
     }
 
     /// Releases the attempt on one node, once no acquire request to it is in flight. If that fails, or the
-    /// node is set aside and `force` is false, the release is deferred until `until` or the end of an
+    /// node is set aside and `force` is false, the release is retried until `until` or the end of an
     /// extended lease.
     pub(super) fn release(
         self: &Arc<Self>,

@@ -29,7 +29,7 @@ pub type Opening = Pin<Box<dyn Future<Output = Result<Arc<dyn Store>>> + Send>>;
 
 /// The reason and advice, if `store` cannot be a node.
 fn unsuitable(store: &dyn Store) -> Option<(&'static str, &'static str)> {
-    if store.liveness_file().is_some() {
+    if store.liveness_file().is_some() || store.guarantees().frees_at_process_death {
         let message = "a store that ties locks to the life of the process cannot be a node of a quorum";
         return Some((message, "use independent servers, or sqlite: without quorum:"));
     }
@@ -196,19 +196,19 @@ impl Node {
     }
 
     pub(super) async fn acquire(self: &Arc<Self>, claim: &Claim) -> Result<Acquired> {
-        self.observe(async { self.store().await?.acquire(claim).await }.await)
+        self.track_health(async { self.store().await?.acquire(claim).await }.await)
     }
 
     pub(super) async fn release(self: &Arc<Self>, held: &Held) -> Result<Released> {
-        self.observe(async { self.store().await?.release(held).await }.await)
+        self.track_health(async { self.store().await?.release(held).await }.await)
     }
 
     pub(super) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.observe(async { self.store().await?.revoke(held, by).await }.await)
+        self.track_health(async { self.store().await?.revoke(held, by).await }.await)
     }
 
     pub(super) async fn inspect(self: &Arc<Self>, query: &Query) -> Result<Page<LockView>> {
-        self.observe(async { self.store().await?.inspect(query).await }.await)
+        self.track_health(async { self.store().await?.inspect(query).await }.await)
     }
 
     pub(super) async fn renew(self: &Arc<Self>, held: &[Held]) -> Vec<Result<Renewal>> {
@@ -222,7 +222,7 @@ impl Node {
     }
 
     /// Updates the node's health from the result of a call, and passes the result on.
-    pub(super) fn observe<T>(self: &Arc<Self>, result: Result<T>) -> Result<T> {
+    pub(super) fn track_health<T>(self: &Arc<Self>, result: Result<T>) -> Result<T> {
         self.update_health(result.as_ref().err());
         result
     }

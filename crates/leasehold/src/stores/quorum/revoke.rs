@@ -158,12 +158,12 @@ impl Quorum {
         calls: Vec<Call<Result<T>>>,
         started: Instant,
     ) -> Vec<(usize, Result<T>)> {
-        let (usual, longest) = (started.plus(NODE_TIMEOUT), started.plus(NEEDED_NODE_TIMEOUT));
-        let mut race = Race::new(calls, &self.runtime, usual);
+        let (soft_deadline, hard_deadline) = (started.plus(NODE_TIMEOUT), started.plus(NEEDED_NODE_TIMEOUT));
+        let mut race = Race::new(calls, &self.runtime, soft_deadline);
         let mut replies: Vec<(usize, Result<T>)> = Vec::new();
         loop {
             let is_enough = replies.iter().filter(|(_, reply)| reply.is_ok()).count() >= self.majority;
-            match race.next_before(if is_enough { usual } else { longest }).await {
+            match race.next_before(if is_enough { soft_deadline } else { hard_deadline }).await {
                 Some(reply) => replies.push(reply),
                 None => return replies,
             }

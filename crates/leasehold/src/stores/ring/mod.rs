@@ -120,7 +120,7 @@ impl RingStore {
             if nodes[..at].iter().any(|other| other.identity == node.identity) {
                 return Err(Error::invalid("a node is listed twice in the ring").on_store(&node.identity));
             }
-            if node.store.liveness_file().is_some() {
+            if node.store.liveness_file().is_some() || node.store.guarantees().frees_at_process_death {
                 return Err(Error::new(
                     ErrorKind::Unsupported,
                     "a store that ties locks to the life of the process cannot be a node of a ring",

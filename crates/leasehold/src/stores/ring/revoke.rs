@@ -93,8 +93,8 @@ async fn revoke_at(node: &dyn Store, seen: Seen, held: &Held, by: &Claim) -> Res
     match seen {
         Seen::Theirs(token) => {
             // Revoke exactly the grant that was seen, not a later one.
-            let there = Held { token, session: 0, ..held.clone() };
-            node.revoke(&there, by).await.map(Some)
+            let target = Held { token, session: 0, ..held.clone() };
+            node.revoke(&target, by).await.map(Some)
         }
         Seen::Mine(left) => Ok(Some(Revoked::Revoked(left))),
         Seen::Free => match node.acquire(by).await? {
@@ -203,13 +203,13 @@ mod tests {
     #[test]
     fn free_node_is_taken_along_with_the_held_one() {
         for is_old in [false, true] {
-            let (there, empty) = (MemoryStore::new(), MemoryStore::new());
+            let (target, empty) = (MemoryStore::new(), MemoryStore::new());
             let (theirs, by) = (claim(), claim());
-            let held = Held::new(&theirs, &hold(&there, &theirs));
+            let held = Held::new(&theirs, &hold(&target, &theirs));
             let pair =
-                if is_old { Pair { old: &there, new: &empty } } else { Pair { old: &empty, new: &there } };
+                if is_old { Pair { old: &target, new: &empty } } else { Pair { old: &empty, new: &target } };
             assert!(matches!(block_on(revoke(pair, &held, &by)).unwrap(), Revoked::Revoked(_)));
-            assert_eq!((holder(&there), holder(&empty)), (Some(by.id), Some(by.id)));
+            assert_eq!((holder(&target), holder(&empty)), (Some(by.id), Some(by.id)));
         }
     }
 

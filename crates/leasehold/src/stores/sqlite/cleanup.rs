@@ -4,7 +4,7 @@ use rusqlite::OptionalExtension;
 
 use super::boot::micros;
 use super::error::failure;
-use super::liveness::ProcessId;
+use super::liveness::LivenessId;
 use super::rows::BY_WALL_CLOCK;
 use super::transaction::Transaction;
 use crate::clock;
@@ -18,7 +18,7 @@ impl Transaction<'_> {
     ///
     /// A token is at least the time of its grant in microseconds. It therefore shows its own age, and a token
     /// issued after the row is deleted is larger.
-    pub(super) fn clean_up(&mut self, after: &[u8], oldest: i64, dead: &[ProcessId]) -> Result<Vec<u8>> {
+    pub(super) fn clean_up(&mut self, after: &[u8], oldest: i64, dead: &[LivenessId]) -> Result<Vec<u8>> {
         if after.is_empty() {
             for id in dead {
                 self.forget_waiters(*id)?;
@@ -36,7 +36,7 @@ impl Transaction<'_> {
         &self,
         after: &[u8],
         oldest: i64,
-        dead: &[ProcessId],
+        dead: &[LivenessId],
     ) -> rusqlite::Result<(Vec<u8>, Vec<Vec<u8>>)> {
         let last: Option<Vec<u8>> = self
             .connection

@@ -12,7 +12,7 @@ use super::boot::{Boot, micros};
 use super::error::{failure, with_cause};
 use super::files::Identity;
 use super::gate::Gate;
-use super::liveness::{ProcessId, Processes};
+use super::liveness::{LivenessId, Processes};
 use super::schedule::Schedule;
 use super::transaction::{HandOff, Transaction};
 use super::waiting::Waiters;
@@ -47,13 +47,13 @@ pub(super) struct Database {
     /// The name at which the last cleanup step stopped.
     cleaned_to: Vec<u8>,
     /// The processes whose rows, and then files, the current cleanup pass removes.
-    dead: Vec<ProcessId>,
+    dead: Vec<LivenessId>,
     /// The locks bound to this process. Its liveness file must stay while there are any.
     pub(super) bound: HashSet<Name>,
     /// The hand-offs of the open transaction.
     pub(super) hand_offs: Vec<HandOff>,
     /// The claims that stop waiting when the open transaction commits.
-    pub(super) left: Vec<(Name, ClaimId)>,
+    pub(super) dequeued: Vec<(Name, ClaimId)>,
     pub(super) waiters: Arc<Waiters>,
     pub(super) schedule: Schedule,
 }
@@ -86,7 +86,7 @@ impl Database {
             dead: Vec::new(),
             bound: HashSet::new(),
             hand_offs: Vec::new(),
-            left: Vec::new(),
+            dequeued: Vec::new(),
             waiters: Arc::default(),
             schedule: Schedule::default(),
         }
@@ -98,7 +98,7 @@ impl Database {
     }
 
     /// Takes the gate, unless this process already has it.
-    pub(super) fn enter(&mut self) -> Result<()> {
+    pub(super) fn take_gate(&mut self) -> Result<()> {
         if self.has_gate {
             return Ok(());
         }
@@ -112,7 +112,7 @@ impl Database {
     }
 
     /// Releases the gate, if this process has it.
-    pub(super) fn leave(&mut self) {
+    pub(super) fn release_gate(&mut self) {
         if !self.has_gate {
             return;
         }
@@ -144,7 +144,7 @@ impl Database {
         if let Some(error) = &self.aborted {
             return Err(error.clone());
         }
-        self.enter()?;
+        self.take_gate()?;
         let is_first = !self.in_transaction;
         if is_first {
             self.verify()?;
@@ -202,7 +202,7 @@ impl Database {
 
     /// Commits the shared transaction, if one is open. After an error, none of its requests took effect.
     pub(super) fn commit(&mut self) -> Result<()> {
-        let (hand_offs, left) = (std::mem::take(&mut self.hand_offs), std::mem::take(&mut self.left));
+        let (hand_offs, dequeued) = (std::mem::take(&mut self.hand_offs), std::mem::take(&mut self.dequeued));
         if let Some(error) = self.aborted.take() {
             return Err(error);
         }
@@ -214,7 +214,7 @@ impl Database {
             self.roll_back();
             return Err(with_cause(error, &self.path).on_store(&self.location));
         }
-        for (name, claim) in left {
+        for (name, claim) in dequeued {
             self.waiters.leave(&name, claim);
         }
         if !hand_offs.is_empty() {

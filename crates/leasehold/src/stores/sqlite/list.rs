@@ -6,7 +6,7 @@ use rusqlite::{Params, Row};
 
 use super::connection::Database;
 use super::error::with_cause;
-use super::liveness::{Liveness, ProcessId};
+use super::liveness::{Liveness, LivenessId};
 use super::rows::{LOCK_COLUMNS, LockRow, QueueRow, query_all, query_one};
 use crate::types::{Holder, LockView, Name, Page, Query, Result, Waiter};
 
@@ -27,7 +27,7 @@ pub(super) fn inspect(database: &Database, query: &Query) -> Result<Page<LockVie
 struct Reader<'a> {
     database: &'a Database,
     /// Checks each process once, however many locks it holds.
-    seen: HashMap<ProcessId, Liveness>,
+    seen: HashMap<LivenessId, Liveness>,
 }
 
 impl Reader<'_> {
@@ -145,7 +145,7 @@ impl Reader<'_> {
         let Database { boot, processes, .. } = self.database;
         let now = boot.now();
         let hold = lock.live(boot, now, |id| *self.seen.entry(id).or_insert_with(|| processes.liveness(id)));
-        hold.map(|hold| hold.at(boot, now).view())
+        hold.map(|hold| hold.to_hold(boot, now).view())
     }
 }
 

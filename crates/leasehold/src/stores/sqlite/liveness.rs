@@ -22,9 +22,9 @@ const PIPE_SUFFIX: &str = ".bell";
 ///
 /// The inode prevents an unlocked copy, such as a restored backup, from being mistaken for a dead process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct ProcessId([u8; 24]);
+pub(super) struct LivenessId([u8; 24]);
 
-impl ProcessId {
+impl LivenessId {
     fn new(random: [u8; 16], inode: u64) -> Self {
         let mut id = [0; 24];
         id[..16].copy_from_slice(&random);
@@ -62,7 +62,7 @@ pub(super) enum Liveness {
 #[derive(Debug)]
 pub(super) struct Processes {
     directory: PathBuf,
-    id: ProcessId,
+    id: LivenessId,
     own: Arc<File>,
 }
 
@@ -72,7 +72,7 @@ impl Processes {
         let directory = files::beside(database, "-live");
         files::private_directory(&directory, found)?;
         let random = *clock::claim_id().as_bytes();
-        let path = directory.join(ProcessId::new(random, 0).file_name());
+        let path = directory.join(LivenessId::new(random, 0).file_name());
         let own = files::create_private(&path, found)?;
         let inode =
             own.metadata().and_then(|own_file| own.try_lock().map(|()| own_file.ino()).map_err(Into::into));
@@ -81,10 +81,10 @@ impl Processes {
                 .caused_by(e)
                 .advise("the file system does not support flock: use another path")
         })?;
-        Ok(Self { directory, id: ProcessId::new(random, inode), own: Arc::new(own) })
+        Ok(Self { directory, id: LivenessId::new(random, inode), own: Arc::new(own) })
     }
 
-    pub(super) fn id(&self) -> ProcessId {
+    pub(super) fn id(&self) -> LivenessId {
         self.id
     }
 
@@ -97,16 +97,16 @@ impl Processes {
         fs::metadata(self.path(self.id)).is_ok_and(|found| found.ino() == self.id.inode())
     }
 
-    fn path(&self, id: ProcessId) -> PathBuf {
+    fn path(&self, id: LivenessId) -> PathBuf {
         self.directory.join(id.file_name())
     }
 
-    pub(super) fn pipe_path(&self, id: ProcessId) -> PathBuf {
+    pub(super) fn pipe_path(&self, id: LivenessId) -> PathBuf {
         files::beside(&self.path(id), PIPE_SUFFIX)
     }
 
     /// A missing, replaced or unreadable file proves nothing.
-    pub(super) fn liveness(&self, id: ProcessId) -> Liveness {
+    pub(super) fn liveness(&self, id: LivenessId) -> Liveness {
         if id == self.id {
             return Liveness::Alive;
         }
@@ -116,23 +116,23 @@ impl Processes {
         }
     }
 
-    pub(super) fn is_dead(&self, id: ProcessId) -> bool {
+    pub(super) fn is_dead(&self, id: LivenessId) -> bool {
         self.liveness(id) == Liveness::Dead
     }
 
     /// Removes the files of a process that has no rows left.
-    pub(super) fn remove_files(&self, id: ProcessId) {
+    pub(super) fn remove_files(&self, id: LivenessId) {
         // The pipe goes first: after a failure, a later cleanup finds it through the liveness file.
         let _ = fs::remove_file(self.pipe_path(id));
         let _ = fs::remove_file(self.path(id));
     }
 
     /// Returns a few dead processes. The gate must be held, so that no file is seen before it is locked.
-    pub(super) fn dead(&self) -> Vec<ProcessId> {
+    pub(super) fn dead(&self) -> Vec<LivenessId> {
         let Ok(entries) = fs::read_dir(&self.directory) else { return Vec::new() };
         let known = |entry: fs::DirEntry| {
             let random = parse_file_name(&entry.file_name().to_string_lossy())?;
-            Some(ProcessId::new(random, entry.metadata().ok()?.ino()))
+            Some(LivenessId::new(random, entry.metadata().ok()?.ino()))
         };
         entries.flatten().filter_map(known).filter(|id| self.is_dead(*id)).take(MAX_DEAD_PER_PASS).collect()
     }
@@ -182,7 +182,7 @@ mod tests {
         assert!(!b.is_dead(a_id), "a child's copy keeps it alive");
         drop(inherited);
         assert!(b.is_dead(a_id));
-        assert_eq!(ProcessId::from_bytes(a_id.as_bytes()), Some(a_id));
+        assert_eq!(LivenessId::from_bytes(a_id.as_bytes()), Some(a_id));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::connection::{Database, execute};
-use super::liveness::{Liveness, ProcessId};
+use super::liveness::{Liveness, LivenessId};
 use super::rows::{HoldRow, LockRow, query_all};
 use super::schedule::Event;
 use super::transaction::HandOff;
@@ -44,9 +44,9 @@ fn log(event: impl FnOnce()) {
 struct Snapshot {
     hold: Option<HoldRow>,
     /// Each waiting claim and its process.
-    queue: Vec<(ClaimId, ProcessId)>,
+    queue: Vec<(ClaimId, LivenessId)>,
     /// Whether the lock has waiters but no holder.
-    is_free: bool,
+    needs_hand_off: bool,
 }
 
 impl Database {
@@ -59,29 +59,29 @@ impl Database {
 
     /// Submits a claim that was sent at `sent`, and registers it if it has to wait.
     pub(super) fn acquire(&mut self, claim: &Claim, sent: Now) -> Result<Acquired> {
-        let answer = self.request(|transaction| transaction.acquire(claim))?;
-        match &answer {
+        let reply = self.request(|transaction| transaction.acquire(claim))?;
+        match &reply {
             Acquired::Queued(ticket) => self.register(claim, ticket, sent),
-            _ if claim.queue => self.left.push((claim.name.clone(), claim.id)),
+            _ if claim.queue => self.dequeued.push((claim.name.clone(), claim.id)),
             _ => {}
         }
-        Ok(answer)
+        Ok(reply)
     }
 
     /// Releases a lock or leaves its queue.
     pub(super) fn release(&mut self, held: &Held) -> Result<Released> {
-        let answer = self.request(|transaction| transaction.release(held))?;
+        let reply = self.request(|transaction| transaction.release(held))?;
         if held.waiting {
-            self.left.push((held.name.clone(), held.id));
+            self.dequeued.push((held.name.clone(), held.id));
         }
-        Ok(answer)
+        Ok(reply)
     }
 
     fn register(&mut self, claim: &Claim, ticket: &Ticket, sent: Now) {
         let now = clock::now();
         // The claim is queued again, so any earlier hand-off to it has expired and must not be reported.
         self.hand_offs.retain(|it| it.claim != claim.id);
-        self.left.retain(|(_, left)| *left != claim.id);
+        self.dequeued.retain(|(_, dequeued)| *dequeued != claim.id);
         self.schedule.local.retain(|it| it.claim != claim.id);
         let poll_at = now.plus(FIRST_POLL.min(refresh_interval(claim.ttl)));
         self.waiters.register(claim, ticket, sent, poll_at);
@@ -137,14 +137,14 @@ impl Database {
 
     /// Reports the grant to each of these claims that now holds its lock. Bypasses the gate.
     fn on_wake(&mut self, claims: &[ClaimId]) {
-        let on_wake: Vec<(Name, Arc<LocalWaiter>)> = {
+        let notified: Vec<(Name, Arc<LocalWaiter>)> = {
             let by_lock = self.waiters.by_lock();
             let by_lock: Vec<(&Name, &LockWaiters)> = by_lock.iter().collect();
             let find =
                 |claim| by_lock.iter().find_map(|(name, group)| Some((*name, group.waiting.get(claim)?)));
             claims.iter().filter_map(find).map(|(name, waiting)| (name.clone(), waiting.clone())).collect()
         };
-        for (name, waiting) in on_wake {
+        for (name, waiting) in notified {
             match self.hold(&name, &mut HashMap::new()) {
                 Ok(Some(hold)) if hold.claim == waiting.claim.id => self.accept(&name, &hold, &waiting),
                 Ok(_) => {}
@@ -211,7 +211,7 @@ impl Database {
         if !self.schedule.wake_pipe.as_ref().is_some_and(WakePipe::in_place) {
             self.create_pipe();
         }
-        self.withdraw(&abandoned, true)
+        self.release_waiters(&abandoned, true)
     }
 
     /// Makes every lock due for polling, schedules the next refresh, and returns the abandoned claims.
@@ -231,12 +231,12 @@ impl Database {
     }
 
     /// Releases abandoned claims, including any lock handed to them.
-    fn withdraw(&mut self, claims: &[Claim], mark_alive: bool) -> Result<()> {
+    fn release_waiters(&mut self, claims: &[Claim], mark_alive: bool) -> Result<()> {
         self.transaction(|transaction| {
             if mark_alive {
                 transaction.mark_alive()?;
             }
-            transaction.withdraw(claims)
+            transaction.release_waiters(claims)
         })?;
         for claim in claims {
             self.waiters.leave(&claim.name, claim.id);
@@ -246,7 +246,7 @@ impl Database {
 
     /// Checks whether the processes ahead of us are alive, without reading the database.
     fn watch(&mut self, now: Instant) {
-        let mut seen: HashMap<ProcessId, bool> = HashMap::new();
+        let mut seen: HashMap<LivenessId, bool> = HashMap::new();
         let mut watched = false;
         for group in self.waiters.by_lock().values_mut() {
             for id in &group.watched {
@@ -271,13 +271,13 @@ impl Database {
         let free: Vec<&Name> = names
             .iter()
             .zip(&snapshots)
-            .filter(|(_, snapshot)| snapshot.is_free)
+            .filter(|(_, snapshot)| snapshot.needs_hand_off)
             .map(|(name, _)| name)
             .collect();
         if !free.is_empty() {
             self.transaction(|transaction| free.iter().try_for_each(|name| transaction.advance(name)))?;
         }
-        if abandoned.is_empty() { Ok(()) } else { self.withdraw(&abandoned, false) }
+        if abandoned.is_empty() { Ok(()) } else { self.release_waiters(&abandoned, false) }
     }
 
     /// Reads these locks in one transaction.
@@ -289,19 +289,19 @@ impl Database {
         snapshots
     }
 
-    fn snapshot(&self, name: &Name, checked: &mut HashMap<ProcessId, Liveness>) -> Result<Snapshot> {
+    fn snapshot(&self, name: &Name, checked: &mut HashMap<LivenessId, Liveness>) -> Result<Snapshot> {
         let hold = self.hold(name, checked)?;
         let sql = "SELECT claim, lifeline FROM queue WHERE name = ?1 ORDER BY seq";
         let rows = query_all(&self.connection, sql, [name.as_bytes()], |row| {
             let claim = ClaimId::from_bytes(row.get(0)?);
-            Ok(ProcessId::from_bytes(row.get_ref(1)?.as_blob()?).map(|process| (claim, process)))
+            Ok(LivenessId::from_bytes(row.get_ref(1)?.as_blob()?).map(|process| (claim, process)))
         })?;
         let queue: Vec<_> = rows.into_iter().flatten().collect();
-        let is_free = hold.is_none() && !queue.is_empty();
-        Ok(Snapshot { hold, queue, is_free })
+        let needs_hand_off = hold.is_none() && !queue.is_empty();
+        Ok(Snapshot { hold, queue, needs_hand_off })
     }
 
-    fn hold(&self, name: &Name, checked: &mut HashMap<ProcessId, Liveness>) -> Result<Option<HoldRow>> {
+    fn hold(&self, name: &Name, checked: &mut HashMap<LivenessId, Liveness>) -> Result<Option<HoldRow>> {
         let lock = LockRow::find(&self.connection, name)?;
         let liveness = |id| *checked.entry(id).or_insert_with(|| self.processes.liveness(id));
         Ok(lock.and_then(|lock| lock.hold).filter(|hold| hold.is_live(&self.boot, self.boot.now(), liveness)))
@@ -330,7 +330,7 @@ impl Database {
                 }
             } else if let Some(position) = positions.get(&id) {
                 first = first.min(*position);
-                let holder = snapshot.hold.as_ref().map(|hold| hold.at(&self.boot, now).view());
+                let holder = snapshot.hold.as_ref().map(|hold| hold.to_hold(&self.boot, now).view());
                 let ticket = Ticket::new(&waiting.claim).with_ahead(*position as u64).with_holder(holder);
                 waiting.set_position(ticket, before, report_position);
             } else {
@@ -361,7 +361,7 @@ impl Database {
         let own = self.processes.id();
         let holder = snapshot.hold.as_ref().and_then(|hold| hold.process);
         let before_us = snapshot.queue[..first].iter().map(|(_, process)| *process);
-        let others: HashSet<ProcessId> = before_us.chain(holder).filter(|id| *id != own).collect();
+        let others: HashSet<LivenessId> = before_us.chain(holder).filter(|id| *id != own).collect();
         // Waiters that are already dead are skipped at the hand-off.
         group.watched.extend(others.into_iter().filter(|id| !self.processes.is_dead(*id)));
         if !group.watched.is_empty() {
@@ -377,10 +377,10 @@ impl Database {
         }
         let claims: Vec<Claim> = self.waiters.all().iter().map(|waiting| waiting.claim.clone()).collect();
         let done = self.transaction(|transaction| {
-            transaction.withdraw(&claims)?;
+            transaction.release_waiters(&claims)?;
             transaction.forget_waiters(transaction.processes.id())
         });
-        self.leave();
+        self.release_gate();
         done.is_ok()
     }
 }
@@ -456,8 +456,8 @@ mod tests {
         // Polling sees the hold, but must not report it either.
         database.poll(std::slice::from_ref(&late.name), true).unwrap();
         let again = pin!(waiters.wait_for_grant(&ticket)).poll(&mut Context::from_waker(Waker::noop()));
-        database.withdraw(&abandoned, true).unwrap();
-        database.leave();
+        database.release_waiters(&abandoned, true).unwrap();
+        database.release_gate();
         assert!(
             matches!(first_poll, Poll::Ready(Woken::Look)),
             "{first_poll:?}, and then it is given to somebody else"

@@ -55,7 +55,7 @@ pub(super) fn open(path: &Path, options: &Options, is_wanted: &dyn Fn() -> bool)
         return Err(located(Error::new(ErrorKind::Unavailable, what).advise("try again")));
     }
     database.sweep();
-    database.leave();
+    database.release_gate();
     Ok(database)
 }
 

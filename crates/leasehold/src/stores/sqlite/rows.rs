@@ -1,13 +1,13 @@
 //! Reads rows of `locks` and `queue`, and decides whether they are still live.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use rusqlite::{Connection, OptionalExtension, Params, Row};
 
 use super::boot::{Boot, micros};
 use super::error::failure;
-use super::liveness::{Liveness, ProcessId};
+use super::liveness::{Liveness, LivenessId};
 use crate::clock;
 use crate::store::alive_for;
 use crate::stores::engine::Hold;
@@ -70,19 +70,16 @@ pub(super) struct HoldRow {
     pub(super) expires: i64,
     /// Release 1 does not write this, so it can be missing or left over from an earlier grant.
     pub(super) began: Option<i64>,
-    pub(super) process: Option<ProcessId>,
+    pub(super) process: Option<LivenessId>,
     granted: i64,
     record: Arc<str>,
 }
 
 impl LockRow {
     pub(super) fn find(connection: &Connection, name: &Name) -> Result<Option<Self>> {
-        query_one(
-            connection,
-            &format!("SELECT {LOCK_COLUMNS} FROM locks WHERE name = ?1"),
-            [name.as_bytes()],
-            Self::read,
-        )
+        static SQL: LazyLock<String> =
+            LazyLock::new(|| format!("SELECT {LOCK_COLUMNS} FROM locks WHERE name = ?1"));
+        query_one(connection, &SQL, [name.as_bytes()], Self::read)
     }
 
     pub(super) fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
@@ -95,7 +92,7 @@ impl LockRow {
                 boot: row.get(3)?,
                 expires: row.get(4)?,
                 began: row.get(10)?,
-                process: row.get::<_, Option<Vec<u8>>>(5)?.as_deref().and_then(ProcessId::from_bytes),
+                process: row.get::<_, Option<Vec<u8>>>(5)?.as_deref().and_then(LivenessId::from_bytes),
                 granted: row.get(6)?,
                 record: row.get(7)?,
             }),
@@ -112,7 +109,7 @@ impl LockRow {
         &self,
         boot: &Boot,
         now: i64,
-        liveness: impl FnOnce(ProcessId) -> Liveness,
+        liveness: impl FnOnce(LivenessId) -> Liveness,
     ) -> Option<&HoldRow> {
         self.hold.as_ref().filter(|hold| hold.is_live(boot, now, liveness))
     }
@@ -127,7 +124,7 @@ impl HoldRow {
         &self,
         boot: &Boot,
         now: i64,
-        liveness: impl FnOnce(ProcessId) -> Liveness,
+        liveness: impl FnOnce(LivenessId) -> Liveness,
     ) -> bool {
         let has_expired = self.expires <= self.own_time(boot, now);
         if self.boot == BY_WALL_CLOCK || (has_expired && self.boot == boot.id()) {
@@ -159,7 +156,7 @@ impl HoldRow {
         Duration::from_micros(u64::try_from(left).unwrap_or(0))
     }
 
-    pub(super) fn at(&self, boot: &Boot, now: i64) -> Hold {
+    pub(super) fn to_hold(&self, boot: &Boot, now: i64) -> Hold {
         Hold {
             claim: self.claim,
             token: self.token,
@@ -174,7 +171,7 @@ impl HoldRow {
 pub(super) struct QueueRow {
     pub(super) seq: i64,
     pub(super) claim: ClaimId,
-    pub(super) process: ProcessId,
+    pub(super) process: LivenessId,
     pub(super) bound: bool,
     pub(super) ttl: Duration,
     pub(super) tokens: u32,
@@ -189,10 +186,22 @@ impl QueueRow {
         query_all(connection, select_waiters!("q.name = ?1 ORDER BY q.seq"), [name.as_bytes()], Self::read)
     }
 
-    /// The first waiter behind `seq`.
-    pub(super) fn after(connection: &Connection, name: &Name, seq: i64) -> Result<Option<Self>> {
-        let sql = select_waiters!("q.name = ?1 AND q.seq > ?2 ORDER BY q.seq LIMIT 1");
-        query_one(connection, sql, (name.as_bytes(), seq), Self::read)
+    /// Reads the queue lazily: the head, which is usually enough, and then one page at a time.
+    pub(super) fn stream(connection: &Connection, name: &Name) -> impl Iterator<Item = Result<Self>> {
+        const HEAD: &str = select_waiters!("q.name = ?1 AND q.seq > ?2 ORDER BY q.seq LIMIT 1");
+        const PAGE: &str = select_waiters!("q.name = ?1 AND q.seq > ?2 ORDER BY q.seq LIMIT 64");
+        let mut next = Some((HEAD, i64::MIN));
+        let pages = std::iter::from_fn(move || {
+            let (sql, after) = next.take()?;
+            Some(match query_all(connection, sql, (name.as_bytes(), after), Self::read) {
+                Ok(rows) => {
+                    next = rows.last().map(|row| (PAGE, row.seq));
+                    rows.into_iter().map(Ok).collect()
+                }
+                Err(error) => vec![Err(error)],
+            })
+        });
+        pages.flatten()
     }
 
     /// All waiters whose record contains `text`, with the names of their locks.
@@ -207,7 +216,7 @@ impl QueueRow {
         Ok(Self {
             seq: row.get(0)?,
             claim: ClaimId::from_bytes(row.get(1)?),
-            process: ProcessId::from_bytes(&process).ok_or_else(broken)?,
+            process: LivenessId::from_bytes(&process).ok_or_else(broken)?,
             bound: row.get(3)?,
             ttl: Duration::from_micros(u64::try_from(row.get::<_, i64>(4)?).unwrap_or(0)),
             tokens: row.get(5)?,

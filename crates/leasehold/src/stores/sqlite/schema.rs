@@ -81,7 +81,7 @@ fn pragma(connection: &Connection, name: &str) -> Result<i64> {
     connection.pragma_query_value(None, name, |row| row.get(0)).map_err(|e| failure("read", e))
 }
 
-/// Fails unless the file is ours or empty; the connection is then unusable. Reads in one transaction, because
+/// Fails unless the file is ours or empty. A failure spoils the connection. Reads in one transaction, because
 /// another process may be creating the schema.
 pub(super) fn check_identity(connection: &Connection) -> Result<()> {
     connection.execute_batch("BEGIN").map_err(|e| failure("read", e))?;

@@ -7,7 +7,7 @@ use rusqlite::{Connection, Params};
 
 use super::boot::{Boot, micros};
 use super::error::failure;
-use super::liveness::{ProcessId, Processes};
+use super::liveness::{LivenessId, Processes};
 use super::rows::{BY_WALL_CLOCK, HoldRow, LockRow, QueueRow, query_one};
 use super::waiting::Waiters;
 use crate::clock;
@@ -34,7 +34,7 @@ pub(super) struct Transaction<'a> {
 pub(super) struct HandOff {
     pub(super) name: Name,
     pub(super) claim: ClaimId,
-    pub(super) process: ProcessId,
+    pub(super) process: LivenessId,
     pub(super) token: FencingToken,
     pub(super) ttl: Duration,
 }
@@ -47,7 +47,7 @@ struct Lock<'a> {
     stored: Option<HoldRow>,
     may_have_waiters: bool,
     /// The process that the live hold is bound to.
-    bound_to: Option<ProcessId>,
+    bound_to: Option<LivenessId>,
 }
 
 impl Transaction<'_> {
@@ -77,7 +77,7 @@ impl Transaction<'_> {
     }
 
     /// Removes claims from their queues, and releases any lock handed to them.
-    pub(super) fn withdraw(&mut self, claims: &[Claim]) -> Result<()> {
+    pub(super) fn release_waiters(&mut self, claims: &[Claim]) -> Result<()> {
         claims.iter().try_for_each(|claim| self.release(&Held::queued(claim, 0)).map(drop))
     }
 
@@ -109,7 +109,7 @@ impl Transaction<'_> {
             wall: clock::wall(),
             max_ttl: Duration::MAX,
             last_token: row.as_ref().map_or(0, |row| row.last_token.get()),
-            hold: live.map(|hold| hold.at(self.boot, self.now)),
+            hold: live.map(|hold| hold.to_hold(self.boot, self.now)),
             queue: Lock {
                 transaction: self,
                 name,
@@ -129,7 +129,7 @@ impl Transaction<'_> {
         )
     }
 
-    pub(super) fn forget_waiters(&self, process: ProcessId) -> Result<()> {
+    pub(super) fn forget_waiters(&self, process: LivenessId) -> Result<()> {
         self.write("DELETE FROM queue WHERE lifeline = ?1", [process.as_bytes()])?;
         self.write("DELETE FROM waiting WHERE lifeline = ?1", [process.as_bytes()])
     }
@@ -151,7 +151,7 @@ impl Transaction<'_> {
         statement.and_then(|mut it| it.execute(values)).map(drop).map_err(|e| failure("write to", e))
     }
 
-    fn process_for(&self, binding: Binding) -> Option<ProcessId> {
+    fn process_for(&self, binding: Binding) -> Option<LivenessId> {
         (binding == Binding::Process).then(|| self.processes.id())
     }
 }
@@ -161,12 +161,10 @@ impl Queue for Lock<'_> {
 
     fn waiters(&self) -> impl Iterator<Item = Result<Waiter<QueueRow>>> {
         let Transaction { connection, boot, processes, now, waiters, .. } = *self.transaction;
-        let mut cursor = self.may_have_waiters.then_some(i64::MIN);
+        let rows = self.may_have_waiters.then(|| QueueRow::stream(connection, self.name));
         let mut checked = HashMap::new();
-        std::iter::from_fn(move || {
-            let row = QueueRow::after(connection, self.name, cursor.take()?).transpose()?;
-            Some(row.map(|row| {
-                cursor = Some(row.seq);
+        rows.into_iter().flatten().map(move |row| {
+            row.map(|row| {
                 let is_alive = if row.process == processes.id() {
                     waiters.is_awaited(self.name, row.claim, clock::now())
                 } else {
@@ -182,7 +180,7 @@ impl Queue for Lock<'_> {
                     is_alive,
                     entry: row,
                 }
-            }))
+            })
         })
     }
 
@@ -241,7 +239,7 @@ impl Lock<'_> {
         }
     }
 
-    fn write_hold(&mut self, hold: &Hold, last_token: u64, process: Option<ProcessId>) -> Result<()> {
+    fn write_hold(&mut self, hold: &Hold, last_token: u64, process: Option<LivenessId>) -> Result<()> {
         let Transaction { boot, now, .. } = *self.transaction;
         let (boot, now, began) = if self.name.is_of_note() && process.is_none() {
             (&BY_WALL_CLOCK, micros(hold.since), None)
@@ -261,7 +259,7 @@ impl Lock<'_> {
                 hold.claim.as_bytes(),
                 boot,
                 now.saturating_add(micros(hold.remaining)),
-                process.as_ref().map(ProcessId::as_bytes),
+                process.as_ref().map(LivenessId::as_bytes),
                 micros(hold.since),
                 &*hold.record,
                 self.may_have_waiters,
@@ -271,7 +269,7 @@ impl Lock<'_> {
         )
     }
 
-    fn renew(&mut self, extend_to: Option<Duration>, process: Option<ProcessId>) -> Result<()> {
+    fn renew(&mut self, extend_to: Option<Duration>, process: Option<LivenessId>) -> Result<()> {
         let Transaction { boot, now, .. } = *self.transaction;
         let Some(row) = self.stored.as_ref().filter(|row| extend_to.is_some() || row.process != process)
         else {
@@ -284,7 +282,7 @@ impl Lock<'_> {
         self.bound_to = process;
         self.transaction.write(
             "UPDATE locks SET expires = max(expires, ?2), lifeline = ?3, began = ?4 WHERE name = ?1",
-            (self.name.as_bytes(), expires, process.as_ref().map(ProcessId::as_bytes), began),
+            (self.name.as_bytes(), expires, process.as_ref().map(LivenessId::as_bytes), began),
         )
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::liveness::ProcessId;
+use super::liveness::LivenessId;
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, alive_for};
 use crate::types::{Claim, ClaimId, Grant, Name, Ticket};
@@ -23,7 +23,7 @@ pub(super) struct LockWaiters {
     pub(super) waiting: HashMap<ClaimId, Arc<LocalWaiter>>,
     pub(super) poll_at: Instant,
     /// The holder and the waiters ahead of us, whose death can free the lock.
-    pub(super) watched: Vec<ProcessId>,
+    pub(super) watched: Vec<LivenessId>,
 }
 
 #[derive(Debug)]
@@ -163,7 +163,7 @@ impl LocalWaiter {
     /// The pending update, and how long to wait if there is none.
     fn take(&self) -> (Option<Woken>, Instant) {
         let mut state = lock(&self.state);
-        let reported = if let Some(grant) = state.granted {
+        let update = if let Some(grant) = state.granted {
             Some(Woken::Granted { grant, sent: state.seen })
         } else if std::mem::take(&mut state.must_retry) || state.is_withdrawn {
             Some(Woken::Look)
@@ -172,7 +172,7 @@ impl LocalWaiter {
         } else {
             None
         };
-        (reported, state.seen.boot.plus(alive_for(self.claim.ttl)))
+        (update, state.seen.boot.plus(alive_for(self.claim.ttl)))
     }
 
     fn stale_at(&self) -> Instant {

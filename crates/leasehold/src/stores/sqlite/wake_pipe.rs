@@ -56,7 +56,7 @@ impl WakePipe {
     pub(super) fn in_place(&self) -> bool {
         let number = |found: io::Result<Metadata>| found.map(|found| (found.dev(), found.ino())).ok();
         number(fs::symlink_metadata(&self.path))
-            .is_some_and(|hung| Some(hung) == number(self.pipe.metadata()))
+            .is_some_and(|at_path| Some(at_path) == number(self.pipe.metadata()))
     }
 }
 

@@ -34,8 +34,8 @@ struct Open {
     closing: usize,
 }
 
-fn update_counts(update_counts: impl FnOnce(&mut Open)) {
-    update_counts(&mut OPEN.lock().unwrap_or_else(PoisonError::into_inner));
+fn update_counts(update: impl FnOnce(&mut Open)) {
+    update(&mut OPEN.lock().unwrap_or_else(PoisonError::into_inner));
     CLOSED.notify_all();
 }
 
@@ -153,7 +153,7 @@ impl Worker {
             if reply.is_closed() {
                 return None;
             }
-            let entered = database.enter();
+            let entered = database.take_gate();
             // Waiting for the gate may have taken long.
             if reply.is_closed() || begun.swap(true, Ordering::AcqRel) {
                 return None;
@@ -223,7 +223,7 @@ fn serve(database: &mut Database, inbox: &Receiver<Job>) {
             }
         }
         commit(database, &mut open, &mut ready);
-        database.leave();
+        database.release_gate();
         // Reply only now, so that a process stopped right after its reply does not hold the gate. A caller's
         // waker may panic.
         for (answer, committed) in ready.drain(..) {
