@@ -1,9 +1,9 @@
-//! Sends what is ready at the same moment in one command.
+//! Batches concurrent claims and releases into one command.
 //!
-//! A script call costs the server more than what a lock does in it, and a command costs the client more than its
-//! bytes. So claims and releases that are ready together go together; one that is alone goes alone, at once: nothing
-//! ever waits for company.
-#![expect(clippy::vec_box, reason = "jobs are handed on one by one, and a pointer moves quicker than they")]
+//! The overhead of a script call exceeds the work for one lock, on both server and client. Jobs that are
+//! ready together are therefore sent together. A lone job is sent immediately: nothing waits for a batch to
+//! fill.
+#![expect(clippy::vec_box, reason = "jobs are moved often, and a pointer is cheaper to move")]
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -21,17 +21,16 @@ use super::reply::Refusal;
 use super::script::{ACQUIRE, By, RELEASE};
 use crate::clock::{self, Instant};
 
-/// The most claims in one command: what keeps the server from its other clients for about a millisecond at worst.
+/// Jobs per command, so that it blocks the server for about a millisecond at most.
 const MOST: usize = 100;
-/// The same for claims that join a queue, each of which takes the server as long as ten others.
+/// The same for claims that join a queue, which cost the server ten times as much.
 const MOST_JOINING: usize = 10;
 
-/// What a job asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verb {
-    /// Arguments: lock, fence; owner, record, ttl, wish.
+    /// Arguments: lock, fence; value prefix, record, TTL, options.
     Acquire,
-    /// Arguments: lock, fence; owner. The fence goes without saying where it follows from the lock.
+    /// Arguments: lock, fence; value prefix with options. The fence is omitted if the script can derive it.
     Release,
 }
 
@@ -42,11 +41,11 @@ pub(super) struct Job {
     bytes: Vec<u8>,
     ends: [usize; 6],
     count: usize,
-    /// Whether a script can tell the side keys from the lock's.
+    /// Whether a script can derive the side keys from the lock's key.
     is_plain: bool,
-    /// Only jobs of one slot share a command; on one server all have the same.
+    /// Only jobs in the same slot share a command. Always 0 outside a cluster.
     slot: u16,
-    /// Whether the claim will surely join a queue.
+    /// Whether the claim is expected to join a queue.
     pub(super) joins: bool,
     deadline: Instant,
     answer: Option<oneshot::Sender<Result<Value, Unanswered>>>,
@@ -89,45 +88,43 @@ impl Job {
 
     fn finish(&mut self, answer: Result<Value, Unanswered>) {
         if let Some(sender) = self.answer.take() {
-            // Whoever asked may have gone: then nobody wants to know.
+            // The caller may have been cancelled.
             let _ = sender.send(answer);
         }
     }
 }
 
-/// Calls under way from which on the next ones go together.
+/// Batching starts once this many jobs are in flight.
 const ALONE: usize = 2;
-/// Commands under way from which on jobs gather. The next answer is then about an eighth of a round trip away: that is
-/// the most that company can cost.
+/// With this many commands in flight, new jobs wait for the next reply. That is about an eighth of a round
+/// trip away, which bounds the latency that batching adds.
 const UNDER_WAY: usize = 8;
 
-/// Until when an answer is worth waiting for.
+/// How to send a job.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Patience {
     pub(super) deadline: Instant,
-    /// Whether it is shorter than the others', so that it may end in the queue, behind commands that have more.
+    /// The deadline is shorter than the default, so it can pass while the job waits behind others.
     pub(super) is_short: bool,
-    /// Whether the slot is only on its way to the server, which then serves who says so.
+    /// The slot is migrating to this node, so the command needs `ASKING`.
     pub(super) asking: bool,
 }
 
-/// Where jobs are handed in.
+/// Sends the jobs of one connection.
 #[derive(Debug)]
 pub(super) struct Counter {
     jobs: mpsc::UnboundedSender<Box<Job>>,
     under_way: AtomicUsize,
 }
 
-/// What became of a job that got no answer.
+/// Why a job got no reply. Except after `NotSent`, it may have been executed.
 #[derive(Clone, Debug)]
 pub(super) enum Unanswered {
-    /// Nobody serves any more: nothing was sent.
+    /// The batching task had already stopped.
     NotSent,
-    /// It may have been done.
     Broken(RedisError),
-    /// It may have been done; nothing was heard in time.
     Late,
-    /// It may have been done; nobody serves any more.
+    /// The batching task stopped after accepting the job.
     Ended,
 }
 
@@ -140,14 +137,14 @@ impl Drop for UnderWay<'_> {
 }
 
 impl Counter {
-    /// Serves a connection for as long as the counter lives; to be called on the runtime of the connection.
+    /// Spawns the batching task, which lives as long as the batcher. Must be called on the connection's
+    /// runtime.
     pub(super) fn open(connection: MultiplexedConnection, closed: Arc<AtomicBool>) -> Self {
         let (jobs, receiver) = mpsc::unbounded_channel();
         tokio::spawn(serve(receiver, connection, closed));
         Self { jobs, under_way: AtomicUsize::new(0) }
     }
 
-    /// Has a job done.
     pub(super) async fn submit(
         &self,
         (connection, driver): (&MultiplexedConnection, &Driver),
@@ -158,9 +155,9 @@ impl Counter {
         let _under_way = UnderWay(&self.under_way);
         job.deadline = patience.deadline;
         if others < ALONE {
-            // Without company the way through the counter would only cost time.
+            // With nothing to batch, the task would only add latency.
             let batch = std::slice::from_ref(&job);
-            // Boxed, for each claim's future has its room, also the one that goes in company.
+            // Boxed to keep the future of batched jobs small.
             let answer = Box::pin(call_alone(connection, (driver, others == 0), batch));
             return clock::timeout_at(job.deadline, answer)
                 .await
@@ -169,8 +166,8 @@ impl Counter {
         let (sender, receiver) = oneshot::channel();
         job.answer = Some(sender);
         self.jobs.send(job).map_err(|_| Unanswered::NotSent)?;
-        // A timer for each command costs more than the command: the batch has one. All that are in the queue before a
-        // patient job end before it does, so it comes to its turn in time.
+        // A timer per job costs more than the job, so the batch shares one. With the default timeout, all
+        // earlier jobs expire first, so this one is sent in time.
         let answer = if patience.is_short {
             clock::timeout_at(patience.deadline, receiver).await.ok_or(Unanswered::Late)?
         } else {
@@ -180,7 +177,7 @@ impl Counter {
     }
 }
 
-/// The answer of a command for one job.
+/// Unwraps the reply to a batch of one.
 pub(super) fn only(answer: Value) -> Value {
     match answer {
         Value::Array(mut answers) if answers.len() == 1 => answers.swap_remove(0),
@@ -194,9 +191,9 @@ async fn serve(
     closed: Arc<AtomicBool>,
 ) {
     let mut ready = Vec::with_capacity(MOST);
-    // Claims that join a queue and were not sent yet: a crowd of them must not delay the others.
+    // Claims that will join a queue are rationed, so that a burst of them cannot delay other jobs.
     let mut joining = VecDeque::new();
-    // Ends with the counter: a call into a black hole must not keep its connection for ever.
+    // Aborted with the batcher, so that a call that never returns cannot keep the connection open.
     let mut calls = JoinSet::new();
     loop {
         while calls.try_join_next().is_some() {}
@@ -233,12 +230,12 @@ async fn serve(
     }
 }
 
-/// The jobs of each slot by themselves: a cluster takes no command about two.
+/// Splits a batch by slot, because a cluster rejects cross-slot commands.
 fn by_slot(mut batch: Vec<Box<Job>>) -> Vec<Vec<Box<Job>>> {
     if batch.iter().all(|job| job.slot == batch[0].slot) {
         return vec![batch];
     }
-    // Those of one slot stay in their order.
+    // A stable sort preserves the order within a slot.
     batch.sort_by_key(|job| job.slot);
     let mut parts: Vec<Vec<Box<Job>>> = Vec::new();
     for job in batch {
@@ -250,7 +247,7 @@ fn by_slot(mut batch: Vec<Box<Job>>) -> Vec<Vec<Box<Job>>> {
     parts
 }
 
-/// Commands that are ready together: they go in one write, and count as one.
+/// Runs the commands of several slots. They share one write and count as one command in flight.
 async fn run_all(parts: Vec<Vec<Box<Job>>>, connection: MultiplexedConnection, closed: Arc<AtomicBool>) {
     let mut calls = JoinSet::new();
     for part in parts {
@@ -262,7 +259,7 @@ async fn run_all(parts: Vec<Vec<Box<Job>>>, connection: MultiplexedConnection, c
 async fn run(mut batch: Vec<Box<Job>>, connection: MultiplexedConnection, closed: Arc<AtomicBool>) {
     let Some(mut answer) = call(&connection, &mut batch).await else { return };
     if batch.len() > 1 && matches!(answer, Ok(Value::ServerError(_))) {
-        // Refused as a whole: who is meant? Each by itself will tell; what was done already answers as before.
+        // The whole command failed. Retry singly to find the job at fault; the scripts are idempotent.
         for job in &mut batch {
             if let Some(answer) = call(&connection, std::slice::from_mut(job)).await {
                 finish(std::slice::from_mut(job), answer);
@@ -284,7 +281,7 @@ async fn run(mut batch: Vec<Box<Job>>, connection: MultiplexedConnection, closed
     finish(&mut batch, answer);
 }
 
-/// Tells all of a batch the one answer that there is: an error, or what a script answers that did the same for each.
+/// Gives all jobs the same reply: an error, or a result that they share.
 fn finish(batch: &mut [Box<Job>], answer: Result<Value, RedisError>) {
     let answer = answer.map_err(Unanswered::Broken);
     match batch {
@@ -293,7 +290,7 @@ fn finish(batch: &mut [Box<Job>], answer: Result<Value, RedisError>) {
     }
 }
 
-/// Calls for a batch, and tells those whose time is up meanwhile. `None` if nobody is left to be told.
+/// Sends a batch, failing jobs as their deadlines pass. Returns `None` once no caller is waiting.
 async fn call(
     connection: &MultiplexedConnection,
     batch: &mut [Box<Job>],
@@ -309,7 +306,7 @@ async fn call(
     }
 }
 
-/// Calls for jobs whose callers mind the time themselves.
+/// Sends without the batching task. The caller enforces the deadline.
 async fn call_alone(
     connection: &MultiplexedConnection,
     (driver, is_alone): (&Driver, bool),
@@ -325,12 +322,12 @@ async fn call_alone(
     }
 }
 
-/// Not `send_packed_command`, whose future takes two kilobytes: this one has them in a box of its own.
+/// Avoids `send_packed_command`, whose 2 KiB future is not boxed.
 async fn send(connection: &MultiplexedConnection, command: &Cmd) -> Result<Value, RedisError> {
     connection.clone().req_packed_command(command).await
 }
 
-/// What `work` gives, unless the time of all jobs is up before.
+/// Awaits `work`, unless all jobs time out first.
 async fn heard<T>(batch: &mut [Box<Job>], work: impl Future<Output = T>) -> Option<T> {
     let mut work = pin!(work);
     loop {
@@ -345,7 +342,7 @@ async fn heard<T>(batch: &mut [Box<Job>], work: impl Future<Output = T>) -> Opti
     }
 }
 
-/// The command for some jobs of one verb.
+/// Builds the command for jobs of one operation.
 pub(super) fn command(batch: &[Box<Job>], by: By) -> Cmd {
     let bytes = batch.iter().map(|job| job.bytes.len()).sum();
     if batch[0].verb == Verb::Acquire {
@@ -353,11 +350,11 @@ pub(super) fn command(batch: &[Box<Job>], by: By) -> Cmd {
         for number in 0..3 {
             write_all(&mut call, batch, number);
         }
-        // Every argument costs the server time, and most claims of a process differ in nothing but lock and owner.
+        // Every argument costs server time, and most claims of a process differ only in lock and id.
         let same = |number| batch.iter().all(|job| job.argument(number) == batch[0].argument(number));
         let tail = if (3..6).all(same) { &batch[..1] } else { batch };
         for number in 3..6 {
-            // For one claim alone the last one may be left out.
+            // A single claim omits empty options.
             if number < 5 || batch.len() > 1 || !batch[0].argument(number).is_empty() {
                 write_all(&mut call, tail, number);
             }
@@ -375,7 +372,7 @@ pub(super) fn command(batch: &[Box<Job>], by: By) -> Cmd {
     call
 }
 
-/// That argument of every job.
+/// Appends argument `number` of every job.
 fn write_all(call: &mut Cmd, batch: &[Box<Job>], number: usize) {
     for job in batch {
         call.write_arg(job.argument(number));
@@ -387,7 +384,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jobs_share_a_command_with_all_others_of_their_slot_and_with_no_other() {
+    fn jobs_are_grouped_by_slot() {
         let of = |slots: &[u16]| -> Vec<Vec<u16>> {
             let jobs = slots.iter().map(|slot| Box::new(Job::new(Verb::Acquire, true, *slot, 0))).collect();
             by_slot(jobs).iter().map(|part| part.iter().map(|job| job.slot).collect()).collect()

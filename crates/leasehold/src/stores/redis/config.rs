@@ -1,4 +1,4 @@
-//! What a Redis URL says.
+//! Parses Redis URLs and resolves credentials.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use crate::store::address::{Form, Secret, login_variable, non_empty, percent_dec
 use crate::store::tls;
 use crate::types::{Error, RESERVED_PREFIX, Result};
 
-/// How long a command may take unless the URL says otherwise.
+/// The default command timeout.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Used where the URL names no user.
+/// The environment variable read if the URL has no user.
 pub const USERNAME_VARIABLE: &str = "LEASEHOLD_REDIS_USERNAME";
-/// Used where the URL has no password.
+/// The environment variable read if the URL has no password.
 pub const PASSWORD_VARIABLE: &str = "LEASEHOLD_REDIS_PASSWORD";
 
 pub(super) const FORM: Form = Form {
@@ -32,7 +32,7 @@ pub(super) enum Address {
         tls: bool,
     },
     Unix(PathBuf),
-    /// Wherever these say.
+    /// The master that these sentinels report.
     Sentinel(Box<Sentinels>),
 }
 
@@ -46,7 +46,7 @@ impl Address {
     }
 }
 
-/// How to reach a Redis or Valkey server: a checked URL. Neither `Debug` nor an error shows its password.
+/// The validated URL of a Redis or Valkey server. The password never appears in `Debug` output or errors.
 ///
 /// ```
 /// use leasehold::stores::redis::RedisConfig;
@@ -64,30 +64,26 @@ pub struct RedisConfig {
     pub(super) database: u32,
     pub(super) prefix: Vec<u8>,
     pub(super) timeout: Duration,
-    /// Whether waiters stand in line.
+    /// Whether waiters queue instead of polling.
     pub(super) line: bool,
 }
 
 impl RedisConfig {
-    /// Reads a URL, without any I/O: files that it names are read when the store connects.
+    /// Parses a URL without I/O. Files named in it are read when the store connects.
     ///
-    /// Schemes: `redis`, `valkey` (TCP), `rediss`, `valkeys` (TLS), `redis+unix`, `valkey+unix`, `unix` (a socket's path).
-    /// The default port is 6379. Parameters: `prefix`, `timeout` (default `2s`), `password_file`,
-    /// `line` (`yes`, the default, or `no`: as [`without_queue`](Self::without_queue)), for TLS `ca`, `fingerprint`, `cert` and `key`
-    /// (`docs/tls.md`), and for a socket `db` and `user`.
+    /// Schemes: `redis`, `valkey` (TCP), `rediss`, `valkeys` (TLS), `redis+unix`, `valkey+unix`, `unix` (a
+    /// socket path). The default port is 6379.
     ///
-    /// With `+sentinel` after the scheme it names sentinels, separated by commas (default port 26379), and in its path the
-    /// master: `redis+sentinel://host,host2/master/database`. Then there are also `sentinel_user`, `sentinel_password` and
-    /// `sentinel_password_file`.
+    /// Parameters: `prefix`, `timeout` (default `2s`), `password_file` and `line` (default `yes`; `no` is
+    /// [`without_queue`](Self::without_queue)); for TLS `ca`, `fingerprint`, `cert` and `key` (see
+    /// `docs/tls.md`); for a socket `db` and `user`.
+    ///
+    /// A scheme ending in `+sentinel` takes a list of sentinels (default port 26379) and the master's name:
+    /// `redis+sentinel://host,host2/master/database`. It adds the parameters `sentinel_user`,
+    /// `sentinel_password` and `sentinel_password_file`.
     ///
     /// # Errors
     /// `Invalid`, naming the part that is wrong.
-    ///
-    /// ```
-    /// # use leasehold::stores::redis::RedisConfig;
-    /// assert!(RedisConfig::from_url("rediss://localhost:6380/2").is_ok());
-    /// assert!(RedisConfig::from_url("etcd://localhost").is_err());
-    /// ```
     pub fn from_url(text: &str) -> Result<Self> {
         FORM.read(text, || Self::parse(text))
     }
@@ -101,9 +97,9 @@ impl RedisConfig {
         Self::read(&server, Some(sentinels)).map_err(|error| error.advise(SENTINEL_FORM))
     }
 
-    /// Reads the URL of one server; it is the master that these sentinels name, if there are any.
+    /// Parses a single-server URL. If given, `sentinels` replaces its address.
     fn read(text: &str, sentinels: Option<Sentinels>) -> Result<Self> {
-        // The parser's own words never repeat the text, which may hold a password.
+        // The parser's errors never quote the input, which may contain a password.
         let url =
             Url::parse(text).map_err(|error| FORM.bad(format!("the URL of the Redis server: {error}")))?;
         let address = match sentinels {
@@ -131,7 +127,7 @@ impl RedisConfig {
         }
         FORM.parameters(url.query().unwrap_or_default(), |key, value| config.take_parameter(key, value))?;
         if url.fragment().is_some() {
-            return Err(FORM.bad("a # ends the URL's text: write it as %23"));
+            return Err(FORM.bad("a # ends the URL: write it as %23"));
         }
         config.check()
     }
@@ -164,7 +160,7 @@ impl RedisConfig {
 
     fn check(self) -> Result<Self> {
         if self.prefix.starts_with(RESERVED_PREFIX) {
-            return Err(FORM.bad("the prefix begins with leasehold:, which is kept for Leasehold's own keys"));
+            return Err(FORM.bad("the prefix begins with leasehold:, which is reserved"));
         }
         if self.prefix.len() > 512 {
             return Err(
@@ -184,7 +180,7 @@ impl RedisConfig {
         Ok(self)
     }
 
-    /// Where the server is, as a URL without user and password.
+    /// Returns the server's URL without credentials.
     pub fn location(&self) -> Arc<str> {
         let database = self.database;
         match &self.address {
@@ -205,7 +201,7 @@ impl RedisConfig {
         }
     }
 
-    /// The same server, with all locks under this prefix. Each byte counts: a line break at the end makes other locks.
+    /// Sets the key prefix of all locks. It is used byte for byte, including any trailing newline.
     ///
     /// # Errors
     /// `Invalid` if it begins with `leasehold:` or has more than 512 bytes.
@@ -214,7 +210,7 @@ impl RedisConfig {
         self.check()
     }
 
-    /// The same server, with this time for a command to be answered in. Default 2 s.
+    /// Sets the command timeout. The default is 2 s.
     ///
     /// # Errors
     /// `Invalid` if it is under a millisecond or over ten minutes.
@@ -223,9 +219,10 @@ impl RedisConfig {
         Ok(self)
     }
 
-    /// The same server, where no waiter stands in line: who waits asks again as its retry policy says, in no order. For the
-    /// time in which other libraries want the same locks: they get no turn while there is a line, which passes the lock on
-    /// without ever leaving it free. Default: there is a line.
+    /// Makes waiters poll according to their retry policy, in no particular order, instead of queueing.
+    ///
+    /// Use this while other libraries compete for the same locks. A queue starves them, because a hand-off
+    /// never leaves the lock free.
     #[must_use]
     pub fn without_queue(mut self) -> Self {
         self.line = false;
@@ -239,10 +236,10 @@ impl RedisConfig {
         self.without_queue()
     }
 
-    /// The user and password to log in with, from the URL, else the file, else the environment.
+    /// The user and password: from the URL, the password file or the environment, in that order.
     ///
     /// # Errors
-    /// `Invalid` if the password's file cannot be read or holds no text.
+    /// `Invalid` if the password file is unreadable or empty.
     pub(super) fn credentials(
         &self,
         environment: impl Fn(&str) -> Option<String>,
@@ -252,13 +249,13 @@ impl RedisConfig {
         credentials(self.username.as_ref(), self.password.as_ref(), file, variables, environment)
     }
 
-    /// The user to log in as, to be told to people: the URL's, else the environment's.
+    /// The user name, for messages.
     pub(super) fn user(&self) -> Option<String> {
         let from_environment = || login_variable(USERNAME_VARIABLE);
         self.username.clone().or_else(from_environment).and_then(non_empty)
     }
 
-    /// As [`credentials`](Self::credentials), of the sentinels.
+    /// Like [`credentials`](Self::credentials), for the sentinels.
     pub(super) fn sentinel_credentials(
         sentinels: &Sentinels,
         environment: impl Fn(&str) -> Option<String>,
@@ -298,7 +295,7 @@ fn address(url: &Url) -> Result<Address> {
         "rediss" | "valkeys" => true,
         "redis+unix" | "valkey+unix" | "unix" => {
             let path = String::from_utf8(percent_decoded(url.path()))
-                .map_err(|_| FORM.bad("the socket's path is no text"))?;
+                .map_err(|_| FORM.bad("the socket path is not valid UTF-8"))?;
             if url.host().is_some() || path.len() < 2 {
                 return Err(FORM.bad("the path of the socket is missing: redis+unix:///run/redis.sock"));
             }
@@ -314,14 +311,14 @@ fn database(text: &str) -> Result<u32> {
     if text.is_empty() {
         return Ok(0);
     }
-    text.parse().map_err(|_| FORM.bad(format!("the database {} is no number", FORM.shown(text))))
+    text.parse().map_err(|_| FORM.bad(format!("the database {} is not a number", FORM.shown(text))))
 }
 
 fn yes_or_no(text: &str) -> Result<bool> {
     match text {
         "yes" => Ok(true),
         "no" => Ok(false),
-        _ => Err(FORM.bad(format!("line is yes or no, not {}", FORM.shown(text)))),
+        _ => Err(FORM.bad(format!("line must be yes or no, not {}", FORM.shown(text)))),
     }
 }
 
@@ -334,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_gives_every_part() {
+    fn every_part_of_a_url_is_parsed() {
         let config = read("redis://al%40ice:p%2Fw%25@db.example:7000/3?prefix=app%3A%ff&timeout=250ms");
         assert_eq!(config.address, Address::Tcp { host: "db.example".into(), port: 7000, tls: false });
         assert_eq!(config.username.as_deref(), Some("al@ice"));
@@ -359,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_url_is_refused_naming_the_part_and_never_the_password() {
+    fn invalid_url_names_the_bad_part_but_not_the_password() {
         for (url, part) in [
             ("http://u:hunter2@h", "scheme"),
             ("redis://", "host"),
@@ -400,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_never_shown() {
+    fn password_is_never_shown() {
         let config = read("redis://user:hunter2@h/1");
         assert!(!format!("{config:?} {config:#?} {}", config.location()).contains("hunter2"));
     }

@@ -1,5 +1,4 @@
-//! One connection to the server, redialled when it is broken, and never waited for when the server is down. Where the
-//! server is, sentinels may say.
+//! The command connection to a server.
 
 mod calls;
 mod dial;
@@ -37,43 +36,41 @@ use crate::store::address::login_variable;
 use crate::store::tls;
 use crate::types::{Error, ErrorKind, Result};
 
-/// Commands that may wait for the driver before callers wait for it in turn.
+/// Commands buffered for the driver before callers get backpressure.
 const QUEUE: usize = 1024;
-/// How old a connection is at least that is given up because the server is no master: its name may lead there still.
+/// The minimum age at which a connection to a demoted master is replaced: DNS may still point to it.
 const DEMOTED_AFTER: Duration = Duration::from_secs(1);
 
-/// A live connection, or one that was alive a moment ago.
+/// A connection that is open, or was until recently.
 pub(super) struct Link {
     connection: MultiplexedConnection,
-    /// What makes it go.
     driver: Driver,
     counter: Counter,
-    /// Which connection of the store this is, counted from 1.
+    /// The sequence number among the store's connections, from 1.
     pub(super) generation: u64,
     made: Instant,
-    /// Set when it broke, by whoever noticed first.
+    /// Set as soon as the connection is found broken.
     closed: Arc<AtomicBool>,
     probing: AtomicBool,
-    /// Whether the server speaks the protocol that messages need.
+    /// Whether the server speaks RESP3, which push messages need.
     can_push: bool,
-    /// Whether it refused to send them.
+    /// Whether the server rejected `SUBSCRIBE`.
     refuses: AtomicBool,
-    /// Over which connection the server's messages come: this one, or the listener. 0 for none.
+    /// The generation of the connection that receives messages (this one or the listener), or 0.
     listening: Arc<AtomicU64>,
-    /// A connection to the same node for messages alone, once there was reason to make one.
+    /// A second connection to the node for sharded messages, opened on demand.
     listener: Mutex<Option<Arc<Listener>>>,
-    /// Whether it is known that this node's messages cannot have one.
+    /// Whether the node is known not to allow sharded messages.
     unsharded: AtomicBool,
-    /// When one was tried last, if that was in vain.
+    /// When the last sharded subscription was attempted, if it failed.
     failed_apart: Mutex<Option<Instant>>,
-    /// Whether plain messages come over this connection.
+    /// Whether this connection is subscribed to the plain channel.
     is_called_here: AtomicBool,
     /// Held while the subscription changes.
     subscribing: tokio::sync::Mutex<()>,
-    /// Where it leads, and the epoch in which sentinels named that.
     pub(super) address: Address,
     pub(super) epoch: AtomicU64,
-    /// Rung when it is given up though it may not have broken, where sentinels may say so.
+    /// Signalled when the connection is abandoned after a failover. Only with Sentinel.
     given_up: Option<Notify>,
 }
 
@@ -82,8 +79,7 @@ impl Link {
         !self.closed.load(Ordering::Acquire)
     }
 
-    /// What `work` on this connection gives; `None` if the connection was given up before. Where nobody can say so it costs
-    /// nothing.
+    /// Awaits `work`, unless the connection is abandoned first. Free of overhead without Sentinel.
     async fn unless_given_up<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
         let Some(given_up) = &self.given_up else { return Some(work.await) };
         let mut given_up = pin!(given_up.notified());
@@ -98,19 +94,18 @@ impl Link {
         }
     }
 
-    /// How sentinels named the server it leads to.
+    /// The server and the epoch in which the sentinels reported it.
     fn named(&self) -> Option<Named> {
         let Address::Tcp { host, port, .. } = &self.address else { return None };
         let host = Host { name: host.clone(), port: *port };
         Some(Named { epoch: self.epoch.load(Ordering::Relaxed), host })
     }
 
-    /// Whether the server speaks the protocol that messages need.
     pub(super) fn can_push(&self) -> bool {
         self.can_push
     }
 
-    /// Whether the server's messages come to this process.
+    /// Whether this process receives the server's push messages.
     pub(super) fn is_subscribed(&self) -> bool {
         self.listening.load(Ordering::Acquire) != 0
     }
@@ -125,7 +120,7 @@ impl fmt::Debug for Link {
     }
 }
 
-/// What became of a dial; `None` while it goes on.
+/// The outcome of a connection attempt, or `None` while it is in progress.
 type Dialled = Option<Result<Arc<Link>>>;
 
 #[derive(Debug)]
@@ -135,24 +130,22 @@ enum Slot {
     Up(Arc<Link>),
 }
 
-/// Makes connections on a runtime of its own, whatever executor the callers are on.
+/// Provides the current connection. Connects on the store's runtime, whatever executor the caller uses.
 #[derive(Debug)]
 pub(super) struct Connector {
     config: RedisConfig,
     pub(super) location: Arc<str>,
     runtime: Handle,
     slot: Mutex<Slot>,
-    /// Whether there was a connection before.
     was_up: AtomicBool,
-    /// Who is told of messages, and of a connection that broke.
+    /// Notified of push messages and disconnects.
     waiting: Arc<Waiting>,
-    /// Where the newest connection leads.
+    /// The address of the newest connection.
     master: watch::Sender<Option<Address>>,
-    /// What was made of all that sentinels said.
     opinion: Mutex<Opinion>,
-    /// A slot of a cluster that this node has, where there is a cluster.
+    /// In a cluster, the slot of this node's push channel.
     home: Mutex<Option<u16>>,
-    /// Whether this user may send messages: else no release could wake a waiter.
+    /// Whether the user may publish. Otherwise a release could not wake a waiter.
     may_publish: AtomicBool,
     pub(super) hub: Arc<Hub>,
 }
@@ -180,7 +173,6 @@ impl Connector {
         })
     }
 
-    /// Where connections live.
     pub(super) fn runtime(&self) -> &Handle {
         &self.runtime
     }
@@ -189,12 +181,12 @@ impl Connector {
         self.config.timeout
     }
 
-    /// Whether waiters are to queue, as far as the user wants it.
+    /// Whether the configuration enables queueing.
     pub(super) fn wants_queue(&self) -> bool {
         self.config.line
     }
 
-    /// Whether waiters queue, as far as the user wants it and has the right to send them messages.
+    /// Whether queueing is both enabled and permitted.
     pub(super) fn has_line(&self) -> bool {
         self.wants_queue() && self.may_publish.load(Ordering::Relaxed)
     }
@@ -203,17 +195,16 @@ impl Connector {
         self.may_publish.store(false, Ordering::Relaxed);
     }
 
-    /// Tells when a new connection leads elsewhere than the one before.
+    /// Signals when a new connection has a different address than the last.
     pub(super) fn masters(&self) -> watch::Receiver<Option<Address>> {
         self.master.subscribe()
     }
 
-    /// Which connection there is, if nobody found it broken.
+    /// The generation of the open connection, if any.
     pub(super) fn generation(&self) -> Option<u64> {
         self.current().map(|link| link.generation)
     }
 
-    /// Whether there is a connection that nobody found broken.
     pub(super) fn is_up(&self) -> bool {
         self.current().is_some()
     }
@@ -225,7 +216,6 @@ impl Connector {
         }
     }
 
-    /// The sentinels that are asked where the server is, if there are any.
     pub(super) fn sentinels(&self) -> Option<&Sentinels> {
         match &self.config.address {
             Address::Sentinel(sentinels) => Some(sentinels),
@@ -237,7 +227,7 @@ impl Connector {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The connection: the one there is, else what one attempt to dial gives. Calls that come meanwhile share the attempt.
+    /// Returns the open connection, or makes one attempt to connect. Concurrent calls share the attempt.
     pub(super) async fn link(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Link>> {
         let dialling = {
             let mut slot = self.slot();
@@ -260,7 +250,7 @@ impl Connector {
             Some(Ok(Some(outcome))) => outcome,
             Some(Ok(None) | Err(_)) => {
                 *self.slot() = Slot::Down;
-                Err(self.unavailable("the runtime that kept the connection has ended"))
+                Err(self.unavailable("the connection's runtime has shut down"))
             }
             None => Err(self
                 .unavailable("could not connect in time")
@@ -280,7 +270,7 @@ impl Connector {
             let outcome = match clock::timeout_at(deadline, this.dial()).await {
                 Some(outcome) => outcome,
                 None => Err(this.unavailable("could not connect in time").advise(
-                    "is the server reachable, and does TLS (rediss:) or its absence (redis:) fit this port?",
+                    "is the server reachable, and does the scheme (rediss: for TLS, otherwise redis:) match this port?",
                 )),
             };
             if let Ok(link) = &outcome {
@@ -313,7 +303,7 @@ impl Connector {
         outcome.map_err(|error| error.on_store(&self.location))
     }
 
-    /// Dials the server at an address.
+    /// Connects with RESP3, falling back to RESP2.
     pub(super) async fn dial_to(&self, address: &Address) -> Result<Arc<Link>> {
         let outcome = match self.dial_speaking(address, ProtocolVersion::RESP3).await? {
             Err(error) if reply::is_unknown_hello(&error) => {
@@ -334,8 +324,8 @@ impl Connector {
         }
     }
 
-    /// What the server says to a client that it turns away at the door. Our own first command makes the kernel throw
-    /// those words away, so a second look listens only.
+    /// Reads the error that a server sends before it closes a new connection. Sending a command makes the
+    /// kernel discard that error, so this connects again and only reads.
     async fn farewell(&self, address: &Address) -> Option<String> {
         let Address::Tcp { host, port, tls: false } = address else { return None };
         let mut words = Vec::new();
@@ -348,7 +338,7 @@ impl Connector {
         (!words.is_empty()).then_some(words)
     }
 
-    /// Whether the server at an address without TLS speaks that.
+    /// Whether a server configured without TLS speaks TLS.
     async fn expects_tls(&self, address: &Address) -> bool {
         let Address::Tcp { host, port, tls: false } = address else { return false };
         let deadline = clock::now().plus(Duration::from_millis(200).min(self.timeout() / 4));
@@ -373,7 +363,7 @@ impl Connector {
                 match (push.kind, push.data.as_slice()) {
                     (PushKind::Disconnection, _) => {
                         closed.store(true, Ordering::Release);
-                        // Others, such as those that wait for replicas, come and go.
+                        // Auxiliary connections, such as those that wait for replicas, close routinely.
                         if waiting.disconnected(generation) {
                             hub.disturb();
                         }
@@ -427,10 +417,10 @@ impl Connector {
         Ok(login)
     }
 
-    /// Whatever listens at an address.
+    /// The parameters for connecting to `address`.
     ///
     /// # Errors
-    /// `Invalid` if a file for TLS cannot be used.
+    /// `Invalid` if a TLS file is unusable.
     pub(super) fn server(&self, address: &Address, login: RedisConnectionInfo) -> Result<Server> {
         let tls = match address {
             Address::Tcp { tls: true, .. } => Some(tls::Client::new(&self.config.tls, &[])?),
@@ -439,14 +429,14 @@ impl Connector {
         Ok(Server { address: address.clone(), login, tls, user_timeout: self.config.timeout * 2 })
     }
 
-    /// Has a claim's job done, together with others that are ready. A refusal by the server is a value.
+    /// Runs a job, batched with others that are ready. Error replies are returned as values.
     pub(super) async fn submit(&self, link: &Arc<Link>, job: Box<Job>, patience: Patience) -> Result<Value> {
         let gone = |kind| {
             link.closed.store(true, Ordering::Release);
-            Err(Error::new(kind, "the runtime that kept the connection has ended").on_store(&self.location))
+            Err(Error::new(kind, "the connection's runtime has shut down").on_store(&self.location))
         };
         if patience.asking {
-            // Boxed, for what is rare must not make the common case carry its room.
+            // Boxed to keep the common future small.
             let call = |by| Ok(command(std::slice::from_ref(&job), by));
             return Box::pin(self.ask(link, patience.deadline, call)).await;
         }
@@ -460,7 +450,7 @@ impl Connector {
         }
     }
 
-    /// Sends one command. A refusal by the server is a value.
+    /// Sends one command. Error replies are returned as values.
     pub(super) async fn send(&self, link: &Arc<Link>, command: &Cmd, deadline: Instant) -> Result<Value> {
         let mut connection = link.connection.clone();
         let answer = pin!(clock::timeout_at(deadline, connection.send_packed_command(command)));
@@ -488,7 +478,7 @@ impl Connector {
         Ok(answer)
     }
 
-    /// As [`send_all`](Self::send_all), each with `ASKING` before it if `asking`.
+    /// Like [`send_all`](Self::send_all), but precedes each command with `ASKING` if `asking`.
     pub(super) async fn send_calls(
         &self,
         link: &Arc<Link>,
@@ -507,7 +497,7 @@ impl Connector {
         Ok(if asking { answers.into_iter().skip(1).step_by(2).collect() } else { answers })
     }
 
-    /// Sends several commands in one write: one answer each.
+    /// Sends a pipeline and returns one reply per command.
     pub(super) async fn send_all(
         &self,
         link: &Arc<Link>,
@@ -523,9 +513,9 @@ impl Connector {
         }
     }
 
-    /// What a server says that is no master any more has the sentinels asked anew. Without them its address is
-    /// dialled anew: after a failover the name of a managed server leads to the next master, and nobody cuts the
-    /// connections to the one before. (In a cluster the map says who is master.)
+    /// Closes the connection if the reply shows that the server is no longer the master. This also helps
+    /// without Sentinel: after a managed failover the host name points to the new master, but old connections
+    /// stay open. A cluster relies on its slot map instead.
     fn heard(&self, link: &Link, value: Value) -> Value {
         let is_demoted = |value: &Value| matches!(value, Value::ServerError(error) if Refusal::of(error).is_of_no_master());
         if !self.hub.is_cluster {
@@ -544,8 +534,7 @@ impl Connector {
         value
     }
 
-    /// Gives up a connection, which may lead to a master that is none any more: what is under way on it fails, and the
-    /// next use dials anew.
+    /// Abandons a connection to a former master. Requests in flight fail, and the next one reconnects.
     fn give_up(&self, link: &Link) {
         if link.closed.swap(true, Ordering::AcqRel) {
             return;
@@ -554,7 +543,7 @@ impl Connector {
             given_up.notify_waiters();
         }
         self.waiting.disconnected(link.generation);
-        // Others hold locks too, and may not be due for a renewal for long.
+        // Other held locks may not be due for renewal for a long time.
         self.hub.disturb();
     }
 
@@ -567,15 +556,15 @@ impl Connector {
         self.opinion().named().cloned()
     }
 
-    /// A sentinel says that this is the master; `renames` if the same one called another so a moment ago. A connection to
-    /// another server, which was named in an earlier epoch, is given up.
+    /// Handles one sentinel's report; `switched` if that sentinel previously reported another host. Abandons
+    /// a connection to a master of an earlier epoch.
     pub(super) fn master_is(self: &Arc<Self>, named: &Named, renames: bool) {
         let Some(is_news) = self.opinion().hear(named) else { return };
-        // Without epochs the word of that one sentinel must do. Of one epoch, it is the same server by another name.
+        // Without epochs, trust that sentinel. Within an epoch, another host is an alias of the same server.
         self.lead_to(named, is_news, |epoch| epoch < named.epoch || (epoch == 0 && renames));
     }
 
-    /// So say all sentinels that answered, out of so many.
+    /// Handles the replies to a poll of all `sentinels`.
     pub(super) fn masters_are(self: &Arc<Self>, answers: &[Named], sentinels: usize) {
         let used = self.current().and_then(|link| link.named());
         let right = self.opinion().weigh(answers, sentinels, used.as_ref(), clock::now());
@@ -584,8 +573,8 @@ impl Connector {
         }
     }
 
-    /// Gives up a connection to another server, if its epoch `is_stale`; then, and if it is news, the master is dialled at
-    /// once, so that what is held or waited for is confirmed there.
+    /// Abandons a connection to another server if its epoch `is_stale`. After that, or if the master is new,
+    /// connects immediately so that held locks and waiters are revalidated.
     fn lead_to(self: &Arc<Self>, named: &Named, is_news: bool, is_stale: impl Fn(u64) -> bool) {
         let Some(address) = self.sentinels().map(|sentinels| sentinels.address_of(&named.host)) else {
             return;
@@ -595,7 +584,7 @@ impl Connector {
             if link.address == address || !is_stale(link.epoch.load(Ordering::Relaxed)) {
                 return;
             }
-            tracing::info!(store = %self.location, master = %named.host, "another server is the master now");
+            tracing::info!(store = %self.location, master = %named.host, "the master has changed");
             self.give_up(link);
         }
         if stale.is_some() || is_news {
@@ -609,24 +598,23 @@ impl Connector {
     }
 
     fn given_up(&self) -> Error {
-        Error::new(ErrorKind::Unknown, "another server became the master before the answer came")
-            .on_store(&self.location)
+        Error::new(ErrorKind::Unknown, "the master changed before the reply arrived").on_store(&self.location)
     }
 
-    /// The command may have been run or not: nobody can tell from here.
+    /// The error for a command that may or may not have been executed.
     fn unanswered(&self, link: &Arc<Link>, error: Option<RedisError>) -> Error {
         let unknown = |what: &'static str| Error::new(ErrorKind::Unknown, what).on_store(&self.location);
         if let Some(error) = error {
             link.closed.store(true, Ordering::Release);
-            unknown("the connection broke before the answer came").caused_by(error)
+            unknown("the connection broke before the reply arrived").caused_by(error)
         } else {
             self.probe(link);
-            unknown("no answer came in time")
+            unknown("timed out waiting for a reply")
         }
     }
 
-    /// Asks a connection that left a command unanswered for a sign of life, and gives it up if none comes: a connection
-    /// into a black hole stays open for ever.
+    /// Pings after a timeout and closes the connection if that fails too. A black-holed connection would
+    /// otherwise stay open forever.
     fn probe(&self, link: &Arc<Link>) {
         if link.probing.swap(true, Ordering::AcqRel) {
             return;
@@ -646,7 +634,7 @@ impl Connector {
 }
 
 fn options() -> AsyncConnectionConfig {
-    // Time-outs are ours: by the boot-time clock, and under any executor.
+    // Leasehold applies its own timeouts, which use the boot-time clock and work under any executor.
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None)

@@ -1,4 +1,4 @@
-//! What an operator should know about a server before trusting it with locks.
+//! The checks of `leasehold doctor` for one server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::sentinel;
 use crate::clock;
 use crate::types::{Finding, Name, Persistence, Result, Severity};
 
-/// Round trips whose median is told.
+/// Samples for the median round-trip time.
 const PINGS: usize = 20;
 
 impl RedisStore {
@@ -21,7 +21,7 @@ impl RedisStore {
         let (mut findings, link) = match self.look_over().await {
             Ok((findings, link)) => (findings, Some(link)),
             Err(error) => {
-                let meaning = "no lock can be taken or kept";
+                let meaning = "locks cannot be acquired or renewed";
                 (vec![Finding::new("reach", Severity::Failure, error.to_string(), meaning)], None)
             }
         };
@@ -33,14 +33,14 @@ impl RedisStore {
         let deadline = self.deadline(None);
         let link = self.connector.link(deadline).await?;
         let mut findings =
-            vec![Finding::new("reach", Severity::Good, &*self.connector.location, "the server answers")];
+            vec![Finding::new("reach", Severity::Good, &*self.connector.location, "the server responds")];
         findings.push(self.login(&link).await?);
         let facts = Facts::ask(&self.connector).await?;
         findings.push(Finding::new(
             "version",
             Severity::Good,
             facts.server(),
-            "locks need version 6 at least",
+            "locks need version 6 or later",
         ));
         findings.push(role(&facts));
         findings.push(persistence(&facts));
@@ -62,10 +62,11 @@ impl RedisStore {
         question.arg("WHOAMI");
         let answer = self.connector.send(link, &question, self.deadline(None)).await?;
         let user = reply::text(&answer).or_else(|| self.username.clone()).unwrap_or_else(|| "default".into());
-        Ok(Finding::new("login", Severity::Good, format!("user {user}"), "the server took the login"))
+        Ok(Finding::new("login", Severity::Good, format!("user {user}"), "the server accepted the login"))
     }
 
-    /// Which commands it has that not every server has: they are asked for, for a version says little across the families.
+    /// Reports optional commands. Version numbers are not comparable across Redis variants, so the server is
+    /// asked.
     async fn extras(&self, link: &Arc<Link>) -> Result<Finding> {
         let mut question = redis::cmd("COMMAND");
         question.arg("INFO").arg(&EXTRAS[..]);
@@ -82,7 +83,7 @@ impl RedisStore {
                 )
             }
             _ => (
-                "the server would not tell".into(),
+                "not reported by the server".into(),
                 "grant COMMAND INFO to see which; no lock needs any of these commands",
             ),
         };
@@ -97,8 +98,8 @@ impl RedisStore {
             return Ok(Finding::new(
                 "clock",
                 Severity::Note,
-                "the server would not tell its time",
-                "its time was not compared with this machine's; locks do not need that",
+                "not reported by the server",
+                "the clocks were not compared; locks do not depend on that",
             ));
         };
         let here = before + after.saturating_sub(before) / 2;
@@ -110,7 +111,7 @@ impl RedisStore {
                 "the server's clock is {} ms {direction} this machine's",
                 server.abs_diff(here).as_millis()
             ),
-            "locks do not compare the two; a step of the server's own clock ends leases early or late",
+            "locks do not compare the two, but a jump of the server's clock makes leases expire early or late",
         ))
     }
 
@@ -136,15 +137,14 @@ impl RedisStore {
         ))
     }
 
-    /// Whether waiters can be called: nothing if they can.
+    /// Reports anything that prevents queueing.
     async fn calls(&self, link: &Arc<Link>) -> Result<Vec<Finding>> {
         if !self.connector.wants_queue() {
-            let meaning =
-                "who waits asks again, as often as its retry policy says; other libraries get their turns";
+            let meaning = "waiters poll according to their retry policy, so other libraries are not starved";
             return Ok(vec![Finding::new(
                 "waiting",
                 Severity::Note,
-                "no line: the URL says line=no",
+                "no queue: the URL has line=no",
                 meaning,
             )]);
         }
@@ -158,7 +158,7 @@ impl RedisStore {
             let second = self.connector.send(link, &unsubscribe, self.deadline(None)).await?;
             [("SUBSCRIBE on the channels leasehold:*", first), ("UNSUBSCRIBE", second)]
         } else {
-            let meaning = "nobody waits in line: who waits asks again, as often as its retry policy says";
+            let meaning = "there is no queue: waiters poll according to their retry policy";
             let found = "the server does not speak RESP3".to_owned();
             return Ok(vec![Finding::new("waiting", Severity::Note, found, meaning)]);
         };
@@ -166,15 +166,15 @@ impl RedisStore {
             Value::ServerError(_) => Some(Finding::new(
                 "rights",
                 Severity::Failure,
-                format!("the right is lacking: {right}"),
-                "nobody waits in line without it: who waits asks again, as often as its retry policy says",
+                format!("missing permission: {right}"),
+                "there is no queue without it: waiters poll according to their retry policy",
             )),
             _ => None,
         });
         Ok(refused.collect())
     }
 
-    /// Tries each right on keys that nobody uses, which end by themselves.
+    /// Tests each permission on temporary keys.
     pub(super) async fn rights(&self, link: &Arc<Link>, name: &Name, index: &[u8]) -> Result<Vec<Finding>> {
         let keys = self.keyspace.keys(name)?;
         let (lock, mut side) = (keys.lock(), Vec::new());
@@ -190,28 +190,28 @@ impl RedisStore {
             let Value::ServerError(error) = answer else { continue };
             let refusal = Refusal::of(error);
             if let Some((_, meaning)) = SPARABLE.iter().find(|(spared, _)| spared == right) {
-                let found = format!("the right is lacking: {right}");
+                let found = format!("missing permission: {right}");
                 findings.push(Finding::new("rights", Severity::Note, found, *meaning));
             } else if refusal.is_lacking_right() {
                 findings.push(Finding::new(
                     "rights",
                     Severity::Failure,
-                    format!("the right is lacking: {right}"),
-                    "a lock cannot be taken, kept or shown without it: grant what docs/stores/redis.md lists with ACL SETUSER",
+                    format!("missing permission: {right}"),
+                    "it is needed to acquire, renew or show locks: grant what docs/stores/redis.md lists with ACL SETUSER",
                 ));
             } else if refusal.is_unknown_command() {
                 findings.push(Finding::new(
                     "rights",
                     Severity::Failure,
                     format!("the server lacks the command: {right}"),
-                    "a lock cannot be taken, kept or shown without it: is it renamed or switched off?",
+                    "it is needed to acquire, renew or show locks: is it renamed or disabled?",
                 ));
             } else if !refusal.is_unknown_script() {
                 findings.push(Finding::new(
                     "rights",
                     Severity::Warning,
                     format!("{right}: {refusal}"),
-                    "whether the right is there could not be seen",
+                    "the permission could not be verified",
                 ));
             }
         }
@@ -221,17 +221,17 @@ impl RedisStore {
                 "rights",
                 Severity::Good,
                 rights,
-                "each was tried on keys that nobody uses",
+                "each was tested on temporary keys",
             ));
         }
         Ok(findings)
     }
 }
 
-/// Commands that some servers have: to wait for replicas and for their disks, and to compare and delete.
+/// Optional commands for replication and compare-and-delete.
 const EXTRAS: [&str; 4] = ["WAIT", "WAITAOF", "DELIFEQ", "DELEX"];
 
-/// Those of [`EXTRAS`] that the server knows, by its answer to COMMAND INFO.
+/// The [`EXTRAS`] that a `COMMAND INFO` reply lists.
 fn known(answer: &Value) -> Vec<&'static str> {
     let Value::Array(answers) = answer else { return Vec::new() };
     let there = EXTRAS
@@ -241,14 +241,14 @@ fn known(answer: &Value) -> Vec<&'static str> {
     there.map(|(command, _)| command).collect()
 }
 
-/// Rights that the scripts can do without, and what is lost.
+/// Permissions that the scripts can do without, and the consequence.
 const SPARABLE: [(&str, &str); 3] = [
-    ("ZRANK", "places in a queue are known up to 1,000"),
+    ("ZRANK", "queue positions are known up to 1,000"),
     ("ZCARD", "the length of a queue is known up to 10,000"),
-    ("PUBSUB NUMSUB", "a waiter that just died is passed over a little later"),
+    ("PUBSUB NUMSUB", "a waiter that just died is skipped slightly later"),
 ];
 
-/// What a lock's scripts do, each command by itself, leaving nothing behind.
+/// One probe for each command that the scripts use. Together they leave no keys behind.
 fn trials(lock: &[u8], side: &[u8], index: &[u8]) -> Vec<(&'static str, Cmd)> {
     let call = |words: &[&[u8]]| {
         let mut call = Cmd::new();
@@ -316,11 +316,11 @@ fn role(facts: &Facts) -> Finding {
         (Some(role), _) if role != "master" => check(
             Severity::Failure,
             format!("a replica ({role})"),
-            "a replica takes no writes, so no locks: connect to the master",
+            "a replica is read-only and cannot grant locks: connect to the master",
         ),
         _ => check(
             Severity::Note,
-            "the server would not tell (INFO)".into(),
+            "not reported by the server (INFO)".into(),
             "grant INFO to see whether a failover can lose a lock",
         ),
     }
@@ -346,7 +346,7 @@ pub(super) fn persistence(facts: &Facts) -> Finding {
         ),
         Persistence::Unknown => (
             Severity::Note,
-            "the server would not tell",
+            "not reported by the server",
             "grant INFO and CONFIG GET to see what survives a restart",
         ),
     };
@@ -384,15 +384,15 @@ pub(super) fn memory(facts: &Facts) -> Finding {
             let found = format!("{} of {} KiB ({percent} %)", used / 1024, most / 1024);
             let (severity, meaning) = match percent {
                 0..90 => (Severity::Good, "there is room for locks"),
-                90..100 => (Severity::Warning, "once it is full no lock can be taken: raise maxmemory"),
-                _ => (Severity::Failure, "no lock can be taken: raise maxmemory, or free some"),
+                90..100 => (Severity::Warning, "once it is full, locks cannot be acquired: raise maxmemory"),
+                _ => (Severity::Failure, "locks cannot be acquired: raise maxmemory, or free some"),
             };
             Finding::new("memory", severity, found, meaning)
         }
         _ => Finding::new(
             "memory",
             Severity::Note,
-            "the server would not tell",
+            "not reported by the server",
             "grant INFO to see whether it is nearly full",
         ),
     }

@@ -1,4 +1,4 @@
-//! The guard at a Redis key that a lock protects: it refuses writes with an older token.
+//! Fenced writes: protects a Redis key against writers with a stale token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use super::{RedisStore, keys, reply};
 use crate::store::fence::StaleToken;
 use crate::types::{Error, FencingToken, Result};
 
-/// The script that writes a key unless the token is older than the newest seen, for any client to run.
+/// A script, usable from any client, that writes a key unless the token is older than the newest seen.
 ///
-/// `KEYS[1]` is the data, `KEYS[2]` the key of the newest token (in the same slot of a cluster); `ARGV[1]` the token,
-/// `ARGV[2]` the value, `ARGV[3]` (may be left out) the data's TTL in milliseconds. It answers 1, or the newest token as
-/// text if the one that was offered is older; then nothing was written.
+/// `KEYS[1]` holds the data and `KEYS[2]` the newest token (in the same cluster slot). `ARGV[1]` is the
+/// token, `ARGV[2]` the value, and the optional `ARGV[3]` the data's TTL in milliseconds. Returns 1, or, if
+/// the token is stale, writes nothing and returns the newest token as a string.
 pub const FENCED_SET: &str = include_str!("fenced_set.lua");
 
 /// Writes keys with the fencing token of the lock that protects them; see [`RedisStore::fence`].
@@ -36,28 +36,28 @@ pub struct RedisFence {
 }
 
 impl RedisStore {
-    /// A guard for keys of this server. Use it where the protected data are themselves keys on it. [`Locks::store`](crate::Locks::store) gives the
-    /// store of connected locks.
+    /// Returns a fence for data stored on this server. Use [`Locks::store`](crate::Locks::store) to get the
+    /// store.
     pub fn fence(self: &Arc<Self>) -> RedisFence {
         RedisFence { store: self.clone() }
     }
 }
 
 impl RedisFence {
-    /// Writes `value` to `key` (the whole key: the store's prefix is not added), unless a newer token wrote it before.
-    /// The same token may write any number of times. One round trip.
+    /// Writes `value` to `key` in one round trip, unless it was written with a newer token. The store's
+    /// prefix is not added. A token may write any number of times.
     ///
     /// # Errors
-    /// The outer one as for any command of the store: after `Unknown` the write may have been done. The inner one says
+    /// The outer error is a store failure; after `Unknown` the write may have happened. The inner error means
     /// that the token is stale and nothing was written.
     pub async fn set(&self, key: &[u8], value: &[u8], token: FencingToken) -> Result<Result<(), StaleToken>> {
         self.write(key, value, token, None).await
     }
 
-    /// As [`set`](Self::set); the data end after `ttl`, the newest token stays.
+    /// Like [`set`](Self::set), but the data expires after `ttl`. The newest token is kept.
     ///
     /// # Errors
-    /// As [`set`](Self::set), and `Invalid` for a TTL under a millisecond.
+    /// Those of [`set`](Self::set), and `Invalid` for a TTL under a millisecond.
     pub async fn set_for(
         &self,
         key: &[u8],

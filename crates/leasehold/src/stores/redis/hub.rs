@@ -4,32 +4,30 @@ use std::sync::atomic::AtomicU64;
 
 use tokio::sync::Notify;
 
-/// What the connections of one store share: those to one server, or to all nodes of a cluster.
+/// State shared by all connections of a store, across all nodes of a cluster.
 #[derive(Debug, Default)]
 pub(super) struct Hub {
-    /// How many connections were made.
+    /// The number of connections opened so far.
     pub(super) generations: AtomicU64,
-    /// Rung when a connection broke, and when there is a new one in its place.
+    /// Signalled when a connection breaks or is replaced.
     disturbed: Notify,
-    /// The same, and when a node did not answer as it should: for who keeps the map of a cluster.
+    /// Signalled when the slot map may be stale: in the same cases, and after a node's errors.
     pub(super) stale: Notify,
-    /// Whether the servers are nodes of a cluster: a command then has the keys of one slot only.
     pub(super) is_cluster: bool,
 }
 
 impl Hub {
-    /// For the nodes of a cluster.
     pub(super) fn of_cluster() -> Self {
         Self { is_cluster: true, ..Self::default() }
     }
 
-    /// Has everything that is held confirmed at once.
+    /// Requests immediate revalidation of all held locks.
     pub(super) fn disturb(&self) {
         self.disturbed.notify_one();
         self.stale.notify_one();
     }
 
-    /// Resolves when a connection broke, or was replaced, or slots moved.
+    /// Resolves after a disconnect, a reconnect or a slot move.
     pub(super) async fn revalidation_needed(&self) {
         self.disturbed.notified().await;
     }

@@ -1,4 +1,4 @@
-//! Which keys a lock uses, and the hash slots that keep them together in a cluster.
+//! The keys of a lock, and the hash tags that keep them in one cluster slot.
 
 use std::borrow::Cow;
 use std::io::Write;
@@ -6,12 +6,12 @@ use std::sync::OnceLock;
 
 use crate::types::{ClaimId, Error, Escaped, Name, RESERVED_PREFIX, Result};
 
-/// `lh1:<32 hexadecimal digits>:`, the beginning of a lock's value that says whose it is.
+/// The length of `lh1:<32 hexadecimal digits>:`, which identifies the holder in a lock's value.
 pub(super) const OWNER_BYTES: usize = 37;
 /// Hash slots of a cluster.
 pub(super) const SLOTS: u16 = 16384;
 
-/// Where a store's locks are: everything before the name.
+/// Maps lock names to keys under a store's prefix.
 #[derive(Debug)]
 pub(super) struct Keyspace {
     prefix: Vec<u8>,
@@ -24,12 +24,12 @@ impl Keyspace {
         Self { prefix: prefix.into(), index: [b"leasehold:index:", prefix].concat(), is_cluster }
     }
 
-    /// The slot that a lock's commands may have keys of; the same for all where there is no cluster.
+    /// The lock's slot, or 0 outside a cluster.
     pub(super) fn slot_of(&self, keys: &Keys<'_>) -> u16 {
         if self.is_cluster { slot(&keys.lock()) } else { 0 }
     }
 
-    /// The index in a slot of a cluster: of the names held at the node whose first slot it is.
+    /// The index key of the cluster node whose first slot is `slot`.
     pub(super) fn index_in(&self, slot: u16) -> Vec<u8> {
         [b"leasehold:index:{", text_of_slot(slot).as_bytes(), b"}:", &*self.prefix].concat()
     }
@@ -38,7 +38,7 @@ impl Keyspace {
         &self.prefix
     }
 
-    /// The sorted set of names held for longer than a moment, where one holds them all: not in a cluster.
+    /// The key of the sorted set of renewed locks. `None` in a cluster, which has one per node.
     pub(super) fn index(&self) -> Option<&[u8]> {
         (!self.is_cluster).then_some(&*self.index)
     }
@@ -55,7 +55,7 @@ impl Keyspace {
             || self.prefix.len() < RESERVED_PREFIX.len() && keys.lock_starts_with(RESERVED_PREFIX);
         if !name.is_of_note() && is_reserved() {
             return Err(Error::invalid(format!(
-                "the prefix {} and the name together begin with leasehold:, which is kept for Leasehold's own keys",
+                "the prefix {} and the name together begin with leasehold:, which is reserved",
                 Escaped(&self.prefix)
             ))
             .for_name(name));
@@ -70,19 +70,18 @@ fn is_braced(bytes: &[u8]) -> bool {
     bytes.iter().any(|byte| matches!(byte, b'{' | b'}'))
 }
 
-/// What stands between the braces of a lock's side keys, so that they share the lock's slot.
+/// The hash tag that puts a lock's side keys in the lock's slot.
 #[derive(Debug)]
 enum Tag<'a> {
     /// The lock's whole key.
     Whole,
-    /// This text.
     Text(Cow<'a, [u8]>),
 }
 
 fn tag_of(lock: &[u8]) -> Tag<'static> {
     let tag = match effective_tag(lock) {
         Some(tag) => tag.to_vec(),
-        // The key's own braces would cut a side key's tag short: another text of the same slot stands in.
+        // The key's braces would truncate the tag, so substitute another tag with the same slot.
         None => text_of_slot(slot(lock)).into_bytes(),
     };
     Tag::Text(Cow::Owned(tag))
@@ -100,12 +99,12 @@ pub(super) fn slot(key: &[u8]) -> u16 {
     crc16(effective_tag(key).unwrap_or(key)) % SLOTS
 }
 
-/// CRC-16/XMODEM, as the cluster specification names it.
+/// CRC-16/XMODEM, as required by the cluster specification.
 fn crc16(bytes: &[u8]) -> u16 {
     bytes.iter().fold(0, |crc, byte| crc16_with(crc, *byte))
 }
 
-/// The checksum of what had the checksum `crc`, with one more byte.
+/// Extends a checksum by one byte.
 fn crc16_with(crc: u16, byte: u8) -> u16 {
     (0..8).fold(
         crc ^ (u16::from(byte) << 8),
@@ -115,13 +114,14 @@ fn crc16_with(crc: u16, byte: u8) -> u16 {
     )
 }
 
-/// The least number whose decimal digits fall in that slot.
+/// The smallest decimal number that hashes to the slot.
 pub(super) fn text_of_slot(slot_wanted: u16) -> String {
     static TEXTS: OnceLock<Vec<usize>> = OnceLock::new();
     let texts = TEXTS.get_or_init(|| {
         let mut texts = vec![None; usize::from(SLOTS)];
         let mut missing = texts.len();
-        // A checksum extends that of the number without its last digit. This runs within the deadline of a claim, so it must be fast.
+        // Each checksum extends that of the number without its last digit. This must be fast, because it runs
+        // within a claim's deadline.
         let mut checksums: Vec<u16> = Vec::new();
         while missing > 0 {
             let number = checksums.len();
@@ -139,7 +139,7 @@ pub(super) fn text_of_slot(slot_wanted: u16) -> String {
     texts[usize::from(slot_wanted)].to_string()
 }
 
-/// The keys of one lock, written where they are needed without a copy in between.
+/// The keys of one lock, written directly into commands to avoid copies.
 #[derive(Debug)]
 pub(super) struct Keys<'a> {
     prefix: &'a [u8],
@@ -157,12 +157,12 @@ impl Keys<'_> {
         [self.prefix, self.name].concat()
     }
 
-    /// Whether the lock's key has no brace, so that its side keys have the whole of it between theirs.
+    /// Whether the lock's key has no braces, so that the whole key is the hash tag.
     pub(super) fn is_plain(&self) -> bool {
         matches!(self.tag, Tag::Whole)
     }
 
-    /// More bytes than any key of the lock has.
+    /// An upper bound on the length of any of the lock's keys.
     pub(super) fn bound(&self) -> usize {
         2 * (self.prefix.len() + self.name.len()) + 56
     }
@@ -172,7 +172,7 @@ impl Keys<'_> {
         out.write_all(self.name)
     }
 
-    /// The last token.
+    /// Writes the key that stores the last token.
     pub(super) fn write_fence(&self, out: &mut impl Write) -> std::io::Result<()> {
         self.write_side(b"}:fence:", out)
     }
@@ -199,7 +199,7 @@ impl Keys<'_> {
     }
 }
 
-/// The beginning of the value of a lock that `id` holds.
+/// The start of the lock's value while `id` holds it.
 pub(super) fn owner(id: ClaimId) -> [u8; OWNER_BYTES] {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut text = *b"lh1:00000000000000000000000000000000:";
@@ -210,7 +210,7 @@ pub(super) fn owner(id: ClaimId) -> [u8; OWNER_BYTES] {
     text
 }
 
-/// Every key of a lock in text, for tests and for the guard at a resource.
+/// The key that stores the newest token used for a fenced write to `key`.
 pub(super) fn guard_key(key: &[u8]) -> Vec<u8> {
     let tag = if is_braced(key) { tag_of(key) } else { Tag::Whole };
     let mut out = Vec::with_capacity(2 * key.len() + 20);
@@ -220,7 +220,7 @@ pub(super) fn guard_key(key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The keys that a lock uses, for tests that put something else there.
+/// The keys of a lock, for tests that corrupt them.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct KeyNames {
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn the_checksum_is_the_one_of_the_cluster_specification() {
+    fn checksum_matches_the_cluster_specification() {
         assert_eq!(crc16(b"123456789"), 0x31c3);
         assert_eq!(slot(b"foo"), 12182);
         assert_eq!(slot(b"{user1000}.following"), slot(b"user1000"));
@@ -286,11 +286,11 @@ mod tests {
     }
 
     #[test]
-    fn every_slot_has_a_text_and_it_is_always_the_same() {
+    fn every_slot_has_a_stable_tag() {
         for number in 0..SLOTS {
             assert_eq!(slot(text_of_slot(number).as_bytes()), number);
         }
-        // Names of stored keys contain it.
+        // Stored keys contain the tag.
         for number in [0, 5_460, 12_182, 16_383] {
             let least =
                 (0..=u32::MAX).map(|number| number.to_string()).find(|text| slot(text.as_bytes()) == number);
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn prefix_and_name_together_stay_out_of_the_reserved_keys() {
+    fn prefix_and_name_cannot_form_a_reserved_key() {
         let refused =
             |prefix: &[u8], name: &str| Keyspace::new(prefix, false).keys(&Name::new(name).unwrap()).is_err();
         assert!(refused(b"lease", "hold:x"));
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_reads_as_the_claim() {
+    fn value_prefix_contains_the_claim_id() {
         let id = ClaimId::from_bytes(*b"\x00\x01\xfe\xff0123456789ab");
         assert_eq!(owner(id).to_vec(), format!("lh1:{id}:").into_bytes());
     }

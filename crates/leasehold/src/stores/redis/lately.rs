@@ -1,5 +1,4 @@
-//! What was given back lately. The next master may not have heard of it, and would keep the lock for nobody until its TTL
-//! ends: so it is looked for there, and given back once more.
+//! Remembers recently released claims, so that they can be released again after a failover.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -12,37 +11,36 @@ use super::reply::Occupant;
 use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Held, Name, Result};
 
-/// For how long, and for its TTL if that is longer: what another server takes for held ends a TTL after its last renewal there,
-/// but may be handed on in an old line first.
+/// A claim is remembered this long, or for its TTL if that is longer. A stale lock expires one TTL after its
+/// last renewal, but a stale queue may first hand the lock to the claim.
 const KEPT_LEAST: Duration = Duration::from_secs(60);
-/// And how many at most.
 const MOST: usize = 16_384;
-/// Locks that are looked at in one write.
+/// Locks read per pipeline.
 const LOOKS: usize = 100;
-/// How long a new master is asked, and after how long again if it does not answer.
+/// How long to keep retrying on a new master.
 const ASKED: Duration = Duration::from_secs(10);
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// The claims that were released last. One that is presented again is over no more: stores that are made of others do so.
+/// The most recently released claims. Resubmitting a claim, as quorum and ring stores do, removes it.
 #[derive(Debug, Default)]
 pub(super) struct Lately(Mutex<Ended>);
 
 #[derive(Debug, Default)]
 struct Ended {
     claims: HashMap<ClaimId, Left>,
-    /// In the order in which they were noted.
+    /// By sequence number, oldest first.
     order: BTreeMap<u64, ClaimId>,
-    /// The last number given.
+    /// The last sequence number used.
     last: u64,
 }
 
 #[derive(Debug)]
 struct Left {
     name: Name,
-    /// Its place in the order.
+    /// The key in `order`.
     number: u64,
     until: Instant,
-    /// Whether its release has ended, and was not only begun.
+    /// Whether the release has finished.
     is_over: bool,
 }
 
@@ -59,8 +57,8 @@ impl Lately {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that a claim is about to be released. It is not over before [`end`](Self::end): somebody else who gave it back
-    /// meanwhile would cost its own release the answer.
+    /// Records the start of a release. The claim does not count as released until [`end`](Self::end);
+    /// otherwise a concurrent clean-up could make this release report `NotHeld`.
     pub(super) fn begin(&self, held: &Held) {
         let now = clock::now();
         let mut ended = self.ended();
@@ -72,7 +70,7 @@ impl Lately {
         let number = ended.last;
         ended.order.insert(number, held.id);
         ended.claims.insert(held.id, Left { name: held.name.clone(), number, until, is_over });
-        // The eldest goes first: the newest is being released just now.
+        // Evict the oldest first; the newest is still being released.
         while let Some(eldest) = ended.order.first_key_value().map(|(_, id)| *id)
             && (ended.claims[&eldest].until < now || ended.order.len() > MOST)
         {
@@ -80,20 +78,20 @@ impl Lately {
         }
     }
 
-    /// Notes that a claim is over, whatever a server said to its release: that server may have been the master no more. False if it
-    /// was presented again since the release began.
+    /// Marks a claim as released whatever the reply, which may have come from a former master. Returns false
+    /// if the claim was resubmitted since the release began.
     pub(super) fn end(&self, id: ClaimId) -> bool {
         let mut ended = self.ended();
         let left = ended.claims.get_mut(&id);
         left.map(|left| left.is_over = true).is_some()
     }
 
-    /// Notes that a claim is about to be presented: from now on it may hold the lock, whatever became of it before.
+    /// Forgets a claim that is about to be submitted, and so may legitimately hold the lock again.
     pub(super) fn revive(&self, id: ClaimId) {
         self.ended().remove(id);
     }
 
-    /// Calls `then` if a claim is one of ours that is over; it is not presented again meanwhile.
+    /// Calls `then` if the claim was released. It cannot be resubmitted during the call.
     fn if_over(&self, id: ClaimId, then: impl FnOnce()) {
         let ended = self.ended();
         if ended.claims.get(&id).is_some_and(|left| left.is_over && left.until >= clock::now()) {
@@ -101,7 +99,7 @@ impl Lately {
         }
     }
 
-    /// The locks that those were about which are over.
+    /// The lock names of all released claims.
     fn names(&self) -> Vec<Name> {
         let ended = self.ended();
         let now = clock::now();
@@ -111,7 +109,7 @@ impl Lately {
     }
 }
 
-/// Has what `store` released lately looked for on each new master, from now on.
+/// Starts the task that checks each new master for recently released claims.
 pub(super) fn attend(store: &Arc<RedisStore>) {
     let mut masters = store.connector.masters();
     masters.mark_unchanged();
@@ -124,12 +122,12 @@ pub(super) fn attend(store: &Arc<RedisStore>) {
     });
 }
 
-/// Gives back what the master takes for held by a claim that is over.
+/// Releases every lock that the master still attributes to a released claim.
 async fn look_over(store: Arc<RedisStore>) {
     let until = clock::now().plus(ASKED);
     for names in store.lately.names().chunks(LOOKS) {
         while let Err(error) = store.give_back_left_over(names).await {
-            tracing::debug!(%error, "what was released lately was not looked for on the new master");
+            tracing::debug!(%error, "could not check the new master for recently released locks");
             if !error.is_transient() || clock::now() >= until {
                 break;
             }
@@ -156,7 +154,7 @@ impl RedisStore {
         Ok(())
     }
 
-    /// Gives a lock back that was seen to be held by this claim, if that is one of ours that is over.
+    /// Schedules a release if `id`, seen holding the lock, was already released by this store.
     pub(super) fn give_back_if_over(&self, name: &Name, id: ClaimId) {
         self.lately.if_over(id, || self.waiting.orphaned(name, id));
     }
@@ -174,33 +172,33 @@ mod tests {
     fn is_over(lately: &Lately, id: ClaimId) -> bool {
         let mut is_over = false;
         lately.if_over(id, || is_over = true);
-        assert_eq!(lately.names().len(), usize::from(is_over), "what is over is looked for");
+        assert_eq!(lately.names().len(), usize::from(is_over), "exactly the released claims are checked");
         is_over
     }
 
     #[test]
-    fn what_is_presented_again_is_over_no_more_whenever_the_answer_to_its_release_comes() {
+    fn resubmitted_claim_no_longer_counts_as_released() {
         let (lately, held) = (Lately::default(), held(Duration::from_secs(1)));
         lately.begin(&held);
-        assert!(!is_over(&lately, held.id), "its own release is to tell what it found");
+        assert!(!is_over(&lately, held.id), "the release is still in flight");
         assert!(lately.end(held.id) && is_over(&lately, held.id));
         lately.revive(held.id);
         assert!(!is_over(&lately, held.id));
-        // The release is under way still when the claim is presented again.
+        // Resubmitted while the release is in flight.
         lately.begin(&held);
         lately.revive(held.id);
         assert!(!lately.end(held.id) && !is_over(&lately, held.id));
-        // And the other way round: what was presented before its release began is over after it.
+        // Resubmitted before the release begins.
         lately.revive(held.id);
         lately.begin(&held);
         assert!(lately.end(held.id) && is_over(&lately, held.id));
-        // A second release of what is over already changes nothing while it goes on.
+        // A repeated release leaves the claim released while it is in flight.
         lately.begin(&held);
         assert!(is_over(&lately, held.id));
     }
 
     #[test]
-    fn what_is_released_again_is_kept_for_the_longer_time_and_no_more_than_so_many_are() {
+    fn entries_keep_the_later_expiry_and_the_oldest_is_evicted() {
         let lately = Lately::default();
         let hour = held(Duration::from_secs(3600));
         lately.begin(&hour);
@@ -212,7 +210,7 @@ mod tests {
         lately.revive(hour.id);
         lately.begin(&short);
         let ended = lately.ended();
-        assert!(ended.claims[&hour.id].until < until, "it began anew");
+        assert!(ended.claims[&hour.id].until < until, "the expiry was reset");
         assert_eq!((ended.claims.len(), ended.order.len()), (1, 1));
         drop(ended);
         let [eldest, newest] = [Duration::from_secs(3600), Duration::ZERO].map(held);
@@ -224,10 +222,7 @@ mod tests {
         let ended = lately.ended();
         assert_eq!((ended.claims.len(), ended.order.len()), (MOST, MOST));
         drop(ended);
-        assert!(
-            lately.end(newest.id),
-            "what is being released now is not thrown away, however soon it would go"
-        );
-        assert!(!lately.end(eldest.id), "the eldest is");
+        assert!(lately.end(newest.id), "the newest entry is kept despite its short TTL");
+        assert!(!lately.end(eldest.id), "the oldest entry is evicted");
     }
 }

@@ -1,4 +1,4 @@
-//! Who holds what.
+//! Lists and inspects locks and their waiters.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -14,21 +14,21 @@ use super::{RedisStore, wrote};
 use crate::clock::Instant;
 use crate::types::{ClaimId, Holder, LockView, NOTES, Name, Page, Query, Record, Result, Ticket, Waiter};
 
-/// The most locks of one page. Each page asks for the whole index, so that few large ones cost the server less than many.
+/// Locks per page. Each page reads the whole index, so large pages are cheaper.
 pub(super) const PAGE: usize = 2_500;
-/// Locks looked at by one command, so that no command holds the server up for more than a few milliseconds.
+/// Locks per command, so that it blocks the server for a few milliseconds at most.
 pub(super) const BATCH: usize = 625;
-/// For how long it is remembered where an owner waits, unless it says so again.
+/// How long an owner's announced waits are kept.
 const ANNOUNCED: Duration = Duration::from_secs(30);
-/// The most waiters listed of one lock; all are counted.
+/// Waiters listed per lock. All are counted.
 pub(super) const MOST_WAITERS: usize = 1_000;
 
 /// Which waiters of a lock are listed.
 #[derive(Debug, Default)]
 pub(super) struct Listed {
-    /// So many from the first on.
+    /// This many from the front of the queue.
     first: usize,
-    /// And these, wherever they are in the queue.
+    /// These claims, at any position.
     claims: HashMap<Name, ClaimId>,
 }
 
@@ -41,8 +41,8 @@ impl Listed {
         Self { first: MOST_WAITERS, claims: HashMap::new() }
     }
 
-    /// Those of an owner, by what was [announced](RedisStore::announced). Release 1 announces no claims: its waiters are
-    /// found among the first.
+    /// The waiters that an owner [announced](RedisStore::announced). Release 1 announces no claim ids, so its
+    /// waiters are searched for at the front.
     pub(super) fn of_owner(announced: &[(Name, Option<ClaimId>)]) -> Self {
         let is_known = announced.iter().all(|(_, claim)| claim.is_some());
         let claims = announced.iter().filter_map(|(name, claim)| Some((name.clone(), (*claim)?)));
@@ -85,7 +85,7 @@ impl RedisStore {
         }
     }
 
-    /// Up to one name more than `limit`, in order.
+    /// Up to `limit + 1` matching names.
     pub(super) async fn indexed(
         &self,
         link: &Arc<Link>,
@@ -139,7 +139,7 @@ impl RedisStore {
         }
     }
 
-    /// Makes known that `owner` waits for a lock: an owner's waits may lie in many lines, and nothing else leads there.
+    /// Records that `owner` waits for a lock, since queues cannot be searched by owner.
     pub(super) async fn announce_wait(&self, ticket: &Ticket, owner: &str, asking: bool) -> Result<()> {
         let deadline = self.deadline(None);
         let link = self.connector.link(deadline).await?;
@@ -153,7 +153,7 @@ impl RedisStore {
         Ok(())
     }
 
-    /// Where an owner waits, by which claim.
+    /// The locks that an owner has announced it waits for, with its claims.
     pub(super) async fn announced(
         &self,
         link: &Arc<Link>,
@@ -198,7 +198,7 @@ impl RedisStore {
         self.views(link, &batches, listed, false, deadline).await
     }
 
-    /// One view for each name, by one command for each batch, all in one round trip.
+    /// Inspects locks in one round trip, with one command per batch.
     pub(super) async fn views(
         &self,
         link: &Arc<Link>,
@@ -232,7 +232,7 @@ impl RedisStore {
     }
 }
 
-/// Whether the owner waits there: what was announced may be over.
+/// Whether the owner is still queued; announcements can be stale.
 pub(super) fn waits_for(view: &LockView, owner: &str) -> bool {
     let of =
         |waiter: &Waiter| waiter.record.as_ref().is_some_and(|record| record.owner.as_deref() == Some(owner));
@@ -265,7 +265,7 @@ fn read_views(names: &[Name], answer: &Value) -> Option<Vec<LockView>> {
     names.iter().zip(rest.chunks_exact(5)).map(|(name, parts)| read_view(name, parts, *now)).collect()
 }
 
-/// An entry of the line: `1 <claim> <process> <ttl ms> <tokens> <since us> <record>`.
+/// Parses a queue entry: `1 <claim> <process> <ttl ms> <tokens> <since us> <record>`.
 pub(super) fn read_waiter(entry: &Value) -> Option<Waiter> {
     let Value::BulkString(entry) = entry else { return None };
     let mut parts = entry.splitn(7, |byte| *byte == b' ');
@@ -291,7 +291,7 @@ fn read_view(name: &Name, parts: &[Value], now: i64) -> Option<LockView> {
     view.holder = match value {
         Value::Nil => None,
         Value::BulkString(value) => Some(Occupant::read(value).into_holder(*left)),
-        // Another type: the script answers with its name in a list.
+        // For a key of another type, the script returns the type's name in a list.
         Value::Array(kind) => {
             let kind = kind.first().and_then(reply::text).unwrap_or_default();
             let mut holder = Holder { remaining: reply::remaining(*left), ..Holder::default() };

@@ -1,4 +1,4 @@
-//! What one server promises, by looking at it.
+//! Derives a server's guarantees from its `INFO` and configuration.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,22 +12,22 @@ use super::{LEAST_TTL, MOST_TTL, reply};
 use crate::clock;
 use crate::types::{Fencing, Guarantees, Persistence, Result};
 
-/// Settings that say how much a server can be trusted to keep.
+/// The settings that affect durability.
 const SETTINGS: [&str; 5] = ["maxmemory-policy", "maxmemory", "appendonly", "appendfsync", "save"];
 
-/// What a server says about itself; what it would not say is absent.
+/// What a server reports about itself. Values that it withholds are absent.
 #[derive(Debug, Default)]
 pub(super) struct Facts {
     info: HashMap<String, String>,
     settings: HashMap<String, String>,
-    /// Whether this user lacks the right to send messages.
+    /// Whether the user lacks permission for `PUBLISH`.
     lacks_publish: bool,
-    /// How the server refused to tell its settings.
+    /// The error reply to `CONFIG GET`, if any.
     pub(super) settings_refused: Option<String>,
 }
 
 impl Facts {
-    /// Asks in one round trip.
+    /// Takes one round trip.
     pub(super) async fn ask(connector: &Arc<Connector>) -> Result<Self> {
         let deadline = clock::now().plus(connector.timeout());
         let link = connector.link(deadline).await?;
@@ -98,7 +98,7 @@ impl Facts {
         match (log, self.setting("appendfsync"), self.setting("save")) {
             (Some("1" | "yes"), Some("always"), _) => Persistence::Durable,
             (Some("1" | "yes"), Some("everysec"), _) => Persistence::Log,
-            // Left to the operating system, which may take half a minute; or unknown, when the worse is assumed.
+            // Flushing is left to the OS, which can take 30 s; or the policy is unknown, so assume the worst.
             (Some("1" | "yes"), _, _) => Persistence::Snapshot,
             (Some(_), _, Some("")) => Persistence::None,
             (Some(_), _, Some(_)) => Persistence::Snapshot,
@@ -106,7 +106,7 @@ impl Facts {
         }
     }
 
-    /// Whether keys with a TTL are evicted when memory is full. What is not known counts as yes.
+    /// Whether keys with a TTL are evicted when memory is full. Unknown counts as yes.
     pub(super) fn may_evict(&self) -> bool {
         let limited = self.number("maxmemory").or_else(|| self.setting("maxmemory")?.parse().ok()) != Some(0);
         let policy = self.info("maxmemory_policy").or(self.setting("maxmemory-policy"));
@@ -122,13 +122,13 @@ impl Facts {
     }
 }
 
-/// What the server promises.
+/// Determines the server's guarantees, and disables queueing if the user may not publish.
 pub(super) async fn guarantees(connector: &Arc<Connector>) -> Result<Guarantees> {
     let facts = Facts::ask(connector).await?;
     let mut guarantees = Guarantees::strict(facts.server());
     guarantees.fencing = Fencing::TimeFloor;
     guarantees.persistence = facts.persistence();
-    // Redis frees a key at the first look after its time; a look at its own clock is a millisecond coarse.
+    // Redis expires a key on the first access after its deadline, with millisecond resolution.
     guarantees.slack = Duration::from_millis(50);
     guarantees.least_ttl = LEAST_TTL;
     guarantees.most_ttl = MOST_TTL;
@@ -137,10 +137,9 @@ pub(super) async fn guarantees(connector: &Arc<Connector>) -> Result<Guarantees>
     guarantees.lost_at_failover =
         connector.sentinels().is_some() || facts.is_replica() || facts.replicas() != Some(0);
     if facts.lacks_publish {
-        tracing::warn!(store = %connector.location, "no right to PUBLISH: waiters ask again instead of queueing");
+        tracing::warn!(store = %connector.location, "no permission to PUBLISH: waiters poll instead of queueing");
         connector.may_not_publish();
     }
-    // Only a trial tells whether this user may be called on this server.
     let deadline = clock::now().plus(connector.timeout());
     guarantees.fifo = connector.can_call(&connector.link(deadline).await?, deadline).await?;
     Ok(guarantees)
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_not_promised() {
+    fn unknown_settings_give_the_weakest_guarantees() {
         let nothing = facts(&[], &[]);
         assert_eq!(nothing.persistence(), Persistence::Unknown);
         assert!(nothing.may_evict());

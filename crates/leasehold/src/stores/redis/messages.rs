@@ -1,5 +1,4 @@
-//! Properties of what is read from the server: values, messages and entries of the queue give what was put into them, and whatever else
-//! stands there is somebody else's or nothing, never an error of ours.
+//! Property tests: valid data round-trips, and corrupt data is treated as foreign or ignored.
 
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ fn token(random: &mut Rng) -> FencingToken {
     FencingToken::new(random.u64(1..=FencingToken::MAX))
 }
 
-/// Text as people write it, with what separates the parts of our messages.
+/// Random text that includes the formats' separators.
 fn text(random: &mut Rng) -> String {
     (0..random.usize(1..20))
         .map(|_| random.choice([' ', ':', '"', '\\', '\n', '!', '~', 'a', '1', 'ü']).unwrap())
@@ -44,7 +43,7 @@ fn spoilt(random: &mut Rng, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn what_stands_at_a_lock_is_read_as_it_was_written() {
+fn lock_value_round_trips() {
     let random = &mut Rng::with_seed(11);
     for _ in 0..ROUNDS {
         let (id, token) = (id(random), token(random));
@@ -59,7 +58,7 @@ fn what_stands_at_a_lock_is_read_as_it_was_written() {
 }
 
 #[test]
-fn a_message_to_a_waiter_is_read_as_it_was_written() {
+fn grant_message_round_trips() {
     let random = &mut Rng::with_seed(12);
     for _ in 0..ROUNDS {
         let (prefix, name) = (text(random), text(random));
@@ -80,7 +79,7 @@ fn a_message_to_a_waiter_is_read_as_it_was_written() {
 }
 
 #[test]
-fn a_waiter_in_the_queue_is_read_as_it_was_written() {
+fn queue_entry_round_trips() {
     let random = &mut Rng::with_seed(13);
     for _ in 0..ROUNDS {
         let (id, since) = (id(random), random.u64(..));
@@ -93,7 +92,7 @@ fn a_waiter_in_the_queue_is_read_as_it_was_written() {
 }
 
 #[test]
-fn a_refusal_is_shown_on_one_line_whatever_the_server_said() {
+fn rejection_is_displayed_without_control_characters() {
     let random = &mut Rng::with_seed(14);
     for _ in 0..ROUNDS {
         let code = random.choice(["ERR", "MOVED", "ASK", "NOPERM", "QUEUEFULL", "OOM", ""]).unwrap();

@@ -1,7 +1,7 @@
-//! The store over one Redis or Valkey server.
+//! Stores for Redis and Valkey: a single server, a master found through Sentinel, or a cluster.
 //!
-//! A lock is a plain string key, written with `SET .. NX PX` and removed by compare-and-delete, as many libraries do
-//! it: they and Leasehold exclude each other on one name. `docs/stores/redis.md` tells the rest.
+//! A lock is a plain string key, written with `SET .. NX PX` and removed by compare-and-delete. Many
+//! libraries do the same, so they and Leasehold exclude each other. See `docs/stores/redis.md`.
 
 mod cluster;
 mod combine;
@@ -56,13 +56,12 @@ use reply::{Occupant, Refusal};
 use script::By;
 use waiting::{Attempt, Seen, Waiting};
 
-/// The least TTL.
 const LEAST_TTL: Duration = Duration::from_millis(10);
-/// The largest TTL.
 const MOST_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
 /// Locks in one renewal command.
 const BATCH: usize = 100;
-/// Set in the session of a grant that came from the queue: its release looks there, whatever the lock's value says.
+/// Set in the session of a grant that came from the queue. Its release checks the queue even if the lock's
+/// value has no queue mark.
 const HANDED_OVER: u64 = 1 << 63;
 
 /// Locks on one Redis or Valkey server.
@@ -87,15 +86,15 @@ pub struct RedisStore {
 }
 
 impl RedisStore {
-    /// Connects, and looks at the server to see what it can promise. The connection lives on `runtime`, which must have
-    /// I/O enabled; the store's own methods work under any executor.
+    /// Connects and determines the server's guarantees. The connection runs on `runtime`, which must have I/O
+    /// enabled; the store's methods work under any executor.
     ///
     /// # Errors
-    /// `Unavailable` if the server cannot be reached, `Rejected` if it refuses the login, `Invalid` if a file that the
-    /// URL names cannot be read.
+    /// `Unavailable` if the server is unreachable, `Rejected` if the login fails, `Invalid` if a file named
+    /// in the URL cannot be read.
     ///
     /// # Round trips
-    /// The dial and four.
+    /// Four, after connecting.
     pub async fn connect(config: RedisConfig, runtime: Handle) -> Result<Arc<Self>> {
         let mut store = Self::new(config, runtime, Arc::default());
         store.guarantees = look::guarantees(&store.connector).await?;
@@ -108,7 +107,7 @@ impl RedisStore {
         Ok(store)
     }
 
-    /// A store that has not looked at its server yet.
+    /// Creates a store without connecting. Its guarantees are a placeholder.
     fn new(config: RedisConfig, runtime: Handle, hub: Arc<Hub>) -> Self {
         let keyspace = Keyspace::new(&config.prefix, hub.is_cluster);
         let username = config.user();
@@ -125,7 +124,7 @@ impl RedisStore {
         }
     }
 
-    /// How many things it remembers of claims that wait or waited: a test's look for leaks.
+    /// The number of entries kept for current and past waiters, for leak tests.
     #[doc(hidden)]
     pub fn remembered(&self) -> usize {
         self.waiting.remembered()
@@ -133,7 +132,7 @@ impl RedisStore {
 
     fn deadline(&self, ttl: Option<Duration>) -> Instant {
         let timeout = self.connector.timeout();
-        // A command must not outlast the lease that it is about.
+        // A command must not outlast its lease.
         clock::now().plus(ttl.map_or(timeout, |ttl| timeout.min(ttl / 3)))
     }
 
@@ -161,11 +160,11 @@ impl RedisStore {
         {
             return Err(Error::new(
                 ErrorKind::Unavailable,
-                "a failover is under way: this server takes no writes",
+                "a failover is in progress: this server rejects writes",
             )
             .on_store(&self.connector.location)
             .caused_by(Refusal::of(error))
-            .advise("the sentinels are asked again where the master is"));
+            .advise("the sentinels will be asked for the new master"));
         }
         reply::accepted(value, self.username.as_deref())
             .map_err(|error| error.on_store(&self.connector.location))
@@ -177,7 +176,7 @@ impl RedisStore {
         let keys = self.keyspace.keys(&claim.name)?;
         if self.connector.sentinels().is_some() {
             self.lately.revive(claim.id);
-            // What was found of it before that is given back just now.
+            // An earlier grant to this claim is being released.
             if self.waiting.is_passed_on(claim.id) {
                 return Err(passing_on());
             }
@@ -187,7 +186,8 @@ impl RedisStore {
         if !claim.queue {
             return self.present(&keys, claim, ttl, (&link, how), deadline, None).await;
         }
-        // Nobody joins the line who cannot be called; until somebody waits on a connection, it asks for no calls.
+        // Subscribe before queueing, or the hand-off message is lost. To avoid subscribing for a free lock,
+        // the first attempt on a connection does not queue.
         let busy = if link.is_subscribed() || how.again || self.waiting.knows(claim.id) {
             None
         } else {
@@ -196,11 +196,11 @@ impl RedisStore {
                 answer => return Ok(answer),
             }
         };
-        // Boxed, for what is rare must not make the common case carry its room.
+        // Boxed to keep the common future small.
         Box::pin(self.join(&keys, claim, ttl, (&link, how), deadline, busy)).await
     }
 
-    /// Presents a claim so that it waits in line; `busy` is what was seen a moment before, if it was presented already.
+    /// Submits a claim that queues if the lock is busy. `busy` is the result of a preceding attempt, if any.
     async fn join(
         &self,
         keys: &Keys<'_>,
@@ -211,21 +211,21 @@ impl RedisStore {
         busy: Option<Acquired>,
     ) -> Result<Acquired> {
         let attempt = self.waiting.present(claim, how.again).ok_or_else(passing_on)?;
-        // Only now, with the claim noted: the calls are not given up while anybody is.
+        // Register first: the subscription is not dropped while a claim is registered.
         let answer = match (self.connector.subscribe(link, deadline).await, busy) {
             (Ok(true), busy) => {
                 let answer = self.present(keys, claim, ttl, (link, how), deadline, Some(&attempt)).await;
                 match answer {
-                    // That somebody else has it is known; whether the claim stands in line it will learn by asking again.
+                    // The lock is known to be busy; resubmitting will show whether the claim is queued.
                     Err(error) if busy.is_some() && error.is_transient() => {
                         Ok(Acquired::Queued(self.waiting.unsure(claim)))
                     }
                     answer => answer,
                 }
             }
-            // The slot that it would be called in is elsewhere: the map is wrong, and who keeps that must hear of it.
+            // The channel's slot has moved, and the router must update its map.
             (Err(error), _) if reply::is_moved(&error) => Err(error),
-            // Busy is what it is, whatever became of the calls.
+            // The lock is busy, whatever happened to the subscription.
             (_, Some(answer)) => Ok(answer),
             (Ok(false), None) => self.present(keys, claim, ttl, (link, how), deadline, None).await,
             (Err(error), None) => Err(error),
@@ -233,14 +233,14 @@ impl RedisStore {
         match &answer {
             Ok(Acquired::Queued(_)) => {}
             Ok(Acquired::Granted(_)) => self.waiting.granted(claim.id),
-            // It may stand in line all the same, unless it was refused in its first try.
+            // The claim may be queued anyway, unless its first attempt definitely failed.
             Err(error) if error.is_transient() && (attempt.again || error.kind() == ErrorKind::Unknown) => {}
             _ => self.waiting.forget(claim.id),
         }
         answer
     }
 
-    /// One presentation of a claim; with an attempt, it waits in line if the lock is busy.
+    /// Sends a claim once. With an `attempt`, it queues if the lock is busy.
     async fn present(
         &self,
         keys: &Keys<'_>,
@@ -298,30 +298,30 @@ impl RedisStore {
         if is_followed {
             let is_over = self.lately.end(held.id);
             if is_over && answer.is_ok() && before.is_some() && before != self.connector.generation() {
-                // Answered by a master that is one no more, perhaps after the next was told what had been released.
+                // A former master replied, possibly after the new one was checked for recent releases.
                 let _ = Box::pin(self.give_back(held, true, asking)).await;
             }
         }
         if held.waiting {
-            // Only now: a grant that came meanwhile was passed on by this very release.
+            // Not earlier: this release also passed on any grant that arrived in the meantime.
             self.waiting.forget(held.id);
         }
         answer
     }
 
-    /// Releases a claim; `may_forbid`: for good, if a request of it may still be under way.
+    /// Sends one release. `may_tombstone` blocks the claim if one of its requests may still be in flight.
     async fn give_back(&self, held: &Held, may_forbid: bool, asking: bool) -> Result<Released> {
         let keys = self.keyspace.keys(&held.name)?;
         let deadline = self.deadline(None);
         let link = self.connector.link(deadline).await?;
-        // A request that was answered cannot arrive late, whatever connection it went by.
+        // A request that got a reply cannot arrive late, on any connection.
         let forbid = may_forbid && held.suspect;
         let job = wrote(release_job(&keys, self.keyspace.slot_of(&keys), held, forbid))?;
         let patience = Patience { deadline, is_short: false, asking };
         match self.accepted(self.connector.submit(&link, job, patience).await?)? {
             Value::Int(1) => Ok(Released::Released),
             Value::Int(3) => {
-                // Before the answer: the caller may be a process that ends now.
+                // Finish before returning, because the process may be about to exit.
                 Box::pin(self.finish_hand_over(&held.name)).await;
                 Ok(Released::Released)
             }
@@ -331,10 +331,10 @@ impl RedisStore {
         }
     }
 
-    /// The answers of items that are all in range, in their order.
+    /// Renews validated locks with one command per batch. Results are in input order.
     async fn renew_all(&self, batches: &[&[Renewable<'_>]], asking: bool) -> Result<Vec<Result<Renewal>>> {
         let items = || batches.iter().copied().flatten();
-        // One that comes to the end of its longest hold asks for little, and must not cost the others their answer.
+        // A lock near its maximum hold time asks for a short TTL, which must not time out the others.
         let longest = items().filter(|item| item.ttl > 0).map(|item| Duration::from_millis(item.ttl)).max();
         let deadline = self.deadline(longest);
         let link = self.connector.link(deadline).await?;
@@ -358,7 +358,7 @@ impl RedisStore {
                 _ => false,
             };
             if batch.len() > 1 && lacks_right(&answer) {
-                // Refused as a whole for one key that this user may not touch: it must not cost the others their lease.
+                // One forbidden key fails the whole command; it must not cost the other locks their leases.
                 let singly = calls(&mut batch.chunks(1), By::Digest)?;
                 let answers = send(singly).await?;
                 renewals.extend(answers.into_iter().flat_map(|answer| self.renewals(1, answer)));
@@ -382,7 +382,7 @@ impl RedisStore {
     fn renewal(&self, answer: Value) -> Result<Renewal> {
         match self.accepted(answer)? {
             Value::Int(-2) => Ok(Renewal::Lost),
-            // Somebody took the key's expiry away; the lease that we rely on stays bounded.
+            // The key's expiry was removed externally; the lease stays bounded.
             Value::Int(-1) => Ok(Renewal::Renewed(MOST_TTL)),
             Value::Int(left) => Ok(Renewal::Renewed(reply::remaining(left).unwrap_or_default())),
             other => Err(reply::unexpected(&other)),
@@ -390,16 +390,16 @@ impl RedisStore {
     }
 }
 
-/// How a claim is presented at a node of a cluster; as usual at one server.
+/// How a claim reached a cluster node. A single server uses the default.
 #[derive(Clone, Copy, Debug, Default)]
 struct How {
-    /// Whether the slot is only on its way there.
+    /// The slot is migrating to this node, so the command needs `ASKING`.
     asking: bool,
-    /// Whether the claim was presented at another node, so that it may stand in line already.
+    /// The claim was submitted before, possibly to another node, and may already be queued.
     again: bool,
 }
 
-/// What one item of a renewal needs.
+/// A validated renewal.
 #[derive(Debug)]
 struct Renewable<'a> {
     held: &'a Held,
@@ -420,7 +420,7 @@ fn checked_record(claim: &Claim) -> Result<()> {
         return Ok(());
     }
     Err(Error::invalid(format!(
-        "the record of the claim has {} bytes, at most {MAX_RECORD_BYTES} are allowed",
+        "the claim's record has {} bytes, at most {MAX_RECORD_BYTES} are allowed",
         claim.record.len()
     )))
 }
@@ -428,7 +428,7 @@ fn checked_record(claim: &Claim) -> Result<()> {
 fn newer_protocol(shown: &str) -> Error {
     Error::new(
         ErrorKind::Rejected,
-        format!("the lock is held by a version of Leasehold whose protocol is unknown ({shown})"),
+        format!("the lock is held by a version of Leasehold with an unknown protocol ({shown})"),
     )
     .advise("use the same version everywhere")
 }
@@ -439,7 +439,7 @@ fn wrote<T>(result: std::io::Result<T>) -> Result<T> {
 }
 
 fn passing_on() -> Error {
-    Error::new(ErrorKind::Unavailable, "the lock came when nobody waited for it, and is being passed on")
+    Error::new(ErrorKind::Unavailable, "an abandoned grant of this claim is still being released")
 }
 
 fn acquire_job(
@@ -495,7 +495,7 @@ fn release_job(keys: &Keys<'_>, slot: u16, held: &Held, forbid: bool) -> std::io
 
 fn renew_call(keyspace: &Keyspace, batch: &[Renewable<'_>], by: By) -> Result<Cmd> {
     let bytes = batch.iter().map(|item| item.keys.bound() + 64).sum();
-    // In a cluster the index is in a slot of its own, and written by a command of its own.
+    // In a cluster the index is in another slot, so a separate command writes it.
     let index = keyspace.index();
     let mut call =
         script::RENEW.call(by, batch.len() + usize::from(index.is_some()), 1 + 2 * batch.len(), bytes);
@@ -557,7 +557,7 @@ impl Store for RedisStore {
             self.renew_all(&batches, false).await.unwrap_or_else(|error| vec![Err(error); items.len()])
         }
         .into_iter();
-        let missing = || Err(Error::new(ErrorKind::Unknown, "no answer for this lock"));
+        let missing = || Err(Error::new(ErrorKind::Unknown, "no reply for this lock"));
         let answers =
             answers.into_iter().map(|answer| answer.or_else(|| renewed.next()).unwrap_or_else(missing));
         let location = &self.connector.location;
@@ -616,8 +616,8 @@ mod tests {
     }
 
     #[test]
-    fn what_each_claim_allocates_is_small() {
-        // Beyond a kilobyte the usual allocator has no quick way: it took a seventh of the callers' time.
+    fn hot_path_futures_stay_small() {
+        // The default allocator has no fast path above 1 KiB, which costs callers a seventh of their time.
         assert!(size(|store, claim, _| store.acquire_once(claim, How::default())) <= 1024);
         assert!(size(|store, _, held| store.release_once(held, false)) <= 1024);
     }

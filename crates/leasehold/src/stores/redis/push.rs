@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::reply::read_token;
 use crate::types::{ClaimId, FencingToken, Name};
 
-/// A message: `1 <claim> <token> <ttl ms> <attempt> <lock>`.
+/// The push message of a hand-off: `1 <claim> <token> <ttl ms> <attempt> <lock>`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Push {
     pub(super) id: ClaimId,

@@ -1,7 +1,6 @@
-//! Keeps this process's waiters in line, and finds what a lost message would have told.
+//! Keeps this process's waiters queued, and recovers grants whose message was lost.
 //!
-//! One task serves all of them. It starts with the first waiter and ends a moment after the last, and with it the
-//! subscription.
+//! One task serves all waiters. It starts with the first, and unsubscribes and stops shortly after the last.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,15 +14,15 @@ use super::{HANDED_OVER, MOST_TTL, RedisStore, wrote};
 use crate::clock::{self, Instant, Now};
 use crate::types::{Claim, ClaimId, Error, ErrorKind, Grant, Held, Name, Result};
 
-/// How long the subscription outlives the last waiter: the next one often comes at once.
+/// How long the subscription outlives the last waiter, since another often follows immediately.
 const LINGER: Duration = Duration::from_secs(1);
-/// Claims in one command, so that none keeps the server from its other clients for more than a millisecond or two.
+/// Claims per command, so that it blocks the server for a millisecond or two at most.
 const MOST_CLAIMS: usize = 100;
 
-/// Has the waiters of `store` served from now on, whenever there are any.
+/// Arranges for the refresh task to run whenever `store` has waiters.
 pub(super) fn attend(store: &Arc<RedisStore>) {
     let (runtime, weak) = (store.connector.runtime().clone(), Arc::downgrade(store));
-    // Weak, or the two would keep each other.
+    // Weak, to avoid a reference cycle.
     let waiting = Arc::downgrade(&store.waiting);
     store.waiting.starter.set(move || {
         if let Some(waiting) = waiting.upgrade() {
@@ -60,22 +59,21 @@ async fn serve(store: Weak<RedisStore>, waiting: Arc<Waiting>) {
     }
 }
 
-/// Presents the waiters of one lock.
 async fn present(store: Arc<RedisStore>, due: Due) {
     match store.refresh(&due).await {
         Ok((ranks, seen)) => store.waiting.answered(&due, &ranks, &seen),
         Err(error) => {
-            tracing::debug!(lock = %due.name, %error, "waiters could not be kept in line, trying again");
+            tracing::debug!(lock = %due.name, %error, "could not refresh waiters, retrying");
             store.waiting.failed(&due, !error.is_transient());
         }
     }
 }
 
-/// Gives back what was handed to a claim that nobody waits for any more.
+/// Releases a lock that was handed to an abandoned claim.
 async fn pass_on(store: Arc<RedisStore>, name: Name, id: ClaimId) {
     let held = Held::queued(&Claim::new(name, id, super::LEAST_TTL), 0);
     for _ in 0..3 {
-        // It is not forbidden: should its caller come back after all, it stands in line anew.
+        // No tombstone: if the caller returns, the claim may queue again.
         match store.give_back(&held, false, false).await {
             Err(error) if error.is_transient() => clock::sleep(Duration::from_millis(20)).await,
             _ => break,
@@ -84,31 +82,32 @@ async fn pass_on(store: Arc<RedisStore>, name: Name, id: ClaimId) {
     store.waiting.passed_on(id);
 }
 
-/// What the server says of a lock, and of some claims that wait for it.
+/// The reply of `refresh.lua`.
 struct Answer {
     occupant: Option<Occupant>,
     left: i64,
-    /// Whether the lock is free, and claims are left that the hand-over did not look at.
+    /// Whether the lock is free and the hand-off stopped before the end of the queue.
     is_unfinished: bool,
-    /// How many are ahead of each claim; -1 if it does not wait.
+    /// The position of each claim; negative if it is not queued.
     ranks: Vec<i64>,
     session: u64,
 }
 
 impl RedisStore {
-    /// Presents all claims of one lock, some at a time. Returns how many are ahead of each, and how the lock stands.
+    /// Refreshes all claims for one lock, in batches. Returns their positions and the lock's state.
     async fn refresh(&self, due: &Due) -> Result<(Vec<i64>, Seen)> {
         let link = self.connector.link(self.deadline(Some(due.ttl))).await?;
         if !self.connector.subscribe(&link, self.deadline(Some(due.ttl))).await? {
-            // Not transient: each waiter is to ask for itself, as it does where no messages can be had.
-            return Err(Error::new(ErrorKind::Rejected, "this connection can receive no messages"));
+            // Not transient, so that each waiter falls back to polling.
+            return Err(Error::new(ErrorKind::Rejected, "this connection cannot receive push messages"));
         }
         let mut ranks = Vec::with_capacity(due.claims.len());
         let mut seen = None;
         for claims in due.claims.chunks(MOST_CLAIMS) {
             let mut is_unfinished = true;
             while is_unfinished {
-                // Each command has its own deadline, or thousands of waiters far from the server would never be refreshed.
+                // A deadline per command; otherwise thousands of waiters on a slow network would always time
+                // out.
                 let (sent, deadline) = (clock::look(), self.deadline(Some(due.ttl)));
                 let mut answer = self.ask(&due.name, &due.attempt, claims, deadline).await?;
                 is_unfinished = answer.is_unfinished;
@@ -118,11 +117,11 @@ impl RedisStore {
                 seen = Some(self.take_in(&due.name, answer, sent));
             }
         }
-        let seen = seen.ok_or_else(|| Error::new(ErrorKind::Unavailable, "nobody waits"))?;
+        let seen = seen.ok_or_else(|| Error::new(ErrorKind::Unavailable, "there are no waiters"))?;
         Ok((ranks, seen))
     }
 
-    /// Notifies the waiter that has the lock, if it is one of this process whose message was lost or is still under way.
+    /// Notifies the holder if it is a local waiter whose message was lost or is still in flight.
     fn take_in(&self, name: &Name, answer: Answer, sent: Now) -> Seen {
         let Answer { occupant, left, session, .. } = answer;
         if let Some(Occupant::Claim { id, token, .. }) = &occupant {
@@ -135,7 +134,7 @@ impl RedisStore {
         Seen { holder, left: reply::remaining(left), session }
     }
 
-    /// Continues the hand-over of a free lock whose queue begins with more claims of dead processes than one command skips.
+    /// Continues a hand-off that found more dead waiters than one command may skip.
     pub(super) async fn finish_hand_over(&self, name: &Name) {
         let attempt = Attempt { number: 0, window: Duration::ZERO, again: true, since: 0, is_crowded: false };
         let deadline = self.deadline(None);
@@ -143,7 +142,7 @@ impl RedisStore {
         while let Ok(Answer { is_unfinished: true, .. }) = self.ask(name, &attempt, &[], deadline).await {}
     }
 
-    /// Says that this process is alive, and asks where these claims are in the queue of a lock.
+    /// Sends this process's heartbeat and reads the positions of `claims`.
     async fn ask(
         &self,
         name: &Name,

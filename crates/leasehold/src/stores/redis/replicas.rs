@@ -1,4 +1,4 @@
-//! Waits until replicas have a lock, on connections of their own: WAIT blocks the one it runs on.
+//! Waits until replicas have a lock.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,11 +15,10 @@ use super::{RedisStore, wrote};
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Held, Replication, Result};
 
-/// Who wait at a time, each on a connection: servers have a limit of those, and a thousand at once would reach it. They are kept for
-/// the next who wait, so there are never more.
+/// Limits concurrent waits, and thus connections, so that a burst cannot exhaust the server's `maxclients`.
 const MOST_WAITING: usize = 16;
 
-/// Connections on which nobody waits just now. All lead to where the store's own connection of that generation does.
+/// A pool of idle connections. All go to the same server as the command connection of the stored generation.
 #[derive(Debug)]
 pub(super) struct Aside {
     idle: Mutex<(u64, Vec<Arc<Link>>)>,
@@ -51,19 +50,18 @@ impl Aside {
 }
 
 impl RedisStore {
-    /// How many replicas have what is held, once it is as many as asked for or the time is up; `asking` where the slot is only on its
-    /// way to this node.
+    /// Waits for the requested number of replicas or the timeout, and returns how many have the lock.
     pub(super) async fn replicate_once(&self, held: &Held, wish: &Replication, asking: bool) -> Result<u32> {
         if wish.replicas == 0 || wish.timeout < Duration::from_millis(1) {
             return Err(Error::invalid(
-                "to wait for replicas takes one at least, and a millisecond at least",
+                "waiting for replicas needs at least one replica and a timeout of at least 1 ms",
             ));
         }
         let calls = self.replicate_calls(held, wish)?;
-        // Nor may the turn before and the dials outlast the lease.
+        // Waiting for a permit and connecting must not outlast the lease either.
         let dialled_by = self.deadline(held.extend);
         let Some(_turn) = clock::timeout_at(dialled_by, self.aside.turns.acquire()).await else {
-            let what = format!("{MOST_WAITING} others wait for replicas, and none was done in time");
+            let what = format!("timed out behind {MOST_WAITING} other waits for replicas");
             return Err(Error::new(ErrorKind::Unavailable, what));
         };
         let main = self.connector.link(dialled_by).await?;
@@ -71,14 +69,14 @@ impl RedisStore {
             Some(link) => link,
             None => self.dial_aside(&main, dialled_by).await?,
         };
-        // The server may answer a tenth of a second after the time is up.
+        // The server may reply up to 100 ms after the timeout.
         let deadline = self.deadline(held.extend).plus(wish.timeout);
         let answers = self.connector.send_calls(&link, calls, asking, deadline).await?;
         self.aside.put(main.generation, link);
         let mut answers = answers.into_iter();
         match self.accepted(answers.next().unwrap_or_default())? {
             Value::Int(-2) => {
-                let lost = "the lock was lost before its replicas were waited for";
+                let lost = "the lock was lost before it was replicated";
                 return Err(Error::new(ErrorKind::Lost, lost));
             }
             Value::Int(_) => {}
@@ -89,14 +87,14 @@ impl RedisStore {
             && Refusal::of(error).is_unknown_command()
         {
             let command = if wish.on_disk { "WAITAOF (Redis 7.2)" } else { "WAIT" };
-            return Err(Error::new(ErrorKind::Unsupported, format!("the server does not know {command}")));
+            return Err(Error::new(ErrorKind::Unsupported, format!("the server does not support {command}")));
         }
         read_count(&self.accepted(answer)?)
     }
 
     fn replicate_calls(&self, held: &Held, wish: &Replication) -> Result<Vec<Cmd>> {
         let keys = self.keyspace.keys(&held.name)?;
-        // By its text, always: with an unknown digest the wait behind it would be for nothing.
+        // Always send the source: after NOSCRIPT, the pipelined wait would be wasted.
         let mut write = REPLICATE.call(By::Text, 1, 2, keys.bound() + 96);
         wrote(keys.write_lock(&mut write.writer_for_next_arg()))?;
         let mut out = write.writer_for_next_arg();
@@ -118,18 +116,18 @@ impl RedisStore {
 
     async fn dial_aside(&self, main: &Link, deadline: Instant) -> Result<Arc<Link>> {
         let (connector, address) = (self.connector.clone(), main.address.clone());
-        // Where connections live, whatever executor the caller is on.
+        // Connect on the store's runtime, whatever executor the caller uses.
         let dial = self.connector.runtime().spawn(async move { connector.dial_to(&address).await });
         let failed = |what| Error::new(ErrorKind::Unavailable, what);
         match clock::timeout_at(deadline, dial).await {
             Some(Ok(link)) => link,
-            Some(Err(_)) => Err(failed("the runtime that kept the connection has ended")),
-            None => Err(failed("could not connect in time, to wait for replicas")),
+            Some(Err(_)) => Err(failed("the connection's runtime has shut down")),
+            None => Err(failed("could not connect in time to wait for replicas")),
         }
     }
 }
 
-/// What WAIT answers, or WAITAOF: the last number is of the replicas.
+/// The replica count in a `WAIT` or `WAITAOF` reply.
 fn read_count(answer: &Value) -> Result<u32> {
     let count = match answer {
         Value::Int(count) => Some(count),
@@ -147,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_commands_answers_are_read() {
+    fn wait_and_waitaof_replies_are_parsed() {
         assert_eq!(read_count(&Value::Int(2)).unwrap(), 2);
         assert_eq!(read_count(&Value::Array(vec![Value::Int(1), Value::Int(3)])).unwrap(), 3);
         for nonsense in [Value::Nil, Value::Int(-1), Value::Array(vec![Value::Int(1)])] {

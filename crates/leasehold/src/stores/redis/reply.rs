@@ -1,4 +1,4 @@
-//! What the server's answers mean.
+//! Classifies error replies and connection failures.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use super::keys::{OWNER_BYTES, owner};
 use crate::store::tls;
 use crate::types::{ClaimId, Error, ErrorKind, Escaped, FencingToken, Holder, Record, Result};
 
-/// How much of a stranger's value is shown.
+/// How much of a foreign value is shown.
 const SHOWN_BYTES: usize = 64;
 
-/// An error that the server answered with.
+/// An error reply from the server.
 #[derive(Clone, Debug)]
 pub(super) struct Refusal {
     pub(super) code: String,
@@ -21,7 +21,7 @@ pub(super) struct Refusal {
 impl Refusal {
     pub(super) fn of(error: &redis::ServerError) -> Self {
         let (code, detail) = (error.code(), error.details().unwrap_or_default());
-        // Before version 7 the server wraps a script's error: "Error running script (..): @user_script:3: -OOM ...".
+        // Before version 7, script errors are wrapped: "Error running script (..): @user_script:3: -OOM ...".
         if code == "ERR"
             && let Some((_, inner)) = detail.split_once(": -")
         {
@@ -35,17 +35,16 @@ impl Refusal {
         self.code == "NOSCRIPT"
     }
 
-    /// Whether only a server says so that is no master.
     pub(super) fn is_of_no_master(&self) -> bool {
         matches!(self.code.as_str(), "READONLY" | "MASTERDOWN")
     }
 
-    /// Whether it will pass with the failover that it is a part of.
+    /// Whether a failover in progress can cause this error.
     pub(super) fn ends_with_failover(&self) -> bool {
         self.is_of_no_master() || matches!(self.code.as_str(), "LOADING" | "NOREPLICAS")
     }
 
-    /// Whether a right is lacking: `NOPERM`, or how version 7 says it of a command in a script.
+    /// Matches `NOPERM` and its variants for commands inside a script.
     pub(super) fn is_lacking_right(&self) -> bool {
         self.code == "NOPERM"
             || self.detail.contains("ACL failure in script")
@@ -53,18 +52,17 @@ impl Refusal {
             || self.detail.contains("can't run this command or subcommand")
     }
 
-    /// Whether the server has no such command: it is another kind of server, or the command was renamed or switched off.
+    /// The command is unsupported, renamed or disabled.
     pub(super) fn is_unknown_command(&self) -> bool {
         self.code == "ERR" && self.detail.starts_with("unknown command")
     }
 
-    /// Whether it has the command, but not this subcommand of it. Before version 7 it says so with a capital letter.
+    /// Case-insensitive, because servers before version 7 capitalize the message.
     pub(super) fn is_unknown_subcommand(&self) -> bool {
         let begins_so = |detail: &str| detail.eq_ignore_ascii_case("unknown subcommand");
         self.code == "ERR" && self.detail.get(.."unknown subcommand".len()).is_some_and(begins_so)
     }
 
-    /// The error for a caller.
     pub(super) fn into_error(self, user: Option<&str>) -> Error {
         let rejected = |what: &'static str| Error::new(ErrorKind::Rejected, what);
         let unavailable = |what: &'static str| Error::new(ErrorKind::Unavailable, what);
@@ -73,55 +71,50 @@ impl Refusal {
             "QUEUEFULL" => {
                 return Error::new(
                     ErrorKind::QueueFull,
-                    format!(
-                        "{} wait in line already, as many as this mutex allows",
-                        Escaped(self.detail.as_bytes())
-                    ),
+                    format!("the queue is full: {} already waiting", Escaped(self.detail.as_bytes())),
                 );
             }
             "BADQUEUE" => {
-                return rejected("a key of the lock's line of waiters holds something else")
-                    .advise("delete leasehold:{..}:queue:.. and leasehold:{..}:alive:.. of this lock if they are a mistake");
+                return rejected("a key of the lock's queue holds unexpected data")
+                    .advise("delete this lock's leasehold:{..}:queue:.. and leasehold:{..}:alive:.. if they were written by mistake");
             }
             "BADFENCE" => {
-                return rejected("the key of the lock's last token holds something else")
-                    .advise("look at it with `leasehold show`, and delete it if it is a mistake: tokens go on from the server's time");
+                return rejected("the key of the lock's last token holds unexpected data")
+                    .advise("inspect it with `leasehold show`, and delete it if it was written by mistake: tokens resume from the server's time");
             }
-            _ if self.is_lacking_right() => rejected("the server's user has not the right that a lock needs")
-                .advise(format!(
-                    "user {}: grant what docs/stores/redis.md lists with ACL SETUSER",
-                    shown_user(user)
-                )),
-            _ if self.is_unknown_command() => rejected("the server lacks a command that a lock needs").advise(
-                "`leasehold doctor` tries each; EVALSHA and EVAL run the scripts: is one renamed or switched off there?",
+            _ if self.is_lacking_right() => rejected("the user lacks a permission that a lock needs").advise(
+                format!("user {}: grant what docs/stores/redis.md lists with ACL SETUSER", shown_user(user)),
             ),
-            "NOAUTH" => rejected("the server wants a login").advise(format!(
-                "give a password in the URL, by password_file or in {}",
+            _ if self.is_unknown_command() => rejected("the server lacks a command that a lock needs")
+                .advise("`leasehold doctor` tests each command; is EVALSHA or EVAL renamed or disabled?"),
+            "NOAUTH" => rejected("the server requires a login").advise(format!(
+                "set a password in the URL, with password_file or in {}",
                 super::config::PASSWORD_VARIABLE
             )),
-            "WRONGPASS" => rejected("the server refused the login")
+            "WRONGPASS" => rejected("the server rejected the login")
                 .advise(format!("check the password of user {}", shown_user(user))),
             "LOADING" => unavailable("the server is still loading its data"),
             "MASTERDOWN" => unavailable("the server is a replica that has lost its master"),
             "CLUSTERDOWN" => unavailable("the cluster is down"),
             "TRYAGAIN" => unavailable("the cluster is moving the lock's slot"),
-            "BUSY" => unavailable("the server is busy with somebody's slow script"),
-            // Often for the moment of a failover or a restart behind one address, which a waiter outlasts.
+            "BUSY" => unavailable("the server is busy with a slow script"),
+            // Often brief, during a failover or restart behind one address, so waiters should retry.
             "READONLY" => unavailable("the server is a read-only replica").advise("connect to the master"),
             "OOM" => rejected("the server's memory is full").advise("raise maxmemory, or free some"),
-            "MISCONF" => rejected("the server cannot save to its disk, and refuses writes until it can")
-                .advise("look at its log"),
-            "NOREPLICAS" => unavailable("the server has not the replicas that it demands for writes"),
-            "MOVED" | "ASK" | "CROSSSLOT" => rejected("the server is a node of a cluster")
-                .advise("connect to the cluster: redis+cluster://"),
+            "MISCONF" => rejected("the server cannot save to disk, and rejects writes until it can")
+                .advise("check its log"),
+            "NOREPLICAS" => unavailable("the server has too few replicas to accept writes"),
+            "MOVED" | "ASK" | "CROSSSLOT" => {
+                rejected("the server is a cluster node").advise("connect to the cluster: redis+cluster://")
+            }
             "WRONGTYPE" => return rejected("the lock's key holds another type of value").advise(
                 "Redisson keeps its locks as a hash under the same key: it and Leasehold cannot share a name",
             ),
             _ if self.detail.contains("max number of clients") => {
-                return unavailable("the server has as many clients as it allows")
+                return unavailable("the server has reached its client limit")
                     .advise("raise maxclients, or close idle clients");
             }
-            _ => rejected("the server refused the command"),
+            _ => rejected("the server rejected the command"),
         };
         error.caused_by(self)
     }
@@ -139,18 +132,17 @@ fn shown_user(user: Option<&str>) -> String {
     Escaped(user.unwrap_or("default").as_bytes()).to_string()
 }
 
-/// Whether the answer says that the server does not know a script by its digest.
 pub(super) fn is_unknown_script(answer: &Value) -> bool {
     matches!(answer, Value::ServerError(error) if Refusal::of(error).is_unknown_script())
 }
 
-/// Whether the error is a node's answer that a slot is elsewhere.
+/// Whether the error was caused by a `MOVED` redirect.
 pub(super) fn is_moved(error: &Error) -> bool {
     let refusal = error.cause().and_then(|cause| cause.downcast_ref::<Refusal>());
     refusal.is_some_and(|refusal| refusal.code == "MOVED")
 }
 
-/// Whether the server does not know the newer protocol's greeting.
+/// Whether the server does not support RESP3.
 pub(super) fn is_unknown_hello(error: &RedisError) -> bool {
     let detail = error.detail().unwrap_or_default();
     error.kind() == redis::ErrorKind::RESP3NotSupported
@@ -158,7 +150,7 @@ pub(super) fn is_unknown_hello(error: &RedisError) -> bool {
         || (detail.starts_with("unknown command") && detail.contains("HELLO"))
 }
 
-/// The error of a dial that failed: nothing was sent on it. `farewell` is what the server said as it closed.
+/// The error for a failed connection attempt. `farewell` is the error that the server sent before closing.
 pub(super) fn not_connected(error: &RedisError, farewell: Option<String>, user: Option<&str>) -> Error {
     let mut refusal = Refusal {
         code: error.code().unwrap_or_default().into(),
@@ -173,7 +165,7 @@ pub(super) fn not_connected(error: &RedisError, farewell: Option<String>, user: 
     }
     match error.kind() {
         redis::ErrorKind::Parse => Error::new(ErrorKind::Unavailable, "not a Redis server (HTTP?)")
-            .advise("its answer is none of Redis's: is the port right?"),
+            .advise("the reply is not in the Redis protocol: is the port right?"),
         redis::ErrorKind::AuthenticationFailed => {
             Refusal { code: "WRONGPASS".into(), ..refusal }.into_error(user)
         }
@@ -188,22 +180,22 @@ pub(super) fn not_connected(error: &RedisError, farewell: Option<String>, user: 
     }
 }
 
-/// An answer that no version of the scripts gives.
+/// The error for a reply of the wrong shape.
 pub(super) fn unexpected(value: &Value) -> Error {
     let shown: String = format!("{value:?}").chars().take(200).collect();
     Error::new(
         ErrorKind::Rejected,
-        format!("the server gave an answer that makes no sense: {}", Escaped(shown.as_bytes())),
+        format!("unexpected reply from the server: {}", Escaped(shown.as_bytes())),
     )
     .advise("is it a Redis or Valkey server?")
 }
 
-/// What stands at a lock's key.
+/// The parsed value of a lock's key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Occupant {
-    /// A claim of Leasehold's.
+    /// `lh1:<claim><mark><token>:<record>`.
     Claim { id: ClaimId, token: FencingToken, record: Option<Record> },
-    /// A claim by a protocol that this version does not know.
+    /// A value from an unknown version of the protocol.
     Newer(String),
     /// Another library's value.
     Foreign(String),
@@ -221,7 +213,7 @@ impl Occupant {
     fn read_claim(value: &[u8]) -> Option<Self> {
         let (head, rest) = value.split_at_checked(OWNER_BYTES)?;
         let id = ClaimId::parse(std::str::from_utf8(&head[4..OWNER_BYTES - 1]).ok()?)?;
-        // The last byte only says whether others wait.
+        // The last byte is the queue mark.
         let expected = owner(id);
         if head[..OWNER_BYTES - 1] != expected[..OWNER_BYTES - 1]
             || !matches!(head[OWNER_BYTES - 1], b':' | b'!')
@@ -233,7 +225,6 @@ impl Occupant {
         Some(Self::Claim { id, token, record: Record::decode(&rest[end + 1..]) })
     }
 
-    /// As others see it.
     pub(super) fn into_holder(self, remaining_ms: i64) -> Holder {
         let mut holder = Holder { remaining: remaining(remaining_ms), ..Holder::default() };
         match self {
@@ -248,7 +239,7 @@ impl Occupant {
     }
 }
 
-/// `lh`, a digit and a colon, other than ours.
+/// Matches `lh<digits>:`, except `lh1:`.
 fn is_another_version(value: &[u8]) -> bool {
     let digits =
         value.strip_prefix(b"lh").map_or(0, |rest| rest.iter().take_while(|b| b.is_ascii_digit()).count());
@@ -256,7 +247,7 @@ fn is_another_version(value: &[u8]) -> bool {
 }
 
 pub(super) fn read_token(text: &[u8]) -> Option<FencingToken> {
-    // A fence has marks after its digits while others wait, or claims are forbidden.
+    // A fence has marks after its digits while there is a queue or a tombstone.
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let (text, marks) = text.split_at(digits);
     if !matches!(marks.first(), None | Some(b'!' | b'~')) {
@@ -266,12 +257,12 @@ pub(super) fn read_token(text: &[u8]) -> Option<FencingToken> {
     (number > 0 && number <= FencingToken::MAX).then(|| FencingToken::new(number))
 }
 
-/// The time that PTTL answered; `None` for a key that never ends.
+/// Converts a `PTTL` reply; `None` if the key is missing or has no expiry.
 pub(super) fn remaining(ms: i64) -> Option<Duration> {
     u64::try_from(ms).ok().map(Duration::from_millis)
 }
 
-/// The text of an answer, in whichever form the protocol gives it.
+/// The text of a scalar reply.
 pub(super) fn text(value: &Value) -> Option<String> {
     match value {
         Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
@@ -282,7 +273,7 @@ pub(super) fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// The token of a new grant: a number or, where making one of its digits would take the server longer, those.
+/// The token of a new grant. The fast path returns it as a string, which saves the server parsing it.
 pub(super) fn token(answer: &Value) -> Option<FencingToken> {
     match answer {
         Value::Int(token) => u64::try_from(*token).ok().map(FencingToken::new),
@@ -308,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn each_refusal_says_what_the_caller_can_do() {
+    fn rejections_have_the_right_kind_and_advice() {
         for code in ["LOADING", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "BUSY", "READONLY", "NOREPLICAS"] {
             assert_eq!(refusal(code, "x").kind(), ErrorKind::Unavailable, "{code}");
         }
@@ -328,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_read_as_ours_newer_or_foreign() {
+    fn lock_values_are_classified_as_claim_newer_or_foreign() {
         let id = ClaimId::from_bytes([7; 16]);
         let ours = format!("lh1:{id}:42:{{\"host\":\"h\"}}");
         let Occupant::Claim { id: read, token, record } = Occupant::read(ours.as_bytes()) else { panic!() };

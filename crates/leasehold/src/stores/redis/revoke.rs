@@ -1,4 +1,4 @@
-//! A lock is taken from whoever holds it, by somebody else's hand.
+//! Takes a lock away from its holder.
 
 use std::io::Write;
 use std::time::Duration;
@@ -11,7 +11,6 @@ use super::{RedisStore, checked_record, checked_ttl, reply, wrote};
 use crate::types::{Claim, Held, Result, Revoked};
 
 impl RedisStore {
-    /// Revokes what is held; `asking` where the slot is only on its way to this node.
     pub(super) async fn revoke_once(&self, held: &Held, by: &Claim, asking: bool) -> Result<Revoked> {
         let ttl = checked_ttl(by.ttl)?;
         checked_record(by)?;
@@ -19,7 +18,7 @@ impl RedisStore {
         if self.connector.sentinels().is_some() {
             self.lately.revive(by.id);
         }
-        // As a release: nothing that the caller has ends meanwhile.
+        // The full timeout, as for a release: the caller has no lease that could expire meanwhile.
         let deadline = self.deadline(None);
         let link = self.connector.link(deadline).await?;
         let call = |how| call(&keys, held, by, ttl, how);

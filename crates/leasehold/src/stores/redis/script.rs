@@ -1,4 +1,4 @@
-//! Scripts: called by their digest, and sent whole where the server does not know it.
+//! The Lua scripts. Each is called by digest, and sent in full if the server has not cached it.
 
 use std::sync::LazyLock;
 
@@ -34,14 +34,14 @@ script!(FENCED_SET, "fenced_set.lua");
 /// How a script is named in a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum By {
-    /// By its digest.
+    /// `EVALSHA`.
     Digest,
-    /// By its text: the server learns it.
+    /// `EVAL`, which also caches the script.
     Text,
 }
 
 impl Script {
-    /// A call with room for so many more arguments and bytes.
+    /// Starts a command, reserving room for its keys and arguments.
     pub(super) fn call(&self, by: By, keys: usize, arguments: usize, bytes: usize) -> Cmd {
         let (verb, script): (&[u8], &str) = match by {
             By::Digest => (b"EVALSHA", &self.digest),

@@ -1,4 +1,4 @@
-//! Where the master is: asked of sentinels at every dial, and listened for while there is a connection.
+//! Finds the master through Sentinel on every connect, and watches for failovers.
 
 mod address;
 mod findings;
@@ -30,48 +30,46 @@ use crate::clock::{self, Instant};
 use crate::store::address::login_variable;
 use crate::types::{Error, ErrorKind, Escaped, Result};
 
-/// While a dial goes on, how long after one question the sentinels are asked again: the master may be frozen, and another
-/// server take its place meanwhile.
+/// How often the sentinels are queried while connecting: the master may be frozen and get replaced.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
-/// How often the sentinel that is listened to is asked, too: it may be cut off, or have overslept its own message.
+/// How often the subscribed sentinel is also polled, in case it is unreachable or a message was missed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// Between a sentinel that does not answer and the next, at first and at most.
+/// Backoff before trying the next sentinel.
 const NEXT_LEAST: Duration = Duration::from_millis(100);
 const NEXT_MOST: Duration = Duration::from_secs(3);
-/// What sentinels say when another server is the master, and, a little earlier, when one of them has made it so.
+/// The failover events. `+promoted-slave` comes slightly earlier, from the sentinel that leads the failover.
 const CHANNELS: [&str; 2] = ["+switch-master", "+promoted-slave"];
 
 impl Sentinels {
-    /// The server at that host.
     pub(super) fn address_of(&self, host: &Host) -> Address {
         Address::Tcp { host: host.name.clone(), port: host.port, tls: self.tls }
     }
 }
 
-/// What came out of a part of a dial.
+/// The result of one concurrent part of a discovery.
 enum Step {
-    /// What a sentinel, by its number, said.
+    /// The reply of the sentinel with this index.
     Heard(usize, Result<Named>),
     Reached(Host, Result<Arc<Link>>),
 }
 
-/// A dial under way.
+/// A search for the master in progress.
 struct Dial<'a> {
     connector: &'a Arc<Connector>,
     sentinels: &'a Sentinels,
     steps: JoinSet<Step>,
-    /// Sentinels whose answer is due.
+    /// Sentinels with a query in flight.
     asked: HashSet<usize>,
     said: HashMap<usize, Result<Named>>,
-    /// The latest epoch that was heard of.
+    /// The latest epoch seen.
     epoch: u64,
-    /// Servers that were dialled, each with the epoch in which it was named, and why it did not serve, once that is known.
+    /// The servers tried, each with its epoch and, once it has failed, the error.
     servers: HashMap<Host, (u64, Option<Error>)>,
     last: Instant,
 }
 
-/// Dials the master: asks all sentinels at once, dials whatever they name, and takes the first that says of itself that it
-/// is a master, unless a later one was heard of. A sentinel or a server that does not answer keeps nobody waiting who does.
+/// Queries all sentinels concurrently, connects to the servers they report, and returns the first that
+/// confirms it is a master, unless a later epoch is known. Unresponsive hosts do not delay the others.
 pub(super) async fn dial(connector: &Arc<Connector>, sentinels: &Sentinels) -> Result<Arc<Link>> {
     let mut dial = Dial {
         connector,
@@ -81,10 +79,10 @@ pub(super) async fn dial(connector: &Arc<Connector>, sentinels: &Sentinels) -> R
         said: HashMap::new(),
         epoch: 0,
         servers: HashMap::new(),
-        // Before the dial's own time is up, so that there is time to say what went wrong.
+        // Finish before the caller's timeout, to return a detailed error.
         last: clock::now().plus(connector.timeout() * 7 / 8),
     };
-    // Others may hear of a failover later than the one that is listened to.
+    // The subscribed sentinel may know of a failover before the others.
     if let Some(named) = connector.named() {
         dial.try_server(&named);
     }
@@ -95,7 +93,7 @@ pub(super) async fn dial(connector: &Arc<Connector>, sentinels: &Sentinels) -> R
             ask_at = clock::now().plus(ASK_AGAIN);
         }
         match clock::timeout_at(ask_at.min(dial.last), dial.steps.join_next()).await {
-            // All have said what they have to say.
+            // All queries and connection attempts have finished.
             Some(None) => break,
             Some(Some(Ok(step))) => {
                 if let Some(link) = dial.take(step) {
@@ -121,7 +119,7 @@ impl Dial<'_> {
 
     fn try_server(&mut self, named: &Named) {
         if !self.connector.opinion().allows(named) {
-            let outvoted = Error::new(ErrorKind::Unavailable, "most sentinels name another");
+            let outvoted = Error::new(ErrorKind::Unavailable, "most sentinels report another master");
             self.servers.entry(named.host.clone()).or_insert((named.epoch, Some(outvoted)));
             return;
         }
@@ -136,7 +134,7 @@ impl Dial<'_> {
         self.steps.spawn(async move { Step::Reached(host, reach(&connector, &address, last).await) });
     }
 
-    /// The connection, if this was the last step to it.
+    /// Returns the connection if this step completes the discovery.
     fn take(&mut self, step: Step) -> Option<Arc<Link>> {
         match step {
             Step::Heard(number, answer) => {
@@ -147,7 +145,7 @@ impl Dial<'_> {
                 self.said.insert(number, answer);
             }
             Step::Reached(host, outcome) => {
-                // What was heard meanwhile counts.
+                // A failover may have been reported in the meantime.
                 if let Some(named) = self.connector.named() {
                     self.try_server(&named);
                 }
@@ -158,7 +156,7 @@ impl Dial<'_> {
                         return Some(link);
                     }
                     Ok(_) => {
-                        let later = Error::new(ErrorKind::Unavailable, "another one was named later");
+                        let later = Error::new(ErrorKind::Unavailable, "a newer master was reported");
                         self.servers.insert(host, (epoch, Some(later)));
                     }
                     Err(error) => drop(self.servers.insert(host, (epoch, Some(error)))),
@@ -169,7 +167,7 @@ impl Dial<'_> {
     }
 }
 
-/// Why there is no master, with what each sentinel said.
+/// The error for a failed discovery, with each sentinel's reply.
 fn verdict(
     sentinels: &Sentinels,
     said: &HashMap<usize, Result<Named>>,
@@ -181,18 +179,18 @@ fn verdict(
         let mark = if number == 0 { "" } else { ";" };
         let _ = write!(words, "{mark} sentinel {sentinel} ");
         let _ = match said.get(&number) {
-            None => write!(words, "did not answer in time"),
+            None => write!(words, "did not reply in time"),
             Some(Err(error)) => {
                 refusals += usize::from(!error.is_transient());
-                write!(words, "says nothing: {error}")
+                write!(words, "failed: {error}")
             }
             Some(Ok(Named { host, .. })) => match servers.get(host) {
-                Some((_, Some(error))) => write!(words, "names {host}, and that did not serve: {error}"),
-                _ => write!(words, "names {host}, and that did not answer in time"),
+                Some((_, Some(error))) => write!(words, "reports {host}, which failed: {error}"),
+                _ => write!(words, "reports {host}, which did not reply in time"),
             },
         };
     }
-    // A server that refuses the login is mended by nobody's waiting; one that is being replaced is.
+    // Retrying outlasts a failover, but cannot fix a rejected login.
     let hard = servers
         .values()
         .any(|(_, error)| error.as_ref().is_some_and(|error| error.kind() == ErrorKind::Rejected));
@@ -201,9 +199,9 @@ fn verdict(
     Error::new(kind, words)
 }
 
-/// Dials a server, and makes sure that it is a master.
+/// Connects to a server and verifies that it is a master.
 async fn reach(connector: &Arc<Connector>, address: &Address, last: Instant) -> Result<Arc<Link>> {
-    let late = || Error::new(ErrorKind::Unavailable, "no answer came in time");
+    let late = || Error::new(ErrorKind::Unavailable, "timed out waiting for a reply");
     let link = clock::timeout_at(last, connector.dial_to(address)).await.ok_or_else(late)??;
     let answer = connector.send(&link, &redis::cmd("ROLE"), last).await?;
     let role = match &answer {
@@ -216,13 +214,13 @@ async fn reach(connector: &Arc<Connector>, address: &Address, last: Instant) -> 
         Some("master") => Ok(link),
         role => {
             let role = Escaped(role.unwrap_or("something else").as_bytes()).to_string();
-            let what = format!("it is no master but says {role}");
+            let what = format!("it is not a master: its role is {role}");
             Err(Error::new(ErrorKind::Unavailable, what))
         }
     }
 }
 
-/// Asks one sentinel, on a connection of its own.
+/// Queries one sentinel on a new connection.
 async fn ask(connector: &Arc<Connector>, number: usize) -> Result<Named> {
     let deadline = clock::now().plus(connector.timeout() / 2);
     let mut connection = open(connector, number, ProtocolVersion::RESP2, None, deadline)
@@ -231,7 +229,7 @@ async fn ask(connector: &Arc<Connector>, number: usize) -> Result<Named> {
     master(connector, &mut connection, deadline).await
 }
 
-/// A connection to a sentinel. What it sends unasked goes to `events`.
+/// Connects to a sentinel. Its push messages go to `events`.
 pub(super) async fn open(
     connector: &Connector,
     number: usize,
@@ -257,19 +255,19 @@ pub(super) async fn open(
 }
 
 fn unheard() -> Error {
-    Error::new(ErrorKind::Unavailable, "no answer came in time")
+    Error::new(ErrorKind::Unavailable, "timed out waiting for a reply")
 }
 
-/// Why a sentinel could not be dialled.
+/// The error for a failed connection to a sentinel.
 pub(super) fn refused(error: &RedisError) -> Error {
     let error = reply::not_connected(error, None, None);
     if error.kind() == ErrorKind::Rejected { error.advise(LOGIN_ADVICE) } else { error }
 }
 
 const LOGIN_ADVICE: &str =
-    "the sentinels have a login of their own: sentinel_user, and sentinel_password or sentinel_password_file";
+    "sentinels have separate credentials: sentinel_user, and sentinel_password or sentinel_password_file";
 
-/// What a sentinel answers to a command.
+/// Runs a `SENTINEL` subcommand.
 pub(super) async fn question(
     connection: &mut MultiplexedConnection,
     words: &[&str],
@@ -280,7 +278,7 @@ pub(super) async fn question(
     match clock::timeout_at(deadline, connection.send_packed_command(&command)).await {
         None => Err(unheard()),
         Some(Err(error)) => {
-            Err(Error::new(ErrorKind::Unavailable, "the connection broke before it answered")
+            Err(Error::new(ErrorKind::Unavailable, "the connection broke before the reply arrived")
                 .caused_by(error))
         }
         Some(Ok(Value::ServerError(error))) => {
@@ -290,7 +288,7 @@ pub(super) async fn question(
                 "NOQUORUM" => None,
                 _ => Some("is it a sentinel?"),
             };
-            let refused = Error::new(ErrorKind::Rejected, "it refused the question").caused_by(refusal);
+            let refused = Error::new(ErrorKind::Rejected, "it rejected the query").caused_by(refusal);
             Err(match advice {
                 Some(advice) => refused.advise(advice),
                 None => refused,
@@ -300,26 +298,26 @@ pub(super) async fn question(
     }
 }
 
-/// Where a sentinel says that the master is.
+/// Asks a sentinel for the current master.
 async fn master(
     connector: &Connector,
     connection: &mut MultiplexedConnection,
     deadline: Instant,
 ) -> Result<Named> {
     let name = connector.sentinels().map_or("", |sentinels| sentinels.master.as_str());
-    // First the epoch: one that is older than the name is only too modest.
+    // Read the epoch first: an epoch older than the address is harmless, a newer one is not.
     let facts = question(connection, &["MASTER", name], deadline).await;
     let epoch = facts.as_ref().ok().and_then(|facts| fields(facts).get("config-epoch")?.parse().ok());
     let answer = question(connection, &["GET-MASTER-ADDR-BY-NAME", name], deadline).await?;
     if let Value::Nil = answer {
-        let unknown = Error::new(ErrorKind::Rejected, format!("it knows no master of the name {name}"));
+        let unknown = Error::new(ErrorKind::Rejected, format!("it knows no master named {name}"));
         return Err(unknown.advise("`SENTINEL MASTERS` lists the names it knows"));
     }
     let host = read_host(&answer).ok_or_else(|| reply::unexpected(&answer))?;
     Ok(Named { epoch: epoch.unwrap_or(0), host })
 }
 
-/// The pairs of an answer that lists names and values in turn, or as pairs (RESP3).
+/// The fields of a map reply, or of its RESP2 form, a flat list.
 fn fields(answer: &Value) -> HashMap<String, String> {
     let pair = |key, value| Some((reply::text(key)?, reply::text(value)?));
     match answer {
@@ -335,13 +333,13 @@ fn read_host(answer: &Value) -> Option<Host> {
     Some(Host { name: reply::text(name)?, port: reply::text(port)?.parse().ok()? })
 }
 
-/// Has the sentinels listened to, and all of them asked, for as long as there is a connector.
+/// Starts the tasks that watch for failovers until the connector is dropped.
 pub(super) fn attend(connector: &Arc<Connector>) {
     connector.runtime().spawn(listen(Arc::downgrade(connector)));
     connector.runtime().spawn(survey::survey(Arc::downgrade(connector)));
 }
 
-/// Listens to one sentinel after the other, to each as long as it answers.
+/// Follows one sentinel at a time, moving to the next when it fails.
 async fn listen(connector: Weak<Connector>) {
     let (mut number, mut pause) = (0, NEXT_LEAST);
     loop {
@@ -359,7 +357,7 @@ async fn listen(connector: Weak<Connector>) {
     }
 }
 
-/// Listens to one sentinel until it does not answer; true if it did at first.
+/// Follows one sentinel until it fails. Returns whether it ever replied.
 async fn follow(connector: &Weak<Connector>, number: usize) -> bool {
     let (sender, mut events) = mpsc::unbounded_channel();
     let mut before: Option<Host> = None;
@@ -380,7 +378,7 @@ async fn follow(connector: &Weak<Connector>, number: usize) -> bool {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Event {
-    /// Something happened to one of its masters.
+    /// One of its masters failed over.
     News,
     Ended,
 }
@@ -395,7 +393,7 @@ async fn next_event(events: &mut mpsc::UnboundedReceiver<PushInfo>) -> Event {
     }
 }
 
-/// A connection to a sentinel that tells of failovers. One that cannot (before Redis 6) is only asked.
+/// Subscribes to a sentinel's failover events. A sentinel before Redis 6 is only polled.
 async fn subscribe(
     connector: &Weak<Connector>,
     number: usize,
@@ -410,11 +408,11 @@ async fn subscribe(
             return open(&alive, number, ProtocolVersion::RESP2, None, deadline).await.ok()?.ok();
         }
         Ok(Err(error)) => {
-            tracing::debug!(number, %error, "this sentinel cannot be listened to");
+            tracing::debug!(number, %error, "cannot connect to this sentinel");
             return None;
         }
         Err(error) => {
-            tracing::debug!(number, %error, "this sentinel cannot be listened to");
+            tracing::debug!(number, %error, "cannot connect to this sentinel");
             return None;
         }
     };
@@ -422,7 +420,7 @@ async fn subscribe(
     subscribe.arg(&CHANNELS);
     match clock::timeout_at(deadline, connection.send_packed_command(&subscribe)).await {
         Some(Ok(Value::ServerError(error))) => {
-            tracing::warn!(%error, "a sentinel's messages may not be read, and it is only asked");
+            tracing::warn!(%error, "cannot subscribe to a sentinel, polling it instead");
             Some(connection)
         }
         Some(Ok(_)) => Some(connection),
@@ -435,7 +433,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sentinels_answer_is_a_host_and_a_port() {
+    fn master_address_is_parsed() {
         let text = |text: &str| Value::BulkString(text.into());
         let host = |answer: Value| read_host(&answer).map(|host| host.to_string());
         assert_eq!(host(Value::Array(vec![text("::1"), text("7000")])).as_deref(), Some("[::1]:7000"));

@@ -1,7 +1,6 @@
-//! The waiters of this process: where each stands, what was sent for them and when, and the grants that were pushed.
+//! Tracks this process's waiters: their positions, the attempts sent for them, and pushed grants.
 //!
-//! Pure bookkeeping; [`refresh`](super::refresh) sends what is due. A process counts as one voice: one command for each
-//! lock keeps all its waiters in line.
+//! This is pure bookkeeping; [`refresh`] does the I/O, refreshing all waiters for a lock together.
 
 mod place;
 mod queue;
@@ -23,33 +22,32 @@ use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, alive_for, refresh_interval};
 use crate::types::{Claim, ClaimId, Grant, Holder, Name, Ticket};
 
-/// The end of every channel's name: the scripts tell by it that this process knows the sorted set of a queue.
+/// Ends every channel name. It shows the scripts that this process knows the queue's sorted set.
 const KNOWS_ORDER: &str = ":2";
-/// How soon the place of waiters is asked for again when no answer came, at most.
+/// The maximum delay before a failed refresh is retried.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
-/// How long an attempt goes on.
+/// Submissions within this time share an attempt number.
 const ATTEMPT_GRAIN: Duration = Duration::from_millis(1);
-/// From so many waiters of this process for a lock on, the next one will surely join the queue.
+/// With more local waiters than this for a lock, the next claim is expected to queue.
 const CROWD: usize = 10;
-/// How long it is remembered that an answer told of a grant before its message did. On one connection the message is
-/// right behind: newer servers send those of a script after the script's answer.
+/// How long a grant's message is still expected after a reply has reported the grant. On a single connection
+/// it follows immediately: newer servers send a script's messages after its reply.
 const OVERTAKEN: Duration = Duration::from_secs(60);
 
 /// All waiters of one store.
 #[derive(Debug)]
 pub(super) struct Waiting {
-    /// What tells this process from all others, in the name of every channel.
+    /// Identifies this process in channel names.
     id: ClaimId,
     /// The channel of plain messages.
     pub(super) plain: Arc<str>,
     table: Mutex<Table>,
-    /// Rung when something is due sooner than planned.
+    /// Wakes the refresh task when something is due sooner than planned.
     pub(super) bell: Notify,
-    /// Starts the task that serves.
     pub(super) starter: Starter,
 }
 
-/// What starts the task that serves the waiters; set once there is a store.
+/// Spawns the refresh task. Set once the store exists.
 #[derive(Default)]
 pub(super) struct Starter(OnceLock<Box<dyn Fn() + Send + Sync>>);
 
@@ -71,44 +69,44 @@ impl fmt::Debug for Starter {
 
 #[derive(Debug, Default)]
 struct Table {
-    /// The channel by which this process is called, and its name in every line from now on.
+    /// The current push channel, which also identifies this process in queues.
     channel: Arc<str>,
     queues: HashMap<Name, Queue>,
     places: HashMap<ClaimId, Place>,
-    /// Grants that came for claims which nobody waits for, until they are passed on.
+    /// Grants to abandoned claims, until they are released.
     orphans: HashMap<ClaimId, Name>,
-    /// Those of them that are still to be begun with.
+    /// Orphans whose release has not started.
     found: Vec<ClaimId>,
-    /// Claims that an answer told of their grant, and when: the message of it, should it come yet, is no news.
+    /// Claims whose grant came in a reply, and when. A later message for that grant is a duplicate.
     told: HashMap<ClaimId, Instant>,
-    /// The newest connection: what comes late over an older one is only a hint.
+    /// The generation of the newest connection. Late messages on older ones are only hints.
     session: u64,
-    /// The connection that messages come over, where they have one of their own, and when it was asked last what it answered:
-    /// all messages from before that have come.
+    /// The listener's generation, and the send time of its last successful health check. All messages
+    /// published before that time have arrived.
     listener: Option<(u64, Instant)>,
-    /// Whether any claim was presented by the plain channel, so that messages may come over the connection for commands, too.
+    /// Whether any claim used the plain channel, so that messages may also arrive on the command connection.
     is_called_plainly: bool,
-    /// Until when the task that serves sleeps; `None` if none runs.
+    /// When the refresh task wakes next; `None` if it is not running.
     planned: Option<Instant>,
-    /// The latest attempt, and a moment before anything of it was sent.
+    /// The latest attempt number, and a time before any of its requests was sent.
     attempt: Option<(u64, Now)>,
 }
 
-/// How one attempt is presented.
+/// The parameters of one submission or refresh.
 #[derive(Debug)]
 pub(super) struct Attempt {
     pub(super) number: u64,
-    /// For how long the process counts as alive by it.
+    /// How long the process counts as alive afterwards.
     pub(super) window: Duration,
-    /// Whether the claim may wait in the queue already.
+    /// Whether the claim may already be queued.
     pub(super) again: bool,
-    /// Since when it does, if that is known, or 0.
+    /// When it joined the queue, or 0 if unknown.
     pub(super) since: u64,
-    /// Whether many of this process wait for the lock, so that this one will surely join the queue.
+    /// Whether so many local claims wait for the lock that this one is expected to queue.
     pub(super) is_crowded: bool,
 }
 
-/// What is due for one lock: a presentation of all its waiters.
+/// A due refresh of all waiters for one lock.
 #[derive(Debug)]
 pub(super) struct Due {
     pub(super) name: Name,
@@ -118,7 +116,7 @@ pub(super) struct Due {
     pub(super) ttl: Duration,
 }
 
-/// What a lock looked like when a presentation was answered.
+/// The state of a lock according to a reply.
 #[derive(Debug)]
 pub(super) struct Seen {
     pub(super) holder: Option<Holder>,
@@ -126,18 +124,19 @@ pub(super) struct Seen {
     pub(super) session: u64,
 }
 
-/// What there is to do.
+/// Work for the refresh task.
 #[derive(Debug)]
 pub(super) struct Work {
     pub(super) due: Vec<Due>,
     pub(super) orphans: Vec<(Name, ClaimId)>,
-    /// When to look again.
+    /// When the next refresh is due.
     pub(super) next: Instant,
     pub(super) is_idle: bool,
 }
 
 impl Waiting {
-    /// `kind` is `push`, or `node` where plain messages go to all nodes of a cluster: the scripts tell them apart by it.
+    /// `kind` is `push`, or `node` in a cluster, where plain messages reach all nodes. The scripts depend on
+    /// it.
     pub(super) fn new(kind: &str) -> Self {
         let id = clock::claim_id();
         let plain: Arc<str> = format!("leasehold:{kind}:{id}{KNOWS_ORDER}").into();
@@ -154,17 +153,17 @@ impl Waiting {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The channel of messages that reach only the node of a cluster that has this slot, and its replicas.
+    /// The sharded channel in `slot`, which reaches only that slot's master and its replicas.
     pub(super) fn channel_in(&self, slot: u16) -> Arc<str> {
         format!("leasehold:shard:{{{}}}{}{KNOWS_ORDER}", text_of_slot(slot), self.id).into()
     }
 
-    /// The channel by which this process is called now.
+    /// The current push channel.
     pub(super) fn channel(&self) -> Arc<str> {
         self.table().channel.clone()
     }
 
-    /// The same, for a claim that is presented by it just now.
+    /// Returns the current channel and records that the claim is being submitted with it.
     pub(super) fn channel_of(&self, id: ClaimId) -> Arc<str> {
         let mut guard = self.table();
         let table = &mut *guard;
@@ -175,11 +174,11 @@ impl Waiting {
         table.channel.clone()
     }
 
-    /// From now on this process is called by that channel, as somebody on the connection `session` arranged. Who stands in line by
-    /// another one is to present itself again.
+    /// Switches to a channel subscribed for connection `session`. Claims queued with another one must
+    /// resubmit.
     pub(super) fn called_by(&self, session: u64, channel: Arc<str>) {
         let mut table = self.table();
-        // What comes late of an older connection must not undo what the newest one arranged.
+        // A late call for an older connection must not override the newest.
         if table.session == session && table.channel != channel {
             let is_other = |place: &&mut Place| place.channel.as_ref().is_some_and(|by| *by != channel);
             table.places.values_mut().filter(is_other).for_each(|place| place.tell(News::Look));
@@ -187,8 +186,8 @@ impl Waiting {
         }
     }
 
-    /// Notes that a claim is about to be presented, to wait in line if need be. `None` if its grant came when nobody
-    /// waited for it, and is being passed on just now: that must have ended first.
+    /// Registers a claim that is about to be submitted and may queue. Returns `None` while an orphaned grant
+    /// to it is being released.
     pub(super) fn present(&self, claim: &Claim, again: bool) -> Option<Attempt> {
         let sent = clock::look();
         let mut table = self.table();
@@ -196,14 +195,14 @@ impl Waiting {
         if table.orphans.contains_key(&claim.id) {
             return None;
         }
-        // What it is told from now on is news again.
+        // Future messages are no longer duplicates.
         table.told.remove(&claim.id);
         let queue =
             table.queues.entry(claim.name.clone()).or_insert_with(|| Queue::new(claim.ttl, sent.boot));
         queue.claims.insert(claim.id);
         let is_crowded = queue.claims.len() > CROWD;
         queue.ttl = queue.ttl.min(claim.ttl);
-        // By this presentation the whole process counts as alive for a shorter time, if its TTL is shorter.
+        // A shorter TTL shortens the liveness window of the whole process.
         queue.due = queue.due.min(sent.boot.plus(refresh_interval(queue.ttl)));
         queue.remember(number, sent);
         let window = alive_for(queue.ttl);
@@ -229,7 +228,7 @@ impl Waiting {
         Some(Attempt { number, window, again, since: place.since, is_crowded })
     }
 
-    /// Takes in that a presented claim waits in line.
+    /// Records that a submitted claim is queued.
     pub(super) fn queued(
         &self,
         claim: &Claim,
@@ -254,8 +253,8 @@ impl Waiting {
         ticket
     }
 
-    /// Takes in that nobody knows whether a claim stands in line: it is to ask at once. Its presentation belongs to no
-    /// connection that is still good.
+    /// Makes a claim that may or may not be queued resubmit immediately. Its ticket belongs to no live
+    /// connection.
     pub(super) fn unsure(&self, claim: &Claim) -> Ticket {
         if let Some(place) = self.table().places.get_mut(&claim.id) {
             place.tell(News::Look);
@@ -263,12 +262,12 @@ impl Waiting {
         Ticket::new(claim)
     }
 
-    /// Whether a claim was presented to wait before, so that it may stand in line.
+    /// Whether a claim is registered, and so may be queued.
     pub(super) fn knows(&self, id: ClaimId) -> bool {
         self.table().places.contains_key(&id)
     }
 
-    /// Starts the serving, unless it goes on already.
+    /// Starts the refresh task unless it is running.
     fn start(&self, table: &mut Table) {
         if table.planned.is_none() {
             table.planned = Some(Instant::since_boot(Duration::ZERO));
@@ -278,7 +277,7 @@ impl Waiting {
         }
     }
 
-    /// Rings if a lock is due sooner than planned.
+    /// Wakes the refresh task if a lock is due sooner than planned.
     fn plan(&self, table: &mut Table, name: &Name) {
         let Some(due) = table.queues.get(name).map(|queue| queue.due) else { return };
         self.start(table);
@@ -288,68 +287,67 @@ impl Waiting {
         }
     }
 
-    /// Forgets a claim: it waits no more, or holds the lock.
+    /// Unregisters a claim.
     pub(super) fn forget(&self, id: ClaimId) {
         drop(self.table().remove(id));
     }
 
-    /// How much is remembered of claims that wait, or waited.
+    /// The number of entries kept for current and past waiters.
     pub(super) fn remembered(&self) -> usize {
         let table = self.table();
         table.places.len() + table.queues.len() + table.orphans.len() + table.found.len() + table.told.len()
     }
 
-    /// An answer told a claim that it has the lock: a message of that, should it come yet, is no news.
+    /// Records a grant that came in the reply to a submission, so that its message is ignored.
     pub(super) fn granted(&self, id: ClaimId) {
         let mut table = self.table();
-        // Only one that may have stood in line before can have been sent one.
+        // Only a claim that may have been queued can get a message.
         if table.remove(id).is_some_and(|place| place.again) {
             table.told.insert(id, clock::now());
         }
     }
 
-    /// There is a new connection: those who wait are to be called over it from now on. Of the one before perhaps nobody
-    /// said that it broke.
+    /// Switches to a new connection and refreshes all waiters. The old one may have broken unnoticed.
     pub(super) fn connected(&self, session: u64) {
         let mut table = self.table();
         table.session = session;
         table.listener = None;
-        // Messages over the one before are only hints, and one over this is news: it may come from another server.
+        // A message on the new connection is never a duplicate: it may come from another server.
         table.told.clear();
         self.hasten(&mut table);
     }
 
-    /// There is a connection for messages beside the connection `session`, over which they are to come from now on.
+    /// Records the listener that receives messages for connection `session`.
     pub(super) fn listens(&self, session: u64, over: u64) {
         let mut table = self.table();
-        // One beside an older connection may have been dialled for long. One that is known already has answered nothing new.
+        // Ignore a slow listener of an older connection. Re-adding a known one must not advance its check
+        // time.
         if table.session == session && !table.is_listener(over) {
             table.listener = Some((over, clock::now()));
         }
     }
 
-    /// The connection for messages answered what it was asked then.
+    /// Records that the listener passed a health check sent at `asked`.
     pub(super) fn listened(&self, over: u64, asked: Instant) {
         if let Some((_, latest)) = self.table().listener.as_mut().filter(|(listener, _)| *listener == over) {
             *latest = asked.max(*latest);
         }
     }
 
-    /// Nothing is to come over the connection for messages any more.
     pub(super) fn deaf(&self, over: u64) {
         let mut table = self.table();
         table.listener = table.listener.filter(|(listener, _)| *listener != over);
     }
 
-    /// Takes in a message that came over this connection: a grant.
+    /// Handles a grant message received on connection `session`.
     pub(super) fn pushed(&self, prefix: &[u8], session: u64, message: &[u8]) {
         let Some(push) = Push::read(prefix, message) else {
-            return tracing::debug!("a message of an unknown version came and was left alone");
+            return tracing::debug!("ignored a message of an unknown version");
         };
         let now = clock::now();
         let mut table = self.table();
         if session != table.session && !table.is_listener(session) {
-            // What became of the claim may have been told over the newer one already: it may be held, and in use.
+            // The newer connection may already have delivered this grant, so the lock may be in use.
             if let Some(queue) = table.queues.get_mut(&push.name) {
                 queue.due = now;
             }
@@ -370,7 +368,7 @@ impl Waiting {
         }
         let Some(queue) = table.queues.get_mut(&push.name) else { return };
         let sent = queue.sent.iter().rev().find(|(number, _)| *number == push.attempt).map(|(_, sent)| *sent);
-        // Too old to be sure, or too little of it left: asked again, which is a presentation of a known age.
+        // If the attempt is outdated or under half the lease is left, refresh to get a lease of known age.
         let sent = sent.filter(|sent| push.attempt >= queue.answered && now.since(sent.boot) < push.ttl / 2);
         let Some(sent) = sent else {
             queue.due = now;
@@ -383,17 +381,17 @@ impl Waiting {
         }
     }
 
-    /// Whether what a claim had when nobody waited for it is being passed on.
+    /// Whether an orphaned grant to this claim is being released.
     pub(super) fn is_passed_on(&self, id: ClaimId) -> bool {
         self.table().orphans.contains_key(&id)
     }
 
-    /// Takes in that a claim has the lock which nobody waits for any more.
+    /// Records that an abandoned claim holds the lock.
     pub(super) fn orphaned(&self, name: &Name, id: ClaimId) {
         self.found(&mut self.table(), name, id);
     }
 
-    /// Has what was granted to a claim passed on, unless that goes on already.
+    /// Schedules the release of an orphaned grant, once.
     fn found(&self, table: &mut Table, name: &Name, id: ClaimId) {
         if table.orphans.insert(id, name.clone()).is_none() {
             table.found.push(id);
@@ -402,8 +400,8 @@ impl Waiting {
         }
     }
 
-    /// The connection broke: messages may be lost, and everybody's place must be confirmed on the next.
-    /// True if it was the one that carries commands: then it concerns those who hold locks, too.
+    /// Handles a disconnect: messages may have been lost, so all waiters are refreshed. Returns true for the
+    /// command connection, whose loss also affects holders.
     pub(super) fn disconnected(&self, session: u64) -> bool {
         let mut table = self.table();
         let (is_ours, is_listener) = (session == table.session, table.is_listener(session));
@@ -416,12 +414,11 @@ impl Waiting {
         is_ours
     }
 
-    /// Has everybody asked for at once: slots moved.
+    /// Refreshes all waiters immediately.
     pub(super) fn recall(&self) {
         self.hasten(&mut self.table());
     }
 
-    /// Has everybody asked for at once.
     fn hasten(&self, table: &mut Table) {
         let now = clock::now();
         table.queues.values_mut().for_each(|queue| queue.due = now);
@@ -431,7 +428,6 @@ impl Waiting {
         }
     }
 
-    /// Waits for news of a claim.
     pub(super) async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         let bell = {
             let mut table = self.table();
@@ -464,7 +460,7 @@ impl Waiting {
         }
     }
 
-    /// What is due now. The caller serves until it is told that there is nothing at all to serve.
+    /// Collects the work that is due. The refresh task calls this until it is idle.
     pub(super) fn collect(&self) -> Work {
         let sent = clock::look();
         let now = sent.boot;
@@ -476,7 +472,7 @@ impl Waiting {
             if queue.due > now || queue.in_flight {
                 continue;
             }
-            // Those that nobody waits for any more are not kept in line.
+            // Abandoned claims are not refreshed.
             let mut gone = Vec::new();
             queue.claims.retain(|id| {
                 let wanted = table.places.get(id).is_some_and(|place| place.is_wanted(now));
@@ -516,8 +512,8 @@ impl Waiting {
         table.told.retain(|_, told| {
             let may_come_plainly = now.since(*told) < OVERTAKEN;
             match listener {
-                // Over a connection of its own a message may be late, but not later than an answer to what was asked after it.
-                // That answer says nothing of a plain one, which those are sent who stand in line by the plain channel.
+                // A sharded message arrives before the reply to any later health check. That reply says
+                // nothing about plain messages.
                 Some((_, asked)) => *told >= asked || (is_called_plainly && may_come_plainly),
                 None => may_come_plainly,
             }
@@ -531,13 +527,13 @@ impl Waiting {
         Work { due, orphans, next, is_idle }
     }
 
-    /// A grant that nobody waited for was passed on, as far as that could be done.
+    /// Records that the release of an orphan has finished, successfully or not.
     pub(super) fn passed_on(&self, id: ClaimId) {
         self.table().orphans.remove(&id);
         self.bell.notify_one();
     }
 
-    /// Ends the serving, unless somebody came meanwhile.
+    /// Marks the refresh task as stopped, or returns false if there is new work.
     pub(super) fn retire(&self) -> bool {
         let mut table = self.table();
         let is_idle = table.is_idle();
@@ -547,7 +543,7 @@ impl Waiting {
         is_idle
     }
 
-    /// An answer to a request sent then says that this claim has the lock. Its message got lost, or is still under way.
+    /// Delivers a grant found by a refresh sent at `sent`. Its message was lost or is still in flight.
     pub(super) fn holds(&self, id: ClaimId, grant: Grant, sent: Now) {
         let mut guard = self.table();
         let table = &mut *guard;
@@ -559,7 +555,7 @@ impl Waiting {
         }
     }
 
-    /// Takes in the answer to what was due: how many are ahead of each claim, -1 if it does not wait.
+    /// Applies a refresh reply. A negative rank means that the claim is not queued.
     pub(super) fn answered(&self, due: &Due, ranks: &[i64], seen: &Seen) {
         let now = clock::now();
         let mut guard = self.table();
@@ -571,7 +567,7 @@ impl Waiting {
                 Ok(ahead) => {
                     first = first.min(ahead);
                     if place.channel.as_ref() != Some(&table.channel) {
-                        // What stands there names a channel that nobody listens to any more.
+                        // Its queue entry names a channel that is no longer subscribed.
                         place.tell(News::Look);
                     }
                     if place.ticket.ahead() != Some(ahead) {
@@ -580,7 +576,7 @@ impl Waiting {
                         place.tell(News::Moved);
                     }
                 }
-                // Also of one that has the lock: it was told so, which is not forgotten over this.
+                // This includes the holder, whose pending grant takes precedence.
                 Err(_) => place.tell(News::Look),
             }
         }
@@ -593,8 +589,8 @@ impl Waiting {
         self.plan(table, &due.name);
     }
 
-    /// Takes in that a presentation failed: the process tries again. If the server refuses it, or that goes on for a lease, each waiter
-    /// asks for itself and learns what is wrong.
+    /// Schedules the retry of a failed refresh. After a rejection, or a whole TTL of failures, each waiter
+    /// resubmits and so gets the error.
     pub(super) fn failed(&self, due: &Due, is_refused: bool) {
         let now = clock::now();
         let mut guard = self.table();
@@ -616,13 +612,12 @@ impl Waiting {
 }
 
 impl Table {
-    /// Whether this is the connection for messages.
     fn is_listener(&self, session: u64) -> bool {
         self.listener.is_some_and(|(listener, _)| listener == session)
     }
 
-    /// The number of an attempt sent at `sent`: the latest one's, if that began within `grain` before. What goes together
-    /// then reads alike; that its leases count from a little earlier costs nothing.
+    /// The attempt for a request sent at `sent`. Requests within `grain` share one, so that batched claims
+    /// have equal arguments. Counting their leases from slightly earlier is safe.
     fn attempt(&mut self, sent: Now, grain: Duration) -> (u64, Now) {
         match self.attempt {
             Some((number, began)) if sent.boot.since(began.boot) < grain => (number, began),
@@ -647,7 +642,7 @@ impl Table {
     }
 }
 
-/// A task that waits for news of a claim.
+/// Counts a task as awaiting a claim until dropped.
 struct Listening<'a> {
     waiting: &'a Waiting,
     id: ClaimId,

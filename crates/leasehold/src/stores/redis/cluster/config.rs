@@ -1,4 +1,4 @@
-//! What the URL of a cluster says.
+//! Parses cluster URLs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ const FORM: Form = Form {
     secret: "password",
 };
 
-/// How to reach a Redis or Valkey cluster: a checked URL. Neither `Debug` nor an error shows its password.
+/// The validated URL of a Redis or Valkey cluster. The password never appears in `Debug` output or errors.
 ///
 /// ```
 /// use leasehold::stores::redis::ClusterConfig;
@@ -23,26 +23,20 @@ const FORM: Form = Form {
 /// ```
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
-    /// What holds for every node; the address is the first one given.
+    /// Settings for all nodes, with the address of the first seed.
     node: RedisConfig,
     pub(super) seeds: Vec<Endpoint>,
 }
 
 impl ClusterConfig {
-    /// Reads a URL, without any I/O: files that it names are read when the store connects.
+    /// Parses a URL without I/O. Files named in it are read when the store connects.
     ///
-    /// Schemes: `redis+cluster`, `valkey+cluster` (TCP), `rediss+cluster`, `valkeys+cluster` (TLS). One node is enough, for it
-    /// tells of the others; more of them help while that one is down. The parameters are those of
-    /// [`RedisConfig::from_url`], for all nodes alike; a cluster has database 0 only.
+    /// Schemes: `redis+cluster`, `valkey+cluster` (TCP), `rediss+cluster`, `valkeys+cluster` (TLS). One node
+    /// is enough to discover the others; list more in case it is down. The parameters of
+    /// [`RedisConfig::from_url`] apply to all nodes. A cluster has only database 0.
     ///
     /// # Errors
     /// `Invalid`, naming the part that is wrong.
-    ///
-    /// ```
-    /// # use leasehold::stores::redis::ClusterConfig;
-    /// assert!(ClusterConfig::from_url("redis+cluster://a:7000,b:7000").is_ok());
-    /// assert!(ClusterConfig::from_url("redis://localhost").is_err());
-    /// ```
     pub fn from_url(text: &str) -> Result<Self> {
         FORM.read(text, || Self::parse(text))
     }
@@ -53,7 +47,7 @@ impl ClusterConfig {
         let single = match scheme.to_ascii_lowercase().as_str() {
             "redis+cluster" | "valkey+cluster" => "redis",
             "rediss+cluster" | "valkeys+cluster" => "rediss",
-            _ => return Err(bad("the scheme is none of a cluster's")),
+            _ => return Err(bad("not a cluster scheme")),
         };
         let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
         let (authority, tail) = rest.split_at(end);
@@ -74,7 +68,7 @@ impl ClusterConfig {
         Ok(Self { node, seeds })
     }
 
-    /// The same cluster, with all locks under this prefix. Each byte counts: a line break at the end makes other locks.
+    /// Sets the key prefix of all locks. It is used byte for byte, including any trailing newline.
     ///
     /// # Errors
     /// `Invalid` if it begins with `leasehold:` or has more than 512 bytes.
@@ -83,7 +77,7 @@ impl ClusterConfig {
         Ok(self)
     }
 
-    /// The same cluster, with this time for a command to be answered in. Default 2 s.
+    /// Sets the command timeout. The default is 2 s.
     ///
     /// # Errors
     /// `Invalid` if it is under a millisecond or over ten minutes.
@@ -92,7 +86,7 @@ impl ClusterConfig {
         Ok(self)
     }
 
-    /// Where the cluster is, as a URL without user and password.
+    /// Returns the cluster's URL without credentials.
     pub fn location(&self) -> Arc<str> {
         let scheme = if self.is_tls() { "rediss+cluster" } else { "redis+cluster" };
         let seeds: Vec<_> = self.seeds.iter().map(ToString::to_string).collect();
@@ -111,7 +105,7 @@ impl ClusterConfig {
         &self.node.prefix
     }
 
-    /// How to reach one of its nodes.
+    /// The configuration for one node.
     pub(super) fn node(&self, endpoint: &Endpoint) -> RedisConfig {
         let Endpoint { host, port } = endpoint.clone();
         RedisConfig { address: Address::Tcp { host, port, tls: self.is_tls() }, ..self.node.clone() }
@@ -123,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_of_a_cluster_gives_every_node_and_what_holds_for_all() {
+    fn url_lists_seeds_and_shared_settings() {
         let url = "redis+cluster://al:p%2Cw@one:7000,two,[::1]:7002/?prefix=app:&timeout=250ms";
         let config = ClusterConfig::from_url(url).unwrap();
         assert_eq!(&*config.location(), "redis+cluster://one:7000,two:6379,[::1]:7002");
@@ -137,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_url_of_a_cluster_is_refused_without_its_password() {
+    fn invalid_url_is_rejected_without_leaking_the_password() {
         for (url, part) in [
             ("redis+cluster:h", "host"),
             ("redis+cluster://", "host"),

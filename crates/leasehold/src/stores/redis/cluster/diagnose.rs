@@ -1,4 +1,4 @@
-//! What an operator should know about a cluster before trusting it with locks.
+//! The checks of `leasehold doctor` for a cluster.
 
 use redis::Value;
 
@@ -15,7 +15,7 @@ use crate::types::{Finding, Name, Result, Severity};
 impl ClusterStore {
     pub(super) async fn findings(&self) -> Vec<Finding> {
         if let Err(error) = self.nodes.refresh().await {
-            let meaning = "no lock can be taken or kept";
+            let meaning = "locks cannot be acquired or renewed";
             return vec![Finding::new("reach", Severity::Failure, error.to_string(), meaning)];
         }
         let masters = self.nodes.masters();
@@ -27,14 +27,14 @@ impl ClusterStore {
                     format!("node {}", node.endpoint),
                     Severity::Failure,
                     error.to_string(),
-                    "the locks of its slots cannot be taken or kept until it is back, or a replica takes its place",
+                    "locks in its slots are unavailable until it returns or a replica takes over",
                 )),
             }
         }
         findings
     }
 
-    /// What the cluster says of itself, by the first node that answers.
+    /// The cluster's state, according to the first master that replies.
     async fn state(&self, masters: &[(Node, u16)]) -> Finding {
         for (node, _) in masters {
             let connector = &node.store.connector;
@@ -51,17 +51,22 @@ impl ClusterStore {
                     "cluster state",
                     Severity::Failure,
                     state,
-                    "locks cannot be taken: look at `redis-cli --cluster check`",
+                    "locks cannot be acquired: run `redis-cli --cluster check`",
                 ),
                 None => Finding::new(
                     "cluster state",
                     Severity::Note,
-                    "the node would not tell (CLUSTER INFO)",
-                    "grant it to see whether the cluster is whole",
+                    "not reported by the node (CLUSTER INFO)",
+                    "grant it to check the cluster's health",
                 ),
             };
         }
-        Finding::new("cluster state", Severity::Failure, "no master answers", "no lock can be taken or kept")
+        Finding::new(
+            "cluster state",
+            Severity::Failure,
+            "no master responds",
+            "locks cannot be acquired or renewed",
+        )
     }
 
     fn slots(&self, masters: usize) -> Finding {
@@ -70,7 +75,7 @@ impl ClusterStore {
         if covered == usize::from(SLOTS) {
             Finding::new("slots", Severity::Good, found, "every name has a node")
         } else {
-            Finding::new("slots", Severity::Failure, found, "names whose slot nobody has cannot be locked")
+            Finding::new("slots", Severity::Failure, found, "names in unassigned slots cannot be locked")
         }
     }
 
@@ -83,7 +88,7 @@ impl ClusterStore {
             found.check = check(&found.check);
             findings.push(found);
         }
-        // Keys of a slot that the node has, or the trial would be sent on.
+        // Use one of the node's slots, or the probes would be redirected.
         let (tag, id) = (text_of_slot(first), clock::claim_id());
         let name = Name::new(format!("leasehold-probe-{{{tag}}}-{id}"))?;
         let index = [&*self.keyspace.index_in(first), b":probe-", id.to_string().as_bytes()].concat();
@@ -97,19 +102,18 @@ impl ClusterStore {
         Ok(findings)
     }
 
-    /// How far a message to a waiter goes.
+    /// Reports which kind of push message the node uses.
     async fn calls(&self, node: &Node, first: u16) -> Result<Finding> {
         let (connector, deadline) = (&node.store.connector, self.deadline(None));
         let link = connector.link(deadline).await?;
         let slot = connector.home().unwrap_or(first);
         let (found, meaning) = match connector.try_listening(&link, slot, deadline).await {
-            Calls::OfShard => (
-                "messages of the shard".to_owned(),
-                "who unlocks calls the next one by a message that goes to this node and its replicas only",
-            ),
+            Calls::OfShard => {
+                ("sharded messages".to_owned(), "hand-off messages reach only this node and its replicas")
+            }
             Calls::WithoutEnd(trouble) => (
-                format!("messages of the shard, whose end cannot be asked for: {trouble}"),
-                "the connection for them is given up whenever nobody waits for a second, and made anew for the next: grant SUNSUBSCRIBE",
+                format!("sharded messages, but unsubscribing fails: {trouble}"),
+                "their connection is closed after a second without waiters and reopened for the next: grant SUNSUBSCRIBE",
             ),
             Calls::Plain(trouble) => (
                 format!("plain messages: {trouble}"),
@@ -119,13 +123,13 @@ impl ClusterStore {
         Ok(Finding::new(format!("calls of {}", node.endpoint), Severity::Note, found, meaning))
     }
 
-    /// The rights that only a cluster needs: nothing if they are there.
+    /// Reports missing permissions that only a cluster needs.
     async fn cluster_rights(&self, node: &Node, key: &[u8]) -> Result<Vec<Finding>> {
         let connector = &node.store.connector;
         let link = connector.link(self.deadline(None)).await?;
         let mut trials = redis::Pipeline::new();
         trials.cmd("CLUSTER").arg("SLOTS").cmd("CLUSTER").arg("INFO").cmd("PUBSUB").arg("NUMSUB");
-        // There is no such list; the right is looked at first.
+        // The list does not exist, but the permission is checked first.
         trials.cmd("LSET").arg(key).arg(0).arg("").cmd("ASKING").cmd("PING");
         let answers = connector.send_all(&link, &trials, self.deadline(None)).await?;
         let rights = ["CLUSTER SLOTS", "CLUSTER INFO", "PUBSUB NUMSUB", "LSET", "ASKING"];
@@ -138,7 +142,7 @@ impl ClusterStore {
             Finding::new(
                 format!("rights of {}", node.endpoint),
                 Severity::Failure,
-                format!("the right is lacking: {right}"),
+                format!("missing permission: {right}"),
                 "grant what docs/stores/cluster.md lists with ACL SETUSER, on every node",
             )
         });
@@ -151,14 +155,14 @@ fn role(facts: &Facts, check: String) -> Finding {
         (true, _) => Finding::new(
             check,
             Severity::Warning,
-            "a replica by now",
-            "the cluster has just changed: look again in a moment",
+            "demoted to replica",
+            "the cluster has just changed: check again in a moment",
         ),
         (false, Some(0)) => Finding::new(
             check,
             Severity::Warning,
             "master without replicas",
-            "if it dies the locks of its slots cannot be taken, and unless cluster-require-full-coverage is no, none can",
+            "if it fails, locks in its slots are unavailable; all locks are, unless cluster-require-full-coverage is no",
         ),
         (false, Some(replicas)) => Finding::new(
             check,
@@ -169,7 +173,7 @@ fn role(facts: &Facts, check: String) -> Finding {
         (false, None) => Finding::new(
             check,
             Severity::Note,
-            "the node would not tell (INFO)",
+            "not reported by the node (INFO)",
             "grant INFO to see its replicas",
         ),
     }

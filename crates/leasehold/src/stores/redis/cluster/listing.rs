@@ -1,4 +1,4 @@
-//! Who holds what in a cluster: each node is asked for what it has.
+//! Lists and inspects locks across the nodes of a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +41,7 @@ impl ClusterStore {
         }
     }
 
-    /// Up to one name more than `limit` of each master's list, in order.
+    /// Up to `limit + 1` names from each master's index.
     async fn indexed(&self, prefix: &[u8], after: Option<&Name>, limit: usize) -> Result<BTreeSet<Name>> {
         let mut tries = 0;
         'anew: loop {
@@ -55,7 +55,7 @@ impl ClusterStore {
                     Ok(names) => found.extend(names),
                     Err(error) if Redirect::of(&error, &node.endpoint).is_none() => return Err(error),
                     Err(error) if tries >= MOST_HOPS => return Err(unsettled(error)),
-                    // The node's first slot is another one now.
+                    // The node's first slot has changed.
                     Err(_) => {
                         self.nodes.refresh().await?;
                         continue 'anew;
@@ -77,7 +77,7 @@ impl ClusterStore {
         self.routed(self.slot(name)?, self.deadline(None), look).await
     }
 
-    /// One view for each name, in their order: a round trip for each node.
+    /// Inspects locks with one round trip per node. The result is sorted by name.
     async fn views(&self, names: &[Name], listed: &Listed) -> Result<Vec<LockView>> {
         let mut by_node: BTreeMap<Endpoint, Vec<(u16, Name)>> = BTreeMap::new();
         for name in names {
@@ -100,7 +100,7 @@ impl ClusterStore {
             let link = store.connector.link(deadline).await?;
             match store.views(&link, &batches, listed, false, deadline).await {
                 Ok(found) => views.extend(found),
-                // A slot is elsewhere, or on its way: each name finds its own.
+                // A slot has moved or is migrating, so route each name separately.
                 Err(_) => {
                     for name in &names {
                         views.push(self.view(name, listed).await?);

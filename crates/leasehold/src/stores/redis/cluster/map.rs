@@ -1,4 +1,4 @@
-//! Which node has which slot, as the nodes say, and what an answer says about a node that has it no more.
+//! The slot map of a cluster, and redirect replies.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,7 +25,7 @@ impl Endpoint {
         }
     }
 
-    /// As a node says it: a node that does not know its own host leaves it out.
+    /// Parses an address reported by the node `asked`, which omits its own host if it does not know it.
     fn told(text: &str, asked: &Self) -> Option<Self> {
         let (host, port) = text.rsplit_once(':')?;
         let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -47,13 +47,12 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// A slot that nobody has.
 const NOBODY: u16 = u16::MAX;
 
-/// Which node has which slot.
+/// Maps each slot to its master.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SlotMap {
-    /// For each slot the number of its master.
+    /// For each slot, an index into `masters`.
     owners: Box<[u16]>,
     masters: Vec<Endpoint>,
     replicas: Vec<Endpoint>,
@@ -67,7 +66,7 @@ impl Default for SlotMap {
 }
 
 impl SlotMap {
-    /// Reads the answer to `CLUSTER SLOTS` of the node at `asked`.
+    /// Parses the `CLUSTER SLOTS` reply of the node `asked`.
     pub(super) fn read(answer: &Value, asked: &Endpoint) -> Option<Self> {
         let Value::Array(ranges) = answer else { return None };
         let mut map = Self::default();
@@ -99,7 +98,7 @@ impl SlotMap {
         self.masters.get(usize::from(*self.owners.get(usize::from(slot))?))
     }
 
-    /// Takes in where a slot is, as an answer said.
+    /// Records a `MOVED` redirect.
     pub(super) fn assign(&mut self, slot: u16, endpoint: Endpoint) {
         if let Some(number) = self.number(endpoint)
             && let Some(owner) = self.owners.get_mut(usize::from(slot))
@@ -108,7 +107,7 @@ impl SlotMap {
         }
     }
 
-    /// Those that have slots, each with its first.
+    /// The masters that own slots, each with its first slot.
     pub(super) fn masters(&self) -> BTreeMap<Endpoint, u16> {
         let mut found = BTreeMap::new();
         for (slot, owner) in (0_u16..).zip(&self.owners) {
@@ -121,8 +120,8 @@ impl SlotMap {
         found
     }
 
-    /// A slot of that master in which waiters are called there: the one so far, as long as the master has it, else its last, as
-    /// those who share slots out anew take the first ones away.
+    /// Picks the slot for a master's push channel: `current` while the master owns it, otherwise its last
+    /// slot, because resharding tools move the lowest slots first.
     pub(super) fn home(&self, endpoint: &Endpoint, so_far: Option<u16>) -> Option<u16> {
         so_far.filter(|slot| self.owner(*slot) == Some(endpoint)).or_else(|| {
             let number = u16::try_from(self.masters.iter().position(|master| master == endpoint)?).ok()?;
@@ -139,7 +138,7 @@ impl SlotMap {
         self.owners.iter().filter(|owner| **owner != NOBODY).count()
     }
 
-    /// Whether both say the same of every slot.
+    /// Whether every slot has the same master in both maps.
     pub(super) fn agrees(&self, other: &Self) -> bool {
         (0..SLOTS).all(|slot| self.owner(slot) == other.owner(slot))
     }
@@ -152,21 +151,21 @@ fn read_node(node: &Value, asked: &Endpoint) -> Option<Endpoint> {
     Some(Endpoint { host, port: u16::try_from(*port).ok()? })
 }
 
-/// What an answer says about where a request belongs. In every case it was not run.
+/// A routing error. In every case the request was not executed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Redirect {
-    /// Another node has the slot, from now on.
+    /// The slot has moved permanently.
     Moved(u16, Endpoint),
-    /// The slot is on its way to another node, and these keys are there already.
+    /// The slot is migrating, and these keys are already on the target node.
     Ask(Endpoint),
-    /// The slot is on its way, and its keys are partly here, partly there.
+    /// The slot is migrating, and the keys are split between two nodes.
     Again,
-    /// The node cannot serve the slot: the cluster is down, or the node is no master.
+    /// The cluster is down, or the node is not a master.
     Down,
 }
 
 impl Redirect {
-    /// What `error`, an answer of the node at `asked`, says; nothing if it is about something else.
+    /// Extracts the redirect, if any, from an error of the node `asked`.
     pub(super) fn of(error: &Error, asked: &Endpoint) -> Option<Self> {
         let Refusal { code, detail } = error.cause()?.downcast_ref::<Refusal>()?;
         match code.as_str() {
@@ -177,7 +176,7 @@ impl Redirect {
             "ASK" => Endpoint::told(detail.split_once(' ')?.1, asked).map(Self::Ask),
             "TRYAGAIN" => Some(Self::Again),
             "CLUSTERDOWN" | "READONLY" | "MASTERDOWN" => Some(Self::Down),
-            // How a script hears of the two cases above, before it has written anything that counts.
+            // The same two cases inside a script, before it has written anything significant.
             _ if detail.contains("attempted to access a non local key") => Some(Self::Again),
             _ if detail.contains("while the cluster is down") => Some(Self::Down),
             _ => None,
@@ -185,14 +184,14 @@ impl Redirect {
     }
 }
 
-/// The error of a request that was sent on and on, and never run.
+/// The error for a request that ran out of redirects without being executed.
 pub(super) fn unsettled(error: Error) -> Error {
     if error.kind() == ErrorKind::Unavailable {
         return error;
     }
     Error::new(ErrorKind::Unavailable, "the cluster is moving the lock's slot, or has just lost a master")
         .caused_by(error)
-        .advise("it settles by itself; try again in a moment")
+        .advise("this is temporary; try again in a moment")
 }
 
 #[cfg(test)]
@@ -212,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_is_read_whole_or_not_at_all() {
+    fn slot_map_is_parsed_completely_or_rejected() {
         let text = |text: &str| Value::BulkString(text.as_bytes().to_vec());
         let answer = Value::Array(vec![
             range(0, 99, vec![node(text("10.0.0.1"), 7000), node(text("10.0.0.2"), 7001)]),
@@ -245,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_say_where_a_request_belongs() {
+    fn redirects_are_parsed() {
         let of = |code: &str, detail: &str| {
             let refusal = Refusal { code: code.into(), detail: detail.into() };
             Redirect::of(&refusal.into_error(None), &endpoint(1))

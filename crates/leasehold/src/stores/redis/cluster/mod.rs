@@ -1,8 +1,7 @@
-//! The store over a Redis or Valkey cluster: each lock at the node that has its slot.
+//! The store for a Redis or Valkey cluster.
 //!
-//! A thin router over one [`RedisStore`](super::RedisStore) for each node: its connection, its waiters, its scripts. What a node answers when a
-//! slot is elsewhere is followed here, and nothing is ever sent twice of which nobody knows whether it was run. `docs/stores/cluster.md` tells the
-//! rest.
+//! A thin router over one [`RedisStore`](super::RedisStore) per node. It follows redirects, and never resends
+//! a request whose outcome is unknown. See `docs/stores/cluster.md`.
 
 mod config;
 mod diagnose;
@@ -33,9 +32,9 @@ use crate::types::{
 use map::{Redirect, unsettled};
 use nodes::{Node, Nodes};
 
-/// How often one request is sent on.
+/// Redirects followed per request.
 const MOST_HOPS: usize = 5;
-/// Between two tries while a slot is on its way.
+/// Backoff while a slot is migrating.
 const LEAST_PAUSE: Duration = Duration::from_millis(2);
 const MOST_PAUSE: Duration = Duration::from_millis(50);
 
@@ -53,7 +52,7 @@ const MOST_PAUSE: Duration = Duration::from_millis(50);
 pub struct ClusterStore {
     nodes: Arc<Nodes>,
     keyspace: Keyspace,
-    /// Claims that may stand in line, at whichever node: there they are looked for first.
+    /// Claims that may be queued on some node.
     lined: Mutex<HashSet<ClaimId>>,
     location: Arc<str>,
     timeout: Duration,
@@ -61,16 +60,16 @@ pub struct ClusterStore {
 }
 
 impl ClusterStore {
-    /// Connects to the first node given that answers, reads which node has which slot, and looks at each master to see what
-    /// the cluster can promise: the least of what any of them can. Connections live on `runtime`, which must have I/O enabled; the
-    /// store's own methods work under any executor.
+    /// Reads the slot map from the first seed that responds, and takes the weakest guarantees of all masters.
+    /// Connections run on `runtime`, which must have I/O enabled; the store's methods work under any
+    /// executor.
     ///
     /// # Errors
-    /// `Unavailable` if no node can be reached, `Rejected` if one refuses the login or is no node of a cluster, `Invalid` if a
-    /// file that the URL names cannot be read.
+    /// `Unavailable` if no node is reachable, `Rejected` if a login fails or the server is not a cluster
+    /// node, `Invalid` if a file named in the URL cannot be read.
     ///
     /// # Round trips
-    /// The dial of the first node and one, then the dial of each other master and four, all masters at once.
+    /// After connecting: one to the first node, then four to each master in parallel.
     pub async fn connect(config: ClusterConfig, runtime: Handle) -> Result<Arc<Self>> {
         let (location, timeout) = (config.location(), config.timeout());
         let keyspace = Keyspace::new(config.prefix(), true);
@@ -81,7 +80,7 @@ impl ClusterStore {
         Ok(Arc::new(Self { nodes, keyspace, lined: Mutex::default(), location, timeout, guarantees }))
     }
 
-    /// How many things it remembers of claims that wait or waited: a test's look for leaks.
+    /// The number of entries kept for current and past waiters, for leak tests.
     #[doc(hidden)]
     pub fn remembered(&self) -> usize {
         self.lined().len() + self.nodes.all().iter().map(|store| store.remembered()).sum::<usize>()
@@ -99,8 +98,8 @@ impl ClusterStore {
         Ok(self.keyspace.slot_of(&self.keyspace.keys(name)?))
     }
 
-    /// Has a request done at the node that has its slot, which `work` is told with whether to ask there for a slot that is
-    /// only on its way. Every answer that sends it on says that it was not run.
+    /// Runs `work` on the node that owns `slot`, following redirects. The second argument of `work` says
+    /// whether to send `ASKING`. Retrying is safe, because a redirected request was not executed.
     async fn routed<T, W>(
         &self,
         slot: u16,
@@ -120,14 +119,14 @@ impl ClusterStore {
             };
             let Some(redirect) = Redirect::of(&error, &node.endpoint) else {
                 if error.is_transient() {
-                    // Perhaps another is master by now.
+                    // The master may have changed.
                     self.nodes.hub().stale.notify_one();
                 }
                 return Err(error);
             };
             let redirect = match redirect {
-                // The slot that this process is called in there: it has another one now. Each of many may be gone, too, until the
-                // map is read, and the lock's own has not moved at all. The next try is with another one, so it comes soon.
+                // The push channel's slot moved, not the lock's. Its replacements may be gone too until the
+                // map is refreshed, so retry quickly and do not count hops.
                 Redirect::Moved(moved, to) if moved != slot => {
                     self.nodes.moved(moved, &to);
                     pause = LEAST_PAUSE;
@@ -204,7 +203,7 @@ impl ClusterStore {
         self.routed(self.slot(&held.name)?, self.deadline(None), revoke).await
     }
 
-    /// The error, naming lock and cluster where it names none.
+    /// Adds the lock's name and the cluster's location, unless already set.
     fn tell(&self, error: Error, name: &Name) -> Error {
         let error = if error.name().is_none() { error.for_name(name) } else { error };
         self.place(error)
@@ -215,12 +214,12 @@ impl ClusterStore {
     }
 }
 
-/// The error, naming the lock and the node.
+/// Adds the lock's name and the node's location.
 fn named(error: Error, node: &Node, name: &Name) -> Error {
     error.for_name(name).on_store(&node.store.connector.location)
 }
 
-/// The least of what the masters promise.
+/// The weakest guarantees of all masters.
 async fn guarantees(nodes: &Arc<Nodes>) -> Result<Guarantees> {
     let masters = nodes.masters();
     let count = masters.len();
@@ -237,18 +236,18 @@ async fn guarantees(nodes: &Arc<Nodes>) -> Result<Guarantees> {
                     None => found,
                 });
             }
-            // One that is down is replaced soon; what it promises is not known.
+            // A failed master will be replaced by one with unknown guarantees.
             Ok(Err(error)) if error.is_transient() => failure = Some(error),
             Ok(Err(error)) => return Err(error),
             Err(_) => {}
         }
     }
-    let gone = || Error::new(ErrorKind::Unavailable, "no master of the cluster could be looked at");
+    let gone = || Error::new(ErrorKind::Unavailable, "no master of the cluster could be queried");
     let Some(mut least) = least else { return Err(failure.unwrap_or_else(gone)) };
     if failure.is_some() {
         (least.persistence, least.may_evict) = (Persistence::Unknown, true);
     }
-    // Somebody may add replicas at any time, and without any a dead master's slots are given away by hand.
+    // Replicas can be added at any time, and without them a dead master's slots are reassigned manually.
     least.lost_at_failover = true;
     least.server = format!("{}, a cluster of {count} masters", least.server).into();
     Ok(least)
@@ -309,7 +308,7 @@ impl Store for ClusterStore {
             let told = node.store.replicate_once(held, wish, asking).await;
             told.map_err(|error| named(error, &node, &held.name))
         };
-        // A node that sends the request on may have waited first, for as long as it was to.
+        // A node may use up the replication timeout before its redirect arrives.
         let deadline = self.deadline(None).plus(wish.timeout);
         let told = match self.slot(&held.name) {
             Ok(slot) => self.routed(slot, deadline, replicate).await,

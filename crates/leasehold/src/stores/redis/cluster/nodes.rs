@@ -1,4 +1,4 @@
-//! The nodes of a cluster, each dialled when it is first needed, and the map that leads to them.
+//! The nodes of a cluster, connected on first use, and the task that keeps the slot map current.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -15,11 +15,11 @@ use super::map::{Endpoint, SlotMap};
 use crate::clock;
 use crate::types::{ClaimId, Error, ErrorKind, Result};
 
-/// Between two looks at a cluster that is not whole.
+/// Backoff between polls of an unhealthy cluster.
 const LEAST_PAUSE: Duration = Duration::from_millis(50);
 const MOST_PAUSE: Duration = Duration::from_secs(1);
 
-/// A node: a store of its own, with one connection and its own waiters.
+/// A node, served by a single-server store with its own connection and waiters.
 #[derive(Clone, Debug)]
 pub(super) struct Node {
     pub(super) endpoint: Endpoint,
@@ -41,7 +41,7 @@ struct State {
 }
 
 impl State {
-    /// Tells each node in which of its slots its waiters are called.
+    /// Picks the slot of each node's push channel.
     fn find_homes(&self) {
         for (endpoint, store) in &self.open {
             store.connector.set_home(self.map.home(endpoint, store.connector.home()));
@@ -67,7 +67,6 @@ impl Nodes {
         &self.runtime
     }
 
-    /// The node at that address.
     pub(super) fn at(&self, endpoint: &Endpoint) -> Node {
         self.open(&mut self.state(), endpoint)
     }
@@ -84,7 +83,7 @@ impl Nodes {
         Node { endpoint: endpoint.clone(), store: store.clone() }
     }
 
-    /// The node that has a slot, as far as is known.
+    /// The node that owns `slot`, according to the map.
     pub(super) fn owner(&self, slot: u16) -> Result<Node> {
         let mut state = self.state();
         let Some(endpoint) = state.map.owner(slot).cloned() else {
@@ -95,7 +94,7 @@ impl Nodes {
         Ok(self.open(&mut state, &endpoint))
     }
 
-    /// Those that have slots, each with its first.
+    /// The masters that own slots, each with its first slot.
     pub(super) fn masters(&self) -> Vec<(Node, u16)> {
         let mut state = self.state();
         let masters = state.map.masters();
@@ -106,17 +105,17 @@ impl Nodes {
         self.state().map.covered()
     }
 
-    /// The nodes that were dialled.
+    /// The stores of all nodes in use.
     pub(super) fn all(&self) -> Vec<Arc<RedisStore>> {
         self.state().open.values().cloned().collect()
     }
 
-    /// The node whose table has a claim that waits.
+    /// The store with which a waiting claim is registered.
     pub(super) fn with_claim(&self, id: ClaimId) -> Option<Arc<RedisStore>> {
         self.state().open.values().find(|store| store.waiting.knows(id)).cloned()
     }
 
-    /// Has all nodes but that one forget a claim.
+    /// Unregisters a claim from all nodes except `here`.
     pub(super) fn forget_elsewhere(&self, id: ClaimId, here: Option<&Arc<RedisStore>>) {
         for store in self.state().open.values() {
             if !here.is_some_and(|here| Arc::ptr_eq(here, store)) {
@@ -125,7 +124,7 @@ impl Nodes {
         }
     }
 
-    /// Takes in that a slot is elsewhere; what else has changed is found out in the background.
+    /// Records a `MOVED` redirect and triggers a background refresh of the map.
     pub(super) fn moved(&self, slot: u16, to: &Endpoint) {
         let mut state = self.state();
         state.map.assign(slot, to.clone());
@@ -134,16 +133,16 @@ impl Nodes {
         self.hub.stale.notify_one();
     }
 
-    /// Asks for the map, the nodes that are connected first, and takes it in. True if it says something new.
+    /// Fetches and installs the slot map. Returns whether it changed.
     pub(super) async fn refresh(&self) -> Result<bool> {
         let mut failure = None;
         let mut partial = None;
         for endpoint in self.candidates() {
             match self.ask(&self.at(&endpoint)).await {
                 Ok((map, true)) => return Ok(self.install(map)),
-                // A node that was cut off from the others may know less than they do.
+                // A partitioned node may have an outdated map.
                 Ok((map, false)) => partial = partial.or(Some(map)),
-                // What a seed says that can be reached is more to the point than that another cannot.
+                // A rejection is more informative than an unreachable seed.
                 Err(error) if failure.is_none() || !error.is_transient() => failure = Some(error),
                 Err(_) => {}
             }
@@ -154,7 +153,7 @@ impl Nodes {
         }
     }
 
-    /// Whom to ask: each node once, those that are connected first.
+    /// All known nodes, connected ones first.
     fn candidates(&self) -> Vec<Endpoint> {
         let state = self.state();
         let is_up =
@@ -166,7 +165,7 @@ impl Nodes {
         up.chain(known.iter().copied()).filter(|endpoint| seen.insert(*endpoint)).cloned().collect()
     }
 
-    /// The map of one node, and whether the cluster is whole in its eyes.
+    /// Fetches one node's map, and whether it considers the cluster healthy.
     async fn ask(&self, node: &Node) -> Result<(SlotMap, bool)> {
         let connector = &node.store.connector;
         let deadline = clock::now().plus(self.config.timeout());
@@ -178,9 +177,9 @@ impl Nodes {
         if let Value::ServerError(error) = &slots
             && error.details().is_some_and(|detail| detail.contains("cluster support disabled"))
         {
-            return Err(Error::new(ErrorKind::Rejected, "the server is no node of a cluster")
+            return Err(Error::new(ErrorKind::Rejected, "the server is not a cluster node")
                 .on_store(&connector.location)
-                .advise("use redis:// for one server"));
+                .advise("use redis:// for a single server"));
         }
         let slots = node.store.accepted(slots)?;
         let map = SlotMap::read(&slots, &node.endpoint).ok_or_else(|| reply::unexpected(&slots))?;
@@ -195,7 +194,7 @@ impl Nodes {
         state.find_homes();
         if is_news {
             let masters = state.map.masters();
-            // One that has slots no more is kept for as long as somebody waits there.
+            // A node without slots is kept while it has waiters.
             state
                 .open
                 .retain(|endpoint, store| masters.contains_key(endpoint) || store.waiting.remembered() > 0);
@@ -204,17 +203,17 @@ impl Nodes {
         is_news
     }
 
-    /// Refreshes the map. True if the cluster is whole, with all masters within reach.
+    /// Refreshes the map. Returns whether all slots are assigned and all masters reachable.
     pub(super) async fn settle(&self) -> bool {
         match self.refresh().await {
             Ok(true) => {
                 tracing::info!(store = %self.config.location(), "slots of the cluster moved");
-                // Who has them now may have missed the last writes of who had them before.
+                // The new owner may have missed the previous owner's last writes.
                 self.hub.disturb();
             }
             Ok(false) => {}
             Err(error) => {
-                tracing::debug!(%error, "no node of the cluster tells which has which slot, asking again");
+                tracing::debug!(%error, "could not fetch the slot map, retrying");
                 return false;
             }
         }
@@ -227,9 +226,9 @@ impl Nodes {
     }
 }
 
-/// Keeps the map of a cluster right: asks when an answer or a connection gave reason to, and until all is well.
+/// Starts the task that refreshes a stale map until the cluster is healthy.
 pub(super) fn attend(nodes: &Arc<Nodes>) {
-    // Weak, or the map would outlive its store.
+    // Weak, or the task would keep the nodes alive.
     let (hub, weak) = (nodes.hub.clone(), Arc::downgrade(nodes));
     drop(nodes.runtime.spawn(async move {
         loop {
@@ -249,14 +248,14 @@ pub(super) fn attend(nodes: &Arc<Nodes>) {
     }));
 }
 
-/// Whether all is well; `None` if the store is gone.
+/// Whether the cluster is healthy, or `None` if the store was dropped.
 async fn settled(nodes: &Weak<Nodes>) -> Option<bool> {
     Some(nodes.upgrade()?.settle().await)
 }
 
 impl Drop for Nodes {
     fn drop(&mut self) {
-        // Ends the task that keeps the map.
+        // Stops the refresh task.
         self.hub.stale.notify_one();
     }
 }

@@ -1,4 +1,4 @@
-//! Renewals in a cluster: each node is asked at once for all that it has, by one call for each slot, in one write.
+//! Renews leases in a cluster: all nodes in parallel, each with one pipeline of one command per slot.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use super::{ClusterStore, LEAST_PAUSE, MOST_PAUSE, named};
 use crate::clock;
 use crate::types::{Error, ErrorKind, Held, Name, Renewal, Result};
 
-/// How long a renewal waits at most until it is noted for `ls`, which is sent beside it. It is late by that, so short leases bear less.
+/// How long a renewal waits for its concurrent index update. Short leases wait less.
 const MOST_NOTING: Duration = Duration::from_millis(500);
 
-/// One that is to be sent to a node: its number, and whether to ask there for a slot on its way.
+/// A renewal to send: its index in the input, and the target of an `ASK` redirect.
 #[derive(Debug)]
 struct Turn {
     number: usize,
@@ -68,7 +68,7 @@ impl ClusterStore {
             }
             (turns, is_first) = (next, false);
         }
-        // A process that renews once and ends would leave what it holds out of every list.
+        // Otherwise the locks of a process that renews once and exits would never be listed.
         let shortest = held.iter().filter_map(|held| held.extend).min().unwrap_or(MOST_NOTING * 20);
         let noted = async {
             for task in noting {
@@ -76,12 +76,12 @@ impl ClusterStore {
             }
         };
         let _ = clock::timeout_at(clock::now().plus(MOST_NOTING.min(shortest / 20)), noted).await;
-        let missing = || Err(Error::new(ErrorKind::Unknown, "no answer for this lock"));
+        let missing = || Err(Error::new(ErrorKind::Unknown, "no reply for this lock"));
         answers.into_iter().map(|answer| answer.unwrap_or_else(missing)).collect()
     }
 
-    /// Asks every node at once for what it has; `singly`: one call for each lock, as some of a slot's are elsewhere. Answers
-    /// with which node it was that answered.
+    /// Sends one round to all nodes, and returns each result with its index and node. `singly` uses one
+    /// command per lock, because the keys of a migrating slot may be on different nodes.
     async fn renew_once(
         &self,
         held: &[Held],
@@ -109,7 +109,7 @@ impl ClusterStore {
         };
         let mut calls = JoinSet::new();
         for ((endpoint, asking), numbers) in by_node {
-            // Beside the renewal, for how long it asks: what turns out to be lost is looked up before it is listed.
+            // Index optimistically with the requested TTL; listings verify each entry.
             let asked = numbers.iter().map(|number| &held[*number]);
             note(&endpoint, asked.filter_map(|held| Some((held.extend?, held.name.clone()))).collect());
             let node = self.nodes.at(&endpoint);
@@ -122,14 +122,14 @@ impl ClusterStore {
             };
             calls.spawn_on(call, self.nodes.runtime());
         }
-        // A call whose task has ended without an answer is one that nobody knows of.
+        // If a task is lost, the outcome of its renewals stays unknown.
         while let Some(call) = calls.join_next().await {
             let Ok((endpoint, numbers, answers)) = call else { continue };
             let left = |answer: &Result<Renewal>| match answer {
                 Ok(Renewal::Renewed(left)) => Some(*left),
                 _ => None,
             };
-            // Of those that were only confirmed the answer says how long they have.
+            // For confirmations, only the reply has the remaining time.
             let confirmed = numbers.iter().map(|number| &held[*number]).zip(&answers);
             let confirmed = confirmed.filter(|(held, _)| held.extend.is_none());
             let confirmed = confirmed.filter_map(|(held, answer)| Some((left(answer)?, held.name.clone())));
@@ -177,11 +177,11 @@ impl RedisStore {
                 answers[number] = Some(answer);
             }
         }
-        let missing = || Err(Error::new(ErrorKind::Unknown, "no answer for this lock"));
+        let missing = || Err(Error::new(ErrorKind::Unknown, "no reply for this lock"));
         answers.into_iter().map(|answer| answer.unwrap_or_else(missing)).collect()
     }
 
-    /// Writes the index of what was renewed here, for people who look: no trouble with it may cost a lock.
+    /// Adds renewed locks to this node's index. It only serves listings, so errors do not fail the renewal.
     async fn note(&self, first: u16, renewed: &[(Duration, Name)]) {
         let index = self.keyspace.index_in(first);
         for renewed in renewed.chunks(BATCH) {
@@ -204,9 +204,9 @@ impl RedisStore {
             match noted {
                 Ok(answer) => debug_assert!(!reply::is_unknown_script(&answer)),
                 Err(error) => {
-                    // The next renewal writes it anew, where its slot is then.
+                    // The next renewal retries with a fresh map.
                     self.connector.hub.stale.notify_one();
-                    return tracing::debug!(%error, "what is held could not be noted for `ls`");
+                    return tracing::debug!(%error, "could not update the index for `ls`");
                 }
             }
         }

@@ -1,9 +1,8 @@
-//! How waiters are called: over which connection the server's messages come, and by which channel.
+//! Subscribes to the push messages that hand a lock to a waiter.
 //!
-//! One server sends them over the connection that carries the commands. A node of a cluster sends them over one of their own, by a
-//! channel in a slot that it has, so that they go to no other shard. When that slot moves the node ends the subscription unasked,
-//! and redis-rs takes that for the answer to the oldest command under way: so this connection carries no command that counts, and
-//! is given up then. Where there can be no such messages, or no such connection just now, the node sends plain ones.
+//! A single server sends plain messages on the command connection. A cluster node sends sharded messages,
+//! which reach no other shard, to a separate [`Listener`]. It falls back to plain messages while that is not
+//! possible.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,50 +19,51 @@ use crate::clock::task;
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Result};
 
-/// Between two questions to a connection for messages whether they still come over it.
+/// The interval between health checks of the listener.
 const CONFIRMED_EVERY: Duration = Duration::from_secs(2);
-/// How long after a vain try to have such a connection the next one is made.
+/// The delay before a failed sharded subscription is retried.
 const APART_AGAIN: Duration = Duration::from_secs(10);
-/// The same, where there are no plain messages meanwhile: nobody can be called until then.
+/// The same if plain messages are rejected too, so that no waiter can be notified.
 const ALONE_AGAIN: Duration = Duration::from_secs(1);
-/// The longest that such a question waits for its answer.
+/// The maximum timeout of a health check.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(5);
 
-/// A connection to a node of a cluster that its messages come over.
+/// A connection that receives a cluster node's sharded messages.
+///
+/// When the channel's slot moves, the node sends an unsolicited unsubscribe, which redis-rs mistakes for the
+/// reply to the oldest pending command. So this connection carries no lock commands, and is then discarded.
 pub(super) struct Listener {
     connection: Session,
     state: Arc<State>,
-    /// When it was asked last, or made.
+    /// When it was opened or last checked.
     asked: Mutex<Instant>,
-    /// Whether it was tried that this user may call somebody, too.
+    /// Whether the permission to publish has been verified.
     is_tried: AtomicBool,
 }
 
-/// What its driver tells.
+/// State shared with the push callback.
 #[derive(Debug)]
 struct State {
     generation: u64,
     open: AtomicBool,
-    /// Whether the end of the subscription was asked for.
+    /// Whether an unsubscribe was requested.
     is_ending: AtomicBool,
-    /// Over which connection messages come, as the link has it.
+    /// Shared with the command connection: the generation that receives messages.
     listening: Arc<AtomicU64>,
 }
 
 impl State {
-    /// Nothing comes over it any more.
     fn end(&self) {
         self.open.store(false, Ordering::Release);
         let _ = self.listening.compare_exchange(self.generation, 0, Ordering::AcqRel, Ordering::Acquire);
     }
 }
 
-/// Why no messages come over a connection of their own.
+/// Why a sharded subscription failed.
 #[derive(Debug)]
 enum Trouble {
-    /// The server would not have it.
     Refused(Refusal),
-    /// The connection could not be made, or broke, or gave another's answer.
+    /// The connection failed, or its replies are out of step.
     Broken(String),
 }
 
@@ -75,7 +75,7 @@ impl Trouble {
         }
     }
 
-    /// Whether the cluster is not as it should be just now, so that no command about a slot is served.
+    /// Whether the cluster currently cannot serve the slot at all.
     fn is_of_cluster(&self) -> bool {
         match self {
             Self::Refused(refusal) => {
@@ -86,7 +86,7 @@ impl Trouble {
         }
     }
 
-    /// Whether it will be so as long as the connection to the node lasts. Whatever else the server says may pass.
+    /// Whether retrying is pointless for the lifetime of the command connection.
     fn is_lasting(&self) -> bool {
         match self {
             Self::Refused(refusal) => {
@@ -97,14 +97,13 @@ impl Trouble {
     }
 }
 
-/// How this node's waiters can be called, as a trial showed.
+/// The kind of push message that a node supports.
 #[derive(Debug)]
 pub(in super::super) enum Calls {
-    /// By messages of the shard.
     OfShard,
-    /// By those, but their end cannot be asked for: why.
+    /// Sharded, but unsubscribing fails for this reason.
     WithoutEnd(String),
-    /// Not by those: why.
+    /// Sharded messages fail for this reason.
     Plain(String),
 }
 
@@ -132,7 +131,7 @@ impl Listener {
         self.asked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has what comes by a channel sent over it. Asked again, the server confirms it, or says that it has not the slot any more.
+    /// Subscribes. Repeating it confirms the subscription, or reveals that the slot has moved.
     async fn subscribe(&self, channel: &str) -> Result<(), Trouble> {
         self.ask("SSUBSCRIBE", &PushKind::SSubscribe, channel).await
     }
@@ -148,16 +147,15 @@ impl Listener {
         match answer.map_err(|error| Trouble::Broken(error.to_string()))? {
             Value::ServerError(error) => Err(Trouble::Refused(Refusal::of(&error))),
             Value::Push { kind, data } if kind == *answers && is_text(data.first(), channel) => Ok(()),
-            // An end that nobody asked for came first, and all answers from now on belong to the question before.
-            _ => Err(Trouble::Broken(format!("another answer than to {verb}"))),
+            // An unsolicited unsubscribe came first, so all replies are now off by one.
+            _ => Err(Trouble::Broken(format!("unexpected reply to {verb}"))),
         }
     }
 
-    /// Tries what the scripts do to call somebody: who may listen by a channel must be called by it, too. The first command that
-    /// was refused, if any.
+    /// Checks the commands that the scripts use to notify a waiter; subscribing is useless without them.
     async fn try_calling(&self, channel: &str) -> Result<(), Trouble> {
         let mut trials = Pipeline::with_capacity(2);
-        // Nobody listens yet, so it goes to nobody here; and it says nothing.
+        // Harmless: the message is empty, and there is no subscriber yet.
         trials.cmd("SPUBLISH").arg(channel).arg("").cmd("PUBSUB").arg("SHARDNUMSUB").arg(channel);
         let answers = self.connection.clone().send_packed_commands(&trials, 0, 2).await;
         let answers = answers.map_err(|error| Trouble::Broken(error.to_string()))?;
@@ -178,31 +176,29 @@ impl Link {
         self.listener.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The connection for messages, if there is one that is not known to be broken.
+    /// The listener, unless it is known to be broken.
     fn listener(&self) -> Option<Arc<Listener>> {
         self.listener_slot().clone().filter(|listener| listener.is_open())
     }
 
-    /// When a connection for messages was tried last, if that was in vain.
     fn failed_apart(&self) -> MutexGuard<'_, Option<Instant>> {
         self.failed_apart.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether that is so little ago that another try would only keep those waiting who are to be called.
+    /// Whether a sharded subscription failed so recently that retrying would only delay waiters.
     fn failed_apart_lately(&self) -> bool {
         let pause = if self.refuses.load(Ordering::Acquire) { ALONE_AGAIN } else { APART_AGAIN };
         self.failed_apart().is_some_and(|failed| clock::now().since(failed) < pause)
     }
 
-    /// Whether messages come over that connection.
     fn hears(&self, listener: &Listener) -> bool {
         self.listening.load(Ordering::Acquire) == listener.state.generation
     }
 
-    /// Notes over which connection messages come.
+    /// Records which connection receives messages.
     fn hears_over(&self, over: u64) {
         self.listening.store(over, Ordering::Release);
-        // It may have ended a moment before, when there was nothing to take back yet.
+        // The listener may have closed just before the store above.
         if let Some(ended) = self.listener_slot().as_ref().filter(|listener| !listener.is_open()) {
             ended.state.end();
         }
@@ -210,20 +206,19 @@ impl Link {
 }
 
 impl Connector {
-    /// The slot of a cluster in which this node's waiters are called.
     pub(in super::super) fn home(&self) -> Option<u16> {
         *self.home.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says in which of its slots a node's waiters are called from now on, when they are called by another channel anyway.
+    /// Sets the slot to use for the next sharded subscription.
     pub(in super::super) fn set_home(&self, slot: Option<u16>) {
         *self.home.lock().unwrap_or_else(PoisonError::into_inner) = slot;
     }
 
-    /// Has the server's messages come to this process; false if it cannot or will not.
+    /// Subscribes to this process's channel. Returns false if push messages are disabled or unavailable.
     ///
     /// # Errors
-    /// `Unavailable` or `Unknown` if the connection fails; that the slot has moved, if this node has not the one that it is known for.
+    /// `Unavailable` or `Unknown` if the connection fails; a `MOVED` error if the channel's slot has moved.
     pub(in super::super) async fn subscribe(
         self: &Arc<Self>,
         link: &Arc<Link>,
@@ -232,11 +227,11 @@ impl Connector {
         if link.is_subscribed() {
             return Ok(true);
         }
-        // Where connections live: whoever asks may be polled no more, and would keep the turn from all others.
+        // Spawned, because a caller that is no longer polled would hold the mutex and block all others.
         let (this, there) = (self.clone(), link.clone());
         let work = async move { this.subscribe_in_turn(&there, deadline).await };
-        let ended = |task::Ended| self.unavailable("the runtime that kept the connection has ended");
-        // The deadline counts here, too: that runtime may stand still.
+        let ended = |task::Ended| self.unavailable("the connection's runtime has shut down");
+        // The deadline also applies here, because that runtime may be blocked.
         let answer = clock::timeout_at(deadline, task::spawn_on(&self.runtime, work)).await;
         answer.ok_or_else(|| self.unanswered(link, None))?.map_err(ended)?
     }
@@ -253,14 +248,14 @@ impl Connector {
         Ok(self.subscribe_apart(link, deadline).await? || self.subscribe_here(link, deadline).await?)
     }
 
-    /// Whether the server can call this process: only a trial tells. Leaves things as they were.
+    /// Tests whether push messages work, by subscribing and unsubscribing.
     pub(in super::super) async fn can_call(&self, link: &Arc<Link>, deadline: Instant) -> Result<bool> {
         {
             let _turn = link.subscribing.lock().await;
             if !self.has_line() || !link.can_push {
                 return Ok(false);
             }
-            // Plain messages first: a connection for others is made when there is somebody to call.
+            // Plain first, to avoid opening a listener before there are waiters.
             let can =
                 self.subscribe_here(link, deadline).await? || self.subscribe_apart(link, deadline).await?;
             if !can {
@@ -271,7 +266,7 @@ impl Connector {
         Ok(true)
     }
 
-    /// Has plain messages come over the connection that carries the commands.
+    /// Subscribes on the command connection.
     async fn subscribe_here(&self, link: &Arc<Link>, deadline: Instant) -> Result<bool> {
         if link.refuses.load(Ordering::Acquire) {
             return Ok(false);
@@ -279,9 +274,9 @@ impl Connector {
         let channel = self.waiting.plain.clone();
         let subscribe = redis::cmd("SUBSCRIBE").arg(&*channel).to_owned();
         if let Value::ServerError(error) = self.send(link, &subscribe, deadline).await? {
-            // In a cluster there may be another way.
+            // In a cluster, sharded messages may still work.
             if self.home().is_none() || link.unsharded.load(Ordering::Acquire) {
-                tracing::warn!(store = %self.location, %error, "waiters cannot be called, and ask again instead");
+                tracing::warn!(store = %self.location, %error, "cannot subscribe: waiters poll instead of queueing");
             }
             link.refuses.store(true, Ordering::Release);
             return Ok(false);
@@ -292,17 +287,16 @@ impl Connector {
         Ok(true)
     }
 
-    /// Has messages come over a connection of their own, by a channel that only this node sends by; false if that cannot be,
-    /// or not now.
+    /// Subscribes on the listener. Returns false if that is not currently possible.
     async fn subscribe_apart(&self, link: &Arc<Link>, deadline: Instant) -> Result<bool> {
         let Some(slot) = self.home().filter(|_| !link.unsharded.load(Ordering::Acquire)) else {
             return Ok(false);
         };
         let channel = self.waiting.channel_in(slot);
         let now = clock::now();
-        // Half of the time: if it is all in vain, plain messages are asked for in the other.
+        // Leave half of the time for the fallback to plain messages.
         let by = now.plus(deadline.since(now) / 2);
-        let late = || Err(Trouble::Broken("no answer came in time".into()));
+        let late = || Err(Trouble::Broken("timed out waiting for a reply".into()));
         match clock::timeout_at(by, Box::pin(self.listen(link, &channel))).await.unwrap_or_else(late) {
             Ok(over) => {
                 *link.failed_apart() = None;
@@ -316,7 +310,7 @@ impl Connector {
                     self.waiting.deaf(listener.state.generation);
                 }
                 if trouble.is_of_cluster() {
-                    // Kept for the next attempt, in another slot: many slots may have moved.
+                    // Keep it for the next attempt in another slot; many slots may have moved.
                     *link.listener_slot() = listener;
                     self.hub.stale.notify_one();
                     return Err(trouble.into_error().on_store(&self.location));
@@ -328,13 +322,13 @@ impl Connector {
                 if trouble.is_lasting() {
                     link.unsharded.store(true, Ordering::Release);
                 }
-                tracing::info!(store = %self.location, %trouble, "waiters are called by messages to all nodes of the cluster");
+                tracing::info!(store = %self.location, %trouble, "hand-off messages are broadcast to all cluster nodes");
                 Ok(false)
             }
         }
     }
 
-    /// Has messages come by that channel over the connection for them, which is made if there is none. Answers which one it is.
+    /// Subscribes the listener to `channel`, connecting it if needed. Returns its generation.
     async fn listen(&self, link: &Arc<Link>, channel: &str) -> Result<u64, Trouble> {
         let listener = if let Some(kept) = link.listener() {
             kept
@@ -376,14 +370,14 @@ impl Connector {
                 (PushKind::SUnsubscribe | PushKind::Disconnection, _) => {
                     told.end();
                     waiting.disconnected(generation);
-                    // The slot that it was called in has moved, or the node is gone.
+                    // The channel's slot has moved, or the node is gone.
                     hub.stale.notify_one();
                 }
                 _ => {}
             }
             Ok(())
         });
-        // Where connections live, whatever executor the caller is on.
+        // Connect on the store's runtime, whatever executor the caller uses.
         let by = clock::now().plus(self.timeout());
         let dial = async move { server.session(options).await };
         let dialled = self.runtime.spawn(clock::timeout_at(by, dial)).await;
@@ -394,8 +388,8 @@ impl Connector {
         Ok(Listener { connection, state, asked: Mutex::new(clock::now()), is_tried: AtomicBool::new(false) })
     }
 
-    /// Asks the connection for messages whether they still come over it, unless it was asked lately. It is given up if not, and
-    /// all who wait ask over the next.
+    /// Checks the listener, unless that was done recently. On failure it is closed, and all waiters are
+    /// refreshed with a new subscription.
     pub(in super::super) fn confirm(self: &Arc<Self>) {
         let Some(link) = self.current() else { return };
         let Some(listener) = link.listener().filter(|listener| link.hears(listener)) else {
@@ -418,7 +412,7 @@ impl Connector {
             match clock::timeout_at(by, listener.subscribe(&channel)).await {
                 Some(Ok(())) => this.waiting.listened(generation, sent),
                 failed => {
-                    tracing::debug!(store = %this.location, ?failed, "no messages come any more");
+                    tracing::debug!(store = %this.location, ?failed, "the subscription was lost");
                     link.listener_slot().take();
                     listener.state.end();
                     this.waiting.disconnected(generation);
@@ -428,26 +422,26 @@ impl Connector {
         });
     }
 
-    /// Whoever is called by plain messages, for there was some trouble, is called by others as soon as that can be.
+    /// Tries to return to sharded messages after a fallback to plain ones.
     fn try_apart_again(self: &Arc<Self>, link: Arc<Link>) {
         let is_plain = link.listening.load(Ordering::Acquire) == link.generation;
         let may_be_otherwise = self.home().is_some() && !link.unsharded.load(Ordering::Acquire);
         if !is_plain || !may_be_otherwise || link.failed_apart_lately() {
             return;
         }
-        // Until it is known better: one try at a time.
+        // Assume failure for now, so that only one attempt runs at a time.
         *link.failed_apart() = Some(clock::now());
         let this = self.clone();
         self.runtime.spawn(async move {
             let _turn = link.subscribing.lock().await;
             if link.listening.load(Ordering::Acquire) == link.generation {
-                // Plain ones may still come, to those who stand in line by them.
+                // The plain subscription stays, for claims that are queued with its channel.
                 let _ = this.subscribe_apart(&link, clock::now().plus(this.timeout())).await;
             }
         });
     }
 
-    /// Tries whether this node's messages can come over a connection of their own.
+    /// Tests sharded messages on a temporary connection.
     pub(in super::super) async fn try_listening(
         &self,
         link: &Arc<Link>,
@@ -461,7 +455,7 @@ impl Connector {
             listener.subscribe(&channel).await?;
             Ok(listener.unsubscribe(&channel).await)
         };
-        let late = || Err(Trouble::Broken("no answer came in time".into()));
+        let late = || Err(Trouble::Broken("timed out waiting for a reply".into()));
         match clock::timeout_at(deadline, Box::pin(trial)).await.unwrap_or_else(late) {
             Ok(Ok(())) => Calls::OfShard,
             Ok(Err(trouble)) => Calls::WithoutEnd(trouble.to_string()),
@@ -469,7 +463,7 @@ impl Connector {
         }
     }
 
-    /// Ends the subscription, if nobody waits; false if somebody does.
+    /// Unsubscribes, or returns false if there are waiters.
     pub(in super::super) async fn unsubscribe(&self) -> bool {
         let link = match &*self.slot() {
             Slot::Up(link) => Some(link.clone()),
@@ -477,7 +471,7 @@ impl Connector {
         };
         let Some(link) = link.filter(|link| link.is_subscribed()) else { return self.waiting.retire() };
         let _turn = link.subscribing.lock().await;
-        // Before looking whether anybody waits: whoever comes from now on subscribes again, after us.
+        // Clear this before checking for waiters, so that a new waiter subscribes again afterwards.
         let over = link.listening.swap(0, Ordering::AcqRel);
         if !self.waiting.retire() {
             link.hears_over(over);
@@ -487,7 +481,7 @@ impl Connector {
         let channel = self.waiting.channel();
         if let Some(listener) = link.listener().filter(|listener| listener.state.generation == over) {
             self.waiting.deaf(over);
-            // The connection stays for the next who waits, if all is well with it.
+            // A healthy listener is kept for the next waiter.
             if !matches!(clock::timeout_at(by, listener.unsubscribe(&channel)).await, Some(Ok(()))) {
                 listener.state.end();
                 link.listener_slot().take();
@@ -506,7 +500,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_right_or_a_command_that_is_lacking_makes_a_node_call_by_plain_messages_for_good() {
+    fn only_a_missing_permission_or_command_disables_sharded_messages() {
         let refused = |code: &str, detail: &str| {
             Trouble::Refused(Refusal { code: code.into(), detail: detail.into() }).is_lasting()
         };
@@ -525,10 +519,10 @@ mod tests {
             ("LOADING", "Redis is loading the dataset in memory"),
             ("ERR", "max number of clients reached"),
             ("ERR", ""),
-            ("SOMETHING", "that a later version says"),
+            ("SOMETHING", "from a future version"),
         ] {
             assert!(!refused(code, detail), "{code} {detail}");
         }
-        assert!(!Trouble::Broken("no answer came in time".into()).is_lasting());
+        assert!(!Trouble::Broken("timed out waiting for a reply".into()).is_lasting());
     }
 }

@@ -1,4 +1,4 @@
-//! Opens connections: TCP, TLS or a UNIX socket, and the login on it.
+//! Opens a TCP, TLS or Unix socket and logs in.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,11 +18,10 @@ use super::driver::Driver;
 use crate::store::tls;
 use crate::types::{Error, Result};
 
-/// A server, and all that a connection to it takes.
+/// Everything needed to connect to a server.
 pub(in super::super) struct Server {
     pub(super) address: Address,
     pub(super) login: RedisConnectionInfo,
-    /// For TLS.
     pub(super) tls: Option<tls::Client>,
     /// How long sent data may stay unacknowledged.
     pub(super) user_timeout: Duration,
@@ -50,10 +49,11 @@ impl DerefMut for Session {
 }
 
 impl Server {
-    /// Connects; the driver is started on this runtime. What the server answers to the login is a value.
+    /// Connects and starts the driver on the current runtime. Socket and login errors are in the inner
+    /// result.
     ///
     /// # Errors
-    /// That of TLS.
+    /// If the TLS handshake fails.
     pub(super) async fn connect(
         &self,
         options: AsyncConnectionConfig,
@@ -67,7 +67,7 @@ impl Server {
                 });
             }
             Address::Sentinel(_) => {
-                return Err(Error::invalid("sentinels are asked, not dialled as a server"));
+                return Err(Error::invalid("a Sentinel address must be resolved before connecting"));
             }
         };
         let stream = match dial(host, port, self.user_timeout).await {
@@ -80,7 +80,7 @@ impl Server {
         })
     }
 
-    /// As [`connect`](Self::connect), for calls that do not mind the driver.
+    /// Like [`connect`](Self::connect), for callers that do not need the driver.
     pub(in super::super) async fn session(
         &self,
         options: AsyncConnectionConfig,
@@ -99,7 +99,7 @@ impl Server {
     }
 }
 
-/// Dials all addresses of the host at once: one that leads nowhere must not keep the others waiting.
+/// Tries all addresses of the host concurrently, so that an unreachable one causes no delay.
 async fn dial(host: &str, port: u16, user_timeout: Duration) -> io::Result<TcpStream> {
     let addresses: Vec<_> = lookup_host((host, port)).await?.collect();
     if addresses.is_empty() {
@@ -111,8 +111,8 @@ async fn dial(host: &str, port: u16, user_timeout: Duration) -> io::Result<TcpSt
 
 async fn dial_one(address: SocketAddr, user_timeout: Duration) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
-    // Without nodelay the second of two small commands waits for the answer to the first; without the other two
-    // a peer that vanished is noticed after a quarter of an hour.
+    // Without nodelay, a small command waits for the previous reply. Without keepalive and the user timeout,
+    // a vanished peer goes unnoticed for 15 minutes.
     stream.set_nodelay(true)?;
     let socket = SockRef::from(&stream);
     let keepalive =
@@ -122,7 +122,7 @@ async fn dial_one(address: SocketAddr, user_timeout: Duration) -> io::Result<Tcp
     Ok(stream)
 }
 
-/// Whether a server answers in TLS: to the shortest message that begins a handshake, which it must refuse.
+/// Detects a TLS server by sending a minimal, invalid handshake.
 pub(super) async fn speaks_tls(host: &str, port: u16) -> io::Result<bool> {
     let mut stream = TcpStream::connect((host, port)).await?;
     stream.write_all(&[22, 3, 1, 0, 5, 1, 0, 0, 1, 0]).await?;

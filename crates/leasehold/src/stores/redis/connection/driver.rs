@@ -1,9 +1,9 @@
-//! The future that sends commands over a connection and hands out the answers.
+//! Drives the future that writes a connection's commands and dispatches its replies.
 //!
-//! It lives where all connections do, on the keeper's runtime: there the answers are heard. To have a command sent, another thread would
-//! have to wake that one first. So whoever calls alone takes the next step of the future himself: his command leaves on his own thread, and
-//! a call costs three changes of threads in place of four. And he is woken when his answer comes, not when it has been read
-//! (docs/adr/0014-a-step-on-the-callers-thread.md).
+//! The future runs on the keeper's runtime, which another thread would have to wake to send a command. A lone
+//! caller therefore polls the future itself (a "step"), so that a call costs three thread switches instead of
+//! four. The caller is also woken when its reply arrives, before it is parsed. See
+//! `docs/adr/0014-a-step-on-the-callers-thread.md`.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -19,36 +19,36 @@ use futures_util::task::AtomicWaker;
 use crate::clock;
 use crate::clock::task::catch_panic;
 
-/// How often who was woken early looks whether his answer has been read: some microseconds.
+/// How long a caller that was woken early spins for its reply: a few microseconds.
 const LOOKS: usize = 100;
 
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// The handle of the future: dropped, the future is, and with it the connection.
+/// Owns the future. Dropping it closes the connection.
 pub(in super::super) struct Driver(Arc<Steps>);
 
 struct Steps {
-    /// Gone when the connection has ended.
+    /// `None` once the connection has closed.
     work: Mutex<Option<Work>>,
-    /// Whether there is something to do since the last step began. Whoever took that looks afterwards.
+    /// Whether a step was requested since the last one began. The stepping thread re-checks it afterwards.
     is_wanted: AtomicBool,
     is_over: AtomicBool,
-    /// Who takes the steps on the runtime.
+    /// The runtime task that takes steps.
     task: AtomicWaker,
-    /// Who has sent his command himself and waits for the answer, until he is woken for one. Whoever calls meanwhile is not there.
+    /// The lone caller that sent its own command, until it is woken. Concurrent callers do not register.
     caller: AtomicWaker,
-    /// Whether the runtime is at what it woke him for.
+    /// Whether the runtime is reading the reply for which it woke `caller`.
     is_hearing: AtomicBool,
     process: u32,
 }
 
 thread_local! {
-    /// Whose next step this thread is about to take: nobody need be woken for it.
+    /// The driver that this thread is about to step, which therefore needs no wake-up.
     static ABOUT_TO_STEP: Cell<*const Steps> = const { Cell::new(ptr::null()) };
 }
 
 impl Driver {
-    /// Starts it on this runtime.
+    /// Spawns the future on the current runtime.
     pub(super) fn start(work: impl Future<Output = ()> + Send + 'static) -> Self {
         let driver = Self::of(work);
         tokio::spawn(Task(driver.0.clone()));
@@ -67,11 +67,13 @@ impl Driver {
         }))
     }
 
-    /// What `call` gives, which sends one command over the connection: from this thread, unless somebody is at it just now. Only one
-    /// call at a time `is_alone`: no other claim or release was under way when it began. Renewals and messages may be.
+    /// Awaits `call`, which sends one command: from this thread, unless another is stepping.
+    ///
+    /// `is_alone` means that no other claim or release was in flight when the call began, so it holds for one
+    /// call at a time. Renewals and messages may be in flight.
     pub(in super::super) async fn call<T>(&self, is_alone: bool, call: impl Future<Output = T>) -> T {
         let mut call = pin!(call);
-        // A forked process has a copy of all this, and must not write to the connection of its parent.
+        // A forked child must not write to its parent's connection.
         let mut is_first = clock::process() == self.0.process;
         let _waits = is_alone.then(|| Waits(&self.0.caller));
         poll_fn(|cx| {
@@ -83,16 +85,17 @@ impl Driver {
             let polled = call.as_mut().poll(cx);
             drop(about);
             if polled.is_pending() {
-                // Not on the budget of the caller's task: used up, it would have the next step wait for that task.
+                // Unconstrained: an exhausted coop budget would make the next step wait for the caller's
+                // task.
                 match self.0.step(|work, cx| pin!(tokio::task::unconstrained(work)).poll(cx)) {
                     Some(true) => self.0.task.wake(),
                     Some(false) if is_alone => self.0.caller.register(cx.waker()),
-                    // Who is at a step sends it, and the runtime's next one is not for the answer yet.
+                    // The stepping thread sends it, so the runtime's next step is not yet for the reply.
                     _ => {}
                 }
             } else {
-                // Others sent it and heard the answer before we came to wake anybody. The waker that we used
-                // up then was registered after that: without it nobody hears of the next command.
+                // Other threads sent the command and read the reply before this thread's wake-up, which then
+                // consumed a newly registered waker. Without this wake, the next command would go unnoticed.
                 self.0.task.wake();
             }
             polled
@@ -103,16 +106,15 @@ impl Driver {
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        // A forked process shares what tells of answers with its parent: closed here, the connection would be
-        // taken out of that, and the parent would hear of none any more. The system itself is asked: this may be called by a
-        // handler of the fork, before the clock has noticed it.
+        // A forked child shares the epoll instance, so closing would deregister the parent's socket. Query
+        // the OS for the pid: a fork handler can get here before the clock has noticed the fork.
         if std::process::id() == self.0.process {
             self.0.end();
         }
     }
 }
 
-/// The task of who has gone is not to be kept.
+/// Clears the caller's waker when the call ends.
 struct Waits<'a>(&'a AtomicWaker);
 
 impl Drop for Waits<'_> {
@@ -121,7 +123,7 @@ impl Drop for Waits<'_> {
     }
 }
 
-/// Ends with it, also if what is done meanwhile panics.
+/// Resets `ABOUT_TO_STEP` on drop, even after a panic.
 struct AboutToStep;
 
 impl AboutToStep {
@@ -138,9 +140,10 @@ impl Drop for AboutToStep {
 }
 
 impl Steps {
-    /// The future, unless somebody takes a step of it.
+    /// Locks the future, unless another thread is stepping.
     fn free(&self) -> Option<MutexGuard<'_, Option<Work>>> {
-        // He looks at what we asked for after he has given it back. With his fence: one of us sees the other.
+        // The thread that has `work` re-checks the flags after unlocking it. Paired with its fence, this
+        // ensures that one thread sees the other.
         fence(Ordering::SeqCst);
         match self.work.try_lock() {
             Ok(work) => Some(work),
@@ -149,17 +152,18 @@ impl Steps {
         }
     }
 
-    /// Takes a step, and tells whether another one is wanted since. `None` if somebody else takes one: then that is for
-    /// him to see to, and who asked again until he is done would keep a processor from him.
+    /// Takes a step and returns whether another was requested meanwhile. Returns `None` if another thread is
+    /// stepping: that thread handles the request, and spinning would only compete with it for a CPU.
     fn step(self: &Arc<Self>, step: impl FnOnce(&mut Work, &mut Context<'_>) -> Poll<()>) -> Option<bool> {
         self.is_wanted.store(true, Ordering::SeqCst);
         let mut work = self.free()?;
-        // No mere store: what made others want a step is to be seen in this one.
+        // A swap, not a store, so that this step sees the writes of the threads that requested it.
         self.is_wanted.swap(false, Ordering::SeqCst);
-        // What has ended must not be polled again: it may still be here, for it is dropped without the lock.
+        // A finished future must not be polled again. It may still be here, as it is dropped outside the
+        // lock.
         if let Some(work) = work.as_mut().filter(|_| !self.is_over.load(Ordering::SeqCst)) {
             let waker = Waker::from(self.clone());
-            // What panics is over, and no business of whoever calls.
+            // A panic closes the connection and does not reach the caller.
             let polled = catch_panic(|| step(work, &mut Context::from_waker(&waker)));
             if polled.is_none_or(|polled| polled.is_ready()) {
                 self.is_over.store(true, Ordering::SeqCst);
@@ -173,8 +177,8 @@ impl Steps {
         Some(self.is_wanted.load(Ordering::SeqCst))
     }
 
-    /// Takes a step on the runtime: as a rule because an answer has come. Who waits for it alone is woken before it is read, since
-    /// his thread needs about as long to come to it.
+    /// Takes a step on the runtime, usually because a reply has arrived. A lone caller is woken first, since
+    /// waking its thread takes about as long as reading the reply.
     fn hear(self: &Arc<Self>) -> bool {
         if let Some(caller) = self.caller.take() {
             self.is_hearing.store(true, Ordering::Relaxed);
@@ -185,8 +189,8 @@ impl Steps {
         is_wanted == Some(true)
     }
 
-    /// Waits until what the caller was woken for has been heard, but no longer than it would take to sleep and be woken again: the
-    /// other thread may have been stopped, or be this one.
+    /// Spins until the reply has been read, but no longer than sleeping would take: the reading thread may
+    /// have been preempted, or be this one.
     fn wait_to_hear(&self) {
         for _ in 0..LOOKS {
             if !self.is_hearing.load(Ordering::Acquire) {
@@ -196,11 +200,11 @@ impl Steps {
         }
     }
 
-    /// Drops the future. If somebody takes a step of it, he does it afterwards.
+    /// Drops the future, or leaves that to the thread that is stepping.
     fn end(&self) {
         self.is_over.store(true, Ordering::SeqCst);
         let work = self.free().and_then(|mut work| work.take());
-        // Not under the lock: those who wait for answers are told, and may come back here.
+        // Outside the lock: this wakes pending callers, which may re-enter.
         drop(work);
         self.task.wake();
     }
@@ -239,7 +243,7 @@ impl Future for Task {
 
 impl Drop for Task {
     fn drop(&mut self) {
-        // The runtime may have ended: then nobody hears an answer any more.
+        // The runtime may have shut down, leaving nothing to read replies.
         self.0.end();
     }
 }
@@ -272,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_is_answered_before_its_own_wake_leaves_the_connection_awake() {
+    fn reply_before_the_callers_wake_keeps_the_driver_awake() {
         let queue = Arc::new(AtomicWaker::new());
         let receiver = queue.clone();
         let driver = Driver::of(poll_fn(move |cx| {
@@ -283,20 +287,20 @@ mod tests {
         let waker = Waker::from(woken.clone());
         assert!(Pin::new(&mut task).poll(&mut Context::from_waker(&waker)).is_pending());
         assert_eq!(woken.get(), 0);
-        // What is left of such a call: it takes the waker out of the queue, and has its answer.
+        // Such a call consumes the queue's waker and is ready at once.
         block_on(driver.call(true, async { queue.wake() }));
         assert_eq!(woken.get(), 1);
     }
 
     #[test]
-    fn what_has_ended_is_not_polled_again_before_it_is_dropped() {
+    fn finished_future_is_not_polled_again() {
         let polled = Arc::new(Count::default());
         let count = polled.clone();
         let driver = Driver::of(poll_fn(move |_| {
             count.0.fetch_add(1, Ordering::SeqCst);
             Poll::Ready(())
         }));
-        // Another thread has just taken the last step, and comes to drop it.
+        // Another thread has taken the last step and is about to drop the future.
         driver.0.is_over.store(true, Ordering::SeqCst);
         let mut task = Task(driver.0.clone());
         assert!(Pin::new(&mut task).poll(&mut Context::from_waker(Waker::noop())).is_ready());
@@ -304,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn who_finds_a_step_under_way_waits_for_its_end_without_asking_again() {
+    fn task_does_not_spin_while_another_thread_steps() {
         let (task, woken) = (Arc::new(Mutex::new(None::<Task>)), Arc::new(Count::default()));
         let (meanwhile, count) = (task.clone(), woken.clone());
         let (sender, counts) = channel();
@@ -320,11 +324,11 @@ mod tests {
         let mut call = pin!(driver.call(true, pending::<()>()));
         assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         assert_eq!(counts.recv().unwrap(), (true, 0));
-        assert_eq!(woken.get(), 1, "whoever took the step has the next one taken");
+        assert_eq!(woken.get(), 1, "the stepping thread schedules the next step");
     }
 
     #[test]
-    fn who_waits_alone_is_woken_once_before_the_answer_is_read_and_forgotten_when_he_goes() {
+    fn lone_caller_is_woken_early_once_and_unregistered_on_drop() {
         let (woken, steps) = (Arc::new(Count::default()), Arc::new(OnceLock::<Arc<Steps>>::new()));
         let (count, of, (sender, seen)) = (woken.clone(), steps.clone(), channel());
         let driver = Driver::of(poll_fn(move |_| {
@@ -357,7 +361,7 @@ mod tests {
     type Call = Pin<Box<dyn Future<Output = ()> + Send>>;
 
     #[test]
-    fn whose_command_another_sends_is_not_woken_when_it_is_sent() {
+    fn caller_is_not_woken_when_another_thread_sends_its_command() {
         let (late, woken) = (Arc::new(Mutex::new(None::<Call>)), Arc::new(Count::default()));
         let (waker, meanwhile) = (Waker::from(woken.clone()), late.clone());
         let driver = Arc::new(Driver::of(poll_fn(move |_| {
@@ -373,7 +377,7 @@ mod tests {
         assert_eq!(woken.get(), 0);
     }
 
-    /// A task that goes on within its wake-up, on the thread that gives it.
+    /// A task that is polled inside `wake`, on the waking thread.
     #[derive(Default)]
     struct Hasty(Mutex<Option<Call>>);
 
@@ -387,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_on_within_his_wake_up_does_not_wait_for_ever_for_the_thread_that_he_is_on() {
+    fn caller_polled_inside_wake_does_not_deadlock() {
         let driver = Driver::of(pending());
         let (mut task, hasty) = (Task(driver.0.clone()), Arc::new(Hasty::default()));
         let mut call: Call = Box::pin(async move { driver.call(true, pending()).await });
@@ -395,7 +399,7 @@ mod tests {
         assert!(call.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
         *hasty.0.lock().unwrap() = Some(call);
         assert!(Pin::new(&mut task).poll(&mut Context::from_waker(Waker::noop())).is_pending());
-        // He was woken: the waker is not kept any more.
+        // The waker was consumed.
         assert_eq!(Arc::strong_count(&hasty), 2);
     }
 }

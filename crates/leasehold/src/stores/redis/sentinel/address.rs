@@ -1,4 +1,4 @@
-//! Sentinels, as a URL names them.
+//! Server addresses, and the Sentinel part of a URL.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,12 +9,12 @@ use super::super::config::FORM;
 use crate::store::address::{Secret, non_empty};
 use crate::types::Result;
 
-/// Used for the sentinels where the URL names no user for them.
+/// The environment variable read if the URL has no user for the sentinels.
 pub const SENTINEL_USERNAME_VARIABLE: &str = "LEASEHOLD_SENTINEL_USERNAME";
-/// Used for the sentinels where the URL has no password for them.
+/// The environment variable read if the URL has no password for the sentinels.
 pub const SENTINEL_PASSWORD_VARIABLE: &str = "LEASEHOLD_SENTINEL_PASSWORD";
 
-/// What such a URL looks like.
+/// The syntax of a Sentinel URL, for error messages.
 pub(in super::super) const SENTINEL_FORM: &str = "redis+sentinel://[user[:password]@]host[:port][,host[:port]..]/master[/database][?sentinel_user=..&sentinel_password_file=FILE&prefix=..&timeout=2s&password_file=FILE], and for TLS rediss+sentinel:// with ca=FILE or fingerprint=SHA256";
 
 const DEFAULT_PORT: u16 = 26379;
@@ -35,12 +35,12 @@ impl fmt::Display for Host {
     }
 }
 
-/// Who is asked where the master is, and for which.
+/// The sentinels to query, and the name of the master.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in super::super) struct Sentinels {
     pub(in super::super) hosts: Vec<Host>,
     pub(in super::super) master: String,
-    /// Of the sentinels and of the servers.
+    /// Applies to both sentinels and servers.
     pub(in super::super) tls: bool,
     pub(in super::super) username: Option<String>,
     pub(in super::super) password: Option<Secret>,
@@ -48,8 +48,8 @@ pub(in super::super) struct Sentinels {
 }
 
 impl Sentinels {
-    /// Takes a URL with sentinels apart: what it says of them, and the rest as the URL of one server. `None` if it has no
-    /// sentinels. (The usual parser cannot take several hosts.)
+    /// Splits a Sentinel URL into its sentinels and a single-server URL, because the `url` crate cannot parse
+    /// multiple hosts. Returns `None` for other schemes.
     pub(in super::super) fn split(text: &str) -> Result<Option<(Self, String)>> {
         let Some((scheme, rest)) = text.split_once("://") else { return Ok(None) };
         let scheme = scheme.to_ascii_lowercase();
@@ -77,7 +77,7 @@ impl Sentinels {
         Ok(Some((sentinels, server)))
     }
 
-    /// Takes a parameter of the URL, if it is about the sentinels.
+    /// Applies a `sentinel_*` parameter. Returns false for any other.
     pub(in super::super) fn take_parameter(&mut self, key: &str, value: &str) -> Result<bool> {
         match key {
             "sentinel_user" => self.username = non_empty(FORM.decoded(value, key)?),
@@ -112,7 +112,7 @@ fn read_hosts(text: &str) -> Result<Vec<Host>> {
         let (name, port) = FORM.host_of(&url, DEFAULT_PORT)?;
         let host = Host { name, port };
         if hosts.contains(&host) {
-            return Err(FORM.bad(format!("the sentinel {host} stands twice")));
+            return Err(FORM.bad(format!("the sentinel {host} is listed twice")));
         }
         hosts.push(host);
     }
@@ -122,11 +122,11 @@ fn read_hosts(text: &str) -> Result<Vec<Host>> {
 fn read_master(text: &str) -> Result<String> {
     let master = FORM.decoded(text, "master's name")?;
     if master.is_empty() {
-        return Err(FORM.bad("the name of the master is missing, as the sentinels know it"));
+        return Err(FORM.bad("the name of the master is missing"));
     }
     // Not shown: an unescaped / in a password makes what follows look like a name.
     if master.chars().any(|c| !(c.is_ascii_alphanumeric() || "._-:".contains(c))) {
-        return Err(FORM.bad("the master's name holds something else than letters, digits and . - _ :"));
+        return Err(FORM.bad("the master's name may contain only letters, digits and . - _ :"));
     }
     Ok(master)
 }
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_names_several_sentinels_with_logins_of_their_own() {
+    fn sentinel_url_has_several_hosts_and_separate_credentials() {
         let (sentinels, config) = read(
             "redis+sentinel://al%40ice:p%2Fw@one,two:7000,[::1]:1/my-master/3?prefix=app%3A&timeout=250ms&sentinel_user=watch&sentinel_password=s%26x",
         );
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_url_is_refused_naming_the_part_and_never_the_password() {
+    fn invalid_sentinel_url_names_the_bad_part_but_not_the_password() {
         for (url, part) in [
             ("redis+sentinel://u:hunter2@h", "name of the master"),
             ("redis+sentinel://u:hunter2@h/", "name of the master"),

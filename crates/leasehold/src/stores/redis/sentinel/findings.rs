@@ -1,4 +1,4 @@
-//! What an operator should know about sentinels and replicas.
+//! The checks of `leasehold doctor` for sentinels and replicas.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use super::{Host, fields, open, question, refused};
 use crate::clock;
 use crate::types::{Error, ErrorKind, Finding, Result, Severity};
 
-/// How far two servers' clocks may be apart before it matters: what NTP holds with ease.
+/// The tolerated clock skew between servers, which NTP easily achieves.
 const CLOSE: Duration = Duration::from_millis(100);
 
-/// A finding for each sentinel and each replica; `link` is to the master, if that was reached. Runs where connections live.
+/// Checks each sentinel and replica, on the store's runtime. `link` is to the master, if it is reachable.
 pub(in super::super) async fn look_over(connector: &Arc<Connector>, link: Option<Arc<Link>>) -> Vec<Finding> {
     if connector.sentinels().is_none() {
         return Vec::new();
@@ -34,7 +34,7 @@ pub(in super::super) async fn look_over(connector: &Arc<Connector>, link: Option
     looking.await.unwrap_or_default()
 }
 
-/// What each sentinel says, and the replicas that one of them knows.
+/// A finding for each sentinel, and the replicas that one of them reports.
 async fn sentinels(connector: &Arc<Connector>) -> (Vec<Finding>, Vec<HashMap<String, String>>) {
     let hosts = connector.sentinels().map_or(&[][..], |sentinels| &sentinels.hosts);
     let mut asked = JoinSet::new();
@@ -68,7 +68,7 @@ async fn sentinels(connector: &Arc<Connector>) -> (Vec<Finding>, Vec<HashMap<Str
 struct Told {
     master: HashMap<String, String>,
     replicas: Vec<HashMap<String, String>>,
-    /// Why no failover could be had now.
+    /// Why a failover is currently impossible.
     obstacle: Option<Error>,
 }
 
@@ -89,7 +89,7 @@ async fn ask(connector: &Connector, number: usize) -> Result<Told> {
 fn judged(check: String, told: &Told) -> Finding {
     let of = |key: &str| told.master.get(key).map_or("?", String::as_str);
     let found = format!(
-        "names {}:{} ({}); {} replicas, {} other sentinels, quorum {}, down after {} ms",
+        "reports {}:{} ({}); {} replicas, {} other sentinels, quorum {}, down after {} ms",
         of("ip"),
         of("port"),
         of("flags"),
@@ -103,13 +103,13 @@ fn judged(check: String, told: &Told) -> Finding {
             check,
             Severity::Warning,
             format!("{found}; {obstacle}"),
-            "no failover can happen now: should the master die, there are no locks until somebody mends it",
+            "no failover can happen now: if the master fails, locks are unavailable until this is fixed",
         ),
         None if of("num-slaves") == "0" => Finding::new(
             check,
             Severity::Warning,
             found,
-            "there is no replica to fail over to: should the master die, there are no locks until it is back",
+            "there is no replica to fail over to: if the master fails, locks are unavailable until it returns",
         ),
         None => Finding::new(check, Severity::Good, found, "enough sentinels agree to fail over"),
     }
@@ -127,19 +127,19 @@ async fn least_replicas(connector: &Connector, link: &Arc<Link>) -> Finding {
     let check = "min-replicas-to-write";
     match setting.as_deref() {
         None => {
-            Finding::new(check, Severity::Note, "the server would not tell", "grant CONFIG GET to see it")
+            Finding::new(check, Severity::Note, "not reported by the server", "grant CONFIG GET to see it")
         }
         Some("0") => Finding::new(
             check,
             Severity::Warning,
             "0",
-            "a master that is cut off from its replicas goes on granting locks that its successor does not know: set it to 1, and min-replicas-max-lag to a few seconds",
+            "a master that is cut off from its replicas keeps granting locks that its successor does not know: set it to 1, and min-replicas-max-lag to a few seconds",
         ),
         Some(count) => Finding::new(
             check,
             Severity::Good,
             count,
-            "a master that is cut off from its replicas soon grants nothing more",
+            "a master that is cut off from its replicas soon stops granting locks",
         ),
     }
 }
@@ -168,7 +168,7 @@ async fn clocks(
 }
 
 async fn replica_ahead_by(connector: &Connector, host: &Host) -> Result<i128> {
-    let late = || Error::new(ErrorKind::Unavailable, "no answer came in time");
+    let late = || Error::new(ErrorKind::Unavailable, "timed out waiting for a reply");
     let Some(sentinels) = connector.sentinels() else { return Err(late()) };
     let address = sentinels.address_of(host);
     let deadline = clock::now().plus(connector.timeout());
@@ -192,7 +192,7 @@ fn clock_finding(host: &Host, ahead: Result<i128>) -> Finding {
     let ahead = match ahead {
         Ok(ahead) => ahead,
         Err(error) => {
-            let meaning = "should it be promoted, locks may go on, or not; it was not seen";
+            let meaning = "could not check whether locks stay correct if it is promoted";
             return Finding::new(check, Severity::Warning, error.to_string(), meaning);
         }
     };
@@ -200,23 +200,20 @@ fn clock_finding(host: &Host, ahead: Result<i128>) -> Finding {
     let found = format!("{millis} ms {} the master's", if ahead < 0 { "behind" } else { "ahead of" });
     let close = CLOSE.as_millis();
     match (millis <= close, ahead < 0) {
-        (true, _) => Finding::new(
-            check,
-            Severity::Good,
-            found,
-            "leases and tokens go on as they were if it is promoted",
-        ),
+        (true, _) => {
+            Finding::new(check, Severity::Good, found, "leases and tokens are unaffected if it is promoted")
+        }
         (false, true) => Finding::new(
             check,
             Severity::Warning,
             found,
-            "if it is promoted, leases last longer by that, and tokens that it had not heard of can be given again: let NTP mend it",
+            "if it is promoted, leases last that much longer, and unreplicated tokens can be issued again: synchronize it with NTP",
         ),
         (false, false) => Finding::new(
             check,
             Severity::Warning,
             found,
-            "if it is promoted, leases end earlier by that, before their holders can know: let NTP mend it",
+            "if it is promoted, leases expire earlier than their holders expect: synchronize it with NTP",
         ),
     }
 }
@@ -226,13 +223,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_is_off_is_told_with_its_direction() {
+    fn clock_skew_is_reported_with_its_direction() {
         let host = Host { name: "h".into(), port: 1 };
         let found = |ahead| clock_finding(&host, Ok(ahead));
         assert_eq!(found(-99_000).severity, Severity::Good);
         let (behind, ahead) = (found(-5_000_000), found(5_000_000));
         assert_eq!((behind.severity, ahead.severity), (Severity::Warning, Severity::Warning));
         assert!(behind.found.starts_with("5000 ms behind") && behind.meaning.contains("tokens"));
-        assert!(ahead.found.starts_with("5000 ms ahead") && ahead.meaning.contains("end earlier"));
+        assert!(ahead.found.starts_with("5000 ms ahead") && ahead.meaning.contains("expire earlier"));
     }
 }

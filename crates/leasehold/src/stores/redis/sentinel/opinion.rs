@@ -1,30 +1,30 @@
-//! Which master is right, of several that sentinels name.
+//! Decides which master to trust when sentinels disagree.
 
 use std::time::Duration;
 
 use super::Host;
 use crate::clock::Instant;
 
-/// How long a majority of the sentinels must name a master before that counts for more than a later epoch. The news of a
-/// failover reaches all sentinels that are in touch with each other within two or three seconds.
+/// How long a majority must report a master before it overrides a later epoch. A failover reaches all
+/// connected sentinels within two or three seconds.
 const SETTLES_AFTER: Duration = Duration::from_secs(10);
 
-/// A master, and the epoch of the failover that made it so: of two answers that differ, that of the later one is right. The
-/// epoch is 0 before the first failover, and where the sentinel does not tell it.
+/// A master and the epoch of the failover that promoted it; normally the later epoch wins. The epoch is 0
+/// before the first failover, or if the sentinel does not report it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in super::super) struct Named {
     pub(in super::super) epoch: u64,
     pub(in super::super) host: Host,
 }
 
-/// What was made of all that the sentinels said until now.
+/// The conclusion from all sentinel reports so far.
 #[derive(Debug, Default)]
 pub(in super::super) struct Opinion {
-    /// The latest master that was named.
+    /// The latest master reported.
     named: Option<Named>,
-    /// Whom a majority names against another's epoch, and since when.
+    /// The host that a majority reports despite another's epoch, and since when.
     contender: Option<(Host, Instant)>,
-    /// Whom a majority has named for long enough, and the epoch up to which others count for nothing.
+    /// The host that a majority has reported for long enough, and the epoch up to which others are ignored.
     settled: Option<(Host, u64)>,
 }
 
@@ -33,12 +33,12 @@ impl Opinion {
         self.named.as_ref()
     }
 
-    /// Whether a server may be the master, for all that a majority said.
+    /// Whether `named` is consistent with the settled majority.
     pub(in super::super) fn allows(&self, named: &Named) -> bool {
         self.settled.as_ref().is_none_or(|(host, forgotten)| named.epoch > *forgotten || named.host == *host)
     }
 
-    /// Takes in what one sentinel says. Whether that is another master than before; `None` if it is out of date.
+    /// Records one sentinel's report. Returns whether the master changed, or `None` if the report is stale.
     pub(in super::super) fn hear(&mut self, named: &Named) -> Option<bool> {
         let is_old = self.named.as_ref().is_some_and(|before| named.epoch < before.epoch);
         if is_old || !self.allows(named) {
@@ -47,9 +47,9 @@ impl Opinion {
         Some(self.named.replace(named.clone()).is_some_and(|before| before != *named))
     }
 
-    /// Takes in what the sentinels say that answered, out of `sentinels`. The master that a majority has named for long
-    /// enough, if somebody else has a later epoch (a sentinel, what was heard before, or the server in use), or if nobody
-    /// knows of any. So it is after `SENTINEL REMOVE` and `MONITOR`, with which epochs begin anew.
+    /// Records a poll of all `sentinels`. Returns the master that a lasting majority reports if it overrides
+    /// another host (from a sentinel, an earlier report or the connection in use) with a later epoch, or if
+    /// there are no epochs. This happens after `SENTINEL REMOVE` and `MONITOR`, which reset the epoch.
     pub(in super::super) fn weigh(
         &mut self,
         answers: &[Named],
@@ -60,7 +60,7 @@ impl Opinion {
         let votes = |host: &Host| answers.iter().filter(|answer| answer.host == *host).count();
         let of_majority = answers.iter().filter(|answer| 2 * votes(&answer.host) > sentinels);
         let Some(named) = of_majority.max_by_key(|answer| answer.epoch) else {
-            // What was settled stays so: a sentinel may be out of reach for a while.
+            // Keep `settled`: a sentinel may be temporarily unreachable.
             self.contender = None;
             return None;
         };
@@ -69,7 +69,7 @@ impl Opinion {
             *self = Self { named: Some(named.clone()), ..Self::default() };
             return None;
         };
-        // Of one epoch, it is the same server by another name.
+        // Within an epoch, another host is an alias of the same server.
         if epoch < named.epoch || (epoch == named.epoch && epoch > 0) {
             self.contender = None;
             return None;
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn the_later_epoch_counts_and_an_earlier_one_is_not_remembered() {
+    fn later_epoch_wins() {
         let mut opinion = Opinion::default();
         assert_eq!(opinion.hear(&named(1, 3)), Some(false));
         assert_eq!(opinion.hear(&named(1, 3)), Some(false));
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_that_has_not_heard_of_a_failover_counts_for_nothing_at_first() {
+    fn lagging_majority_is_ignored_at_first() {
         let (start, old, new) = (clock::now(), named(1, 0), named(2, 1));
         let mut opinion = heard(&[old.clone(), new.clone()]);
         let answers = [old.clone(), old, new.clone()];
@@ -126,7 +126,7 @@ mod tests {
             let now = start.plus(Duration::from_secs(second));
             assert_eq!(opinion.weigh(&answers, 3, Some(&new), now), None);
         }
-        // They hear of it, and what went before is no part of a later disagreement.
+        // They catch up, which resets the timer for a later disagreement.
         assert_eq!(opinion.weigh(&[new.clone(), new.clone()], 3, Some(&new), start), None);
         assert_eq!(opinion.named(), Some(&new));
         let later = start.plus(Duration::from_secs(60));
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lasting_majority_outweighs_a_left_over_epoch_until_a_later_failover() {
+    fn lasting_majority_overrides_a_stale_epoch_until_the_next_failover() {
         let (start, right, left_over) = (clock::now(), named(1, 0), named(2, 7));
         let after = start.plus(SETTLES_AFTER);
         let mut opinion = heard(std::slice::from_ref(&left_over));
@@ -145,8 +145,8 @@ mod tests {
         assert!(!opinion.allows(&left_over) && opinion.allows(&right));
         assert_eq!(opinion.hear(&left_over), None);
         assert_eq!(opinion.weigh(&[], 3, Some(&right), after), None);
-        assert!(!opinion.allows(&left_over), "though no sentinel answers just now");
-        // The next, at once: by hand, or in a later epoch.
+        assert!(!opinion.allows(&left_over), "even while no sentinel replies");
+        // The next change applies immediately, whether manual or in a later epoch.
         let moved = named(3, 0);
         let answers = [left_over.clone(), moved.clone(), moved.clone()];
         assert_eq!(opinion.weigh(&answers, 3, Some(&right), after), Some(moved));
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn without_epochs_a_lasting_majority_counts_and_half_is_none() {
+    fn without_epochs_only_a_strict_lasting_majority_wins() {
         let (start, old, new) = (clock::now(), named(1, 0), named(2, 0));
         let after = start.plus(SETTLES_AFTER);
         let mut opinion = heard(std::slice::from_ref(&old));

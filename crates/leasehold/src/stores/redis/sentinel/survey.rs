@@ -10,10 +10,10 @@ use super::super::connection::{Connector, Session};
 use super::{Named, master, open};
 use crate::clock;
 
-/// How often. Two small commands to each sentinel, on a connection that is kept.
+/// How often all sentinels are polled: two small commands each, on a persistent connection.
 const EVERY: Duration = Duration::from_secs(3);
 
-/// Asks them for as long as there is a connector.
+/// Polls all sentinels, because the subscribed one may be on the minority side of a partition.
 pub(super) async fn survey(connector: Weak<Connector>) {
     let mut kept: Vec<Option<Session>> = Vec::new();
     loop {

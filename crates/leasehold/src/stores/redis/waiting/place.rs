@@ -1,4 +1,4 @@
-//! A claim of this process that waits.
+//! A waiting claim of this process.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,25 +9,23 @@ use crate::clock::{Instant, Now};
 use crate::store::alive_for;
 use crate::types::{Grant, Ticket};
 
-/// One waiter.
 #[derive(Debug)]
 pub(super) struct Place {
     pub(super) ticket: Ticket,
     pub(super) ttl: Duration,
     pub(super) bell: Arc<Notify>,
     pub(super) listeners: u32,
-    /// When it was last presented by its own caller.
+    /// When its caller last submitted or awaited it.
     pub(super) heard: Instant,
     pub(super) news: Option<News>,
-    /// Since when it waits, by the server's clock in microseconds; 0 if that is not known. With this it gets its place
-    /// back when the server has lost it.
+    /// Its join time in microseconds on the server's clock, or 0 if unknown. Restores its position if the
+    /// server loses the entry.
     pub(super) since: u64,
-    /// The channel by which it was presented last.
+    /// The channel it was last submitted with.
     pub(super) channel: Option<Arc<str>>,
-    /// Whether it was presented to wait more than once.
+    /// Whether it was submitted more than once.
     pub(super) again: bool,
-    /// Whether nobody seems to wait for it any more. It is only remembered that it may stand in line: should its caller come
-    /// back after all, it must not join a second time.
+    /// Whether it seems abandoned. It may still be queued, so it must not join twice if its caller returns.
     pub(super) dormant: bool,
 }
 
@@ -40,7 +38,7 @@ pub(super) enum News {
 
 impl Place {
     pub(super) fn tell(&mut self, news: News) {
-        // A grant is not to be forgotten over anything, nor a reason to look over a change of place.
+        // Precedence: `Granted`, then `Resubmit`, then `Moved`.
         let is_less = match (&self.news, &news) {
             (Some(News::Granted(..)), News::Moved | News::Look) => true,
             (held, news) => matches!((held, news), (Some(News::Look), News::Moved)),

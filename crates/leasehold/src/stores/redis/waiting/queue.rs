@@ -8,16 +8,15 @@ use crate::clock::{self, Instant, Now};
 use crate::store::refresh_interval;
 use crate::types::ClaimId;
 
-/// Presentations whose send time is remembered, for each lock.
+/// Attempts per lock whose send time is remembered.
 const REMEMBERED: usize = 64;
-/// How much later each place looks than the one before it, when the holder's time is up: the first one's look is the only
-/// one that a dead holder costs.
+/// Staggers polls by position after the holder's lease expires, so that a dead holder costs only one poll.
 const PER_PLACE: Duration = Duration::from_millis(100);
-/// From this on at random, up to twice as late: those before may all be dead.
+/// Caps the stagger, plus up to as much jitter, because all waiters ahead may be dead.
 const LATEST: Duration = Duration::from_millis(400);
-/// What the server may take to let a key end, after its time.
+/// How late the server may expire a key.
 const EXPIRY_GRAIN: Duration = Duration::from_millis(1);
-/// How the first in line looks after a lock that ends without a message: another library's, or one that nobody has.
+/// The first waiter's backoff when no message will come: the lock is free, or held by another library.
 const FOREIGN_LEAST: Duration = Duration::from_millis(10);
 const FOREIGN_MOST: Duration = Duration::from_millis(500);
 
@@ -28,11 +27,11 @@ pub(super) struct Queue {
     /// The shortest TTL among them.
     pub(super) ttl: Duration,
     pub(super) sent: VecDeque<(u64, Now)>,
-    /// The latest attempt that was answered.
+    /// The latest attempt that got a reply.
     pub(super) answered: u64,
     pub(super) due: Instant,
     pub(super) in_flight: bool,
-    /// Since when no answer came.
+    /// Since when refreshes have been failing.
     pub(super) failing: Option<Instant>,
     pub(super) foreign_wait: Duration,
 }
@@ -62,7 +61,8 @@ impl Queue {
         }
     }
 
-    /// When the first of ours, with so many ahead, has reason to look, apart from being heard of.
+    /// When to poll the lock, apart from regular refreshes. `ahead` is the position of the first local
+    /// waiter.
     pub(super) fn looks_again(&mut self, now: Instant, ahead: u64, seen: &Seen) -> Instant {
         let is_foreign = seen.holder.as_ref().is_none_or(|holder| holder.id.is_none());
         if is_foreign && ahead == 0 {
@@ -78,7 +78,7 @@ impl Queue {
             later = LATEST + clock::jitter(LATEST);
         }
         if seen.holder.is_none() {
-            // The lock is free, and those before may be about to take it.
+            // The lock is free, and a waiter ahead may be about to take it.
             return now.plus(later);
         }
         seen.left.map_or(Instant::FAR, |left| now.plus(left + EXPIRY_GRAIN + later))

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn a_grant_over_a_new_connection_is_news_whatever_the_one_before_told() {
+fn grant_on_a_new_connection_is_not_a_duplicate() {
     let waiting = Waiting::new("push");
     let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(30));
     let grant = format!("1 {} 7 30000 1 a", claim.id);
@@ -13,12 +13,12 @@ fn a_grant_over_a_new_connection_is_news_whatever_the_one_before_told() {
     };
     told_by_an_answer(1);
     waiting.pushed(b"", 1, grant.as_bytes());
-    assert_eq!(waiting.remembered(), 0, "the answer came first, and the message is no news");
+    assert_eq!(waiting.remembered(), 0, "the message duplicates the reply");
     told_by_an_answer(2);
-    // Another server, which still had it in line.
+    // Another server, where the claim is still queued.
     waiting.connected(3);
     waiting.pushed(b"", 3, grant.as_bytes());
-    assert_eq!(waiting.collect().orphans, [(claim.name.clone(), claim.id)], "it is passed on");
+    assert_eq!(waiting.collect().orphans, [(claim.name.clone(), claim.id)], "the grant is released");
 }
 
 fn waiter(waiting: &Waiting) -> Claim {
@@ -33,7 +33,7 @@ fn nothing_held() -> Seen {
 }
 
 #[test]
-fn who_stands_in_line_by_an_old_channel_looks_again_whatever_else_it_is_told() {
+fn waiter_queued_with_an_old_channel_resubmits() {
     let waiting = Waiting::new("node");
     waiting.connected(1);
     let claim = waiter(&waiting);
@@ -46,10 +46,10 @@ fn who_stands_in_line_by_an_old_channel_looks_again_whatever_else_it_is_told() {
     waiting.recall();
     let due = waiting.collect().due.remove(0);
     waiting.called_by(1, waiting.channel_in(7));
-    // It has come forward in the meantime.
+    // It has moved up in the meantime.
     waiting.answered(&due, &[0], &nothing_held());
     assert!(matches!(waiting.news(claim.id), Some(Woken::Look)));
-    // Should that be lost, each answer tells it again, until it was presented by the new one.
+    // Every refresh repeats the event until the claim is submitted with the new channel.
     let due = || {
         waiting.recall();
         waiting.collect().due.remove(0)
@@ -63,7 +63,7 @@ fn who_stands_in_line_by_an_old_channel_looks_again_whatever_else_it_is_told() {
 }
 
 #[test]
-fn what_an_answer_told_is_remembered_until_no_message_of_it_can_come_any_more() {
+fn grant_from_a_reply_is_remembered_while_its_message_can_arrive() {
     let waiting = Waiting::new("node");
     waiting.connected(1);
     waiting.called_by(1, waiting.channel_in(7));
@@ -71,7 +71,7 @@ fn what_an_answer_told_is_remembered_until_no_message_of_it_can_come_any_more() 
     let claim = waiter(&waiting);
     waiting.present(&claim, true).unwrap();
     waiting.granted(claim.id);
-    // Asked before: what it answers says nothing of a message that was sent later.
+    // An earlier health check says nothing about a later message.
     waiting.listened(2, Instant::since_boot(Duration::ZERO));
     waiting.collect();
     waiting.pushed(b"", 2, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
@@ -83,30 +83,30 @@ fn what_an_answer_told_is_remembered_until_no_message_of_it_can_come_any_more() 
     waiting.collect();
     assert_eq!(waiting.remembered(), 0);
     waiting.disconnected(2);
-    // Over a connection that was given up it is a hint, and nothing is given back.
+    // On a closed connection the message is only a hint, so nothing is released.
     waiting.pushed(b"", 2, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
     assert_eq!(waiting.collect().orphans, []);
 }
 
 #[test]
-fn a_plain_message_that_comes_late_gives_nothing_back_though_there_is_a_listener_by_then() {
+fn late_plain_message_releases_nothing_after_switching_to_a_listener() {
     let waiting = Waiting::new("node");
     waiting.connected(1);
     let claim = waiter(&waiting);
     waiting.present(&claim, true).unwrap();
     waiting.granted(claim.id);
-    // Messages are to come over a connection of their own from now on, and it has answered what it was asked.
+    // Switch to a listener, which passes a health check.
     waiting.called_by(1, waiting.channel_in(7));
     waiting.listens(1, 2);
     waiting.listened(2, clock::now().plus(Duration::from_millis(1)));
     assert_eq!(waiting.collect().orphans, []);
-    // That one was sent before, over the connection for commands.
+    // This message was sent earlier, on the command connection.
     waiting.pushed(b"", 1, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
     assert_eq!(waiting.collect().orphans, [], "the claim holds the lock");
 }
 
 #[test]
-fn a_listener_that_is_subscribed_again_has_answered_nothing_new() {
+fn resubscribing_does_not_count_as_a_health_check() {
     let waiting = Waiting::new("node");
     waiting.connected(1);
     waiting.called_by(1, waiting.channel_in(7));
@@ -114,22 +114,22 @@ fn a_listener_that_is_subscribed_again_has_answered_nothing_new() {
     let claim = waiter(&waiting);
     waiting.present(&claim, true).unwrap();
     waiting.granted(claim.id);
-    // Whoever subscribed before gave up, and somebody does it once more.
+    // The first subscriber gave up, and another retries.
     clock_goes_on();
     waiting.listens(1, 2);
     waiting.collect();
     waiting.pushed(b"", 2, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
-    assert_eq!(waiting.collect().orphans, [], "the message was still under way");
+    assert_eq!(waiting.collect().orphans, [], "the message was still in flight");
 }
 
 #[test]
-fn what_is_arranged_late_on_an_older_connection_changes_nothing_on_the_newest() {
+fn late_subscription_of_an_old_connection_is_ignored() {
     let waiting = Waiting::new("node");
     waiting.connected(1);
     waiting.connected(2);
     waiting.called_by(2, waiting.channel_in(7));
     waiting.listens(2, 4);
-    // Dialled for the first connection, and not ready until now.
+    // A subscription for the first connection completes late.
     waiting.called_by(1, waiting.channel_in(9));
     waiting.listens(1, 3);
     assert_eq!(waiting.channel(), waiting.channel_in(7));
@@ -141,10 +141,9 @@ fn what_is_arranged_late_on_an_older_connection_changes_nothing_on_the_newest() 
     waiting.granted(claim.id);
     waiting.listened(4, clock::now().plus(Duration::from_millis(1)));
     waiting.collect();
-    assert_eq!(waiting.remembered(), 0, "what was told is not remembered for ever");
+    assert_eq!(waiting.remembered(), 0, "the grant is eventually forgotten");
 }
 
-/// Until the clock has a later time than now.
 fn clock_goes_on() {
     let now = clock::now();
     while clock::now() <= now {
