@@ -17,17 +17,17 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::connection::Driver;
-use super::reply::Refusal;
-use super::script::{ACQUIRE, By, RELEASE};
+use super::reply::Rejection;
+use super::script::{ACQUIRE, RELEASE, ScriptRef};
 use crate::clock::{self, Instant};
 
 /// Jobs per command, so that it blocks the server for about a millisecond at most.
-const MOST: usize = 100;
+const MAX_BATCH: usize = 100;
 /// The same for claims that join a queue, which cost the server ten times as much.
-const MOST_JOINING: usize = 10;
+const MAX_JOINING: usize = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verb {
+pub(super) enum Operation {
     /// Arguments: lock, fence; value prefix, record, TTL, options.
     Acquire,
     /// Arguments: lock, fence; value prefix with options. The fence is omitted if the script can derive it.
@@ -37,7 +37,7 @@ pub(super) enum Verb {
 /// One claim's part of a command.
 #[derive(Debug)]
 pub(super) struct Job {
-    verb: Verb,
+    operation: Operation,
     bytes: Vec<u8>,
     ends: [usize; 6],
     count: usize,
@@ -48,13 +48,13 @@ pub(super) struct Job {
     /// Whether the claim is expected to join a queue.
     pub(super) joins: bool,
     deadline: Instant,
-    answer: Option<oneshot::Sender<Result<Value, Unanswered>>>,
+    reply_to: Option<oneshot::Sender<Result<Value, NoReply>>>,
 }
 
 impl Job {
-    pub(super) fn new(verb: Verb, is_plain: bool, slot: u16, capacity: usize) -> Self {
+    pub(super) fn new(operation: Operation, is_plain: bool, slot: u16, capacity: usize) -> Self {
         Self {
-            verb,
+            operation,
             slot,
             joins: false,
             bytes: Vec::with_capacity(capacity),
@@ -62,7 +62,7 @@ impl Job {
             count: 0,
             is_plain,
             deadline: Instant::FAR,
-            answer: None,
+            reply_to: None,
         }
     }
 
@@ -83,26 +83,26 @@ impl Job {
     }
 
     fn is_wanted(&self) -> bool {
-        self.answer.as_ref().is_some_and(|answer| !answer.is_closed())
+        self.reply_to.as_ref().is_some_and(|reply| !reply.is_closed())
     }
 
-    fn finish(&mut self, answer: Result<Value, Unanswered>) {
-        if let Some(sender) = self.answer.take() {
+    fn finish(&mut self, reply: Result<Value, NoReply>) {
+        if let Some(sender) = self.reply_to.take() {
             // The caller may have been cancelled.
-            let _ = sender.send(answer);
+            let _ = sender.send(reply);
         }
     }
 }
 
 /// Batching starts once this many jobs are in flight.
-const ALONE: usize = 2;
+const MIN_JOBS_TO_BATCH: usize = 2;
 /// With this many commands in flight, new jobs wait for the next reply. That is about an eighth of a round
 /// trip away, which bounds the latency that batching adds.
-const UNDER_WAY: usize = 8;
+const MAX_COMMANDS_IN_FLIGHT: usize = 8;
 
 /// How to send a job.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Patience {
+pub(super) struct SendOptions {
     pub(super) deadline: Instant,
     /// The deadline is shorter than the default, so it can pass while the job waits behind others.
     pub(super) is_short: bool,
@@ -112,76 +112,76 @@ pub(super) struct Patience {
 
 /// Sends the jobs of one connection.
 #[derive(Debug)]
-pub(super) struct Counter {
+pub(super) struct CommandBatcher {
     jobs: mpsc::UnboundedSender<Box<Job>>,
-    under_way: AtomicUsize,
+    in_flight: AtomicUsize,
 }
 
 /// Why a job got no reply. Except after `NotSent`, it may have been executed.
 #[derive(Clone, Debug)]
-pub(super) enum Unanswered {
+pub(super) enum NoReply {
     /// The batching task had already stopped.
     NotSent,
     Broken(RedisError),
-    Late,
+    TimedOut,
     /// The batching task stopped after accepting the job.
     Ended,
 }
 
-struct UnderWay<'a>(&'a AtomicUsize);
+struct InFlight<'a>(&'a AtomicUsize);
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Counter {
+impl CommandBatcher {
     /// Spawns the batching task, which lives as long as the batcher. Must be called on the connection's
     /// runtime.
     pub(super) fn open(connection: MultiplexedConnection, closed: Arc<AtomicBool>) -> Self {
         let (jobs, receiver) = mpsc::unbounded_channel();
         tokio::spawn(serve(receiver, connection, closed));
-        Self { jobs, under_way: AtomicUsize::new(0) }
+        Self { jobs, in_flight: AtomicUsize::new(0) }
     }
 
     pub(super) async fn submit(
         &self,
         (connection, driver): (&MultiplexedConnection, &Driver),
         mut job: Box<Job>,
-        patience: Patience,
-    ) -> Result<Value, Unanswered> {
-        let others = self.under_way.fetch_add(1, Ordering::Relaxed);
-        let _under_way = UnderWay(&self.under_way);
-        job.deadline = patience.deadline;
-        if others < ALONE {
+        options: SendOptions,
+    ) -> Result<Value, NoReply> {
+        let others = self.in_flight.fetch_add(1, Ordering::Relaxed);
+        let _in_flight = InFlight(&self.in_flight);
+        job.deadline = options.deadline;
+        if others < MIN_JOBS_TO_BATCH {
             // With nothing to batch, the task would only add latency.
             let batch = std::slice::from_ref(&job);
             // Boxed to keep the future of batched jobs small.
-            let answer = Box::pin(call_alone(connection, (driver, others == 0), batch));
-            return clock::timeout_at(job.deadline, answer)
+            let reply = Box::pin(call_unbatched(connection, (driver, others == 0), batch));
+            return clock::timeout_at(job.deadline, reply)
                 .await
-                .map_or(Err(Unanswered::Late), |answer| answer.map(only).map_err(Unanswered::Broken));
+                .map_or(Err(NoReply::TimedOut), |reply| reply.map(single_reply).map_err(NoReply::Broken));
         }
         let (sender, receiver) = oneshot::channel();
-        job.answer = Some(sender);
-        self.jobs.send(job).map_err(|_| Unanswered::NotSent)?;
+        job.reply_to = Some(sender);
+        self.jobs.send(job).map_err(|_| NoReply::NotSent)?;
         // A timer per job costs more than the job, so the batch shares one. With the default timeout, all
         // earlier jobs expire first, so this one is sent in time.
-        let answer = if patience.is_short {
-            clock::timeout_at(patience.deadline, receiver).await.ok_or(Unanswered::Late)?
+        let reply = if options.is_short {
+            clock::timeout_at(options.deadline, receiver).await.ok_or(NoReply::TimedOut)?
         } else {
             receiver.await
         };
-        answer.map_err(|_| Unanswered::Ended)?
+        reply.map_err(|_| NoReply::Ended)?
     }
 }
 
 /// Unwraps the reply to a batch of one.
-pub(super) fn only(answer: Value) -> Value {
-    match answer {
-        Value::Array(mut answers) if answers.len() == 1 => answers.swap_remove(0),
-        answer => answer,
+pub(super) fn single_reply(reply: Value) -> Value {
+    match reply {
+        Value::Array(mut replies) if replies.len() == 1 => replies.swap_remove(0),
+        reply => reply,
     }
 }
 
@@ -190,32 +190,32 @@ async fn serve(
     connection: MultiplexedConnection,
     closed: Arc<AtomicBool>,
 ) {
-    let mut ready = Vec::with_capacity(MOST);
+    let mut ready = Vec::with_capacity(MAX_BATCH);
     // Claims that will join a queue are rationed, so that a burst of them cannot delay other jobs.
     let mut joining = VecDeque::new();
     // Aborted with the batcher, so that a call that never returns cannot keep the connection open.
     let mut calls = JoinSet::new();
     loop {
         while calls.try_join_next().is_some() {}
-        if calls.len() >= UNDER_WAY {
+        if calls.len() >= MAX_COMMANDS_IN_FLIGHT {
             calls.join_next().await;
         }
         if joining.is_empty() {
-            if jobs.recv_many(&mut ready, MOST).await == 0 {
+            if jobs.recv_many(&mut ready, MAX_BATCH).await == 0 {
                 return;
             }
         } else {
-            ready.extend(std::iter::from_fn(|| jobs.try_recv().ok()).take(MOST));
+            ready.extend(std::iter::from_fn(|| jobs.try_recv().ok()).take(MAX_BATCH));
         }
         let (mut acquires, mut releases) = (Vec::new(), Vec::new());
         for job in ready.drain(..).filter(|job| job.is_wanted()) {
-            match job.verb {
-                Verb::Acquire if job.joins => joining.push_back(job),
-                Verb::Acquire => acquires.push(job),
-                Verb::Release => releases.push(job),
+            match job.operation {
+                Operation::Acquire if job.joins => joining.push_back(job),
+                Operation::Acquire => acquires.push(job),
+                Operation::Release => releases.push(job),
             }
         }
-        let joins = joining.drain(..MOST_JOINING.min(joining.len())).filter(|job| job.is_wanted()).collect();
+        let joins = joining.drain(..MAX_JOINING.min(joining.len())).filter(|job| job.is_wanted()).collect();
         for batch in [releases, acquires, joins] {
             if batch.is_empty() {
                 continue;
@@ -257,36 +257,36 @@ async fn run_all(parts: Vec<Vec<Box<Job>>>, connection: MultiplexedConnection, c
 }
 
 async fn run(mut batch: Vec<Box<Job>>, connection: MultiplexedConnection, closed: Arc<AtomicBool>) {
-    let Some(mut answer) = call(&connection, &mut batch).await else { return };
-    if batch.len() > 1 && matches!(answer, Ok(Value::ServerError(_))) {
+    let Some(mut reply) = call(&connection, &mut batch).await else { return };
+    if batch.len() > 1 && matches!(reply, Ok(Value::ServerError(_))) {
         // The whole command failed. Retry singly to find the job at fault; the scripts are idempotent.
         for job in &mut batch {
-            if let Some(answer) = call(&connection, std::slice::from_mut(job)).await {
-                finish(std::slice::from_mut(job), answer);
+            if let Some(reply) = call(&connection, std::slice::from_mut(job)).await {
+                finish(std::slice::from_mut(job), reply);
             }
         }
         return;
     }
-    if answer.is_err() {
+    if reply.is_err() {
         closed.store(true, Ordering::Release);
     }
-    if let Ok(Value::Array(answers)) = &mut answer
-        && answers.len() == batch.len()
+    if let Ok(Value::Array(replies)) = &mut reply
+        && replies.len() == batch.len()
     {
-        for (job, answer) in batch.iter_mut().zip(answers.drain(..)) {
-            job.finish(Ok(answer));
+        for (job, reply) in batch.iter_mut().zip(replies.drain(..)) {
+            job.finish(Ok(reply));
         }
         return;
     }
-    finish(&mut batch, answer);
+    finish(&mut batch, reply);
 }
 
 /// Gives all jobs the same reply: an error, or a result that they share.
-fn finish(batch: &mut [Box<Job>], answer: Result<Value, RedisError>) {
-    let answer = answer.map_err(Unanswered::Broken);
+fn finish(batch: &mut [Box<Job>], reply: Result<Value, RedisError>) {
+    let reply = reply.map_err(NoReply::Broken);
     match batch {
-        [job] => job.finish(answer.map(only)),
-        batch => batch.iter_mut().for_each(|job| job.finish(answer.clone())),
+        [job] => job.finish(reply.map(single_reply)),
+        batch => batch.iter_mut().for_each(|job| job.finish(reply.clone())),
     }
 }
 
@@ -295,30 +295,30 @@ async fn call(
     connection: &MultiplexedConnection,
     batch: &mut [Box<Job>],
 ) -> Option<Result<Value, RedisError>> {
-    let first = command(batch, By::Digest);
-    let answer = heard(batch, send(connection, &first)).await?;
-    match &answer {
-        Ok(Value::ServerError(error)) if Refusal::of(error).is_unknown_script() => {
-            let second = command(batch, By::Text);
-            heard(batch, send(connection, &second)).await
+    let first = command(batch, ScriptRef::Digest);
+    let reply = within_deadlines(batch, send(connection, &first)).await?;
+    match &reply {
+        Ok(Value::ServerError(error)) if Rejection::of(error).is_unknown_script() => {
+            let second = command(batch, ScriptRef::Text);
+            within_deadlines(batch, send(connection, &second)).await
         }
-        _ => Some(answer),
+        _ => Some(reply),
     }
 }
 
 /// Sends without the batching task. The caller enforces the deadline.
-async fn call_alone(
+async fn call_unbatched(
     connection: &MultiplexedConnection,
     (driver, is_alone): (&Driver, bool),
     batch: &[Box<Job>],
 ) -> Result<Value, RedisError> {
-    let command = command(batch, By::Digest);
-    let answer = driver.call(is_alone, send(connection, &command)).await?;
-    match &answer {
-        Value::ServerError(error) if Refusal::of(error).is_unknown_script() => {
-            send(connection, &self::command(batch, By::Text)).await
+    let command = command(batch, ScriptRef::Digest);
+    let reply = driver.call(is_alone, send(connection, &command)).await?;
+    match &reply {
+        Value::ServerError(error) if Rejection::of(error).is_unknown_script() => {
+            send(connection, &self::command(batch, ScriptRef::Text)).await
         }
-        _ => Ok(answer),
+        _ => Ok(reply),
     }
 }
 
@@ -328,24 +328,24 @@ async fn send(connection: &MultiplexedConnection, command: &Cmd) -> Result<Value
 }
 
 /// Awaits `work`, unless all jobs time out first.
-async fn heard<T>(batch: &mut [Box<Job>], work: impl Future<Output = T>) -> Option<T> {
+async fn within_deadlines<T>(batch: &mut [Box<Job>], work: impl Future<Output = T>) -> Option<T> {
     let mut work = pin!(work);
     loop {
         let deadline = batch.iter().filter(|job| job.is_wanted()).map(|job| job.deadline).min()?;
-        if let Some(answer) = clock::timeout_at(deadline, &mut work).await {
-            return Some(answer);
+        if let Some(reply) = clock::timeout_at(deadline, &mut work).await {
+            return Some(reply);
         }
         let now = clock::now();
         for job in batch.iter_mut().filter(|job| job.deadline <= now) {
-            job.finish(Err(Unanswered::Late));
+            job.finish(Err(NoReply::TimedOut));
         }
     }
 }
 
 /// Builds the command for jobs of one operation.
-pub(super) fn command(batch: &[Box<Job>], by: By) -> Cmd {
+pub(super) fn command(batch: &[Box<Job>], by: ScriptRef) -> Cmd {
     let bytes = batch.iter().map(|job| job.bytes.len()).sum();
-    if batch[0].verb == Verb::Acquire {
+    if batch[0].operation == Operation::Acquire {
         let mut call = ACQUIRE.call(by, 2 * batch.len(), 4 * batch.len(), bytes);
         for number in 0..3 {
             write_all(&mut call, batch, number);
@@ -386,7 +386,8 @@ mod tests {
     #[test]
     fn jobs_are_grouped_by_slot() {
         let of = |slots: &[u16]| -> Vec<Vec<u16>> {
-            let jobs = slots.iter().map(|slot| Box::new(Job::new(Verb::Acquire, true, *slot, 0))).collect();
+            let jobs =
+                slots.iter().map(|slot| Box::new(Job::new(Operation::Acquire, true, *slot, 0))).collect();
             by_slot(jobs).iter().map(|part| part.iter().map(|job| job.slot).collect()).collect()
         };
         assert_eq!(of(&[7, 7, 7]), [[7, 7, 7]]);

@@ -65,7 +65,7 @@ pub struct RedisConfig {
     pub(super) prefix: Vec<u8>,
     pub(super) timeout: Duration,
     /// Whether waiters queue instead of polling.
-    pub(super) line: bool,
+    pub(super) queue: bool,
 }
 
 impl RedisConfig {
@@ -92,13 +92,13 @@ impl RedisConfig {
         let Some((sentinels, server)) =
             Sentinels::split(text).map_err(|error| error.advise(SENTINEL_FORM))?
         else {
-            return Self::read(text, None);
+            return Self::parse_server(text, None);
         };
-        Self::read(&server, Some(sentinels)).map_err(|error| error.advise(SENTINEL_FORM))
+        Self::parse_server(&server, Some(sentinels)).map_err(|error| error.advise(SENTINEL_FORM))
     }
 
     /// Parses a single-server URL. If given, `sentinels` replaces its address.
-    fn read(text: &str, sentinels: Option<Sentinels>) -> Result<Self> {
+    fn parse_server(text: &str, sentinels: Option<Sentinels>) -> Result<Self> {
         // The parser's errors never quote the input, which may contain a password.
         let url =
             Url::parse(text).map_err(|error| FORM.bad(format!("the URL of the Redis server: {error}")))?;
@@ -120,7 +120,7 @@ impl RedisConfig {
             database: 0,
             prefix: Vec::new(),
             timeout: DEFAULT_TIMEOUT,
-            line: true,
+            queue: true,
         };
         if !matches!(config.address, Address::Unix(_)) {
             config.database = database(url.path().trim_start_matches('/'))?;
@@ -142,7 +142,7 @@ impl RedisConfig {
         match key {
             "prefix" => self.prefix = percent_decoded(value),
             "timeout" => self.timeout = FORM.timeout(FORM.duration(value, "timeout")?)?,
-            "line" => self.line = yes_or_no(value)?,
+            "line" => self.queue = yes_or_no(value)?,
             "password_file" => self.password_file = Some(FORM.file(value, "password_file")?),
             "db" if is_socket => self.database = database(value)?,
             "user" if is_socket => self.username = non_empty(FORM.decoded(value, "user")?),
@@ -225,7 +225,7 @@ impl RedisConfig {
     /// never leaves the lock free.
     #[must_use]
     pub fn without_queue(mut self) -> Self {
-        self.line = false;
+        self.queue = false;
         self
     }
 
@@ -326,13 +326,13 @@ fn yes_or_no(text: &str) -> Result<bool> {
 mod tests {
     use super::*;
 
-    fn read(url: &str) -> RedisConfig {
+    fn parse(url: &str) -> RedisConfig {
         RedisConfig::from_url(url).unwrap_or_else(|error| panic!("{url}: {error}"))
     }
 
     #[test]
     fn every_part_of_a_url_is_parsed() {
-        let config = read("redis://al%40ice:p%2Fw%25@db.example:7000/3?prefix=app%3A%ff&timeout=250ms");
+        let config = parse("redis://al%40ice:p%2Fw%25@db.example:7000/3?prefix=app%3A%ff&timeout=250ms");
         assert_eq!(config.address, Address::Tcp { host: "db.example".into(), port: 7000, tls: false });
         assert_eq!(config.username.as_deref(), Some("al@ice"));
         assert_eq!(config.password.as_ref().unwrap().expose(), "p/w%");
@@ -340,18 +340,18 @@ mod tests {
         assert_eq!(config.prefix, b"app:\xff");
         assert_eq!(&*config.location(), "redis://db.example:7000/3");
 
-        let plain = read("valkey://127.0.0.1");
+        let plain = parse("valkey://127.0.0.1");
         assert_eq!(plain.address, Address::Tcp { host: "127.0.0.1".into(), port: 6379, tls: false });
         assert_eq!((plain.username, plain.password, plain.timeout), (None, None, DEFAULT_TIMEOUT));
-        assert_eq!(&*read("valkeys://[::1]:1/").location(), "rediss://[::1]:1");
-        assert_eq!(read("rediss://h?ca=/etc/ca%20x.pem&timeout=1m").tls.ca, Some("/etc/ca x.pem".into()));
-        assert_eq!(read("redis://:pw@h").username, None);
+        assert_eq!(&*parse("valkeys://[::1]:1/").location(), "rediss://[::1]:1");
+        assert_eq!(parse("rediss://h?ca=/etc/ca%20x.pem&timeout=1m").tls.ca, Some("/etc/ca x.pem".into()));
+        assert_eq!(parse("redis://:pw@h").username, None);
 
-        let socket = read("redis+unix:///run/my%20redis.sock?db=2&user=bob");
+        let socket = parse("redis+unix:///run/my%20redis.sock?db=2&user=bob");
         assert_eq!(socket.address, Address::Unix("/run/my redis.sock".into()));
         assert_eq!((socket.database, socket.username.as_deref()), (2, Some("bob")));
         for scheme in ["redis+unix", "valkey+unix", "unix"] {
-            assert_eq!(read(&format!("{scheme}:///s")).address, Address::Unix("/s".into()));
+            assert_eq!(parse(&format!("{scheme}:///s")).address, Address::Unix("/s".into()));
         }
     }
 
@@ -398,7 +398,7 @@ mod tests {
 
     #[test]
     fn password_is_never_shown() {
-        let config = read("redis://user:hunter2@h/1");
+        let config = parse("redis://user:hunter2@h/1");
         assert!(!format!("{config:?} {config:#?} {}", config.location()).contains("hunter2"));
     }
 
@@ -410,7 +410,7 @@ mod tests {
             _ => None,
         };
         let of = |url: &str| {
-            read(url).credentials(environment).map(|(u, p)| (u.unwrap(), p.unwrap().expose().to_owned()))
+            parse(url).credentials(environment).map(|(u, p)| (u.unwrap(), p.unwrap().expose().to_owned()))
         };
         assert_eq!(of("redis://u:p@h").unwrap(), ("u".into(), "p".into()));
         assert_eq!(of("redis://h").unwrap(), ("env-user".into(), "env-password".into()));
@@ -424,7 +424,7 @@ mod tests {
         assert!(of(&url).unwrap_err().to_string().contains("empty"));
         drop(file);
         assert!(of(&url).unwrap_err().to_string().contains("password_file"));
-        let (user, password) = read("redis://h").credentials(|_| None).unwrap();
+        let (user, password) = parse("redis://h").credentials(|_| None).unwrap();
         assert_eq!((user, password), (None, None));
     }
 }

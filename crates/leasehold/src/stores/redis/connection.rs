@@ -19,43 +19,43 @@ use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 
-pub(super) use calls::Calls;
 use calls::Listener;
-pub(super) use dial::{Server, Session};
+pub(super) use calls::PushSupport;
+pub(super) use dial::{OwnedConnection, Server};
 pub(super) use driver::Driver;
 
-use super::combine::{Counter, Job, Patience, Unanswered, command, only};
+use super::combine::{CommandBatcher, Job, NoReply, SendOptions, command, single_reply};
 use super::config::{Address, RedisConfig};
-use super::hub::Hub;
-use super::reply::{self, Refusal};
-use super::script::By;
-use super::sentinel::{self, Host, Named, Opinion, Sentinels};
-use super::waiting::Waiting;
+use super::reply::{self, Rejection};
+use super::script::ScriptRef;
+use super::sentinel::{self, Host, Master, MasterTracker, Sentinels};
+use super::shared::SharedState;
+use super::waiting::WaiterTable;
 use crate::clock::{self, Instant};
 use crate::store::address::login_variable;
 use crate::store::tls;
 use crate::types::{Error, ErrorKind, Result};
 
 /// Commands buffered for the driver before callers get backpressure.
-const QUEUE: usize = 1024;
+const MAX_BUFFERED_COMMANDS: usize = 1024;
 /// The minimum age at which a connection to a demoted master is replaced: DNS may still point to it.
-const DEMOTED_AFTER: Duration = Duration::from_secs(1);
+const MIN_AGE_TO_REPLACE: Duration = Duration::from_secs(1);
 
 /// A connection that is open, or was until recently.
-pub(super) struct Link {
-    connection: MultiplexedConnection,
+pub(super) struct Connection {
+    inner: MultiplexedConnection,
     driver: Driver,
-    counter: Counter,
+    batcher: CommandBatcher,
     /// The sequence number among the store's connections, from 1.
     pub(super) generation: u64,
-    made: Instant,
+    opened_at: Instant,
     /// Set as soon as the connection is found broken.
     closed: Arc<AtomicBool>,
     probing: AtomicBool,
     /// Whether the server speaks RESP3, which push messages need.
     can_push: bool,
     /// Whether the server rejected `SUBSCRIBE`.
-    refuses: AtomicBool,
+    rejects_subscribe: AtomicBool,
     /// The generation of the connection that receives messages (this one or the listener), or 0.
     listening: Arc<AtomicU64>,
     /// A second connection to the node for sharded messages, opened on demand.
@@ -63,42 +63,42 @@ pub(super) struct Link {
     /// Whether the node is known not to allow sharded messages.
     unsharded: AtomicBool,
     /// When the last sharded subscription was attempted, if it failed.
-    failed_apart: Mutex<Option<Instant>>,
+    sharded_failed_at: Mutex<Option<Instant>>,
     /// Whether this connection is subscribed to the plain channel.
-    is_called_here: AtomicBool,
+    has_plain_subscription: AtomicBool,
     /// Held while the subscription changes.
     subscribing: tokio::sync::Mutex<()>,
     pub(super) address: Address,
     pub(super) epoch: AtomicU64,
     /// Signalled when the connection is abandoned after a failover. Only with Sentinel.
-    given_up: Option<Notify>,
+    abandoned: Option<Notify>,
 }
 
-impl Link {
+impl Connection {
     pub(super) fn is_open(&self) -> bool {
         !self.closed.load(Ordering::Acquire)
     }
 
     /// Awaits `work`, unless the connection is abandoned first. Free of overhead without Sentinel.
-    async fn unless_given_up<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
-        let Some(given_up) = &self.given_up else { return Some(work.await) };
-        let mut given_up = pin!(given_up.notified());
-        given_up.as_mut().enable();
+    async fn unless_abandoned<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+        let Some(abandoned) = &self.abandoned else { return Some(work.await) };
+        let mut abandoned = pin!(abandoned.notified());
+        abandoned.as_mut().enable();
         if !self.is_open() {
             return None;
         }
         tokio::select! {
             biased;
             out = &mut work => Some(out),
-            () = &mut given_up => None,
+            () = &mut abandoned => None,
         }
     }
 
     /// The server and the epoch in which the sentinels reported it.
-    fn named(&self) -> Option<Named> {
+    fn master(&self) -> Option<Master> {
         let Address::Tcp { host, port, .. } = &self.address else { return None };
         let host = Host { name: host.clone(), port: *port };
-        Some(Named { epoch: self.epoch.load(Ordering::Relaxed), host })
+        Some(Master { epoch: self.epoch.load(Ordering::Relaxed), host })
     }
 
     pub(super) fn can_push(&self) -> bool {
@@ -111,7 +111,7 @@ impl Link {
     }
 }
 
-impl fmt::Debug for Link {
+impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Link")
             .field("generation", &self.generation)
@@ -121,13 +121,13 @@ impl fmt::Debug for Link {
 }
 
 /// The outcome of a connection attempt, or `None` while it is in progress.
-type Dialled = Option<Result<Arc<Link>>>;
+type DialOutcome = Option<Result<Arc<Connection>>>;
 
 #[derive(Debug)]
-enum Slot {
+enum State {
     Down,
-    Dialling(watch::Receiver<Dialled>),
-    Up(Arc<Link>),
+    Dialling(watch::Receiver<DialOutcome>),
+    Up(Arc<Connection>),
 }
 
 /// Provides the current connection. Connects on the store's runtime, whatever executor the caller uses.
@@ -136,40 +136,40 @@ pub(super) struct Connector {
     config: RedisConfig,
     pub(super) location: Arc<str>,
     runtime: Handle,
-    slot: Mutex<Slot>,
+    state: Mutex<State>,
     was_up: AtomicBool,
     /// Notified of push messages and disconnects.
-    waiting: Arc<Waiting>,
+    waiting: Arc<WaiterTable>,
     /// The address of the newest connection.
-    master: watch::Sender<Option<Address>>,
-    opinion: Mutex<Opinion>,
+    address: watch::Sender<Option<Address>>,
+    tracker: Mutex<MasterTracker>,
     /// In a cluster, the slot of this node's push channel.
-    home: Mutex<Option<u16>>,
+    channel_slot: Mutex<Option<u16>>,
     /// Whether the user may publish. Otherwise a release could not wake a waiter.
     may_publish: AtomicBool,
-    pub(super) hub: Arc<Hub>,
+    pub(super) shared: Arc<SharedState>,
 }
 
 impl Connector {
     pub(super) fn new(
         config: RedisConfig,
         runtime: Handle,
-        waiting: Arc<Waiting>,
-        hub: Arc<Hub>,
+        waiting: Arc<WaiterTable>,
+        shared: Arc<SharedState>,
     ) -> Arc<Self> {
         let location = config.location();
         Arc::new(Self {
             config,
             location,
             runtime,
-            slot: Mutex::new(Slot::Down),
+            state: Mutex::new(State::Down),
             was_up: AtomicBool::new(false),
             waiting,
-            master: watch::Sender::new(None),
-            opinion: Mutex::default(),
-            home: Mutex::default(),
+            address: watch::Sender::new(None),
+            tracker: Mutex::default(),
+            channel_slot: Mutex::default(),
             may_publish: AtomicBool::new(true),
-            hub,
+            shared,
         })
     }
 
@@ -183,36 +183,36 @@ impl Connector {
 
     /// Whether the configuration enables queueing.
     pub(super) fn wants_queue(&self) -> bool {
-        self.config.line
+        self.config.queue
     }
 
     /// Whether queueing is both enabled and permitted.
-    pub(super) fn has_line(&self) -> bool {
+    pub(super) fn can_queue(&self) -> bool {
         self.wants_queue() && self.may_publish.load(Ordering::Relaxed)
     }
 
-    pub(super) fn may_not_publish(&self) {
+    pub(super) fn deny_publish(&self) {
         self.may_publish.store(false, Ordering::Relaxed);
     }
 
     /// Signals when a new connection has a different address than the last.
-    pub(super) fn masters(&self) -> watch::Receiver<Option<Address>> {
-        self.master.subscribe()
+    pub(super) fn address_changes(&self) -> watch::Receiver<Option<Address>> {
+        self.address.subscribe()
     }
 
     /// The generation of the open connection, if any.
     pub(super) fn generation(&self) -> Option<u64> {
-        self.current().map(|link| link.generation)
+        self.current().map(|connection| connection.generation)
     }
 
     pub(super) fn is_up(&self) -> bool {
         self.current().is_some()
     }
 
-    fn current(&self) -> Option<Arc<Link>> {
-        match &*self.slot() {
-            Slot::Up(link) if link.is_open() => Some(link.clone()),
-            Slot::Up(_) | Slot::Dialling(_) | Slot::Down => None,
+    fn current(&self) -> Option<Arc<Connection>> {
+        match &*self.state() {
+            State::Up(connection) if connection.is_open() => Some(connection.clone()),
+            State::Up(_) | State::Dialling(_) | State::Down => None,
         }
     }
 
@@ -223,33 +223,37 @@ impl Connector {
         }
     }
 
-    fn slot(&self) -> MutexGuard<'_, Slot> {
-        self.slot.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the open connection, or makes one attempt to connect. Concurrent calls share the attempt.
-    pub(super) async fn link(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Link>> {
+    pub(super) async fn connection(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Connection>> {
         let dialling = {
-            let mut slot = self.slot();
-            match &*slot {
-                Slot::Up(link) if link.is_open() => return Ok(link.clone()),
-                Slot::Dialling(dialling) => dialling.clone(),
-                Slot::Up(_) | Slot::Down => {
+            let mut state = self.state();
+            match &*state {
+                State::Up(connection) if connection.is_open() => return Ok(connection.clone()),
+                State::Dialling(dialling) => dialling.clone(),
+                State::Up(_) | State::Down => {
                     let dialling = self.start_dialling();
-                    *slot = Slot::Dialling(dialling.clone());
+                    *state = State::Dialling(dialling.clone());
                     dialling
                 }
             }
         };
-        Box::pin(self.joined(dialling, deadline)).await
+        Box::pin(self.await_dial(dialling, deadline)).await
     }
 
-    async fn joined(&self, mut dialling: watch::Receiver<Dialled>, deadline: Instant) -> Result<Arc<Link>> {
+    async fn await_dial(
+        &self,
+        mut dialling: watch::Receiver<DialOutcome>,
+        deadline: Instant,
+    ) -> Result<Arc<Connection>> {
         let outcome = async { dialling.wait_for(Option::is_some).await.map(|outcome| outcome.clone()) };
         match clock::timeout_at(deadline, outcome).await {
             Some(Ok(Some(outcome))) => outcome,
             Some(Ok(None) | Err(_)) => {
-                *self.slot() = Slot::Down;
+                *self.state() = State::Down;
                 Err(self.unavailable("the connection's runtime has shut down"))
             }
             None => Err(self
@@ -262,7 +266,7 @@ impl Connector {
         Error::new(ErrorKind::Unavailable, what).on_store(&self.location)
     }
 
-    fn start_dialling(self: &Arc<Self>) -> watch::Receiver<Dialled> {
+    fn start_dialling(self: &Arc<Self>) -> watch::Receiver<DialOutcome> {
         let (sender, receiver) = watch::channel(None);
         let this = self.clone();
         self.runtime.spawn(async move {
@@ -273,20 +277,20 @@ impl Connector {
                     "is the server reachable, and does the scheme (rediss: for TLS, otherwise redis:) match this port?",
                 )),
             };
-            if let Ok(link) = &outcome {
-                this.waiting.connected(link.generation);
+            if let Ok(connection) = &outcome {
+                this.waiting.connected(connection.generation);
                 if this.was_up.swap(true, Ordering::AcqRel) {
-                    this.hub.disturb();
+                    this.shared.request_revalidation();
                 }
             }
-            *this.slot() = match &outcome {
-                Ok(link) => Slot::Up(link.clone()),
-                Err(_) => Slot::Down,
+            *this.state() = match &outcome {
+                Ok(connection) => State::Up(connection.clone()),
+                Err(_) => State::Down,
             };
-            if let Ok(link) = &outcome {
-                this.master.send_if_modified(|master| {
-                    let is_other = master.as_ref() != Some(&link.address);
-                    *master = Some(link.address.clone());
+            if let Ok(connection) = &outcome {
+                this.address.send_if_modified(|address| {
+                    let is_other = address.as_ref() != Some(&connection.address);
+                    *address = Some(connection.address.clone());
                     is_other
                 });
             }
@@ -295,7 +299,7 @@ impl Connector {
         receiver
     }
 
-    async fn dial(self: &Arc<Self>) -> Result<Arc<Link>> {
+    async fn dial(self: &Arc<Self>) -> Result<Arc<Connection>> {
         let outcome = match &self.config.address {
             Address::Sentinel(sentinels) => sentinel::dial(self, sentinels).await,
             address => self.dial_to(address).await,
@@ -304,38 +308,38 @@ impl Connector {
     }
 
     /// Connects with RESP3, falling back to RESP2.
-    pub(super) async fn dial_to(&self, address: &Address) -> Result<Arc<Link>> {
-        let outcome = match self.dial_speaking(address, ProtocolVersion::RESP3).await? {
+    pub(super) async fn dial_to(&self, address: &Address) -> Result<Arc<Connection>> {
+        let outcome = match self.open_with(address, ProtocolVersion::RESP3).await? {
             Err(error) if reply::is_unknown_hello(&error) => {
-                self.dial_speaking(address, ProtocolVersion::RESP2).await?
+                self.open_with(address, ProtocolVersion::RESP2).await?
             }
             outcome => outcome,
         };
         match outcome {
-            Ok(link) => Ok(link),
+            Ok(connection) => Ok(connection),
             Err(error) => {
                 let is_cut = error.is_connection_dropped() && !error.is_connection_refusal();
-                let farewell = if is_cut { self.farewell(address).await } else { None };
-                if is_cut && farewell.is_none() && self.expects_tls(address).await {
+                let closing_error = if is_cut { self.closing_error(address).await } else { None };
+                if is_cut && closing_error.is_none() && self.expects_tls(address).await {
                     return Err(self.unavailable("this port expects TLS").advise("use rediss:// in the URL"));
                 }
-                Err(reply::not_connected(&error, farewell, self.config.user().as_deref()))
+                Err(reply::not_connected(&error, closing_error, self.config.user().as_deref()))
             }
         }
     }
 
     /// Reads the error that a server sends before it closes a new connection. Sending a command makes the
     /// kernel discard that error, so this connects again and only reads.
-    async fn farewell(&self, address: &Address) -> Option<String> {
+    async fn closing_error(&self, address: &Address) -> Option<String> {
         let Address::Tcp { host, port, tls: false } = address else { return None };
-        let mut words = Vec::new();
+        let mut message = Vec::new();
         let deadline = clock::now().plus(Duration::from_millis(200).min(self.timeout() / 4));
         let _ = clock::timeout_at(deadline, async {
-            TcpStream::connect((host.as_str(), *port)).await?.take(256).read_to_end(&mut words).await
+            TcpStream::connect((host.as_str(), *port)).await?.take(256).read_to_end(&mut message).await
         })
         .await;
-        let words = String::from_utf8_lossy(words.strip_prefix(b"-")?).trim_end().to_owned();
-        (!words.is_empty()).then_some(words)
+        let message = String::from_utf8_lossy(message.strip_prefix(b"-")?).trim_end().to_owned();
+        (!message.is_empty()).then_some(message)
     }
 
     /// Whether a server configured without TLS speaks TLS.
@@ -345,27 +349,27 @@ impl Connector {
         matches!(clock::timeout_at(deadline, dial::speaks_tls(host, *port)).await, Some(Ok(true)))
     }
 
-    async fn dial_speaking(
+    async fn open_with(
         &self,
         address: &Address,
         protocol: ProtocolVersion,
-    ) -> Result<Result<Arc<Link>, RedisError>> {
+    ) -> Result<Result<Arc<Connection>, RedisError>> {
         let login = self.login(protocol)?;
         let server = self.server(address, login)?;
         let closed = Arc::new(AtomicBool::new(false));
-        let generation = self.hub.generations.fetch_add(1, Ordering::Relaxed) + 1;
+        let generation = self.shared.generations.fetch_add(1, Ordering::Relaxed) + 1;
         let mut options = options();
         if protocol == ProtocolVersion::RESP3 {
             let (closed, waiting, prefix) =
                 (closed.clone(), self.waiting.clone(), self.config.prefix.clone());
-            let hub = self.hub.clone();
+            let shared = self.shared.clone();
             options = options.set_push_sender(move |push: PushInfo| -> Result<(), redis::aio::SendError> {
                 match (push.kind, push.data.as_slice()) {
                     (PushKind::Disconnection, _) => {
                         closed.store(true, Ordering::Release);
                         // Auxiliary connections, such as those that wait for replicas, close routinely.
                         if waiting.disconnected(generation) {
-                            hub.disturb();
+                            shared.request_revalidation();
                         }
                     }
                     (PushKind::Message, [_, Value::BulkString(message)]) => {
@@ -377,27 +381,27 @@ impl Connector {
             });
         }
         let dialled = server.connect(options).await?;
-        Ok(dialled.map(|(connection, driver)| {
-            let counter = Counter::open(connection.clone(), closed.clone());
-            Arc::new(Link {
-                connection,
+        Ok(dialled.map(|(inner, driver)| {
+            let batcher = CommandBatcher::open(inner.clone(), closed.clone());
+            Arc::new(Connection {
+                inner,
                 driver,
-                counter,
+                batcher,
                 generation,
-                made: clock::now(),
+                opened_at: clock::now(),
                 closed,
                 probing: AtomicBool::new(false),
                 can_push: protocol == ProtocolVersion::RESP3,
-                refuses: AtomicBool::new(false),
+                rejects_subscribe: AtomicBool::new(false),
                 listening: Arc::default(),
                 listener: Mutex::default(),
                 unsharded: AtomicBool::new(false),
-                failed_apart: Mutex::default(),
-                is_called_here: AtomicBool::new(false),
+                sharded_failed_at: Mutex::default(),
+                has_plain_subscription: AtomicBool::new(false),
                 subscribing: tokio::sync::Mutex::new(()),
                 address: address.clone(),
                 epoch: AtomicU64::new(0),
-                given_up: self.sentinels().map(|_| Notify::new()),
+                abandoned: self.sentinels().map(|_| Notify::new()),
             })
         }))
     }
@@ -430,58 +434,68 @@ impl Connector {
     }
 
     /// Runs a job, batched with others that are ready. Error replies are returned as values.
-    pub(super) async fn submit(&self, link: &Arc<Link>, job: Box<Job>, patience: Patience) -> Result<Value> {
+    pub(super) async fn submit(
+        &self,
+        connection: &Arc<Connection>,
+        job: Box<Job>,
+        options: SendOptions,
+    ) -> Result<Value> {
         let gone = |kind| {
-            link.closed.store(true, Ordering::Release);
+            connection.closed.store(true, Ordering::Release);
             Err(Error::new(kind, "the connection's runtime has shut down").on_store(&self.location))
         };
-        if patience.asking {
+        if options.asking {
             // Boxed to keep the common future small.
             let call = |by| Ok(command(std::slice::from_ref(&job), by));
-            return Box::pin(self.ask(link, patience.deadline, call)).await;
+            return Box::pin(self.ask(connection, options.deadline, call)).await;
         }
-        let answer = pin!(link.counter.submit((&link.connection, &link.driver), job, patience));
-        match link.unless_given_up(answer).await.ok_or_else(|| self.given_up())? {
-            Ok(value) => Ok(self.heard(link, value)),
-            Err(Unanswered::Broken(error)) => Err(self.unanswered(link, Some(error))),
-            Err(Unanswered::Late) => Err(self.unanswered(link, None)),
-            Err(Unanswered::NotSent) => gone(ErrorKind::Unavailable),
-            Err(Unanswered::Ended) => gone(ErrorKind::Unknown),
+        let reply = pin!(connection.batcher.submit((&connection.inner, &connection.driver), job, options));
+        match connection.unless_abandoned(reply).await.ok_or_else(|| self.abandoned())? {
+            Ok(value) => Ok(self.check_demotion(connection, value)),
+            Err(NoReply::Broken(error)) => Err(self.unanswered(connection, Some(error))),
+            Err(NoReply::TimedOut) => Err(self.unanswered(connection, None)),
+            Err(NoReply::NotSent) => gone(ErrorKind::Unavailable),
+            Err(NoReply::Ended) => gone(ErrorKind::Unknown),
         }
     }
 
     /// Sends one command. Error replies are returned as values.
-    pub(super) async fn send(&self, link: &Arc<Link>, command: &Cmd, deadline: Instant) -> Result<Value> {
-        let mut connection = link.connection.clone();
-        let answer = pin!(clock::timeout_at(deadline, connection.send_packed_command(command)));
-        match link.unless_given_up(answer).await.ok_or_else(|| self.given_up())? {
-            Some(Ok(value)) => Ok(self.heard(link, value)),
-            failed => Err(self.unanswered(link, failed.and_then(Result::err))),
+    pub(super) async fn send(
+        &self,
+        connection: &Arc<Connection>,
+        command: &Cmd,
+        deadline: Instant,
+    ) -> Result<Value> {
+        let mut inner = connection.inner.clone();
+        let reply = pin!(clock::timeout_at(deadline, inner.send_packed_command(command)));
+        match connection.unless_abandoned(reply).await.ok_or_else(|| self.abandoned())? {
+            Some(Ok(value)) => Ok(self.check_demotion(connection, value)),
+            failed => Err(self.unanswered(connection, failed.and_then(Result::err))),
         }
     }
 
     /// Calls a script at a node that a slot is on its way to, which serves it to who says `ASKING` before.
     pub(super) async fn ask(
         &self,
-        link: &Arc<Link>,
+        connection: &Arc<Connection>,
         deadline: Instant,
-        call: impl Fn(By) -> Result<Cmd>,
+        call: impl Fn(ScriptRef) -> Result<Cmd>,
     ) -> Result<Value> {
-        let mut answer = Value::Nil;
-        for by in [By::Digest, By::Text] {
-            let answers = self.send_calls(link, vec![call(by)?], true, deadline).await?;
-            answer = answers.into_iter().next().map(only).unwrap_or_default();
-            if !reply::is_unknown_script(&answer) {
+        let mut reply = Value::Nil;
+        for by in [ScriptRef::Digest, ScriptRef::Text] {
+            let replies = self.send_calls(connection, vec![call(by)?], true, deadline).await?;
+            reply = replies.into_iter().next().map(single_reply).unwrap_or_default();
+            if !reply::is_unknown_script(&reply) {
                 break;
             }
         }
-        Ok(answer)
+        Ok(reply)
     }
 
     /// Like [`send_all`](Self::send_all), but precedes each command with `ASKING` if `asking`.
     pub(super) async fn send_calls(
         &self,
-        link: &Arc<Link>,
+        connection: &Arc<Connection>,
         calls: Vec<Cmd>,
         asking: bool,
         deadline: Instant,
@@ -493,41 +507,43 @@ impl Connector {
             }
             commands.add_command(call);
         }
-        let answers = self.send_all(link, &commands, deadline).await?;
-        Ok(if asking { answers.into_iter().skip(1).step_by(2).collect() } else { answers })
+        let replies = self.send_all(connection, &commands, deadline).await?;
+        Ok(if asking { replies.into_iter().skip(1).step_by(2).collect() } else { replies })
     }
 
     /// Sends a pipeline and returns one reply per command.
     pub(super) async fn send_all(
         &self,
-        link: &Arc<Link>,
+        connection: &Arc<Connection>,
         commands: &redis::Pipeline,
         deadline: Instant,
     ) -> Result<Vec<Value>> {
-        let mut connection = link.connection.clone();
-        let answers = connection.send_packed_commands(commands, 0, commands.len());
-        let answers = pin!(clock::timeout_at(deadline, answers));
-        match link.unless_given_up(answers).await.ok_or_else(|| self.given_up())? {
-            Some(Ok(values)) => Ok(values.into_iter().map(|value| self.heard(link, value)).collect()),
-            failed => Err(self.unanswered(link, failed.and_then(Result::err))),
+        let mut inner = connection.inner.clone();
+        let replies = inner.send_packed_commands(commands, 0, commands.len());
+        let replies = pin!(clock::timeout_at(deadline, replies));
+        match connection.unless_abandoned(replies).await.ok_or_else(|| self.abandoned())? {
+            Some(Ok(values)) => {
+                Ok(values.into_iter().map(|value| self.check_demotion(connection, value)).collect())
+            }
+            failed => Err(self.unanswered(connection, failed.and_then(Result::err))),
         }
     }
 
     /// Closes the connection if the reply shows that the server is no longer the master. This also helps
     /// without Sentinel: after a managed failover the host name points to the new master, but old connections
     /// stay open. A cluster relies on its slot map instead.
-    fn heard(&self, link: &Link, value: Value) -> Value {
-        let is_demoted = |value: &Value| matches!(value, Value::ServerError(error) if Refusal::of(error).is_of_no_master());
-        if !self.hub.is_cluster {
-            let inside = match &value {
-                Value::Array(answers) => answers.iter().any(is_demoted),
+    fn check_demotion(&self, connection: &Connection, value: Value) -> Value {
+        let is_demoted = |value: &Value| matches!(value, Value::ServerError(error) if Rejection::of(error).is_not_master());
+        if !self.shared.is_cluster {
+            let is_nested = match &value {
+                Value::Array(replies) => replies.iter().any(is_demoted),
                 _ => false,
             };
-            if inside || is_demoted(&value) {
+            if is_nested || is_demoted(&value) {
                 if self.sentinels().is_some() {
-                    self.give_up(link);
-                } else if clock::now().since(link.made) >= DEMOTED_AFTER {
-                    link.closed.store(true, Ordering::Release);
+                    self.abandon(connection);
+                } else if clock::now().since(connection.opened_at) >= MIN_AGE_TO_REPLACE {
+                    connection.closed.store(true, Ordering::Release);
                 }
             }
         }
@@ -535,100 +551,99 @@ impl Connector {
     }
 
     /// Abandons a connection to a former master. Requests in flight fail, and the next one reconnects.
-    fn give_up(&self, link: &Link) {
-        if link.closed.swap(true, Ordering::AcqRel) {
+    fn abandon(&self, connection: &Connection) {
+        if connection.closed.swap(true, Ordering::AcqRel) {
             return;
         }
-        if let Some(given_up) = &link.given_up {
-            given_up.notify_waiters();
+        if let Some(abandoned) = &connection.abandoned {
+            abandoned.notify_waiters();
         }
-        self.waiting.disconnected(link.generation);
+        self.waiting.disconnected(connection.generation);
         // Other held locks may not be due for renewal for a long time.
-        self.hub.disturb();
+        self.shared.request_revalidation();
     }
 
-    pub(super) fn opinion(&self) -> MutexGuard<'_, Opinion> {
-        self.opinion.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn tracker(&self) -> MutexGuard<'_, MasterTracker> {
+        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The latest master that a sentinel named.
-    pub(super) fn named(&self) -> Option<Named> {
-        self.opinion().named().cloned()
+    pub(super) fn master(&self) -> Option<Master> {
+        self.tracker().master().cloned()
     }
 
     /// Handles one sentinel's report; `switched` if that sentinel previously reported another host. Abandons
     /// a connection to a master of an earlier epoch.
-    pub(super) fn master_is(self: &Arc<Self>, named: &Named, renames: bool) {
-        let Some(is_news) = self.opinion().hear(named) else { return };
+    pub(super) fn on_report(self: &Arc<Self>, master: &Master, switched: bool) {
+        let Some(has_changed) = self.tracker().record_report(master) else { return };
         // Without epochs, trust that sentinel. Within an epoch, another host is an alias of the same server.
-        self.lead_to(named, is_news, |epoch| epoch < named.epoch || (epoch == 0 && renames));
+        self.switch_to(master, has_changed, |epoch| epoch < master.epoch || (epoch == 0 && switched));
     }
 
     /// Handles the replies to a poll of all `sentinels`.
-    pub(super) fn masters_are(self: &Arc<Self>, answers: &[Named], sentinels: usize) {
-        let used = self.current().and_then(|link| link.named());
-        let right = self.opinion().weigh(answers, sentinels, used.as_ref(), clock::now());
-        if let Some(named) = right {
-            self.lead_to(&named, false, |_| true);
+    pub(super) fn on_poll(self: &Arc<Self>, replies: &[Master], sentinels: usize) {
+        let used = self.current().and_then(|connection| connection.master());
+        let majority = self.tracker().record_poll(replies, sentinels, used.as_ref(), clock::now());
+        if let Some(master) = majority {
+            self.switch_to(&master, false, |_| true);
         }
     }
 
     /// Abandons a connection to another server if its epoch `is_stale`. After that, or if the master is new,
     /// connects immediately so that held locks and waiters are revalidated.
-    fn lead_to(self: &Arc<Self>, named: &Named, is_news: bool, is_stale: impl Fn(u64) -> bool) {
-        let Some(address) = self.sentinels().map(|sentinels| sentinels.address_of(&named.host)) else {
+    fn switch_to(self: &Arc<Self>, master: &Master, has_changed: bool, is_stale: impl Fn(u64) -> bool) {
+        let Some(address) = self.sentinels().map(|sentinels| sentinels.address_of(&master.host)) else {
             return;
         };
         let stale = self.current();
-        if let Some(link) = &stale {
-            if link.address == address || !is_stale(link.epoch.load(Ordering::Relaxed)) {
+        if let Some(connection) = &stale {
+            if connection.address == address || !is_stale(connection.epoch.load(Ordering::Relaxed)) {
                 return;
             }
-            tracing::info!(store = %self.location, master = %named.host, "the master has changed");
-            self.give_up(link);
+            tracing::info!(store = %self.location, master = %master.host, "the master has changed");
+            self.abandon(connection);
         }
-        if stale.is_some() || is_news {
+        if stale.is_some() || has_changed {
             let this = self.clone();
             self.runtime.spawn(async move {
-                if let Err(error) = this.link(clock::now().plus(this.timeout())).await {
+                if let Err(error) = this.connection(clock::now().plus(this.timeout())).await {
                     tracing::debug!(%error, "the new master cannot be reached yet");
                 }
             });
         }
     }
 
-    fn given_up(&self) -> Error {
+    fn abandoned(&self) -> Error {
         Error::new(ErrorKind::Unknown, "the master changed before the reply arrived").on_store(&self.location)
     }
 
     /// The error for a command that may or may not have been executed.
-    fn unanswered(&self, link: &Arc<Link>, error: Option<RedisError>) -> Error {
+    fn unanswered(&self, connection: &Arc<Connection>, error: Option<RedisError>) -> Error {
         let unknown = |what: &'static str| Error::new(ErrorKind::Unknown, what).on_store(&self.location);
         if let Some(error) = error {
-            link.closed.store(true, Ordering::Release);
+            connection.closed.store(true, Ordering::Release);
             unknown("the connection broke before the reply arrived").caused_by(error)
         } else {
-            self.probe(link);
+            self.probe(connection);
             unknown("timed out waiting for a reply")
         }
     }
 
     /// Pings after a timeout and closes the connection if that fails too. A black-holed connection would
     /// otherwise stay open forever.
-    fn probe(&self, link: &Arc<Link>) {
-        if link.probing.swap(true, Ordering::AcqRel) {
+    fn probe(&self, connection: &Arc<Connection>) {
+        if connection.probing.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (link, timeout) = (link.clone(), self.timeout());
+        let (connection, timeout) = (connection.clone(), self.timeout());
         self.runtime.spawn(async move {
-            let mut connection = link.connection.clone();
+            let mut inner = connection.inner.clone();
             let ping = redis::cmd("PING");
-            let answer =
-                clock::timeout_at(clock::now().plus(timeout), connection.send_packed_command(&ping)).await;
-            if !matches!(answer, Some(Ok(_))) {
-                link.closed.store(true, Ordering::Release);
+            let reply = clock::timeout_at(clock::now().plus(timeout), inner.send_packed_command(&ping)).await;
+            if !matches!(reply, Some(Ok(_))) {
+                connection.closed.store(true, Ordering::Release);
             }
-            link.probing.store(false, Ordering::Release);
+            connection.probing.store(false, Ordering::Release);
         });
     }
 }
@@ -638,5 +653,5 @@ fn options() -> AsyncConnectionConfig {
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None)
-        .set_pipeline_buffer_size(QUEUE)
+        .set_pipeline_buffer_size(MAX_BUFFERED_COMMANDS)
 }

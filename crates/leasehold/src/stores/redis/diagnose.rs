@@ -6,9 +6,9 @@ use std::time::Duration;
 use redis::{Cmd, Pipeline, Value};
 
 use super::RedisStore;
-use super::connection::Link;
-use super::look::Facts;
-use super::reply::{self, Refusal};
+use super::connection::Connection;
+use super::look::ServerInfo;
+use super::reply::{self, Rejection};
 use super::sentinel;
 use crate::clock;
 use crate::types::{Finding, Name, Persistence, Result, Severity};
@@ -18,63 +18,63 @@ const PINGS: usize = 20;
 
 impl RedisStore {
     pub(super) async fn findings(&self) -> Vec<Finding> {
-        let (mut findings, link) = match self.look_over().await {
-            Ok((findings, link)) => (findings, Some(link)),
+        let (mut findings, connection) = match self.check_server().await {
+            Ok((findings, connection)) => (findings, Some(connection)),
             Err(error) => {
                 let meaning = "locks cannot be acquired or renewed";
                 (vec![Finding::new("reach", Severity::Failure, error.to_string(), meaning)], None)
             }
         };
-        findings.extend(sentinel::look_over(&self.connector, link).await);
+        findings.extend(sentinel::check_sentinels(&self.connector, connection).await);
         findings
     }
 
-    async fn look_over(&self) -> Result<(Vec<Finding>, Arc<Link>)> {
+    async fn check_server(&self) -> Result<(Vec<Finding>, Arc<Connection>)> {
         let deadline = self.deadline(None);
-        let link = self.connector.link(deadline).await?;
+        let connection = self.connector.connection(deadline).await?;
         let mut findings =
             vec![Finding::new("reach", Severity::Good, &*self.connector.location, "the server responds")];
-        findings.push(self.login(&link).await?);
-        let facts = Facts::ask(&self.connector).await?;
+        findings.push(self.login(&connection).await?);
+        let info = ServerInfo::fetch(&self.connector).await?;
         findings.push(Finding::new(
             "version",
             Severity::Good,
-            facts.server(),
+            info.server(),
             "locks need version 6 or later",
         ));
-        findings.push(role(&facts));
-        findings.push(persistence(&facts));
-        findings.push(eviction(&facts));
-        findings.push(memory(&facts));
-        findings.push(self.clock(&link).await?);
-        findings.push(self.round_trip(&link).await?);
+        findings.push(role(&info));
+        findings.push(persistence(&info));
+        findings.push(eviction(&info));
+        findings.push(memory(&info));
+        findings.push(self.clock(&connection).await?);
+        findings.push(self.round_trip(&connection).await?);
         let id = clock::claim_id();
         let name = Name::new(format!("leasehold-probe-{id}"))?;
         let index =
             [self.keyspace.index().unwrap_or_default(), b":probe-", id.to_string().as_bytes()].concat();
-        findings.extend(self.rights(&link, &name, &index).await?);
-        findings.push(self.extras(&link).await?);
-        Ok((findings, link))
+        findings.extend(self.permissions(&connection, &name, &index).await?);
+        findings.push(self.extras(&connection).await?);
+        Ok((findings, connection))
     }
 
-    async fn login(&self, link: &Arc<Link>) -> Result<Finding> {
-        let mut question = redis::cmd("ACL");
-        question.arg("WHOAMI");
-        let answer = self.connector.send(link, &question, self.deadline(None)).await?;
-        let user = reply::text(&answer).or_else(|| self.username.clone()).unwrap_or_else(|| "default".into());
+    async fn login(&self, connection: &Arc<Connection>) -> Result<Finding> {
+        let mut command = redis::cmd("ACL");
+        command.arg("WHOAMI");
+        let reply = self.connector.send(connection, &command, self.deadline(None)).await?;
+        let user = reply::text(&reply).or_else(|| self.username.clone()).unwrap_or_else(|| "default".into());
         Ok(Finding::new("login", Severity::Good, format!("user {user}"), "the server accepted the login"))
     }
 
     /// Reports optional commands. Version numbers are not comparable across Redis variants, so the server is
     /// asked.
-    async fn extras(&self, link: &Arc<Link>) -> Result<Finding> {
-        let mut question = redis::cmd("COMMAND");
-        question.arg("INFO").arg(&EXTRAS[..]);
-        let answer = self.connector.send(link, &question, self.deadline(None)).await?;
-        let mut found: Vec<_> = known(&answer).into_iter().map(str::to_owned).collect();
-        let (found, meaning) = match &answer {
+    async fn extras(&self, connection: &Arc<Connection>) -> Result<Finding> {
+        let mut command = redis::cmd("COMMAND");
+        command.arg("INFO").arg(&EXTRAS[..]);
+        let reply = self.connector.send(connection, &command, self.deadline(None)).await?;
+        let mut found: Vec<_> = known(&reply).into_iter().map(str::to_owned).collect();
+        let (found, meaning) = match &reply {
             Value::Array(_) => {
-                if link.can_push() {
+                if connection.can_push() {
                     found.insert(0, "messages on the command connection (RESP3)".into());
                 }
                 (
@@ -90,11 +90,11 @@ impl RedisStore {
         Ok(Finding::new("extras", Severity::Note, found, meaning))
     }
 
-    async fn clock(&self, link: &Arc<Link>) -> Result<Finding> {
+    async fn clock(&self, connection: &Arc<Connection>) -> Result<Finding> {
         let before = clock::wall();
-        let answer = self.connector.send(link, &redis::cmd("TIME"), self.deadline(None)).await?;
+        let reply = self.connector.send(connection, &redis::cmd("TIME"), self.deadline(None)).await?;
         let after = clock::wall();
-        let Some(server) = server_time(&answer) else {
+        let Some(server) = server_time(&reply) else {
             return Ok(Finding::new(
                 "clock",
                 Severity::Note,
@@ -115,11 +115,11 @@ impl RedisStore {
         ))
     }
 
-    async fn round_trip(&self, link: &Arc<Link>) -> Result<Finding> {
+    async fn round_trip(&self, connection: &Arc<Connection>) -> Result<Finding> {
         let mut times = Vec::with_capacity(PINGS);
         for _ in 0..PINGS {
             let sent = clock::now();
-            self.connector.send(link, &redis::cmd("PING"), self.deadline(None)).await?;
+            self.connector.send(connection, &redis::cmd("PING"), self.deadline(None)).await?;
             times.push(clock::now().since(sent));
         }
         times.sort_unstable();
@@ -138,7 +138,7 @@ impl RedisStore {
     }
 
     /// Reports anything that prevents queueing.
-    async fn calls(&self, link: &Arc<Link>) -> Result<Vec<Finding>> {
+    async fn push_messages(&self, connection: &Arc<Connection>) -> Result<Vec<Finding>> {
         if !self.connector.wants_queue() {
             let meaning = "waiters poll according to their retry policy, so other libraries are not starved";
             return Ok(vec![Finding::new(
@@ -153,20 +153,20 @@ impl RedisStore {
             call.arg("leasehold:push:probe");
             call
         });
-        let answers = if link.can_push() {
-            let first = self.connector.send(link, &subscribe, self.deadline(None)).await?;
-            let second = self.connector.send(link, &unsubscribe, self.deadline(None)).await?;
+        let replies = if connection.can_push() {
+            let first = self.connector.send(connection, &subscribe, self.deadline(None)).await?;
+            let second = self.connector.send(connection, &unsubscribe, self.deadline(None)).await?;
             [("SUBSCRIBE on the channels leasehold:*", first), ("UNSUBSCRIBE", second)]
         } else {
             let meaning = "there is no queue: waiters poll according to their retry policy";
             let found = "the server does not speak RESP3".to_owned();
             return Ok(vec![Finding::new("waiting", Severity::Note, found, meaning)]);
         };
-        let refused = answers.into_iter().filter_map(|(right, answer)| match answer {
+        let refused = replies.into_iter().filter_map(|(permission, reply)| match reply {
             Value::ServerError(_) => Some(Finding::new(
                 "rights",
                 Severity::Failure,
-                format!("missing permission: {right}"),
+                format!("missing permission: {permission}"),
                 "there is no queue without it: waiters poll according to their retry policy",
             )),
             _ => None,
@@ -175,52 +175,59 @@ impl RedisStore {
     }
 
     /// Tests each permission on temporary keys.
-    pub(super) async fn rights(&self, link: &Arc<Link>, name: &Name, index: &[u8]) -> Result<Vec<Finding>> {
+    pub(super) async fn permissions(
+        &self,
+        connection: &Arc<Connection>,
+        name: &Name,
+        index: &[u8],
+    ) -> Result<Vec<Finding>> {
         let keys = self.keyspace.keys(name)?;
         let (lock, mut side) = (keys.lock(), Vec::new());
         super::wrote(keys.write_fence(&mut side))?;
-        let trials = trials(&lock, &side, index);
-        let mut calls = Pipeline::with_capacity(trials.len());
-        for (_, call) in &trials {
+        let probes = probes(&lock, &side, index);
+        let mut calls = Pipeline::with_capacity(probes.len());
+        for (_, call) in &probes {
             calls.add_command(call.clone());
         }
-        let answers = self.connector.send_all(link, &calls, self.deadline(None)).await?;
-        let mut findings = self.calls(link).await?;
-        for ((right, _), answer) in trials.iter().zip(&answers) {
-            let Value::ServerError(error) = answer else { continue };
-            let refusal = Refusal::of(error);
-            if let Some((_, meaning)) = SPARABLE.iter().find(|(spared, _)| spared == right) {
-                let found = format!("missing permission: {right}");
+        let replies = self.connector.send_all(connection, &calls, self.deadline(None)).await?;
+        let mut findings = self.push_messages(connection).await?;
+        for ((permission, _), reply) in probes.iter().zip(&replies) {
+            let Value::ServerError(error) = reply else { continue };
+            let rejection = Rejection::of(error);
+            if let Some((_, meaning)) =
+                OPTIONAL_PERMISSIONS.iter().find(|(optional, _)| optional == permission)
+            {
+                let found = format!("missing permission: {permission}");
                 findings.push(Finding::new("rights", Severity::Note, found, *meaning));
-            } else if refusal.is_lacking_right() {
+            } else if rejection.is_missing_permission() {
                 findings.push(Finding::new(
                     "rights",
                     Severity::Failure,
-                    format!("missing permission: {right}"),
+                    format!("missing permission: {permission}"),
                     "it is needed to acquire, renew or show locks: grant what docs/stores/redis.md lists with ACL SETUSER",
                 ));
-            } else if refusal.is_unknown_command() {
+            } else if rejection.is_unknown_command() {
                 findings.push(Finding::new(
                     "rights",
                     Severity::Failure,
-                    format!("the server lacks the command: {right}"),
+                    format!("the server lacks the command: {permission}"),
                     "it is needed to acquire, renew or show locks: is it renamed or disabled?",
                 ));
-            } else if !refusal.is_unknown_script() {
+            } else if !rejection.is_unknown_script() {
                 findings.push(Finding::new(
                     "rights",
                     Severity::Warning,
-                    format!("{right}: {refusal}"),
+                    format!("{permission}: {rejection}"),
                     "the permission could not be verified",
                 ));
             }
         }
         if findings.is_empty() {
-            let rights = trials.iter().map(|(right, _)| *right).collect::<Vec<_>>().join(", ");
+            let permissions = probes.iter().map(|(permission, _)| *permission).collect::<Vec<_>>().join(", ");
             findings.push(Finding::new(
                 "rights",
                 Severity::Good,
-                rights,
+                permissions,
                 "each was tested on temporary keys",
             ));
         }
@@ -232,27 +239,27 @@ impl RedisStore {
 const EXTRAS: [&str; 4] = ["WAIT", "WAITAOF", "DELIFEQ", "DELEX"];
 
 /// The [`EXTRAS`] that a `COMMAND INFO` reply lists.
-fn known(answer: &Value) -> Vec<&'static str> {
-    let Value::Array(answers) = answer else { return Vec::new() };
+fn known(reply: &Value) -> Vec<&'static str> {
+    let Value::Array(replies) = reply else { return Vec::new() };
     let there = EXTRAS
         .into_iter()
-        .zip(answers)
-        .filter(|(_, answer)| matches!(answer, Value::Array(about) if !about.is_empty()));
+        .zip(replies)
+        .filter(|(_, reply)| matches!(reply, Value::Array(about) if !about.is_empty()));
     there.map(|(command, _)| command).collect()
 }
 
 /// Permissions that the scripts can do without, and the consequence.
-const SPARABLE: [(&str, &str); 3] = [
+const OPTIONAL_PERMISSIONS: [(&str, &str); 3] = [
     ("ZRANK", "queue positions are known up to 1,000"),
     ("ZCARD", "the length of a queue is known up to 10,000"),
     ("PUBSUB NUMSUB", "a waiter that just died is skipped slightly later"),
 ];
 
 /// One probe for each command that the scripts use. Together they leave no keys behind.
-fn trials(lock: &[u8], side: &[u8], index: &[u8]) -> Vec<(&'static str, Cmd)> {
-    let call = |words: &[&[u8]]| {
+fn probes(lock: &[u8], side: &[u8], index: &[u8]) -> Vec<(&'static str, Cmd)> {
+    let call = |args: &[&[u8]]| {
         let mut call = Cmd::new();
-        call.arg(words);
+        call.arg(args);
         call
     };
     let unknown = b"0000000000000000000000000000000000000000";
@@ -294,15 +301,15 @@ fn trials(lock: &[u8], side: &[u8], index: &[u8]) -> Vec<(&'static str, Cmd)> {
     ]
 }
 
-pub(super) fn server_time(answer: &Value) -> Option<Duration> {
-    let Value::Array(parts) = answer else { return None };
+pub(super) fn server_time(reply: &Value) -> Option<Duration> {
+    let Value::Array(parts) = reply else { return None };
     let mut parts = parts.iter().map(|part| reply::text(part)?.parse::<u64>().ok());
     Some(Duration::from_secs(parts.next()??) + Duration::from_micros(parts.next()??))
 }
 
-fn role(facts: &Facts) -> Finding {
+fn role(info: &ServerInfo) -> Finding {
     let check = |severity, found: String, meaning| Finding::new("role", severity, found, meaning);
-    match (facts.info("role"), facts.replicas()) {
+    match (info.field("role"), info.replicas()) {
         (Some("master"), Some(0)) => check(
             Severity::Good,
             "master without replicas".into(),
@@ -326,8 +333,8 @@ fn role(facts: &Facts) -> Finding {
     }
 }
 
-pub(super) fn persistence(facts: &Facts) -> Finding {
-    let (severity, found, meaning) = match facts.persistence() {
+pub(super) fn persistence(info: &ServerInfo) -> Finding {
+    let (severity, found, meaning) = match info.persistence() {
         Persistence::Durable => (Severity::Good, "append-only file, fsync always", "locks survive a restart"),
         Persistence::Log => (
             Severity::Good,
@@ -351,15 +358,15 @@ pub(super) fn persistence(facts: &Facts) -> Finding {
         ),
     };
     let mut found = found.to_owned();
-    if let Some(refused) = &facts.settings_refused {
+    if let Some(refused) = &info.config_error {
         found = format!("{found} (CONFIG GET: {refused})");
     }
     Finding::new("persistence", severity, found, meaning)
 }
 
-pub(super) fn eviction(facts: &Facts) -> Finding {
-    let policy = facts.info("maxmemory_policy").or(facts.setting("maxmemory-policy")).unwrap_or("unknown");
-    if facts.may_evict() {
+pub(super) fn eviction(info: &ServerInfo) -> Finding {
+    let policy = info.field("maxmemory_policy").or(info.setting("maxmemory-policy")).unwrap_or("unknown");
+    if info.may_evict() {
         Finding::new(
             "eviction policy",
             Severity::Warning,
@@ -371,17 +378,17 @@ pub(super) fn eviction(facts: &Facts) -> Finding {
     }
 }
 
-pub(super) fn memory(facts: &Facts) -> Finding {
-    match (facts.number("used_memory"), facts.number("maxmemory")) {
+pub(super) fn memory(info: &ServerInfo) -> Finding {
+    match (info.number("used_memory"), info.number("maxmemory")) {
         (Some(used), Some(0)) => Finding::new(
             "memory",
             Severity::Good,
             format!("{} KiB, no limit set", used / 1024),
             "there is room for locks",
         ),
-        (Some(used), Some(most)) => {
-            let percent = used.saturating_mul(100) / most;
-            let found = format!("{} of {} KiB ({percent} %)", used / 1024, most / 1024);
+        (Some(used), Some(max)) => {
+            let percent = used.saturating_mul(100) / max;
+            let found = format!("{} of {} KiB ({percent} %)", used / 1024, max / 1024);
             let (severity, meaning) = match percent {
                 0..90 => (Severity::Good, "there is room for locks"),
                 90..100 => (Severity::Warning, "once it is full, locks cannot be acquired: raise maxmemory"),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redis::{RedisWrite, Value};
 
-use super::script::{self, By};
+use super::script::{self, ScriptRef};
 use super::{RedisStore, keys, reply};
 use crate::store::fence::StaleToken;
 use crate::types::{Error, FencingToken, Result};
@@ -85,8 +85,8 @@ impl RedisFence {
         let guard = keys::guard_key(key);
         let store = &*self.store;
         let deadline = store.deadline(None);
-        let link = store.connector.link(deadline).await?;
-        let call = |by: By| {
+        let connection = store.connector.connection(deadline).await?;
+        let call = |by: ScriptRef| {
             let bytes = key.len() + guard.len() + value.len() + 64;
             let mut call = script::FENCED_SET.call(by, 2, 2 + usize::from(ttl.is_some()), bytes);
             call.write_arg(key);
@@ -98,9 +98,9 @@ impl RedisFence {
             }
             Ok(call)
         };
-        match store.run(&link, deadline, call).await? {
+        match store.run(&connection, deadline, call).await? {
             Value::Int(1) => Ok(Ok(())),
-            Value::BulkString(text) => match reply::read_token(&text) {
+            Value::BulkString(text) => match reply::parse_token(&text) {
                 Some(newest) => Ok(Err(StaleToken { presented: token, newest })),
                 None => Err(reply::unexpected(&Value::BulkString(text)).on_store(&store.connector.location)),
             },

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use crate::types::{ClaimId, Error, Escaped, Name, RESERVED_PREFIX, Result};
 
 /// The length of `lh1:<32 hexadecimal digits>:`, which identifies the holder in a lock's value.
-pub(super) const OWNER_BYTES: usize = 37;
+pub(super) const VALUE_PREFIX_BYTES: usize = 37;
 /// Hash slots of a cluster.
 pub(super) const SLOTS: u16 = 16384;
 
@@ -31,7 +31,7 @@ impl Keyspace {
 
     /// The index key of the cluster node whose first slot is `slot`.
     pub(super) fn index_in(&self, slot: u16) -> Vec<u8> {
-        [b"leasehold:index:{", text_of_slot(slot).as_bytes(), b"}:", &*self.prefix].concat()
+        [b"leasehold:index:{", slot_tag(slot).as_bytes(), b"}:", &*self.prefix].concat()
     }
 
     pub(super) fn prefix(&self) -> &[u8] {
@@ -82,7 +82,7 @@ fn tag_of(lock: &[u8]) -> Tag<'static> {
     let tag = match effective_tag(lock) {
         Some(tag) => tag.to_vec(),
         // The key's braces would truncate the tag, so substitute another tag with the same slot.
-        None => text_of_slot(slot(lock)).into_bytes(),
+        None => slot_tag(slot(lock)).into_bytes(),
     };
     Tag::Text(Cow::Owned(tag))
 }
@@ -115,7 +115,7 @@ fn crc16_with(crc: u16, byte: u8) -> u16 {
 }
 
 /// The smallest decimal number that hashes to the slot.
-pub(super) fn text_of_slot(slot_wanted: u16) -> String {
+pub(super) fn slot_tag(slot_wanted: u16) -> String {
     static TEXTS: OnceLock<Vec<usize>> = OnceLock::new();
     let texts = TEXTS.get_or_init(|| {
         let mut texts = vec![None; usize::from(SLOTS)];
@@ -163,7 +163,7 @@ impl Keys<'_> {
     }
 
     /// An upper bound on the length of any of the lock's keys.
-    pub(super) fn bound(&self) -> usize {
+    pub(super) fn max_len(&self) -> usize {
         2 * (self.prefix.len() + self.name.len()) + 56
     }
 
@@ -178,9 +178,9 @@ impl Keys<'_> {
     }
 
     /// The tombstone of one claim.
-    pub(super) fn write_gone(&self, id: ClaimId, out: &mut impl Write) -> std::io::Result<()> {
+    pub(super) fn write_tombstone(&self, id: ClaimId, out: &mut impl Write) -> std::io::Result<()> {
         self.write_side(b"}:gone:", out)?;
-        out.write_all(&owner(id)[3..OWNER_BYTES - 1])
+        out.write_all(&value_prefix(id)[3..VALUE_PREFIX_BYTES - 1])
     }
 
     /// The newest token that the guard at a resource of this key has seen.
@@ -200,7 +200,7 @@ impl Keys<'_> {
 }
 
 /// The start of the lock's value while `id` holds it.
-pub(super) fn owner(id: ClaimId) -> [u8; OWNER_BYTES] {
+pub(super) fn value_prefix(id: ClaimId) -> [u8; VALUE_PREFIX_BYTES] {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut text = *b"lh1:00000000000000000000000000000000:";
     for (pair, byte) in text[4..].chunks_exact_mut(2).zip(id.as_bytes()) {
@@ -242,7 +242,7 @@ pub fn key_names(prefix: &[u8], name: &Name, id: ClaimId) -> Result<KeyNames> {
     let keys = space.keys(name)?;
     let (mut fence, mut gone) = (Vec::new(), Vec::new());
     // Writing to a Vec cannot fail.
-    let _ = keys.write_fence(&mut fence).and_then(|()| keys.write_gone(id, &mut gone));
+    let _ = keys.write_fence(&mut fence).and_then(|()| keys.write_tombstone(id, &mut gone));
     Ok(KeyNames { lock: keys.lock(), fence, gone })
 }
 
@@ -288,30 +288,30 @@ mod tests {
     #[test]
     fn every_slot_has_a_stable_tag() {
         for number in 0..SLOTS {
-            assert_eq!(slot(text_of_slot(number).as_bytes()), number);
+            assert_eq!(slot(slot_tag(number).as_bytes()), number);
         }
         // Stored keys contain the tag.
         for number in [0, 5_460, 12_182, 16_383] {
-            let least =
+            let smallest =
                 (0..=u32::MAX).map(|number| number.to_string()).find(|text| slot(text.as_bytes()) == number);
-            assert_eq!(Some(text_of_slot(number)), least);
+            assert_eq!(Some(slot_tag(number)), smallest);
         }
     }
 
     #[test]
     fn prefix_and_name_cannot_form_a_reserved_key() {
-        let refused =
+        let rejected =
             |prefix: &[u8], name: &str| Keyspace::new(prefix, false).keys(&Name::new(name).unwrap()).is_err();
-        assert!(refused(b"lease", "hold:x"));
-        assert!(refused(b"leasehold", ":"));
-        assert!(!refused(b"lease", "hold"));
-        assert!(!refused(b"", "lease"));
-        assert!(!refused(b"my", "leasehold:".trim_end_matches(':')));
+        assert!(rejected(b"lease", "hold:x"));
+        assert!(rejected(b"leasehold", ":"));
+        assert!(!rejected(b"lease", "hold"));
+        assert!(!rejected(b"", "lease"));
+        assert!(!rejected(b"my", "leasehold:".trim_end_matches(':')));
     }
 
     #[test]
     fn value_prefix_contains_the_claim_id() {
         let id = ClaimId::from_bytes(*b"\x00\x01\xfe\xff0123456789ab");
-        assert_eq!(owner(id).to_vec(), format!("lh1:{id}:").into_bytes());
+        assert_eq!(value_prefix(id).to_vec(), format!("lh1:{id}:").into_bytes());
     }
 }

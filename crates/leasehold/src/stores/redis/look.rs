@@ -7,8 +7,8 @@ use std::time::Duration;
 use redis::Value;
 
 use super::connection::Connector;
-use super::reply::Refusal;
-use super::{LEAST_TTL, MOST_TTL, reply};
+use super::reply::Rejection;
+use super::{MAX_TTL, MIN_TTL, reply};
 use crate::clock;
 use crate::types::{Fencing, Guarantees, Persistence, Result};
 
@@ -17,45 +17,45 @@ const SETTINGS: [&str; 5] = ["maxmemory-policy", "maxmemory", "appendonly", "app
 
 /// What a server reports about itself. Values that it withholds are absent.
 #[derive(Debug, Default)]
-pub(super) struct Facts {
-    info: HashMap<String, String>,
+pub(super) struct ServerInfo {
+    fields: HashMap<String, String>,
     settings: HashMap<String, String>,
     /// Whether the user lacks permission for `PUBLISH`.
     lacks_publish: bool,
     /// The error reply to `CONFIG GET`, if any.
-    pub(super) settings_refused: Option<String>,
+    pub(super) config_error: Option<String>,
 }
 
-impl Facts {
+impl ServerInfo {
     /// Takes one round trip.
-    pub(super) async fn ask(connector: &Arc<Connector>) -> Result<Self> {
+    pub(super) async fn fetch(connector: &Arc<Connector>) -> Result<Self> {
         let deadline = clock::now().plus(connector.timeout());
-        let link = connector.link(deadline).await?;
-        let mut questions = redis::Pipeline::new();
-        questions.cmd("INFO");
+        let connection = connector.connection(deadline).await?;
+        let mut commands = redis::Pipeline::new();
+        commands.cmd("INFO");
         for setting in SETTINGS {
-            questions.cmd("CONFIG").arg("GET").arg(setting);
+            commands.cmd("CONFIG").arg("GET").arg(setting);
         }
         // In a cluster such a message would go to all nodes.
-        let tries_publish = !connector.hub.is_cluster;
+        let tries_publish = !connector.shared.is_cluster;
         if tries_publish {
-            questions.cmd("PUBLISH").arg("leasehold:push:probe").arg("");
+            commands.cmd("PUBLISH").arg("leasehold:push:probe").arg("");
         }
-        let mut answers = connector.send_all(&link, &questions, deadline).await?;
-        let mut facts = Self::default();
-        if tries_publish && let Some(Value::ServerError(error)) = answers.pop() {
-            facts.lacks_publish = Refusal::of(&error).is_lacking_right();
+        let mut replies = connector.send_all(&connection, &commands, deadline).await?;
+        let mut info = Self::default();
+        if tries_publish && let Some(Value::ServerError(error)) = replies.pop() {
+            info.lacks_publish = Rejection::of(&error).is_missing_permission();
         }
-        let mut answers = answers.into_iter();
-        if let Some(text) = answers.next().as_ref().and_then(reply::text) {
+        let mut replies = replies.into_iter();
+        if let Some(text) = replies.next().as_ref().and_then(reply::text) {
             let lines = text.lines().filter_map(|line| line.split_once(':'));
-            facts.info = lines.map(|(key, value)| (key.to_owned(), value.trim().to_owned())).collect();
+            info.fields = lines.map(|(key, value)| (key.to_owned(), value.trim().to_owned())).collect();
         }
-        for (setting, answer) in SETTINGS.into_iter().zip(answers) {
-            match answer {
-                Value::ServerError(error) => facts.settings_refused = Some(error.to_string()),
+        for (setting, reply) in SETTINGS.into_iter().zip(replies) {
+            match reply {
+                Value::ServerError(error) => info.config_error = Some(error.to_string()),
                 Value::Map(pairs) => {
-                    facts.settings.extend(
+                    info.settings.extend(
                         pairs
                             .first()
                             .and_then(|(_, value)| reply::text(value))
@@ -63,22 +63,21 @@ impl Facts {
                     );
                 }
                 Value::Array(parts) => {
-                    facts
-                        .settings
+                    info.settings
                         .extend(parts.get(1).and_then(reply::text).map(|value| (setting.to_owned(), value)));
                 }
                 _ => {}
             }
         }
-        Ok(facts)
+        Ok(info)
     }
 
-    pub(super) fn info(&self, key: &str) -> Option<&str> {
-        self.info.get(key).map(String::as_str)
+    pub(super) fn field(&self, key: &str) -> Option<&str> {
+        self.fields.get(key).map(String::as_str)
     }
 
     pub(super) fn number(&self, key: &str) -> Option<u64> {
-        self.info(key)?.parse().ok()
+        self.field(key)?.parse().ok()
     }
 
     pub(super) fn setting(&self, key: &str) -> Option<&str> {
@@ -86,7 +85,7 @@ impl Facts {
     }
 
     pub(super) fn server(&self) -> String {
-        match (self.info("valkey_version"), self.info("redis_version")) {
+        match (self.field("valkey_version"), self.field("redis_version")) {
             (Some(version), _) => format!("Valkey {version}"),
             (None, Some(version)) => format!("Redis {version}"),
             (None, None) => "Redis, version unknown".into(),
@@ -94,7 +93,7 @@ impl Facts {
     }
 
     pub(super) fn persistence(&self) -> Persistence {
-        let log = self.info("aof_enabled").or(self.setting("appendonly"));
+        let log = self.field("aof_enabled").or(self.setting("appendonly"));
         match (log, self.setting("appendfsync"), self.setting("save")) {
             (Some("1" | "yes"), Some("always"), _) => Persistence::Durable,
             (Some("1" | "yes"), Some("everysec"), _) => Persistence::Log,
@@ -109,12 +108,12 @@ impl Facts {
     /// Whether keys with a TTL are evicted when memory is full. Unknown counts as yes.
     pub(super) fn may_evict(&self) -> bool {
         let limited = self.number("maxmemory").or_else(|| self.setting("maxmemory")?.parse().ok()) != Some(0);
-        let policy = self.info("maxmemory_policy").or(self.setting("maxmemory-policy"));
+        let policy = self.field("maxmemory_policy").or(self.setting("maxmemory-policy"));
         limited && policy != Some("noeviction")
     }
 
     pub(super) fn is_replica(&self) -> bool {
-        self.info("role").is_some_and(|role| role != "master")
+        self.field("role").is_some_and(|role| role != "master")
     }
 
     pub(super) fn replicas(&self) -> Option<u64> {
@@ -124,24 +123,24 @@ impl Facts {
 
 /// Determines the server's guarantees, and disables queueing if the user may not publish.
 pub(super) async fn guarantees(connector: &Arc<Connector>) -> Result<Guarantees> {
-    let facts = Facts::ask(connector).await?;
-    let mut guarantees = Guarantees::strict(facts.server());
+    let info = ServerInfo::fetch(connector).await?;
+    let mut guarantees = Guarantees::strict(info.server());
     guarantees.fencing = Fencing::TimeFloor;
-    guarantees.persistence = facts.persistence();
+    guarantees.persistence = info.persistence();
     // Redis expires a key on the first access after its deadline, with millisecond resolution.
     guarantees.slack = Duration::from_millis(50);
-    guarantees.least_ttl = LEAST_TTL;
-    guarantees.most_ttl = MOST_TTL;
+    guarantees.least_ttl = MIN_TTL;
+    guarantees.most_ttl = MAX_TTL;
     guarantees.lists_at_once = false;
-    guarantees.may_evict = facts.may_evict();
+    guarantees.may_evict = info.may_evict();
     guarantees.lost_at_failover =
-        connector.sentinels().is_some() || facts.is_replica() || facts.replicas() != Some(0);
-    if facts.lacks_publish {
+        connector.sentinels().is_some() || info.is_replica() || info.replicas() != Some(0);
+    if info.lacks_publish {
         tracing::warn!(store = %connector.location, "no permission to PUBLISH: waiters poll instead of queueing");
-        connector.may_not_publish();
+        connector.deny_publish();
     }
     let deadline = clock::now().plus(connector.timeout());
-    guarantees.fifo = connector.can_call(&connector.link(deadline).await?, deadline).await?;
+    guarantees.fifo = connector.probe_push(&connector.connection(deadline).await?, deadline).await?;
     Ok(guarantees)
 }
 
@@ -149,26 +148,26 @@ pub(super) async fn guarantees(connector: &Arc<Connector>) -> Result<Guarantees>
 mod tests {
     use super::*;
 
-    fn facts(info: &[(&str, &str)], settings: &[(&str, &str)]) -> Facts {
+    fn info(fields: &[(&str, &str)], settings: &[(&str, &str)]) -> ServerInfo {
         let owned = |pairs: &[(&str, &str)]| pairs.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect();
-        Facts { info: owned(info), settings: owned(settings), ..Facts::default() }
+        ServerInfo { fields: owned(fields), settings: owned(settings), ..ServerInfo::default() }
     }
 
     #[test]
     fn unknown_settings_give_the_weakest_guarantees() {
-        let nothing = facts(&[], &[]);
+        let nothing = info(&[], &[]);
         assert_eq!(nothing.persistence(), Persistence::Unknown);
         assert!(nothing.may_evict());
-        let log = |fsync: &str| facts(&[("aof_enabled", "1")], &[("appendfsync", fsync)]).persistence();
+        let log = |fsync: &str| info(&[("aof_enabled", "1")], &[("appendfsync", fsync)]).persistence();
         assert_eq!(
             [log("always"), log("everysec"), log("no")],
             [Persistence::Durable, Persistence::Log, Persistence::Snapshot]
         );
-        let plain = |save: &str| facts(&[("aof_enabled", "0")], &[("save", save)]).persistence();
+        let plain = |save: &str| info(&[("aof_enabled", "0")], &[("save", save)]).persistence();
         assert_eq!([plain(""), plain("3600 1")], [Persistence::None, Persistence::Snapshot]);
-        assert_eq!(facts(&[("aof_enabled", "0")], &[]).persistence(), Persistence::Unknown);
+        assert_eq!(info(&[("aof_enabled", "0")], &[]).persistence(), Persistence::Unknown);
         let evicts =
-            |limit: &str, policy: &str| facts(&[("maxmemory", limit), ("maxmemory_policy", policy)], &[]);
+            |limit: &str, policy: &str| info(&[("maxmemory", limit), ("maxmemory_policy", policy)], &[]);
         assert!(!evicts("0", "allkeys-lru").may_evict());
         assert!(!evicts("1000", "noeviction").may_evict());
         assert!(evicts("1000", "volatile-ttl").may_evict());

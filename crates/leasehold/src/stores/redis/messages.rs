@@ -5,9 +5,9 @@ use std::time::Duration;
 use fastrand::Rng;
 use redis::Value;
 
-use super::listing::read_waiter;
-use super::push::Push;
-use super::reply::{self, Occupant, Refusal};
+use super::listing::parse_waiter;
+use super::push::GrantMessage;
+use super::reply::{self, LockValue, Rejection};
 use crate::types::{ClaimId, FencingToken, Name, Record};
 
 const ROUNDS: usize = 5_000;
@@ -28,7 +28,7 @@ fn text(random: &mut Rng) -> String {
 }
 
 /// The same bytes with some changed, removed or added.
-fn spoilt(random: &mut Rng, bytes: &[u8]) -> Vec<u8> {
+fn corrupted(random: &mut Rng, bytes: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     for _ in 0..random.usize(1..4) {
         let at = random.usize(..=bytes.len());
@@ -50,8 +50,10 @@ fn lock_value_round_trips() {
         let record = Record { label: Some(text(random)), host: text(random), ..Record::default() };
         let mark = random.choice([':', '!']).unwrap();
         let value = format!("lh1:{id}{mark}{token}:{}", record.encode()).into_bytes();
-        assert_eq!(Occupant::read(&value), Occupant::Claim { id, token, record: Some(record) });
-        if let Occupant::Newer(shown) | Occupant::Foreign(shown) = Occupant::read(&spoilt(random, &value)) {
+        assert_eq!(LockValue::parse(&value), LockValue::Claim { id, token, record: Some(record) });
+        if let LockValue::Newer(shown) | LockValue::Foreign(shown) =
+            LockValue::parse(&corrupted(random, &value))
+        {
             assert!(!shown.contains(char::is_control), "{shown:?}");
         }
     }
@@ -62,17 +64,17 @@ fn grant_message_round_trips() {
     let random = &mut Rng::with_seed(12);
     for _ in 0..ROUNDS {
         let (prefix, name) = (text(random), text(random));
-        let push = Push {
+        let push = GrantMessage {
             id: id(random),
             token: token(random),
             ttl: Duration::from_millis(random.u64(..1 << 40)),
             attempt: random.u64(..),
             name: Name::new(&name).unwrap(),
         };
-        let Push { id, token, ttl, attempt, .. } = &push;
+        let GrantMessage { id, token, ttl, attempt, .. } = &push;
         let message = format!("1 {id} {token} {} {attempt} {prefix}{name}", ttl.as_millis()).into_bytes();
-        assert_eq!(Push::read(prefix.as_bytes(), &message).as_ref(), Some(&push));
-        if let Some(read) = Push::read(prefix.as_bytes(), &spoilt(random, &message)) {
+        assert_eq!(GrantMessage::parse(prefix.as_bytes(), &message).as_ref(), Some(&push));
+        if let Some(read) = GrantMessage::parse(prefix.as_bytes(), &corrupted(random, &message)) {
             assert!((1..=FencingToken::MAX).contains(&read.token.get()));
         }
     }
@@ -85,9 +87,9 @@ fn queue_entry_round_trips() {
         let (id, since) = (id(random), random.u64(..));
         let record = Record { label: Some(text(random)), ..Record::default() };
         let entry = format!("1 {id} process 30000 7 {since} {}", record.encode()).into_bytes();
-        let waiter = read_waiter(&Value::BulkString(entry.clone())).unwrap();
+        let waiter = parse_waiter(&Value::BulkString(entry.clone())).unwrap();
         assert_eq!((waiter.id, waiter.since_unix_micros, waiter.record), (id, Some(since), Some(record)));
-        read_waiter(&Value::BulkString(spoilt(random, &entry)));
+        parse_waiter(&Value::BulkString(corrupted(random, &entry)));
     }
 }
 
@@ -96,8 +98,8 @@ fn rejection_is_displayed_without_control_characters() {
     let random = &mut Rng::with_seed(14);
     for _ in 0..ROUNDS {
         let code = random.choice(["ERR", "MOVED", "ASK", "NOPERM", "QUEUEFULL", "OOM", ""]).unwrap();
-        let refusal = Refusal { code: code.into(), detail: text(random) };
-        let error = refusal.into_error(Some(&text(random)));
+        let rejection = Rejection { code: code.into(), detail: text(random) };
+        let error = rejection.into_error(Some(&text(random)));
         assert!(!format!("{error}").contains(char::is_control), "{error:?}");
         reply::is_moved(&error);
     }

@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use redis::{RedisWrite, Value};
 
-use super::reply::{self, Occupant};
+use super::reply::{self, LockValue};
 use super::script::REFRESH;
-use super::waiting::{Attempt, Due, Seen, Waiting, Work};
-use super::{HANDED_OVER, MOST_TTL, RedisStore, wrote};
+use super::waiting::{Attempt, DueRefresh, LockState, WaiterTable, Work};
+use super::{HANDED_OFF, MAX_TTL, RedisStore, wrote};
 use crate::clock::{self, Instant, Now};
 use crate::types::{Claim, ClaimId, Error, ErrorKind, Grant, Held, Name, Result};
 
 /// How long the subscription outlives the last waiter, since another often follows immediately.
 const LINGER: Duration = Duration::from_secs(1);
 /// Claims per command, so that it blocks the server for a millisecond or two at most.
-const MOST_CLAIMS: usize = 100;
+const MAX_CLAIMS: usize = 100;
 
 /// Arranges for the refresh task to run whenever `store` has waiters.
-pub(super) fn attend(store: &Arc<RedisStore>) {
+pub(super) fn install(store: &Arc<RedisStore>) {
     let (runtime, weak) = (store.connector.runtime().clone(), Arc::downgrade(store));
     // Weak, to avoid a reference cycle.
     let waiting = Arc::downgrade(&store.waiting);
@@ -31,26 +31,26 @@ pub(super) fn attend(store: &Arc<RedisStore>) {
     });
 }
 
-async fn serve(store: Weak<RedisStore>, waiting: Arc<Waiting>) {
+async fn serve(store: Weak<RedisStore>, waiting: Arc<WaiterTable>) {
     loop {
         let Some(alive) = store.upgrade() else { return };
         let Work { due, orphans, next, is_idle } = waiting.collect();
         if !due.is_empty() {
-            alive.connector.confirm();
+            alive.connector.check_listener();
         }
         for due in due {
-            tokio::spawn(present(alive.clone(), due));
+            tokio::spawn(refresh_lock(alive.clone(), due));
         }
         for (name, id) in orphans {
-            tokio::spawn(pass_on(alive.clone(), name, id));
+            tokio::spawn(release_orphan(alive.clone(), name, id));
         }
         drop(alive);
         if !is_idle {
-            let _ = clock::timeout_at(next, waiting.bell.notified()).await;
+            let _ = clock::timeout_at(next, waiting.wake.notified()).await;
             continue;
         }
         let ends = clock::now().plus(LINGER);
-        if clock::timeout_at(ends, waiting.bell.notified()).await.is_none() {
+        if clock::timeout_at(ends, waiting.wake.notified()).await.is_none() {
             let Some(alive) = store.upgrade() else { return };
             if alive.connector.unsubscribe().await {
                 return;
@@ -59,9 +59,9 @@ async fn serve(store: Weak<RedisStore>, waiting: Arc<Waiting>) {
     }
 }
 
-async fn present(store: Arc<RedisStore>, due: Due) {
+async fn refresh_lock(store: Arc<RedisStore>, due: DueRefresh) {
     match store.refresh(&due).await {
-        Ok((ranks, seen)) => store.waiting.answered(&due, &ranks, &seen),
+        Ok((ranks, state)) => store.waiting.refreshed(&due, &ranks, &state),
         Err(error) => {
             tracing::debug!(lock = %due.name, %error, "could not refresh waiters, retrying");
             store.waiting.failed(&due, !error.is_transient());
@@ -70,21 +70,21 @@ async fn present(store: Arc<RedisStore>, due: Due) {
 }
 
 /// Releases a lock that was handed to an abandoned claim.
-async fn pass_on(store: Arc<RedisStore>, name: Name, id: ClaimId) {
-    let held = Held::queued(&Claim::new(name, id, super::LEAST_TTL), 0);
+async fn release_orphan(store: Arc<RedisStore>, name: Name, id: ClaimId) {
+    let held = Held::queued(&Claim::new(name, id, super::MIN_TTL), 0);
     for _ in 0..3 {
         // No tombstone: if the caller returns, the claim may queue again.
-        match store.give_back(&held, false, false).await {
+        match store.send_release(&held, false, false).await {
             Err(error) if error.is_transient() => clock::sleep(Duration::from_millis(20)).await,
             _ => break,
         }
     }
-    store.waiting.passed_on(id);
+    store.waiting.orphan_released(id);
 }
 
 /// The reply of `refresh.lua`.
-struct Answer {
-    occupant: Option<Occupant>,
+struct RefreshReply {
+    lock_value: Option<LockValue>,
     left: i64,
     /// Whether the lock is free and the hand-off stopped before the end of the queue.
     is_unfinished: bool,
@@ -95,66 +95,69 @@ struct Answer {
 
 impl RedisStore {
     /// Refreshes all claims for one lock, in batches. Returns their positions and the lock's state.
-    async fn refresh(&self, due: &Due) -> Result<(Vec<i64>, Seen)> {
-        let link = self.connector.link(self.deadline(Some(due.ttl))).await?;
-        if !self.connector.subscribe(&link, self.deadline(Some(due.ttl))).await? {
+    async fn refresh(&self, due: &DueRefresh) -> Result<(Vec<i64>, LockState)> {
+        let connection = self.connector.connection(self.deadline(Some(due.ttl))).await?;
+        if !self.connector.subscribe(&connection, self.deadline(Some(due.ttl))).await? {
             // Not transient, so that each waiter falls back to polling.
             return Err(Error::new(ErrorKind::Rejected, "this connection cannot receive push messages"));
         }
         let mut ranks = Vec::with_capacity(due.claims.len());
-        let mut seen = None;
-        for claims in due.claims.chunks(MOST_CLAIMS) {
+        let mut state = None;
+        for claims in due.claims.chunks(MAX_CLAIMS) {
             let mut is_unfinished = true;
             while is_unfinished {
                 // A deadline per command; otherwise thousands of waiters on a slow network would always time
                 // out.
                 let (sent, deadline) = (clock::look(), self.deadline(Some(due.ttl)));
-                let mut answer = self.ask(&due.name, &due.attempt, claims, deadline).await?;
-                is_unfinished = answer.is_unfinished;
+                let mut reply = self.send_refresh(&due.name, &due.attempt, claims, deadline).await?;
+                is_unfinished = reply.is_unfinished;
                 if !is_unfinished {
-                    ranks.append(&mut answer.ranks);
+                    ranks.append(&mut reply.ranks);
                 }
-                seen = Some(self.take_in(&due.name, answer, sent));
+                state = Some(self.apply_refresh(&due.name, reply, sent));
             }
         }
-        let seen = seen.ok_or_else(|| Error::new(ErrorKind::Unavailable, "there are no waiters"))?;
-        Ok((ranks, seen))
+        let state = state.ok_or_else(|| Error::new(ErrorKind::Unavailable, "there are no waiters"))?;
+        Ok((ranks, state))
     }
 
     /// Notifies the holder if it is a local waiter whose message was lost or is still in flight.
-    fn take_in(&self, name: &Name, answer: Answer, sent: Now) -> Seen {
-        let Answer { occupant, left, session, .. } = answer;
-        if let Some(Occupant::Claim { id, token, .. }) = &occupant {
+    fn apply_refresh(&self, name: &Name, reply: RefreshReply, sent: Now) -> LockState {
+        let RefreshReply { lock_value, left, session, .. } = reply;
+        if let Some(LockValue::Claim { id, token, .. }) = &lock_value {
             // The message of a claim that was released meanwhile may have been lost, too.
-            self.give_back_if_over(name, *id);
-            let ttl = reply::remaining(left).unwrap_or(MOST_TTL);
-            self.waiting.holds(*id, Grant { token: *token, ttl, session: session | HANDED_OVER }, sent);
+            self.release_if_leftover(name, *id);
+            let ttl = reply::remaining(left).unwrap_or(MAX_TTL);
+            self.waiting.holds(*id, Grant { token: *token, ttl, session: session | HANDED_OFF }, sent);
         }
-        let holder = occupant.map(|occupant| occupant.into_holder(left));
-        Seen { holder, left: reply::remaining(left), session }
+        let holder = lock_value.map(|lock_value| lock_value.into_holder(left));
+        LockState { holder, left: reply::remaining(left), session }
     }
 
     /// Continues a hand-off that found more dead waiters than one command may skip.
-    pub(super) async fn finish_hand_over(&self, name: &Name) {
-        let attempt = Attempt { number: 0, window: Duration::ZERO, again: true, since: 0, is_crowded: false };
+    pub(super) async fn finish_hand_off(&self, name: &Name) {
+        let attempt =
+            Attempt { number: 0, window: Duration::ZERO, resubmitted: true, since: 0, is_crowded: false };
         let deadline = self.deadline(None);
         // If this fails, the next refresh of any waiter finds the lock free.
-        while let Ok(Answer { is_unfinished: true, .. }) = self.ask(name, &attempt, &[], deadline).await {}
+        while let Ok(RefreshReply { is_unfinished: true, .. }) =
+            self.send_refresh(name, &attempt, &[], deadline).await
+        {}
     }
 
     /// Sends this process's heartbeat and reads the positions of `claims`.
-    async fn ask(
+    async fn send_refresh(
         &self,
         name: &Name,
         attempt: &Attempt,
         claims: &[ClaimId],
         deadline: Instant,
-    ) -> Result<Answer> {
-        let link = self.connector.link(deadline).await?;
+    ) -> Result<RefreshReply> {
+        let connection = self.connector.connection(deadline).await?;
         let keys = self.keyspace.keys(name)?;
         let channel = self.waiting.channel();
         let call = |by| {
-            let bytes = 2 * keys.bound() + 34 * claims.len() + 128;
+            let bytes = 2 * keys.max_len() + 34 * claims.len() + 128;
             let mut call = REFRESH.call(by, 2, 3 + claims.len(), bytes);
             wrote(keys.write_lock(&mut call.writer_for_next_arg()))?;
             wrote(keys.write_fence(&mut call.writer_for_next_arg()))?;
@@ -166,20 +169,20 @@ impl RedisStore {
             }
             Ok(call)
         };
-        let answer = self.run(&link, deadline, call).await?;
-        read_answer(&answer, link.generation).ok_or_else(|| reply::unexpected(&answer))
+        let reply = self.run(&connection, deadline, call).await?;
+        parse_reply(&reply, connection.generation).ok_or_else(|| reply::unexpected(&reply))
     }
 }
 
-fn read_answer(answer: &Value, session: u64) -> Option<Answer> {
-    let Value::Array(parts) = answer else { return None };
+fn parse_reply(reply: &Value, session: u64) -> Option<RefreshReply> {
+    let Value::Array(parts) = reply else { return None };
     let [Value::BulkString(value), Value::Int(left), Value::Int(unfinished), ranks @ ..] = parts.as_slice()
     else {
         return None;
     };
     let rank = |rank: &Value| if let Value::Int(rank) = rank { Some(*rank) } else { None };
-    Some(Answer {
-        occupant: (*left != -2).then(|| Occupant::read(value)),
+    Some(RefreshReply {
+        lock_value: (*left != -2).then(|| LockValue::parse(value)),
         left: *left,
         is_unfinished: *unfinished == 1,
         ranks: ranks.iter().map(rank).collect::<Option<_>>()?,

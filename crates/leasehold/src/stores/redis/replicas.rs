@@ -7,74 +7,79 @@ use std::time::Duration;
 use redis::{Cmd, RedisWrite, Value};
 use tokio::sync::Semaphore;
 
-use super::connection::Link;
-use super::keys::owner;
-use super::reply::{self, Refusal};
-use super::script::{By, REPLICATE};
+use super::connection::Connection;
+use super::keys::value_prefix;
+use super::reply::{self, Rejection};
+use super::script::{REPLICATE, ScriptRef};
 use super::{RedisStore, wrote};
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Held, Replication, Result};
 
 /// Limits concurrent waits, and thus connections, so that a burst cannot exhaust the server's `maxclients`.
-const MOST_WAITING: usize = 16;
+const MAX_WAITS: usize = 16;
 
 /// A pool of idle connections. All go to the same server as the command connection of the stored generation.
 #[derive(Debug)]
-pub(super) struct Aside {
-    idle: Mutex<(u64, Vec<Arc<Link>>)>,
-    turns: Semaphore,
+pub(super) struct ReplicaWaits {
+    idle: Mutex<(u64, Vec<Arc<Connection>>)>,
+    permits: Semaphore,
 }
 
-impl Default for Aside {
+impl Default for ReplicaWaits {
     fn default() -> Self {
-        Self { idle: Mutex::default(), turns: Semaphore::new(MOST_WAITING) }
+        Self { idle: Mutex::default(), permits: Semaphore::new(MAX_WAITS) }
     }
 }
 
-impl Aside {
-    fn take(&self, generation: u64) -> Option<Arc<Link>> {
+impl ReplicaWaits {
+    fn take(&self, generation: u64) -> Option<Arc<Connection>> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if idle.0 != generation {
             *idle = (generation, Vec::new());
         }
-        idle.1.retain(|link| link.is_open());
+        idle.1.retain(|connection| connection.is_open());
         idle.1.pop()
     }
 
-    fn put(&self, generation: u64, link: Arc<Link>) {
+    fn put(&self, generation: u64, connection: Arc<Connection>) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if idle.0 == generation {
-            idle.1.push(link);
+            idle.1.push(connection);
         }
     }
 }
 
 impl RedisStore {
     /// Waits for the requested number of replicas or the timeout, and returns how many have the lock.
-    pub(super) async fn replicate_once(&self, held: &Held, wish: &Replication, asking: bool) -> Result<u32> {
-        if wish.replicas == 0 || wish.timeout < Duration::from_millis(1) {
+    pub(super) async fn replicate_once(
+        &self,
+        held: &Held,
+        replication: &Replication,
+        asking: bool,
+    ) -> Result<u32> {
+        if replication.replicas == 0 || replication.timeout < Duration::from_millis(1) {
             return Err(Error::invalid(
                 "waiting for replicas needs at least one replica and a timeout of at least 1 ms",
             ));
         }
-        let calls = self.replicate_calls(held, wish)?;
+        let calls = self.replicate_calls(held, replication)?;
         // Waiting for a permit and connecting must not outlast the lease either.
         let dialled_by = self.deadline(held.extend);
-        let Some(_turn) = clock::timeout_at(dialled_by, self.aside.turns.acquire()).await else {
-            let what = format!("timed out behind {MOST_WAITING} other waits for replicas");
+        let Some(_permit) = clock::timeout_at(dialled_by, self.replica_waits.permits.acquire()).await else {
+            let what = format!("timed out behind {MAX_WAITS} other waits for replicas");
             return Err(Error::new(ErrorKind::Unavailable, what));
         };
-        let main = self.connector.link(dialled_by).await?;
-        let link = match self.aside.take(main.generation) {
-            Some(link) => link,
-            None => self.dial_aside(&main, dialled_by).await?,
+        let main = self.connector.connection(dialled_by).await?;
+        let connection = match self.replica_waits.take(main.generation) {
+            Some(connection) => connection,
+            None => self.dial_for_wait(&main, dialled_by).await?,
         };
         // The server may reply up to 100 ms after the timeout.
-        let deadline = self.deadline(held.extend).plus(wish.timeout);
-        let answers = self.connector.send_calls(&link, calls, asking, deadline).await?;
-        self.aside.put(main.generation, link);
-        let mut answers = answers.into_iter();
-        match self.accepted(answers.next().unwrap_or_default())? {
+        let deadline = self.deadline(held.extend).plus(replication.timeout);
+        let replies = self.connector.send_calls(&connection, calls, asking, deadline).await?;
+        self.replica_waits.put(main.generation, connection);
+        let mut replies = replies.into_iter();
+        match self.check_reply(replies.next().unwrap_or_default())? {
             Value::Int(-2) => {
                 let lost = "the lock was lost before it was replicated";
                 return Err(Error::new(ErrorKind::Lost, lost));
@@ -82,45 +87,45 @@ impl RedisStore {
             Value::Int(_) => {}
             other => return Err(reply::unexpected(&other)),
         }
-        let answer = answers.next().unwrap_or_default();
-        if let Value::ServerError(error) = &answer
-            && Refusal::of(error).is_unknown_command()
+        let reply = replies.next().unwrap_or_default();
+        if let Value::ServerError(error) = &reply
+            && Rejection::of(error).is_unknown_command()
         {
-            let command = if wish.on_disk { "WAITAOF (Redis 7.2)" } else { "WAIT" };
+            let command = if replication.on_disk { "WAITAOF (Redis 7.2)" } else { "WAIT" };
             return Err(Error::new(ErrorKind::Unsupported, format!("the server does not support {command}")));
         }
-        read_count(&self.accepted(answer)?)
+        parse_count(&self.check_reply(reply)?)
     }
 
-    fn replicate_calls(&self, held: &Held, wish: &Replication) -> Result<Vec<Cmd>> {
+    fn replicate_calls(&self, held: &Held, replication: &Replication) -> Result<Vec<Cmd>> {
         let keys = self.keyspace.keys(&held.name)?;
         // Always send the source: after NOSCRIPT, the pipelined wait would be wasted.
-        let mut write = REPLICATE.call(By::Text, 1, 2, keys.bound() + 96);
+        let mut write = REPLICATE.call(ScriptRef::Text, 1, 2, keys.max_len() + 96);
         wrote(keys.write_lock(&mut write.writer_for_next_arg()))?;
         let mut out = write.writer_for_next_arg();
-        wrote(out.write_all(&owner(held.id)))?;
+        wrote(out.write_all(&value_prefix(held.id)))?;
         if let Some(token) = held.token {
             wrote(write!(out, "{token}:"))?;
         }
         drop(out);
-        write.write_arg_fmt(held.extend.unwrap_or(super::LEAST_TTL).as_millis().max(1));
-        let timeout = u64::try_from(wish.timeout.as_millis()).unwrap_or(u64::MAX);
+        write.write_arg_fmt(held.extend.unwrap_or(super::MIN_TTL).as_millis().max(1));
+        let timeout = u64::try_from(replication.timeout.as_millis()).unwrap_or(u64::MAX);
         let mut wait = Cmd::new();
-        if wish.on_disk {
-            wait.arg("WAITAOF").arg(0).arg(wish.replicas).arg(timeout);
+        if replication.on_disk {
+            wait.arg("WAITAOF").arg(0).arg(replication.replicas).arg(timeout);
         } else {
-            wait.arg("WAIT").arg(wish.replicas).arg(timeout);
+            wait.arg("WAIT").arg(replication.replicas).arg(timeout);
         }
         Ok(vec![write, wait])
     }
 
-    async fn dial_aside(&self, main: &Link, deadline: Instant) -> Result<Arc<Link>> {
+    async fn dial_for_wait(&self, main: &Connection, deadline: Instant) -> Result<Arc<Connection>> {
         let (connector, address) = (self.connector.clone(), main.address.clone());
         // Connect on the store's runtime, whatever executor the caller uses.
         let dial = self.connector.runtime().spawn(async move { connector.dial_to(&address).await });
         let failed = |what| Error::new(ErrorKind::Unavailable, what);
         match clock::timeout_at(deadline, dial).await {
-            Some(Ok(link)) => link,
+            Some(Ok(connection)) => connection,
             Some(Err(_)) => Err(failed("the connection's runtime has shut down")),
             None => Err(failed("could not connect in time to wait for replicas")),
         }
@@ -128,8 +133,8 @@ impl RedisStore {
 }
 
 /// The replica count in a `WAIT` or `WAITAOF` reply.
-fn read_count(answer: &Value) -> Result<u32> {
-    let count = match answer {
+fn parse_count(reply: &Value) -> Result<u32> {
+    let count = match reply {
         Value::Int(count) => Some(count),
         Value::Array(counts) => match counts.as_slice() {
             [Value::Int(_), Value::Int(count)] => Some(count),
@@ -137,7 +142,7 @@ fn read_count(answer: &Value) -> Result<u32> {
         },
         _ => None,
     };
-    count.and_then(|count| u32::try_from(*count).ok()).ok_or_else(|| reply::unexpected(answer))
+    count.and_then(|count| u32::try_from(*count).ok()).ok_or_else(|| reply::unexpected(reply))
 }
 
 #[cfg(test)]
@@ -146,10 +151,10 @@ mod tests {
 
     #[test]
     fn wait_and_waitaof_replies_are_parsed() {
-        assert_eq!(read_count(&Value::Int(2)).unwrap(), 2);
-        assert_eq!(read_count(&Value::Array(vec![Value::Int(1), Value::Int(3)])).unwrap(), 3);
-        for nonsense in [Value::Nil, Value::Int(-1), Value::Array(vec![Value::Int(1)])] {
-            assert!(read_count(&nonsense).is_err(), "{nonsense:?}");
+        assert_eq!(parse_count(&Value::Int(2)).unwrap(), 2);
+        assert_eq!(parse_count(&Value::Array(vec![Value::Int(1), Value::Int(3)])).unwrap(), 3);
+        for invalid in [Value::Nil, Value::Int(-1), Value::Array(vec![Value::Int(1)])] {
+            assert!(parse_count(&invalid).is_err(), "{invalid:?}");
         }
     }
 }

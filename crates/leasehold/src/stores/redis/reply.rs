@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redis::{RedisError, Value};
 
-use super::keys::{OWNER_BYTES, owner};
+use super::keys::{VALUE_PREFIX_BYTES, value_prefix};
 use crate::store::tls;
 use crate::types::{ClaimId, Error, ErrorKind, Escaped, FencingToken, Holder, Record, Result};
 
@@ -13,12 +13,12 @@ const SHOWN_BYTES: usize = 64;
 
 /// An error reply from the server.
 #[derive(Clone, Debug)]
-pub(super) struct Refusal {
+pub(super) struct Rejection {
     pub(super) code: String,
     pub(super) detail: String,
 }
 
-impl Refusal {
+impl Rejection {
     pub(super) fn of(error: &redis::ServerError) -> Self {
         let (code, detail) = (error.code(), error.details().unwrap_or_default());
         // Before version 7, script errors are wrapped: "Error running script (..): @user_script:3: -OOM ...".
@@ -35,17 +35,17 @@ impl Refusal {
         self.code == "NOSCRIPT"
     }
 
-    pub(super) fn is_of_no_master(&self) -> bool {
+    pub(super) fn is_not_master(&self) -> bool {
         matches!(self.code.as_str(), "READONLY" | "MASTERDOWN")
     }
 
     /// Whether a failover in progress can cause this error.
     pub(super) fn ends_with_failover(&self) -> bool {
-        self.is_of_no_master() || matches!(self.code.as_str(), "LOADING" | "NOREPLICAS")
+        self.is_not_master() || matches!(self.code.as_str(), "LOADING" | "NOREPLICAS")
     }
 
     /// Matches `NOPERM` and its variants for commands inside a script.
-    pub(super) fn is_lacking_right(&self) -> bool {
+    pub(super) fn is_missing_permission(&self) -> bool {
         self.code == "NOPERM"
             || self.detail.contains("ACL failure in script")
             || self.detail.contains("no permissions to")
@@ -82,9 +82,11 @@ impl Refusal {
                 return rejected("the key of the lock's last token holds unexpected data")
                     .advise("inspect it with `leasehold show`, and delete it if it was written by mistake: tokens resume from the server's time");
             }
-            _ if self.is_lacking_right() => rejected("the user lacks a permission that a lock needs").advise(
-                format!("user {}: grant what docs/stores/redis.md lists with ACL SETUSER", shown_user(user)),
-            ),
+            _ if self.is_missing_permission() => rejected("the user lacks a permission that a lock needs")
+                .advise(format!(
+                    "user {}: grant what docs/stores/redis.md lists with ACL SETUSER",
+                    shown_user(user)
+                )),
             _ if self.is_unknown_command() => rejected("the server lacks a command that a lock needs")
                 .advise("`leasehold doctor` tests each command; is EVALSHA or EVAL renamed or disabled?"),
             "NOAUTH" => rejected("the server requires a login").advise(format!(
@@ -120,26 +122,26 @@ impl Refusal {
     }
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for Rejection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} {}", Escaped(self.code.as_bytes()), Escaped(self.detail.as_bytes()))
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for Rejection {}
 
 fn shown_user(user: Option<&str>) -> String {
     Escaped(user.unwrap_or("default").as_bytes()).to_string()
 }
 
-pub(super) fn is_unknown_script(answer: &Value) -> bool {
-    matches!(answer, Value::ServerError(error) if Refusal::of(error).is_unknown_script())
+pub(super) fn is_unknown_script(reply: &Value) -> bool {
+    matches!(reply, Value::ServerError(error) if Rejection::of(error).is_unknown_script())
 }
 
 /// Whether the error was caused by a `MOVED` redirect.
 pub(super) fn is_moved(error: &Error) -> bool {
-    let refusal = error.cause().and_then(|cause| cause.downcast_ref::<Refusal>());
-    refusal.is_some_and(|refusal| refusal.code == "MOVED")
+    let rejection = error.cause().and_then(|cause| cause.downcast_ref::<Rejection>());
+    rejection.is_some_and(|rejection| rejection.code == "MOVED")
 }
 
 /// Whether the server does not support RESP3.
@@ -150,15 +152,15 @@ pub(super) fn is_unknown_hello(error: &RedisError) -> bool {
         || (detail.starts_with("unknown command") && detail.contains("HELLO"))
 }
 
-/// The error for a failed connection attempt. `farewell` is the error that the server sent before closing.
-pub(super) fn not_connected(error: &RedisError, farewell: Option<String>, user: Option<&str>) -> Error {
-    let mut refusal = Refusal {
+/// The error for a failed connection attempt. `closing_error` is the error that the server sent before closing.
+pub(super) fn not_connected(error: &RedisError, closing_error: Option<String>, user: Option<&str>) -> Error {
+    let mut rejection = Rejection {
         code: error.code().unwrap_or_default().into(),
         detail: error.detail().unwrap_or_default().into(),
     };
-    if let Some(words) = farewell {
-        let (code, detail) = words.split_once(' ').unwrap_or((&words, ""));
-        refusal = Refusal { code: code.into(), detail: detail.into() };
+    if let Some(message) = closing_error {
+        let (code, detail) = message.split_once(' ').unwrap_or((&message, ""));
+        rejection = Rejection { code: code.into(), detail: detail.into() };
     }
     if let Some(error) = tls::failed(error) {
         return error;
@@ -167,16 +169,16 @@ pub(super) fn not_connected(error: &RedisError, farewell: Option<String>, user: 
         redis::ErrorKind::Parse => Error::new(ErrorKind::Unavailable, "not a Redis server (HTTP?)")
             .advise("the reply is not in the Redis protocol: is the port right?"),
         redis::ErrorKind::AuthenticationFailed => {
-            Refusal { code: "WRONGPASS".into(), ..refusal }.into_error(user)
+            Rejection { code: "WRONGPASS".into(), ..rejection }.into_error(user)
         }
         redis::ErrorKind::InvalidClientConfig => {
             Error::new(ErrorKind::Invalid, "the server's address or certificates are wrong")
                 .caused_by(error.clone())
         }
-        _ if refusal.code.is_empty() => Error::new(ErrorKind::Unavailable, "could not connect")
+        _ if rejection.code.is_empty() => Error::new(ErrorKind::Unavailable, "could not connect")
             .caused_by(error.clone())
             .advise("is the server running, and is the address right?"),
-        _ => refusal.into_error(user),
+        _ => rejection.into_error(user),
     }
 }
 
@@ -192,7 +194,7 @@ pub(super) fn unexpected(value: &Value) -> Error {
 
 /// The parsed value of a lock's key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Occupant {
+pub(super) enum LockValue {
     /// `lh1:<claim><mark><token>:<record>`.
     Claim { id: ClaimId, token: FencingToken, record: Option<Record> },
     /// A value from an unknown version of the protocol.
@@ -201,27 +203,27 @@ pub(super) enum Occupant {
     Foreign(String),
 }
 
-impl Occupant {
-    pub(super) fn read(value: &[u8]) -> Self {
+impl LockValue {
+    pub(super) fn parse(value: &[u8]) -> Self {
         let foreign = || {
             let shown = Escaped(&value[..value.len().min(SHOWN_BYTES)]).to_string();
             if is_another_version(value) { Self::Newer(shown) } else { Self::Foreign(shown) }
         };
-        Self::read_claim(value).unwrap_or_else(foreign)
+        Self::parse_claim(value).unwrap_or_else(foreign)
     }
 
-    fn read_claim(value: &[u8]) -> Option<Self> {
-        let (head, rest) = value.split_at_checked(OWNER_BYTES)?;
-        let id = ClaimId::parse(std::str::from_utf8(&head[4..OWNER_BYTES - 1]).ok()?)?;
+    fn parse_claim(value: &[u8]) -> Option<Self> {
+        let (head, rest) = value.split_at_checked(VALUE_PREFIX_BYTES)?;
+        let id = ClaimId::parse(std::str::from_utf8(&head[4..VALUE_PREFIX_BYTES - 1]).ok()?)?;
         // The last byte is the queue mark.
-        let expected = owner(id);
-        if head[..OWNER_BYTES - 1] != expected[..OWNER_BYTES - 1]
-            || !matches!(head[OWNER_BYTES - 1], b':' | b'!')
+        let expected = value_prefix(id);
+        if head[..VALUE_PREFIX_BYTES - 1] != expected[..VALUE_PREFIX_BYTES - 1]
+            || !matches!(head[VALUE_PREFIX_BYTES - 1], b':' | b'!')
         {
             return None;
         }
         let end = rest.iter().position(|byte| *byte == b':')?;
-        let token = read_token(&rest[..end])?;
+        let token = parse_token(&rest[..end])?;
         Some(Self::Claim { id, token, record: Record::decode(&rest[end + 1..]) })
     }
 
@@ -246,7 +248,7 @@ fn is_another_version(value: &[u8]) -> bool {
     digits > 0 && value.get(2 + digits) == Some(&b':') && !value.starts_with(b"lh1:")
 }
 
-pub(super) fn read_token(text: &[u8]) -> Option<FencingToken> {
+pub(super) fn parse_token(text: &[u8]) -> Option<FencingToken> {
     // A fence has marks after its digits while there is a queue or a tombstone.
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let (text, marks) = text.split_at(digits);
@@ -274,18 +276,18 @@ pub(super) fn text(value: &Value) -> Option<String> {
 }
 
 /// The token of a new grant. The fast path returns it as a string, which saves the server parsing it.
-pub(super) fn token(answer: &Value) -> Option<FencingToken> {
-    match answer {
+pub(super) fn token(reply: &Value) -> Option<FencingToken> {
+    match reply {
         Value::Int(token) => u64::try_from(*token).ok().map(FencingToken::new),
-        Value::BulkString(digits) => read_token(digits),
+        Value::BulkString(digits) => parse_token(digits),
         _ => None,
     }
 }
 
 /// The value, unless it is a refusal.
-pub(super) fn accepted(value: Value, user: Option<&str>) -> Result<Value> {
+pub(super) fn check_reply(value: Value, user: Option<&str>) -> Result<Value> {
     match value {
-        Value::ServerError(error) => Err(Refusal::of(&error).into_error(user)),
+        Value::ServerError(error) => Err(Rejection::of(&error).into_error(user)),
         value => Ok(value),
     }
 }
@@ -294,44 +296,48 @@ pub(super) fn accepted(value: Value, user: Option<&str>) -> Result<Value> {
 mod tests {
     use super::*;
 
-    fn refusal(code: &str, detail: &str) -> Error {
-        Refusal { code: code.into(), detail: detail.into() }.into_error(Some("al\nice"))
+    fn rejection(code: &str, detail: &str) -> Error {
+        Rejection { code: code.into(), detail: detail.into() }.into_error(Some("al\nice"))
     }
 
     #[test]
     fn rejections_have_the_right_kind_and_advice() {
         for code in ["LOADING", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "BUSY", "READONLY", "NOREPLICAS"] {
-            assert_eq!(refusal(code, "x").kind(), ErrorKind::Unavailable, "{code}");
+            assert_eq!(rejection(code, "x").kind(), ErrorKind::Unavailable, "{code}");
         }
         for code in ["OOM", "NOAUTH", "WRONGPASS", "NOPERM", "WRONGTYPE", "MISCONF", "ERR", "WITHDRAWN"] {
-            assert_eq!(refusal(code, "x").kind(), ErrorKind::Rejected, "{code}");
+            assert_eq!(rejection(code, "x").kind(), ErrorKind::Rejected, "{code}");
         }
-        assert_eq!(refusal("ERR", "max number of clients reached").kind(), ErrorKind::Unavailable);
+        assert_eq!(rejection("ERR", "max number of clients reached").kind(), ErrorKind::Unavailable);
         assert!(
-            refusal("NOPERM", "no permissions to run the 'evalsha' command")
+            rejection("NOPERM", "no permissions to run the 'evalsha' command")
                 .to_string()
                 .contains("al\\u{a}ice")
         );
         assert!(
-            refusal("NOPERM", "no permissions to run the 'evalsha' command").to_string().contains("evalsha")
+            rejection("NOPERM", "no permissions to run the 'evalsha' command")
+                .to_string()
+                .contains("evalsha")
         );
-        assert!(refusal("WRONGTYPE", "").to_string().contains("Redisson"));
+        assert!(rejection("WRONGTYPE", "").to_string().contains("Redisson"));
     }
 
     #[test]
     fn lock_values_are_classified_as_claim_newer_or_foreign() {
         let id = ClaimId::from_bytes([7; 16]);
         let ours = format!("lh1:{id}:42:{{\"host\":\"h\"}}");
-        let Occupant::Claim { id: read, token, record } = Occupant::read(ours.as_bytes()) else { panic!() };
+        let LockValue::Claim { id: read, token, record } = LockValue::parse(ours.as_bytes()) else {
+            panic!()
+        };
         assert_eq!((read, token.get(), record.unwrap().host.as_str()), (id, 42, "h"));
-        assert!(matches!(Occupant::read(b"lh2:x"), Occupant::Newer(_)));
-        assert!(matches!(Occupant::read(b"lh23:x"), Occupant::Newer(_)));
+        assert!(matches!(LockValue::parse(b"lh2:x"), LockValue::Newer(_)));
+        assert!(matches!(LockValue::parse(b"lh23:x"), LockValue::Newer(_)));
         for foreign in [&b""[..], b"lh", b"lh:", b"lhx:1", b"lh1:", b"lh1:zz", b"2d1f", b"\xff\x00"] {
-            assert!(matches!(Occupant::read(foreign), Occupant::Foreign(_)), "{foreign:?}");
+            assert!(matches!(LockValue::parse(foreign), LockValue::Foreign(_)), "{foreign:?}");
         }
         let broken = format!("lh1:{id}:x:{{}}");
-        assert!(matches!(Occupant::read(broken.as_bytes()), Occupant::Foreign(_)));
-        let Occupant::Foreign(shown) = Occupant::read(&[b'\n'; 1000]) else { panic!() };
+        assert!(matches!(LockValue::parse(broken.as_bytes()), LockValue::Foreign(_)));
+        let LockValue::Foreign(shown) = LockValue::parse(&[b'\n'; 1000]) else { panic!() };
         assert_eq!(shown, "\\u{a}".repeat(64));
     }
 }

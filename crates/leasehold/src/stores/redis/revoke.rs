@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use redis::{Cmd, RedisWrite, Value};
 
-use super::keys::{Keys, owner};
-use super::script::{By, REVOKE};
+use super::keys::{Keys, value_prefix};
+use super::script::{REVOKE, ScriptRef};
 use super::{RedisStore, checked_record, checked_ttl, reply, wrote};
 use crate::types::{Claim, Held, Result, Revoked};
 
@@ -16,22 +16,22 @@ impl RedisStore {
         checked_record(by)?;
         let keys = self.keyspace.keys(&held.name)?;
         if self.connector.sentinels().is_some() {
-            self.lately.revive(by.id);
+            self.recent_releases.forget(by.id);
         }
         // The full timeout, as for a release: the caller has no lease that could expire meanwhile.
         let deadline = self.deadline(None);
-        let link = self.connector.link(deadline).await?;
-        let call = |how| call(&keys, held, by, ttl, how);
-        let answer = if asking {
-            self.accepted(self.connector.ask(&link, deadline, call).await?)?
+        let connection = self.connector.connection(deadline).await?;
+        let call = |routing| call(&keys, held, by, ttl, routing);
+        let reply = if asking {
+            self.check_reply(self.connector.ask(&connection, deadline, call).await?)?
         } else {
-            self.run(&link, deadline, call).await?
+            self.run(&connection, deadline, call).await?
         };
-        match answer {
+        match reply {
             Value::Int(0) => Ok(Revoked::NotHeld),
             Value::Int(-1) => Ok(Revoked::HeldByOther),
             Value::Int(left) => {
-                let left = u64::try_from(left).map_err(|_| reply::unexpected(&answer))?;
+                let left = u64::try_from(left).map_err(|_| reply::unexpected(&reply))?;
                 Ok(Revoked::Revoked(Duration::from_millis(left)))
             }
             other => Err(reply::unexpected(&other)),
@@ -39,17 +39,17 @@ impl RedisStore {
     }
 }
 
-fn call(keys: &Keys<'_>, held: &Held, by: &Claim, ttl: u64, how: By) -> Result<Cmd> {
-    let mut call = REVOKE.call(how, 2, 5, 2 * keys.bound() + by.record.len() + 160);
+fn call(keys: &Keys<'_>, held: &Held, by: &Claim, ttl: u64, routing: ScriptRef) -> Result<Cmd> {
+    let mut call = REVOKE.call(routing, 2, 5, 2 * keys.max_len() + by.record.len() + 160);
     wrote(keys.write_lock(&mut call.writer_for_next_arg()))?;
     wrote(keys.write_fence(&mut call.writer_for_next_arg()))?;
     let mut out = call.writer_for_next_arg();
-    wrote(out.write_all(&owner(held.id)))?;
+    wrote(out.write_all(&value_prefix(held.id)))?;
     if let Some(token) = held.token {
         wrote(write!(out, "{token}:"))?;
     }
     drop(out);
-    call.write_arg(&owner(by.id));
+    call.write_arg(&value_prefix(by.id));
     call.write_arg(by.record.as_bytes());
     call.write_arg_fmt(ttl);
     let mut out = call.writer_for_next_arg();

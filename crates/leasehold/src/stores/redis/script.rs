@@ -33,7 +33,7 @@ script!(FENCED_SET, "fenced_set.lua");
 
 /// How a script is named in a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum By {
+pub(super) enum ScriptRef {
     /// `EVALSHA`.
     Digest,
     /// `EVAL`, which also caches the script.
@@ -42,10 +42,10 @@ pub(super) enum By {
 
 impl Script {
     /// Starts a command, reserving room for its keys and arguments.
-    pub(super) fn call(&self, by: By, keys: usize, arguments: usize, bytes: usize) -> Cmd {
+    pub(super) fn call(&self, by: ScriptRef, keys: usize, arguments: usize, bytes: usize) -> Cmd {
         let (verb, script): (&[u8], &str) = match by {
-            By::Digest => (b"EVALSHA", &self.digest),
-            By::Text => (b"EVAL", self.body),
+            ScriptRef::Digest => (b"EVALSHA", &self.digest),
+            ScriptRef::Text => (b"EVAL", self.body),
         };
         let mut call = Cmd::with_capacity(3 + keys + arguments, script.len() + bytes + 16);
         call.write_arg(verb);

@@ -12,38 +12,38 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use place::{News, Place};
+use place::{Event, LocalWaiter};
 use queue::Queue;
 
-use super::HANDED_OVER;
-use super::keys::text_of_slot;
-use super::push::Push;
+use super::HANDED_OFF;
+use super::keys::slot_tag;
+use super::push::GrantMessage;
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, alive_for, refresh_interval};
 use crate::types::{Claim, ClaimId, Grant, Holder, Name, Ticket};
 
 /// Ends every channel name. It shows the scripts that this process knows the queue's sorted set.
-const KNOWS_ORDER: &str = ":2";
+const CHANNEL_VERSION: &str = ":2";
 /// The maximum delay before a failed refresh is retried.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Submissions within this time share an attempt number.
 const ATTEMPT_GRAIN: Duration = Duration::from_millis(1);
 /// With more local waiters than this for a lock, the next claim is expected to queue.
 const CROWD: usize = 10;
 /// How long a grant's message is still expected after a reply has reported the grant. On a single connection
 /// it follows immediately: newer servers send a script's messages after its reply.
-const OVERTAKEN: Duration = Duration::from_secs(60);
+const MAX_MESSAGE_DELAY: Duration = Duration::from_secs(60);
 
 /// All waiters of one store.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct WaiterTable {
     /// Identifies this process in channel names.
     id: ClaimId,
     /// The channel of plain messages.
     pub(super) plain: Arc<str>,
     table: Mutex<Table>,
     /// Wakes the refresh task when something is due sooner than planned.
-    pub(super) bell: Notify,
+    pub(super) wake: Notify,
     pub(super) starter: Starter,
 }
 
@@ -72,20 +72,20 @@ struct Table {
     /// The current push channel, which also identifies this process in queues.
     channel: Arc<str>,
     queues: HashMap<Name, Queue>,
-    places: HashMap<ClaimId, Place>,
+    waiters: HashMap<ClaimId, LocalWaiter>,
     /// Grants to abandoned claims, until they are released.
     orphans: HashMap<ClaimId, Name>,
     /// Orphans whose release has not started.
-    found: Vec<ClaimId>,
+    new_orphans: Vec<ClaimId>,
     /// Claims whose grant came in a reply, and when. A later message for that grant is a duplicate.
-    told: HashMap<ClaimId, Instant>,
+    granted_by_reply: HashMap<ClaimId, Instant>,
     /// The generation of the newest connection. Late messages on older ones are only hints.
     session: u64,
     /// The listener's generation, and the send time of its last successful health check. All messages
     /// published before that time have arrived.
     listener: Option<(u64, Instant)>,
     /// Whether any claim used the plain channel, so that messages may also arrive on the command connection.
-    is_called_plainly: bool,
+    used_plain_channel: bool,
     /// When the refresh task wakes next; `None` if it is not running.
     planned: Option<Instant>,
     /// The latest attempt number, and a time before any of its requests was sent.
@@ -99,7 +99,7 @@ pub(super) struct Attempt {
     /// How long the process counts as alive afterwards.
     pub(super) window: Duration,
     /// Whether the claim may already be queued.
-    pub(super) again: bool,
+    pub(super) resubmitted: bool,
     /// When it joined the queue, or 0 if unknown.
     pub(super) since: u64,
     /// Whether so many local claims wait for the lock that this one is expected to queue.
@@ -108,7 +108,7 @@ pub(super) struct Attempt {
 
 /// A due refresh of all waiters for one lock.
 #[derive(Debug)]
-pub(super) struct Due {
+pub(super) struct DueRefresh {
     pub(super) name: Name,
     pub(super) attempt: Attempt,
     pub(super) sent: Now,
@@ -118,7 +118,7 @@ pub(super) struct Due {
 
 /// The state of a lock according to a reply.
 #[derive(Debug)]
-pub(super) struct Seen {
+pub(super) struct LockState {
     pub(super) holder: Option<Holder>,
     pub(super) left: Option<Duration>,
     pub(super) session: u64,
@@ -127,24 +127,24 @@ pub(super) struct Seen {
 /// Work for the refresh task.
 #[derive(Debug)]
 pub(super) struct Work {
-    pub(super) due: Vec<Due>,
+    pub(super) due: Vec<DueRefresh>,
     pub(super) orphans: Vec<(Name, ClaimId)>,
     /// When the next refresh is due.
     pub(super) next: Instant,
     pub(super) is_idle: bool,
 }
 
-impl Waiting {
+impl WaiterTable {
     /// `kind` is `push`, or `node` in a cluster, where plain messages reach all nodes. The scripts depend on
     /// it.
     pub(super) fn new(kind: &str) -> Self {
         let id = clock::claim_id();
-        let plain: Arc<str> = format!("leasehold:{kind}:{id}{KNOWS_ORDER}").into();
+        let plain: Arc<str> = format!("leasehold:{kind}:{id}{CHANNEL_VERSION}").into();
         Self {
             id,
             table: Mutex::new(Table { channel: plain.clone(), ..Table::default() }),
             plain,
-            bell: Notify::new(),
+            wake: Notify::new(),
             starter: Starter::default(),
         }
     }
@@ -155,7 +155,7 @@ impl Waiting {
 
     /// The sharded channel in `slot`, which reaches only that slot's master and its replicas.
     pub(super) fn channel_in(&self, slot: u16) -> Arc<str> {
-        format!("leasehold:shard:{{{}}}{}{KNOWS_ORDER}", text_of_slot(slot), self.id).into()
+        format!("leasehold:shard:{{{}}}{}{CHANNEL_VERSION}", slot_tag(slot), self.id).into()
     }
 
     /// The current push channel.
@@ -167,28 +167,29 @@ impl Waiting {
     pub(super) fn channel_of(&self, id: ClaimId) -> Arc<str> {
         let mut guard = self.table();
         let table = &mut *guard;
-        table.is_called_plainly |= table.channel == self.plain;
-        if let Some(place) = table.places.get_mut(&id) {
-            place.channel = Some(table.channel.clone());
+        table.used_plain_channel |= table.channel == self.plain;
+        if let Some(waiter) = table.waiters.get_mut(&id) {
+            waiter.channel = Some(table.channel.clone());
         }
         table.channel.clone()
     }
 
     /// Switches to a channel subscribed for connection `session`. Claims queued with another one must
     /// resubmit.
-    pub(super) fn called_by(&self, session: u64, channel: Arc<str>) {
+    pub(super) fn set_channel(&self, session: u64, channel: Arc<str>) {
         let mut table = self.table();
         // A late call for an older connection must not override the newest.
         if table.session == session && table.channel != channel {
-            let is_other = |place: &&mut Place| place.channel.as_ref().is_some_and(|by| *by != channel);
-            table.places.values_mut().filter(is_other).for_each(|place| place.tell(News::Look));
+            let is_other =
+                |waiter: &&mut LocalWaiter| waiter.channel.as_ref().is_some_and(|by| *by != channel);
+            table.waiters.values_mut().filter(is_other).for_each(|waiter| waiter.notify(Event::Resubmit));
             table.channel = channel;
         }
     }
 
     /// Registers a claim that is about to be submitted and may queue. Returns `None` while an orphaned grant
     /// to it is being released.
-    pub(super) fn present(&self, claim: &Claim, again: bool) -> Option<Attempt> {
+    pub(super) fn register(&self, claim: &Claim, resubmitted: bool) -> Option<Attempt> {
         let sent = clock::look();
         let mut table = self.table();
         let (number, sent) = table.attempt(sent, ATTEMPT_GRAIN);
@@ -196,7 +197,7 @@ impl Waiting {
             return None;
         }
         // Future messages are no longer duplicates.
-        table.told.remove(&claim.id);
+        table.granted_by_reply.remove(&claim.id);
         let queue =
             table.queues.entry(claim.name.clone()).or_insert_with(|| Queue::new(claim.ttl, sent.boot));
         queue.claims.insert(claim.id);
@@ -206,26 +207,26 @@ impl Waiting {
         queue.due = queue.due.min(sent.boot.plus(refresh_interval(queue.ttl)));
         queue.remember(number, sent);
         let window = alive_for(queue.ttl);
-        let again = again || table.places.contains_key(&claim.id);
-        let place = table.places.entry(claim.id).or_insert_with(|| Place {
+        let resubmitted = resubmitted || table.waiters.contains_key(&claim.id);
+        let waiter = table.waiters.entry(claim.id).or_insert_with(|| LocalWaiter {
             ticket: Ticket::new(claim),
             ttl: claim.ttl,
-            bell: Arc::default(),
-            listeners: 0,
-            heard: sent.boot,
-            news: None,
+            wake: Arc::default(),
+            awaiting_tasks: 0,
+            last_active: sent.boot,
+            event: None,
             since: 0,
             channel: None,
-            again: false,
+            resubmitted: false,
             dormant: false,
         });
-        place.dormant = false;
-        place.heard = sent.boot;
-        place.again = again;
-        if !matches!(place.news, Some(News::Granted(..))) {
-            place.news = None;
+        waiter.dormant = false;
+        waiter.last_active = sent.boot;
+        waiter.resubmitted = resubmitted;
+        if !matches!(waiter.event, Some(Event::Granted(..))) {
+            waiter.event = None;
         }
-        Some(Attempt { number, window, again, since: place.since, is_crowded })
+        Some(Attempt { number, window, resubmitted, since: waiter.since, is_crowded })
     }
 
     /// Records that a submitted claim is queued.
@@ -234,20 +235,20 @@ impl Waiting {
         claim: &Claim,
         attempt: &Attempt,
         (ahead, since): (u64, u64),
-        seen: &Seen,
+        state: &LockState,
     ) -> Ticket {
         let now = clock::now();
         let mut table = self.table();
-        let ticket = Ticket::new(claim).with_session(seen.session).with_ahead(ahead);
-        let ticket = ticket.with_holder(seen.holder.clone());
-        if let Some(place) = table.places.get_mut(&claim.id) {
-            place.ticket = ticket.clone();
-            place.since = since;
+        let ticket = Ticket::new(claim).with_session(state.session).with_ahead(ahead);
+        let ticket = ticket.with_holder(state.holder.clone());
+        if let Some(waiter) = table.waiters.get_mut(&claim.id) {
+            waiter.ticket = ticket.clone();
+            waiter.since = since;
         }
         if let Some(queue) = table.queues.get_mut(&claim.name) {
-            queue.answered = queue.answered.max(attempt.number);
-            let looks = queue.looks_again(now, ahead, seen);
-            queue.due = queue.due.min(looks);
+            queue.acknowledged = queue.acknowledged.max(attempt.number);
+            let next_poll = queue.next_poll(now, ahead, state);
+            queue.due = queue.due.min(next_poll);
         }
         self.plan(&mut table, &claim.name);
         ticket
@@ -256,15 +257,15 @@ impl Waiting {
     /// Makes a claim that may or may not be queued resubmit immediately. Its ticket belongs to no live
     /// connection.
     pub(super) fn unsure(&self, claim: &Claim) -> Ticket {
-        if let Some(place) = self.table().places.get_mut(&claim.id) {
-            place.tell(News::Look);
+        if let Some(waiter) = self.table().waiters.get_mut(&claim.id) {
+            waiter.notify(Event::Resubmit);
         }
         Ticket::new(claim)
     }
 
     /// Whether a claim is registered, and so may be queued.
-    pub(super) fn knows(&self, id: ClaimId) -> bool {
-        self.table().places.contains_key(&id)
+    pub(super) fn is_registered(&self, id: ClaimId) -> bool {
+        self.table().waiters.contains_key(&id)
     }
 
     /// Starts the refresh task unless it is running.
@@ -283,7 +284,7 @@ impl Waiting {
         self.start(table);
         if table.planned.is_some_and(|planned| due < planned) {
             table.planned = Some(due);
-            self.bell.notify_one();
+            self.wake.notify_one();
         }
     }
 
@@ -295,15 +296,19 @@ impl Waiting {
     /// The number of entries kept for current and past waiters.
     pub(super) fn remembered(&self) -> usize {
         let table = self.table();
-        table.places.len() + table.queues.len() + table.orphans.len() + table.found.len() + table.told.len()
+        table.waiters.len()
+            + table.queues.len()
+            + table.orphans.len()
+            + table.new_orphans.len()
+            + table.granted_by_reply.len()
     }
 
     /// Records a grant that came in the reply to a submission, so that its message is ignored.
     pub(super) fn granted(&self, id: ClaimId) {
         let mut table = self.table();
         // Only a claim that may have been queued can get a message.
-        if table.remove(id).is_some_and(|place| place.again) {
-            table.told.insert(id, clock::now());
+        if table.remove(id).is_some_and(|waiter| waiter.resubmitted) {
+            table.granted_by_reply.insert(id, clock::now());
         }
     }
 
@@ -313,35 +318,37 @@ impl Waiting {
         table.session = session;
         table.listener = None;
         // A message on the new connection is never a duplicate: it may come from another server.
-        table.told.clear();
-        self.hasten(&mut table);
+        table.granted_by_reply.clear();
+        self.make_all_due(&mut table);
     }
 
     /// Records the listener that receives messages for connection `session`.
-    pub(super) fn listens(&self, session: u64, over: u64) {
+    pub(super) fn set_listener(&self, session: u64, generation: u64) {
         let mut table = self.table();
         // Ignore a slow listener of an older connection. Re-adding a known one must not advance its check
         // time.
-        if table.session == session && !table.is_listener(over) {
-            table.listener = Some((over, clock::now()));
+        if table.session == session && !table.is_listener(generation) {
+            table.listener = Some((generation, clock::now()));
         }
     }
 
-    /// Records that the listener passed a health check sent at `asked`.
-    pub(super) fn listened(&self, over: u64, asked: Instant) {
-        if let Some((_, latest)) = self.table().listener.as_mut().filter(|(listener, _)| *listener == over) {
-            *latest = asked.max(*latest);
+    /// Records that the listener passed a health check sent at `checked_at`.
+    pub(super) fn listener_checked(&self, generation: u64, checked_at: Instant) {
+        if let Some((_, latest)) =
+            self.table().listener.as_mut().filter(|(listener, _)| *listener == generation)
+        {
+            *latest = checked_at.max(*latest);
         }
     }
 
-    pub(super) fn deaf(&self, over: u64) {
+    pub(super) fn remove_listener(&self, generation: u64) {
         let mut table = self.table();
-        table.listener = table.listener.filter(|(listener, _)| *listener != over);
+        table.listener = table.listener.filter(|(listener, _)| *listener != generation);
     }
 
     /// Handles a grant message received on connection `session`.
     pub(super) fn pushed(&self, prefix: &[u8], session: u64, message: &[u8]) {
-        let Some(push) = Push::read(prefix, message) else {
+        let Some(push) = GrantMessage::parse(prefix, message) else {
             return tracing::debug!("ignored a message of an unknown version");
         };
         let now = clock::now();
@@ -353,49 +360,50 @@ impl Waiting {
             }
             return self.plan(&mut table, &push.name);
         }
-        if table.told.remove(&push.id).is_some() {
+        if table.granted_by_reply.remove(&push.id).is_some() {
             return;
         }
-        let is_news = table.places.get(&push.id).is_some_and(|place| place.is_wanted(now));
-        if !is_news {
-            if let Some(place) = table.places.get_mut(&push.id) {
-                place.dormant = true;
+        let is_wanted = table.waiters.get(&push.id).is_some_and(|waiter| waiter.is_wanted(now));
+        if !is_wanted {
+            if let Some(waiter) = table.waiters.get_mut(&push.id) {
+                waiter.dormant = true;
             }
             if let Some(queue) = table.queues.get_mut(&push.name) {
                 queue.claims.remove(&push.id);
             }
-            return self.found(&mut table, &push.name, push.id);
+            return self.add_orphan(&mut table, &push.name, push.id);
         }
         let Some(queue) = table.queues.get_mut(&push.name) else { return };
         let sent = queue.sent.iter().rev().find(|(number, _)| *number == push.attempt).map(|(_, sent)| *sent);
         // If the attempt is outdated or under half the lease is left, refresh to get a lease of known age.
-        let sent = sent.filter(|sent| push.attempt >= queue.answered && now.since(sent.boot) < push.ttl / 2);
+        let sent =
+            sent.filter(|sent| push.attempt >= queue.acknowledged && now.since(sent.boot) < push.ttl / 2);
         let Some(sent) = sent else {
             queue.due = now;
             return self.plan(&mut table, &push.name);
         };
-        if let Some(place) = table.places.get_mut(&push.id) {
-            let session = place.ticket.session | HANDED_OVER;
+        if let Some(waiter) = table.waiters.get_mut(&push.id) {
+            let session = waiter.ticket.session | HANDED_OFF;
             let grant = Grant { token: push.token, ttl: push.ttl, session };
-            place.tell(News::Granted(grant, sent));
+            waiter.notify(Event::Granted(grant, sent));
         }
     }
 
     /// Whether an orphaned grant to this claim is being released.
-    pub(super) fn is_passed_on(&self, id: ClaimId) -> bool {
+    pub(super) fn is_orphan(&self, id: ClaimId) -> bool {
         self.table().orphans.contains_key(&id)
     }
 
     /// Records that an abandoned claim holds the lock.
     pub(super) fn orphaned(&self, name: &Name, id: ClaimId) {
-        self.found(&mut self.table(), name, id);
+        self.add_orphan(&mut self.table(), name, id);
     }
 
     /// Schedules the release of an orphaned grant, once.
-    fn found(&self, table: &mut Table, name: &Name, id: ClaimId) {
+    fn add_orphan(&self, table: &mut Table, name: &Name, id: ClaimId) {
         if table.orphans.insert(id, name.clone()).is_none() {
-            table.found.push(id);
-            self.bell.notify_one();
+            table.new_orphans.push(id);
+            self.wake.notify_one();
             self.start(table);
         }
     }
@@ -404,59 +412,59 @@ impl Waiting {
     /// command connection, whose loss also affects holders.
     pub(super) fn disconnected(&self, session: u64) -> bool {
         let mut table = self.table();
-        let (is_ours, is_listener) = (session == table.session, table.is_listener(session));
+        let (is_command_connection, is_listener) = (session == table.session, table.is_listener(session));
         if is_listener {
             table.listener = None;
         }
-        if is_ours || is_listener {
-            self.hasten(&mut table);
+        if is_command_connection || is_listener {
+            self.make_all_due(&mut table);
         }
-        is_ours
+        is_command_connection
     }
 
     /// Refreshes all waiters immediately.
-    pub(super) fn recall(&self) {
-        self.hasten(&mut self.table());
+    pub(super) fn refresh_all(&self) {
+        self.make_all_due(&mut self.table());
     }
 
-    fn hasten(&self, table: &mut Table) {
+    fn make_all_due(&self, table: &mut Table) {
         let now = clock::now();
         table.queues.values_mut().for_each(|queue| queue.due = now);
         if table.planned.is_some() && !table.queues.is_empty() {
             table.planned = Some(now);
-            self.bell.notify_one();
+            self.wake.notify_one();
         }
     }
 
     pub(super) async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        let bell = {
+        let wake = {
             let mut table = self.table();
-            let Some(place) = table.places.get_mut(&ticket.id) else { return Woken::Look };
-            if place.dormant {
+            let Some(waiter) = table.waiters.get_mut(&ticket.id) else { return Woken::Look };
+            if waiter.dormant {
                 return Woken::Look;
             }
-            place.listeners += 1;
-            place.bell.clone()
+            waiter.awaiting_tasks += 1;
+            waiter.wake.clone()
         };
-        let _listening = Listening { waiting: self, id: ticket.id };
+        let _awaiting = Awaiting { waiting: self, id: ticket.id };
         loop {
-            if let Some(woken) = self.news(ticket.id) {
+            if let Some(woken) = self.take_event(ticket.id) {
                 return woken;
             }
-            bell.notified().await;
+            wake.notified().await;
         }
     }
 
-    fn news(&self, id: ClaimId) -> Option<Woken> {
+    fn take_event(&self, id: ClaimId) -> Option<Woken> {
         let mut table = self.table();
-        let Some(place) = table.places.get_mut(&id) else { return Some(Woken::Look) };
-        match place.news.take()? {
-            News::Granted(grant, sent) => {
+        let Some(waiter) = table.waiters.get_mut(&id) else { return Some(Woken::Look) };
+        match waiter.event.take()? {
+            Event::Granted(grant, sent) => {
                 table.remove(id);
                 Some(Woken::Granted { grant, sent })
             }
-            News::Moved => Some(Woken::Waiting(place.ticket.clone())),
-            News::Look => Some(Woken::Look),
+            Event::Moved => Some(Woken::Waiting(waiter.ticket.clone())),
+            Event::Resubmit => Some(Woken::Look),
         }
     }
 
@@ -475,17 +483,17 @@ impl Waiting {
             // Abandoned claims are not refreshed.
             let mut gone = Vec::new();
             queue.claims.retain(|id| {
-                let wanted = table.places.get(id).is_some_and(|place| place.is_wanted(now));
+                let wanted = table.waiters.get(id).is_some_and(|waiter| waiter.is_wanted(now));
                 if !wanted {
                     gone.push(*id);
                 }
                 wanted
             });
             for id in gone {
-                let Some(place) = table.places.get_mut(&id) else { continue };
-                place.dormant = true;
-                if let Some(News::Granted(..)) = place.news.take() {
-                    table.found.push(id);
+                let Some(waiter) = table.waiters.get_mut(&id) else { continue };
+                waiter.dormant = true;
+                if let Some(Event::Granted(..)) = waiter.event.take() {
+                    table.new_orphans.push(id);
                     table.orphans.insert(id, name.clone());
                 }
             }
@@ -495,30 +503,32 @@ impl Waiting {
             queue.ttl = queue
                 .claims
                 .iter()
-                .filter_map(|id| table.places.get(id))
-                .map(|place| place.ttl)
+                .filter_map(|id| table.waiters.get(id))
+                .map(|waiter| waiter.ttl)
                 .min()
                 .unwrap_or(queue.ttl);
             queue.due = now.plus(refresh_interval(queue.ttl));
             queue.in_flight = true;
             let window = alive_for(queue.ttl);
-            let attempt = Attempt { number, window, again: true, since: 0, is_crowded: false };
+            let attempt = Attempt { number, window, resubmitted: true, since: 0, is_crowded: false };
             queue.remember(attempt.number, sent);
             let claims = queue.claims.iter().copied().collect();
-            due.push(Due { name: name.clone(), attempt, sent, claims, ttl: queue.ttl });
+            due.push(DueRefresh { name: name.clone(), attempt, sent, claims, ttl: queue.ttl });
         }
         table.queues.retain(|_, queue| !queue.claims.is_empty());
-        let (listener, is_called_plainly) = (table.listener, table.is_called_plainly);
-        table.told.retain(|_, told| {
-            let may_come_plainly = now.since(*told) < OVERTAKEN;
+        let (listener, used_plain_channel) = (table.listener, table.used_plain_channel);
+        table.granted_by_reply.retain(|_, granted_at| {
+            let plain_may_arrive = now.since(*granted_at) < MAX_MESSAGE_DELAY;
             match listener {
                 // A sharded message arrives before the reply to any later health check. That reply says
                 // nothing about plain messages.
-                Some((_, asked)) => *told >= asked || (is_called_plainly && may_come_plainly),
-                None => may_come_plainly,
+                Some((_, checked_at)) => {
+                    *granted_at >= checked_at || (used_plain_channel && plain_may_arrive)
+                }
+                None => plain_may_arrive,
             }
         });
-        let orphans = std::mem::take(&mut table.found).into_iter();
+        let orphans = std::mem::take(&mut table.new_orphans).into_iter();
         let orphans: Vec<_> = orphans.filter_map(|id| Some((table.orphans.get(&id)?.clone(), id))).collect();
         let next = table.queues.values().filter(|queue| !queue.in_flight).map(|queue| queue.due).min();
         let next = next.unwrap_or(Instant::FAR);
@@ -528,9 +538,9 @@ impl Waiting {
     }
 
     /// Records that the release of an orphan has finished, successfully or not.
-    pub(super) fn passed_on(&self, id: ClaimId) {
+    pub(super) fn orphan_released(&self, id: ClaimId) {
         self.table().orphans.remove(&id);
-        self.bell.notify_one();
+        self.wake.notify_one();
     }
 
     /// Marks the refresh task as stopped, or returns false if there is new work.
@@ -547,63 +557,64 @@ impl Waiting {
     pub(super) fn holds(&self, id: ClaimId, grant: Grant, sent: Now) {
         let mut guard = self.table();
         let table = &mut *guard;
-        if let Some(place) = table.places.get_mut(&id)
-            && !matches!(place.news, Some(News::Granted(..)))
+        if let Some(waiter) = table.waiters.get_mut(&id)
+            && !matches!(waiter.event, Some(Event::Granted(..)))
         {
-            table.told.insert(id, clock::now());
-            place.tell(News::Granted(grant, sent));
+            table.granted_by_reply.insert(id, clock::now());
+            waiter.notify(Event::Granted(grant, sent));
         }
     }
 
     /// Applies a refresh reply. A negative rank means that the claim is not queued.
-    pub(super) fn answered(&self, due: &Due, ranks: &[i64], seen: &Seen) {
+    pub(super) fn refreshed(&self, due: &DueRefresh, ranks: &[i64], state: &LockState) {
         let now = clock::now();
         let mut guard = self.table();
         let table = &mut *guard;
         let mut first = u64::MAX;
         for (id, rank) in due.claims.iter().zip(ranks) {
-            let Some(place) = table.places.get_mut(id) else { continue };
+            let Some(waiter) = table.waiters.get_mut(id) else { continue };
             match u64::try_from(*rank) {
                 Ok(ahead) => {
                     first = first.min(ahead);
-                    if place.channel.as_ref() != Some(&table.channel) {
+                    if waiter.channel.as_ref() != Some(&table.channel) {
                         // Its queue entry names a channel that is no longer subscribed.
-                        place.tell(News::Look);
+                        waiter.notify(Event::Resubmit);
                     }
-                    if place.ticket.ahead() != Some(ahead) {
-                        let ticket = place.ticket.clone().with_ahead(ahead).with_holder(seen.holder.clone());
-                        place.ticket = ticket;
-                        place.tell(News::Moved);
+                    if waiter.ticket.ahead() != Some(ahead) {
+                        let ticket =
+                            waiter.ticket.clone().with_ahead(ahead).with_holder(state.holder.clone());
+                        waiter.ticket = ticket;
+                        waiter.notify(Event::Moved);
                     }
                 }
                 // This includes the holder, whose pending grant takes precedence.
-                Err(_) => place.tell(News::Look),
+                Err(_) => waiter.notify(Event::Resubmit),
             }
         }
         if let Some(queue) = table.queues.get_mut(&due.name) {
             queue.in_flight = false;
             queue.failing = None;
-            queue.answered = queue.answered.max(due.attempt.number);
-            queue.due = queue.due.min(queue.looks_again(now, first, seen));
+            queue.acknowledged = queue.acknowledged.max(due.attempt.number);
+            queue.due = queue.due.min(queue.next_poll(now, first, state));
         }
         self.plan(table, &due.name);
     }
 
     /// Schedules the retry of a failed refresh. After a rejection, or a whole TTL of failures, each waiter
     /// resubmits and so gets the error.
-    pub(super) fn failed(&self, due: &Due, is_refused: bool) {
+    pub(super) fn failed(&self, due: &DueRefresh, is_rejected: bool) {
         let now = clock::now();
         let mut guard = self.table();
         let table = &mut *guard;
         let Some(queue) = table.queues.get_mut(&due.name) else { return };
         queue.in_flight = false;
-        if !is_refused && now.since(*queue.failing.get_or_insert(due.sent.boot)) < due.ttl {
-            queue.due = queue.due.min(now.plus(ASK_AGAIN / 2 + clock::jitter(ASK_AGAIN / 2)));
+        if !is_rejected && now.since(*queue.failing.get_or_insert(due.sent.boot)) < due.ttl {
+            queue.due = queue.due.min(now.plus(MAX_RETRY_DELAY / 2 + clock::jitter(MAX_RETRY_DELAY / 2)));
         } else {
             queue.failing = None;
             for id in &due.claims {
-                if let Some(place) = table.places.get_mut(id) {
-                    place.tell(News::Look);
+                if let Some(waiter) = table.waiters.get_mut(id) {
+                    waiter.notify(Event::Resubmit);
                 }
             }
         }
@@ -626,33 +637,35 @@ impl Table {
     }
 
     fn is_idle(&self) -> bool {
-        self.queues.is_empty() && self.orphans.is_empty() && self.places.values().all(|place| place.dormant)
+        self.queues.is_empty()
+            && self.orphans.is_empty()
+            && self.waiters.values().all(|waiter| waiter.dormant)
     }
 
-    fn remove(&mut self, id: ClaimId) -> Option<Place> {
-        let place = self.places.remove(&id)?;
-        let name = &place.ticket.name;
+    fn remove(&mut self, id: ClaimId) -> Option<LocalWaiter> {
+        let waiter = self.waiters.remove(&id)?;
+        let name = &waiter.ticket.name;
         if let Some(queue) = self.queues.get_mut(name) {
             queue.claims.remove(&id);
             if queue.claims.is_empty() && !queue.in_flight {
                 self.queues.remove(name);
             }
         }
-        Some(place)
+        Some(waiter)
     }
 }
 
 /// Counts a task as awaiting a claim until dropped.
-struct Listening<'a> {
-    waiting: &'a Waiting,
+struct Awaiting<'a> {
+    waiting: &'a WaiterTable,
     id: ClaimId,
 }
 
-impl Drop for Listening<'_> {
+impl Drop for Awaiting<'_> {
     fn drop(&mut self) {
-        if let Some(place) = self.waiting.table().places.get_mut(&self.id) {
-            place.listeners -= 1;
-            place.heard = clock::now();
+        if let Some(waiter) = self.waiting.table().waiters.get_mut(&self.id) {
+            waiter.awaiting_tasks -= 1;
+            waiter.last_active = clock::now();
         }
     }
 }

@@ -2,11 +2,11 @@
 
 use redis::Value;
 
-use super::super::connection::Calls;
+use super::super::connection::PushSupport;
 use super::super::diagnose;
-use super::super::keys::{SLOTS, text_of_slot};
-use super::super::look::Facts;
-use super::super::reply::{self, Refusal};
+use super::super::keys::{SLOTS, slot_tag};
+use super::super::look::ServerInfo;
+use super::super::reply::{self, Rejection};
 use super::ClusterStore;
 use super::nodes::Node;
 use crate::clock;
@@ -39,11 +39,11 @@ impl ClusterStore {
         for (node, _) in masters {
             let connector = &node.store.connector;
             let deadline = self.deadline(None);
-            let Ok(link) = connector.link(deadline).await else { continue };
-            let mut question = redis::cmd("CLUSTER");
-            question.arg("INFO");
-            let Ok(answer) = connector.send(&link, &question, deadline).await else { continue };
-            let text = reply::text(&answer).unwrap_or_default();
+            let Ok(connection) = connector.connection(deadline).await else { continue };
+            let mut command = redis::cmd("CLUSTER");
+            command.arg("INFO");
+            let Ok(reply) = connector.send(&connection, &command, deadline).await else { continue };
+            let text = reply::text(&reply).unwrap_or_default();
             let state = text.lines().find_map(|line| line.strip_prefix("cluster_state:")).map(str::trim);
             return match state {
                 Some("ok") => Finding::new("cluster state", Severity::Good, "ok", "every slot is served"),
@@ -81,42 +81,41 @@ impl ClusterStore {
 
     async fn node(&self, node: &Node, first: u16) -> Result<Vec<Finding>> {
         let check = |what: &str| format!("{what} of {}", node.endpoint);
-        let facts = Facts::ask(&node.store.connector).await?;
-        let mut findings = vec![role(&facts, check("role"))];
-        for mut found in [diagnose::persistence(&facts), diagnose::eviction(&facts), diagnose::memory(&facts)]
-        {
+        let info = ServerInfo::fetch(&node.store.connector).await?;
+        let mut findings = vec![role(&info, check("role"))];
+        for mut found in [diagnose::persistence(&info), diagnose::eviction(&info), diagnose::memory(&info)] {
             found.check = check(&found.check);
             findings.push(found);
         }
         // Use one of the node's slots, or the probes would be redirected.
-        let (tag, id) = (text_of_slot(first), clock::claim_id());
+        let (tag, id) = (slot_tag(first), clock::claim_id());
         let name = Name::new(format!("leasehold-probe-{{{tag}}}-{id}"))?;
         let index = [&*self.keyspace.index_in(first), b":probe-", id.to_string().as_bytes()].concat();
-        let link = node.store.connector.link(self.deadline(None)).await?;
-        for mut found in node.store.rights(&link, &name, &index).await? {
+        let connection = node.store.connector.connection(self.deadline(None)).await?;
+        for mut found in node.store.permissions(&connection, &name, &index).await? {
             found.check = check(&found.check);
             findings.push(found);
         }
-        findings.extend(self.cluster_rights(node, &index).await?);
-        findings.push(self.calls(node, first).await?);
+        findings.extend(self.cluster_permissions(node, &index).await?);
+        findings.push(self.push_messages(node, first).await?);
         Ok(findings)
     }
 
     /// Reports which kind of push message the node uses.
-    async fn calls(&self, node: &Node, first: u16) -> Result<Finding> {
+    async fn push_messages(&self, node: &Node, first: u16) -> Result<Finding> {
         let (connector, deadline) = (&node.store.connector, self.deadline(None));
-        let link = connector.link(deadline).await?;
-        let slot = connector.home().unwrap_or(first);
-        let (found, meaning) = match connector.try_listening(&link, slot, deadline).await {
-            Calls::OfShard => {
+        let connection = connector.connection(deadline).await?;
+        let slot = connector.channel_slot().unwrap_or(first);
+        let (found, meaning) = match connector.probe_sharded(&connection, slot, deadline).await {
+            PushSupport::Sharded => {
                 ("sharded messages".to_owned(), "hand-off messages reach only this node and its replicas")
             }
-            Calls::WithoutEnd(trouble) => (
-                format!("sharded messages, but unsubscribing fails: {trouble}"),
+            PushSupport::ShardedWithoutUnsubscribe(reason) => (
+                format!("sharded messages, but unsubscribing fails: {reason}"),
                 "their connection is closed after a second without waiters and reopened for the next: grant SUNSUBSCRIBE",
             ),
-            Calls::Plain(trouble) => (
-                format!("plain messages: {trouble}"),
+            PushSupport::Plain(reason) => (
+                format!("plain messages: {reason}"),
                 "each message to a waiter goes to every node of the cluster: grant SSUBSCRIBE, SPUBLISH and PUBSUB SHARDNUMSUB, which Redis 7 and Valkey have",
             ),
         };
@@ -124,34 +123,34 @@ impl ClusterStore {
     }
 
     /// Reports missing permissions that only a cluster needs.
-    async fn cluster_rights(&self, node: &Node, key: &[u8]) -> Result<Vec<Finding>> {
+    async fn cluster_permissions(&self, node: &Node, key: &[u8]) -> Result<Vec<Finding>> {
         let connector = &node.store.connector;
-        let link = connector.link(self.deadline(None)).await?;
-        let mut trials = redis::Pipeline::new();
-        trials.cmd("CLUSTER").arg("SLOTS").cmd("CLUSTER").arg("INFO").cmd("PUBSUB").arg("NUMSUB");
+        let connection = connector.connection(self.deadline(None)).await?;
+        let mut probes = redis::Pipeline::new();
+        probes.cmd("CLUSTER").arg("SLOTS").cmd("CLUSTER").arg("INFO").cmd("PUBSUB").arg("NUMSUB");
         // The list does not exist, but the permission is checked first.
-        trials.cmd("LSET").arg(key).arg(0).arg("").cmd("ASKING").cmd("PING");
-        let answers = connector.send_all(&link, &trials, self.deadline(None)).await?;
-        let rights = ["CLUSTER SLOTS", "CLUSTER INFO", "PUBSUB NUMSUB", "LSET", "ASKING"];
-        let is_lacking = |answer: &Value| match answer {
-            Value::ServerError(error) => Refusal::of(error).is_lacking_right(),
+        probes.cmd("LSET").arg(key).arg(0).arg("").cmd("ASKING").cmd("PING");
+        let replies = connector.send_all(&connection, &probes, self.deadline(None)).await?;
+        let permissions = ["CLUSTER SLOTS", "CLUSTER INFO", "PUBSUB NUMSUB", "LSET", "ASKING"];
+        let is_missing = |reply: &Value| match reply {
+            Value::ServerError(error) => Rejection::of(error).is_missing_permission(),
             _ => false,
         };
-        let lacking = rights.into_iter().zip(answers).filter(|(_, answer)| is_lacking(answer));
-        let told = lacking.map(|(right, _)| {
+        let missing = permissions.into_iter().zip(replies).filter(|(_, reply)| is_missing(reply));
+        let result = missing.map(|(permission, _)| {
             Finding::new(
                 format!("rights of {}", node.endpoint),
                 Severity::Failure,
-                format!("missing permission: {right}"),
+                format!("missing permission: {permission}"),
                 "grant what docs/stores/cluster.md lists with ACL SETUSER, on every node",
             )
         });
-        Ok(told.collect())
+        Ok(result.collect())
     }
 }
 
-fn role(facts: &Facts, check: String) -> Finding {
-    match (facts.is_replica(), facts.replicas()) {
+fn role(info: &ServerInfo, check: String) -> Finding {
+    match (info.is_replica(), info.replicas()) {
         (true, _) => Finding::new(
             check,
             Severity::Warning,

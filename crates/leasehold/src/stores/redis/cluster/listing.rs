@@ -3,38 +3,38 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::keys;
-use super::super::listing::{BATCH, Listed, PAGE, waits_for};
-use super::map::{Endpoint, Redirect, unsettled};
+use super::super::listing::{BATCH, MAX_PAGE, WaiterFilter, waits_for};
+use super::map::{Endpoint, Redirect, not_routed};
 use super::nodes::Node;
-use super::{ClusterStore, MOST_HOPS};
+use super::{ClusterStore, MAX_HOPS};
 use crate::types::{LockView, Name, Page, Query, Result};
 
 impl ClusterStore {
-    pub(super) async fn look_at(&self, query: &Query) -> Result<Page<LockView>> {
+    pub(super) async fn inspect_query(&self, query: &Query) -> Result<Page<LockView>> {
         match query {
             Query::One(name) => {
-                Ok(Page { items: vec![self.view(name, &Listed::first()).await?], next: None })
+                Ok(Page { items: vec![self.view(name, &WaiterFilter::first()).await?], next: None })
             }
             Query::Waits { owner } => {
                 let announced = |node: Node, asking| async move {
                     let deadline = node.store.deadline(None);
-                    let link = node.store.connector.link(deadline).await?;
-                    node.store.announced(&link, owner, asking, deadline).await
+                    let connection = node.store.connector.connection(deadline).await?;
+                    node.store.announced(&connection, owner, asking, deadline).await
                 };
                 let slot = keys::slot(&self.keyspace.owner(owner));
                 let announced = self.routed(slot, self.deadline(None), announced).await?;
-                let listed = Listed::of_owner(&announced);
+                let filter = WaiterFilter::of_owner(&announced);
                 let names: Vec<_> = announced.into_iter().map(|(name, _)| name).collect();
-                let mut items = self.views(&names, &listed).await?;
+                let mut items = self.views(&names, &filter).await?;
                 items.retain(|view| waits_for(view, owner));
                 Ok(Page { items, next: None })
             }
             Query::Prefix { prefix, after, limit } => {
-                let limit = (*limit).clamp(1, PAGE);
+                let limit = (*limit).clamp(1, MAX_PAGE);
                 let found = self.indexed(prefix, after.as_ref(), limit).await?;
                 let names: Vec<_> = found.into_iter().collect();
                 let next = names.get(limit - 1).filter(|_| names.len() > limit).cloned();
-                let mut items = self.views(&names[..names.len().min(limit)], &Listed::none()).await?;
+                let mut items = self.views(&names[..names.len().min(limit)], &WaiterFilter::none()).await?;
                 items.retain(|view| view.holder.is_some());
                 Ok(Page { items, next })
             }
@@ -44,21 +44,21 @@ impl ClusterStore {
     /// Up to `limit + 1` names from each master's index.
     async fn indexed(&self, prefix: &[u8], after: Option<&Name>, limit: usize) -> Result<BTreeSet<Name>> {
         let mut tries = 0;
-        'anew: loop {
+        'restart: loop {
             tries += 1;
             let mut found = BTreeSet::new();
             for (node, first) in self.nodes.masters() {
                 let deadline = node.store.deadline(None);
-                let link = node.store.connector.link(deadline).await?;
+                let connection = node.store.connector.connection(deadline).await?;
                 let index = self.keyspace.index_in(first);
-                match node.store.indexed(&link, &index, prefix, after, limit, deadline).await {
+                match node.store.indexed(&connection, &index, prefix, after, limit, deadline).await {
                     Ok(names) => found.extend(names),
                     Err(error) if Redirect::of(&error, &node.endpoint).is_none() => return Err(error),
-                    Err(error) if tries >= MOST_HOPS => return Err(unsettled(error)),
+                    Err(error) if tries >= MAX_HOPS => return Err(not_routed(error)),
                     // The node's first slot has changed.
                     Err(_) => {
                         self.nodes.refresh().await?;
-                        continue 'anew;
+                        continue 'restart;
                     }
                 }
             }
@@ -66,19 +66,19 @@ impl ClusterStore {
         }
     }
 
-    async fn view(&self, name: &Name, listed: &Listed) -> Result<LockView> {
-        let look = |node: Node, asking| async move {
+    async fn view(&self, name: &Name, filter: &WaiterFilter) -> Result<LockView> {
+        let inspect = |node: Node, asking| async move {
             let deadline = node.store.deadline(None);
-            let link = node.store.connector.link(deadline).await?;
+            let connection = node.store.connector.connection(deadline).await?;
             let names = std::slice::from_ref(name);
-            let views = node.store.views(&link, &[names], listed, asking, deadline).await?;
+            let views = node.store.views(&connection, &[names], filter, asking, deadline).await?;
             Ok(views.into_iter().next().unwrap_or_else(|| LockView::free(name.clone())))
         };
-        self.routed(self.slot(name)?, self.deadline(None), look).await
+        self.routed(self.slot(name)?, self.deadline(None), inspect).await
     }
 
     /// Inspects locks with one round trip per node. The result is sorted by name.
-    async fn views(&self, names: &[Name], listed: &Listed) -> Result<Vec<LockView>> {
+    async fn views(&self, names: &[Name], filter: &WaiterFilter) -> Result<Vec<LockView>> {
         let mut by_node: BTreeMap<Endpoint, Vec<(u16, Name)>> = BTreeMap::new();
         for name in names {
             let slot = self.slot(name)?;
@@ -97,13 +97,13 @@ impl ClusterStore {
             }
             let store = self.nodes.at(&endpoint).store;
             let deadline = store.deadline(None);
-            let link = store.connector.link(deadline).await?;
-            match store.views(&link, &batches, listed, false, deadline).await {
+            let connection = store.connector.connection(deadline).await?;
+            match store.views(&connection, &batches, filter, false, deadline).await {
                 Ok(found) => views.extend(found),
                 // A slot has moved or is migrating, so route each name separately.
                 Err(_) => {
                     for name in &names {
-                        views.push(self.view(name, listed).await?);
+                        views.push(self.view(name, filter).await?);
                     }
                 }
             }

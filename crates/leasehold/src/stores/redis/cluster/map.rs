@@ -7,7 +7,7 @@ use redis::Value;
 
 use super::super::config::Address;
 use super::super::keys::SLOTS;
-use super::super::reply::{self, Refusal};
+use super::super::reply::{self, Rejection};
 use crate::types::{Error, ErrorKind};
 
 /// Where a node listens.
@@ -26,14 +26,14 @@ impl Endpoint {
     }
 
     /// Parses an address reported by the node `asked`, which omits its own host if it does not know it.
-    fn told(text: &str, asked: &Self) -> Option<Self> {
+    fn parse(text: &str, asked: &Self) -> Option<Self> {
         let (host, port) = text.rsplit_once(':')?;
         let host = host.trim_start_matches('[').trim_end_matches(']');
         Some(Self { host: Self::host(Some(host), asked), port: port.parse().ok()? })
     }
 
-    fn host(told: Option<&str>, asked: &Self) -> String {
-        told.filter(|host| !host.is_empty() && *host != "?").unwrap_or(&asked.host).to_owned()
+    fn host(reported: Option<&str>, asked: &Self) -> String {
+        reported.filter(|host| !host.is_empty() && *host != "?").unwrap_or(&asked.host).to_owned()
     }
 }
 
@@ -47,7 +47,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-const NOBODY: u16 = u16::MAX;
+const UNASSIGNED: u16 = u16::MAX;
 
 /// Maps each slot to its master.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,21 +60,21 @@ pub(super) struct SlotMap {
 
 impl Default for SlotMap {
     fn default() -> Self {
-        let owners = vec![NOBODY; usize::from(SLOTS)].into();
+        let owners = vec![UNASSIGNED; usize::from(SLOTS)].into();
         Self { owners, masters: Vec::new(), replicas: Vec::new() }
     }
 }
 
 impl SlotMap {
     /// Parses the `CLUSTER SLOTS` reply of the node `asked`.
-    pub(super) fn read(answer: &Value, asked: &Endpoint) -> Option<Self> {
-        let Value::Array(ranges) = answer else { return None };
+    pub(super) fn parse(reply: &Value, asked: &Endpoint) -> Option<Self> {
+        let Value::Array(ranges) = reply else { return None };
         let mut map = Self::default();
         for range in ranges {
             let Value::Array(parts) = range else { return None };
             let [Value::Int(first), Value::Int(last), nodes @ ..] = parts.as_slice() else { return None };
             let (first, last) = (usize::try_from(*first).ok()?, usize::try_from(*last).ok()?);
-            let mut nodes = nodes.iter().map(|node| read_node(node, asked));
+            let mut nodes = nodes.iter().map(|node| parse_node(node, asked));
             let owner = map.number(nodes.next()??)?;
             map.owners.get_mut(first..=last)?.fill(owner);
             map.replicas.extend(nodes.flatten());
@@ -90,7 +90,7 @@ impl SlotMap {
             self.masters.push(endpoint);
             self.masters.len() - 1
         });
-        u16::try_from(number).ok().filter(|number| *number != NOBODY)
+        u16::try_from(number).ok().filter(|number| *number != UNASSIGNED)
     }
 
     /// The master of a slot.
@@ -122,8 +122,8 @@ impl SlotMap {
 
     /// Picks the slot for a master's push channel: `current` while the master owns it, otherwise its last
     /// slot, because resharding tools move the lowest slots first.
-    pub(super) fn home(&self, endpoint: &Endpoint, so_far: Option<u16>) -> Option<u16> {
-        so_far.filter(|slot| self.owner(*slot) == Some(endpoint)).or_else(|| {
+    pub(super) fn channel_slot(&self, endpoint: &Endpoint, current: Option<u16>) -> Option<u16> {
+        current.filter(|slot| self.owner(*slot) == Some(endpoint)).or_else(|| {
             let number = u16::try_from(self.masters.iter().position(|master| master == endpoint)?).ok()?;
             u16::try_from(self.owners.iter().rposition(|owner| *owner == number)?).ok()
         })
@@ -135,16 +135,16 @@ impl SlotMap {
 
     /// How many slots have a master.
     pub(super) fn covered(&self) -> usize {
-        self.owners.iter().filter(|owner| **owner != NOBODY).count()
+        self.owners.iter().filter(|owner| **owner != UNASSIGNED).count()
     }
 
     /// Whether every slot has the same master in both maps.
-    pub(super) fn agrees(&self, other: &Self) -> bool {
+    pub(super) fn has_same_owners(&self, other: &Self) -> bool {
         (0..SLOTS).all(|slot| self.owner(slot) == other.owner(slot))
     }
 }
 
-fn read_node(node: &Value, asked: &Endpoint) -> Option<Endpoint> {
+fn parse_node(node: &Value, asked: &Endpoint) -> Option<Endpoint> {
     let Value::Array(parts) = node else { return None };
     let [host, Value::Int(port), ..] = parts.as_slice() else { return None };
     let host = Endpoint::host(reply::text(host).as_deref(), asked);
@@ -159,7 +159,7 @@ pub(super) enum Redirect {
     /// The slot is migrating, and these keys are already on the target node.
     Ask(Endpoint),
     /// The slot is migrating, and the keys are split between two nodes.
-    Again,
+    TryAgain,
     /// The cluster is down, or the node is not a master.
     Down,
 }
@@ -167,17 +167,17 @@ pub(super) enum Redirect {
 impl Redirect {
     /// Extracts the redirect, if any, from an error of the node `asked`.
     pub(super) fn of(error: &Error, asked: &Endpoint) -> Option<Self> {
-        let Refusal { code, detail } = error.cause()?.downcast_ref::<Refusal>()?;
+        let Rejection { code, detail } = error.cause()?.downcast_ref::<Rejection>()?;
         match code.as_str() {
             "MOVED" => {
                 let (slot, to) = detail.split_once(' ')?;
-                Some(Self::Moved(slot.parse().ok()?, Endpoint::told(to, asked)?))
+                Some(Self::Moved(slot.parse().ok()?, Endpoint::parse(to, asked)?))
             }
-            "ASK" => Endpoint::told(detail.split_once(' ')?.1, asked).map(Self::Ask),
-            "TRYAGAIN" => Some(Self::Again),
+            "ASK" => Endpoint::parse(detail.split_once(' ')?.1, asked).map(Self::Ask),
+            "TRYAGAIN" => Some(Self::TryAgain),
             "CLUSTERDOWN" | "READONLY" | "MASTERDOWN" => Some(Self::Down),
             // The same two cases inside a script, before it has written anything significant.
-            _ if detail.contains("attempted to access a non local key") => Some(Self::Again),
+            _ if detail.contains("attempted to access a non local key") => Some(Self::TryAgain),
             _ if detail.contains("while the cluster is down") => Some(Self::Down),
             _ => None,
         }
@@ -185,7 +185,7 @@ impl Redirect {
 }
 
 /// The error for a request that ran out of redirects without being executed.
-pub(super) fn unsettled(error: Error) -> Error {
+pub(super) fn not_routed(error: Error) -> Error {
     if error.kind() == ErrorKind::Unavailable {
         return error;
     }
@@ -213,25 +213,28 @@ mod tests {
     #[test]
     fn slot_map_is_parsed_completely_or_rejected() {
         let text = |text: &str| Value::BulkString(text.as_bytes().to_vec());
-        let answer = Value::Array(vec![
+        let reply = Value::Array(vec![
             range(0, 99, vec![node(text("10.0.0.1"), 7000), node(text("10.0.0.2"), 7001)]),
             range(100, 16383, vec![node(Value::Nil, 7002)]),
         ]);
-        let mut map = SlotMap::read(&answer, &endpoint(1)).unwrap();
+        let mut map = SlotMap::parse(&reply, &endpoint(1)).unwrap();
         assert_eq!(map.owner(99).unwrap().to_string(), "10.0.0.1:7000");
         assert_eq!(map.owner(100), Some(&endpoint(7002)), "a node that does not know its host");
         assert_eq!((map.covered(), map.replicas().len(), map.masters().len()), (16384, 1, 2));
         let before = map.clone();
         map.assign(100, endpoint(9));
         assert_eq!((map.owner(100), map.owner(101)), (Some(&endpoint(9)), Some(&endpoint(7002))));
-        assert!(before.agrees(&before) && !map.agrees(&before));
+        assert!(before.has_same_owners(&before) && !map.has_same_owners(&before));
         assert_eq!(map.masters()[&endpoint(7002)], 101);
-        let home = |port, so_far| map.home(&endpoint(port), so_far);
+        let channel_slot = |port, current| map.channel_slot(&endpoint(port), current);
         assert_eq!(
-            (home(7002, None), home(7002, Some(101)), home(7002, Some(100))),
+            (channel_slot(7002, None), channel_slot(7002, Some(101)), channel_slot(7002, Some(100))),
             (Some(16383), Some(101), Some(16383))
         );
-        assert_eq!((home(9, None), home(8, Some(100)), home(8, None)), (Some(100), None, None));
+        assert_eq!(
+            (channel_slot(9, None), channel_slot(8, Some(100)), channel_slot(8, None)),
+            (Some(100), None, None)
+        );
         for bad in [
             Value::Nil,
             Value::Array(vec![Value::Int(1)]),
@@ -239,24 +242,24 @@ mod tests {
             Value::Array(vec![range(5, 1, vec![node(text("h"), 70000)])]),
             Value::Array(vec![range(0, 1, vec![])]),
         ] {
-            assert_eq!(SlotMap::read(&bad, &endpoint(1)), None, "{bad:?}");
+            assert_eq!(SlotMap::parse(&bad, &endpoint(1)), None, "{bad:?}");
         }
     }
 
     #[test]
     fn redirects_are_parsed() {
         let of = |code: &str, detail: &str| {
-            let refusal = Refusal { code: code.into(), detail: detail.into() };
-            Redirect::of(&refusal.into_error(None), &endpoint(1))
+            let rejection = Rejection { code: code.into(), detail: detail.into() };
+            Redirect::of(&rejection.into_error(None), &endpoint(1))
         };
         let at = |host: &str| Endpoint { host: host.into(), port: 7001 };
         assert_eq!(of("MOVED", "3999 10.0.0.1:7001"), Some(Redirect::Moved(3999, at("10.0.0.1"))));
         assert_eq!(of("MOVED", "3999 :7001"), Some(Redirect::Moved(3999, at("here"))));
         assert_eq!(of("ASK", "3999 ::1:7001"), Some(Redirect::Ask(at("::1"))));
-        assert_eq!(of("TRYAGAIN", "Multiple keys"), Some(Redirect::Again));
+        assert_eq!(of("TRYAGAIN", "Multiple keys"), Some(Redirect::TryAgain));
         assert_eq!(
             of("ERR", "Script attempted to access a non local key in a cluster node"),
-            Some(Redirect::Again)
+            Some(Redirect::TryAgain)
         );
         for code in ["CLUSTERDOWN", "READONLY"] {
             assert_eq!(of(code, "x"), Some(Redirect::Down));

@@ -22,21 +22,21 @@ use tokio::task::JoinSet;
 pub use config::ClusterConfig;
 
 use super::keys::{self, Keyspace};
-use super::{How, look};
+use super::{Routing, look};
 use crate::clock::{self, Instant};
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Persistence,
     Query, Released, Renewal, Replication, Result, Revoked, Ticket,
 };
-use map::{Redirect, unsettled};
+use map::{Redirect, not_routed};
 use nodes::{Node, Nodes};
 
 /// Redirects followed per request.
-const MOST_HOPS: usize = 5;
+const MAX_HOPS: usize = 5;
 /// Backoff while a slot is migrating.
-const LEAST_PAUSE: Duration = Duration::from_millis(2);
-const MOST_PAUSE: Duration = Duration::from_millis(50);
+const MIN_PAUSE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 /// Locks on a Redis or Valkey cluster.
 ///
@@ -53,7 +53,7 @@ pub struct ClusterStore {
     nodes: Arc<Nodes>,
     keyspace: Keyspace,
     /// Claims that may be queued on some node.
-    lined: Mutex<HashSet<ClaimId>>,
+    queued: Mutex<HashSet<ClaimId>>,
     location: Arc<str>,
     timeout: Duration,
     guarantees: Guarantees,
@@ -76,18 +76,18 @@ impl ClusterStore {
         let nodes = Arc::new(Nodes::new(config, runtime));
         nodes.refresh().await?;
         let guarantees = guarantees(&nodes).await?;
-        nodes::attend(&nodes);
-        Ok(Arc::new(Self { nodes, keyspace, lined: Mutex::default(), location, timeout, guarantees }))
+        nodes::spawn_map_refresh(&nodes);
+        Ok(Arc::new(Self { nodes, keyspace, queued: Mutex::default(), location, timeout, guarantees }))
     }
 
     /// The number of entries kept for current and past waiters, for leak tests.
     #[doc(hidden)]
     pub fn remembered(&self) -> usize {
-        self.lined().len() + self.nodes.all().iter().map(|store| store.remembered()).sum::<usize>()
+        self.queued().len() + self.nodes.all().iter().map(|store| store.remembered()).sum::<usize>()
     }
 
-    fn lined(&self) -> MutexGuard<'_, HashSet<ClaimId>> {
-        self.lined.lock().unwrap_or_else(PoisonError::into_inner)
+    fn queued(&self) -> MutexGuard<'_, HashSet<ClaimId>> {
+        self.queued.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn deadline(&self, ttl: Option<Duration>) -> Instant {
@@ -111,7 +111,7 @@ impl ClusterStore {
         W: Future<Output = Result<T>> + Send,
     {
         let (mut node, mut asking) = (self.nodes.owner(slot)?, false);
-        let (mut hops, mut pause) = (0, LEAST_PAUSE);
+        let (mut hops, mut pause) = (0, MIN_PAUSE);
         loop {
             let error = match work(node.clone(), asking).await {
                 Ok(done) => return Ok(done),
@@ -120,7 +120,7 @@ impl ClusterStore {
             let Some(redirect) = Redirect::of(&error, &node.endpoint) else {
                 if error.is_transient() {
                     // The master may have changed.
-                    self.nodes.hub().stale.notify_one();
+                    self.nodes.shared().map_stale.notify_one();
                 }
                 return Err(error);
             };
@@ -129,93 +129,96 @@ impl ClusterStore {
                 // map is refreshed, so retry quickly and do not count hops.
                 Redirect::Moved(moved, to) if moved != slot => {
                     self.nodes.moved(moved, &to);
-                    pause = LEAST_PAUSE;
-                    Redirect::Again
+                    pause = MIN_PAUSE;
+                    Redirect::TryAgain
                 }
                 redirect => redirect,
             };
             match redirect {
-                Redirect::Moved(moved, to) if hops < MOST_HOPS => {
+                Redirect::Moved(moved, to) if hops < MAX_HOPS => {
                     hops += 1;
                     self.nodes.moved(moved, &to);
                     (node, asking) = (self.nodes.at(&to), false);
                 }
-                Redirect::Ask(to) if hops < MOST_HOPS => {
+                Redirect::Ask(to) if hops < MAX_HOPS => {
                     hops += 1;
                     (node, asking) = (self.nodes.at(&to), true);
                 }
-                Redirect::Again if clock::now().plus(pause) < deadline => {
+                Redirect::TryAgain if clock::now().plus(pause) < deadline => {
                     clock::sleep(pause / 2 + clock::jitter(pause / 2)).await;
                     (node, asking) = (self.nodes.owner(slot)?, false);
-                    (pause, hops) = ((pause * 2).min(MOST_PAUSE), 0);
+                    (pause, hops) = ((pause * 2).min(MAX_PAUSE), 0);
                 }
                 _ => {
-                    self.nodes.hub().stale.notify_one();
-                    return Err(unsettled(error));
+                    self.nodes.shared().map_stale.notify_one();
+                    return Err(not_routed(error));
                 }
             }
             if clock::now() >= deadline {
-                return Err(unsettled(error));
+                return Err(not_routed(error));
             }
         }
     }
 
     async fn acquire_routed(&self, claim: &Claim) -> Result<Acquired> {
         let slot = self.slot(&claim.name)?;
-        let again = claim.queue && !self.lined().insert(claim.id);
-        let present = |node: Node, asking| async move {
-            if again {
+        let resubmitted = claim.queue && !self.queued().insert(claim.id);
+        let submit = |node: Node, asking| async move {
+            if resubmitted {
                 self.nodes.forget_elsewhere(claim.id, Some(&node.store));
             }
             node.store
-                .acquire_once(claim, How { asking, again })
+                .acquire_once(claim, Routing { asking, resubmitted })
                 .await
-                .map_err(|error| named(error, &node, &claim.name))
+                .map_err(|error| node_error(error, &node, &claim.name))
         };
-        let answer = self.routed(slot, self.deadline(Some(claim.ttl)), present).await;
-        let may_stand_in_line = match &answer {
+        let reply = self.routed(slot, self.deadline(Some(claim.ttl)), submit).await;
+        let may_be_queued = match &reply {
             Ok(Acquired::Queued(_)) => true,
             Ok(_) => false,
-            Err(error) => error.is_transient() && (again || error.kind() == ErrorKind::Unknown),
+            Err(error) => error.is_transient() && (resubmitted || error.kind() == ErrorKind::Unknown),
         };
-        if claim.queue && !may_stand_in_line {
-            self.lined().remove(&claim.id);
+        if claim.queue && !may_be_queued {
+            self.queued().remove(&claim.id);
         }
-        answer
+        reply
     }
 
     async fn release_routed(&self, held: &Held) -> Result<Released> {
-        let give_back = |node: Node, asking| async move {
-            node.store.release_once(held, asking).await.map_err(|error| named(error, &node, &held.name))
+        let release = |node: Node, asking| async move {
+            node.store.release_once(held, asking).await.map_err(|error| node_error(error, &node, &held.name))
         };
-        let answer = self.routed(self.slot(&held.name)?, self.deadline(None), give_back).await;
+        let reply = self.routed(self.slot(&held.name)?, self.deadline(None), release).await;
         if held.waiting {
             self.nodes.forget_elsewhere(held.id, None);
-            self.lined().remove(&held.id);
+            self.queued().remove(&held.id);
         }
-        answer
+        reply
     }
 
     async fn revoke_routed(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         let revoke = |node: Node, asking| async move {
-            node.store.revoke_once(held, by, asking).await.map_err(|error| named(error, &node, &held.name))
+            node.store
+                .revoke_once(held, by, asking)
+                .await
+                .map_err(|error| node_error(error, &node, &held.name))
         };
         self.routed(self.slot(&held.name)?, self.deadline(None), revoke).await
     }
 
     /// Adds the lock's name and the cluster's location, unless already set.
-    fn tell(&self, error: Error, name: &Name) -> Error {
+    fn annotate(&self, error: Error, name: &Name) -> Error {
         let error = if error.name().is_none() { error.for_name(name) } else { error };
-        self.place(error)
+        self.with_location(error)
     }
 
-    fn place(&self, error: Error) -> Error {
+    fn with_location(&self, error: Error) -> Error {
         if error.store().is_none() { error.on_store(&self.location) } else { error }
     }
 }
 
 /// Adds the lock's name and the node's location.
-fn named(error: Error, node: &Node, name: &Name) -> Error {
+fn node_error(error: Error, node: &Node, name: &Name) -> Error {
     error.for_name(name).on_store(&node.store.connector.location)
 }
 
@@ -223,16 +226,16 @@ fn named(error: Error, node: &Node, name: &Name) -> Error {
 async fn guarantees(nodes: &Arc<Nodes>) -> Result<Guarantees> {
     let masters = nodes.masters();
     let count = masters.len();
-    let mut looks = JoinSet::new();
+    let mut queries = JoinSet::new();
     for (node, _) in masters {
-        looks.spawn_on(async move { look::guarantees(&node.store.connector).await }, nodes.runtime());
+        queries.spawn_on(async move { look::guarantees(&node.store.connector).await }, nodes.runtime());
     }
-    let (mut least, mut failure): (Option<Guarantees>, Option<Error>) = (None, None);
-    while let Some(look) = looks.join_next().await {
-        match look {
+    let (mut weakest, mut failure): (Option<Guarantees>, Option<Error>) = (None, None);
+    while let Some(query) = queries.join_next().await {
+        match query {
             Ok(Ok(found)) => {
-                least = Some(match least {
-                    Some(least) => weaker(least, &found),
+                weakest = Some(match weakest {
+                    Some(weakest) => weaker(weakest, &found),
                     None => found,
                 });
             }
@@ -243,14 +246,14 @@ async fn guarantees(nodes: &Arc<Nodes>) -> Result<Guarantees> {
         }
     }
     let gone = || Error::new(ErrorKind::Unavailable, "no master of the cluster could be queried");
-    let Some(mut least) = least else { return Err(failure.unwrap_or_else(gone)) };
+    let Some(mut weakest) = weakest else { return Err(failure.unwrap_or_else(gone)) };
     if failure.is_some() {
-        (least.persistence, least.may_evict) = (Persistence::Unknown, true);
+        (weakest.persistence, weakest.may_evict) = (Persistence::Unknown, true);
     }
     // Replicas can be added at any time, and without them a dead master's slots are reassigned manually.
-    least.lost_at_failover = true;
-    least.server = format!("{}, a cluster of {count} masters", least.server).into();
-    Ok(least)
+    weakest.lost_at_failover = true;
+    weakest.server = format!("{}, a cluster of {count} masters", weakest.server).into();
+    Ok(weakest)
 }
 
 fn weaker(one: Guarantees, other: &Guarantees) -> Guarantees {
@@ -274,14 +277,14 @@ fn weaker(one: Guarantees, other: &Guarantees) -> Guarantees {
 #[async_trait]
 impl Store for ClusterStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        self.acquire_routed(claim).await.map_err(|error| self.tell(error, &claim.name))
+        self.acquire_routed(claim).await.map_err(|error| self.annotate(error, &claim.name))
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         let Some(store) = self.nodes.with_claim(ticket.id) else { return Woken::Look };
         let woken = store.waiting.wait_for_grant(ticket).await;
         if matches!(woken, Woken::Granted { .. }) {
-            self.lined().remove(&ticket.id);
+            self.queued().remove(&ticket.id);
         }
         woken
     }
@@ -290,47 +293,47 @@ impl Store for ClusterStore {
         let slot = keys::slot(&self.keyspace.owner(owner));
         let announce =
             |node: Node, asking| async move { node.store.announce_wait(ticket, owner, asking).await };
-        let told = self.routed(slot, self.deadline(None), announce).await;
-        told.map_err(|error| self.tell(error, &ticket.name))
+        let result = self.routed(slot, self.deadline(None), announce).await;
+        result.map_err(|error| self.annotate(error, &ticket.name))
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        let answers = self.renew_routed(held).await;
-        answers
+        let replies = self.renew_routed(held).await;
+        replies
             .into_iter()
             .zip(held)
-            .map(|(answer, held)| answer.map_err(|error| self.tell(error, &held.name)))
+            .map(|(reply, held)| reply.map_err(|error| self.annotate(error, &held.name)))
             .collect()
     }
 
-    async fn replicate(&self, held: &Held, wish: &Replication) -> Result<u32> {
+    async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
         let replicate = |node: Node, asking| async move {
-            let told = node.store.replicate_once(held, wish, asking).await;
-            told.map_err(|error| named(error, &node, &held.name))
+            let result = node.store.replicate_once(held, replication, asking).await;
+            result.map_err(|error| node_error(error, &node, &held.name))
         };
         // A node may use up the replication timeout before its redirect arrives.
-        let deadline = self.deadline(None).plus(wish.timeout);
-        let told = match self.slot(&held.name) {
+        let deadline = self.deadline(None).plus(replication.timeout);
+        let result = match self.slot(&held.name) {
             Ok(slot) => self.routed(slot, deadline, replicate).await,
             Err(error) => Err(error),
         };
-        told.map_err(|error| self.tell(error, &held.name))
+        result.map_err(|error| self.annotate(error, &held.name))
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        self.release_routed(held).await.map_err(|error| self.tell(error, &held.name))
+        self.release_routed(held).await.map_err(|error| self.annotate(error, &held.name))
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.revoke_routed(held, by).await.map_err(|error| self.tell(error, &held.name))
+        self.revoke_routed(held, by).await.map_err(|error| self.annotate(error, &held.name))
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        self.look_at(query).await.map_err(|error| self.place(error))
+        self.inspect_query(query).await.map_err(|error| self.with_location(error))
     }
 
     async fn revalidation_needed(&self) {
-        self.nodes.hub().revalidation_needed().await;
+        self.nodes.shared().revalidation_needed().await;
     }
 
     fn guarantees(&self) -> Guarantees {

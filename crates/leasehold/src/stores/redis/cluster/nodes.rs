@@ -7,8 +7,8 @@ use std::time::Duration;
 use redis::Value;
 use tokio::runtime::Handle;
 
-use super::super::hub::Hub;
 use super::super::reply;
+use super::super::shared::SharedState;
 use super::super::{RedisStore, refresh};
 use super::ClusterConfig;
 use super::map::{Endpoint, SlotMap};
@@ -16,8 +16,8 @@ use crate::clock;
 use crate::types::{ClaimId, Error, ErrorKind, Result};
 
 /// Backoff between polls of an unhealthy cluster.
-const LEAST_PAUSE: Duration = Duration::from_millis(50);
-const MOST_PAUSE: Duration = Duration::from_secs(1);
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// A node, served by a single-server store with its own connection and waiters.
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ pub(super) struct Node {
 pub(super) struct Nodes {
     config: ClusterConfig,
     runtime: Handle,
-    hub: Arc<Hub>,
+    shared: Arc<SharedState>,
     state: Mutex<State>,
 }
 
@@ -42,25 +42,25 @@ struct State {
 
 impl State {
     /// Picks the slot of each node's push channel.
-    fn find_homes(&self) {
+    fn assign_channel_slots(&self) {
         for (endpoint, store) in &self.open {
-            store.connector.set_home(self.map.home(endpoint, store.connector.home()));
+            store.connector.set_channel_slot(self.map.channel_slot(endpoint, store.connector.channel_slot()));
         }
     }
 }
 
 impl Nodes {
     pub(super) fn new(config: ClusterConfig, runtime: Handle) -> Self {
-        let hub = Arc::new(Hub::of_cluster());
-        Self { config, runtime, hub, state: Mutex::default() }
+        let shared = Arc::new(SharedState::for_cluster());
+        Self { config, runtime, shared, state: Mutex::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn hub(&self) -> &Arc<Hub> {
-        &self.hub
+    pub(super) fn shared(&self) -> &Arc<SharedState> {
+        &self.shared
     }
 
     pub(super) fn runtime(&self) -> &Handle {
@@ -75,9 +75,9 @@ impl Nodes {
         let State { map, open } = state;
         let store = open.entry(endpoint.clone()).or_insert_with(|| {
             let config = self.config.node(endpoint);
-            let store = Arc::new(RedisStore::new(config, self.runtime.clone(), self.hub.clone()));
-            refresh::attend(&store);
-            store.connector.set_home(map.home(endpoint, None));
+            let store = Arc::new(RedisStore::new(config, self.runtime.clone(), self.shared.clone()));
+            refresh::install(&store);
+            store.connector.set_channel_slot(map.channel_slot(endpoint, None));
             store
         });
         Node { endpoint: endpoint.clone(), store: store.clone() }
@@ -88,7 +88,7 @@ impl Nodes {
         let mut state = self.state();
         let Some(endpoint) = state.map.owner(slot).cloned() else {
             drop(state);
-            self.hub.stale.notify_one();
+            self.shared.map_stale.notify_one();
             return Err(Error::new(ErrorKind::Unavailable, "no node of the cluster has the lock's slot"));
         };
         Ok(self.open(&mut state, &endpoint))
@@ -112,7 +112,7 @@ impl Nodes {
 
     /// The store with which a waiting claim is registered.
     pub(super) fn with_claim(&self, id: ClaimId) -> Option<Arc<RedisStore>> {
-        self.state().open.values().find(|store| store.waiting.knows(id)).cloned()
+        self.state().open.values().find(|store| store.waiting.is_registered(id)).cloned()
     }
 
     /// Unregisters a claim from all nodes except `here`.
@@ -128,9 +128,9 @@ impl Nodes {
     pub(super) fn moved(&self, slot: u16, to: &Endpoint) {
         let mut state = self.state();
         state.map.assign(slot, to.clone());
-        state.find_homes();
+        state.assign_channel_slots();
         drop(state);
-        self.hub.stale.notify_one();
+        self.shared.map_stale.notify_one();
     }
 
     /// Fetches and installs the slot map. Returns whether it changed.
@@ -138,7 +138,7 @@ impl Nodes {
         let mut failure = None;
         let mut partial = None;
         for endpoint in self.candidates() {
-            match self.ask(&self.at(&endpoint)).await {
+            match self.fetch_map(&self.at(&endpoint)).await {
                 Ok((map, true)) => return Ok(self.install(map)),
                 // A partitioned node may have an outdated map.
                 Ok((map, false)) => partial = partial.or(Some(map)),
@@ -166,14 +166,14 @@ impl Nodes {
     }
 
     /// Fetches one node's map, and whether it considers the cluster healthy.
-    async fn ask(&self, node: &Node) -> Result<(SlotMap, bool)> {
+    async fn fetch_map(&self, node: &Node) -> Result<(SlotMap, bool)> {
         let connector = &node.store.connector;
         let deadline = clock::now().plus(self.config.timeout());
-        let link = connector.link(deadline).await?;
-        let mut questions = redis::Pipeline::with_capacity(2);
-        questions.cmd("CLUSTER").arg("SLOTS").cmd("CLUSTER").arg("INFO");
-        let mut answers = connector.send_all(&link, &questions, deadline).await?.into_iter();
-        let slots = answers.next().unwrap_or_default();
+        let connection = connector.connection(deadline).await?;
+        let mut commands = redis::Pipeline::with_capacity(2);
+        commands.cmd("CLUSTER").arg("SLOTS").cmd("CLUSTER").arg("INFO");
+        let mut replies = connector.send_all(&connection, &commands, deadline).await?.into_iter();
+        let slots = replies.next().unwrap_or_default();
         if let Value::ServerError(error) = &slots
             && error.details().is_some_and(|detail| detail.contains("cluster support disabled"))
         {
@@ -181,35 +181,35 @@ impl Nodes {
                 .on_store(&connector.location)
                 .advise("use redis:// for a single server"));
         }
-        let slots = node.store.accepted(slots)?;
-        let map = SlotMap::read(&slots, &node.endpoint).ok_or_else(|| reply::unexpected(&slots))?;
-        let info = answers.next().as_ref().and_then(reply::text).unwrap_or_default();
+        let slots = node.store.check_reply(slots)?;
+        let map = SlotMap::parse(&slots, &node.endpoint).ok_or_else(|| reply::unexpected(&slots))?;
+        let info = replies.next().as_ref().and_then(reply::text).unwrap_or_default();
         Ok((map, info.contains("cluster_state:ok")))
     }
 
     fn install(&self, map: SlotMap) -> bool {
         let mut state = self.state();
-        let is_news = !state.map.agrees(&map);
+        let has_changed = !state.map.has_same_owners(&map);
         state.map = map;
-        state.find_homes();
-        if is_news {
+        state.assign_channel_slots();
+        if has_changed {
             let masters = state.map.masters();
             // A node without slots is kept while it has waiters.
             state
                 .open
                 .retain(|endpoint, store| masters.contains_key(endpoint) || store.waiting.remembered() > 0);
-            state.open.values().for_each(|store| store.waiting.recall());
+            state.open.values().for_each(|store| store.waiting.refresh_all());
         }
-        is_news
+        has_changed
     }
 
     /// Refreshes the map. Returns whether all slots are assigned and all masters reachable.
-    pub(super) async fn settle(&self) -> bool {
+    pub(super) async fn refresh_and_check(&self) -> bool {
         match self.refresh().await {
             Ok(true) => {
                 tracing::info!(store = %self.config.location(), "slots of the cluster moved");
                 // The new owner may have missed the previous owner's last writes.
-                self.hub.disturb();
+                self.shared.request_revalidation();
             }
             Ok(false) => {}
             Err(error) => {
@@ -217,29 +217,29 @@ impl Nodes {
                 return false;
             }
         }
-        let mut is_whole = self.covered() == usize::from(super::super::keys::SLOTS);
+        let mut is_healthy = self.covered() == usize::from(super::super::keys::SLOTS);
         for (node, _) in self.masters() {
             let deadline = clock::now().plus(self.config.timeout());
-            is_whole &= node.store.connector.link(deadline).await.is_ok();
+            is_healthy &= node.store.connector.connection(deadline).await.is_ok();
         }
-        is_whole
+        is_healthy
     }
 }
 
 /// Starts the task that refreshes a stale map until the cluster is healthy.
-pub(super) fn attend(nodes: &Arc<Nodes>) {
+pub(super) fn spawn_map_refresh(nodes: &Arc<Nodes>) {
     // Weak, or the task would keep the nodes alive.
-    let (hub, weak) = (nodes.hub.clone(), Arc::downgrade(nodes));
+    let (shared, weak) = (nodes.shared.clone(), Arc::downgrade(nodes));
     drop(nodes.runtime.spawn(async move {
         loop {
-            hub.stale.notified().await;
-            let mut pause = LEAST_PAUSE;
-            while let Some(is_whole) = settled(&weak).await {
+            shared.map_stale.notified().await;
+            let mut pause = MIN_PAUSE;
+            while let Some(is_healthy) = check_health(&weak).await {
                 clock::sleep(pause / 2 + clock::jitter(pause / 2)).await;
-                if is_whole {
+                if is_healthy {
                     break;
                 }
-                pause = (pause * 2).min(MOST_PAUSE);
+                pause = (pause * 2).min(MAX_PAUSE);
             }
             if weak.strong_count() == 0 {
                 return;
@@ -249,13 +249,13 @@ pub(super) fn attend(nodes: &Arc<Nodes>) {
 }
 
 /// Whether the cluster is healthy, or `None` if the store was dropped.
-async fn settled(nodes: &Weak<Nodes>) -> Option<bool> {
-    Some(nodes.upgrade()?.settle().await)
+async fn check_health(nodes: &Weak<Nodes>) -> Option<bool> {
+    Some(nodes.upgrade()?.refresh_and_check().await)
 }
 
 impl Drop for Nodes {
     fn drop(&mut self) {
         // Stops the refresh task.
-        self.hub.stale.notify_one();
+        self.shared.map_stale.notify_one();
     }
 }

@@ -8,90 +8,91 @@ use redis::RedisWrite;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::super::reply;
-use super::super::script::{self, By};
+use super::super::script::{self, ScriptRef};
 use super::super::{BATCH, RedisStore, Renewable, checked_ttl};
-use super::map::{Endpoint, Redirect, unsettled};
-use super::{ClusterStore, LEAST_PAUSE, MOST_PAUSE, named};
+use super::map::{Endpoint, Redirect, not_routed};
+use super::{ClusterStore, MAX_PAUSE, MIN_PAUSE, node_error};
 use crate::clock;
 use crate::types::{Error, ErrorKind, Held, Name, Renewal, Result};
 
 /// How long a renewal waits for its concurrent index update. Short leases wait less.
-const MOST_NOTING: Duration = Duration::from_millis(500);
+const MAX_INDEX_WAIT: Duration = Duration::from_millis(500);
 
 /// A renewal to send: its index in the input, and the target of an `ASK` redirect.
 #[derive(Debug)]
-struct Turn {
+struct Pending {
     number: usize,
     at: Option<Endpoint>,
 }
 
 impl ClusterStore {
     pub(super) async fn renew_routed(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        let mut answers: Vec<Option<Result<Renewal>>> = vec![None; held.len()];
+        let mut replies: Vec<Option<Result<Renewal>>> = vec![None; held.len()];
         let longest = held.iter().filter_map(|held| held.extend).max();
         let deadline = self.deadline(longest);
-        let mut turns: Vec<Turn> = (0..held.len()).map(|number| Turn { number, at: None }).collect();
-        let mut pause = LEAST_PAUSE;
+        let mut pending: Vec<Pending> = (0..held.len()).map(|number| Pending { number, at: None }).collect();
+        let mut pause = MIN_PAUSE;
         let mut is_first = true;
-        let mut noting = Vec::new();
-        while !turns.is_empty() {
+        let mut index_updates = Vec::new();
+        while !pending.is_empty() {
             let (mut next, mut must_wait) = (Vec::new(), false);
-            for (number, asked, answer) in self.renew_once(held, turns, !is_first, &mut noting).await {
-                let redirect = match (&answer, &asked) {
+            for (number, asked, reply) in self.renew_round(held, pending, !is_first, &mut index_updates).await
+            {
+                let redirect = match (&reply, &asked) {
                     (Err(error), Some(asked)) => Redirect::of(error, asked),
                     _ => None,
                 };
-                if matches!(&answer, Err(error) if error.is_transient()) {
-                    self.nodes.hub().stale.notify_one();
+                if matches!(&reply, Err(error) if error.is_transient()) {
+                    self.nodes.shared().map_stale.notify_one();
                 }
-                let is_over = clock::now().plus(pause) >= deadline;
+                let is_out_of_time = clock::now().plus(pause) >= deadline;
                 match redirect {
-                    None => answers[number] = Some(answer),
-                    Some(Redirect::Moved(slot, to)) if !is_over => {
+                    None => replies[number] = Some(reply),
+                    Some(Redirect::Moved(slot, to)) if !is_out_of_time => {
                         self.nodes.moved(slot, &to);
-                        next.push(Turn { number, at: None });
+                        next.push(Pending { number, at: None });
                     }
-                    Some(Redirect::Ask(to)) if !is_over => next.push(Turn { number, at: Some(to) }),
-                    Some(Redirect::Again) if !is_over => {
+                    Some(Redirect::Ask(to)) if !is_out_of_time => next.push(Pending { number, at: Some(to) }),
+                    Some(Redirect::TryAgain) if !is_out_of_time => {
                         must_wait = true;
-                        next.push(Turn { number, at: None });
+                        next.push(Pending { number, at: None });
                     }
                     Some(_) => {
-                        self.nodes.hub().stale.notify_one();
-                        answers[number] = Some(answer.map_err(unsettled));
+                        self.nodes.shared().map_stale.notify_one();
+                        replies[number] = Some(reply.map_err(not_routed));
                     }
                 }
             }
             if must_wait || (!is_first && !next.is_empty()) {
                 clock::sleep(pause).await;
-                pause = (pause * 2).min(MOST_PAUSE);
+                pause = (pause * 2).min(MAX_PAUSE);
             }
-            (turns, is_first) = (next, false);
+            (pending, is_first) = (next, false);
         }
         // Otherwise the locks of a process that renews once and exits would never be listed.
-        let shortest = held.iter().filter_map(|held| held.extend).min().unwrap_or(MOST_NOTING * 20);
-        let noted = async {
-            for task in noting {
+        let shortest = held.iter().filter_map(|held| held.extend).min().unwrap_or(MAX_INDEX_WAIT * 20);
+        let indexed = async {
+            for task in index_updates {
                 let _ = task.await;
             }
         };
-        let _ = clock::timeout_at(clock::now().plus(MOST_NOTING.min(shortest / 20)), noted).await;
+        let _ = clock::timeout_at(clock::now().plus(MAX_INDEX_WAIT.min(shortest / 20)), indexed).await;
         let missing = || Err(Error::new(ErrorKind::Unknown, "no reply for this lock"));
-        answers.into_iter().map(|answer| answer.unwrap_or_else(missing)).collect()
+        replies.into_iter().map(|reply| reply.unwrap_or_else(missing)).collect()
     }
 
     /// Sends one round to all nodes, and returns each result with its index and node. `singly` uses one
     /// command per lock, because the keys of a migrating slot may be on different nodes.
-    async fn renew_once(
+    async fn renew_round(
         &self,
         held: &[Held],
-        turns: Vec<Turn>,
+        pending: Vec<Pending>,
         singly: bool,
-        noting: &mut Vec<JoinHandle<()>>,
+        index_updates: &mut Vec<JoinHandle<()>>,
     ) -> Vec<(usize, Option<Endpoint>, Result<Renewal>)> {
-        let mut done = Vec::with_capacity(turns.len());
+        let mut done = Vec::with_capacity(pending.len());
         let mut by_node: HashMap<(Endpoint, bool), Vec<usize>> = HashMap::new();
-        for Turn { number, at } in turns {
+        for Pending { number, at } in pending {
             let asking = at.is_some();
             let slot = self.slot(&held[number].name);
             match slot.and_then(|slot| at.map_or_else(|| Ok(self.nodes.owner(slot)?.endpoint), Ok)) {
@@ -101,41 +102,47 @@ impl ClusterStore {
         }
         let firsts: HashMap<_, _> =
             self.nodes.masters().into_iter().map(|(node, first)| (node.endpoint, first)).collect();
-        let mut note = |endpoint: &Endpoint, renewed: Vec<(Duration, Name)>| {
+        let mut update_index = |endpoint: &Endpoint, renewed: Vec<(Duration, Name)>| {
             if let (Some(first), false) = (firsts.get(endpoint), renewed.is_empty()) {
                 let (store, first) = (self.nodes.at(endpoint).store, *first);
-                noting.push(self.nodes.runtime().spawn(async move { store.note(first, &renewed).await }));
+                index_updates.push(
+                    self.nodes.runtime().spawn(async move { store.update_index(first, &renewed).await }),
+                );
             }
         };
         let mut calls = JoinSet::new();
         for ((endpoint, asking), numbers) in by_node {
             // Index optimistically with the requested TTL; listings verify each entry.
             let asked = numbers.iter().map(|number| &held[*number]);
-            note(&endpoint, asked.filter_map(|held| Some((held.extend?, held.name.clone()))).collect());
+            update_index(
+                &endpoint,
+                asked.filter_map(|held| Some((held.extend?, held.name.clone()))).collect(),
+            );
             let node = self.nodes.at(&endpoint);
             let batch: Vec<_> = numbers.iter().map(|number| held[*number].clone()).collect();
             let call = async move {
-                let answers = node.store.renew_slots(&batch, singly, asking).await;
-                let told = answers.into_iter().zip(&batch);
-                let told = told.map(|(answer, held)| answer.map_err(|error| named(error, &node, &held.name)));
-                (endpoint, numbers, told.collect::<Vec<_>>())
+                let replies = node.store.renew_slots(&batch, singly, asking).await;
+                let result = replies.into_iter().zip(&batch);
+                let result =
+                    result.map(|(reply, held)| reply.map_err(|error| node_error(error, &node, &held.name)));
+                (endpoint, numbers, result.collect::<Vec<_>>())
             };
             calls.spawn_on(call, self.nodes.runtime());
         }
         // If a task is lost, the outcome of its renewals stays unknown.
         while let Some(call) = calls.join_next().await {
-            let Ok((endpoint, numbers, answers)) = call else { continue };
-            let left = |answer: &Result<Renewal>| match answer {
+            let Ok((endpoint, numbers, replies)) = call else { continue };
+            let left = |reply: &Result<Renewal>| match reply {
                 Ok(Renewal::Renewed(left)) => Some(*left),
                 _ => None,
             };
             // For confirmations, only the reply has the remaining time.
-            let confirmed = numbers.iter().map(|number| &held[*number]).zip(&answers);
+            let confirmed = numbers.iter().map(|number| &held[*number]).zip(&replies);
             let confirmed = confirmed.filter(|(held, _)| held.extend.is_none());
-            let confirmed = confirmed.filter_map(|(held, answer)| Some((left(answer)?, held.name.clone())));
-            note(&endpoint, confirmed.collect());
-            let told = numbers.into_iter().zip(answers);
-            done.extend(told.map(|(number, answer)| (number, Some(endpoint.clone()), answer)));
+            let confirmed = confirmed.filter_map(|(held, reply)| Some((left(reply)?, held.name.clone())));
+            update_index(&endpoint, confirmed.collect());
+            let result = numbers.into_iter().zip(replies);
+            done.extend(result.map(|(number, reply)| (number, Some(endpoint.clone()), reply)));
         }
         done
     }
@@ -149,7 +156,7 @@ impl RedisStore {
         singly: bool,
         asking: bool,
     ) -> Vec<Result<Renewal>> {
-        let mut answers: Vec<Option<Result<Renewal>>> = vec![None; held.len()];
+        let mut replies: Vec<Option<Result<Renewal>>> = vec![None; held.len()];
         let mut items = Vec::with_capacity(held.len());
         for (number, held) in held.iter().enumerate() {
             let item = held.extend.map_or(Ok(0), checked_ttl).and_then(|ttl| {
@@ -158,7 +165,7 @@ impl RedisStore {
             });
             match item {
                 Ok(item) => items.push(item),
-                Err(error) => answers[number] = Some(Err(error)),
+                Err(error) => replies[number] = Some(Err(error)),
             }
         }
         items.sort_by_key(|(slot, ..)| *slot);
@@ -173,21 +180,21 @@ impl RedisStore {
         if !batches.is_empty() {
             let renewed = self.renew_all(&batches, asking).await;
             let renewed = renewed.unwrap_or_else(|error| vec![Err(error); places.len()]);
-            for ((_, number), answer) in places.into_iter().zip(renewed) {
-                answers[number] = Some(answer);
+            for ((_, number), reply) in places.into_iter().zip(renewed) {
+                replies[number] = Some(reply);
             }
         }
         let missing = || Err(Error::new(ErrorKind::Unknown, "no reply for this lock"));
-        answers.into_iter().map(|answer| answer.unwrap_or_else(missing)).collect()
+        replies.into_iter().map(|reply| reply.unwrap_or_else(missing)).collect()
     }
 
     /// Adds renewed locks to this node's index. It only serves listings, so errors do not fail the renewal.
-    async fn note(&self, first: u16, renewed: &[(Duration, Name)]) {
+    async fn update_index(&self, first: u16, renewed: &[(Duration, Name)]) {
         let index = self.keyspace.index_in(first);
         for renewed in renewed.chunks(BATCH) {
             let bytes =
                 renewed.iter().map(|(_, name)| name.as_bytes().len() + 24).sum::<usize>() + index.len();
-            let call = |by: By| {
+            let call = |by: ScriptRef| {
                 let mut call = script::INDEX.call(by, 1, 2 * renewed.len(), bytes);
                 call.write_arg(&index);
                 for (left, name) in renewed {
@@ -197,15 +204,15 @@ impl RedisStore {
                 Ok(call)
             };
             let deadline = self.deadline(None);
-            let noted = match self.connector.link(deadline).await {
-                Ok(link) => self.run(&link, deadline, call).await,
+            let indexed = match self.connector.connection(deadline).await {
+                Ok(connection) => self.run(&connection, deadline, call).await,
                 Err(error) => Err(error),
             };
-            match noted {
-                Ok(answer) => debug_assert!(!reply::is_unknown_script(&answer)),
+            match indexed {
+                Ok(reply) => debug_assert!(!reply::is_unknown_script(&reply)),
                 Err(error) => {
                     // The next renewal retries with a fresh map.
-                    self.connector.hub.stale.notify_one();
+                    self.connector.shared.map_stale.notify_one();
                     return tracing::debug!(%error, "could not update the index for `ls`");
                 }
             }

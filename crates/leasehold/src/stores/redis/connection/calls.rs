@@ -12,48 +12,48 @@ use std::time::Duration;
 use redis::aio::SendError;
 use redis::{Pipeline, ProtocolVersion, PushInfo, PushKind, Value};
 
-use super::super::keys::text_of_slot;
-use super::super::reply::Refusal;
-use super::{Connector, Link, Session, Slot, options};
+use super::super::keys::slot_tag;
+use super::super::reply::Rejection;
+use super::{Connection, Connector, OwnedConnection, State, options};
 use crate::clock::task;
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Result};
 
 /// The interval between health checks of the listener.
-const CONFIRMED_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before a failed sharded subscription is retried.
-const APART_AGAIN: Duration = Duration::from_secs(10);
+const SHARDED_RETRY: Duration = Duration::from_secs(10);
 /// The same if plain messages are rejected too, so that no waiter can be notified.
-const ALONE_AGAIN: Duration = Duration::from_secs(1);
+const SHARDED_ONLY_RETRY: Duration = Duration::from_secs(1);
 /// The maximum timeout of a health check.
-const CONFIRMED_WITHIN: Duration = Duration::from_secs(5);
+const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection that receives a cluster node's sharded messages.
 ///
 /// When the channel's slot moves, the node sends an unsolicited unsubscribe, which redis-rs mistakes for the
 /// reply to the oldest pending command. So this connection carries no lock commands, and is then discarded.
 pub(super) struct Listener {
-    connection: Session,
-    state: Arc<State>,
+    connection: OwnedConnection,
+    state: Arc<ListenerState>,
     /// When it was opened or last checked.
-    asked: Mutex<Instant>,
+    checked_at: Mutex<Instant>,
     /// Whether the permission to publish has been verified.
-    is_tried: AtomicBool,
+    can_publish: AtomicBool,
 }
 
 /// State shared with the push callback.
 #[derive(Debug)]
-struct State {
+struct ListenerState {
     generation: u64,
     open: AtomicBool,
     /// Whether an unsubscribe was requested.
-    is_ending: AtomicBool,
+    is_unsubscribing: AtomicBool,
     /// Shared with the command connection: the generation that receives messages.
     listening: Arc<AtomicU64>,
 }
 
-impl State {
-    fn end(&self) {
+impl ListenerState {
+    fn close(&self) {
         self.open.store(false, Ordering::Release);
         let _ = self.listening.compare_exchange(self.generation, 0, Ordering::AcqRel, Ordering::Acquire);
     }
@@ -61,36 +61,38 @@ impl State {
 
 /// Why a sharded subscription failed.
 #[derive(Debug)]
-enum Trouble {
-    Refused(Refusal),
+enum ListenError {
+    Rejected(Rejection),
     /// The connection failed, or its replies are out of step.
     Broken(String),
 }
 
-impl Trouble {
+impl ListenError {
     fn into_error(self) -> Error {
         match self {
-            Self::Refused(refusal) => refusal.into_error(None),
+            Self::Rejected(rejection) => rejection.into_error(None),
             Self::Broken(what) => Error::new(ErrorKind::Unavailable, what),
         }
     }
 
     /// Whether the cluster currently cannot serve the slot at all.
-    fn is_of_cluster(&self) -> bool {
+    fn is_routing_error(&self) -> bool {
         match self {
-            Self::Refused(refusal) => {
-                matches!(refusal.code.as_str(), "MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN" | "LOADING")
-                    || refusal.is_of_no_master()
+            Self::Rejected(rejection) => {
+                matches!(rejection.code.as_str(), "MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN" | "LOADING")
+                    || rejection.is_not_master()
             }
             Self::Broken(_) => false,
         }
     }
 
     /// Whether retrying is pointless for the lifetime of the command connection.
-    fn is_lasting(&self) -> bool {
+    fn is_permanent(&self) -> bool {
         match self {
-            Self::Refused(refusal) => {
-                refusal.is_lacking_right() || refusal.is_unknown_command() || refusal.is_unknown_subcommand()
+            Self::Rejected(rejection) => {
+                rejection.is_missing_permission()
+                    || rejection.is_unknown_command()
+                    || rejection.is_unknown_subcommand()
             }
             Self::Broken(_) => false,
         }
@@ -99,18 +101,18 @@ impl Trouble {
 
 /// The kind of push message that a node supports.
 #[derive(Debug)]
-pub(in super::super) enum Calls {
-    OfShard,
+pub(crate) enum PushSupport {
+    Sharded,
     /// Sharded, but unsubscribing fails for this reason.
-    WithoutEnd(String),
+    ShardedWithoutUnsubscribe(String),
     /// Sharded messages fail for this reason.
     Plain(String),
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for ListenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused(refusal) => refusal.fmt(f),
+            Self::Rejected(rejection) => rejection.fmt(f),
             Self::Broken(what) => f.write_str(what),
         }
     }
@@ -127,43 +129,43 @@ impl Listener {
         self.state.open.load(Ordering::Acquire)
     }
 
-    fn asked(&self) -> MutexGuard<'_, Instant> {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner)
+    fn checked_at(&self) -> MutexGuard<'_, Instant> {
+        self.checked_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Subscribes. Repeating it confirms the subscription, or reveals that the slot has moved.
-    async fn subscribe(&self, channel: &str) -> Result<(), Trouble> {
-        self.ask("SSUBSCRIBE", &PushKind::SSubscribe, channel).await
+    async fn subscribe(&self, channel: &str) -> Result<(), ListenError> {
+        self.request("SSUBSCRIBE", &PushKind::SSubscribe, channel).await
     }
 
-    async fn unsubscribe(&self, channel: &str) -> Result<(), Trouble> {
-        self.state.is_ending.store(true, Ordering::Release);
-        self.ask("SUNSUBSCRIBE", &PushKind::SUnsubscribe, channel).await
+    async fn unsubscribe(&self, channel: &str) -> Result<(), ListenError> {
+        self.state.is_unsubscribing.store(true, Ordering::Release);
+        self.request("SUNSUBSCRIBE", &PushKind::SUnsubscribe, channel).await
     }
 
-    async fn ask(&self, verb: &str, answers: &PushKind, channel: &str) -> Result<(), Trouble> {
+    async fn request(&self, verb: &str, expected: &PushKind, channel: &str) -> Result<(), ListenError> {
         let command = redis::cmd(verb).arg(channel).to_owned();
-        let answer = self.connection.clone().send_packed_command(&command).await;
-        match answer.map_err(|error| Trouble::Broken(error.to_string()))? {
-            Value::ServerError(error) => Err(Trouble::Refused(Refusal::of(&error))),
-            Value::Push { kind, data } if kind == *answers && is_text(data.first(), channel) => Ok(()),
+        let reply = self.connection.clone().send_packed_command(&command).await;
+        match reply.map_err(|error| ListenError::Broken(error.to_string()))? {
+            Value::ServerError(error) => Err(ListenError::Rejected(Rejection::of(&error))),
+            Value::Push { kind, data } if kind == *expected && is_text(data.first(), channel) => Ok(()),
             // An unsolicited unsubscribe came first, so all replies are now off by one.
-            _ => Err(Trouble::Broken(format!("unexpected reply to {verb}"))),
+            _ => Err(ListenError::Broken(format!("unexpected reply to {verb}"))),
         }
     }
 
     /// Checks the commands that the scripts use to notify a waiter; subscribing is useless without them.
-    async fn try_calling(&self, channel: &str) -> Result<(), Trouble> {
-        let mut trials = Pipeline::with_capacity(2);
+    async fn probe_publish(&self, channel: &str) -> Result<(), ListenError> {
+        let mut probes = Pipeline::with_capacity(2);
         // Harmless: the message is empty, and there is no subscriber yet.
-        trials.cmd("SPUBLISH").arg(channel).arg("").cmd("PUBSUB").arg("SHARDNUMSUB").arg(channel);
-        let answers = self.connection.clone().send_packed_commands(&trials, 0, 2).await;
-        let answers = answers.map_err(|error| Trouble::Broken(error.to_string()))?;
-        let refused = answers.iter().find_map(|answer| match answer {
-            Value::ServerError(error) => Some(Refusal::of(error)),
+        probes.cmd("SPUBLISH").arg(channel).arg("").cmd("PUBSUB").arg("SHARDNUMSUB").arg(channel);
+        let replies = self.connection.clone().send_packed_commands(&probes, 0, 2).await;
+        let replies = replies.map_err(|error| ListenError::Broken(error.to_string()))?;
+        let refused = replies.iter().find_map(|reply| match reply {
+            Value::ServerError(error) => Some(Rejection::of(error)),
             _ => None,
         });
-        refused.map_or(Ok(()), |refusal| Err(Trouble::Refused(refusal)))
+        refused.map_or(Ok(()), |rejection| Err(ListenError::Rejected(rejection)))
     }
 }
 
@@ -171,7 +173,7 @@ fn is_text(value: Option<&Value>, text: &str) -> bool {
     matches!(value, Some(Value::BulkString(bytes)) if bytes == text.as_bytes())
 }
 
-impl Link {
+impl Connection {
     fn listener_slot(&self) -> MutexGuard<'_, Option<Arc<Listener>>> {
         self.listener.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -181,84 +183,87 @@ impl Link {
         self.listener_slot().clone().filter(|listener| listener.is_open())
     }
 
-    fn failed_apart(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.failed_apart.lock().unwrap_or_else(PoisonError::into_inner)
+    fn sharded_failed_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.sharded_failed_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether a sharded subscription failed so recently that retrying would only delay waiters.
-    fn failed_apart_lately(&self) -> bool {
-        let pause = if self.refuses.load(Ordering::Acquire) { ALONE_AGAIN } else { APART_AGAIN };
-        self.failed_apart().is_some_and(|failed| clock::now().since(failed) < pause)
+    fn sharded_failed_recently(&self) -> bool {
+        let pause =
+            if self.rejects_subscribe.load(Ordering::Acquire) { SHARDED_ONLY_RETRY } else { SHARDED_RETRY };
+        self.sharded_failed_at().is_some_and(|failed| clock::now().since(failed) < pause)
     }
 
-    fn hears(&self, listener: &Listener) -> bool {
+    fn receives_on(&self, listener: &Listener) -> bool {
         self.listening.load(Ordering::Acquire) == listener.state.generation
     }
 
     /// Records which connection receives messages.
-    fn hears_over(&self, over: u64) {
-        self.listening.store(over, Ordering::Release);
+    fn set_receiver(&self, generation: u64) {
+        self.listening.store(generation, Ordering::Release);
         // The listener may have closed just before the store above.
         if let Some(ended) = self.listener_slot().as_ref().filter(|listener| !listener.is_open()) {
-            ended.state.end();
+            ended.state.close();
         }
     }
 }
 
 impl Connector {
-    pub(in super::super) fn home(&self) -> Option<u16> {
-        *self.home.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn channel_slot(&self) -> Option<u16> {
+        *self.channel_slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the slot to use for the next sharded subscription.
-    pub(in super::super) fn set_home(&self, slot: Option<u16>) {
-        *self.home.lock().unwrap_or_else(PoisonError::into_inner) = slot;
+    pub(crate) fn set_channel_slot(&self, slot: Option<u16>) {
+        *self.channel_slot.lock().unwrap_or_else(PoisonError::into_inner) = slot;
     }
 
     /// Subscribes to this process's channel. Returns false if push messages are disabled or unavailable.
     ///
     /// # Errors
     /// `Unavailable` or `Unknown` if the connection fails; a `MOVED` error if the channel's slot has moved.
-    pub(in super::super) async fn subscribe(
+    pub(crate) async fn subscribe(
         self: &Arc<Self>,
-        link: &Arc<Link>,
+        connection: &Arc<Connection>,
         deadline: Instant,
     ) -> Result<bool> {
-        if link.is_subscribed() {
+        if connection.is_subscribed() {
             return Ok(true);
         }
         // Spawned, because a caller that is no longer polled would hold the mutex and block all others.
-        let (this, there) = (self.clone(), link.clone());
-        let work = async move { this.subscribe_in_turn(&there, deadline).await };
+        let (this, owned) = (self.clone(), connection.clone());
+        let work = async move { this.subscribe_locked(&owned, deadline).await };
         let ended = |task::Ended| self.unavailable("the connection's runtime has shut down");
         // The deadline also applies here, because that runtime may be blocked.
-        let answer = clock::timeout_at(deadline, task::spawn_on(&self.runtime, work)).await;
-        answer.ok_or_else(|| self.unanswered(link, None))?.map_err(ended)?
+        let reply = clock::timeout_at(deadline, task::spawn_on(&self.runtime, work)).await;
+        reply.ok_or_else(|| self.unanswered(connection, None))?.map_err(ended)?
     }
 
-    async fn subscribe_in_turn(&self, link: &Arc<Link>, deadline: Instant) -> Result<bool> {
-        let late = || self.unanswered(link, None);
-        let _turn = clock::timeout_at(deadline, link.subscribing.lock()).await.ok_or_else(late)?;
-        if link.is_subscribed() || !self.has_line() || !link.can_push {
-            return Ok(link.is_subscribed());
+    async fn subscribe_locked(&self, connection: &Arc<Connection>, deadline: Instant) -> Result<bool> {
+        let timed_out = || self.unanswered(connection, None);
+        let _guard =
+            clock::timeout_at(deadline, connection.subscribing.lock()).await.ok_or_else(timed_out)?;
+        if connection.is_subscribed() || !self.can_queue() || !connection.can_push {
+            return Ok(connection.is_subscribed());
         }
-        if link.failed_apart_lately() {
-            return self.subscribe_here(link, deadline).await;
+        if connection.sharded_failed_recently() {
+            return self.subscribe_plain(connection, deadline).await;
         }
-        Ok(self.subscribe_apart(link, deadline).await? || self.subscribe_here(link, deadline).await?)
+        Ok(self.subscribe_sharded(connection, deadline).await?
+            || self.subscribe_plain(connection, deadline).await?)
     }
 
     /// Tests whether push messages work, by subscribing and unsubscribing.
-    pub(in super::super) async fn can_call(&self, link: &Arc<Link>, deadline: Instant) -> Result<bool> {
+    pub(crate) async fn probe_push(&self, connection: &Arc<Connection>, deadline: Instant) -> Result<bool> {
         {
-            let _turn = link.subscribing.lock().await;
-            if !self.has_line() || !link.can_push {
+            let _guard = connection.subscribing.lock().await;
+            if !self.can_queue() || !connection.can_push {
                 return Ok(false);
             }
             // Plain first, to avoid opening a listener before there are waiters.
-            let can =
-                self.subscribe_here(link, deadline).await? || self.subscribe_apart(link, deadline).await?;
-            if !can {
+            let is_subscribed = self.subscribe_plain(connection, deadline).await?
+                || self.subscribe_sharded(connection, deadline).await?;
+            if !is_subscribed {
                 return Ok(false);
             }
         }
@@ -267,229 +272,243 @@ impl Connector {
     }
 
     /// Subscribes on the command connection.
-    async fn subscribe_here(&self, link: &Arc<Link>, deadline: Instant) -> Result<bool> {
-        if link.refuses.load(Ordering::Acquire) {
+    async fn subscribe_plain(&self, connection: &Arc<Connection>, deadline: Instant) -> Result<bool> {
+        if connection.rejects_subscribe.load(Ordering::Acquire) {
             return Ok(false);
         }
         let channel = self.waiting.plain.clone();
         let subscribe = redis::cmd("SUBSCRIBE").arg(&*channel).to_owned();
-        if let Value::ServerError(error) = self.send(link, &subscribe, deadline).await? {
+        if let Value::ServerError(error) = self.send(connection, &subscribe, deadline).await? {
             // In a cluster, sharded messages may still work.
-            if self.home().is_none() || link.unsharded.load(Ordering::Acquire) {
+            if self.channel_slot().is_none() || connection.unsharded.load(Ordering::Acquire) {
                 tracing::warn!(store = %self.location, %error, "cannot subscribe: waiters poll instead of queueing");
             }
-            link.refuses.store(true, Ordering::Release);
+            connection.rejects_subscribe.store(true, Ordering::Release);
             return Ok(false);
         }
-        link.is_called_here.store(true, Ordering::Release);
-        self.waiting.called_by(link.generation, channel);
-        link.hears_over(link.generation);
+        connection.has_plain_subscription.store(true, Ordering::Release);
+        self.waiting.set_channel(connection.generation, channel);
+        connection.set_receiver(connection.generation);
         Ok(true)
     }
 
     /// Subscribes on the listener. Returns false if that is not currently possible.
-    async fn subscribe_apart(&self, link: &Arc<Link>, deadline: Instant) -> Result<bool> {
-        let Some(slot) = self.home().filter(|_| !link.unsharded.load(Ordering::Acquire)) else {
+    async fn subscribe_sharded(&self, connection: &Arc<Connection>, deadline: Instant) -> Result<bool> {
+        let Some(slot) = self.channel_slot().filter(|_| !connection.unsharded.load(Ordering::Acquire)) else {
             return Ok(false);
         };
         let channel = self.waiting.channel_in(slot);
         let now = clock::now();
         // Leave half of the time for the fallback to plain messages.
-        let by = now.plus(deadline.since(now) / 2);
-        let late = || Err(Trouble::Broken("timed out waiting for a reply".into()));
-        match clock::timeout_at(by, Box::pin(self.listen(link, &channel))).await.unwrap_or_else(late) {
-            Ok(over) => {
-                *link.failed_apart() = None;
-                self.waiting.called_by(link.generation, channel);
-                link.hears_over(over);
-                Ok(link.is_subscribed())
+        let deadline = now.plus(deadline.since(now) / 2);
+        let timed_out = || Err(ListenError::Broken("timed out waiting for a reply".into()));
+        match clock::timeout_at(deadline, Box::pin(self.listen(connection, &channel)))
+            .await
+            .unwrap_or_else(timed_out)
+        {
+            Ok(generation) => {
+                *connection.sharded_failed_at() = None;
+                self.waiting.set_channel(connection.generation, channel);
+                connection.set_receiver(generation);
+                Ok(connection.is_subscribed())
             }
-            Err(trouble) => {
-                let listener = link.listener_slot().take();
+            Err(failure) => {
+                let listener = connection.listener_slot().take();
                 if let Some(listener) = &listener {
-                    self.waiting.deaf(listener.state.generation);
+                    self.waiting.remove_listener(listener.state.generation);
                 }
-                if trouble.is_of_cluster() {
+                if failure.is_routing_error() {
                     // Keep it for the next attempt in another slot; many slots may have moved.
-                    *link.listener_slot() = listener;
-                    self.hub.stale.notify_one();
-                    return Err(trouble.into_error().on_store(&self.location));
+                    *connection.listener_slot() = listener;
+                    self.shared.map_stale.notify_one();
+                    return Err(failure.into_error().on_store(&self.location));
                 }
                 if let Some(listener) = listener {
-                    listener.state.end();
+                    listener.state.close();
                 }
-                *link.failed_apart() = Some(clock::now());
-                if trouble.is_lasting() {
-                    link.unsharded.store(true, Ordering::Release);
+                *connection.sharded_failed_at() = Some(clock::now());
+                if failure.is_permanent() {
+                    connection.unsharded.store(true, Ordering::Release);
                 }
-                tracing::info!(store = %self.location, %trouble, "hand-off messages are broadcast to all cluster nodes");
+                tracing::info!(store = %self.location, trouble = %failure, "hand-off messages are broadcast to all cluster nodes");
                 Ok(false)
             }
         }
     }
 
     /// Subscribes the listener to `channel`, connecting it if needed. Returns its generation.
-    async fn listen(&self, link: &Arc<Link>, channel: &str) -> Result<u64, Trouble> {
-        let listener = if let Some(kept) = link.listener() {
+    async fn listen(&self, connection: &Arc<Connection>, channel: &str) -> Result<u64, ListenError> {
+        let listener = if let Some(kept) = connection.listener() {
             kept
         } else {
-            let new = Arc::new(self.dial_listener(link).await?);
-            *link.listener_slot() = Some(new.clone());
+            let new = Arc::new(self.dial_listener(connection).await?);
+            *connection.listener_slot() = Some(new.clone());
             new
         };
-        if !listener.is_tried.load(Ordering::Acquire) {
-            listener.try_calling(channel).await?;
-            listener.is_tried.store(true, Ordering::Release);
+        if !listener.can_publish.load(Ordering::Acquire) {
+            listener.probe_publish(channel).await?;
+            listener.can_publish.store(true, Ordering::Release);
         }
         let generation = listener.state.generation;
-        self.waiting.listens(link.generation, generation);
-        *listener.asked() = clock::now();
+        self.waiting.set_listener(connection.generation, generation);
+        *listener.checked_at() = clock::now();
         listener.subscribe(channel).await?;
         Ok(generation)
     }
 
-    async fn dial_listener(&self, link: &Arc<Link>) -> Result<Listener, Trouble> {
-        let broken = |error: &dyn fmt::Display| Trouble::Broken(error.to_string());
+    async fn dial_listener(&self, connection: &Arc<Connection>) -> Result<Listener, ListenError> {
+        let broken = |error: &dyn fmt::Display| ListenError::Broken(error.to_string());
         let login = self.login(ProtocolVersion::RESP3).map_err(|error| broken(&error))?;
-        let server = self.server(&link.address, login).map_err(|error| broken(&error))?;
-        let generation = self.hub.generations.fetch_add(1, Ordering::Relaxed) + 1;
-        let state = Arc::new(State {
+        let server = self.server(&connection.address, login).map_err(|error| broken(&error))?;
+        let generation = self.shared.generations.fetch_add(1, Ordering::Relaxed) + 1;
+        let state = Arc::new(ListenerState {
             generation,
             open: AtomicBool::new(true),
-            is_ending: AtomicBool::new(false),
-            listening: link.listening.clone(),
+            is_unsubscribing: AtomicBool::new(false),
+            listening: connection.listening.clone(),
         });
-        let (told, waiting, prefix) = (state.clone(), self.waiting.clone(), self.config.prefix.clone());
-        let hub = self.hub.clone();
+        let (callback_state, waiting, prefix) =
+            (state.clone(), self.waiting.clone(), self.config.prefix.clone());
+        let shared = self.shared.clone();
         let options = options().set_push_sender(move |push: PushInfo| -> Result<(), SendError> {
             match (push.kind, push.data.as_slice()) {
                 (PushKind::SMessage, [_, Value::BulkString(message)]) => {
                     waiting.pushed(&prefix, generation, message);
                 }
-                (PushKind::SUnsubscribe, _) if told.is_ending.swap(false, Ordering::AcqRel) => {}
+                (PushKind::SUnsubscribe, _)
+                    if callback_state.is_unsubscribing.swap(false, Ordering::AcqRel) => {}
                 (PushKind::SUnsubscribe | PushKind::Disconnection, _) => {
-                    told.end();
+                    callback_state.close();
                     waiting.disconnected(generation);
                     // The channel's slot has moved, or the node is gone.
-                    hub.stale.notify_one();
+                    shared.map_stale.notify_one();
                 }
                 _ => {}
             }
             Ok(())
         });
         // Connect on the store's runtime, whatever executor the caller uses.
-        let by = clock::now().plus(self.timeout());
+        let deadline = clock::now().plus(self.timeout());
         let dial = async move { server.session(options).await };
-        let dialled = self.runtime.spawn(clock::timeout_at(by, dial)).await;
+        let dialled = self.runtime.spawn(clock::timeout_at(deadline, dial)).await;
         let connection = match dialled.map_err(|error| broken(&error))? {
             Some(made) => made.map_err(|error| broken(&error))?.map_err(|error| broken(&error))?,
-            None => return Err(Trouble::Broken("could not connect in time".into())),
+            None => return Err(ListenError::Broken("could not connect in time".into())),
         };
-        Ok(Listener { connection, state, asked: Mutex::new(clock::now()), is_tried: AtomicBool::new(false) })
+        Ok(Listener {
+            connection,
+            state,
+            checked_at: Mutex::new(clock::now()),
+            can_publish: AtomicBool::new(false),
+        })
     }
 
     /// Checks the listener, unless that was done recently. On failure it is closed, and all waiters are
     /// refreshed with a new subscription.
-    pub(in super::super) fn confirm(self: &Arc<Self>) {
-        let Some(link) = self.current() else { return };
-        let Some(listener) = link.listener().filter(|listener| link.hears(listener)) else {
-            return self.try_apart_again(link);
+    pub(crate) fn check_listener(self: &Arc<Self>) {
+        let Some(connection) = self.current() else { return };
+        let Some(listener) = connection.listener().filter(|listener| connection.receives_on(listener)) else {
+            return self.retry_sharded(connection);
         };
         let now = clock::now();
-        if now.since(*listener.asked()) < CONFIRMED_EVERY {
+        if now.since(*listener.checked_at()) < CHECK_INTERVAL {
             return;
         }
-        *listener.asked() = now;
+        *listener.checked_at() = now;
         let this = self.clone();
         self.runtime.spawn(async move {
-            let _turn = link.subscribing.lock().await;
-            if !link.hears(&listener) {
+            let _guard = connection.subscribing.lock().await;
+            if !connection.receives_on(&listener) {
                 return;
             }
             let (channel, sent) = (this.waiting.channel(), clock::now());
-            let by = sent.plus(this.timeout().min(CONFIRMED_WITHIN));
+            let deadline = sent.plus(this.timeout().min(MAX_CHECK_TIMEOUT));
             let generation = listener.state.generation;
-            match clock::timeout_at(by, listener.subscribe(&channel)).await {
-                Some(Ok(())) => this.waiting.listened(generation, sent),
+            match clock::timeout_at(deadline, listener.subscribe(&channel)).await {
+                Some(Ok(())) => this.waiting.listener_checked(generation, sent),
                 failed => {
                     tracing::debug!(store = %this.location, ?failed, "the subscription was lost");
-                    link.listener_slot().take();
-                    listener.state.end();
+                    connection.listener_slot().take();
+                    listener.state.close();
                     this.waiting.disconnected(generation);
-                    this.hub.stale.notify_one();
+                    this.shared.map_stale.notify_one();
                 }
             }
         });
     }
 
     /// Tries to return to sharded messages after a fallback to plain ones.
-    fn try_apart_again(self: &Arc<Self>, link: Arc<Link>) {
-        let is_plain = link.listening.load(Ordering::Acquire) == link.generation;
-        let may_be_otherwise = self.home().is_some() && !link.unsharded.load(Ordering::Acquire);
-        if !is_plain || !may_be_otherwise || link.failed_apart_lately() {
+    fn retry_sharded(self: &Arc<Self>, connection: Arc<Connection>) {
+        let is_plain = connection.listening.load(Ordering::Acquire) == connection.generation;
+        let may_shard = self.channel_slot().is_some() && !connection.unsharded.load(Ordering::Acquire);
+        if !is_plain || !may_shard || connection.sharded_failed_recently() {
             return;
         }
         // Assume failure for now, so that only one attempt runs at a time.
-        *link.failed_apart() = Some(clock::now());
+        *connection.sharded_failed_at() = Some(clock::now());
         let this = self.clone();
         self.runtime.spawn(async move {
-            let _turn = link.subscribing.lock().await;
-            if link.listening.load(Ordering::Acquire) == link.generation {
+            let _guard = connection.subscribing.lock().await;
+            if connection.listening.load(Ordering::Acquire) == connection.generation {
                 // The plain subscription stays, for claims that are queued with its channel.
-                let _ = this.subscribe_apart(&link, clock::now().plus(this.timeout())).await;
+                let _ = this.subscribe_sharded(&connection, clock::now().plus(this.timeout())).await;
             }
         });
     }
 
     /// Tests sharded messages on a temporary connection.
-    pub(in super::super) async fn try_listening(
+    pub(crate) async fn probe_sharded(
         &self,
-        link: &Arc<Link>,
+        connection: &Arc<Connection>,
         slot: u16,
         deadline: Instant,
-    ) -> Calls {
-        let channel = format!("leasehold:shard:{{{}}}probe", text_of_slot(slot));
-        let trial = async {
-            let listener = self.dial_listener(link).await?;
-            listener.try_calling(&channel).await?;
+    ) -> PushSupport {
+        let channel = format!("leasehold:shard:{{{}}}probe", slot_tag(slot));
+        let probe = async {
+            let listener = self.dial_listener(connection).await?;
+            listener.probe_publish(&channel).await?;
             listener.subscribe(&channel).await?;
             Ok(listener.unsubscribe(&channel).await)
         };
-        let late = || Err(Trouble::Broken("timed out waiting for a reply".into()));
-        match clock::timeout_at(deadline, Box::pin(trial)).await.unwrap_or_else(late) {
-            Ok(Ok(())) => Calls::OfShard,
-            Ok(Err(trouble)) => Calls::WithoutEnd(trouble.to_string()),
-            Err(trouble) => Calls::Plain(trouble.to_string()),
+        let timed_out = || Err(ListenError::Broken("timed out waiting for a reply".into()));
+        match clock::timeout_at(deadline, Box::pin(probe)).await.unwrap_or_else(timed_out) {
+            Ok(Ok(())) => PushSupport::Sharded,
+            Ok(Err(failure)) => PushSupport::ShardedWithoutUnsubscribe(failure.to_string()),
+            Err(failure) => PushSupport::Plain(failure.to_string()),
         }
     }
 
     /// Unsubscribes, or returns false if there are waiters.
-    pub(in super::super) async fn unsubscribe(&self) -> bool {
-        let link = match &*self.slot() {
-            Slot::Up(link) => Some(link.clone()),
-            Slot::Down | Slot::Dialling(_) => None,
+    pub(crate) async fn unsubscribe(&self) -> bool {
+        let connection = match &*self.state() {
+            State::Up(connection) => Some(connection.clone()),
+            State::Down | State::Dialling(_) => None,
         };
-        let Some(link) = link.filter(|link| link.is_subscribed()) else { return self.waiting.retire() };
-        let _turn = link.subscribing.lock().await;
+        let Some(connection) = connection.filter(|connection| connection.is_subscribed()) else {
+            return self.waiting.retire();
+        };
+        let _guard = connection.subscribing.lock().await;
         // Clear this before checking for waiters, so that a new waiter subscribes again afterwards.
-        let over = link.listening.swap(0, Ordering::AcqRel);
+        let generation = connection.listening.swap(0, Ordering::AcqRel);
         if !self.waiting.retire() {
-            link.hears_over(over);
+            connection.set_receiver(generation);
             return false;
         }
-        let by = clock::now().plus(self.timeout());
+        let deadline = clock::now().plus(self.timeout());
         let channel = self.waiting.channel();
-        if let Some(listener) = link.listener().filter(|listener| listener.state.generation == over) {
-            self.waiting.deaf(over);
+        if let Some(listener) =
+            connection.listener().filter(|listener| listener.state.generation == generation)
+        {
+            self.waiting.remove_listener(generation);
             // A healthy listener is kept for the next waiter.
-            if !matches!(clock::timeout_at(by, listener.unsubscribe(&channel)).await, Some(Ok(()))) {
-                listener.state.end();
-                link.listener_slot().take();
+            if !matches!(clock::timeout_at(deadline, listener.unsubscribe(&channel)).await, Some(Ok(()))) {
+                listener.state.close();
+                connection.listener_slot().take();
             }
         }
-        if link.is_called_here.swap(false, Ordering::AcqRel) {
+        if connection.has_plain_subscription.swap(false, Ordering::AcqRel) {
             let unsubscribe = redis::cmd("UNSUBSCRIBE").arg(&*self.waiting.plain).to_owned();
-            let _ = self.send(&link, &unsubscribe, by).await;
+            let _ = self.send(&connection, &unsubscribe, deadline).await;
         }
         true
     }
@@ -502,7 +521,7 @@ mod tests {
     #[test]
     fn only_a_missing_permission_or_command_disables_sharded_messages() {
         let refused = |code: &str, detail: &str| {
-            Trouble::Refused(Refusal { code: code.into(), detail: detail.into() }).is_lasting()
+            ListenError::Rejected(Rejection { code: code.into(), detail: detail.into() }).is_permanent()
         };
         for (code, detail) in [
             ("NOPERM", "User locks has no permissions to run the 'ssubscribe' command"),
@@ -523,6 +542,6 @@ mod tests {
         ] {
             assert!(!refused(code, detail), "{code} {detail}");
         }
-        assert!(!Trouble::Broken("timed out waiting for a reply".into()).is_lasting());
+        assert!(!ListenError::Broken("timed out waiting for a reply".into()).is_permanent());
     }
 }

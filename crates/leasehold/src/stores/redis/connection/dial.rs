@@ -19,7 +19,7 @@ use crate::store::tls;
 use crate::types::{Error, Result};
 
 /// Everything needed to connect to a server.
-pub(in super::super) struct Server {
+pub(crate) struct Server {
     pub(super) address: Address,
     pub(super) login: RedisConnectionInfo,
     pub(super) tls: Option<tls::Client>,
@@ -29,12 +29,12 @@ pub(in super::super) struct Server {
 
 /// A connection that is closed when its last clone is dropped.
 #[derive(Clone)]
-pub(in super::super) struct Session {
+pub(crate) struct OwnedConnection {
     connection: MultiplexedConnection,
     _driver: Arc<Driver>,
 }
 
-impl Deref for Session {
+impl Deref for OwnedConnection {
     type Target = MultiplexedConnection;
 
     fn deref(&self) -> &MultiplexedConnection {
@@ -42,7 +42,7 @@ impl Deref for Session {
     }
 }
 
-impl DerefMut for Session {
+impl DerefMut for OwnedConnection {
     fn deref_mut(&mut self) -> &mut MultiplexedConnection {
         &mut self.connection
     }
@@ -81,12 +81,12 @@ impl Server {
     }
 
     /// Like [`connect`](Self::connect), for callers that do not need the driver.
-    pub(in super::super) async fn session(
+    pub(crate) async fn session(
         &self,
         options: AsyncConnectionConfig,
-    ) -> Result<Result<Session, RedisError>> {
+    ) -> Result<Result<OwnedConnection, RedisError>> {
         let made = self.connect(options).await?;
-        Ok(made.map(|(connection, driver)| Session { connection, _driver: Arc::new(driver) }))
+        Ok(made.map(|(connection, driver)| OwnedConnection { connection, _driver: Arc::new(driver) }))
     }
 
     async fn log_in(
@@ -126,8 +126,8 @@ async fn dial_one(address: SocketAddr, user_timeout: Duration) -> io::Result<Tcp
 pub(super) async fn speaks_tls(host: &str, port: u16) -> io::Result<bool> {
     let mut stream = TcpStream::connect((host, port)).await?;
     stream.write_all(&[22, 3, 1, 0, 5, 1, 0, 0, 1, 0]).await?;
-    let mut answer = [0; 2];
-    stream.read_exact(&mut answer).await?;
+    let mut reply = [0; 2];
+    stream.read_exact(&mut reply).await?;
     // An alert, of any version since SSL 3.
-    Ok(answer == [21, 3])
+    Ok(reply == [21, 3])
 }

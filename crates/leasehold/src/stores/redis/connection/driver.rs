@@ -20,25 +20,25 @@ use crate::clock;
 use crate::clock::task::catch_panic;
 
 /// How long a caller that was woken early spins for its reply: a few microseconds.
-const LOOKS: usize = 100;
+const MAX_SPINS: usize = 100;
 
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Owns the future. Dropping it closes the connection.
-pub(in super::super) struct Driver(Arc<Steps>);
+pub(crate) struct Driver(Arc<Steps>);
 
 struct Steps {
     /// `None` once the connection has closed.
     work: Mutex<Option<Work>>,
     /// Whether a step was requested since the last one began. The stepping thread re-checks it afterwards.
     is_wanted: AtomicBool,
-    is_over: AtomicBool,
+    is_finished: AtomicBool,
     /// The runtime task that takes steps.
     task: AtomicWaker,
     /// The lone caller that sent its own command, until it is woken. Concurrent callers do not register.
     caller: AtomicWaker,
     /// Whether the runtime is reading the reply for which it woke `caller`.
-    is_hearing: AtomicBool,
+    is_reading: AtomicBool,
     process: u32,
 }
 
@@ -50,19 +50,19 @@ thread_local! {
 impl Driver {
     /// Spawns the future on the current runtime.
     pub(super) fn start(work: impl Future<Output = ()> + Send + 'static) -> Self {
-        let driver = Self::of(work);
+        let driver = Self::new(work);
         tokio::spawn(Task(driver.0.clone()));
         driver
     }
 
-    fn of(work: impl Future<Output = ()> + Send + 'static) -> Self {
+    fn new(work: impl Future<Output = ()> + Send + 'static) -> Self {
         Self(Arc::new(Steps {
             work: Mutex::new(Some(Box::pin(work))),
             is_wanted: AtomicBool::new(false),
-            is_over: AtomicBool::new(false),
+            is_finished: AtomicBool::new(false),
             task: AtomicWaker::new(),
             caller: AtomicWaker::new(),
-            is_hearing: AtomicBool::new(false),
+            is_reading: AtomicBool::new(false),
             process: clock::process(),
         }))
     }
@@ -71,14 +71,14 @@ impl Driver {
     ///
     /// `is_alone` means that no other claim or release was in flight when the call began, so it holds for one
     /// call at a time. Renewals and messages may be in flight.
-    pub(in super::super) async fn call<T>(&self, is_alone: bool, call: impl Future<Output = T>) -> T {
+    pub(crate) async fn call<T>(&self, is_alone: bool, call: impl Future<Output = T>) -> T {
         let mut call = pin!(call);
         // A forked child must not write to its parent's connection.
         let mut is_first = clock::process() == self.0.process;
-        let _waits = is_alone.then(|| Waits(&self.0.caller));
+        let _guard = is_alone.then(|| CallerGuard(&self.0.caller));
         poll_fn(|cx| {
             if !std::mem::take(&mut is_first) {
-                self.0.wait_to_hear();
+                self.0.spin_while_reading();
                 return call.as_mut().poll(cx);
             }
             let about = AboutToStep::begin(&self.0);
@@ -115,9 +115,9 @@ impl Drop for Driver {
 }
 
 /// Clears the caller's waker when the call ends.
-struct Waits<'a>(&'a AtomicWaker);
+struct CallerGuard<'a>(&'a AtomicWaker);
 
-impl Drop for Waits<'_> {
+impl Drop for CallerGuard<'_> {
     fn drop(&mut self) {
         self.0.take();
     }
@@ -141,7 +141,7 @@ impl Drop for AboutToStep {
 
 impl Steps {
     /// Locks the future, unless another thread is stepping.
-    fn free(&self) -> Option<MutexGuard<'_, Option<Work>>> {
+    fn try_lock_work(&self) -> Option<MutexGuard<'_, Option<Work>>> {
         // The thread that has `work` re-checks the flags after unlocking it. Paired with its fence, this
         // ensures that one thread sees the other.
         fence(Ordering::SeqCst);
@@ -156,22 +156,22 @@ impl Steps {
     /// stepping: that thread handles the request, and spinning would only compete with it for a CPU.
     fn step(self: &Arc<Self>, step: impl FnOnce(&mut Work, &mut Context<'_>) -> Poll<()>) -> Option<bool> {
         self.is_wanted.store(true, Ordering::SeqCst);
-        let mut work = self.free()?;
+        let mut work = self.try_lock_work()?;
         // A swap, not a store, so that this step sees the writes of the threads that requested it.
         self.is_wanted.swap(false, Ordering::SeqCst);
         // A finished future must not be polled again. It may still be here, as it is dropped outside the
         // lock.
-        if let Some(work) = work.as_mut().filter(|_| !self.is_over.load(Ordering::SeqCst)) {
+        if let Some(work) = work.as_mut().filter(|_| !self.is_finished.load(Ordering::SeqCst)) {
             let waker = Waker::from(self.clone());
             // A panic closes the connection and does not reach the caller.
             let polled = catch_panic(|| step(work, &mut Context::from_waker(&waker)));
             if polled.is_none_or(|polled| polled.is_ready()) {
-                self.is_over.store(true, Ordering::SeqCst);
+                self.is_finished.store(true, Ordering::SeqCst);
             }
         }
         drop(work);
         fence(Ordering::SeqCst);
-        if self.is_over.load(Ordering::SeqCst) {
+        if self.is_finished.load(Ordering::SeqCst) {
             self.end();
         }
         Some(self.is_wanted.load(Ordering::SeqCst))
@@ -179,21 +179,21 @@ impl Steps {
 
     /// Takes a step on the runtime, usually because a reply has arrived. A lone caller is woken first, since
     /// waking its thread takes about as long as reading the reply.
-    fn hear(self: &Arc<Self>) -> bool {
+    fn read_replies(self: &Arc<Self>) -> bool {
         if let Some(caller) = self.caller.take() {
-            self.is_hearing.store(true, Ordering::Relaxed);
+            self.is_reading.store(true, Ordering::Relaxed);
             catch_panic(|| caller.wake());
         }
         let is_wanted = self.step(|work, cx| work.as_mut().poll(cx));
-        self.is_hearing.store(false, Ordering::Release);
+        self.is_reading.store(false, Ordering::Release);
         is_wanted == Some(true)
     }
 
     /// Spins until the reply has been read, but no longer than sleeping would take: the reading thread may
     /// have been preempted, or be this one.
-    fn wait_to_hear(&self) {
-        for _ in 0..LOOKS {
-            if !self.is_hearing.load(Ordering::Acquire) {
+    fn spin_while_reading(&self) {
+        for _ in 0..MAX_SPINS {
+            if !self.is_reading.load(Ordering::Acquire) {
                 return;
             }
             hint::spin_loop();
@@ -202,8 +202,8 @@ impl Steps {
 
     /// Drops the future, or leaves that to the thread that is stepping.
     fn end(&self) {
-        self.is_over.store(true, Ordering::SeqCst);
-        let work = self.free().and_then(|mut work| work.take());
+        self.is_finished.store(true, Ordering::SeqCst);
+        let work = self.try_lock_work().and_then(|mut work| work.take());
         // Outside the lock: this wakes pending callers, which may re-enter.
         drop(work);
         self.task.wake();
@@ -230,8 +230,8 @@ impl Future for Task {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         self.0.task.register(cx.waker());
-        let is_wanted = self.0.hear();
-        if self.0.is_over.load(Ordering::SeqCst) {
+        let is_wanted = self.0.read_replies();
+        if self.0.is_finished.load(Ordering::SeqCst) {
             return Poll::Ready(());
         }
         if is_wanted {
@@ -279,7 +279,7 @@ mod tests {
     fn reply_before_the_callers_wake_keeps_the_driver_awake() {
         let queue = Arc::new(AtomicWaker::new());
         let receiver = queue.clone();
-        let driver = Driver::of(poll_fn(move |cx| {
+        let driver = Driver::new(poll_fn(move |cx| {
             receiver.register(cx.waker());
             Poll::Pending
         }));
@@ -296,12 +296,12 @@ mod tests {
     fn finished_future_is_not_polled_again() {
         let polled = Arc::new(Count::default());
         let count = polled.clone();
-        let driver = Driver::of(poll_fn(move |_| {
+        let driver = Driver::new(poll_fn(move |_| {
             count.0.fetch_add(1, Ordering::SeqCst);
             Poll::Ready(())
         }));
         // Another thread has taken the last step and is about to drop the future.
-        driver.0.is_over.store(true, Ordering::SeqCst);
+        driver.0.is_finished.store(true, Ordering::SeqCst);
         let mut task = Task(driver.0.clone());
         assert!(Pin::new(&mut task).poll(&mut Context::from_waker(Waker::noop())).is_ready());
         assert_eq!(polled.get(), 0);
@@ -312,7 +312,7 @@ mod tests {
         let (task, woken) = (Arc::new(Mutex::new(None::<Task>)), Arc::new(Count::default()));
         let (meanwhile, count) = (task.clone(), woken.clone());
         let (sender, counts) = channel();
-        let driver = Driver::of(poll_fn(move |_| {
+        let driver = Driver::new(poll_fn(move |_| {
             if let Some(task) = &mut *meanwhile.lock().unwrap() {
                 let waker = Waker::from(count.clone());
                 let is_pending = Pin::new(task).poll(&mut Context::from_waker(&waker)).is_pending();
@@ -330,29 +330,29 @@ mod tests {
     #[test]
     fn lone_caller_is_woken_early_once_and_unregistered_on_drop() {
         let (woken, steps) = (Arc::new(Count::default()), Arc::new(OnceLock::<Arc<Steps>>::new()));
-        let (count, of, (sender, seen)) = (woken.clone(), steps.clone(), channel());
-        let driver = Driver::of(poll_fn(move |_| {
-            sender.send((count.get(), of.get().unwrap().is_hearing.load(Ordering::SeqCst))).unwrap();
+        let (count, of, (sender, state)) = (woken.clone(), steps.clone(), channel());
+        let driver = Driver::new(poll_fn(move |_| {
+            sender.send((count.get(), of.get().unwrap().is_reading.load(Ordering::SeqCst))).unwrap();
             Poll::Pending
         }));
         steps.set(driver.0.clone()).ok().unwrap();
         let waker = Waker::from(woken.clone());
-        let (mut theirs, mut none) = (Context::from_waker(&waker), Context::from_waker(Waker::noop()));
+        let (mut caller_cx, mut none) = (Context::from_waker(&waker), Context::from_waker(Waker::noop()));
         let (mut task, owners) = (Task(driver.0.clone()), Arc::strong_count(&woken));
         let mut at_each_step = |is_alone| {
             let mut call = Box::pin(driver.call(is_alone, pending::<()>()));
-            assert!(call.as_mut().poll(&mut theirs).is_pending());
+            assert!(call.as_mut().poll(&mut caller_cx).is_pending());
             for _ in 0..2 {
                 assert!(Pin::new(&mut task).poll(&mut none).is_pending());
-                assert!(call.as_mut().poll(&mut theirs).is_pending());
+                assert!(call.as_mut().poll(&mut caller_cx).is_pending());
             }
-            seen.try_iter().collect::<Vec<_>>()
+            state.try_iter().collect::<Vec<_>>()
         };
         assert_eq!(at_each_step(true), [(0, false), (1, true), (1, false)]);
         assert_eq!(at_each_step(false), [(1, false); 3]);
         assert_eq!(at_each_step(true), [(1, false), (2, true), (2, false)]);
         let mut call = Box::pin(driver.call(true, pending::<()>()));
-        assert!(call.as_mut().poll(&mut theirs).is_pending());
+        assert!(call.as_mut().poll(&mut caller_cx).is_pending());
         assert!(Arc::strong_count(&woken) > owners);
         drop(call);
         assert_eq!(Arc::strong_count(&woken), owners);
@@ -362,15 +362,15 @@ mod tests {
 
     #[test]
     fn caller_is_not_woken_when_another_thread_sends_its_command() {
-        let (late, woken) = (Arc::new(Mutex::new(None::<Call>)), Arc::new(Count::default()));
-        let (waker, meanwhile) = (Waker::from(woken.clone()), late.clone());
-        let driver = Arc::new(Driver::of(poll_fn(move |_| {
+        let (timed_out, woken) = (Arc::new(Mutex::new(None::<Call>)), Arc::new(Count::default()));
+        let (waker, meanwhile) = (Waker::from(woken.clone()), timed_out.clone());
+        let driver = Arc::new(Driver::new(poll_fn(move |_| {
             let mut call = meanwhile.lock().unwrap();
             assert!(call.as_mut().unwrap().as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
             Poll::Pending
         })));
-        let (mut task, his) = (Task(driver.0.clone()), driver.clone());
-        *late.lock().unwrap() = Some(Box::pin(async move { his.call(true, pending()).await }));
+        let (mut task, caller) = (Task(driver.0.clone()), driver.clone());
+        *timed_out.lock().unwrap() = Some(Box::pin(async move { caller.call(true, pending()).await }));
         for _ in 0..2 {
             assert!(Pin::new(&mut task).poll(&mut Context::from_waker(Waker::noop())).is_pending());
         }
@@ -379,9 +379,9 @@ mod tests {
 
     /// A task that is polled inside `wake`, on the waking thread.
     #[derive(Default)]
-    struct Hasty(Mutex<Option<Call>>);
+    struct InlineTask(Mutex<Option<Call>>);
 
-    impl Wake for Hasty {
+    impl Wake for InlineTask {
         fn wake(self: Arc<Self>) {
             let mut call = self.0.lock().unwrap();
             assert!(
@@ -392,14 +392,14 @@ mod tests {
 
     #[test]
     fn caller_polled_inside_wake_does_not_deadlock() {
-        let driver = Driver::of(pending());
-        let (mut task, hasty) = (Task(driver.0.clone()), Arc::new(Hasty::default()));
+        let driver = Driver::new(pending());
+        let (mut task, inline) = (Task(driver.0.clone()), Arc::new(InlineTask::default()));
         let mut call: Call = Box::pin(async move { driver.call(true, pending()).await });
-        let waker = Waker::from(hasty.clone());
+        let waker = Waker::from(inline.clone());
         assert!(call.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-        *hasty.0.lock().unwrap() = Some(call);
+        *inline.0.lock().unwrap() = Some(call);
         assert!(Pin::new(&mut task).poll(&mut Context::from_waker(Waker::noop())).is_pending());
         // The waker was consumed.
-        assert_eq!(Arc::strong_count(&hasty), 2);
+        assert_eq!(Arc::strong_count(&inline), 2);
     }
 }

@@ -15,15 +15,15 @@ pub const SENTINEL_USERNAME_VARIABLE: &str = "LEASEHOLD_SENTINEL_USERNAME";
 pub const SENTINEL_PASSWORD_VARIABLE: &str = "LEASEHOLD_SENTINEL_PASSWORD";
 
 /// The syntax of a Sentinel URL, for error messages.
-pub(in super::super) const SENTINEL_FORM: &str = "redis+sentinel://[user[:password]@]host[:port][,host[:port]..]/master[/database][?sentinel_user=..&sentinel_password_file=FILE&prefix=..&timeout=2s&password_file=FILE], and for TLS rediss+sentinel:// with ca=FILE or fingerprint=SHA256";
+pub(crate) const SENTINEL_FORM: &str = "redis+sentinel://[user[:password]@]host[:port][,host[:port]..]/master[/database][?sentinel_user=..&sentinel_password_file=FILE&prefix=..&timeout=2s&password_file=FILE], and for TLS rediss+sentinel:// with ca=FILE or fingerprint=SHA256";
 
 const DEFAULT_PORT: u16 = 26379;
 
 /// A host and a port.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(in super::super) struct Host {
-    pub(in super::super) name: String,
-    pub(in super::super) port: u16,
+pub(crate) struct Host {
+    pub(crate) name: String,
+    pub(crate) port: u16,
 }
 
 impl fmt::Display for Host {
@@ -37,20 +37,20 @@ impl fmt::Display for Host {
 
 /// The sentinels to query, and the name of the master.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in super::super) struct Sentinels {
-    pub(in super::super) hosts: Vec<Host>,
-    pub(in super::super) master: String,
+pub(crate) struct Sentinels {
+    pub(crate) hosts: Vec<Host>,
+    pub(crate) master: String,
     /// Applies to both sentinels and servers.
-    pub(in super::super) tls: bool,
-    pub(in super::super) username: Option<String>,
-    pub(in super::super) password: Option<Secret>,
-    pub(in super::super) password_file: Option<PathBuf>,
+    pub(crate) tls: bool,
+    pub(crate) username: Option<String>,
+    pub(crate) password: Option<Secret>,
+    pub(crate) password_file: Option<PathBuf>,
 }
 
 impl Sentinels {
     /// Splits a Sentinel URL into its sentinels and a single-server URL, because the `url` crate cannot parse
     /// multiple hosts. Returns `None` for other schemes.
-    pub(in super::super) fn split(text: &str) -> Result<Option<(Self, String)>> {
+    pub(crate) fn split(text: &str) -> Result<Option<(Self, String)>> {
         let Some((scheme, rest)) = text.split_once("://") else { return Ok(None) };
         let scheme = scheme.to_ascii_lowercase();
         let Some(plain) = scheme.strip_suffix("+sentinel") else { return Ok(None) };
@@ -63,12 +63,12 @@ impl Sentinels {
         let (authority, tail) = rest.split_at(end);
         let (login, hosts) =
             authority.rsplit_once('@').map_or(("", authority), |(login, hosts)| (login, hosts));
-        let hosts = read_hosts(hosts)?;
+        let hosts = parse_hosts(hosts)?;
         let end = tail.find(['?', '#']).unwrap_or(tail.len());
         let (path, parameters) = tail.split_at(end);
         let path = path.strip_prefix('/').unwrap_or(path);
         let (master, database) = path.split_once('/').unwrap_or((path, ""));
-        let master = read_master(master)?;
+        let master = parse_master(master)?;
         let at = if login.is_empty() { "" } else { "@" };
         let scheme = if tls { "rediss" } else { "redis" };
         let first = &hosts[0];
@@ -78,7 +78,7 @@ impl Sentinels {
     }
 
     /// Applies a `sentinel_*` parameter. Returns false for any other.
-    pub(in super::super) fn take_parameter(&mut self, key: &str, value: &str) -> Result<bool> {
+    pub(crate) fn take_parameter(&mut self, key: &str, value: &str) -> Result<bool> {
         match key {
             "sentinel_user" => self.username = non_empty(FORM.decoded(value, key)?),
             "sentinel_password" => self.password = non_empty(FORM.decoded(value, key)?).map(Secret::new),
@@ -91,14 +91,14 @@ impl Sentinels {
     }
 
     /// The sentinels and the master as a URL, without its database.
-    pub(in super::super) fn location(&self) -> String {
+    pub(crate) fn location(&self) -> String {
         let scheme = if self.tls { "rediss+sentinel" } else { "redis+sentinel" };
         let hosts: Vec<_> = self.hosts.iter().map(Host::to_string).collect();
         format!("{scheme}://{}/{}", hosts.join(","), self.master)
     }
 }
 
-fn read_hosts(text: &str) -> Result<Vec<Host>> {
+fn parse_hosts(text: &str) -> Result<Vec<Host>> {
     if text.is_empty() {
         return Err(FORM.bad("the host of a sentinel is missing"));
     }
@@ -119,7 +119,7 @@ fn read_hosts(text: &str) -> Result<Vec<Host>> {
     Ok(hosts)
 }
 
-fn read_master(text: &str) -> Result<String> {
+fn parse_master(text: &str) -> Result<String> {
     let master = FORM.decoded(text, "master's name")?;
     if master.is_empty() {
         return Err(FORM.bad("the name of the master is missing"));

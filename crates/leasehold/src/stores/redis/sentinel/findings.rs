@@ -7,31 +7,34 @@ use std::time::Duration;
 use redis::{ProtocolVersion, Value};
 use tokio::task::JoinSet;
 
-use super::super::connection::{Connector, Link};
+use super::super::connection::{Connection, Connector};
 use super::super::diagnose::server_time;
 use super::super::reply;
-use super::{Host, fields, open, question, refused};
+use super::{Host, connect_error, fields, open, query};
 use crate::clock;
 use crate::types::{Error, ErrorKind, Finding, Result, Severity};
 
 /// The tolerated clock skew between servers, which NTP easily achieves.
-const CLOSE: Duration = Duration::from_millis(100);
+const MAX_SKEW: Duration = Duration::from_millis(100);
 
-/// Checks each sentinel and replica, on the store's runtime. `link` is to the master, if it is reachable.
-pub(in super::super) async fn look_over(connector: &Arc<Connector>, link: Option<Arc<Link>>) -> Vec<Finding> {
+/// Checks each sentinel and replica, on the store's runtime. `connection` is to the master, if it is reachable.
+pub(crate) async fn check_sentinels(
+    connector: &Arc<Connector>,
+    connection: Option<Arc<Connection>>,
+) -> Vec<Finding> {
     if connector.sentinels().is_none() {
         return Vec::new();
     }
     let (this, here) = (connector.clone(), connector.runtime().clone());
-    let looking = here.spawn(async move {
+    let task = here.spawn(async move {
         let (mut findings, replicas) = sentinels(&this).await;
-        if let Some(link) = link {
-            findings.push(least_replicas(&this, &link).await);
-            findings.extend(clocks(&this, &link, replicas).await);
+        if let Some(connection) = connection {
+            findings.push(min_replicas(&this, &connection).await);
+            findings.extend(clocks(&this, &connection, replicas).await);
         }
         findings
     });
-    looking.await.unwrap_or_default()
+    task.await.unwrap_or_default()
 }
 
 /// A finding for each sentinel, and the replicas that one of them reports.
@@ -42,16 +45,16 @@ async fn sentinels(connector: &Arc<Connector>) -> (Vec<Finding>, Vec<HashMap<Str
         let connector = connector.clone();
         asked.spawn(async move { (number, ask(&connector, number).await) });
     }
-    let mut answers = asked.join_all().await;
-    answers.sort_by_key(|(number, _)| *number);
+    let mut replies = asked.join_all().await;
+    replies.sort_by_key(|(number, _)| *number);
     let (mut findings, mut replicas) = (Vec::new(), Vec::new());
-    for (number, answer) in answers {
+    for (number, reply) in replies {
         let check = format!("sentinel {}", hosts[number]);
-        match answer {
-            Ok(told) => {
-                findings.push(judged(check, &told));
+        match reply {
+            Ok(report) => {
+                findings.push(assess(check, &report));
                 if replicas.is_empty() {
-                    replicas = told.replicas;
+                    replicas = report.replicas;
                 }
             }
             Err(error) => findings.push(Finding::new(
@@ -65,29 +68,29 @@ async fn sentinels(connector: &Arc<Connector>) -> (Vec<Finding>, Vec<HashMap<Str
     (findings, replicas)
 }
 
-struct Told {
+struct Report {
     master: HashMap<String, String>,
     replicas: Vec<HashMap<String, String>>,
     /// Why a failover is currently impossible.
     obstacle: Option<Error>,
 }
 
-async fn ask(connector: &Connector, number: usize) -> Result<Told> {
+async fn ask(connector: &Connector, number: usize) -> Result<Report> {
     let name = connector.sentinels().map_or("", |sentinels| sentinels.master.as_str());
     let deadline = clock::now().plus(connector.timeout());
     let opened = open(connector, number, ProtocolVersion::RESP2, None, deadline).await?;
-    let mut connection = opened.map_err(|error| refused(&error))?;
-    let master = fields(&question(&mut connection, &["MASTER", name], deadline).await?);
-    let replicas = match question(&mut connection, &["REPLICAS", name], deadline).await {
+    let mut connection = opened.map_err(|error| connect_error(&error))?;
+    let master = fields(&query(&mut connection, &["MASTER", name], deadline).await?);
+    let replicas = match query(&mut connection, &["REPLICAS", name], deadline).await {
         Ok(Value::Array(replicas)) => replicas.iter().map(fields).collect(),
         _ => Vec::new(),
     };
-    let obstacle = question(&mut connection, &["CKQUORUM", name], deadline).await.err();
-    Ok(Told { master, replicas, obstacle })
+    let obstacle = query(&mut connection, &["CKQUORUM", name], deadline).await.err();
+    Ok(Report { master, replicas, obstacle })
 }
 
-fn judged(check: String, told: &Told) -> Finding {
-    let of = |key: &str| told.master.get(key).map_or("?", String::as_str);
+fn assess(check: String, report: &Report) -> Finding {
+    let of = |key: &str| report.master.get(key).map_or("?", String::as_str);
     let found = format!(
         "reports {}:{} ({}); {} replicas, {} other sentinels, quorum {}, down after {} ms",
         of("ip"),
@@ -98,7 +101,7 @@ fn judged(check: String, told: &Told) -> Finding {
         of("quorum"),
         of("down-after-milliseconds"),
     );
-    match &told.obstacle {
+    match &report.obstacle {
         Some(obstacle) => Finding::new(
             check,
             Severity::Warning,
@@ -115,11 +118,11 @@ fn judged(check: String, told: &Told) -> Finding {
     }
 }
 
-async fn least_replicas(connector: &Connector, link: &Arc<Link>) -> Finding {
+async fn min_replicas(connector: &Connector, connection: &Arc<Connection>) -> Finding {
     let deadline = clock::now().plus(connector.timeout());
     let mut get = redis::cmd("CONFIG");
     get.arg("GET").arg("min-replicas-to-write");
-    let setting = match connector.send(link, &get, deadline).await {
+    let setting = match connector.send(connection, &get, deadline).await {
         Ok(Value::Map(pairs)) => pairs.first().and_then(|(_, value)| reply::text(value)),
         Ok(Value::Array(parts)) => parts.get(1).and_then(reply::text),
         _ => None,
@@ -147,10 +150,10 @@ async fn least_replicas(connector: &Connector, link: &Arc<Link>) -> Finding {
 /// How far each replica's clock is from the master's.
 async fn clocks(
     connector: &Arc<Connector>,
-    link: &Arc<Link>,
+    connection: &Arc<Connection>,
     replicas: Vec<HashMap<String, String>>,
 ) -> Vec<Finding> {
-    let Ok(master) = ahead_by(connector, link).await else { return Vec::new() };
+    let Ok(master) = ahead_by(connector, connection).await else { return Vec::new() };
     let mut asked = JoinSet::new();
     for replica in replicas {
         let connector = connector.clone();
@@ -168,21 +171,22 @@ async fn clocks(
 }
 
 async fn replica_ahead_by(connector: &Connector, host: &Host) -> Result<i128> {
-    let late = || Error::new(ErrorKind::Unavailable, "timed out waiting for a reply");
-    let Some(sentinels) = connector.sentinels() else { return Err(late()) };
+    let timed_out = || Error::new(ErrorKind::Unavailable, "timed out waiting for a reply");
+    let Some(sentinels) = connector.sentinels() else { return Err(timed_out()) };
     let address = sentinels.address_of(host);
     let deadline = clock::now().plus(connector.timeout());
-    let link = clock::timeout_at(deadline, connector.dial_to(&address)).await.ok_or_else(late)??;
-    ahead_by(connector, &link).await
+    let connection =
+        clock::timeout_at(deadline, connector.dial_to(&address)).await.ok_or_else(timed_out)??;
+    ahead_by(connector, &connection).await
 }
 
 /// By how many microseconds a server's clock is ahead of this machine's.
-async fn ahead_by(connector: &Connector, link: &Arc<Link>) -> Result<i128> {
+async fn ahead_by(connector: &Connector, connection: &Arc<Connection>) -> Result<i128> {
     let deadline = clock::now().plus(connector.timeout());
     let before = clock::wall();
-    let answer = connector.send(link, &redis::cmd("TIME"), deadline).await?;
+    let reply = connector.send(connection, &redis::cmd("TIME"), deadline).await?;
     let here = before + clock::wall().saturating_sub(before) / 2;
-    let there = server_time(&answer).ok_or_else(|| reply::unexpected(&answer))?;
+    let there = server_time(&reply).ok_or_else(|| reply::unexpected(&reply))?;
     let micros = |time: Duration| i128::try_from(time.as_micros()).unwrap_or(i128::MAX);
     Ok(micros(there) - micros(here))
 }
@@ -198,8 +202,8 @@ fn clock_finding(host: &Host, ahead: Result<i128>) -> Finding {
     };
     let millis = ahead.unsigned_abs() / 1000;
     let found = format!("{millis} ms {} the master's", if ahead < 0 { "behind" } else { "ahead of" });
-    let close = CLOSE.as_millis();
-    match (millis <= close, ahead < 0) {
+    let max_skew = MAX_SKEW.as_millis();
+    match (millis <= max_skew, ahead < 0) {
         (true, _) => {
             Finding::new(check, Severity::Good, found, "leases and tokens are unaffected if it is promoted")
         }

@@ -10,46 +10,46 @@ use crate::store::alive_for;
 use crate::types::{Grant, Ticket};
 
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct LocalWaiter {
     pub(super) ticket: Ticket,
     pub(super) ttl: Duration,
-    pub(super) bell: Arc<Notify>,
-    pub(super) listeners: u32,
+    pub(super) wake: Arc<Notify>,
+    pub(super) awaiting_tasks: u32,
     /// When its caller last submitted or awaited it.
-    pub(super) heard: Instant,
-    pub(super) news: Option<News>,
+    pub(super) last_active: Instant,
+    pub(super) event: Option<Event>,
     /// Its join time in microseconds on the server's clock, or 0 if unknown. Restores its position if the
     /// server loses the entry.
     pub(super) since: u64,
     /// The channel it was last submitted with.
     pub(super) channel: Option<Arc<str>>,
     /// Whether it was submitted more than once.
-    pub(super) again: bool,
+    pub(super) resubmitted: bool,
     /// Whether it seems abandoned. It may still be queued, so it must not join twice if its caller returns.
     pub(super) dormant: bool,
 }
 
 #[derive(Debug)]
-pub(super) enum News {
+pub(super) enum Event {
     Granted(Grant, Now),
     Moved,
-    Look,
+    Resubmit,
 }
 
-impl Place {
-    pub(super) fn tell(&mut self, news: News) {
+impl LocalWaiter {
+    pub(super) fn notify(&mut self, event: Event) {
         // Precedence: `Granted`, then `Resubmit`, then `Moved`.
-        let is_less = match (&self.news, &news) {
-            (Some(News::Granted(..)), News::Moved | News::Look) => true,
-            (held, news) => matches!((held, news), (Some(News::Look), News::Moved)),
+        let is_superseded = match (&self.event, &event) {
+            (Some(Event::Granted(..)), Event::Moved | Event::Resubmit) => true,
+            (held, event) => matches!((held, event), (Some(Event::Resubmit), Event::Moved)),
         };
-        if !is_less {
-            self.news = Some(news);
+        if !is_superseded {
+            self.event = Some(event);
         }
-        self.bell.notify_one();
+        self.wake.notify_one();
     }
 
     pub(super) fn is_wanted(&self, now: Instant) -> bool {
-        self.listeners > 0 || self.heard.plus(alive_for(self.ttl)) > now
+        self.awaiting_tasks > 0 || self.last_active.plus(alive_for(self.ttl)) > now
     }
 }

@@ -2,84 +2,84 @@ use super::*;
 
 #[test]
 fn grant_on_a_new_connection_is_not_a_duplicate() {
-    let waiting = Waiting::new("push");
+    let waiting = WaiterTable::new("push");
     let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(30));
     let grant = format!("1 {} 7 30000 1 a", claim.id);
-    let told_by_an_answer = |session| {
+    let granted_by_reply = |session| {
         waiting.connected(session);
-        waiting.present(&claim, false).unwrap();
-        waiting.present(&claim, true).unwrap();
+        waiting.register(&claim, false).unwrap();
+        waiting.register(&claim, true).unwrap();
         waiting.granted(claim.id);
     };
-    told_by_an_answer(1);
+    granted_by_reply(1);
     waiting.pushed(b"", 1, grant.as_bytes());
     assert_eq!(waiting.remembered(), 0, "the message duplicates the reply");
-    told_by_an_answer(2);
+    granted_by_reply(2);
     // Another server, where the claim is still queued.
     waiting.connected(3);
     waiting.pushed(b"", 3, grant.as_bytes());
     assert_eq!(waiting.collect().orphans, [(claim.name.clone(), claim.id)], "the grant is released");
 }
 
-fn waiter(waiting: &Waiting) -> Claim {
+fn registered_claim(waiting: &WaiterTable) -> Claim {
     let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(30));
-    waiting.present(&claim, false).unwrap();
+    waiting.register(&claim, false).unwrap();
     waiting.channel_of(claim.id);
     claim
 }
 
-fn nothing_held() -> Seen {
-    Seen { holder: None, left: None, session: 1 }
+fn nothing_held() -> LockState {
+    LockState { holder: None, left: None, session: 1 }
 }
 
 #[test]
 fn waiter_queued_with_an_old_channel_resubmits() {
-    let waiting = Waiting::new("node");
+    let waiting = WaiterTable::new("node");
     waiting.connected(1);
-    let claim = waiter(&waiting);
+    let claim = registered_claim(&waiting);
     waiting.queued(
         &claim,
-        &Attempt { number: 1, window: Duration::ZERO, again: false, since: 0, is_crowded: false },
+        &Attempt { number: 1, window: Duration::ZERO, resubmitted: false, since: 0, is_crowded: false },
         (1, 0),
         &nothing_held(),
     );
-    waiting.recall();
+    waiting.refresh_all();
     let due = waiting.collect().due.remove(0);
-    waiting.called_by(1, waiting.channel_in(7));
+    waiting.set_channel(1, waiting.channel_in(7));
     // It has moved up in the meantime.
-    waiting.answered(&due, &[0], &nothing_held());
-    assert!(matches!(waiting.news(claim.id), Some(Woken::Look)));
+    waiting.refreshed(&due, &[0], &nothing_held());
+    assert!(matches!(waiting.take_event(claim.id), Some(Woken::Look)));
     // Every refresh repeats the event until the claim is submitted with the new channel.
     let due = || {
-        waiting.recall();
+        waiting.refresh_all();
         waiting.collect().due.remove(0)
     };
-    waiting.answered(&due(), &[0], &nothing_held());
-    assert!(matches!(waiting.news(claim.id), Some(Woken::Look)));
-    waiting.present(&claim, true).unwrap();
+    waiting.refreshed(&due(), &[0], &nothing_held());
+    assert!(matches!(waiting.take_event(claim.id), Some(Woken::Look)));
+    waiting.register(&claim, true).unwrap();
     assert_eq!(waiting.channel_of(claim.id), waiting.channel_in(7));
-    waiting.answered(&due(), &[0], &nothing_held());
-    assert!(!matches!(waiting.news(claim.id), Some(Woken::Look)));
+    waiting.refreshed(&due(), &[0], &nothing_held());
+    assert!(!matches!(waiting.take_event(claim.id), Some(Woken::Look)));
 }
 
 #[test]
 fn grant_from_a_reply_is_remembered_while_its_message_can_arrive() {
-    let waiting = Waiting::new("node");
+    let waiting = WaiterTable::new("node");
     waiting.connected(1);
-    waiting.called_by(1, waiting.channel_in(7));
-    waiting.listens(1, 2);
-    let claim = waiter(&waiting);
-    waiting.present(&claim, true).unwrap();
+    waiting.set_channel(1, waiting.channel_in(7));
+    waiting.set_listener(1, 2);
+    let claim = registered_claim(&waiting);
+    waiting.register(&claim, true).unwrap();
     waiting.granted(claim.id);
     // An earlier health check says nothing about a later message.
-    waiting.listened(2, Instant::since_boot(Duration::ZERO));
+    waiting.listener_checked(2, Instant::since_boot(Duration::ZERO));
     waiting.collect();
     waiting.pushed(b"", 2, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
     assert_eq!(waiting.collect().orphans, []);
-    waiting.present(&claim, false).unwrap();
-    waiting.present(&claim, true).unwrap();
+    waiting.register(&claim, false).unwrap();
+    waiting.register(&claim, true).unwrap();
     waiting.granted(claim.id);
-    waiting.listened(2, clock::now().plus(Duration::from_millis(1)));
+    waiting.listener_checked(2, clock::now().plus(Duration::from_millis(1)));
     waiting.collect();
     assert_eq!(waiting.remembered(), 0);
     waiting.disconnected(2);
@@ -90,15 +90,15 @@ fn grant_from_a_reply_is_remembered_while_its_message_can_arrive() {
 
 #[test]
 fn late_plain_message_releases_nothing_after_switching_to_a_listener() {
-    let waiting = Waiting::new("node");
+    let waiting = WaiterTable::new("node");
     waiting.connected(1);
-    let claim = waiter(&waiting);
-    waiting.present(&claim, true).unwrap();
+    let claim = registered_claim(&waiting);
+    waiting.register(&claim, true).unwrap();
     waiting.granted(claim.id);
     // Switch to a listener, which passes a health check.
-    waiting.called_by(1, waiting.channel_in(7));
-    waiting.listens(1, 2);
-    waiting.listened(2, clock::now().plus(Duration::from_millis(1)));
+    waiting.set_channel(1, waiting.channel_in(7));
+    waiting.set_listener(1, 2);
+    waiting.listener_checked(2, clock::now().plus(Duration::from_millis(1)));
     assert_eq!(waiting.collect().orphans, []);
     // This message was sent earlier, on the command connection.
     waiting.pushed(b"", 1, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
@@ -107,16 +107,16 @@ fn late_plain_message_releases_nothing_after_switching_to_a_listener() {
 
 #[test]
 fn resubscribing_does_not_count_as_a_health_check() {
-    let waiting = Waiting::new("node");
+    let waiting = WaiterTable::new("node");
     waiting.connected(1);
-    waiting.called_by(1, waiting.channel_in(7));
-    waiting.listens(1, 2);
-    let claim = waiter(&waiting);
-    waiting.present(&claim, true).unwrap();
+    waiting.set_channel(1, waiting.channel_in(7));
+    waiting.set_listener(1, 2);
+    let claim = registered_claim(&waiting);
+    waiting.register(&claim, true).unwrap();
     waiting.granted(claim.id);
     // The first subscriber gave up, and another retries.
-    clock_goes_on();
-    waiting.listens(1, 2);
+    wait_for_clock_tick();
+    waiting.set_listener(1, 2);
     waiting.collect();
     waiting.pushed(b"", 2, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
     assert_eq!(waiting.collect().orphans, [], "the message was still in flight");
@@ -124,27 +124,27 @@ fn resubscribing_does_not_count_as_a_health_check() {
 
 #[test]
 fn late_subscription_of_an_old_connection_is_ignored() {
-    let waiting = Waiting::new("node");
+    let waiting = WaiterTable::new("node");
     waiting.connected(1);
     waiting.connected(2);
-    waiting.called_by(2, waiting.channel_in(7));
-    waiting.listens(2, 4);
+    waiting.set_channel(2, waiting.channel_in(7));
+    waiting.set_listener(2, 4);
     // A subscription for the first connection completes late.
-    waiting.called_by(1, waiting.channel_in(9));
-    waiting.listens(1, 3);
+    waiting.set_channel(1, waiting.channel_in(9));
+    waiting.set_listener(1, 3);
     assert_eq!(waiting.channel(), waiting.channel_in(7));
-    let claim = waiter(&waiting);
+    let claim = registered_claim(&waiting);
     waiting.pushed(b"", 4, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
-    assert!(matches!(waiting.news(claim.id), Some(Woken::Granted { .. })), "it came over the listener");
-    waiting.present(&claim, false).unwrap();
-    waiting.present(&claim, true).unwrap();
+    assert!(matches!(waiting.take_event(claim.id), Some(Woken::Granted { .. })), "it came over the listener");
+    waiting.register(&claim, false).unwrap();
+    waiting.register(&claim, true).unwrap();
     waiting.granted(claim.id);
-    waiting.listened(4, clock::now().plus(Duration::from_millis(1)));
+    waiting.listener_checked(4, clock::now().plus(Duration::from_millis(1)));
     waiting.collect();
     assert_eq!(waiting.remembered(), 0, "the grant is eventually forgotten");
 }
 
-fn clock_goes_on() {
+fn wait_for_clock_tick() {
     let now = clock::now();
     while clock::now() <= now {
         std::hint::spin_loop();

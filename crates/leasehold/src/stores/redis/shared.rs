@@ -6,29 +6,29 @@ use tokio::sync::Notify;
 
 /// State shared by all connections of a store, across all nodes of a cluster.
 #[derive(Debug, Default)]
-pub(super) struct Hub {
+pub(super) struct SharedState {
     /// The number of connections opened so far.
     pub(super) generations: AtomicU64,
     /// Signalled when a connection breaks or is replaced.
-    disturbed: Notify,
+    revalidate: Notify,
     /// Signalled when the slot map may be stale: in the same cases, and after a node's errors.
-    pub(super) stale: Notify,
+    pub(super) map_stale: Notify,
     pub(super) is_cluster: bool,
 }
 
-impl Hub {
-    pub(super) fn of_cluster() -> Self {
+impl SharedState {
+    pub(super) fn for_cluster() -> Self {
         Self { is_cluster: true, ..Self::default() }
     }
 
     /// Requests immediate revalidation of all held locks.
-    pub(super) fn disturb(&self) {
-        self.disturbed.notify_one();
-        self.stale.notify_one();
+    pub(super) fn request_revalidation(&self) {
+        self.revalidate.notify_one();
+        self.map_stale.notify_one();
     }
 
     /// Resolves after a disconnect, a reconnect or a slot move.
     pub(super) async fn revalidation_needed(&self) {
-        self.disturbed.notified().await;
+        self.revalidate.notified().await;
     }
 }

@@ -1,0 +1,228 @@
+//! Remembers recently released claims, so that they can be released again after a failover.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use redis::Value;
+
+use super::RedisStore;
+use super::reply::LockValue;
+use crate::clock::{self, Instant};
+use crate::types::{ClaimId, Held, Name, Result};
+
+/// A claim is remembered this long, or for its TTL if that is longer. A stale lock expires one TTL after its
+/// last renewal, but a stale queue may first hand the lock to the claim.
+const MIN_RETENTION: Duration = Duration::from_secs(60);
+const MAX_ENTRIES: usize = 16_384;
+/// Locks read per pipeline.
+const BATCH: usize = 100;
+/// How long to keep retrying on a new master.
+const RETRY_FOR: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The most recently released claims. Resubmitting a claim, as quorum and ring stores do, removes it.
+#[derive(Debug, Default)]
+pub(super) struct RecentReleases(Mutex<Entries>);
+
+#[derive(Debug, Default)]
+struct Entries {
+    claims: HashMap<ClaimId, Entry>,
+    /// By sequence number, oldest first.
+    order: BTreeMap<u64, ClaimId>,
+    /// The last sequence number used.
+    last: u64,
+}
+
+#[derive(Debug)]
+struct Entry {
+    name: Name,
+    /// The key in `order`.
+    number: u64,
+    until: Instant,
+    /// Whether the release has finished.
+    is_released: bool,
+}
+
+impl Entries {
+    fn remove(&mut self, id: ClaimId) -> Option<Entry> {
+        let entry = self.claims.remove(&id)?;
+        self.order.remove(&entry.number);
+        Some(entry)
+    }
+}
+
+impl RecentReleases {
+    fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records the start of a release. The claim does not count as released until [`end`](Self::end);
+    /// otherwise a concurrent clean-up could make this release report `NotHeld`.
+    pub(super) fn begin(&self, held: &Held) {
+        let now = clock::now();
+        let mut entries = self.entries();
+        let earlier = entries.remove(held.id);
+        let is_released = earlier.as_ref().is_some_and(|earlier| earlier.is_released);
+        let until = now.plus(held.extend.unwrap_or_default().max(MIN_RETENTION));
+        let until = earlier.map_or(until, |earlier| earlier.until.max(until));
+        entries.last += 1;
+        let number = entries.last;
+        entries.order.insert(number, held.id);
+        entries.claims.insert(held.id, Entry { name: held.name.clone(), number, until, is_released });
+        // Evict the oldest first; the newest is still being released.
+        while let Some(oldest) = entries.order.first_key_value().map(|(_, id)| *id)
+            && (entries.claims[&oldest].until < now || entries.order.len() > MAX_ENTRIES)
+        {
+            entries.remove(oldest);
+        }
+    }
+
+    /// Marks a claim as released whatever the reply, which may have come from a former master. Returns false
+    /// if the claim was resubmitted since the release began.
+    pub(super) fn end(&self, id: ClaimId) -> bool {
+        let mut entries = self.entries();
+        let entry = entries.claims.get_mut(&id);
+        entry.map(|entry| entry.is_released = true).is_some()
+    }
+
+    /// Forgets a claim that is about to be submitted, and so may legitimately hold the lock again.
+    pub(super) fn forget(&self, id: ClaimId) {
+        self.entries().remove(id);
+    }
+
+    /// Calls `then` if the claim was released. It cannot be resubmitted during the call.
+    fn if_released(&self, id: ClaimId, then: impl FnOnce()) {
+        let entries = self.entries();
+        if entries.claims.get(&id).is_some_and(|entry| entry.is_released && entry.until >= clock::now()) {
+            then();
+        }
+    }
+
+    /// The lock names of all released claims.
+    fn names(&self) -> Vec<Name> {
+        let entries = self.entries();
+        let now = clock::now();
+        let released = entries.claims.values().filter(|entry| entry.is_released && entry.until >= now);
+        let names: HashSet<_> = released.map(|entry| &entry.name).collect();
+        names.into_iter().cloned().collect()
+    }
+}
+
+/// Starts the task that checks each new master for recently released claims.
+pub(super) fn spawn_cleanup(store: &Arc<RedisStore>) {
+    let mut masters = store.connector.address_changes();
+    masters.mark_unchanged();
+    let (weak, runtime) = (Arc::downgrade(store), store.connector.runtime());
+    runtime.spawn(async move {
+        while masters.changed().await.is_ok() {
+            let Some(store) = Weak::upgrade(&weak) else { return };
+            tokio::spawn(clean_up(store));
+        }
+    });
+}
+
+/// Releases every lock that the master still attributes to a released claim.
+async fn clean_up(store: Arc<RedisStore>) {
+    let until = clock::now().plus(RETRY_FOR);
+    for names in store.recent_releases.names().chunks(BATCH) {
+        while let Err(error) = store.release_leftovers(names).await {
+            tracing::debug!(%error, "could not check the new master for recently released locks");
+            if !error.is_transient() || clock::now() >= until {
+                break;
+            }
+            clock::sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+impl RedisStore {
+    async fn release_leftovers(&self, names: &[Name]) -> Result<()> {
+        let deadline = self.deadline(None);
+        let connection = self.connector.connection(deadline).await?;
+        let mut reads = redis::Pipeline::with_capacity(names.len());
+        for name in names {
+            reads.cmd("GET").arg(self.keyspace.keys(name)?.lock());
+        }
+        let replies = self.connector.send_all(&connection, &reads, deadline).await?;
+        for (name, reply) in names.iter().zip(replies) {
+            let Value::BulkString(value) = reply else { continue };
+            if let LockValue::Claim { id, .. } = LockValue::parse(&value) {
+                self.release_if_leftover(name, id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Schedules a release if `id`, seen holding the lock, was already released by this store.
+    pub(super) fn release_if_leftover(&self, name: &Name, id: ClaimId) {
+        self.recent_releases.if_released(id, || self.waiting.orphaned(name, id));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Claim;
+
+    fn held(ttl: Duration) -> Held {
+        Held::unanswered(&Claim::new(Name::new("a").unwrap(), clock::claim_id(), ttl))
+    }
+
+    fn is_released(recent: &RecentReleases, id: ClaimId) -> bool {
+        let mut is_released = false;
+        recent.if_released(id, || is_released = true);
+        assert_eq!(recent.names().len(), usize::from(is_released), "exactly the released claims are checked");
+        is_released
+    }
+
+    #[test]
+    fn resubmitted_claim_no_longer_counts_as_released() {
+        let (recent, held) = (RecentReleases::default(), held(Duration::from_secs(1)));
+        recent.begin(&held);
+        assert!(!is_released(&recent, held.id), "the release is still in flight");
+        assert!(recent.end(held.id) && is_released(&recent, held.id));
+        recent.forget(held.id);
+        assert!(!is_released(&recent, held.id));
+        // Resubmitted while the release is in flight.
+        recent.begin(&held);
+        recent.forget(held.id);
+        assert!(!recent.end(held.id) && !is_released(&recent, held.id));
+        // Resubmitted before the release begins.
+        recent.forget(held.id);
+        recent.begin(&held);
+        assert!(recent.end(held.id) && is_released(&recent, held.id));
+        // A repeated release leaves the claim released while it is in flight.
+        recent.begin(&held);
+        assert!(is_released(&recent, held.id));
+    }
+
+    #[test]
+    fn entries_keep_the_later_expiry_and_the_oldest_is_evicted() {
+        let recent = RecentReleases::default();
+        let hour = held(Duration::from_secs(3600));
+        recent.begin(&hour);
+        let until = recent.entries().claims[&hour.id].until;
+        let short = Held { extend: None, ..hour.clone() };
+        recent.begin(&short);
+        assert!(recent.end(hour.id));
+        assert_eq!(recent.entries().claims[&hour.id].until, until);
+        recent.forget(hour.id);
+        recent.begin(&short);
+        let entries = recent.entries();
+        assert!(entries.claims[&hour.id].until < until, "the expiry was reset");
+        assert_eq!((entries.claims.len(), entries.order.len()), (1, 1));
+        drop(entries);
+        let [oldest, newest] = [Duration::from_secs(3600), Duration::ZERO].map(held);
+        recent.begin(&oldest);
+        for _ in 0..MAX_ENTRIES {
+            recent.begin(&held(Duration::from_secs(3600)));
+        }
+        recent.begin(&newest);
+        let entries = recent.entries();
+        assert_eq!((entries.claims.len(), entries.order.len()), (MAX_ENTRIES, MAX_ENTRIES));
+        drop(entries);
+        assert!(recent.end(newest.id), "the newest entry is kept despite its short TTL");
+        assert!(!recent.end(oldest.id), "the oldest entry is evicted");
+    }
+}

@@ -1,0 +1,179 @@
+//! Decides which master to trust when sentinels disagree.
+
+use std::time::Duration;
+
+use super::Host;
+use crate::clock::Instant;
+
+/// How long a majority must report a master before it overrides a later epoch. A failover reaches all
+/// connected sentinels within two or three seconds.
+const SETTLES_AFTER: Duration = Duration::from_secs(10);
+
+/// A master and the epoch of the failover that promoted it; normally the later epoch wins. The epoch is 0
+/// before the first failover, or if the sentinel does not report it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Master {
+    pub(crate) epoch: u64,
+    pub(crate) host: Host,
+}
+
+/// The conclusion from all sentinel reports so far.
+#[derive(Debug, Default)]
+pub(crate) struct MasterTracker {
+    /// The latest master reported.
+    master: Option<Master>,
+    /// The host that a majority reports despite another's epoch, and since when.
+    contender: Option<(Host, Instant)>,
+    /// The host that a majority has reported for long enough, and the epoch up to which others are ignored.
+    settled: Option<(Host, u64)>,
+}
+
+impl MasterTracker {
+    pub(crate) fn master(&self) -> Option<&Master> {
+        self.master.as_ref()
+    }
+
+    /// Whether `master` is consistent with the settled majority.
+    pub(crate) fn allows(&self, master: &Master) -> bool {
+        self.settled
+            .as_ref()
+            .is_none_or(|(host, overridden)| master.epoch > *overridden || master.host == *host)
+    }
+
+    /// Records one sentinel's report. Returns whether the master changed, or `None` if the report is stale.
+    pub(crate) fn record_report(&mut self, master: &Master) -> Option<bool> {
+        let is_old = self.master.as_ref().is_some_and(|before| master.epoch < before.epoch);
+        if is_old || !self.allows(master) {
+            return None;
+        }
+        Some(self.master.replace(master.clone()).is_some_and(|before| before != *master))
+    }
+
+    /// Records a poll of all `sentinels`. Returns the master that a lasting majority reports if it overrides
+    /// another host (from a sentinel, an earlier report or the connection in use) with a later epoch, or if
+    /// there are no epochs. This happens after `SENTINEL REMOVE` and `MONITOR`, which reset the epoch.
+    pub(crate) fn record_poll(
+        &mut self,
+        replies: &[Master],
+        sentinels: usize,
+        used: Option<&Master>,
+        now: Instant,
+    ) -> Option<Master> {
+        let votes = |host: &Host| replies.iter().filter(|reply| reply.host == *host).count();
+        let of_majority = replies.iter().filter(|reply| 2 * votes(&reply.host) > sentinels);
+        let Some(master) = of_majority.max_by_key(|reply| reply.epoch) else {
+            // Keep `settled`: a sentinel may be temporarily unreachable.
+            self.contender = None;
+            return None;
+        };
+        let others = replies.iter().chain(used).chain(&self.master).filter(|other| other.host != master.host);
+        let Some(epoch) = others.map(|other| other.epoch).max() else {
+            *self = Self { master: Some(master.clone()), ..Self::default() };
+            return None;
+        };
+        // Within an epoch, another host is an alias of the same server.
+        if epoch < master.epoch || (epoch == master.epoch && epoch > 0) {
+            self.contender = None;
+            return None;
+        }
+        let since = match &self.contender {
+            Some((host, since)) if *host == master.host => *since,
+            _ => now,
+        };
+        self.contender = Some((master.host.clone(), since));
+        let is_overridden =
+            epoch > 0 && self.settled.as_ref().is_some_and(|(_, overridden)| epoch <= *overridden);
+        if !is_overridden && now.since(since) < SETTLES_AFTER {
+            return None;
+        }
+        self.settled = Some((master.host.clone(), epoch));
+        self.master = Some(master.clone());
+        Some(master.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock;
+
+    fn master(port: u16, epoch: u64) -> Master {
+        Master { epoch, host: Host { name: "h".into(), port } }
+    }
+
+    fn tracker_after(all: &[Master]) -> MasterTracker {
+        let mut tracker = MasterTracker::default();
+        for master in all {
+            tracker.record_report(master);
+        }
+        tracker
+    }
+
+    #[test]
+    fn later_epoch_wins() {
+        let mut tracker = MasterTracker::default();
+        assert_eq!(tracker.record_report(&master(1, 3)), Some(false));
+        assert_eq!(tracker.record_report(&master(1, 3)), Some(false));
+        assert_eq!(tracker.record_report(&master(2, 4)), Some(true));
+        assert_eq!(tracker.record_report(&master(1, 3)), None);
+        assert_eq!(tracker.master(), Some(&master(2, 4)));
+    }
+
+    #[test]
+    fn lagging_majority_is_ignored_at_first() {
+        let (start, old, new) = (clock::now(), master(1, 0), master(2, 1));
+        let mut tracker = tracker_after(&[old.clone(), new.clone()]);
+        let replies = [old.clone(), old, new.clone()];
+        for second in 0..10 {
+            let now = start.plus(Duration::from_secs(second));
+            assert_eq!(tracker.record_poll(&replies, 3, Some(&new), now), None);
+        }
+        // They catch up, which resets the timer for a later disagreement.
+        assert_eq!(tracker.record_poll(&[new.clone(), new.clone()], 3, Some(&new), start), None);
+        assert_eq!(tracker.master(), Some(&new));
+        let later = start.plus(Duration::from_secs(60));
+        assert_eq!(tracker.record_poll(&replies, 3, Some(&new), later), None);
+        assert!(tracker.allows(&new));
+    }
+
+    #[test]
+    fn lasting_majority_overrides_a_stale_epoch_until_the_next_failover() {
+        let (start, right, left_over) = (clock::now(), master(1, 0), master(2, 7));
+        let after = start.plus(SETTLES_AFTER);
+        let mut tracker = tracker_after(std::slice::from_ref(&left_over));
+        let replies = [left_over.clone(), right.clone(), right.clone()];
+        assert_eq!(tracker.record_poll(&replies, 3, Some(&left_over), start), None);
+        assert_eq!(tracker.record_poll(&replies, 3, Some(&left_over), after), Some(right.clone()));
+        assert!(!tracker.allows(&left_over) && tracker.allows(&right));
+        assert_eq!(tracker.record_report(&left_over), None);
+        assert_eq!(tracker.record_poll(&[], 3, Some(&right), after), None);
+        assert!(!tracker.allows(&left_over), "even while no sentinel replies");
+        // The next change applies immediately, whether manual or in a later epoch.
+        let moved = master(3, 0);
+        let replies = [left_over.clone(), moved.clone(), moved.clone()];
+        assert_eq!(tracker.record_poll(&replies, 3, Some(&right), after), Some(moved));
+        assert_eq!(tracker.record_report(&master(4, 8)), Some(true));
+    }
+
+    #[test]
+    fn without_epochs_only_a_strict_lasting_majority_wins() {
+        let (start, old, new) = (clock::now(), master(1, 0), master(2, 0));
+        let after = start.plus(SETTLES_AFTER);
+        let mut tracker = tracker_after(std::slice::from_ref(&old));
+        let halves = [old.clone(), old.clone(), new.clone(), new.clone()];
+        let most = [new.clone(), old.clone(), new.clone()];
+        for (now, outcome) in [(start, None), (after, Some(new.clone()))] {
+            assert_eq!(tracker.record_poll(&most, 3, Some(&old), now), outcome);
+        }
+        let mut tracker = tracker_after(std::slice::from_ref(&old));
+        for now in [start, after] {
+            assert_eq!(tracker.record_poll(&halves, 4, Some(&old), now), None);
+        }
+        // The same server by two names, after a failover.
+        let (one, two) = (master(1, 5), master(2, 5));
+        let mut tracker = tracker_after(std::slice::from_ref(&one));
+        for now in [start, after] {
+            assert_eq!(tracker.record_poll(&[two.clone(), two.clone()], 3, Some(&one), now), None);
+        }
+    }
+}
