@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use url::Url;
 
-use super::sentinel::{SENTINEL_FORM, SENTINEL_PASSWORD_VARIABLE, SENTINEL_USERNAME_VARIABLE, Sentinels};
-use crate::store::address::{Form, Secret, login_variable, non_empty, percent_decoded};
+use super::address::{
+    Address, FORM, SENTINEL_FORM, SENTINEL_PASSWORD_VARIABLE, SENTINEL_USERNAME_VARIABLE, Sentinels,
+};
+use crate::store::address::{Secret, login_variable, non_empty, percent_decoded};
 use crate::store::tls;
 use crate::types::{Error, RESERVED_PREFIX, Result};
 
@@ -17,34 +19,6 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 pub const USERNAME_VARIABLE: &str = "LEASEHOLD_REDIS_USERNAME";
 /// The environment variable read if the URL has no password.
 pub const PASSWORD_VARIABLE: &str = "LEASEHOLD_REDIS_PASSWORD";
-
-pub(super) const FORM: Form = Form {
-    example: "redis://[user[:password]@]host[:port][/database][?prefix=..&timeout=2s&password_file=FILE&line=no], and for TLS rediss:// with ca=FILE or fingerprint=SHA256",
-    secret: "password",
-};
-
-/// Where the server listens.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Address {
-    Tcp {
-        host: String,
-        port: u16,
-        tls: bool,
-    },
-    Unix(PathBuf),
-    /// The master that these sentinels report.
-    Sentinel(Box<Sentinels>),
-}
-
-impl Address {
-    fn is_tls(&self) -> bool {
-        match self {
-            Self::Tcp { tls, .. } => *tls,
-            Self::Unix(_) => false,
-            Self::Sentinel(sentinels) => sentinels.tls,
-        }
-    }
-}
 
 /// The validated URL of a Redis or Valkey server. The password never appears in `Debug` output or errors.
 ///

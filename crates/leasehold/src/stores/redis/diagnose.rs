@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use redis::{Cmd, Pipeline, Value};
 
-use super::RedisStore;
 use super::connection::Connection;
-use super::look::ServerInfo;
-use super::reply::{self, Rejection};
-use super::sentinel;
+use super::error::{Rejection, wrote};
+use super::reply::{self, server_time};
+use super::sentinel::diagnose::check_sentinels;
+use super::server_info::ServerInfo;
+use super::store::RedisStore;
 use crate::clock;
 use crate::types::{Finding, Name, Persistence, Result, Severity};
 
@@ -25,7 +26,7 @@ impl RedisStore {
                 (vec![Finding::new("reach", Severity::Failure, error.to_string(), meaning)], None)
             }
         };
-        findings.extend(sentinel::check_sentinels(&self.connector, connection).await);
+        findings.extend(check_sentinels(&self.connector, connection).await);
         findings
     }
 
@@ -183,7 +184,7 @@ impl RedisStore {
     ) -> Result<Vec<Finding>> {
         let keys = self.keyspace.keys(name)?;
         let (lock, mut side) = (keys.lock(), Vec::new());
-        super::wrote(keys.write_fence(&mut side))?;
+        wrote(keys.write_fence(&mut side))?;
         let probes = probes(&lock, &side, index);
         let mut calls = Pipeline::with_capacity(probes.len());
         for (_, call) in &probes {
@@ -299,12 +300,6 @@ fn probes(lock: &[u8], side: &[u8], index: &[u8]) -> Vec<(&'static str, Cmd)> {
         ("DEL", call(&[b"DEL", side])),
         ("PUBLISH on the channels leasehold:*", call(&[b"PUBLISH", b"leasehold:push:probe", b"0"])),
     ]
-}
-
-pub(super) fn server_time(reply: &Value) -> Option<Duration> {
-    let Value::Array(parts) = reply else { return None };
-    let mut parts = parts.iter().map(|part| reply::text(part)?.parse::<u64>().ok());
-    Some(Duration::from_secs(parts.next()??) + Duration::from_micros(parts.next()??))
 }
 
 fn role(info: &ServerInfo) -> Finding {

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use redis::{RedisWrite, Value};
 
+use super::format::parse_token;
 use super::script::{self, ScriptRef};
-use super::{RedisStore, keys, reply};
+use super::store::RedisStore;
+use super::{error, keys};
 use crate::store::fence::StaleToken;
 use crate::types::{Error, FencingToken, Result};
 
@@ -100,11 +102,11 @@ impl RedisFence {
         };
         match store.run(&connection, deadline, call).await? {
             Value::Int(1) => Ok(Ok(())),
-            Value::BulkString(text) => match reply::parse_token(&text) {
+            Value::BulkString(text) => match parse_token(&text) {
                 Some(newest) => Ok(Err(StaleToken { presented: token, newest })),
-                None => Err(reply::unexpected(&Value::BulkString(text)).on_store(&store.connector.location)),
+                None => Err(error::unexpected(&Value::BulkString(text)).on_store(&store.connector.location)),
             },
-            other => Err(reply::unexpected(&other).on_store(&store.connector.location)),
+            other => Err(error::unexpected(&other).on_store(&store.connector.location)),
         }
     }
 }

@@ -1,25 +1,16 @@
 //! Remembers recently released claims, so that they can be released again after a failover.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use redis::Value;
-
-use super::RedisStore;
-use super::reply::LockValue;
 use crate::clock::{self, Instant};
-use crate::types::{ClaimId, Held, Name, Result};
+use crate::types::{ClaimId, Held, Name};
 
 /// A claim is remembered this long, or for its TTL if that is longer. A stale lock expires one TTL after its
 /// last renewal, but a stale queue may first hand the lock to the claim.
 const MIN_RETENTION: Duration = Duration::from_secs(60);
 const MAX_ENTRIES: usize = 16_384;
-/// Locks read per pipeline.
-const BATCH: usize = 100;
-/// How long to keep retrying on a new master.
-const RETRY_FOR: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The most recently released claims. Resubmitting a claim, as quorum and ring stores do, removes it.
 #[derive(Debug, Default)]
@@ -92,7 +83,7 @@ impl RecentReleases {
     }
 
     /// Calls `then` if the claim was released. It cannot be resubmitted during the call.
-    fn if_released(&self, id: ClaimId, then: impl FnOnce()) {
+    pub(super) fn if_released(&self, id: ClaimId, then: impl FnOnce()) {
         let entries = self.entries();
         if entries.claims.get(&id).is_some_and(|entry| entry.is_released && entry.until >= clock::now()) {
             then();
@@ -100,63 +91,12 @@ impl RecentReleases {
     }
 
     /// The lock names of all released claims.
-    fn names(&self) -> Vec<Name> {
+    pub(super) fn names(&self) -> Vec<Name> {
         let entries = self.entries();
         let now = clock::now();
         let released = entries.claims.values().filter(|entry| entry.is_released && entry.until >= now);
         let names: HashSet<_> = released.map(|entry| &entry.name).collect();
         names.into_iter().cloned().collect()
-    }
-}
-
-/// Starts the task that checks each new master for recently released claims.
-pub(super) fn spawn_cleanup(store: &Arc<RedisStore>) {
-    let mut masters = store.connector.address_changes();
-    masters.mark_unchanged();
-    let (weak, runtime) = (Arc::downgrade(store), store.connector.runtime());
-    runtime.spawn(async move {
-        while masters.changed().await.is_ok() {
-            let Some(store) = Weak::upgrade(&weak) else { return };
-            tokio::spawn(clean_up(store));
-        }
-    });
-}
-
-/// Releases every lock that the master still attributes to a released claim.
-async fn clean_up(store: Arc<RedisStore>) {
-    let until = clock::now().plus(RETRY_FOR);
-    for names in store.recent_releases.names().chunks(BATCH) {
-        while let Err(error) = store.release_leftovers(names).await {
-            tracing::debug!(%error, "could not check the new master for recently released locks");
-            if !error.is_transient() || clock::now() >= until {
-                break;
-            }
-            clock::sleep(RETRY_DELAY).await;
-        }
-    }
-}
-
-impl RedisStore {
-    async fn release_leftovers(&self, names: &[Name]) -> Result<()> {
-        let deadline = self.deadline(None);
-        let connection = self.connector.connection(deadline).await?;
-        let mut reads = redis::Pipeline::with_capacity(names.len());
-        for name in names {
-            reads.cmd("GET").arg(self.keyspace.keys(name)?.lock());
-        }
-        let replies = self.connector.send_all(&connection, &reads, deadline).await?;
-        for (name, reply) in names.iter().zip(replies) {
-            let Value::BulkString(value) = reply else { continue };
-            if let LockValue::Claim { id, .. } = LockValue::parse(&value) {
-                self.release_if_leftover(name, id);
-            }
-        }
-        Ok(())
-    }
-
-    /// Schedules a release if `id`, seen holding the lock, was already released by this store.
-    pub(super) fn release_if_leftover(&self, name: &Name, id: ClaimId) {
-        self.recent_releases.if_released(id, || self.waiting.orphaned(name, id));
     }
 }
 

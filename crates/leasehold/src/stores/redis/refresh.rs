@@ -7,10 +7,13 @@ use std::time::Duration;
 
 use redis::{RedisWrite, Value};
 
-use super::reply::{self, LockValue};
-use super::script::REFRESH;
-use super::waiting::{Attempt, DueRefresh, LockState, WaiterTable, Work};
-use super::{HANDED_OFF, MAX_TTL, RedisStore, wrote};
+use super::error::{self, wrote};
+use super::format::LockValue;
+use super::limits::{MAX_TTL, MIN_TTL};
+use super::store::RedisStore;
+use super::waiting::queue::LockState;
+use super::waiting::{Attempt, DueRefresh, HANDED_OFF, WaiterTable, Work};
+use super::{reply, script};
 use crate::clock::{self, Instant, Now};
 use crate::types::{Claim, ClaimId, Error, ErrorKind, Grant, Held, Name, Result};
 
@@ -71,7 +74,7 @@ async fn refresh_lock(store: Arc<RedisStore>, due: DueRefresh) {
 
 /// Releases a lock that was handed to an abandoned claim.
 async fn release_orphan(store: Arc<RedisStore>, name: Name, id: ClaimId) {
-    let held = Held::queued(&Claim::new(name, id, super::MIN_TTL), 0);
+    let held = Held::queued(&Claim::new(name, id, MIN_TTL), 0);
     for _ in 0..3 {
         // No tombstone: if the caller returns, the claim may queue again.
         match store.send_release(&held, false, false).await {
@@ -158,7 +161,7 @@ impl RedisStore {
         let channel = self.waiting.channel();
         let call = |by| {
             let bytes = 2 * keys.max_len() + 34 * claims.len() + 128;
-            let mut call = REFRESH.call(by, 2, 3 + claims.len(), bytes);
+            let mut call = script::REFRESH.call(by, 2, 3 + claims.len(), bytes);
             wrote(keys.write_lock(&mut call.writer_for_next_arg()))?;
             wrote(keys.write_fence(&mut call.writer_for_next_arg()))?;
             call.write_arg(channel.as_bytes());
@@ -170,7 +173,7 @@ impl RedisStore {
             Ok(call)
         };
         let reply = self.run(&connection, deadline, call).await?;
-        parse_reply(&reply, connection.generation).ok_or_else(|| reply::unexpected(&reply))
+        parse_reply(&reply, connection.generation).ok_or_else(|| error::unexpected(&reply))
     }
 }
 

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use redis::{Cmd, RedisWrite, Value};
 
+use super::error::{self, wrote};
 use super::keys::{Keys, value_prefix};
-use super::script::{REVOKE, ScriptRef};
-use super::{RedisStore, checked_record, checked_ttl, reply, wrote};
+use super::limits::{checked_record, checked_ttl};
+use super::script::{self, ScriptRef};
+use super::store::RedisStore;
 use crate::types::{Claim, Held, Result, Revoked};
 
 impl RedisStore {
@@ -31,16 +33,16 @@ impl RedisStore {
             Value::Int(0) => Ok(Revoked::NotHeld),
             Value::Int(-1) => Ok(Revoked::HeldByOther),
             Value::Int(left) => {
-                let left = u64::try_from(left).map_err(|_| reply::unexpected(&reply))?;
+                let left = u64::try_from(left).map_err(|_| error::unexpected(&reply))?;
                 Ok(Revoked::Revoked(Duration::from_millis(left)))
             }
-            other => Err(reply::unexpected(&other)),
+            other => Err(error::unexpected(&other)),
         }
     }
 }
 
 fn call(keys: &Keys<'_>, held: &Held, by: &Claim, ttl: u64, routing: ScriptRef) -> Result<Cmd> {
-    let mut call = REVOKE.call(routing, 2, 5, 2 * keys.max_len() + by.record.len() + 160);
+    let mut call = script::REVOKE.call(routing, 2, 5, 2 * keys.max_len() + by.record.len() + 160);
     wrote(keys.write_lock(&mut call.writer_for_next_arg()))?;
     wrote(keys.write_fence(&mut call.writer_for_next_arg()))?;
     let mut out = call.writer_for_next_arg();

@@ -2,14 +2,14 @@
 
 use redis::Value;
 
-use super::super::connection::PushSupport;
-use super::super::diagnose;
-use super::super::keys::{SLOTS, slot_tag};
-use super::super::look::ServerInfo;
-use super::super::reply::{self, Rejection};
 use super::ClusterStore;
 use super::nodes::Node;
 use crate::clock;
+use crate::stores::redis::connection::subscription::PushSupport;
+use crate::stores::redis::error::Rejection;
+use crate::stores::redis::keys::{SLOTS, slot_tag};
+use crate::stores::redis::server_info::ServerInfo;
+use crate::stores::redis::{diagnose, reply};
 use crate::types::{Finding, Name, Result, Severity};
 
 impl ClusterStore {

@@ -5,9 +5,10 @@ use std::fmt;
 
 use redis::Value;
 
-use super::super::config::Address;
-use super::super::keys::SLOTS;
-use super::super::reply::{self, Rejection};
+use crate::stores::redis::address::Address;
+use crate::stores::redis::error::Rejection;
+use crate::stores::redis::keys::SLOTS;
+use crate::stores::redis::reply;
 use crate::types::{Error, ErrorKind};
 
 /// Where a node listens.

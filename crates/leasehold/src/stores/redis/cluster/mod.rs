@@ -5,13 +5,12 @@
 
 mod config;
 mod diagnose;
-mod listing;
+mod list;
 mod map;
 mod nodes;
-mod renewal;
+mod renew;
 
 use std::collections::HashSet;
-use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,10 +18,9 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-pub use config::ClusterConfig;
-
+use super::acquire::Routing;
 use super::keys::{self, Keyspace};
-use super::{Routing, look};
+use super::server_info;
 use crate::clock::{self, Instant};
 use crate::store::{Store, Woken};
 use crate::types::{
@@ -32,11 +30,13 @@ use crate::types::{
 use map::{Redirect, not_routed};
 use nodes::{Node, Nodes};
 
+pub use config::ClusterConfig;
+
 /// Redirects followed per request.
-const MAX_HOPS: usize = 5;
+pub(super) const MAX_HOPS: usize = 5;
 /// Backoff while a slot is migrating.
-const MIN_PAUSE: Duration = Duration::from_millis(2);
-const MAX_PAUSE: Duration = Duration::from_millis(50);
+pub(super) const MIN_PAUSE: Duration = Duration::from_millis(2);
+pub(super) const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 /// Locks on a Redis or Valkey cluster.
 ///
@@ -218,7 +218,7 @@ impl ClusterStore {
 }
 
 /// Adds the lock's name and the node's location.
-fn node_error(error: Error, node: &Node, name: &Name) -> Error {
+pub(super) fn node_error(error: Error, node: &Node, name: &Name) -> Error {
     error.for_name(name).on_store(&node.store.connector.location)
 }
 
@@ -228,7 +228,8 @@ async fn guarantees(nodes: &Arc<Nodes>) -> Result<Guarantees> {
     let count = masters.len();
     let mut queries = JoinSet::new();
     for (node, _) in masters {
-        queries.spawn_on(async move { look::guarantees(&node.store.connector).await }, nodes.runtime());
+        queries
+            .spawn_on(async move { server_info::guarantees(&node.store.connector).await }, nodes.runtime());
     }
     let (mut weakest, mut failure): (Option<Guarantees>, Option<Error>) = (None, None);
     while let Some(query) = queries.join_next().await {

@@ -7,12 +7,13 @@ use std::time::Duration;
 use redis::Value;
 use tokio::runtime::Handle;
 
-use super::super::reply;
-use super::super::shared::SharedState;
-use super::super::{RedisStore, refresh};
-use super::ClusterConfig;
+use super::config::ClusterConfig;
 use super::map::{Endpoint, SlotMap};
 use crate::clock;
+use crate::stores::redis::keys::SLOTS;
+use crate::stores::redis::shared::SharedState;
+use crate::stores::redis::store::RedisStore;
+use crate::stores::redis::{error, refresh, reply};
 use crate::types::{ClaimId, Error, ErrorKind, Result};
 
 /// Backoff between polls of an unhealthy cluster.
@@ -182,7 +183,7 @@ impl Nodes {
                 .advise("use redis:// for a single server"));
         }
         let slots = node.store.check_reply(slots)?;
-        let map = SlotMap::parse(&slots, &node.endpoint).ok_or_else(|| reply::unexpected(&slots))?;
+        let map = SlotMap::parse(&slots, &node.endpoint).ok_or_else(|| error::unexpected(&slots))?;
         let info = replies.next().as_ref().and_then(reply::text).unwrap_or_default();
         Ok((map, info.contains("cluster_state:ok")))
     }
@@ -217,7 +218,7 @@ impl Nodes {
                 return false;
             }
         }
-        let mut is_healthy = self.covered() == usize::from(super::super::keys::SLOTS);
+        let mut is_healthy = self.covered() == usize::from(SLOTS);
         for (node, _) in self.masters() {
             let deadline = clock::now().plus(self.config.timeout());
             is_healthy &= node.store.connector.connection(deadline).await.is_ok();

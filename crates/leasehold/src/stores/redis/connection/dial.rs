@@ -13,9 +13,9 @@ use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisError, RedisResult}
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream, lookup_host};
 
-use super::super::config::Address;
 use super::driver::Driver;
 use crate::store::tls;
+use crate::stores::redis::address::Address;
 use crate::types::{Error, Result};
 
 /// Everything needed to connect to a server.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::Host;
 use crate::clock::Instant;
+use crate::stores::redis::address::Host;
 
 /// How long a majority must report a master before it overrides a later epoch. A failover reaches all
 /// connected sentinels within two or three seconds.

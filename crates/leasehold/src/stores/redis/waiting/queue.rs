@@ -3,10 +3,9 @@
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
-use super::LockState;
 use crate::clock::{self, Instant, Now};
 use crate::store::refresh_interval;
-use crate::types::ClaimId;
+use crate::types::{ClaimId, Holder};
 
 /// Attempts per lock whose send time is remembered.
 const MAX_ATTEMPTS: usize = 64;
@@ -19,6 +18,14 @@ const EXPIRY_GRAIN: Duration = Duration::from_millis(1);
 /// The first waiter's backoff when no message will come: the lock is free, or held by another library.
 const MIN_FOREIGN_WAIT: Duration = Duration::from_millis(10);
 const MAX_FOREIGN_WAIT: Duration = Duration::from_millis(500);
+
+/// The state of a lock according to a reply.
+#[derive(Debug)]
+pub(crate) struct LockState {
+    pub(crate) holder: Option<Holder>,
+    pub(crate) left: Option<Duration>,
+    pub(crate) session: u64,
+}
 
 /// The waiters for one lock.
 #[derive(Debug)]

@@ -1,8 +1,9 @@
 //! The command connection to a server.
 
-mod calls;
-mod dial;
-mod driver;
+pub(super) mod dial;
+pub(super) mod driver;
+mod listener;
+pub(super) mod subscription;
 
 use std::fmt;
 use std::pin::{Pin, pin};
@@ -19,22 +20,22 @@ use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 
-use calls::Listener;
-pub(super) use calls::PushSupport;
-pub(super) use dial::{OwnedConnection, Server};
-pub(super) use driver::Driver;
-
-use super::combine::{CommandBatcher, Job, NoReply, SendOptions, command, single_reply};
-use super::config::{Address, RedisConfig};
-use super::reply::{self, Rejection};
+use super::address::{Address, Host, Sentinels};
+use super::batch::{CommandBatcher, Job, NoReply, SendOptions, command, single_reply};
+use super::config::RedisConfig;
+use super::error::{self, Rejection};
 use super::script::ScriptRef;
-use super::sentinel::{self, Host, Master, MasterTracker, Sentinels};
+use super::sentinel::discover::discover;
+use super::sentinel::tracker::{Master, MasterTracker};
 use super::shared::SharedState;
 use super::waiting::WaiterTable;
 use crate::clock::{self, Instant};
 use crate::store::address::login_variable;
 use crate::store::tls;
 use crate::types::{Error, ErrorKind, Result};
+use dial::Server;
+use driver::Driver;
+use listener::Listener;
 
 /// Commands buffered for the driver before callers get backpressure.
 const MAX_BUFFERED_COMMANDS: usize = 1024;
@@ -124,7 +125,7 @@ impl fmt::Debug for Connection {
 type DialOutcome = Option<Result<Arc<Connection>>>;
 
 #[derive(Debug)]
-enum State {
+pub(super) enum State {
     Down,
     Dialling(watch::Receiver<DialOutcome>),
     Up(Arc<Connection>),
@@ -301,7 +302,7 @@ impl Connector {
 
     async fn dial(self: &Arc<Self>) -> Result<Arc<Connection>> {
         let outcome = match &self.config.address {
-            Address::Sentinel(sentinels) => sentinel::dial(self, sentinels).await,
+            Address::Sentinel(sentinels) => discover(self, sentinels).await,
             address => self.dial_to(address).await,
         };
         outcome.map_err(|error| error.on_store(&self.location))
@@ -310,7 +311,7 @@ impl Connector {
     /// Connects with RESP3, falling back to RESP2.
     pub(super) async fn dial_to(&self, address: &Address) -> Result<Arc<Connection>> {
         let outcome = match self.open_with(address, ProtocolVersion::RESP3).await? {
-            Err(error) if reply::is_unknown_hello(&error) => {
+            Err(error) if error::is_unknown_hello(&error) => {
                 self.open_with(address, ProtocolVersion::RESP2).await?
             }
             outcome => outcome,
@@ -323,7 +324,7 @@ impl Connector {
                 if is_cut && closing_error.is_none() && self.expects_tls(address).await {
                     return Err(self.unavailable("this port expects TLS").advise("use rediss:// in the URL"));
                 }
-                Err(reply::not_connected(&error, closing_error, self.config.user().as_deref()))
+                Err(error::not_connected(&error, closing_error, self.config.user().as_deref()))
             }
         }
     }
@@ -485,7 +486,7 @@ impl Connector {
         for by in [ScriptRef::Digest, ScriptRef::Text] {
             let replies = self.send_calls(connection, vec![call(by)?], true, deadline).await?;
             reply = replies.into_iter().next().map(single_reply).unwrap_or_default();
-            if !reply::is_unknown_script(&reply) {
+            if !error::is_unknown_script(&reply) {
                 break;
             }
         }
@@ -648,7 +649,7 @@ impl Connector {
     }
 }
 
-fn options() -> AsyncConnectionConfig {
+pub(super) fn options() -> AsyncConnectionConfig {
     // Leasehold applies its own timeouts, which use the boot-time clock and work under any executor.
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)

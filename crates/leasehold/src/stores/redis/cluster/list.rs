@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::keys;
-use super::super::listing::{BATCH, MAX_PAGE, WaiterFilter, waits_for};
 use super::map::{Endpoint, Redirect, not_routed};
 use super::nodes::Node;
 use super::{ClusterStore, MAX_HOPS};
+use crate::stores::redis::keys;
+use crate::stores::redis::list::{INSPECT_BATCH, MAX_PAGE, WaiterFilter, waits_for};
 use crate::types::{LockView, Name, Page, Query, Result};
 
 impl ClusterStore {
@@ -92,7 +92,7 @@ impl ClusterStore {
             let (mut batches, mut rest) = (Vec::new(), &names[..]);
             for same in slots.chunk_by(|one, other| one == other) {
                 let (batch, others) = rest.split_at(same.len());
-                batches.extend(batch.chunks(BATCH));
+                batches.extend(batch.chunks(INSPECT_BATCH));
                 rest = others;
             }
             let store = self.nodes.at(&endpoint).store;

@@ -7,17 +7,19 @@ use std::time::Duration;
 use redis::{RedisWrite, Value};
 
 use super::connection::Connection;
+use super::error::{self, wrote};
+use super::format::{LockValue, parse_token, parse_waiter};
 use super::keys::Keys;
-use super::reply::{self, LockValue};
-use super::script::{INSPECT, LIST, ScriptRef};
-use super::{RedisStore, wrote};
+use super::reply;
+use super::script::{self, ScriptRef};
+use super::store::RedisStore;
 use crate::clock::Instant;
-use crate::types::{ClaimId, Holder, LockView, NOTES, Name, Page, Query, Record, Result, Ticket, Waiter};
+use crate::types::{ClaimId, Holder, LockView, NOTES, Name, Page, Query, Result, Ticket, Waiter};
 
 /// Locks per page. Each page reads the whole index, so large pages are cheaper.
 pub(super) const MAX_PAGE: usize = 2_500;
 /// Locks per command, so that it blocks the server for a few milliseconds at most.
-pub(super) const BATCH: usize = 625;
+pub(super) const INSPECT_BATCH: usize = 625;
 /// How long an owner's announced waits are kept.
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(30);
 /// Waiters listed per lock. All are counted.
@@ -101,12 +103,12 @@ impl RedisStore {
             self.scan_notes(connection).await?
         } else {
             let call = |by| {
-                let mut call = LIST.call(by, 1, 0, index.len());
+                let mut call = script::LIST.call(by, 1, 0, index.len());
                 call.write_arg(index);
                 Ok(call)
             };
             let reply = self.run(connection, deadline, call).await?;
-            redis::from_redis_value_ref(&reply).map_err(|_| reply::unexpected(&reply))?
+            redis::from_redis_value_ref(&reply).map_err(|_| error::unexpected(&reply))?
         };
         let mut names = BTreeSet::new();
         // Any program can write to the index, so its entries are checked.
@@ -133,7 +135,7 @@ impl RedisStore {
             let reply =
                 self.check_reply(self.connector.send(connection, &scan, self.deadline(None)).await?)?;
             let (next, keys): (u64, Vec<Vec<u8>>) =
-                redis::from_redis_value_ref(&reply).map_err(|_| reply::unexpected(&reply))?;
+                redis::from_redis_value_ref(&reply).map_err(|_| error::unexpected(&reply))?;
             names.extend(keys.iter().filter_map(|key| Some(key.strip_prefix(prefix)?.to_vec())));
             if next == 0 {
                 return Ok(names);
@@ -169,7 +171,7 @@ impl RedisStore {
         call.arg(&key);
         let replies = self.connector.send_calls(connection, vec![call], asking, deadline).await?;
         let reply = self.check_reply(replies.into_iter().next().unwrap_or_default())?;
-        let Value::Array(found) = reply else { return Err(reply::unexpected(&reply)) };
+        let Value::Array(found) = reply else { return Err(error::unexpected(&reply)) };
         let name = |value: Value| match value {
             Value::BulkString(bytes) => Name::new(bytes).ok(),
             _ => None,
@@ -198,7 +200,7 @@ impl RedisStore {
         filter: &WaiterFilter,
         deadline: Instant,
     ) -> Result<Vec<LockView>> {
-        let batches: Vec<_> = names.chunks(BATCH).collect();
+        let batches: Vec<_> = names.chunks(INSPECT_BATCH).collect();
         self.views(connection, &batches, filter, false, deadline).await
     }
 
@@ -222,7 +224,7 @@ impl RedisStore {
             });
             let calls = calls.collect::<Result<Vec<_>>>()?;
             let replies = self.connector.send_calls(connection, calls, asking, deadline).await?;
-            if !replies.iter().any(reply::is_unknown_script) || by == ScriptRef::Text {
+            if !replies.iter().any(error::is_unknown_script) || by == ScriptRef::Text {
                 break replies;
             }
             by = ScriptRef::Text;
@@ -230,7 +232,7 @@ impl RedisStore {
         let mut views = Vec::new();
         for (batch, reply) in batches.iter().zip(replies) {
             let reply = self.check_reply(reply)?;
-            views.extend(parse_views(batch, &reply).ok_or_else(|| reply::unexpected(&reply))?);
+            views.extend(parse_views(batch, &reply).ok_or_else(|| error::unexpected(&reply))?);
         }
         Ok(views)
     }
@@ -250,7 +252,7 @@ fn inspect_call(
     by: ScriptRef,
 ) -> Result<redis::Cmd> {
     let bytes = batch.iter().map(|keys| 2 * keys.max_len() + 34).sum();
-    let mut call = INSPECT.call(by, 2 * batch.len(), 1 + names.len(), bytes);
+    let mut call = script::INSPECT.call(by, 2 * batch.len(), 1 + names.len(), bytes);
     for keys in batch {
         wrote(keys.write_lock(&mut call.writer_for_next_arg()))?;
         wrote(keys.write_fence(&mut call.writer_for_next_arg()))?;
@@ -274,18 +276,6 @@ fn parse_views(names: &[Name], reply: &Value) -> Option<Vec<LockView>> {
     names.iter().zip(rest.chunks_exact(5)).map(|(name, parts)| parse_view(name, parts, *now)).collect()
 }
 
-/// Parses a queue entry: `1 <claim> <process> <ttl ms> <tokens> <since us> <record>`.
-pub(super) fn parse_waiter(entry: &Value) -> Option<Waiter> {
-    let Value::BulkString(entry) = entry else { return None };
-    let mut parts = entry.splitn(7, |byte| *byte == b' ');
-    let mut text = |skip| std::str::from_utf8(parts.nth(skip)?).ok();
-    if text(0)? != "1" {
-        return None;
-    }
-    let (id, since) = (ClaimId::parse(text(0)?)?, text(3)?.parse().ok());
-    Some(Waiter::new(id, since, parts.next().and_then(Record::decode)))
-}
-
 fn parse_view(name: &Name, parts: &[Value], now: i64) -> Option<LockView> {
     let [value, Value::Int(left), fence, Value::Int(waiters), Value::Array(queue)] = parts else {
         return None;
@@ -293,7 +283,7 @@ fn parse_view(name: &Name, parts: &[Value], now: i64) -> Option<LockView> {
     let mut view = LockView::free(name.clone());
     view.now_unix_micros = u64::try_from(now).ok();
     if let Value::BulkString(text) = fence {
-        view.last_token = reply::parse_token(text);
+        view.last_token = parse_token(text);
     }
     view.waiters = u64::try_from(*waiters).unwrap_or(0);
     view.queue = queue.iter().filter_map(parse_waiter).collect();

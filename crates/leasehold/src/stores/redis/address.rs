@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use url::Url;
 
-use super::super::config::FORM;
-use crate::store::address::{Secret, non_empty};
+use crate::store::address::{Form, Secret, non_empty};
 use crate::types::Result;
 
 /// The environment variable read if the URL has no user for the sentinels.
@@ -14,16 +13,44 @@ pub const SENTINEL_USERNAME_VARIABLE: &str = "LEASEHOLD_SENTINEL_USERNAME";
 /// The environment variable read if the URL has no password for the sentinels.
 pub const SENTINEL_PASSWORD_VARIABLE: &str = "LEASEHOLD_SENTINEL_PASSWORD";
 
+pub(super) const FORM: Form = Form {
+    example: "redis://[user[:password]@]host[:port][/database][?prefix=..&timeout=2s&password_file=FILE&line=no], and for TLS rediss:// with ca=FILE or fingerprint=SHA256",
+    secret: "password",
+};
+
 /// The syntax of a Sentinel URL, for error messages.
-pub(crate) const SENTINEL_FORM: &str = "redis+sentinel://[user[:password]@]host[:port][,host[:port]..]/master[/database][?sentinel_user=..&sentinel_password_file=FILE&prefix=..&timeout=2s&password_file=FILE], and for TLS rediss+sentinel:// with ca=FILE or fingerprint=SHA256";
+pub(super) const SENTINEL_FORM: &str = "redis+sentinel://[user[:password]@]host[:port][,host[:port]..]/master[/database][?sentinel_user=..&sentinel_password_file=FILE&prefix=..&timeout=2s&password_file=FILE], and for TLS rediss+sentinel:// with ca=FILE or fingerprint=SHA256";
 
 const DEFAULT_PORT: u16 = 26379;
 
+/// Where the server listens.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Address {
+    Tcp {
+        host: String,
+        port: u16,
+        tls: bool,
+    },
+    Unix(PathBuf),
+    /// The master that these sentinels report.
+    Sentinel(Box<Sentinels>),
+}
+
+impl Address {
+    pub(super) fn is_tls(&self) -> bool {
+        match self {
+            Self::Tcp { tls, .. } => *tls,
+            Self::Unix(_) => false,
+            Self::Sentinel(sentinels) => sentinels.tls,
+        }
+    }
+}
+
 /// A host and a port.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Host {
-    pub(crate) name: String,
-    pub(crate) port: u16,
+pub(super) struct Host {
+    pub(super) name: String,
+    pub(super) port: u16,
 }
 
 impl fmt::Display for Host {
@@ -37,20 +64,20 @@ impl fmt::Display for Host {
 
 /// The sentinels to query, and the name of the master.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Sentinels {
-    pub(crate) hosts: Vec<Host>,
-    pub(crate) master: String,
+pub(super) struct Sentinels {
+    pub(super) hosts: Vec<Host>,
+    pub(super) master: String,
     /// Applies to both sentinels and servers.
-    pub(crate) tls: bool,
-    pub(crate) username: Option<String>,
-    pub(crate) password: Option<Secret>,
-    pub(crate) password_file: Option<PathBuf>,
+    pub(super) tls: bool,
+    pub(super) username: Option<String>,
+    pub(super) password: Option<Secret>,
+    pub(super) password_file: Option<PathBuf>,
 }
 
 impl Sentinels {
     /// Splits a Sentinel URL into its sentinels and a single-server URL, because the `url` crate cannot parse
     /// multiple hosts. Returns `None` for other schemes.
-    pub(crate) fn split(text: &str) -> Result<Option<(Self, String)>> {
+    pub(super) fn split(text: &str) -> Result<Option<(Self, String)>> {
         let Some((scheme, rest)) = text.split_once("://") else { return Ok(None) };
         let scheme = scheme.to_ascii_lowercase();
         let Some(plain) = scheme.strip_suffix("+sentinel") else { return Ok(None) };
@@ -78,7 +105,7 @@ impl Sentinels {
     }
 
     /// Applies a `sentinel_*` parameter. Returns false for any other.
-    pub(crate) fn take_parameter(&mut self, key: &str, value: &str) -> Result<bool> {
+    pub(super) fn take_parameter(&mut self, key: &str, value: &str) -> Result<bool> {
         match key {
             "sentinel_user" => self.username = non_empty(FORM.decoded(value, key)?),
             "sentinel_password" => self.password = non_empty(FORM.decoded(value, key)?).map(Secret::new),
@@ -90,8 +117,12 @@ impl Sentinels {
         Ok(true)
     }
 
+    pub(super) fn address_of(&self, host: &Host) -> Address {
+        Address::Tcp { host: host.name.clone(), port: host.port, tls: self.tls }
+    }
+
     /// The sentinels and the master as a URL, without its database.
-    pub(crate) fn location(&self) -> String {
+    pub(super) fn location(&self) -> String {
         let scheme = if self.tls { "rediss+sentinel" } else { "redis+sentinel" };
         let hosts: Vec<_> = self.hosts.iter().map(Host::to_string).collect();
         format!("{scheme}://{}/{}", hosts.join(","), self.master)
@@ -133,8 +164,8 @@ fn parse_master(text: &str) -> Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::config::{Address, RedisConfig};
     use super::*;
+    use crate::stores::redis::RedisConfig;
 
     fn read(url: &str) -> (Sentinels, RedisConfig) {
         let config = RedisConfig::from_url(url).unwrap_or_else(|error| panic!("{url}: {error}"));

@@ -1,53 +1,20 @@
 //! Waits until replicas have a lock.
 
 use std::io::Write;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use redis::{Cmd, RedisWrite, Value};
-use tokio::sync::Semaphore;
 
 use super::connection::Connection;
+use super::error::{self, Rejection, wrote};
 use super::keys::value_prefix;
-use super::reply::{self, Rejection};
-use super::script::{REPLICATE, ScriptRef};
-use super::{RedisStore, wrote};
+use super::limits::MIN_TTL;
+use super::replica_waits::MAX_WAITS;
+use super::script::{self, ScriptRef};
+use super::store::RedisStore;
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Held, Replication, Result};
-
-/// Limits concurrent waits, and thus connections, so that a burst cannot exhaust the server's `maxclients`.
-const MAX_WAITS: usize = 16;
-
-/// A pool of idle connections. All go to the same server as the command connection of the stored generation.
-#[derive(Debug)]
-pub(super) struct ReplicaWaits {
-    idle: Mutex<(u64, Vec<Arc<Connection>>)>,
-    permits: Semaphore,
-}
-
-impl Default for ReplicaWaits {
-    fn default() -> Self {
-        Self { idle: Mutex::default(), permits: Semaphore::new(MAX_WAITS) }
-    }
-}
-
-impl ReplicaWaits {
-    fn take(&self, generation: u64) -> Option<Arc<Connection>> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if idle.0 != generation {
-            *idle = (generation, Vec::new());
-        }
-        idle.1.retain(|connection| connection.is_open());
-        idle.1.pop()
-    }
-
-    fn put(&self, generation: u64, connection: Arc<Connection>) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if idle.0 == generation {
-            idle.1.push(connection);
-        }
-    }
-}
 
 impl RedisStore {
     /// Waits for the requested number of replicas or the timeout, and returns how many have the lock.
@@ -85,7 +52,7 @@ impl RedisStore {
                 return Err(Error::new(ErrorKind::Lost, lost));
             }
             Value::Int(_) => {}
-            other => return Err(reply::unexpected(&other)),
+            other => return Err(error::unexpected(&other)),
         }
         let reply = replies.next().unwrap_or_default();
         if let Value::ServerError(error) = &reply
@@ -100,7 +67,7 @@ impl RedisStore {
     fn replicate_calls(&self, held: &Held, replication: &Replication) -> Result<Vec<Cmd>> {
         let keys = self.keyspace.keys(&held.name)?;
         // Always send the source: after NOSCRIPT, the pipelined wait would be wasted.
-        let mut write = REPLICATE.call(ScriptRef::Text, 1, 2, keys.max_len() + 96);
+        let mut write = script::REPLICATE.call(ScriptRef::Text, 1, 2, keys.max_len() + 96);
         wrote(keys.write_lock(&mut write.writer_for_next_arg()))?;
         let mut out = write.writer_for_next_arg();
         wrote(out.write_all(&value_prefix(held.id)))?;
@@ -108,7 +75,7 @@ impl RedisStore {
             wrote(write!(out, "{token}:"))?;
         }
         drop(out);
-        write.write_arg_fmt(held.extend.unwrap_or(super::MIN_TTL).as_millis().max(1));
+        write.write_arg_fmt(held.extend.unwrap_or(MIN_TTL).as_millis().max(1));
         let timeout = u64::try_from(replication.timeout.as_millis()).unwrap_or(u64::MAX);
         let mut wait = Cmd::new();
         if replication.on_disk {
@@ -142,7 +109,7 @@ fn parse_count(reply: &Value) -> Result<u32> {
         },
         _ => None,
     };
-    count.and_then(|count| u32::try_from(*count).ok()).ok_or_else(|| reply::unexpected(reply))
+    count.and_then(|count| u32::try_from(*count).ok()).ok_or_else(|| error::unexpected(reply))
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@ use std::time::Duration;
 use redis::Value;
 
 use super::connection::Connector;
-use super::reply::Rejection;
-use super::{MAX_TTL, MIN_TTL, reply};
+use super::error::Rejection;
+use super::limits::{MAX_TTL, MIN_TTL};
+use super::reply;
 use crate::clock;
 use crate::types::{Fencing, Guarantees, Persistence, Result};
 

@@ -6,7 +6,6 @@
 #![expect(clippy::vec_box, reason = "jobs are moved often, and a pointer is cheaper to move")]
 
 use std::collections::VecDeque;
-use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -16,10 +15,11 @@ use redis::{Cmd, RedisError, RedisWrite, Value};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use super::connection::Driver;
-use super::reply::Rejection;
-use super::script::{ACQUIRE, RELEASE, ScriptRef};
+use super::connection::driver::Driver;
+use super::error::Rejection;
+use super::script::{self, ScriptRef};
 use crate::clock::{self, Instant};
+use crate::types::Result;
 
 /// Jobs per command, so that it blocks the server for about a millisecond at most.
 const MAX_BATCH: usize = 100;
@@ -346,7 +346,7 @@ async fn within_deadlines<T>(batch: &mut [Box<Job>], work: impl Future<Output = 
 pub(super) fn command(batch: &[Box<Job>], by: ScriptRef) -> Cmd {
     let bytes = batch.iter().map(|job| job.bytes.len()).sum();
     if batch[0].operation == Operation::Acquire {
-        let mut call = ACQUIRE.call(by, 2 * batch.len(), 4 * batch.len(), bytes);
+        let mut call = script::ACQUIRE.call(by, 2 * batch.len(), 4 * batch.len(), bytes);
         for number in 0..3 {
             write_all(&mut call, batch, number);
         }
@@ -363,7 +363,7 @@ pub(super) fn command(batch: &[Box<Job>], by: ScriptRef) -> Cmd {
     }
     let is_plain = batch.iter().all(|job| job.is_plain);
     let keys = if is_plain { batch.len() } else { 2 * batch.len() };
-    let mut call = RELEASE.call(by, keys, batch.len(), bytes);
+    let mut call = script::RELEASE.call(by, keys, batch.len(), bytes);
     write_all(&mut call, batch, 0);
     if !is_plain {
         write_all(&mut call, batch, 1);

@@ -1,9 +1,9 @@
 //! Tracks this process's waiters: their positions, the attempts sent for them, and pushed grants.
 //!
-//! This is pure bookkeeping; [`refresh`] does the I/O, refreshing all waiters for a lock together.
+//! This is pure bookkeeping; [`refresh`](super::refresh) does the I/O, refreshing all waiters for a lock together.
 
-mod place;
-mod queue;
+pub(super) mod queue;
+mod waiter;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -12,16 +12,17 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use place::{Event, LocalWaiter};
-use queue::Queue;
-
-use super::HANDED_OFF;
+use super::format::GrantMessage;
 use super::keys::slot_tag;
-use super::push::GrantMessage;
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, alive_for, refresh_interval};
-use crate::types::{Claim, ClaimId, Grant, Holder, Name, Ticket};
+use crate::types::{Claim, ClaimId, Grant, Name, Ticket};
+use queue::{LockState, Queue};
+use waiter::{Event, LocalWaiter};
 
+/// Set in the session of a grant that came from the queue. Its release checks the queue even if the lock's
+/// value has no queue mark.
+pub(super) const HANDED_OFF: u64 = 1 << 63;
 /// Ends every channel name. It shows the scripts that this process knows the queue's sorted set.
 const CHANNEL_VERSION: &str = ":2";
 /// The maximum delay before a failed refresh is retried.
@@ -114,14 +115,6 @@ pub(super) struct DueRefresh {
     pub(super) sent: Now,
     pub(super) claims: Vec<ClaimId>,
     pub(super) ttl: Duration,
-}
-
-/// The state of a lock according to a reply.
-#[derive(Debug)]
-pub(super) struct LockState {
-    pub(super) holder: Option<Holder>,
-    pub(super) left: Option<Duration>,
-    pub(super) session: u64,
 }
 
 /// Work for the refresh task.

@@ -7,12 +7,14 @@ use std::time::Duration;
 use redis::RedisWrite;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::super::reply;
-use super::super::script::{self, ScriptRef};
-use super::super::{BATCH, RedisStore, Renewable, checked_ttl};
 use super::map::{Endpoint, Redirect, not_routed};
 use super::{ClusterStore, MAX_PAUSE, MIN_PAUSE, node_error};
 use crate::clock;
+use crate::stores::redis::error;
+use crate::stores::redis::limits::checked_ttl;
+use crate::stores::redis::renew::{RENEW_BATCH, Renewable};
+use crate::stores::redis::script::{self, ScriptRef};
+use crate::stores::redis::store::RedisStore;
 use crate::types::{Error, ErrorKind, Held, Name, Renewal, Result};
 
 /// How long a renewal waits for its concurrent index update. Short leases wait less.
@@ -174,7 +176,7 @@ impl RedisStore {
         let (mut batches, mut rest) = (Vec::new(), &items[..]);
         for same in places.chunk_by(|(one, _), (other, _)| one == other) {
             let (batch, others) = rest.split_at(same.len());
-            batches.extend(batch.chunks(if singly { 1 } else { BATCH }));
+            batches.extend(batch.chunks(if singly { 1 } else { RENEW_BATCH }));
             rest = others;
         }
         if !batches.is_empty() {
@@ -191,7 +193,7 @@ impl RedisStore {
     /// Adds renewed locks to this node's index. It only serves listings, so errors do not fail the renewal.
     async fn update_index(&self, first: u16, renewed: &[(Duration, Name)]) {
         let index = self.keyspace.index_in(first);
-        for renewed in renewed.chunks(BATCH) {
+        for renewed in renewed.chunks(RENEW_BATCH) {
             let bytes =
                 renewed.iter().map(|(_, name)| name.as_bytes().len() + 24).sum::<usize>() + index.len();
             let call = |by: ScriptRef| {
@@ -209,7 +211,7 @@ impl RedisStore {
                 Err(error) => Err(error),
             };
             match indexed {
-                Ok(reply) => debug_assert!(!reply::is_unknown_script(&reply)),
+                Ok(reply) => debug_assert!(!error::is_unknown_script(&reply)),
                 Err(error) => {
                     // The next renewal retries with a fresh map.
                     self.connector.shared.map_stale.notify_one();

@@ -7,11 +7,12 @@ use std::time::Duration;
 use redis::{ProtocolVersion, Value};
 use tokio::task::JoinSet;
 
-use super::super::connection::{Connection, Connector};
-use super::super::diagnose::server_time;
-use super::super::reply;
-use super::{Host, connect_error, fields, open, query};
+use super::client::{connect_error, open, query};
 use crate::clock;
+use crate::stores::redis::address::Host;
+use crate::stores::redis::connection::{Connection, Connector};
+use crate::stores::redis::error;
+use crate::stores::redis::reply::{self, server_time};
 use crate::types::{Error, ErrorKind, Finding, Result, Severity};
 
 /// The tolerated clock skew between servers, which NTP easily achieves.
@@ -80,9 +81,9 @@ async fn ask(connector: &Connector, number: usize) -> Result<Report> {
     let deadline = clock::now().plus(connector.timeout());
     let opened = open(connector, number, ProtocolVersion::RESP2, None, deadline).await?;
     let mut connection = opened.map_err(|error| connect_error(&error))?;
-    let master = fields(&query(&mut connection, &["MASTER", name], deadline).await?);
+    let master = reply::fields(&query(&mut connection, &["MASTER", name], deadline).await?);
     let replicas = match query(&mut connection, &["REPLICAS", name], deadline).await {
-        Ok(Value::Array(replicas)) => replicas.iter().map(fields).collect(),
+        Ok(Value::Array(replicas)) => replicas.iter().map(reply::fields).collect(),
         _ => Vec::new(),
     };
     let obstacle = query(&mut connection, &["CKQUORUM", name], deadline).await.err();
@@ -186,7 +187,7 @@ async fn ahead_by(connector: &Connector, connection: &Arc<Connection>) -> Result
     let before = clock::wall();
     let reply = connector.send(connection, &redis::cmd("TIME"), deadline).await?;
     let here = before + clock::wall().saturating_sub(before) / 2;
-    let there = server_time(&reply).ok_or_else(|| reply::unexpected(&reply))?;
+    let there = server_time(&reply).ok_or_else(|| error::unexpected(&reply))?;
     let micros = |time: Duration| i128::try_from(time.as_micros()).unwrap_or(i128::MAX);
     Ok(micros(there) - micros(here))
 }

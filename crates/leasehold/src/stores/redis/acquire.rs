@@ -1,0 +1,214 @@
+//! Acquires a lock, or joins its queue.
+
+use std::io::Write;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::Value;
+
+use super::batch::{Job, Operation, SendOptions};
+use super::connection::Connection;
+use super::error::{self, wrote};
+use super::format::{LockValue, parse_token};
+use super::keys::{Keys, value_prefix};
+use super::limits::{MAX_TTL, checked_record, checked_ttl};
+use super::reply;
+use super::store::RedisStore;
+use super::waiting::queue::LockState;
+use super::waiting::{Attempt, HANDED_OFF};
+use crate::clock::Instant;
+use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Result};
+
+/// How a claim reached a cluster node. A single server uses the default.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Routing {
+    /// The slot is migrating to this node, so the command needs `ASKING`.
+    pub(super) asking: bool,
+    /// The claim was submitted before, possibly to another node, and may already be queued.
+    pub(super) resubmitted: bool,
+}
+
+impl RedisStore {
+    pub(super) async fn acquire_once(&self, claim: &Claim, routing: Routing) -> Result<Acquired> {
+        let ttl = checked_ttl(claim.ttl)?;
+        checked_record(claim)?;
+        let keys = self.keyspace.keys(&claim.name)?;
+        if self.connector.sentinels().is_some() {
+            self.recent_releases.forget(claim.id);
+            // An earlier grant to this claim is being released.
+            if self.waiting.is_orphan(claim.id) {
+                return Err(releasing_orphan());
+            }
+        }
+        let deadline = self.deadline(Some(claim.ttl));
+        let connection = self.connector.connection(deadline).await?;
+        if !claim.queue {
+            return self.submit(&keys, claim, ttl, (&connection, routing), deadline, None).await;
+        }
+        // Subscribe before queueing, or the hand-off message is lost. To avoid subscribing for a free lock,
+        // the first attempt on a connection does not queue.
+        let busy =
+            if connection.is_subscribed() || routing.resubmitted || self.waiting.is_registered(claim.id) {
+                None
+            } else {
+                match self.submit(&keys, claim, ttl, (&connection, routing), deadline, None).await? {
+                    busy @ Acquired::Busy(_) => Some(busy),
+                    reply => return Ok(reply),
+                }
+            };
+        // Boxed to keep the common future small.
+        Box::pin(self.join(&keys, claim, ttl, (&connection, routing), deadline, busy)).await
+    }
+
+    /// Submits a claim that queues if the lock is busy. `busy` is the result of a preceding attempt, if any.
+    async fn join(
+        &self,
+        keys: &Keys<'_>,
+        claim: &Claim,
+        ttl: u64,
+        (connection, routing): (&Arc<Connection>, Routing),
+        deadline: Instant,
+        busy: Option<Acquired>,
+    ) -> Result<Acquired> {
+        let attempt = self.waiting.register(claim, routing.resubmitted).ok_or_else(releasing_orphan)?;
+        // Register first: the subscription is not dropped while a claim is registered.
+        let reply = match (self.connector.subscribe(connection, deadline).await, busy) {
+            (Ok(true), busy) => {
+                let reply =
+                    self.submit(keys, claim, ttl, (connection, routing), deadline, Some(&attempt)).await;
+                match reply {
+                    // The lock is known to be busy; resubmitting will show whether the claim is queued.
+                    Err(error) if busy.is_some() && error.is_transient() => {
+                        Ok(Acquired::Queued(self.waiting.unsure(claim)))
+                    }
+                    reply => reply,
+                }
+            }
+            // The channel's slot has moved, and the router must update its map.
+            (Err(error), _) if error::is_moved(&error) => Err(error),
+            // The lock is busy, whatever happened to the subscription.
+            (_, Some(reply)) => Ok(reply),
+            (Ok(false), None) => self.submit(keys, claim, ttl, (connection, routing), deadline, None).await,
+            (Err(error), None) => Err(error),
+        };
+        match &reply {
+            Ok(Acquired::Queued(_)) => {}
+            Ok(Acquired::Granted(_)) => self.waiting.granted(claim.id),
+            // The claim may be queued anyway, unless its first attempt definitely failed.
+            Err(error)
+                if error.is_transient() && (attempt.resubmitted || error.kind() == ErrorKind::Unknown) => {}
+            _ => self.waiting.forget(claim.id),
+        }
+        reply
+    }
+
+    /// Sends a claim once. With an `attempt`, it queues if the lock is busy.
+    async fn submit(
+        &self,
+        keys: &Keys<'_>,
+        claim: &Claim,
+        ttl: u64,
+        (connection, routing): (&Arc<Connection>, Routing),
+        deadline: Instant,
+        attempt: Option<&Attempt>,
+    ) -> Result<Acquired> {
+        let is_short = claim.ttl / 3 < self.connector.timeout();
+        let options = SendOptions { deadline, is_short, asking: routing.asking };
+        let attempt = attempt.map(|attempt| (self.waiting.channel_of(claim.id), attempt));
+        let attempt_of = attempt.as_ref().map(|(channel, attempt)| (&**channel, *attempt));
+        let job = wrote(acquire_job(keys, self.keyspace.slot_of(keys), claim, ttl, attempt_of))?;
+        let reply = self.check_reply(self.connector.submit(connection, job, options).await?)?;
+        let granted = |token, ttl, session| Acquired::Granted(Grant { token, ttl, session });
+        if let Some(token) = granted_token(&reply) {
+            return Ok(granted(token, Duration::from_millis(ttl), connection.generation));
+        }
+        let (value, left, ahead) = match &reply {
+            Value::Array(parts) => match (parts.as_slice(), &attempt) {
+                ([Value::BulkString(value), Value::Int(left)], _) => (value, *left, None),
+                (
+                    [Value::BulkString(value), Value::Int(left), Value::Int(ahead), since],
+                    Some((_, attempt)),
+                ) => {
+                    let since = reply::text(since).and_then(|text| text.parse().ok()).unwrap_or(0);
+                    (value, *left, Some((u64::try_from(*ahead).unwrap_or(0), since, *attempt)))
+                }
+                _ => return Err(error::unexpected(&reply)),
+            },
+            _ => return Err(error::unexpected(&reply)),
+        };
+        match (LockValue::parse(value), ahead) {
+            (LockValue::Claim { id, token, .. }, _) if id == claim.id => Ok(granted(
+                token,
+                reply::remaining(left).unwrap_or(MAX_TTL),
+                connection.generation | HANDED_OFF,
+            )),
+            (LockValue::Newer(shown), _) => Err(newer_protocol(&shown)),
+            (lock_value, None) => Ok(Acquired::Busy(lock_value.into_holder(left))),
+            (lock_value, Some((ahead, since, attempt))) => {
+                let holder = Some(lock_value.into_holder(left));
+                let state =
+                    LockState { holder, left: reply::remaining(left), session: connection.generation };
+                Ok(Acquired::Queued(self.waiting.queued(claim, attempt, (ahead, since), &state)))
+            }
+        }
+    }
+}
+
+fn acquire_job(
+    keys: &Keys<'_>,
+    slot: u16,
+    claim: &Claim,
+    ttl: u64,
+    attempt: Option<(&str, &Attempt)>,
+) -> std::io::Result<Box<Job>> {
+    let mut job = Box::new(Job::new(
+        Operation::Acquire,
+        keys.is_plain(),
+        slot,
+        2 * keys.max_len() + claim.record.len() + 160,
+    ));
+    job.joins = attempt.is_some_and(|(_, attempt)| attempt.is_crowded);
+    job.push(|out| keys.write_lock(out))?;
+    job.push(|out| keys.write_fence(out))?;
+    job.push(|out| out.write_all(&value_prefix(claim.id)))?;
+    job.push(|out| out.write_all(claim.record.as_bytes()))?;
+    job.push(|out| write!(out, "{ttl}"))?;
+    job.push(|out| {
+        let tokens = claim.tokens.max(1);
+        if tokens > 1 || attempt.is_some() || claim.ballot.is_some() {
+            write!(out, "{tokens}")?;
+        }
+        if let Some(ballot) = claim.ballot {
+            write!(out, "@{ballot}")?;
+        }
+        let Some((channel, Attempt { number, window, since, .. })) = attempt else { return Ok(()) };
+        write!(out, " {channel} {} {number} ", window.as_millis())?;
+        match claim.queue_limit {
+            Some(limit) => write!(out, "{limit}")?,
+            None => out.write_all(b"-")?,
+        }
+        write!(out, " {since}")
+    })?;
+    Ok(job)
+}
+
+fn newer_protocol(shown: &str) -> Error {
+    Error::new(
+        ErrorKind::Rejected,
+        format!("the lock is held by a version of Leasehold with an unknown protocol ({shown})"),
+    )
+    .advise("use the same version everywhere")
+}
+
+fn releasing_orphan() -> Error {
+    Error::new(ErrorKind::Unavailable, "an abandoned grant of this claim is still being released")
+}
+
+/// The token of a new grant. The fast path returns it as a string, which saves the server parsing it.
+fn granted_token(reply: &Value) -> Option<FencingToken> {
+    match reply {
+        Value::Int(token) => u64::try_from(*token).ok().map(FencingToken::new),
+        Value::BulkString(digits) => parse_token(digits),
+        _ => None,
+    }
+}

@@ -1,0 +1,231 @@
+//! Classifies error replies and connection failures.
+
+use redis::{RedisError, Value};
+
+use crate::store::tls;
+use crate::types::{Error, ErrorKind, Escaped, Result};
+
+/// An error reply from the server.
+#[derive(Clone, Debug)]
+pub(super) struct Rejection {
+    pub(super) code: String,
+    pub(super) detail: String,
+}
+
+impl Rejection {
+    pub(super) fn of(error: &redis::ServerError) -> Self {
+        let (code, detail) = (error.code(), error.details().unwrap_or_default());
+        // Before version 7, script errors are wrapped: "Error running script (..): @user_script:3: -OOM ...".
+        if code == "ERR"
+            && let Some((_, inner)) = detail.split_once(": -")
+        {
+            let (code, detail) = inner.split_once(' ').unwrap_or((inner, ""));
+            return Self { code: code.into(), detail: detail.into() };
+        }
+        Self { code: code.into(), detail: detail.into() }
+    }
+
+    pub(super) fn is_unknown_script(&self) -> bool {
+        self.code == "NOSCRIPT"
+    }
+
+    pub(super) fn is_not_master(&self) -> bool {
+        matches!(self.code.as_str(), "READONLY" | "MASTERDOWN")
+    }
+
+    /// Whether a failover in progress can cause this error.
+    pub(super) fn ends_with_failover(&self) -> bool {
+        self.is_not_master() || matches!(self.code.as_str(), "LOADING" | "NOREPLICAS")
+    }
+
+    /// Matches `NOPERM` and its variants for commands inside a script.
+    pub(super) fn is_missing_permission(&self) -> bool {
+        self.code == "NOPERM"
+            || self.detail.contains("ACL failure in script")
+            || self.detail.contains("no permissions to")
+            || self.detail.contains("can't run this command or subcommand")
+    }
+
+    /// The command is unsupported, renamed or disabled.
+    pub(super) fn is_unknown_command(&self) -> bool {
+        self.code == "ERR" && self.detail.starts_with("unknown command")
+    }
+
+    /// Case-insensitive, because servers before version 7 capitalize the message.
+    pub(super) fn is_unknown_subcommand(&self) -> bool {
+        let begins_so = |detail: &str| detail.eq_ignore_ascii_case("unknown subcommand");
+        self.code == "ERR" && self.detail.get(.."unknown subcommand".len()).is_some_and(begins_so)
+    }
+
+    pub(super) fn into_error(self, user: Option<&str>) -> Error {
+        let rejected = |what: &'static str| Error::new(ErrorKind::Rejected, what);
+        let unavailable = |what: &'static str| Error::new(ErrorKind::Unavailable, what);
+        let error = match self.code.as_str() {
+            "WITHDRAWN" => return rejected("this claim was withdrawn"),
+            "QUEUEFULL" => {
+                return Error::new(
+                    ErrorKind::QueueFull,
+                    format!("the queue is full: {} already waiting", Escaped(self.detail.as_bytes())),
+                );
+            }
+            "BADQUEUE" => {
+                return rejected("a key of the lock's queue holds unexpected data")
+                    .advise("delete this lock's leasehold:{..}:queue:.. and leasehold:{..}:alive:.. if they were written by mistake");
+            }
+            "BADFENCE" => {
+                return rejected("the key of the lock's last token holds unexpected data")
+                    .advise("inspect it with `leasehold show`, and delete it if it was written by mistake: tokens resume from the server's time");
+            }
+            _ if self.is_missing_permission() => rejected("the user lacks a permission that a lock needs")
+                .advise(format!(
+                    "user {}: grant what docs/stores/redis.md lists with ACL SETUSER",
+                    shown_user(user)
+                )),
+            _ if self.is_unknown_command() => rejected("the server lacks a command that a lock needs")
+                .advise("`leasehold doctor` tests each command; is EVALSHA or EVAL renamed or disabled?"),
+            "NOAUTH" => rejected("the server requires a login").advise(format!(
+                "set a password in the URL, with password_file or in {}",
+                super::config::PASSWORD_VARIABLE
+            )),
+            "WRONGPASS" => rejected("the server rejected the login")
+                .advise(format!("check the password of user {}", shown_user(user))),
+            "LOADING" => unavailable("the server is still loading its data"),
+            "MASTERDOWN" => unavailable("the server is a replica that has lost its master"),
+            "CLUSTERDOWN" => unavailable("the cluster is down"),
+            "TRYAGAIN" => unavailable("the cluster is moving the lock's slot"),
+            "BUSY" => unavailable("the server is busy with a slow script"),
+            // Often brief, during a failover or restart behind one address, so waiters should retry.
+            "READONLY" => unavailable("the server is a read-only replica").advise("connect to the master"),
+            "OOM" => rejected("the server's memory is full").advise("raise maxmemory, or free some"),
+            "MISCONF" => rejected("the server cannot save to disk, and rejects writes until it can")
+                .advise("check its log"),
+            "NOREPLICAS" => unavailable("the server has too few replicas to accept writes"),
+            "MOVED" | "ASK" | "CROSSSLOT" => {
+                rejected("the server is a cluster node").advise("connect to the cluster: redis+cluster://")
+            }
+            "WRONGTYPE" => return rejected("the lock's key holds another type of value").advise(
+                "Redisson keeps its locks as a hash under the same key: it and Leasehold cannot share a name",
+            ),
+            _ if self.detail.contains("max number of clients") => {
+                return unavailable("the server has reached its client limit")
+                    .advise("raise maxclients, or close idle clients");
+            }
+            _ => rejected("the server rejected the command"),
+        };
+        error.caused_by(self)
+    }
+}
+
+impl std::fmt::Display for Rejection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} {}", Escaped(self.code.as_bytes()), Escaped(self.detail.as_bytes()))
+    }
+}
+
+impl std::error::Error for Rejection {}
+
+fn shown_user(user: Option<&str>) -> String {
+    Escaped(user.unwrap_or("default").as_bytes()).to_string()
+}
+
+pub(super) fn is_unknown_script(reply: &Value) -> bool {
+    matches!(reply, Value::ServerError(error) if Rejection::of(error).is_unknown_script())
+}
+
+/// Whether the error was caused by a `MOVED` redirect.
+pub(super) fn is_moved(error: &Error) -> bool {
+    let rejection = error.cause().and_then(|cause| cause.downcast_ref::<Rejection>());
+    rejection.is_some_and(|rejection| rejection.code == "MOVED")
+}
+
+/// Whether the server does not support RESP3.
+pub(super) fn is_unknown_hello(error: &RedisError) -> bool {
+    let detail = error.detail().unwrap_or_default();
+    error.kind() == redis::ErrorKind::RESP3NotSupported
+        || error.code() == Some("NOPROTO")
+        || (detail.starts_with("unknown command") && detail.contains("HELLO"))
+}
+
+/// The error for a failed connection attempt. `closing_error` is the error that the server sent before closing.
+pub(super) fn not_connected(error: &RedisError, closing_error: Option<String>, user: Option<&str>) -> Error {
+    let mut rejection = Rejection {
+        code: error.code().unwrap_or_default().into(),
+        detail: error.detail().unwrap_or_default().into(),
+    };
+    if let Some(message) = closing_error {
+        let (code, detail) = message.split_once(' ').unwrap_or((&message, ""));
+        rejection = Rejection { code: code.into(), detail: detail.into() };
+    }
+    if let Some(error) = tls::failed(error) {
+        return error;
+    }
+    match error.kind() {
+        redis::ErrorKind::Parse => Error::new(ErrorKind::Unavailable, "not a Redis server (HTTP?)")
+            .advise("the reply is not in the Redis protocol: is the port right?"),
+        redis::ErrorKind::AuthenticationFailed => {
+            Rejection { code: "WRONGPASS".into(), ..rejection }.into_error(user)
+        }
+        redis::ErrorKind::InvalidClientConfig => {
+            Error::new(ErrorKind::Invalid, "the server's address or certificates are wrong")
+                .caused_by(error.clone())
+        }
+        _ if rejection.code.is_empty() => Error::new(ErrorKind::Unavailable, "could not connect")
+            .caused_by(error.clone())
+            .advise("is the server running, and is the address right?"),
+        _ => rejection.into_error(user),
+    }
+}
+
+/// The error for a reply of the wrong shape.
+pub(super) fn unexpected(value: &Value) -> Error {
+    let shown: String = format!("{value:?}").chars().take(200).collect();
+    Error::new(
+        ErrorKind::Rejected,
+        format!("unexpected reply from the server: {}", Escaped(shown.as_bytes())),
+    )
+    .advise("is it a Redis or Valkey server?")
+}
+
+/// The value, unless it is a refusal.
+pub(super) fn check_reply(value: Value, user: Option<&str>) -> Result<Value> {
+    match value {
+        Value::ServerError(error) => Err(Rejection::of(&error).into_error(user)),
+        value => Ok(value),
+    }
+}
+
+/// Writing into a command's memory cannot fail; the type says otherwise.
+pub(super) fn wrote<T>(result: std::io::Result<T>) -> Result<T> {
+    result.map_err(|error| Error::invalid("the command could not be written").caused_by(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rejection(code: &str, detail: &str) -> Error {
+        Rejection { code: code.into(), detail: detail.into() }.into_error(Some("al\nice"))
+    }
+
+    #[test]
+    fn rejections_have_the_right_kind_and_advice() {
+        for code in ["LOADING", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "BUSY", "READONLY", "NOREPLICAS"] {
+            assert_eq!(rejection(code, "x").kind(), ErrorKind::Unavailable, "{code}");
+        }
+        for code in ["OOM", "NOAUTH", "WRONGPASS", "NOPERM", "WRONGTYPE", "MISCONF", "ERR", "WITHDRAWN"] {
+            assert_eq!(rejection(code, "x").kind(), ErrorKind::Rejected, "{code}");
+        }
+        assert_eq!(rejection("ERR", "max number of clients reached").kind(), ErrorKind::Unavailable);
+        assert!(
+            rejection("NOPERM", "no permissions to run the 'evalsha' command")
+                .to_string()
+                .contains("al\\u{a}ice")
+        );
+        assert!(
+            rejection("NOPERM", "no permissions to run the 'evalsha' command")
+                .to_string()
+                .contains("evalsha")
+        );
+        assert!(rejection("WRONGTYPE", "").to_string().contains("Redisson"));
+    }
+}

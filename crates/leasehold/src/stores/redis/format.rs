@@ -1,0 +1,243 @@
+//! Parses what the scripts store and publish: lock values, fences, queue entries and grant messages.
+//!
+//! These formats are shared with older releases on the same server, and must not change.
+
+use std::time::Duration;
+
+use redis::Value;
+
+use super::keys::{VALUE_PREFIX_BYTES, value_prefix};
+use super::reply::remaining;
+use crate::types::{ClaimId, Escaped, FencingToken, Holder, Name, Record, Waiter};
+
+/// How much of a foreign value is shown.
+const SHOWN_BYTES: usize = 64;
+
+/// The parsed value of a lock's key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum LockValue {
+    /// `lh1:<claim><mark><token>:<record>`.
+    Claim { id: ClaimId, token: FencingToken, record: Option<Record> },
+    /// A value from an unknown version of the protocol.
+    Newer(String),
+    /// Another library's value.
+    Foreign(String),
+}
+
+impl LockValue {
+    pub(super) fn parse(value: &[u8]) -> Self {
+        let foreign = || {
+            let shown = Escaped(&value[..value.len().min(SHOWN_BYTES)]).to_string();
+            if is_another_version(value) { Self::Newer(shown) } else { Self::Foreign(shown) }
+        };
+        Self::parse_claim(value).unwrap_or_else(foreign)
+    }
+
+    fn parse_claim(value: &[u8]) -> Option<Self> {
+        let (head, rest) = value.split_at_checked(VALUE_PREFIX_BYTES)?;
+        let id = ClaimId::parse(std::str::from_utf8(&head[4..VALUE_PREFIX_BYTES - 1]).ok()?)?;
+        // The last byte is the queue mark.
+        let expected = value_prefix(id);
+        if head[..VALUE_PREFIX_BYTES - 1] != expected[..VALUE_PREFIX_BYTES - 1]
+            || !matches!(head[VALUE_PREFIX_BYTES - 1], b':' | b'!')
+        {
+            return None;
+        }
+        let end = rest.iter().position(|byte| *byte == b':')?;
+        let token = parse_token(&rest[..end])?;
+        Some(Self::Claim { id, token, record: Record::decode(&rest[end + 1..]) })
+    }
+
+    pub(super) fn into_holder(self, remaining_ms: i64) -> Holder {
+        let mut holder = Holder { remaining: remaining(remaining_ms), ..Holder::default() };
+        match self {
+            Self::Claim { id, token, record } => {
+                holder.id = Some(id);
+                holder.token = Some(token);
+                holder.record = record;
+            }
+            Self::Newer(shown) | Self::Foreign(shown) => holder.foreign = Some(shown),
+        }
+        holder
+    }
+}
+
+/// Matches `lh<digits>:`, except `lh1:`.
+fn is_another_version(value: &[u8]) -> bool {
+    let digits =
+        value.strip_prefix(b"lh").map_or(0, |rest| rest.iter().take_while(|b| b.is_ascii_digit()).count());
+    digits > 0 && value.get(2 + digits) == Some(&b':') && !value.starts_with(b"lh1:")
+}
+
+pub(super) fn parse_token(text: &[u8]) -> Option<FencingToken> {
+    // A fence has marks after its digits while there is a queue or a tombstone.
+    let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    let (text, marks) = text.split_at(digits);
+    if !matches!(marks.first(), None | Some(b'!' | b'~')) {
+        return None;
+    }
+    let number = std::str::from_utf8(text).ok()?.parse().ok()?;
+    (number > 0 && number <= FencingToken::MAX).then(|| FencingToken::new(number))
+}
+
+/// Parses a queue entry: `1 <claim> <process> <ttl ms> <tokens> <since us> <record>`.
+pub(super) fn parse_waiter(entry: &Value) -> Option<Waiter> {
+    let Value::BulkString(entry) = entry else { return None };
+    let mut parts = entry.splitn(7, |byte| *byte == b' ');
+    let mut text = |skip| std::str::from_utf8(parts.nth(skip)?).ok();
+    if text(0)? != "1" {
+        return None;
+    }
+    let (id, since) = (ClaimId::parse(text(0)?)?, text(3)?.parse().ok());
+    Some(Waiter::new(id, since, parts.next().and_then(Record::decode)))
+}
+
+/// The push message of a hand-off: `1 <claim> <token> <ttl ms> <attempt> <lock>`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct GrantMessage {
+    pub(super) id: ClaimId,
+    pub(super) token: FencingToken,
+    pub(super) ttl: Duration,
+    pub(super) attempt: u64,
+    pub(super) name: Name,
+}
+
+impl GrantMessage {
+    pub(super) fn parse(prefix: &[u8], message: &[u8]) -> Option<Self> {
+        let mut parts = message.splitn(6, |byte| *byte == b' ');
+        let mut text = || std::str::from_utf8(parts.next()?).ok();
+        if text()? != "1" {
+            return None;
+        }
+        let id = ClaimId::parse(text()?)?;
+        let token = parse_token(text()?.as_bytes())?;
+        let ttl = Duration::from_millis(text()?.parse().ok()?);
+        let attempt = text()?.parse().ok()?;
+        let name = Name::new(parts.next()?.strip_prefix(prefix)?).ok()?;
+        Some(Self { id, token, ttl, attempt, name })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    //! Property tests: valid data round-trips, and corrupt data is treated as foreign or ignored.
+
+    use fastrand::Rng;
+
+    use super::*;
+    use crate::stores::redis::error::{self, Rejection};
+
+    const ROUNDS: usize = 5_000;
+
+    fn id(random: &mut Rng) -> ClaimId {
+        ClaimId::from_bytes(random.u128(..).to_be_bytes())
+    }
+
+    fn token(random: &mut Rng) -> FencingToken {
+        FencingToken::new(random.u64(1..=FencingToken::MAX))
+    }
+
+    /// Random text that includes the formats' separators.
+    fn text(random: &mut Rng) -> String {
+        (0..random.usize(1..20))
+            .map(|_| random.choice([' ', ':', '"', '\\', '\n', '!', '~', 'a', '1', 'ü']).unwrap())
+            .collect()
+    }
+
+    /// The same bytes with some changed, removed or added.
+    fn corrupted(random: &mut Rng, bytes: &[u8]) -> Vec<u8> {
+        let mut bytes = bytes.to_vec();
+        for _ in 0..random.usize(1..4) {
+            let at = random.usize(..=bytes.len());
+            match random.u8(..3) {
+                0 => bytes.truncate(at),
+                1 => bytes.insert(at, random.u8(..)),
+                _ if at < bytes.len() => bytes[at] = random.u8(..),
+                _ => {}
+            }
+        }
+        bytes
+    }
+
+    #[test]
+    fn lock_value_round_trips() {
+        let random = &mut Rng::with_seed(11);
+        for _ in 0..ROUNDS {
+            let (id, token) = (id(random), token(random));
+            let record = Record { label: Some(text(random)), host: text(random), ..Record::default() };
+            let mark = random.choice([':', '!']).unwrap();
+            let value = format!("lh1:{id}{mark}{token}:{}", record.encode()).into_bytes();
+            assert_eq!(LockValue::parse(&value), LockValue::Claim { id, token, record: Some(record) });
+            if let LockValue::Newer(shown) | LockValue::Foreign(shown) =
+                LockValue::parse(&corrupted(random, &value))
+            {
+                assert!(!shown.contains(char::is_control), "{shown:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn grant_message_round_trips() {
+        let random = &mut Rng::with_seed(12);
+        for _ in 0..ROUNDS {
+            let (prefix, name) = (text(random), text(random));
+            let push = GrantMessage {
+                id: id(random),
+                token: token(random),
+                ttl: Duration::from_millis(random.u64(..1 << 40)),
+                attempt: random.u64(..),
+                name: Name::new(&name).unwrap(),
+            };
+            let GrantMessage { id, token, ttl, attempt, .. } = &push;
+            let message = format!("1 {id} {token} {} {attempt} {prefix}{name}", ttl.as_millis()).into_bytes();
+            assert_eq!(GrantMessage::parse(prefix.as_bytes(), &message).as_ref(), Some(&push));
+            if let Some(read) = GrantMessage::parse(prefix.as_bytes(), &corrupted(random, &message)) {
+                assert!((1..=FencingToken::MAX).contains(&read.token.get()));
+            }
+        }
+    }
+
+    #[test]
+    fn queue_entry_round_trips() {
+        let random = &mut Rng::with_seed(13);
+        for _ in 0..ROUNDS {
+            let (id, since) = (id(random), random.u64(..));
+            let record = Record { label: Some(text(random)), ..Record::default() };
+            let entry = format!("1 {id} process 30000 7 {since} {}", record.encode()).into_bytes();
+            let waiter = parse_waiter(&Value::BulkString(entry.clone())).unwrap();
+            assert_eq!((waiter.id, waiter.since_unix_micros, waiter.record), (id, Some(since), Some(record)));
+            parse_waiter(&Value::BulkString(corrupted(random, &entry)));
+        }
+    }
+
+    #[test]
+    fn rejection_is_displayed_without_control_characters() {
+        let random = &mut Rng::with_seed(14);
+        for _ in 0..ROUNDS {
+            let code = random.choice(["ERR", "MOVED", "ASK", "NOPERM", "QUEUEFULL", "OOM", ""]).unwrap();
+            let rejection = Rejection { code: code.into(), detail: text(random) };
+            let error = rejection.into_error(Some(&text(random)));
+            assert!(!format!("{error}").contains(char::is_control), "{error:?}");
+            error::is_moved(&error);
+        }
+    }
+
+    #[test]
+    fn lock_values_are_classified_as_claim_newer_or_foreign() {
+        let id = ClaimId::from_bytes([7; 16]);
+        let ours = format!("lh1:{id}:42:{{\"host\":\"h\"}}");
+        let LockValue::Claim { id: read, token, record } = LockValue::parse(ours.as_bytes()) else {
+            panic!()
+        };
+        assert_eq!((read, token.get(), record.unwrap().host.as_str()), (id, 42, "h"));
+        assert!(matches!(LockValue::parse(b"lh2:x"), LockValue::Newer(_)));
+        assert!(matches!(LockValue::parse(b"lh23:x"), LockValue::Newer(_)));
+        for foreign in [&b""[..], b"lh", b"lh:", b"lhx:1", b"lh1:", b"lh1:zz", b"2d1f", b"\xff\x00"] {
+            assert!(matches!(LockValue::parse(foreign), LockValue::Foreign(_)), "{foreign:?}");
+        }
+        let broken = format!("lh1:{id}:x:{{}}");
+        assert!(matches!(LockValue::parse(broken.as_bytes()), LockValue::Foreign(_)));
+        let LockValue::Foreign(shown) = LockValue::parse(&[b'\n'; 1000]) else { panic!() };
+        assert_eq!(shown, "\\u{a}".repeat(64));
+    }
+}

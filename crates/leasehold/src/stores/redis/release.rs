@@ -1,0 +1,79 @@
+//! Releases a lock, or leaves its queue.
+
+use std::io::Write;
+
+use redis::Value;
+
+use super::batch::{Job, Operation, SendOptions};
+use super::error::{self, wrote};
+use super::keys::{Keys, value_prefix};
+use super::store::RedisStore;
+use super::waiting::HANDED_OFF;
+use crate::types::{Held, Released, Result};
+
+impl RedisStore {
+    pub(super) async fn release_once(&self, held: &Held, asking: bool) -> Result<Released> {
+        let has_sentinels = self.connector.sentinels().is_some();
+        let before = if has_sentinels { self.connector.generation() } else { None };
+        if has_sentinels {
+            self.recent_releases.begin(held);
+        }
+        let reply = self.send_release(held, true, asking).await;
+        if has_sentinels {
+            let is_released = self.recent_releases.end(held.id);
+            if is_released && reply.is_ok() && before.is_some() && before != self.connector.generation() {
+                // A former master replied, possibly after the new one was checked for recent releases.
+                let _ = Box::pin(self.send_release(held, true, asking)).await;
+            }
+        }
+        if held.waiting {
+            // Not earlier: this release also passed on any grant that arrived in the meantime.
+            self.waiting.forget(held.id);
+        }
+        reply
+    }
+
+    /// Sends one release. `may_tombstone` blocks the claim if one of its requests may still be in flight.
+    pub(super) async fn send_release(
+        &self,
+        held: &Held,
+        may_tombstone: bool,
+        asking: bool,
+    ) -> Result<Released> {
+        let keys = self.keyspace.keys(&held.name)?;
+        let deadline = self.deadline(None);
+        let connection = self.connector.connection(deadline).await?;
+        // A request that got a reply cannot arrive late, on any connection.
+        let tombstone = may_tombstone && held.suspect;
+        let job = wrote(release_job(&keys, self.keyspace.slot_of(&keys), held, tombstone))?;
+        let options = SendOptions { deadline, is_short: false, asking };
+        match self.check_reply(self.connector.submit(&connection, job, options).await?)? {
+            Value::Int(1) => Ok(Released::Released),
+            Value::Int(3) => {
+                // Finish before returning, because the process may be about to exit.
+                Box::pin(self.finish_hand_off(&held.name)).await;
+                Ok(Released::Released)
+            }
+            Value::Int(0) => Ok(Released::NotHeld),
+            Value::Int(2) => Ok(Released::HeldByOther),
+            other => Err(error::unexpected(&other)),
+        }
+    }
+}
+
+fn release_job(keys: &Keys<'_>, slot: u16, held: &Held, tombstone: bool) -> std::io::Result<Box<Job>> {
+    let mut job = Box::new(Job::new(Operation::Release, keys.is_plain(), slot, 2 * keys.max_len() + 40));
+    job.push(|out| keys.write_lock(out))?;
+    job.push(|out| keys.write_fence(out))?;
+    job.push(|out| {
+        out.write_all(&value_prefix(held.id))?;
+        if held.waiting {
+            out.write_all(b"w")?;
+        }
+        if held.session & HANDED_OFF != 0 {
+            out.write_all(b"h")?;
+        }
+        if tombstone { out.write_all(b"+") } else { Ok(()) }
+    })?;
+    Ok(job)
+}

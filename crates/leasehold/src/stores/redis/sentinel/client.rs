@@ -1,0 +1,128 @@
+//! Queries a single sentinel.
+
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, ProtocolVersion, PushInfo, RedisConnectionInfo, RedisError, Value};
+use tokio::sync::mpsc;
+
+use super::tracker::Master;
+use crate::clock::{self, Instant};
+use crate::store::address::login_variable;
+use crate::stores::redis::address::Host;
+use crate::stores::redis::config::RedisConfig;
+use crate::stores::redis::connection::Connector;
+use crate::stores::redis::connection::dial::OwnedConnection;
+use crate::stores::redis::error::{self, Rejection};
+use crate::stores::redis::reply;
+use crate::types::{Error, ErrorKind, Result};
+
+const LOGIN_ADVICE: &str =
+    "sentinels have separate credentials: sentinel_user, and sentinel_password or sentinel_password_file";
+
+/// Connects to a sentinel. Its push messages go to `events`.
+pub(super) async fn open(
+    connector: &Connector,
+    number: usize,
+    protocol: ProtocolVersion,
+    events: Option<mpsc::UnboundedSender<PushInfo>>,
+    deadline: Instant,
+) -> Result<Result<OwnedConnection, RedisError>> {
+    let Some(sentinels) = connector.sentinels() else { return Err(Error::invalid("there are no sentinels")) };
+    let (username, password) = RedisConfig::sentinel_credentials(sentinels, login_variable)?;
+    let mut login = RedisConnectionInfo::default().set_protocol(protocol);
+    if let Some(username) = username {
+        login = login.set_username(username);
+    }
+    if let Some(password) = password {
+        login = login.set_password(password.expose());
+    }
+    let server = connector.server(&sentinels.address_of(&sentinels.hosts[number]), login)?;
+    let mut options = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+    if let Some(events) = events {
+        options = options.set_push_sender(events);
+    }
+    clock::timeout_at(deadline, server.session(options)).await.ok_or_else(timed_out)?
+}
+
+pub(super) fn timed_out() -> Error {
+    Error::new(ErrorKind::Unavailable, "timed out waiting for a reply")
+}
+
+/// The error for a failed connection to a sentinel.
+pub(super) fn connect_error(error: &RedisError) -> Error {
+    let error = error::not_connected(error, None, None);
+    if error.kind() == ErrorKind::Rejected { error.advise(LOGIN_ADVICE) } else { error }
+}
+
+/// Runs a `SENTINEL` subcommand.
+pub(super) async fn query(
+    connection: &mut MultiplexedConnection,
+    args: &[&str],
+    deadline: Instant,
+) -> Result<Value> {
+    let mut command = redis::cmd("SENTINEL");
+    command.arg(args);
+    match clock::timeout_at(deadline, connection.send_packed_command(&command)).await {
+        None => Err(timed_out()),
+        Some(Err(error)) => {
+            Err(Error::new(ErrorKind::Unavailable, "the connection broke before the reply arrived")
+                .caused_by(error))
+        }
+        Some(Ok(Value::ServerError(error))) => {
+            let rejection = Rejection::of(&error);
+            let advice = match rejection.code.as_str() {
+                "NOAUTH" | "NOPERM" | "WRONGPASS" => Some(LOGIN_ADVICE),
+                "NOQUORUM" => None,
+                _ => Some("is it a sentinel?"),
+            };
+            let connect_error = Error::new(ErrorKind::Rejected, "it rejected the query").caused_by(rejection);
+            Err(match advice {
+                Some(advice) => connect_error.advise(advice),
+                None => connect_error,
+            })
+        }
+        Some(Ok(reply)) => Ok(reply),
+    }
+}
+
+/// Asks a sentinel for the current master.
+pub(super) async fn query_master(
+    connector: &Connector,
+    connection: &mut MultiplexedConnection,
+    deadline: Instant,
+) -> Result<Master> {
+    let name = connector.sentinels().map_or("", |sentinels| sentinels.master.as_str());
+    // Read the epoch first: an epoch older than the address is harmless, a newer one is not.
+    let details = query(connection, &["MASTER", name], deadline).await;
+    let epoch =
+        details.as_ref().ok().and_then(|details| reply::fields(details).get("config-epoch")?.parse().ok());
+    let reply = query(connection, &["GET-MASTER-ADDR-BY-NAME", name], deadline).await?;
+    if let Value::Nil = reply {
+        let unknown = Error::new(ErrorKind::Rejected, format!("it knows no master named {name}"));
+        return Err(unknown.advise("`SENTINEL MASTERS` lists the names it knows"));
+    }
+    let host = parse_host(&reply).ok_or_else(|| error::unexpected(&reply))?;
+    Ok(Master { epoch: epoch.unwrap_or(0), host })
+}
+
+fn parse_host(reply: &Value) -> Option<Host> {
+    let Value::Array(parts) = reply else { return None };
+    let [name, port] = parts.as_slice() else { return None };
+    Some(Host { name: reply::text(name)?, port: reply::text(port)?.parse().ok()? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn master_address_is_parsed() {
+        let text = |text: &str| Value::BulkString(text.into());
+        let host = |reply: Value| parse_host(&reply).map(|host| host.to_string());
+        assert_eq!(host(Value::Array(vec![text("::1"), text("7000")])).as_deref(), Some("[::1]:7000"));
+        for invalid in
+            [Value::Nil, text("h"), Value::Array(vec![text("h")]), Value::Array(vec![text("h"), text("x")])]
+        {
+            assert_eq!(host(invalid), None);
+        }
+    }
+}

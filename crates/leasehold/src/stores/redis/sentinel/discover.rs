@@ -1,0 +1,215 @@
+//! Finds the master and connects to it.
+
+use std::collections::{HashMap, HashSet};
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use redis::{ProtocolVersion, Value};
+use tokio::task::JoinSet;
+
+use super::client::{connect_error, open, query_master};
+use super::tracker::Master;
+use crate::clock::{self, Instant};
+use crate::stores::redis::address::{Address, Host, Sentinels};
+use crate::stores::redis::connection::{Connection, Connector};
+use crate::stores::redis::error::Rejection;
+use crate::stores::redis::reply;
+use crate::types::{Error, ErrorKind, Escaped, Result};
+
+/// How often the sentinels are queried while connecting: the master may be frozen and get replaced.
+const QUERY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The result of one concurrent part of a discovery.
+enum Step {
+    /// The reply of the sentinel with this index.
+    Reported(usize, Result<Master>),
+    Connected(Host, Result<Arc<Connection>>),
+}
+
+/// A search for the master in progress.
+struct Discovery<'a> {
+    connector: &'a Arc<Connector>,
+    sentinels: &'a Sentinels,
+    steps: JoinSet<Step>,
+    /// Sentinels with a query in flight.
+    asked: HashSet<usize>,
+    reports: HashMap<usize, Result<Master>>,
+    /// The latest epoch seen.
+    epoch: u64,
+    /// The servers tried, each with its epoch and, once it has failed, the error.
+    servers: HashMap<Host, (u64, Option<Error>)>,
+    deadline: Instant,
+}
+
+/// Queries all sentinels concurrently, connects to the servers they report, and returns the first that
+/// confirms it is a master, unless a later epoch is known. Unresponsive hosts do not delay the others.
+pub(crate) async fn discover(connector: &Arc<Connector>, sentinels: &Sentinels) -> Result<Arc<Connection>> {
+    let mut discovery = Discovery {
+        connector,
+        sentinels,
+        steps: JoinSet::new(),
+        asked: HashSet::new(),
+        reports: HashMap::new(),
+        epoch: 0,
+        servers: HashMap::new(),
+        // Finish before the caller's timeout, to return a detailed error.
+        deadline: clock::now().plus(connector.timeout() * 7 / 8),
+    };
+    // The subscribed sentinel may know of a failover before the others.
+    if let Some(master) = connector.master() {
+        discovery.try_server(&master);
+    }
+    let mut ask_at = clock::now();
+    loop {
+        if clock::now() >= ask_at {
+            discovery.ask_all();
+            ask_at = clock::now().plus(QUERY_INTERVAL);
+        }
+        match clock::timeout_at(ask_at.min(discovery.deadline), discovery.steps.join_next()).await {
+            // All queries and connection attempts have finished.
+            Some(None) => break,
+            Some(Some(Ok(step))) => {
+                if let Some(connection) = discovery.take(step) {
+                    return Ok(connection);
+                }
+            }
+            None if clock::now() >= discovery.deadline => break,
+            Some(Some(Err(_))) | None => {}
+        }
+    }
+    Err(no_master(sentinels, &discovery.reports, &discovery.servers))
+}
+
+impl Discovery<'_> {
+    fn ask_all(&mut self) {
+        for number in 0..self.sentinels.hosts.len() {
+            if self.asked.insert(number) {
+                let connector = self.connector.clone();
+                self.steps.spawn(async move { Step::Reported(number, ask(&connector, number).await) });
+            }
+        }
+    }
+
+    fn try_server(&mut self, master: &Master) {
+        if !self.connector.tracker().allows(master) {
+            let outvoted = Error::new(ErrorKind::Unavailable, "most sentinels report another master");
+            self.servers.entry(master.host.clone()).or_insert((master.epoch, Some(outvoted)));
+            return;
+        }
+        self.epoch = self.epoch.max(master.epoch);
+        let is_connecting = matches!(self.servers.get(&master.host), Some((_, None)));
+        if master.epoch < self.epoch || is_connecting {
+            return;
+        }
+        self.servers.insert(master.host.clone(), (master.epoch, None));
+        let (connector, host, deadline) = (self.connector.clone(), master.host.clone(), self.deadline);
+        let address = self.sentinels.address_of(&host);
+        self.steps.spawn(async move {
+            Step::Connected(host, connect_to_master(&connector, &address, deadline).await)
+        });
+    }
+
+    /// Returns the connection if this step completes the discovery.
+    fn take(&mut self, step: Step) -> Option<Arc<Connection>> {
+        match step {
+            Step::Reported(number, reply) => {
+                self.asked.remove(&number);
+                if let Ok(master) = &reply {
+                    self.try_server(master);
+                }
+                self.reports.insert(number, reply);
+            }
+            Step::Connected(host, outcome) => {
+                // A failover may have been reported in the meantime.
+                if let Some(master) = self.connector.master() {
+                    self.try_server(&master);
+                }
+                let epoch = self.servers.get(&host).map_or(0, |(epoch, _)| *epoch);
+                match outcome {
+                    Ok(connection) if epoch >= self.epoch => {
+                        connection.epoch.store(epoch, Ordering::Relaxed);
+                        return Some(connection);
+                    }
+                    Ok(_) => {
+                        let later = Error::new(ErrorKind::Unavailable, "a newer master was reported");
+                        self.servers.insert(host, (epoch, Some(later)));
+                    }
+                    Err(error) => drop(self.servers.insert(host, (epoch, Some(error)))),
+                }
+            }
+        }
+        None
+    }
+}
+
+/// The error for a failed discovery, with each sentinel's reply.
+fn no_master(
+    sentinels: &Sentinels,
+    reports: &HashMap<usize, Result<Master>>,
+    servers: &HashMap<Host, (u64, Option<Error>)>,
+) -> Error {
+    let mut message = format!("no master {} was found:", sentinels.master);
+    let mut rejections = 0;
+    for (number, sentinel) in sentinels.hosts.iter().enumerate() {
+        let mark = if number == 0 { "" } else { ";" };
+        let _ = write!(message, "{mark} sentinel {sentinel} ");
+        let _ = match reports.get(&number) {
+            None => write!(message, "did not reply in time"),
+            Some(Err(error)) => {
+                rejections += usize::from(!error.is_transient());
+                write!(message, "failed: {error}")
+            }
+            Some(Ok(Master { host, .. })) => match servers.get(host) {
+                Some((_, Some(error))) => write!(message, "reports {host}, which failed: {error}"),
+                _ => write!(message, "reports {host}, which did not reply in time"),
+            },
+        };
+    }
+    // Retrying outlasts a failover, but cannot fix a rejected login.
+    let is_rejected = servers
+        .values()
+        .any(|(_, error)| error.as_ref().is_some_and(|error| error.kind() == ErrorKind::Rejected));
+    let kind = if rejections == sentinels.hosts.len() || is_rejected {
+        ErrorKind::Rejected
+    } else {
+        ErrorKind::Unavailable
+    };
+    Error::new(kind, message)
+}
+
+/// Connects to a server and verifies that it is a master.
+async fn connect_to_master(
+    connector: &Arc<Connector>,
+    address: &Address,
+    deadline: Instant,
+) -> Result<Arc<Connection>> {
+    let timed_out = || Error::new(ErrorKind::Unavailable, "timed out waiting for a reply");
+    let connection =
+        clock::timeout_at(deadline, connector.dial_to(address)).await.ok_or_else(timed_out)??;
+    let reply = connector.send(&connection, &redis::cmd("ROLE"), deadline).await?;
+    let role = match &reply {
+        Value::Array(parts) => parts.first().and_then(reply::text),
+        Value::ServerError(error) if Rejection::of(error).is_not_master() => Some(error.code().to_owned()),
+        Value::ServerError(error) => return Err(Rejection::of(error).into_error(None)),
+        _ => None,
+    };
+    match role.as_deref() {
+        Some("master") => Ok(connection),
+        role => {
+            let role = Escaped(role.unwrap_or("something else").as_bytes()).to_string();
+            let what = format!("it is not a master: its role is {role}");
+            Err(Error::new(ErrorKind::Unavailable, what))
+        }
+    }
+}
+
+/// Queries one sentinel on a new connection.
+async fn ask(connector: &Arc<Connector>, number: usize) -> Result<Master> {
+    let deadline = clock::now().plus(connector.timeout() / 2);
+    let mut connection = open(connector, number, ProtocolVersion::RESP2, None, deadline)
+        .await?
+        .map_err(|error| connect_error(&error))?;
+    query_master(connector, &mut connection, deadline).await
+}

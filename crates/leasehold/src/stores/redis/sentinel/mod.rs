@@ -1,0 +1,7 @@
+//! Finds the master through Sentinel on every connect, and watches for failovers.
+
+mod client;
+pub(super) mod diagnose;
+pub(super) mod discover;
+pub(super) mod tracker;
+pub(super) mod watch;

@@ -1,0 +1,164 @@
+//! Watches the sentinels for failovers.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use redis::{ProtocolVersion, PushInfo, PushKind, Value};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::client::{open, query_master};
+use super::tracker::Master;
+use crate::clock;
+use crate::stores::redis::address::Host;
+use crate::stores::redis::connection::Connector;
+use crate::stores::redis::connection::dial::OwnedConnection;
+use crate::stores::redis::error;
+
+/// How often the subscribed sentinel is also polled, in case it is unreachable or a message was missed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Backoff before trying the next sentinel.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(3);
+/// The failover events. `+promoted-slave` comes slightly earlier, from the sentinel that leads the failover.
+const CHANNELS: [&str; 2] = ["+switch-master", "+promoted-slave"];
+/// How often all sentinels are polled: two small commands each, on a persistent connection.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Starts the tasks that watch for failovers until the connector is dropped.
+pub(crate) fn spawn_watchers(connector: &Arc<Connector>) {
+    connector.runtime().spawn(listen(Arc::downgrade(connector)));
+    connector.runtime().spawn(poll_all(Arc::downgrade(connector)));
+}
+
+/// Follows one sentinel at a time, moving to the next when it fails.
+async fn listen(connector: Weak<Connector>) {
+    let (mut number, mut pause) = (0, MIN_BACKOFF);
+    loop {
+        {
+            let Some(alive) = connector.upgrade() else { return };
+            let count = alive.sentinels().map_or(1, |sentinels| sentinels.hosts.len());
+            number %= count;
+        }
+        if follow(&connector, number).await {
+            pause = MIN_BACKOFF;
+        }
+        number += 1;
+        clock::sleep(pause / 2 + clock::jitter(pause / 2)).await;
+        pause = (pause * 2).min(MAX_BACKOFF);
+    }
+}
+
+/// Follows one sentinel until it fails. Returns whether it ever replied.
+async fn follow(connector: &Weak<Connector>, number: usize) -> bool {
+    let (sender, mut events) = mpsc::unbounded_channel();
+    let mut before: Option<Host> = None;
+    let Some(mut connection) = subscribe(connector, number, sender.clone()).await else { return false };
+    loop {
+        let Some(alive) = connector.upgrade() else { return true };
+        let deadline = clock::now().plus(alive.timeout() / 2);
+        let Ok(master) = query_master(&alive, &mut connection, deadline).await else {
+            return before.is_some();
+        };
+        let switched = before.replace(master.host.clone()).is_some_and(|before| before != master.host);
+        alive.on_report(&master, switched);
+        drop(alive);
+        let event = clock::timeout_at(clock::now().plus(CHECK_INTERVAL), next_event(&mut events)).await;
+        if event == Some(Event::Disconnected) {
+            return true;
+        }
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Event {
+    /// One of its masters failed over.
+    Failover,
+    Disconnected,
+}
+
+async fn next_event(events: &mut mpsc::UnboundedReceiver<PushInfo>) -> Event {
+    loop {
+        match events.recv().await.map(|event| event.kind) {
+            Some(PushKind::Disconnection) | None => return Event::Disconnected,
+            Some(PushKind::Message) => return Event::Failover,
+            Some(_) => {}
+        }
+    }
+}
+
+/// Subscribes to a sentinel's failover events. A sentinel before Redis 6 is only polled.
+async fn subscribe(
+    connector: &Weak<Connector>,
+    number: usize,
+    sender: mpsc::UnboundedSender<PushInfo>,
+) -> Option<OwnedConnection> {
+    let alive = connector.upgrade()?;
+    let deadline = clock::now().plus(alive.timeout() / 2);
+    let opened = open(&alive, number, ProtocolVersion::RESP3, Some(sender), deadline).await;
+    let mut connection = match opened {
+        Ok(Ok(connection)) => connection,
+        Ok(Err(error)) if error::is_unknown_hello(&error) => {
+            return open(&alive, number, ProtocolVersion::RESP2, None, deadline).await.ok()?.ok();
+        }
+        Ok(Err(error)) => {
+            tracing::debug!(number, %error, "cannot connect to this sentinel");
+            return None;
+        }
+        Err(error) => {
+            tracing::debug!(number, %error, "cannot connect to this sentinel");
+            return None;
+        }
+    };
+    let mut subscribe = redis::cmd("SUBSCRIBE");
+    subscribe.arg(&CHANNELS);
+    match clock::timeout_at(deadline, connection.send_packed_command(&subscribe)).await {
+        Some(Ok(Value::ServerError(error))) => {
+            tracing::warn!(%error, "cannot subscribe to a sentinel, polling it instead");
+            Some(connection)
+        }
+        Some(Ok(_)) => Some(connection),
+        Some(Err(_)) | None => None,
+    }
+}
+
+/// Polls all sentinels, because the subscribed one may be on the minority side of a partition.
+async fn poll_all(connector: Weak<Connector>) {
+    let mut connections: Vec<Option<OwnedConnection>> = Vec::new();
+    loop {
+        clock::sleep(POLL_INTERVAL * 3 / 4 + clock::jitter(POLL_INTERVAL / 2)).await;
+        let Some(alive) = connector.upgrade() else { return };
+        let sentinels = alive.sentinels().map_or(0, |sentinels| sentinels.hosts.len());
+        connections.resize_with(sentinels, || None);
+        let mut asked = JoinSet::new();
+        for (number, connection) in connections.iter_mut().map(Option::take).enumerate() {
+            let alive = alive.clone();
+            asked.spawn(async move { (number, poll(&alive, number, connection).await) });
+        }
+        let mut replies = Vec::new();
+        while let Some(reply) = asked.join_next().await {
+            if let Ok((number, Some((connection, master)))) = reply {
+                connections[number] = Some(connection);
+                replies.push(master);
+            }
+        }
+        for master in replies.iter().filter(|master| master.epoch > 0) {
+            alive.on_report(master, false);
+        }
+        alive.on_poll(&replies, sentinels);
+    }
+}
+
+async fn poll(
+    connector: &Arc<Connector>,
+    number: usize,
+    existing: Option<OwnedConnection>,
+) -> Option<(OwnedConnection, Master)> {
+    let deadline = clock::now().plus(connector.timeout() / 2);
+    let mut connection = match existing {
+        Some(connection) => connection,
+        None => open(connector, number, ProtocolVersion::RESP2, None, deadline).await.ok()?.ok()?,
+    };
+    let master = query_master(connector, &mut connection, deadline).await.ok()?;
+    Some((connection, master))
+}

@@ -1,0 +1,105 @@
+//! The state of a single-server store, shared by its operations.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{Cmd, Value};
+use tokio::runtime::Handle;
+
+use super::config::RedisConfig;
+use super::connection::{Connection, Connector};
+use super::error::{self, Rejection};
+use super::keys::Keyspace;
+use super::recent_releases::RecentReleases;
+use super::replica_waits::ReplicaWaits;
+use super::script::ScriptRef;
+use super::shared::SharedState;
+use super::waiting::WaiterTable;
+use crate::clock::{self, Instant};
+use crate::types::{Error, ErrorKind, Guarantees, Result};
+
+/// Locks on one Redis or Valkey server.
+///
+/// ```no_run
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> leasehold::Result<()> {
+/// use leasehold::{Locks, stores::redis::{RedisConfig, RedisStore}};
+/// let config = RedisConfig::from_url("redis://localhost")?;
+/// let locks = Locks::over(RedisStore::connect(config, tokio::runtime::Handle::current()).await?)?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct RedisStore {
+    pub(super) connector: Arc<Connector>,
+    pub(super) keyspace: Keyspace,
+    pub(super) username: Option<String>,
+    pub(super) guarantees: Guarantees,
+    pub(super) waiting: Arc<WaiterTable>,
+    pub(super) replica_waits: ReplicaWaits,
+    pub(super) recent_releases: RecentReleases,
+}
+
+impl RedisStore {
+    /// Creates a store without connecting. Its guarantees are a placeholder.
+    pub(super) fn new(config: RedisConfig, runtime: Handle, shared: Arc<SharedState>) -> Self {
+        let keyspace = Keyspace::new(&config.prefix, shared.is_cluster);
+        let username = config.user();
+        let waiting = Arc::new(WaiterTable::new(if shared.is_cluster { "node" } else { "push" }));
+        let connector = Connector::new(config, runtime, waiting.clone(), shared);
+        Self {
+            connector,
+            keyspace,
+            username,
+            guarantees: Guarantees::strict(""),
+            waiting,
+            replica_waits: ReplicaWaits::default(),
+            recent_releases: RecentReleases::default(),
+        }
+    }
+
+    /// The number of entries kept for current and past waiters, for leak tests.
+    #[doc(hidden)]
+    pub fn remembered(&self) -> usize {
+        self.waiting.remembered()
+    }
+
+    pub(super) fn deadline(&self, ttl: Option<Duration>) -> Instant {
+        let timeout = self.connector.timeout();
+        // A command must not outlast its lease.
+        clock::now().plus(ttl.map_or(timeout, |ttl| timeout.min(ttl / 3)))
+    }
+
+    /// Runs a script: by its digest, and with its text where the server does not know it.
+    pub(super) async fn run(
+        &self,
+        connection: &Arc<Connection>,
+        deadline: Instant,
+        call: impl Fn(ScriptRef) -> Result<Cmd> + Send,
+    ) -> Result<Value> {
+        let reply = self.connector.send(connection, &call(ScriptRef::Digest)?, deadline).await?;
+        let reply = match &reply {
+            Value::ServerError(error) if Rejection::of(error).is_unknown_script() => {
+                self.connector.send(connection, &call(ScriptRef::Text)?, deadline).await?
+            }
+            _ => reply,
+        };
+        self.check_reply(reply)
+    }
+
+    pub(super) fn check_reply(&self, value: Value) -> Result<Value> {
+        if self.connector.sentinels().is_some()
+            && let Value::ServerError(error) = &value
+            && Rejection::of(error).ends_with_failover()
+        {
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                "a failover is in progress: this server rejects writes",
+            )
+            .on_store(&self.connector.location)
+            .caused_by(Rejection::of(error))
+            .advise("the sentinels will be asked for the new master"));
+        }
+        error::check_reply(value, self.username.as_deref())
+            .map_err(|error| error.on_store(&self.connector.location))
+    }
+}
