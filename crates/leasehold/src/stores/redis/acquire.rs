@@ -33,7 +33,7 @@ impl RedisStore {
         let ttl = checked_ttl(claim.ttl)?;
         checked_record(claim)?;
         let keys = self.keyspace.keys(&claim.name)?;
-        if self.connector.sentinels().is_some() {
+        if self.context.sentinels().is_some() {
             self.recent_releases.forget(claim.id);
             // An earlier grant to this claim is being released.
             if self.waiting.is_orphan(claim.id) {
@@ -112,12 +112,12 @@ impl RedisStore {
         deadline: Instant,
         attempt: Option<&Attempt>,
     ) -> Result<Acquired> {
-        let is_short = claim.ttl / 3 < self.connector.timeout();
+        let is_short = claim.ttl / 3 < self.context.timeout();
         let options = SendOptions { deadline, is_short, asking: routing.asking };
         let attempt = attempt.map(|attempt| (self.waiting.channel_of(claim.id), attempt));
         let attempt_of = attempt.as_ref().map(|(channel, attempt)| (&**channel, *attempt));
         let job = wrote(acquire_job(keys, self.keyspace.slot_of(keys), claim, ttl, attempt_of))?;
-        let reply = self.check_reply(self.connector.submit(connection, job, options).await?)?;
+        let reply = self.check_reply(connection.submit(job, options).await?)?;
         let granted = |token, ttl, session| Acquired::Granted(Grant { token, ttl, session });
         if let Some(token) = granted_token(&reply) {
             return Ok(granted(token, Duration::from_millis(ttl), connection.generation));

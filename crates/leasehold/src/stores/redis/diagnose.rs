@@ -26,7 +26,7 @@ impl RedisStore {
                 (vec![Finding::new("reach", Severity::Failure, error.to_string(), meaning)], None)
             }
         };
-        findings.extend(check_sentinels(&self.connector, connection).await);
+        findings.extend(check_sentinels(&self.context, connection).await);
         findings
     }
 
@@ -34,7 +34,7 @@ impl RedisStore {
         let deadline = self.deadline(None);
         let connection = self.connector.connection(deadline).await?;
         let mut findings =
-            vec![Finding::new("reach", Severity::Good, &*self.connector.location, "the server responds")];
+            vec![Finding::new("reach", Severity::Good, &*self.context.location, "the server responds")];
         findings.push(self.login(&connection).await?);
         let info = ServerInfo::fetch(&self.connector).await?;
         findings.push(Finding::new(
@@ -61,7 +61,7 @@ impl RedisStore {
     async fn login(&self, connection: &Arc<Connection>) -> Result<Finding> {
         let mut command = redis::cmd("ACL");
         command.arg("WHOAMI");
-        let reply = self.connector.send(connection, &command, self.deadline(None)).await?;
+        let reply = connection.send(&command, self.deadline(None)).await?;
         let user = reply::text(&reply).or_else(|| self.username.clone()).unwrap_or_else(|| "default".into());
         Ok(Finding::new("login", Severity::Good, format!("user {user}"), "the server accepted the login"))
     }
@@ -71,11 +71,11 @@ impl RedisStore {
     async fn extras(&self, connection: &Arc<Connection>) -> Result<Finding> {
         let mut command = redis::cmd("COMMAND");
         command.arg("INFO").arg(&EXTRAS[..]);
-        let reply = self.connector.send(connection, &command, self.deadline(None)).await?;
+        let reply = connection.send(&command, self.deadline(None)).await?;
         let mut found: Vec<_> = known(&reply).into_iter().map(str::to_owned).collect();
         let (found, meaning) = match &reply {
             Value::Array(_) => {
-                if connection.can_push() {
+                if connection.can_push {
                     found.insert(0, "messages on the command connection (RESP3)".into());
                 }
                 (
@@ -93,7 +93,7 @@ impl RedisStore {
 
     async fn clock(&self, connection: &Arc<Connection>) -> Result<Finding> {
         let before = clock::wall();
-        let reply = self.connector.send(connection, &redis::cmd("TIME"), self.deadline(None)).await?;
+        let reply = connection.send(&redis::cmd("TIME"), self.deadline(None)).await?;
         let after = clock::wall();
         let Some(server) = server_time(&reply) else {
             return Ok(Finding::new(
@@ -120,7 +120,7 @@ impl RedisStore {
         let mut times = Vec::with_capacity(PINGS);
         for _ in 0..PINGS {
             let sent = clock::now();
-            self.connector.send(connection, &redis::cmd("PING"), self.deadline(None)).await?;
+            connection.send(&redis::cmd("PING"), self.deadline(None)).await?;
             times.push(clock::now().since(sent));
         }
         times.sort_unstable();
@@ -140,7 +140,7 @@ impl RedisStore {
 
     /// Reports anything that prevents queueing.
     async fn push_messages(&self, connection: &Arc<Connection>) -> Result<Vec<Finding>> {
-        if !self.connector.wants_queue() {
+        if !self.context.config.queue {
             let meaning = "waiters poll according to their retry policy, so other libraries are not starved";
             return Ok(vec![Finding::new(
                 "waiting",
@@ -154,9 +154,9 @@ impl RedisStore {
             call.arg("leasehold:push:probe");
             call
         });
-        let replies = if connection.can_push() {
-            let first = self.connector.send(connection, &subscribe, self.deadline(None)).await?;
-            let second = self.connector.send(connection, &unsubscribe, self.deadline(None)).await?;
+        let replies = if connection.can_push {
+            let first = connection.send(&subscribe, self.deadline(None)).await?;
+            let second = connection.send(&unsubscribe, self.deadline(None)).await?;
             [("SUBSCRIBE on the channels leasehold:*", first), ("UNSUBSCRIBE", second)]
         } else {
             let meaning = "there is no queue: waiters poll according to their retry policy";
@@ -190,7 +190,7 @@ impl RedisStore {
         for (_, call) in &probes {
             calls.add_command(call.clone());
         }
-        let replies = self.connector.send_all(connection, &calls, self.deadline(None)).await?;
+        let replies = connection.send_all(&calls, self.deadline(None)).await?;
         let mut findings = self.push_messages(connection).await?;
         for ((permission, _), reply) in probes.iter().zip(&replies) {
             let Value::ServerError(error) = reply else { continue };

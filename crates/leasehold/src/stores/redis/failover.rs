@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) fn spawn_cleanup(store: &Arc<RedisStore>) {
     let mut masters = store.connector.address_changes();
     masters.mark_unchanged();
-    let (weak, runtime) = (Arc::downgrade(store), store.connector.runtime());
+    let (weak, runtime) = (Arc::downgrade(store), &store.context.runtime);
     runtime.spawn(async move {
         while masters.changed().await.is_ok() {
             let Some(store) = Weak::upgrade(&weak) else { return };
@@ -53,7 +53,7 @@ impl RedisStore {
         for name in names {
             reads.cmd("GET").arg(self.keyspace.keys(name)?.lock());
         }
-        let replies = self.connector.send_all(&connection, &reads, deadline).await?;
+        let replies = connection.send_all(&reads, deadline).await?;
         for (name, reply) in names.iter().zip(replies) {
             let Value::BulkString(value) = reply else { continue };
             if let LockValue::Claim { id, .. } = LockValue::parse(&value) {

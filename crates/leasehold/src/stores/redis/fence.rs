@@ -104,9 +104,9 @@ impl RedisFence {
             Value::Int(1) => Ok(Ok(())),
             Value::BulkString(text) => match parse_token(&text) {
                 Some(newest) => Ok(Err(StaleToken { presented: token, newest })),
-                None => Err(error::unexpected(&Value::BulkString(text)).on_store(&store.connector.location)),
+                None => Err(error::unexpected(&Value::BulkString(text)).on_store(&store.context.location)),
             },
-            other => Err(error::unexpected(&other).on_store(&store.connector.location)),
+            other => Err(error::unexpected(&other).on_store(&store.context.location)),
         }
     }
 }

@@ -132,8 +132,7 @@ impl RedisStore {
         loop {
             let mut scan = redis::cmd("SCAN");
             scan.arg(cursor).arg("MATCH").arg(&pattern).arg("COUNT").arg(MAX_PAGE);
-            let reply =
-                self.check_reply(self.connector.send(connection, &scan, self.deadline(None)).await?)?;
+            let reply = self.check_reply(connection.send(&scan, self.deadline(None)).await?)?;
             let (next, keys): (u64, Vec<Vec<u8>>) =
                 redis::from_redis_value_ref(&reply).map_err(|_| error::unexpected(&reply))?;
             names.extend(keys.iter().filter_map(|key| Some(key.strip_prefix(prefix)?.to_vec())));
@@ -152,7 +151,7 @@ impl RedisStore {
         let (mut set, mut expire) = (redis::cmd("HSET"), redis::cmd("PEXPIRE"));
         set.arg(&key).arg(ticket.name.as_bytes()).arg(ticket.id.to_string());
         expire.arg(&key).arg(u64::try_from(ANNOUNCEMENT_TTL.as_millis()).unwrap_or(u64::MAX));
-        for reply in self.connector.send_calls(&connection, vec![set, expire], asking, deadline).await? {
+        for reply in connection.send_calls(vec![set, expire], asking, deadline).await? {
             self.check_reply(reply)?;
         }
         Ok(())
@@ -169,7 +168,7 @@ impl RedisStore {
         let key = self.keyspace.owner(owner);
         let mut call = redis::cmd("HKEYS");
         call.arg(&key);
-        let replies = self.connector.send_calls(connection, vec![call], asking, deadline).await?;
+        let replies = connection.send_calls(vec![call], asking, deadline).await?;
         let reply = self.check_reply(replies.into_iter().next().unwrap_or_default())?;
         let Value::Array(found) = reply else { return Err(error::unexpected(&reply)) };
         let name = |value: Value| match value {
@@ -185,8 +184,7 @@ impl RedisStore {
             call.arg(&key).arg(name.as_bytes());
             call
         };
-        let claims =
-            self.connector.send_calls(connection, names.iter().map(claim).collect(), asking, deadline);
+        let claims = connection.send_calls(names.iter().map(claim).collect(), asking, deadline);
         let claims = claims.await?.into_iter();
         let claims = claims.map(|reply| ClaimId::parse(&reply::text(&reply)?));
         Ok(names.into_iter().zip(claims).collect())
@@ -223,7 +221,7 @@ impl RedisStore {
                 inspect_call(&keys, names, filter, by)
             });
             let calls = calls.collect::<Result<Vec<_>>>()?;
-            let replies = self.connector.send_calls(connection, calls, asking, deadline).await?;
+            let replies = connection.send_calls(calls, asking, deadline).await?;
             if !replies.iter().any(error::is_unknown_script) || by == ScriptRef::Text {
                 break replies;
             }

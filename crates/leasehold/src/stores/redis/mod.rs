@@ -69,7 +69,7 @@ impl RedisStore {
         store.guarantees = server_info::guarantees(&store.connector).await?;
         let store = Arc::new(store);
         refresh::install(&store);
-        if store.connector.sentinels().is_some() {
+        if store.context.sentinels().is_some() {
             sentinel::watch::spawn_watchers(&store.connector);
             failover::spawn_cleanup(&store);
         }
@@ -82,7 +82,7 @@ impl Store for RedisStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.acquire_once(claim, Routing::default())
             .await
-            .map_err(|error| error.for_name(&claim.name).on_store(&self.connector.location))
+            .map_err(|error| error.for_name(&claim.name).on_store(&self.context.location))
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -92,7 +92,7 @@ impl Store for RedisStore {
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
         self.announce_wait(ticket, owner, false)
             .await
-            .map_err(|error| error.for_name(&ticket.name).on_store(&self.connector.location))
+            .map_err(|error| error.for_name(&ticket.name).on_store(&self.context.location))
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
@@ -118,7 +118,7 @@ impl Store for RedisStore {
         let missing = || Err(Error::new(ErrorKind::Unknown, "no reply for this lock"));
         let replies =
             replies.into_iter().map(|reply| reply.or_else(|| renewed.next()).unwrap_or_else(missing));
-        let location = &self.connector.location;
+        let location = &self.context.location;
         replies
             .zip(held)
             .map(|(reply, held)| reply.map_err(|error| error.for_name(&held.name).on_store(location)))
@@ -128,27 +128,27 @@ impl Store for RedisStore {
     async fn release(&self, held: &Held) -> Result<Released> {
         self.release_once(held, false)
             .await
-            .map_err(|error| error.for_name(&held.name).on_store(&self.connector.location))
+            .map_err(|error| error.for_name(&held.name).on_store(&self.context.location))
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         self.revoke_once(held, by, false)
             .await
-            .map_err(|error| error.for_name(&held.name).on_store(&self.connector.location))
+            .map_err(|error| error.for_name(&held.name).on_store(&self.context.location))
     }
 
     async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
         self.replicate_once(held, replication, false)
             .await
-            .map_err(|error| error.for_name(&held.name).on_store(&self.connector.location))
+            .map_err(|error| error.for_name(&held.name).on_store(&self.context.location))
     }
 
     async fn revalidation_needed(&self) {
-        self.connector.shared.revalidation_needed().await;
+        self.context.shared.revalidation_needed().await;
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        self.inspect_query(query).await.map_err(|error| error.on_store(&self.connector.location))
+        self.inspect_query(query).await.map_err(|error| error.on_store(&self.context.location))
     }
 
     fn guarantees(&self) -> Guarantees {
@@ -156,7 +156,7 @@ impl Store for RedisStore {
     }
 
     fn location(&self) -> Arc<str> {
-        self.connector.location.clone()
+        self.context.location.clone()
     }
 
     async fn diagnose(&self) -> Vec<Finding> {

@@ -24,7 +24,7 @@ const MAX_CLAIMS: usize = 100;
 
 /// Arranges for the refresh task to run whenever `store` has waiters.
 pub(super) fn install(store: &Arc<RedisStore>) {
-    let (runtime, weak) = (store.connector.runtime().clone(), Arc::downgrade(store));
+    let (runtime, weak) = (store.context.runtime.clone(), Arc::downgrade(store));
     // Weak, to avoid a reference cycle.
     let waiting = Arc::downgrade(&store.waiting);
     store.waiting.starter.set(move || {

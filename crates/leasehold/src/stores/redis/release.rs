@@ -13,7 +13,7 @@ use crate::types::{Held, Released, Result};
 
 impl RedisStore {
     pub(super) async fn release_once(&self, held: &Held, asking: bool) -> Result<Released> {
-        let has_sentinels = self.connector.sentinels().is_some();
+        let has_sentinels = self.context.sentinels().is_some();
         let before = if has_sentinels { self.connector.generation() } else { None };
         if has_sentinels {
             self.recent_releases.begin(held);
@@ -47,7 +47,7 @@ impl RedisStore {
         let tombstone = may_tombstone && held.suspect;
         let job = wrote(release_job(&keys, self.keyspace.slot_of(&keys), held, tombstone))?;
         let options = SendOptions { deadline, is_short: false, asking };
-        match self.check_reply(self.connector.submit(&connection, job, options).await?)? {
+        match self.check_reply(connection.submit(job, options).await?)? {
             Value::Int(1) => Ok(Released::Released),
             Value::Int(3) => {
                 // Finish before returning, because the process may be about to exit.

@@ -40,7 +40,7 @@ impl RedisStore {
         let calls = |batches: &mut dyn Iterator<Item = &[Renewable<'_>]>, by| {
             batches.map(|batch| renew_call(&self.keyspace, batch, by)).collect::<Result<Vec<_>>>()
         };
-        let send = |calls| self.connector.send_calls(&connection, calls, asking, deadline);
+        let send = |calls| connection.send_calls(calls, asking, deadline);
         let mut replies = send(calls(&mut batches.iter().copied(), ScriptRef::Digest)?).await?;
         if replies.iter().any(error::is_unknown_script) {
             let unknown = batches.iter().zip(&replies).filter(|(_, reply)| error::is_unknown_script(reply));

@@ -43,7 +43,7 @@ impl RedisStore {
         };
         // The server may reply up to 100 ms after the timeout.
         let deadline = self.deadline(held.extend).plus(replication.timeout);
-        let replies = self.connector.send_calls(&connection, calls, asking, deadline).await?;
+        let replies = connection.send_calls(calls, asking, deadline).await?;
         self.replica_waits.put(main.generation, connection);
         let mut replies = replies.into_iter();
         match self.check_reply(replies.next().unwrap_or_default())? {
@@ -87,9 +87,9 @@ impl RedisStore {
     }
 
     async fn dial_for_wait(&self, main: &Connection, deadline: Instant) -> Result<Arc<Connection>> {
-        let (connector, address) = (self.connector.clone(), main.address.clone());
+        let (context, address) = (self.context.clone(), main.address.clone());
         // Connect on the store's runtime, whatever executor the caller uses.
-        let dial = self.connector.runtime().spawn(async move { connector.dial_to(&address).await });
+        let dial = self.context.runtime.spawn(async move { Connection::open(&context, &address).await });
         let failed = |what| Error::new(ErrorKind::Unavailable, what);
         match clock::timeout_at(deadline, dial).await {
             Some(Ok(connection)) => connection,

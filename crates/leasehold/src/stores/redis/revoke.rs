@@ -17,7 +17,7 @@ impl RedisStore {
         let ttl = checked_ttl(by.ttl)?;
         checked_record(by)?;
         let keys = self.keyspace.keys(&held.name)?;
-        if self.connector.sentinels().is_some() {
+        if self.context.sentinels().is_some() {
             self.recent_releases.forget(by.id);
         }
         // The full timeout, as for a release: the caller has no lease that could expire meanwhile.
@@ -25,7 +25,7 @@ impl RedisStore {
         let connection = self.connector.connection(deadline).await?;
         let call = |routing| call(&keys, held, by, ttl, routing);
         let reply = if asking {
-            self.check_reply(self.connector.ask(&connection, deadline, call).await?)?
+            self.check_reply(connection.ask(deadline, call).await?)?
         } else {
             self.run(&connection, deadline, call).await?
         };

@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use redis::Value;
 
-use super::connection::Connector;
+use super::connection::connector::Connector;
 use super::error::Rejection;
 use super::limits::{MAX_TTL, MIN_TTL};
 use super::reply;
-use crate::clock;
 use crate::types::{Fencing, Guarantees, Persistence, Result};
 
 /// The settings that affect durability.
@@ -30,7 +29,7 @@ pub(super) struct ServerInfo {
 impl ServerInfo {
     /// Takes one round trip.
     pub(super) async fn fetch(connector: &Arc<Connector>) -> Result<Self> {
-        let deadline = clock::now().plus(connector.timeout());
+        let deadline = connector.context.deadline();
         let connection = connector.connection(deadline).await?;
         let mut commands = redis::Pipeline::new();
         commands.cmd("INFO");
@@ -38,11 +37,11 @@ impl ServerInfo {
             commands.cmd("CONFIG").arg("GET").arg(setting);
         }
         // In a cluster such a message would go to all nodes.
-        let tries_publish = !connector.shared.is_cluster;
+        let tries_publish = !connector.context.shared.is_cluster;
         if tries_publish {
             commands.cmd("PUBLISH").arg("leasehold:push:probe").arg("");
         }
-        let mut replies = connector.send_all(&connection, &commands, deadline).await?;
+        let mut replies = connection.send_all(&commands, deadline).await?;
         let mut info = Self::default();
         if tries_publish && let Some(Value::ServerError(error)) = replies.pop() {
             info.lacks_publish = Rejection::of(&error).is_missing_permission();
@@ -135,12 +134,12 @@ pub(super) async fn guarantees(connector: &Arc<Connector>) -> Result<Guarantees>
     guarantees.lists_at_once = false;
     guarantees.may_evict = info.may_evict();
     guarantees.lost_at_failover =
-        connector.sentinels().is_some() || info.is_replica() || info.replicas() != Some(0);
+        connector.context.sentinels().is_some() || info.is_replica() || info.replicas() != Some(0);
     if info.lacks_publish {
-        tracing::warn!(store = %connector.location, "no permission to PUBLISH: waiters poll instead of queueing");
+        tracing::warn!(store = %connector.context.location, "no permission to PUBLISH: waiters poll instead of queueing");
         connector.deny_publish();
     }
-    let deadline = clock::now().plus(connector.timeout());
+    let deadline = connector.context.deadline();
     guarantees.fifo = connector.probe_push(&connector.connection(deadline).await?, deadline).await?;
     Ok(guarantees)
 }

@@ -7,7 +7,9 @@ use redis::{Cmd, Value};
 use tokio::runtime::Handle;
 
 use super::config::RedisConfig;
-use super::connection::{Connection, Connector};
+use super::connection::Connection;
+use super::connection::connector::Connector;
+use super::connection::context::ServerContext;
 use super::error::{self, Rejection};
 use super::keys::Keyspace;
 use super::recent_releases::RecentReleases;
@@ -30,6 +32,7 @@ use crate::types::{Error, ErrorKind, Guarantees, Result};
 /// ```
 #[derive(Debug)]
 pub struct RedisStore {
+    pub(super) context: Arc<ServerContext>,
     pub(super) connector: Arc<Connector>,
     pub(super) keyspace: Keyspace,
     pub(super) username: Option<String>,
@@ -44,14 +47,14 @@ impl RedisStore {
     pub(super) fn new(config: RedisConfig, runtime: Handle, shared: Arc<SharedState>) -> Self {
         let keyspace = Keyspace::new(&config.prefix, shared.is_cluster);
         let username = config.user();
-        let waiting = Arc::new(WaiterTable::new(if shared.is_cluster { "node" } else { "push" }));
-        let connector = Connector::new(config, runtime, waiting.clone(), shared);
+        let context = ServerContext::new(config, runtime, shared);
         Self {
-            connector,
+            connector: Connector::new(context.clone()),
             keyspace,
             username,
             guarantees: Guarantees::strict(""),
-            waiting,
+            waiting: context.waiting.clone(),
+            context,
             replica_waits: ReplicaWaits::default(),
             recent_releases: RecentReleases::default(),
         }
@@ -64,7 +67,7 @@ impl RedisStore {
     }
 
     pub(super) fn deadline(&self, ttl: Option<Duration>) -> Instant {
-        let timeout = self.connector.timeout();
+        let timeout = self.context.timeout();
         // A command must not outlast its lease.
         clock::now().plus(ttl.map_or(timeout, |ttl| timeout.min(ttl / 3)))
     }
@@ -76,10 +79,10 @@ impl RedisStore {
         deadline: Instant,
         call: impl Fn(ScriptRef) -> Result<Cmd> + Send,
     ) -> Result<Value> {
-        let reply = self.connector.send(connection, &call(ScriptRef::Digest)?, deadline).await?;
+        let reply = connection.send(&call(ScriptRef::Digest)?, deadline).await?;
         let reply = match &reply {
             Value::ServerError(error) if Rejection::of(error).is_unknown_script() => {
-                self.connector.send(connection, &call(ScriptRef::Text)?, deadline).await?
+                connection.send(&call(ScriptRef::Text)?, deadline).await?
             }
             _ => reply,
         };
@@ -87,7 +90,7 @@ impl RedisStore {
     }
 
     pub(super) fn check_reply(&self, value: Value) -> Result<Value> {
-        if self.connector.sentinels().is_some()
+        if self.context.sentinels().is_some()
             && let Value::ServerError(error) = &value
             && Rejection::of(error).ends_with_failover()
         {
@@ -95,11 +98,11 @@ impl RedisStore {
                 ErrorKind::Unavailable,
                 "a failover is in progress: this server rejects writes",
             )
-            .on_store(&self.connector.location)
+            .on_store(&self.context.location)
             .caused_by(Rejection::of(error))
             .advise("the sentinels will be asked for the new master"));
         }
         error::check_reply(value, self.username.as_deref())
-            .map_err(|error| error.on_store(&self.connector.location))
+            .map_err(|error| error.on_store(&self.context.location))
     }
 }

@@ -42,7 +42,7 @@ impl ClusterStore {
             let Ok(connection) = connector.connection(deadline).await else { continue };
             let mut command = redis::cmd("CLUSTER");
             command.arg("INFO");
-            let Ok(reply) = connector.send(&connection, &command, deadline).await else { continue };
+            let Ok(reply) = connection.send(&command, deadline).await else { continue };
             let text = reply::text(&reply).unwrap_or_default();
             let state = text.lines().find_map(|line| line.strip_prefix("cluster_state:")).map(str::trim);
             return match state {
@@ -130,7 +130,7 @@ impl ClusterStore {
         probes.cmd("CLUSTER").arg("SLOTS").cmd("CLUSTER").arg("INFO").cmd("PUBSUB").arg("NUMSUB");
         // The list does not exist, but the permission is checked first.
         probes.cmd("LSET").arg(key).arg(0).arg("").cmd("ASKING").cmd("PING");
-        let replies = connector.send_all(&connection, &probes, self.deadline(None)).await?;
+        let replies = connection.send_all(&probes, self.deadline(None)).await?;
         let permissions = ["CLUSTER SLOTS", "CLUSTER INFO", "PUBSUB NUMSUB", "LSET", "ASKING"];
         let is_missing = |reply: &Value| match reply {
             Value::ServerError(error) => Rejection::of(error).is_missing_permission(),

@@ -219,7 +219,7 @@ impl ClusterStore {
 
 /// Adds the lock's name and the node's location.
 pub(super) fn node_error(error: Error, node: &Node, name: &Name) -> Error {
-    error.for_name(name).on_store(&node.store.connector.location)
+    error.for_name(name).on_store(&node.store.context.location)
 }
 
 /// The weakest guarantees of all masters.

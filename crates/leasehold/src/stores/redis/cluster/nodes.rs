@@ -173,13 +173,13 @@ impl Nodes {
         let connection = connector.connection(deadline).await?;
         let mut commands = redis::Pipeline::with_capacity(2);
         commands.cmd("CLUSTER").arg("SLOTS").cmd("CLUSTER").arg("INFO");
-        let mut replies = connector.send_all(&connection, &commands, deadline).await?.into_iter();
+        let mut replies = connection.send_all(&commands, deadline).await?.into_iter();
         let slots = replies.next().unwrap_or_default();
         if let Value::ServerError(error) = &slots
             && error.details().is_some_and(|detail| detail.contains("cluster support disabled"))
         {
             return Err(Error::new(ErrorKind::Rejected, "the server is not a cluster node")
-                .on_store(&connector.location)
+                .on_store(&connector.context.location)
                 .advise("use redis:// for a single server"));
         }
         let slots = node.store.check_reply(slots)?;

@@ -214,7 +214,7 @@ impl RedisStore {
                 Ok(reply) => debug_assert!(!error::is_unknown_script(&reply)),
                 Err(error) => {
                     // The next renewal retries with a fresh map.
-                    self.connector.shared.map_stale.notify_one();
+                    self.context.shared.map_stale.notify_one();
                     return tracing::debug!(%error, "could not update the index for `ls`");
                 }
             }

@@ -14,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream, lookup_host};
 
 use super::driver::Driver;
+use crate::clock;
 use crate::store::tls;
 use crate::stores::redis::address::Address;
 use crate::types::{Error, Result};
@@ -123,11 +124,32 @@ async fn dial_one(address: SocketAddr, user_timeout: Duration) -> io::Result<Tcp
 }
 
 /// Detects a TLS server by sending a minimal, invalid handshake.
-pub(super) async fn speaks_tls(host: &str, port: u16) -> io::Result<bool> {
+async fn speaks_tls(host: &str, port: u16) -> io::Result<bool> {
     let mut stream = TcpStream::connect((host, port)).await?;
     stream.write_all(&[22, 3, 1, 0, 5, 1, 0, 0, 1, 0]).await?;
     let mut reply = [0; 2];
     stream.read_exact(&mut reply).await?;
     // An alert, of any version since SSL 3.
     Ok(reply == [21, 3])
+}
+
+/// Reads the error that a server sends before it closes a new connection. Sending a command makes the
+/// kernel discard that error, so this connects again and only reads.
+pub(super) async fn closing_error(address: &Address, timeout: Duration) -> Option<String> {
+    let Address::Tcp { host, port, tls: false } = address else { return None };
+    let mut message = Vec::new();
+    let deadline = clock::now().plus(timeout);
+    let _ = clock::timeout_at(deadline, async {
+        TcpStream::connect((host.as_str(), *port)).await?.take(256).read_to_end(&mut message).await
+    })
+    .await;
+    let message = String::from_utf8_lossy(message.strip_prefix(b"-")?).trim_end().to_owned();
+    (!message.is_empty()).then_some(message)
+}
+
+/// Whether a server configured without TLS speaks TLS.
+pub(super) async fn expects_tls(address: &Address, timeout: Duration) -> bool {
+    let Address::Tcp { host, port, tls: false } = address else { return false };
+    let deadline = clock::now().plus(timeout);
+    matches!(clock::timeout_at(deadline, speaks_tls(host, *port)).await, Some(Ok(true)))
 }

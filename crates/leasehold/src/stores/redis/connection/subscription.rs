@@ -12,8 +12,9 @@ use std::time::Duration;
 use redis::aio::SendError;
 use redis::{ProtocolVersion, PushInfo, PushKind, Value};
 
+use super::connector::{Connector, State};
 use super::listener::{ListenError, Listener, ListenerState};
-use super::{Connection, Connector, State, options};
+use super::{Connection, options};
 use crate::clock::{self, Instant, task};
 use crate::stores::redis::keys::slot_tag;
 use crate::types::Result;
@@ -97,14 +98,14 @@ impl Connector {
         // Spawned, because a caller that is no longer polled would hold the mutex and block all others.
         let (this, owned) = (self.clone(), connection.clone());
         let work = async move { this.subscribe_locked(&owned, deadline).await };
-        let ended = |task::Ended| self.unavailable("the connection's runtime has shut down");
+        let ended = |task::Ended| self.context.unavailable("the connection's runtime has shut down");
         // The deadline also applies here, because that runtime may be blocked.
-        let reply = clock::timeout_at(deadline, task::spawn_on(&self.runtime, work)).await;
-        reply.ok_or_else(|| self.unanswered(connection, None))?.map_err(ended)?
+        let reply = clock::timeout_at(deadline, task::spawn_on(&self.context.runtime, work)).await;
+        reply.ok_or_else(|| connection.unanswered(None))?.map_err(ended)?
     }
 
     async fn subscribe_locked(&self, connection: &Arc<Connection>, deadline: Instant) -> Result<bool> {
-        let timed_out = || self.unanswered(connection, None);
+        let timed_out = || connection.unanswered(None);
         let _guard =
             clock::timeout_at(deadline, connection.subscribing.lock()).await.ok_or_else(timed_out)?;
         if connection.is_subscribed() || !self.can_queue() || !connection.can_push {
@@ -140,18 +141,18 @@ impl Connector {
         if connection.rejects_subscribe.load(Ordering::Acquire) {
             return Ok(false);
         }
-        let channel = self.waiting.plain.clone();
+        let channel = self.context.waiting.plain.clone();
         let subscribe = redis::cmd("SUBSCRIBE").arg(&*channel).to_owned();
-        if let Value::ServerError(error) = self.send(connection, &subscribe, deadline).await? {
+        if let Value::ServerError(error) = connection.send(&subscribe, deadline).await? {
             // In a cluster, sharded messages may still work.
             if self.channel_slot().is_none() || connection.unsharded.load(Ordering::Acquire) {
-                tracing::warn!(store = %self.location, %error, "cannot subscribe: waiters poll instead of queueing");
+                tracing::warn!(store = %self.context.location, %error, "cannot subscribe: waiters poll instead of queueing");
             }
             connection.rejects_subscribe.store(true, Ordering::Release);
             return Ok(false);
         }
         connection.has_plain_subscription.store(true, Ordering::Release);
-        self.waiting.set_channel(connection.generation, channel);
+        self.context.waiting.set_channel(connection.generation, channel);
         connection.set_receiver(connection.generation);
         Ok(true)
     }
@@ -161,7 +162,7 @@ impl Connector {
         let Some(slot) = self.channel_slot().filter(|_| !connection.unsharded.load(Ordering::Acquire)) else {
             return Ok(false);
         };
-        let channel = self.waiting.channel_in(slot);
+        let channel = self.context.waiting.channel_in(slot);
         let now = clock::now();
         // Leave half of the time for the fallback to plain messages.
         let deadline = now.plus(deadline.since(now) / 2);
@@ -172,20 +173,20 @@ impl Connector {
         {
             Ok(generation) => {
                 *connection.sharded_failed_at() = None;
-                self.waiting.set_channel(connection.generation, channel);
+                self.context.waiting.set_channel(connection.generation, channel);
                 connection.set_receiver(generation);
                 Ok(connection.is_subscribed())
             }
             Err(failure) => {
                 let listener = connection.listener_slot().take();
                 if let Some(listener) = &listener {
-                    self.waiting.remove_listener(listener.state.generation);
+                    self.context.waiting.remove_listener(listener.state.generation);
                 }
                 if failure.is_routing_error() {
                     // Keep it for the next attempt in another slot; many slots may have moved.
                     *connection.listener_slot() = listener;
-                    self.shared.map_stale.notify_one();
-                    return Err(failure.into_error().on_store(&self.location));
+                    self.context.shared.map_stale.notify_one();
+                    return Err(failure.into_error().on_store(&self.context.location));
                 }
                 if let Some(listener) = listener {
                     listener.state.close();
@@ -194,7 +195,7 @@ impl Connector {
                 if failure.is_permanent() {
                     connection.unsharded.store(true, Ordering::Release);
                 }
-                tracing::info!(store = %self.location, trouble = %failure, "hand-off messages are broadcast to all cluster nodes");
+                tracing::info!(store = %self.context.location, trouble = %failure, "hand-off messages are broadcast to all cluster nodes");
                 Ok(false)
             }
         }
@@ -214,7 +215,7 @@ impl Connector {
             listener.can_publish.store(true, Ordering::Release);
         }
         let generation = listener.state.generation;
-        self.waiting.set_listener(connection.generation, generation);
+        self.context.waiting.set_listener(connection.generation, generation);
         *listener.checked_at() = clock::now();
         listener.subscribe(channel).await?;
         Ok(generation)
@@ -222,9 +223,9 @@ impl Connector {
 
     async fn dial_listener(&self, connection: &Arc<Connection>) -> Result<Listener, ListenError> {
         let broken = |error: &dyn fmt::Display| ListenError::Broken(error.to_string());
-        let login = self.login(ProtocolVersion::RESP3).map_err(|error| broken(&error))?;
-        let server = self.server(&connection.address, login).map_err(|error| broken(&error))?;
-        let generation = self.shared.generations.fetch_add(1, Ordering::Relaxed) + 1;
+        let login = self.context.login(ProtocolVersion::RESP3).map_err(|error| broken(&error))?;
+        let server = self.context.server(&connection.address, login).map_err(|error| broken(&error))?;
+        let generation = self.context.shared.generations.fetch_add(1, Ordering::Relaxed) + 1;
         let state = Arc::new(ListenerState {
             generation,
             open: AtomicBool::new(true),
@@ -232,8 +233,8 @@ impl Connector {
             listening: connection.listening.clone(),
         });
         let (callback_state, waiting, prefix) =
-            (state.clone(), self.waiting.clone(), self.config.prefix.clone());
-        let shared = self.shared.clone();
+            (state.clone(), self.context.waiting.clone(), self.context.config.prefix.clone());
+        let shared = self.context.shared.clone();
         let options = options().set_push_sender(move |push: PushInfo| -> Result<(), SendError> {
             match (push.kind, push.data.as_slice()) {
                 (PushKind::SMessage, [_, Value::BulkString(message)]) => {
@@ -252,9 +253,9 @@ impl Connector {
             Ok(())
         });
         // Connect on the store's runtime, whatever executor the caller uses.
-        let deadline = clock::now().plus(self.timeout());
+        let deadline = self.context.deadline();
         let dial = async move { server.session(options).await };
-        let dialled = self.runtime.spawn(clock::timeout_at(deadline, dial)).await;
+        let dialled = self.context.runtime.spawn(clock::timeout_at(deadline, dial)).await;
         let connection = match dialled.map_err(|error| broken(&error))? {
             Some(made) => made.map_err(|error| broken(&error))?.map_err(|error| broken(&error))?,
             None => return Err(ListenError::Broken("could not connect in time".into())),
@@ -280,22 +281,22 @@ impl Connector {
         }
         *listener.checked_at() = now;
         let this = self.clone();
-        self.runtime.spawn(async move {
+        self.context.runtime.spawn(async move {
             let _guard = connection.subscribing.lock().await;
             if !connection.receives_on(&listener) {
                 return;
             }
-            let (channel, sent) = (this.waiting.channel(), clock::now());
-            let deadline = sent.plus(this.timeout().min(MAX_CHECK_TIMEOUT));
+            let (channel, sent) = (this.context.waiting.channel(), clock::now());
+            let deadline = sent.plus(this.context.timeout().min(MAX_CHECK_TIMEOUT));
             let generation = listener.state.generation;
             match clock::timeout_at(deadline, listener.subscribe(&channel)).await {
-                Some(Ok(())) => this.waiting.listener_checked(generation, sent),
+                Some(Ok(())) => this.context.waiting.listener_checked(generation, sent),
                 failed => {
-                    tracing::debug!(store = %this.location, ?failed, "the subscription was lost");
+                    tracing::debug!(store = %this.context.location, ?failed, "the subscription was lost");
                     connection.listener_slot().take();
                     listener.state.close();
-                    this.waiting.disconnected(generation);
-                    this.shared.map_stale.notify_one();
+                    this.context.waiting.disconnected(generation);
+                    this.context.shared.map_stale.notify_one();
                 }
             }
         });
@@ -311,11 +312,11 @@ impl Connector {
         // Assume failure for now, so that only one attempt runs at a time.
         *connection.sharded_failed_at() = Some(clock::now());
         let this = self.clone();
-        self.runtime.spawn(async move {
+        self.context.runtime.spawn(async move {
             let _guard = connection.subscribing.lock().await;
             if connection.listening.load(Ordering::Acquire) == connection.generation {
                 // The plain subscription stays, for claims that are queued with its channel.
-                let _ = this.subscribe_sharded(&connection, clock::now().plus(this.timeout())).await;
+                let _ = this.subscribe_sharded(&connection, this.context.deadline()).await;
             }
         });
     }
@@ -349,21 +350,21 @@ impl Connector {
             State::Down | State::Dialling(_) => None,
         };
         let Some(connection) = connection.filter(|connection| connection.is_subscribed()) else {
-            return self.waiting.retire();
+            return self.context.waiting.retire();
         };
         let _guard = connection.subscribing.lock().await;
         // Clear this before checking for waiters, so that a new waiter subscribes again afterwards.
         let generation = connection.listening.swap(0, Ordering::AcqRel);
-        if !self.waiting.retire() {
+        if !self.context.waiting.retire() {
             connection.set_receiver(generation);
             return false;
         }
-        let deadline = clock::now().plus(self.timeout());
-        let channel = self.waiting.channel();
+        let deadline = self.context.deadline();
+        let channel = self.context.waiting.channel();
         if let Some(listener) =
             connection.listener().filter(|listener| listener.state.generation == generation)
         {
-            self.waiting.remove_listener(generation);
+            self.context.waiting.remove_listener(generation);
             // A healthy listener is kept for the next waiter.
             if !matches!(clock::timeout_at(deadline, listener.unsubscribe(&channel)).await, Some(Ok(()))) {
                 listener.state.close();
@@ -371,8 +372,8 @@ impl Connector {
             }
         }
         if connection.has_plain_subscription.swap(false, Ordering::AcqRel) {
-            let unsubscribe = redis::cmd("UNSUBSCRIBE").arg(&*self.waiting.plain).to_owned();
-            let _ = self.send(&connection, &unsubscribe, deadline).await;
+            let unsubscribe = redis::cmd("UNSUBSCRIBE").arg(&*self.context.waiting.plain).to_owned();
+            let _ = connection.send(&unsubscribe, deadline).await;
         }
         true
     }

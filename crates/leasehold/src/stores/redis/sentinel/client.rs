@@ -1,7 +1,7 @@
 //! Queries a single sentinel.
 
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, ProtocolVersion, PushInfo, RedisConnectionInfo, RedisError, Value};
+use redis::{AsyncConnectionConfig, ProtocolVersion, PushInfo, RedisError, Value};
 use tokio::sync::mpsc;
 
 use super::tracker::Master;
@@ -9,7 +9,7 @@ use crate::clock::{self, Instant};
 use crate::store::address::login_variable;
 use crate::stores::redis::address::Host;
 use crate::stores::redis::config::RedisConfig;
-use crate::stores::redis::connection::Connector;
+use crate::stores::redis::connection::context::{ServerContext, login_with};
 use crate::stores::redis::connection::dial::OwnedConnection;
 use crate::stores::redis::error::{self, Rejection};
 use crate::stores::redis::reply;
@@ -20,22 +20,15 @@ const LOGIN_ADVICE: &str =
 
 /// Connects to a sentinel. Its push messages go to `events`.
 pub(super) async fn open(
-    connector: &Connector,
+    context: &ServerContext,
     number: usize,
     protocol: ProtocolVersion,
     events: Option<mpsc::UnboundedSender<PushInfo>>,
     deadline: Instant,
 ) -> Result<Result<OwnedConnection, RedisError>> {
-    let Some(sentinels) = connector.sentinels() else { return Err(Error::invalid("there are no sentinels")) };
-    let (username, password) = RedisConfig::sentinel_credentials(sentinels, login_variable)?;
-    let mut login = RedisConnectionInfo::default().set_protocol(protocol);
-    if let Some(username) = username {
-        login = login.set_username(username);
-    }
-    if let Some(password) = password {
-        login = login.set_password(password.expose());
-    }
-    let server = connector.server(&sentinels.address_of(&sentinels.hosts[number]), login)?;
+    let Some(sentinels) = context.sentinels() else { return Err(Error::invalid("there are no sentinels")) };
+    let login = login_with(RedisConfig::sentinel_credentials(sentinels, login_variable)?, protocol);
+    let server = context.server(&sentinels.address_of(&sentinels.hosts[number]), login)?;
     let mut options = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
     if let Some(events) = events {
         options = options.set_push_sender(events);
@@ -86,11 +79,11 @@ pub(super) async fn query(
 
 /// Asks a sentinel for the current master.
 pub(super) async fn query_master(
-    connector: &Connector,
+    context: &ServerContext,
     connection: &mut MultiplexedConnection,
     deadline: Instant,
 ) -> Result<Master> {
-    let name = connector.sentinels().map_or("", |sentinels| sentinels.master.as_str());
+    let name = context.sentinels().map_or("", |sentinels| sentinels.master.as_str());
     // Read the epoch first: an epoch older than the address is harmless, a newer one is not.
     let details = query(connection, &["MASTER", name], deadline).await;
     let epoch =

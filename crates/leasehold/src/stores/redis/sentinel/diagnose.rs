@@ -10,7 +10,8 @@ use tokio::task::JoinSet;
 use super::client::{connect_error, open, query};
 use crate::clock;
 use crate::stores::redis::address::Host;
-use crate::stores::redis::connection::{Connection, Connector};
+use crate::stores::redis::connection::Connection;
+use crate::stores::redis::connection::context::ServerContext;
 use crate::stores::redis::error;
 use crate::stores::redis::reply::{self, server_time};
 use crate::types::{Error, ErrorKind, Finding, Result, Severity};
@@ -20,13 +21,13 @@ const MAX_SKEW: Duration = Duration::from_millis(100);
 
 /// Checks each sentinel and replica, on the store's runtime. `connection` is to the master, if it is reachable.
 pub(crate) async fn check_sentinels(
-    connector: &Arc<Connector>,
+    context: &Arc<ServerContext>,
     connection: Option<Arc<Connection>>,
 ) -> Vec<Finding> {
-    if connector.sentinels().is_none() {
+    if context.sentinels().is_none() {
         return Vec::new();
     }
-    let (this, here) = (connector.clone(), connector.runtime().clone());
+    let (this, here) = (context.clone(), context.runtime.clone());
     let task = here.spawn(async move {
         let (mut findings, replicas) = sentinels(&this).await;
         if let Some(connection) = connection {
@@ -39,12 +40,12 @@ pub(crate) async fn check_sentinels(
 }
 
 /// A finding for each sentinel, and the replicas that one of them reports.
-async fn sentinels(connector: &Arc<Connector>) -> (Vec<Finding>, Vec<HashMap<String, String>>) {
-    let hosts = connector.sentinels().map_or(&[][..], |sentinels| &sentinels.hosts);
+async fn sentinels(context: &Arc<ServerContext>) -> (Vec<Finding>, Vec<HashMap<String, String>>) {
+    let hosts = context.sentinels().map_or(&[][..], |sentinels| &sentinels.hosts);
     let mut asked = JoinSet::new();
     for number in 0..hosts.len() {
-        let connector = connector.clone();
-        asked.spawn(async move { (number, ask(&connector, number).await) });
+        let context = context.clone();
+        asked.spawn(async move { (number, ask(&context, number).await) });
     }
     let mut replies = asked.join_all().await;
     replies.sort_by_key(|(number, _)| *number);
@@ -76,10 +77,10 @@ struct Report {
     obstacle: Option<Error>,
 }
 
-async fn ask(connector: &Connector, number: usize) -> Result<Report> {
-    let name = connector.sentinels().map_or("", |sentinels| sentinels.master.as_str());
-    let deadline = clock::now().plus(connector.timeout());
-    let opened = open(connector, number, ProtocolVersion::RESP2, None, deadline).await?;
+async fn ask(context: &ServerContext, number: usize) -> Result<Report> {
+    let name = context.sentinels().map_or("", |sentinels| sentinels.master.as_str());
+    let deadline = context.deadline();
+    let opened = open(context, number, ProtocolVersion::RESP2, None, deadline).await?;
     let mut connection = opened.map_err(|error| connect_error(&error))?;
     let master = reply::fields(&query(&mut connection, &["MASTER", name], deadline).await?);
     let replicas = match query(&mut connection, &["REPLICAS", name], deadline).await {
@@ -119,11 +120,11 @@ fn assess(check: String, report: &Report) -> Finding {
     }
 }
 
-async fn min_replicas(connector: &Connector, connection: &Arc<Connection>) -> Finding {
-    let deadline = clock::now().plus(connector.timeout());
+async fn min_replicas(context: &ServerContext, connection: &Arc<Connection>) -> Finding {
+    let deadline = context.deadline();
     let mut get = redis::cmd("CONFIG");
     get.arg("GET").arg("min-replicas-to-write");
-    let setting = match connector.send(connection, &get, deadline).await {
+    let setting = match connection.send(&get, deadline).await {
         Ok(Value::Map(pairs)) => pairs.first().and_then(|(_, value)| reply::text(value)),
         Ok(Value::Array(parts)) => parts.get(1).and_then(reply::text),
         _ => None,
@@ -150,19 +151,19 @@ async fn min_replicas(connector: &Connector, connection: &Arc<Connection>) -> Fi
 
 /// How far each replica's clock is from the master's.
 async fn clocks(
-    connector: &Arc<Connector>,
+    context: &Arc<ServerContext>,
     connection: &Arc<Connection>,
     replicas: Vec<HashMap<String, String>>,
 ) -> Vec<Finding> {
-    let Ok(master) = ahead_by(connector, connection).await else { return Vec::new() };
+    let Ok(master) = ahead_by(context, connection).await else { return Vec::new() };
     let mut asked = JoinSet::new();
     for replica in replicas {
-        let connector = connector.clone();
+        let context = context.clone();
         let name = replica.get("ip").cloned().unwrap_or_default();
         let port = replica.get("port").and_then(|port| port.parse().ok()).unwrap_or_default();
         asked.spawn(async move {
             let host = Host { name, port };
-            let ahead = replica_ahead_by(&connector, &host).await;
+            let ahead = replica_ahead_by(&context, &host).await;
             clock_finding(&host, ahead.map(|ahead| ahead - master))
         });
     }
@@ -171,21 +172,21 @@ async fn clocks(
     findings
 }
 
-async fn replica_ahead_by(connector: &Connector, host: &Host) -> Result<i128> {
+async fn replica_ahead_by(context: &Arc<ServerContext>, host: &Host) -> Result<i128> {
     let timed_out = || Error::new(ErrorKind::Unavailable, "timed out waiting for a reply");
-    let Some(sentinels) = connector.sentinels() else { return Err(timed_out()) };
+    let Some(sentinels) = context.sentinels() else { return Err(timed_out()) };
     let address = sentinels.address_of(host);
-    let deadline = clock::now().plus(connector.timeout());
+    let deadline = context.deadline();
     let connection =
-        clock::timeout_at(deadline, connector.dial_to(&address)).await.ok_or_else(timed_out)??;
-    ahead_by(connector, &connection).await
+        clock::timeout_at(deadline, Connection::open(context, &address)).await.ok_or_else(timed_out)??;
+    ahead_by(context, &connection).await
 }
 
 /// By how many microseconds a server's clock is ahead of this machine's.
-async fn ahead_by(connector: &Connector, connection: &Arc<Connection>) -> Result<i128> {
-    let deadline = clock::now().plus(connector.timeout());
+async fn ahead_by(context: &ServerContext, connection: &Arc<Connection>) -> Result<i128> {
+    let deadline = context.deadline();
     let before = clock::wall();
-    let reply = connector.send(connection, &redis::cmd("TIME"), deadline).await?;
+    let reply = connection.send(&redis::cmd("TIME"), deadline).await?;
     let here = before + clock::wall().saturating_sub(before) / 2;
     let there = server_time(&reply).ok_or_else(|| error::unexpected(&reply))?;
     let micros = |time: Duration| i128::try_from(time.as_micros()).unwrap_or(i128::MAX);

@@ -13,7 +13,8 @@ use super::client::{connect_error, open, query_master};
 use super::tracker::Master;
 use crate::clock::{self, Instant};
 use crate::stores::redis::address::{Address, Host, Sentinels};
-use crate::stores::redis::connection::{Connection, Connector};
+use crate::stores::redis::connection::Connection;
+use crate::stores::redis::connection::context::ServerContext;
 use crate::stores::redis::error::Rejection;
 use crate::stores::redis::reply;
 use crate::types::{Error, ErrorKind, Escaped, Result};
@@ -30,7 +31,7 @@ enum Step {
 
 /// A search for the master in progress.
 struct Discovery<'a> {
-    connector: &'a Arc<Connector>,
+    context: &'a Arc<ServerContext>,
     sentinels: &'a Sentinels,
     steps: JoinSet<Step>,
     /// Sentinels with a query in flight.
@@ -45,9 +46,9 @@ struct Discovery<'a> {
 
 /// Queries all sentinels concurrently, connects to the servers they report, and returns the first that
 /// confirms it is a master, unless a later epoch is known. Unresponsive hosts do not delay the others.
-pub(crate) async fn discover(connector: &Arc<Connector>, sentinels: &Sentinels) -> Result<Arc<Connection>> {
+pub(crate) async fn discover(context: &Arc<ServerContext>, sentinels: &Sentinels) -> Result<Arc<Connection>> {
     let mut discovery = Discovery {
-        connector,
+        context,
         sentinels,
         steps: JoinSet::new(),
         asked: HashSet::new(),
@@ -55,10 +56,10 @@ pub(crate) async fn discover(connector: &Arc<Connector>, sentinels: &Sentinels) 
         epoch: 0,
         servers: HashMap::new(),
         // Finish before the caller's timeout, to return a detailed error.
-        deadline: clock::now().plus(connector.timeout() * 7 / 8),
+        deadline: clock::now().plus(context.timeout() * 7 / 8),
     };
     // The subscribed sentinel may know of a failover before the others.
-    if let Some(master) = connector.master() {
+    if let Some(master) = context.latest_master() {
         discovery.try_server(&master);
     }
     let mut ask_at = clock::now();
@@ -86,14 +87,14 @@ impl Discovery<'_> {
     fn ask_all(&mut self) {
         for number in 0..self.sentinels.hosts.len() {
             if self.asked.insert(number) {
-                let connector = self.connector.clone();
-                self.steps.spawn(async move { Step::Reported(number, ask(&connector, number).await) });
+                let context = self.context.clone();
+                self.steps.spawn(async move { Step::Reported(number, ask(&context, number).await) });
             }
         }
     }
 
     fn try_server(&mut self, master: &Master) {
-        if !self.connector.tracker().allows(master) {
+        if !self.context.tracker().allows(master) {
             let outvoted = Error::new(ErrorKind::Unavailable, "most sentinels report another master");
             self.servers.entry(master.host.clone()).or_insert((master.epoch, Some(outvoted)));
             return;
@@ -104,10 +105,10 @@ impl Discovery<'_> {
             return;
         }
         self.servers.insert(master.host.clone(), (master.epoch, None));
-        let (connector, host, deadline) = (self.connector.clone(), master.host.clone(), self.deadline);
+        let (context, host, deadline) = (self.context.clone(), master.host.clone(), self.deadline);
         let address = self.sentinels.address_of(&host);
         self.steps.spawn(async move {
-            Step::Connected(host, connect_to_master(&connector, &address, deadline).await)
+            Step::Connected(host, connect_to_master(&context, &address, deadline).await)
         });
     }
 
@@ -123,7 +124,7 @@ impl Discovery<'_> {
             }
             Step::Connected(host, outcome) => {
                 // A failover may have been reported in the meantime.
-                if let Some(master) = self.connector.master() {
+                if let Some(master) = self.context.latest_master() {
                     self.try_server(&master);
                 }
                 let epoch = self.servers.get(&host).map_or(0, |(epoch, _)| *epoch);
@@ -181,14 +182,14 @@ fn no_master(
 
 /// Connects to a server and verifies that it is a master.
 async fn connect_to_master(
-    connector: &Arc<Connector>,
+    context: &Arc<ServerContext>,
     address: &Address,
     deadline: Instant,
 ) -> Result<Arc<Connection>> {
     let timed_out = || Error::new(ErrorKind::Unavailable, "timed out waiting for a reply");
     let connection =
-        clock::timeout_at(deadline, connector.dial_to(address)).await.ok_or_else(timed_out)??;
-    let reply = connector.send(&connection, &redis::cmd("ROLE"), deadline).await?;
+        clock::timeout_at(deadline, Connection::open(context, address)).await.ok_or_else(timed_out)??;
+    let reply = connection.send(&redis::cmd("ROLE"), deadline).await?;
     let role = match &reply {
         Value::Array(parts) => parts.first().and_then(reply::text),
         Value::ServerError(error) if Rejection::of(error).is_not_master() => Some(error.code().to_owned()),
@@ -206,10 +207,10 @@ async fn connect_to_master(
 }
 
 /// Queries one sentinel on a new connection.
-async fn ask(connector: &Arc<Connector>, number: usize) -> Result<Master> {
-    let deadline = clock::now().plus(connector.timeout() / 2);
-    let mut connection = open(connector, number, ProtocolVersion::RESP2, None, deadline)
+async fn ask(context: &Arc<ServerContext>, number: usize) -> Result<Master> {
+    let deadline = clock::now().plus(context.timeout() / 2);
+    let mut connection = open(context, number, ProtocolVersion::RESP2, None, deadline)
         .await?
         .map_err(|error| connect_error(&error))?;
-    query_master(connector, &mut connection, deadline).await
+    query_master(context, &mut connection, deadline).await
 }

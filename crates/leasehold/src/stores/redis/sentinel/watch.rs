@@ -11,7 +11,7 @@ use super::client::{open, query_master};
 use super::tracker::Master;
 use crate::clock;
 use crate::stores::redis::address::Host;
-use crate::stores::redis::connection::Connector;
+use crate::stores::redis::connection::connector::Connector;
 use crate::stores::redis::connection::dial::OwnedConnection;
 use crate::stores::redis::error;
 
@@ -27,8 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Starts the tasks that watch for failovers until the connector is dropped.
 pub(crate) fn spawn_watchers(connector: &Arc<Connector>) {
-    connector.runtime().spawn(listen(Arc::downgrade(connector)));
-    connector.runtime().spawn(poll_all(Arc::downgrade(connector)));
+    connector.context.runtime.spawn(listen(Arc::downgrade(connector)));
+    connector.context.runtime.spawn(poll_all(Arc::downgrade(connector)));
 }
 
 /// Follows one sentinel at a time, moving to the next when it fails.
@@ -37,7 +37,7 @@ async fn listen(connector: Weak<Connector>) {
     loop {
         {
             let Some(alive) = connector.upgrade() else { return };
-            let count = alive.sentinels().map_or(1, |sentinels| sentinels.hosts.len());
+            let count = alive.context.sentinels().map_or(1, |sentinels| sentinels.hosts.len());
             number %= count;
         }
         if follow(&connector, number).await {
@@ -56,8 +56,8 @@ async fn follow(connector: &Weak<Connector>, number: usize) -> bool {
     let Some(mut connection) = subscribe(connector, number, sender.clone()).await else { return false };
     loop {
         let Some(alive) = connector.upgrade() else { return true };
-        let deadline = clock::now().plus(alive.timeout() / 2);
-        let Ok(master) = query_master(&alive, &mut connection, deadline).await else {
+        let deadline = clock::now().plus(alive.context.timeout() / 2);
+        let Ok(master) = query_master(&alive.context, &mut connection, deadline).await else {
             return before.is_some();
         };
         let switched = before.replace(master.host.clone()).is_some_and(|before| before != master.host);
@@ -94,12 +94,12 @@ async fn subscribe(
     sender: mpsc::UnboundedSender<PushInfo>,
 ) -> Option<OwnedConnection> {
     let alive = connector.upgrade()?;
-    let deadline = clock::now().plus(alive.timeout() / 2);
-    let opened = open(&alive, number, ProtocolVersion::RESP3, Some(sender), deadline).await;
+    let deadline = clock::now().plus(alive.context.timeout() / 2);
+    let opened = open(&alive.context, number, ProtocolVersion::RESP3, Some(sender), deadline).await;
     let mut connection = match opened {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) if error::is_unknown_hello(&error) => {
-            return open(&alive, number, ProtocolVersion::RESP2, None, deadline).await.ok()?.ok();
+            return open(&alive.context, number, ProtocolVersion::RESP2, None, deadline).await.ok()?.ok();
         }
         Ok(Err(error)) => {
             tracing::debug!(number, %error, "cannot connect to this sentinel");
@@ -128,7 +128,7 @@ async fn poll_all(connector: Weak<Connector>) {
     loop {
         clock::sleep(POLL_INTERVAL * 3 / 4 + clock::jitter(POLL_INTERVAL / 2)).await;
         let Some(alive) = connector.upgrade() else { return };
-        let sentinels = alive.sentinels().map_or(0, |sentinels| sentinels.hosts.len());
+        let sentinels = alive.context.sentinels().map_or(0, |sentinels| sentinels.hosts.len());
         connections.resize_with(sentinels, || None);
         let mut asked = JoinSet::new();
         for (number, connection) in connections.iter_mut().map(Option::take).enumerate() {
@@ -154,11 +154,11 @@ async fn poll(
     number: usize,
     existing: Option<OwnedConnection>,
 ) -> Option<(OwnedConnection, Master)> {
-    let deadline = clock::now().plus(connector.timeout() / 2);
+    let deadline = clock::now().plus(connector.context.timeout() / 2);
     let mut connection = match existing {
         Some(connection) => connection,
-        None => open(connector, number, ProtocolVersion::RESP2, None, deadline).await.ok()?.ok()?,
+        None => open(&connector.context, number, ProtocolVersion::RESP2, None, deadline).await.ok()?.ok()?,
     };
-    let master = query_master(connector, &mut connection, deadline).await.ok()?;
+    let master = query_master(&connector.context, &mut connection, deadline).await.ok()?;
     Some((connection, master))
 }

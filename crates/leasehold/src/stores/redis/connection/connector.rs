@@ -1,0 +1,204 @@
+//! Keeps one command connection per server, and replaces it when it breaks or the master changes.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::watch;
+
+use super::Connection;
+use super::context::ServerContext;
+use crate::clock::{self, Instant};
+use crate::stores::redis::address::Address;
+use crate::stores::redis::sentinel::discover::discover;
+use crate::stores::redis::sentinel::tracker::Master;
+use crate::types::Result;
+
+/// The outcome of a connection attempt, or `None` while it is in progress.
+type DialOutcome = Option<Result<Arc<Connection>>>;
+
+#[derive(Debug)]
+pub(super) enum State {
+    Down,
+    Dialling(watch::Receiver<DialOutcome>),
+    Up(Arc<Connection>),
+}
+
+/// Provides the current connection. Connects on the store's runtime, whatever executor the caller uses.
+#[derive(Debug)]
+pub(crate) struct Connector {
+    pub(crate) context: Arc<ServerContext>,
+    state: Mutex<State>,
+    was_up: AtomicBool,
+    /// The address of the newest connection.
+    address: watch::Sender<Option<Address>>,
+    /// In a cluster, the slot of this node's push channel.
+    pub(super) channel_slot: Mutex<Option<u16>>,
+    /// Whether the user may publish. Otherwise a release could not wake a waiter.
+    may_publish: AtomicBool,
+}
+
+impl Connector {
+    pub(crate) fn new(context: Arc<ServerContext>) -> Arc<Self> {
+        Arc::new(Self {
+            context,
+            state: Mutex::new(State::Down),
+            was_up: AtomicBool::new(false),
+            address: watch::Sender::new(None),
+            channel_slot: Mutex::default(),
+            may_publish: AtomicBool::new(true),
+        })
+    }
+
+    /// Whether queueing is both enabled and permitted.
+    pub(crate) fn can_queue(&self) -> bool {
+        self.context.config.queue && self.may_publish.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn deny_publish(&self) {
+        self.may_publish.store(false, Ordering::Relaxed);
+    }
+
+    /// Signals when a new connection has a different address than the last.
+    pub(crate) fn address_changes(&self) -> watch::Receiver<Option<Address>> {
+        self.address.subscribe()
+    }
+
+    /// The generation of the open connection, if any.
+    pub(crate) fn generation(&self) -> Option<u64> {
+        self.current().map(|connection| connection.generation)
+    }
+
+    pub(crate) fn is_up(&self) -> bool {
+        self.current().is_some()
+    }
+
+    pub(super) fn current(&self) -> Option<Arc<Connection>> {
+        match &*self.state() {
+            State::Up(connection) if connection.is_open() => Some(connection.clone()),
+            State::Up(_) | State::Dialling(_) | State::Down => None,
+        }
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the open connection, or makes one attempt to connect. Concurrent calls share the attempt.
+    pub(crate) async fn connection(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Connection>> {
+        let dialling = {
+            let mut state = self.state();
+            match &*state {
+                State::Up(connection) if connection.is_open() => return Ok(connection.clone()),
+                State::Dialling(dialling) => dialling.clone(),
+                State::Up(_) | State::Down => {
+                    let dialling = self.start_dialling();
+                    *state = State::Dialling(dialling.clone());
+                    dialling
+                }
+            }
+        };
+        Box::pin(self.await_dial(dialling, deadline)).await
+    }
+
+    async fn await_dial(
+        &self,
+        mut dialling: watch::Receiver<DialOutcome>,
+        deadline: Instant,
+    ) -> Result<Arc<Connection>> {
+        let outcome = async { dialling.wait_for(Option::is_some).await.map(|outcome| outcome.clone()) };
+        match clock::timeout_at(deadline, outcome).await {
+            Some(Ok(Some(outcome))) => outcome,
+            Some(Ok(None) | Err(_)) => {
+                *self.state() = State::Down;
+                Err(self.context.unavailable("the connection's runtime has shut down"))
+            }
+            None => Err(self
+                .context
+                .unavailable("could not connect in time")
+                .advise("is the server running and reachable?")),
+        }
+    }
+
+    fn start_dialling(self: &Arc<Self>) -> watch::Receiver<DialOutcome> {
+        let (sender, receiver) = watch::channel(None);
+        let this = self.clone();
+        self.context.runtime.spawn(async move {
+            let deadline = this.context.deadline();
+            let outcome = match clock::timeout_at(deadline, this.dial()).await {
+                Some(outcome) => outcome,
+                None => Err(this.context.unavailable("could not connect in time").advise(
+                    "is the server reachable, and does the scheme (rediss: for TLS, otherwise redis:) match this port?",
+                )),
+            };
+            if let Ok(connection) = &outcome {
+                this.context.waiting.connected(connection.generation);
+                if this.was_up.swap(true, Ordering::AcqRel) {
+                    this.context.shared.request_revalidation();
+                }
+            }
+            *this.state() = match &outcome {
+                Ok(connection) => State::Up(connection.clone()),
+                Err(_) => State::Down,
+            };
+            if let Ok(connection) = &outcome {
+                this.address.send_if_modified(|address| {
+                    let is_other = address.as_ref() != Some(&connection.address);
+                    *address = Some(connection.address.clone());
+                    is_other
+                });
+            }
+            sender.send_replace(Some(outcome));
+        });
+        receiver
+    }
+
+    async fn dial(&self) -> Result<Arc<Connection>> {
+        let outcome = match &self.context.config.address {
+            Address::Sentinel(sentinels) => discover(&self.context, sentinels).await,
+            address => Connection::open(&self.context, address).await,
+        };
+        outcome.map_err(|error| error.on_store(&self.context.location))
+    }
+
+    /// Handles one sentinel's report; `switched` if that sentinel previously reported another host. Abandons
+    /// a connection to a master of an earlier epoch.
+    pub(crate) fn on_report(self: &Arc<Self>, master: &Master, switched: bool) {
+        let Some(has_changed) = self.context.tracker().record_report(master) else { return };
+        // Without epochs, trust that sentinel. Within an epoch, another host is an alias of the same server.
+        self.switch_to(master, has_changed, |epoch| epoch < master.epoch || (epoch == 0 && switched));
+    }
+
+    /// Handles the replies to a poll of all `sentinels`.
+    pub(crate) fn on_poll(self: &Arc<Self>, replies: &[Master], sentinels: usize) {
+        let used = self.current().and_then(|connection| connection.master());
+        let majority = self.context.tracker().record_poll(replies, sentinels, used.as_ref(), clock::now());
+        if let Some(master) = majority {
+            self.switch_to(&master, false, |_| true);
+        }
+    }
+
+    /// Abandons a connection to another server if its epoch `is_stale`. After that, or if the master is new,
+    /// connects immediately so that held locks and waiters are revalidated.
+    fn switch_to(self: &Arc<Self>, master: &Master, has_changed: bool, is_stale: impl Fn(u64) -> bool) {
+        let Some(address) = self.context.sentinels().map(|sentinels| sentinels.address_of(&master.host))
+        else {
+            return;
+        };
+        let stale = self.current();
+        if let Some(connection) = &stale {
+            if connection.address == address || !is_stale(connection.epoch.load(Ordering::Relaxed)) {
+                return;
+            }
+            tracing::info!(store = %self.context.location, master = %master.host, "the master has changed");
+            connection.abandon();
+        }
+        if stale.is_some() || has_changed {
+            let this = self.clone();
+            self.context.runtime.spawn(async move {
+                if let Err(error) = this.connection(this.context.deadline()).await {
+                    tracing::debug!(%error, "the new master cannot be reached yet");
+                }
+            });
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! What the connections to one server have in common.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use redis::{ProtocolVersion, RedisConnectionInfo};
+use tokio::runtime::Handle;
+
+use super::dial::Server;
+use crate::clock::{self, Instant};
+use crate::store::address::{Secret, login_variable};
+use crate::store::tls;
+use crate::stores::redis::address::{Address, Sentinels};
+use crate::stores::redis::config::RedisConfig;
+use crate::stores::redis::sentinel::tracker::{Master, MasterTracker};
+use crate::stores::redis::shared::SharedState;
+use crate::stores::redis::waiting::WaiterTable;
+use crate::types::{Error, ErrorKind, Result};
+
+/// The configuration and state behind every connection to one server, cluster node or Sentinel master.
+#[derive(Debug)]
+pub(crate) struct ServerContext {
+    pub(crate) config: RedisConfig,
+    pub(crate) location: Arc<str>,
+    /// Runs the connections and background tasks.
+    pub(crate) runtime: Handle,
+    /// Notified of push messages and disconnects.
+    pub(crate) waiting: Arc<WaiterTable>,
+    pub(crate) shared: Arc<SharedState>,
+    tracker: Mutex<MasterTracker>,
+}
+
+impl ServerContext {
+    pub(crate) fn new(config: RedisConfig, runtime: Handle, shared: Arc<SharedState>) -> Arc<Self> {
+        let waiting = Arc::new(WaiterTable::new(if shared.is_cluster { "node" } else { "push" }));
+        Arc::new(Self {
+            location: config.location(),
+            config,
+            runtime,
+            waiting,
+            shared,
+            tracker: Mutex::default(),
+        })
+    }
+
+    /// The deadline of a command sent now.
+    pub(crate) fn deadline(&self) -> Instant {
+        clock::now().plus(self.timeout())
+    }
+
+    pub(super) fn login(&self, protocol: ProtocolVersion) -> Result<RedisConnectionInfo> {
+        Ok(login_with(self.config.credentials(login_variable)?, protocol)
+            .set_db(i64::from(self.config.database))
+            .set_lib_name("leasehold", env!("CARGO_PKG_VERSION")))
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        self.config.timeout
+    }
+
+    pub(crate) fn sentinels(&self) -> Option<&Sentinels> {
+        match &self.config.address {
+            Address::Sentinel(sentinels) => Some(sentinels),
+            Address::Tcp { .. } | Address::Unix(_) => None,
+        }
+    }
+
+    pub(crate) fn tracker(&self) -> MutexGuard<'_, MasterTracker> {
+        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn latest_master(&self) -> Option<Master> {
+        self.tracker().master().cloned()
+    }
+
+    pub(super) fn unavailable(&self, what: &'static str) -> Error {
+        Error::new(ErrorKind::Unavailable, what).on_store(&self.location)
+    }
+
+    /// The parameters for connecting to `address`.
+    ///
+    /// # Errors
+    /// `Invalid` if a TLS file is unusable.
+    pub(crate) fn server(&self, address: &Address, login: RedisConnectionInfo) -> Result<Server> {
+        let tls = match address {
+            Address::Tcp { tls: true, .. } => Some(tls::Client::new(&self.config.tls, &[])?),
+            _ => None,
+        };
+        Ok(Server { address: address.clone(), login, tls, user_timeout: self.config.timeout * 2 })
+    }
+}
+
+pub(crate) fn login_with(
+    (username, password): (Option<String>, Option<Secret>),
+    protocol: ProtocolVersion,
+) -> RedisConnectionInfo {
+    let mut login = RedisConnectionInfo::default().set_protocol(protocol);
+    if let Some(username) = username {
+        login = login.set_username(username);
+    }
+    if let Some(password) = password {
+        login = login.set_password(password.expose());
+    }
+    login
+}
