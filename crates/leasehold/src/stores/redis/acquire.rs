@@ -8,14 +8,13 @@ use redis::Value;
 
 use super::batch::{Job, Operation, SendOptions};
 use super::connection::Connection;
-use super::error::{self, wrote};
 use super::format::{LockValue, parse_token};
 use super::keys::{Keys, value_prefix};
 use super::limits::{MAX_TTL, checked_record, checked_ttl};
-use super::reply;
 use super::store::RedisStore;
 use super::waiting::queue::LockState;
 use super::waiting::{Attempt, HANDED_OFF};
+use super::{error, reply};
 use crate::clock::Instant;
 use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Result};
 
@@ -28,9 +27,19 @@ pub(super) struct Routing {
     pub(super) resubmitted: bool,
 }
 
+/// A validated claim, ready to be sent.
+struct Request<'a> {
+    claim: &'a Claim,
+    keys: &'a Keys<'a>,
+    ttl_ms: u64,
+    connection: &'a Arc<Connection>,
+    routing: Routing,
+    deadline: Instant,
+}
+
 impl RedisStore {
     pub(super) async fn acquire_once(&self, claim: &Claim, routing: Routing) -> Result<Acquired> {
-        let ttl = checked_ttl(claim.ttl)?;
+        let ttl_ms = checked_ttl(claim.ttl)?;
         checked_record(claim)?;
         let keys = self.keyspace.keys(&claim.name)?;
         if self.context.sentinels().is_some() {
@@ -42,8 +51,9 @@ impl RedisStore {
         }
         let deadline = self.deadline(Some(claim.ttl));
         let connection = self.connector.connection(deadline).await?;
+        let request = Request { claim, keys: &keys, ttl_ms, connection: &connection, routing, deadline };
         if !claim.queue {
-            return self.submit(&keys, claim, ttl, (&connection, routing), deadline, None).await;
+            return self.submit(&request, None).await;
         }
         // Subscribe before queueing, or the hand-off message is lost. To avoid subscribing for a free lock,
         // the first attempt on a connection does not queue.
@@ -51,31 +61,23 @@ impl RedisStore {
             if connection.is_subscribed() || routing.resubmitted || self.waiting.is_registered(claim.id) {
                 None
             } else {
-                match self.submit(&keys, claim, ttl, (&connection, routing), deadline, None).await? {
+                match self.submit(&request, None).await? {
                     busy @ Acquired::Busy(_) => Some(busy),
                     reply => return Ok(reply),
                 }
             };
         // Boxed to keep the common future small.
-        Box::pin(self.join(&keys, claim, ttl, (&connection, routing), deadline, busy)).await
+        Box::pin(self.join(&request, busy)).await
     }
 
     /// Submits a claim that queues if the lock is busy. `busy` is the result of a preceding attempt, if any.
-    async fn join(
-        &self,
-        keys: &Keys<'_>,
-        claim: &Claim,
-        ttl: u64,
-        (connection, routing): (&Arc<Connection>, Routing),
-        deadline: Instant,
-        busy: Option<Acquired>,
-    ) -> Result<Acquired> {
+    async fn join(&self, request: &Request<'_>, busy: Option<Acquired>) -> Result<Acquired> {
+        let Request { claim, connection, routing, deadline, .. } = *request;
         let attempt = self.waiting.register(claim, routing.resubmitted).ok_or_else(releasing_orphan)?;
         // Register first: the subscription is not dropped while a claim is registered.
         let reply = match (self.connector.subscribe(connection, deadline).await, busy) {
             (Ok(true), busy) => {
-                let reply =
-                    self.submit(keys, claim, ttl, (connection, routing), deadline, Some(&attempt)).await;
+                let reply = self.submit(request, Some(&attempt)).await;
                 match reply {
                     // The lock is known to be busy; resubmitting will show whether the claim is queued.
                     Err(error) if busy.is_some() && error.is_transient() => {
@@ -88,7 +90,7 @@ impl RedisStore {
             (Err(error), _) if error::is_moved(&error) => Err(error),
             // The lock is busy, whatever happened to the subscription.
             (_, Some(reply)) => Ok(reply),
-            (Ok(false), None) => self.submit(keys, claim, ttl, (connection, routing), deadline, None).await,
+            (Ok(false), None) => self.submit(request, None).await,
             (Err(error), None) => Err(error),
         };
         match &reply {
@@ -103,37 +105,22 @@ impl RedisStore {
     }
 
     /// Sends a claim once. With an `attempt`, it queues if the lock is busy.
-    async fn submit(
-        &self,
-        keys: &Keys<'_>,
-        claim: &Claim,
-        ttl: u64,
-        (connection, routing): (&Arc<Connection>, Routing),
-        deadline: Instant,
-        attempt: Option<&Attempt>,
-    ) -> Result<Acquired> {
+    async fn submit(&self, request: &Request<'_>, attempt: Option<&Attempt>) -> Result<Acquired> {
+        let Request { claim, connection, .. } = *request;
         let is_short = claim.ttl / 3 < self.context.timeout();
-        let options = SendOptions { deadline, is_short, asking: routing.asking };
-        let attempt = attempt.map(|attempt| (self.waiting.channel_of(claim.id), attempt));
-        let attempt_of = attempt.as_ref().map(|(channel, attempt)| (&**channel, *attempt));
-        let job = wrote(acquire_job(keys, self.keyspace.slot_of(keys), claim, ttl, attempt_of))?;
+        let options = SendOptions { deadline: request.deadline, is_short, asking: request.routing.asking };
+        let job = self.acquire_job(request, attempt);
         let reply = self.check_reply(connection.submit(job, options).await?)?;
         let granted = |token, ttl, session| Acquired::Granted(Grant { token, ttl, session });
         if let Some(token) = granted_token(&reply) {
-            return Ok(granted(token, Duration::from_millis(ttl), connection.generation));
+            return Ok(granted(token, Duration::from_millis(request.ttl_ms), connection.generation));
         }
-        let (value, left, ahead) = match &reply {
-            Value::Array(parts) => match (parts.as_slice(), &attempt) {
-                ([Value::BulkString(value), Value::Int(left)], _) => (value, *left, None),
-                (
-                    [Value::BulkString(value), Value::Int(left), Value::Int(ahead), since],
-                    Some((_, attempt)),
-                ) => {
-                    let since = reply::text(since).and_then(|text| text.parse().ok()).unwrap_or(0);
-                    (value, *left, Some((u64::try_from(*ahead).unwrap_or(0), since, *attempt)))
-                }
-                _ => return Err(error::unexpected(&reply)),
-            },
+        let (value, left, ahead) = match (reply.as_sequence().unwrap_or_default(), attempt) {
+            ([Value::BulkString(value), Value::Int(left)], _) => (value, *left, None),
+            ([Value::BulkString(value), Value::Int(left), Value::Int(ahead), since], Some(attempt)) => {
+                let since = reply::text(since).and_then(|text| text.parse().ok()).unwrap_or(0);
+                (value, *left, Some((u64::try_from(*ahead).unwrap_or(0), since, attempt)))
+            }
             _ => return Err(error::unexpected(&reply)),
         };
         match (LockValue::parse(value), ahead) {
@@ -152,44 +139,37 @@ impl RedisStore {
             }
         }
     }
-}
 
-fn acquire_job(
-    keys: &Keys<'_>,
-    slot: u16,
-    claim: &Claim,
-    ttl: u64,
-    attempt: Option<(&str, &Attempt)>,
-) -> std::io::Result<Box<Job>> {
-    let mut job = Box::new(Job::new(
-        Operation::Acquire,
-        keys.is_plain(),
-        slot,
-        2 * keys.max_len() + claim.record.len() + 160,
-    ));
-    job.joins = attempt.is_some_and(|(_, attempt)| attempt.is_crowded);
-    job.push(|out| keys.write_lock(out))?;
-    job.push(|out| keys.write_fence(out))?;
-    job.push(|out| out.write_all(&value_prefix(claim.id)))?;
-    job.push(|out| out.write_all(claim.record.as_bytes()))?;
-    job.push(|out| write!(out, "{ttl}"))?;
-    job.push(|out| {
-        let tokens = claim.tokens.max(1);
-        if tokens > 1 || attempt.is_some() || claim.ballot.is_some() {
-            write!(out, "{tokens}")?;
-        }
-        if let Some(ballot) = claim.ballot {
-            write!(out, "@{ballot}")?;
-        }
-        let Some((channel, Attempt { number, window, since, .. })) = attempt else { return Ok(()) };
-        write!(out, " {channel} {} {number} ", window.as_millis())?;
-        match claim.queue_limit {
-            Some(limit) => write!(out, "{limit}")?,
-            None => out.write_all(b"-")?,
-        }
-        write!(out, " {since}")
-    })?;
-    Ok(job)
+    fn acquire_job(&self, request: &Request<'_>, attempt: Option<&Attempt>) -> Box<Job> {
+        let Request { claim, keys, ttl_ms, .. } = *request;
+        let capacity = 2 * keys.max_len() + claim.record.len() + 160;
+        let mut job =
+            Box::new(Job::new(Operation::Acquire, keys.is_plain(), self.keyspace.slot_of(keys), capacity));
+        job.joins = attempt.is_some_and(|attempt| attempt.is_crowded);
+        job.push(|out| keys.write_lock(out));
+        job.push(|out| keys.write_fence(out));
+        job.push(|out| out.write_all(&value_prefix(claim.id)));
+        job.push(|out| out.write_all(claim.record.as_bytes()));
+        job.push(|out| write!(out, "{ttl_ms}"));
+        job.push(|out| {
+            let tokens = claim.tokens.max(1);
+            if tokens > 1 || attempt.is_some() || claim.ballot.is_some() {
+                write!(out, "{tokens}")?;
+            }
+            if let Some(ballot) = claim.ballot {
+                write!(out, "@{ballot}")?;
+            }
+            let Some(Attempt { number, window, since, .. }) = attempt else { return Ok(()) };
+            let channel = self.waiting.channel_of(claim.id);
+            write!(out, " {channel} {} {number} ", window.as_millis())?;
+            match claim.queue_limit {
+                Some(limit) => write!(out, "{limit}")?,
+                None => out.write_all(b"-")?,
+            }
+            write!(out, " {since}")
+        });
+        job
+    }
 }
 
 fn newer_protocol(shown: &str) -> Error {

@@ -47,25 +47,34 @@ impl Address {
 }
 
 /// A host and a port.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Host {
-    pub(super) name: String,
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(super) struct Endpoint {
+    pub(super) host: String,
     pub(super) port: u16,
 }
 
-impl fmt::Display for Host {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.name.contains(':') {
-            return write!(f, "[{}]:{}", self.name, self.port);
+impl Endpoint {
+    pub(super) fn of(address: &Address) -> Option<Self> {
+        match address {
+            Address::Tcp { host, port, .. } => Some(Self { host: host.clone(), port: *port }),
+            Address::Unix(_) | Address::Sentinel(_) => None,
         }
-        write!(f, "{}:{}", self.name, self.port)
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.host.contains(':') {
+            return write!(f, "[{}]:{}", self.host, self.port);
+        }
+        write!(f, "{}:{}", self.host, self.port)
     }
 }
 
 /// The sentinels to query, and the name of the master.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Sentinels {
-    pub(super) hosts: Vec<Host>,
+    pub(super) hosts: Vec<Endpoint>,
     pub(super) master: String,
     /// Applies to both sentinels and servers.
     pub(super) tls: bool,
@@ -88,8 +97,7 @@ impl Sentinels {
         };
         let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
         let (authority, tail) = rest.split_at(end);
-        let (login, hosts) =
-            authority.rsplit_once('@').map_or(("", authority), |(login, hosts)| (login, hosts));
+        let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
         let hosts = parse_hosts(hosts)?;
         let end = tail.find(['?', '#']).unwrap_or(tail.len());
         let (path, parameters) = tail.split_at(end);
@@ -117,19 +125,19 @@ impl Sentinels {
         Ok(true)
     }
 
-    pub(super) fn address_of(&self, host: &Host) -> Address {
-        Address::Tcp { host: host.name.clone(), port: host.port, tls: self.tls }
+    pub(super) fn address_of(&self, endpoint: &Endpoint) -> Address {
+        Address::Tcp { host: endpoint.host.clone(), port: endpoint.port, tls: self.tls }
     }
 
     /// The sentinels and the master as a URL, without its database.
     pub(super) fn location(&self) -> String {
         let scheme = if self.tls { "rediss+sentinel" } else { "redis+sentinel" };
-        let hosts: Vec<_> = self.hosts.iter().map(Host::to_string).collect();
+        let hosts: Vec<_> = self.hosts.iter().map(Endpoint::to_string).collect();
         format!("{scheme}://{}/{}", hosts.join(","), self.master)
     }
 }
 
-fn parse_hosts(text: &str) -> Result<Vec<Host>> {
+fn parse_hosts(text: &str) -> Result<Vec<Endpoint>> {
     if text.is_empty() {
         return Err(FORM.bad("the host of a sentinel is missing"));
     }
@@ -141,7 +149,7 @@ fn parse_hosts(text: &str) -> Result<Vec<Host>> {
         let url = Url::parse(&format!("redis://{part}"))
             .map_err(|error| FORM.bad(format!("the host of a sentinel: {error}")))?;
         let (name, port) = FORM.host_of(&url, DEFAULT_PORT)?;
-        let host = Host { name, port };
+        let host = Endpoint { host: name, port };
         if hosts.contains(&host) {
             return Err(FORM.bad(format!("the sentinel {host} is listed twice")));
         }
@@ -178,7 +186,7 @@ mod tests {
         let (sentinels, config) = read(
             "redis+sentinel://al%40ice:p%2Fw@one,two:7000,[::1]:1/my-master/3?prefix=app%3A&timeout=250ms&sentinel_user=watch&sentinel_password=s%26x",
         );
-        let hosts: Vec<_> = sentinels.hosts.iter().map(Host::to_string).collect();
+        let hosts: Vec<_> = sentinels.hosts.iter().map(Endpoint::to_string).collect();
         assert_eq!(hosts, ["one:26379", "two:7000", "[::1]:1"]);
         assert_eq!((sentinels.master.as_str(), sentinels.tls), ("my-master", false));
         assert_eq!(sentinels.username.as_deref(), Some("watch"));

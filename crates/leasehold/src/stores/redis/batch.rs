@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 
 use super::connection::driver::Driver;
 use super::error::Rejection;
+use super::keys::in_memory;
 use super::script::{self, ScriptRef};
 use crate::clock::{self, Instant};
 use crate::types::Result;
@@ -67,14 +68,10 @@ impl Job {
     }
 
     /// Adds an argument.
-    pub(super) fn push(
-        &mut self,
-        write: impl FnOnce(&mut Vec<u8>) -> std::io::Result<()>,
-    ) -> std::io::Result<()> {
-        write(&mut self.bytes)?;
+    pub(super) fn push(&mut self, write: impl FnOnce(&mut Vec<u8>) -> std::io::Result<()>) {
+        in_memory(write(&mut self.bytes));
         self.ends[self.count] = self.bytes.len();
         self.count += 1;
-        Ok(())
     }
 
     fn argument(&self, number: usize) -> &[u8] {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redis::{Cmd, Pipeline, Value};
 
 use super::connection::Connection;
-use super::error::{Rejection, wrote};
+use super::error::Rejection;
 use super::reply::{self, server_time};
 use super::sentinel::diagnose::check_sentinels;
 use super::server_info::ServerInfo;
@@ -59,9 +59,7 @@ impl RedisStore {
     }
 
     async fn login(&self, connection: &Arc<Connection>) -> Result<Finding> {
-        let mut command = redis::cmd("ACL");
-        command.arg("WHOAMI");
-        let reply = connection.send(&command, self.deadline(None)).await?;
+        let reply = connection.send(redis::cmd("ACL").arg("WHOAMI"), self.deadline(None)).await?;
         let user = reply::text(&reply).or_else(|| self.username.clone()).unwrap_or_else(|| "default".into());
         Ok(Finding::new("login", Severity::Good, format!("user {user}"), "the server accepted the login"))
     }
@@ -69,9 +67,8 @@ impl RedisStore {
     /// Reports optional commands. Version numbers are not comparable across Redis variants, so the server is
     /// asked.
     async fn extras(&self, connection: &Arc<Connection>) -> Result<Finding> {
-        let mut command = redis::cmd("COMMAND");
-        command.arg("INFO").arg(&EXTRAS[..]);
-        let reply = connection.send(&command, self.deadline(None)).await?;
+        let reply =
+            connection.send(redis::cmd("COMMAND").arg("INFO").arg(&EXTRAS[..]), self.deadline(None)).await?;
         let mut found: Vec<_> = known(&reply).into_iter().map(str::to_owned).collect();
         let (found, meaning) = match &reply {
             Value::Array(_) => {
@@ -149,30 +146,21 @@ impl RedisStore {
                 meaning,
             )]);
         }
-        let [subscribe, unsubscribe] = ["SUBSCRIBE", "UNSUBSCRIBE"].map(|verb| {
-            let mut call = redis::cmd(verb);
-            call.arg("leasehold:push:probe");
-            call
-        });
-        let replies = if connection.can_push {
-            let first = connection.send(&subscribe, self.deadline(None)).await?;
-            let second = connection.send(&unsubscribe, self.deadline(None)).await?;
-            [("SUBSCRIBE on the channels leasehold:*", first), ("UNSUBSCRIBE", second)]
-        } else {
+        if !connection.can_push {
             let meaning = "there is no queue: waiters poll according to their retry policy";
-            let found = "the server does not speak RESP3".to_owned();
+            let found = "the server does not speak RESP3";
             return Ok(vec![Finding::new("waiting", Severity::Note, found, meaning)]);
-        };
-        let refused = replies.into_iter().filter_map(|(permission, reply)| match reply {
-            Value::ServerError(_) => Some(Finding::new(
-                "rights",
-                Severity::Failure,
-                format!("missing permission: {permission}"),
-                "there is no queue without it: waiters poll according to their retry policy",
-            )),
-            _ => None,
-        });
-        Ok(refused.collect())
+        }
+        let mut findings = Vec::new();
+        for (command, scope) in [("SUBSCRIBE", " on the channels leasehold:*"), ("UNSUBSCRIBE", "")] {
+            let probe = redis::cmd(command).arg("leasehold:push:probe").to_owned();
+            if let Value::ServerError(_) = connection.send(&probe, self.deadline(None)).await? {
+                let found = format!("missing permission: {command}{scope}");
+                let meaning = "there is no queue without it: waiters poll according to their retry policy";
+                findings.push(Finding::new("rights", Severity::Failure, found, meaning));
+            }
+        }
+        Ok(findings)
     }
 
     /// Tests each permission on temporary keys.
@@ -183,9 +171,7 @@ impl RedisStore {
         index: &[u8],
     ) -> Result<Vec<Finding>> {
         let keys = self.keyspace.keys(name)?;
-        let (lock, mut side) = (keys.lock(), Vec::new());
-        wrote(keys.write_fence(&mut side))?;
-        let probes = probes(&lock, &side, index);
+        let probes = probes(&keys.lock(), &keys.fence(), index);
         let mut calls = Pipeline::with_capacity(probes.len());
         for (_, call) in &probes {
             calls.add_command(call.clone());

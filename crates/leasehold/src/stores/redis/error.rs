@@ -25,6 +25,11 @@ impl Rejection {
         Self { code: code.into(), detail: detail.into() }
     }
 
+    /// Whether `reply` is an error for which `test` holds.
+    pub(super) fn matches(reply: &Value, test: impl FnOnce(&Self) -> bool) -> bool {
+        matches!(reply, Value::ServerError(error) if test(&Self::of(error)))
+    }
+
     pub(super) fn is_unknown_script(&self) -> bool {
         self.code == "NOSCRIPT"
     }
@@ -128,10 +133,6 @@ fn shown_user(user: Option<&str>) -> String {
     Escaped(user.unwrap_or("default").as_bytes()).to_string()
 }
 
-pub(super) fn is_unknown_script(reply: &Value) -> bool {
-    matches!(reply, Value::ServerError(error) if Rejection::of(error).is_unknown_script())
-}
-
 /// Whether the error was caused by a `MOVED` redirect.
 pub(super) fn is_moved(error: &Error) -> bool {
     let rejection = error.cause().and_then(|cause| cause.downcast_ref::<Rejection>());
@@ -186,17 +187,9 @@ pub(super) fn unexpected(value: &Value) -> Error {
     .advise("is it a Redis or Valkey server?")
 }
 
-/// The value, unless it is a refusal.
-pub(super) fn check_reply(value: Value, user: Option<&str>) -> Result<Value> {
-    match value {
-        Value::ServerError(error) => Err(Rejection::of(&error).into_error(user)),
-        value => Ok(value),
-    }
-}
-
-/// Writing into a command's memory cannot fail; the type says otherwise.
-pub(super) fn wrote<T>(result: std::io::Result<T>) -> Result<T> {
-    result.map_err(|error| Error::invalid("the command could not be written").caused_by(error))
+/// The result for a lock that is missing from the replies to its batch.
+pub(super) fn no_reply<T>() -> Result<T> {
+    Err(Error::new(ErrorKind::Unknown, "no reply for this lock"))
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ pub const FENCED_SET: &str = include_str!("fenced_set.lua");
 /// let fence = locks.store::<RedisStore>().expect("one server").fence();
 /// let guard = locks.mutex("bill").lock().await?;
 /// let stale = fence.set(b"bill:total", b"17", guard.fencing_token()).await?;
-/// stale.expect("nobody wrote with a newer token");
+/// stale.expect("the token is the newest");
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -86,8 +86,6 @@ impl RedisFence {
         }
         let guard = keys::guard_key(key);
         let store = &*self.store;
-        let deadline = store.deadline(None);
-        let connection = store.connector.connection(deadline).await?;
         let call = |by: ScriptRef| {
             let bytes = key.len() + guard.len() + value.len() + 64;
             let mut call = script::FENCED_SET.call(by, 2, 2 + usize::from(ttl.is_some()), bytes);
@@ -98,9 +96,9 @@ impl RedisFence {
             if let Some(ttl) = ttl {
                 call.write_arg_fmt(ttl);
             }
-            Ok(call)
+            call
         };
-        match store.run(&connection, deadline, call).await? {
+        match store.run(false, call).await? {
             Value::Int(1) => Ok(Ok(())),
             Value::BulkString(text) => match parse_token(&text) {
                 Some(newest) => Ok(Err(StaleToken { presented: token, newest })),

@@ -1,15 +1,18 @@
 //! The keys of a lock, and the hash tags that keep them in one cluster slot.
 
-use std::borrow::Cow;
 use std::io::Write;
 use std::sync::OnceLock;
 
-use crate::types::{ClaimId, Error, Escaped, Name, RESERVED_PREFIX, Result};
+use redis::{Cmd, RedisWrite};
+
+use crate::types::{ClaimId, Error, Escaped, Held, Name, RESERVED_PREFIX, Result};
 
 /// The length of `lh1:<32 hexadecimal digits>:`, which identifies the holder in a lock's value.
 pub(super) const VALUE_PREFIX_BYTES: usize = 37;
 /// Hash slots of a cluster.
 pub(super) const SLOTS: u16 = 16384;
+/// Follows the hash tag in the key that stores the last token.
+const FENCE: &[u8] = b"}:fence:";
 
 /// Maps lock names to keys under a store's prefix.
 #[derive(Debug)]
@@ -72,19 +75,19 @@ fn is_braced(bytes: &[u8]) -> bool {
 
 /// The hash tag that puts a lock's side keys in the lock's slot.
 #[derive(Debug)]
-enum Tag<'a> {
+enum Tag {
     /// The lock's whole key.
     Whole,
-    Text(Cow<'a, [u8]>),
+    Text(Vec<u8>),
 }
 
-fn tag_of(lock: &[u8]) -> Tag<'static> {
+fn tag_of(lock: &[u8]) -> Tag {
     let tag = match effective_tag(lock) {
         Some(tag) => tag.to_vec(),
         // The key's braces would truncate the tag, so substitute another tag with the same slot.
         None => slot_tag(slot(lock)).into_bytes(),
     };
-    Tag::Text(Cow::Owned(tag))
+    Tag::Text(tag)
 }
 
 /// What a cluster hashes instead of the whole key, if anything.
@@ -144,7 +147,7 @@ pub(super) fn slot_tag(slot_wanted: u16) -> String {
 pub(super) struct Keys<'a> {
     prefix: &'a [u8],
     name: &'a [u8],
-    tag: Tag<'a>,
+    tag: Tag,
 }
 
 impl Keys<'_> {
@@ -174,18 +177,27 @@ impl Keys<'_> {
 
     /// Writes the key that stores the last token.
     pub(super) fn write_fence(&self, out: &mut impl Write) -> std::io::Result<()> {
-        self.write_side(b"}:fence:", out)
+        self.write_side(FENCE, out)
     }
 
-    /// The tombstone of one claim.
-    pub(super) fn write_tombstone(&self, id: ClaimId, out: &mut impl Write) -> std::io::Result<()> {
-        self.write_side(b"}:gone:", out)?;
-        out.write_all(&value_prefix(id)[3..VALUE_PREFIX_BYTES - 1])
+    /// Appends the lock's key to a command.
+    pub(super) fn add_lock(&self, call: &mut Cmd) {
+        in_memory(self.write_lock(&mut call.writer_for_next_arg()));
     }
 
-    /// The newest token that the guard at a resource of this key has seen.
-    pub(super) fn write_guard(&self, out: &mut impl Write) -> std::io::Result<()> {
-        self.write_side(b"}:guard:", out)
+    pub(super) fn add_lock_and_fence(&self, call: &mut Cmd) {
+        self.add_lock(call);
+        in_memory(self.write_fence(&mut call.writer_for_next_arg()));
+    }
+
+    pub(super) fn fence(&self) -> Vec<u8> {
+        self.side(FENCE)
+    }
+
+    fn side(&self, kind: &[u8]) -> Vec<u8> {
+        let mut key = Vec::with_capacity(self.max_len());
+        in_memory(self.write_side(kind, &mut key));
+        key
     }
 
     fn write_side(&self, kind: &[u8], out: &mut impl Write) -> std::io::Result<()> {
@@ -210,14 +222,30 @@ pub(super) fn value_prefix(id: ClaimId) -> [u8; VALUE_PREFIX_BYTES] {
     text
 }
 
+/// Appends the start of the lock's value under this grant. It includes the token, if known, so that a lost
+/// grant is not mistaken for a later one to the same claim.
+pub(super) fn add_holder(call: &mut Cmd, held: &Held) {
+    let mut out = call.writer_for_next_arg();
+    in_memory(out.write_all(&value_prefix(held.id)));
+    if let Some(token) = held.token {
+        in_memory(write!(out, "{token}:"));
+    }
+}
+
+/// Discards the result of a write to memory, which cannot fail.
+pub(super) fn in_memory(written: std::io::Result<()>) {
+    drop(written);
+}
+
+/// Splits `items`, which are sorted by slot, into batches of at most `max` within one slot.
+pub(super) fn batches_by_slot<T>(items: &[T], max: usize, slot_of: impl Fn(&T) -> u16) -> Vec<&[T]> {
+    items.chunk_by(|a, b| slot_of(a) == slot_of(b)).flat_map(|same| same.chunks(max)).collect()
+}
+
 /// The key that stores the newest token used for a fenced write to `key`.
 pub(super) fn guard_key(key: &[u8]) -> Vec<u8> {
     let tag = if is_braced(key) { tag_of(key) } else { Tag::Whole };
-    let mut out = Vec::with_capacity(2 * key.len() + 20);
-    let keys = Keys { prefix: b"", name: key, tag };
-    // Writing to a Vec cannot fail.
-    let _ = keys.write_guard(&mut out);
-    out
+    Keys { prefix: b"", name: key, tag }.side(b"}:guard:")
 }
 
 /// The keys of a lock, for tests that corrupt them.
@@ -240,10 +268,8 @@ pub struct KeyNames {
 pub fn key_names(prefix: &[u8], name: &Name, id: ClaimId) -> Result<KeyNames> {
     let space = Keyspace::new(prefix, false);
     let keys = space.keys(name)?;
-    let (mut fence, mut gone) = (Vec::new(), Vec::new());
-    // Writing to a Vec cannot fail.
-    let _ = keys.write_fence(&mut fence).and_then(|()| keys.write_tombstone(id, &mut gone));
-    Ok(KeyNames { lock: keys.lock(), fence, gone })
+    let gone = [keys.side(b"}:gone:"), format!(":{id}").into_bytes()].concat();
+    Ok(KeyNames { lock: keys.lock(), fence: keys.fence(), gone })
 }
 
 #[cfg(test)]

@@ -1,25 +1,23 @@
 //! Lists and inspects locks and their waiters.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
 use std::time::Duration;
 
-use redis::{RedisWrite, Value};
+use redis::{Cmd, RedisWrite, Value};
 
-use super::connection::Connection;
-use super::error::{self, wrote};
 use super::format::{LockValue, parse_token, parse_waiter};
-use super::keys::Keys;
-use super::reply;
+use super::keys::{Keys, batches_by_slot};
 use super::script::{self, ScriptRef};
 use super::store::RedisStore;
-use crate::clock::Instant;
-use crate::types::{ClaimId, Holder, LockView, NOTES, Name, Page, Query, Result, Ticket, Waiter};
+use super::{error, reply};
+use crate::types::{
+    ClaimId, FencingToken, Holder, LockView, NOTES, Name, Page, Query, Result, Ticket, Waiter,
+};
 
 /// Locks per page. Each page reads the whole index, so large pages are cheaper.
 pub(super) const MAX_PAGE: usize = 2_500;
 /// Locks per command, so that it blocks the server for a few milliseconds at most.
-pub(super) const INSPECT_BATCH: usize = 625;
+const INSPECT_BATCH: usize = 625;
 /// How long an owner's announced waits are kept.
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(30);
 /// Waiters listed per lock. All are counted.
@@ -42,34 +40,26 @@ impl WaiterFilter {
     pub(super) fn first() -> Self {
         Self { first: MAX_WAITERS, claims: HashMap::new() }
     }
+}
 
-    /// The waiters that an owner [announced](RedisStore::announced). Release 1 announces no claim ids, so its
-    /// waiters are searched for at the front.
-    pub(super) fn of_owner(announced: &[(Name, Option<ClaimId>)]) -> Self {
-        let is_known = announced.iter().all(|(_, claim)| claim.is_some());
-        let claims = announced.iter().filter_map(|(name, claim)| Some((name.clone(), (*claim)?)));
-        Self { first: if is_known { 0 } else { MAX_WAITERS }, claims: claims.collect() }
-    }
+struct Inspected<'a> {
+    name: &'a Name,
+    keys: Keys<'a>,
+    slot: u16,
 }
 
 impl RedisStore {
     pub(super) async fn inspect_query(&self, query: &Query) -> Result<Page<LockView>> {
-        let deadline = self.deadline(None);
-        let connection = self.connector.connection(deadline).await?;
         match query {
             Query::One(name) => {
-                let items = self
-                    .view_all(&connection, std::slice::from_ref(name), &WaiterFilter::first(), deadline)
-                    .await?;
+                let items = self.views(std::slice::from_ref(name), &WaiterFilter::first(), false).await?;
                 Ok(Page { items, next: None })
             }
             Query::Waits { owner } => {
-                let announced = self.announced(&connection, owner, false, deadline).await?;
-                let filter = WaiterFilter::of_owner(&announced);
-                let names: Vec<_> = announced.into_iter().map(|(name, _)| name).collect();
+                let (names, filter) = self.announced(owner, false).await?;
                 let mut items = Vec::with_capacity(names.len());
                 for names in names.chunks(MAX_PAGE) {
-                    items.extend(self.view_all(&connection, names, &filter, deadline).await?);
+                    items.extend(self.views(names, &filter, false).await?);
                 }
                 items.retain(|view| waits_for(view, owner));
                 Ok(Page { items, next: None })
@@ -77,12 +67,9 @@ impl RedisStore {
             Query::Prefix { prefix, after, limit } => {
                 let limit = (*limit).clamp(1, MAX_PAGE);
                 let index = self.keyspace.index().unwrap_or_default();
-                let names = self.indexed(&connection, index, prefix, after.as_ref(), limit, deadline).await?;
-                let names: Vec<_> = names.into_iter().collect();
-                let next = names.get(limit - 1).filter(|_| names.len() > limit).cloned();
-                let names = &names[..names.len().min(limit)];
-                let mut items =
-                    self.view_all(&connection, names, &WaiterFilter::none(), self.deadline(None)).await?;
+                let (names, next) =
+                    paginate(self.indexed(index, prefix, after.as_ref(), limit).await?, limit);
+                let mut items = self.views(&names, &WaiterFilter::none(), false).await?;
                 items.retain(|view| view.holder.is_some());
                 Ok(Page { items, next })
             }
@@ -92,22 +79,20 @@ impl RedisStore {
     /// Up to `limit + 1` matching names.
     pub(super) async fn indexed(
         &self,
-        connection: &Arc<Connection>,
         index: &[u8],
         prefix: &[u8],
         after: Option<&Name>,
         limit: usize,
-        deadline: Instant,
     ) -> Result<BTreeSet<Name>> {
         let found = if prefix.starts_with(NOTES) {
-            self.scan_notes(connection).await?
+            self.scan_notes().await?
         } else {
             let call = |by| {
                 let mut call = script::LIST.call(by, 1, 0, index.len());
                 call.write_arg(index);
-                Ok(call)
+                call
             };
-            let reply = self.run(connection, deadline, call).await?;
+            let reply = self.run(false, call).await?;
             redis::from_redis_value_ref(&reply).map_err(|_| error::unexpected(&reply))?
         };
         let mut names = BTreeSet::new();
@@ -124,7 +109,8 @@ impl RedisStore {
     }
 
     /// The names of all notes on this server. Notes are never renewed, so the index does not have them.
-    async fn scan_notes(&self, connection: &Arc<Connection>) -> Result<Vec<Vec<u8>>> {
+    async fn scan_notes(&self) -> Result<Vec<Vec<u8>>> {
+        let connection = self.connector.connection(self.deadline(None)).await?;
         let prefix = self.keyspace.prefix();
         let escaped: Vec<u8> = prefix.iter().flat_map(|byte| [b'\\', *byte]).collect();
         let pattern = [&escaped, NOTES, b"*"].concat();
@@ -157,14 +143,10 @@ impl RedisStore {
         Ok(())
     }
 
-    /// The locks that an owner has announced it waits for, with its claims.
-    pub(super) async fn announced(
-        &self,
-        connection: &Arc<Connection>,
-        owner: &str,
-        asking: bool,
-        deadline: Instant,
-    ) -> Result<Vec<(Name, Option<ClaimId>)>> {
+    /// The locks that an owner has announced it waits for, and a filter that finds its claims.
+    pub(super) async fn announced(&self, owner: &str, asking: bool) -> Result<(Vec<Name>, WaiterFilter)> {
+        let deadline = self.deadline(None);
+        let connection = self.connector.connection(deadline).await?;
         let key = self.keyspace.owner(owner);
         let mut call = redis::cmd("HKEYS");
         call.arg(&key);
@@ -177,57 +159,43 @@ impl RedisStore {
         };
         let names: Vec<_> = found.into_iter().filter_map(name).collect();
         if names.is_empty() {
-            return Ok(Vec::new());
+            return Ok((names, WaiterFilter::none()));
         }
-        let claim = |name: &Name| {
-            let mut call = redis::cmd("HGET");
-            call.arg(&key).arg(name.as_bytes());
-            call
-        };
-        let claims = connection.send_calls(names.iter().map(claim).collect(), asking, deadline);
-        let claims = claims.await?.into_iter();
-        let claims = claims.map(|reply| ClaimId::parse(&reply::text(&reply)?));
-        Ok(names.into_iter().zip(claims).collect())
+        let reads =
+            names.iter().map(|name| redis::cmd("HGET").arg(&key).arg(name.as_bytes()).to_owned()).collect();
+        let ids = connection.send_calls(reads, asking, deadline).await?;
+        let claims: HashMap<_, _> = names
+            .iter()
+            .zip(ids)
+            .filter_map(|(name, id)| Some((name.clone(), ClaimId::parse(&reply::text(&id)?)?)))
+            .collect();
+        // Release 1 announces no claim ids, so its waiters are searched for at the front of the queue.
+        let first = if claims.len() == names.len() { 0 } else { MAX_WAITERS };
+        Ok((names, WaiterFilter { first, claims }))
     }
 
-    /// One view for each name, in one round trip.
-    async fn view_all(
-        &self,
-        connection: &Arc<Connection>,
-        names: &[Name],
-        filter: &WaiterFilter,
-        deadline: Instant,
-    ) -> Result<Vec<LockView>> {
-        let batches: Vec<_> = names.chunks(INSPECT_BATCH).collect();
-        self.views(connection, &batches, filter, false, deadline).await
-    }
-
-    /// Inspects locks in one round trip, with one command per batch.
+    /// Inspects locks in one round trip. The result is ordered by slot, then by input order.
     pub(super) async fn views(
         &self,
-        connection: &Arc<Connection>,
-        batches: &[&[Name]],
+        names: &[Name],
         filter: &WaiterFilter,
         asking: bool,
-        deadline: Instant,
     ) -> Result<Vec<LockView>> {
-        if batches.is_empty() {
+        if names.is_empty() {
             return Ok(Vec::new());
         }
-        let mut by = ScriptRef::Digest;
-        let replies = loop {
-            let calls = batches.iter().map(|names| {
-                let keys = names.iter().map(|name| self.keyspace.keys(name)).collect::<Result<Vec<_>>>()?;
-                inspect_call(&keys, names, filter, by)
-            });
-            let calls = calls.collect::<Result<Vec<_>>>()?;
-            let replies = connection.send_calls(calls, asking, deadline).await?;
-            if !replies.iter().any(error::is_unknown_script) || by == ScriptRef::Text {
-                break replies;
-            }
-            by = ScriptRef::Text;
-        };
-        let mut views = Vec::new();
+        let mut locks = Vec::with_capacity(names.len());
+        for name in names {
+            let keys = self.keyspace.keys(name)?;
+            locks.push(Inspected { name, slot: self.keyspace.slot_of(&keys), keys });
+        }
+        locks.sort_by_key(|lock| lock.slot);
+        let batches = batches_by_slot(&locks, INSPECT_BATCH, |lock| lock.slot);
+        let deadline = self.deadline(None);
+        let connection = self.connector.connection(deadline).await?;
+        let call = |batch: &&[Inspected<'_>], by| inspect_call(batch, filter, by);
+        let replies = connection.eval_all(&batches, asking, deadline, call).await?;
+        let mut views = Vec::with_capacity(names.len());
         for (batch, reply) in batches.iter().zip(replies) {
             let reply = self.check_reply(reply)?;
             views.extend(parse_views(batch, &reply).ok_or_else(|| error::unexpected(&reply))?);
@@ -243,35 +211,39 @@ pub(super) fn waits_for(view: &LockView, owner: &str) -> bool {
     view.queue.iter().any(of)
 }
 
-fn inspect_call(
-    batch: &[Keys<'_>],
-    names: &[Name],
-    filter: &WaiterFilter,
-    by: ScriptRef,
-) -> Result<redis::Cmd> {
-    let bytes = batch.iter().map(|keys| 2 * keys.max_len() + 34).sum();
-    let mut call = script::INSPECT.call(by, 2 * batch.len(), 1 + names.len(), bytes);
-    for keys in batch {
-        wrote(keys.write_lock(&mut call.writer_for_next_arg()))?;
-        wrote(keys.write_fence(&mut call.writer_for_next_arg()))?;
-    }
-    call.write_arg_fmt(filter.first);
-    for name in names.iter().take(if filter.claims.is_empty() { 0 } else { names.len() }) {
-        match filter.claims.get(name) {
-            Some(claim) => call.write_arg_fmt(claim),
-            None => call.write_arg(b""),
-        }
-    }
-    Ok(call)
+/// The first `limit` names, and the cursor of the next page if there are more.
+pub(super) fn paginate(found: BTreeSet<Name>, limit: usize) -> (Vec<Name>, Option<Name>) {
+    let has_more = found.len() > limit;
+    let names: Vec<_> = found.into_iter().take(limit).collect();
+    let next = names.last().filter(|_| has_more).cloned();
+    (names, next)
 }
 
-fn parse_views(names: &[Name], reply: &Value) -> Option<Vec<LockView>> {
+fn inspect_call(batch: &[Inspected<'_>], filter: &WaiterFilter, by: ScriptRef) -> Cmd {
+    let bytes = batch.iter().map(|lock| 2 * lock.keys.max_len() + 34).sum();
+    let mut call = script::INSPECT.call(by, 2 * batch.len(), 1 + batch.len(), bytes);
+    for lock in batch {
+        lock.keys.add_lock_and_fence(&mut call);
+    }
+    call.write_arg_fmt(filter.first);
+    if !filter.claims.is_empty() {
+        for lock in batch {
+            match filter.claims.get(lock.name) {
+                Some(claim) => call.write_arg_fmt(claim),
+                None => call.write_arg(b""),
+            }
+        }
+    }
+    call
+}
+
+fn parse_views(batch: &[Inspected<'_>], reply: &Value) -> Option<Vec<LockView>> {
     let Value::Array(parts) = reply else { return None };
     let (Value::Int(now), rest) = parts.split_first()? else { return None };
-    if rest.len() != 5 * names.len() {
+    if rest.len() != 5 * batch.len() {
         return None;
     }
-    names.iter().zip(rest.chunks_exact(5)).map(|(name, parts)| parse_view(name, parts, *now)).collect()
+    batch.iter().zip(rest.chunks_exact(5)).map(|(lock, parts)| parse_view(lock.name, parts, *now)).collect()
 }
 
 fn parse_view(name: &Name, parts: &[Value], now: i64) -> Option<LockView> {
@@ -301,7 +273,7 @@ fn parse_view(name: &Name, parts: &[Value], now: i64) -> Option<LockView> {
         // A token is the server's time of the grant, unless that clock had stepped back.
         holder.since_unix_micros = holder
             .token
-            .map(crate::types::FencingToken::get)
+            .map(FencingToken::get)
             .filter(|micros| i64::try_from(*micros).is_ok_and(|at| at <= now));
     }
     Some(view)

@@ -39,12 +39,10 @@ use tokio::runtime::Handle;
 
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, Error, ErrorKind, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal,
-    Replication, Result, Revoked, Ticket,
+    Acquired, Claim, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal, Replication,
+    Result, Revoked, Ticket,
 };
 use acquire::Routing;
-use limits::checked_ttl;
-use renew::{RENEW_BATCH, Renewable};
 
 pub use address::{SENTINEL_PASSWORD_VARIABLE, SENTINEL_USERNAME_VARIABLE};
 pub use cluster::{ClusterConfig, ClusterStore};
@@ -80,9 +78,7 @@ impl RedisStore {
 #[async_trait]
 impl Store for RedisStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        self.acquire_once(claim, Routing::default())
-            .await
-            .map_err(|error| error.for_name(&claim.name).on_store(&self.context.location))
+        self.annotate(&claim.name, self.acquire_once(claim, Routing::default()).await)
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -90,57 +86,23 @@ impl Store for RedisStore {
     }
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
-        self.announce_wait(ticket, owner, false)
-            .await
-            .map_err(|error| error.for_name(&ticket.name).on_store(&self.context.location))
+        self.annotate(&ticket.name, self.announce_wait(ticket, owner, false).await)
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        let mut replies = Vec::with_capacity(held.len());
-        let mut items = Vec::with_capacity(held.len());
-        for held in held {
-            let ttl = held.extend.map_or(Ok(0), checked_ttl);
-            match ttl.and_then(|ttl| Ok(Renewable { held, keys: self.keyspace.keys(&held.name)?, ttl })) {
-                Ok(item) => {
-                    items.push(item);
-                    replies.push(None);
-                }
-                Err(error) => replies.push(Some(Err(error))),
-            }
-        }
-        let mut renewed = if items.is_empty() {
-            Vec::new()
-        } else {
-            let batches: Vec<_> = items.chunks(RENEW_BATCH).collect();
-            self.renew_all(&batches, false).await.unwrap_or_else(|error| vec![Err(error); items.len()])
-        }
-        .into_iter();
-        let missing = || Err(Error::new(ErrorKind::Unknown, "no reply for this lock"));
-        let replies =
-            replies.into_iter().map(|reply| reply.or_else(|| renewed.next()).unwrap_or_else(missing));
-        let location = &self.context.location;
-        replies
-            .zip(held)
-            .map(|(reply, held)| reply.map_err(|error| error.for_name(&held.name).on_store(location)))
-            .collect()
+        self.renew_locks(held, false, false).await
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        self.release_once(held, false)
-            .await
-            .map_err(|error| error.for_name(&held.name).on_store(&self.context.location))
+        self.annotate(&held.name, self.release_once(held, false).await)
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.revoke_once(held, by, false)
-            .await
-            .map_err(|error| error.for_name(&held.name).on_store(&self.context.location))
+        self.annotate(&held.name, self.revoke_once(held, by, false).await)
     }
 
     async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
-        self.replicate_once(held, replication, false)
-            .await
-            .map_err(|error| error.for_name(&held.name).on_store(&self.context.location))
+        self.annotate(&held.name, self.replicate_once(held, replication, false).await)
     }
 
     async fn revalidation_needed(&self) {
@@ -165,6 +127,7 @@ impl Store for RedisStore {
 
     crate::store::former_names!(wait_for_grant, revalidation_needed);
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;

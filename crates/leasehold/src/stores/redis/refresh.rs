@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use redis::{RedisWrite, Value};
 
-use super::error::{self, wrote};
 use super::format::LockValue;
 use super::limits::{MAX_TTL, MIN_TTL};
 use super::store::RedisStore;
 use super::waiting::queue::LockState;
 use super::waiting::{Attempt, DueRefresh, HANDED_OFF, WaiterTable, Work};
-use super::{reply, script};
+use super::{error, reply, script};
 use crate::clock::{self, Instant, Now};
 use crate::types::{Claim, ClaimId, Error, ErrorKind, Grant, Held, Name, Result};
 
@@ -139,8 +138,7 @@ impl RedisStore {
 
     /// Continues a hand-off that found more dead waiters than one command may skip.
     pub(super) async fn finish_hand_off(&self, name: &Name) {
-        let attempt =
-            Attempt { number: 0, window: Duration::ZERO, resubmitted: true, since: 0, is_crowded: false };
+        let attempt = Attempt::default();
         let deadline = self.deadline(None);
         // If this fails, the next refresh of any waiter finds the lock free.
         while let Ok(RefreshReply { is_unfinished: true, .. }) =
@@ -162,17 +160,16 @@ impl RedisStore {
         let call = |by| {
             let bytes = 2 * keys.max_len() + 34 * claims.len() + 128;
             let mut call = script::REFRESH.call(by, 2, 3 + claims.len(), bytes);
-            wrote(keys.write_lock(&mut call.writer_for_next_arg()))?;
-            wrote(keys.write_fence(&mut call.writer_for_next_arg()))?;
+            keys.add_lock_and_fence(&mut call);
             call.write_arg(channel.as_bytes());
             call.write_arg_fmt(attempt.window.as_millis());
             call.write_arg_fmt(attempt.number);
             for id in claims {
                 call.write_arg_fmt(id);
             }
-            Ok(call)
+            call
         };
-        let reply = self.run(&connection, deadline, call).await?;
+        let reply = self.check_reply(connection.eval(false, deadline, call).await?)?;
         parse_reply(&reply, connection.generation).ok_or_else(|| error::unexpected(&reply))
     }
 }

@@ -5,7 +5,7 @@ use std::io::Write;
 use redis::Value;
 
 use super::batch::{Job, Operation, SendOptions};
-use super::error::{self, wrote};
+use super::error;
 use super::keys::{Keys, value_prefix};
 use super::store::RedisStore;
 use super::waiting::HANDED_OFF;
@@ -45,7 +45,7 @@ impl RedisStore {
         let connection = self.connector.connection(deadline).await?;
         // A request that got a reply cannot arrive late, on any connection.
         let tombstone = may_tombstone && held.suspect;
-        let job = wrote(release_job(&keys, self.keyspace.slot_of(&keys), held, tombstone))?;
+        let job = release_job(&keys, self.keyspace.slot_of(&keys), held, tombstone);
         let options = SendOptions { deadline, is_short: false, asking };
         match self.check_reply(connection.submit(job, options).await?)? {
             Value::Int(1) => Ok(Released::Released),
@@ -61,10 +61,10 @@ impl RedisStore {
     }
 }
 
-fn release_job(keys: &Keys<'_>, slot: u16, held: &Held, tombstone: bool) -> std::io::Result<Box<Job>> {
+fn release_job(keys: &Keys<'_>, slot: u16, held: &Held, tombstone: bool) -> Box<Job> {
     let mut job = Box::new(Job::new(Operation::Release, keys.is_plain(), slot, 2 * keys.max_len() + 40));
-    job.push(|out| keys.write_lock(out))?;
-    job.push(|out| keys.write_fence(out))?;
+    job.push(|out| keys.write_lock(out));
+    job.push(|out| keys.write_fence(out));
     job.push(|out| {
         out.write_all(&value_prefix(held.id))?;
         if held.waiting {
@@ -74,6 +74,6 @@ fn release_job(keys: &Keys<'_>, slot: u16, held: &Held, tombstone: bool) -> std:
             out.write_all(b"h")?;
         }
         if tombstone { out.write_all(b"+") } else { Ok(()) }
-    })?;
-    Ok(job)
+    });
+    job
 }

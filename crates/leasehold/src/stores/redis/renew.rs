@@ -1,13 +1,12 @@
 //! Renews leases in batches.
 
-use std::io::Write;
 use std::time::Duration;
 
 use redis::{Cmd, RedisWrite, Value};
 
-use super::error::{self, Rejection, wrote};
-use super::keys::{Keys, Keyspace, value_prefix};
-use super::limits::MAX_TTL;
+use super::error::{self, Rejection, no_reply};
+use super::keys::{Keys, Keyspace, add_holder, batches_by_slot};
+use super::limits::{MAX_TTL, checked_ttl};
 use super::reply;
 use super::script::{self, ScriptRef};
 use super::store::RedisStore;
@@ -18,48 +17,62 @@ pub(super) const RENEW_BATCH: usize = 100;
 
 /// A validated renewal.
 #[derive(Debug)]
-pub(super) struct Renewable<'a> {
-    pub(super) held: &'a Held,
-    pub(super) keys: Keys<'a>,
+struct Renewable<'a> {
+    /// The position in the caller's list.
+    index: usize,
+    slot: u16,
+    held: &'a Held,
+    keys: Keys<'a>,
     /// Milliseconds; 0 only confirms.
-    pub(super) ttl: u64,
+    ttl: u64,
 }
 
 impl RedisStore {
-    /// Renews validated locks with one command per batch. Results are in input order.
-    pub(super) async fn renew_all(
+    /// Renews locks on this server; `singly` uses one command per lock. Results are in input order.
+    pub(super) async fn renew_locks(
         &self,
-        batches: &[&[Renewable<'_>]],
+        held: &[Held],
+        singly: bool,
         asking: bool,
-    ) -> Result<Vec<Result<Renewal>>> {
+    ) -> Vec<Result<Renewal>> {
+        let mut results = vec![None; held.len()];
+        let mut items = Vec::with_capacity(held.len());
+        for (index, held) in held.iter().enumerate() {
+            match (held.extend.map_or(Ok(0), checked_ttl), self.keyspace.keys(&held.name)) {
+                (Ok(ttl), Ok(keys)) => {
+                    items.push(Renewable { index, slot: self.keyspace.slot_of(&keys), held, keys, ttl });
+                }
+                (Err(error), _) | (_, Err(error)) => results[index] = Some(Err(error)),
+            }
+        }
+        if !items.is_empty() {
+            items.sort_by_key(|item| item.slot);
+            let batches = batches_by_slot(&items, if singly { 1 } else { RENEW_BATCH }, |item| item.slot);
+            let renewed = self.renew_all(&batches, asking).await;
+            let renewed = renewed.unwrap_or_else(|error| vec![Err(error); items.len()]);
+            for (item, result) in items.iter().zip(renewed) {
+                results[item.index] = Some(result);
+            }
+        }
+        let results = results.into_iter().map(|result| result.unwrap_or_else(no_reply));
+        results.zip(held).map(|(result, held)| self.annotate(&held.name, result)).collect()
+    }
+
+    /// Renews validated locks with one command per batch. Results are in input order.
+    async fn renew_all(&self, batches: &[&[Renewable<'_>]], asking: bool) -> Result<Vec<Result<Renewal>>> {
         let items = || batches.iter().copied().flatten();
         // A lock near its maximum hold time asks for a short TTL, which must not time out the others.
         let longest = items().filter(|item| item.ttl > 0).map(|item| Duration::from_millis(item.ttl)).max();
         let deadline = self.deadline(longest);
         let connection = self.connector.connection(deadline).await?;
-        let calls = |batches: &mut dyn Iterator<Item = &[Renewable<'_>]>, by| {
-            batches.map(|batch| renew_call(&self.keyspace, batch, by)).collect::<Result<Vec<_>>>()
-        };
-        let send = |calls| connection.send_calls(calls, asking, deadline);
-        let mut replies = send(calls(&mut batches.iter().copied(), ScriptRef::Digest)?).await?;
-        if replies.iter().any(error::is_unknown_script) {
-            let unknown = batches.iter().zip(&replies).filter(|(_, reply)| error::is_unknown_script(reply));
-            let resubmitted = calls(&mut unknown.map(|(batch, _)| *batch), ScriptRef::Text)?;
-            let mut second = send(resubmitted).await?.into_iter();
-            for reply in replies.iter_mut().filter(|reply| error::is_unknown_script(reply)) {
-                *reply = second.next().unwrap_or_default();
-            }
-        }
+        let call = |batch: &&[Renewable<'_>], by| renew_call(&self.keyspace, batch, by);
+        let replies = connection.eval_all(batches, asking, deadline, call).await?;
         let mut renewals = Vec::with_capacity(items().count());
         for (batch, reply) in batches.iter().zip(replies) {
-            let lacks_right = |reply: &Value| match reply {
-                Value::ServerError(error) => Rejection::of(error).is_missing_permission(),
-                _ => false,
-            };
-            if batch.len() > 1 && lacks_right(&reply) {
+            if batch.len() > 1 && Rejection::matches(&reply, Rejection::is_missing_permission) {
                 // One forbidden key fails the whole command; it must not cost the other locks their leases.
-                let singly = calls(&mut batch.chunks(1), ScriptRef::Digest)?;
-                let replies = send(singly).await?;
+                let singly = batch.chunks(1).map(|one| call(&one, ScriptRef::Digest)).collect();
+                let replies = connection.send_calls(singly, asking, deadline).await?;
                 renewals.extend(replies.into_iter().flat_map(|reply| self.renewals(1, reply)));
             } else {
                 renewals.extend(self.renewals(batch.len(), reply));
@@ -89,28 +102,22 @@ impl RedisStore {
     }
 }
 
-fn renew_call(keyspace: &Keyspace, batch: &[Renewable<'_>], by: ScriptRef) -> Result<Cmd> {
+fn renew_call(keyspace: &Keyspace, batch: &[Renewable<'_>], by: ScriptRef) -> Cmd {
     let bytes = batch.iter().map(|item| item.keys.max_len() + 64).sum();
     // In a cluster the index is in another slot, so a separate command writes it.
     let index = keyspace.index();
     let mut call =
         script::RENEW.call(by, batch.len() + usize::from(index.is_some()), 1 + 2 * batch.len(), bytes);
     for item in batch {
-        wrote(item.keys.write_lock(&mut call.writer_for_next_arg()))?;
+        item.keys.add_lock(&mut call);
     }
     if let Some(index) = index {
         call.write_arg(index);
     }
     call.write_arg_fmt(keyspace.prefix().len());
     for item in batch {
-        // With its token: a grant that was lost is not renewed by one that the same claim was given later.
-        let mut out = call.writer_for_next_arg();
-        wrote(out.write_all(&value_prefix(item.held.id)))?;
-        if let Some(token) = item.held.token {
-            wrote(write!(out, "{token}:"))?;
-        }
-        drop(out);
+        add_holder(&mut call, item.held);
         call.write_arg_fmt(item.ttl);
     }
-    Ok(call)
+    call
 }

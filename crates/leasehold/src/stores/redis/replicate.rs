@@ -1,14 +1,13 @@
 //! Waits until replicas have a lock.
 
-use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
 use redis::{Cmd, RedisWrite, Value};
 
 use super::connection::Connection;
-use super::error::{self, Rejection, wrote};
-use super::keys::value_prefix;
+use super::error::{self, Rejection};
+use super::keys::add_holder;
 use super::limits::MIN_TTL;
 use super::replica_waits::MAX_WAITS;
 use super::script::{self, ScriptRef};
@@ -55,9 +54,7 @@ impl RedisStore {
             other => return Err(error::unexpected(&other)),
         }
         let reply = replies.next().unwrap_or_default();
-        if let Value::ServerError(error) = &reply
-            && Rejection::of(error).is_unknown_command()
-        {
+        if Rejection::matches(&reply, Rejection::is_unknown_command) {
             let command = if replication.on_disk { "WAITAOF (Redis 7.2)" } else { "WAIT" };
             return Err(Error::new(ErrorKind::Unsupported, format!("the server does not support {command}")));
         }
@@ -68,13 +65,8 @@ impl RedisStore {
         let keys = self.keyspace.keys(&held.name)?;
         // Always send the source: after NOSCRIPT, the pipelined wait would be wasted.
         let mut write = script::REPLICATE.call(ScriptRef::Text, 1, 2, keys.max_len() + 96);
-        wrote(keys.write_lock(&mut write.writer_for_next_arg()))?;
-        let mut out = write.writer_for_next_arg();
-        wrote(out.write_all(&value_prefix(held.id)))?;
-        if let Some(token) = held.token {
-            wrote(write!(out, "{token}:"))?;
-        }
-        drop(out);
+        keys.add_lock(&mut write);
+        add_holder(&mut write, held);
         write.write_arg_fmt(held.extend.unwrap_or(MIN_TTL).as_millis().max(1));
         let timeout = u64::try_from(replication.timeout.as_millis()).unwrap_or(u64::MAX);
         let mut wait = Cmd::new();

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use redis::{Cmd, RedisWrite, Value};
 
-use super::error::{self, wrote};
-use super::keys::{Keys, value_prefix};
+use super::error;
+use super::keys::{Keys, add_holder, in_memory, value_prefix};
 use super::limits::{checked_record, checked_ttl};
 use super::script::{self, ScriptRef};
 use super::store::RedisStore;
@@ -21,14 +21,7 @@ impl RedisStore {
             self.recent_releases.forget(by.id);
         }
         // The full timeout, as for a release: the caller has no lease that could expire meanwhile.
-        let deadline = self.deadline(None);
-        let connection = self.connector.connection(deadline).await?;
-        let call = |routing| call(&keys, held, by, ttl, routing);
-        let reply = if asking {
-            self.check_reply(connection.ask(deadline, call).await?)?
-        } else {
-            self.run(&connection, deadline, call).await?
-        };
+        let reply = self.run(asking, |script| revoke_call(&keys, held, by, ttl, script)).await?;
         match reply {
             Value::Int(0) => Ok(Revoked::NotHeld),
             Value::Int(-1) => Ok(Revoked::HeldByOther),
@@ -41,24 +34,18 @@ impl RedisStore {
     }
 }
 
-fn call(keys: &Keys<'_>, held: &Held, by: &Claim, ttl: u64, routing: ScriptRef) -> Result<Cmd> {
-    let mut call = script::REVOKE.call(routing, 2, 5, 2 * keys.max_len() + by.record.len() + 160);
-    wrote(keys.write_lock(&mut call.writer_for_next_arg()))?;
-    wrote(keys.write_fence(&mut call.writer_for_next_arg()))?;
-    let mut out = call.writer_for_next_arg();
-    wrote(out.write_all(&value_prefix(held.id)))?;
-    if let Some(token) = held.token {
-        wrote(write!(out, "{token}:"))?;
-    }
-    drop(out);
+fn revoke_call(keys: &Keys<'_>, held: &Held, by: &Claim, ttl: u64, script: ScriptRef) -> Cmd {
+    let mut call = script::REVOKE.call(script, 2, 5, 2 * keys.max_len() + by.record.len() + 160);
+    keys.add_lock_and_fence(&mut call);
+    add_holder(&mut call, held);
     call.write_arg(&value_prefix(by.id));
     call.write_arg(by.record.as_bytes());
     call.write_arg_fmt(ttl);
     let mut out = call.writer_for_next_arg();
-    wrote(write!(out, "{}", by.tokens.max(1)))?;
+    in_memory(write!(out, "{}", by.tokens.max(1)));
     if let Some(ballot) = by.ballot {
-        wrote(write!(out, "@{ballot}"))?;
+        in_memory(write!(out, "@{ballot}"));
     }
     drop(out);
-    Ok(call)
+    call
 }

@@ -51,23 +51,11 @@ impl ServerInfo {
             let lines = text.lines().filter_map(|line| line.split_once(':'));
             info.fields = lines.map(|(key, value)| (key.to_owned(), value.trim().to_owned())).collect();
         }
-        for (setting, reply) in SETTINGS.into_iter().zip(replies) {
-            match reply {
-                Value::ServerError(error) => info.config_error = Some(error.to_string()),
-                Value::Map(pairs) => {
-                    info.settings.extend(
-                        pairs
-                            .first()
-                            .and_then(|(_, value)| reply::text(value))
-                            .map(|value| (setting.to_owned(), value)),
-                    );
-                }
-                Value::Array(parts) => {
-                    info.settings
-                        .extend(parts.get(1).and_then(reply::text).map(|value| (setting.to_owned(), value)));
-                }
-                _ => {}
+        for reply in replies {
+            if let Value::ServerError(error) = &reply {
+                info.config_error = Some(error.to_string());
             }
+            info.settings.extend(reply::fields(&reply));
         }
         Ok(info)
     }

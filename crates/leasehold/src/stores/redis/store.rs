@@ -7,10 +7,9 @@ use redis::{Cmd, Value};
 use tokio::runtime::Handle;
 
 use super::config::RedisConfig;
-use super::connection::Connection;
 use super::connection::connector::Connector;
 use super::connection::context::ServerContext;
-use super::error::{self, Rejection};
+use super::error::Rejection;
 use super::keys::Keyspace;
 use super::recent_releases::RecentReleases;
 use super::replica_waits::ReplicaWaits;
@@ -18,7 +17,7 @@ use super::script::ScriptRef;
 use super::shared::SharedState;
 use super::waiting::WaiterTable;
 use crate::clock::{self, Instant};
-use crate::types::{Error, ErrorKind, Guarantees, Result};
+use crate::types::{Error, ErrorKind, Guarantees, Name, Result};
 
 /// Locks on one Redis or Valkey server.
 ///
@@ -72,37 +71,29 @@ impl RedisStore {
         clock::now().plus(ttl.map_or(timeout, |ttl| timeout.min(ttl / 3)))
     }
 
-    /// Runs a script: by its digest, and with its text where the server does not know it.
-    pub(super) async fn run(
-        &self,
-        connection: &Arc<Connection>,
-        deadline: Instant,
-        call: impl Fn(ScriptRef) -> Result<Cmd> + Send,
-    ) -> Result<Value> {
-        let reply = connection.send(&call(ScriptRef::Digest)?, deadline).await?;
-        let reply = match &reply {
-            Value::ServerError(error) if Rejection::of(error).is_unknown_script() => {
-                connection.send(&call(ScriptRef::Text)?, deadline).await?
-            }
-            _ => reply,
+    /// Turns an error reply into an error.
+    pub(super) fn check_reply(&self, value: Value) -> Result<Value> {
+        let Value::ServerError(error) = &value else { return Ok(value) };
+        let rejection = Rejection::of(error);
+        let error = if self.context.sentinels().is_some() && rejection.ends_with_failover() {
+            Error::new(ErrorKind::Unavailable, "a failover is in progress: this server rejects writes")
+                .caused_by(rejection)
+                .advise("the sentinels will be asked for the new master")
+        } else {
+            rejection.into_error(self.username.as_deref())
         };
-        self.check_reply(reply)
+        Err(error.on_store(&self.context.location))
     }
 
-    pub(super) fn check_reply(&self, value: Value) -> Result<Value> {
-        if self.context.sentinels().is_some()
-            && let Value::ServerError(error) = &value
-            && Rejection::of(error).ends_with_failover()
-        {
-            return Err(Error::new(
-                ErrorKind::Unavailable,
-                "a failover is in progress: this server rejects writes",
-            )
-            .on_store(&self.context.location)
-            .caused_by(Rejection::of(error))
-            .advise("the sentinels will be asked for the new master"));
-        }
-        error::check_reply(value, self.username.as_deref())
-            .map_err(|error| error.on_store(&self.context.location))
+    /// Connects if necessary and runs a script, within the default timeout.
+    pub(super) async fn run(&self, asking: bool, call: impl Fn(ScriptRef) -> Cmd) -> Result<Value> {
+        let deadline = self.deadline(None);
+        let connection = self.connector.connection(deadline).await?;
+        self.check_reply(connection.eval(asking, deadline, call).await?)
+    }
+
+    /// Adds the lock's name and this server's location to an error.
+    pub(super) fn annotate<T>(&self, name: &Name, result: Result<T>) -> Result<T> {
+        result.map_err(|error| error.for_name(name).on_store(&self.context.location))
     }
 }

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::map::Endpoint;
 use crate::store::address::Form;
-use crate::stores::redis::address::Address;
+use crate::stores::redis::address::{Address, Endpoint};
 use crate::stores::redis::config::RedisConfig;
 use crate::types::Result;
 

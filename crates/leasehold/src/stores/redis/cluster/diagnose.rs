@@ -40,9 +40,9 @@ impl ClusterStore {
             let connector = &node.store.connector;
             let deadline = self.deadline(None);
             let Ok(connection) = connector.connection(deadline).await else { continue };
-            let mut command = redis::cmd("CLUSTER");
-            command.arg("INFO");
-            let Ok(reply) = connection.send(&command, deadline).await else { continue };
+            let Ok(reply) = connection.send(redis::cmd("CLUSTER").arg("INFO"), deadline).await else {
+                continue;
+            };
             let text = reply::text(&reply).unwrap_or_default();
             let state = text.lines().find_map(|line| line.strip_prefix("cluster_state:")).map(str::trim);
             return match state {
@@ -132,12 +132,9 @@ impl ClusterStore {
         probes.cmd("LSET").arg(key).arg(0).arg("").cmd("ASKING").cmd("PING");
         let replies = connection.send_all(&probes, self.deadline(None)).await?;
         let permissions = ["CLUSTER SLOTS", "CLUSTER INFO", "PUBSUB NUMSUB", "LSET", "ASKING"];
-        let is_missing = |reply: &Value| match reply {
-            Value::ServerError(error) => Rejection::of(error).is_missing_permission(),
-            _ => false,
-        };
+        let is_missing = |reply: &Value| Rejection::matches(reply, Rejection::is_missing_permission);
         let missing = permissions.into_iter().zip(replies).filter(|(_, reply)| is_missing(reply));
-        let result = missing.map(|(permission, _)| {
+        let findings = missing.map(|(permission, _)| {
             Finding::new(
                 format!("rights of {}", node.endpoint),
                 Severity::Failure,
@@ -145,7 +142,7 @@ impl ClusterStore {
                 "grant what docs/stores/cluster.md lists with ACL SETUSER, on every node",
             )
         });
-        Ok(result.collect())
+        Ok(findings.collect())
     }
 }
 

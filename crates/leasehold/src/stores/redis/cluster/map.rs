@@ -1,31 +1,16 @@
 //! The slot map of a cluster, and redirect replies.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use redis::Value;
 
-use crate::stores::redis::address::Address;
+use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::error::Rejection;
 use crate::stores::redis::keys::SLOTS;
 use crate::stores::redis::reply;
 use crate::types::{Error, ErrorKind};
 
-/// Where a node listens.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct Endpoint {
-    pub(super) host: String,
-    pub(super) port: u16,
-}
-
 impl Endpoint {
-    pub(super) fn of(address: &Address) -> Option<Self> {
-        match address {
-            Address::Tcp { host, port, .. } => Some(Self { host: host.clone(), port: *port }),
-            Address::Unix(_) | Address::Sentinel(_) => None,
-        }
-    }
-
     /// Parses an address reported by the node `asked`, which omits its own host if it does not know it.
     fn parse(text: &str, asked: &Self) -> Option<Self> {
         let (host, port) = text.rsplit_once(':')?;
@@ -35,16 +20,6 @@ impl Endpoint {
 
     fn host(reported: Option<&str>, asked: &Self) -> String {
         reported.filter(|host| !host.is_empty() && *host != "?").unwrap_or(&asked.host).to_owned()
-    }
-}
-
-impl fmt::Display for Endpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.host.contains(':') {
-            write!(f, "[{}]:{}", self.host, self.port)
-        } else {
-            write!(f, "{}:{}", self.host, self.port)
-        }
     }
 }
 

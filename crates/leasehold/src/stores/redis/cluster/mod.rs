@@ -1,6 +1,6 @@
 //! The store for a Redis or Valkey cluster.
 //!
-//! A thin router over one [`RedisStore`](super::RedisStore) per node. It follows redirects, and never resends
+//! A thin router over one [`RedisStore`] per node. It follows redirects, and never resends
 //! a request whose outcome is unknown. See `docs/stores/cluster.md`.
 
 mod config;
@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 use super::acquire::Routing;
 use super::keys::{self, Keyspace};
 use super::server_info;
+use super::store::RedisStore;
 use crate::clock::{self, Instant};
 use crate::store::{Store, Woken};
 use crate::types::{
@@ -28,7 +29,7 @@ use crate::types::{
     Query, Released, Renewal, Replication, Result, Revoked, Ticket,
 };
 use map::{Redirect, not_routed};
-use nodes::{Node, Nodes};
+use nodes::Nodes;
 
 pub use config::ClusterConfig;
 
@@ -104,7 +105,7 @@ impl ClusterStore {
         &self,
         slot: u16,
         deadline: Instant,
-        work: impl Fn(Node, bool) -> W + Send + Sync,
+        work: impl Fn(Arc<RedisStore>, bool) -> W + Send + Sync,
     ) -> Result<T>
     where
         T: Send,
@@ -113,7 +114,7 @@ impl ClusterStore {
         let (mut node, mut asking) = (self.nodes.owner(slot)?, false);
         let (mut hops, mut pause) = (0, MIN_PAUSE);
         loop {
-            let error = match work(node.clone(), asking).await {
+            let error = match work(node.store.clone(), asking).await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
@@ -163,14 +164,12 @@ impl ClusterStore {
     async fn acquire_routed(&self, claim: &Claim) -> Result<Acquired> {
         let slot = self.slot(&claim.name)?;
         let resubmitted = claim.queue && !self.queued().insert(claim.id);
-        let submit = |node: Node, asking| async move {
+        let submit = |store: Arc<RedisStore>, asking| async move {
             if resubmitted {
-                self.nodes.forget_elsewhere(claim.id, Some(&node.store));
+                self.nodes.forget_elsewhere(claim.id, Some(&store));
             }
-            node.store
-                .acquire_once(claim, Routing { asking, resubmitted })
-                .await
-                .map_err(|error| node_error(error, &node, &claim.name))
+            let routing = Routing { asking, resubmitted };
+            store.annotate(&claim.name, store.acquire_once(claim, routing).await)
         };
         let reply = self.routed(slot, self.deadline(Some(claim.ttl)), submit).await;
         let may_be_queued = match &reply {
@@ -184,42 +183,29 @@ impl ClusterStore {
         reply
     }
 
-    async fn release_routed(&self, held: &Held) -> Result<Released> {
-        let release = |node: Node, asking| async move {
-            node.store.release_once(held, asking).await.map_err(|error| node_error(error, &node, &held.name))
+    /// Like [`routed`](Self::routed), for a lock. Errors name the lock, and the node or else the cluster.
+    async fn at_lock<T: Send, W: Future<Output = Result<T>> + Send>(
+        &self,
+        name: &Name,
+        deadline: Instant,
+        work: impl Fn(Arc<RedisStore>, bool) -> W + Send + Sync,
+    ) -> Result<T> {
+        let work = &work;
+        let at_node = |store: Arc<RedisStore>, asking| async move {
+            store.annotate(name, work(store.clone(), asking).await)
         };
-        let reply = self.routed(self.slot(&held.name)?, self.deadline(None), release).await;
-        if held.waiting {
-            self.nodes.forget_elsewhere(held.id, None);
-            self.queued().remove(&held.id);
-        }
-        reply
-    }
-
-    async fn revoke_routed(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        let revoke = |node: Node, asking| async move {
-            node.store
-                .revoke_once(held, by, asking)
-                .await
-                .map_err(|error| node_error(error, &node, &held.name))
-        };
-        self.routed(self.slot(&held.name)?, self.deadline(None), revoke).await
+        let slot = self.slot(name).map_err(|error| self.annotate(error, name))?;
+        self.routed(slot, deadline, at_node).await.map_err(|error| self.annotate(error, name))
     }
 
     /// Adds the lock's name and the cluster's location, unless already set.
     fn annotate(&self, error: Error, name: &Name) -> Error {
-        let error = if error.name().is_none() { error.for_name(name) } else { error };
-        self.with_location(error)
+        self.with_location(if error.name().is_none() { error.for_name(name) } else { error })
     }
 
     fn with_location(&self, error: Error) -> Error {
         if error.store().is_none() { error.on_store(&self.location) } else { error }
     }
-}
-
-/// Adds the lock's name and the node's location.
-pub(super) fn node_error(error: Error, node: &Node, name: &Name) -> Error {
-    error.for_name(name).on_store(&node.store.context.location)
 }
 
 /// The weakest guarantees of all masters.
@@ -293,7 +279,7 @@ impl Store for ClusterStore {
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
         let slot = keys::slot(&self.keyspace.owner(owner));
         let announce =
-            |node: Node, asking| async move { node.store.announce_wait(ticket, owner, asking).await };
+            |store: Arc<RedisStore>, asking| async move { store.announce_wait(ticket, owner, asking).await };
         let result = self.routed(slot, self.deadline(None), announce).await;
         result.map_err(|error| self.annotate(error, &ticket.name))
     }
@@ -308,25 +294,28 @@ impl Store for ClusterStore {
     }
 
     async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
-        let replicate = |node: Node, asking| async move {
-            let result = node.store.replicate_once(held, replication, asking).await;
-            result.map_err(|error| node_error(error, &node, &held.name))
+        let replicate = |store: Arc<RedisStore>, asking| async move {
+            store.replicate_once(held, replication, asking).await
         };
         // A node may use up the replication timeout before its redirect arrives.
         let deadline = self.deadline(None).plus(replication.timeout);
-        let result = match self.slot(&held.name) {
-            Ok(slot) => self.routed(slot, deadline, replicate).await,
-            Err(error) => Err(error),
-        };
-        result.map_err(|error| self.annotate(error, &held.name))
+        self.at_lock(&held.name, deadline, replicate).await
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        self.release_routed(held).await.map_err(|error| self.annotate(error, &held.name))
+        let release = |store: Arc<RedisStore>, asking| async move { store.release_once(held, asking).await };
+        let result = self.at_lock(&held.name, self.deadline(None), release).await;
+        if held.waiting {
+            self.nodes.forget_elsewhere(held.id, None);
+            self.queued().remove(&held.id);
+        }
+        result
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.revoke_routed(held, by).await.map_err(|error| self.annotate(error, &held.name))
+        let revoke =
+            |store: Arc<RedisStore>, asking| async move { store.revoke_once(held, by, asking).await };
+        self.at_lock(&held.name, self.deadline(None), revoke).await
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {

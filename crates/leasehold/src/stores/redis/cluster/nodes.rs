@@ -8,8 +8,9 @@ use redis::Value;
 use tokio::runtime::Handle;
 
 use super::config::ClusterConfig;
-use super::map::{Endpoint, SlotMap};
+use super::map::SlotMap;
 use crate::clock;
+use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::keys::SLOTS;
 use crate::stores::redis::shared::SharedState;
 use crate::stores::redis::store::RedisStore;

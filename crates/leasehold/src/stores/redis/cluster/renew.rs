@@ -1,21 +1,20 @@
 //! Renews leases in a cluster: all nodes in parallel, each with one pipeline of one command per slot.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use redis::RedisWrite;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::map::{Endpoint, Redirect, not_routed};
-use super::{ClusterStore, MAX_PAUSE, MIN_PAUSE, node_error};
+use super::map::{Redirect, not_routed};
+use super::{ClusterStore, MAX_PAUSE, MIN_PAUSE};
 use crate::clock;
-use crate::stores::redis::error;
-use crate::stores::redis::limits::checked_ttl;
-use crate::stores::redis::renew::{RENEW_BATCH, Renewable};
+use crate::stores::redis::address::Endpoint;
+use crate::stores::redis::error::no_reply;
+use crate::stores::redis::renew::RENEW_BATCH;
 use crate::stores::redis::script::{self, ScriptRef};
 use crate::stores::redis::store::RedisStore;
-use crate::types::{Error, ErrorKind, Held, Name, Renewal, Result};
+use crate::types::{Held, Name, Renewal, Result};
 
 /// How long a renewal waits for its concurrent index update. Short leases wait less.
 const MAX_INDEX_WAIT: Duration = Duration::from_millis(500);
@@ -79,8 +78,8 @@ impl ClusterStore {
             }
         };
         let _ = clock::timeout_at(clock::now().plus(MAX_INDEX_WAIT.min(shortest / 20)), indexed).await;
-        let missing = || Err(Error::new(ErrorKind::Unknown, "no reply for this lock"));
-        replies.into_iter().map(|reply| reply.unwrap_or_else(missing)).collect()
+
+        replies.into_iter().map(|reply| reply.unwrap_or_else(no_reply)).collect()
     }
 
     /// Sends one round to all nodes, and returns each result with its index and node. `singly` uses one
@@ -123,11 +122,8 @@ impl ClusterStore {
             let node = self.nodes.at(&endpoint);
             let batch: Vec<_> = numbers.iter().map(|number| held[*number].clone()).collect();
             let call = async move {
-                let replies = node.store.renew_slots(&batch, singly, asking).await;
-                let result = replies.into_iter().zip(&batch);
-                let result =
-                    result.map(|(reply, held)| reply.map_err(|error| node_error(error, &node, &held.name)));
-                (endpoint, numbers, result.collect::<Vec<_>>())
+                let replies = node.store.renew_locks(&batch, singly, asking).await;
+                (endpoint, numbers, replies)
             };
             calls.spawn_on(call, self.nodes.runtime());
         }
@@ -143,53 +139,14 @@ impl ClusterStore {
             let confirmed = confirmed.filter(|(held, _)| held.extend.is_none());
             let confirmed = confirmed.filter_map(|(held, reply)| Some((left(reply)?, held.name.clone())));
             update_index(&endpoint, confirmed.collect());
-            let result = numbers.into_iter().zip(replies);
-            done.extend(result.map(|(number, reply)| (number, Some(endpoint.clone()), reply)));
+            let results = numbers.into_iter().zip(replies);
+            done.extend(results.map(|(number, reply)| (number, Some(endpoint.clone()), reply)));
         }
         done
     }
 }
 
 impl RedisStore {
-    /// Renews what this node has.
-    async fn renew_slots(
-        self: &Arc<Self>,
-        held: &[Held],
-        singly: bool,
-        asking: bool,
-    ) -> Vec<Result<Renewal>> {
-        let mut replies: Vec<Option<Result<Renewal>>> = vec![None; held.len()];
-        let mut items = Vec::with_capacity(held.len());
-        for (number, held) in held.iter().enumerate() {
-            let item = held.extend.map_or(Ok(0), checked_ttl).and_then(|ttl| {
-                let keys = self.keyspace.keys(&held.name)?;
-                Ok((self.keyspace.slot_of(&keys), number, Renewable { held, keys, ttl }))
-            });
-            match item {
-                Ok(item) => items.push(item),
-                Err(error) => replies[number] = Some(Err(error)),
-            }
-        }
-        items.sort_by_key(|(slot, ..)| *slot);
-        let places: Vec<_> = items.iter().map(|(slot, number, _)| (*slot, *number)).collect();
-        let items: Vec<_> = items.into_iter().map(|(.., item)| item).collect();
-        let (mut batches, mut rest) = (Vec::new(), &items[..]);
-        for same in places.chunk_by(|(one, _), (other, _)| one == other) {
-            let (batch, others) = rest.split_at(same.len());
-            batches.extend(batch.chunks(if singly { 1 } else { RENEW_BATCH }));
-            rest = others;
-        }
-        if !batches.is_empty() {
-            let renewed = self.renew_all(&batches, asking).await;
-            let renewed = renewed.unwrap_or_else(|error| vec![Err(error); places.len()]);
-            for ((_, number), reply) in places.into_iter().zip(renewed) {
-                replies[number] = Some(reply);
-            }
-        }
-        let missing = || Err(Error::new(ErrorKind::Unknown, "no reply for this lock"));
-        replies.into_iter().map(|reply| reply.unwrap_or_else(missing)).collect()
-    }
-
     /// Adds renewed locks to this node's index. It only serves listings, so errors do not fail the renewal.
     async fn update_index(&self, first: u16, renewed: &[(Duration, Name)]) {
         let index = self.keyspace.index_in(first);
@@ -203,20 +160,12 @@ impl RedisStore {
                     call.write_arg_fmt(left.as_millis());
                     call.write_arg(name.as_bytes());
                 }
-                Ok(call)
+                call
             };
-            let deadline = self.deadline(None);
-            let indexed = match self.connector.connection(deadline).await {
-                Ok(connection) => self.run(&connection, deadline, call).await,
-                Err(error) => Err(error),
-            };
-            match indexed {
-                Ok(reply) => debug_assert!(!error::is_unknown_script(&reply)),
-                Err(error) => {
-                    // The next renewal retries with a fresh map.
-                    self.context.shared.map_stale.notify_one();
-                    return tracing::debug!(%error, "could not update the index for `ls`");
-                }
+            if let Err(error) = self.run(false, call).await {
+                // The next renewal retries with a fresh map.
+                self.context.shared.map_stale.notify_one();
+                return tracing::debug!(%error, "could not update the index for `ls`");
             }
         }
     }

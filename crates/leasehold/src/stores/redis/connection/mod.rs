@@ -17,7 +17,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, ProtocolVersion, PushInfo, PushKind, RedisError, Value};
 use tokio::sync::Notify;
 
-use super::address::{Address, Host};
+use super::address::{Address, Endpoint};
 use super::batch::{CommandBatcher, Job, NoReply, SendOptions, command, single_reply};
 use super::error::{self, Rejection};
 use super::script::ScriptRef;
@@ -171,8 +171,7 @@ impl Connection {
 
     /// The server and the epoch in which the sentinels reported it.
     fn master(&self) -> Option<Master> {
-        let Address::Tcp { host, port, .. } = &self.address else { return None };
-        let host = Host { name: host.clone(), port: *port };
+        let host = Endpoint::of(&self.address)?;
         Some(Master { epoch: self.epoch.load(Ordering::Relaxed), host })
     }
 
@@ -189,8 +188,8 @@ impl Connection {
         };
         if options.asking {
             // Boxed to keep the common future small.
-            let call = |by| Ok(command(std::slice::from_ref(&job), by));
-            return Box::pin(self.ask(options.deadline, call)).await;
+            let call = |by| command(std::slice::from_ref(&job), by);
+            return Box::pin(self.eval(true, options.deadline, call)).await.map(single_reply);
         }
         let reply = pin!(self.batcher.submit((&self.inner, &self.driver), job, options));
         match self.unless_abandoned(reply).await.ok_or_else(|| self.abandoned_error())? {
@@ -212,21 +211,40 @@ impl Connection {
         }
     }
 
-    /// Calls a script at a node that a slot is on its way to, which serves it to who says `ASKING` before.
-    pub(super) async fn ask(
+    /// Runs a script. Error replies are returned as values.
+    pub(super) async fn eval(
         self: &Arc<Self>,
+        asking: bool,
         deadline: Instant,
-        call: impl Fn(ScriptRef) -> Result<Cmd>,
+        call: impl Fn(ScriptRef) -> Cmd,
     ) -> Result<Value> {
-        let mut reply = Value::Nil;
-        for by in [ScriptRef::Digest, ScriptRef::Text] {
-            let replies = self.send_calls(vec![call(by)?], true, deadline).await?;
-            reply = replies.into_iter().next().map(single_reply).unwrap_or_default();
-            if !error::is_unknown_script(&reply) {
-                break;
+        let mut replies = self.eval_all(&[call], asking, deadline, |call, by| call(by)).await?;
+        Ok(replies.pop().unwrap_or_default())
+    }
+
+    /// Runs a script once per item, in one pipeline. Calls that fail with `NOSCRIPT` are resent in full.
+    pub(super) async fn eval_all<T>(
+        self: &Arc<Self>,
+        items: &[T],
+        asking: bool,
+        deadline: Instant,
+        call: impl Fn(&T, ScriptRef) -> Cmd,
+    ) -> Result<Vec<Value>> {
+        let calls = items.iter().map(|item| call(item, ScriptRef::Digest)).collect();
+        let mut replies = self.send_calls(calls, asking, deadline).await?;
+        let (calls, failed): (Vec<_>, Vec<_>) = items
+            .iter()
+            .zip(&mut replies)
+            .filter(|(_, reply)| Rejection::matches(reply, Rejection::is_unknown_script))
+            .map(|(item, reply)| (call(item, ScriptRef::Text), reply))
+            .unzip();
+        if !calls.is_empty() {
+            let retried = self.send_calls(calls, asking, deadline).await?;
+            for (reply, retried) in failed.into_iter().zip(retried) {
+                *reply = retried;
             }
         }
-        Ok(reply)
+        Ok(replies)
     }
 
     /// Like [`send_all`](Self::send_all), but precedes each command with `ASKING` if `asking`.
@@ -266,12 +284,9 @@ impl Connection {
     /// without Sentinel: after a managed failover the host name points to the new master, but old connections
     /// stay open. A cluster relies on its slot map instead.
     fn check_demotion(&self, value: Value) -> Value {
-        let is_demoted = |value: &Value| matches!(value, Value::ServerError(error) if Rejection::of(error).is_not_master());
+        let is_demoted = |value: &Value| Rejection::matches(value, Rejection::is_not_master);
         if !self.context.shared.is_cluster {
-            let is_nested = match &value {
-                Value::Array(replies) => replies.iter().any(is_demoted),
-                _ => false,
-            };
+            let is_nested = matches!(&value, Value::Array(replies) if replies.iter().any(is_demoted));
             if is_nested || is_demoted(&value) {
                 if self.context.sentinels().is_some() {
                     self.abandon();

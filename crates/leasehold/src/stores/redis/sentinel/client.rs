@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use super::tracker::Master;
 use crate::clock::{self, Instant};
 use crate::store::address::login_variable;
-use crate::stores::redis::address::Host;
+use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::config::RedisConfig;
 use crate::stores::redis::connection::context::{ServerContext, login_with};
 use crate::stores::redis::connection::dial::OwnedConnection;
@@ -97,10 +97,10 @@ pub(super) async fn query_master(
     Ok(Master { epoch: epoch.unwrap_or(0), host })
 }
 
-fn parse_host(reply: &Value) -> Option<Host> {
+fn parse_host(reply: &Value) -> Option<Endpoint> {
     let Value::Array(parts) = reply else { return None };
     let [name, port] = parts.as_slice() else { return None };
-    Some(Host { name: reply::text(name)?, port: reply::text(port)?.parse().ok()? })
+    Some(Endpoint { host: reply::text(name)?, port: reply::text(port)?.parse().ok()? })
 }
 
 #[cfg(test)]

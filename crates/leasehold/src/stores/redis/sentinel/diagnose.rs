@@ -7,14 +7,14 @@ use std::time::Duration;
 use redis::{ProtocolVersion, Value};
 use tokio::task::JoinSet;
 
-use super::client::{connect_error, open, query};
+use super::client::{connect_error, open, query, timed_out};
 use crate::clock;
-use crate::stores::redis::address::Host;
+use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::connection::Connection;
 use crate::stores::redis::connection::context::ServerContext;
 use crate::stores::redis::error;
 use crate::stores::redis::reply::{self, server_time};
-use crate::types::{Error, ErrorKind, Finding, Result, Severity};
+use crate::types::{Error, Finding, Result, Severity};
 
 /// The tolerated clock skew between servers, which NTP easily achieves.
 const MAX_SKEW: Duration = Duration::from_millis(100);
@@ -122,14 +122,9 @@ fn assess(check: String, report: &Report) -> Finding {
 
 async fn min_replicas(context: &ServerContext, connection: &Arc<Connection>) -> Finding {
     let deadline = context.deadline();
-    let mut get = redis::cmd("CONFIG");
-    get.arg("GET").arg("min-replicas-to-write");
-    let setting = match connection.send(&get, deadline).await {
-        Ok(Value::Map(pairs)) => pairs.first().and_then(|(_, value)| reply::text(value)),
-        Ok(Value::Array(parts)) => parts.get(1).and_then(reply::text),
-        _ => None,
-    };
     let check = "min-replicas-to-write";
+    let reply = connection.send(redis::cmd("CONFIG").arg("GET").arg(check), deadline).await;
+    let setting = reply.ok().and_then(|reply| reply::fields(&reply).remove(check));
     match setting.as_deref() {
         None => {
             Finding::new(check, Severity::Note, "not reported by the server", "grant CONFIG GET to see it")
@@ -162,7 +157,7 @@ async fn clocks(
         let name = replica.get("ip").cloned().unwrap_or_default();
         let port = replica.get("port").and_then(|port| port.parse().ok()).unwrap_or_default();
         asked.spawn(async move {
-            let host = Host { name, port };
+            let host = Endpoint { host: name, port };
             let ahead = replica_ahead_by(&context, &host).await;
             clock_finding(&host, ahead.map(|ahead| ahead - master))
         });
@@ -172,8 +167,7 @@ async fn clocks(
     findings
 }
 
-async fn replica_ahead_by(context: &Arc<ServerContext>, host: &Host) -> Result<i128> {
-    let timed_out = || Error::new(ErrorKind::Unavailable, "timed out waiting for a reply");
+async fn replica_ahead_by(context: &Arc<ServerContext>, host: &Endpoint) -> Result<i128> {
     let Some(sentinels) = context.sentinels() else { return Err(timed_out()) };
     let address = sentinels.address_of(host);
     let deadline = context.deadline();
@@ -193,7 +187,7 @@ async fn ahead_by(context: &ServerContext, connection: &Arc<Connection>) -> Resu
     Ok(micros(there) - micros(here))
 }
 
-fn clock_finding(host: &Host, ahead: Result<i128>) -> Finding {
+fn clock_finding(host: &Endpoint, ahead: Result<i128>) -> Finding {
     let check = format!("clock of replica {host}");
     let ahead = match ahead {
         Ok(ahead) => ahead,
@@ -230,7 +224,7 @@ mod tests {
 
     #[test]
     fn clock_skew_is_reported_with_its_direction() {
-        let host = Host { name: "h".into(), port: 1 };
+        let host = Endpoint { host: "h".into(), port: 1 };
         let found = |ahead| clock_finding(&host, Ok(ahead));
         assert_eq!(found(-99_000).severity, Severity::Good);
         let (behind, ahead) = (found(-5_000_000), found(5_000_000));

@@ -9,10 +9,10 @@ use std::time::Duration;
 use redis::{ProtocolVersion, Value};
 use tokio::task::JoinSet;
 
-use super::client::{connect_error, open, query_master};
+use super::client::{connect_error, open, query_master, timed_out};
 use super::tracker::Master;
 use crate::clock::{self, Instant};
-use crate::stores::redis::address::{Address, Host, Sentinels};
+use crate::stores::redis::address::{Address, Endpoint, Sentinels};
 use crate::stores::redis::connection::Connection;
 use crate::stores::redis::connection::context::ServerContext;
 use crate::stores::redis::error::Rejection;
@@ -26,7 +26,7 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(250);
 enum Step {
     /// The reply of the sentinel with this index.
     Reported(usize, Result<Master>),
-    Connected(Host, Result<Arc<Connection>>),
+    Connected(Endpoint, Result<Arc<Connection>>),
 }
 
 /// A search for the master in progress.
@@ -40,7 +40,7 @@ struct Discovery<'a> {
     /// The latest epoch seen.
     epoch: u64,
     /// The servers tried, each with its epoch and, once it has failed, the error.
-    servers: HashMap<Host, (u64, Option<Error>)>,
+    servers: HashMap<Endpoint, (u64, Option<Error>)>,
     deadline: Instant,
 }
 
@@ -149,7 +149,7 @@ impl Discovery<'_> {
 fn no_master(
     sentinels: &Sentinels,
     reports: &HashMap<usize, Result<Master>>,
-    servers: &HashMap<Host, (u64, Option<Error>)>,
+    servers: &HashMap<Endpoint, (u64, Option<Error>)>,
 ) -> Error {
     let mut message = format!("no master {} was found:", sentinels.master);
     let mut rejections = 0;
@@ -186,7 +186,6 @@ async fn connect_to_master(
     address: &Address,
     deadline: Instant,
 ) -> Result<Arc<Connection>> {
-    let timed_out = || Error::new(ErrorKind::Unavailable, "timed out waiting for a reply");
     let connection =
         clock::timeout_at(deadline, Connection::open(context, address)).await.ok_or_else(timed_out)??;
     let reply = connection.send(&redis::cmd("ROLE"), deadline).await?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::clock::Instant;
-use crate::stores::redis::address::Host;
+use crate::stores::redis::address::Endpoint;
 
 /// How long a majority must report a master before it overrides a later epoch. A failover reaches all
 /// connected sentinels within two or three seconds.
@@ -14,7 +14,7 @@ const SETTLES_AFTER: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Master {
     pub(crate) epoch: u64,
-    pub(crate) host: Host,
+    pub(crate) host: Endpoint,
 }
 
 /// The conclusion from all sentinel reports so far.
@@ -23,9 +23,9 @@ pub(crate) struct MasterTracker {
     /// The latest master reported.
     master: Option<Master>,
     /// The host that a majority reports despite another's epoch, and since when.
-    contender: Option<(Host, Instant)>,
+    contender: Option<(Endpoint, Instant)>,
     /// The host that a majority has reported for long enough, and the epoch up to which others are ignored.
-    settled: Option<(Host, u64)>,
+    settled: Option<(Endpoint, u64)>,
 }
 
 impl MasterTracker {
@@ -59,7 +59,7 @@ impl MasterTracker {
         used: Option<&Master>,
         now: Instant,
     ) -> Option<Master> {
-        let votes = |host: &Host| replies.iter().filter(|reply| reply.host == *host).count();
+        let votes = |host: &Endpoint| replies.iter().filter(|reply| reply.host == *host).count();
         let of_majority = replies.iter().filter(|reply| 2 * votes(&reply.host) > sentinels);
         let Some(master) = of_majority.max_by_key(|reply| reply.epoch) else {
             // Keep `settled`: a sentinel may be temporarily unreachable.
@@ -98,7 +98,7 @@ mod tests {
     use crate::clock;
 
     fn master(port: u16, epoch: u64) -> Master {
-        Master { epoch, host: Host { name: "h".into(), port } }
+        Master { epoch, host: Endpoint { host: "h".into(), port } }
     }
 
     fn tracker_after(all: &[Master]) -> MasterTracker {

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use super::client::{open, query_master};
 use super::tracker::Master;
 use crate::clock;
-use crate::stores::redis::address::Host;
+use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::connection::connector::Connector;
 use crate::stores::redis::connection::dial::OwnedConnection;
 use crate::stores::redis::error;
@@ -52,7 +52,7 @@ async fn listen(connector: Weak<Connector>) {
 /// Follows one sentinel until it fails. Returns whether it ever replied.
 async fn follow(connector: &Weak<Connector>, number: usize) -> bool {
     let (sender, mut events) = mpsc::unbounded_channel();
-    let mut before: Option<Host> = None;
+    let mut before: Option<Endpoint> = None;
     let Some(mut connection) = subscribe(connector, number, sender.clone()).await else { return false };
     loop {
         let Some(alive) = connector.upgrade() else { return true };

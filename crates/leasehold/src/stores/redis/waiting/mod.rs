@@ -56,10 +56,6 @@ impl Starter {
     pub(super) fn set(&self, start: impl Fn() + Send + Sync + 'static) {
         let _ = self.0.set(Box::new(start));
     }
-
-    fn get(&self) -> Option<&(dyn Fn() + Send + Sync)> {
-        self.0.get().map(|start| &**start)
-    }
 }
 
 impl fmt::Debug for Starter {
@@ -94,7 +90,7 @@ struct Table {
 }
 
 /// The parameters of one submission or refresh.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Attempt {
     pub(super) number: u64,
     /// How long the process counts as alive afterwards.
@@ -201,18 +197,7 @@ impl WaiterTable {
         queue.remember(number, sent);
         let window = alive_for(queue.ttl);
         let resubmitted = resubmitted || table.waiters.contains_key(&claim.id);
-        let waiter = table.waiters.entry(claim.id).or_insert_with(|| LocalWaiter {
-            ticket: Ticket::new(claim),
-            ttl: claim.ttl,
-            wake: Arc::default(),
-            awaiting_tasks: 0,
-            last_active: sent.boot,
-            event: None,
-            since: 0,
-            channel: None,
-            resubmitted: false,
-            dormant: false,
-        });
+        let waiter = table.waiters.entry(claim.id).or_insert_with(|| LocalWaiter::new(claim, sent.boot));
         waiter.dormant = false;
         waiter.last_active = sent.boot;
         waiter.resubmitted = resubmitted;
@@ -265,7 +250,7 @@ impl WaiterTable {
     fn start(&self, table: &mut Table) {
         if table.planned.is_none() {
             table.planned = Some(Instant::since_boot(Duration::ZERO));
-            if let Some(start) = self.starter.get() {
+            if let Some(start) = self.starter.0.get() {
                 start();
             }
         }
@@ -503,7 +488,7 @@ impl WaiterTable {
             queue.due = now.plus(refresh_interval(queue.ttl));
             queue.in_flight = true;
             let window = alive_for(queue.ttl);
-            let attempt = Attempt { number, window, resubmitted: true, since: 0, is_crowded: false };
+            let attempt = Attempt { number, window, ..Attempt::default() };
             queue.remember(attempt.number, sent);
             let claims = queue.claims.iter().copied().collect();
             due.push(DueRefresh { name: name.clone(), attempt, sent, claims, ttl: queue.ttl });

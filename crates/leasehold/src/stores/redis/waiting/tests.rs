@@ -1,26 +1,5 @@
 use super::*;
 
-#[test]
-fn grant_on_a_new_connection_is_not_a_duplicate() {
-    let waiting = WaiterTable::new("push");
-    let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(30));
-    let grant = format!("1 {} 7 30000 1 a", claim.id);
-    let granted_by_reply = |session| {
-        waiting.connected(session);
-        waiting.register(&claim, false).unwrap();
-        waiting.register(&claim, true).unwrap();
-        waiting.granted(claim.id);
-    };
-    granted_by_reply(1);
-    waiting.pushed(b"", 1, grant.as_bytes());
-    assert_eq!(waiting.remembered(), 0, "the message duplicates the reply");
-    granted_by_reply(2);
-    // Another server, where the claim is still queued.
-    waiting.connected(3);
-    waiting.pushed(b"", 3, grant.as_bytes());
-    assert_eq!(waiting.collect().orphans, [(claim.name.clone(), claim.id)], "the grant is released");
-}
-
 fn registered_claim(waiting: &WaiterTable) -> Claim {
     let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(30));
     waiting.register(&claim, false).unwrap();
@@ -32,17 +11,36 @@ fn nothing_held() -> LockState {
     LockState { holder: None, left: None, session: 1 }
 }
 
+fn push_grant(waiting: &WaiterTable, session: u64, claim: &Claim) {
+    waiting.pushed(b"", session, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
+}
+
+#[test]
+fn grant_on_a_new_connection_is_not_a_duplicate() {
+    let waiting = WaiterTable::new("push");
+    let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), Duration::from_secs(30));
+    let granted_by_reply = |session| {
+        waiting.connected(session);
+        waiting.register(&claim, false).unwrap();
+        waiting.register(&claim, true).unwrap();
+        waiting.granted(claim.id);
+    };
+    granted_by_reply(1);
+    push_grant(&waiting, 1, &claim);
+    assert_eq!(waiting.remembered(), 0, "the message duplicates the reply");
+    granted_by_reply(2);
+    // Another server, where the claim is still queued.
+    waiting.connected(3);
+    push_grant(&waiting, 3, &claim);
+    assert_eq!(waiting.collect().orphans, [(claim.name.clone(), claim.id)], "the grant is released");
+}
+
 #[test]
 fn waiter_queued_with_an_old_channel_resubmits() {
     let waiting = WaiterTable::new("node");
     waiting.connected(1);
     let claim = registered_claim(&waiting);
-    waiting.queued(
-        &claim,
-        &Attempt { number: 1, window: Duration::ZERO, resubmitted: false, since: 0, is_crowded: false },
-        (1, 0),
-        &nothing_held(),
-    );
+    waiting.queued(&claim, &Attempt { number: 1, ..Attempt::default() }, (1, 0), &nothing_held());
     waiting.refresh_all();
     let due = waiting.collect().due.remove(0);
     waiting.set_channel(1, waiting.channel_in(7));
@@ -74,7 +72,7 @@ fn grant_from_a_reply_is_remembered_while_its_message_can_arrive() {
     // An earlier health check says nothing about a later message.
     waiting.listener_checked(2, Instant::since_boot(Duration::ZERO));
     waiting.collect();
-    waiting.pushed(b"", 2, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
+    push_grant(&waiting, 2, &claim);
     assert_eq!(waiting.collect().orphans, []);
     waiting.register(&claim, false).unwrap();
     waiting.register(&claim, true).unwrap();
@@ -84,7 +82,7 @@ fn grant_from_a_reply_is_remembered_while_its_message_can_arrive() {
     assert_eq!(waiting.remembered(), 0);
     waiting.disconnected(2);
     // On a closed connection the message is only a hint, so nothing is released.
-    waiting.pushed(b"", 2, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
+    push_grant(&waiting, 2, &claim);
     assert_eq!(waiting.collect().orphans, []);
 }
 
@@ -101,7 +99,7 @@ fn late_plain_message_releases_nothing_after_switching_to_a_listener() {
     waiting.listener_checked(2, clock::now().plus(Duration::from_millis(1)));
     assert_eq!(waiting.collect().orphans, []);
     // This message was sent earlier, on the command connection.
-    waiting.pushed(b"", 1, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
+    push_grant(&waiting, 1, &claim);
     assert_eq!(waiting.collect().orphans, [], "the claim holds the lock");
 }
 
@@ -118,7 +116,7 @@ fn resubscribing_does_not_count_as_a_health_check() {
     wait_for_clock_tick();
     waiting.set_listener(1, 2);
     waiting.collect();
-    waiting.pushed(b"", 2, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
+    push_grant(&waiting, 2, &claim);
     assert_eq!(waiting.collect().orphans, [], "the message was still in flight");
 }
 
@@ -134,7 +132,7 @@ fn late_subscription_of_an_old_connection_is_ignored() {
     waiting.set_listener(1, 3);
     assert_eq!(waiting.channel(), waiting.channel_in(7));
     let claim = registered_claim(&waiting);
-    waiting.pushed(b"", 4, format!("1 {} 7 30000 1 a", claim.id).as_bytes());
+    push_grant(&waiting, 4, &claim);
     assert!(matches!(waiting.take_event(claim.id), Some(Woken::Granted { .. })), "it came over the listener");
     waiting.register(&claim, false).unwrap();
     waiting.register(&claim, true).unwrap();

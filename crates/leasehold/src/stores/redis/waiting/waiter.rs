@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 
 use crate::clock::{Instant, Now};
 use crate::store::alive_for;
-use crate::types::{Grant, Ticket};
+use crate::types::{Claim, Grant, Ticket};
 
 #[derive(Debug)]
 pub(super) struct LocalWaiter {
@@ -37,6 +37,21 @@ pub(super) enum Event {
 }
 
 impl LocalWaiter {
+    pub(super) fn new(claim: &Claim, now: Instant) -> Self {
+        Self {
+            ticket: Ticket::new(claim),
+            ttl: claim.ttl,
+            wake: Arc::default(),
+            awaiting_tasks: 0,
+            last_active: now,
+            event: None,
+            since: 0,
+            channel: None,
+            resubmitted: false,
+            dormant: false,
+        }
+    }
+
     pub(super) fn notify(&mut self, event: Event) {
         // Precedence: `Granted`, then `Resubmit`, then `Moved`.
         let is_superseded = match (&self.event, &event) {
