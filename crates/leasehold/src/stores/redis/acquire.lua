@@ -1,123 +1,128 @@
--- KEYS: the locks of all claims, then their fences. ARGV: the owner of each claim, then the record of each, the ttl ms of
--- each and the wish of each; or, if those are the same for all, one record, one ttl and one wish. A wish is empty (no
--- waiting, one token; then one claim alone leaves it out), or how many tokens, or that and how to wait: process, ms that it
--- counts as alive, attempt, longest queue or -, and since when the claim waits, or 0. Right after the number of tokens may
--- be @ and the token that the claim proposes: it is taken if it is larger than the last one and not more than an hour ahead;
--- if no last one is known, not more than an hour behind.
--- Answers for each: the token of a new grant, or {value, remaining ms} of what is there already, and if it waits,
--- {value, remaining ms, how many are ahead, since when in us}; or an error. Without a list for one that is alone, and
--- for all if each is granted the same token: a list costs the server and the client a tenth of the whole.
+-- Acquires a batch of locks, or queues for them.
+--
+-- KEYS: the lock of each claim, then the fence of each.
+-- ARGV: the value prefix of each claim, then the records, the TTLs in ms and the options. If the last three
+-- are equal for all claims, they are sent once. A single claim omits empty options.
+-- Options are empty (one token, no waiting) or a JSON object:
+-- - tokens: how many tokens to reserve.
+-- - ballot: the proposed token. It is accepted if it exceeds the last token and is at most an hour ahead of
+--   the clock; if the last token is unknown, also at most an hour behind.
+-- - wait: present if the claim queues for a busy lock; see `queue.join`.
+--
+-- Returns, for each claim: the token of a new grant; {value, remaining ms} if the lock is already held;
+-- {value, remaining ms, position, join time in us} if the claim is queued; or an error. The outer list is
+-- omitted for a single claim, or if all claims get the same token: it adds 10 % to the cost of a call.
 local call, pcall, sub = redis.call, redis.pcall, string.sub
 local count = #KEYS / 2
 local time = call('TIME')
 local now, now_text = time[1] * 1000000 + time[2], time[1] .. sub('00000' .. time[2], -6)
 
--- Makes what the holder proposes the token of its hold. Answers the lock's value, or an error. The fence first: no token is
--- in use that the fence does not know of; if the rest fails a number is lost and nothing else.
+local PLAIN = {tokens = 1}
+local function decode(options) return options == '' and PLAIN or cjson.decode(options) end
+
+-- Raises the holder's token to its ballot. Returns the lock's value, or an error. The fence is written first,
+-- so it covers every token in use; a later failure only wastes a token.
 local function raise(lock, fence, value, ballot, text, tokens)
   local last = pcall('GET', fence)
-  local digits, marks = string.match(type(last) == 'string' and last or '', '^(%d+)(!?~?%d*)$')
+  local digits, marks = string.match(type(last) == 'string' and last or '', FENCE_FORMAT)
   local head, old, record = string.match(value, '^(lh1:%x+[:!])(%d+)(:.*)$')
   if (last and not digits) or not head or tonumber(old) >= ballot then return value end
   if digits and tonumber(digits) >= ballot then return value end
   local stored = ballot + tokens - 1
-  local kept = math.max(90000000 + math.max(0, math.ceil((stored - now) / 1000)), call('PTTL', fence))
-  local set = pcall('SET', fence, string.format('%.0f', stored) .. (marks or ''), 'PX', string.format('%.0f', kept))
+  local fence_ttl = math.max(FENCE_TTL_MS + math.max(0, math.ceil((stored - now) / 1000)), call('PTTL', fence))
+  local set = pcall('SET', fence, string.format('%.0f', stored) .. (marks or ''), 'PX', string.format('%.0f', fence_ttl))
   if set.err then return set end
   set = pcall('SET', lock, head .. text .. record, 'KEEPTTL')
   if set.err then return set end
   return head .. text .. record
 end
 
-local function take(lock, fence, last, owner, record, ttl, wish)
+local function take(lock, fence, last, prefix, record, ttl, options)
   local token, text, tail = now, now_text, ''
-  local number = type(last) == 'string' and tonumber(last)
-  local value, claim, ballot, ballot_text
-  if wish ~= '' then
-    local tokens, rest
-    tokens, ballot_text, rest = string.match(wish, '^(%d+)@(%d+)(.*)$')
-    if tokens then
-      ballot, wish = tonumber(ballot_text), tokens .. rest
-      if not (ballot <= now + 3600000000 and ballot + tokens - 1 <= 9007199254740991) then ballot = nil end
-    end
+  local last_token = type(last) == 'string' and tonumber(last)
+  local value, claim
+  local tokens, ballot_text = options.tokens, options.ballot
+  local ballot = ballot_text and tonumber(ballot_text)
+  if ballot and not (ballot <= now + MAX_BALLOT_SKEW_US and ballot + tokens - 1 <= MAX_TOKEN) then
+    ballot = nil
   end
-  if not number then
-    claim, value = sub(owner, 5, 36), pcall('GET', lock)
-    -- In the common case of a queue somebody has the lock, and this claim is no late one: tombstones are marked.
+  if not last_token then
+    claim, value = sub(prefix, 5, 36), pcall('GET', lock)
+    -- Skip this in the usual contended case: the lock is held, and the fence rules out tombstones.
     if not (value and type(last) == 'string' and string.find(last, '^%d+!$')) then
       local queue = queue_of(lock, fence, now_text)
-      local marks, strange
-      number, marks, strange = queue.last_token()
-      if strange then return redis.error_reply('BADFENCE token') end
-      if not (number and queue.marks_of(marks, false) == '') and queue.is_forbidden(claim) then
+      local marks, is_corrupt
+      last_token, marks, is_corrupt = queue.last_token()
+      if is_corrupt then return redis.error_reply('BADFENCE token') end
+      if not (last_token and queue.marks_of(marks, false) == '') and queue.has_tombstone(claim) then
         return redis.error_reply('WITHDRAWN claim')
       end
       local has_queue = queue.exists()
       if has_queue and not value then
         -- Earlier claims come first.
-        if string.find(wish, ' ', 1, true) then
-          local ahead = queue.join(claim, nil, wish, ttl, record)
+        if options.wait then
+          local ahead = queue.join(claim, nil, options, ttl, record)
           if type(ahead) == 'table' then return ahead end
         end
-        -- Nobody there, not even the asker, if a great many before it cannot be reached: then it need not wait.
-        if not queue.hand_over(claim) then queue.leave(claim) end
+        -- Behind very many unreachable waiters the hand-off may find no one; this claim then takes the lock.
+        if not queue.hand_off(claim) then queue.leave(claim) end
         value = pcall('GET', lock)
-        number, marks = queue.last_token()
+        last_token, marks = queue.last_token()
         has_queue = queue.exists()
       end
       tail = queue.marks_of(marks, has_queue)
     end
   end
-  if number and not (number < now) then
-    token = number + 1
+  if last_token and not (last_token < now) then
+    token = last_token + 1
     text = string.format('%.0f', token)
   end
-  -- Without a last token to compare with, one of the past could be smaller than what was given out before that was forgotten.
-  -- A 0 is none: it only carries marks.
-  local least = number and number > 0 and number or now - 3600000000
-  if ballot and ballot > least then token, text = ballot, ballot_text end
-  local stored, kept_text = token, text
-  if wish ~= '' and sub(wish, 1, 2) ~= '1 ' then
-    stored = token + tonumber(string.match(wish, '^%d+')) - 1
-    kept_text = string.format('%.0f', stored)
+  -- Without a last token, a ballot from the past could be below tokens that were issued and then forgotten. A
+  -- fence of 0 has no token: it only carries marks.
+  local floor = last_token and last_token > 0 and last_token or now - MAX_BALLOT_SKEW_US
+  if ballot and ballot > floor then token, text = ballot, ballot_text end
+  local stored, fence_text = token, text
+  if tokens > 1 then
+    stored = token + tokens - 1
+    fence_text = string.format('%.0f', stored)
   end
-  if not (stored <= 9007199254740991 and token % 1 == 0) then return redis.error_reply('BADFENCE token') end
+  if not (stored <= MAX_TOKEN and token % 1 == 0) then return redis.error_reply('BADFENCE token') end
   if tail ~= '' then
-    kept_text = kept_text .. tail
-    if sub(tail, 1, 1) == '!' then owner = sub(owner, 1, 36) .. '!' end
+    fence_text = fence_text .. tail
+    if sub(tail, 1, 1) == QUEUE_MARK then prefix = sub(prefix, 1, 36) .. QUEUE_MARK end
   end
-  local set = not value and pcall('SET', lock, owner .. text .. ':' .. record, 'NX', 'PX', ttl)
+  local set = not value and pcall('SET', lock, prefix .. text .. ':' .. record, 'NX', 'PX', ttl)
   if not set then
-    -- Somebody has it.
+    -- The lock is held.
     value = value or pcall('GET', lock)
     if type(value) ~= 'string' then return redis.error_reply('WRONGTYPE lock') end
-    if ballot and sub(value, 1, 36) == sub(owner, 1, 36) then
-      -- It has the lock already: what it proposes becomes the token, if that is larger than the last one.
-      value = raise(lock, fence, value, ballot, ballot_text, string.match(wish, '^%d+'))
+    if ballot and sub(value, 1, 36) == sub(prefix, 1, 36) then
+      -- This claim is the holder: its ballot becomes the token if it exceeds the last one.
+      value = raise(lock, fence, value, ballot, ballot_text, tokens)
       if type(value) == 'table' then return value end
     end
-    local answer = {sub(value, 1, 4300), call('PTTL', lock)}
-    if sub(value, 1, 36) ~= sub(owner, 1, 36) and string.find(wish, ' ', 1, true) then
-      local ahead, since = queue_of(lock, fence, now_text).join(sub(owner, 5, 36), value, wish, ttl, record)
+    local reply = {sub(value, 1, MAX_VALUE_BYTES), call('PTTL', lock)}
+    if sub(value, 1, 36) ~= sub(prefix, 1, 36) and options.wait then
+      local ahead, since = queue_of(lock, fence, now_text).join(sub(prefix, 5, 36), value, options, ttl, record)
       if type(ahead) == 'table' then return ahead end
-      answer[3], answer[4] = ahead, since
+      reply[3], reply[4] = ahead, since
     end
-    return answer
+    return reply
   end
   if set.err then return set end
-  if number and #ttl <= 7 and period(number) == period(now) and period(stored) == period(now) then
-    -- 25 hours, renewed by the first grant of each period, are 24 at least; keeping what is set is cheaper.
-    set = pcall('SET', fence, kept_text, 'KEEPTTL')
+  if last_token and #ttl <= 7 and period(last_token) == period(now) and period(stored) == period(now) then
+    -- The first grant of this period set the expiry, so over 24 hours remain. Keeping it is cheaper.
+    set = pcall('SET', fence, fence_text, 'KEEPTTL')
   else
-    local kept = '90000000'
-    if #ttl > 7 and ttl * 2 > 90000000 then kept = string.format('%.0f', ttl * 2) end
+    local fence_ttl = FENCE_TTL_MS
+    if #ttl > 7 and ttl * 2 > FENCE_TTL_MS then fence_ttl = string.format('%.0f', ttl * 2) end
     -- A token that is ahead of the clock is kept until the clock has caught up.
-    if stored > now then kept = string.format('%.0f', kept + (stored - now) / 1000) end
-    if number then
-      set = pcall('SET', fence, kept_text, 'PX', kept)
+    if stored > now then fence_ttl = string.format('%.0f', fence_ttl + (stored - now) / 1000) end
+    if last_token then
+      set = pcall('SET', fence, fence_text, 'PX', fence_ttl)
     else
-      -- MGET shows a key of another type as none, and NX will not overwrite it.
-      set = pcall('SET', fence, kept_text, 'NX', 'PX', kept)
+      -- MGET reports a key of another type as missing; NX avoids overwriting it.
+      set = pcall('SET', fence, fence_text, 'NX', 'PX', fence_ttl)
     end
   end
   if not set or set.err then
@@ -128,35 +133,39 @@ local function take(lock, fence, last, owner, record, ttl, wish)
 end
 
 if count == 1 then
-  -- For one claim GET is cheaper than MGET. Its error says that the key is of another type, or that a right is lacking.
+  -- GET is cheaper than MGET. It fails if the key has another type or a permission is missing.
   local last = pcall('GET', KEYS[2])
   if type(last) == 'table' and sub(last.err, 1, 9) ~= 'WRONGTYPE' then return last end
-  return take(KEYS[1], KEYS[2], last, ARGV[1], ARGV[2], ARGV[3], ARGV[4] or '')
+  return take(KEYS[1], KEYS[2], last, ARGV[1], ARGV[2], ARGV[3], decode(ARGV[4] or ''))
 end
-local seen, answers = call('MGET', unpack(KEYS, count + 1)), {}
-local alike, record, ttl, wish = #ARGV == count + 3, ARGV[count + 1], ARGV[count + 2], ARGV[count + 3]
--- By far the most common: nobody waits or may have to, and the last token is of this period. It is what `take` does, in short;
--- numbers of as many digits compare as their texts do.
+local seen, replies = call('MGET', unpack(KEYS, count + 1)), {}
+local is_uniform = #ARGV == count + 3
+local record, ttl, options
+if is_uniform then record, ttl, options = ARGV[count + 1], ARGV[count + 2], decode(ARGV[count + 3]) end
+-- Fast path, equivalent to `take`: no queue, no options, and the last token is from this period. Numbers of
+-- equal length compare like their strings.
 local begin = string.format('%.0f', period(now))
-local is_common = alike and wish == '' and #ttl <= 7 and #begin == #now_text
-local digits, rest, common = #now_text, is_common and now_text .. ':' .. record, 0
+local is_plain = is_uniform and options == PLAIN and #ttl <= 7 and #begin == #now_text
+local digits, rest, plain_count = #now_text, is_plain and now_text .. ':' .. record, 0
 for i = 1, count do
   local lock, fence, last = KEYS[i], KEYS[count + i], seen[i]
-  -- With GET a free lock is answered by nothing and the fence by a length: a status would be a table made for each.
+  -- SET .. GET and SETRANGE avoid status replies, each of which allocates a table.
   if rest and last and #last == digits and last < now_text and last >= begin
     and pcall('SET', lock, ARGV[i] .. rest, 'NX', 'GET', 'PX', ttl) == false then
     local set = pcall('SETRANGE', fence, '0', now_text)
     if type(set) == 'table' then
       call('DEL', lock)
-      answers[i] = set
+      replies[i] = set
     else
-      common = common + 1
+      plain_count = plain_count + 1
     end
   else
-    if not alike then record, ttl, wish = ARGV[count + i], ARGV[2 * count + i], ARGV[3 * count + i] end
-    answers[i] = take(lock, fence, last, ARGV[i], record, ttl, wish)
+    if not is_uniform then
+      record, ttl, options = ARGV[count + i], ARGV[2 * count + i], decode(ARGV[3 * count + i])
+    end
+    replies[i] = take(lock, fence, last, ARGV[i], record, ttl, options)
   end
 end
-if common == count then return now end
-for i = 1, count do answers[i] = answers[i] or now end
-return answers
+if plain_count == count then return now end
+for i = 1, count do replies[i] = replies[i] or now end
+return replies

@@ -142,7 +142,7 @@ impl RedisStore {
 
     fn acquire_job(&self, request: &Request<'_>, attempt: Option<&Attempt>) -> Box<Job> {
         let Request { claim, keys, ttl_ms, .. } = *request;
-        let capacity = 2 * keys.max_len() + claim.record.len() + 160;
+        let capacity = 2 * keys.max_len() + claim.record.len() + 256;
         let mut job =
             Box::new(Job::new(Operation::Acquire, keys.is_plain(), self.keyspace.slot_of(keys), capacity));
         job.joins = attempt.is_some_and(|attempt| attempt.is_crowded);
@@ -151,25 +151,38 @@ impl RedisStore {
         job.push(|out| out.write_all(&value_prefix(claim.id)));
         job.push(|out| out.write_all(claim.record.as_bytes()));
         job.push(|out| write!(out, "{ttl_ms}"));
-        job.push(|out| {
-            let tokens = claim.tokens.max(1);
-            if tokens > 1 || attempt.is_some() || claim.ballot.is_some() {
-                write!(out, "{tokens}")?;
-            }
-            if let Some(ballot) = claim.ballot {
-                write!(out, "@{ballot}")?;
-            }
-            let Some(Attempt { number, window, since, .. }) = attempt else { return Ok(()) };
-            let channel = self.waiting.channel_of(claim.id);
-            write!(out, " {channel} {} {number} ", window.as_millis())?;
-            match claim.queue_limit {
-                Some(limit) => write!(out, "{limit}")?,
-                None => out.write_all(b"-")?,
-            }
-            write!(out, " {since}")
-        });
+        let wait = attempt.map(|attempt| (self.waiting.channel_of(claim.id), attempt));
+        job.push(|out| write_options(out, claim, wait));
         job
     }
+}
+
+/// Writes the JSON options of `acquire.lua`, or nothing for a plain claim. Large numbers are
+/// strings, because Lua formats only 14 digits. `acquire_plain.lua` matches the form without `wait`.
+fn write_options(
+    out: &mut Vec<u8>,
+    claim: &Claim,
+    wait: Option<(Arc<str>, &Attempt)>,
+) -> std::io::Result<()> {
+    if claim.tokens <= 1 && claim.ballot.is_none() && wait.is_none() {
+        return Ok(());
+    }
+    write!(out, r#"{{"tokens":{}"#, claim.tokens.max(1))?;
+    if let Some(ballot) = claim.ballot {
+        write!(out, r#","ballot":"{ballot}""#)?;
+    }
+    if let Some((channel, Attempt { number, window, since, .. })) = wait {
+        let window = window.as_millis();
+        write!(out, r#","wait":{{"process":"{channel}","window":"{window}","attempt":"{number}""#)?;
+        if let Some(limit) = claim.queue_limit {
+            write!(out, r#","limit":{limit}"#)?;
+        }
+        if *since != 0 {
+            write!(out, r#","since":"{since}""#)?;
+        }
+        out.push(b'}');
+    }
+    out.write_all(b"}")
 }
 
 fn newer_protocol(shown: &str) -> Error {

@@ -10,6 +10,14 @@ use super::keys::{VALUE_PREFIX_BYTES, value_prefix};
 use super::reply::remaining;
 use crate::types::{ClaimId, Escaped, FencingToken, Holder, Name, Record, Waiter};
 
+/// The first field of queue entries and grant messages.
+const VERSION: &str = "1";
+/// After the claim id in a lock's value, or the token in a fence: there may be a queue.
+const QUEUE_MARK: u8 = b'!';
+/// After the claim id in a lock's value: there is no queue.
+const NO_MARK: u8 = b':';
+/// In a fence, before the time until which there may be tombstones.
+const TOMBSTONE_MARK: u8 = b'~';
 /// How much of a foreign value is shown.
 const SHOWN_BYTES: usize = 64;
 
@@ -39,7 +47,7 @@ impl LockValue {
         // The last byte is the queue mark.
         let expected = value_prefix(id);
         if head[..VALUE_PREFIX_BYTES - 1] != expected[..VALUE_PREFIX_BYTES - 1]
-            || !matches!(head[VALUE_PREFIX_BYTES - 1], b':' | b'!')
+            || !matches!(head[VALUE_PREFIX_BYTES - 1], NO_MARK | QUEUE_MARK)
         {
             return None;
         }
@@ -73,7 +81,7 @@ pub(super) fn parse_token(text: &[u8]) -> Option<FencingToken> {
     // A fence has marks after its digits while there is a queue or a tombstone.
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let (text, marks) = text.split_at(digits);
-    if !matches!(marks.first(), None | Some(b'!' | b'~')) {
+    if !matches!(marks.first().copied(), None | Some(QUEUE_MARK | TOMBSTONE_MARK)) {
         return None;
     }
     let number = std::str::from_utf8(text).ok()?.parse().ok()?;
@@ -85,7 +93,7 @@ pub(super) fn parse_waiter(entry: &Value) -> Option<Waiter> {
     let Value::BulkString(entry) = entry else { return None };
     let mut parts = entry.splitn(7, |byte| *byte == b' ');
     let mut text = |skip| std::str::from_utf8(parts.nth(skip)?).ok();
-    if text(0)? != "1" {
+    if text(0)? != VERSION {
         return None;
     }
     let (id, since) = (ClaimId::parse(text(0)?)?, text(3)?.parse().ok());
@@ -106,7 +114,7 @@ impl GrantMessage {
     pub(super) fn parse(prefix: &[u8], message: &[u8]) -> Option<Self> {
         let mut parts = message.splitn(6, |byte| *byte == b' ');
         let mut text = || std::str::from_utf8(parts.next()?).ok();
-        if text()? != "1" {
+        if text()? != VERSION {
             return None;
         }
         let id = ClaimId::parse(text()?)?;

@@ -1,162 +1,189 @@
--- When the period of a token began: a quarter of an hour, whose tokens have the same first seven digits. The first grant of
--- each sets the expiry of the fence; the others keep it, which is cheaper.
+-- Constants and the queue, prepended to the scripts that need them. The stored formats are shared with older
+-- releases and must not change.
+
+-- A lock's value is `lh1:<claim><mark><token>:<record>`: the claim is in bytes 5 to 36, and byte 37 is
+-- QUEUE_MARK if there may be a queue, otherwise `:`. A fence is the last token, then QUEUE_MARK in the same
+-- case, then TOMBSTONE_MARK and a time in seconds if there may be tombstones until then.
+local QUEUE_MARK, TOMBSTONE_MARK, FENCE_FORMAT = '!', '~', '^(%d+)(!?~?%d*)$'
+-- 2^53 - 1: Lua's numbers are exact up to here.
+local MAX_TOKEN = 9007199254740991
+local MAX_BALLOT_SKEW_US = 3600000000
+-- 25 hours.
+local FENCE_TTL_MS = 90000000
+-- Values in replies are truncated to this length, which fits any of Leasehold's own.
+local MAX_VALUE_BYTES = 4300
+
+-- The start of a token's period: about a quarter of an hour in which tokens share their first seven digits.
+-- The first grant of a period sets the fence's expiry; later ones keep it, which is cheaper.
 local function period(token) return token - token % 1000000000 end
 
--- How long the keys of a queue last, in ms, if none of its processes refreshes them.
-local LASTS = 60000
+-- How long the keys of a queue live without a refresh.
+local QUEUE_TTL_MS = 60000
 
--- The queue of one lock: docs/protocol.md describes its keys and messages. Calls about free locks do not come here. `text` is
--- the time in us, if it was asked for already.
--- The fence of a lock that has a queue has a ! after its digits, and the lock's value has one after the claim id. A fence may
--- go on with ~ and a time in seconds: until then there may be tombstones. A plain fence says that there is neither.
-local function queue_of(lock, fence, text)
+-- The queue of one lock; docs/protocol.md describes its keys and messages. Uncontended calls never get here.
+-- `now_text` is the time in us, if the caller already has it.
+local function queue_of(lock, fence, now_text)
   local call, pcall, match, sub = redis.call, redis.pcall, string.match, string.sub
   local at = string.find(fence, '}:fence:', 1, true)
   local before, after = sub(fence, 1, at), sub(fence, at + 8)
   local function key(kind) return before .. ':' .. kind .. ':' .. after end
-  -- The first claim of the queue is in the list `front`, all others are in the sorted set `order`. Release 1 of the protocol
-  -- knows only the list, and has all of its claims there. A process is in the hash `alive` if it has a claim in the list.
+  -- The first claim is in the list `front`, the others in the sorted set `order`. Release 1 of the protocol
+  -- knows only the list and keeps all its claims there. The hash `alive` has the heartbeat of each process
+  -- with a claim in the list.
   local front, alive, order = key('queue'), key('alive'), key('order')
-  if not text then
+  if not now_text then
     local time = call('TIME')
-    text = time[1] .. sub('00000' .. time[2], -6)
+    now_text = time[1] .. sub('00000' .. time[2], -6)
   end
-  local now = tonumber(text)
-  -- The most claims taken from the queue in one call, which bounds how long other clients of the server wait.
-  local MOST = 500
-  -- When the claim of an entry joined, in us: numbers of as many digits compare as their texts do.
+  local now = tonumber(now_text)
+  -- Starts every entry and grant message.
+  local VERSION = '1 '
+  -- The lock mode, stored before an entry of `order`. Scripts grant an unknown mode as exclusive.
+  local EXCLUSIVE = 'x '
+  -- Precedes a process's name in the fields of `alive`.
+  local PROCESS_FIELD = 'p'
+  local TOMBSTONE_TTL_MS, NOT_QUEUED = 3600000, -1
+  -- Claims dequeued per call, which bounds how long the server is blocked.
+  local MAX_DEQUEUED = 500
+  -- Captures an entry's join time in us. Numbers of equal length compare like their strings.
   local JOINED = '^1 %x+ %S+ %d+ %d+ (%d+)'
-  -- How many were taken so far, and those of the list that are to go back to its beginning.
-  local taken, kept = 0, {}
-  -- The places of the first claims in the order, for users who may not ask for one.
-  local places
-  -- Whether each process that was looked at can be reached.
+  -- The number of claims dequeued so far, and the entries to push back onto the list.
+  local dequeued, kept = 0, {}
+  -- Cached positions of the first claims in `order`, for users without permission for ZRANK.
+  local positions
+  -- Cached reachability, by process.
   local reachable = {}
   local queue = {}
 
-  local function whole(number) return string.format('%.0f', number) end
+  local function integer(number) return string.format('%.0f', number) end
   local function waiter_key(claim) return key('waiter') .. ':' .. claim end
-  local function heard_key(process) return key('heard') .. ':' .. process end
-  -- The error for a key of the queue that holds something else.
+  local function heartbeat_key(process) return key('heard') .. ':' .. process end
+  -- Translates WRONGTYPE on one of the queue's keys.
   local function bad_queue(error)
-    return sub(error.err, 1, 9) == 'WRONGTYPE' and redis.error_reply('BADQUEUE line') or error
+    return sub(error.err, 1, 9) == 'WRONGTYPE' and redis.error_reply('BADQUEUE queue') or error
   end
 
-  -- The last token, if known; the marks after it; and whether the key holds something else.
+  -- Returns the last token (if any), the marks after it, and whether the fence is corrupt.
   function queue.last_token()
     local last = pcall('GET', fence)
     if not last then return nil, '', false end
-    local digits, marks = match(type(last) == 'string' and last or '', '^(%d+)(!?~?%d*)$')
+    local digits, marks = match(type(last) == 'string' and last or '', FENCE_FORMAT)
     return tonumber(digits), marks or '', not digits
   end
 
-  -- The marks as they are to be now: ! if there is a queue, and until when there may be tombstones.
+  -- Returns up-to-date marks for the fence, without an expired tombstone mark.
   function queue.marks_of(marks, has_queue)
-    local ends = marks ~= '' and match(marks, '~(%d+)')
-    if ends and ends * 1000000 > now then return (has_queue and '!~' or '~') .. ends end
-    return has_queue and '!' or ''
+    local expires = marks ~= '' and match(marks, '~(%d+)')
+    local queue_mark = has_queue and QUEUE_MARK or ''
+    if expires and expires * 1000000 > now then return queue_mark .. TOMBSTONE_MARK .. expires end
+    return queue_mark
   end
 
   -- Marks the fence and the lock's value, so that a release or a claim of the lock checks the queue.
   local function mark(value)
-    if value and sub(value, 1, 4) == 'lh1:' and sub(value, 37, 37) == ':' then call('SETRANGE', lock, 36, '!') end
-    local last, marks, strange = queue.last_token()
-    if strange or sub(marks, 1, 1) == '!' then return end
-    local marked = whole(last or 0) .. queue.marks_of(marks, true)
-    if last then call('SET', fence, marked, 'KEEPTTL') else call('SET', fence, marked, 'PX', 90000000) end
+    if value and sub(value, 1, 4) == 'lh1:' and sub(value, 37, 37) == ':' then
+      call('SETRANGE', lock, 36, QUEUE_MARK)
+    end
+    local last, marks, is_corrupt = queue.last_token()
+    if is_corrupt or sub(marks, 1, 1) == QUEUE_MARK then return end
+    local marked = integer(last or 0) .. queue.marks_of(marks, true)
+    if last then call('SET', fence, marked, 'KEEPTTL') else call('SET', fence, marked, 'PX', FENCE_TTL_MS) end
   end
 
   function queue.exists() return call('EXISTS', front, order) > 0 end
 
-  -- An entry is `1 <claim> <process> <ttl ms> <tokens> <since us> <record>`. Processes that know `order` end in `:2`.
-  local function is_ours(entry) return string.find(entry, '^1 %x+ %S+:2 ') ~= nil end
+  -- An entry is `1 <claim> <process> <ttl ms> <tokens> <since us> <record>`. The name of a process that knows
+  -- `order` ends in `:2`.
+  local function is_v2(entry) return string.find(entry, '^1 %x+ %S+:2 ') ~= nil end
   local function process_of(entry) return match(entry, '^1 %x+ (%S+) ') end
 
-  -- How many connections listen at a process's channel; nothing if the user may not ask.
-  local function listeners(process)
+  -- The number of subscribers to a process's channel, or nil without the permission.
+  local function subscribers(process)
     return pcall('PUBSUB', sub(process, 1, 16) == 'leasehold:shard:' and 'SHARDNUMSUB' or 'NUMSUB', process)[2]
   end
 
-  -- Whether somebody listens at a process's channel, if the server tells; else PUBLISH will. A message in a cluster goes to other
-  -- nodes too, also to one that the process listens at no more: there it must be known.
-  local function listens(process)
+  -- Whether a process is subscribed. If the server will not say, PUBLISH finds out, except in a cluster:
+  -- there a message also reaches other nodes, where a stale subscription could receive it uncounted.
+  local function is_reachable(process)
     if reachable[process] == nil then
-      local count = listeners(process)
+      local count = subscribers(process)
       if count then reachable[process] = count > 0
       else reachable[process] = sub(process, 1, 15) == 'leasehold:push:' end
     end
     return reachable[process]
   end
 
-  -- Takes claims out of the order up to the first whose process is alive and can be reached, or which is `claim`. Returns its
-  -- entry and when its process was heard of. The others join anew, at their places, if their processes come back.
+  -- Dequeues from `order` up to `claim` or the first claim of a live, reachable process, and returns its
+  -- entry and heartbeat. Skipped claims rejoin at their old positions if their processes return.
   local function next_in_order(claim)
-    while taken < MOST do
-      -- An error has no first entry either: a key of another type is reported when a claim joins.
+    while dequeued < MAX_DEQUEUED do
+      -- An error has no first element either. A key of the wrong type is reported when a claim joins.
       local first = pcall('ZRANGEBYSCORE', order, '-inf', '+inf', 'LIMIT', 0, 1)[1]
       if not first then return end
       local entry = call('GET', waiter_key(first))
-      -- Without the letter of its mode it is what stands in the list.
+      -- Without its mode, the entry has the format of the list.
       entry = entry and sub(entry, 3)
       local process = entry and process_of(entry)
-      local heard = process and call('GET', heard_key(process))
-      taken = taken + 1
+      local heartbeat = process and call('GET', heartbeat_key(process))
+      dequeued = dequeued + 1
       call('ZREM', order, first)
       call('DEL', waiter_key(first))
-      if heard and (first == claim or listens(process)) then return entry, heard end
+      if heartbeat and (first == claim or is_reachable(process)) then return entry, heartbeat end
     end
   end
 
-  -- Moves the first claim of the order to the list, unless one that came from there is in it, before the claims of release 1 that
-  -- joined later. Returns whether any claim waits that knows the order.
+  -- Moves the first claim of `order` into the list, ahead of release 1 claims that joined later, unless the
+  -- list already has a newer claim. Returns whether any newer claim is waiting.
   local function fill_front(listed, claim)
     for i = 1, #listed do
-      if is_ours(listed[i]) then return true end
+      if is_v2(listed[i]) then return true end
     end
     -- Clear the processes of earlier claims, or a queue that is never empty would keep them all.
     if not listed[1] and not kept[1] then call('DEL', alive) end
-    local entry, heard = next_in_order(claim)
+    local entry, heartbeat = next_in_order(claim)
     -- There may be more than one call can take.
     if not entry then return call('EXISTS', order) == 1 end
-    local place, joined = #listed + 1, match(entry, JOINED)
-    while place > 1 and (match(listed[place - 1], JOINED) or '') > joined do place = place - 1 end
-    table.insert(listed, place, entry)
-    for _ = place + 1, #listed do call('RPOP', front) end
-    for i = place, #listed do call('RPUSH', front, listed[i]) end
-    call('HSET', alive, 'p' .. process_of(entry), heard)
-    call('PEXPIRE', front, LASTS)
-    call('PEXPIRE', alive, LASTS)
+    local position, joined = #listed + 1, match(entry, JOINED)
+    while position > 1 and (match(listed[position - 1], JOINED) or '') > joined do position = position - 1 end
+    table.insert(listed, position, entry)
+    for _ = position + 1, #listed do call('RPOP', front) end
+    for i = position, #listed do call('RPUSH', front, listed[i]) end
+    call('HSET', alive, PROCESS_FIELD .. process_of(entry), heartbeat)
+    call('PEXPIRE', front, QUEUE_TTL_MS)
+    call('PEXPIRE', alive, QUEUE_TTL_MS)
     return true
   end
 
-  -- How many of the order come before a claim; nothing if it is not there.
+  -- The position of a claim in `order`, or nil.
   local function rank(claim)
-    local answer = pcall('ZRANK', order, claim)
-    if type(answer) ~= 'table' then return answer or nil end
-    -- A user without that right learns of places up to 1,000.
-    if not places then
-      places = {}
+    local reply = pcall('ZRANK', order, claim)
+    if type(reply) ~= 'table' then return reply or nil end
+    -- Without permission for ZRANK, positions are exact up to 1,000.
+    if not positions then
+      positions = {}
       local claims = pcall('ZRANGEBYSCORE', order, '-inf', '+inf', 'LIMIT', 0, 1000)
-      for i = 1, #claims do places[claims[i]] = i - 1 end
+      for i = 1, #claims do positions[claims[i]] = i - 1 end
     end
-    if places[claim] then return places[claim] end
+    if positions[claim] then return positions[claim] end
     return type(pcall('ZADD', order, 'XX', 'INCR', 0, claim)) == 'string' and 1000 or nil
   end
 
-  -- How many claims wait, as far as `limit` needs to know.
+  -- The length of the queue; exact at least up to `limit`.
   local function length(listed, limit)
     local others = pcall('ZCARD', order)
-    if type(others) == 'table' then others = #pcall('ZRANGEBYSCORE', order, '-inf', '+inf', 'LIMIT', 0, limit) end
+    if type(others) == 'table' then
+      others = #pcall('ZRANGEBYSCORE', order, '-inf', '+inf', 'LIMIT', 0, limit)
+    end
     return #listed + others
   end
 
-  -- Takes out claims of processes that are gone, or a host that vanished would keep others out of a full queue.
+  -- Removes the claims of dead processes, so that a vanished host cannot keep a queue full.
   local function drop_dead(listed, process)
     local is_dead = {[process] = false}
     for i = #listed, 1, -1 do
       local theirs = process_of(listed[i])
       if theirs and is_dead[theirs] == nil then
-        local since, window = match(call('HGET', alive, 'p' .. theirs) or '', '^(%d+) (%d+) ')
+        local since, window = match(call('HGET', alive, PROCESS_FIELD .. theirs) or '', '^(%d+) (%d+) ')
         is_dead[theirs] = not (since and math.abs(now - since) < window * 1000)
       end
       if theirs and is_dead[theirs] then
@@ -164,12 +191,12 @@ local function queue_of(lock, fence, text)
         table.remove(listed, i)
       end
     end
-    local claims = pcall('ZRANGEBYSCORE', order, '-inf', '+inf', 'LIMIT', 0, MOST)
+    local claims = pcall('ZRANGEBYSCORE', order, '-inf', '+inf', 'LIMIT', 0, MAX_DEQUEUED)
     for i = 1, #claims do
       local entry = call('GET', waiter_key(claims[i]))
       local theirs = entry and process_of(sub(entry, 3))
       if theirs and is_dead[theirs] == nil then
-        is_dead[theirs] = call('EXISTS', heard_key(theirs)) == 0 or not listens(theirs)
+        is_dead[theirs] = call('EXISTS', heartbeat_key(theirs)) == 0 or not is_reachable(theirs)
       end
       if not theirs or is_dead[theirs] then
         call('ZREM', order, claims[i])
@@ -178,122 +205,128 @@ local function queue_of(lock, fence, text)
     end
   end
 
-  -- Puts a claim in the queue, or finds it there. `value` is that of the lock, if somebody has it. `wish` is how many tokens,
-  -- process, ms that it counts as alive, attempt, the longest queue or -, and since when the claim waits (0: from now on).
-  -- Returns how many are ahead and since when it waits; or an error.
-  function queue.join(claim, value, wish, ttl, record)
-    local tokens, process, window, attempt, limit, since = match(wish, '^(%d+) (%S+) (%d+) (%d+) (%S+) (%d+)$')
-    local heard = text .. ' ' .. window .. ' ' .. attempt
-    local listed, noted = pcall('LRANGE', front, 0, -1), pcall('HGET', alive, 'p' .. process)
+  -- Adds a claim to the queue, or finds it there. `value` is the lock's value if it is held. `options.wait`
+  -- has:
+  -- - process: the channel that receives the grant.
+  -- - window: for how many ms the process counts as alive.
+  -- - attempt: echoed in the grant.
+  -- - limit: the maximum queue length, if any.
+  -- - since: the original join time in us, if the claim is rejoining.
+  -- Returns the position and the join time, or an error.
+  function queue.join(claim, value, options, ttl, record)
+    local tokens, wait = options.tokens, options.wait
+    local process, window, limit, since = wait.process, wait.window, wait.limit, wait.since
+    local heartbeat = now_text .. ' ' .. window .. ' ' .. wait.attempt
+    local listed, known = pcall('LRANGE', front, 0, -1), pcall('HGET', alive, PROCESS_FIELD .. process)
     if listed.err then return bad_queue(listed) end
-    if type(noted) == 'table' then return bad_queue(noted) end
-    local set = pcall('SET', heard_key(process), heard, 'PX', window)
+    if type(known) == 'table' then return bad_queue(known) end
+    local set = pcall('SET', heartbeat_key(process), heartbeat, 'PX', window)
     if set.err then return set end
-    -- A grant names the attempt noted here. The client refreshes all its waiters before it accepts one of an older attempt.
-    if noted then call('HSET', alive, 'p' .. process, heard) end
-    local has_ours = fill_front(listed, claim)
+    -- A grant echoes the attempt stored here. If that is outdated, the client refreshes before accepting it.
+    if known then call('HSET', alive, PROCESS_FIELD .. process, heartbeat) end
+    local has_v2 = fill_front(listed, claim)
     for i = 1, #listed do
       if sub(listed[i], 3, 34) == claim then
-        local caller, rest, joined = match(listed[i], '^1 %x+ (%S+)( %d+ %d+ (%d+) .*)$')
-        if caller ~= process then
-          -- It joined at another node, before the slot came to this one: from now on its messages come here.
-          call('LSET', front, i - 1, '1 ' .. claim .. ' ' .. process .. rest)
+        local channel, rest, joined = match(listed[i], '^1 %x+ (%S+)( %d+ %d+ (%d+) .*)$')
+        if channel ~= process then
+          -- It joined on another node before the slot moved here, so update its channel.
+          call('LSET', front, i - 1, VERSION .. claim .. ' ' .. process .. rest)
         end
-        call('HSET', alive, 'p' .. process, heard)
+        call('HSET', alive, PROCESS_FIELD .. process, heartbeat)
         return i - 1, joined
       end
     end
     local joined = rank(claim) and match(call('GET', waiter_key(claim)) or '', '^%a 1 %x+ %S+ %d+ %d+ (%d+) ')
     if joined then
       since = joined
-    elseif limit ~= '-' and length(listed, limit) >= tonumber(limit) then
-      -- Behind a holder once a second at most: to turn many away must cost little.
+    elseif limit and length(listed, limit) >= limit then
+      -- While the lock is held, sweep at most once a second: rejecting many claims must be cheap.
       if not value or call('SET', key('looked'), '', 'NX', 'PX', 1000) then
         drop_dead(listed, process)
-        has_ours = fill_front(listed, claim)
+        has_v2 = fill_front(listed, claim)
       end
       local count = length(listed, limit)
-      -- If the lock is free and nobody is left, the claim does not wait: it is about to be handed the lock.
-      if count >= tonumber(limit) and (value or count > 0) then return redis.error_reply('QUEUEFULL ' .. count) end
+      -- With a free lock and an empty queue the claim does not wait: it is about to get the lock.
+      if count >= limit and (value or count > 0) then return redis.error_reply('QUEUEFULL ' .. count) end
     end
-    if since == '0' or tonumber(since) > now then since = text end
+    if not since or tonumber(since) > now then since = now_text end
     if #ttl > 5 or tonumber(ttl) > 30000 then ttl = '30000' end
-    local entry = '1 ' .. claim .. ' ' .. process .. ' ' .. ttl .. ' ' .. tokens .. ' ' .. since .. ' ' .. record
-    if not has_ours then
-      -- Nobody waits but claims of release 1, if any.
+    local entry = VERSION .. claim .. ' ' .. process .. ' ' .. ttl .. ' ' .. tokens .. ' ' .. since .. ' ' .. record
+    if not has_v2 then
+      -- Only release 1 claims are waiting, if any.
       local length = pcall('RPUSH', front, entry)
       if type(length) == 'table' then return bad_queue(length) end
-      call('HSET', alive, 'p' .. process, heard)
-      call('PEXPIRE', front, LASTS)
-      call('PEXPIRE', alive, LASTS)
+      call('HSET', alive, PROCESS_FIELD .. process, heartbeat)
+      call('PEXPIRE', front, QUEUE_TTL_MS)
+      call('PEXPIRE', alive, QUEUE_TTL_MS)
       mark(value)
       return length - 1, since
     end
-    -- The letter is the mode: x, for the lock alone. Scripts grant a mode that they do not know as if it were x.
-    set = pcall('SET', waiter_key(claim), 'x ' .. entry, 'PX', LASTS)
+    set = pcall('SET', waiter_key(claim), EXCLUSIVE .. entry, 'PX', QUEUE_TTL_MS)
     if set.err then return set end
     local added = pcall('ZADD', order, since, claim)
     if type(added) == 'table' then
       call('DEL', waiter_key(claim))
       return bad_queue(added)
     end
-    places = nil
-    call('PEXPIRE', order, LASTS)
-    if value and sub(value, 37, 37) ~= '!' then mark(value) end
+    positions = nil
+    call('PEXPIRE', order, QUEUE_TTL_MS)
+    if value and sub(value, 37, 37) ~= QUEUE_MARK then mark(value) end
     return #listed + rank(claim), since
   end
 
-  -- Hands the lock, whose key is free or the caller's to overwrite, to the first claim whose process can be reached; `claim`, if given, is being
-  -- presented in this very call and needs no message. Returns the claim that has it, or nothing: then the key is as it was, or
-  -- gone. Second, whether claims of dead processes were taken out, and more claims are left than one call looks at.
-  function queue.hand_over(claim)
-    local last, marks, strange = queue.last_token()
-    if strange then return end
-    -- Whether the first claim of the order, if there is any, is known to be in the list.
-    local winner, has_ours = nil, false
-    while not winner and taken < MOST do
-      local entry, heard = pcall('LPOP', front), nil
+  -- Hands the lock to the first claim of a reachable process. The lock's key must be free or the caller's to
+  -- overwrite. `claim`, if given, is being submitted in this call and needs no message.
+  -- Returns the new holder, or nil if the key is unchanged or deleted; and whether the call ran out of budget
+  -- while skipping dead claims.
+  function queue.hand_off(claim)
+    local last, marks, is_corrupt = queue.last_token()
+    if is_corrupt then return end
+    -- `has_v2`: the first claim of `order`, if any, is known to be in the list.
+    local winner, has_v2 = nil, false
+    while not winner and dequeued < MAX_DEQUEUED do
+      local entry, heartbeat = pcall('LPOP', front), nil
       -- The key has another type: joining and refreshing report that.
       if type(entry) == 'table' then break end
-      if entry and not has_ours and not is_ours(entry) then
-        -- Scripts of release 1 take claims from the list and add none: one of the order may have joined before this one.
+      if entry and not has_v2 and not is_v2(entry) then
+        -- Release 1 scripts never refill the list, so a claim in `order` may be older than this one.
         call('LPUSH', front, entry)
         fill_front(call('LRANGE', front, 0, -1), claim)
-        has_ours, entry = true, call('LPOP', front)
+        has_v2, entry = true, call('LPOP', front)
       end
       if entry then
-        has_ours = has_ours and not is_ours(entry)
-        taken = taken + 1
-        heard = pcall('HGET', alive, 'p' .. (process_of(entry) or ''))
+        has_v2 = has_v2 and not is_v2(entry)
+        dequeued = dequeued + 1
+        heartbeat = pcall('HGET', alive, PROCESS_FIELD .. (process_of(entry) or ''))
       else
-        entry, heard = next_in_order(claim)
+        entry, heartbeat = next_in_order(claim)
         if not entry then break end
       end
-      local first, process, lease, tokens, theirs = match(entry, '^1 (%x+) (%S+) (%d+) (%d+) %d+ (.*)$')
-      local since, window, attempt = match(type(heard) == 'string' and heard or '', '^(%d+) (%d+) (%d+)$')
+      local first, process, lease, tokens, record = match(entry, '^1 (%x+) (%S+) (%d+) (%d+) %d+ (.*)$')
+      local since, window, attempt = match(type(heartbeat) == 'string' and heartbeat or '', '^(%d+) (%d+) (%d+)$')
       local is_alive = since and math.abs(now - since) < window * 1000
-      if type(heard) == 'table' or not process then
-        -- The hash has another type, which joining reports; or the entry has another version, and stays for its scripts.
+      if type(heartbeat) == 'table' or not process then
+        -- The hash has the wrong type, which joining reports; or the entry is left for another version.
         kept[#kept + 1] = entry
         if process then break end
-      elseif first == claim or is_alive and listens(process) then
+      elseif first == claim or is_alive and is_reachable(process) then
         local token = math.max(now, (last or 0) + 1)
         local same_period = last and period(last) == period(now)
         last = token + tokens - 1
         fill_front(call('LRANGE', front, 0, -1), claim)
         local more = kept[1] ~= nil or queue.exists()
-        local fence_text = whole(last) .. queue.marks_of(marks, more)
+        local fence_text = integer(last) .. queue.marks_of(marks, more)
         local set
-        -- The fence first: if there is no memory for the lock, a number is lost and nothing else.
-        if last > 9007199254740991 then
+        -- Fence first: if memory runs out before the lock is written, only a token is wasted.
+        if last > MAX_TOKEN then
           set = {err = 'used up'}
         elseif same_period and period(last) == period(now) then
           set = pcall('SET', fence, fence_text, 'KEEPTTL')
         else
-          set = pcall('SET', fence, fence_text, 'PX', whole(90000000 + (last - now) / 1000))
+          set = pcall('SET', fence, fence_text, 'PX', integer(FENCE_TTL_MS + (last - now) / 1000))
         end
         if not set.err then
-          set = pcall('SET', lock, 'lh1:' .. first .. (more and '!' or ':') .. whole(token) .. ':' .. theirs, 'PX', lease)
+          set = pcall('SET', lock, 'lh1:' .. first .. (more and QUEUE_MARK or ':') .. integer(token) .. ':' .. record, 'PX', lease)
         end
         if set.err then
           kept[#kept + 1] = entry
@@ -301,29 +334,29 @@ local function queue_of(lock, fence, text)
         end
         local reached = first == claim
         if not reached then
-          local grant = '1 ' .. first .. ' ' .. whole(token) .. ' ' .. lease .. ' ' .. attempt .. ' ' .. lock
-          local ears = pcall(sub(process, 1, 16) == 'leasehold:shard:' and 'SPUBLISH' or 'PUBLISH', process, grant)
-          reached = type(ears) == 'number' and ears > 0
+          local grant = VERSION .. first .. ' ' .. integer(token) .. ' ' .. lease .. ' ' .. attempt .. ' ' .. lock
+          local receivers = pcall(sub(process, 1, 16) == 'leasehold:shard:' and 'SPUBLISH' or 'PUBLISH', process, grant)
+          reached = type(receivers) == 'number' and receivers > 0
         end
         if reached then
           winner = first
         else
           reachable[process] = false
           call('DEL', lock)
-          if not is_ours(entry) then kept[#kept + 1] = entry end
+          if not is_v2(entry) then kept[#kept + 1] = entry end
         end
-      elseif is_alive and not is_ours(entry) then
-        -- Nobody listens just now, but a process of release 1 may come back: it keeps its place.
+      elseif is_alive and not is_v2(entry) then
+        -- A disconnected release 1 process may return, so it keeps its position.
         kept[#kept + 1] = entry
       end
     end
-    local is_unfinished = not winner and taken >= MOST and taken > #kept
+    local is_unfinished = not winner and dequeued >= MAX_DEQUEUED and dequeued > #kept
     for i = #kept, 1, -1 do pcall('LPUSH', front, kept[i]) end
     if kept[1] then
-      local ends = call('PTTL', alive)
-      call('PEXPIRE', front, ends > 0 and ends or 60000)
+      local expires = call('PTTL', alive)
+      call('PEXPIRE', front, expires > 0 and expires or QUEUE_TTL_MS)
       kept = {}
-      -- Perhaps it was tried as the last one, and the fence now says that there is no queue.
+      -- A failed hand-off to the last waiter has cleared the fence's queue mark.
       mark()
     elseif call('EXISTS', front) == 0 then
       call('DEL', alive)
@@ -331,12 +364,12 @@ local function queue_of(lock, fence, text)
     return winner, is_unfinished and queue.exists()
   end
 
-  -- How many claims wait, the entries of the first `most` and of `claim`, and how many entries were read. Among the first `checked`,
-  -- claims of processes that have no connection are left out.
-  function queue.view(most, claim, checked)
+  -- Returns the queue length, the entries of the first `limit` claims and of `claim`, and the number of
+  -- entries read. Among the first `checked`, claims of disconnected processes are omitted.
+  function queue.view(limit, claim, checked)
     local listed = pcall('LRANGE', front, 0, -1)
     if listed.err then return 0, {}, 0 end
-    local count, wanted = length(listed, 10000), math.max(most, checked)
+    local count, wanted = length(listed, 10000), math.max(limit, checked)
     if math.min(count, wanted) > #listed then
       local others = pcall('ZRANGEBYSCORE', order, '-inf', '+inf', 'LIMIT', 0, wanted - #listed)
       for i = 1, #others do
@@ -344,83 +377,90 @@ local function queue_of(lock, fence, text)
         if entry then listed[#listed + 1] = sub(entry, 3) else count = count - 1 end
       end
     end
-    local entries, is_there = {}, false
+    local entries, has_claim = {}, false
     for i = 1, #listed do
       local is_claim, process = sub(listed[i], 3, 34) == claim, i <= checked and process_of(listed[i])
-      if not is_claim and process and listeners(process) == 0 then
+      if not is_claim and process and subscribers(process) == 0 then
         count = count - 1
-      elseif is_claim or i <= most then
-        entries[#entries + 1], is_there = listed[i], is_there or is_claim
+      elseif is_claim or i <= limit then
+        entries[#entries + 1], has_claim = listed[i], has_claim or is_claim
       end
     end
-    local entry = claim and not is_there and call('GET', waiter_key(claim))
+    local entry = claim and not has_claim and call('GET', waiter_key(claim))
     if entry then entries[#entries + 1] = sub(entry, 3) end
     return count, entries, #listed
   end
 
-  -- Takes a claim out of the queue.
   function queue.leave(claim)
     call('DEL', waiter_key(claim))
     pcall('ZREM', order, claim)
     local listed, left = pcall('LRANGE', front, 0, -1), {}
     for i = 1, #listed do
-      if sub(listed[i], 3, 34) == claim then call('LREM', front, 1, listed[i]) else left[#left + 1] = listed[i] end
+      if sub(listed[i], 3, 34) == claim then
+        call('LREM', front, 1, listed[i])
+      else
+        left[#left + 1] = listed[i]
+      end
     end
     if #left < #listed then fill_front(left) end
   end
 
-  -- Forbids a claim for an hour, and says so on the fence. Returns an error, or nothing.
-  function queue.forbid(claim)
-    local set = pcall('SET', key('gone') .. ':' .. claim, '', 'PX', 3600000)
+  -- Blocks a claim for an hour and marks the fence. Returns an error, or nil.
+  function queue.add_tombstone(claim)
+    local set = pcall('SET', key('gone') .. ':' .. claim, '', 'PX', TOMBSTONE_TTL_MS)
     if set.err then return set end
-    local last, marks, strange = queue.last_token()
-    if strange then return end
-    local ends = '~' .. whole(math.floor(now / 1000000) + 3601)
-    local marked = whole(last or 0) .. (sub(marks, 1, 1) == '!' and '!' or '') .. ends
-    if last then set = pcall('SET', fence, marked, 'KEEPTTL') else set = pcall('SET', fence, marked, 'PX', 90000000) end
+    local last, marks, is_corrupt = queue.last_token()
+    if is_corrupt then return end
+    local expires = TOMBSTONE_MARK .. integer(math.floor(now / 1000000) + 3601)
+    local marked = integer(last or 0) .. (sub(marks, 1, 1) == QUEUE_MARK and QUEUE_MARK or '') .. expires
+    if last then
+      set = pcall('SET', fence, marked, 'KEEPTTL')
+    else
+      set = pcall('SET', fence, marked, 'PX', FENCE_TTL_MS)
+    end
     return set.err and set or nil
   end
 
-  function queue.is_forbidden(claim) return call('EXISTS', key('gone') .. ':' .. claim) == 1 end
+  function queue.has_tombstone(claim) return call('EXISTS', key('gone') .. ':' .. claim) == 1 end
 
-  -- A process is heard of, if it has claims, and a free lock is handed on. Returns how many are ahead of each claim (-1: it does not wait),
-  -- and whether claims are left that the hand-over did not look at; or an error.
+  -- Records the heartbeat of a process that has claims, and hands off a free lock. Returns the position of
+  -- each claim (or NOT_QUEUED) and whether the hand-off is unfinished; or an error.
   function queue.refresh(value, process, window, attempt, claims)
     local ranks, more = {}, false
-    for i = 1, #claims do ranks[i] = -1 end
+    for i = 1, #claims do ranks[i] = NOT_QUEUED end
     if not queue.exists() then return ranks, more end
-    local heard = text .. ' ' .. window .. ' ' .. attempt
-    if claims[1] then call('SET', heard_key(process), heard, 'PX', window) end
+    local heartbeat = now_text .. ' ' .. window .. ' ' .. attempt
+    if claims[1] then call('SET', heartbeat_key(process), heartbeat, 'PX', window) end
     local listed = pcall('LRANGE', front, 0, -1)
     if listed.err then return bad_queue(listed) end
     for i = 1, claims[1] and #listed or 0 do
       if process_of(listed[i]) == process then
-        local noted = pcall('HSET', alive, 'p' .. process, heard)
-        if type(noted) == 'table' then return bad_queue(noted) end
+        local known = pcall('HSET', alive, PROCESS_FIELD .. process, heartbeat)
+        if type(known) == 'table' then return bad_queue(known) end
         break
       end
     end
     if not value then
       if select(3, queue.last_token()) then return redis.error_reply('BADFENCE token') end
-      local _, left = queue.hand_over()
+      local _, left = queue.hand_off()
       more = left
       listed = call('LRANGE', front, 0, -1)
     end
     fill_front(listed)
-    local places = {}
-    for i = 1, #listed do places[sub(listed[i], 3, 34)] = i - 1 end
+    local positions = {}
+    for i = 1, #listed do positions[sub(listed[i], 3, 34)] = i - 1 end
     for i = 1, #claims do
       local claim = claims[i]
-      local place = places[claim]
-      if not place and call('PEXPIRE', waiter_key(claim), LASTS) == 1 then
-        place = rank(claim)
-        place = place and place + #listed
+      local position = positions[claim]
+      if not position and call('PEXPIRE', waiter_key(claim), QUEUE_TTL_MS) == 1 then
+        position = rank(claim)
+        position = position and position + #listed
       end
-      ranks[i] = place or -1
+      ranks[i] = position or NOT_QUEUED
     end
-    call('PEXPIRE', front, LASTS)
-    call('PEXPIRE', alive, LASTS)
-    call('PEXPIRE', order, LASTS)
+    call('PEXPIRE', front, QUEUE_TTL_MS)
+    call('PEXPIRE', alive, QUEUE_TTL_MS)
+    call('PEXPIRE', order, QUEUE_TTL_MS)
     if listed[1] then mark(value or call('GET', lock)) end
     return ranks, more
   end

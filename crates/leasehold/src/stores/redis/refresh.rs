@@ -182,7 +182,7 @@ fn parse_reply(reply: &Value, session: u64) -> Option<RefreshReply> {
     };
     let rank = |rank: &Value| if let Value::Int(rank) = rank { Some(*rank) } else { None };
     Some(RefreshReply {
-        lock_value: (*left != -2).then(|| LockValue::parse(value)),
+        lock_value: (*left != reply::NO_KEY).then(|| LockValue::parse(value)),
         left: *left,
         is_unfinished: *unfinished == 1,
         ranks: ranks.iter().map(rank).collect::<Option<_>>()?,

@@ -1,70 +1,89 @@
+-- Releases a batch of claims, handing each lock to its next waiter.
+--
+-- KEYS: the lock of each claim, then the fence of each (omitted if no key contains a brace).
+-- ARGV: for each claim its 37-byte value prefix, optionally followed by a JSON object of booleans:
+-- - waiting: the claim may be in the queue.
+-- - handed_off: it got the lock from the queue.
+-- - tombstone: a late request must not be able to acquire the lock.
+--
+-- Returns, for each claim, one of the codes below or an error. The list is omitted for a single claim without
+-- options, or if all locks were released and had no queue.
+local NOT_HELD, RELEASED, HELD_BY_OTHER = 0, 1, 2
+-- Released, but the hand-off ran out of budget while skipping dead claims. The client must continue it.
+local HAND_OFF_UNFINISHED = 3
+
 local call, pcall, sub = redis.call, redis.pcall, string.sub
 local count = #ARGV
--- The locks whose keys are to be deleted in the end, and how many.
-local ended, gone = {}, 0
-local first, handed = {}, {}
--- Where no key has a brace, the fences are not given, for they follow from the locks.
+-- The keys to delete at the end.
+local to_delete, delete_count = {}, 0
+local is_deleted, handed = {}, {}
+-- Fences are omitted if no key contains a brace, because they can then be derived.
 local function fence_of(i) return KEYS[count + i] or 'leasehold:{' .. KEYS[i] .. '}:fence:' .. KEYS[i] end
 
--- `was_handed`: scripts of release 1 hand a lock over without marking that others wait.
-local function give(lock, fence, owner, value, was_handed)
-  if not value then return 0 end
-  if type(value) == 'table' then return sub(value.err, 1, 9) == 'WRONGTYPE' and 2 or value end
-  if sub(value, 1, 36) ~= sub(owner, 1, 36) then return 2 end
-  -- Released by this very call already, when nobody was found who waits. It is not to be handed on now: in the end
-  -- its key is deleted.
-  if first[lock] then return 0 end
+-- `check_queue` ignores the queue mark, which release 1 scripts omit when they hand off a lock.
+local function release(lock, fence, prefix, value, check_queue)
+  if not value then return NOT_HELD end
+  if type(value) == 'table' then return sub(value.err, 1, 9) == 'WRONGTYPE' and HELD_BY_OTHER or value end
+  if sub(value, 1, 36) ~= sub(prefix, 1, 36) then return HELD_BY_OTHER end
+  -- This call already released the lock and will delete its key, so it must not be handed off.
+  if is_deleted[lock] then return NOT_HELD end
   local winner, is_unfinished
-  if was_handed or sub(value, 37, 37) == '!' then winner, is_unfinished = queue_of(lock, fence).hand_over() end
+  if check_queue or sub(value, 37, 37) == QUEUE_MARK then
+    winner, is_unfinished = queue_of(lock, fence).hand_off()
+  end
   if winner then
     handed[lock] = true
-    return 1
+    return RELEASED
   end
-  gone = gone + 1
-  ended[gone], first[lock] = lock, true
-  return is_unfinished and 3 or 1
+  delete_count = delete_count + 1
+  to_delete[delete_count], is_deleted[lock] = lock, true
+  return is_unfinished and HAND_OFF_UNFINISHED or RELEASED
 end
 
 if count == 1 and #ARGV[1] == 37 then
-  local answer = give(KEYS[1], fence_of(1), ARGV[1], pcall('GET', KEYS[1]))
-  if ended[1] then call('DEL', ended[1]) end
-  return answer
+  local reply = release(KEYS[1], fence_of(1), ARGV[1], pcall('GET', KEYS[1]))
+  if to_delete[1] then call('DEL', to_delete[1]) end
+  return reply
 end
-local seen, answers, find, common = call('MGET', unpack(KEYS, 1, count)), {}, string.find, 0
+local seen, replies, find, plain_count = call('MGET', unpack(KEYS, 1, count)), {}, string.find, 0
+local needs_tombstone = {}
 for i = 1, count do
-  local value, owner, lock = seen[i], ARGV[i], KEYS[i]
-  if value and #owner == 37 and not handed[lock] and find(value, owner, 1, true) == 1 then
-    -- Held by the claim, and nobody waits: by far the most common.
-    common, gone = common + 1, gone + 1
-    ended[gone], first[lock] = lock, true
+  local value, prefix, lock = seen[i], ARGV[i], KEYS[i]
+  if value and #prefix == 37 and not handed[lock] and find(value, prefix, 1, true) == 1 then
+    -- Fast path: held by this claim, with no queue.
+    plain_count, delete_count = plain_count + 1, delete_count + 1
+    to_delete[delete_count], is_deleted[lock] = lock, true
   else
-    -- MGET shows a key of another type as none; and an earlier release of this very call may have handed the lock to this
-    -- claim, or from it to another.
-    if not value or #owner > 37 or handed[lock] then value = pcall('GET', lock) end
-    -- First, so that it is not handed what it gives back.
-    if find(owner, 'w', 38, true) then queue_of(lock, fence_of(i)).leave(sub(owner, 5, 36)) end
-    answers[i] = give(lock, fence_of(i), owner, value, find(owner, '[wh]', 38))
+    -- MGET reports a key of another type as missing, and an earlier release in this call may have handed the
+    -- lock to or from this claim.
+    if not value or #prefix > 37 or handed[lock] then value = pcall('GET', lock) end
+    local options = #prefix > 37 and cjson.decode(sub(prefix, 38)) or {}
+    needs_tombstone[i] = options.tombstone
+    -- Leave first, or the claim could be handed the lock it is releasing.
+    if options.waiting then queue_of(lock, fence_of(i)).leave(sub(prefix, 5, 36)) end
+    replies[i] = release(lock, fence_of(i), prefix, value, options.waiting or options.handed_off)
   end
 end
-local deleted = gone > 0 and call('DEL', unpack(ended)) or 0
-if common == count and deleted == count then return 1 end
-for i = 1, count do answers[i] = answers[i] or 1 end
-if deleted < gone then
-  -- Some lock was released twice by this very call: the second time it was not held any more.
+local deleted = delete_count > 0 and call('DEL', unpack(to_delete)) or 0
+if plain_count == count and deleted == count then return RELEASED end
+for i = 1, count do replies[i] = replies[i] or RELEASED end
+if deleted < delete_count then
+  -- This call released a lock twice; the second time it was no longer held.
   local before = {}
   for i = 1, count do
     local lock = KEYS[i]
-    if (answers[i] == 1 or answers[i] == 3) and not handed[lock] then
-      if before[lock] then answers[i] = 0 end
+    if (replies[i] == RELEASED or replies[i] == HAND_OFF_UNFINISHED) and not handed[lock] then
+      if before[lock] then replies[i] = NOT_HELD end
       before[lock] = true
     end
   end
 end
 for i = 1, count do
-  if find(ARGV[i], '+', 38, true) then
-    -- Without its tombstone (memory may be full) a late request could still take the lock: the release is asked again.
-    local refused = queue_of(KEYS[i], fence_of(i)).forbid(sub(ARGV[i], 5, 36))
-    if refused then answers[i] = refused end
+  if needs_tombstone[i] then
+    -- Without the tombstone (memory may be full) a late request could take the lock, so the client must
+    -- retry.
+    local failure = queue_of(KEYS[i], fence_of(i)).add_tombstone(sub(ARGV[i], 5, 36))
+    if failure then replies[i] = failure end
   end
 end
-return answers
+return replies

@@ -11,6 +11,12 @@ use super::store::RedisStore;
 use super::waiting::HANDED_OFF;
 use crate::types::{Held, Released, Result};
 
+// The replies of `release.lua`.
+const NOT_HELD: i64 = 0;
+const RELEASED: i64 = 1;
+const HELD_BY_OTHER: i64 = 2;
+const HAND_OFF_UNFINISHED: i64 = 3;
+
 impl RedisStore {
     pub(super) async fn release_once(&self, held: &Held, asking: bool) -> Result<Released> {
         let has_sentinels = self.context.sentinels().is_some();
@@ -48,14 +54,14 @@ impl RedisStore {
         let job = release_job(&keys, self.keyspace.slot_of(&keys), held, tombstone);
         let options = SendOptions { deadline, is_short: false, asking };
         match self.check_reply(connection.submit(job, options).await?)? {
-            Value::Int(1) => Ok(Released::Released),
-            Value::Int(3) => {
+            Value::Int(RELEASED) => Ok(Released::Released),
+            Value::Int(HAND_OFF_UNFINISHED) => {
                 // Finish before returning, because the process may be about to exit.
                 Box::pin(self.finish_hand_off(&held.name)).await;
                 Ok(Released::Released)
             }
-            Value::Int(0) => Ok(Released::NotHeld),
-            Value::Int(2) => Ok(Released::HeldByOther),
+            Value::Int(NOT_HELD) => Ok(Released::NotHeld),
+            Value::Int(HELD_BY_OTHER) => Ok(Released::HeldByOther),
             other => Err(error::unexpected(&other)),
         }
     }
@@ -67,13 +73,11 @@ fn release_job(keys: &Keys<'_>, slot: u16, held: &Held, tombstone: bool) -> Box<
     job.push(|out| keys.write_fence(out));
     job.push(|out| {
         out.write_all(&value_prefix(held.id))?;
-        if held.waiting {
-            out.write_all(b"w")?;
+        let (waiting, handed_off) = (held.waiting, held.session & HANDED_OFF != 0);
+        if waiting || handed_off || tombstone {
+            write!(out, r#"{{"waiting":{waiting},"handed_off":{handed_off},"tombstone":{tombstone}}}"#)?;
         }
-        if held.session & HANDED_OFF != 0 {
-            out.write_all(b"h")?;
-        }
-        if tombstone { out.write_all(b"+") } else { Ok(()) }
+        Ok(())
     });
     job
 }

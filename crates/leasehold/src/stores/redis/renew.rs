@@ -93,9 +93,9 @@ impl RedisStore {
 
     fn renewal(&self, reply: Value) -> Result<Renewal> {
         match self.check_reply(reply)? {
-            Value::Int(-2) => Ok(Renewal::Lost),
+            Value::Int(script::LOST) => Ok(Renewal::Lost),
             // The key's expiry was removed externally; the lease stays bounded.
-            Value::Int(-1) => Ok(Renewal::Renewed(MAX_TTL)),
+            Value::Int(reply::NO_EXPIRY) => Ok(Renewal::Renewed(MAX_TTL)),
             Value::Int(left) => Ok(Renewal::Renewed(reply::remaining(left).unwrap_or_default())),
             other => Err(error::unexpected(&other)),
         }

@@ -46,7 +46,7 @@ impl RedisStore {
         self.replica_waits.put(main.generation, connection);
         let mut replies = replies.into_iter();
         match self.check_reply(replies.next().unwrap_or_default())? {
-            Value::Int(-2) => {
+            Value::Int(script::LOST) => {
                 let lost = "the lock was lost before it was replicated";
                 return Err(Error::new(ErrorKind::Lost, lost));
             }

@@ -5,6 +5,11 @@ use std::time::Duration;
 
 use redis::Value;
 
+/// The `PTTL` of a key without an expiry.
+pub(super) const NO_EXPIRY: i64 = -1;
+/// The `PTTL` of a missing key.
+pub(super) const NO_KEY: i64 = -2;
+
 /// Converts a `PTTL` reply; `None` if the key is missing or has no expiry.
 pub(super) fn remaining(ms: i64) -> Option<Duration> {
     u64::try_from(ms).ok().map(Duration::from_millis)

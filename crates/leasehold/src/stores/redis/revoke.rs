@@ -1,16 +1,19 @@
 //! Takes a lock away from its holder.
 
-use std::io::Write;
 use std::time::Duration;
 
 use redis::{Cmd, RedisWrite, Value};
 
 use super::error;
-use super::keys::{Keys, add_holder, in_memory, value_prefix};
+use super::keys::{Keys, add_holder, value_prefix};
 use super::limits::{checked_record, checked_ttl};
 use super::script::{self, ScriptRef};
 use super::store::RedisStore;
 use crate::types::{Claim, Held, Result, Revoked};
+
+// The replies of `revoke.lua`, other than the remaining time.
+const NOT_HELD: i64 = 0;
+const HELD_BY_OTHER: i64 = -1;
 
 impl RedisStore {
     pub(super) async fn revoke_once(&self, held: &Held, by: &Claim, asking: bool) -> Result<Revoked> {
@@ -23,8 +26,8 @@ impl RedisStore {
         // The full timeout, as for a release: the caller has no lease that could expire meanwhile.
         let reply = self.run(asking, |script| revoke_call(&keys, held, by, ttl, script)).await?;
         match reply {
-            Value::Int(0) => Ok(Revoked::NotHeld),
-            Value::Int(-1) => Ok(Revoked::HeldByOther),
+            Value::Int(NOT_HELD) => Ok(Revoked::NotHeld),
+            Value::Int(HELD_BY_OTHER) => Ok(Revoked::HeldByOther),
             Value::Int(left) => {
                 let left = u64::try_from(left).map_err(|_| error::unexpected(&reply))?;
                 Ok(Revoked::Revoked(Duration::from_millis(left)))
@@ -35,17 +38,15 @@ impl RedisStore {
 }
 
 fn revoke_call(keys: &Keys<'_>, held: &Held, by: &Claim, ttl: u64, script: ScriptRef) -> Cmd {
-    let mut call = script::REVOKE.call(script, 2, 5, 2 * keys.max_len() + by.record.len() + 160);
+    let mut call = script::REVOKE.call(script, 2, 6, 2 * keys.max_len() + by.record.len() + 160);
     keys.add_lock_and_fence(&mut call);
     add_holder(&mut call, held);
     call.write_arg(&value_prefix(by.id));
     call.write_arg(by.record.as_bytes());
     call.write_arg_fmt(ttl);
-    let mut out = call.writer_for_next_arg();
-    in_memory(write!(out, "{}", by.tokens.max(1)));
+    call.write_arg_fmt(by.tokens.max(1));
     if let Some(ballot) = by.ballot {
-        in_memory(write!(out, "@{ballot}"));
+        call.write_arg_fmt(ballot);
     }
-    drop(out);
     call
 }

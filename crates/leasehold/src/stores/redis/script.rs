@@ -31,7 +31,10 @@ script!(REVOKE, "revoke.lua");
 script!(REPLICATE, "replicate.lua");
 script!(FENCED_SET, "fenced_set.lua");
 
-/// How a script is named in a call.
+/// The reply of [`RENEW`] and [`REPLICATE`] if the claim no longer holds the lock.
+pub(super) const LOST: i64 = -2;
+
+/// How a command refers to a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ScriptRef {
     /// `EVALSHA`.
