@@ -26,9 +26,9 @@ fn renamed(command: &str) -> (RedisServer, &'static str) {
 #[tokio::test]
 async fn forbidden_scripts_report_the_missing_permission_or_command() {
     let cases = [
-        ("evalsha", without("-evalsha"), "has not the right"),
-        ("eval", without("-eval"), "has not the right"),
-        ("evalsha", without("-@scripting"), "has not the right"),
+        ("evalsha", without("-evalsha"), "lacks a permission"),
+        ("eval", without("-eval"), "lacks a permission"),
+        ("evalsha", without("-@scripting"), "lacks a permission"),
         ("evalsha", renamed("EVALSHA"), "lacks a command"),
         ("eval", renamed("EVAL"), "lacks a command"),
     ];
@@ -128,5 +128,5 @@ async fn doctor_probes_for_optional_commands() {
     let shut = RedisServer::builder().args(["--rename-command", "HELLO", "", "--rename-command", "WAIT", ""]);
     assert!(!extras(shut, "").await.split(", ").any(|extra| extra == "WAIT" || extra == push));
     let silent = RedisServer::builder().user("app on >secret ~* &* +@all -command");
-    assert_eq!(extras(silent, "app:secret@").await, "the server would not tell");
+    assert_eq!(extras(silent, "app:secret@").await, "not reported by the server");
 }

@@ -196,7 +196,7 @@ fn queued_requests_time_out_individually() {
         for one in waiting {
             let (error, took, limit) = one.await.unwrap();
             assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
-            assert!(error.to_string().contains("no answer came in time"), "{error}");
+            assert!(error.to_string().contains("timed out waiting for a reply"), "{error}");
             assert!(took >= limit && took < limit + SLACK, "{took:?} instead of {limit:?}");
         }
         server.freeze(false);
@@ -348,13 +348,13 @@ fn documented_permissions_are_sufficient_and_necessary() {
                 .map(|finding| &finding.found)
                 .collect();
             assert!(
-                missing[0].to_lowercase().contains(&format!("lacking: {permission}")),
+                missing[0].to_lowercase().contains(&format!("missing permission: {permission}")),
                 "{permission}: {missing:?}"
             );
             assert_eq!(found(&findings, "rights").severity, Severity::Failure);
             if matches!(permission, "evalsha" | "set" | "get" | "time") {
                 let error = assert_fails(&store, "a", ErrorKind::Rejected, &name).await;
-                assert!(error.to_string().contains("right"), "{error}");
+                assert!(error.to_string().contains("permission"), "{error}");
                 assert!(!format!("{error:?}").contains("hunter2"));
             }
             cmd::<()>(&mut raw, &format!("ACL SETUSER {name} +{permission}"));

@@ -29,8 +29,9 @@ local function raise(lock, fence, value, ballot, text, tokens)
   if (last and not digits) or not head or tonumber(old) >= ballot then return value end
   if digits and tonumber(digits) >= ballot then return value end
   local stored = ballot + tokens - 1
-  local fence_ttl = math.max(FENCE_TTL_MS + math.max(0, math.ceil((stored - now) / 1000)), call('PTTL', fence))
-  local set = pcall('SET', fence, string.format('%.0f', stored) .. (marks or ''), 'PX', string.format('%.0f', fence_ttl))
+  local fence_ttl = FENCE_TTL_MS + math.max(0, math.ceil((stored - now) / 1000))
+  fence_ttl = string.format('%.0f', math.max(fence_ttl, call('PTTL', fence)))
+  local set = pcall('SET', fence, string.format('%.0f', stored) .. (marks or ''), 'PX', fence_ttl)
   if set.err then return set end
   set = pcall('SET', lock, head .. text .. record, 'KEEPTTL')
   if set.err then return set end
@@ -103,7 +104,8 @@ local function take(lock, fence, last, prefix, record, ttl, options)
     end
     local reply = {sub(value, 1, MAX_VALUE_BYTES), call('PTTL', lock)}
     if sub(value, 1, 36) ~= sub(prefix, 1, 36) and options.wait then
-      local ahead, since = queue_of(lock, fence, now_text).join(sub(prefix, 5, 36), value, options, ttl, record)
+      local queue = queue_of(lock, fence, now_text)
+      local ahead, since = queue.join(sub(prefix, 5, 36), value, options, ttl, record)
       if type(ahead) == 'table' then return ahead end
       reply[3], reply[4] = ahead, since
     end

@@ -109,7 +109,7 @@ impl RedisStore {
         let Request { claim, connection, .. } = *request;
         let is_short = claim.ttl / 3 < self.context.timeout();
         let options = SendOptions { deadline: request.deadline, is_short, asking: request.routing.asking };
-        let job = self.acquire_job(request, attempt);
+        let job = Box::new(self.acquire_job(request, attempt));
         let reply = self.check_reply(connection.submit(job, options).await?)?;
         let granted = |token, ttl, session| Acquired::Granted(Grant { token, ttl, session });
         if let Some(token) = granted_token(&reply) {
@@ -140,11 +140,11 @@ impl RedisStore {
         }
     }
 
-    fn acquire_job(&self, request: &Request<'_>, attempt: Option<&Attempt>) -> Box<Job> {
+    fn acquire_job(&self, request: &Request<'_>, attempt: Option<&Attempt>) -> Job {
         let Request { claim, keys, ttl_ms, .. } = *request;
         let capacity = 2 * keys.max_len() + claim.record.len() + 256;
         let mut job =
-            Box::new(Job::new(Operation::Acquire, keys.is_plain(), self.keyspace.slot_of(keys), capacity));
+            Job::new(Operation::Acquire, keys.is_plain(), self.keyspace.slot_of(keys), capacity);
         job.joins = attempt.is_some_and(|attempt| attempt.is_crowded);
         job.push(|out| keys.write_lock(out));
         job.push(|out| keys.write_fence(out));

@@ -70,7 +70,7 @@ impl Rejection {
             "QUEUEFULL" => {
                 return Error::new(
                     ErrorKind::QueueFull,
-                    format!("the queue is full: {} already waiting", Escaped(self.detail.as_bytes())),
+                    format!("the queue is full ({} waiting)", Escaped(self.detail.as_bytes())),
                 );
             }
             "BADQUEUE" => {

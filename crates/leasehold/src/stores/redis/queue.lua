@@ -95,11 +95,12 @@ local function queue_of(lock, fence, now_text)
   -- An entry is `1 <claim> <process> <ttl ms> <tokens> <since us> <record>`. The name of a process that knows
   -- `order` ends in `:2`.
   local function is_v2(entry) return string.find(entry, '^1 %x+ %S+:2 ') ~= nil end
+  local function is_sharded(process) return sub(process, 1, 16) == 'leasehold:shard:' end
   local function process_of(entry) return match(entry, '^1 %x+ (%S+) ') end
 
   -- The number of subscribers to a process's channel, or nil without the permission.
   local function subscribers(process)
-    return pcall('PUBSUB', sub(process, 1, 16) == 'leasehold:shard:' and 'SHARDNUMSUB' or 'NUMSUB', process)[2]
+    return pcall('PUBSUB', is_sharded(process) and 'SHARDNUMSUB' or 'NUMSUB', process)[2]
   end
 
   -- Whether a process is subscribed. If the server will not say, PUBLISH finds out, except in a cluster:
@@ -251,7 +252,8 @@ local function queue_of(lock, fence, now_text)
     end
     if not since or tonumber(since) > now then since = now_text end
     if #ttl > 5 or tonumber(ttl) > 30000 then ttl = '30000' end
-    local entry = VERSION .. claim .. ' ' .. process .. ' ' .. ttl .. ' ' .. tokens .. ' ' .. since .. ' ' .. record
+    local entry = VERSION .. claim .. ' ' .. process .. ' ' .. ttl .. ' ' .. tokens
+      .. ' ' .. since .. ' ' .. record
     if not has_v2 then
       -- Only release 1 claims are waiting, if any.
       local length = pcall('RPUSH', front, entry)
@@ -303,7 +305,8 @@ local function queue_of(lock, fence, now_text)
         if not entry then break end
       end
       local first, process, lease, tokens, record = match(entry, '^1 (%x+) (%S+) (%d+) (%d+) %d+ (.*)$')
-      local since, window, attempt = match(type(heartbeat) == 'string' and heartbeat or '', '^(%d+) (%d+) (%d+)$')
+      local since, window, attempt =
+        match(type(heartbeat) == 'string' and heartbeat or '', '^(%d+) (%d+) (%d+)$')
       local is_alive = since and math.abs(now - since) < window * 1000
       if type(heartbeat) == 'table' or not process then
         -- The hash has the wrong type, which joining reports; or the entry is left for another version.
@@ -326,7 +329,8 @@ local function queue_of(lock, fence, now_text)
           set = pcall('SET', fence, fence_text, 'PX', integer(FENCE_TTL_MS + (last - now) / 1000))
         end
         if not set.err then
-          set = pcall('SET', lock, 'lh1:' .. first .. (more and QUEUE_MARK or ':') .. integer(token) .. ':' .. record, 'PX', lease)
+          local prefix = 'lh1:' .. first .. (more and QUEUE_MARK or ':')
+          set = pcall('SET', lock, prefix .. integer(token) .. ':' .. record, 'PX', lease)
         end
         if set.err then
           kept[#kept + 1] = entry
@@ -334,8 +338,9 @@ local function queue_of(lock, fence, now_text)
         end
         local reached = first == claim
         if not reached then
-          local grant = VERSION .. first .. ' ' .. integer(token) .. ' ' .. lease .. ' ' .. attempt .. ' ' .. lock
-          local receivers = pcall(sub(process, 1, 16) == 'leasehold:shard:' and 'SPUBLISH' or 'PUBLISH', process, grant)
+          local grant =
+            VERSION .. first .. ' ' .. integer(token) .. ' ' .. lease .. ' ' .. attempt .. ' ' .. lock
+          local receivers = pcall(is_sharded(process) and 'SPUBLISH' or 'PUBLISH', process, grant)
           reached = type(receivers) == 'number' and receivers > 0
         end
         if reached then

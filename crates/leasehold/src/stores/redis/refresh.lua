@@ -22,7 +22,8 @@ local function unchanged()
     local position = pcall('ZRANK', order, ARGV[i])
     -- The claim is in the list or not queued, or ZRANK is not permitted.
     if type(position) ~= 'number' then return end
-    if extends_keys and call('PEXPIRE', before .. ':waiter:' .. after .. ':' .. ARGV[i], QUEUE_TTL_MS) == 0 then
+    if extends_keys
+      and call('PEXPIRE', before .. ':waiter:' .. after .. ':' .. ARGV[i], QUEUE_TTL_MS) == 0 then
       return
     end
     reply[i] = first + position
@@ -43,4 +44,5 @@ for i = 4, #ARGV do claims[i - 3] = ARGV[i] end
 local ranks, is_unfinished = queue_of(KEYS[1], KEYS[2]).refresh(value, ARGV[1], ARGV[2], ARGV[3], claims)
 if ranks.err then return ranks end
 value = value or pcall('GET', KEYS[1])
-return {value and string.sub(value, 1, MAX_VALUE_BYTES) or '', call('PTTL', KEYS[1]), is_unfinished and 1 or 0, unpack(ranks)}
+value = value and string.sub(value, 1, MAX_VALUE_BYTES) or ''
+return {value, call('PTTL', KEYS[1]), is_unfinished and 1 or 0, unpack(ranks)}

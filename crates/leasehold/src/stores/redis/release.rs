@@ -51,7 +51,7 @@ impl RedisStore {
         let connection = self.connector.connection(deadline).await?;
         // A request that got a reply cannot arrive late, on any connection.
         let tombstone = may_tombstone && held.suspect;
-        let job = release_job(&keys, self.keyspace.slot_of(&keys), held, tombstone);
+        let job = Box::new(release_job(&keys, self.keyspace.slot_of(&keys), held, tombstone));
         let options = SendOptions { deadline, is_short: false, asking };
         match self.check_reply(connection.submit(job, options).await?)? {
             Value::Int(RELEASED) => Ok(Released::Released),
@@ -67,8 +67,8 @@ impl RedisStore {
     }
 }
 
-fn release_job(keys: &Keys<'_>, slot: u16, held: &Held, tombstone: bool) -> Box<Job> {
-    let mut job = Box::new(Job::new(Operation::Release, keys.is_plain(), slot, 2 * keys.max_len() + 40));
+fn release_job(keys: &Keys<'_>, slot: u16, held: &Held, tombstone: bool) -> Job {
+    let mut job = Job::new(Operation::Release, keys.is_plain(), slot, 2 * keys.max_len() + 40);
     job.push(|out| keys.write_lock(out));
     job.push(|out| keys.write_fence(out));
     job.push(|out| {

@@ -34,7 +34,8 @@ if #held > 0 and KEYS[count + 1] then
   local now = time[1] * 1000 + math.floor(time[2] / 1000)
   for i = 1, #held, 2 do held[i] = string.format('%.0f', now + held[i]) end
   redis.pcall('ZADD', index, unpack(held))
-  local expired = redis.pcall('ZRANGEBYSCORE', index, '-inf', '(' .. string.format('%.0f', now), 'LIMIT', 0, 200)
+  local before_now = '(' .. string.format('%.0f', now)
+  local expired = redis.pcall('ZRANGEBYSCORE', index, '-inf', before_now, 'LIMIT', 0, 200)
   if expired[1] then redis.pcall('ZREM', index, unpack(expired)) end
   local kept = redis.pcall('PTTL', index)
   if type(kept) == 'number' and kept < longest then

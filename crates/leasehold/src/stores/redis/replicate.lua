@@ -4,7 +4,8 @@
 -- Returns the remaining ms, or LOST.
 local LOST = -2
 local value, prefix, sub = redis.pcall('GET', KEYS[1]), ARGV[1], string.sub
-if type(value) ~= 'string' or sub(value, 1, 36) ~= sub(prefix, 1, 36) or sub(value, 38, #prefix) ~= sub(prefix, 38) then
+if type(value) ~= 'string' or sub(value, 1, 36) ~= sub(prefix, 1, 36)
+  or sub(value, 38, #prefix) ~= sub(prefix, 38) then
   return LOST
 end
 local left = redis.call('PTTL', KEYS[1])

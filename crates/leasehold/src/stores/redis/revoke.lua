@@ -46,9 +46,9 @@ if not (stored <= MAX_TOKEN and token % 1 == 0) then return redis.error_reply('B
 local has_queue = sub(value, 37, 37) == QUEUE_MARK or sub(marks or '', 1, 1) == QUEUE_MARK
 marks = digits and marks or (has_queue and QUEUE_MARK or '')
 local fence_ttl = math.max(FENCE_TTL_MS, ttl * 2) + math.max(0, math.ceil((stored - now) / 1000))
-fence_ttl = math.max(fence_ttl, call('PTTL', fence))
+fence_ttl = string.format('%.0f', math.max(fence_ttl, call('PTTL', fence)))
 -- Fence first: if memory runs out before the lock is written, only a token is wasted.
-local set = pcall('SET', fence, string.format('%.0f', stored) .. marks, 'PX', string.format('%.0f', fence_ttl))
+local set = pcall('SET', fence, string.format('%.0f', stored) .. marks, 'PX', fence_ttl)
 if set.err then return set end
 local text = string.format('%.0f', token)
 local mark = has_queue and QUEUE_MARK or ':'

@@ -334,7 +334,7 @@ fn missing_shard_permissions_fall_back_to_plain_messages_and_doctor_says_why() {
     };
     let locks = connect(&url);
     let found = calls(&locks);
-    assert!(found.len() == 3 && found.iter().all(|(_, found)| found == "messages of the shard"), "{found:?}");
+    assert!(found.len() == 3 && found.iter().all(|(_, found)| found == "sharded messages"), "{found:?}");
     for permission in ["ssubscribe", "spublish", "pubsub|shardnumsub"] {
         // The previous round's processes may still be subscribed.
         assert_no_subscribers(&cluster);
@@ -369,7 +369,7 @@ fn missing_shard_permissions_fall_back_to_plain_messages_and_doctor_says_why() {
     serve_in_order(holder, [waiter]);
     let found = calls(&locks[0]);
     let is_reported = |(_, found): &(Severity, String)| {
-        found.starts_with("messages of the shard, whose end cannot be asked for") && found.contains("NOPERM")
+        found.starts_with("sharded messages, but unsubscribing fails") && found.contains("NOPERM")
     };
     assert!(found.len() == 3 && found.iter().all(is_reported), "{found:?}");
     on_all_nodes(&cluster, "ACL SETUSER locks +sunsubscribe");

@@ -155,7 +155,8 @@ fn duplicate_release_in_one_command_does_not_affect_the_next_holder() {
         include_str!("../../../src/stores/redis/queue.lua"),
         include_str!("../../../src/stores/redis/release.lua")
     );
-    for marks in [["", "h"], ["h", ""], ["h", "h"], ["w", "h"]] {
+    let (handed, waiting) = (r#"{"handed_off":true}"#, r#"{"waiting":true}"#);
+for pair in [["", handed], [handed, ""], [handed, handed], [waiting, handed]] {
         let server = RedisServer::start();
         let mut old = OldProcess::new(&server, 1);
         old.take();
@@ -166,13 +167,13 @@ fn duplicate_release_in_one_command_does_not_affect_the_next_holder() {
         let script = Script::new(RELEASE);
         let mut call = script.key("a");
         call.key("a");
-        for mark in marks {
-            call.arg(format!("{owner}:{mark}"));
+        for options in pair {
+            call.arg(format!("{owner}:{options}"));
         }
         call.invoke::<Value>(&mut old.commands).unwrap();
         assert_ne!(block_on(guard.unlock()).unwrap(), Released::Released);
         let next = second.guard();
-        assert!(!old.try_lock(), "{marks:?}: the lock is still held");
+        assert!(!old.try_lock(), "{pair:?}: the lock is still held");
         unlock(next);
     }
 }
