@@ -143,8 +143,7 @@ impl RedisStore {
     fn acquire_job(&self, request: &Request<'_>, attempt: Option<&Attempt>) -> Job {
         let Request { claim, keys, ttl_ms, .. } = *request;
         let capacity = 2 * keys.max_len() + claim.record.len() + 256;
-        let mut job =
-            Job::new(Operation::Acquire, keys.is_plain(), self.keyspace.slot_of(keys), capacity);
+        let mut job = Job::new(Operation::Acquire, keys.is_plain(), self.keyspace.slot_of(keys), capacity);
         job.joins = attempt.is_some_and(|attempt| attempt.is_crowded);
         job.push(|out| keys.write_lock(out));
         job.push(|out| keys.write_fence(out));

@@ -228,11 +228,11 @@ const EXTRAS: [&str; 4] = ["WAIT", "WAITAOF", "DELIFEQ", "DELEX"];
 /// The [`EXTRAS`] that a `COMMAND INFO` reply lists.
 fn known(reply: &Value) -> Vec<&'static str> {
     let Value::Array(replies) = reply else { return Vec::new() };
-    let there = EXTRAS
+    let supported = EXTRAS
         .into_iter()
         .zip(replies)
         .filter(|(_, reply)| matches!(reply, Value::Array(about) if !about.is_empty()));
-    there.map(|(command, _)| command).collect()
+    supported.map(|(command, _)| command).collect()
 }
 
 /// Permissions that the scripts can do without, and the consequence.
@@ -339,8 +339,8 @@ pub(super) fn persistence(info: &ServerInfo) -> Finding {
         ),
     };
     let mut found = found.to_owned();
-    if let Some(refused) = &info.config_error {
-        found = format!("{found} (CONFIG GET: {refused})");
+    if let Some(error) = &info.config_error {
+        found = format!("{found} (CONFIG GET: {error})");
     }
     Finding::new("persistence", severity, found, meaning)
 }

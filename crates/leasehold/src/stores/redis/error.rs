@@ -58,8 +58,8 @@ impl Rejection {
 
     /// Case-insensitive, because servers before version 7 capitalize the message.
     pub(super) fn is_unknown_subcommand(&self) -> bool {
-        let begins_so = |detail: &str| detail.eq_ignore_ascii_case("unknown subcommand");
-        self.code == "ERR" && self.detail.get(.."unknown subcommand".len()).is_some_and(begins_so)
+        let is_match = |detail: &str| detail.eq_ignore_ascii_case("unknown subcommand");
+        self.code == "ERR" && self.detail.get(.."unknown subcommand".len()).is_some_and(is_match)
     }
 
     pub(super) fn into_error(self, user: Option<&str>) -> Error {
@@ -147,7 +147,7 @@ pub(super) fn is_unknown_hello(error: &RedisError) -> bool {
         || (detail.starts_with("unknown command") && detail.contains("HELLO"))
 }
 
-/// The error for a failed connection attempt. `closing_error` is the error that the server sent before closing.
+/// The error for a failed connection attempt. `closing_error` is what the server sent before closing.
 pub(super) fn not_connected(error: &RedisError, closing_error: Option<String>, user: Option<&str>) -> Error {
     let mut rejection = Rejection {
         code: error.code().unwrap_or_default().into(),

@@ -35,26 +35,26 @@ pub(super) fn install(store: &Arc<RedisStore>) {
 
 async fn serve(store: Weak<RedisStore>, waiting: Arc<WaiterTable>) {
     loop {
-        let Some(alive) = store.upgrade() else { return };
+        let Some(strong) = store.upgrade() else { return };
         let Work { due, orphans, next, is_idle } = waiting.collect();
         if !due.is_empty() {
-            alive.connector.check_listener();
+            strong.connector.check_listener();
         }
         for due in due {
-            tokio::spawn(refresh_lock(alive.clone(), due));
+            tokio::spawn(refresh_lock(strong.clone(), due));
         }
         for (name, id) in orphans {
-            tokio::spawn(release_orphan(alive.clone(), name, id));
+            tokio::spawn(release_orphan(strong.clone(), name, id));
         }
-        drop(alive);
+        drop(strong);
         if !is_idle {
             let _ = clock::timeout_at(next, waiting.wake.notified()).await;
             continue;
         }
         let ends = clock::now().plus(LINGER);
         if clock::timeout_at(ends, waiting.wake.notified()).await.is_none() {
-            let Some(alive) = store.upgrade() else { return };
-            if alive.connector.unsubscribe().await {
+            let Some(strong) = store.upgrade() else { return };
+            if strong.connector.unsubscribe().await {
                 return;
             }
         }

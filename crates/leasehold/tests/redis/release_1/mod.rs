@@ -156,7 +156,7 @@ fn duplicate_release_in_one_command_does_not_affect_the_next_holder() {
         include_str!("../../../src/stores/redis/release.lua")
     );
     let (handed, waiting) = (r#"{"handed_off":true}"#, r#"{"waiting":true}"#);
-for pair in [["", handed], [handed, ""], [handed, handed], [waiting, handed]] {
+    for pair in [["", handed], [handed, ""], [handed, handed], [waiting, handed]] {
         let server = RedisServer::start();
         let mut old = OldProcess::new(&server, 1);
         old.take();

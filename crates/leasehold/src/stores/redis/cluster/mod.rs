@@ -34,10 +34,10 @@ use nodes::Nodes;
 pub use config::ClusterConfig;
 
 /// Redirects followed per request.
-pub(super) const MAX_HOPS: usize = 5;
+const MAX_HOPS: usize = 5;
 /// Backoff while a slot is migrating.
-pub(super) const MIN_PAUSE: Duration = Duration::from_millis(2);
-pub(super) const MAX_PAUSE: Duration = Duration::from_millis(50);
+const MIN_PAUSE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 /// Locks on a Redis or Valkey cluster.
 ///

@@ -101,10 +101,10 @@ impl ClusterStore {
                 Err(error) => done.push((number, None, Err(error))),
             }
         }
-        let firsts: HashMap<_, _> =
+        let first_slots: HashMap<_, _> =
             self.nodes.masters().into_iter().map(|(node, first)| (node.endpoint, first)).collect();
         let mut update_index = |endpoint: &Endpoint, renewed: Vec<(Duration, Name)>| {
-            if let (Some(first), false) = (firsts.get(endpoint), renewed.is_empty()) {
+            if let (Some(first), false) = (first_slots.get(endpoint), renewed.is_empty()) {
                 let (store, first) = (self.nodes.at(endpoint).store, *first);
                 index_updates.push(
                     self.nodes.runtime().spawn(async move { store.update_index(first, &renewed).await }),

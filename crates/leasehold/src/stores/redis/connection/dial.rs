@@ -86,8 +86,8 @@ impl Server {
         &self,
         options: AsyncConnectionConfig,
     ) -> Result<Result<OwnedConnection, RedisError>> {
-        let made = self.connect(options).await?;
-        Ok(made.map(|(connection, driver)| OwnedConnection { connection, _driver: Arc::new(driver) }))
+        let connected = self.connect(options).await?;
+        Ok(connected.map(|(connection, driver)| OwnedConnection { connection, _driver: Arc::new(driver) }))
     }
 
     async fn log_in(

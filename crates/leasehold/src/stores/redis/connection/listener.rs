@@ -134,11 +134,11 @@ impl Listener {
         probes.cmd("SPUBLISH").arg(channel).arg("").cmd("PUBSUB").arg("SHARDNUMSUB").arg(channel);
         let replies = self.connection.clone().send_packed_commands(&probes, 0, 2).await;
         let replies = replies.map_err(|error| ListenError::Broken(error.to_string()))?;
-        let refused = replies.iter().find_map(|reply| match reply {
+        let rejected = replies.iter().find_map(|reply| match reply {
             Value::ServerError(error) => Some(Rejection::of(error)),
             _ => None,
         });
-        refused.map_or(Ok(()), |rejection| Err(ListenError::Rejected(rejection)))
+        rejected.map_or(Ok(()), |rejection| Err(ListenError::Rejected(rejection)))
     }
 }
 
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn only_a_missing_permission_or_command_disables_sharded_messages() {
-        let refused = |code: &str, detail: &str| {
+        let is_permanent = |code: &str, detail: &str| {
             ListenError::Rejected(Rejection { code: code.into(), detail: detail.into() }).is_permanent()
         };
         for (code, detail) in [
@@ -163,7 +163,7 @@ mod tests {
             ("ERR", "unknown subcommand 'SHARDNUMSUB'. Try PUBSUB HELP."),
             ("ERR", "Unknown subcommand or wrong number of arguments for 'SHARDNUMSUB'. Try PUBSUB HELP."),
         ] {
-            assert!(refused(code, detail), "{code} {detail}");
+            assert!(is_permanent(code, detail), "{code} {detail}");
         }
         for (code, detail) in [
             ("BUSY", "Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE."),
@@ -172,7 +172,7 @@ mod tests {
             ("ERR", ""),
             ("SOMETHING", "from a future version"),
         ] {
-            assert!(!refused(code, detail), "{code} {detail}");
+            assert!(!is_permanent(code, detail), "{code} {detail}");
         }
         assert!(!ListenError::Broken("timed out waiting for a reply".into()).is_permanent());
     }

@@ -80,9 +80,10 @@ impl Connection {
             Ok(connection) => Ok(connection),
             Err(error) => {
                 let timeout = Duration::from_millis(200).min(context.timeout() / 4);
-                let is_cut = error.is_connection_dropped() && !error.is_connection_refusal();
-                let closing_error = if is_cut { dial::closing_error(address, timeout).await } else { None };
-                if is_cut && closing_error.is_none() && dial::expects_tls(address, timeout).await {
+                let was_dropped = error.is_connection_dropped() && !error.is_connection_refusal();
+                let closing_error =
+                    if was_dropped { dial::closing_error(address, timeout).await } else { None };
+                if was_dropped && closing_error.is_none() && dial::expects_tls(address, timeout).await {
                     return Err(context
                         .unavailable("this port expects TLS")
                         .advise("use rediss:// in the URL"));
@@ -357,7 +358,7 @@ impl fmt::Debug for Connection {
     }
 }
 
-pub(super) fn options() -> AsyncConnectionConfig {
+fn options() -> AsyncConnectionConfig {
     // Leasehold applies its own timeouts, which use the boot-time clock and work under any executor.
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)

@@ -257,7 +257,7 @@ impl Connector {
         let dial = async move { server.session(options).await };
         let dialled = self.context.runtime.spawn(clock::timeout_at(deadline, dial)).await;
         let connection = match dialled.map_err(|error| broken(&error))? {
-            Some(made) => made.map_err(|error| broken(&error))?.map_err(|error| broken(&error))?,
+            Some(connected) => connected.map_err(|error| broken(&error))?.map_err(|error| broken(&error))?,
             None => return Err(ListenError::Broken("could not connect in time".into())),
         };
         Ok(Listener {

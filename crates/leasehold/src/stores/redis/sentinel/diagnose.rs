@@ -19,7 +19,7 @@ use crate::types::{Error, Finding, Result, Severity};
 /// The tolerated clock skew between servers, which NTP easily achieves.
 const MAX_SKEW: Duration = Duration::from_millis(100);
 
-/// Checks each sentinel and replica, on the store's runtime. `connection` is to the master, if it is reachable.
+/// Checks each sentinel and replica, on the store's runtime. `connection` is to the master, if reachable.
 pub(crate) async fn check_sentinels(
     context: &Arc<ServerContext>,
     connection: Option<Arc<Connection>>,
@@ -42,12 +42,12 @@ pub(crate) async fn check_sentinels(
 /// A finding for each sentinel, and the replicas that one of them reports.
 async fn sentinels(context: &Arc<ServerContext>) -> (Vec<Finding>, Vec<HashMap<String, String>>) {
     let hosts = context.sentinels().map_or(&[][..], |sentinels| &sentinels.hosts);
-    let mut asked = JoinSet::new();
+    let mut queries = JoinSet::new();
     for number in 0..hosts.len() {
         let context = context.clone();
-        asked.spawn(async move { (number, ask(&context, number).await) });
+        queries.spawn(async move { (number, query_sentinel(&context, number).await) });
     }
-    let mut replies = asked.join_all().await;
+    let mut replies = queries.join_all().await;
     replies.sort_by_key(|(number, _)| *number);
     let (mut findings, mut replicas) = (Vec::new(), Vec::new());
     for (number, reply) in replies {
@@ -77,7 +77,7 @@ struct Report {
     obstacle: Option<Error>,
 }
 
-async fn ask(context: &ServerContext, number: usize) -> Result<Report> {
+async fn query_sentinel(context: &ServerContext, number: usize) -> Result<Report> {
     let name = context.sentinels().map_or("", |sentinels| sentinels.master.as_str());
     let deadline = context.deadline();
     let opened = open(context, number, ProtocolVersion::RESP2, None, deadline).await?;
@@ -151,18 +151,18 @@ async fn clocks(
     replicas: Vec<HashMap<String, String>>,
 ) -> Vec<Finding> {
     let Ok(master) = ahead_by(context, connection).await else { return Vec::new() };
-    let mut asked = JoinSet::new();
+    let mut queries = JoinSet::new();
     for replica in replicas {
         let context = context.clone();
         let name = replica.get("ip").cloned().unwrap_or_default();
         let port = replica.get("port").and_then(|port| port.parse().ok()).unwrap_or_default();
-        asked.spawn(async move {
+        queries.spawn(async move {
             let host = Endpoint { host: name, port };
             let ahead = replica_ahead_by(&context, &host).await;
             clock_finding(&host, ahead.map(|ahead| ahead - master))
         });
     }
-    let mut findings = asked.join_all().await;
+    let mut findings = queries.join_all().await;
     findings.sort_by(|one, other| one.check.cmp(&other.check));
     findings
 }

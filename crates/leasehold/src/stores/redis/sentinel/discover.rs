@@ -35,7 +35,7 @@ struct Discovery<'a> {
     sentinels: &'a Sentinels,
     steps: JoinSet<Step>,
     /// Sentinels with a query in flight.
-    asked: HashSet<usize>,
+    pending: HashSet<usize>,
     reports: HashMap<usize, Result<Master>>,
     /// The latest epoch seen.
     epoch: u64,
@@ -51,7 +51,7 @@ pub(crate) async fn discover(context: &Arc<ServerContext>, sentinels: &Sentinels
         context,
         sentinels,
         steps: JoinSet::new(),
-        asked: HashSet::new(),
+        pending: HashSet::new(),
         reports: HashMap::new(),
         epoch: 0,
         servers: HashMap::new(),
@@ -62,13 +62,13 @@ pub(crate) async fn discover(context: &Arc<ServerContext>, sentinels: &Sentinels
     if let Some(master) = context.latest_master() {
         discovery.try_server(&master);
     }
-    let mut ask_at = clock::now();
+    let mut query_at = clock::now();
     loop {
-        if clock::now() >= ask_at {
-            discovery.ask_all();
-            ask_at = clock::now().plus(QUERY_INTERVAL);
+        if clock::now() >= query_at {
+            discovery.query_all();
+            query_at = clock::now().plus(QUERY_INTERVAL);
         }
-        match clock::timeout_at(ask_at.min(discovery.deadline), discovery.steps.join_next()).await {
+        match clock::timeout_at(query_at.min(discovery.deadline), discovery.steps.join_next()).await {
             // All queries and connection attempts have finished.
             Some(None) => break,
             Some(Some(Ok(step))) => {
@@ -84,11 +84,12 @@ pub(crate) async fn discover(context: &Arc<ServerContext>, sentinels: &Sentinels
 }
 
 impl Discovery<'_> {
-    fn ask_all(&mut self) {
+    fn query_all(&mut self) {
         for number in 0..self.sentinels.hosts.len() {
-            if self.asked.insert(number) {
+            if self.pending.insert(number) {
                 let context = self.context.clone();
-                self.steps.spawn(async move { Step::Reported(number, ask(&context, number).await) });
+                self.steps
+                    .spawn(async move { Step::Reported(number, query_sentinel(&context, number).await) });
             }
         }
     }
@@ -116,7 +117,7 @@ impl Discovery<'_> {
     fn take(&mut self, step: Step) -> Option<Arc<Connection>> {
         match step {
             Step::Reported(number, reply) => {
-                self.asked.remove(&number);
+                self.pending.remove(&number);
                 if let Ok(master) = &reply {
                     self.try_server(master);
                 }
@@ -206,7 +207,7 @@ async fn connect_to_master(
 }
 
 /// Queries one sentinel on a new connection.
-async fn ask(context: &Arc<ServerContext>, number: usize) -> Result<Master> {
+async fn query_sentinel(context: &Arc<ServerContext>, number: usize) -> Result<Master> {
     let deadline = clock::now().plus(context.timeout() / 2);
     let mut connection = open(context, number, ProtocolVersion::RESP2, None, deadline)
         .await?

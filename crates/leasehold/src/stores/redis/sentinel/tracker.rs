@@ -138,20 +138,20 @@ mod tests {
 
     #[test]
     fn lasting_majority_overrides_a_stale_epoch_until_the_next_failover() {
-        let (start, right, left_over) = (clock::now(), master(1, 0), master(2, 7));
+        let (start, correct, stale) = (clock::now(), master(1, 0), master(2, 7));
         let after = start.plus(SETTLES_AFTER);
-        let mut tracker = tracker_after(std::slice::from_ref(&left_over));
-        let replies = [left_over.clone(), right.clone(), right.clone()];
-        assert_eq!(tracker.record_poll(&replies, 3, Some(&left_over), start), None);
-        assert_eq!(tracker.record_poll(&replies, 3, Some(&left_over), after), Some(right.clone()));
-        assert!(!tracker.allows(&left_over) && tracker.allows(&right));
-        assert_eq!(tracker.record_report(&left_over), None);
-        assert_eq!(tracker.record_poll(&[], 3, Some(&right), after), None);
-        assert!(!tracker.allows(&left_over), "even while no sentinel replies");
+        let mut tracker = tracker_after(std::slice::from_ref(&stale));
+        let replies = [stale.clone(), correct.clone(), correct.clone()];
+        assert_eq!(tracker.record_poll(&replies, 3, Some(&stale), start), None);
+        assert_eq!(tracker.record_poll(&replies, 3, Some(&stale), after), Some(correct.clone()));
+        assert!(!tracker.allows(&stale) && tracker.allows(&correct));
+        assert_eq!(tracker.record_report(&stale), None);
+        assert_eq!(tracker.record_poll(&[], 3, Some(&correct), after), None);
+        assert!(!tracker.allows(&stale), "even while no sentinel replies");
         // The next change applies immediately, whether manual or in a later epoch.
         let moved = master(3, 0);
-        let replies = [left_over.clone(), moved.clone(), moved.clone()];
-        assert_eq!(tracker.record_poll(&replies, 3, Some(&right), after), Some(moved));
+        let replies = [stale.clone(), moved.clone(), moved.clone()];
+        assert_eq!(tracker.record_poll(&replies, 3, Some(&correct), after), Some(moved));
         assert_eq!(tracker.record_report(&master(4, 8)), Some(true));
     }
 
@@ -161,9 +161,9 @@ mod tests {
         let after = start.plus(SETTLES_AFTER);
         let mut tracker = tracker_after(std::slice::from_ref(&old));
         let halves = [old.clone(), old.clone(), new.clone(), new.clone()];
-        let most = [new.clone(), old.clone(), new.clone()];
+        let majority = [new.clone(), old.clone(), new.clone()];
         for (now, outcome) in [(start, None), (after, Some(new.clone()))] {
-            assert_eq!(tracker.record_poll(&most, 3, Some(&old), now), outcome);
+            assert_eq!(tracker.record_poll(&majority, 3, Some(&old), now), outcome);
         }
         let mut tracker = tracker_after(std::slice::from_ref(&old));
         for now in [start, after] {

@@ -36,8 +36,8 @@ async fn listen(connector: Weak<Connector>) {
     let (mut number, mut pause) = (0, MIN_BACKOFF);
     loop {
         {
-            let Some(alive) = connector.upgrade() else { return };
-            let count = alive.context.sentinels().map_or(1, |sentinels| sentinels.hosts.len());
+            let Some(strong) = connector.upgrade() else { return };
+            let count = strong.context.sentinels().map_or(1, |sentinels| sentinels.hosts.len());
             number %= count;
         }
         if follow(&connector, number).await {
@@ -55,14 +55,14 @@ async fn follow(connector: &Weak<Connector>, number: usize) -> bool {
     let mut before: Option<Endpoint> = None;
     let Some(mut connection) = subscribe(connector, number, sender.clone()).await else { return false };
     loop {
-        let Some(alive) = connector.upgrade() else { return true };
-        let deadline = clock::now().plus(alive.context.timeout() / 2);
-        let Ok(master) = query_master(&alive.context, &mut connection, deadline).await else {
+        let Some(strong) = connector.upgrade() else { return true };
+        let deadline = clock::now().plus(strong.context.timeout() / 2);
+        let Ok(master) = query_master(&strong.context, &mut connection, deadline).await else {
             return before.is_some();
         };
         let switched = before.replace(master.host.clone()).is_some_and(|before| before != master.host);
-        alive.on_report(&master, switched);
-        drop(alive);
+        strong.on_report(&master, switched);
+        drop(strong);
         let event = clock::timeout_at(clock::now().plus(CHECK_INTERVAL), next_event(&mut events)).await;
         if event == Some(Event::Disconnected) {
             return true;
@@ -93,13 +93,13 @@ async fn subscribe(
     number: usize,
     sender: mpsc::UnboundedSender<PushInfo>,
 ) -> Option<OwnedConnection> {
-    let alive = connector.upgrade()?;
-    let deadline = clock::now().plus(alive.context.timeout() / 2);
-    let opened = open(&alive.context, number, ProtocolVersion::RESP3, Some(sender), deadline).await;
+    let strong = connector.upgrade()?;
+    let deadline = clock::now().plus(strong.context.timeout() / 2);
+    let opened = open(&strong.context, number, ProtocolVersion::RESP3, Some(sender), deadline).await;
     let mut connection = match opened {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) if error::is_unknown_hello(&error) => {
-            return open(&alive.context, number, ProtocolVersion::RESP2, None, deadline).await.ok()?.ok();
+            return open(&strong.context, number, ProtocolVersion::RESP2, None, deadline).await.ok()?.ok();
         }
         Ok(Err(error)) => {
             tracing::debug!(number, %error, "cannot connect to this sentinel");
@@ -127,25 +127,25 @@ async fn poll_all(connector: Weak<Connector>) {
     let mut connections: Vec<Option<OwnedConnection>> = Vec::new();
     loop {
         clock::sleep(POLL_INTERVAL * 3 / 4 + clock::jitter(POLL_INTERVAL / 2)).await;
-        let Some(alive) = connector.upgrade() else { return };
-        let sentinels = alive.context.sentinels().map_or(0, |sentinels| sentinels.hosts.len());
+        let Some(strong) = connector.upgrade() else { return };
+        let sentinels = strong.context.sentinels().map_or(0, |sentinels| sentinels.hosts.len());
         connections.resize_with(sentinels, || None);
-        let mut asked = JoinSet::new();
+        let mut queries = JoinSet::new();
         for (number, connection) in connections.iter_mut().map(Option::take).enumerate() {
-            let alive = alive.clone();
-            asked.spawn(async move { (number, poll(&alive, number, connection).await) });
+            let strong = strong.clone();
+            queries.spawn(async move { (number, poll(&strong, number, connection).await) });
         }
         let mut replies = Vec::new();
-        while let Some(reply) = asked.join_next().await {
+        while let Some(reply) = queries.join_next().await {
             if let Ok((number, Some((connection, master)))) = reply {
                 connections[number] = Some(connection);
                 replies.push(master);
             }
         }
         for master in replies.iter().filter(|master| master.epoch > 0) {
-            alive.on_report(master, false);
+            strong.on_report(master, false);
         }
-        alive.on_poll(&replies, sentinels);
+        strong.on_poll(&replies, sentinels);
     }
 }
 

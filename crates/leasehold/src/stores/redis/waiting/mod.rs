@@ -1,6 +1,6 @@
 //! Tracks this process's waiters: their positions, the attempts sent for them, and pushed grants.
 //!
-//! This is pure bookkeeping; [`refresh`](super::refresh) does the I/O, refreshing all waiters for a lock together.
+//! This is pure bookkeeping; [`refresh`](super::refresh) does the I/O.
 
 pub(super) mod queue;
 mod waiter;
