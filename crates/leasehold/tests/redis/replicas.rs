@@ -164,9 +164,9 @@ fn cancelled_replica_wait_leaves_nothing() {
 fn lock_deleted_before_the_replica_wait_is_lost() {
     let (server, proxy, locks) = linked();
     let mutex = locks.mutex("a").replicas(1, ms(2_000));
-    let held = proxy.inject(Fault::HoldRequest, |command: &Command| {
-        command.is_script()
-            && command.args.iter().any(|arg| arg.starts_with(b"-- KEYS: lock. ARGV: owner with"))
+    let script = include_bytes!("../../src/stores/redis/replicate.lua");
+    let held = proxy.inject(Fault::HoldRequest, move |command: &Command| {
+        command.is_script() && command.args.iter().any(|arg| arg == script)
     });
     let locking = thread::spawn(move || block_on(mutex.lock()));
     held.wait();

@@ -274,7 +274,7 @@ fn wrong_login_or_master_name_gives_an_actionable_error() {
     let stranger = url.replace(MASTER, "theirmaster") + "?sentinel_password=hunter2";
     let error = connect_error(&stranger);
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
-    assert!(error.to_string().contains("no master of the name theirmaster"), "{error}");
+    assert!(error.to_string().contains("no master named theirmaster"), "{error}");
     // This port belongs to a server, not a sentinel.
     let error = connect_error(&url_by(&[deployment.servers[0].port()]));
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
@@ -290,7 +290,7 @@ fn replica_reported_as_master_is_not_used() {
     let lone = Layout::default().sentinels(1).watching(port);
     let error = connect_error(&url_by(&[lone.port()]));
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(error.to_string().contains("no master but says slave"), "{error}");
+    assert!(error.to_string().contains("its role is slave"), "{error}");
     // One correct sentinel is enough.
     let locks = connect(&url_by(&[lone.port(), deployment.sentinels[0].port()]));
     let guard = lock_soon(&locks.mutex("a"));
