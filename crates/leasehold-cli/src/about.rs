@@ -1,4 +1,5 @@
-//! What the command publishes about itself as a holder. It travels in the metadata of the record, which every release can read.
+//! What a process publishes about itself when it claims a lock. It is stored in the record's metadata, which
+//! every release can read.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +12,16 @@ const COMMAND: &str = "leasehold.command";
 const LISTENS: &str = "leasehold.listens";
 const PROCESS: &str = "leasehold.process";
 
-/// The command of a lock that outlives the process that took it.
+/// The command recorded for a lock that outlives the process that acquired it.
 pub(crate) const ACQUIRE: &str = "leasehold acquire";
 
-/// A holder's or waiter's description of itself. Programs that use the library give none.
+/// Describes a holder or waiter. Programs that use the library directly publish none of this.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct About {
     pub(crate) user: Option<String>,
     /// The program without its arguments, which may contain secrets.
     pub(crate) command: Option<String>,
-    /// Whether it notices `leasehold ask`.
+    /// Whether the holder listens for `leasehold ask`.
     pub(crate) listens: Option<bool>,
     /// See [`child::own_identity`].
     pub(crate) process: Option<String>,
@@ -59,7 +60,7 @@ impl About {
     }
 }
 
-/// The metadata that the user gave.
+/// The metadata without Leasehold's own keys.
 pub(crate) fn user_metadata(record: &Record) -> BTreeMap<&String, &String> {
     record
         .metadata

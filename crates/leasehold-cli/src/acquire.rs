@@ -1,4 +1,4 @@
-//! Asking for locks, for whatever is done under them.
+//! Acquires locks on behalf of `run`, `hold` and `acquire`.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -15,16 +15,15 @@ use crate::plan::{Patience, Wanted, human, title};
 use crate::status::Reporter;
 use crate::{telemetry, view};
 
-/// How long the search for the holder may take.
 const FIND_HOLDER: Duration = Duration::from_secs(2);
 /// How long a plain run waits for the slowest nodes of a quorum when it connects.
 const QUORUM_GRACE: Duration = Duration::from_millis(20);
-/// How long the work may be delayed so that `ls` lists its locks.
+/// The longest delay accepted to make new locks visible to `ls`.
 const REGISTER: Duration = Duration::from_secs(1);
-/// How long the release of a lock that is lost anyway may take.
+/// The time limit for releasing a lock that is already lost.
 pub(crate) const LOST_RELEASE: Duration = Duration::from_millis(500);
 
-/// How this process is to end, if that asks it to.
+/// The status to exit with, if the event requests termination.
 pub(crate) fn ending(outside: Outside) -> Option<Ended> {
     match outside {
         Outside::Signal(number, _) if child::asks_to_end(number) => number.try_into().ok().map(Ended::Signal),
@@ -33,7 +32,7 @@ pub(crate) fn ending(outside: Outside) -> Option<Ended> {
     }
 }
 
-/// What `work` gives; dropped, and the exit code for it, if a signal asks us to end before.
+/// Runs `work`. A termination signal cancels it and yields the status to exit with.
 pub(crate) async fn unless_ended<T>(
     signals: &mut Signals,
     work: impl Future<Output = T>,
@@ -41,7 +40,8 @@ pub(crate) async fn unless_ended<T>(
     let mut work = pin!(work);
     loop {
         tokio::select! {
-            // In this order: what came before the work was done counts, and be it that the job was stopped.
+            // Signals first: one that arrived before the work finished must be seen, even if it only suspends
+            // the job.
             biased;
             outside = signals.next() => {
                 if let Some(code) = ending(outside) {
@@ -53,7 +53,7 @@ pub(crate) async fn unless_ended<T>(
     }
 }
 
-/// Connects and asks for the lock; `None`: somebody else has it and the patience is over, as was told.
+/// Connects and acquires the locks. `None` means that they stayed busy, which has been reported.
 pub(crate) async fn ask(
     store: &str,
     wanted: &Wanted,
@@ -62,12 +62,13 @@ pub(crate) async fn ask(
     let started = clock::now();
     let enclosing = Enclosing::find();
     let mut store = Connector::new(store);
-    // A handle or a record outlives this process, so it should reach every node first. A nested run reads, which waits for all nodes anyway.
+    // A handle or a record outlives this process, so it should reach every node first. A nested run reads,
+    // which waits for all nodes anyway.
     if wanted.is_renewed && wanted.keeps.is_zero() && enclosing.is_none() {
         store = store.quorum_grace(QUORUM_GRACE);
     }
     let locks = connect(store, wanted.store_deadline(started), |down| reporter.progress(down)).await?;
-    // Each is one that the user has named: there are no more than fit on a command line.
+    // The number of labels is bounded, because every name comes from the command line.
     let locks = locks.metric_labels(telemetry::MOST_LABELS, |name| Some(telemetry::label(name)));
     let most = locks.guarantees().most_ttl;
     if wanted.keeps > most {
@@ -102,7 +103,7 @@ pub(crate) async fn ask(
             Ok(Some(guard)) => return Ok((locks, Some(guard))),
             Ok(None) => {}
             Err(error) if error.kind() == ErrorKind::Busy => {}
-            // The time ran out in the middle of a request.
+            // The deadline passed while a request was in flight.
             Err(error) if was_busy && error.kind() == ErrorKind::Unknown && clock::now() >= deadline => {}
             Err(error) => return Err(error),
         }
@@ -116,7 +117,7 @@ pub(crate) async fn ask(
     Ok((locks, None))
 }
 
-/// Waits for the locks, and reports each holder that the store names meanwhile.
+/// Waits for the locks and reports each change of holder.
 async fn wait(
     locks: &Locks,
     mutex: MutexSet,
@@ -151,14 +152,16 @@ async fn wait(
     }
 }
 
-/// Makes `ls` list the locks now, where a store would from their first renewal on. A failure only delays that.
+/// Makes the locks visible to `ls` on stores that list them only after a renewal. A failure merely delays
+/// that.
 pub(crate) async fn register(locks: &Locks, guard: &GuardSet, ttl: Duration) {
     if !locks.guarantees().lists_at_once {
         let _ = clock::timeout_at(clock::now().plus(REGISTER.min(ttl / 10)), guard.extend(ttl)).await;
     }
 }
 
-/// The first of the locks that is held, its holder, and a description of that with the store. Only messages depend on it, so it never fails.
+/// The first busy lock, its holder, and a description of holder and store. Used only for messages, so errors
+/// are ignored.
 async fn find_holder(locks: &Locks, wanted: &Wanted) -> (String, Option<Holder>, String) {
     let (until, store) = (clock::now().plus(FIND_HOLDER), view::store(locks));
     for name in &wanted.names {

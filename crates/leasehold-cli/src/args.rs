@@ -1,4 +1,4 @@
-//! The flags, as text. What they mean together is checked in `plan`.
+//! The command line: global flags and the list of subcommands.
 
 mod ask;
 mod breaking;
@@ -36,27 +36,27 @@ pub(crate) use self::{
 
 /// Runs commands under a distributed lock, and shows who holds what.
 ///
-/// A lock is taken in a store: Redis or Valkey, etcd, Consul, or, with no server at all, a file on this machine.
-/// It is a lease that is renewed while it is held, and each holder gets a number (the fencing token) that is larger
-/// than that of every holder before it.
+/// Locks live in a store: Redis or Valkey, etcd, Consul, or a local file that needs no server. A lock is a
+/// lease that is renewed while it is held. Each holder gets a fencing token, a number larger than that of any
+/// earlier holder.
 #[derive(Debug, Parser)]
 #[command(name = "leasehold", version, after_help = HELP, max_term_width = 100)]
 pub(crate) struct Cli {
-    /// Where the locks are: redis://host:6379, etcd://host:2379, consul://host:8500, sqlite:/path/to/file and others
+    /// The store: redis://host:6379, etcd://host:2379, consul://host:8500, sqlite:/path/to/file and others
     ///
-    /// Without it the environment variable LEASEHOLD_STORE, without that a configuration file, and without that the
-    /// embedded file of this user. A password is better kept in one of these than on a command line, which everybody on
-    /// the machine can read. `sqlite:~/file` is in the home folder; a path that is not absolute begins at the current
-    /// folder, on a command line, and is refused anywhere else.
+    /// Defaults to LEASEHOLD_STORE, then to the configuration file, then to this user's embedded store. Keep
+    /// passwords in the variable or the file, because all local users can read a command line.
+    /// `sqlite:~/file` is relative to the home directory. Other relative paths are accepted only on the
+    /// command line.
     #[arg(long, global = true, value_name = "URL")]
     pub(crate) store: Option<String>,
 
-    /// Take defaults from this file only; without it from the one that LEASEHOLD_CONFIG names, and without that from
-    /// those that `leasehold config path` shows
+    /// Read defaults from this file only [default: LEASEHOLD_CONFIG, or the files listed by `leasehold config
+    /// path`]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
 
-    /// With deny, refuse a store that other hosts cannot see, such as the default file
+    /// With deny, reject a store that other hosts cannot see, such as the default file
     #[arg(long, global = true, value_name = "POLICY", default_value = "allow")]
     pub(crate) local_store: LocalStore,
 
@@ -72,7 +72,7 @@ pub(crate) enum LocalStore {
 
 const HELP: &str = "\
 Exit codes:
-  64    wrong arguments
+  64    invalid arguments
   122   the command was stopped at its --max-time
   123   the lock was lost
   124   the lock was not acquired in time
@@ -84,11 +84,11 @@ Environment:
   `leasehold config --help` lists the others
 
 Examples:
-  leasehold run nightly-backup -- ./backup.sh       one at a time on this machine; wait for the turn
-  leasehold run -n nightly-backup -- ./backup.sh    give up at once if it runs already (exit code 124)
+  leasehold run nightly-backup -- ./backup.sh       one at a time on this machine
+  leasehold run -n nightly-backup -- ./backup.sh    exit 124 if it is already running
   leasehold --store redis://db:6379 run deploy -- make deploy
   leasehold ls                                      who holds what
-  leasehold doctor                                  is the store fit for locks?";
+  leasehold doctor                                  check the store";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -96,7 +96,7 @@ pub(crate) enum Command {
     Run(Box<RunArgs>),
     /// Holds a lock until it is signalled or another process exits
     Hold(HoldArgs),
-    /// Takes a lock, leaves it held, and prints a handle to renew and release it with
+    /// Acquires a lock, leaves it held, and prints a handle for renewing and releasing it
     Acquire(AcquireArgs),
     /// Extends locks that were taken by `acquire`
     Renew(RenewArgs),
@@ -104,21 +104,21 @@ pub(crate) enum Command {
     Release(ReleaseArgs),
     /// Asks the holder of a lock to release it
     Ask(AskArgs),
-    /// Takes a lock from a holder that is stuck
+    /// Takes a lock away from a stuck holder
     Break(BreakArgs),
     /// Lists the locks that are held
     Ls(LsArgs),
-    /// Shows one lock: who holds it, since when, with which token, and who waits; or who waits for whom
+    /// Shows a lock's holder, token and queue, or the wait-for graph
     Show(ShowArgs),
-    /// Waits until a lock is free, is held by somebody, or has a newer token; takes nothing
+    /// Waits until a lock is free, has a given holder, or has a newer token, without acquiring it
     Wait(WaitArgs),
-    /// Prints a line for each thing that happens to a lock: acquired, passed on, ended, more or fewer waiters
+    /// Prints a line whenever a lock's holder or number of waiters changes
     Watch(WatchArgs),
     /// Shows who holds what, live and full-screen
     Top(TopArgs),
-    /// Says whether a fencing token is still the newest of its lock: fencing for shell scripts
+    /// Checks whether a fencing token is still the newest for its lock
     Check(CheckArgs),
-    /// Checks whether the store is fit for locks, and explains each finding
+    /// Checks whether the store is suitable for locks, and explains each finding
     Doctor(DoctorArgs),
     /// Lists or clears the records of `run --once-per`
     #[command(
@@ -126,7 +126,7 @@ pub(crate) enum Command {
         after_help = "Examples:\n  leasehold once ls\n  leasehold once clear nightly-backup"
     )]
     Once(OnceCommand),
-    /// Shows the defaults that files and environment set
+    /// Shows the settings from configuration files and the environment
     Config(ConfigArgs),
     /// Prints the completions for a shell
     #[command(after_help = "Example:\n  leasehold completions bash > /etc/bash_completion.d/leasehold")]
@@ -134,27 +134,27 @@ pub(crate) enum Command {
         /// The shell
         shell: Shell,
     },
-    /// Prints the manual page, or writes one page for each command into a folder
+    /// Prints the manual page, or writes one page per command to a directory
     #[command(after_help = "Examples:\n  leasehold man | man -l -\n  leasehold man /usr/share/man/man1")]
     Man {
-        /// The folder; without it the main page goes to standard output
+        /// The output directory; by default the main page goes to standard output
         folder: Option<PathBuf>,
     },
 }
 
-/// Which locks are wanted, and how long to wait for them.
+/// The flags shared by all subcommands that acquire locks.
 #[derive(Args, Debug)]
 pub(crate) struct WantedArgs {
-    /// The lock: 1 to 512 bytes, compared byte for byte; or several, which are taken together, all or none
+    /// The lock name: 1 to 512 bytes, compared exactly. Several locks are acquired together or not at all
     #[arg(required = true, value_name = "NAME")]
     pub(crate) names: Vec<OsString>,
 
-    /// Give up at once if somebody else holds the lock
+    /// Give up immediately if the lock is held
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) nonblock: bool,
 
-    /// Give up after this long, or never with "forever". Also waits for a store that is down.
-    /// By default the lock is waited for forever, and the store not at all
+    /// Give up after this long, or never with "forever". Also waits for a store that is down. The default is
+    /// to wait forever for the lock but not for the store
     #[arg(short, long, value_name = "DURATION", value_parser = patience)]
     pub(crate) wait: Option<Duration>,
 
@@ -170,21 +170,21 @@ pub(crate) struct WantedArgs {
     #[arg(short, long)]
     pub(crate) quiet: bool,
 
-    /// How long the lock lasts if nobody renews it: the longest that others wait after a crash. It is renewed every
-    /// tenth of this time
+    /// The length of the lease, and so the longest that others wait after a crash. The lease is renewed ten
+    /// times per TTL
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
     pub(crate) ttl: Duration,
 
-    /// Why the lock is taken, shown to others
+    /// The purpose of the lock, shown to others
     #[arg(long, value_name = "TEXT")]
     pub(crate) label: Option<String>,
 
-    /// The unit of work that takes the lock, for deadlock detection: give the same text to every lock that it takes,
-    /// and to no other unit of work
+    /// Identifies the unit of work, for deadlock detection. Use one unique value for all locks that it
+    /// acquires
     #[arg(long, value_name = "TEXT", value_parser = owner)]
     pub(crate) owner: Option<Owner>,
 
-    /// Something else to show to others (may be repeated)
+    /// Metadata shown to others (may be repeated)
     #[arg(long = "meta", value_name = "KEY=VALUE", value_parser = key_value)]
     pub(crate) metadata: Vec<(String, String)>,
 }
@@ -194,11 +194,11 @@ pub(crate) struct WantedArgs {
     after_help = "Examples:\n  leasehold ls\n  leasehold ls 'tenant:*:report'\n  leasehold ls --json | jq .name"
 )]
 pub(crate) struct LsArgs {
-    /// Only names that begin with this, or match it if it has a * or ?
+    /// A name prefix, or a pattern with * or ?
     #[arg(default_value = "")]
     pub(crate) pattern: OsString,
 
-    /// Show tokens and the time left too, and shorten nothing
+    /// Also show tokens and the time left, and do not truncate
     #[arg(short, long)]
     pub(crate) long: bool,
 
@@ -216,7 +216,7 @@ pub(crate) struct ShowArgs {
     #[arg(required_unless_present = "graph", value_name = "NAME")]
     pub(crate) names: Vec<OsString>,
 
-    /// Draw who waits for whom, and mark circles
+    /// Draw the wait-for graph and mark cycles
     #[arg(long)]
     pub(crate) graph: bool,
 
@@ -234,7 +234,7 @@ pub(crate) struct WaitArgs {
     /// The lock
     pub(crate) name: OsString,
 
-    /// Until nobody holds it
+    /// Until it is free
     #[arg(long)]
     pub(crate) free: bool,
 
@@ -242,7 +242,7 @@ pub(crate) struct WaitArgs {
     #[arg(long, value_name = "WHO")]
     pub(crate) held_by: Option<String>,
 
-    /// Until a token larger than this was granted
+    /// Until a larger token has been granted
     #[arg(long, value_name = "N")]
     pub(crate) token_above: Option<u64>,
 
@@ -250,7 +250,7 @@ pub(crate) struct WaitArgs {
     #[arg(short, long, value_name = "DURATION", value_parser = patience)]
     pub(crate) wait: Option<Duration>,
 
-    /// Exit code when the time was up first
+    /// Exit code on timeout
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = crate::exit::BUSY)]
     pub(crate) conflict_exit_code: u8,
 
@@ -260,17 +260,17 @@ pub(crate) struct WaitArgs {
 }
 
 const WAIT_HELP: &str = "\
-It polls about once a second and does not queue: by the time it exits, somebody may have taken the lock. To do
-something while nobody else does, use `leasehold run`.
+Polls about once a second and does not queue, so the lock may be held again by the time this exits. For \
+mutual exclusion, use `leasehold run`.
 
 Exit codes:
   0     the condition is met
-  64    wrong arguments
-  124   the time was up first (see -E)
+  64    invalid arguments
+  124   timed out (see -E)
   125   Leasehold failed
 
 Examples:
-  leasehold wait deploy --free && echo 'nobody deploys'
+  leasehold wait deploy --free && echo 'no deployment running'
   leasehold wait nightly-backup --token-above 17 -w 1h    until it has run again";
 
 #[derive(Args, Debug)]
@@ -279,22 +279,22 @@ pub(crate) struct CheckArgs {
     /// The lock
     pub(crate) name: OsString,
 
-    /// The fencing token, as `run` gave it in LEASEHOLD_TOKEN
+    /// The fencing token, which `run` passes in LEASEHOLD_TOKEN
     #[arg(long, value_name = "N")]
     pub(crate) token: u64,
 
-    /// Print the answer, and the state of the lock, as a JSON object
+    /// Print the result and the state of the lock as a JSON object
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 const CHECK_HELP: &str = "\
-It looks once. What is written right after may still come too late: a resource that compares tokens itself is safer.
+The token can become stale right after the check. A resource that compares tokens itself is safer.
 
 Exit codes:
   0     no newer token was granted
-  1     a newer one was, or this one was broken (`leasehold break`), or this cannot be shown
-  64    wrong arguments
+  1     the token is stale, was broken (`leasehold break`), or cannot be verified
+  64    invalid arguments
   125   Leasehold failed
 
 Example:
@@ -323,15 +323,14 @@ fn duration(text: &str) -> Result<Duration, String> {
 }
 
 fn span(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|error| format!("{error}; write 30s, 250ms or 1m30s"))
+    humantime::parse_duration(text).map_err(|error| format!("{error}; expected a duration such as 30s, 250ms or 1m30s"))
 }
 
-/// For ever is [`Duration::MAX`]: where a default is set, there must be a way back.
+/// A duration, or "forever" ([`Duration::MAX`]), which overrides a configured limit.
 fn patience(text: &str) -> Result<Duration, String> {
     if text == "forever" { Ok(Duration::MAX) } else { duration(text) }
 }
 
-/// Text that says something.
 fn filled(text: &str) -> Result<String, String> {
     if text.trim().is_empty() { Err("give a reason; the holder will see it".into()) } else { Ok(text.into()) }
 }
@@ -341,7 +340,7 @@ fn owner(text: &str) -> Result<Owner, String> {
 }
 
 fn key_value(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("write KEY=VALUE")?;
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     if key.is_empty() {
         return Err("the key is empty".into());
     }
@@ -356,7 +355,7 @@ fn on_lost(text: &str) -> Result<OnLost, String> {
         signal => match crate::child::signal_number(signal) {
             Some(OnLost::KILL) => Ok(OnLost::Kill),
             Some(number) => Ok(OnLost::Signal(number)),
-            None => Err("write term, kill, ignore, or a signal such as INT, SIGUSR1 or 10".into()),
+            None => Err("expected term, kill, ignore, or a signal such as INT, SIGUSR1 or 10".into()),
         },
     }
 }
@@ -372,7 +371,7 @@ fn on_ask(text: &str) -> Result<OnAsk, String> {
     match (text, crate::child::signal_number(text)) {
         ("tell", _) => Ok(OnAsk::Tell),
         (_, Some(number)) => Ok(OnAsk::Signal(number)),
-        (_, None) => Err("write tell, a signal such as TERM or USR1, or exec: and what to run".into()),
+        (_, None) => Err("expected tell, a signal such as TERM or USR1, or exec:COMMAND".into()),
     }
 }
 
@@ -381,12 +380,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_flags_do_not_contradict_each_other() {
+    fn flag_definitions_are_consistent() {
         use clap::CommandFactory as _;
         Cli::command().debug_assert();
     }
 
-    /// The test functions and tables of the tests folder, each with what stands before it.
+    /// The source of the integration tests, split after each function and table.
     fn pieces_of_tests() -> Vec<String> {
         let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/command");
         let files = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
@@ -395,19 +394,19 @@ mod tests {
         texts
             .iter()
             .flat_map(|text| text.split("\n}\n").flat_map(|piece| piece.split("\n];\n")))
-            // It only looks for the words of options in the help.
+            // That test names the flags without exercising them.
             .filter(|piece| !piece.contains("fn help_completions_and_manual"))
             .map(str::to_owned)
             .collect()
     }
 
-    /// The options that no test gives to its command.
+    /// The flags that no test passes to `command`.
     fn untested(command: &clap::Command, calls: &[&str], pieces: &[String]) -> Vec<String> {
         let of_command: Vec<&String> =
             pieces.iter().filter(|piece| calls.iter().any(|call| piece.contains(call))).collect();
         let is_given = |flag: &str| {
             of_command.iter().any(|piece| {
-                // As a word of its own, `--flag=value`, or within a line for a shell.
+                // As a separate argument, as `--flag=value`, or inside a shell command.
                 ["\"", "=", " "].iter().any(|after| piece.contains(&format!("{flag}{after}")))
             })
         };
@@ -424,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn every_option_of_every_command_is_given_by_a_test() {
+    fn every_flag_is_used_by_a_test() {
         use clap::CommandFactory as _;
         let pieces = pieces_of_tests();
         for command in Cli::command().get_subcommands() {
@@ -452,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn months_are_no_minutes() {
+    fn durations_accept_seconds_and_reject_months() {
         assert_eq!(duration("10m"), Ok(Duration::from_secs(600)));
         assert_eq!([duration("5"), duration(" 0.25")], [5000, 250].map(|ms| Ok(Duration::from_millis(ms))));
         for bad in ["1M30s", "-1", "nan", "inf", ""] {
@@ -463,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn actions_on_loss_are_words_names_or_numbers() {
+    fn on_lost_accepts_keywords_and_signals() {
         assert_eq!(on_lost("term"), Ok(OnLost::Signal(15)));
         assert_eq!(on_lost("USR1"), Ok(OnLost::Signal(10)));
         assert_eq!(on_lost("sigint"), Ok(OnLost::Signal(2)));
@@ -475,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn actions_on_being_asked_are_words_signals_or_texts_to_run() {
+    fn on_ask_accepts_tell_signals_and_scripts() {
         assert_eq!(on_ask("tell"), Ok(OnAsk::Tell));
         assert_eq!(on_ask("sigusr1"), Ok(OnAsk::Signal(10)));
         assert_eq!(on_ask("exec:echo $LEASEHOLD_NAME"), Ok(OnAsk::Exec("echo $LEASEHOLD_NAME".into())));

@@ -1,4 +1,4 @@
-//! `leasehold ask`: asks whoever holds a lock to give it up; and how a holder listens for that.
+//! `leasehold ask`: asks the holder of a lock to release it.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -20,16 +20,13 @@ use crate::looks::is_same;
 use crate::status::say;
 use crate::{pattern, view, wait};
 
-/// Under which a holder is asked.
+/// The kind of note that stores a release request.
 const KIND: &str = "ask";
-/// Whom it is that is asked, as it is written down.
+/// The metadata key for the claim that a request is addressed to.
 const CLAIM: &str = "claim";
-/// Between two looks of a holder, at least.
 const LEAST_BETWEEN_LOOKS: Duration = Duration::from_millis(250);
 
-/// What to print, and the exit code.
 pub(crate) async fn run(store: &str, args: &AskArgs) -> Result<(String, u8)> {
-    // A bad name is told before anything is connected.
     let name = Name::new(args.name.as_encoded_bytes())?;
     let deadline = args.wait.map(|span| clock::now().plus(span));
     let locks = connect(Connector::new(store), deadline, say).await?;
@@ -61,7 +58,7 @@ pub(crate) async fn run(store: &str, args: &AskArgs) -> Result<(String, u8)> {
     Ok((output, code))
 }
 
-/// What can be expected of the request.
+/// Describes the request, including whether the holder will notice it.
 fn request(name: &Name, holder: &Holder) -> String {
     let who = view::who(holder);
     match About::holder(holder).listens {
@@ -71,7 +68,7 @@ fn request(name: &Name, holder: &Holder) -> String {
     }
 }
 
-/// Whether the grant of that holder has ended by then.
+/// Waits for that holder's grant to end. Returns false on timeout.
 async fn gave_up(locks: &Locks, name: &Name, asked: &Holder, deadline: Instant) -> Result<bool> {
     let (_, gone) = wait::until(locks, name, deadline, |view| !has_still(asked, view)).await?;
     Ok(gone)
@@ -93,14 +90,14 @@ fn told(args: &AskArgs, name: &Name, holder: Option<&Holder>, gave_up: bool, tex
     view::json_line(&object)
 }
 
-/// What the present holder of a lock is asked, if it is. One round trip.
+/// The pending release request for this holder, if any. One round trip.
 pub(crate) async fn of(locks: &Locks, name: &Name, holder: &Holder) -> Result<Option<Note>> {
     let Some(id) = holder.id else { return Ok(None) };
     let note = locks.note(name.as_bytes(), KIND).await?;
     Ok(note.filter(|note| note.record.metadata.get(CLAIM) == Some(&id.to_string())))
 }
 
-/// Who asks and why, safe to print.
+/// The requester and the reason, safe to print.
 pub(crate) fn note_told(note: &Note, view: &LockView) -> String {
     let age = view::age(note.since_unix_micros, view);
     let ago = age.map_or_else(String::new, |age| format!("{} ago ", view::rough(age)));
@@ -108,7 +105,6 @@ pub(crate) fn note_told(note: &Note, view: &LockView) -> String {
     format!("{ago}by {}: {why}", view::process(&note.record))
 }
 
-/// Who asks and why, for programs.
 pub(crate) fn note_json(note: &Note) -> Value {
     json!({
         "host": note.record.host,
@@ -120,29 +116,27 @@ pub(crate) fn note_json(note: &Note) -> Value {
 
 type Look = Pin<Box<dyn Future<Output = Ask> + Send>>;
 
-/// What the holder of locks listens with: tells each time that somebody asks once.
+/// Yields each release request once.
 pub(crate) struct Asks {
-    /// One for each lock; none if nobody is to listen.
+    /// One per lock; empty when not listening.
     looks: Vec<Look>,
     told: Vec<Option<Ask>>,
     pause: Duration,
 }
 
-/// Somebody asks for one of the locks.
+/// A request to release one of the locks.
 #[derive(Debug)]
 pub(crate) struct Heard {
-    /// Which.
     pub(crate) name: Name,
-    /// The token of the hold.
     pub(crate) token: FencingToken,
-    /// Who asks, safe to print.
+    /// The requester, safe to print.
     pub(crate) by: String,
-    /// Why, safe to print.
+    /// The reason, safe to print.
     pub(crate) why: String,
 }
 
 impl Asks {
-    /// Listens, at the cost of one request to the store for each lock each tenth of its TTL; or does not, at no cost.
+    /// Listening costs ten store requests per lock and TTL.
     pub(crate) fn of(guards: &GuardSet, ttl: Duration, is_listening: bool) -> Self {
         let guards = guards.guards().iter().filter(|_| is_listening);
         let looks: Vec<Look> = guards.map(|guard| Box::pin(guard.asked()) as Look).collect();
@@ -150,7 +144,7 @@ impl Asks {
         Self { told: vec![None; looks.len()], looks, pause }
     }
 
-    /// The next time that somebody asks. Nothing is lost if it is dropped.
+    /// Waits for a new request. Cancel safe.
     pub(crate) async fn next(&mut self, guards: &GuardSet) -> Heard {
         loop {
             let (at, ask) = poll_fn(|context| {
@@ -184,12 +178,10 @@ impl Asks {
 }
 
 impl Heard {
-    /// For people.
     pub(crate) fn message(&self) -> String {
         format!("{} asks for the lock {}: {}", self.by, self.name, self.why)
     }
 
-    /// For programs.
     pub(crate) fn details(&self) -> Value {
         json!({ "name": self.name.to_string(), "token": self.token, "by": self.by, "why": self.why })
     }
@@ -201,15 +193,15 @@ mod tests {
     use crate::looks::tests::held;
 
     #[test]
-    fn a_holder_whose_shown_token_changes_has_the_lock_still() {
+    fn holder_is_recognised_even_if_its_reported_token_changes() {
         let asked = held("x", 1, 30_000, 0).holder.unwrap();
         let mut view = held("x", 1, 20_000, 3);
         view.holder.as_mut().unwrap().token = Some(FencingToken::new(1001));
-        assert!(has_still(&asked, &view), "a quorum shows the one that most of its nodes have");
+        assert!(has_still(&asked, &view), "a quorum reports the majority's token");
         assert!(
             !has_still(&asked, &held("x", 2, 30_000, 0)) && !has_still(&asked, &LockView::free(view.name))
         );
-        // Another library's has no claim.
+        // Locks of other libraries have no claim id.
         let foreign = |token| {
             let mut view = held("x", 1, 30_000, 0);
             let holder = view.holder.as_mut().unwrap();

@@ -1,4 +1,4 @@
-//! `leasehold break`: takes a lock from a holder that is stuck; and what others are told of it.
+//! `leasehold break`: takes a lock away from a stuck holder.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -12,24 +12,21 @@ use crate::plan::human;
 use crate::status::say;
 use crate::view::{self, millis};
 
-/// Under which it is written down that a lock was broken.
+/// The kind of note that records a break.
 const KIND: &str = "break";
-/// The token that was broken, as it is written down.
 const TOKEN: &str = "broken-token";
-/// Who had it, as it is written down.
 const HOLDER: &str = "broken-holder";
-/// For so long the lock stays shut at least, unless the user says otherwise.
+/// The lower bound of the default `--delay`.
 const LEAST_DELAY: Duration = Duration::from_secs(15);
-/// So much of a lease is waited out: within it everybody stops who heeds a lease at all, also who stands still or is cut off.
+/// Leases up to this length are waited out in full, so that even a frozen or partitioned holder has stopped.
 const WAITED_OUT: Duration = Duration::from_secs(60);
-/// How long a holder that has heard of it needs: the usual `--kill-after` of a run, the kill, and some time for a slow machine.
+/// How long a notified holder needs to stop: the default `--kill-after`, plus slack for a slow machine.
 const TO_STOP: Duration = Duration::from_secs(7);
-/// How long a run that has lost its lock waits to hear by whom.
+/// The time limit for finding out who broke a lost lock.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Does it; returns whether the answer was written, and the exit code.
+/// Prints the result right away, then waits out the delay.
 pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Result<()>, u8)> {
-    // A bad name is told before anything is connected.
     let name = Name::new(args.name.as_encoded_bytes())?;
     let locks = leasehold::connect(store).await?;
     let holder = locks.show(name.as_bytes()).await?.holder;
@@ -70,32 +67,32 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
         let left = human(shut);
         say(&format!("nobody gets {name} for {left}, so that the holder can stop; ^C is safe"));
     }
-    // Whoever does not read the answer wanted the lock broken all the same.
+    // Finish the break even if the result could not be printed.
     if let Err(error) = broken.pass_on().await {
         say(&format!("could not pass {name} on; it becomes free shortly: {error}"));
     }
     Ok((written, 0))
 }
 
-/// The token of the grant that the arguments mean. The store compares it again, so a lock that changes hands meanwhile is left alone.
+/// The token of the grant to break. The store compares it again, so a lock that changes hands in between is
+/// left alone.
 fn expected_token(args: &BreakArgs, holder: Option<&Holder>) -> Option<FencingToken> {
     let Some(owner) = &args.expect_owner else { return args.expect_token.map(FencingToken::new) };
     let holder = holder?;
     holder.token.filter(|_| holder.record.as_ref().is_some_and(|record| record.owner.as_ref() == Some(owner)))
 }
 
-/// How long a holder with so much left of its lease may need to hear of a break and to stop; `None`: that is not told.
+/// How long a holder with `rest` left on its lease (`None` if unknown) may need to notice a break and stop.
 fn safe_delay(rest: Option<Duration>) -> Duration {
     rest.map_or(WAITED_OUT, |rest| rest.min(WAITED_OUT.max(heard_within(rest).saturating_add(TO_STOP))))
 }
 
-/// The time to the next renewal, of a holder that reaches its store. It is 0.11 of the TTL at most, and the TTL not much more than what is
-/// left of a lease that is renewed so often: this allows for a third more.
+/// An upper bound on the time until a connected holder next renews. That is at most 0.11 TTL, and a lease
+/// renewed this often has nearly its full TTL left. A seventh adds about a third as slack.
 fn heard_within(rest: Duration) -> Duration {
     rest / 7
 }
 
-/// What is said of a delay that is too short.
 fn too_soon(delay: Duration, rest: Option<Duration>) -> String {
     let lease = rest.map_or_else(
         || "this store does not report when its lease expires".to_owned(),
@@ -130,7 +127,6 @@ fn told(
     out.flush()
 }
 
-/// Who holds a lock, and with which token.
 pub(crate) fn holder_with_token(holder: &Holder) -> String {
     let who = view::who(holder);
     match holder.token {
@@ -139,7 +135,7 @@ pub(crate) fn holder_with_token(holder: &Holder) -> String {
     }
 }
 
-/// That a lock was broken, as it was written down.
+/// The record of a break.
 #[derive(Debug)]
 pub(crate) struct Noted {
     record: Record,
@@ -159,22 +155,21 @@ impl Noted {
         self.record.label.as_deref().unwrap_or_default()
     }
 
-    /// By whom and why, safe to print.
+    /// The process that broke the lock and its reason, safe to print.
     pub(crate) fn by_and_why(&self) -> String {
         format!("by {}: {}", view::process(&self.record), view::escaped(self.reason()))
     }
 
-    /// How long ago, if that is known, by whom and why, and who had it.
+    /// Like `by_and_why`, with the age of the break and the former holder.
     pub(crate) fn told(&self, view: &LockView) -> String {
         let age = view::age(self.since_unix_micros, view);
         let ago = age.map_or_else(String::new, |age| format!("{} ago ", view::rough(age)));
-        // It was written with its token and what was left of its lease.
+        // The stored text includes the token and the remaining lease.
         let holder = self.record.metadata.get(HOLDER);
         let held = holder.map_or_else(String::new, |who| format!(" (it was held by {})", view::escaped(who)));
         format!("{ago}{}{held}", self.by_and_why())
     }
 
-    /// For programs.
     pub(crate) fn json(&self) -> Value {
         json!({
             "token": self.token(),
@@ -193,19 +188,20 @@ impl From<Note> for Noted {
     }
 }
 
-/// The last time that the lock was broken, if that is remembered. One round trip.
+/// The most recent break on record. One round trip.
 pub(crate) async fn last(locks: &Locks, name: &Name) -> Result<Option<Noted>> {
     Ok(locks.note(name.as_bytes(), KIND).await?.map(Noted::from))
 }
 
-/// That the grant of this token was broken, if it was. `holder`: who has the lock now. One round trip at most.
+/// The break that ended the grant with this token, if any. `holder` is the current holder. At most one round
+/// trip.
 pub(crate) async fn of(
     locks: &Locks,
     name: &Name,
     token: FencingToken,
     holder: Option<&Holder>,
 ) -> Result<Option<Noted>> {
-    // Until it passes the lock on, whoever broke it stands in the holder's place; the note may not be there yet.
+    // During the delay the breaker appears as the holder, and its note may not have been written yet.
     let breaker = holder.and_then(|holder| {
         let (record, since_unix_micros) = (holder.record.clone()?, holder.since_unix_micros);
         Some(Noted { record, since_unix_micros }).filter(|noted| noted.is_of(token))
@@ -216,7 +212,7 @@ pub(crate) async fn of(
     }
 }
 
-/// What is known of the loss of the grant of this token; `None` if nobody broke it, or nothing is heard within two seconds.
+/// Looks up who broke a lost lock. `None` if it was not broken, or if the store does not reply in time.
 pub(crate) async fn inquire(locks: Locks, name: Name, token: FencingToken) -> Option<(Name, Noted)> {
     let looks = async {
         let view = locks.show(name.as_bytes()).await?;
@@ -232,14 +228,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_delay_is_a_lease_of_a_minute_or_the_time_to_hear_of_it_and_to_stop() {
+    fn safe_delay_covers_a_short_lease_or_the_time_to_notice_and_stop() {
         let seconds = Duration::from_secs;
         for (rest, delay) in
             [(0, 0), (20, 20), (60, 60), (61, 60), (120, 60), (371, 60), (700, 107), (3600, 514 + 7 + 1)]
         {
             let safe = safe_delay(Some(seconds(rest)));
             assert!(safe <= seconds(delay) && safe + seconds(1) > seconds(delay), "{rest}: {safe:?}");
-            // The latest renewal of whoever has that much left, or somewhat less than was renewed.
+            // The longest renewal interval of a lease with that much left.
             assert!(heard_within(seconds(rest)) >= seconds(rest) * 10 / 9 * 11 / 100, "{rest}");
         }
         assert_eq!(safe_delay(None), seconds(60));
@@ -248,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_break_is_told_without_a_character_that_a_terminal_obeys() {
+    fn break_description_escapes_control_characters() {
         let mut record =
             Record { host: "h".into(), pid: 7, label: Some("hangs\x1b[2J".into()), ..Record::default() };
         record.metadata.insert(TOKEN.into(), "17".into());

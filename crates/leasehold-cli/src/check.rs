@@ -1,4 +1,4 @@
-//! `leasehold check`: whether a fencing token is still the newest of its lock.
+//! `leasehold check`: tests whether a fencing token is still the newest for its lock.
 
 use leasehold::{FencingToken, LockView, Name, Result};
 use serde_json::json;
@@ -8,9 +8,7 @@ use crate::breaking::{self, Noted};
 use crate::exit;
 use crate::view;
 
-/// What to print, and the exit code.
 pub(crate) async fn run(store: &str, args: &CheckArgs) -> Result<(String, u8)> {
-    // A bad name is told before anything is connected.
     let name = Name::new(args.name.as_encoded_bytes())?;
     let locks = leasehold::connect(store).await?;
     let view = locks.show(name.as_bytes()).await?;
@@ -32,7 +30,7 @@ pub(crate) async fn run(store: &str, args: &CheckArgs) -> Result<(String, u8)> {
     Ok((text, if is_newest { 0 } else { exit::NOT_SO }))
 }
 
-/// Whether it is, as far as the store can show, and what to say of it.
+/// Whether the token is provably the newest, and an explanation.
 fn judge(view: &LockView, token: FencingToken) -> (bool, String) {
     let name = &view.name;
     let holder = view.holder.as_ref();
@@ -41,7 +39,7 @@ fn judge(view: &LockView, token: FencingToken) -> (bool, String) {
         (_, Some(holder)) if holder.token.is_none() => {
             (false, format!("{name} is held by {}, which uses no tokens", view::who(holder)))
         }
-        // It passes the lock on within its process, and took a block of tokens for that.
+        // The holder reserved a block of tokens for hand-offs within its process.
         (Some(last), Some(holder)) if holder.token <= Some(token) && token < last => {
             let who = view::who(holder);
             let why =
@@ -49,7 +47,7 @@ fn judge(view: &LockView, token: FencingToken) -> (bool, String) {
             (false, why)
         }
         (Some(newest), _) if newest > token => {
-            (false, format!("token {token} of {name} is old: {newest} was granted since"))
+            (false, format!("token {token} of {name} is stale: {newest} has since been granted"))
         }
         (Some(newest), _) if newest < token => {
             (false, format!("token {token} of {name} was never granted: the newest is {newest}"))

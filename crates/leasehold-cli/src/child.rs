@@ -60,9 +60,9 @@ pub(crate) use self::elsewhere::*;
 
 use std::ffi::OsString;
 
-/// This program, also after its file was replaced by an upgrade.
+/// This executable, even after an upgrade has replaced its file. All helpers are therefore of the same
+/// version.
 const SELF: &str = "/proc/self/exe";
-/// What the processes of one run call themselves.
 const GUARDIAN: &str = "leasehold-guardian";
 const START: &str = "leasehold-start";
 const RUNNER: &str = "leasehold-runner";
@@ -76,7 +76,7 @@ pub(crate) fn cannot_start(error: &std::io::Error) -> String {
     format!("cannot start a process: {error}{advice}")
 }
 
-/// Sets variables for a command, and removes those without a value.
+/// Sets environment variables, and removes those without a value.
 pub(crate) fn set_variables(variables: &[(&str, Option<OsString>)], command: &mut std::process::Command) {
     for (name, value) in variables {
         match value {
@@ -94,7 +94,8 @@ pub(crate) enum Role {
     /// The runner behind a front, with the arguments that the user typed.
     #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux has fronts"))]
     Runner(Vec<OsString>, Surroundings),
-    /// The holder of `hold --detach`, with the arguments that the user typed and the pid of the process that started it.
+    /// The holder of `hold --detach`, with the arguments that the user typed and the pid of the process that
+    /// started it.
     #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux has holders"))]
     Holder(Vec<OsString>, i32),
     /// A helper, which has done its work.

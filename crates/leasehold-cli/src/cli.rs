@@ -17,7 +17,7 @@ use crate::{
     wait, watch,
 };
 
-/// The embedded file of this user.
+/// The user's embedded store.
 const DEFAULT_STORE: &str = "sqlite:";
 
 /// Does what the arguments say.
@@ -72,7 +72,7 @@ pub(crate) fn main(arguments: Vec<OsString>) -> Ended {
     code.into()
 }
 
-/// Prints help, or what is wrong with the arguments; returns the exit code.
+/// Prints help or a usage error, and returns the exit code.
 fn refuse(typed: &[OsString], refusal: Refusal) -> u8 {
     match refusal {
         Refusal::Arguments(error) if lacks_command(&error) => {
@@ -90,7 +90,7 @@ fn refuse(typed: &[OsString], refusal: Refusal) -> u8 {
     exit::USAGE
 }
 
-/// Why `--local-store deny` refuses this store, if it does.
+/// Why `--local-store deny` rejects this store, if it does.
 fn local_refusal(store: Option<&str>) -> Option<String> {
     let Some(store) = store else {
         return Some(
@@ -113,7 +113,7 @@ fn or_failure(done: std::io::Result<Ended>) -> Ended {
     done.unwrap_or_else(|error| output(Err(error), exit::FAILURE).into())
 }
 
-/// Whether `run` has names and nothing to run.
+/// Whether `run` was given lock names but no command.
 fn lacks_command(error: &clap::Error) -> bool {
     let missing =
         error.get(ContextKind::InvalidArg).filter(|_| error.kind() == ClapError::MissingRequiredArgument);
@@ -193,7 +193,7 @@ fn break_lock(store: &str, args: &BreakArgs) -> u8 {
     }
 }
 
-/// Runs to the end on this thread.
+/// Runs `work` to completion on this thread.
 fn on_runtime<T>(work: impl Future<Output = T>) -> std::io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let done = runtime.block_on(async {

@@ -1,5 +1,5 @@
-//! Defaults from configuration files and the environment. They are given to the parser of the command line as its
-//! defaults, so that one parser checks them all.
+//! Settings from configuration files and the environment. They become the defaults of the command-line
+//! parser, so one parser validates all values.
 
 mod file;
 mod show;
@@ -38,7 +38,7 @@ pub(crate) struct Setting {
 }
 
 impl Setting {
-    /// Whether every command takes it.
+    /// Whether it applies to every subcommand.
     fn is_global(&self) -> bool {
         !self.key.starts_with("run.")
     }
@@ -48,11 +48,11 @@ impl Setting {
 enum Kind {
     Text,
     Number,
-    /// Several, each a key and a value.
+    /// Any number of key-value pairs.
     Pairs,
 }
 
-/// Where the locks are: the one setting that may hold a password.
+/// The only setting that may contain a password.
 const STORE: &Setting = &SETTINGS[0];
 
 const BUSY_CODE: &str = "run.conflict-exit-code";
@@ -173,7 +173,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
 pub(crate) enum Origin {
     CommandLine,
     Variable(&'static str),
-    /// A file, and the line that the setting stands in.
+    /// A path and a line number.
     File(PathBuf, usize),
     BuiltIn,
 }
@@ -189,29 +189,28 @@ impl fmt::Display for Origin {
     }
 }
 
-/// A setting that somebody has set.
+/// The value given for a setting.
 #[derive(Clone, Debug)]
 struct Found {
     setting: &'static Setting,
-    /// As on the command line: one, but for what may be repeated.
+    /// In command-line syntax. Only repeatable flags have more than one.
     values: Vec<String>,
     origin: Origin,
 }
 
-/// What is set outside of the command line, and not set there; at most one for each setting.
+/// The configured values that no flag overrides, at most one per setting.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Settings {
     found: Vec<Found>,
-    /// The global ones that the command line sets.
+    /// The global settings given on the command line.
     typed: Vec<Found>,
 }
 
-/// Why there is nothing to do.
 #[derive(Debug)]
 pub(crate) enum Refusal {
-    /// The command line is wrong, or asks for help only.
+    /// The command line is invalid, or requests help.
     Arguments(clap::Error),
-    /// The environment or a file is wrong.
+    /// An environment variable or a file is invalid.
     Configuration(String),
 }
 
@@ -221,7 +220,7 @@ impl From<clap::Error> for Refusal {
     }
 }
 
-/// Reads the command line, with the defaults of environment and files where the command has use for them.
+/// Parses the command line, with defaults from the environment and configuration files.
 pub(crate) fn parse(typed: &[OsString]) -> Result<(Cli, Settings), Refusal> {
     let matches = Cli::command().try_get_matches_from(typed)?;
     if !needs_settings(&matches) {
@@ -237,7 +236,7 @@ pub(crate) fn parse(typed: &[OsString]) -> Result<(Cli, Settings), Refusal> {
     Ok((Cli::from_arg_matches(&matches)?, settings))
 }
 
-/// The error again, of the same arguments as they can be printed: it repeats them, and they may be names of strangers.
+/// Recreates the error from escaped arguments, because it quotes them and they may be untrusted.
 pub(crate) fn printable(typed: &[OsString], error: clap::Error) -> clap::Error {
     let plain = typed.iter().map(|argument| leasehold::Escaped(argument.as_encoded_bytes()).to_string());
     if !error.use_stderr() || plain.clone().eq(typed.iter().map(|argument| argument.to_string_lossy())) {
@@ -251,7 +250,7 @@ pub(crate) fn printable(typed: &[OsString], error: clap::Error) -> clap::Error {
     }
 }
 
-/// What looks for files only, or at the flags only, works also if the files are wrong.
+/// Subcommands that need no settings must work even if the configuration is invalid.
 fn needs_settings(matches: &ArgMatches) -> bool {
     match matches.subcommand() {
         Some(("completions" | "man", _)) => false,
@@ -260,7 +259,6 @@ fn needs_settings(matches: &ArgMatches) -> bool {
     }
 }
 
-/// Whether the user has typed it.
 fn is_typed(matches: &ArgMatches, id: &str) -> bool {
     let here = matches.try_contains_id(id).unwrap_or(false)
         && matches.value_source(id) == Some(ValueSource::CommandLine);
@@ -268,9 +266,9 @@ fn is_typed(matches: &ArgMatches, id: &str) -> bool {
 }
 
 impl Settings {
-    /// Reads and checks environment and files.
+    /// Reads and validates the environment and the files.
     fn read(matches: &ArgMatches, sources: &Sources) -> Result<Self, String> {
-        // Every file is read whole, so that what is wrong in it shows at once and not on the day it counts.
+        // Validate overridden values too, so that a mistake shows up before the day it matters.
         let files = sources
             .files
             .iter()
@@ -299,11 +297,11 @@ impl Settings {
         self.found.iter().find(|found| found.setting.key == setting.key)
     }
 
-    /// The command with these defaults: the store for all of it, the rest for what takes locks.
+    /// Installs the settings as defaults. Those under `[run]` apply to the subcommands that acquire locks.
     fn as_defaults(&self, mut command: Command) -> Command {
         let has =
             |command: &Command, id: &str| command.get_arguments().any(|argument| argument.get_id() == id);
-        // What renews has a TTL too, and takes nothing.
+        // `renew` also has a --ttl, but acquires nothing.
         let takers: Vec<String> = command
             .get_subcommands()
             .filter(|below| has(below, "ttl") && has(below, "names"))
@@ -326,7 +324,7 @@ impl Settings {
         command
     }
 
-    /// What is wrong with the flags, and where those come from that the user has not typed.
+    /// Appends to a usage error the origin of each configured flag that it mentions.
     pub(crate) fn explain(&self, wrong: &str) -> String {
         let named = self.found.iter().filter(|found| wrong.contains(found.setting.flag));
         named.fold(wrong.to_owned(), |text, found| {
@@ -339,7 +337,7 @@ fn from_environment(setting: &'static Setting) -> Result<Option<Found>, String> 
     let Some(value) = std::env::var_os(setting.variable) else { return Ok(None) };
     let name = setting.variable;
     let value = value.into_string().map_err(|_| format!("{name} is not valid UTF-8"))?;
-    // A store that is set and names nothing: falling back to the embedded file would let two machines in together.
+    // If an empty store fell back to the embedded file, two hosts could hold the same lock.
     if value.is_empty() {
         return Err(format!("{name} is empty: set it or unset it"));
     }
@@ -351,10 +349,10 @@ fn from_environment(setting: &'static Setting) -> Result<Option<Found>, String> 
     Ok(Some(Found { setting, values, origin: Origin::Variable(name) }))
 }
 
-/// Has the parser of the command line look at these values.
+/// Validates values with the command-line parser.
 fn check(setting: &Setting, values: &[String]) -> Result<(), String> {
     if setting.key == STORE.key {
-        // Whoever reads it was started in another folder than whoever wrote it.
+        // A relative path would depend on each process's working directory.
         let places = values.iter().map(|url| Connector::new(url.as_str()).absolute().location().map(drop));
         return places.collect::<leasehold::Result<()>>().map_err(|error| error.to_string());
     }
@@ -365,10 +363,10 @@ fn check(setting: &Setting, values: &[String]) -> Result<(), String> {
             let why = error.source().map_or_else(|| error.kind().to_string(), ToString::to_string);
             return Err(format!("\"{}\" is invalid: {}", escaped(value), escaped(&why)));
         }
-        // Typed, it is meant for that one run.
+        // As a flag, 0 is allowed because it affects only one run.
         if setting.key == BUSY_CODE && value.parse() == Ok(0_u8) {
-            let why = "every skipped run would look like a success; where that is \
-                       meant, give -E 0";
+            let why = "every skipped run would look like a success; if that is \
+                       intended, pass -E 0";
             return Err(format!("\"{}\" is invalid: {why}", escaped(value)));
         }
     }
@@ -385,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn the_users_file_goes_before_the_systems_each_setting_by_itself() {
+    fn user_file_overrides_system_file_per_setting() {
         let folder = tempfile::tempdir().unwrap();
         let (user, system) = (folder.path().join("user"), folder.path().join("system"));
         std::fs::write(&user, "[run]\nttl = \"10s\"\n").unwrap();
@@ -400,17 +398,17 @@ mod tests {
         };
         assert_eq!(told(1), ("10s".into(), Origin::File(user.clone(), 2)));
         assert_eq!(told(6), ("all".into(), Origin::File(system.clone(), 4)));
-        // What is typed, before or after the command, is nobody else's any more.
+        // A flag overrides the files, before or after the subcommand.
         for line in [["leasehold", "--store", "sqlite:", "ls"], ["leasehold", "ls", "--store", "sqlite:"]] {
             assert!(settings(&line, vec![system.clone()]).unwrap().get(STORE).is_none());
         }
-        // The system's file is checked, also where the user's says enough.
+        // The system file is validated even where it is overridden.
         std::fs::write(&system, "[run]\nttl = 20\n").unwrap();
         assert!(settings(&["leasehold", "ls"], vec![user, system]).is_err());
     }
 
     #[test]
-    fn every_setting_is_an_option_of_run_and_none_is_a_variable_of_its_command() {
+    fn settings_match_flags_and_avoid_exported_variables() {
         let command = Cli::command();
         let run = command.find_subcommand("run").unwrap();
         for setting in SETTINGS {
@@ -428,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_that_are_shown_are_those_of_the_options() {
+    fn shown_defaults_match_flag_defaults() {
         let line = ["leasehold", "run", "x", "--", "true"];
         let matches = Cli::command().try_get_matches_from(line).unwrap();
         let run = matches.subcommand().unwrap().1;

@@ -1,14 +1,14 @@
-//! Connecting to a store that may be down.
+//! Connects to a store that may be down.
 
 use std::time::Duration;
 
 use leasehold::clock::{self, Instant};
 use leasehold::{Connector, Locks, Result};
 
-/// Between two attempts.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Connects. With the deadline of an explicit `--wait`, it reports a store that is down and retries until then.
+/// Connects. With the deadline of an explicit `--wait`, it reports a store that is down and retries until
+/// then.
 pub(crate) async fn connect(
     store: Connector,
     deadline: Option<Instant>,

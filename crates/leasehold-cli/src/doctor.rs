@@ -1,4 +1,4 @@
-//! `leasehold doctor`: is the store fit for locks?
+//! `leasehold doctor`: checks whether the store is suitable for locks.
 
 use std::fmt::Write as _;
 
@@ -8,7 +8,6 @@ use crate::args::DoctorArgs;
 use crate::exit;
 use crate::view::{BAD, DIM, GOOD, HEADING, WARN, escaped, json_lines, styled};
 
-/// What to print, and the exit code.
 pub(crate) async fn run(store: &str, args: &DoctorArgs) -> Result<(String, u8)> {
     let findings = leasehold::diagnose(store).await;
     let broken = findings.iter().any(|finding| finding.severity == Severity::Failure);
@@ -20,13 +19,13 @@ pub(crate) async fn run(store: &str, args: &DoctorArgs) -> Result<(String, u8)> 
     Ok((text, if broken { exit::UNHEALTHY } else { 0 }))
 }
 
-/// The worst first, each group under a heading of its own.
+/// Groups the findings by severity, worst first.
 fn for_people(findings: &[Finding]) -> String {
     let groups = [
         (Severity::Failure, styled(BAD, "✗"), "Locks do not work"),
-        (Severity::Warning, styled(WARN, "!"), "Less safe than it could be"),
-        (Severity::Note, styled(DIM, "·"), "Good to know"),
-        (Severity::Good, styled(GOOD, "✓"), "As it should be"),
+        (Severity::Warning, styled(WARN, "!"), "Warnings"),
+        (Severity::Note, styled(DIM, "·"), "Notes"),
+        (Severity::Good, styled(GOOD, "✓"), "Passed"),
     ];
     let widest = findings.iter().map(|finding| finding.check.chars().count()).max().unwrap_or(0);
     let mut text = String::new();
@@ -52,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_worst_comes_first() {
+    fn findings_are_ordered_by_severity() {
         let findings = [
             Finding::new("reach", Severity::Good, "12 ms", ""),
             Finding::new("role", Severity::Failure, "replica", "takes no writes"),
@@ -63,10 +62,10 @@ mod tests {
 Locks do not work
   ✗ role      replica
               takes no writes
-Less safe than it could be
+Warnings
   ! eviction  allkeys-lru
               locks can vanish
-As it should be
+Passed
   ✓ reach     12 ms
 ";
         assert_eq!(text, expected);

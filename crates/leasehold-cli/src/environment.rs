@@ -1,4 +1,4 @@
-//! The variables that tell a command which locks it runs under.
+//! The environment variables that describe the locks to a command.
 
 use std::ffi::OsString;
 

@@ -1,4 +1,4 @@
-//! Exit codes. Those of the command pass through; these are Leasehold's own.
+//! Leasehold's own exit codes. A command's exit code is passed through.
 
 /// The command was stopped at its `--max-time`.
 pub(crate) const TIMED_OUT: u8 = 122;
@@ -12,19 +12,17 @@ pub(crate) const FAILURE: u8 = 125;
 pub(crate) const CANNOT_RUN: u8 = 126;
 /// The command was not found.
 pub(crate) const NOT_FOUND: u8 = 127;
-/// The arguments are wrong.
+/// The arguments are invalid.
 pub(crate) const USAGE: u8 = 64;
-/// What `check` asks is not so, or cannot be shown.
+/// The lock is not in the state that `check` or `break` expected.
 pub(crate) const NOT_SO: u8 = 1;
-/// `doctor` found something that keeps locks from working.
+/// `doctor` found a problem that prevents locking.
 pub(crate) const UNHEALTHY: u8 = 1;
 
-/// How a process ended, or is to end.
+/// How a process exited, or should exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// With this exit code.
     Code(u8),
-    /// By this signal.
     Signal(u8),
 }
 
@@ -44,17 +42,17 @@ impl From<u8> for Ended {
     }
 }
 
-/// The exit code for an error of the library.
+/// The exit code for a library error.
 pub(crate) fn of(error: &leasehold::Error) -> u8 {
     if error.kind() == leasehold::ErrorKind::Invalid { USAGE } else { FAILURE }
 }
 
-/// The code of a process that a signal ended, as shells count it.
+/// The code that shells report for a process killed by this signal.
 pub(crate) fn signalled(number: i32) -> u8 {
     u8::try_from(number).map_or(u8::MAX, |number| number.saturating_add(128))
 }
 
-/// What is said of a lock that could not be released, and expires after what is `left` of its lease.
+/// The message for a failed release.
 pub(crate) fn unreleased(name: &leasehold::Name, left: &str, error: &leasehold::Error) -> String {
     format!("could not release the lock {name}; it expires in {left}: {error}")
 }

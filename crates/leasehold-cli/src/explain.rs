@@ -1,4 +1,4 @@
-//! `leasehold run --explain`: the plan in words. Nothing is connected, taken or run.
+//! `leasehold run --explain`: describes the plan without connecting or running anything.
 
 use leasehold::{Connector, RENEWALS_PER_TTL, Result};
 use serde_json::json;
@@ -7,7 +7,6 @@ use crate::child;
 use crate::plan::{Leash, OnAsk, OnLost, Patience, RunPlan, human, title};
 use crate::view::{self, HEADING, millis, styled};
 
-/// What to print.
 pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
     let store = Connector::new(store).location()?;
     let RunPlan { wanted, leash, .. } = plan;
@@ -114,7 +113,6 @@ fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
     }))
 }
 
-/// What is done when somebody asks for the lock.
 fn asked(on_ask: &OnAsk) -> String {
     match on_ask {
         OnAsk::Tell => "tell".to_owned(),
@@ -123,7 +121,6 @@ fn asked(on_ask: &OnAsk) -> String {
     }
 }
 
-/// What the command gets.
 fn action(on_lost: OnLost) -> String {
     match on_lost {
         OnLost::Signal(number) => child::signal_name(number),

@@ -1,4 +1,4 @@
-//! Shell completions and manual pages, made from the flags themselves.
+//! `leasehold completions` and `man`, generated from the flag definitions.
 
 use std::io::{self, Write as _};
 use std::path::Path;

@@ -1,7 +1,7 @@
-//! Who waits for whom: the graph behind `leasehold show --graph`, and how it is drawn.
+//! Builds and draws the wait-for graph of `leasehold show --graph`.
 //!
-//! A node is an owner with all its claims, or, where none was named, a single claim: such a claim cannot wait and hold at
-//! once, so only owners come to stand in a circle.
+//! A node is an owner with all its claims, or a single claim without an owner. A single claim cannot both
+//! wait and hold, so cycles consist only of owners.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
@@ -11,10 +11,9 @@ use serde_json::{Value, json};
 
 use crate::view::{self, BAD, DIM, WARN, styled};
 
-/// Deeper trees are cut: nobody reads them, and a stranger could make one.
+/// Deeper trees are truncated: they are unreadable, and the data is untrusted.
 const MOST_DEPTH: usize = 100;
 
-/// Who waits for whom.
 #[derive(Debug, Default)]
 pub(crate) struct Graph {
     nodes: Vec<Node>,
@@ -23,11 +22,11 @@ pub(crate) struct Graph {
 
 #[derive(Debug)]
 struct Node {
-    /// The same for the same owner, or claim.
+    /// Identifies the owner or claim.
     id: String,
     who: String,
     record: Record,
-    /// Locks that it holds and somebody waits for.
+    /// The contended locks that it holds.
     holds: Vec<usize>,
     /// Locks that it waits for.
     waits: Vec<usize>,
@@ -38,7 +37,7 @@ struct Node {
 struct Lock {
     name: Name,
     holder: usize,
-    /// What the holder says of itself.
+    /// The holder's record.
     record: Record,
     token: Option<FencingToken>,
     line: Vec<Place>,
@@ -53,7 +52,7 @@ struct Place {
 }
 
 impl Graph {
-    /// The graph of the locks that somebody waits for.
+    /// Builds the graph of the locks that have waiters.
     pub(crate) fn of(views: &[LockView]) -> Self {
         let mut graph = Self::default();
         let mut known = HashMap::new();
@@ -90,7 +89,7 @@ impl Graph {
         })
     }
 
-    /// A wait is part of a circle if its lock's holder waits, over however many others, for the waiter.
+    /// A wait is part of a cycle if the holder transitively waits for the waiter.
     fn mark_circles(&mut self) {
         for lock in 0..self.locks.len() {
             let reached = self.waited_for_by(self.locks[lock].holder);
@@ -104,7 +103,7 @@ impl Graph {
         }
     }
 
-    /// Whom `node` waits for, directly or not, and itself.
+    /// The nodes that `node` transitively waits for, including itself.
     fn waited_for_by(&self, node: usize) -> HashSet<usize> {
         let mut reached = HashSet::from([node]);
         let mut open = vec![node];
@@ -115,7 +114,6 @@ impl Graph {
         reached
     }
 
-    /// As one JSON object.
     pub(crate) fn json(&self) -> Value {
         let nodes: Vec<_> = self
             .nodes
@@ -142,13 +140,14 @@ impl Graph {
         json!({ "nodes": nodes, "edges": edges })
     }
 
-    /// As trees of text: below each holder its locks, below each lock its line, below each waiter what it holds itself.
+    /// Draws trees: under each holder its locks, under each lock its queue, and under each waiter the locks
+    /// that it holds.
     pub(crate) fn text(&self) -> String {
         if self.locks.is_empty() {
-            return format!("{}\n", styled(DIM, "nobody waits"));
+            return format!("{}\n", styled(DIM, "no waiters"));
         }
         let mut drawing = Drawing { graph: self, text: String::new(), drawn: HashSet::new() };
-        // First those who wait for nobody, then a member of each circle.
+        // Start with holders that are not waiting, then one member of each cycle.
         let holders = self.locks.iter().map(|lock| lock.holder);
         let roots = holders.clone().filter(|node| self.nodes[*node].waits.is_empty());
         for node in roots.chain(holders) {
@@ -166,7 +165,7 @@ impl Graph {
     }
 }
 
-/// Process and label of a claim, as far as its owner's name does not tell them.
+/// The label of a claim, and its process unless the node's title already shows it.
 fn detail(record: &Record) -> String {
     let process = record.owner.is_some().then(|| view::process(record));
     let label = record.label.as_ref().map(|label| format!("\"{}\"", view::escaped(label)));
@@ -178,7 +177,7 @@ fn node_id(record: &Record, otherwise: impl FnOnce() -> String) -> String {
     record.owner.as_ref().map_or_else(otherwise, |owner| format!("owner:{owner}"))
 }
 
-/// Identity, name and record of whoever holds the lock.
+/// The id, title and record of the lock's holder.
 fn holder_node(view: &LockView) -> (String, String, Record) {
     let Some(holder) = &view.holder else {
         return (format!("free:{}", view.name), "nobody".into(), Record::default());
@@ -196,7 +195,7 @@ struct Drawing<'a> {
 }
 
 impl Drawing<'_> {
-    /// What `node` holds and who waits for it, each line beginning with `margin`.
+    /// Draws the locks of `node` and their waiters, prefixing each line with `margin`.
     fn below(&mut self, node: usize, margin: &str, depth: usize) {
         self.drawn.insert(node);
         let holds = &self.graph.nodes[node].holds;
@@ -215,8 +214,8 @@ impl Drawing<'_> {
                     place.waited.map_or_else(String::new, |span| format!(", for {}", view::rough(span)));
                 let seen = self.drawn.contains(&place.node);
                 let remark = match (place.in_circle, seen) {
-                    (true, true) => styled(BAD, " closes a circle"),
-                    (true, false) => styled(BAD, " in a circle"),
+                    (true, true) => styled(BAD, " closes a cycle"),
+                    (true, false) => styled(BAD, " in a cycle"),
                     (false, true) => styled(DIM, " see above"),
                     (false, false) => String::new(),
                 };
@@ -231,7 +230,7 @@ impl Drawing<'_> {
     }
 }
 
-/// The beginning of a line with `left` more to come at its level, and that of the lines below it.
+/// The prefixes for an entry with `left` later siblings, and for its children.
 fn branches(margin: &str, left: usize) -> (String, String) {
     if left > 0 {
         (format!("{margin}├─ "), format!("{margin}│  "))
@@ -248,7 +247,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes what is free and stands in line for what is not, each `(owner, lock)` in turn; then draws.
+    /// Acquires or queues for each `(owner, lock)` in order, then builds the graph.
     fn graph(claims: &[(&str, &str)]) -> Graph {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
@@ -295,7 +294,7 @@ mod tests {
             match line.split_once(", for ") {
                 None => line.to_owned(),
                 Some((before, after)) => {
-                    let remark = [" in a circle", " closes a circle", " see above"]
+                    let remark = [" in a cycle", " closes a cycle", " see above"]
                         .into_iter()
                         .find(|it| after.ends_with(it));
                     format!("{before}{}", remark.unwrap_or_default())
@@ -306,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_of_waiters_hangs_below_who_waits_for_nobody() {
+    fn tree_is_rooted_at_a_holder_that_is_not_waiting() {
         let graph =
             graph(&[("one", "a"), ("two", "b"), ("two", "a"), ("", "b"), ("three", "a"), ("one", "free")]);
         let expected = [
@@ -328,14 +327,14 @@ mod tests {
     }
 
     #[test]
-    fn the_members_of_a_circle_are_marked_and_those_behind_it_are_not() {
+    fn only_members_of_a_cycle_are_marked() {
         let graph = graph(&[("one", "a"), ("two", "b"), ("one", "b"), ("two", "a"), ("three", "a")]);
         let expected = [
             "one",
             r#"└─ holds a (vm:1 "a\u{a}")"#,
-            r#"   ├─ 1. two (vm:1 "a\u{a}") in a circle"#,
+            r#"   ├─ 1. two (vm:1 "a\u{a}") in a cycle"#,
             r#"   │  └─ holds b (vm:1 "b\u{a}")"#,
-            r#"   │     └─ 1. one (vm:1 "b\u{a}") closes a circle"#,
+            r#"   │     └─ 1. one (vm:1 "b\u{a}") closes a cycle"#,
             r#"   └─ 2. three (vm:1 "a\u{a}")"#,
         ];
         assert_eq!(drawn(&graph), expected);
@@ -350,15 +349,15 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_itself_is_a_circle_and_nobody_waiting_is_said() {
+    fn self_wait_is_a_cycle_and_empty_graph_is_reported() {
         let graph = graph(&[("one", "a"), ("one", "a")]);
         assert!(
-            drawn(&graph)[2].ends_with("1. one (vm:1 \"a\\u{a}\") closes a circle"),
+            drawn(&graph)[2].ends_with("1. one (vm:1 \"a\\u{a}\") closes a cycle"),
             "{:?}",
             drawn(&graph)
         );
         let none = Graph::of(&[LockView::free(Name::new("x").unwrap())]);
-        assert_eq!(drawn(&none), ["nobody waits"]);
+        assert_eq!(drawn(&none), ["no waiters"]);
         assert_eq!(none.json(), json!({ "nodes": [], "edges": [] }));
     }
 }

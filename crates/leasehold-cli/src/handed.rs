@@ -1,4 +1,4 @@
-//! `leasehold acquire`, `renew`, `release`: a lock that one process takes, and others keep and give back.
+//! `leasehold renew` and `release`: operate on the handles that `acquire` prints.
 
 use std::ffi::OsString;
 use std::io::{Read as _, Write as _};
@@ -18,7 +18,7 @@ use crate::plan::{Wanted, human};
 use crate::status::{Reporter, say};
 use crate::view::{self, millis};
 
-/// How long is tried to give back what could not be handed over.
+/// The time limit for releasing locks after a failed hand-over.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Takes what the arguments name, in the store at `store`, and leaves it held; returns the exit code.
@@ -64,8 +64,8 @@ pub(crate) async fn acquire(store: &str, settings: &Settings, args: AcquireArgs)
     }
 }
 
-/// Hands all of them over, or none: what is held already when one fails, or a signal comes, is released. With the
-/// error comes whether that was answered for all that had been handed over.
+/// Hands all of them over, or none: what is held already when one fails, or a signal comes, is released. With
+/// the error comes whether that was answered for all that had been handed over.
 async fn hand_over(
     locks: &Locks,
     signals: &mut Signals,
@@ -85,7 +85,7 @@ async fn hand_over(
     Ok(Ok(handles))
 }
 
-/// Releases them; whether each was answered.
+/// Returns whether the store replied to every release.
 async fn give_back(locks: &Locks, handles: &[Handle]) -> bool {
     let mut is_answered = true;
     for handle in handles {
@@ -113,21 +113,20 @@ fn print(handles: &[Handle], wanted: &Wanted, json: bool) -> std::io::Result<()>
     out.flush()
 }
 
-/// What became of one hold.
+/// The result for one handle.
 struct Answer {
     line: Option<String>,
     object: serde_json::Value,
     code: u8,
 }
 
-/// Makes holds last longer: what to print, and the exit code.
 pub(crate) async fn renew(store: &str, args: &RenewArgs) -> Result<(String, u8)> {
     let handles = handles(&args.handles)?;
     let locks = leasehold::connect(store).await?;
     let mut answers = Vec::new();
     for handle in &handles {
         let answer = locks.renew(handle, args.ttl).await;
-        // The same would be said of each.
+        // This error would repeat for every handle.
         if let Err(error) = &answer
             && error.kind() == ErrorKind::Invalid
         {
@@ -147,7 +146,6 @@ pub(crate) async fn renew(store: &str, args: &RenewArgs) -> Result<(String, u8)>
     Ok(summed_up(&handles, answers, args.json))
 }
 
-/// Releases holds: what to print, and the exit code.
 pub(crate) async fn release(store: &str, args: &ReleaseArgs) -> Result<(String, u8)> {
     let handles = handles(&args.handles)?;
     let locks = leasehold::connect(store).await?;
@@ -179,7 +177,7 @@ fn failed(name: &Name, error: &Error) -> Answer {
     Answer { line: None, object: json!({ "error": error.to_string() }), code: exit::FAILURE }
 }
 
-/// A loss is worse to pass over than a doubt, which the next try may end.
+/// The output and exit code. A lost lock takes precedence over a failure, which a retry may resolve.
 fn summed_up(handles: &[Handle], answers: Vec<Answer>, json: bool) -> (String, u8) {
     let codes: Vec<u8> = answers.iter().map(|answer| answer.code).collect();
     let worst = [exit::LOST, exit::FAILURE].into_iter().find(|code| codes.contains(code));
@@ -194,8 +192,8 @@ fn summed_up(handles: &[Handle], answers: Vec<Answer>, json: bool) -> (String, u
     (lines.collect(), worst.unwrap_or(0))
 }
 
-/// The handles that were given, each once; those of standard input where there is a `-`. A whole line of `acquire` has its handle in
-/// the last column.
+/// Parses and deduplicates handles; `-` reads standard input. Whole output lines of `acquire` are accepted
+/// too.
 fn handles(given: &[OsString]) -> Result<Vec<Handle>> {
     let mut handles: Vec<Handle> = Vec::new();
     let mut seen = std::collections::HashSet::new();
@@ -216,12 +214,12 @@ fn handles(given: &[OsString]) -> Result<Vec<Handle>> {
             }
             Some(lines) if lines.contains('\n') => lines.lines().try_for_each(&mut add)?,
             Some(text) => add(text)?,
-            // It is none, whatever it is.
+            // Not UTF-8: fail with the usual parse error.
             None => add("")?,
         }
     }
     if handles.is_empty() {
-        return Err(Error::invalid("standard input has no handle"));
+        return Err(Error::invalid("no handle on standard input"));
     }
     Ok(handles)
 }

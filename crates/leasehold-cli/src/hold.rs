@@ -1,4 +1,4 @@
-//! `leasehold hold`: takes a lock, says so, and holds it until it is told to end.
+//! `leasehold hold`: holds a lock until a signal arrives or another process exits.
 
 use std::io::Write as _;
 
@@ -19,7 +19,7 @@ use crate::status::{Reporter, say};
 use crate::telemetry::Telemetry;
 use crate::traces::Traces;
 
-/// Holds what the arguments name, in the store at `store`. With `--detach`, `starter` is the process that waits for the grant.
+/// With `--detach`, `starter` is the foreground process that waits for the grant.
 pub(crate) async fn run(store: &str, settings: &Settings, args: HoldArgs, starter: Option<i32>) -> Ended {
     let wanted = match Wanted::check(args.wanted, About::this_process("leasehold hold", true)) {
         Ok(wanted) => wanted,
@@ -29,10 +29,10 @@ pub(crate) async fn run(store: &str, settings: &Settings, args: HoldArgs, starte
         }
     };
     if args.detach && wanted.busy_code == 0 {
-        say("with --detach, exit code 0 means that the lock is held: leave out --quiet-if-busy and -E 0");
+        say("with --detach, exit code 0 means that the lock is held: remove --quiet-if-busy and -E 0");
         return exit::USAGE.into();
     }
-    // Before anything is taken: a process that has ended by now would never be seen to end.
+    // Attach before acquiring, so that a parent that has already exited is detected.
     let parent = match args.parent.map(Process::of).transpose() {
         Ok(parent) => parent,
         Err(error) => {
@@ -79,7 +79,8 @@ async fn take_and_hold(
         Ok(Ok((locks, Some(guard)))) => {
             let holding = Holding { wanted, reporter, locks: &locks, on_ask };
             register(&locks, &guard, wanted.ttl).await;
-            // Output that nobody reads is no reason to release, unless it shows that the starter was interrupted.
+            // A failed write is no reason to release, except that with --detach it means the starter was
+            // interrupted.
             let printed = print_tokens(&guard);
             if starter.is_some() && printed.and_then(|()| child::close_output()).is_err() {
                 holding.release(guard, false).await;
@@ -100,7 +101,7 @@ fn print_tokens(guard: &GuardSet) -> std::io::Result<()> {
     out.flush()
 }
 
-/// The end of a process; never, if there is none to watch.
+/// Resolves when the process exits, or never for `None`.
 async fn ended(process: Option<&Process>) {
     match process {
         Some(process) => process.ended().await,
@@ -145,7 +146,7 @@ impl Holding<'_> {
         if lost { exit::LOST } else { code }
     }
 
-    /// The exit code: whether all were held until then, as far as is known, and were released.
+    /// Releases the locks. Returns 0 if all were still held and are now released.
     async fn release(&self, guard: GuardSet, lost: bool) -> u8 {
         let (mut code, left) = (0, human(guard.remaining()));
         let until = if lost { clock::now().plus(LOST_RELEASE) } else { Instant::FAR };
@@ -167,7 +168,7 @@ impl Holding<'_> {
         code
     }
 
-    /// Says who broke the lock, if somebody did.
+    /// Reports who broke the lock, if it was broken.
     async fn tell_breaker(&self, guard: &GuardSet, name: &Name, why: Loss) {
         let lost = guard.guards().iter().find(|guard| guard.name() == name && why == Loss::Removed);
         let Some(token) = lost.map(Guard::fencing_token) else { return };
@@ -186,10 +187,10 @@ impl Holding<'_> {
         let (name, left) = (title(&self.wanted.names), human(guard.remaining()));
         self.reporter.note(&if now {
             format!(
-                "the lock {name} could not be renewed, trying again; it is lost in {left} unless that succeeds"
+                "the lock {name} could not be renewed, retrying; it expires in {left} unless that succeeds"
             )
         } else {
-            format!("the lock {name} is renewed again")
+            format!("the lock {name} is being renewed again")
         });
     }
 }

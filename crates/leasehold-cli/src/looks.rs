@@ -1,5 +1,4 @@
-//! What looks at the locks find, one after the other, and what must have happened in between: pure, so that it can be
-//! tested without a store. `watch` and `top` share it.
+//! Infers events from successive snapshots of the held locks, for `watch` and `top`. Does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,78 +6,76 @@ use std::time::Duration;
 use leasehold::clock::Instant;
 use leasehold::{Holder, LockView, Name};
 
-/// One look at all locks that are held.
+/// The result of one poll.
 #[derive(Debug)]
 pub(crate) struct Look {
-    /// When the last answer was there.
+    /// When the last reply arrived.
     pub(crate) ended: Instant,
-    /// The same, by the wall clock since the Unix epoch.
+    /// The same moment as Unix time.
     pub(crate) wall: Duration,
-    /// The locks, each with the moment before the store was asked about it.
+    /// Each lock, with the time just before it was requested.
     pub(crate) found: Vec<(Instant, LockView)>,
 }
 
-/// A lock as it was seen last.
+/// The last known state of a lock.
 #[derive(Clone, Debug)]
 pub(crate) struct Seen {
     pub(crate) name: Name,
     pub(crate) holder: Holder,
     pub(crate) waiters: u64,
-    /// Before the store was asked: the time that was left is counted from here, so that it is never too long.
+    /// The time just before the request. Counting from here never overestimates the remaining lease.
     pub(crate) at: Instant,
-    /// The most time left that was ever seen of this hold: about its TTL.
+    /// The longest remaining lease seen for this grant, which approximates its TTL.
     pub(crate) longest: Duration,
 }
 
 impl Seen {
-    /// How much of the lease is left, as far as is known, unless it is renewed.
+    /// The remaining lease, assuming no renewal since the snapshot.
     pub(crate) fn left(&self, now: Instant) -> Option<Duration> {
         Some(self.holder.remaining?.saturating_sub(now.since(self.at)))
     }
 
-    /// Whether the lease was seen running down, and had run out by then. One that is renewed, which is every tenth of its
-    /// time, or in trouble before it is half over, never has so little left.
+    /// Whether the lease was seen running down and was due to expire by `by`. A lease that is being renewed
+    /// never falls below half its TTL.
     fn ran_out(&self, by: Instant) -> bool {
         self.holder.remaining.is_some_and(|left| left < self.longest / 2 && self.at.plus(left) <= by)
     }
 }
 
-/// What happened to a lock between two looks, as far as they can tell.
+/// What happened to a lock between two snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// The first look found it held.
+    /// Held in the first snapshot.
     Held,
-    /// It is held and was not.
+    /// Held, and previously free.
     Acquired,
-    /// It is held by another claim than before.
+    /// Held by a different claim.
     PassedOn,
-    /// So it is, and the lease of the one before was seen running down and had run out.
+    /// Held by a different claim after the previous lease expired.
     TakenOver,
-    /// It is not held any more.
+    /// No longer held.
     Ended,
-    /// So it is, and its lease was seen running down and had run out.
+    /// No longer held, because the lease expired.
     Expired,
-    /// The holder is the same, but not as many wait.
+    /// Only the number of waiters changed.
     Waiters,
 }
 
-/// Something that happened to one lock.
 #[derive(Clone, Debug)]
 pub(crate) struct Event {
-    /// When it was seen, by the wall clock since the Unix epoch.
+    /// When it was observed, as Unix time.
     pub(crate) wall: Duration,
     pub(crate) name: Name,
     pub(crate) kind: Kind,
-    /// Who held it before.
+    /// The previous holder.
     pub(crate) before: Option<Holder>,
-    /// Who holds it now.
     pub(crate) holder: Option<Holder>,
     pub(crate) waiters_before: u64,
     pub(crate) waiters: u64,
 }
 
 impl Event {
-    /// Whether nobody can have held it between the two: the tokens follow on each other. Most stores leave gaps.
+    /// Whether the tokens are consecutive, which rules out a holder in between. Most stores leave gaps.
     pub(crate) fn is_direct(&self) -> bool {
         let token = |holder: &Option<Holder>| Some(holder.as_ref()?.token?.get());
         token(&self.before)
@@ -87,7 +84,7 @@ impl Event {
     }
 }
 
-/// What all looks so far have shown.
+/// Compares each snapshot with the previous one.
 #[derive(Debug, Default)]
 pub(crate) struct Looks {
     locks: BTreeMap<Name, Seen>,
@@ -95,7 +92,7 @@ pub(crate) struct Looks {
 }
 
 impl Looks {
-    /// Takes a look in; returns what happened since the one before, in the order of the names.
+    /// Stores a snapshot and returns the events since the previous one, sorted by name.
     pub(crate) fn take(&mut self, look: Look) -> Vec<Event> {
         let Look { ended, wall, found } = look;
         let mut before = std::mem::take(&mut self.locks);
@@ -142,7 +139,7 @@ impl Looks {
         events
     }
 
-    /// What is held, in the order of the names.
+    /// The held locks, sorted by name.
     pub(crate) fn held(&self) -> impl ExactSizeIterator<Item = &Seen> {
         self.locks.values()
     }
@@ -151,13 +148,13 @@ impl Looks {
         self.locks.get(name)
     }
 
-    /// Whether there was a look that was answered.
     pub(crate) fn has_looked(&self) -> bool {
         self.has_looked
     }
 }
 
-/// Whether both are one hold: of one claim, or, where it is another library's, of what looks the same.
+/// Whether both describe the same grant. Locks of other libraries have no claim id and are compared by token
+/// and value.
 pub(crate) fn is_same(one: &Holder, other: &Holder) -> bool {
     match (one.id, other.id) {
         (None, None) => (one.token, &one.foreign) == (other.token, &other.foreign),
@@ -175,7 +172,7 @@ pub(crate) mod tests {
         Instant::since_boot(Duration::from_millis(millis))
     }
 
-    /// Held by the claim `who` of a process of that number, its token a thousand times that number.
+    /// A lock whose claim id and pid are `who`, with token `who * 1000`.
     pub(crate) fn held(name: &str, who: u8, left_ms: impl Into<Option<u64>>, waiters: u64) -> LockView {
         let mut holder = Holder::default();
         holder.id = Some(ClaimId::from_bytes([who; 16]));
@@ -187,7 +184,7 @@ pub(crate) mod tests {
         view
     }
 
-    /// A look that began then and took ten milliseconds, its only page all of them.
+    /// A single-page snapshot that took ten milliseconds.
     pub(crate) fn look(began: u64, found: impl IntoIterator<Item = LockView>) -> Look {
         let found = found.into_iter().map(|view| (at(began), view)).collect();
         Look { ended: at(began + 10), wall: Duration::from_millis(1_000_000 + began + 10), found }
@@ -205,7 +202,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_first_look_tells_what_is_held_and_the_next_only_what_changed() {
+    fn first_snapshot_lists_locks_and_later_ones_only_changes() {
         let mut looks = Looks::default();
         assert!(!looks.has_looked());
         let first = looks.take(look(0, [held("b", 1, 30_000, 2), held("a", 2, 30_000, 0)]));
@@ -213,13 +210,13 @@ pub(crate) mod tests {
         assert_eq!(first[0].wall, Duration::from_millis(1_000_010));
         let names: Vec<_> = looks.held().map(|seen| seen.name.to_string()).collect();
         assert_eq!(names, ["a", "b"]);
-        // Renewed, or a little less left: neither is an event.
+        // A change in the remaining lease is not an event.
         let same = looks.take(look(1000, [held("a", 2, 29_000, 0), held("b", 1, 30_000, 2)]));
         assert_eq!(told(&same), [""; 0]);
     }
 
     #[test]
-    fn a_first_look_at_nothing_is_a_look() {
+    fn empty_first_snapshot_is_a_baseline() {
         let mut looks = Looks::default();
         assert_eq!(told(&looks.take(look(0, []))), [""; 0]);
         assert!(looks.has_looked());
@@ -227,20 +224,20 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn holders_come_go_and_follow_on_each_other() {
+    fn holder_changes_are_reported() {
         let mut looks = Looks::default();
         looks.take(look(0, [held("a", 1, 30_000, 0), held("b", 1, 30_000, 3), held("c", 1, 30_000, 0)]));
         let events = looks
             .take(look(1000, [held("d", 4, 30_000, 0), held("b", 2, 30_000, 2), held("c", 1, 30_000, 0)]));
         assert_eq!(told(&events), ["Ended a 1>0 0>0", "PassedOn b 1>2 3>2", "Acquired d 0>4 0>0"]);
-        // What has ended is not told again, and can come back.
+        // An ended lock is reported once, and can be acquired again.
         assert_eq!(told(&looks.take(look(2000, []))).len(), 3);
         assert_eq!(told(&looks.take(look(3000, []))), [""; 0]);
         assert_eq!(told(&looks.take(look(4000, [held("a", 1, 30_000, 0)]))), ["Acquired a 0>1 0>0"]);
     }
 
     #[test]
-    fn waiters_that_come_and_go_are_told_while_the_holder_stays() {
+    fn waiter_count_changes_are_reported() {
         let mut looks = Looks::default();
         looks.take(look(0, [held("a", 1, 30_000, 0)]));
         assert_eq!(told(&looks.take(look(1000, [held("a", 1, 30_000, 2)]))), ["Waiters a 1>1 0>2"]);
@@ -249,20 +246,20 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn only_a_lease_that_was_seen_running_down_has_run_out() {
-        // (what was left at each look, a second apart; whether that is a lease that ran out by the one after them)
+    fn expiry_requires_a_lease_seen_running_down() {
+        // The remaining lease at polls one second apart, and whether it counts as expired at the next.
         let cases: [(&[u64], bool); 7] = [
-            // Never renewed, seen to its end.
+            // Never renewed.
             (&[3000, 2000, 980], true),
-            // Renewed all the time, released at some time.
+            // Renewed, then released.
             (&[3000, 2900, 2950], false),
-            // Running down, but not over yet when it was gone: released, or broken.
+            // Running down, but released or broken before it expired.
             (&[3000, 2000, 1100], false),
-            // So short that it would be over even if it is renewed.
+            // Renewed, with a TTL shorter than the polling interval.
             (&[500, 480, 490], false),
-            // Seen once: nobody knows how long it was.
+            // Seen once, so the TTL is unknown.
             (&[500], false),
-            // A renewal was late, and came.
+            // Renewed late.
             (&[3000, 2000, 3000], false),
             (&[9000, 8000, 1], true),
         ];
@@ -287,7 +284,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn after_the_store_was_away_for_long_nothing_is_said_to_have_run_out_that_was_renewed() {
+    fn outage_does_not_make_renewed_leases_appear_expired() {
         let mut looks = Looks::default();
         looks.take(look(0, [held("a", 1, 30_000, 0), held("b", 2, 30_000, 0)]));
         looks.take(look(1000, [held("a", 1, 29_500, 0), held("b", 2, 28_990, 0)]));
@@ -296,7 +293,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_lease_without_an_end_does_not_run_out() {
+    fn lease_without_expiry_never_expires() {
         let mut looks = Looks::default();
         looks.take(look(0, [held("a", 1, None, 0)]));
         assert_eq!(looks.get(&Name::new("a").unwrap()).unwrap().left(at(99)), None);
@@ -304,7 +301,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn tokens_that_follow_on_each_other_leave_no_room_for_others() {
+    fn consecutive_tokens_mean_a_direct_hand_off() {
         let mut looks = Looks::default();
         let with_token = |who, token| {
             let mut view = held("a", who, 30_000, 0);
@@ -326,7 +323,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn one_claim_is_one_hold_whatever_its_token_and_foreign_ones_go_by_their_looks() {
+    fn grants_are_compared_by_claim_or_foreign_value() {
         let mut looks = Looks::default();
         looks.take(look(0, [held("a", 1, 30_000, 0)]));
         // A quorum may raise the token of a grant.
@@ -346,7 +343,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_lock_that_a_listing_has_twice_counts_once_and_a_free_one_not_at_all() {
+    fn duplicates_and_free_locks_are_ignored() {
         let mut looks = Looks::default();
         let free = LockView::free(Name::new("free").unwrap());
         let events = looks.take(look(0, [held("a", 1, 30_000, 0), held("a", 2, 30_000, 0), free]));
@@ -355,7 +352,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_is_left_is_counted_from_before_the_store_was_asked() {
+    fn remaining_lease_counts_from_before_the_request() {
         let mut looks = Looks::default();
         looks.take(look(0, [held("a", 1, 3000, 0)]));
         let seen = looks.held().next().unwrap();

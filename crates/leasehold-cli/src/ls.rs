@@ -1,4 +1,4 @@
-//! `leasehold ls`: the locks that are held.
+//! `leasehold ls`: lists the held locks.
 
 use std::io::{IsTerminal as _, stdout};
 
@@ -9,15 +9,13 @@ use crate::args::LsArgs;
 use crate::pattern::Pattern;
 use crate::view::{self, DIM, WARN, escaped, styled, width};
 
-/// The width of the table where no terminal has one.
+/// The table width when the output is not a terminal.
 const COLUMNS: usize = 80;
-/// No column is cut to less.
 const NARROWEST: usize = 8;
 const SHORT: [&str; 6] = ["NAME", "HOLDER", "USER", "HELD", "WAITING", "COMMAND"];
 const LONG: [&str; 9] =
     ["NAME", "HOLDER", "TOKEN", "HELD FOR", "LEFT", "WAITING", "USER", "COMMAND", "LABEL"];
 
-/// What to print, and the exit code.
 pub(crate) async fn run(store: &str, args: &LsArgs) -> Result<(String, u8)> {
     let locks = leasehold::connect(store).await?;
     let found = Pattern::new(&args.pattern).list(&locks).await?;
@@ -78,7 +76,8 @@ fn row(view: &LockView, knows_waiters: bool, is_long: bool) -> Vec<String> {
     cells.into_iter().map(|cell| cell.unwrap_or_else(|| "-".into())).collect()
 }
 
-/// Cuts the widest columns until the table fits. Names may stay three times as wide as the rest. In a pipe they stay whole, for `grep`.
+/// Truncates the widest columns until the table fits. Names may be three times as wide as other columns, and
+/// stay whole in a pipe, for `grep`.
 fn fit(rows: &mut [Vec<String>], columns: usize, cuts_names: bool) {
     let mut widths: [usize; SHORT.len()] =
         std::array::from_fn(|at| rows.iter().map(|row| width(&row[at])).fold(SHORT[at].len(), usize::max));
@@ -97,7 +96,7 @@ fn fit(rows: &mut [Vec<String>], columns: usize, cuts_names: bool) {
     }
 }
 
-/// Leaves out the middle: names and holders tend to differ at their ends.
+/// Elides the middle, because names and holders tend to differ at their ends.
 fn cut(text: &str, room: usize) -> String {
     let chars: Vec<char> = text.chars().collect();
     let keeping = |kept: usize| -> String {

@@ -47,7 +47,7 @@ fn main() -> ExitCode {
     ExitCode::from(ended.code())
 }
 
-/// Some dependencies panic when the system refuses them a thread, for example to resolve a host name.
+/// Some dependencies panic when they cannot start a thread, for example to resolve a host name.
 fn report_panic(panic: &std::panic::PanicHookInfo<'_>) {
     let text = panic.to_string().replace('\n', " ");
     if text.contains("Resource temporarily unavailable") {

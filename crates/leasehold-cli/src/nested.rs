@@ -1,4 +1,4 @@
-//! A command that asks for a lock which an enclosing `leasehold run` holds.
+//! Detects locks that are held by an enclosing `leasehold run`.
 
 use std::process::Command;
 
@@ -9,10 +9,11 @@ use crate::connect::connect;
 use crate::plan::RunPlan;
 use crate::{child, environment};
 
-/// The runs that this process is inside of.
+/// The runs that enclose this process.
 pub(crate) struct Enclosing {
     runners: Vec<String>,
-    /// The claims of the innermost, from the environment. They identify it across namespaces, and if it is of an older release.
+    /// The claims of the innermost run, from the environment. These also identify a run in another namespace
+    /// or of an older release.
     claims: String,
 }
 

@@ -1,5 +1,5 @@
-//! `leasehold run --once-per`: one run for each slot, apart from mutual exclusion. What came of a run is written down beside the lock
-//! while it is held, and whoever gets the lock later looks there first.
+//! `leasehold run --once-per`: runs a job once per slot. The result is stored in a note while the lock is
+//! held, and later holders check for it first.
 
 mod period;
 mod record;
@@ -17,20 +17,17 @@ use self::record::{OF_KEY, OF_LATEST, OF_PERIOD, RunRecord};
 use crate::plan::human;
 use crate::view::escaped;
 
-/// The longest text of a slot.
 pub(crate) const MOST_SLOT_BYTES: usize = 100;
-/// Between two tries to write down what came of a run.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// How often the command is run at all.
+/// How often a job may run.
 #[derive(Clone, Debug)]
 pub(crate) struct Once {
     /// The length of the periods; for a key, how long it is remembered.
     pub(crate) per: Duration,
     pub(crate) periods: Periods,
-    /// What it is run for; `None`: for the period.
+    /// The `--slot`; `None` to run once per period.
     pub(crate) key: Option<String>,
-    /// Whether a run that failed is run again.
     pub(crate) retry_failed: bool,
 }
 
@@ -38,7 +35,8 @@ pub(crate) struct Once {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Slot {
     Key(String),
-    /// So many lengths after the Unix epoch, whatever the time zone: the start in the record decides which period it counts for.
+    /// The number of period lengths since the Unix epoch, regardless of time zone. The record's start time
+    /// decides which calendar period it counts for.
     Period(u64),
 }
 
@@ -59,7 +57,7 @@ impl Once {
         self.periods.around(Timestamp::UNIX_EPOCH.checked_add(unix).ok()?)
     }
 
-    /// What it goes by, beside the lock. Periods of another length are others.
+    /// The kind of the slot's note. Periods of different lengths are independent.
     fn kind(&self, slot: &Slot) -> String {
         match slot {
             Slot::Key(key) => format!("{OF_KEY}{key}"),
@@ -67,7 +65,7 @@ impl Once {
         }
     }
 
-    /// What the largest period that was done goes by.
+    /// The kind of the note for the latest completed period.
     fn latest(&self) -> String {
         format!("{OF_LATEST}{}", self.per.as_millis())
     }
@@ -131,32 +129,29 @@ impl Past {
     }
 }
 
-/// What the look under the lock says.
 #[derive(Debug)]
 pub(crate) enum Turn {
-    /// Somebody has done it.
     Done(Past),
-    /// It is ours to do.
     Ours(Run),
 }
 
-/// A run that is to be written down.
+/// A run that has yet to be recorded.
 #[derive(Debug)]
 pub(crate) struct Run {
     once: Once,
     slot: Slot,
     /// When the lock was granted, by the store's clock where it has one.
     started: Duration,
-    /// The same by our own clock, or a little later.
+    /// The same moment, or slightly later, on the local clock.
     granted_at: Instant,
 }
 
-/// Looks whether it has been done. Two round trips, three or four for periods.
+/// Checks whether the job already ran. Two round trips, or three to four for periods.
 pub(crate) async fn look(once: &Once, locks: &Locks, guard: &Guard, granted_at: Instant) -> Result<Turn> {
     let name = guard.name().as_bytes();
     let holder = locks.show(name).await?.holder.filter(|holder| holder.token == Some(guard.fencing_token()));
     let started = holder.and_then(|holder| holder.since_unix_micros).map(Duration::from_micros);
-    // Where the store has no clock, or had to give a token ahead of it, our own is the best there is.
+    // Fall back to the local clock if the store has none, or had to issue a token ahead of it.
     let started = started.unwrap_or_else(clock::wall);
     let slot = once.slot(started);
     let (mut kinds, mut period) = (vec![once.kind(&slot)], None);
@@ -177,7 +172,7 @@ pub(crate) async fn look(once: &Once, locks: &Locks, guard: &Guard, granted_at: 
     })
 }
 
-/// The run that counts, if any does.
+/// The recorded run that makes a new one unnecessary, if any.
 fn judge(period: Option<Range<Timestamp>>, mut records: Vec<RunRecord>, retry_failed: bool) -> Option<Past> {
     if let Some(period) = &period {
         records.retain(|record| record.started().is_none_or(|started| started >= period.start));
@@ -185,23 +180,21 @@ fn judge(period: Option<Range<Timestamp>>, mut records: Vec<RunRecord>, retry_fa
     // A failure that was retried successfully may still have its record.
     let record = records.into_iter().max_by_key(|record| (record.code() == 0, record.started()))?;
     let past = Past { record, period };
-    // After the clock was set back, a period that is over is not begun again.
+    // A past period is not reopened after the clock is set back.
     (!retry_failed || past.record.code() == 0 || past.in_future().is_some()).then_some(past)
 }
 
-/// What became of the record of a run.
+/// The result of recording a run.
 #[derive(Debug)]
 pub(crate) enum Written {
-    /// Whoever comes later finds it.
     Recorded,
-    /// So it is, but the largest period done is not written, for this reason.
+    /// Recorded, but the note for the latest period could not be written.
     ButLatest(Error),
-    /// It took longer than its slot is remembered: there is nothing to be found any more.
+    /// The run took longer than its slot is retained, so nothing was written.
     NotKept,
 }
 
 impl Run {
-    /// What it is called.
     pub(crate) fn slot(&self) -> String {
         match &self.slot {
             Slot::Key(key) => key.clone(),
@@ -209,8 +202,8 @@ impl Run {
         }
     }
 
-    /// Writes down how it ended, once the store has confirmed that the lock is held still: `Lost` if it is not, and nothing is
-    /// written. Tries again for as long as the lease lasts.
+    /// Confirms that the lock is still held, then records the exit code. Fails with `Lost` and writes nothing
+    /// if it is not. Retries until the lease expires.
     pub(crate) async fn write(
         &self,
         locks: &Locks,
@@ -222,7 +215,7 @@ impl Run {
         let deadline = guard.valid_until();
         let ended = self.started.saturating_add(clock::now().since(self.granted_at));
         let RunRecord(record) = RunRecord::new(self.slot(), guard.fencing_token(), code, self.started, ended);
-        // Two periods, so that who comes late or by a clock that is behind finds it; one at least.
+        // Keep it for two periods if the store allows, so that late hosts and slow clocks still find it.
         let keep = match &self.slot {
             Slot::Key(_) => self.once.per.saturating_sub(clock::now().since(self.granted_at)),
             Slot::Period(_) => (self.once.per * 2).min(locks.guarantees().most_ttl),
@@ -245,7 +238,7 @@ impl Run {
     }
 }
 
-/// What the store answers; it is asked again until the deadline, where that may help.
+/// Retries a request until the deadline, unless the error is permanent.
 async fn insist<T>(
     locks: &Locks,
     guard: &Guard,
@@ -281,7 +274,7 @@ mod tests {
         Once { per, periods: Periods::new(per, None, None).unwrap(), key: None, retry_failed: false }
     }
 
-    /// What counts on day 5, given runs as days and exit codes.
+    /// The run that counts on day 5, given runs as (day, exit code).
     fn judged(runs: &[(u32, u8)], retry_failed: bool) -> Option<Past> {
         let records = runs.iter().map(|&(day, code)| {
             let mut record =
@@ -293,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_done_by_a_success_or_by_any_run_unless_failures_are_retried() {
+    fn any_run_completes_a_slot_unless_failures_are_retried() {
         for (runs, plain, with_retry) in [
             (&[][..], None, None),
             (&[(4, 0)], None, None),
@@ -321,7 +314,7 @@ mod tests {
         assert_eq!(day.slot(midnight + DAY), Slot::Period(20_414));
         assert_eq!(day.latest(), "once-latest:86400000");
         let key = Once { key: Some("period:86400000:1".into()), ..day.clone() };
-        assert_ne!(key.kind(&key.slot(midnight)), day.kind(&Slot::Period(1)), "a key is no period");
+        assert_ne!(key.kind(&key.slot(midnight)), day.kind(&Slot::Period(1)), "keys must not collide with periods");
         let longest = Once { key: Some("x".repeat(MOST_SLOT_BYTES)), ..day };
         assert!(longest.kind(&longest.slot(midnight)).len() <= leasehold::MAX_NOTE_KIND_BYTES);
     }

@@ -1,17 +1,17 @@
-//! Which names are meant: those with a beginning, or those that match a pattern.
+//! Selects locks by prefix or glob pattern.
 
 use std::ffi::OsStr;
 
 use leasehold::{LockView, Locks, Name, Query, Result};
 use wildmatch::WildMatch;
 
-/// Locks asked for at a time, where the store gives so many.
+/// The requested page size. A store may return fewer locks.
 const PAGE: usize = 2_500;
 
-/// Names that begin with a text, and if it has a `*` or `?`, also those that match it as a whole.
+/// Matches the names that start with a text and, if it contains `*` or `?`, those that match it as a glob.
 #[derive(Clone, Debug)]
 pub(crate) struct Pattern {
-    /// What all of them begin with: what the store is asked for.
+    /// The part before the first wildcard, which the store filters by.
     prefix: Vec<u8>,
     text: Vec<u8>,
     glob: Option<WildMatch>,
@@ -30,12 +30,11 @@ impl Pattern {
         }
     }
 
-    /// What every name that is meant begins with.
     pub(crate) fn prefix(&self) -> &[u8] {
         &self.prefix
     }
 
-    /// Whether a name is meant. Bytes that are not UTF-8 count as characters that only `*` and `?` match.
+    /// Invalid UTF-8 in a name matches only wildcards.
     pub(crate) fn is_match(&self, name: &Name) -> bool {
         name.as_bytes().starts_with(&self.text)
             || self.glob.as_ref().is_some_and(|glob| glob.matches(&String::from_utf8_lossy(name.as_bytes())))
@@ -56,7 +55,8 @@ impl Pattern {
     }
 }
 
-/// The held locks that a name with `*` or `?` matches. It stands for itself if the store knows a lock of that very name, or nothing matches.
+/// Expands wildcards to the matching held locks. The name is taken literally if the store knows such a lock
+/// or nothing matches.
 pub(crate) async fn expand(locks: &Locks, name: Name) -> Result<Vec<Name>> {
     let pattern = Pattern::new(&crate::child::os_string(name.as_bytes()));
     let is_known = |view: LockView| view.holder.is_some() || view.last_token.is_some();
@@ -74,13 +74,13 @@ mod tests {
     fn matching(pattern: &str, names: &[&str]) -> Vec<String> {
         let pattern = Pattern::new(pattern.as_ref());
         let names = names.iter().map(|name| Name::new(name).unwrap());
-        // As the store does.
+        // The store applies this filter.
         let names = names.filter(|name| name.as_bytes().starts_with(pattern.prefix()));
         names.filter(|name| pattern.is_match(name)).map(|name| name.to_string()).collect()
     }
 
     #[test]
-    fn a_pattern_is_a_beginning_unless_it_has_a_star_or_a_question_mark() {
+    fn pattern_is_a_prefix_unless_it_has_wildcards() {
         let names = ["a", "ab", "a:b", "a:é:c", "a:é:cd", "b"];
         assert_eq!(matching("", &names), names);
         assert_eq!(matching("a:", &names), ["a:b", "a:é:c", "a:é:cd"]);
@@ -89,20 +89,20 @@ mod tests {
         assert_eq!(matching("a:?:c*", &names), ["a:é:c", "a:é:cd"]);
         assert_eq!(matching("?", &names), ["a", "b"]);
         assert_eq!(matching("*b", &names), ["ab", "a:b", "b"]);
-        // Not more than these two mean something.
+        // No other characters are special.
         assert_eq!(matching("[ab]*", &["[ab]c", "a", "b"]), ["[ab]c"]);
         assert_eq!(matching("{a}:*", &["{a}:1", "a:1"]), ["{a}:1"]);
     }
 
     #[test]
-    fn the_store_is_asked_for_what_comes_before_the_first_of_them() {
+    fn store_prefix_ends_at_the_first_wildcard() {
         assert_eq!(Pattern::new("tenant:*:x?".as_ref()).prefix(), b"tenant:");
         assert_eq!(Pattern::new("?a".as_ref()).prefix(), b"");
         assert_eq!(Pattern::new("plain".as_ref()).prefix(), b"plain");
     }
 
     #[test]
-    fn bytes_that_are_no_text_can_be_matched_over() {
+    fn wildcards_match_invalid_utf8() {
         let pattern = Pattern::new("a*c".as_ref());
         assert!(pattern.is_match(&Name::new(b"a\xff\xfe\nc").unwrap()));
         assert!(!pattern.is_match(&Name::new(b"a\xff\xfe\nd").unwrap()));

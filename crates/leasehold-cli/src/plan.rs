@@ -1,4 +1,4 @@
-//! What `run` is to do: the flags, checked.
+//! Validates the flags of `run` and derives its plan.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -11,14 +11,13 @@ use crate::about::About;
 use crate::args::{MetricsArgs, OnceArgs, RunArgs, WantedArgs};
 use crate::once::{Once, Periods};
 
-/// What happens to the command when the lock is being lost.
+/// What happens to the command when the lock is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnLost {
-    /// It gets this signal, and is killed if that did not help.
+    /// Send this signal, then kill after the grace period.
     Signal(i32),
-    /// It is killed.
     Kill,
-    /// Nothing: it runs on, and the exit code tells.
+    /// Let it run. Only the exit code shows the loss.
     Ignore,
 }
 
@@ -29,41 +28,38 @@ impl OnLost {
     pub(crate) const KILL: i32 = 9;
 }
 
-/// What is done when somebody asks for the lock of a run. It is said in any case.
+/// How `run` responds to `leasehold ask`, in addition to printing the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum OnAsk {
-    /// Nothing else.
     Tell,
-    /// The command gets this signal.
+    /// Send this signal to the command.
     Signal(i32),
-    /// A shell runs this beside the command.
+    /// Run this shell script alongside the command.
     Exec(String),
 }
 
 impl OnAsk {
-    /// The longest text for a shell.
     pub(crate) const MOST_BYTES: usize = 4096;
 }
 
-/// How the command is held to the lease.
+/// How the command is stopped before its lease expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Leash {
-    /// What is done when the lock is being lost.
     pub(crate) on_lost: OnLost,
-    /// From the first signal to the kill.
+    /// The grace period between the first signal and the kill.
     pub(crate) kill_after: Duration,
-    /// From the kill to the end of the lease: time for the kernel to kill and for us to see it.
+    /// The time between the kill and lease expiry, for the processes to die and be reaped.
     pub(crate) margin: Duration,
-    /// How long processes that outlive the command may take to end by themselves.
+    /// How long descendants may keep running after the command exits.
     pub(crate) linger: Duration,
 }
 
 impl Leash {
-    /// How often a family that is being killed is looked at again.
+    /// How often to repeat the kill while processes remain.
     pub(crate) const KILL_AGAIN: Duration = Duration::from_millis(10);
 
-    /// Fits the leash to the lease: of each TTL at least four tenths must be left for renewals, which come at every
-    /// tenth, or a few slow answers would stop the command.
+    /// Fits the policy to the TTL. At least 40% of it is reserved for renewals, which occur every 10%, so
+    /// that a few slow replies do not stop the command.
     fn fit(on_lost: OnLost, kill_after: Option<Duration>, ttl: Duration) -> Result<Self, String> {
         let margin = (ttl / 10).clamp(Duration::from_millis(20), Duration::from_secs(1));
         let most = (ttl * 6 / 10).saturating_sub(margin);
@@ -87,15 +83,12 @@ impl Leash {
 /// How long to wait for the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Patience {
-    /// Not at all.
     None,
-    /// So long.
     For(Duration),
-    /// For ever.
     Endless,
 }
 
-/// Which messages are left out.
+/// Which messages are suppressed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Quiet {
     /// Those about waiting, and about a job that already succeeded.
@@ -104,34 +97,31 @@ pub(crate) struct Quiet {
     pub(crate) busy: bool,
 }
 
-/// The longest time that any store keeps anything.
+/// The longest TTL that any store supports.
 const MOST_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
 
-/// Which locks are wanted, and how.
+/// The validated form of [`WantedArgs`].
 #[derive(Clone, Debug)]
 pub(crate) struct Wanted {
-    /// One or several, each once, in the order given.
+    /// Without duplicates, in the order given.
     pub(crate) names: Vec<Name>,
     pub(crate) patience: Patience,
-    /// Whether a store that cannot be reached is waited for, too.
+    /// Whether to wait for an unreachable store too.
     pub(crate) waits_for_store: bool,
     pub(crate) busy_code: u8,
     pub(crate) quiet: Quiet,
-    /// Whether this process goes on to renew the locks.
+    /// Whether this process will renew the locks.
     pub(crate) is_renewed: bool,
     pub(crate) ttl: Duration,
     pub(crate) label: Option<String>,
     pub(crate) owner: Option<Owner>,
     pub(crate) metadata: Vec<(String, String)>,
-    /// For how long the store must be able to keep what is written down beside the lock.
+    /// How long the store must be able to retain notes.
     pub(crate) keeps: Duration,
 }
 
 impl Wanted {
-    /// Checks the flags against each other.
-    ///
-    /// # Errors
-    /// What is wrong with them, for the user.
+    /// The error is a usage message.
     pub(crate) fn check(args: WantedArgs, about: About) -> Result<Self, String> {
         let mut names: Vec<Name> = Vec::with_capacity(args.names.len());
         let mut seen = HashSet::new();
@@ -168,7 +158,7 @@ impl Wanted {
         })
     }
 
-    /// When a wait that began at `started` is over.
+    /// The deadline for a wait that began at `started`.
     pub(crate) fn deadline(&self, started: Instant) -> Instant {
         match self.patience {
             Patience::None => started,
@@ -177,7 +167,7 @@ impl Wanted {
         }
     }
 
-    /// Until when a store that is down is waited for, if it is.
+    /// The deadline for reaching the store; `None` means no retries.
     pub(crate) fn store_deadline(&self, started: Instant) -> Option<Instant> {
         self.waits_for_store.then(|| self.deadline(started))
     }
@@ -264,14 +254,14 @@ fn once(args: OnceArgs, locks: usize) -> Result<Option<Once>, String> {
     Ok(Some(Once { per, periods, key: args.slot, retry_failed: args.retry_failed }))
 }
 
-/// Names for a message.
+/// Lists names for a message.
 pub(crate) fn title(names: &[Name]) -> String {
     const SHOWN: usize = 20;
     let shown = names.iter().take(SHOWN).map(Name::to_string).collect::<Vec<_>>().join(", ");
     if names.len() > SHOWN { format!("{shown} and {} more", names.len() - SHOWN) } else { shown }
 }
 
-/// A duration as people write it, to the millisecond.
+/// Formats a duration to the millisecond, or to the second from one minute up.
 pub(crate) fn human(span: Duration) -> String {
     let millis = Duration::from_millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
     let rounded =
@@ -290,12 +280,12 @@ mod tests {
         let all = ["leasehold", "run", "x"].iter().chain(flags).chain(&["--", "true"]);
         match Cli::try_parse_from(all).map_err(|error| error.to_string())?.command {
             Command::Run(args) => RunPlan::check(*args),
-            _ => unreachable!("it says run"),
+            _ => unreachable!("the subcommand is run"),
         }
     }
 
     #[test]
-    fn the_defaults_fit_every_ttl_that_can_be_run_under() {
+    fn default_policy_fits_every_usable_ttl() {
         for millis in [35, 50, 100, 1000, 10_000, 30_000, 3_600_000] {
             let plan = plan(&["--ttl", &format!("{millis}ms")]).unwrap();
             let Leash { kill_after, margin, .. } = plan.leash;
@@ -306,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kill_after_that_does_not_fit_is_refused_with_what_would() {
+    fn excessive_kill_after_is_rejected_with_the_maximum() {
         assert!(plan(&["-k", "17s"]).is_ok());
         let refusal = plan(&["-k", "18s"]).unwrap_err();
         assert!(refusal.contains("17s at most"), "{refusal}");
@@ -316,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_no_time_is_not_waiting() {
+    fn wait_flags_select_the_wait_limit() {
         assert_eq!(plan(&[]).unwrap().wanted.patience, Patience::Endless);
         assert_eq!(plan(&["-n"]).unwrap().wanted.patience, Patience::None);
         assert_eq!(plan(&["-w", "0"]).unwrap().wanted.patience, Patience::None);
@@ -326,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_shown_as_people_write_them() {
+    fn durations_are_rounded_for_display() {
         assert_eq!(human(Duration::from_nanos(1_234_567_890)), "1s 234ms");
         assert_eq!(human(Duration::from_millis(61_234)), "1m 1s");
         assert_eq!(human(Duration::ZERO), "0s");

@@ -1,4 +1,5 @@
-//! `leasehold run`: acquire, start the command under a guardian, feed the guardian deadlines, release after the reap.
+//! The runner: starts the command under a guardian, sends the guardian each new deadline, and releases the
+//! locks once all processes are reaped.
 
 use std::ffi::OsString;
 use std::pin::{Pin, pin};
@@ -20,10 +21,9 @@ use crate::status::{Reporter, say};
 use crate::telemetry::Telemetry;
 use crate::traces::Traces;
 
-/// After so long it is said that what became of the command cannot be written down yet.
+/// How long recording a run may take before the delay is reported.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Runs the plan against the store at `store`.
 pub(crate) async fn run(store: &str, plan: &RunPlan, around: Surroundings) -> Ended {
     let mut reporter = Reporter::new(&plan.wanted, plan.json);
     if let Some(number) = plan.status_fd {
@@ -83,7 +83,7 @@ async fn take_and_run(store: &str, plan: &RunPlan, around: Surroundings, reporte
     }
 }
 
-/// What became of the command.
+/// How the command finished.
 struct Outcome {
     ended: Ended,
     /// Whether it is known to have been executed.
@@ -99,21 +99,20 @@ struct Run<'a> {
     reporter: &'a Reporter,
     signals: Signals,
     locks: Locks,
-    /// What is to be written down of it.
+    /// The `--once-per` run to record.
     slot: Option<once::Run>,
-    /// The signal that asked this process to end after the command was over.
+    /// A termination signal received after the command finished.
     ended: Option<Ended>,
     /// Some of the processes that the command left running.
     leftovers: Vec<String>,
-    /// Who broke the lock that was lost, while that is looked for.
+    /// The lookup, while in flight, of who broke the lost lock.
     inquiry: Option<Inquiry>,
-    /// Whether the process in front of this one went before the command.
+    /// Whether the front died before the command finished.
     is_left: bool,
 }
 
 type Inquiry = Pin<Box<dyn Future<Output = Option<(Name, Noted)>> + Send>>;
 
-/// Its answer; never, if there is none.
 async fn answered(inquiry: &mut Option<Inquiry>) -> Option<(Name, Noted)> {
     let Some(looking) = inquiry else { return std::future::pending().await };
     let found = looking.await;
@@ -122,7 +121,7 @@ async fn answered(inquiry: &mut Option<Inquiry>) -> Option<(Name, Noted)> {
 }
 
 impl Run<'_> {
-    /// From the grant to the release.
+    /// Does everything from the grant to the release.
     async fn under(mut self, guard: GuardSet, mut orders: Orders, stdin: child::Input) -> Ended {
         let granted_at = clock::now();
         self.tell_acquired(&guard);
@@ -145,7 +144,7 @@ impl Run<'_> {
         register(&self.locks, &guard, self.plan.wanted.ttl).await;
         let leash = self.plan.leash;
         if guard.remaining() <= leash.kill_after + leash.margin {
-            // A lock that was handed over has a short lease at first. If it cannot be made longer, that is said below.
+            // A hand-off starts with a short lease. A failure to extend it is reported below.
             let _ = guard.extend(self.plan.wanted.ttl).await;
         }
         let changed = guard.changed();
@@ -172,7 +171,7 @@ impl Run<'_> {
         self.finish(guard, outcome, granted_at).await
     }
 
-    /// Watches over command, lock and signals until the whole family is gone.
+    /// Monitors the command, the locks and signals until the whole process tree has exited.
     async fn supervise(
         &mut self,
         guard: &GuardSet,
@@ -187,10 +186,11 @@ impl Run<'_> {
         let (mut lost, mut started, mut unsure) = (false, false, false);
         let mut time_up = Instant::FAR;
         loop {
-            // The guardian kills at the margin. If it cannot (stopped, say) this is the last moment to do it here.
+            // The guardian kills at the margin. If it cannot, for example because it is stopped, the runner
+            // does so at this time.
             let last = if ignore { Instant::FAR } else { deadline.minus(self.plan.leash.margin / 2) };
             tokio::select! {
-                // In this order: whoever wakes after a pause hears first what the guardian has done meanwhile.
+                // Messages first: after a pause, learn what the guardian did in the meantime.
                 biased;
                 said = guarded.next() => match said {
                     Some(Message::Done(report)) => {
@@ -246,7 +246,8 @@ impl Run<'_> {
         self.inquiry = inquiry(&self.locks, guard, name, why);
     }
 
-    /// Only the guardian knew whether the command began. Its death counts as a crash, so `--once-per` runs the job again.
+    /// Only the guardian knew whether the command began. Its death counts as a crash, so `--once-per` runs
+    /// the job again.
     fn without_guardian(&self, guard: &GuardSet, guarded: Guarded, lost: bool) -> Outcome {
         let ended = guarded.destroy();
         self.reporter.note("the guardian of the command died; the command was killed");
@@ -260,11 +261,11 @@ impl Run<'_> {
 
     fn forward(&mut self, guarded: &Guarded, outside: Outside, started: bool) {
         match outside {
-            // What the terminal sent before the command was there has not reached it.
+            // Terminal signals sent before the command started did not reach it.
             Outside::Signal(number, from_terminal) => {
                 guarded.tell(Message::Signal(number, from_terminal && started));
             }
-            // Nobody would learn how the command ends.
+            // The command's result could no longer be reported.
             Outside::FrontGone => {
                 self.is_left = true;
                 guarded.tell(Message::Stop);
@@ -281,10 +282,10 @@ impl Run<'_> {
         let (name, left) = (title(&self.plan.wanted.names), human(guard.remaining()));
         let message = if now {
             format!(
-                "the lock {name} could not be renewed, trying again; it is lost in {left} unless that succeeds"
+                "the lock {name} could not be renewed, retrying; it expires in {left} unless that succeeds"
             )
         } else {
-            format!("the lock {name} is renewed again")
+            format!("the lock {name} is being renewed again")
         };
         let event = if now { "unsure" } else { "held" };
         self.reporter.tell(
@@ -294,7 +295,8 @@ impl Run<'_> {
         );
     }
 
-    /// Whether the lock was provably held until the last process was reaped.
+    /// Reports what the guardian did, and decides whether the lock was provably held until the last process
+    /// was reaped.
     fn judge(&self, guard: &GuardSet, report: Report, lost: bool) -> Outcome {
         if report.cut_short && self.is_left {
             self.reporter.note("the process that the shell started is gone; the command was stopped");
@@ -329,7 +331,7 @@ impl Run<'_> {
         Outcome { ended: report.ended, has_begun: report.has_begun, lost, timed_out: report.timed_out }
     }
 
-    /// Holds on for the least time asked for, releases, and says how it all ended.
+    /// Records the run, waits for `--hold-at-least`, and releases the locks.
     async fn finish(mut self, guard: GuardSet, mut outcome: Outcome, granted_at: Instant) -> Ended {
         let mut code = if outcome.timed_out { exit::TIMED_OUT.into() } else { outcome.ended };
         if let Some(slot) = self.slot.take().filter(|_| outcome.has_begun && !outcome.lost) {
@@ -354,7 +356,7 @@ impl Run<'_> {
         if outcome.lost { exit::LOST.into() } else { code }
     }
 
-    /// Releases the locks, and says who took them, if somebody did.
+    /// Releases the locks, and reports who broke one that was lost.
     async fn release(&mut self, guard: GuardSet, outcome: &mut Outcome) {
         let known = outcome.lost;
         let (tokens, left) = (guard.fencing_tokens(), human(guard.remaining()));
@@ -377,7 +379,7 @@ impl Run<'_> {
         }
     }
 
-    /// Somebody else has run it: says so, releases, and ends as that run did.
+    /// Reports the earlier run, releases the lock, and returns that run's exit code.
     async fn done_already(self, guard: GuardSet, past: &Past) -> Ended {
         if let (Some(once), [name, ..]) = (&self.plan.once, &self.plan.wanted.names[..]) {
             self.reporter.already_ran(past.record.json(), past.message(once, name), past.is_trouble());
@@ -385,7 +387,7 @@ impl Run<'_> {
         let left = human(guard.remaining());
         for (name, answer) in guard.unlock().await {
             match answer {
-                // Nothing was done under it.
+                // A loss is harmless here, because nothing ran.
                 Ok(answer) => self.tell_released(&name, answer, true),
                 Err(error) => self.reporter.note(&exit::unreleased(&name, &left, &error)),
             }
@@ -393,7 +395,7 @@ impl Run<'_> {
         past.record.code().into()
     }
 
-    /// Writes down how the command ended; returns the exit code.
+    /// Records the command's result for `--once-per`. Returns the status to exit with.
     async fn write_down(
         &mut self,
         slot: &once::Run,
@@ -438,8 +440,8 @@ impl Run<'_> {
         ended
     }
 
-    /// What comes of the attempts to write down how the command ended. Where that takes long it says so, and from then on a signal that
-    /// asks to end ends them, also one that came before.
+    /// Waits for the run to be recorded. A long delay is reported, after which any termination signal, even
+    /// an earlier one, cancels the attempts.
     async fn unless_given_up(
         &mut self,
         guard: &Guard,
@@ -469,7 +471,6 @@ impl Run<'_> {
         }
     }
 
-    /// Somebody asks for a lock.
     fn heed(&self, guarded: &Guarded, heard: &Heard) {
         self.reporter.tell("asked", heard.details(), Some(heard.message()));
         match &self.plan.on_ask {
@@ -486,7 +487,7 @@ impl Run<'_> {
         }
     }
 
-    /// Nothing was run: releases and says why.
+    /// Releases the locks and reports why the command did not start.
     async fn give_up(self, guard: GuardSet, why: &str) -> Ended {
         let _ = guard.unlock().await;
         self.reporter.failed(why, exit::FAILURE)
@@ -499,7 +500,7 @@ impl Run<'_> {
         variables
     }
 
-    /// What an event says of one lock: which one, if there are several.
+    /// Adds the lock's name to an event if the run has several locks.
     fn details(&self, name: &Name, mut details: serde_json::Value) -> serde_json::Value {
         if self.plan.wanted.names.len() > 1 {
             details["name"] = json!(name.to_string());
@@ -537,7 +538,8 @@ impl Run<'_> {
     }
 }
 
-/// Looks for who broke a lock that was lost. Not where the store was away: it would not answer that either.
+/// Starts looking up who broke a lost lock. Only a removed lock qualifies: an unreachable store would not
+/// reply.
 fn inquiry(locks: &Locks, guard: &GuardSet, name: &Name, why: Loss) -> Option<Inquiry> {
     let lost = guard.guards().iter().find(|guard| guard.name() == name && why == Loss::Removed)?;
     Some(Box::pin(breaking::inquire(locks.clone(), name.clone(), lost.fencing_token())))
@@ -549,9 +551,9 @@ fn leftover(pid: i32, padded_name: &[u8]) -> String {
     format!("\"{}\" (pid {pid})", leasehold::Escaped(name))
 }
 
-/// What runs beside the command.
+/// The hook for `--on-ask exec:`.
 fn errand(text: &str, heard: &Heard) -> Errand {
-    /// So that it goes into one message; no cut within a character.
+    /// Keeps the hook within one message.
     const MOST_BYTES: usize = 3000;
     let cut = |text: &str| {
         let end = (0..=text.len().min(MOST_BYTES)).rev().find(|&end| text.is_char_boundary(end));

@@ -1,4 +1,4 @@
-//! `leasehold show`: a lock and its line, or who waits for whom.
+//! `leasehold show`: prints a lock and its queue, or the wait-for graph.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
@@ -13,12 +13,10 @@ use crate::graph::Graph;
 use crate::pattern::{self, Pattern};
 use crate::view::{self, DIM, GOOD, HEADING, WARN, styled};
 
-/// From locks that were named, so many owners are followed.
+/// How many owners are followed from the named locks.
 const MOST_OWNERS: usize = 64;
 
-/// What to print, and the exit code.
 pub(crate) async fn run(store: &str, args: &ShowArgs) -> Result<(String, u8)> {
-    // A bad name is told before anything is connected.
     let names = args.names.iter().map(|name| Name::new(name.as_encoded_bytes()));
     let typed = names.collect::<std::result::Result<Vec<_>, _>>()?;
     let locks = leasehold::connect(store).await?;
@@ -48,12 +46,11 @@ pub(crate) async fn run(store: &str, args: &ShowArgs) -> Result<(String, u8)> {
     Ok((texts.join(if args.json { "" } else { "\n" }), 0))
 }
 
-/// What is written down beside a lock that onlookers should know.
+/// The notes shown with a lock.
 #[derive(Debug, Default)]
 struct Notes {
-    /// It was broken.
     broken: Option<Noted>,
-    /// Its present holder is asked to give it up.
+    /// A release request for the current holder.
     asked: Option<Note>,
 }
 
@@ -68,7 +65,7 @@ impl Notes {
     }
 }
 
-/// Every lock that somebody waits for.
+/// Every lock that has waiters.
 async fn waited_for(locks: &Locks) -> Result<Vec<LockView>> {
     let mut views = Vec::new();
     for view in Pattern::new("".as_ref()).list(locks).await?.into_iter().filter(|view| view.waiters > 0) {
@@ -77,7 +74,7 @@ async fn waited_for(locks: &Locks) -> Result<Vec<LockView>> {
     Ok(views)
 }
 
-/// These locks, those that their holders wait for, and so on: what a circle through any of them consists of.
+/// The named locks and, transitively, those that their holders wait for. This covers any cycle through them.
 async fn around(locks: &Locks, names: Vec<Name>) -> Result<Vec<LockView>> {
     let mut views = BTreeMap::new();
     let mut owners = BTreeSet::new();
@@ -145,7 +142,6 @@ fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) ->
     text
 }
 
-/// Who waits, in order.
 fn line(view: &LockView) -> String {
     let none = || styled(DIM, "-");
     let rows = view.queue.iter().zip(1_u32..).map(|(waiter, position)| {
@@ -169,7 +165,7 @@ mod tests {
 
     use super::*;
 
-    /// A lock held by an owner, and two who wait: one with an owner, one of whom nothing is known.
+    /// A held lock with two waiters: one with an owner and one without a record.
     fn view() -> LockView {
         let record = |owner: &str| Record {
             owner: Some(owner.into()),
@@ -192,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_is_shown_in_order_and_safe_to_print() {
+    fn queue_is_shown_in_order_and_escaped() {
         let text =
             anstream::adapter::strip_str(&describe(&view(), &Notes::default(), "memory:", true)).to_string();
         assert!(text.contains("holder      checkout 17#0f\nprocess     vm\\u{1b}:7\n"), "{text}");
@@ -206,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_in_json_has_places_owners_and_times() {
+    fn json_queue_has_positions_owners_and_times() {
         let json = view::lock_and_line_json(&view(), true);
         assert_eq!(json["waiters"], 2);
         let first = &json["queue"][0];

@@ -1,4 +1,4 @@
-//! What `run` tells: messages for people on standard error, events for programs.
+//! Reports progress as messages on standard error and as JSON events.
 
 use std::cell::{Cell, OnceCell};
 use std::fs::File;
@@ -13,21 +13,21 @@ use crate::exit::Ended;
 use crate::plan::{Quiet, Wanted};
 use crate::{environment, view};
 
-/// A thread that writes lines: whoever asked for them and does not read them must not stop the command, nor the renewals, nor
-/// the release of the lock.
+/// Writes lines on a separate thread, so that a stalled reader cannot block the command, renewals or the
+/// release.
 #[derive(Debug)]
 struct Writer {
     lines: Sender<String>,
-    /// Told of every line, and ends when all is written.
+    /// Receives one acknowledgement per line.
     written: Receiver<()>,
-    /// Lines given and not known to be written.
+    /// The number of unacknowledged lines.
     open: Cell<usize>,
 }
 
 impl Writer {
-    /// How long the end of a run waits for a reader of its last lines.
+    /// How long to wait on exit for the last lines to be read.
     const PATIENCE: Duration = Duration::from_secs(1);
-    /// How long a message waits to be written, so that it stands before what the command writes next.
+    /// How long to wait for a message to be written, so that it precedes the command's next output.
     const ORDER: Duration = Duration::from_millis(100);
 
     fn to(mut file: impl std::io::Write + Send + 'static) -> std::io::Result<Self> {
@@ -48,7 +48,7 @@ impl Writer {
         }
     }
 
-    /// As `send`, and waits a moment for it to be written; not for a reader that has not read what was there before.
+    /// Like `send`, but waits briefly for the write unless the reader is already behind.
     fn send_in_order(&self, line: String) {
         self.settle(Duration::ZERO);
         let is_read = self.open.get() == 0;
@@ -58,7 +58,7 @@ impl Writer {
         }
     }
 
-    /// Waits until all is written, for so long at most from one line to the next.
+    /// Waits until all lines are written. The timeout applies to each line.
     fn settle(&self, patience: Duration) {
         while self.open.get() > 0 && self.written.recv_timeout(patience).is_ok() {
             self.open.set(self.open.get() - 1);
@@ -74,12 +74,11 @@ impl Drop for Reporter {
     }
 }
 
-/// Where messages and events go.
 #[derive(Debug)]
 pub(crate) struct Reporter {
     names: Vec<String>,
     events: Option<Writer>,
-    /// Standard error, once something is written there; `None` if the system refused the thread.
+    /// Standard error, started on first use; `None` if the thread could not be started.
     messages: OnceCell<Option<Writer>>,
     json: bool,
     quiet: Quiet,
@@ -88,7 +87,7 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    /// For these locks. With `json`, standard error gets events instead of messages.
+    /// With `json`, standard error gets events instead of messages.
     pub(crate) fn new(wanted: &Wanted, json: bool) -> Self {
         Self {
             names: wanted.names.iter().map(ToString::to_string).collect(),
@@ -106,7 +105,7 @@ impl Reporter {
         Ok(())
     }
 
-    /// Tells an event, and what a person is told of it, if anything.
+    /// Reports an event, with an optional human-readable message.
     pub(crate) fn tell(&self, event: &str, details: Value, message: Option<String>) {
         self.write(event, details, message, true);
     }
@@ -170,25 +169,25 @@ impl Reporter {
         self.write("done", details, Some(message), is_trouble || !self.quiet.progress);
     }
 
-    /// A note that `--quiet` leaves out.
+    /// A note that `--quiet` suppresses.
     pub(crate) fn progress(&self, message: &str) {
         self.write("note", json!({ "message": message }), Some(message.to_owned()), !self.quiet.progress);
     }
 
-    /// Tells something worth knowing that changes nothing.
+    /// Reports an informational message.
     pub(crate) fn note(&self, message: &str) {
         self.tell("note", json!({ "message": message }), Some(message.to_owned()));
     }
 
-    /// Tells that Leasehold failed; returns `code`.
+    /// Reports a failure and returns `code`.
     pub(crate) fn failed(&self, why: &str, code: u8) -> Ended {
         self.tell("failed", json!({ "error": why, "code": code }), Some(why.to_owned()));
         code.into()
     }
 }
 
-/// Writes one line of ours to standard error.
+/// Writes a message to standard error. Unlike `eprintln!`, it never panics.
 pub(crate) fn say(message: &str) {
-    // In one piece, so that lines of several processes do not mix.
+    // A single write keeps lines from different processes from interleaving.
     let _ = std::io::stderr().write_all(format!("leasehold: {message}\n").as_bytes());
 }

@@ -1,5 +1,4 @@
-//! Metrics of one `run` or `hold`, for Prometheus: served while it goes on, written to a file at its start and its end. Whatever
-//! fails here is said and changes nothing else.
+//! Prometheus metrics, served during a run and written to a file at its start and end.
 
 mod listener;
 
@@ -15,14 +14,10 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use crate::args::MetricsArgs;
 use crate::status::Reporter;
 
-/// How a command ended: its exit code, as `leasehold` gives it.
 pub(crate) const EXIT_CODE: &str = "leasehold_run_exit_code";
-/// When it began, in seconds of the Unix epoch.
 pub(crate) const STARTED: &str = "leasehold_run_started_timestamp_seconds";
-/// When it ended.
 pub(crate) const ENDED: &str = "leasehold_run_ended_timestamp_seconds";
 
-/// What goes to whoever collects metrics.
 #[derive(Debug, Default)]
 pub(crate) struct Telemetry {
     handle: Option<PrometheusHandle>,
@@ -32,7 +27,7 @@ pub(crate) struct Telemetry {
 }
 
 impl Telemetry {
-    /// Begins to count, if that is wanted, for `command` about `names`. Before the store is connected.
+    /// Installs the recorder if the flags request metrics. Call this before connecting to the store.
     pub(crate) fn start(
         wanted: &MetricsArgs,
         command: &'static str,
@@ -48,7 +43,7 @@ impl Telemetry {
                 |error: &io::Error| reporter.note(&format!("metrics are not served: {address}: {error}"));
             bound.inspect_err(why).ok()
         });
-        // Without anywhere to go they would only take memory.
+        // Without a destination, metrics would only use memory.
         if bound.is_none() && wanted.metrics_file.is_none() {
             return Self::default();
         }
@@ -68,7 +63,7 @@ impl Telemetry {
         describe();
         let telemetry = Self { handle: Some(handle), file: wanted.metrics_file.clone(), names, command };
         telemetry.tell(STARTED, seconds());
-        // Also of a run that is killed it is known that it began.
+        // Write now, so that even a run that is killed leaves its start time.
         telemetry.write(reporter);
         telemetry
     }
@@ -79,7 +74,7 @@ impl Telemetry {
         }
     }
 
-    /// Writes the file, if one is wanted: `code` is how it all ended.
+    /// Records the exit code and writes the file.
     pub(crate) fn end(self, code: u8, reporter: &Reporter) {
         if self.handle.is_none() {
             return;
@@ -105,26 +100,25 @@ fn seconds() -> f64 {
 }
 
 fn describe() {
-    metrics::describe_gauge!(EXIT_CODE, "How the last run ended: the exit code of leasehold");
-    metrics::describe_gauge!(STARTED, "When the last run began, in seconds of the Unix epoch");
-    metrics::describe_gauge!(ENDED, "When the last run ended, in seconds of the Unix epoch");
+    metrics::describe_gauge!(EXIT_CODE, "Exit code of leasehold for the most recent run");
+    metrics::describe_gauge!(STARTED, "Unix time at which the last run started");
+    metrics::describe_gauge!(ENDED, "Unix time at which the last run ended");
 }
 
-/// Puts a file with that text in the place of `path`, where a regular file or nothing is, in one step: whoever collects it sees the old one or the new one. What is beside it
-/// meanwhile has no name that a collector reads.
+/// Atomically creates or replaces a regular file. Collectors ignore the name of the temporary file.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
-    // A device such as /dev/null is everybody's; and a link may have been put there by somebody else.
+    // Never replace a device such as /dev/null, or a symlink that another user may have planted.
     if fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
         return Err(io::Error::other("not a regular file"));
     }
     let mut name = std::ffi::OsString::from(".leasehold-");
-    // Nobody else's, also where others have the same process id: in other containers.
+    // Random, because pids are not unique across containers.
     name.push(clock::claim_id().to_string());
     let beside = path.with_file_name(name);
     let mut file = fs::OpenOptions::new().write(true).create_new(true).open(&beside)?;
     let written = (|| {
         file.write_all(text.as_bytes())?;
-        // Whoever collects it is another user, and the umask may be one for secrets.
+        // The collector runs as another user, and the umask may be restrictive.
         file.set_permissions(fs::Permissions::from_mode(0o644))?;
         fs::rename(&beside, path)
     })();
@@ -134,10 +128,10 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
     written
 }
 
-/// What a lock is called in all metrics.
+/// The value of the `lock` label.
 pub(crate) fn label(name: &Name) -> String {
     observe::lock_label(&name.to_string())
 }
 
-/// The most labels of locks: what one command line can name.
+/// The limit on distinct `lock` labels.
 pub(crate) const MOST_LABELS: usize = 1000;

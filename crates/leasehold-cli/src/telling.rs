@@ -1,4 +1,4 @@
-//! What happened to a lock, in words that are safe to print, and as JSON.
+//! Formats the events of `watch` and `top` as escaped text and as JSON.
 
 use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
@@ -9,10 +9,9 @@ use serde_json::{Value, json};
 use crate::looks::{Event, Kind};
 use crate::view;
 
-/// The version of the JSON objects; a new one only if what is there changes its meaning.
+/// The version of the JSON format. It changes only if an existing field changes its meaning.
 const VERSION: u32 = 1;
 
-/// The event in a word or two.
 pub(crate) fn word(kind: Kind) -> &'static str {
     match kind {
         Kind::Held => "held",
@@ -25,7 +24,6 @@ pub(crate) fn word(kind: Kind) -> &'static str {
     }
 }
 
-/// The rest of it.
 pub(crate) fn rest(event: &Event) -> String {
     let before = event.before.as_ref().map(holding).unwrap_or_default();
     let holder = event.holder.as_ref().map(holding).unwrap_or_default();
@@ -44,7 +42,7 @@ pub(crate) fn rest(event: &Event) -> String {
     text
 }
 
-/// Who, why and with which token.
+/// The holder with its label and token.
 fn holding(holder: &Holder) -> String {
     let mut text = view::who(holder);
     if let Some(label) = holder.record.as_ref().and_then(|record| record.label.as_deref()) {
@@ -56,7 +54,7 @@ fn holding(holder: &Holder) -> String {
     text
 }
 
-/// The event as JSON; `knows_waiters`: whether the store does.
+/// `knows_waiters` is whether the store can count waiters.
 pub(crate) fn json(event: &Event, knows_waiters: bool) -> Value {
     let name = match event.kind {
         Kind::Held => "held",
@@ -81,17 +79,17 @@ pub(crate) fn json(event: &Event, knows_waiters: bool) -> Value {
     object
 }
 
-/// An event that is about no lock.
+/// The fields common to all events.
 pub(crate) fn bare_json(event: &str, wall: Duration) -> Value {
     json!({ "version": VERSION, "event": event, "unix_ms": u64::try_from(wall.as_millis()).unwrap_or(u64::MAX) })
 }
 
-/// The time of day, in UTC as on every machine.
+/// An RFC 3339 timestamp in UTC.
 pub(crate) fn stamp(wall: Duration) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + wall.min(LATEST)).to_string()
 }
 
-/// The last second that has a date of four digits for the year.
+/// The end of the year 9999.
 const LATEST: Duration = Duration::from_secs(253_402_300_799);
 
 #[cfg(test)]
@@ -113,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn each_event_has_its_words() {
+    fn each_event_has_a_description() {
         let (one, two) = (held("a", 1, 30_000, 0), held("a", 2, 30_000, 3));
         let mut next = two.clone();
         next.holder.as_mut().unwrap().token = Some(FencingToken::new(1001));
@@ -135,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_strangers_wrote_is_safe_to_print() {
+    fn untrusted_text_is_escaped() {
         let mut view = held("a\n\u{1b}[2J", 1, 30_000, 0);
         let record = view.holder.as_mut().unwrap().record.as_mut().unwrap();
         record.label = Some("why\u{9b}\"".into());
@@ -145,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_json_of_an_event_has_always_the_same_keys() {
+    fn event_json_always_has_the_same_keys() {
         let events = events(Some(held("a\n", 1, 30_000, 2)), None);
         let object = json(&events[0], true);
         assert_eq!(object["version"], 1);
@@ -166,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_is_a_date_whatever_the_clock_shows() {
+    fn any_clock_value_gives_a_valid_timestamp() {
         assert_eq!(stamp(Duration::from_millis(1_795_239_334_661)), "2026-11-21T05:35:34Z");
         assert_eq!(stamp(Duration::MAX), "9999-12-31T23:59:59Z");
     }

@@ -1,4 +1,4 @@
-//! `leasehold top`: who holds what, on the whole screen.
+//! `leasehold top`: a live, full-screen view of the held locks.
 
 mod draw;
 mod one;
@@ -26,13 +26,12 @@ use crate::pattern::Pattern;
 use crate::status::say;
 use crate::watch::look;
 
-/// Between two looks the bars go on so often.
+/// How often the screen is redrawn between polls.
 const FRAME: Duration = Duration::from_millis(250);
 
-/// What one look brought: all locks, and the one that is open, with its line.
+/// All locks, and the one in the detail view with its queue.
 type Looked = leasehold::Result<(Look, Option<LockView>)>;
 
-/// Shows until it is to end; returns the exit code.
 pub(crate) async fn run(store: &str, args: &TopArgs) -> Result<u8, Stopped> {
     if !stdout().is_terminal() || std::env::var_os("TERM").is_some_and(|term| term == "dumb") {
         say("top needs a terminal; use `leasehold watch` or `leasehold ls` instead");
@@ -40,7 +39,7 @@ pub(crate) async fn run(store: &str, args: &TopArgs) -> Result<u8, Stopped> {
     }
     let pattern = Pattern::new(&args.pattern);
     let locks = leasehold::connect(store).await?;
-    // What keeps the first look from being answered is told as an error, not on a screen.
+    // Poll before taking over the screen, so that a failure is an ordinary error message.
     let (first, _) = look_at(locks.clone(), pattern.clone(), None).await?;
     let mut top = Top::new(&locks.location(), args.interval, locks.guarantees().knows_waiters);
     top.take(first, None, clock::now());
@@ -51,9 +50,8 @@ pub(crate) async fn run(store: &str, args: &TopArgs) -> Result<u8, Stopped> {
     Showing { locks, pattern, top, ink, screen, signals, typed: typed()? }.go_on().await
 }
 
-/// All that goes on while it shows.
 struct Showing {
-    // First: the terminal is given back before anything else is let go.
+    // Declared first, so that the terminal is restored before anything else is dropped.
     screen: Screen,
     locks: Locks,
     pattern: Pattern,
@@ -78,7 +76,7 @@ impl Showing {
                 typed = self.typed.recv() => self.type_all(typed)?,
                 outside = self.signals.next() => match outside {
                     Outside::Signal(number, _) if child::asks_to_end(number) => Act::Quit(exit::signalled(number)),
-                    // It was stopped, and goes on.
+                    // Resumed after a suspension.
                     Outside::Signal(..) | Outside::FrontGone => {
                         self.screen.retake()?;
                         Act::Nothing
@@ -101,7 +99,7 @@ impl Showing {
         }
     }
 
-    /// Draws how it stands; returns when that was.
+    /// Returns the time of drawing.
     fn show(&mut self) -> io::Result<Now> {
         let now = clock::look();
         let Self { top, ink, screen, .. } = self;
@@ -112,7 +110,7 @@ impl Showing {
         Ok(now)
     }
 
-    /// All keys that have come by now: whoever holds one down does not wait for a screen after each.
+    /// Handles all queued input, so that a held key does not cause a redraw per repeat.
     fn type_all(&mut self, first: Option<io::Result<Typed>>) -> io::Result<Act> {
         let gone = || io::Error::new(io::ErrorKind::UnexpectedEof, "the terminal is gone");
         let mut typed = first.ok_or_else(gone)??;
@@ -150,7 +148,7 @@ async fn finished(looking: &mut Option<Pin<Box<dyn Future<Output = Looked>>>>) -
     }
 }
 
-/// What is typed, read by a thread of its own: nothing else can wait for it.
+/// Reads terminal events on a separate thread, because the call blocks.
 fn typed() -> io::Result<UnboundedReceiver<io::Result<Typed>>> {
     let (sender, receiver) = unbounded_channel();
     std::thread::Builder::new().spawn(move || {

@@ -1,5 +1,4 @@
-//! Traces of one `run` or `hold`, sent to a collector of OpenTelemetry where the standard environment asks for it. Nothing is
-//! started otherwise. Whatever fails here is said in one line and changes nothing else.
+//! OpenTelemetry traces, exported only if the standard environment variables request them.
 
 use std::collections::HashMap;
 use std::env;
@@ -29,9 +28,9 @@ use crate::plan::title;
 use crate::status::Reporter;
 use crate::view::escaped;
 
-/// How long the end of a run waits for a collector, once the locks are released.
+/// How long to wait for the collector on exit, after the locks are released.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How often sending is tried again, and after how long at first: a collector that is away is not waited for at the end.
+/// Few and quick retries, so that an unreachable collector does not delay the exit.
 const RETRIES: usize = 2;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
@@ -39,7 +38,6 @@ const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORT
 const PROTOCOLS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
 const COMPRESSIONS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_COMPRESSION", "OTEL_EXPORTER_OTLP_COMPRESSION"];
 
-/// What goes to a collector.
 #[derive(Debug, Default)]
 pub(crate) struct Traces {
     sending: Option<Sending>,
@@ -48,16 +46,16 @@ pub(crate) struct Traces {
 #[derive(Debug)]
 struct Sending {
     provider: SdkTracerProvider,
-    /// The whole `run` or `hold`: what the library tells stands below it.
+    /// Covers the whole `run` or `hold`, and is the parent of the library's spans.
     span: Span,
-    /// Why spans were not delivered, if any were not.
+    /// The last export error.
     failure: Arc<Mutex<Option<String>>>,
-    /// One line is enough.
+    /// Limits warnings to one per run.
     was_noted: bool,
 }
 
 impl Traces {
-    /// Begins, if the environment asks for it, for `command` about `names`. Before the store is connected.
+    /// Starts tracing if the environment requests it. Call this before connecting to the store.
     pub(crate) fn start(command: &'static str, names: &[Name], reporter: &Reporter) -> Self {
         if !is_asked_for() {
             return Self::default();
@@ -96,18 +94,18 @@ impl Traces {
             lock = title(names),
             exit_code = Empty,
         );
-        // It cannot fail: the layer is there, and the span has not begun.
+        // Cannot fail: the layer is installed and the span has not been entered.
         let _ = span.set_parent(caller());
         Self { sending: Some(Sending { provider, span, failure, was_noted: unheeded.is_some() }) }
     }
 
-    /// `work` within the span of all of it.
+    /// Runs `work` inside the root span.
     pub(crate) async fn within<T>(&self, work: impl Future<Output = T>) -> T {
         let span = self.sending.as_ref().map_or_else(Span::none, |sending| sending.span.clone());
         work.instrument(span).await
     }
 
-    /// Sends what is left, and waits [`PATIENCE`] for it at most: `code` is how it all ended.
+    /// Records the exit code and flushes, waiting at most [`PATIENCE`].
     pub(crate) fn end(self, code: u8, reporter: &Reporter) {
         let Some(Sending { provider, span, failure, was_noted }) = self.sending else { return };
         span.record("exit_code", i64::from(code));
@@ -116,7 +114,7 @@ impl Traces {
         }
         drop(span);
         let (tell, told) = channel();
-        // On a thread of its own: it goes on until the exporter is taken down, whatever that waits for.
+        // On a separate thread, because shutting down the exporter can block past the timeout.
         let closing = move || drop(tell.send(provider.shutdown_with_timeout(PATIENCE)));
         let is_closing = thread::Builder::new().name("leasehold-traces".into()).spawn(closing).is_ok();
         let is_done = is_closing && told.recv_timeout(PATIENCE).is_ok_and(|sent| sent.is_ok());
@@ -124,12 +122,12 @@ impl Traces {
         let late = || format!("the collector did not accept them within {PATIENCE:?}");
         let why = failure.or_else(|| (!is_done).then(late));
         if let Some(why) = why.filter(|_| !was_noted) {
-            reporter.note(&format!("traces were not all delivered: {why}"));
+            reporter.note(&format!("some traces were not delivered: {why}"));
         }
     }
 }
 
-/// What stores and other crates log is not for whoever looks at locks.
+/// Filters out the logs of stores and other crates.
 fn ours<S>() -> impl Layer<S>
 where
     S: tracing::Subscriber,
@@ -137,7 +135,7 @@ where
     filter_fn(|metadata| metadata.target() == TARGET).with_max_level_hint(LevelFilter::DEBUG)
 }
 
-/// The first of those variables that says something, and what.
+/// The name and value of the first non-empty variable.
 fn asked(names: &[&'static str]) -> Option<(&'static str, String)> {
     let value = |name: &&'static str| {
         let value = env::var_os(name).filter(|value| !value.is_empty())?;
@@ -153,7 +151,7 @@ fn is_asked_for() -> bool {
     !is_disabled && !is_none && asked(&ENDPOINTS).is_some()
 }
 
-/// Whether it can be done as it is asked for. The URL is not named: there may be a password in it.
+/// Checks that the requested export is supported. Errors omit the URL, which may contain a password.
 fn offered() -> Result<(), String> {
     let Some((name, url)) = asked(&ENDPOINTS) else { return Ok(()) };
     let scheme = url.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
@@ -175,14 +173,14 @@ fn exporter() -> Result<SpanExporter, String> {
         .with_max_retries(RETRIES)
         .with_initial_delay(RETRY_AFTER)
         .with_max_jitter(RETRY_AFTER);
-    // What the error says may contain the URL.
+    // The original error may contain the URL.
     let unable = |_| format!("cannot create an exporter for {}", ENDPOINTS[1]);
     SpanExporter::builder().with_http().with_retry_policy(retries).build().map_err(unable)
 }
 
-/// What the environment says of this service; `leasehold`, if it has no name there.
+/// The resource from the environment. The service name defaults to `leasehold`.
 fn resource() -> Resource {
-    // Said here since the library would let the name among the attributes win.
+    // Set explicitly, because the SDK would prefer the name in OTEL_RESOURCE_ATTRIBUTES.
     if let Some((_, name)) = asked(&["OTEL_SERVICE_NAME"]) {
         return Resource::builder().with_service_name(name).build();
     }
@@ -194,14 +192,14 @@ fn resource() -> Resource {
     Resource::builder().with_service_name("leasehold").build()
 }
 
-/// The span of whoever started this process, if the environment names it.
+/// The parent span from the environment, if any.
 fn caller() -> Context {
     let named = |name: &str| Some((name.to_ascii_lowercase(), env::var(name).ok()?));
     let carrier: HashMap<_, _> = ["TRACEPARENT", "TRACESTATE"].into_iter().filter_map(named).collect();
     TraceContextPropagator::new().extract_with_context(&Context::new(), &carrier)
 }
 
-/// An exporter, and why it failed last.
+/// An exporter that remembers its last error.
 #[derive(Debug)]
 struct Watched {
     exporter: SpanExporter,
@@ -229,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_stores_and_other_crates_log_is_not_sent() {
+    fn logs_of_stores_and_other_crates_are_not_exported() {
         tracing::subscriber::with_default(tracing_subscriber::registry().with(ours()), || {
             assert!(enabled!(target: "leasehold", Level::WARN));
             assert!(enabled!(target: "leasehold", Level::DEBUG));

@@ -1,4 +1,4 @@
-//! How locks look: aligned and coloured for people, JSON for programs.
+//! Formats holders, names and durations as text that is safe to print.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -10,23 +10,20 @@ use serde_json::{Value, json};
 use crate::about::{About, user_metadata};
 use crate::plan::human;
 
-/// For headings.
 pub(crate) const HEADING: Style = Style::new().bold();
-/// For what is well, or free.
+/// Healthy or free.
 pub(crate) const GOOD: Style = AnsiColor::Green.on_default();
-/// For what deserves a look, or is held.
+/// Needs attention, or held.
 pub(crate) const WARN: Style = AnsiColor::Yellow.on_default();
-/// For what is broken.
 pub(crate) const BAD: Style = AnsiColor::Red.on_default().bold();
-/// For what can be skipped.
 pub(crate) const DIM: Style = Style::new().dimmed();
 
-/// `text` in a style; the style is left out again where nobody can see it.
+/// Wraps `text` in ANSI codes, which `print` strips unless colour is enabled.
 pub(crate) fn styled(style: Style, text: impl std::fmt::Display) -> String {
     format!("{style}{text}{style:#}")
 }
 
-/// One lock as JSON; `knows_waiters`: whether the store does.
+/// `knows_waiters` is whether the store can count waiters.
 pub(crate) fn lock_json(view: &LockView, knows_waiters: bool) -> Value {
     let mut object = named_json(&view.name, "name");
     object["held"] = view.holder.is_some().into();
@@ -36,7 +33,6 @@ pub(crate) fn lock_json(view: &LockView, knows_waiters: bool) -> Value {
     object
 }
 
-/// One lock and its line as JSON.
 pub(crate) fn lock_and_line_json(view: &LockView, knows_waiters: bool) -> Value {
     let mut object = lock_json(view, knows_waiters);
     let queue = view.queue.iter().zip(1_u64..).map(|(waiter, position)| waiter_json(waiter, position, view));
@@ -44,11 +40,11 @@ pub(crate) fn lock_and_line_json(view: &LockView, knows_waiters: bool) -> Value 
     object
 }
 
-/// An object that says which lock it is about, under that key.
+/// An object with the lock's name under `key`.
 pub(crate) fn named_json(name: &Name, key: &str) -> Value {
     let shown = name.to_string();
     let mut object = json!({ key: shown });
-    // Where the name had to be escaped to be shown, the bytes tell which lock it really is.
+    // Escaping is ambiguous, so add the exact bytes.
     if shown.as_bytes() != name.as_bytes() {
         let hex = name.as_bytes().iter().fold(String::new(), |mut hex, byte| {
             let _ = write!(hex, "{byte:02x}");
@@ -67,17 +63,16 @@ pub(crate) fn merged(mut object: Value, more: Value) -> Value {
     object
 }
 
-/// One object a line.
 pub(crate) fn json_lines(objects: impl IntoIterator<Item = Value>) -> String {
     objects.into_iter().fold(String::new(), |text, object| text + &json_line(&object))
 }
 
-/// One object in a line that does nothing to a terminal: what would is written as `\uXXXX`, which means the same.
+/// One line of JSON, with characters that could control a terminal escaped as `\uXXXX`.
 pub(crate) fn json_line(object: &Value) -> String {
     let plain = object.to_string();
     let mut text = String::with_capacity(plain.len() + 1);
     for c in plain.chars() {
-        // Only strings can hold them: the encoder has escaped what is below the space, and the rest of JSON is ASCII.
+        // These occur only inside strings, and the encoder has already escaped everything below the space.
         if c > '~' && escaped(c.encode_utf8(&mut [0; 4])).starts_with('\\') {
             for unit in c.encode_utf16(&mut [0; 2]) {
                 let _ = write!(text, "\\u{unit:04x}");
@@ -89,7 +84,6 @@ pub(crate) fn json_line(object: &Value) -> String {
     text + "\n"
 }
 
-/// A holder as JSON.
 pub(crate) fn holder_json(holder: &Holder) -> Value {
     let record = holder.record.clone().unwrap_or_default();
     let About { user, command, .. } = About::of(&record);
@@ -109,7 +103,6 @@ pub(crate) fn holder_json(holder: &Holder) -> Value {
     })
 }
 
-/// A place in line as JSON.
 fn waiter_json(waiter: &Waiter, position: u64, view: &LockView) -> Value {
     let record = waiter.record.clone().unwrap_or_default();
     let About { user, command, .. } = About::of(&record);
@@ -128,12 +121,11 @@ fn waiter_json(waiter: &Waiter, position: u64, view: &LockView) -> Value {
     })
 }
 
-/// As programs are told of times.
 pub(crate) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Who holds it, in a word or two that are safe to print.
+/// A short name for a holder.
 pub(crate) fn who(holder: &Holder) -> String {
     match (&holder.record, &holder.foreign) {
         (_, Some(foreign)) => format!("another library ({foreign})"),
@@ -142,7 +134,6 @@ pub(crate) fn who(holder: &Holder) -> String {
     }
 }
 
-/// The holder and its label.
 pub(crate) fn who_and_why(holder: &Holder) -> String {
     match holder.record.as_ref().and_then(|record| record.label.as_deref()) {
         Some(label) => format!("{} \"{}\"", who(holder), escaped(label)),
@@ -159,12 +150,12 @@ pub(crate) fn holding_process(record: &Record) -> String {
     }
 }
 
-/// The store, without secrets and safe to print.
+/// The store's location, without secrets.
 pub(crate) fn store(locks: &Locks) -> String {
     escaped(&locks.location())
 }
 
-/// Who waits, in a word or two that are safe to print.
+/// A short name for a waiter.
 pub(crate) fn waiter(waiter: &Waiter) -> String {
     waiter.record.as_ref().map_or_else(|| "unknown".into(), owner_or_process)
 }
@@ -173,23 +164,22 @@ fn owner_or_process(record: &Record) -> String {
     record.owner.as_deref().map_or_else(|| process(record), escaped)
 }
 
-/// The process of a claim, safe to print.
 pub(crate) fn process(record: &Record) -> String {
     format!("{}:{}", escaped(&record.host), record.pid)
 }
 
-/// Text of a stranger, safe to print.
+/// Makes untrusted text safe to print.
 pub(crate) fn escaped(text: &str) -> String {
     Escaped(text.as_bytes()).to_string()
 }
 
-/// How long before the view was taken that was, by the store's clock.
+/// The age of a timestamp when the view was taken, by the store's clock.
 pub(crate) fn age(unix_micros: Option<u64>, view: &LockView) -> Option<Duration> {
     let now = view.now_unix_micros.map_or_else(leasehold::clock::wall, Duration::from_micros);
     now.checked_sub(Duration::from_micros(unix_micros?))
 }
 
-/// Converts the times in a fresh view to this host's clock, so that ages can count on between two looks.
+/// Converts the times in a fresh view to the local clock, so that ages keep advancing between polls.
 pub(crate) fn to_own_clock(view: &mut LockView) {
     let Some(theirs) = view.now_unix_micros.take() else { return };
     let ours = u64::try_from(leasehold::clock::wall().as_micros()).unwrap_or(theirs);
@@ -209,12 +199,12 @@ pub(crate) fn brief(span: Duration) -> String {
     }
 }
 
-/// A duration to the second from ten seconds on: more digits would only look exact.
+/// A duration, rounded to seconds from ten seconds up to avoid false precision.
 pub(crate) fn rough(span: Duration) -> String {
     human(if span >= Duration::from_secs(10) { Duration::from_secs(span.as_secs()) } else { span })
 }
 
-/// Columns of text, aligned by what is seen of them.
+/// Aligns columns by their visible width.
 pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     let widths: Vec<usize> = headings
         .iter()
@@ -239,7 +229,7 @@ pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     text
 }
 
-/// The columns that a text takes, without its colours.
+/// The width in terminal cells, ignoring ANSI codes.
 pub(crate) fn width(text: &str) -> usize {
     ratatui::text::Span::raw(anstream::adapter::strip_str(text).to_string()).width()
 }
@@ -251,14 +241,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_line_up_whatever_their_colours() {
+    fn coloured_columns_are_aligned() {
         let rows = vec![vec![styled(BAD, "é"), "1".into()], vec!["long".into(), styled(GOOD, "2")]];
         let text = anstream::adapter::strip_str(&table(&["A", "B"], &rows)).to_string();
         assert_eq!(text, "A     B\né     1\nlong  2\n");
     }
 
     #[test]
-    fn json_says_the_same_without_a_character_that_a_terminal_obeys() {
+    fn control_characters_are_escaped_losslessly() {
         let object = json!({ "label": "\u{9b}31m \u{202e}\u{7f}\n é \\ \u{1f600}", "n": 1 });
         let line = json_line(&object);
         assert_eq!(serde_json::from_str::<Value>(&line).unwrap(), object);
@@ -267,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_stranger_wrote_cannot_reach_the_terminal_as_it_is() {
+    fn untrusted_names_and_hosts_are_escaped() {
         let mut view = LockView::free(Name::new(b"a\x1b[2J\xff").unwrap());
         let mut holder = Holder::default();
         holder.token = Some(FencingToken::new(7));

@@ -1,4 +1,4 @@
-//! `leasehold wait`: waits until a lock stands as asked for. It looks again and again: nothing is taken, and nobody is in line.
+//! `leasehold wait`: polls a lock until a condition holds, without acquiring it or joining its queue.
 
 use std::time::Duration;
 
@@ -11,13 +11,11 @@ use crate::connect::connect;
 use crate::status::say;
 use crate::view;
 
-/// From one look to the next: at first, and when nothing has changed for long.
+/// The polling interval backs off between these bounds.
 const SOON: Duration = Duration::from_millis(50);
 const LATE: Duration = Duration::from_secs(1);
 
-/// What to print, and the exit code.
 pub(crate) async fn run(store: &str, args: &WaitArgs) -> Result<(String, u8)> {
-    // A bad name is told before anything is connected.
     let name = Name::new(args.name.as_encoded_bytes())?;
     let deadline = args.wait.map_or(Instant::FAR, |span| clock::now().plus(span));
     let locks = connect(Connector::new(store), args.wait.map(|_| deadline), say).await?;
@@ -27,7 +25,8 @@ pub(crate) async fn run(store: &str, args: &WaitArgs) -> Result<(String, u8)> {
     Ok((told(args, &view, knows_waiters, is_so), code))
 }
 
-/// Looks at a lock until it stands so, or until the deadline, and whether it does; once at least.
+/// Polls at least once, until the condition holds or the deadline passes. Returns the last view and whether
+/// the condition held.
 pub(crate) async fn until(
     locks: &Locks,
     name: &Name,
@@ -40,14 +39,14 @@ pub(crate) async fn until(
         if clock::now() >= deadline {
             return Ok((view, false));
         }
-        // A hold that nobody renews is over then.
+        // Poll no later than when the lease would expire.
         let ends = view.holder.as_ref().and_then(|holder| holder.remaining).unwrap_or(LATE);
         let again = clock::now().plus((pause / 2 + clock::jitter(pause / 2)).min(ends.max(SOON)));
         clock::sleep_until(again.min(deadline)).await;
         pause = (pause * 2).min(LATE);
         match locks.show(name.as_bytes()).await {
             Ok(now) => (view, is_out) = (now, false),
-            // Whoever waits for a lock bears that its store is away for a while; the time set is the limit.
+            // Tolerate outages until the deadline.
             Err(error) if error.is_transient() => {
                 if !std::mem::replace(&mut is_out, true) {
                     say(&format!("still waiting: {error}"));
@@ -67,12 +66,12 @@ fn is_so(args: &WaitArgs, view: &LockView) -> bool {
     if let Some(who) = &args.held_by {
         return holder.is_some_and(|holder| is_by(holder, who));
     }
-    // What comes after the holder's own may be spare: it passes the lock on within its process.
+    // Prefer the holder's token: later ones may only be reserved for hand-offs within its process.
     let newest = holder.and_then(|holder| holder.token).or(view.last_token);
     newest.map(leasehold::FencingToken::get) > args.token_above
 }
 
-/// By the name that others see: its owner, its process, or its host; or by its claim.
+/// Matches the holder's owner, process, host or claim id.
 fn is_by(holder: &Holder, who: &str) -> bool {
     let record = holder.record.as_ref();
     record.and_then(|record| record.owner.as_deref()) == Some(who)

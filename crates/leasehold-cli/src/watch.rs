@@ -1,4 +1,4 @@
-//! `leasehold watch`: a line for each thing that happens to a lock. It looks again and again.
+//! `leasehold watch`: polls the locks and prints a line for each change.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -16,10 +16,8 @@ use crate::plan::human;
 use crate::telling;
 use crate::view::{self, BAD, DIM, GOOD, WARN, styled};
 
-/// Locks asked for at a time.
 const PAGE: usize = 500;
 
-/// Watches until it is to end; returns the exit code.
 pub(crate) async fn run(store: &str, args: &WatchArgs) -> Result<u8, Stopped> {
     let pattern = Pattern::new(&args.pattern);
     let deadline = args.span.map_or(Instant::FAR, |span| clock::now().plus(span));
@@ -43,7 +41,7 @@ pub(crate) async fn run(store: &str, args: &WatchArgs) -> Result<u8, Stopped> {
                 }
                 lines.write(back, &events)?;
             }
-            // Whoever watches bears that the store is away for a while, once it has answered.
+            // Tolerate outages after the first successful poll.
             Err(error) if error.is_transient() && looks.has_looked() => {
                 if away.is_none() {
                     away = Some(clock::now());
@@ -64,7 +62,7 @@ pub(crate) async fn run(store: &str, args: &WatchArgs) -> Result<u8, Stopped> {
     Ok(0)
 }
 
-/// Looks at all that is held now and is meant, a page at a time.
+/// Lists the matching held locks, page by page.
 pub(crate) async fn look(locks: &Locks, pattern: &Pattern) -> leasehold::Result<Look> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
@@ -81,14 +79,14 @@ pub(crate) async fn look(locks: &Locks, pattern: &Pattern) -> leasehold::Result<
     }
 }
 
-/// Where the lines go.
 struct Lines {
     json: bool,
     knows_waiters: bool,
 }
 
 impl Lines {
-    /// Writes what one look showed, in one piece; `back`: after how long the store was there again.
+    /// Prints the events of one poll in a single write. `back` is the length of the outage that just ended,
+    /// if any.
     fn write(&mut self, back: Option<Duration>, events: &[Event]) -> std::io::Result<()> {
         let back = back.map(|away| self.back(away)).unwrap_or_default();
         let lines = events.iter().map(|event| self.line(event));
@@ -121,7 +119,7 @@ impl Lines {
             return view::json_line(&object);
         }
         let text =
-            format!("the store answers again after {}: what happened meanwhile was not seen", human(away));
+            format!("the store is reachable again after {}; changes during the outage were missed", human(away));
         told(wall, GOOD, "back", &text)
     }
 
@@ -136,7 +134,6 @@ impl Lines {
     }
 }
 
-/// One line for people.
 fn told(wall: Duration, style: Style, word: &str, text: &str) -> String {
     format!("{}  {}  {text}\n", styled(DIM, telling::stamp(wall)), styled(style, format_args!("{word:11}")))
 }

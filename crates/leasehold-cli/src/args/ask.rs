@@ -21,7 +21,7 @@ pub(crate) struct AskArgs {
     #[arg(short, long, value_name = "DURATION", value_parser = patience)]
     pub(crate) wait: Option<Duration>,
 
-    /// Exit code when the holder still had it by then
+    /// Exit code if the lock was not released in time
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = crate::exit::BUSY)]
     pub(crate) conflict_exit_code: u8,
 
@@ -35,9 +35,9 @@ A holder that listens (`run --on-ask`, `hold`, or a program that calls Guard::as
 and decides what to do. The request lasts an hour.
 
 Exit codes:
-  0     it was asked; with -w: it has the lock no longer. Or nobody holds it
-  64    wrong arguments
-  124   it still has the lock (see -E)
+  0     the request was sent (with -w: the lock was released), or the lock is free
+  64    invalid arguments
+  124   the lock was not released in time (see -E)
   125   Leasehold failed, or another library holds the lock
 
 Example:

@@ -17,7 +17,7 @@ pub(crate) struct BreakArgs {
     #[arg(long, value_name = "N", group = "expected")]
     pub(crate) expect_token: Option<u64>,
 
-    /// The --owner that the holder gave, such as the id of a cancelled job; any other holder is left alone
+    /// The holder's --owner, such as the id of a cancelled job; any other holder is left alone
     #[arg(long, value_name = "TEXT", group = "expected")]
     pub(crate) expect_owner: Option<String>,
 
@@ -25,12 +25,12 @@ pub(crate) struct BreakArgs {
     #[arg(long, value_name = "TEXT", value_parser = filled)]
     pub(crate) reason: String,
 
-    /// How long the holder has to stop before the lock passes on [default: the rest of its lease, at least 15s; less for leases over
-    /// a minute]
+    /// How long the holder has to stop before the lock passes on [default: the rest of its lease, at least
+    /// 15s; less for leases over a minute]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(crate) delay: Option<Duration>,
 
-    /// Print what was done as a JSON object
+    /// Print the result as a JSON object
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -44,8 +44,8 @@ A holder that is frozen or cut off stops only when its lease expires. If that is
 
 Exit codes:
   0     the lock was taken from that holder
-  1     nothing was done: nobody holds it, or somebody else does
-  64    wrong arguments
+  1     nothing was done: the lock is free or has a different holder
+  64    invalid arguments
   125   Leasehold failed
 
 Examples:

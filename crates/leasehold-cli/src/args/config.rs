@@ -14,12 +14,11 @@ pub(crate) enum ConfigCommand {
     /// Shows every setting, its value, and where it comes from
     #[command(after_help = "Examples:\n  leasehold config show\n  leasehold config show --json | jq .value")]
     Show(ConfigOutput),
-    /// Shows which files are read, the more important first
+    /// Lists the configuration files in order of precedence
     #[command(after_help = "Example:\n  leasehold config path")]
     Path(ConfigOutput),
 }
 
-/// How it is printed.
 #[derive(Args, Debug)]
 pub(crate) struct ConfigOutput {
     /// Print one JSON object per line
@@ -45,4 +44,4 @@ Each setting comes from the command line, the environment, the user's file or th
   conflict-exit-code = 124          LEASEHOLD_CONFLICT_EXIT_CODE
 
 The files are $XDG_CONFIG_HOME/leasehold/config.toml (else ~/.config/leasehold/config.toml) and
-/etc/leasehold/config.toml; where --config or LEASEHOLD_CONFIG names one, that one only.";
+/etc/leasehold/config.toml. A file named by --config or LEASEHOLD_CONFIG replaces both.";

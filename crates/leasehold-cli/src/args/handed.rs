@@ -13,21 +13,21 @@ pub(crate) struct AcquireArgs {
     #[command(flatten)]
     pub(crate) wanted: WantedArgs,
 
-    /// Print a JSON object for each lock, and write messages to standard error as such too, one per line
+    /// Print one JSON object per lock, and write messages to standard error as JSON lines
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 const ACQUIRE_HELP: &str = "\
-It ends and leaves the lock held. It prints one line for each lock: the name, a tab, the fencing token, a tab, and a handle, by
-which any process renews it (`leasehold renew`) and releases it (`leasehold release`). Nothing renews it in the background: it
-ends a --ttl later, whoever lives. If the line cannot be written, nobody would know the handle: the lock is then released.
+Prints one line per lock with three tab-separated columns: name, fencing token and handle. Any process can \
+pass the handle to `leasehold renew` or `leasehold release`. Nothing renews the lock in the background, so \
+it expires after --ttl. If the handle cannot be printed, the lock is released.
 
 Exit codes:
-  0     it is held
-  64    wrong arguments
+  0     the lock is held
+  64    invalid arguments
   124   the lock was not acquired in time (see -E)
-  125   Leasehold failed; nothing is held (if the store does not answer: for a --ttl at most)
+  125   Leasehold failed; any lock that could not be released expires after --ttl
 
 Examples:
   handle=$(leasehold acquire deploy --ttl 10m | cut -f3)
@@ -36,11 +36,11 @@ Examples:
 #[derive(Args, Debug)]
 #[command(after_help = RENEW_HELP)]
 pub(crate) struct RenewArgs {
-    /// What `acquire` printed in its third column; - for standard input, one per line
+    /// A handle from the third column of `acquire`, or - to read one per line from standard input
     #[arg(required = true, value_name = "HANDLE")]
     pub(crate) handles: Vec<OsString>,
 
-    /// How long from now the lock is to last at least: it is never made shorter
+    /// The new TTL, counted from now; a lease is never shortened
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
     pub(crate) ttl: Duration,
 
@@ -50,12 +50,12 @@ pub(crate) struct RenewArgs {
 }
 
 const RENEW_HELP: &str = "\
-It prints one line for each lock that is still held: the name, a tab, and for how long it lasts from now.
+Prints the name and the remaining lease of each lock that is still held, separated by a tab.
 
 Exit codes:
-  0     all are held
-  64    wrong arguments
-  123   one is lost, and stays so
+  0     all locks were renewed
+  64    invalid arguments
+  123   a lock was lost
   125   Leasehold failed: the state of a lock is unknown
 
 Examples:
@@ -65,7 +65,7 @@ Examples:
 #[derive(Args, Debug)]
 #[command(after_help = RELEASE_HELP)]
 pub(crate) struct ReleaseArgs {
-    /// What `acquire` printed in its third column; - for standard input, one per line
+    /// A handle from the third column of `acquire`, or - to read one per line from standard input
     #[arg(required = true, value_name = "HANDLE")]
     pub(crate) handles: Vec<OsString>,
 
@@ -75,13 +75,13 @@ pub(crate) struct ReleaseArgs {
 }
 
 const RELEASE_HELP: &str = "\
-All are released, also if one of them was not held any more.
+Releases all the locks, even if one of them was already lost.
 
 Exit codes:
-  0     all were held until now, and are free
-  64    wrong arguments
-  123   one was not held any more: it had been lost before
-  125   Leasehold failed: one may be held, until its TTL expires
+  0     all locks were released
+  64    invalid arguments
+  123   a lock had already been lost
+  125   Leasehold failed: a lock may stay held until its TTL expires
 
 Examples:
   leasehold release \"$handle\"

@@ -18,7 +18,7 @@ pub(crate) struct HoldArgs {
     #[arg(long, requires = "parent")]
     pub(crate) detach: bool,
 
-    /// What to do when somebody asks for the lock (`leasehold ask`), besides printing the request
+    /// How to respond to `leasehold ask`
     #[arg(long, value_name = "ACTION", default_value = "tell")]
     pub(crate) on_ask: HoldOnAsk,
 
@@ -30,12 +30,11 @@ pub(crate) struct HoldArgs {
     pub(crate) json: bool,
 }
 
-/// What `hold` does when it is asked for its lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum HoldOnAsk {
-    /// Say who asks and why, and hold on
+    /// Print the request and keep the lock
     Tell,
-    /// Say so, and release
+    /// Print the request and release the lock
     Release,
 }
 
@@ -45,7 +44,7 @@ parent exits. Unlike `leasehold run`, it stops nothing if the lock is lost.
 
 Exit codes:
   0     the lock was held and released; with --detach: it is held now
-  64    wrong arguments
+  64    invalid arguments
   123   the lock was lost
   124   the lock was not acquired in time (see -E)
   125   Leasehold failed, or could not release: the lock then expires after its TTL

@@ -1,20 +1,19 @@
-//! The flags of `run` and `hold` about metrics.
+//! The metrics flags of `run` and `hold`.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Args;
 
-/// Where metrics go.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct MetricsArgs {
-    /// Serve metrics to Prometheus as long as it goes on, at http://ADDRESS/metrics: a port of this machine only, or an
-    /// address and a port. If it is taken that is said, and nothing is served
+    /// Serve Prometheus metrics at http://ADDRESS/metrics while running. ADDRESS defaults to localhost. A
+    /// port that is in use causes only a warning
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = listen)]
     pub(crate) metrics_listen: Option<SocketAddr>,
 
-    /// Write metrics to this file at the start and at the end, in place of what was there: for the textfile collector of Prometheus' node
-    /// exporter, which reads *.prom
+    /// Replace this file with the current metrics on start and on exit, for the node exporter's textfile
+    /// collector, which reads *.prom
     #[arg(long, value_name = "FILE", value_parser = file)]
     pub(crate) metrics_file: Option<PathBuf>,
 }
@@ -26,14 +25,14 @@ fn listen(text: &str) -> Result<SocketAddr, String> {
     };
     address
         .filter(|address| address.port() != 0)
-        .ok_or_else(|| "write a port, 9464, or an address and a port, 0.0.0.0:9464 or [::1]:9464".to_owned())
+        .ok_or_else(|| "expected [ADDRESS:]PORT, such as 9464, 0.0.0.0:9464 or [::1]:9464".to_owned())
 }
 
 fn file(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
-    // As `dir/` or `..`: there would be nothing to put in its place.
+    // Paths such as `dir/` or `..` name no file to replace.
     if path.file_name().is_none() || text.ends_with('/') {
-        return Err("write the path of a file".into());
+        return Err("expected a file path".into());
     }
     Ok(path)
 }
@@ -43,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_alone_is_one_of_this_machine() {
+    fn bare_port_means_localhost_and_file_must_have_a_name() {
         assert_eq!(listen("9464"), Ok(([127, 0, 0, 1], 9464).into()));
         assert_eq!(listen("0.0.0.0:80"), Ok(([0, 0, 0, 0], 80).into()));
         assert!(listen("[::1]:9464").is_ok());

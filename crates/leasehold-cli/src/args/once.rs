@@ -1,4 +1,4 @@
-//! The flags of `run --once-per`, and of `once`.
+//! `--once-per` and its related flags.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -9,11 +9,10 @@ use jiff::tz::TimeZone;
 use super::span;
 use crate::once::MOST_SLOT_BYTES;
 
-/// How often the command is run at all.
 #[derive(Args, Debug)]
 pub(crate) struct OnceArgs {
-    /// Run the command once per period, on whichever host starts it first. Later runs exit as that run did. Periods count from
-    /// the Unix epoch, so days start at midnight UTC
+    /// Run the command once per period, on whichever host starts it first. Later runs return its exit code.
+    /// Periods count from the Unix epoch, so days start at midnight UTC
     #[arg(long, value_name = "DURATION", value_parser = period)]
     pub(crate) once_per: Option<Duration>,
 
@@ -21,12 +20,13 @@ pub(crate) struct OnceArgs {
     #[arg(long, value_name = "ZONE", value_parser = zone, requires = "once_per", conflicts_with = "slot")]
     pub(crate) time_zone: Option<TimeZone>,
 
-    /// With --once-per: when a period starts, such as 12:00, 'sun 06:00' for weeks or '15 06:00' for months. Choose a time well
-    /// before the job's
+    /// With --once-per: when a period starts, such as 12:00, 'sun 06:00' for weeks or '15 06:00' for months.
+    /// Choose a time well before the job's
     #[arg(long, value_name = "WHEN", requires = "once_per", conflicts_with = "slot")]
     pub(crate) period_start: Option<String>,
 
-    /// With --once-per: run once for this key (1 to 100 printable ASCII characters), and remember that for the DURATION
+    /// With --once-per: run once for this key (1 to 100 printable ASCII characters), and remember that for
+    /// the DURATION
     #[arg(long, value_name = "KEY", value_parser = slot, requires = "once_per")]
     pub(crate) slot: Option<String>,
 
@@ -40,7 +40,7 @@ pub(crate) enum OnceCommand {
     /// Lists the recorded runs
     #[command(after_help = "Example:\n  leasehold once ls 'nightly-*'")]
     Ls {
-        /// Only names that begin with this, or match it if it has a * or ?
+        /// A name prefix, or a pattern with * or ?
         #[arg(default_value = "")]
         pattern: OsString,
 
@@ -63,14 +63,14 @@ pub(crate) enum OnceCommand {
 fn zone(text: &str) -> Result<TimeZone, String> {
     if !text.trim().eq_ignore_ascii_case("local") {
         return TimeZone::get(text.trim())
-            .map_err(|_| "unknown time zone; write a name such as Europe/Berlin, UTC or local".into());
+            .map_err(|_| "unknown time zone; expected a name such as Europe/Berlin, UTC or local".into());
     }
     // Many containers set no zone, which means UTC.
     if std::env::var_os("TZ").is_none() && !std::path::Path::new("/etc/localtime").exists() {
         return Ok(TimeZone::UTC);
     }
     TimeZone::try_system()
-        .map_err(|_| "TZ or /etc/localtime names no known zone; write one, such as Europe/Berlin".into())
+        .map_err(|_| "TZ or /etc/localtime names an unknown zone; specify one, such as Europe/Berlin".into())
 }
 
 fn period(text: &str) -> Result<Duration, String> {
@@ -81,7 +81,7 @@ fn period(text: &str) -> Result<Duration, String> {
 fn slot(text: &str) -> Result<String, String> {
     if !(1..=MOST_SLOT_BYTES).contains(&text.len()) || text.bytes().any(|byte| !(b' '..=b'~').contains(&byte))
     {
-        return Err(format!("write 1 to {MOST_SLOT_BYTES} characters of printable ASCII"));
+        return Err(format!("expected 1 to {MOST_SLOT_BYTES} characters of printable ASCII"));
     }
     Ok(text.into())
 }
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_are_short_and_can_be_printed() {
+    fn slots_must_be_short_and_printable() {
         for good in ["a", " ", "~", "2026-11-21 / eu:west", &"x".repeat(100)] {
             assert_eq!(slot(good).as_deref(), Ok(good));
         }

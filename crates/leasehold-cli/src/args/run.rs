@@ -19,8 +19,8 @@ pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) wanted: WantedArgs,
 
-    /// How long a command that was asked to stop has before it is killed [default: 5s, or a sixth of the TTL if that
-    /// is shorter]
+    /// The grace period between signalling the command and killing it [default: 5s, or a sixth of the TTL if
+    /// that is shorter]
     #[arg(short, long, value_name = "DURATION", value_parser = duration)]
     pub(crate) kill_after: Option<Duration>,
 
@@ -32,7 +32,8 @@ pub(crate) struct RunArgs {
     #[arg(short = 'o', long)]
     pub(crate) leave_running: bool,
 
-    /// If enclosing runs of this release, without --leave-running, hold all the locks, run the command under them
+    /// If enclosing runs already hold all the locks, run the command under them. They must use this version
+    /// of Leasehold, without --leave-running
     #[arg(long, conflicts_with_all = ["once_per", "max_time"])]
     pub(crate) reentrant: bool,
 
@@ -40,23 +41,23 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(crate) hold_at_least: Option<Duration>,
 
-    /// What to do to the command when the lock is being lost: term, kill, ignore, or the name or number of a signal.
-    /// Exit code 123 in any case
+    /// How to stop the command if the lock is lost: term, kill, ignore, or a signal name or number. The exit
+    /// code is always 123
     #[arg(long, value_name = "ACTION", default_value = "term", value_parser = on_lost)]
     pub(crate) on_lost: OnLost,
 
     #[command(flatten)]
     pub(crate) once: OnceArgs,
 
-    /// Listen for `leasehold ask`, which costs one request per tenth of the
-    /// TTL. tell: print the request; SIGNAL: send this signal to the command; exec:TEXT: run this text with /bin/sh beside it
+    /// Listen for `leasehold ask`, at a cost of ten requests per TTL. tell: print the request; SIGNAL: send
+    /// this signal to the command; exec:TEXT: run TEXT with /bin/sh alongside it
     #[arg(long, value_name = "tell|SIGNAL|exec:TEXT", value_parser = on_ask)]
     pub(crate) on_ask: Option<OnAsk>,
 
     #[command(flatten)]
     pub(crate) metrics: MetricsArgs,
 
-    /// Write what happens to this open file descriptor, one JSON object per line
+    /// Write events to this open file descriptor, one JSON object per line
     #[arg(long, value_name = "FD", value_parser = clap::value_parser!(i32).range(1..))]
     pub(crate) status_fd: Option<i32>,
 
@@ -64,7 +65,7 @@ pub(crate) struct RunArgs {
     #[arg(long)]
     pub(crate) json: bool,
 
-    /// Print what would be done (store, lock, lease, what happens on loss), and do nothing
+    /// Print the plan (store, lock, lease, action on loss) without running anything
     #[arg(long)]
     pub(crate) explain: bool,
 
@@ -82,7 +83,7 @@ Exit codes:
   the command's own, or 128+N if signal N ended it
   (with --once-per: that of the earlier run, if there was one)
   0     it succeeded, and the lock was held throughout
-  64    wrong arguments
+  64    invalid arguments
   122   the command was stopped at its --max-time
   123   the lock was lost while it ran
   124   the lock was not acquired in time (see -E)
@@ -99,7 +100,7 @@ Environment:
   LEASEHOLD_TTL_MS    the TTL
   LEASEHOLD_LOST_FD   a descriptor that becomes readable when the lock is lost
   LEASEHOLD_ASK_BY, LEASEHOLD_ASK_WHY
-                      for --on-ask exec: who asks, and why
+                      for --on-ask exec: the requester and the reason
 
 Examples:
   leasehold run nightly-backup -- ./backup.sh

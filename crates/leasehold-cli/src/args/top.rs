@@ -8,7 +8,7 @@ use clap::Args;
 #[derive(Args, Debug)]
 #[command(after_help = TOP_HELP)]
 pub(crate) struct TopArgs {
-    /// Only locks whose names begin with this; or, if it has a * (any text) or ? (one character), match it as a whole
+    /// A name prefix, or a pattern with * (any text) or ? (one character)
     #[arg(default_value = "")]
     pub(crate) pattern: OsString,
 
@@ -18,14 +18,15 @@ pub(crate) struct TopArgs {
 }
 
 const TOP_HELP: &str = "\
-Keys: arrows, j, k, PgUp, PgDn, Home, End move; Enter opens a lock, Esc goes back; n, t, h, w sort by name, time left, time
-held, waiters; s sorts by the next of these, r the other way round; / filters; p pauses; ? helps; q quits.
+Keys: arrows, j, k, PgUp, PgDn, Home and End move; Enter opens a lock and Esc goes back; n, t, h and w sort \
+by name, time left, time held and waiters; s cycles the order and r reverses it; / filters; p pauses; \
+? shows help; q quits.
 
-It polls, and each poll costs the store what `leasehold ls` costs. Colours are left out if NO_COLOR is set.
+Each poll costs as much as `leasehold ls`. Set NO_COLOR to disable colours.
 
 Exit codes:
   0     q
-  64    wrong arguments, or no terminal
+  64    invalid arguments, or no terminal
   125   Leasehold failed; outages after the first answer are tolerated
   130   ^C
 

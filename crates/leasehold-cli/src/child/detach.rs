@@ -1,4 +1,5 @@
-//! `hold --detach`: a second process takes and holds the lock, and the first returns once that one has it.
+//! `hold --detach`: a background process acquires and holds the lock, and the foreground process exits after
+//! the grant.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -11,7 +12,7 @@ use rustix::fs::{FileType, fstat};
 use super::guarded::is_inherited;
 use crate::exit;
 
-/// Starts the holder with the arguments that the user typed, and prints its lines; returns the exit code.
+/// Starts the holder with the user's arguments and relays its output. Returns the exit code.
 pub(crate) fn start_holder(typed: &[OsString]) -> io::Result<u8> {
     let mut command = Command::new(super::SELF);
     command.arg0(super::HOLDER).arg(std::process::id().to_string()).args(typed);
@@ -27,7 +28,7 @@ pub(crate) fn start_holder(typed: &[OsString]) -> io::Result<u8> {
     Ok(0)
 }
 
-/// Moves the holder out of reach of the terminal; returns what the user typed, and the pid of the process that waits for the lines.
+/// Detaches from the terminal. Returns the user's arguments and the pid of the foreground process.
 pub(super) fn become_holder(arguments: &[OsString]) -> io::Result<(Vec<OsString>, i32)> {
     let starter = arguments.first().and_then(|pid| pid.to_str()?.parse().ok());
     let starter = starter.ok_or_else(|| io::Error::other("started by hand?"))?;
@@ -35,9 +36,10 @@ pub(super) fn become_holder(arguments: &[OsString]) -> io::Result<(Vec<OsString>
     Ok((arguments[1..].to_vec(), starter))
 }
 
-/// Closes the holder's output, which lets the first process return. Standard error is closed too if a reader may be waiting for its end.
+/// Closes the holder's output, which lets the foreground process exit. Standard error is closed too if a
+/// reader may be waiting for end of file.
 pub(crate) fn close_output() -> io::Result<()> {
-    // Other descriptors of the script may be pipes, or carry file locks.
+    // Other inherited descriptors may be pipes or carry file locks.
     let open = std::fs::read_dir("/proc/self/fd")?
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok());

@@ -1,4 +1,4 @@
-//! Systems without a guardian as yet: everything but `run` and `hold` works.
+//! Stubs for platforms without a guardian. The subcommands that acquire locks fail there; the others work.
 
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};

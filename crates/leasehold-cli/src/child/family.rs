@@ -1,6 +1,7 @@
-//! All processes below this one: to be signalled, killed and reaped.
+//! Signals, kills and reaps all descendants of this process.
 //!
-//! A process that left the command's group or session, or whose parent has died, is still below a subreaper.
+//! As a subreaper, this process remains the ancestor of orphans and of processes that leave the command's
+//! group or session.
 
 use std::collections::HashSet;
 use std::fs;
@@ -11,26 +12,26 @@ use rustix::process::{
     wait,
 };
 
-/// The descendants of this process, except those that it had from before.
+/// The descendants of this process, except for children that it inherited.
 #[derive(Debug)]
 pub(crate) struct Family {
     strangers: HashSet<i32>,
 }
 
 impl Family {
-    /// Begins a family: children that exist now (a shell may have replaced itself by this program) are none of it, all
-    /// later descendants are, also orphans.
+    /// Starts tracking descendants. Existing children are excluded: they belong to a shell that exec'd this
+    /// program.
     pub(crate) fn found() -> Self {
         let _ = rustix::process::set_child_subreaper(Some(getpid()));
         Self { strangers: children_of(own_pid()).into_iter().collect() }
     }
 
-    /// The living members, parents before children.
+    /// The live members, parents before children.
     pub(crate) fn members(&self) -> Vec<i32> {
         self.members_but(None)
     }
 
-    /// The same without this one and those below it.
+    /// Like `members`, without the subtree rooted at `other`.
     pub(crate) fn members_but(&self, other: Option<i32>) -> Vec<i32> {
         let mut found = Vec::new();
         let mut seen = self.strangers.clone();
@@ -45,15 +46,15 @@ impl Family {
         found
     }
 
-    /// Whether a shell could continue the process group of this process, were it stopped: a parent of somebody
-    /// in it that is of this session and of another group. The kernel asks the same before it obeys a ^Z, but
-    /// takes a guardian for such a shell.
+    /// Whether a shell could resume our process group: some member has a parent in the same session but
+    /// another group. The kernel makes the same check for orphaned groups before it honours ^Z, but mistakes
+    /// the guardian for a shell.
     pub(crate) fn has_a_shell(&self) -> bool {
         let Some(own) = stat(own_pid()) else { return true };
         let members = self.members();
         let is_shell = |parent: Stat| parent.session == own.session && parent.group != own.group;
         let others = processes().filter(|pid| !members.contains(pid)).filter_map(stat);
-        // A parent that cannot be looked at may be one. That of a container's first process is 0.
+        // A parent that cannot be inspected may be a shell. The parent of a container's first process is 0.
         others
             .filter(|other| other.group == own.group && other.parent != 0)
             .any(|other| stat(other.parent).is_none_or(is_shell))
@@ -70,7 +71,7 @@ impl Family {
         }
     }
 
-    /// Sends a signal that ends, and wakes those who are stopped so that they take it.
+    /// Sends a terminating signal, and resumes stopped processes so that they receive it.
     pub(crate) fn end(&self, signal: Signal) {
         self.signal(signal, None);
         if signal != Signal::KILL {
@@ -78,7 +79,7 @@ impl Family {
         }
     }
 
-    /// Reaps one dead child; `Err` when there is no child left at all.
+    /// Reaps one exited child. Fails if no children remain.
     pub(crate) fn reap(&self) -> Result<Option<(i32, WaitStatus)>, NoneLeft> {
         loop {
             match wait(WaitOptions::NOHANG) {
@@ -91,7 +92,7 @@ impl Family {
         }
     }
 
-    /// Kills all, until none is left. Returns how the process `main` ended, if it was reaped here.
+    /// Kills and reaps all members. Returns the status of `main` if this call reaped it.
     pub(crate) fn destroy(&self, main: Option<i32>) -> Option<WaitStatus> {
         let mut ended = None;
         loop {
@@ -109,7 +110,7 @@ impl Family {
     }
 }
 
-/// Every child is reaped.
+/// All children have been reaped.
 #[derive(Debug)]
 pub(crate) struct NoneLeft;
 
@@ -130,7 +131,7 @@ fn stat(pid: i32) -> Option<Stat> {
     Some(Stat { parent: next()?, group: next()?, session: next()? })
 }
 
-/// Signals a process after checking that the number is still that of the process meant: numbers are used again.
+/// Signals a process after checking its identity, because pids are reused.
 fn signal_if_still(pid: i32, signal: Signal, meant: impl Fn(&Stat) -> bool) {
     let Some(number) = Pid::from_raw(pid) else { return };
     let handle = pidfd_open(number, PidfdFlags::empty());
@@ -140,35 +141,36 @@ fn signal_if_still(pid: i32, signal: Signal, meant: impl Fn(&Stat) -> bool) {
         return;
     }
     let sent = handle.and_then(|handle| pidfd_send_signal(&handle, signal));
-    // Filters of containers may forbid these calls. Without a handle the number could be used again between the check and
-    // the signal, for which it would have to be freed and all others be given out in microseconds.
+    // Seccomp filters may forbid pidfds. The fallback is racy, but only if the process exits and the pid
+    // space wraps around within microseconds.
     if sent.is_err_and(|error| error != Errno::SRCH) {
         let _ = kill_process(number, signal);
     }
 }
 
-/// The kernel's name of a process, padded with zero bytes.
+/// The name of a process, safe to print.
 pub(super) fn name(pid: i32) -> [u8; 16] {
     let text = fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
     std::array::from_fn(|at| text.trim_ascii_end().get(at).copied().unwrap_or(0))
 }
 
-/// The parent of a process, if it can be seen.
+/// The parent of a process, if visible.
 pub(super) fn parent(pid: i32) -> Option<i32> {
     stat(pid).map(|stat| stat.parent).filter(|&parent| parent != 0)
 }
 
-/// When a process began, in ticks since boot; `None` once it has ended, reaped or not.
+/// The start time in ticks since boot; `None` once the process has exited, even as a zombie.
 pub(super) fn began(pid: i32) -> Option<u64> {
     let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
     let mut fields = fields(&text)?;
     let state = fields.next()?;
-    // The 22nd of all fields.
+    // Field 22.
     let began = fields.nth(18)?.parse().ok()?;
     (!matches!(state, "Z" | "X")).then_some(began)
 }
 
-/// The fields of `/proc/PID/stat` from the third on. The second is the program's name, in brackets, and may hold anything.
+/// The fields of `/proc/PID/stat` from the third on. The second is the program name in parentheses, which may
+/// contain any byte.
 fn fields(stat: &[u8]) -> Option<std::str::SplitAsciiWhitespace<'_>> {
     let name_end = stat.iter().rposition(|&byte| byte == b')')?;
     Some(std::str::from_utf8(&stat[name_end + 1..]).ok()?.split_ascii_whitespace())
@@ -194,7 +196,6 @@ fn children_by_search(parent: i32) -> Vec<i32> {
     processes().filter(|&pid| stat(pid).is_some_and(|stat| stat.parent == parent)).collect()
 }
 
-/// All that can be seen.
 fn processes() -> impl Iterator<Item = i32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())

@@ -1,8 +1,8 @@
-//! The process that the shell sees when there is a terminal, and the hand-over to the runner behind it.
+//! The front: the process that the shell sees when there is a terminal.
 //!
-//! A shell takes a job for stopped when the process that it started has stopped. The runner must not stop, or nobody
-//! would renew the lock. So on a terminal the runner is a child of the front, in a process group of its own, out of reach
-//! of the terminal; the command joins the group of the front, and ^C, ^Z, `fg` and `bg` reach it as from the shell.
+//! A shell considers a job stopped when its direct child stops, but the runner must keep renewing the lock.
+//! So the runner is a child of the front, in a separate process group that the terminal does not signal. The
+//! command joins the front's group, where ^C, ^Z, `fg` and `bg` reach it as usual.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -28,42 +28,41 @@ use crate::exit::{self, Ended};
 use crate::plan::RunPlan;
 use crate::status::say;
 
-/// A standard input that was taken up.
 pub(crate) type Input = OwnedFd;
 
-/// Bytes as the system takes them for an argument or a variable.
+/// Converts bytes to an argument or environment value.
 pub(crate) fn os_string(bytes: &[u8]) -> OsString {
     OsStr::from_bytes(bytes).into()
 }
 
-/// Where a runner finds itself.
+/// What a runner inherits from the process that started it.
 #[derive(Debug)]
 pub(crate) struct Surroundings {
-    /// The standard input meant for the command.
+    /// The command's standard input.
     pub(crate) stdin: Input,
-    /// The process group that the command is to join; `None`: one of its own.
+    /// The process group for the command to join; `None` creates a new one.
     pub(crate) group: Option<i32>,
     /// The connection to the front.
     pub(crate) front: Option<OwnedFd>,
 }
 
 impl Surroundings {
-    /// Of a runner that the user started, without a terminal.
+    /// For a runner that the user started directly, without a terminal.
     pub(crate) fn bare() -> io::Result<Self> {
         Ok(Self { stdin: io::stdin().as_fd().try_clone_to_owned()?, group: None, front: None })
     }
 }
 
-/// Whether a shell may control this process by a terminal.
+/// Whether this process has a controlling terminal.
 pub(crate) fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }
 
-/// Starts the runner with the arguments that the user typed, and stands in for it until it ends.
+/// Starts the runner with the user's arguments and forwards signals to it until it exits.
 pub(crate) fn as_front(typed: &[OsString], plan: &RunPlan) -> io::Result<Ended> {
     let (here, there) = wire::pair()?;
     let stdin = io::stdin().as_fd().try_clone_to_owned()?;
-    // Over a file in memory, so that an address with a password does not stand in a second process's arguments.
+    // Passed in a memfd, so that a password in the store URL does not appear on a second command line.
     let mut arguments = File::from(memfd_create("leasehold arguments", MemfdFlags::CLOEXEC)?);
     for argument in typed {
         arguments.write_all(argument.as_bytes())?;
@@ -75,7 +74,8 @@ pub(crate) fn as_front(typed: &[OsString], plan: &RunPlan) -> io::Result<Ended> 
 
     let family = Family::found();
     let group = getpgid(None)?.as_raw_nonzero();
-    // Before the runner begins: it is to hear of a ^Z that comes now, and not to start a command for a stopped job.
+    // Block signals first, so that the runner learns of an early ^Z and does not start the command in a
+    // stopped job.
     let (arrivals, users_mask) = Arrivals::hold_back()?;
     let mut command = Command::new(super::SELF);
     command.arg0(super::RUNNER).arg(group.to_string()).arg(signals::bits(&users_mask).to_string());
@@ -101,7 +101,7 @@ pub(crate) fn as_front(typed: &[OsString], plan: &RunPlan) -> io::Result<Ended> 
     }
 }
 
-/// The signals that come to the front. A ^Z is only looked at: it stays pending, and who continues us takes it back.
+/// The front's incoming signals. SIGTSTP is left pending, so that a SIGCONT cancels it.
 struct Arrivals {
     others: SignalFd,
     stops: SignalFd,
@@ -109,7 +109,7 @@ struct Arrivals {
 }
 
 impl Arrivals {
-    /// Has them wait from now on; gives the signals that were held back before, too.
+    /// Blocks the signals. Also returns the previous mask.
     fn hold_back() -> io::Result<(Self, SigSet)> {
         let mut others: SigSet = PASSED_ON.into_iter().filter(|&signal| signal != SIGTSTP).collect();
         others.add(SIGCHLD);
@@ -121,7 +121,8 @@ impl Arrivals {
         Ok((arrivals, users_mask))
     }
 
-    /// Waits for one; `None` if it was taken back. A ^Z comes last: what came before it is not to wait until we are continued.
+    /// Waits for a signal; `None` if it was cancelled. SIGTSTP comes last, so that earlier signals are
+    /// forwarded before this process stops.
     fn next(&self) -> io::Result<Option<siginfo>> {
         let mut fds =
             [&self.others, &self.stops].map(|fd| PollFd::from_borrowed_fd(fd.as_fd(), PollFlags::IN));
@@ -133,11 +134,12 @@ impl Arrivals {
         }
     }
 
-    /// The ^Z that is pending, unless somebody has continued us since.
+    /// The pending SIGTSTP, unless a SIGCONT has cancelled it.
     ///
-    /// It must be taken up to learn who sent it, and then be sent anew: with that the kernel would forget a SIGCONT that came in between, and
-    /// nobody would continue us again. But a SIGCONT takes back all kinds of stops, so one of another kind marks the time. That is held back
-    /// here only: elsewhere it stops the whole job, when the command touches the terminal from the background.
+    /// To learn the sender, the signal must be consumed and raised again. Raising it discards a SIGCONT that
+    /// arrived in between, which would leave us stopped forever. Since SIGCONT cancels every pending stop
+    /// signal, a pending SIGTTOU serves as a marker to detect this. SIGTTOU is blocked only here: at other
+    /// times it must stop the whole job when the command uses the terminal from the background.
     fn last_stop(&self) -> io::Result<Option<siginfo>> {
         let mask = SigSet::from(SIGTTOU).thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
         kill_process(getpid(), Signal::TTOU)?;
@@ -148,7 +150,7 @@ impl Arrivals {
         let is_marked = self.marks.read_signal()?.is_some();
         mask.thread_set_mask()?;
         if stop.is_none() || !is_marked {
-            // It may have been forgotten, and takes back what was sent anew.
+            // Restore the SIGCONT that may have been discarded. It also cancels the re-raised SIGTSTP.
             kill_process(getpid(), Signal::CONT)?;
             return Ok(None);
         }
@@ -157,7 +159,7 @@ impl Arrivals {
 }
 
 fn pass_on(runner: &OwnedFd, family: &Family, arrival: &siginfo) -> io::Result<()> {
-    /// The code of a signal that the kernel made: here, the terminal.
+    /// The `si_code` of a signal generated by the kernel, which here means the terminal.
     const SI_KERNEL: i32 = 0x80;
     let number = i32::try_from(arrival.ssi_signo).unwrap_or(0);
     if number == SIGCHLD as i32 {
@@ -166,16 +168,15 @@ fn pass_on(runner: &OwnedFd, family: &Family, arrival: &siginfo) -> io::Result<(
     wire::tell(runner, Message::Signal(number, arrival.ssi_code == SI_KERNEL));
     if number == SIGTSTP as i32 {
         if !family.has_a_shell() {
-            // So do we. It is passed on as any other.
+            // No shell would resume us, so cancel the stop. This SIGCONT is forwarded like any other.
             kill_process(getpid(), Signal::CONT)?;
         }
         let stop: SigSet = [SIGTSTP].into_iter().collect();
         stop.thread_unblock()?;
         stop.thread_block()?;
         if !signals::waits_here(SIGCONT) {
-            // Never stopped, for want of a shell that would continue us. Then the command must not stay
-            // stopped, nor begin so: its guardian looks like such a shell to the kernel, and nobody would ever
-            // continue it.
+            // The kernel ignored the stop because our group is orphaned. It may still stop the command, whose
+            // guardian looks like a shell, and then nothing else would resume it.
             wire::tell(runner, Message::Signal(SIGCONT as i32, false));
         }
     }
@@ -191,7 +192,8 @@ fn reaped(family: &Family, runner: i32) -> Option<Ended> {
     None
 }
 
-/// The runner has ended: by itself, or killed, and then the guardian is stopping the command. It is our child now.
+/// Handles the runner's exit. If the runner was killed, the guardian is now our child and is stopping the
+/// command.
 fn after(family: &Family, runner: Ended, plan: &RunPlan) -> Ended {
     let number = match runner {
         Ended::Signal(number) if !signals::is_interrupt(number) => number,
@@ -199,7 +201,7 @@ fn after(family: &Family, runner: Ended, plan: &RunPlan) -> Ended {
         ended => return ended,
     };
     say(&format!(
-        "the process that held the lock {} was ended by signal {number}; stopping the command",
+        "the process that held the lock {} was killed by signal {number}; stopping the command",
         crate::plan::title(&plan.wanted.names)
     ));
     let patience = clock::now().plus(plan.leash.kill_after).plus(plan.leash.margin).plus(plan.leash.linger);
@@ -214,14 +216,14 @@ fn after(family: &Family, runner: Ended, plan: &RunPlan) -> Ended {
     exit::LOST.into()
 }
 
-/// Takes up the work of a runner behind a front: what the user typed, and the surroundings.
+/// Initialises a runner that a front started. Returns the user's arguments and the context.
 pub(crate) fn behind(arguments: &[OsString]) -> io::Result<(Vec<OsString>, Surroundings)> {
     let by_hand = || io::Error::other("started by hand?");
     let number = |at: usize| arguments.get(at).and_then(|digits| digits.to_str()?.parse::<u64>().ok());
     let group = number(0).and_then(|group| i32::try_from(group).ok()).ok_or_else(by_hand)?;
-    // What the front holds back for itself is not held back here.
+    // Undo the front's signal mask.
     let mut users_mask = number(1).map(signals::mask).ok_or_else(by_hand)?;
-    // Messages of ours may be written from the background, whatever the terminal is set to.
+    // Allow messages to be written from the background, even with `stty tostop`.
     users_mask.add(SIGTTOU);
     users_mask.thread_set_mask()?;
     let front = io::stdin().as_fd().try_clone_to_owned()?;

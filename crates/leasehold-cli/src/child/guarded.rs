@@ -1,4 +1,4 @@
-//! The runner's side of a guardian.
+//! The runner's handle to its guardian.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -26,8 +26,8 @@ pub(crate) struct Guarded {
 }
 
 impl Guarded {
-    /// Starts a guardian with its orders. It and the command inherit `lifeline`. `is_stopped`: the command is stopped before it
-    /// begins, as if the signal of ^Z had come in time for that.
+    /// Starts a guardian. It and the command inherit `lifeline`. With `is_stopped`, the command starts
+    /// suspended, as if ^Z had reached it.
     pub(crate) fn start(
         orders: &Orders,
         environment: &[(&str, Option<OsString>)],
@@ -40,18 +40,17 @@ impl Guarded {
         wire::hand_over(&here, &[&stdin])?;
         drop(stdin);
         if is_stopped {
-            // Said before there is anybody to hear it, so that it is heard first.
+            // Queued before the guardian exists, so that it is the first message.
             wire::tell(&here, Message::Signal(SIGTSTP as i32, false));
         }
         let mut command = Command::new(super::SELF);
         command.arg0(super::GUARDIAN).args(orders.arguments());
         super::set_variables(environment, &mut command);
         command.stdin(Stdio::from(there)).process_group(0);
-        // This copy is the one descriptor of ours that a child keeps.
+        // The duplicate lacks close-on-exec, unlike every other descriptor that we open.
         let inherited = lifeline.map(rustix::io::dup).transpose()?;
         let guardian = command.spawn()?;
         drop(inherited);
-        // From here on the command alone reads and writes, and its peers see the end of file when it ends it.
         let nowhere = File::options().read(true).write(true).open("/dev/null")?;
         rustix::stdio::dup2_stdin(&nowhere)?;
         rustix::stdio::dup2_stdout(&nowhere)?;
@@ -59,17 +58,17 @@ impl Guarded {
         Ok(Self { guardian, control, family, main: None })
     }
 
-    /// Says something to the guardian.
     pub(crate) fn tell(&self, message: Message) {
         self.control.tell(message);
     }
 
-    /// Has the guardian run this beside the command: within the same family, after those that it was asked for before.
+    /// Has the guardian run this beside the command: within the same family, after those that it was asked
+    /// for before.
     pub(crate) fn run_beside(&self, errand: &Errand) {
         self.control.ask(errand);
     }
 
-    /// What the guardian says next; `None` once it is dead. Nothing is lost if it is dropped.
+    /// The guardian's next message; `None` once it has died. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<Message> {
         let said = poll_fn(|context| self.control.poll(context)).await?;
         if let Message::Started(pid) = said {
@@ -78,12 +77,12 @@ impl Guarded {
         Some(said)
     }
 
-    /// Reaps a guardian that has said its last word.
+    /// Reaps the guardian after its final message.
     pub(crate) fn part(mut self) {
         let _ = self.guardian.wait();
     }
 
-    /// Kills guardian, command and descendants, whatever the state they are in, and waits until none is left. Returns how the command ended.
+    /// Kills and reaps the guardian, the command and all descendants. Returns the command's status.
     pub(crate) fn destroy(mut self) -> Ended {
         let _ = self.guardian.kill();
         let status = self.family.destroy(self.main);
@@ -91,7 +90,7 @@ impl Guarded {
     }
 }
 
-/// Why a guardian could not start the command, from the number that it sent.
+/// Describes the errno of [`Message::Failed`].
 pub(crate) fn not_started(errno: i32) -> String {
     if errno == rustix::io::Errno::TIME.raw_os_error() {
         super::start::TOO_LATE.into()
@@ -100,7 +99,7 @@ pub(crate) fn not_started(errno: i32) -> String {
     }
 }
 
-/// A second handle on a descriptor that the user opened for us, by its number. One that this process opened for itself is none.
+/// Duplicates an inherited descriptor. Descriptors that this process opened itself are rejected.
 pub(crate) fn open_descriptor(number: i32) -> io::Result<File> {
     if !is_inherited(number) {
         return Err(rustix::io::Errno::BADF.into());
@@ -114,8 +113,8 @@ pub(crate) fn open_descriptor(number: i32) -> io::Result<File> {
     }
 }
 
-/// Whether this process was started with that descriptor open: what it opens itself is closed when a program is executed, and what
-/// has come through an execution cannot be marked so.
+/// Whether this process was started with the descriptor open. Ours are all close-on-exec, which an inherited
+/// one cannot be.
 pub(super) fn is_inherited(number: i32) -> bool {
     const CLOSED_ON_EXEC: u32 = 0o2_000_000;
     let about = std::fs::read_to_string(format!("/proc/self/fdinfo/{number}")).unwrap_or_default();

@@ -1,8 +1,8 @@
-//! The command's parent: a process of one thread that knows nothing but a deadline and outlives its runner.
+//! The guardian: the command's parent, a single-threaded process that enforces a deadline even if the runner
+//! dies.
 //!
-//! It is started by the runner, starts the command, and ends when the whole family of the command is reaped. It never
-//! touches the store: no address, no password, no connection. It never writes to a terminal or a pipe of the user
-//! either, because a reader that does not read would stop it.
+//! It exits once the command's whole process tree is reaped. It has no access to the store. It never writes
+//! to the user's terminal or pipes, because a stalled reader would block it.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -99,8 +99,8 @@ impl Orders {
     }
 }
 
-/// Checks, before a lock is taken, that the system calls are allowed without which a command could not be stopped in time: filters of
-/// containers may forbid any.
+/// Checks that seccomp allows the system calls needed to stop a command in time. Call this before acquiring a
+/// lock.
 pub(crate) fn check_system_calls() -> Result<(), String> {
     let signal = parent_process_death_signal().and_then(set_parent_process_death_signal);
     let subreaper = set_child_subreaper(Some(getpid()));
@@ -114,7 +114,7 @@ pub(crate) fn check_system_calls() -> Result<(), String> {
     for (call, outcome) in outcomes {
         outcome.map_err(|error| {
             format!(
-                "the system call {call} fails, without which the command could not be stopped if the lock is lost: {error}; \
+                "the system call {call} failed, but is needed to stop the command if the lock is lost: {error}; \
                  allow it in the seccomp profile of the container"
             )
         })?;
@@ -122,11 +122,10 @@ pub(crate) fn check_system_calls() -> Result<(), String> {
     Ok(())
 }
 
-/// The whole life of a guardian.
 pub(crate) fn main(arguments: &[OsString]) -> io::Result<()> {
     let orders = Orders::parse(arguments).ok_or_else(|| io::Error::other("started by hand?"))?;
     let control = io::stdin().as_fd().try_clone_to_owned()?;
-    let stdin = wire::take_over(&control)?.pop().ok_or_else(|| io::Error::other("no standard input came"))?;
+    let stdin = wire::take_over(&control)?.pop().ok_or_else(|| io::Error::other("no standard input was received"))?;
     let mut guardian = match Guardian::start(&orders, control.try_clone()?, stdin) {
         Ok(guardian) => guardian,
         Err(error) => {
@@ -135,7 +134,6 @@ pub(crate) fn main(arguments: &[OsString]) -> io::Result<()> {
         }
     };
     drop(control);
-    // The command's readers and writers see the end of file when the command ends it, not when the guardian does.
     let nowhere = File::options().read(true).write(true).open("/dev/null")?;
     rustix::stdio::dup2_stdin(&nowhere)?;
     rustix::stdio::dup2_stdout(&nowhere)?;
@@ -149,20 +147,19 @@ struct Guardian {
     watch: Watch,
     child_died: SignalFd,
     timer: OwnedFd,
-    /// Dropped to say that the lock is lost.
+    /// The write end of `LEASEHOLD_LOST_FD`, closed when the lock is lost.
     lost: Option<OwnedFd>,
     main: i32,
-    /// The command, until it is reaped.
     starting: Starting,
-    /// Whether it was ever executed.
+    /// Whether the command was executed.
     has_begun: bool,
-    /// The process group that the command shares with others; `None`: it has its own.
+    /// The process group that the command shares with the front, if any.
     shared_group: Option<i32>,
     ended: Option<Ended>,
     leaves_running: bool,
-    /// How many processes the command left behind, once they were counted.
+    /// How many processes the command left running, once counted.
     leftovers: Option<u32>,
-    /// What is to be run beside the command, one at a time.
+    /// Queued hooks, which run one at a time.
     errands: VecDeque<Errand>,
     errand: Option<i32>,
     /// The signals that the user had blocked.
@@ -173,14 +170,15 @@ impl Guardian {
     fn start(orders: &Orders, control: OwnedFd, stdin: OwnedFd) -> io::Result<Self> {
         let mut watch = Watch::new(orders.leash, orders.deadline);
         let signals = said_before_the_start(&control, &mut watch)?;
-        // First, so that it gets a number of one digit, the only ones that every shell can read from.
+        // Opened first to get a single-digit descriptor, which is all that some shells support.
         let (lost_reader, lost) = pipe_with(PipeFlags::CLOEXEC)?;
         fcntl_setfd(&lost_reader, FdFlags::empty())?;
         let family = Family::found();
         let mut users_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
         users_mask.remove(nix::sys::signal::SIGTTOU);
         if let Some(group) = orders.group.filter(|_| orders.leaves_running) {
-            // The command may exit on a ^C before the front has passed that on. In its group the signal is pending here by then.
+            // The command may exit on ^C before the front forwards it. In the same group, the signal is
+            // already pending here by then.
             rustix::process::setpgid(None, Pid::from_raw(group))?;
         }
         let mut died = SigSet::empty();
@@ -219,7 +217,7 @@ impl Guardian {
 
     fn serve(&mut self) -> io::Result<()> {
         loop {
-            // Everything that was said comes before the look at the clock: after a pause the news may be good.
+            // Read messages before checking the clock: after a pause, a later deadline may be queued.
             self.listen();
             if self.reap() || self.may_leave() {
                 self.report();
@@ -232,7 +230,8 @@ impl Guardian {
         }
     }
 
-    /// Whether the rest of the family is left running. The children of a command that was signalled are unfinished work, not services.
+    /// Whether to leave the remaining processes running. The children of a signalled command are unfinished
+    /// work, not services.
     fn may_leave(&self) -> bool {
         if !self.leaves_running || self.watch.is_stopping() || !matches!(self.ended, Some(Ended::Code(_))) {
             return false;
@@ -274,7 +273,8 @@ impl Guardian {
         }
     }
 
-    /// Starts the next one, unless one runs, or there is no command any more to run it beside. One that cannot be started is left out.
+    /// Starts the next hook, unless one is running or the command is finishing. A hook that fails to start is
+    /// skipped.
     fn run_errand(&mut self) {
         if self.errand.is_some() || self.ended.is_some() || self.watch.is_stopping() {
             return;
@@ -285,7 +285,7 @@ impl Guardian {
         let latest = self.watch.latest_start();
         let arguments = start::arguments(OnLost::Kill, latest, &self.users_mask, &shell);
         command.envs(variables).process_group(0);
-        // The command alone writes to the standard output.
+        // Standard output is reserved for the command.
         let output = io::stderr().as_fd().try_clone_to_owned();
         command.stdout(output.map_or_else(|_| Stdio::null(), Stdio::from));
         let started = File::open("/dev/null")
@@ -328,7 +328,7 @@ impl Guardian {
         self.send(signal, from_terminal);
         if asks_to_end(number) {
             self.leaves_running = false;
-            // A stopped command acts on it only when it continues.
+            // A stopped command handles the signal only once resumed.
             self.send(Signal::CONT, from_terminal);
         }
     }
@@ -338,13 +338,13 @@ impl Guardian {
             // The terminal has sent it to the whole group already.
             (Some(_), _) if from_terminal => {}
             (Some(group), _) => self.family.signal(signal, Some(group)),
-            // Until the command is reaped its number cannot be that of another group.
+            // The command's pid cannot be reused for another group until it is reaped.
             (None, Some(main)) if self.ended.is_none() => drop(kill_process_group(main, signal)),
             (None, _) => self.family.signal(signal, Some(self.main)),
         }
     }
 
-    /// Reaps whoever is dead; true once nobody is left.
+    /// Reaps exited children. Returns true once none remain.
     fn reap(&mut self) -> bool {
         while let Ok(Some(_)) = self.child_died.read_signal() {}
         loop {
@@ -393,8 +393,8 @@ impl Guardian {
     }
 }
 
-/// Hears what was said while there was no command yet; returns the signals for it, which the terminal cannot have sent to
-/// it. An error if it must not be started at all: it would run without a lock, however shortly.
+/// Reads the messages queued before the start, and returns the signals that the command missed. Fails if the
+/// command would run without the lock, however briefly.
 fn said_before_the_start(control: &OwnedFd, watch: &mut Watch) -> io::Result<Vec<i32>> {
     let too_late = || io::Error::from(rustix::io::Errno::TIME);
     let mut signals = Vec::new();
@@ -410,7 +410,6 @@ fn said_before_the_start(control: &OwnedFd, watch: &mut Watch) -> io::Result<Vec
     }
 }
 
-/// How a process ended, from what the kernel says.
 pub(crate) fn ended(status: WaitStatus) -> Ended {
     match (status.exit_status(), status.terminating_signal()) {
         (Some(code), _) => Ended::Code(u8::try_from(code).unwrap_or(u8::MAX)),
@@ -420,7 +419,7 @@ pub(crate) fn ended(status: WaitStatus) -> Ended {
 }
 
 fn set(timer: &OwnedFd, at: clock::Instant) -> io::Result<()> {
-    // Zero would disarm it; what is past the kernel's range never comes.
+    // Zero would disarm the timer, and the kernel's range is limited.
     let at = at.after_boot().clamp(Duration::from_nanos(1), Duration::from_secs(1 << 40));
     let value = Timespec {
         tv_sec: i64::try_from(at.as_secs()).unwrap_or(i64::MAX),

@@ -1,4 +1,4 @@
-//! Who this process is, and which runs it is inside of.
+//! Identifies this process and the runs that enclose it.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -7,18 +7,18 @@ use nix::unistd::{User, geteuid};
 
 use super::family::{began, own_pid, parent};
 
-/// The name of this process's user, or else the number.
+/// The user name, or the uid if there is none.
 pub(crate) fn user_name() -> String {
     User::from_uid(geteuid()).ok().flatten().map_or_else(|| geteuid().to_string(), |user| user.name)
 }
 
-/// A text that tells this process from every other, also from one with the same host name and pid in another container.
+/// A unique id for this process, even across containers with the same host name and pid.
 pub(crate) fn own_identity() -> Option<String> {
     identity(own_pid())
 }
 
-/// The identities of the runners whose guardians would stop this process. Unlike the environment, ancestry survives `sudo` and `env -i`, and
-/// is not passed on to processes that no guardian supervises.
+/// The identities of the runners whose guardians would stop this process. Unlike the environment, ancestry
+/// survives `sudo` and `env -i`, and is not passed on to processes that no guardian supervises.
 pub(crate) fn enclosing_runners() -> Vec<String> {
     let is_guardian = |pid: &i32| {
         fs::read(format!("/proc/{pid}/cmdline"))

@@ -1,4 +1,4 @@
-//! Another process, whose end is waited for.
+//! Waits for an unrelated process to exit.
 
 use std::io;
 use std::time::Duration;
@@ -11,18 +11,15 @@ use tokio::sync::watch;
 
 use super::family::began;
 
-/// How often a process is checked for which no handle can be had.
+/// The polling interval when pidfds are unavailable.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// A process that is not ours to reap. It is held on to as itself: a number can be another process's by then.
+/// A process that is not our child, tracked in a way that is immune to pid reuse.
 #[derive(Debug)]
 pub(crate) struct Process(watch::Receiver<bool>);
 
 impl Process {
-    /// The process of that number.
-    ///
-    /// # Errors
-    /// If there is none.
+    /// Starts watching the process. Fails if it does not exist.
     pub(crate) fn of(pid: i32) -> io::Result<Self> {
         let number = Pid::from_raw(pid).ok_or(io::ErrorKind::InvalidInput)?;
         let handle = pidfd_open(number, PidfdFlags::empty());
@@ -31,9 +28,9 @@ impl Process {
             return Err(Errno::SRCH.into());
         }
         let wait = move || match handle {
-            // Its end makes it readable.
+            // A pidfd becomes readable when the process exits.
             Ok(handle) => while poll(&mut [PollFd::new(&handle, PollFlags::IN)], None) == Err(Errno::INTR) {},
-            // Filters of containers may forbid handles. Another process of that number began at another time.
+            // Seccomp may forbid pidfds. A process that reuses the pid has a different start time.
             Err(_) => {
                 while began(pid) == since {
                     pollster::block_on(clock::sleep(CHECK_EVERY));
@@ -41,7 +38,6 @@ impl Process {
             }
         };
         let (tell, told) = watch::channel(false);
-        // A thread of its own can wait without any care for the runtime.
         std::thread::Builder::new().name("parent".into()).spawn(move || {
             wait();
             tell.send_replace(true);
@@ -49,7 +45,6 @@ impl Process {
         Ok(Self(told))
     }
 
-    /// Waits for its end.
     pub(crate) async fn ended(&self) {
         let _ = self.0.clone().wait_for(|has_ended| *has_ended).await;
     }

@@ -1,4 +1,4 @@
-//! Signals that arrive here and are meant for the command.
+//! Receives, classifies and names signals.
 
 use std::future::poll_fn;
 use std::io;
@@ -13,25 +13,25 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::wire::{Line, Message};
 use crate::exit::Ended;
 
-/// The signals that are passed on. The others end this process, and the guardian then stops the command.
+/// The signals forwarded to the command. If another one kills this process, the guardian stops the command.
 pub(crate) const PASSED_ON: [nix::sys::signal::Signal; 8] = {
     use nix::sys::signal::{SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
     [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGTSTP, SIGCONT]
 };
 
-/// Whether a signal asks the process that gets it to end.
 pub(crate) fn asks_to_end(number: i32) -> bool {
     use nix::sys::signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
     [SIGHUP, SIGINT, SIGQUIT, SIGTERM].iter().any(|&signal| signal as i32 == number)
 }
 
-/// Whether it is the signal of ^C or ^\.
+/// Whether this is the signal for ^C or ^\.
 pub(super) fn is_interrupt(number: u8) -> bool {
     use nix::sys::signal::{SIGINT, SIGQUIT};
     [SIGINT as i32, SIGQUIT as i32].contains(&number.into())
 }
 
-/// Ends this process by INT or QUIT if that is how it is to end. A shell leaves a script or loop after ^C only if its child died of the signal.
+/// Re-raises INT or QUIT if that is the exit status. A shell aborts a script or loop after ^C only if its
+/// child died of the signal.
 pub(crate) fn die_if_interrupted(ended: Ended) {
     // The kernel does not let process 1 die of its own signal.
     if let Ended::Signal(number) = ended
@@ -44,52 +44,50 @@ pub(crate) fn die_if_interrupted(ended: Ended) {
     }
 }
 
-/// Stops the job that this process belongs to, as ^Z does, until somebody continues it. By the default action of the signal,
-/// which the kernel leaves out where no shell would ever continue us. To be called on the main thread: it is the one that the
-/// kernel stops first, so that this returns when the job goes on.
+/// Suspends this job as ^Z does. The kernel ignores the signal if no shell could resume it. Call this on the
+/// main thread, which the kernel stops first, so that it returns only after the job resumes.
 pub(crate) fn stop_job() {
     let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(0), nix::sys::signal::SIGTSTP);
 }
 
-/// Has a write beyond the file size limit (`ulimit -f`) fail, so that it can be reported, instead of ending this process. Programs that are
-/// executed later find the signal as it was. To be called within a runtime.
+/// Makes a write beyond `ulimit -f` return an error instead of killing this process. Child programs keep the
+/// original behaviour. Requires a runtime.
 pub(crate) fn survive_file_size_limit() {
-    // Without it the signal ends the process, as before.
+    // On failure the signal keeps its default action.
     let _ = Signals::to(&[nix::sys::signal::SIGXFSZ]);
 }
 
-/// What happened outside.
+/// An event from outside this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outside {
-    /// A signal came, from the terminal or from somebody.
+    /// A signal number, and whether the terminal sent it.
     Signal(i32, bool),
-    /// The process in front, which the user sees, is gone.
+    /// The front has died.
     FrontGone,
 }
 
-/// All signals to be passed on, also those that the process in front passes on.
+/// Listens for signals, including those that the front forwards.
 #[derive(Debug)]
 pub(crate) struct Signals {
     streams: Vec<(i32, Signal)>,
     front: Option<Line>,
-    /// Whether the last word about it was to stop, and not to go on.
     is_stopped: bool,
 }
 
 impl Signals {
-    /// Begins to listen. A signal that the user's environment ignores (nohup, a job of a script) stays ignored, for the
-    /// command too.
+    /// Starts listening. Signals that were ignored at start-up (as under nohup) stay ignored, for the command
+    /// too.
     pub(crate) fn listen(front: Option<OwnedFd>) -> io::Result<Self> {
         let front = front.map(Line::new).transpose()?;
         let mut wanted = PASSED_ON.to_vec();
         if front.is_none() {
-            // No terminal changes its size here. Some container images are stopped by it.
+            // Without a terminal this is not a resize: some container images use it as their stop signal.
             wanted.push(nix::sys::signal::SIGWINCH);
         }
         Ok(Self { front, ..Self::to(&wanted)? })
     }
 
-    /// Those that whoever has the whole screen must know of: they ask it to end, or it goes on after a stop.
+    /// Listens for what a full-screen program must handle: termination and resumption.
     pub(crate) fn for_screen() -> io::Result<Self> {
         use nix::sys::signal::{SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM};
         Self::to(&[SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGCONT])
@@ -105,12 +103,12 @@ impl Signals {
         Ok(Self { streams, front: None, is_stopped: false })
     }
 
-    /// Whether the job was stopped, as by ^Z, and nobody has continued it since, as far as was heard.
+    /// Whether the last job control signal received was SIGTSTP.
     pub(crate) fn is_stopped(&self) -> bool {
         self.is_stopped
     }
 
-    /// The next one. Nothing is lost if it is dropped.
+    /// Waits for the next event. Cancel safe.
     pub(crate) async fn next(&mut self) -> Outside {
         let outside = poll_fn(|context| self.poll(context)).await;
         if let Outside::Signal(number, _) = outside {
@@ -146,36 +144,36 @@ impl Signals {
     }
 }
 
-/// The signals of a mask that have names, as the kernel's bit set.
+/// Encodes the named signals of a mask as the kernel's bit set.
 pub(crate) fn bits(mask: &SigSet) -> u64 {
     mask.iter().fold(0, |bits, signal| bits | 1 << (signal as i32 - 1))
 }
 
-/// The mask of which these are the [`bits`].
+/// The inverse of [`bits`].
 pub(crate) fn mask(bits: u64) -> SigSet {
     let named = nix::sys::signal::Signal::iterator();
     named.filter(|&signal| bits >> (signal as i32 - 1) & 1 == 1).collect()
 }
 
-/// The signals that this process was started to ignore, as the kernel's bit set.
+/// The ignored signals, as the kernel's bit set.
 fn ignored() -> u64 {
     in_status(&std::fs::read_to_string("/proc/self/status").unwrap_or_default(), "SigIgn:")
 }
 
-/// One of the kernel's bit sets about a process, from what it says of it.
+/// Reads a signal set from the text of `/proc/PID/status`.
 fn in_status(status: &str, which: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(which));
     line.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or(0)
 }
 
-/// Whether this signal has come and is held back here.
+/// Whether a blocked signal is pending.
 pub(crate) fn waits_here(signal: nix::sys::signal::Signal) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let waiting = in_status(&status, "SigPnd:") | in_status(&status, "ShdPnd:");
     waiting >> (signal as i32 - 1) & 1 == 1
 }
 
-/// The number of a signal given by name, with or without SIG, or by number.
+/// Parses a signal number or name, with or without SIG.
 pub(crate) fn number(text: &str) -> Option<i32> {
     use nix::sys::signal::Signal;
     let upper = text.to_ascii_uppercase();
@@ -188,7 +186,7 @@ pub(crate) fn number(text: &str) -> Option<i32> {
     Some(signal as i32)
 }
 
-/// The name of a signal, without SIG; its number, if it has none.
+/// The name of a signal without SIG, or its number if it has none.
 pub(crate) fn name(number: i32) -> String {
     nix::sys::signal::Signal::try_from(number)
         .map_or_else(|_| number.to_string(), |signal| signal.as_str().trim_start_matches("SIG").to_owned())

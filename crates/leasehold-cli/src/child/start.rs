@@ -1,10 +1,10 @@
-//! The last step before the command: the process that becomes it.
+//! The launcher: the helper process that execs the command.
 //!
-//! What a process can only ask for itself is asked for here, between fork and exec: that is where other programs
-//! need unsafe code.
+//! It applies the settings that a process can only make for itself, which would otherwise need unsafe code
+//! between fork and exec.
 //!
-//! Its standard input is a connection, over which that of the command comes. The kernel closes it when the command
-//! begins. That it begins goes back over it just before that: whoever is killed earlier has never run.
+//! Its standard input is a socket, over which it receives the command's standard input. It sends `Started`
+//! just before the exec, so without that message the command never ran.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -24,11 +24,11 @@ use crate::exit;
 use crate::plan::OnLost;
 use crate::status::say;
 
-/// Why a command was not started after a pause.
-pub(crate) const TOO_LATE: &str = "the lease ran out before the command could start";
+pub(crate) const TOO_LATE: &str = "the lease expired before the command could start";
 
-/// The arguments for a guardian to start `command` with, if it is not later than `latest`, and with these signals blocked. The
-/// guardian itself has all blocked when it does: it never takes those that came to it, and one of them would end it.
+/// The arguments for a guardian to start `command` with, if it is not later than `latest`, and with these
+/// signals blocked. The guardian itself has all blocked when it does: it never takes those that came to it,
+/// and one of them would end it.
 pub(crate) fn arguments(
     on_lost: OnLost,
     latest: Instant,
@@ -45,7 +45,7 @@ pub(crate) fn arguments(
         .collect()
 }
 
-/// A process that was started to become a command.
+/// The guardian's handle to a launcher.
 #[derive(Debug)]
 pub(crate) struct Starting {
     pub(crate) pid: u32,
@@ -53,7 +53,7 @@ pub(crate) struct Starting {
 }
 
 impl Starting {
-    /// Starts it, with these [`arguments`] and that standard input. It takes the `signals` first of all.
+    /// Starts a launcher, which raises `signals` before it execs `program`.
     pub(crate) fn spawn(
         mut command: Command,
         arguments: Vec<OsString>,
@@ -69,8 +69,7 @@ impl Starting {
         Ok(Self { pid: command.spawn()?.id(), line })
     }
 
-    /// Of one that has ended: whether it never became the command. Its last word counts, and who was killed before
-    /// that has said none.
+    /// Whether a launcher that has exited failed to exec the command. Its last message decides.
     pub(crate) fn never_began(&self) -> bool {
         let mut has_begun = false;
         while let Heard::Message(said) = wire::hear(&self.line) {
@@ -80,15 +79,15 @@ impl Starting {
     }
 }
 
-/// Becomes the command, or says why not and with which exit code.
+/// Execs the command, or reports the failure and returns an exit code.
 pub(crate) fn main(arguments: &[OsString]) -> u8 {
-    // The copy is closed when the command begins.
+    // The exec closes this copy.
     let Ok(line) = io::stdin().as_fd().try_clone_to_owned() else { return exit::FAILURE };
     let stdin = wire::take_over(&line).ok().and_then(|mut files| files.pop());
     if stdin.is_none_or(|stdin| rustix::stdio::dup2_stdin(&stdin).is_err()) {
         return exit::FAILURE;
     }
-    // All are blocked as yet. Sent by the guardian they could come after the command has begun.
+    // All signals are still blocked. If the guardian sent these directly, they could arrive after the exec.
     while let Heard::Message(Message::Signal(number, _)) = wire::hear(&line) {
         if let Some(signal) = Signal::from_named_raw(number) {
             let _ = kill_process(getpid(), signal);
@@ -105,11 +104,11 @@ fn become_command(arguments: &[OsString], line: &OwnedFd) -> u8 {
     if death == "follow" {
         let _ = set_parent_process_death_signal(Some(Signal::KILL));
     }
-    // If the guardian died before that request, nobody would ever stop the command.
+    // If the guardian died before that call, nothing would ever stop the command.
     if getppid().map(|pid| OsString::from(pid.as_raw_nonzero().to_string())) != Some(guardian.clone()) {
         return exit::FAILURE;
     }
-    // All processes of this run may have stood still since the guardian looked.
+    // The whole run may have been frozen since the guardian checked the time.
     let latest = number(latest).map(wire::instant);
     if latest.is_none_or(|latest| clock::now() >= latest) {
         say(TOO_LATE);
@@ -123,7 +122,7 @@ fn become_command(arguments: &[OsString], line: &OwnedFd) -> u8 {
     exec(Command::new(program).args(rest))
 }
 
-/// Replaces this process by the command. If that fails, prints why and returns the exit code.
+/// Replaces this process with the command. On failure, prints the reason and returns an exit code.
 pub(crate) fn exec(command: &mut Command) -> u8 {
     let error = command.exec();
     let (code, why) = explain(command.get_program(), &error);
@@ -131,9 +130,9 @@ pub(crate) fn exec(command: &mut Command) -> u8 {
     code
 }
 
-/// Takes the signals that have come by now, as the command would; from here on only those in `blocked` are held back.
+/// Sets the signal mask to `blocked`, which delivers pending signals.
 fn take_signals(blocked: &SigSet) -> nix::Result<()> {
-    // First those of a job that is stopped: it stands still here until it goes on, and hears then whether it is to end.
+    // Job control first: a suspended job stops here, and handles termination signals after it resumes.
     let mut mask = SigSet::all();
     for signal in [SIGTSTP, SIGTTIN, SIGCONT].into_iter().filter(|&signal| !blocked.contains(signal)) {
         mask.remove(signal);
@@ -142,7 +141,7 @@ fn take_signals(blocked: &SigSet) -> nix::Result<()> {
     blocked.thread_set_mask()
 }
 
-/// Looks whether a program can be found and executed, as `execvp` would; else the exit code and the reason.
+/// Checks that `execvp` would find and execute the program. The error is an exit code and a message.
 pub(crate) fn find(program: &OsStr) -> Result<(), (u8, String)> {
     let candidates: Vec<PathBuf> = if program.as_encoded_bytes().contains(&b'/') {
         vec![program.into()]
@@ -184,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_found_as_the_system_would() {
+    fn program_lookup_matches_execvp() {
         assert_eq!(find("sh".as_ref()), Ok(()));
         assert_eq!(find("/bin/sh".as_ref()), Ok(()));
         for (program, code) in [

@@ -1,31 +1,28 @@
-//! When to stop the command: pure arithmetic over (state, time), without a process or a clock.
+//! Decides when to signal and kill the command: a pure state machine, without processes or a clock.
 
 use leasehold::clock::Instant;
 
 use crate::plan::{Leash, OnLost};
 
-/// What is to be done to the command's family now.
+/// What to do to the command's process tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Act {
-    /// Send this signal to every process of it.
+    /// Send this signal to every process.
     Signal(i32),
-    /// Kill every process of it, again and again until none is left.
+    /// Kill every process. Repeated until none remain.
     Kill,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// The command runs.
     Running,
-    /// It has ended by itself; what it left behind has until then to end too.
+    /// The command has exited, and its descendants have until then to follow.
     Lingering { until: Instant },
-    /// The family was asked to stop.
+    /// The processes have been signalled.
     Stopping { kill_at: Instant },
-    /// It is being killed.
     Killing,
 }
 
-/// The guardian's judgement.
 #[derive(Debug)]
 pub(crate) struct Watch {
     leash: Leash,
@@ -36,12 +33,12 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// A command that was just started under a lock to be trusted until `deadline`.
+    /// For a command that has just started, under a lease valid until `deadline`.
     pub(crate) fn new(leash: Leash, deadline: Instant) -> Self {
         Self { leash, deadline, phase: Phase::Running, cut_short: false, timed_out: false }
     }
 
-    /// Whether the command was stopped before it ended by itself.
+    /// Whether the command was stopped because the lock or the runner was lost.
     pub(crate) fn cut_short(&self) -> bool {
         self.cut_short
     }
@@ -51,7 +48,7 @@ impl Watch {
         self.timed_out
     }
 
-    /// The maximum run time is over.
+    /// Handles the end of `--max-time`.
     pub(crate) fn time_up(&mut self, now: Instant) -> Option<Act> {
         (self.phase == Phase::Running).then(|| {
             self.timed_out = true;
@@ -59,23 +56,22 @@ impl Watch {
         })
     }
 
-    /// Begins to stop the family while the lock is still held.
+    /// Starts a graceful stop while the lock is still held.
     fn terminate(&mut self, now: Instant) -> Act {
         self.phase = Phase::Stopping { kill_at: now.plus(self.leash.kill_after).min(self.kill_moment()) };
         Act::Signal(OnLost::TERM)
     }
 
-    /// Whether the family was asked to stop or is being killed.
     pub(crate) fn is_stopping(&self) -> bool {
         matches!(self.phase, Phase::Stopping { .. } | Phase::Killing)
     }
 
-    /// The lock was renewed. It never brings the end nearer, nor calls off a stop.
+    /// Handles a renewal. It never moves the deadline back or cancels a stop.
     pub(crate) fn renewed(&mut self, deadline: Instant) {
         self.deadline = self.deadline.max(deadline);
     }
 
-    /// The lock, or the runner who keeps it, is lost.
+    /// Handles the loss of the lock or of the runner.
     pub(crate) fn stop(&mut self, now: Instant) -> Option<Act> {
         if self.is_stopping() && self.leash.on_lost != OnLost::Kill {
             return None;
@@ -94,14 +90,13 @@ impl Watch {
         Some(if too_late { Act::Kill } else { act })
     }
 
-    /// The command itself has ended.
     pub(crate) fn command_ended(&mut self, now: Instant) {
         if self.phase == Phase::Running {
             self.phase = Phase::Lingering { until: now.plus(self.leash.linger) };
         }
     }
 
-    /// What the time asks for.
+    /// Advances to `now` and returns the action that is due.
     pub(crate) fn due(&mut self, now: Instant) -> Option<Act> {
         match self.phase {
             Phase::Running | Phase::Lingering { .. } if now >= self.stop_moment() => self.stop(now),
@@ -115,7 +110,7 @@ impl Watch {
         }
     }
 
-    /// When to ask again at the latest.
+    /// When `due` must next be called.
     pub(crate) fn next(&self, now: Instant) -> Instant {
         match self.phase {
             Phase::Running => self.stop_moment(),
@@ -125,12 +120,12 @@ impl Watch {
         }
     }
 
-    /// From then on the command must not be started any more, whatever is done to one that runs.
+    /// The command must not start after this time, whatever `--on-lost` says.
     pub(crate) fn latest_start(&self) -> Instant {
         self.stop_moment().min(self.deadline.minus(self.leash.margin))
     }
 
-    /// From then on the family is killed, so that it is dead before the lock can pass on.
+    /// When to kill the processes so that they are dead before the lease expires.
     fn kill_moment(&self) -> Instant {
         if self.leash.on_lost == OnLost::Ignore {
             Instant::FAR
@@ -139,7 +134,7 @@ impl Watch {
         }
     }
 
-    /// From then on a command that needs all of its time to stop could outlive the lock.
+    /// The last moment at which the full grace period fits into the lease.
     fn stop_moment(&self) -> Instant {
         match self.leash.on_lost {
             OnLost::Ignore => Instant::FAR,
@@ -172,7 +167,7 @@ mod tests {
     const TERM: OnLost = OnLost::Signal(OnLost::TERM);
 
     #[test]
-    fn without_a_renewal_it_asks_then_kills_before_the_deadline() {
+    fn signals_then_kills_before_the_deadline() {
         let mut watch = watch(TERM);
         assert_eq!((watch.due(at(123)), watch.next(at(123))), (None, at(124)));
         assert_eq!(watch.due(at(124)), Some(Act::Signal(15)));
@@ -182,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_moves_the_end_and_an_old_one_does_not_bring_it_back() {
+    fn renewal_only_moves_the_deadline_forward() {
         let mut watch = watch(TERM);
         watch.renewed(at(160));
         watch.renewed(at(150));
@@ -190,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_is_not_called_off_and_its_kill_comes_no_later_than_promised() {
+    fn renewal_does_not_cancel_or_delay_a_stop() {
         let mut watch = watch(TERM);
         assert_eq!(watch.stop(at(100)), Some(Act::Signal(15)));
         assert_eq!(watch.stop(at(101)), None);
@@ -199,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_limit_stops_only_a_running_command_and_a_loss_still_kills_at_once() {
+    fn max_time_stops_only_a_running_command_and_loss_still_kills() {
         let mut watch = watch(OnLost::Kill);
         assert_eq!((watch.time_up(at(100)), watch.next(at(100))), (Some(Act::Signal(15)), at(105)));
         assert!(watch.timed_out() && !watch.cut_short());
@@ -210,14 +205,14 @@ mod tests {
     }
 
     #[test]
-    fn a_guardian_that_wakes_too_late_kills_at_once() {
+    fn late_wake_up_kills_immediately() {
         let mut watch = watch(TERM);
         assert_eq!(watch.due(at(140)), Some(Act::Kill));
         assert!(watch.cut_short());
     }
 
     #[test]
-    fn a_loss_late_in_the_lease_leaves_only_the_rest_of_it() {
+    fn late_loss_shortens_the_grace_period() {
         let mut watch = watch(OnLost::Signal(10));
         assert_eq!(watch.stop(at(123)), Some(Act::Signal(10)));
         assert_eq!(watch.next(at(123)), at(128));
@@ -227,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn kill_waits_for_the_last_moment_and_ignore_for_ever() {
+    fn kill_acts_at_the_last_moment_and_ignore_never_acts() {
         let mut watch = watch(OnLost::Kill);
         assert_eq!((watch.due(at(128)), watch.next(at(128))), (None, at(129)));
         assert_eq!(watch.due(at(129)), Some(Act::Kill));
@@ -238,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_finished_command_leaves_behind_is_stopped_too_without_being_cut_short() {
+    fn stopping_leftovers_does_not_count_as_a_loss() {
         for on_lost in [TERM, OnLost::Kill, OnLost::Ignore] {
             let mut watch = watch(on_lost);
             watch.command_ended(at(100));

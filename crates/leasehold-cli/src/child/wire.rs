@@ -1,7 +1,7 @@
-//! What the processes of one `leasehold run` say to each other, over a socket pair that keeps message boundaries.
+//! The socket pair that carries messages and descriptors between the processes of one run.
 //!
-//! The socket is the standard input of the process started with it: that is the one inherited descriptor which safe
-//! code can take up. The real standard input travels over it.
+//! A helper gets its end as standard input, the one inherited descriptor that safe code can own. The real
+//! standard input is then sent over the socket.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, IoSlice, IoSliceMut};
@@ -48,21 +48,24 @@ pub(crate) enum Message {
     Stop,
     /// Runner to guardian: the maximum run time is over.
     TimeUp,
-    /// Guardian to runner: the command left this process running, which is being stopped. Its name is padded with zero bytes.
+    /// Guardian to runner: the command left this process running, which is being stopped. Its name is padded
+    /// with zero bytes.
     Leftover(i32, [u8; 16]),
-    /// To guardian or runner: pass this signal on; whether the terminal sent it, and so to the command as well.
+    /// To guardian or runner: pass this signal on; whether the terminal sent it, and so to the command as
+    /// well.
     Signal(i32, bool),
     /// Guardian to runner: the command runs, with this pid. To the guardian: this process becomes the command
     /// now.
     Started(u32),
-    /// Guardian to runner: it could not be started, for this reason of the operating system. To the guardian: this process will not become
-    /// the command (and says itself why).
+    /// Guardian to runner: it could not be started, for this reason of the operating system. To the guardian:
+    /// this process will not become the command (and says itself why).
     Failed(i32),
     /// Guardian to runner: all is over.
     Done(Report),
 }
 
-/// What the runner has the guardian start beside the command: a text for a shell, and the variables that it finds.
+/// What the runner has the guardian start beside the command: a text for a shell, and the variables that it
+/// finds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Errand {
     pub(crate) text: OsString,
@@ -97,7 +100,8 @@ fn os_string(bytes: &[u8]) -> OsString {
 }
 
 const WORDS: usize = 5;
-/// More than any message takes: a text for a shell has 4 KiB at most, and what goes with it is cut to less than 7.
+/// More than any message takes: a text for a shell has 4 KiB at most, and what goes with it is cut to less
+/// than 7.
 const MOST_BYTES: usize = 16 * 1024;
 
 impl Message {
@@ -179,31 +183,27 @@ pub(crate) fn instant(nanos: u64) -> Instant {
     Instant::since_boot(Duration::from_nanos(nanos))
 }
 
-/// What came of a look at the socket.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Heard {
-    /// A message.
     Message(Message),
     /// Runner to guardian: start this beside the command.
     Errand(Errand),
-    /// Nothing for now.
     Nothing,
-    /// The other side is gone.
     Gone,
 }
 
-/// Both ends of a new connection; neither is inherited by accident.
+/// Both ends of a new connection, close-on-exec.
 pub(crate) fn pair() -> rustix::io::Result<(OwnedFd, OwnedFd)> {
     socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
 }
 
-/// Sends without waiting. A full buffer or a dead reader loses the message: every message is repeated by what follows
-/// it (a later deadline, the end of file), and the reader who misses it only stops the command earlier.
+/// Sends without blocking. The message is lost if the buffer is full or the reader is dead. That is safe: a
+/// later deadline or the end of file supersedes it, and a missed deadline only stops the command sooner.
 pub(crate) fn tell(socket: impl AsFd, message: Message) {
     let _ = send(socket, &message.encode(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
 }
 
-/// Takes the next message without waiting.
+/// Receives without blocking.
 pub(crate) fn hear(socket: impl AsFd) -> Heard {
     let mut bytes = [0_u8; MOST_BYTES];
     loop {
@@ -216,7 +216,8 @@ pub(crate) fn hear(socket: impl AsFd) -> Heard {
                     None => continue,
                 }
             }
-            // The kernel tells first that the other side went without having heard everything, and then its last words.
+            // If the peer closed with unread data, the kernel reports a reset before the peer's remaining
+            // messages.
             Err(Errno::INTR | Errno::CONNRESET) => continue,
             Err(Errno::AGAIN) => Heard::Nothing,
             Err(_) => Heard::Gone,
@@ -224,20 +225,19 @@ pub(crate) fn hear(socket: impl AsFd) -> Heard {
     }
 }
 
-/// An end of a connection, for tasks that wait for other things too.
+/// One end of a connection, for async code.
 #[derive(Debug)]
 pub(crate) struct Line(UnixDatagram);
 
 impl Line {
-    /// Takes an end of a [`pair`].
     pub(crate) fn new(socket: OwnedFd) -> io::Result<Self> {
-        // To the library it is a socket that keeps message boundaries; that this one also has an end it need not know.
+        // Tokio has no SEQPACKET type, but a datagram socket is polled the same way.
         let socket = std::os::unix::net::UnixDatagram::from(socket);
         socket.set_nonblocking(true)?;
         Ok(Self(UnixDatagram::from_std(socket)?))
     }
 
-    /// As [`tell`].
+    /// See [`tell`].
     pub(crate) fn tell(&self, message: Message) {
         tell(&self.0, message);
     }
@@ -247,9 +247,9 @@ impl Line {
         let _ = send(&self.0, &errand.encode(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
     }
 
-    /// The next message; `None` once the other side is gone.
+    /// The next message; `None` once the peer has closed.
     pub(crate) fn poll(&self, context: &mut Context<'_>) -> Poll<Option<Message>> {
-        // The socket itself is asked before the runtime is: after a pause the runtime does not know yet what has come.
+        // Read before consulting the runtime, whose readiness state is stale after a pause.
         let mut heard = hear(&self.0);
         loop {
             match heard {
@@ -269,7 +269,7 @@ impl Line {
     }
 }
 
-/// Sends open files to the other side.
+/// Sends up to two descriptors.
 pub(crate) fn hand_over(socket: impl AsFd, files: &[&OwnedFd]) -> rustix::io::Result<()> {
     let files: Vec<_> = files.iter().map(AsFd::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
@@ -278,7 +278,7 @@ pub(crate) fn hand_over(socket: impl AsFd, files: &[&OwnedFd]) -> rustix::io::Re
     sendmsg(socket, &[IoSlice::new(b"f")], &mut control, SendFlags::NOSIGNAL).map(drop)
 }
 
-/// Waits for the files that the other side hands over first of all.
+/// Waits for descriptors, which must be the peer's first message.
 pub(crate) fn take_over(socket: impl AsFd) -> rustix::io::Result<Vec<OwnedFd>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_socket_is_told_from_a_silent_one() {
+    fn closed_socket_differs_from_empty_one() {
         let (here, there) = pair().unwrap();
         assert_eq!(hear(&here), Heard::Nothing);
         tell(&there, Message::Stop);
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_word_is_heard_also_of_one_who_did_not_hear_ours() {
+    fn last_message_arrives_although_peer_closed_with_unread_data() {
         let (here, there) = pair().unwrap();
         tell(&here, Message::Stop);
         tell(&there, Message::Failed(2));
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn files_travel() {
+    fn descriptors_are_transferred() {
         let (here, there) = pair().unwrap();
         let (reader, writer) = rustix::pipe::pipe().unwrap();
         hand_over(&here, &[&writer]).unwrap();

@@ -1,4 +1,4 @@
-//! The files: where they are, and what stands in them.
+//! Parses configuration files.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -15,28 +15,25 @@ use crate::child;
 use crate::status::say;
 use crate::view::escaped;
 
-/// The file that counts for everybody on the machine.
 const SYSTEM: &str = "/etc/leasehold/config.toml";
-/// The variable that names another file.
 const VARIABLE: &str = "LEASEHOLD_CONFIG";
 
-/// Where files are looked for.
+/// The configuration files to read.
 #[derive(Clone, Debug)]
 pub(crate) struct Sources {
-    /// The more important first.
+    /// In order of precedence.
     pub(crate) files: Vec<PathBuf>,
-    /// Whether the user has named it: it must be there then.
+    /// Whether the user named the file, in which case it must exist.
     pub(crate) named: bool,
 }
 
 impl Sources {
-    /// For a command line.
     pub(super) fn of(matches: &ArgMatches) -> Result<Self, String> {
-        // A global option is known below the subcommand too.
+        // Clap propagates a global flag that follows the subcommand.
         Self::for_flag(matches.get_one::<PathBuf>("config").map(PathBuf::as_path))
     }
 
-    /// The file that the flag or else the environment names, or else those of user and system.
+    /// The file named by the flag or the environment; by default, the user and system files.
     pub(crate) fn for_flag(flag: Option<&Path>) -> Result<Self, String> {
         let named = match (flag, std::env::var_os(VARIABLE)) {
             (Some(path), _) => Some(path.to_owned()),
@@ -55,13 +52,13 @@ impl Sources {
     }
 }
 
-/// Where the user keeps configuration. A path that is not absolute is none, as the XDG base directories have it.
+/// The user's configuration directory. Relative paths are ignored, as the XDG specification requires.
 fn user_folder(xdg: Option<&OsStr>, home: Option<&OsStr>) -> Option<PathBuf> {
     let absolute = |path: &OsStr| Some(PathBuf::from(path)).filter(|path| path.is_absolute());
     xdg.and_then(absolute).or_else(|| home.and_then(absolute).map(|home| home.join(".config")))
 }
 
-/// What a file sets, checked. One that is not there sets nothing, unless the user has named it.
+/// Reads and validates a file. It may be missing unless the user named it.
 pub(super) fn read(path: &Path, is_named: bool) -> Result<Vec<Found>, String> {
     let shown = escaped(&path.to_string_lossy());
     if !can_be_read_again(path) {
@@ -75,11 +72,11 @@ pub(super) fn read(path: &Path, is_named: bool) -> Result<Vec<Found>, String> {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             return Err(format!("{shown}: the file is not in UTF-8; save it in that encoding"));
         }
-        // Going on without it might take the lock in another store than everybody else.
+        // Ignoring the file could select a different store than other hosts use.
         Err(error) => return Err(format!("{shown}: {error}")),
     };
     let file = File { path, text: &text };
-    // Never with the line itself, which may hold a password.
+    // Never quote the line, which may contain a password.
     let table =
         DeTable::parse(&text).map_err(|error| file.wrong(&error.span().unwrap_or(0..0), error.message()))?;
     let mut found = Vec::new();
@@ -92,7 +89,7 @@ pub(super) fn read(path: &Path, is_named: bool) -> Result<Vec<Found>, String> {
             }
             ("run", other) => {
                 return Err(
-                    file.wrong(&key.span(), &format!("run is a section, [run], and not {}", a(other)))
+                    file.wrong(&key.span(), &format!("run must be a section, [run], not {}", a(other)))
                 );
             }
             (name, _) => found.push(file.setting(key, name, value)?),
@@ -101,8 +98,8 @@ pub(super) fn read(path: &Path, is_named: bool) -> Result<Vec<Found>, String> {
     Ok(found)
 }
 
-/// Whether two processes find the same there. What cannot be looked at, or is a folder, is told when it is opened. Nothing is
-/// opened here: that alone would wait for the writer of a pipe.
+/// Whether two processes would read the same content. Directories and inaccessible paths pass, and fail later
+/// with a better message. This does not open the file, which would block on a FIFO.
 fn can_be_read_again(path: &Path) -> bool {
     let is_null = || fs::canonicalize(path).is_ok_and(|path| path == Path::new("/dev/null"));
     fs::metadata(path).map_or(true, |found| found.is_file() || found.is_dir() || is_null())
@@ -140,14 +137,14 @@ impl File<'_> {
         };
         let values = values(setting, value.get_ref()).ok_or_else(|| {
             let what = a(value.get_ref());
-            self.wrong(&at, &format!("{name} is {what}; write it as in {}", setting.example))
+            self.wrong(&at, &format!("{name} is {what}; expected something like {}", setting.example))
         })?;
         check(setting, &values).map_err(|why| self.wrong(&at, &format!("{name}: {why}")))?;
         Ok(Found { setting, values, origin: Origin::File(self.path.to_owned(), self.line(&at)) })
     }
 }
 
-/// As they would stand on a command line; `None` for another type.
+/// Converts a value to command-line syntax; `None` if it has the wrong type.
 fn values(setting: &Setting, value: &DeValue<'_>) -> Option<Vec<String>> {
     match (setting.kind, value) {
         (Kind::Text, DeValue::String(text)) => Some(vec![text.to_string()]),
@@ -158,7 +155,7 @@ fn values(setting: &Setting, value: &DeValue<'_>) -> Option<Vec<String>> {
         (Kind::Pairs, DeValue::Table(pairs)) => pairs
             .iter()
             .map(|(key, value)| match value.get_ref() {
-                // A key with = in it would be another key.
+                // A key containing = would be split in the wrong place.
                 DeValue::String(text) if !key.get_ref().contains('=') => {
                     Some(format!("{}={text}", key.get_ref()))
                 }
@@ -169,7 +166,6 @@ fn values(setting: &Setting, value: &DeValue<'_>) -> Option<Vec<String>> {
     }
 }
 
-/// What it is instead, for people.
 fn a(value: &DeValue<'_>) -> String {
     match value {
         DeValue::Table(_) => "an unexpected table".to_owned(),
@@ -178,7 +174,7 @@ fn a(value: &DeValue<'_>) -> String {
     }
 }
 
-/// Says so, if the store in use has its password from a file that everybody on the machine can read.
+/// Warns if the store's password comes from a world-readable file.
 pub(crate) fn warn_of_readable(settings: &Settings) {
     let Some(Found { values, origin: origin @ Origin::File(path, _), .. }) = settings.get(STORE) else {
         return;
@@ -186,14 +182,14 @@ pub(crate) fn warn_of_readable(settings: &Settings) {
     if values.iter().any(|url| holds_password(url)) && child::others_can_read(path) {
         let shown = escaped(&path.to_string_lossy());
         say(&format!(
-            "{origin}: the store has a password, and everybody on this machine can read that file: chmod o-r {shown}"
+            "{origin}: the store has a password, and the file is world-readable: chmod o-r {shown}"
         ));
     }
 }
 
-/// Whether a store's URL, or that of a store within it, has a password.
+/// Whether the URL, or one nested in it, contains a password.
 fn holds_password(url: &str) -> bool {
-    // The URLs of nodes are parameters: each level of them may be percent-encoded once more.
+    // Node URLs are query parameters, so each level of nesting may add a layer of percent-encoding.
     let mut plain = url.to_owned();
     for _ in 0..3 {
         for (code, byte) in
@@ -216,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_folder_of_the_user_is_xdgs_or_below_home_and_absolute() {
+    fn user_directory_follows_xdg_rules() {
         let folder =
             |xdg: Option<&str>, home: Option<&str>| user_folder(xdg.map(OsStr::new), home.map(OsStr::new));
         assert_eq!(folder(Some("/x"), Some("/h")), Some("/x".into()));
@@ -228,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_seen_in_every_kind_of_url() {
+    fn passwords_are_detected_in_every_kind_of_url() {
         for url in [
             "redis://:p@h",
             "redis://u:p@h:1/2",

@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 use super::{Kind, Origin, SETTINGS, STORE, Setting, Settings, Sources};
 use crate::view::{self, DIM, escaped, styled};
 
-/// Every setting.
 pub(crate) fn show(settings: &Settings, json: bool) -> Result<String> {
     let rows = SETTINGS.iter().map(|setting| row(settings, setting)).collect::<Result<Vec<_>>>()?;
     if json {
@@ -38,7 +37,7 @@ fn row(settings: &Settings, setting: &'static Setting) -> Result<Row> {
         None => (built_in(), Origin::BuiltIn),
     };
     if setting.key == STORE.key {
-        // Without a password.
+        // Strips the password.
         values = vec![Connector::new(values.concat()).location()?.to_string()];
     }
     Ok((setting, values, origin))
@@ -67,14 +66,14 @@ fn object((setting, values, origin): Row) -> Value {
     })
 }
 
-/// The files that are read, and whether they are there.
+/// Lists the configuration files and whether they exist.
 pub(crate) fn path(sources: &Sources, json: bool) -> String {
     let files = sources.files.iter().map(|path| (path.to_string_lossy().into_owned(), path.exists()));
     if json {
         return view::json_lines(files.map(|(path, is_there)| json!({ "path": path, "exists": is_there })));
     }
     let lines = files.map(|(path, is_there)| {
-        let note = if is_there { String::new() } else { styled(DIM, "  (not there)") };
+        let note = if is_there { String::new() } else { styled(DIM, "  (not found)") };
         format!("{}{note}\n", escaped(&path))
     });
     lines.collect::<Vec<_>>().concat()

@@ -27,10 +27,8 @@ pub(crate) struct Periods {
 }
 
 impl Periods {
-    /// With a zone or a start, weeks and months are those of the calendar.
-    ///
-    /// # Errors
-    /// A start that does not suit the length.
+    /// With a zone or a start, weeks and months follow the calendar. Fails if `start` does not fit the
+    /// length.
     pub(crate) fn new(length: Duration, zone: Option<TimeZone>, start: Option<&str>) -> Result<Self, String> {
         let is_calendar = zone.is_some() || start.is_some();
         let count = |unit: Duration| {
@@ -86,7 +84,7 @@ impl Periods {
                 Some(months) => self.origin.checked_add(Span::new().try_months(number * months).ok()?),
                 None => self.origin.checked_add(SignedDuration::from_nanos_i128(i128::from(number) * length)),
             };
-            // A local time that is skipped counts as that much later, one that is repeated as the first.
+            // A skipped local time moves forward by the gap; a repeated one means its first occurrence.
             zone.to_timestamp(local.ok()?).ok()
         };
         let mut number =
@@ -162,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nightly_job_has_a_period_of_its_own_all_year_even_a_second_early() {
+    fn nightly_job_gets_one_period_per_day_even_a_second_early() {
         for (zone, hour, minute, start) in [
             ("Europe/Berlin", 1, 15, ""),
             ("Europe/London", 0, 15, ""),
@@ -183,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_that_does_not_suit_the_period_is_refused() {
+    fn start_that_does_not_fit_the_period_is_rejected() {
         for (length, start) in [
             ("1day", "mon"),
             ("1day", "6"),

@@ -1,4 +1,4 @@
-//! The record of one run, and the kinds of the notes that keep it. Every release reads and writes the same.
+//! The stored record of a run and the kinds of its notes. This format is shared by all releases.
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 /// Followed by the text of `--slot`.
 pub(super) const OF_KEY: &str = "once:key:";
-/// Followed by the length in milliseconds, a colon, and the number of such lengths from the Unix epoch to the start of the run.
+/// Followed by the length in milliseconds, a colon, and the number of such lengths from the Unix epoch to the
+/// start of the run.
 pub(super) const OF_PERIOD: &str = "once:period:";
 /// Followed by the length in milliseconds: a copy of the latest record.
 pub(super) const OF_LATEST: &str = "once-latest:";
@@ -23,7 +24,7 @@ const ENDED: &str = "ended-ms";
 pub(crate) struct RunRecord(pub(super) Record);
 
 impl RunRecord {
-    /// Of this process; times count from the Unix epoch.
+    /// A record for this process. Times are Unix times.
     pub(super) fn new(
         slot: String,
         token: FencingToken,
@@ -55,7 +56,6 @@ impl RunRecord {
         Timestamp::from_millisecond(self.number(STARTED)?.try_into().ok()?).ok()
     }
 
-    /// For programs.
     pub(crate) fn json(&self) -> Value {
         json!({
             "slot": self.0.metadata.get(SLOT),

@@ -11,14 +11,13 @@ use crate::pattern::Pattern;
 use crate::plan::human;
 use crate::view::{self, escaped};
 
-/// A record, and the note that keeps it.
+/// A record and the note that stores it.
 struct Entry {
     name: Name,
     kind: String,
     record: RunRecord,
 }
 
-/// What to print, and the exit code.
 pub(crate) async fn run(store: &str, command: &OnceCommand) -> Result<(String, u8)> {
     let text = match command {
         OnceCommand::Ls { pattern, json } => {
@@ -76,7 +75,7 @@ async fn entries(locks: &Locks, is_wanted: impl Fn(&Name) -> bool) -> Result<Vec
     Ok(notes.map(|(name, kind, note)| Entry { name, kind, record: RunRecord(note.record) }).collect())
 }
 
-/// One entry for each run, by name and time. The latest run of a period is kept twice.
+/// One entry per run, sorted by name and time. The latest run is stored twice.
 fn distinct(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries.sort_by_cached_key(|entry| (entry.name.clone(), entry.record.started()));
     entries.dedup_by(|one, other| one.name == other.name && one.record == other.record);

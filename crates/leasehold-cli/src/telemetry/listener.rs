@@ -1,4 +1,4 @@
-//! The thread that looks after the metrics: serves them, and keeps what is measured from piling up.
+//! The thread that serves metrics over HTTP and runs the recorder's upkeep.
 
 use std::convert::Infallible;
 use std::io;
@@ -15,19 +15,15 @@ use leasehold::clock;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::Semaphore;
 
-/// The most connections at a time: each takes a file descriptor that a store may need. The others wait in the kernel's queue.
+/// Each connection uses a descriptor that the store may need. Further ones wait in the listen backlog.
 const MOST_CONNECTIONS: usize = 16;
-/// How long a connection is served.
 const SERVED_FOR: Duration = Duration::from_secs(10);
-/// The pause after a connection that could not be accepted: there is no descriptor left, perhaps.
+/// The delay after a failed accept, for example when descriptors are exhausted.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How often measured values are taken into their buckets; until then each takes memory.
+/// How often samples are folded into buckets, which frees their memory.
 const UPKEEP: Duration = Duration::from_secs(5);
 
-/// Begins to look after `handle`, from a thread of its own: neither the renewals nor the command wait for it.
-///
-/// # Errors
-/// The operating system's.
+/// Starts a dedicated thread, so that scrapes never delay renewals or the command.
 pub(super) fn attend(listener: Option<TcpListener>, handle: PrometheusHandle) -> io::Result<()> {
     if let Some(listener) = &listener {
         listener.set_nonblocking(true)?;
@@ -53,7 +49,7 @@ pub(super) fn attend(listener: Option<TcpListener>, handle: PrometheusHandle) ->
 
 async fn serve(listener: tokio::net::TcpListener, handle: PrometheusHandle) {
     let places = Arc::new(Semaphore::new(MOST_CONNECTIONS));
-    // The places are never closed.
+    // The semaphore is never closed.
     while let Ok(place) = places.clone().acquire_owned().await {
         let Ok((stream, _)) = listener.accept().await else {
             clock::sleep(PAUSE).await;
@@ -66,7 +62,7 @@ async fn serve(listener: tokio::net::TcpListener, handle: PrometheusHandle) {
                 async { Ok::<_, Infallible>(answer) }
             });
             let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
-            // Whoever asks hears of an error by the end of the connection.
+            // The client sees an error as a closed connection.
             let _ = clock::timeout_at(clock::now().plus(SERVED_FOR), connection).await;
             drop(place);
         });

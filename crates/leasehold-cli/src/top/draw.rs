@@ -1,4 +1,4 @@
-//! How it looks: a pure function of the state and the time.
+//! Draws the screen as a pure function of the state and the time.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -15,7 +15,6 @@ use super::state::Top;
 use crate::looks::Seen;
 use crate::view;
 
-/// Whether colours are wanted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ink {
     Coloured,
@@ -35,8 +34,8 @@ pub(super) const STRONG: Style = Style::new().add_modifier(Modifier::BOLD);
 pub(super) const FAINT: Style = Style::new().add_modifier(Modifier::DIM);
 const CHOSEN: Style = Style::new().add_modifier(Modifier::REVERSED);
 
-/// Where everything stands. What there is no room for is empty: rows come first, then the title, the footer, the heading,
-/// the counts.
+/// The regions of the screen. Those that do not fit are empty. The order of priority is rows, title, footer,
+/// heading, counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Parts {
     pub(super) title: Rect,
@@ -68,14 +67,14 @@ impl Parts {
         }
     }
 
-    /// Where the lock that is shown alone stands: it has a heading of its own.
+    /// The region between title and footer, for the detail view and the help.
     pub(super) fn body_of_one(&self) -> Rect {
         let top = self.counts.y.min(self.heading.y).min(self.rows.y);
         Rect { y: top, height: self.rows.bottom() - top, ..self.rows }
     }
 }
 
-/// Draws all of it; `now` is the moment that is shown.
+/// Draws the screen as of `now`.
 pub(super) fn draw(frame: &mut Frame<'_>, top: &Top, ink: Ink, now: Now) {
     let area = frame.area();
     if area.is_empty() {
@@ -98,7 +97,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, top: &Top, ink: Ink, now: Now) {
     }
 }
 
-/// Spans side by side, as far as there is room.
+/// Draws spans on one line, clipped to the area.
 pub(super) fn line(buffer: &mut Buffer, area: Rect, spans: &[Span<'_>]) {
     if area.is_empty() {
         return;
@@ -133,12 +132,12 @@ fn counts(top: &Top, ink: Ink) -> Vec<Span<'static>> {
     let order = if top.is_reversed { ", reversed" } else { "" };
     let mut spans = vec![
         Span::raw(format!(
-            "{:.1} hand-offs/s  {} handed on  {} ended  ",
+            "{:.1} hand-offs/s  {} passed on  {} ended  ",
             top.rate(),
             counts.handed_on,
             counts.ended
         )),
-        Span::styled(format!("{} ran out", counts.ran_out), ran_out),
+        Span::styled(format!("{} expired", counts.ran_out), ran_out),
         Span::styled(format!("  by {}{order}", top.sort.word()), FAINT),
     ];
     if !top.filter.is_empty() && !top.is_filtering {
@@ -156,7 +155,7 @@ fn footer(top: &Top, ink: Ink) -> Vec<Span<'static>> {
         return vec![
             Span::raw(typed),
             Span::styled(" ", CHOSEN),
-            Span::styled("  Enter keeps it, Esc drops it", FAINT),
+            Span::styled("  Enter to apply, Esc to clear", FAINT),
         ];
     }
     if let Some(trouble) = &top.trouble {
@@ -175,20 +174,20 @@ fn footer(top: &Top, ink: Ink) -> Vec<Span<'static>> {
 const HELP: [&str; 16] = [
     "up down j k    one row        PgUp PgDn   one page",
     "Home End g G   first, last    Enter       opens the lock, Esc goes back",
-    "n  sorts by name              t  by the time left, the least first",
-    "h  by the time held           w  by how many wait, the most first",
-    "s  by the next of these       r  the other way round",
-    "/  shows what has a text in its name, holder or label; Esc shows all",
-    "p  pauses and resumes         ^Z stops top until fg",
+    "n  sorts by name              t  by time left, shortest first",
+    "h  by time held               w  by waiters, most first",
+    "s  cycles the sort order      r  reverses it",
+    "/  filters by name, holder or label; Esc clears the filter",
+    "p  pauses and resumes         ^Z suspends top until fg",
     "q  quits                      ^C quits with exit code 130",
     "",
-    "LEFT       until the lease ends, unless it is renewed",
-    "the bar    the same, as a part of the most that was seen of this hold",
-    "handed on  at the next look another claim held it",
-    "ended      at the next look nobody held it, released or not",
-    "ran out    a lease seen running down was over at the next look",
+    "LEFT       time until the lease expires, unless it is renewed",
+    "the bar    the same, relative to the longest lease seen for this holder",
+    "passed on  the lock had a new holder at the next poll",
+    "ended      the lock was free at the next poll, for any reason",
+    "expired    the lease was seen running out",
     "",
-    "What comes and goes between two looks is not seen. Each costs what `ls` costs.",
+    "Locks held only between two polls are missed. A poll costs as much as `ls`.",
 ];
 
 /// A column of the list.
@@ -218,7 +217,6 @@ impl Column {
         }
     }
 
-    /// Its width, or how large a part of what the others leave it takes.
     fn width(self) -> Result<u16, u16> {
         match self {
             Self::Name => Err(3),
@@ -231,11 +229,11 @@ impl Column {
     }
 }
 
-/// The columns that a screen of that width has room for, each with its place and width.
+/// The columns that fit, each with its offset and width.
 fn columns(width: u16) -> Vec<(Column, u16, u16)> {
     use Column::{Bar, HeldFor, Holder, Label, Left, Name, Token, Waiters};
     const GAP: u16 = 2;
-    // Each with the width from which on it is there.
+    // Each column with the minimum screen width at which it appears.
     let all = [
         (Name, 0),
         (Holder, 34),
@@ -310,12 +308,11 @@ fn cell(column: Column, seen: &Seen, wide: u16, top: &Top, ink: Ink, now: Now) -
     (text, Style::new())
 }
 
-/// How long ago that was at the moment that is shown.
 pub(super) fn age(unix_micros: Option<u64>, now: Now) -> Option<Duration> {
     now.wall.checked_sub(Duration::from_micros(unix_micros?))
 }
 
-/// A text that is cut with a sign where it does not fit.
+/// Truncates text with an ellipsis.
 pub(super) fn cut(text: &str, wide: u16) -> String {
     let wide = usize::from(wide);
     if Span::raw(text).width() <= wide {
@@ -332,7 +329,7 @@ pub(super) fn cut(text: &str, wide: u16) -> String {
     if wide > 0 { cut + "…" } else { String::new() }
 }
 
-/// A time in seven characters at most.
+/// Formats a duration in at most seven characters.
 pub(super) fn short(span: Duration) -> String {
     let seconds = span.as_secs();
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
@@ -346,7 +343,7 @@ pub(super) fn short(span: Duration) -> String {
     }
 }
 
-/// What is left of `longest`, in eighths of a character.
+/// A bar for `left` as a fraction of `longest`, in eighths of a character.
 pub(super) fn bar(left: Option<Duration>, longest: Duration, wide: u16) -> String {
     const EIGHTHS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
     let all = u128::from(wide) * 8;
@@ -356,7 +353,7 @@ pub(super) fn bar(left: Option<Duration>, longest: Duration, wide: u16) -> Strin
     "█".repeat(eighths / 8) + EIGHTHS[eighths % 8]
 }
 
-/// Green as it should be, yellow if renewals are late, red if the lease is about to end.
+/// Green for a healthy lease, yellow if renewals are late, red if it is about to expire.
 pub(super) fn hue(left: Option<Duration>, longest: Duration) -> Color {
     match left {
         Some(left) if left >= longest * 6 / 10 => Color::Green,

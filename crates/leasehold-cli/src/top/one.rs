@@ -1,4 +1,4 @@
-//! One lock alone: who holds it, who waits, and what happened to it.
+//! The detail view: one lock's holder, queue and history.
 
 use std::fmt::Write as _;
 
@@ -16,20 +16,18 @@ use crate::looks::Event;
 use crate::telling;
 use crate::view;
 
-/// A line of it.
+/// One line of the view.
 type Spans = Vec<Span<'static>>;
 
-/// The widest that the bar is.
 const BAR: u16 = 40;
 
-/// How many lines there are. (Those about the holder, counted generously: its metadata and what stands around.)
+/// An upper bound on the number of lines in the detail view.
 pub(super) fn length<'a>(history: impl Iterator<Item = &'a Event>, open: &Open) -> usize {
     let record = open.view.holder.as_ref().and_then(|holder| holder.record.as_ref());
     let metadata = record.map_or(0, |record| record.metadata.len());
     14 + metadata + open.view.queue.len() + history.filter(|event| event.name == open.view.name).count()
 }
 
-/// Draws what there is room for of it, from where it was scrolled to.
 pub(super) fn draw(buffer: &mut Buffer, area: Rect, top: &Top, open: &Open, ink: Ink, now: Now) {
     let view = &open.view;
     let holder = about(top, view, area.width, ink, now);
@@ -43,14 +41,13 @@ pub(super) fn draw(buffer: &mut Buffer, area: Rect, top: &Top, open: &Open, ink:
         .into_iter()
         .chain(heading("  #  WAITING  WHO", !view.queue.is_empty()))
         .chain(waiting)
-        .chain(heading("SEEN SINCE top BEGAN", true))
+        .chain(heading("HISTORY", true))
         .chain(history);
     for (spans, row) in lines.skip(open.scroll).zip(area.rows()) {
         line(buffer, row, &spans);
     }
 }
 
-/// The lock and its holder.
 fn about(top: &Top, view: &LockView, width: u16, ink: Ink, now: Now) -> Vec<Spans> {
     let fact = |key: &'static str, value: String, style: Style| {
         vec![Span::styled(format!("{key:<10}  "), STRONG), Span::styled(value, style)]
@@ -94,7 +91,6 @@ fn about(top: &Top, view: &LockView, width: u16, ink: Ink, now: Now) -> Vec<Span
     lines
 }
 
-/// A place in line.
 fn place_of(waiter: &Waiter, place: u32, now: Now) -> Spans {
     let since = age(waiter.since_unix_micros, now).map_or_else(|| "-".to_owned(), short);
     let mut text = format!("{place:>3}  {since:>7}  {}", view::waiter(waiter));
@@ -110,7 +106,7 @@ fn place_of(waiter: &Waiter, place: u32, now: Now) -> Spans {
 }
 
 fn happened(event: &Event) -> Spans {
-    // The day is left out: there is little room.
+    // Omit the date to save space.
     let stamp = telling::stamp(event.wall);
     let time = stamp.split_once('T').map_or(stamp.as_str(), |(_, time)| time);
     let when = Span::styled(format!("{time}  "), FAINT);

@@ -1,4 +1,4 @@
-//! The terminal while `top` has it, and as it was before.
+//! Takes over the terminal and restores it.
 
 use std::io::{self, Stdout, stdout};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,18 +14,17 @@ use ratatui::{Frame, Terminal};
 
 use crate::child::TerminalSettings;
 
-/// Whether the terminal is ours: also a panic, on any thread, gives it back, and only once.
+/// Ensures that the terminal is restored exactly once, even by a panic on another thread.
 static IS_OURS: AtomicBool = AtomicBool::new(false);
 static HOOK: Once = Once::new();
-/// How the terminal was set at first. Whoever goes on in the background finds it as the shell has set it for itself.
+/// The settings at start-up. After resuming in the background we would read the shell's own settings instead.
 static BEFORE: OnceLock<Option<TerminalSettings>> = OnceLock::new();
 
-/// The whole screen. Given back when dropped, and before the message of a panic is written.
+/// The alternate screen. The terminal is restored on drop, and before a panic message is printed.
 #[derive(Debug)]
 pub(crate) struct Screen(Terminal<CrosstermBackend<Stdout>>);
 
 impl Screen {
-    /// Takes the terminal.
     pub(crate) fn take() -> io::Result<Self> {
         HOOK.call_once(|| {
             let before = std::panic::take_hook();
@@ -41,19 +40,19 @@ impl Screen {
 
     pub(crate) fn draw(&mut self, draw: impl FnOnce(&mut Frame<'_>)) -> io::Result<()> {
         if !IS_OURS.load(Ordering::SeqCst) {
-            return Err(io::Error::other("a part of this program has failed: see above"));
+            return Err(io::Error::other("internal error: see above"));
         }
         self.0.draw(draw).map(|_| ())
     }
 
-    /// Gives the terminal back, does this, and takes it again.
+    /// Runs `work` with the terminal restored.
     pub(crate) fn without(&mut self, work: impl FnOnce()) -> io::Result<()> {
         give_back();
         work();
         self.retake()
     }
 
-    /// Takes it again from the beginning: whoever stopped this process may have changed it.
+    /// Sets the terminal up again, because it may have been changed during a suspension.
     pub(crate) fn retake(&mut self) -> io::Result<()> {
         give_back();
         enter()?;
@@ -75,13 +74,13 @@ fn enter() -> io::Result<()> {
     entered.inspect_err(|_| give_back())
 }
 
-/// A screen on which nothing stands yet. (Asking one to clear itself would ask the terminal where the cursor is, and the
-/// answer would come among the keys.)
+/// A terminal with empty buffers. `Terminal::clear` would query the cursor position, and the reply would mix
+/// with key input.
 fn blank() -> io::Result<Terminal<CrosstermBackend<Stdout>>> {
     Terminal::new(CrosstermBackend::new(stdout()))
 }
 
-/// What can be done is done: the terminal may be gone.
+/// Ignores errors, because the terminal may be gone.
 fn give_back() {
     if IS_OURS.swap(false, Ordering::SeqCst) {
         let _ = execute!(stdout(), LeaveAlternateScreen, Show);
@@ -96,11 +95,11 @@ fn give_back() {
 mod tests {
     use super::*;
 
-    /// Set where this very test runs on a terminal of its own, and is to panic there.
+    /// Set when the test re-runs itself inside tmux.
     const ON_A_TERMINAL: &str = "LEASEHOLD_TEST_ON_A_TERMINAL";
 
     #[test]
-    fn a_panic_leaves_the_terminal_as_it_was_with_its_message_on_it() {
+    fn panic_restores_the_terminal_and_shows_its_message() {
         if std::env::var_os(ON_A_TERMINAL).is_some() {
             let mut screen = Screen::take().unwrap();
             screen.draw(|frame| frame.render_widget("the screen is taken", frame.area())).unwrap();
@@ -115,7 +114,7 @@ mod tests {
             String::from_utf8(output.stdout).unwrap()
         };
         let this = std::env::current_exe().unwrap();
-        let name = "top::screen::tests::a_panic_leaves_the_terminal_as_it_was_with_its_message_on_it";
+        let name = "top::screen::tests::panic_restores_the_terminal_and_shows_its_message";
         let script = format!(
             "echo first line; {ON_A_TERMINAL}=1 '{}' --exact {name} --nocapture; stty -a; echo o''ver; exec sleep 100",
             this.display()
@@ -132,6 +131,6 @@ mod tests {
         for on in ["icanon", "isig", "echo", "opost", "icrnl"] {
             assert!(settings.contains(&on), "{on}: {shown}");
         }
-        assert_eq!(state.trim(), "0 1", "the alternate screen is left, the cursor is there");
+        assert_eq!(state.trim(), "0 1", "the main screen and the cursor are restored");
     }
 }

@@ -1,4 +1,4 @@
-//! What `top` knows and shows, and what keys do to it: no terminal, no store.
+//! The state of `top` and its key bindings. Does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -15,32 +15,28 @@ use crate::exit;
 use crate::looks::{Event, Kind, Look, Looks, Seen};
 use crate::view;
 
-/// So many events are remembered.
 const REMEMBERED: usize = 10_000;
-/// Hand-offs a second are counted over so long.
+/// The window for the hand-off rate.
 const LATELY: Duration = Duration::from_secs(10);
 
-/// What a key asks for that is not done by a change of the state.
+/// A side effect requested by a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Act {
     Nothing,
-    /// Look at once.
     Look,
     /// ^Z
     Stop,
-    /// End with this exit code.
     Quit(u8),
 }
 
-/// What the list is sorted by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sort {
     Name,
-    /// The shortest first.
+    /// Shortest first.
     Left,
-    /// The longest first.
+    /// Longest first.
     HeldFor,
-    /// The most first.
+    /// Most first.
     Waiters,
 }
 
@@ -62,41 +58,41 @@ impl Sort {
     }
 }
 
-/// The one lock that is shown alone.
+/// The lock in the detail view.
 #[derive(Debug)]
 pub(super) struct Open {
-    /// As it was seen last; without its line before the first look at it alone.
+    /// Its last known state. The queue is empty until the next poll.
     pub(super) view: LockView,
-    /// Lines above the first that is shown.
+    /// The number of lines scrolled off the top.
     pub(super) scroll: usize,
 }
 
-/// What was counted since the beginning.
+/// Totals since start-up.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Counts {
     pub(super) handed_on: u64,
-    /// Not held any more, whatever the reason; those that ran out among them.
+    /// Locks that became free for any reason, including expiry.
     pub(super) ended: u64,
-    /// Lost by their holders: the lease ran out, whoever has the lock since.
+    /// Leases that expired, whether or not the lock has a new holder.
     pub(super) ran_out: u64,
 }
 
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a key that was pressed, whatever the others are")]
+#[expect(clippy::struct_excessive_bools, reason = "independent toggles")]
 pub(super) struct Top {
-    /// Where the locks are, safe to print.
+    /// The store's location, safe to print.
     pub(super) store: String,
     pub(super) interval: Duration,
     pub(super) knows_waiters: bool,
     pub(super) looks: Looks,
-    /// What passes the filter, in the order in which it is shown.
+    /// The locks that match the filter, in display order.
     pub(super) rows: Vec<Name>,
     pub(super) waiters: u64,
-    /// The row that stands out, which follows the lock of its name.
+    /// The highlighted row.
     pub(super) selected: usize,
-    /// The first row that is shown.
+    /// The first visible row.
     pub(super) offset: usize,
-    /// How many rows are.
+    /// The number of visible rows.
     page: usize,
     pub(super) sort: Sort,
     pub(super) is_reversed: bool,
@@ -106,7 +102,7 @@ pub(super) struct Top {
     pub(super) open: Option<Open>,
     pub(super) is_help: bool,
     paused: Option<Now>,
-    /// Why the last look failed, safe to print.
+    /// The error of the last poll, safe to print.
     pub(super) trouble: Option<String>,
     pub(super) counts: Counts,
     lately: VecDeque<(Instant, u64)>,
@@ -141,7 +137,7 @@ impl Top {
         }
     }
 
-    /// Takes in what a look brought, if it was answered. What comes after a pause was begun is dropped: it shall stand still.
+    /// Applies the result of a poll, unless the display is paused.
     pub(super) fn took(&mut self, looked: leasehold::Result<(Look, Option<LockView>)>, now: Instant) {
         match looked {
             _ if self.is_paused() => {}
@@ -180,17 +176,17 @@ impl Top {
         self.arrange();
     }
 
-    /// Hand-offs a second, lately.
+    /// Recent hand-offs per second.
     pub(super) fn rate(&self) -> f64 {
         let Some((began, &(last, _))) = self.began.zip(self.lately.back()) else { return 0.0 };
         let seconds = last.since(began).min(LATELY).max(self.interval).as_secs_f64();
-        // A count of looks at most ten seconds old is far below what a float holds exactly.
+        // The counts within the window are small enough to be exact as floats.
         let seen =
             self.lately.iter().map(|&(_, count)| u32::try_from(count).unwrap_or(u32::MAX)).map(f64::from);
         seen.sum::<f64>() / seconds
     }
 
-    /// What happened to a lock since the beginning, the latest first.
+    /// A lock's events, newest first.
     pub(super) fn history_of(&self, name: &Name) -> impl Iterator<Item = &Event> {
         self.history.iter().rev().filter(move |event| event.name == *name)
     }
@@ -199,7 +195,7 @@ impl Top {
         self.paused.is_some()
     }
 
-    /// The moment for which all is shown: when it was paused, or now.
+    /// The time to display, which is frozen while paused.
     pub(super) fn shown_at(&self, now: Now) -> Now {
         self.paused.unwrap_or(now)
     }
@@ -208,11 +204,11 @@ impl Top {
         self.open.as_ref().map(|open| &open.view.name)
     }
 
-    /// Filters and sorts anew; the row that stands out stays with its lock, or in its place if that is gone.
+    /// Filters and sorts the rows. The selection follows its lock, or keeps its position if the lock is gone.
     fn arrange(&mut self) {
         let chosen = self.rows.get(self.selected).cloned();
         let mut seen: Vec<&Seen> = self.looks.held().filter(|seen| passes(seen, &self.filter)).collect();
-        // All of these keep the order of the names where they find no difference.
+        // The sorts are stable, so ties stay in name order.
         match self.sort {
             Sort::Name => {}
             Sort::Left => {
@@ -232,7 +228,7 @@ impl Top {
         self.rows = rows;
     }
 
-    /// Moves what is shown so that the row that stands out is seen, and no room is left empty without need.
+    /// Scrolls so that the selection is visible and the screen is as full as possible.
     pub(super) fn fit(&mut self, area: Rect) {
         let parts = Parts::of(area);
         if let Some(open) = &mut self.open {
@@ -247,7 +243,6 @@ impl Top {
             self.offset.min(self.selected).max((self.selected + 1).saturating_sub(self.page)).min(last);
     }
 
-    /// What was typed; what is to be done about it beyond that.
     pub(super) fn typed(&mut self, typed: &Typed, now: Now) -> Act {
         match typed {
             Typed::Key(key) if key.kind != KeyEventKind::Release => self.key(*key, now),
@@ -256,7 +251,7 @@ impl Top {
     }
 
     fn key(&mut self, mut key: KeyEvent, now: Now) -> Act {
-        // What comes right behind an Esc reads like one key with Alt, which means nothing here.
+        // Esc followed quickly by a key is reported as Alt with that key. Nothing is bound to Alt.
         if key.modifiers.contains(KeyModifiers::ALT) {
             self.key(KeyEvent::new(KeyCode::Esc, KeyModifiers::NONE), now);
             key.modifiers.remove(KeyModifiers::ALT);
@@ -276,7 +271,7 @@ impl Top {
             KeyCode::Char('q') => return Act::Quit(0),
             KeyCode::Char('p' | ' ') => return self.pause(now),
             KeyCode::Char('?') => self.is_help = !self.is_help,
-            // Any other key has been read when the help goes.
+            // Any other key only closes the help.
             _ if self.is_help => self.is_help = false,
             KeyCode::Esc | KeyCode::Backspace | KeyCode::Left if self.open.is_some() => self.open = None,
             _ if self.open.is_some() => self.scroll(key.code),
@@ -326,7 +321,7 @@ impl Top {
     fn scroll(&mut self, code: KeyCode) {
         let page = self.page;
         if let Some(open) = &mut self.open {
-            // `fit` knows where the end is.
+            // `fit` clamps this.
             open.scroll = moved(open.scroll, code, page, usize::MAX / 2);
         }
     }
@@ -359,7 +354,7 @@ impl Top {
     }
 }
 
-/// Where a key leads from `place`.
+/// The position after a navigation key.
 fn moved(place: usize, code: KeyCode, page: usize, last: usize) -> usize {
     let place = match code {
         KeyCode::Up | KeyCode::Char('k') => place.saturating_sub(1),
@@ -373,7 +368,7 @@ fn moved(place: usize, code: KeyCode, page: usize, last: usize) -> usize {
     place.min(last)
 }
 
-/// Whether the filter's text stands in what is shown of the name, the holder or the label, in capitals or not.
+/// Whether the displayed name, holder or label contains the filter, ignoring case.
 fn passes(seen: &Seen, filter: &str) -> bool {
     if filter.is_empty() {
         return true;
@@ -429,7 +424,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn it_sorts_by_what_the_key_says_and_the_other_way_round() {
+    fn keys_select_and_reverse_the_sort_order() {
         let mut top = top();
         top.take(three(0), None, at(10));
         for (key, order) in [('t', "c a b"), ('h', "b a c"), ('w', "b a c"), ('n', "a b c")] {
@@ -439,7 +434,7 @@ pub(super) mod tests {
             let other: Vec<_> = order.split(' ').rev().collect();
             assert_eq!(names(&top), other.join(" "), "{key} and reversed");
         }
-        // By name, still reversed; `s` goes through all of them and comes back.
+        // Sorted by name and still reversed; `s` cycles through all orders.
         let mut seen = Vec::new();
         for _ in 0..4 {
             types(&mut top, "s");
@@ -450,7 +445,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_hold_without_a_known_end_or_beginning_comes_last() {
+    fn unknown_times_sort_last() {
         let mut top = top();
         top.take(look(0, [held("a", 1, None, 0), held("b", 1, 5_000, 0)]), None, at(10));
         for key in ["t", "h"] {
@@ -462,7 +457,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_row_that_stands_out_follows_its_lock() {
+    fn selection_follows_its_lock() {
         let mut top = top();
         top.take(three(0), None, at(10));
         press(&mut top, KeyCode::Down);
@@ -476,7 +471,7 @@ pub(super) mod tests {
             at(1010),
         );
         assert_eq!((chosen(&top), top.selected), ("b".into(), 2));
-        // It is gone: its place stays, as far as there is one.
+        // The lock is gone, so the nearest row is selected.
         top.take(look(2000, [held("a0", 9, 30_000, 0)]), None, at(2010));
         assert_eq!(chosen(&top), "a0");
         top.take(look(3000, []), None, at(3010));
@@ -488,7 +483,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn arrows_and_pages_move_within_the_list_and_what_stands_out_is_on_the_screen() {
+    fn navigation_keeps_the_selection_in_range_and_visible() {
         let mut top = top();
         let many = (0..100).map(|n| held(&format!("n{n:02}"), 1, 30_000, 0));
         top.take(look(0, many), None, at(10));
@@ -520,19 +515,19 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_filter_is_typed_kept_changed_and_dropped() {
+    fn filter_can_be_typed_applied_and_cleared() {
         let mut top = top();
         top.take(three(0), None, at(10));
         types(&mut top, "/");
-        // Now these are text, not keys.
+        // These keys are now text input.
         types(&mut top, "VM:1q");
         assert_eq!((names(&top), top.is_filtering), (String::new(), true));
         press(&mut top, KeyCode::Backspace);
-        assert_eq!(names(&top), "b", "by the holder, in small letters or capitals");
+        assert_eq!(names(&top), "b", "matches the holder, ignoring case");
         assert_eq!(press(&mut top, KeyCode::Enter), Act::Nothing);
         assert!(!top.is_filtering);
         top.take(three(1000), None, at(1010));
-        assert_eq!(names(&top), "b", "it goes on for the next look");
+        assert_eq!(names(&top), "b", "the filter survives a poll");
         press(&mut top, KeyCode::Esc);
         assert_eq!(names(&top), "a b c");
         types(&mut top, "/c");
@@ -542,7 +537,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_label_passes_the_filter_too() {
+    fn filter_matches_labels() {
         let mut view = held("a", 1, 30_000, 0);
         view.holder.as_mut().unwrap().record.as_mut().unwrap().label = Some("Nightly".into());
         let mut top = top();
@@ -552,7 +547,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn it_stands_still_while_it_is_paused() {
+    fn pause_freezes_the_display() {
         let mut top = top();
         top.took(Ok((three(0), None)), at(10));
         assert_eq!(top.shown_at(now(70)).boot, at(70));
@@ -567,7 +562,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_was_handed_on_ended_and_ran_out_is_counted() {
+    fn hand_offs_ends_and_expiries_are_counted() {
         let mut top = top();
         top.take(
             look(0, [held("a", 1, 30_000, 0), held("b", 1, 4000, 0), held("c", 1, 4000, 0)]),
@@ -583,7 +578,7 @@ pub(super) mod tests {
         let counts = top.counts;
         assert_eq!((counts.handed_on, counts.ended, counts.ran_out), (2, 1, 2));
         assert!((top.rate() - 0.4).abs() < 1e-9, "{}", top.rate());
-        // Ten seconds later they are not lately any more.
+        // The hand-offs have left the rate window.
         top.take(look(20_000, [held("a", 2, 30_000, 0)]), None, at(20_000));
         assert!(top.rate().abs() < 1e-9, "{}", top.rate());
         let b = Name::new("b").unwrap();
@@ -592,7 +587,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn history_has_an_end() {
+    fn history_is_bounded() {
         let mut top = top();
         for round in 0..4 {
             let found = (0..6000).map(|n| held(&format!("{round}.{n}"), 1, 30_000, 0));
@@ -603,19 +598,19 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_lock_is_opened_seen_with_its_line_scrolled_and_closed() {
+    fn detail_view_opens_updates_scrolls_and_closes() {
         let mut top = top();
         top.take(three(0), None, at(10));
         press(&mut top, KeyCode::Down);
         assert_eq!(press(&mut top, KeyCode::Enter), Act::Look);
         assert_eq!(top.open_name().unwrap().to_string(), "b");
-        // What is known already is there at once.
+        // Known data appears before the next poll.
         assert_eq!(top.open.as_ref().unwrap().view.waiters, 5);
         let mut view = held("b", 1, 30_000, 1);
         view.queue = vec![Waiter::new(leasehold::ClaimId::from_bytes([7; 16]), None, None)];
         top.take(three(1000), Some(view), at(1010));
         assert_eq!(top.open.as_ref().unwrap().view.queue.len(), 1);
-        // An answer about another lock, which was open before, is not about this one.
+        // A late reply for a previously opened lock is ignored.
         top.take(three(2000), Some(held("a", 3, 20_000, 2)), at(2010));
         assert_eq!(top.open_name().unwrap().to_string(), "b");
         press(&mut top, KeyCode::PageDown);
@@ -631,7 +626,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn keys_that_end_stop_or_help() {
+    fn quit_suspend_and_help_keys_work() {
         let mut top = top();
         top.take(three(0), None, at(10));
         let control = |top: &mut Top, c| {
@@ -655,7 +650,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_error_is_shown_until_the_next_answer() {
+    fn error_is_shown_until_a_poll_succeeds() {
         let mut top = top();
         top.took(Err(Error::new(ErrorKind::Rejected, "a\x1b[2Jb")), at(10));
         assert_eq!(top.trouble.as_deref(), Some("a\\u{1b}[2Jb"));

@@ -1,4 +1,4 @@
-//! What stands on screens of several sizes.
+//! Rendering tests for several screen sizes.
 
 use leasehold::clock::Now;
 use leasehold::{ClaimId, Error, ErrorKind, Record, Waiter};
@@ -23,7 +23,7 @@ fn screen(top: &mut Top, width: u16, height: u16, ink: Ink, now: Now) -> TestBac
     terminal.backend().clone()
 }
 
-/// The lines, without the blanks at their ends.
+/// The screen's lines without trailing spaces.
 fn lines(top: &mut Top, width: u16, height: u16) -> Vec<String> {
     let backend = screen(top, width, height, Ink::Coloured, now(1000));
     let rows = backend.buffer().content().chunks(usize::from(width.max(1)));
@@ -38,12 +38,12 @@ fn of_three() -> Top {
 }
 
 #[test]
-fn a_screen_of_80_by_24_shows_who_holds_what_for_how_long() {
+fn standard_screen_shows_holders_and_times() {
     let lines = lines(&mut of_three(), 80, 24);
     assert_eq!(lines[0], "leasehold top  3 held, 7 waiting  redis://db:6379");
-    assert_eq!(lines[1], "0.0 hand-offs/s  0 handed on  0 ended  0 ran out  by name");
+    assert_eq!(lines[1], "0.0 hand-offs/s  0 passed on  0 ended  0 expired  by name");
     assert_eq!(lines[2], "NAME                       HOLDER               HELD     LEFT              WAIT");
-    // A second after the look: what is left has gone down, and the bar with it.
+    // One second after the poll, the remaining time and the bar have shrunk.
     assert_eq!(lines[3], "a                          vm:3                  11s      19s  █████████▌     2");
     assert_eq!(lines[4], "b                          vm:1                1m41s      29s  █████████▋     5");
     assert_eq!(lines[5], "c                          vm:2                 2.0s     9.0s  █████████      0");
@@ -52,7 +52,7 @@ fn a_screen_of_80_by_24_shows_who_holds_what_for_how_long() {
 }
 
 #[test]
-fn a_screen_of_200_by_50_has_tokens_and_labels_too() {
+fn wide_screen_adds_tokens_and_labels() {
     let mut view = held("a", 3, 20_000, 2);
     view.holder.as_mut().unwrap().record.as_mut().unwrap().label = Some("nightly\n".into());
     let mut top = top();
@@ -67,7 +67,7 @@ fn a_screen_of_200_by_50_has_tokens_and_labels_too() {
 }
 
 #[test]
-fn a_screen_of_20_by_5_shows_names_and_what_is_left() {
+fn tiny_screen_shows_names_and_remaining_time() {
     let lines = lines(&mut of_three(), 20, 5);
     assert_eq!(
         lines,
@@ -82,7 +82,7 @@ fn a_screen_of_20_by_5_shows_names_and_what_is_left() {
 }
 
 #[test]
-fn one_row_shows_the_lock_that_was_chosen() {
+fn single_row_shows_the_selected_lock() {
     let mut top = of_three();
     press(&mut top, KeyCode::Down);
     assert_eq!(lines(&mut top, 20, 1), ["b                29s"]);
@@ -90,7 +90,7 @@ fn one_row_shows_the_lock_that_was_chosen() {
 }
 
 #[test]
-fn no_size_whatever_is_shown_makes_it_panic() {
+fn no_view_panics_at_any_size() {
     let mut view = held(&"é\n名".repeat(50), 1, 20_000, 3);
     view.queue =
         (0..3).map(|n| Waiter::new(ClaimId::from_bytes([n; 16]), Some(5), Some(Record::default()))).collect();
@@ -120,7 +120,7 @@ fn no_size_whatever_is_shown_makes_it_panic() {
 }
 
 #[test]
-fn what_strangers_wrote_does_nothing_to_the_screen_and_wide_letters_keep_the_columns() {
+fn untrusted_text_is_escaped_and_wide_characters_stay_aligned() {
     let mut wide = held("名前名前名前名前名前名前名前名前名前", 1, 10_000, 0);
     wide.holder.as_mut().unwrap().record.as_mut().unwrap().host = "h\u{7}".into();
     let mut top = top();
@@ -130,14 +130,14 @@ fn what_strangers_wrote_does_nothing_to_the_screen_and_wide_letters_keep_the_col
     assert!(!all.contains(['\u{1b}', '\n', '\u{202e}', '\u{7}']), "{all}");
     assert!(all.contains("a\\u{a}\\u{1b}[2J\\u{202e}b"), "{all}");
     assert!(all.contains("h\\u{7}:1"), "{all}");
-    // A wide letter fills two cells: the holder begins where it begins in the other row.
+    // Wide characters take two cells, but the holder column starts at the same offset.
     let at_27 = |row| backend.buffer()[(27, row)].symbol().to_owned();
     assert_eq!((at_27(3), at_27(4)), ("v".into(), "h".into()));
     assert!(all.contains('…'), "{all}");
 }
 
 #[test]
-fn a_lock_alone_is_shown_with_its_line_and_what_happened_to_it() {
+fn detail_view_shows_queue_and_history() {
     let mut top = top();
     top.take(look(0, [held("b", 9, 30_000, 0)]), None, at(10));
     press(&mut top, KeyCode::Enter);
@@ -171,7 +171,7 @@ waiting     2
   1    1m02s  vm:8 \"next\"
   2        -  unknown
 
-SEEN SINCE top BEGAN
+HISTORY
 00:16:41Z  passed on    from vm:9 (token 9000) to checkout 17 \"why\\u{9b}\" (token
 00:16:40Z  held         by vm:9 (token 9000)";
     assert_eq!(lines[..19], expected.lines().collect::<Vec<_>>(), "{lines:#?}");
@@ -179,7 +179,7 @@ SEEN SINCE top BEGAN
 }
 
 #[test]
-fn a_lock_that_became_free_while_it_is_open_says_so() {
+fn detail_view_shows_that_a_lock_became_free() {
     let mut top = of_three();
     press(&mut top, KeyCode::Enter);
     let mut free = leasehold::LockView::free(leasehold::Name::new("a").unwrap());
@@ -191,7 +191,7 @@ fn a_lock_that_became_free_while_it_is_open_says_so() {
 }
 
 #[test]
-fn trouble_a_pause_and_a_filter_are_seen() {
+fn error_pause_and_filter_are_displayed() {
     let mut top = of_three();
     top.took(Err(Error::new(ErrorKind::Unavailable, "could not connect")), at(20));
     types(&mut top, "p/b");
@@ -209,7 +209,7 @@ fn trouble_a_pause_and_a_filter_are_seen() {
 }
 
 #[test]
-fn colours_are_left_out_where_nobody_wants_them() {
+fn plain_mode_has_no_colours() {
     let coloured = |ink| {
         let mut top = of_three();
         top.took(Err(Error::new(ErrorKind::Unavailable, "gone")), at(20));
@@ -223,14 +223,14 @@ fn colours_are_left_out_where_nobody_wants_them() {
     };
     assert_eq!(coloured(Ink::Plain), 0);
     assert!(coloured(Ink::Coloured) > 10);
-    // The row that was chosen stands out all the same.
+    // The selection is still highlighted.
     let backend = screen(&mut of_three(), 80, 24, Ink::Plain, now(1010));
     let reversed = |row| backend.buffer()[(0, row)].modifier.contains(Modifier::REVERSED);
     assert_eq!([reversed(3), reversed(4)], [true, false]);
 }
 
 #[test]
-fn where_the_store_does_not_know_who_waits_nothing_is_made_up() {
+fn unknown_waiter_counts_are_omitted() {
     let mut top = Top::new("consul://db", std::time::Duration::from_secs(1), false);
     top.take(look(0, [held("a", 1, None, 0)]), None, at(10));
     let lines = lines(&mut top, 80, 24);
@@ -240,7 +240,7 @@ fn where_the_store_does_not_know_who_waits_nothing_is_made_up() {
 }
 
 #[test]
-fn ten_thousand_locks_draw_what_is_seen_of_them() {
+fn long_list_draws_the_visible_rows() {
     let mut top = top();
     top.take(look(0, (0..10_000).map(|n| held(&format!("n{n:05}"), 1, 30_000, 0))), None, at(10));
     press(&mut top, KeyCode::End);
