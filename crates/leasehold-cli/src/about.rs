@@ -17,7 +17,7 @@ pub(crate) const ACQUIRE: &str = "leasehold acquire";
 
 /// Describes a holder or waiter. Programs that use the library directly publish none of this.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct About {
+pub(crate) struct ProcessInfo {
     pub(crate) user: Option<String>,
     /// The program without its arguments, which may contain secrets.
     pub(crate) command: Option<String>,
@@ -27,7 +27,7 @@ pub(crate) struct About {
     pub(crate) process: Option<String>,
 }
 
-impl About {
+impl ProcessInfo {
     pub(crate) fn this_process(command: &str, listens: bool) -> Self {
         Self {
             user: Some(child::user_name()),

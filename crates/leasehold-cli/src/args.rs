@@ -138,13 +138,13 @@ pub(crate) enum Command {
     #[command(after_help = "Examples:\n  leasehold man | man -l -\n  leasehold man /usr/share/man/man1")]
     Man {
         /// The output directory; by default the main page goes to standard output
-        folder: Option<PathBuf>,
+        directory: Option<PathBuf>,
     },
 }
 
 /// The flags shared by all subcommands that acquire locks.
 #[derive(Args, Debug)]
-pub(crate) struct WantedArgs {
+pub(crate) struct LockArgs {
     /// The lock name: 1 to 512 bytes, compared exactly. Several locks are acquired together or not at all
     #[arg(required = true, value_name = "NAME")]
     pub(crate) names: Vec<OsString>,
@@ -155,7 +155,7 @@ pub(crate) struct WantedArgs {
 
     /// Give up after this long, or never with "forever". Also waits for a store that is down. The default is
     /// to wait forever for the lock but not for the store
-    #[arg(short, long, value_name = "DURATION", value_parser = patience)]
+    #[arg(short, long, value_name = "DURATION", value_parser = wait_limit)]
     pub(crate) wait: Option<Duration>,
 
     /// Exit code when the lock was not acquired in time
@@ -247,7 +247,7 @@ pub(crate) struct WaitArgs {
     pub(crate) token_above: Option<u64>,
 
     /// Give up after this long, or never with "forever". Also waits for a store that is down at the start
-    #[arg(short, long, value_name = "DURATION", value_parser = patience)]
+    #[arg(short, long, value_name = "DURATION", value_parser = wait_limit)]
     pub(crate) wait: Option<Duration>,
 
     /// Exit code on timeout
@@ -323,15 +323,16 @@ fn duration(text: &str) -> Result<Duration, String> {
 }
 
 fn span(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|error| format!("{error}; expected a duration such as 30s, 250ms or 1m30s"))
+    humantime::parse_duration(text)
+        .map_err(|error| format!("{error}; expected a duration such as 30s, 250ms or 1m30s"))
 }
 
 /// A duration, or "forever" ([`Duration::MAX`]), which overrides a configured limit.
-fn patience(text: &str) -> Result<Duration, String> {
+fn wait_limit(text: &str) -> Result<Duration, String> {
     if text == "forever" { Ok(Duration::MAX) } else { duration(text) }
 }
 
-fn filled(text: &str) -> Result<String, String> {
+fn reason(text: &str) -> Result<String, String> {
     if text.trim().is_empty() { Err("give a reason; the holder will see it".into()) } else { Ok(text.into()) }
 }
 
@@ -364,8 +365,8 @@ fn on_ask(text: &str) -> Result<OnAsk, String> {
     if let Some(text) = text.strip_prefix("exec:") {
         return match text.len() {
             0 => Err("exec: needs a command".into()),
-            1..=OnAsk::MOST_BYTES => Ok(OnAsk::Exec(text.into())),
-            _ => Err(format!("more than {} bytes: put it into a script", OnAsk::MOST_BYTES)),
+            1..=OnAsk::MAX_BYTES => Ok(OnAsk::Exec(text.into())),
+            _ => Err(format!("more than {} bytes: put it into a script", OnAsk::MAX_BYTES)),
         };
     }
     match (text, crate::child::signal_number(text)) {
@@ -386,28 +387,28 @@ mod tests {
     }
 
     /// The source of the integration tests, split after each function and table.
-    fn pieces_of_tests() -> Vec<String> {
-        let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/command");
-        let files = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    fn test_chunks() -> Vec<String> {
+        let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/command");
+        let files = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
         let files = files.filter(|path| path.extension().is_some_and(|extension| extension == "rs"));
         let texts: Vec<String> = files.map(|path| std::fs::read_to_string(path).unwrap()).collect();
         texts
             .iter()
-            .flat_map(|text| text.split("\n}\n").flat_map(|piece| piece.split("\n];\n")))
+            .flat_map(|text| text.split("\n}\n").flat_map(|chunk| chunk.split("\n];\n")))
             // That test names the flags without exercising them.
-            .filter(|piece| !piece.contains("fn help_completions_and_manual"))
+            .filter(|chunk| !chunk.contains("fn help_completions_and_manual"))
             .map(str::to_owned)
             .collect()
     }
 
     /// The flags that no test passes to `command`.
-    fn untested(command: &clap::Command, calls: &[&str], pieces: &[String]) -> Vec<String> {
+    fn untested(command: &clap::Command, calls: &[&str], chunks: &[String]) -> Vec<String> {
         let of_command: Vec<&String> =
-            pieces.iter().filter(|piece| calls.iter().any(|call| piece.contains(call))).collect();
+            chunks.iter().filter(|chunk| calls.iter().any(|call| chunk.contains(call))).collect();
         let is_given = |flag: &str| {
-            of_command.iter().any(|piece| {
+            of_command.iter().any(|chunk| {
                 // As a separate argument, as `--flag=value`, or inside a shell command.
-                ["\"", "=", " "].iter().any(|after| piece.contains(&format!("{flag}{after}")))
+                ["\"", "=", " "].iter().any(|after| chunk.contains(&format!("{flag}{after}")))
             })
         };
         let options = command.get_arguments().filter(|argument| !argument.is_global_set());
@@ -425,7 +426,7 @@ mod tests {
     #[test]
     fn every_flag_is_used_by_a_test() {
         use clap::CommandFactory as _;
-        let pieces = pieces_of_tests();
+        let chunks = test_chunks();
         for command in Cli::command().get_subcommands() {
             let name = command.get_name();
             let word = format!("\"{name}\"");
@@ -434,19 +435,19 @@ mod tests {
                 "hold" => vec![&*word, "hold(&place"],
                 _ => vec![&*word],
             };
-            assert_eq!(untested(command, &calls, &pieces), [""; 0], "options of {name} without a test");
-            for below in command.get_subcommands() {
-                let word = format!("\"{}\"", below.get_name());
+            assert_eq!(untested(command, &calls, &chunks), [""; 0], "options of {name} without a test");
+            for subcommand in command.get_subcommands() {
+                let word = format!("\"{}\"", subcommand.get_name());
                 assert_eq!(
-                    untested(below, &[&word], &pieces),
+                    untested(subcommand, &[&word], &chunks),
                     [""; 0],
                     "options of {name} {}",
-                    below.get_name()
+                    subcommand.get_name()
                 );
             }
         }
         for global in ["--store", "--config", "--local-store"] {
-            assert!(pieces.iter().any(|piece| piece.contains(&format!("\"{global}\""))), "{global}");
+            assert!(chunks.iter().any(|chunk| chunk.contains(&format!("\"{global}\""))), "{global}");
         }
     }
 
@@ -457,8 +458,8 @@ mod tests {
         for bad in ["1M30s", "-1", "nan", "inf", ""] {
             assert!(duration(bad).is_err(), "{bad}");
         }
-        let refused = duration("10M").unwrap_err();
-        assert!(refused.contains("10m for ten minutes"), "{refused}");
+        let error = duration("10M").unwrap_err();
+        assert!(error.contains("10m for ten minutes"), "{error}");
     }
 
     #[test]
@@ -478,9 +479,9 @@ mod tests {
         assert_eq!(on_ask("tell"), Ok(OnAsk::Tell));
         assert_eq!(on_ask("sigusr1"), Ok(OnAsk::Signal(10)));
         assert_eq!(on_ask("exec:echo $LEASEHOLD_NAME"), Ok(OnAsk::Exec("echo $LEASEHOLD_NAME".into())));
-        for bad in ["", "exec:", "ignore", "0", &format!("exec:{}", "x".repeat(OnAsk::MOST_BYTES + 1))] {
+        for bad in ["", "exec:", "ignore", "0", &format!("exec:{}", "x".repeat(OnAsk::MAX_BYTES + 1))] {
             assert!(on_ask(bad).is_err(), "{bad}");
         }
-        assert!(filled(" \n").is_err() && filled("why").is_ok());
+        assert!(reason(" \n").is_err() && reason("why").is_ok());
     }
 }

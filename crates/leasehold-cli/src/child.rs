@@ -38,19 +38,19 @@ mod wire;
 #[cfg(target_os = "linux")]
 pub(crate) use self::{
     detach::{close_output, start_holder},
-    front::{Input, Surroundings, as_front, has_terminal, os_string},
-    guarded::{Guarded, not_started, open_descriptor},
-    guardian::{Orders, check_system_calls},
+    front::{Input, RunnerContext, has_terminal, os_string, run_front},
+    guarded::{GuardianHandle, open_descriptor, start_error},
+    guardian::{GuardianConfig, check_system_calls},
     identity::{enclosing_runners, own_identity, user_name},
     process::Process,
-    rights::others_can_read,
+    rights::is_world_readable,
     signals::{
-        Outside, Signals, asks_to_end, die_if_interrupted, name as signal_name, number as signal_number,
-        stop_job, survive_file_size_limit,
+        SignalEvent, Signals, die_if_interrupted, is_termination, name as signal_name,
+        number as signal_number, survive_file_size_limit, suspend_job,
     },
     start::{exec, find as find_program},
     terminal::TerminalSettings,
-    wire::{Errand, Message, Report},
+    wire::{Hook, Message, Report},
 };
 
 #[cfg(not(target_os = "linux"))]
@@ -64,7 +64,7 @@ use std::ffi::OsString;
 /// version.
 const SELF: &str = "/proc/self/exe";
 const GUARDIAN: &str = "leasehold-guardian";
-const START: &str = "leasehold-start";
+const LAUNCHER: &str = "leasehold-start";
 const RUNNER: &str = "leasehold-runner";
 /// The process that `hold --detach` leaves behind.
 const HOLDER: &str = "leasehold-holder";
@@ -90,42 +90,42 @@ pub(crate) fn set_variables(variables: &[(&str, Option<OsString>)], command: &mu
 #[derive(Debug)]
 pub(crate) enum Role {
     /// The command that the user typed, with these arguments.
-    Typed(Vec<OsString>),
+    Main(Vec<OsString>),
     /// The runner behind a front, with the arguments that the user typed.
     #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux has fronts"))]
-    Runner(Vec<OsString>, Surroundings),
+    Runner(Vec<OsString>, RunnerContext),
     /// The holder of `hold --detach`, with the arguments that the user typed and the pid of the process that
     /// started it.
     #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux has holders"))]
     Holder(Vec<OsString>, i32),
     /// A helper, which has done its work.
-    Over(u8),
+    Finished(u8),
 }
 
 /// Finds out, and does the work of a helper.
 pub(crate) fn role(arguments: Vec<OsString>) -> Role {
     match arguments.first().and_then(|name| name.to_str()) {
-        Some(GUARDIAN | START | RUNNER | HOLDER) => helper(&arguments),
-        _ => Role::Typed(arguments),
+        Some(GUARDIAN | LAUNCHER | RUNNER | HOLDER) => helper(&arguments),
+        _ => Role::Main(arguments),
     }
 }
 
 #[cfg(target_os = "linux")]
 fn helper(arguments: &[OsString]) -> Role {
     let (name, rest) = (&arguments[0], &arguments[1..]);
-    if name == START {
-        return Role::Over(start::main(rest));
+    if name == LAUNCHER {
+        return Role::Finished(start::main(rest));
     }
     let failure = |error: std::io::Error| {
-        crate::status::say(&format!("{}: {error}", name.display()));
-        Role::Over(crate::exit::FAILURE)
+        crate::status::log(&format!("{}: {error}", name.display()));
+        Role::Finished(crate::exit::FAILURE)
     };
     if name == GUARDIAN {
-        return guardian::main(rest).map_or_else(failure, |()| Role::Over(0));
+        return guardian::main(rest).map_or_else(failure, |()| Role::Finished(0));
     }
     if name == HOLDER {
         return detach::become_holder(rest)
-            .map_or_else(failure, |(typed, starter)| Role::Holder(typed, starter));
+            .map_or_else(failure, |(argv, starter)| Role::Holder(argv, starter));
     }
-    front::behind(rest).map_or_else(failure, |(typed, surroundings)| Role::Runner(typed, surroundings))
+    front::become_runner(rest).map_or_else(failure, |(argv, context)| Role::Runner(argv, context))
 }

@@ -7,11 +7,11 @@ use std::path::Path;
 use clap::error::{ContextKind, ContextValue, ErrorKind as ClapError};
 
 use crate::args::{BreakArgs, Command, ConfigCommand, LocalStore, RunArgs};
-use crate::child::{self, Role, Surroundings};
-use crate::config::{self, Refusal, Settings, Sources};
-use crate::exit::Ended;
+use crate::child::{self, Role, RunnerContext};
+use crate::config::{self, ParseError, Settings, Sources};
+use crate::exit::ExitStatus;
 use crate::plan::RunPlan;
-use crate::status::say;
+use crate::status::log;
 use crate::{
     asking, breaking, check, doctor, exit, explain, generate, handed, hold, ls, nested, once, run, show, top,
     wait, watch,
@@ -21,35 +21,35 @@ use crate::{
 const DEFAULT_STORE: &str = "sqlite:";
 
 /// Does what the arguments say.
-pub(crate) fn main(arguments: Vec<OsString>) -> Ended {
-    let (typed, behind, starter) = match child::role(arguments) {
-        Role::Over(code) => return code.into(),
-        Role::Typed(typed) => (typed, None, None),
-        Role::Holder(typed, starter) => (typed, None, Some(starter)),
-        Role::Runner(typed, surroundings) => (typed, Some(surroundings), None),
+pub(crate) fn main(arguments: Vec<OsString>) -> ExitStatus {
+    let (argv, behind, starter) = match child::role(arguments) {
+        Role::Finished(code) => return code.into(),
+        Role::Main(argv) => (argv, None, None),
+        Role::Holder(argv, starter) => (argv, None, Some(starter)),
+        Role::Runner(argv, context) => (argv, Some(context), None),
     };
-    let (cli, settings) = match config::parse(&typed) {
+    let (cli, settings) = match config::parse(&argv) {
         Ok(parsed) => parsed,
-        Err(refusal) => return refuse(&typed, refusal).into(),
+        Err(failure) => return report_parse_error(&argv, failure).into(),
     };
     // The process that started this one has printed it.
     if behind.is_none() && starter.is_none() {
-        config::warn_of_readable(&settings);
+        config::warn_if_password_exposed(&settings);
     }
     let store = cli.store.as_deref().unwrap_or(DEFAULT_STORE);
     let uses_store =
         !matches!(cli.command, Command::Config(_) | Command::Completions { .. } | Command::Man { .. });
     if cli.local_store == LocalStore::Deny
         && uses_store
-        && let Some(why) = local_refusal(cli.store.as_deref())
+        && let Some(why) = local_store_error(cli.store.as_deref())
     {
-        say(&settings.explain(&why));
+        log(&settings.explain(&why));
         return exit::USAGE.into();
     }
     let code = match cli.command {
-        Command::Run(args) => return run_command(*args, store, &settings, &typed, behind),
+        Command::Run(args) => return run_command(*args, store, &settings, &argv, behind),
         Command::Hold(args) if args.detach && starter.is_none() => {
-            return or_failure(child::start_holder(&typed).map(Ended::Code));
+            return or_failure(child::start_holder(&argv).map(ExitStatus::Code));
         }
         Command::Hold(args) => return or_failure(on_runtime(hold::run(store, &settings, args, starter))),
         Command::Acquire(args) => return or_failure(on_runtime(handed::acquire(store, &settings, args))),
@@ -67,31 +67,31 @@ pub(crate) fn main(arguments: Vec<OsString>) -> Ended {
         Command::Doctor(args) => answer(doctor::run(store, &args)),
         Command::Config(args) => show_config(&args.command, cli.config.as_deref(), &settings),
         Command::Completions { shell } => output(generate::completions(shell), 0),
-        Command::Man { folder } => output(generate::man(folder.as_deref()), 0),
+        Command::Man { directory } => output(generate::man(directory.as_deref()), 0),
     };
     code.into()
 }
 
 /// Prints help or a usage error, and returns the exit code.
-fn refuse(typed: &[OsString], refusal: Refusal) -> u8 {
-    match refusal {
-        Refusal::Arguments(error) if lacks_command(&error) => {
-            say("no command; put -- before it: leasehold run nightly-backup -- ./backup.sh");
+fn report_parse_error(argv: &[OsString], failure: ParseError) -> u8 {
+    match failure {
+        ParseError::Arguments(error) if lacks_command(&error) => {
+            log("no command; put -- before it: leasehold run nightly-backup -- ./backup.sh");
         }
-        Refusal::Arguments(error) => {
+        ParseError::Arguments(error) => {
             let is_help = !error.use_stderr();
-            let _ = config::printable(typed, error).print();
+            let _ = config::printable(argv, error).print();
             if is_help {
                 return 0;
             }
         }
-        Refusal::Configuration(wrong) => say(&wrong),
+        ParseError::Configuration(problem) => log(&problem),
     }
     exit::USAGE
 }
 
 /// Why `--local-store deny` rejects this store, if it does.
-fn local_refusal(store: Option<&str>) -> Option<String> {
+fn local_store_error(store: Option<&str>) -> Option<String> {
     let Some(store) = store else {
         return Some(
             "no store is set, and --local-store deny forbids the local file: set LEASEHOLD_STORE or --store"
@@ -109,7 +109,7 @@ fn local_refusal(store: Option<&str>) -> Option<String> {
     })
 }
 
-fn or_failure(done: std::io::Result<Ended>) -> Ended {
+fn or_failure(done: std::io::Result<ExitStatus>) -> ExitStatus {
     done.unwrap_or_else(|error| output(Err(error), exit::FAILURE).into())
 }
 
@@ -127,8 +127,8 @@ fn show_config(command: &ConfigCommand, file: Option<&Path>, settings: &Settings
         ConfigCommand::Path(how) => Sources::for_flag(file).map(|sources| config::path(&sources, how.json)),
     };
     text.map_or_else(
-        |wrong| {
-            say(&wrong);
+        |problem| {
+            log(&problem);
             exit::USAGE
         },
         |text| output(print(&text), 0),
@@ -139,14 +139,14 @@ fn run_command(
     args: RunArgs,
     store: &str,
     settings: &Settings,
-    typed: &[OsString],
-    behind: Option<Surroundings>,
-) -> Ended {
+    argv: &[OsString],
+    behind: Option<RunnerContext>,
+) -> ExitStatus {
     let explain = args.explain;
     let plan = match RunPlan::check(args) {
         Ok(plan) => plan,
-        Err(wrong) => {
-            say(&settings.explain(&wrong));
+        Err(problem) => {
+            log(&settings.explain(&problem));
             return exit::USAGE.into();
         }
     };
@@ -154,14 +154,14 @@ fn run_command(
         return match explain::run(store, &plan) {
             Ok(text) => output(print(&text), 0),
             Err(error) => {
-                say(&error.to_string());
+                log(&error.to_string());
                 exit::USAGE
             }
         }
         .into();
     }
     if let Err((code, why)) = child::find_program(&plan.command[0]) {
-        say(&why);
+        log(&why);
         return code.into();
     }
     if plan.is_reentrant && behind.is_none() {
@@ -173,13 +173,13 @@ fn run_command(
         }
     }
     if let Err(why) = child::check_system_calls() {
-        say(&why);
+        log(&why);
         return exit::FAILURE.into();
     }
     let done = match behind {
-        None if child::has_terminal() => child::as_front(typed, &plan),
-        None => Surroundings::bare().and_then(|bare| on_runtime(run::run(store, &plan, bare))),
-        Some(surroundings) => on_runtime(run::run(store, &plan, surroundings)),
+        None if child::has_terminal() => child::run_front(argv, &plan),
+        None => RunnerContext::direct().and_then(|direct| on_runtime(run::run(store, &plan, direct))),
+        Some(context) => on_runtime(run::run(store, &plan, context)),
     };
     or_failure(done)
 }
@@ -225,8 +225,8 @@ fn going_on(work: impl Future<Output = Result<u8, exit::Stopped>>) -> u8 {
 }
 
 fn failed(error: &leasehold::Error) -> u8 {
-    say(&error.to_string());
-    exit::of(error)
+    log(&error.to_string());
+    exit::for_error(error)
 }
 
 fn print(text: &str) -> std::io::Result<()> {
@@ -242,7 +242,7 @@ fn output(written: std::io::Result<()>, code: u8) -> u8 {
         // `| head` has seen enough; what was done or found is as it is.
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => code,
         Err(error) => {
-            say(&error.to_string());
+            log(&error.to_string());
             exit::FAILURE
         }
     }

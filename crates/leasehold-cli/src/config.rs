@@ -16,7 +16,7 @@ use leasehold::Connector;
 use crate::args::Cli;
 use crate::view::escaped;
 
-pub(crate) use self::file::{Sources, warn_of_readable};
+pub(crate) use self::file::{Sources, warn_if_password_exposed};
 pub(crate) use self::show::{path, show};
 
 /// One thing that can be set.
@@ -30,7 +30,7 @@ pub(crate) struct Setting {
     flag: &'static str,
     /// What the parser of the command line calls it.
     id: &'static str,
-    kind: Kind,
+    kind: ValueKind,
     /// How it is written in a file.
     example: &'static str,
     /// What holds where nobody sets it; empty: nothing.
@@ -45,7 +45,7 @@ impl Setting {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum ValueKind {
     Text,
     Number,
     /// Any number of key-value pairs.
@@ -63,7 +63,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         variable: "LEASEHOLD_STORE",
         flag: "--store",
         id: "store",
-        kind: Kind::Text,
+        kind: ValueKind::Text,
         example: "store = \"redis://db:6379\"",
         built_in: "sqlite:",
     },
@@ -72,7 +72,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         variable: "LEASEHOLD_TTL",
         flag: "--ttl",
         id: "ttl",
-        kind: Kind::Text,
+        kind: ValueKind::Text,
         example: "ttl = \"30s\"",
         built_in: "30s",
     },
@@ -81,7 +81,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         variable: "LEASEHOLD_WAIT",
         flag: "--wait",
         id: "wait",
-        kind: Kind::Text,
+        kind: ValueKind::Text,
         example: "wait = \"10s\"",
         built_in: "forever",
     },
@@ -90,7 +90,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         variable: "LEASEHOLD_KILL_AFTER",
         flag: "--kill-after",
         id: "kill_after",
-        kind: Kind::Text,
+        kind: ValueKind::Text,
         example: "kill-after = \"5s\"",
         built_in: "5s, or a sixth of the TTL if that is shorter",
     },
@@ -99,7 +99,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         variable: "LEASEHOLD_HOLD_AT_LEAST",
         flag: "--hold-at-least",
         id: "hold_at_least",
-        kind: Kind::Text,
+        kind: ValueKind::Text,
         example: "hold-at-least = \"1s\"",
         built_in: "0s",
     },
@@ -108,7 +108,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         variable: "LEASEHOLD_ON_LOST",
         flag: "--on-lost",
         id: "on_lost",
-        kind: Kind::Text,
+        kind: ValueKind::Text,
         example: "on-lost = \"term\"",
         built_in: "term",
     },
@@ -117,7 +117,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         variable: "LEASEHOLD_LABEL",
         flag: "--label",
         id: "label",
-        kind: Kind::Text,
+        kind: ValueKind::Text,
         example: "label = \"nightly jobs\"",
         built_in: "",
     },
@@ -126,7 +126,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         variable: "LEASEHOLD_META",
         flag: "--meta",
         id: "metadata",
-        kind: Kind::Pairs,
+        kind: ValueKind::Pairs,
         example: "meta = { team = \"billing\" }",
         built_in: "",
     },
@@ -135,7 +135,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         variable: "LEASEHOLD_METRICS_LISTEN",
         flag: "--metrics-listen",
         id: "metrics_listen",
-        kind: Kind::Text,
+        kind: ValueKind::Text,
         example: "metrics-listen = \"9464\"",
         built_in: "",
     },
@@ -144,7 +144,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         variable: "LEASEHOLD_METRICS_FILE",
         flag: "--metrics-file",
         id: "metrics_file",
-        kind: Kind::Text,
+        kind: ValueKind::Text,
         example: "metrics-file = \"/var/lib/node_exporter/jobs.prom\"",
         built_in: "",
     },
@@ -153,7 +153,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         variable: "LEASEHOLD_CONFLICT_EXIT_CODE",
         flag: "--conflict-exit-code",
         id: "conflict_exit_code",
-        kind: Kind::Number,
+        kind: ValueKind::Number,
         example: "conflict-exit-code = 124",
         built_in: "124",
     },
@@ -162,7 +162,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         variable: "LEASEHOLD_LOCAL_STORE",
         flag: "--local-store",
         id: "local_store",
-        kind: Kind::Text,
+        kind: ValueKind::Text,
         example: "local-store = \"deny\"",
         built_in: "allow",
     },
@@ -191,7 +191,7 @@ impl fmt::Display for Origin {
 
 /// The value given for a setting.
 #[derive(Clone, Debug)]
-struct Found {
+struct Configured {
     setting: &'static Setting,
     /// In command-line syntax. Only repeatable flags have more than one.
     values: Vec<String>,
@@ -201,45 +201,45 @@ struct Found {
 /// The configured values that no flag overrides, at most one per setting.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Settings {
-    found: Vec<Found>,
+    found: Vec<Configured>,
     /// The global settings given on the command line.
-    typed: Vec<Found>,
+    flags: Vec<Configured>,
 }
 
 #[derive(Debug)]
-pub(crate) enum Refusal {
+pub(crate) enum ParseError {
     /// The command line is invalid, or requests help.
     Arguments(clap::Error),
     /// An environment variable or a file is invalid.
     Configuration(String),
 }
 
-impl From<clap::Error> for Refusal {
+impl From<clap::Error> for ParseError {
     fn from(error: clap::Error) -> Self {
         Self::Arguments(error)
     }
 }
 
 /// Parses the command line, with defaults from the environment and configuration files.
-pub(crate) fn parse(typed: &[OsString]) -> Result<(Cli, Settings), Refusal> {
-    let matches = Cli::command().try_get_matches_from(typed)?;
+pub(crate) fn parse(argv: &[OsString]) -> Result<(Cli, Settings), ParseError> {
+    let matches = Cli::command().try_get_matches_from(argv)?;
     if !needs_settings(&matches) {
         return Ok((Cli::from_arg_matches(&matches)?, Settings::default()));
     }
-    let sources = Sources::of(&matches).map_err(Refusal::Configuration)?;
-    let settings = Settings::read(&matches, &sources).map_err(Refusal::Configuration)?;
+    let sources = Sources::of(&matches).map_err(ParseError::Configuration)?;
+    let settings = Settings::read(&matches, &sources).map_err(ParseError::Configuration)?;
     let matches = if settings.found.is_empty() {
         matches
     } else {
-        settings.as_defaults(Cli::command()).try_get_matches_from(typed)?
+        settings.as_defaults(Cli::command()).try_get_matches_from(argv)?
     };
     Ok((Cli::from_arg_matches(&matches)?, settings))
 }
 
 /// Recreates the error from escaped arguments, because it quotes them and they may be untrusted.
-pub(crate) fn printable(typed: &[OsString], error: clap::Error) -> clap::Error {
-    let plain = typed.iter().map(|argument| leasehold::Escaped(argument.as_encoded_bytes()).to_string());
-    if !error.use_stderr() || plain.clone().eq(typed.iter().map(|argument| argument.to_string_lossy())) {
+pub(crate) fn printable(argv: &[OsString], error: clap::Error) -> clap::Error {
+    let plain = argv.iter().map(|argument| leasehold::Escaped(argument.as_encoded_bytes()).to_string());
+    if !error.use_stderr() || plain.clone().eq(argv.iter().map(|argument| argument.to_string_lossy())) {
         return error;
     }
     match Cli::command().try_get_matches_from(plain) {
@@ -254,15 +254,15 @@ pub(crate) fn printable(typed: &[OsString], error: clap::Error) -> clap::Error {
 fn needs_settings(matches: &ArgMatches) -> bool {
     match matches.subcommand() {
         Some(("completions" | "man", _)) => false,
-        Some(("config", below)) => below.subcommand_name() != Some("path"),
+        Some(("config", subcommand)) => subcommand.subcommand_name() != Some("path"),
         _ => true,
     }
 }
 
-fn is_typed(matches: &ArgMatches, id: &str) -> bool {
+fn is_on_command_line(matches: &ArgMatches, id: &str) -> bool {
     let here = matches.try_contains_id(id).unwrap_or(false)
         && matches.value_source(id) == Some(ValueSource::CommandLine);
-    here || matches.subcommand().is_some_and(|(_, below)| is_typed(below, id))
+    here || matches.subcommand().is_some_and(|(_, subcommand)| is_on_command_line(subcommand, id))
 }
 
 impl Settings {
@@ -274,26 +274,26 @@ impl Settings {
             .iter()
             .map(|path| file::read(path, sources.named))
             .collect::<Result<Vec<_>, _>>()?;
-        let (mut found, mut typed) = (Vec::new(), Vec::new());
+        let (mut found, mut flags) = (Vec::new(), Vec::new());
         for setting in SETTINGS {
-            if is_typed(matches, setting.id) {
+            if is_on_command_line(matches, setting.id) {
                 if setting.is_global() {
                     let values = matches
                         .get_raw(setting.id)
                         .into_iter()
                         .flatten()
                         .map(|value| value.to_string_lossy().into_owned());
-                    typed.push(Found { setting, values: values.collect(), origin: Origin::CommandLine });
+                    flags.push(Configured { setting, values: values.collect(), origin: Origin::CommandLine });
                 }
                 continue;
             }
             let of_file = || files.iter().flatten().find(|found| found.setting.key == setting.key).cloned();
             found.extend(from_environment(setting)?.or_else(of_file));
         }
-        Ok(Self { found, typed })
+        Ok(Self { found, flags })
     }
 
-    fn get(&self, setting: &Setting) -> Option<&Found> {
+    fn get(&self, setting: &Setting) -> Option<&Configured> {
         self.found.iter().find(|found| found.setting.key == setting.key)
     }
 
@@ -302,22 +302,22 @@ impl Settings {
         let has =
             |command: &Command, id: &str| command.get_arguments().any(|argument| argument.get_id() == id);
         // `renew` also has a --ttl, but acquires nothing.
-        let takers: Vec<String> = command
+        let acquiring: Vec<String> = command
             .get_subcommands()
-            .filter(|below| has(below, "ttl") && has(below, "names"))
-            .map(|below| below.get_name().to_owned())
+            .filter(|subcommand| has(subcommand, "ttl") && has(subcommand, "names"))
+            .map(|subcommand| subcommand.get_name().to_owned())
             .collect();
-        for Found { setting, values, .. } in &self.found {
+        for Configured { setting, values, .. } in &self.found {
             if setting.is_global() {
                 command = command.mut_arg(setting.id, |argument| argument.default_values(values.clone()));
                 continue;
             }
-            for name in &takers {
-                command = command.mut_subcommand(name, |below| {
-                    if !has(&below, setting.id) {
-                        return below;
+            for name in &acquiring {
+                command = command.mut_subcommand(name, |subcommand| {
+                    if !has(&subcommand, setting.id) {
+                        return subcommand;
                     }
-                    below.mut_arg(setting.id, |argument| argument.default_values(values.clone()))
+                    subcommand.mut_arg(setting.id, |argument| argument.default_values(values.clone()))
                 });
             }
         }
@@ -325,15 +325,15 @@ impl Settings {
     }
 
     /// Appends to a usage error the origin of each configured flag that it mentions.
-    pub(crate) fn explain(&self, wrong: &str) -> String {
-        let named = self.found.iter().filter(|found| wrong.contains(found.setting.flag));
-        named.fold(wrong.to_owned(), |text, found| {
+    pub(crate) fn explain(&self, problem: &str) -> String {
+        let named = self.found.iter().filter(|found| problem.contains(found.setting.flag));
+        named.fold(problem.to_owned(), |text, found| {
             format!("{text}; {} is set by {}", found.setting.flag, found.origin)
         })
     }
 }
 
-fn from_environment(setting: &'static Setting) -> Result<Option<Found>, String> {
+fn from_environment(setting: &'static Setting) -> Result<Option<Configured>, String> {
     let Some(value) = std::env::var_os(setting.variable) else { return Ok(None) };
     let name = setting.variable;
     let value = value.into_string().map_err(|_| format!("{name} is not valid UTF-8"))?;
@@ -342,15 +342,15 @@ fn from_environment(setting: &'static Setting) -> Result<Option<Found>, String> 
         return Err(format!("{name} is empty: set it or unset it"));
     }
     let values = match setting.kind {
-        Kind::Pairs => value.lines().map(str::to_owned).collect(),
-        Kind::Text | Kind::Number => vec![value],
+        ValueKind::Pairs => value.lines().map(str::to_owned).collect(),
+        ValueKind::Text | ValueKind::Number => vec![value],
     };
-    check(setting, &values).map_err(|why| format!("{name}: {why}"))?;
-    Ok(Some(Found { setting, values, origin: Origin::Variable(name) }))
+    validate(setting, &values).map_err(|why| format!("{name}: {why}"))?;
+    Ok(Some(Configured { setting, values, origin: Origin::Variable(name) }))
 }
 
 /// Validates values with the command-line parser.
-fn check(setting: &Setting, values: &[String]) -> Result<(), String> {
+fn validate(setting: &Setting, values: &[String]) -> Result<(), String> {
     if setting.key == STORE.key {
         // A relative path would depend on each process's working directory.
         let places = values.iter().map(|url| Connector::new(url.as_str()).absolute().location().map(drop));
@@ -384,20 +384,20 @@ mod tests {
 
     #[test]
     fn user_file_overrides_system_file_per_setting() {
-        let folder = tempfile::tempdir().unwrap();
-        let (user, system) = (folder.path().join("user"), folder.path().join("system"));
+        let directory = tempfile::tempdir().unwrap();
+        let (user, system) = (directory.path().join("user"), directory.path().join("system"));
         std::fs::write(&user, "[run]\nttl = \"10s\"\n").unwrap();
         std::fs::write(&system, "store = \"memory:\"\n[run]\nttl = \"20s\"\nlabel = \"all\"\n").unwrap();
         let read =
             settings(&["leasehold", "run", "x", "--", "true"], vec![user.clone(), system.clone()]).unwrap();
-        let told = |at: usize| {
+        let value_of = |at: usize| {
             (
                 read.get(&SETTINGS[at]).unwrap().values[0].clone(),
                 read.get(&SETTINGS[at]).unwrap().origin.clone(),
             )
         };
-        assert_eq!(told(1), ("10s".into(), Origin::File(user.clone(), 2)));
-        assert_eq!(told(6), ("all".into(), Origin::File(system.clone(), 4)));
+        assert_eq!(value_of(1), ("10s".into(), Origin::File(user.clone(), 2)));
+        assert_eq!(value_of(6), ("all".into(), Origin::File(system.clone(), 4)));
         // A flag overrides the files, before or after the subcommand.
         for line in [["leasehold", "--store", "sqlite:", "ls"], ["leasehold", "ls", "--store", "sqlite:"]] {
             assert!(settings(&line, vec![system.clone()]).unwrap().get(STORE).is_none());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use leasehold::clock::{self, Instant};
 use leasehold::{Connector, Locks, Result};
 
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Connects. With the deadline of an explicit `--wait`, it reports a store that is down and retries until
 /// then.
@@ -16,15 +16,15 @@ pub(crate) async fn connect(
 ) -> Result<Locks> {
     let (failure, deadline) = match (store.clone().connect().await, deadline) {
         (Err(error), Some(deadline)) if error.is_transient() && clock::now() < deadline => (error, deadline),
-        (answer, _) => return answer,
+        (result, _) => return result,
     };
     report(&format!("waiting for the store: {failure}"));
     while clock::now() < deadline {
-        clock::sleep_until(clock::now().plus(RETRY).min(deadline)).await;
+        clock::sleep_until(clock::now().plus(RETRY_INTERVAL).min(deadline)).await;
         match clock::timeout_at(deadline, store.clone().connect()).await {
             Some(Err(error)) if error.is_transient() => {}
             None => break,
-            Some(answer) => return answer,
+            Some(result) => return result,
         }
     }
     Err(failure)

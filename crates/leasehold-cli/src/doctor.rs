@@ -14,13 +14,13 @@ pub(crate) async fn run(store: &str, args: &DoctorArgs) -> Result<(String, u8)> 
     let text = if args.json {
         json_lines(findings.iter().map(|finding| serde_json::json!(finding)))
     } else {
-        for_people(&findings)
+        render(&findings)
     };
     Ok((text, if broken { exit::UNHEALTHY } else { 0 }))
 }
 
 /// Groups the findings by severity, worst first.
-fn for_people(findings: &[Finding]) -> String {
+fn render(findings: &[Finding]) -> String {
     let groups = [
         (Severity::Failure, styled(BAD, "✗"), "Locks do not work"),
         (Severity::Warning, styled(WARN, "!"), "Warnings"),
@@ -57,7 +57,7 @@ mod tests {
             Finding::new("role", Severity::Failure, "replica", "takes no writes"),
             Finding::new("eviction", Severity::Warning, "allkeys-lru", "locks can vanish"),
         ];
-        let text = anstream::adapter::strip_str(&for_people(&findings)).to_string();
+        let text = anstream::adapter::strip_str(&render(&findings)).to_string();
         let expected = "\
 Locks do not work
   ✗ role      replica

@@ -23,7 +23,7 @@ pub(crate) fn lists_fit(names: &[Name]) -> bool {
 }
 
 /// The variables for these locks, with the token and claim of each.
-pub(crate) fn of(names: &[Name], grants: impl Iterator<Item = (FencingToken, ClaimId)>) -> Variables {
+pub(crate) fn for_locks(names: &[Name], grants: impl Iterator<Item = (FencingToken, ClaimId)>) -> Variables {
     let (tokens, owners): (Vec<_>, Vec<_>) =
         grants.map(|(token, id)| (token.to_string(), id.to_string())).unzip();
     let lines: Vec<_> = names.iter().map(Name::as_bytes).collect();

@@ -15,18 +15,18 @@ pub(crate) const NOT_FOUND: u8 = 127;
 /// The arguments are invalid.
 pub(crate) const USAGE: u8 = 64;
 /// The lock is not in the state that `check` or `break` expected.
-pub(crate) const NOT_SO: u8 = 1;
+pub(crate) const MISMATCH: u8 = 1;
 /// `doctor` found a problem that prevents locking.
 pub(crate) const UNHEALTHY: u8 = 1;
 
 /// How a process exited, or should exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub(crate) enum ExitStatus {
     Code(u8),
     Signal(u8),
 }
 
-impl Ended {
+impl ExitStatus {
     /// What a shell reports in `$?`.
     pub(crate) fn code(self) -> u8 {
         match self {
@@ -36,14 +36,14 @@ impl Ended {
     }
 }
 
-impl From<u8> for Ended {
+impl From<u8> for ExitStatus {
     fn from(code: u8) -> Self {
         Self::Code(code)
     }
 }
 
 /// The exit code for a library error.
-pub(crate) fn of(error: &leasehold::Error) -> u8 {
+pub(crate) fn for_error(error: &leasehold::Error) -> u8 {
     if error.kind() == leasehold::ErrorKind::Invalid { USAGE } else { FAILURE }
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn signalled(number: i32) -> u8 {
 }
 
 /// The message for a failed release.
-pub(crate) fn unreleased(name: &leasehold::Name, left: &str, error: &leasehold::Error) -> String {
+pub(crate) fn release_failed(name: &leasehold::Name, left: &str, error: &leasehold::Error) -> String {
     format!("could not release the lock {name}; it expires in {left}: {error}")
 }
 

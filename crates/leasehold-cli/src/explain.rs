@@ -4,13 +4,13 @@ use leasehold::{Connector, RENEWALS_PER_TTL, Result};
 use serde_json::json;
 
 use crate::child;
-use crate::plan::{Leash, OnAsk, OnLost, Patience, RunPlan, human, title};
+use crate::plan::{OnAsk, OnLost, RunPlan, StopPolicy, WaitLimit, human, title};
 use crate::view::{self, HEADING, millis, styled};
 
 pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
     let store = Connector::new(store).location()?;
-    let RunPlan { wanted, leash, .. } = plan;
-    let every = wanted.ttl / RENEWALS_PER_TTL;
+    let RunPlan { lock, policy, .. } = plan;
+    let every = lock.ttl / RENEWALS_PER_TTL;
     let command: Vec<String> =
         plan.command.iter().map(|word| view::escaped(&word.to_string_lossy())).collect();
     if plan.json {
@@ -20,18 +20,18 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
         Ok(()) => String::new(),
         Err((code, why)) => format!(" ({why}: exit code {code})"),
     };
-    let wait = match wanted.patience {
-        Patience::None => format!("not at all; if it is held, exit code {}", wanted.busy_code),
-        Patience::For(span) => format!("for {}, then exit code {}", human(span), wanted.busy_code),
-        Patience::Endless => "forever".to_owned(),
+    let wait = match lock.wait_limit {
+        WaitLimit::None => format!("not at all; if it is held, exit code {}", lock.busy_code),
+        WaitLimit::For(span) => format!("for {}, then exit code {}", human(span), lock.busy_code),
+        WaitLimit::Forever => "forever".to_owned(),
     };
     let mut rows = vec![
         ("store", store.to_string()),
-        (if wanted.names.len() > 1 { "locks" } else { "lock" }, title(&wanted.names)),
+        (if lock.names.len() > 1 { "locks" } else { "lock" }, title(&lock.names)),
         ("wait", wait),
-        ("lease", format!("{}, renewed every {}", human(wanted.ttl), human(every))),
-        ("on loss", on_loss(leash)),
-        ("crash", format!("others wait up to {}, plus the store's own delay", human(wanted.ttl))),
+        ("lease", format!("{}, renewed every {}", human(lock.ttl), human(every))),
+        ("on loss", on_loss(policy)),
+        ("crash", format!("others wait up to {}, plus the store's own delay", human(lock.ttl))),
     ];
     if !plan.hold_at_least.is_zero() {
         rows.push((
@@ -46,7 +46,7 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
     rows.extend(plan.on_ask.as_ref().map(|on_ask| {
         let then = match on_ask {
             OnAsk::Tell => "print the request".to_owned(),
-            OnAsk::Signal(_) => format!("print the request and send the command {}", asked(on_ask)),
+            OnAsk::Signal(_) => format!("print the request and send the command {}", on_ask_name(on_ask)),
             OnAsk::Exec(text) => format!("print the request and run: {}", view::escaped(text)),
         };
         ("on ask", format!("{then}; checked every {}", human(every)))
@@ -66,38 +66,38 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
     Ok(rows.into_iter().map(line).collect())
 }
 
-fn on_loss(leash: &Leash) -> String {
-    let stop = human(leash.kill_after + leash.margin);
-    match leash.on_lost {
+fn on_loss(policy: &StopPolicy) -> String {
+    let stop = human(policy.kill_after + policy.margin);
+    match policy.on_lost {
         OnLost::Ignore => "the command keeps running; exit code 123".to_owned(),
         OnLost::Kill => format!(
             "the command is killed, {} before the lease ends at the latest; exit code 123",
-            human(leash.margin)
+            human(policy.margin)
         ),
         OnLost::Signal(_) => format!(
             "the command gets {}, {stop} before the lease ends at the latest, and is killed {} later; exit code 123",
-            action(leash.on_lost),
-            human(leash.kill_after)
+            on_lost_name(policy.on_lost),
+            human(policy.kill_after)
         ),
     }
 }
 
 fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
-    let RunPlan { wanted, leash, .. } = plan;
+    let RunPlan { lock, policy, .. } = plan;
     view::json_line(&json!({
             "store": store,
-            "names": wanted.names.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            "wait_ms": match wanted.patience {
-                Patience::None => Some(0),
-                Patience::For(span) => Some(millis(span)),
-                Patience::Endless => None,
+            "names": lock.names.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "wait_ms": match lock.wait_limit {
+                WaitLimit::None => Some(0),
+                WaitLimit::For(span) => Some(millis(span)),
+                WaitLimit::Forever => None,
             },
-            "busy_code": wanted.busy_code,
-            "ttl_ms": millis(wanted.ttl),
-            "renewed_every_ms": millis(wanted.ttl / RENEWALS_PER_TTL),
-            "on_lost": action(leash.on_lost),
-            "kill_after_ms": millis(leash.kill_after),
-            "dead_before_the_end_ms": millis(leash.margin),
+            "busy_code": lock.busy_code,
+            "ttl_ms": millis(lock.ttl),
+            "renewed_every_ms": millis(lock.ttl / RENEWALS_PER_TTL),
+            "on_lost": on_lost_name(policy.on_lost),
+            "kill_after_ms": millis(policy.kill_after),
+            "dead_before_the_end_ms": millis(policy.margin),
             "hold_at_least_ms": millis(plan.hold_at_least),
             "once_per_ms": plan.once.as_ref().map(|once| millis(once.per)),
             "time_zone": plan.once.as_ref().map(|once| once.periods.zone_name()),
@@ -106,14 +106,14 @@ fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
             "reentrant": plan.is_reentrant,
             "slot": plan.once.as_ref().and_then(|once| once.key.as_ref()),
             "retry_failed": plan.once.as_ref().map(|once| once.retry_failed),
-            "on_ask": plan.on_ask.as_ref().map(asked),
+            "on_ask": plan.on_ask.as_ref().map(on_ask_name),
             "metrics_listen": plan.metrics.metrics_listen.map(|address| address.to_string()),
             "metrics_file": plan.metrics.metrics_file.as_ref().map(|path| path.to_string_lossy()),
             "command": command,
     }))
 }
 
-fn asked(on_ask: &OnAsk) -> String {
+fn on_ask_name(on_ask: &OnAsk) -> String {
     match on_ask {
         OnAsk::Tell => "tell".to_owned(),
         OnAsk::Signal(number) => child::signal_name(*number),
@@ -121,7 +121,7 @@ fn asked(on_ask: &OnAsk) -> String {
     }
 }
 
-fn action(on_lost: OnLost) -> String {
+fn on_lost_name(on_lost: OnLost) -> String {
     match on_lost {
         OnLost::Signal(number) => child::signal_name(number),
         OnLost::Kill => "KILL".to_owned(),

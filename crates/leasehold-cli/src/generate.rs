@@ -17,19 +17,19 @@ pub(crate) fn completions(shell: Shell) -> io::Result<()> {
     io::stdout().lock().write_all(&text)
 }
 
-/// Prints the main manual page, or writes all of them into `folder`.
-pub(crate) fn man(folder: Option<&Path>) -> io::Result<()> {
+/// Prints the main manual page, or writes all of them into `directory`.
+pub(crate) fn man(directory: Option<&Path>) -> io::Result<()> {
     let mut command = Cli::command().disable_help_subcommand(true);
     command.build();
-    match folder {
-        Some(folder) => write_pages(&command, folder),
+    match directory {
+        Some(directory) => write_pages(&command, directory),
         None => io::stdout().lock().write_all(&page(&command)?),
     }
 }
 
-fn write_pages(command: &Command, folder: &Path) -> io::Result<()> {
-    std::fs::write(folder.join(Man::new(command.clone()).get_filename()), page(command)?)?;
-    command.get_subcommands().try_for_each(|below| write_pages(below, folder))
+fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
+    std::fs::write(directory.join(Man::new(command.clone()).get_filename()), page(command)?)?;
+    command.get_subcommands().try_for_each(|subcommand| write_pages(subcommand, directory))
 }
 
 /// A manual page. The paragraphs that `--help` prints after the options become sections, by their headings.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::view::{self, BAD, DIM, WARN, styled};
 
 /// Deeper trees are truncated: they are unreadable, and the data is untrusted.
-const MOST_DEPTH: usize = 100;
+const MAX_DEPTH: usize = 100;
 
 #[derive(Debug, Default)]
 pub(crate) struct Graph {
@@ -30,7 +30,7 @@ struct Node {
     holds: Vec<usize>,
     /// Locks that it waits for.
     waits: Vec<usize>,
-    in_circle: bool,
+    in_cycle: bool,
 }
 
 #[derive(Debug)]
@@ -40,64 +40,64 @@ struct Lock {
     /// The holder's record.
     record: Record,
     token: Option<FencingToken>,
-    line: Vec<Place>,
+    queue: Vec<Edge>,
 }
 
 #[derive(Debug)]
-struct Place {
+struct Edge {
     node: usize,
     waiter: Waiter,
     waited: Option<std::time::Duration>,
-    in_circle: bool,
+    in_cycle: bool,
 }
 
 impl Graph {
     /// Builds the graph of the locks that have waiters.
-    pub(crate) fn of(views: &[LockView]) -> Self {
+    pub(crate) fn new(views: &[LockView]) -> Self {
         let mut graph = Self::default();
         let mut known = HashMap::new();
         for view in views.iter().filter(|view| !view.queue.is_empty()) {
             let (id, who, record) = holder_node(view);
             let holder = graph.node(&mut known, id, who, record.clone());
-            let line = view.queue.iter().map(|waiter| {
+            let queue = view.queue.iter().map(|waiter| {
                 let record = waiter.record.clone().unwrap_or_default();
                 let id = node_id(&record, || format!("claim:{}", waiter.id));
-                Place {
+                Edge {
                     node: graph.node(&mut known, id, view::waiter(waiter), record),
                     waiter: waiter.clone(),
                     waited: view::age(waiter.since_unix_micros, view),
-                    in_circle: false,
+                    in_cycle: false,
                 }
             });
-            let line: Vec<_> = line.collect();
+            let queue: Vec<_> = queue.collect();
             let at = graph.locks.len();
-            for place in &line {
-                graph.nodes[place.node].waits.push(at);
+            for wait in &queue {
+                graph.nodes[wait.node].waits.push(at);
             }
             graph.nodes[holder].holds.push(at);
             let token = view.holder.as_ref().and_then(|holder| holder.token);
-            graph.locks.push(Lock { name: view.name.clone(), holder, record, token, line });
+            graph.locks.push(Lock { name: view.name.clone(), holder, record, token, queue });
         }
-        graph.mark_circles();
+        graph.mark_cycles();
         graph
     }
 
     fn node(&mut self, known: &mut HashMap<String, usize>, id: String, who: String, record: Record) -> usize {
         *known.entry(id.clone()).or_insert_with(|| {
-            self.nodes.push(Node { id, who, record, holds: Vec::new(), waits: Vec::new(), in_circle: false });
+            self.nodes.push(Node { id, who, record, holds: Vec::new(), waits: Vec::new(), in_cycle: false });
             self.nodes.len() - 1
         })
     }
 
     /// A wait is part of a cycle if the holder transitively waits for the waiter.
-    fn mark_circles(&mut self) {
+    fn mark_cycles(&mut self) {
         for lock in 0..self.locks.len() {
             let reached = self.waited_for_by(self.locks[lock].holder);
-            for place in 0..self.locks[lock].line.len() {
-                let node = self.locks[lock].line[place].node;
+            for wait in 0..self.locks[lock].queue.len() {
+                let node = self.locks[lock].queue[wait].node;
                 if reached.contains(&node) {
-                    self.locks[lock].line[place].in_circle = true;
-                    self.nodes[node].in_circle = true;
+                    self.locks[lock].queue[wait].in_cycle = true;
+                    self.nodes[node].in_cycle = true;
                 }
             }
         }
@@ -120,20 +120,20 @@ impl Graph {
             .iter()
             .map(|node| {
                 let Record { owner, host, pid, label, .. } = &node.record;
-                json!({ "id": node.id, "owner": owner, "host": host, "pid": pid, "label": label, "in_circle": node.in_circle })
+                json!({ "id": node.id, "owner": owner, "host": host, "pid": pid, "label": label, "in_circle": node.in_cycle })
             })
             .collect();
         let edges =
-            self.locks.iter().flat_map(|lock| lock.line.iter().zip(1..).map(move |place| (lock, place)));
+            self.locks.iter().flat_map(|lock| lock.queue.iter().zip(1..).map(move |wait| (lock, wait)));
         let edges: Vec<_> = edges
-            .map(|(lock, (place, position))| {
+            .map(|(lock, (wait, position))| {
                 let mut edge = view::named_json(&lock.name, "lock");
-                edge["waiter"] = self.nodes[place.node].id.clone().into();
+                edge["waiter"] = self.nodes[wait.node].id.clone().into();
                 edge["holder"] = self.nodes[lock.holder].id.clone().into();
                 edge["position"] = json!(position);
                 edge["token"] = json!(lock.token);
-                edge["since_unix_ms"] = json!(place.waiter.since_unix_micros.map(|micros| micros / 1000));
-                edge["in_circle"] = place.in_circle.into();
+                edge["since_unix_ms"] = json!(wait.waiter.since_unix_micros.map(|micros| micros / 1000));
+                edge["in_circle"] = wait.in_cycle.into();
                 edge
             })
             .collect();
@@ -153,15 +153,15 @@ impl Graph {
         for node in roots.chain(holders) {
             if !drawing.drawn.contains(&node) {
                 let _ = writeln!(drawing.text, "{}", self.title(node));
-                drawing.below(node, "", 0);
+                drawing.subtree(node, "", 0);
             }
         }
         drawing.text
     }
 
     fn title(&self, node: usize) -> String {
-        let Node { who, in_circle, .. } = &self.nodes[node];
-        styled(if *in_circle { BAD } else { WARN }, who)
+        let Node { who, in_cycle, .. } = &self.nodes[node];
+        styled(if *in_cycle { BAD } else { WARN }, who)
     }
 }
 
@@ -185,7 +185,7 @@ fn holder_node(view: &LockView) -> (String, String, Record) {
     let Holder { id, record, .. } = holder;
     let record = record.clone().unwrap_or_default();
     let otherwise = || id.map_or_else(|| format!("foreign:{}", view.name), |id| format!("claim:{id}"));
-    (node_id(&record, otherwise), view::who(holder), record)
+    (node_id(&record, otherwise), view::holder_name(holder), record)
 }
 
 struct Drawing<'a> {
@@ -196,10 +196,10 @@ struct Drawing<'a> {
 
 impl Drawing<'_> {
     /// Draws the locks of `node` and their waiters, prefixing each line with `margin`.
-    fn below(&mut self, node: usize, margin: &str, depth: usize) {
+    fn subtree(&mut self, node: usize, margin: &str, depth: usize) {
         self.drawn.insert(node);
         let holds = &self.graph.nodes[node].holds;
-        if depth >= MOST_DEPTH && !holds.is_empty() {
+        if depth >= MAX_DEPTH && !holds.is_empty() {
             let _ = writeln!(self.text, "{margin}{}", styled(DIM, "and more"));
             return;
         }
@@ -208,22 +208,22 @@ impl Drawing<'_> {
             let lock = &self.graph.locks[*lock];
             let token = lock.token.map_or_else(String::new, |token| format!(", token {token}"));
             let _ = writeln!(self.text, "{branch}holds {}{}{token}", lock.name, detail(&lock.record));
-            for (place, position) in lock.line.iter().zip(1..) {
-                let (branch, inner) = branches(&inner, lock.line.len() - position);
+            for (wait, position) in lock.queue.iter().zip(1..) {
+                let (branch, inner) = branches(&inner, lock.queue.len() - position);
                 let since =
-                    place.waited.map_or_else(String::new, |span| format!(", for {}", view::rough(span)));
-                let seen = self.drawn.contains(&place.node);
-                let remark = match (place.in_circle, seen) {
+                    wait.waited.map_or_else(String::new, |span| format!(", for {}", view::rough(span)));
+                let seen = self.drawn.contains(&wait.node);
+                let remark = match (wait.in_cycle, seen) {
                     (true, true) => styled(BAD, " closes a cycle"),
                     (true, false) => styled(BAD, " in a cycle"),
                     (false, true) => styled(DIM, " see above"),
                     (false, false) => String::new(),
                 };
-                let title = self.graph.title(place.node);
-                let detail = place.waiter.record.as_ref().map(detail).unwrap_or_default();
+                let title = self.graph.title(wait.node);
+                let detail = wait.waiter.record.as_ref().map(detail).unwrap_or_default();
                 let _ = writeln!(self.text, "{branch}{position}. {title}{detail}{since}{remark}");
                 if !seen {
-                    self.below(place.node, &inner, depth + 1);
+                    self.subtree(wait.node, &inner, depth + 1);
                 }
             }
         }
@@ -279,7 +279,7 @@ mod tests {
                 views.push(locks.show(name).await.unwrap());
             }
             waiters.iter().for_each(tokio::task::JoinHandle::abort);
-            Graph::of(&views)
+            Graph::new(&views)
         })
     }
 
@@ -356,7 +356,7 @@ mod tests {
             "{:?}",
             drawn(&graph)
         );
-        let none = Graph::of(&[LockView::free(Name::new("x").unwrap())]);
+        let none = Graph::new(&[LockView::free(Name::new("x").unwrap())]);
         assert_eq!(drawn(&none), ["no waiters"]);
         assert_eq!(none.json(), json!({ "nodes": [], "edges": [] }));
     }

@@ -6,68 +6,73 @@ use leasehold::clock::{self, Instant};
 use leasehold::{Guard, GuardSet, Locks, Loss, Name, Released, Status};
 use serde_json::json;
 
-use crate::about::About;
-use crate::acquire::{LOST_RELEASE, ask, register, unless_ended};
+use crate::about::ProcessInfo;
+use crate::acquire::{LOST_RELEASE_TIMEOUT, acquire_locks, register, unless_terminated};
 use crate::args::{HoldArgs, HoldOnAsk};
-use crate::asking::Asks;
+use crate::asking::AskListener;
 use crate::breaking;
-use crate::child::{self, Outside, Process, Signals};
+use crate::child::{self, Process, SignalEvent, Signals};
 use crate::config::Settings;
-use crate::exit::{self, Ended};
-use crate::plan::{Wanted, human, title};
-use crate::status::{Reporter, say};
-use crate::telemetry::Telemetry;
+use crate::exit::{self, ExitStatus};
+use crate::plan::{LockRequest, human, title};
+use crate::status::{Reporter, log};
+use crate::telemetry::Metrics;
 use crate::traces::Traces;
 
 /// With `--detach`, `starter` is the foreground process that waits for the grant.
-pub(crate) async fn run(store: &str, settings: &Settings, args: HoldArgs, starter: Option<i32>) -> Ended {
-    let wanted = match Wanted::check(args.wanted, About::this_process("leasehold hold", true)) {
-        Ok(wanted) => wanted,
-        Err(wrong) => {
-            say(&settings.explain(&wrong));
+pub(crate) async fn run(
+    store: &str,
+    settings: &Settings,
+    args: HoldArgs,
+    starter: Option<i32>,
+) -> ExitStatus {
+    let lock = match LockRequest::check(args.lock, ProcessInfo::this_process("leasehold hold", true)) {
+        Ok(lock) => lock,
+        Err(problem) => {
+            log(&settings.explain(&problem));
             return exit::USAGE.into();
         }
     };
-    if args.detach && wanted.busy_code == 0 {
-        say("with --detach, exit code 0 means that the lock is held: remove --quiet-if-busy and -E 0");
+    if args.detach && lock.busy_code == 0 {
+        log("with --detach, exit code 0 means that the lock is held: remove --quiet-if-busy and -E 0");
         return exit::USAGE.into();
     }
     // Attach before acquiring, so that a parent that has already exited is detected.
-    let parent = match args.parent.map(Process::of).transpose() {
+    let parent = match args.parent.map(Process::watch).transpose() {
         Ok(parent) => parent,
         Err(error) => {
-            say(&format!("--parent {}: {error}", args.parent.unwrap_or_default()));
+            log(&format!("--parent {}: {error}", args.parent.unwrap_or_default()));
             return if error.kind() == std::io::ErrorKind::WouldBlock { exit::FAILURE } else { exit::USAGE }
                 .into();
         }
     };
-    let reporter = Reporter::new(&wanted, args.json);
-    let starter = match starter.map(Process::of).transpose() {
+    let reporter = Reporter::new(&lock, args.json);
+    let starter = match starter.map(Process::watch).transpose() {
         Ok(starter) => starter,
         Err(error) => return reporter.failed(&format!("--detach: {error}"), exit::FAILURE),
     };
-    let telemetry = Telemetry::start(&args.metrics, "hold", &wanted.names, &reporter);
-    let traces = Traces::start("hold", &wanted.names, &reporter);
-    let holding = take_and_hold(store, &wanted, parent.as_ref(), starter.as_ref(), args.on_ask, &reporter);
+    let telemetry = Metrics::start(&args.metrics, "hold", &lock.names, &reporter);
+    let traces = Traces::start("hold", &lock.names, &reporter);
+    let holding = acquire_and_hold(store, &lock, parent.as_ref(), starter.as_ref(), args.on_ask, &reporter);
     let ended = Box::pin(traces.within(holding)).await;
     telemetry.end(ended.code(), &reporter);
     traces.end(ended.code(), &reporter);
     ended
 }
 
-async fn take_and_hold(
+async fn acquire_and_hold(
     store: &str,
-    wanted: &Wanted,
+    lock: &LockRequest,
     parent: Option<&Process>,
     starter: Option<&Process>,
     on_ask: HoldOnAsk,
     reporter: &Reporter,
-) -> Ended {
+) -> ExitStatus {
     let mut signals = match Signals::listen(None) {
         Ok(signals) => signals,
         Err(error) => return reporter.failed(&format!("cannot listen for signals: {error}"), exit::FAILURE),
     };
-    let asking = unless_ended(&mut signals, ask(store, wanted, reporter));
+    let asking = unless_terminated(&mut signals, acquire_locks(store, lock, reporter));
     let asked = tokio::select! {
         asked = asking => asked,
         () = ended(starter) => return exit::FAILURE.into(),
@@ -77,8 +82,8 @@ async fn take_and_hold(
     };
     match asked {
         Ok(Ok((locks, Some(guard)))) => {
-            let holding = Holding { wanted, reporter, locks: &locks, on_ask };
-            register(&locks, &guard, wanted.ttl).await;
+            let holding = Holding { lock, reporter, locks: &locks, on_ask };
+            register(&locks, &guard, lock.ttl).await;
             // A failed write is no reason to release, except that with --detach it means the starter was
             // interrupted.
             let printed = print_tokens(&guard);
@@ -88,8 +93,8 @@ async fn take_and_hold(
             }
             holding.hold(signals, parent, guard).await.into()
         }
-        Ok(Ok((_, None))) => wanted.busy_code.into(),
-        Ok(Err(error)) => reporter.failed(&error.to_string(), exit::of(&error)),
+        Ok(Ok((_, None))) => lock.busy_code.into(),
+        Ok(Err(error)) => reporter.failed(&error.to_string(), exit::for_error(&error)),
         Err(code) => code,
     }
 }
@@ -110,7 +115,7 @@ async fn ended(process: Option<&Process>) {
 }
 
 struct Holding<'a> {
-    wanted: &'a Wanted,
+    lock: &'a LockRequest,
     reporter: &'a Reporter,
     locks: &'a Locks,
     on_ask: HoldOnAsk,
@@ -118,24 +123,24 @@ struct Holding<'a> {
 
 impl Holding<'_> {
     async fn hold(&self, mut signals: Signals, parent: Option<&Process>, guard: GuardSet) -> u8 {
-        let mut asks = Asks::of(&guard, self.wanted.ttl, true);
+        let mut asks = AskListener::new(&guard, self.lock.ttl, true);
         let mut is_unsure = false;
         let lost = loop {
             tokio::select! {
                 (name, why) = guard.lost() => {
                     let message = format!("the lock {name} is lost: {why}");
-                    self.reporter.tell("lost", json!({ "reason": why.to_string() }), Some(message));
-                    self.tell_breaker(&guard, &name, why).await;
+                    self.reporter.event("lost", json!({ "reason": why.to_string() }), Some(message));
+                    self.report_break(&guard, &name, why).await;
                     break true;
                 }
-                outside = signals.next() => match outside {
-                    Outside::Signal(number, _) if child::asks_to_end(number) => break false,
-                    Outside::Signal(..) | Outside::FrontGone => {}
+                event = signals.next() => match event {
+                    SignalEvent::Signal(number, _) if child::is_termination(number) => break false,
+                    SignalEvent::Signal(..) | SignalEvent::FrontGone => {}
                 },
                 () = ended(parent) => break false,
-                () = guard.changed() => self.tell_doubt(&guard, &mut is_unsure),
-                heard = asks.next(&guard) => {
-                    self.reporter.tell("asked", heard.details(), Some(heard.message()));
+                () = guard.changed() => self.report_renewal_status(&guard, &mut is_unsure),
+                request = asks.next(&guard) => {
+                    self.reporter.event("asked", request.details(), Some(request.message()));
                     if self.on_ask == HoldOnAsk::Release {
                         break false;
                     }
@@ -149,9 +154,9 @@ impl Holding<'_> {
     /// Releases the locks. Returns 0 if all were still held and are now released.
     async fn release(&self, guard: GuardSet, lost: bool) -> u8 {
         let (mut code, left) = (0, human(guard.remaining()));
-        let until = if lost { clock::now().plus(LOST_RELEASE) } else { Instant::FAR };
-        for (name, answer) in clock::timeout_at(until, guard.unlock()).await.unwrap_or_default() {
-            match answer {
+        let until = if lost { clock::now().plus(LOST_RELEASE_TIMEOUT) } else { Instant::FAR };
+        for (name, reply) in clock::timeout_at(until, guard.unlock()).await.unwrap_or_default() {
+            match reply {
                 Ok(Released::Released) => {}
                 Ok(Released::NotHeld | Released::HeldByOther) => {
                     if !lost {
@@ -161,7 +166,7 @@ impl Holding<'_> {
                 }
                 Err(error) => {
                     code = if code == 0 { exit::FAILURE } else { code };
-                    self.reporter.note(&exit::unreleased(&name, &left, &error));
+                    self.reporter.note(&exit::release_failed(&name, &left, &error));
                 }
             }
         }
@@ -169,22 +174,22 @@ impl Holding<'_> {
     }
 
     /// Reports who broke the lock, if it was broken.
-    async fn tell_breaker(&self, guard: &GuardSet, name: &Name, why: Loss) {
+    async fn report_break(&self, guard: &GuardSet, name: &Name, why: Loss) {
         let lost = guard.guards().iter().find(|guard| guard.name() == name && why == Loss::Removed);
         let Some(token) = lost.map(Guard::fencing_token) else { return };
-        if let Some((name, noted)) = breaking::inquire(self.locks.clone(), name.clone(), token).await {
-            let message = format!("the lock {name} was broken {}", noted.by_and_why());
-            self.reporter.tell("broken", noted.json(), Some(message));
+        if let Some((name, note)) = breaking::find_breaker(self.locks.clone(), name.clone(), token).await {
+            let message = format!("the lock {name} was broken {}", note.summary());
+            self.reporter.event("broken", note.json(), Some(message));
         }
     }
 
     /// Says once when renewals begin to fail, and once when they are answered again.
-    fn tell_doubt(&self, guard: &GuardSet, is_unsure: &mut bool) {
+    fn report_renewal_status(&self, guard: &GuardSet, is_unsure: &mut bool) {
         let now = guard.status() == Status::Unsure;
         if std::mem::replace(is_unsure, now) == now {
             return;
         }
-        let (name, left) = (title(&self.wanted.names), human(guard.remaining()));
+        let (name, left) = (title(&self.lock.names), human(guard.remaining()));
         self.reporter.note(&if now {
             format!(
                 "the lock {name} could not be renewed, retrying; it expires in {left} unless that succeeds"

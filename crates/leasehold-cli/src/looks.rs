@@ -8,7 +8,7 @@ use leasehold::{Holder, LockView, Name};
 
 /// The result of one poll.
 #[derive(Debug)]
-pub(crate) struct Look {
+pub(crate) struct Snapshot {
     /// When the last reply arrived.
     pub(crate) ended: Instant,
     /// The same moment as Unix time.
@@ -19,7 +19,7 @@ pub(crate) struct Look {
 
 /// The last known state of a lock.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct TrackedLock {
     pub(crate) name: Name,
     pub(crate) holder: Holder,
     pub(crate) waiters: u64,
@@ -29,7 +29,7 @@ pub(crate) struct Seen {
     pub(crate) longest: Duration,
 }
 
-impl Seen {
+impl TrackedLock {
     /// The remaining lease, assuming no renewal since the snapshot.
     pub(crate) fn left(&self, now: Instant) -> Option<Duration> {
         Some(self.holder.remaining?.saturating_sub(now.since(self.at)))
@@ -37,14 +37,14 @@ impl Seen {
 
     /// Whether the lease was seen running down and was due to expire by `by`. A lease that is being renewed
     /// never falls below half its TTL.
-    fn ran_out(&self, by: Instant) -> bool {
+    fn expired(&self, by: Instant) -> bool {
         self.holder.remaining.is_some_and(|left| left < self.longest / 2 && self.at.plus(left) <= by)
     }
 }
 
 /// What happened to a lock between two snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum EventKind {
     /// Held in the first snapshot.
     Held,
     /// Held, and previously free.
@@ -66,7 +66,7 @@ pub(crate) struct Event {
     /// When it was observed, as Unix time.
     pub(crate) wall: Duration,
     pub(crate) name: Name,
-    pub(crate) kind: Kind,
+    pub(crate) kind: EventKind,
     /// The previous holder.
     pub(crate) before: Option<Holder>,
     pub(crate) holder: Option<Holder>,
@@ -86,76 +86,81 @@ impl Event {
 
 /// Compares each snapshot with the previous one.
 #[derive(Debug, Default)]
-pub(crate) struct Looks {
-    locks: BTreeMap<Name, Seen>,
-    has_looked: bool,
+pub(crate) struct Tracker {
+    locks: BTreeMap<Name, TrackedLock>,
+    has_snapshot: bool,
 }
 
-impl Looks {
+impl Tracker {
     /// Stores a snapshot and returns the events since the previous one, sorted by name.
-    pub(crate) fn take(&mut self, look: Look) -> Vec<Event> {
-        let Look { ended, wall, found } = look;
+    pub(crate) fn update(&mut self, snapshot: Snapshot) -> Vec<Event> {
+        let Snapshot { ended, wall, found } = snapshot;
         let mut before = std::mem::take(&mut self.locks);
         let mut events = Vec::new();
-        let mut tell = |name: &Name, kind, was: Option<&Seen>, is: Option<&Seen>| {
+        let mut emit = |name: &Name, kind, old: Option<&TrackedLock>, new: Option<&TrackedLock>| {
             events.push(Event {
                 wall,
                 name: name.clone(),
                 kind,
-                before: was.map(|seen| seen.holder.clone()),
-                holder: is.map(|seen| seen.holder.clone()),
-                waiters_before: was.map_or(0, |seen| seen.waiters),
-                waiters: is.map_or(0, |seen| seen.waiters),
+                before: old.map(|seen| seen.holder.clone()),
+                holder: new.map(|seen| seen.holder.clone()),
+                waiters_before: old.map_or(0, |seen| seen.waiters),
+                waiters: new.map_or(0, |seen| seen.waiters),
             });
         };
         for (at, view) in found {
             let Some(holder) = view.holder else { continue };
             let longest = holder.remaining.unwrap_or_default();
-            let mut is = Seen { name: view.name, holder, waiters: view.waiters, at, longest };
-            match before.remove(&is.name) {
-                None if self.locks.contains_key(&is.name) => continue,
+            let mut new = TrackedLock { name: view.name, holder, waiters: view.waiters, at, longest };
+            match before.remove(&new.name) {
+                None if self.locks.contains_key(&new.name) => continue,
                 None => {
-                    let kind = if self.has_looked { Kind::Acquired } else { Kind::Held };
-                    tell(&is.name, kind, None, Some(&is));
+                    let kind = if self.has_snapshot { EventKind::Acquired } else { EventKind::Held };
+                    emit(&new.name, kind, None, Some(&new));
                 }
-                Some(was) if is_same(&was.holder, &is.holder) => {
-                    is.longest = is.longest.max(was.longest);
-                    if is.waiters != was.waiters {
-                        tell(&is.name, Kind::Waiters, Some(&was), Some(&is));
+                Some(old) if is_same_grant(&old.holder, &new.holder) => {
+                    new.longest = new.longest.max(old.longest);
+                    if new.waiters != old.waiters {
+                        emit(&new.name, EventKind::Waiters, Some(&old), Some(&new));
                     }
                 }
-                Some(was) => {
-                    let kind = if was.ran_out(ended) { Kind::TakenOver } else { Kind::PassedOn };
-                    tell(&is.name, kind, Some(&was), Some(&is));
+                Some(old) => {
+                    let kind = if old.expired(ended) { EventKind::TakenOver } else { EventKind::PassedOn };
+                    emit(&new.name, kind, Some(&old), Some(&new));
                 }
             }
-            self.locks.insert(is.name.clone(), is);
+            self.locks.insert(new.name.clone(), new);
         }
-        for (name, was) in &before {
-            tell(name, if was.ran_out(ended) { Kind::Expired } else { Kind::Ended }, Some(was), None);
+        for (name, old) in &before {
+            emit(
+                name,
+                if old.expired(ended) { EventKind::Expired } else { EventKind::Ended },
+                Some(old),
+                None,
+            );
         }
-        self.has_looked = true;
+        self.has_snapshot = true;
         events.sort_by(|one, other| one.name.cmp(&other.name));
         events
     }
 
     /// The held locks, sorted by name.
-    pub(crate) fn held(&self) -> impl ExactSizeIterator<Item = &Seen> {
+    pub(crate) fn held(&self) -> impl ExactSizeIterator<Item = &TrackedLock> {
         self.locks.values()
     }
 
-    pub(crate) fn get(&self, name: &Name) -> Option<&Seen> {
+    pub(crate) fn get(&self, name: &Name) -> Option<&TrackedLock> {
         self.locks.get(name)
     }
 
-    pub(crate) fn has_looked(&self) -> bool {
-        self.has_looked
+    pub(crate) fn has_snapshot(&self) -> bool {
+        self.has_snapshot
     }
 }
 
 /// Whether both describe the same grant. Locks of other libraries have no claim id and are compared by token
 /// and value.
-pub(crate) fn is_same(one: &Holder, other: &Holder) -> bool {
+pub(crate) fn is_same_grant(one: &Holder, other: &Holder) -> bool {
     match (one.id, other.id) {
         (None, None) => (one.token, &one.foreign) == (other.token, &other.foreign),
         (one, other) => one == other,
@@ -185,64 +190,79 @@ pub(crate) mod tests {
     }
 
     /// A single-page snapshot that took ten milliseconds.
-    pub(crate) fn look(began: u64, found: impl IntoIterator<Item = LockView>) -> Look {
+    pub(crate) fn snapshot(began: u64, found: impl IntoIterator<Item = LockView>) -> Snapshot {
         let found = found.into_iter().map(|view| (at(began), view)).collect();
-        Look { ended: at(began + 10), wall: Duration::from_millis(1_000_000 + began + 10), found }
+        Snapshot { ended: at(began + 10), wall: Duration::from_millis(1_000_000 + began + 10), found }
     }
 
-    fn told(events: &[Event]) -> Vec<String> {
+    fn summaries(events: &[Event]) -> Vec<String> {
         let token =
             |holder: &Option<Holder>| holder.as_ref().map_or(0, |holder| holder.token.unwrap().get() / 1000);
-        let told = events.iter().map(|event| {
+        let summaries = events.iter().map(|event| {
             let (before, now) = (token(&event.before), token(&event.holder));
             let (waited, wait) = (event.waiters_before, event.waiters);
             format!("{:?} {} {before}>{now} {waited}>{wait}", event.kind, event.name)
         });
-        told.collect()
+        summaries.collect()
     }
 
     #[test]
     fn first_snapshot_lists_locks_and_later_ones_only_changes() {
-        let mut looks = Looks::default();
-        assert!(!looks.has_looked());
-        let first = looks.take(look(0, [held("b", 1, 30_000, 2), held("a", 2, 30_000, 0)]));
-        assert_eq!(told(&first), ["Held a 0>2 0>0", "Held b 0>1 0>2"]);
+        let mut tracker = Tracker::default();
+        assert!(!tracker.has_snapshot());
+        let first = tracker.update(snapshot(0, [held("b", 1, 30_000, 2), held("a", 2, 30_000, 0)]));
+        assert_eq!(summaries(&first), ["Held a 0>2 0>0", "Held b 0>1 0>2"]);
         assert_eq!(first[0].wall, Duration::from_millis(1_000_010));
-        let names: Vec<_> = looks.held().map(|seen| seen.name.to_string()).collect();
+        let names: Vec<_> = tracker.held().map(|seen| seen.name.to_string()).collect();
         assert_eq!(names, ["a", "b"]);
         // A change in the remaining lease is not an event.
-        let same = looks.take(look(1000, [held("a", 2, 29_000, 0), held("b", 1, 30_000, 2)]));
-        assert_eq!(told(&same), [""; 0]);
+        let same = tracker.update(snapshot(1000, [held("a", 2, 29_000, 0), held("b", 1, 30_000, 2)]));
+        assert_eq!(summaries(&same), [""; 0]);
     }
 
     #[test]
     fn empty_first_snapshot_is_a_baseline() {
-        let mut looks = Looks::default();
-        assert_eq!(told(&looks.take(look(0, []))), [""; 0]);
-        assert!(looks.has_looked());
-        assert_eq!(told(&looks.take(look(1000, [held("a", 1, 30_000, 1)]))), ["Acquired a 0>1 0>1"]);
+        let mut tracker = Tracker::default();
+        assert_eq!(summaries(&tracker.update(snapshot(0, []))), [""; 0]);
+        assert!(tracker.has_snapshot());
+        assert_eq!(
+            summaries(&tracker.update(snapshot(1000, [held("a", 1, 30_000, 1)]))),
+            ["Acquired a 0>1 0>1"]
+        );
     }
 
     #[test]
     fn holder_changes_are_reported() {
-        let mut looks = Looks::default();
-        looks.take(look(0, [held("a", 1, 30_000, 0), held("b", 1, 30_000, 3), held("c", 1, 30_000, 0)]));
-        let events = looks
-            .take(look(1000, [held("d", 4, 30_000, 0), held("b", 2, 30_000, 2), held("c", 1, 30_000, 0)]));
-        assert_eq!(told(&events), ["Ended a 1>0 0>0", "PassedOn b 1>2 3>2", "Acquired d 0>4 0>0"]);
+        let mut tracker = Tracker::default();
+        tracker
+            .update(snapshot(0, [held("a", 1, 30_000, 0), held("b", 1, 30_000, 3), held("c", 1, 30_000, 0)]));
+        let events = tracker.update(snapshot(
+            1000,
+            [held("d", 4, 30_000, 0), held("b", 2, 30_000, 2), held("c", 1, 30_000, 0)],
+        ));
+        assert_eq!(summaries(&events), ["Ended a 1>0 0>0", "PassedOn b 1>2 3>2", "Acquired d 0>4 0>0"]);
         // An ended lock is reported once, and can be acquired again.
-        assert_eq!(told(&looks.take(look(2000, []))).len(), 3);
-        assert_eq!(told(&looks.take(look(3000, []))), [""; 0]);
-        assert_eq!(told(&looks.take(look(4000, [held("a", 1, 30_000, 0)]))), ["Acquired a 0>1 0>0"]);
+        assert_eq!(summaries(&tracker.update(snapshot(2000, []))).len(), 3);
+        assert_eq!(summaries(&tracker.update(snapshot(3000, []))), [""; 0]);
+        assert_eq!(
+            summaries(&tracker.update(snapshot(4000, [held("a", 1, 30_000, 0)]))),
+            ["Acquired a 0>1 0>0"]
+        );
     }
 
     #[test]
     fn waiter_count_changes_are_reported() {
-        let mut looks = Looks::default();
-        looks.take(look(0, [held("a", 1, 30_000, 0)]));
-        assert_eq!(told(&looks.take(look(1000, [held("a", 1, 30_000, 2)]))), ["Waiters a 1>1 0>2"]);
-        assert_eq!(told(&looks.take(look(2000, [held("a", 1, 30_000, 1)]))), ["Waiters a 1>1 2>1"]);
-        assert_eq!(told(&looks.take(look(3000, [held("a", 1, 30_000, 1)]))), [""; 0]);
+        let mut tracker = Tracker::default();
+        tracker.update(snapshot(0, [held("a", 1, 30_000, 0)]));
+        assert_eq!(
+            summaries(&tracker.update(snapshot(1000, [held("a", 1, 30_000, 2)]))),
+            ["Waiters a 1>1 0>2"]
+        );
+        assert_eq!(
+            summaries(&tracker.update(snapshot(2000, [held("a", 1, 30_000, 1)]))),
+            ["Waiters a 1>1 2>1"]
+        );
+        assert_eq!(summaries(&tracker.update(snapshot(3000, [held("a", 1, 30_000, 1)]))), [""; 0]);
     }
 
     #[test]
@@ -263,21 +283,21 @@ pub(crate) mod tests {
             (&[3000, 2000, 3000], false),
             (&[9000, 8000, 1], true),
         ];
-        for (left, ran_out) in cases {
+        for (left, expired) in cases {
             for next in [None, Some(held("a", 2, 3000, 0))] {
-                let mut looks = Looks::default();
+                let mut tracker = Tracker::default();
                 let mut began = 0;
                 for &left in left {
-                    looks.take(look(began, [held("a", 1, left, 0)]));
+                    tracker.update(snapshot(began, [held("a", 1, left, 0)]));
                     began += 1000;
                 }
-                let kind = match (ran_out, &next) {
-                    (true, None) => Kind::Expired,
-                    (false, None) => Kind::Ended,
-                    (true, Some(_)) => Kind::TakenOver,
-                    (false, Some(_)) => Kind::PassedOn,
+                let kind = match (expired, &next) {
+                    (true, None) => EventKind::Expired,
+                    (false, None) => EventKind::Ended,
+                    (true, Some(_)) => EventKind::TakenOver,
+                    (false, Some(_)) => EventKind::PassedOn,
                 };
-                let events = looks.take(look(began, next));
+                let events = tracker.update(snapshot(began, next));
                 assert_eq!(events[0].kind, kind, "{left:?}");
             }
         }
@@ -285,28 +305,28 @@ pub(crate) mod tests {
 
     #[test]
     fn outage_does_not_make_renewed_leases_appear_expired() {
-        let mut looks = Looks::default();
-        looks.take(look(0, [held("a", 1, 30_000, 0), held("b", 2, 30_000, 0)]));
-        looks.take(look(1000, [held("a", 1, 29_500, 0), held("b", 2, 28_990, 0)]));
-        let events = looks.take(look(600_000, [held("a", 3, 30_000, 0)]));
-        assert_eq!(told(&events), ["PassedOn a 1>3 0>0", "Ended b 2>0 0>0"]);
+        let mut tracker = Tracker::default();
+        tracker.update(snapshot(0, [held("a", 1, 30_000, 0), held("b", 2, 30_000, 0)]));
+        tracker.update(snapshot(1000, [held("a", 1, 29_500, 0), held("b", 2, 28_990, 0)]));
+        let events = tracker.update(snapshot(600_000, [held("a", 3, 30_000, 0)]));
+        assert_eq!(summaries(&events), ["PassedOn a 1>3 0>0", "Ended b 2>0 0>0"]);
     }
 
     #[test]
     fn lease_without_expiry_never_expires() {
-        let mut looks = Looks::default();
-        looks.take(look(0, [held("a", 1, None, 0)]));
-        assert_eq!(looks.get(&Name::new("a").unwrap()).unwrap().left(at(99)), None);
-        assert_eq!(told(&looks.take(look(900_000, []))), ["Ended a 1>0 0>0"]);
+        let mut tracker = Tracker::default();
+        tracker.update(snapshot(0, [held("a", 1, None, 0)]));
+        assert_eq!(tracker.get(&Name::new("a").unwrap()).unwrap().left(at(99)), None);
+        assert_eq!(summaries(&tracker.update(snapshot(900_000, []))), ["Ended a 1>0 0>0"]);
     }
 
     #[test]
     fn consecutive_tokens_mean_a_direct_hand_off() {
-        let mut looks = Looks::default();
+        let mut tracker = Tracker::default();
         let with_token = |who, token| {
             let mut view = held("a", who, 30_000, 0);
             view.holder.as_mut().unwrap().token = token;
-            look(0, [view])
+            snapshot(0, [view])
         };
         let token = |number| Some(FencingToken::new(number));
         for (before, now, direct) in [
@@ -316,46 +336,46 @@ pub(crate) mod tests {
             (token(u64::MAX), token(0), false),
             (None, token(1), false),
         ] {
-            looks.take(with_token(1, before));
-            let events = looks.take(with_token(2, now));
+            tracker.update(with_token(1, before));
+            let events = tracker.update(with_token(2, now));
             assert_eq!(events[0].is_direct(), direct, "{before:?} {now:?}");
         }
     }
 
     #[test]
     fn grants_are_compared_by_claim_or_foreign_value() {
-        let mut looks = Looks::default();
-        looks.take(look(0, [held("a", 1, 30_000, 0)]));
+        let mut tracker = Tracker::default();
+        tracker.update(snapshot(0, [held("a", 1, 30_000, 0)]));
         // A quorum may raise the token of a grant.
         let mut raised = held("a", 1, 30_000, 0);
         raised.holder.as_mut().unwrap().token = Some(FencingToken::new(1_234_000));
-        assert_eq!(told(&looks.take(look(1000, [raised]))), [""; 0]);
+        assert_eq!(summaries(&tracker.update(snapshot(1000, [raised]))), [""; 0]);
         let foreign = |text: &str| {
             let mut view = held("a", 1, 30_000, 0);
             let holder = view.holder.as_mut().unwrap();
             (holder.id, holder.record, holder.foreign) = (None, None, Some(text.into()));
-            look(2000, [view])
+            snapshot(2000, [view])
         };
         let kinds = |events: Vec<Event>| events.iter().map(|event| event.kind).collect::<Vec<_>>();
-        assert_eq!(kinds(looks.take(foreign("one"))), [Kind::PassedOn]);
-        assert_eq!(kinds(looks.take(foreign("one"))), []);
-        assert_eq!(kinds(looks.take(foreign("other"))), [Kind::PassedOn]);
+        assert_eq!(kinds(tracker.update(foreign("one"))), [EventKind::PassedOn]);
+        assert_eq!(kinds(tracker.update(foreign("one"))), []);
+        assert_eq!(kinds(tracker.update(foreign("other"))), [EventKind::PassedOn]);
     }
 
     #[test]
     fn duplicates_and_free_locks_are_ignored() {
-        let mut looks = Looks::default();
+        let mut tracker = Tracker::default();
         let free = LockView::free(Name::new("free").unwrap());
-        let events = looks.take(look(0, [held("a", 1, 30_000, 0), held("a", 2, 30_000, 0), free]));
-        assert_eq!(told(&events), ["Held a 0>1 0>0"]);
-        assert_eq!(looks.held().len(), 1);
+        let events = tracker.update(snapshot(0, [held("a", 1, 30_000, 0), held("a", 2, 30_000, 0), free]));
+        assert_eq!(summaries(&events), ["Held a 0>1 0>0"]);
+        assert_eq!(tracker.held().len(), 1);
     }
 
     #[test]
     fn remaining_lease_counts_from_before_the_request() {
-        let mut looks = Looks::default();
-        looks.take(look(0, [held("a", 1, 3000, 0)]));
-        let seen = looks.held().next().unwrap();
+        let mut tracker = Tracker::default();
+        tracker.update(snapshot(0, [held("a", 1, 3000, 0)]));
+        let seen = tracker.held().next().unwrap();
         assert_eq!(seen.left(at(0)), Some(Duration::from_secs(3)));
         assert_eq!(seen.left(at(1000)), Some(Duration::from_secs(2)));
         assert_eq!(seen.left(at(90_000)), Some(Duration::ZERO));

@@ -4,14 +4,14 @@ use std::io::{IsTerminal as _, stdout};
 
 use leasehold::{LockView, Result};
 
-use crate::about::About;
+use crate::about::ProcessInfo;
 use crate::args::LsArgs;
 use crate::pattern::Pattern;
 use crate::view::{self, DIM, WARN, escaped, styled, width};
 
 /// The table width when the output is not a terminal.
-const COLUMNS: usize = 80;
-const NARROWEST: usize = 8;
+const DEFAULT_WIDTH: usize = 80;
+const MIN_COLUMN_WIDTH: usize = 8;
 const SHORT: [&str; 6] = ["NAME", "HOLDER", "USER", "HELD", "WAITING", "COMMAND"];
 const LONG: [&str; 9] =
     ["NAME", "HOLDER", "TOKEN", "HELD FOR", "LEFT", "WAITING", "USER", "COMMAND", "LABEL"];
@@ -33,7 +33,7 @@ pub(crate) async fn run(store: &str, args: &LsArgs) -> Result<(String, u8)> {
         let size = is_terminal.then(ratatui::crossterm::terminal::window_size).and_then(std::io::Result::ok);
         fit(
             &mut rows,
-            size.map(|size| size.columns.into()).filter(|&columns| columns > 0).unwrap_or(COLUMNS),
+            size.map(|size| size.columns.into()).filter(|&columns| columns > 0).unwrap_or(DEFAULT_WIDTH),
             is_terminal,
         );
     }
@@ -46,8 +46,8 @@ pub(crate) async fn run(store: &str, args: &LsArgs) -> Result<(String, u8)> {
 
 fn row(view: &LockView, knows_waiters: bool, is_long: bool) -> Vec<String> {
     let holder = view.holder.clone().unwrap_or_default();
-    let About { user, command, .. } = About::holder(&holder);
-    let (name, who) = (Some(view.name.to_string()), Some(view::who(&holder)));
+    let ProcessInfo { user, command, .. } = ProcessInfo::holder(&holder);
+    let (name, who) = (Some(view.name.to_string()), Some(view::holder_name(&holder)));
     let age = view::age(holder.since_unix_micros, view);
     let waiters = knows_waiters.then(|| view.waiters.to_string());
     let label = holder.record.and_then(|record| record.label);
@@ -83,24 +83,28 @@ fn fit(rows: &mut [Vec<String>], columns: usize, cuts_names: bool) {
         std::array::from_fn(|at| rows.iter().map(|row| width(&row[at])).fold(SHORT[at].len(), usize::max));
     let total = widths.iter().sum::<usize>() + 2 * (SHORT.len() - 1);
     for _ in columns..total {
-        let wide = (0..widths.len()).filter(|&at| widths[at] > NARROWEST && (at != 0 || cuts_names));
+        let wide = (0..widths.len()).filter(|&at| widths[at] > MIN_COLUMN_WIDTH && (at != 0 || cuts_names));
         let Some(widest) = wide.max_by_key(|&at| if at == 0 { widths[at] / 3 } else { widths[at] }) else {
             break;
         };
         widths[widest] -= 1;
     }
-    for (cell, room) in rows.iter_mut().flat_map(|row| row.iter_mut().zip(widths)) {
-        if width(cell) > room {
-            *cell = cut(cell, room);
+    for (cell, max_width) in rows.iter_mut().flat_map(|row| row.iter_mut().zip(widths)) {
+        if width(cell) > max_width {
+            *cell = elide(cell, max_width);
         }
     }
 }
 
 /// Elides the middle, because names and holders tend to differ at their ends.
-fn cut(text: &str, room: usize) -> String {
+fn elide(text: &str, max_width: usize) -> String {
     let chars: Vec<char> = text.chars().collect();
     let keeping = |kept: usize| -> String {
         chars[..kept / 2].iter().chain(&['…']).chain(&chars[chars.len() - kept.div_ceil(2)..]).collect()
     };
-    (0..room.min(chars.len())).rev().map(keeping).find(|short| width(short) <= room).unwrap_or_default()
+    (0..max_width.min(chars.len()))
+        .rev()
+        .map(keeping)
+        .find(|short| width(short) <= max_width)
+        .unwrap_or_default()
 }

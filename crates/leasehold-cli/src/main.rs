@@ -1,5 +1,5 @@
 //! `leasehold`: runs a command while holding a distributed lock, and shows who holds what.
-// They panic where standard error takes nothing: `status::say` does not.
+// They panic where standard error takes nothing: `status::log` does not.
 #![warn(clippy::print_stderr)]
 
 mod about;
@@ -42,7 +42,7 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     std::panic::set_hook(Box::new(report_panic));
     let ended = std::panic::catch_unwind(|| cli::main(std::env::args_os().collect()));
-    let ended = ended.unwrap_or(exit::Ended::Code(exit::FAILURE));
+    let ended = ended.unwrap_or(exit::ExitStatus::Code(exit::FAILURE));
     child::die_if_interrupted(ended);
     ExitCode::from(ended.code())
 }
@@ -51,8 +51,8 @@ fn main() -> ExitCode {
 fn report_panic(panic: &std::panic::PanicHookInfo<'_>) {
     let text = panic.to_string().replace('\n', " ");
     if text.contains("Resource temporarily unavailable") {
-        status::say("cannot start a thread (check the process limit: ulimit -u)");
+        status::log("cannot start a thread (check the process limit: ulimit -u)");
     } else {
-        status::say(&format!("internal error: {text}"));
+        status::log(&format!("internal error: {text}"));
     }
 }

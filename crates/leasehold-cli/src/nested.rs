@@ -4,20 +4,20 @@ use std::process::Command;
 
 use leasehold::{Connector, Error, ErrorKind, Holder, Locks, Name, Result, clock};
 
-use crate::about::About;
+use crate::about::ProcessInfo;
 use crate::connect::connect;
 use crate::plan::RunPlan;
 use crate::{child, environment};
 
 /// The runs that enclose this process.
-pub(crate) struct Enclosing {
+pub(crate) struct EnclosingRuns {
     runners: Vec<String>,
     /// The claims of the innermost run, from the environment. These also identify a run in another namespace
     /// or of an older release.
     claims: String,
 }
 
-impl Enclosing {
+impl EnclosingRuns {
     pub(crate) fn find() -> Self {
         Self {
             runners: child::enclosing_runners(),
@@ -31,11 +31,11 @@ impl Enclosing {
 
     /// Whether that holder's guardian stops this process before its lock can pass on.
     fn supervises(&self, holder: &Holder) -> bool {
-        About::holder(holder).process.is_some_and(|process| self.runners.contains(&process))
+        ProcessInfo::holder(holder).process.is_some_and(|process| self.runners.contains(&process))
     }
 
     /// Fails if one of the locks cannot become free before this process ends.
-    pub(crate) async fn refuse_deadlock(&self, locks: &Locks, names: &[Name]) -> Result<()> {
+    pub(crate) async fn check_deadlock(&self, locks: &Locks, names: &[Name]) -> Result<()> {
         for name in names.iter().take_while(|_| !self.is_none()) {
             // The wait that follows deals with a store that is down.
             let Ok(view) = locks.show(name.as_bytes()).await else { break };
@@ -55,20 +55,20 @@ impl Enclosing {
 
 /// For `--reentrant`: the command, ready to be executed, if enclosing runs hold all of its locks.
 pub(crate) async fn reenter(store: &str, plan: &RunPlan) -> Result<Option<Command>> {
-    let enclosing = Enclosing::find();
+    let enclosing = EnclosingRuns::find();
     if enclosing.runners.is_empty() {
         return Ok(None);
     }
-    let locks = connect(Connector::new(store), plan.wanted.store_deadline(clock::now()), |_| ()).await?;
+    let locks = connect(Connector::new(store), plan.lock.store_deadline(clock::now()), |_| ()).await?;
     let mut grants = Vec::new();
-    for name in &plan.wanted.names {
+    for name in &plan.lock.names {
         let holder = locks.show(name.as_bytes()).await?.holder.filter(|holder| enclosing.supervises(holder));
         let Some(grant) = holder.and_then(|holder| holder.token.zip(holder.id)) else { return Ok(None) };
         grants.push(grant);
     }
     let mut command = Command::new(&plan.command[0]);
     child::set_variables(
-        &environment::of(&plan.wanted.names, grants.into_iter()),
+        &environment::for_locks(&plan.lock.names, grants.into_iter()),
         command.args(&plan.command[1..]),
     );
     Ok(Some(command))

@@ -13,12 +13,12 @@ use leasehold::clock::{self, Instant};
 use leasehold::{Error, ErrorKind, Guard, Locks, Name, Result};
 
 pub(crate) use self::period::Periods;
-use self::record::{OF_KEY, OF_LATEST, OF_PERIOD, RunRecord};
+use self::record::{KEY_PREFIX, LATEST_PREFIX, PERIOD_PREFIX, RunRecord};
 use crate::plan::human;
 use crate::view::escaped;
 
-pub(crate) const MOST_SLOT_BYTES: usize = 100;
-const AGAIN: Duration = Duration::from_millis(200);
+pub(crate) const MAX_SLOT_BYTES: usize = 100;
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often a job may run.
 #[derive(Clone, Debug)]
@@ -60,14 +60,14 @@ impl Once {
     /// The kind of the slot's note. Periods of different lengths are independent.
     fn kind(&self, slot: &Slot) -> String {
         match slot {
-            Slot::Key(key) => format!("{OF_KEY}{key}"),
-            Slot::Period(number) => format!("{OF_PERIOD}{}:{number}", self.per.as_millis()),
+            Slot::Key(key) => format!("{KEY_PREFIX}{key}"),
+            Slot::Period(number) => format!("{PERIOD_PREFIX}{}:{number}", self.per.as_millis()),
         }
     }
 
     /// The kind of the note for the latest completed period.
     fn latest(&self) -> String {
-        format!("{OF_LATEST}{}", self.per.as_millis())
+        format!("{LATEST_PREFIX}{}", self.per.as_millis())
     }
 
     /// For `--explain`.
@@ -91,13 +91,13 @@ impl Once {
 
 /// The earlier run that makes this one unnecessary.
 #[derive(Clone, Debug)]
-pub(crate) struct Past {
+pub(crate) struct PastRun {
     pub(crate) record: RunRecord,
     /// The current period; `None` with `--slot`.
     period: Option<Range<Timestamp>>,
 }
 
-impl Past {
+impl PastRun {
     /// When it started, if that is after the current period: a clock was set back, or is ahead.
     fn in_future(&self) -> Option<Timestamp> {
         self.record
@@ -106,7 +106,7 @@ impl Past {
     }
 
     /// Whether even `--quiet` reports it.
-    pub(crate) fn is_trouble(&self) -> bool {
+    pub(crate) fn needs_attention(&self) -> bool {
         self.record.code() != 0 || self.in_future().is_some()
     }
 
@@ -130,14 +130,14 @@ impl Past {
 }
 
 #[derive(Debug)]
-pub(crate) enum Turn {
-    Done(Past),
-    Ours(Run),
+pub(crate) enum SlotState {
+    Done(PastRun),
+    Pending(PendingRun),
 }
 
 /// A run that has yet to be recorded.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(crate) struct PendingRun {
     once: Once,
     slot: Slot,
     /// When the lock was granted, by the store's clock where it has one.
@@ -147,7 +147,12 @@ pub(crate) struct Run {
 }
 
 /// Checks whether the job already ran. Two round trips, or three to four for periods.
-pub(crate) async fn look(once: &Once, locks: &Locks, guard: &Guard, granted_at: Instant) -> Result<Turn> {
+pub(crate) async fn check_slot(
+    once: &Once,
+    locks: &Locks,
+    guard: &Guard,
+    granted_at: Instant,
+) -> Result<SlotState> {
     let name = guard.name().as_bytes();
     let holder = locks.show(name).await?.holder.filter(|holder| holder.token == Some(guard.fencing_token()));
     let started = holder.and_then(|holder| holder.since_unix_micros).map(Duration::from_micros);
@@ -166,35 +171,39 @@ pub(crate) async fn look(once: &Once, locks: &Locks, guard: &Guard, granted_at: 
     for kind in kinds {
         records.extend(locks.note(name, &kind).await?.map(|note| RunRecord(note.record)));
     }
-    Ok(match judge(period, records, once.retry_failed) {
-        Some(past) => Turn::Done(past),
-        None => Turn::Ours(Run { once: once.clone(), slot, started, granted_at }),
+    Ok(match find_past_run(period, records, once.retry_failed) {
+        Some(past) => SlotState::Done(past),
+        None => SlotState::Pending(PendingRun { once: once.clone(), slot, started, granted_at }),
     })
 }
 
 /// The recorded run that makes a new one unnecessary, if any.
-fn judge(period: Option<Range<Timestamp>>, mut records: Vec<RunRecord>, retry_failed: bool) -> Option<Past> {
+fn find_past_run(
+    period: Option<Range<Timestamp>>,
+    mut records: Vec<RunRecord>,
+    retry_failed: bool,
+) -> Option<PastRun> {
     if let Some(period) = &period {
         records.retain(|record| record.started().is_none_or(|started| started >= period.start));
     }
     // A failure that was retried successfully may still have its record.
     let record = records.into_iter().max_by_key(|record| (record.code() == 0, record.started()))?;
-    let past = Past { record, period };
+    let past = PastRun { record, period };
     // A past period is not reopened after the clock is set back.
     (!retry_failed || past.record.code() == 0 || past.in_future().is_some()).then_some(past)
 }
 
 /// The result of recording a run.
 #[derive(Debug)]
-pub(crate) enum Written {
+pub(crate) enum RecordOutcome {
     Recorded,
     /// Recorded, but the note for the latest period could not be written.
-    ButLatest(Error),
+    LatestFailed(Error),
     /// The run took longer than its slot is retained, so nothing was written.
     NotKept,
 }
 
-impl Run {
+impl PendingRun {
     pub(crate) fn slot(&self) -> String {
         match &self.slot {
             Slot::Key(key) => key.clone(),
@@ -210,8 +219,8 @@ impl Run {
         guard: &Guard,
         ttl: Duration,
         code: u8,
-    ) -> Result<Written> {
-        insist(locks, guard, guard.valid_until(), async || guard.extend(ttl).await).await?;
+    ) -> Result<RecordOutcome> {
+        retry(locks, guard, guard.valid_until(), async || guard.extend(ttl).await).await?;
         let deadline = guard.valid_until();
         let ended = self.started.saturating_add(clock::now().since(self.granted_at));
         let RunRecord(record) = RunRecord::new(self.slot(), guard.fencing_token(), code, self.started, ended);
@@ -221,40 +230,40 @@ impl Run {
             Slot::Period(_) => (self.once.per * 2).min(locks.guarantees().most_ttl),
         };
         if keep.is_zero() {
-            return Ok(Written::NotKept);
+            return Ok(RecordOutcome::NotKept);
         }
         let name = guard.name().as_bytes();
         let write = async |kind: String| {
-            insist(locks, guard, deadline, async || locks.write_note(name, &kind, &record, keep).await).await
+            retry(locks, guard, deadline, async || locks.write_note(name, &kind, &record, keep).await).await
         };
         write(self.once.kind(&self.slot)).await?;
         Ok(match self.slot {
-            Slot::Key(_) => Written::Recorded,
+            Slot::Key(_) => RecordOutcome::Recorded,
             Slot::Period(_) => match write(self.once.latest()).await {
-                Ok(()) => Written::Recorded,
-                Err(error) => Written::ButLatest(error),
+                Ok(()) => RecordOutcome::Recorded,
+                Err(error) => RecordOutcome::LatestFailed(error),
             },
         })
     }
 }
 
 /// Retries a request until the deadline, unless the error is permanent.
-async fn insist<T>(
+async fn retry<T>(
     locks: &Locks,
     guard: &Guard,
     deadline: Instant,
-    ask: impl AsyncFn() -> Result<T>,
+    request: impl AsyncFn() -> Result<T>,
 ) -> Result<T> {
     loop {
-        match clock::timeout_at(deadline, ask()).await {
-            Some(Ok(answer)) => return Ok(answer),
+        match clock::timeout_at(deadline, request()).await {
+            Some(Ok(reply)) => return Ok(reply),
             Some(Err(error))
                 if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Lost)
-                    || clock::now().plus(AGAIN) >= deadline =>
+                    || clock::now().plus(RETRY_INTERVAL) >= deadline =>
             {
                 return Err(error);
             }
-            Some(Err(_)) => clock::sleep(AGAIN).await,
+            Some(Err(_)) => clock::sleep(RETRY_INTERVAL).await,
             None => {
                 let late = "the store did not answer before the lease expired";
                 let error = Error::new(ErrorKind::Unknown, late);
@@ -275,14 +284,14 @@ mod tests {
     }
 
     /// The run that counts on day 5, given runs as (day, exit code).
-    fn judged(runs: &[(u32, u8)], retry_failed: bool) -> Option<Past> {
+    fn past_run(runs: &[(u32, u8)], retry_failed: bool) -> Option<PastRun> {
         let records = runs.iter().map(|&(day, code)| {
             let mut record =
                 RunRecord::new(day.to_string(), leasehold::FencingToken::new(9), code, DAY * day, DAY * day);
             record.0.host = "h\x1b".into();
             record
         });
-        judge(every(DAY).period_at(DAY * 5), records.collect(), retry_failed)
+        find_past_run(every(DAY).period_at(DAY * 5), records.collect(), retry_failed)
     }
 
     #[test]
@@ -299,11 +308,11 @@ mod tests {
             (&[(6, 0)], Some(0), Some(0)),
             (&[(5, 3), (6, 1)], Some(1), Some(1)),
         ] {
-            let code = |retry| judged(runs, retry).map(|past| past.record.code());
+            let code = |retry| past_run(runs, retry).map(|past| past.record.code());
             assert_eq!((code(false), code(true)), (plain, with_retry), "{runs:?}");
         }
         let unreadable = vec![RunRecord(leasehold::Record::default())];
-        assert!(judge(every(DAY).period_at(DAY), unreadable, true).is_some());
+        assert!(find_past_run(every(DAY).period_at(DAY), unreadable, true).is_some());
     }
 
     #[test]
@@ -314,22 +323,29 @@ mod tests {
         assert_eq!(day.slot(midnight + DAY), Slot::Period(20_414));
         assert_eq!(day.latest(), "once-latest:86400000");
         let key = Once { key: Some("period:86400000:1".into()), ..day.clone() };
-        assert_ne!(key.kind(&key.slot(midnight)), day.kind(&Slot::Period(1)), "keys must not collide with periods");
-        let longest = Once { key: Some("x".repeat(MOST_SLOT_BYTES)), ..day };
+        assert_ne!(
+            key.kind(&key.slot(midnight)),
+            day.kind(&Slot::Period(1)),
+            "keys must not collide with periods"
+        );
+        let longest = Once { key: Some("x".repeat(MAX_SLOT_BYTES)), ..day };
         assert!(longest.kind(&longest.slot(midnight)).len() <= leasehold::MAX_NOTE_KIND_BYTES);
     }
 
     #[test]
     fn the_message_names_period_host_and_outcome_and_is_safe_to_print() {
         let report = |run| {
-            let past = judged(&[run], false).unwrap();
-            (past.message(&every(DAY), &Name::new("x").unwrap()), past.is_trouble())
+            let past = past_run(&[run], false).unwrap();
+            (past.message(&every(DAY), &Name::new("x").unwrap()), past.needs_attention())
         };
         assert_eq!(report((5, 0)), ("x already ran today (UTC) on h\\u{1b}".into(), false));
         let failed =
             "x already ran today (UTC) on h\\u{1b} and failed (exit 3); --retry-failed runs it again";
         assert_eq!(report((5, 3)), (failed.into(), true));
-        let (ahead, is_trouble) = report((7, 0));
-        assert!(is_trouble && ahead.contains("1970-01-08 00:00:00 (UTC), which is in the future"), "{ahead}");
+        let (ahead, needs_attention) = report((7, 0));
+        assert!(
+            needs_attention && ahead.contains("1970-01-08 00:00:00 (UTC), which is in the future"),
+            "{ahead}"
+        );
     }
 }

@@ -6,7 +6,7 @@ use leasehold::{LockView, Locks, Name, Query, Result};
 use wildmatch::WildMatch;
 
 /// The requested page size. A store may return fewer locks.
-const PAGE: usize = 2_500;
+const PAGE_SIZE: usize = 2_500;
 
 /// Matches the names that start with a text and, if it contains `*` or `?`, those that match it as a glob.
 #[derive(Clone, Debug)]
@@ -44,8 +44,9 @@ impl Pattern {
     pub(crate) async fn list(&self, locks: &Locks) -> Result<Vec<LockView>> {
         let (mut found, mut after) = (Vec::new(), None);
         loop {
-            let page =
-                locks.inspect(&Query::Prefix { prefix: self.prefix.clone(), after, limit: PAGE }).await?;
+            let page = locks
+                .inspect(&Query::Prefix { prefix: self.prefix.clone(), after, limit: PAGE_SIZE })
+                .await?;
             found.extend(page.items.into_iter().filter(|view| self.is_match(&view.name)));
             after = page.next;
             if after.is_none() {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use leasehold::clock::Instant;
 use leasehold::{MAX_RECORD_BYTES, Name, Owner, Record};
 
-use crate::about::About;
-use crate::args::{MetricsArgs, OnceArgs, RunArgs, WantedArgs};
+use crate::about::ProcessInfo;
+use crate::args::{LockArgs, MetricsArgs, OnceArgs, RunArgs};
 use crate::once::{Once, Periods};
 
 /// What happens to the command when the lock is lost.
@@ -39,12 +39,12 @@ pub(crate) enum OnAsk {
 }
 
 impl OnAsk {
-    pub(crate) const MOST_BYTES: usize = 4096;
+    pub(crate) const MAX_BYTES: usize = 4096;
 }
 
 /// How the command is stopped before its lease expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Leash {
+pub(crate) struct StopPolicy {
     pub(crate) on_lost: OnLost,
     /// The grace period between the first signal and the kill.
     pub(crate) kill_after: Duration,
@@ -54,26 +54,26 @@ pub(crate) struct Leash {
     pub(crate) linger: Duration,
 }
 
-impl Leash {
+impl StopPolicy {
     /// How often to repeat the kill while processes remain.
-    pub(crate) const KILL_AGAIN: Duration = Duration::from_millis(10);
+    pub(crate) const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
     /// Fits the policy to the TTL. At least 40% of it is reserved for renewals, which occur every 10%, so
     /// that a few slow replies do not stop the command.
     fn fit(on_lost: OnLost, kill_after: Option<Duration>, ttl: Duration) -> Result<Self, String> {
         let margin = (ttl / 10).clamp(Duration::from_millis(20), Duration::from_secs(1));
-        let most = (ttl * 6 / 10).saturating_sub(margin);
-        if most.is_zero() {
+        let max = (ttl * 6 / 10).saturating_sub(margin);
+        if max.is_zero() {
             return Err(format!("--ttl {} is too short to run a command; use at least 1s", human(ttl)));
         }
-        let kill_after = kill_after.unwrap_or_else(|| (ttl / 6).min(Duration::from_secs(5)).min(most));
-        if kill_after > most {
+        let kill_after = kill_after.unwrap_or_else(|| (ttl / 6).min(Duration::from_secs(5)).min(max));
+        if kill_after > max {
             return Err(format!(
                 "--kill-after {} does not fit into --ttl {}: the command must be dead before the lock passes on, \
                  so it can have {} at most",
                 human(kill_after),
                 human(ttl),
-                human(most)
+                human(max)
             ));
         }
         Ok(Self { on_lost, kill_after, margin, linger: kill_after.min(Duration::from_secs(1)) })
@@ -82,10 +82,10 @@ impl Leash {
 
 /// How long to wait for the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Patience {
+pub(crate) enum WaitLimit {
     None,
     For(Duration),
-    Endless,
+    Forever,
 }
 
 /// Which messages are suppressed.
@@ -98,14 +98,14 @@ pub(crate) struct Quiet {
 }
 
 /// The longest TTL that any store supports.
-const MOST_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
+const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
 
-/// The validated form of [`WantedArgs`].
+/// The validated form of [`LockArgs`].
 #[derive(Clone, Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct LockRequest {
     /// Without duplicates, in the order given.
     pub(crate) names: Vec<Name>,
-    pub(crate) patience: Patience,
+    pub(crate) wait_limit: WaitLimit,
     /// Whether to wait for an unreachable store too.
     pub(crate) waits_for_store: bool,
     pub(crate) busy_code: u8,
@@ -117,12 +117,12 @@ pub(crate) struct Wanted {
     pub(crate) owner: Option<Owner>,
     pub(crate) metadata: Vec<(String, String)>,
     /// How long the store must be able to retain notes.
-    pub(crate) keeps: Duration,
+    pub(crate) note_retention: Duration,
 }
 
-impl Wanted {
+impl LockRequest {
     /// The error is a usage message.
-    pub(crate) fn check(args: WantedArgs, about: About) -> Result<Self, String> {
+    pub(crate) fn check(args: LockArgs, info: ProcessInfo) -> Result<Self, String> {
         let mut names: Vec<Name> = Vec::with_capacity(args.names.len());
         let mut seen = HashSet::new();
         for name in &args.names {
@@ -134,36 +134,36 @@ impl Wanted {
         if names.len() > 1 && names.iter().any(|name| name.as_bytes().contains(&b'\n')) {
             return Err("with several locks, no name may contain a line break".into());
         }
-        if args.ttl > MOST_TTL {
+        if args.ttl > MAX_TTL {
             return Err("--ttl is more than 366 days".into());
         }
-        let patience = match (args.nonblock, args.wait) {
-            (true, _) => Patience::None,
-            (false, Some(span)) if span.is_zero() => Patience::None,
-            (false, None | Some(Duration::MAX)) => Patience::Endless,
-            (false, Some(span)) => Patience::For(span),
+        let wait_limit = match (args.nonblock, args.wait) {
+            (true, _) => WaitLimit::None,
+            (false, Some(span)) if span.is_zero() => WaitLimit::None,
+            (false, None | Some(Duration::MAX)) => WaitLimit::Forever,
+            (false, Some(span)) => WaitLimit::For(span),
         };
         Ok(Self {
             names,
-            patience,
-            waits_for_store: patience != Patience::None && args.wait.is_some(),
+            wait_limit,
+            waits_for_store: wait_limit != WaitLimit::None && args.wait.is_some(),
             busy_code: if args.quiet_if_busy { 0 } else { args.conflict_exit_code },
             quiet: Quiet { progress: args.quiet, busy: args.quiet_if_busy },
-            is_renewed: !about.is_handle(),
-            metadata: metadata(&args, about),
+            is_renewed: !info.is_handle(),
+            metadata: metadata(&args, info),
             ttl: args.ttl,
             label: args.label,
             owner: args.owner,
-            keeps: Duration::ZERO,
+            note_retention: Duration::ZERO,
         })
     }
 
     /// The deadline for a wait that began at `started`.
     pub(crate) fn deadline(&self, started: Instant) -> Instant {
-        match self.patience {
-            Patience::None => started,
-            Patience::For(span) => started.plus(span),
-            Patience::Endless => Instant::FAR,
+        match self.wait_limit {
+            WaitLimit::None => started,
+            WaitLimit::For(span) => started.plus(span),
+            WaitLimit::Forever => Instant::FAR,
         }
     }
 
@@ -174,11 +174,11 @@ impl Wanted {
 }
 
 /// The user's metadata, and ours if the record has room for it.
-fn metadata(args: &WantedArgs, about: About) -> Vec<(String, String)> {
+fn metadata(args: &LockArgs, info: ProcessInfo) -> Vec<(String, String)> {
     let record = Record {
         owner: args.owner.as_ref().map(Owner::to_string),
         label: args.label.clone(),
-        metadata: args.metadata.iter().cloned().chain(about.into_metadata()).collect(),
+        metadata: args.metadata.iter().cloned().chain(info.into_metadata()).collect(),
         ..Record::of_this_process()
     };
     if record.encode().len() <= MAX_RECORD_BYTES {
@@ -191,9 +191,9 @@ fn metadata(args: &WantedArgs, about: About) -> Vec<(String, String)> {
 /// Everything that `run` needs to know.
 #[derive(Clone, Debug)]
 pub(crate) struct RunPlan {
-    pub(crate) wanted: Wanted,
+    pub(crate) lock: LockRequest,
     pub(crate) command: Vec<OsString>,
-    pub(crate) leash: Leash,
+    pub(crate) policy: StopPolicy,
     pub(crate) hold_at_least: Duration,
     pub(crate) max_time: Option<Duration>,
     pub(crate) leaves_running: bool,
@@ -214,21 +214,21 @@ impl RunPlan {
     /// What is wrong with them, for the user.
     pub(crate) fn check(args: RunArgs) -> Result<Self, String> {
         let program = args.command.first().map_or("sh -c".into(), |program| program.to_string_lossy());
-        let mut about = About::this_process(&program, args.on_ask.is_some());
+        let mut info = ProcessInfo::this_process(&program, args.on_ask.is_some());
         // An inner run could outlive such a hold, so it must not re-enter it.
-        about.process.take_if(|_| args.leave_running);
-        let mut wanted = Wanted::check(args.wanted, about)?;
-        let once = once(args.once, wanted.names.len())?;
-        wanted.keeps = once.as_ref().map_or(Duration::ZERO, |once| once.per);
-        let leash = Leash::fit(args.on_lost, args.kill_after, wanted.ttl)?;
+        info.process.take_if(|_| args.leave_running);
+        let mut lock = LockRequest::check(args.lock, info)?;
+        let once = once(args.once, lock.names.len())?;
+        lock.note_retention = once.as_ref().map_or(Duration::ZERO, |once| once.per);
+        let policy = StopPolicy::fit(args.on_lost, args.kill_after, lock.ttl)?;
         let command = match args.shell_command {
             Some(text) => vec!["/bin/sh".into(), "-c".into(), text],
             None => args.command,
         };
         Ok(Self {
-            wanted,
+            lock,
             command,
-            leash,
+            policy,
             hold_at_least: args.hold_at_least.unwrap_or_default(),
             max_time: args.max_time.filter(|span| !span.is_zero()),
             leaves_running: args.leave_running,
@@ -247,7 +247,7 @@ fn once(args: OnceArgs, locks: usize) -> Result<Option<Once>, String> {
     if locks > 1 {
         return Err("--once-per takes exactly one lock".into());
     }
-    if per > MOST_TTL {
+    if per > MAX_TTL {
         return Err("--once-per is more than 366 days".into());
     }
     let periods = Periods::new(per, args.time_zone, args.period_start.as_deref())?;
@@ -288,18 +288,18 @@ mod tests {
     fn default_policy_fits_every_usable_ttl() {
         for millis in [35, 50, 100, 1000, 10_000, 30_000, 3_600_000] {
             let plan = plan(&["--ttl", &format!("{millis}ms")]).unwrap();
-            let Leash { kill_after, margin, .. } = plan.leash;
-            assert!(kill_after + margin <= plan.wanted.ttl * 6 / 10, "{millis} ms");
+            let StopPolicy { kill_after, margin, .. } = plan.policy;
+            assert!(kill_after + margin <= plan.lock.ttl * 6 / 10, "{millis} ms");
         }
-        assert_eq!(plan(&[]).unwrap().leash.kill_after, Duration::from_secs(5));
-        assert_eq!(plan(&["--ttl", "6s"]).unwrap().leash.kill_after, Duration::from_secs(1));
+        assert_eq!(plan(&[]).unwrap().policy.kill_after, Duration::from_secs(5));
+        assert_eq!(plan(&["--ttl", "6s"]).unwrap().policy.kill_after, Duration::from_secs(1));
     }
 
     #[test]
     fn excessive_kill_after_is_rejected_with_the_maximum() {
         assert!(plan(&["-k", "17s"]).is_ok());
-        let refusal = plan(&["-k", "18s"]).unwrap_err();
-        assert!(refusal.contains("17s at most"), "{refusal}");
+        let error = plan(&["-k", "18s"]).unwrap_err();
+        assert!(error.contains("17s at most"), "{error}");
         for ttl in ["0s", "1ms", "33ms", "2years"] {
             assert!(plan(&["--ttl", ttl]).is_err(), "{ttl}");
         }
@@ -307,11 +307,11 @@ mod tests {
 
     #[test]
     fn wait_flags_select_the_wait_limit() {
-        assert_eq!(plan(&[]).unwrap().wanted.patience, Patience::Endless);
-        assert_eq!(plan(&["-n"]).unwrap().wanted.patience, Patience::None);
-        assert_eq!(plan(&["-w", "0"]).unwrap().wanted.patience, Patience::None);
-        assert_eq!(plan(&["-w", "2s"]).unwrap().wanted.patience, Patience::For(Duration::from_secs(2)));
-        assert_eq!(plan(&["-w", "forever"]).unwrap().wanted.patience, Patience::Endless);
+        assert_eq!(plan(&[]).unwrap().lock.wait_limit, WaitLimit::Forever);
+        assert_eq!(plan(&["-n"]).unwrap().lock.wait_limit, WaitLimit::None);
+        assert_eq!(plan(&["-w", "0"]).unwrap().lock.wait_limit, WaitLimit::None);
+        assert_eq!(plan(&["-w", "2s"]).unwrap().lock.wait_limit, WaitLimit::For(Duration::from_secs(2)));
+        assert_eq!(plan(&["-w", "forever"]).unwrap().lock.wait_limit, WaitLimit::Forever);
         assert!(plan(&["-n", "-w", "2s"]).is_err());
     }
 

@@ -9,62 +9,69 @@ use leasehold::clock::{self, Instant};
 use leasehold::{Error, ErrorKind, Guard, GuardSet, Locks, Loss, Name, Released, Status};
 use serde_json::json;
 
-use crate::acquire::{LOST_RELEASE, ask, ending, register, unless_ended};
-use crate::asking::{Asks, Heard};
-use crate::breaking::{self, Noted};
-use crate::child::{self, Errand, Guarded, Message, Orders, Outside, Report, Signals, Surroundings};
+use crate::acquire::{LOST_RELEASE_TIMEOUT, acquire_locks, register, termination_status, unless_terminated};
+use crate::asking::{AskListener, ReleaseRequest};
+use crate::breaking::{self, BreakNote};
+use crate::child::{
+    self, GuardianConfig, GuardianHandle, Hook, Message, Report, RunnerContext, SignalEvent, Signals,
+};
 use crate::environment::{self, Variables};
-use crate::exit::{self, Ended};
-use crate::once::{self, Past, Turn, Written};
+use crate::exit::{self, ExitStatus};
+use crate::once::{self, PastRun, RecordOutcome, SlotState};
 use crate::plan::{OnAsk, OnLost, RunPlan, human, title};
-use crate::status::{Reporter, say};
-use crate::telemetry::Telemetry;
+use crate::status::{Reporter, log};
+use crate::telemetry::Metrics;
 use crate::traces::Traces;
 
 /// How long recording a run may take before the delay is reported.
-const PATIENCE: Duration = Duration::from_secs(1);
+const SLOW_RECORDING: Duration = Duration::from_secs(1);
 
-pub(crate) async fn run(store: &str, plan: &RunPlan, around: Surroundings) -> Ended {
-    let mut reporter = Reporter::new(&plan.wanted, plan.json);
+pub(crate) async fn run(store: &str, plan: &RunPlan, context: RunnerContext) -> ExitStatus {
+    let mut reporter = Reporter::new(&plan.lock, plan.json);
     if let Some(number) = plan.status_fd {
         let file = child::open_descriptor(number).map_err(|error| (error, exit::USAGE));
         let copied =
             file.and_then(|file| reporter.copy_events_to(file).map_err(|error| (error, exit::FAILURE)));
         if let Err((error, code)) = copied {
-            say(&format!("--status-fd {number}: {error}"));
+            log(&format!("--status-fd {number}: {error}"));
             return code.into();
         }
     }
-    if !environment::lists_fit(&plan.wanted.names) {
+    if !environment::lists_fit(&plan.lock.names) {
         reporter.progress("too many names for the environment: LEASEHOLD_NAMES, _TOKENS and _OWNERS are not set; --status-fd reports the tokens");
     }
-    let telemetry = Telemetry::start(&plan.metrics, "run", &plan.wanted.names, &reporter);
-    let traces = Traces::start("run", &plan.wanted.names, &reporter);
-    let ended = Box::pin(traces.within(take_and_run(store, plan, around, &reporter))).await;
+    let telemetry = Metrics::start(&plan.metrics, "run", &plan.lock.names, &reporter);
+    let traces = Traces::start("run", &plan.lock.names, &reporter);
+    let ended = Box::pin(traces.within(acquire_and_run(store, plan, context, &reporter))).await;
     telemetry.end(ended.code(), &reporter);
     traces.end(ended.code(), &reporter);
     ended
 }
 
-async fn take_and_run(store: &str, plan: &RunPlan, around: Surroundings, reporter: &Reporter) -> Ended {
-    let mut signals = match Signals::listen(around.front) {
+async fn acquire_and_run(
+    store: &str,
+    plan: &RunPlan,
+    context: RunnerContext,
+    reporter: &Reporter,
+) -> ExitStatus {
+    let mut signals = match Signals::listen(context.front) {
         Ok(signals) => signals,
         Err(error) => return reporter.failed(&format!("cannot listen for signals: {error}"), exit::FAILURE),
     };
-    let asked = match unless_ended(&mut signals, ask(store, &plan.wanted, reporter)).await {
+    let asked = match unless_terminated(&mut signals, acquire_locks(store, &plan.lock, reporter)).await {
         Ok(asked) => asked,
         Err(code) => return code,
     };
     match asked {
         Ok((locks, Some(guard))) => {
-            let orders = Orders {
-                leash: plan.leash,
+            let config = GuardianConfig {
+                policy: plan.policy,
                 deadline: guard.valid_until(),
-                group: around.group,
+                group: context.group,
                 leaves_running: plan.leaves_running,
                 command: plan.command.clone(),
             };
-            let (slot, ended, inquiry) = (None, None, None);
+            let (slot, ended, break_lookup) = (None, None, None);
             let run = Run {
                 plan,
                 reporter,
@@ -72,22 +79,22 @@ async fn take_and_run(store: &str, plan: &RunPlan, around: Surroundings, reporte
                 locks,
                 slot,
                 ended,
-                inquiry,
+                break_lookup,
                 leftovers: Vec::new(),
-                is_left: false,
+                front_is_gone: false,
             };
-            run.under(guard, orders, around.stdin).await
+            run.execute(guard, config, context.stdin).await
         }
-        Ok((_, None)) => plan.wanted.busy_code.into(),
-        Err(error) => reporter.failed(&error.to_string(), exit::of(&error)),
+        Ok((_, None)) => plan.lock.busy_code.into(),
+        Err(error) => reporter.failed(&error.to_string(), exit::for_error(&error)),
     }
 }
 
 /// How the command finished.
 struct Outcome {
-    ended: Ended,
+    ended: ExitStatus,
     /// Whether it is known to have been executed.
-    has_begun: bool,
+    executed: bool,
     /// Whether the lock cannot be shown to have been held until everything was reaped.
     lost: bool,
     /// Whether it was stopped at its maximum run time.
@@ -100,36 +107,41 @@ struct Run<'a> {
     signals: Signals,
     locks: Locks,
     /// The `--once-per` run to record.
-    slot: Option<once::Run>,
+    slot: Option<once::PendingRun>,
     /// A termination signal received after the command finished.
-    ended: Option<Ended>,
+    ended: Option<ExitStatus>,
     /// Some of the processes that the command left running.
     leftovers: Vec<String>,
     /// The lookup, while in flight, of who broke the lost lock.
-    inquiry: Option<Inquiry>,
+    break_lookup: Option<BreakLookup>,
     /// Whether the front died before the command finished.
-    is_left: bool,
+    front_is_gone: bool,
 }
 
-type Inquiry = Pin<Box<dyn Future<Output = Option<(Name, Noted)>> + Send>>;
+type BreakLookup = Pin<Box<dyn Future<Output = Option<(Name, BreakNote)>> + Send>>;
 
-async fn answered(inquiry: &mut Option<Inquiry>) -> Option<(Name, Noted)> {
-    let Some(looking) = inquiry else { return std::future::pending().await };
-    let found = looking.await;
-    *inquiry = None;
+async fn answered(break_lookup: &mut Option<BreakLookup>) -> Option<(Name, BreakNote)> {
+    let Some(lookup) = break_lookup else { return std::future::pending().await };
+    let found = lookup.await;
+    *break_lookup = None;
     found
 }
 
 impl Run<'_> {
     /// Does everything from the grant to the release.
-    async fn under(mut self, guard: GuardSet, mut orders: Orders, stdin: child::Input) -> Ended {
+    async fn execute(
+        mut self,
+        guard: GuardSet,
+        mut config: GuardianConfig,
+        stdin: child::Input,
+    ) -> ExitStatus {
         let granted_at = clock::now();
-        self.tell_acquired(&guard);
+        self.report_acquired(&guard);
         if let Some(once) = &self.plan.once {
-            let looking = once::look(once, &self.locks, &guard.guards()[0], granted_at);
-            match unless_ended(&mut self.signals, looking).await {
-                Ok(Ok(Turn::Ours(slot))) => self.slot = Some(slot),
-                Ok(Ok(Turn::Done(past))) => return self.done_already(guard, &past).await,
+            let lookup = once::check_slot(once, &self.locks, &guard.guards()[0], granted_at);
+            match unless_terminated(&mut self.signals, lookup).await {
+                Ok(Ok(SlotState::Pending(slot))) => self.slot = Some(slot),
+                Ok(Ok(SlotState::Done(past))) => return self.skip(guard, &past).await,
                 Ok(Err(error)) => {
                     return self
                         .give_up(guard, &format!("cannot check whether the job already ran: {error}"))
@@ -141,15 +153,15 @@ impl Run<'_> {
                 }
             }
         }
-        register(&self.locks, &guard, self.plan.wanted.ttl).await;
-        let leash = self.plan.leash;
-        if guard.remaining() <= leash.kill_after + leash.margin {
+        register(&self.locks, &guard, self.plan.lock.ttl).await;
+        let policy = self.plan.policy;
+        if guard.remaining() <= policy.kill_after + policy.margin {
             // A hand-off starts with a short lease. A failure to extend it is reported below.
-            let _ = guard.extend(self.plan.wanted.ttl).await;
+            let _ = guard.extend(self.plan.lock.ttl).await;
         }
         let changed = guard.changed();
-        orders.deadline = guard.valid_until();
-        if guard.remaining() <= leash.kill_after + leash.margin {
+        config.deadline = guard.valid_until();
+        if guard.remaining() <= policy.kill_after + policy.margin {
             let left = human(guard.remaining());
             let why = format!(
                 "only {left} of the lease is left, too little to stop the command in time; raise --ttl"
@@ -157,17 +169,19 @@ impl Run<'_> {
             return self.give_up(guard, &why).await;
         }
         let environment = self.environment(&guard);
-        let lifeline = self.locks.liveness_file();
-        let is_stopped = self.signals.is_stopped();
-        let guarded = match Guarded::start(&orders, &environment, stdin, lifeline.as_deref(), is_stopped) {
-            Ok(guarded) => guarded,
-            Err(error) => return self.give_up(guard, &child::cannot_start(&error)).await,
-        };
-        let outcome = match self.supervise(&guard, guarded, orders.deadline, changed).await {
+        let liveness_file = self.locks.liveness_file();
+        let is_suspended = self.signals.is_suspended();
+        let guardian =
+            match GuardianHandle::start(&config, &environment, stdin, liveness_file.as_deref(), is_suspended)
+            {
+                Ok(guardian) => guardian,
+                Err(error) => return self.give_up(guard, &child::cannot_start(&error)).await,
+            };
+        let outcome = match self.supervise(&guard, guardian, config.deadline, changed).await {
             Ok(outcome) => outcome,
             Err(why) => return self.give_up(guard, &why).await,
         };
-        self.tell_exited(&outcome);
+        self.report_exited(&outcome);
         self.finish(guard, outcome, granted_at).await
     }
 
@@ -175,111 +189,106 @@ impl Run<'_> {
     async fn supervise(
         &mut self,
         guard: &GuardSet,
-        mut guarded: Guarded,
+        mut guardian: GuardianHandle,
         mut deadline: Instant,
         changed: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Outcome, String> {
-        let ignore = self.plan.leash.on_lost == OnLost::Ignore;
+        let ignore = self.plan.policy.on_lost == OnLost::Ignore;
         let mut changed: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(changed);
         let mut loss = pin!(guard.lost());
-        let mut asks = Asks::of(guard, self.plan.wanted.ttl, self.plan.on_ask.is_some());
+        let mut asks = AskListener::new(guard, self.plan.lock.ttl, self.plan.on_ask.is_some());
         let (mut lost, mut started, mut unsure) = (false, false, false);
         let mut time_up = Instant::FAR;
         loop {
             // The guardian kills at the margin. If it cannot, for example because it is stopped, the runner
             // does so at this time.
-            let last = if ignore { Instant::FAR } else { deadline.minus(self.plan.leash.margin / 2) };
+            let last = if ignore { Instant::FAR } else { deadline.minus(self.plan.policy.margin / 2) };
             tokio::select! {
                 // Messages first: after a pause, learn what the guardian did in the meantime.
                 biased;
-                said = guarded.next() => match said {
+                message = guardian.next() => match message {
                     Some(Message::Done(report)) => {
-                        guarded.part();
-                        return Ok(self.judge(guard, report, lost));
+                        guardian.join();
+                        return Ok(self.evaluate(guard, report, lost));
                     }
                     Some(Message::Started(pid)) => {
                         started = true;
                         time_up = self.plan.max_time.map_or(time_up, |span| clock::now().plus(span));
-                        self.reporter.tell("started", json!({ "pid": pid }), None);
+                        self.reporter.event("started", json!({ "pid": pid }), None);
                     }
                     Some(Message::Failed(errno)) => {
-                        guarded.part();
-                        return Err(child::not_started(errno));
+                        guardian.join();
+                        return Err(child::start_error(errno));
                     }
                     Some(Message::Leftover(pid, name)) => self.leftovers.push(leftover(pid, &name)),
                     Some(_) => {}
-                    None => return Ok(self.without_guardian(guard, guarded, lost)),
+                    None => return Ok(self.without_guardian(guard, guardian, lost)),
                 },
                 (name, why) = &mut loss, if !lost => {
-                    guarded.tell(Message::Stop);
+                    guardian.send(Message::Stop);
                     lost = true;
                     self.report_loss(guard, &name, why);
                 }
-                found = answered(&mut self.inquiry) => self.tell_broken(found),
-                heard = asks.next(guard), if !lost => self.heed(&guarded, &heard),
+                found = answered(&mut self.break_lookup) => self.report_break(found),
+                request = asks.next(guard), if !lost => self.handle_ask(&guardian, &request),
                 () = &mut changed, if !lost => {
                     changed = Box::pin(guard.changed());
                     deadline = deadline.max(guard.valid_until());
-                    guarded.tell(Message::Deadline(deadline));
-                    self.tell_doubt(guard, &mut unsure);
+                    guardian.send(Message::Deadline(deadline));
+                    self.report_renewal_status(guard, &mut unsure);
                 }
-                outside = self.signals.next() => self.forward(&guarded, outside, started),
+                event = self.signals.next() => self.forward(&guardian, event, started),
                 () = clock::sleep_until(time_up) => {
                     time_up = Instant::FAR;
-                    guarded.tell(Message::TimeUp);
+                    guardian.send(Message::TimeUp);
                 }
                 () = clock::sleep_until(last) => {
-                    let ended = guarded.destroy();
+                    let ended = guardian.destroy();
                     self.reporter.note("the guardian did not stop the command in time; the command was killed");
-                    return Ok(Outcome { ended, has_begun: true, lost: true, timed_out: false });
+                    return Ok(Outcome { ended, executed: true, lost: true, timed_out: false });
                 }
             }
         }
     }
 
     fn report_loss(&mut self, guard: &GuardSet, name: &Name, why: Loss) {
-        let ignore = self.plan.leash.on_lost == OnLost::Ignore;
+        let ignore = self.plan.policy.on_lost == OnLost::Ignore;
         let then = if ignore { "the command keeps running" } else { "stopping the command" };
         let message = format!("the lock {name} is lost: {why}; {then}");
         let details = self.details(name, json!({ "reason": why.to_string() }));
-        self.reporter.tell("lost", details, Some(message));
-        self.inquiry = inquiry(&self.locks, guard, name, why);
+        self.reporter.event("lost", details, Some(message));
+        self.break_lookup = break_lookup(&self.locks, guard, name, why);
     }
 
     /// Only the guardian knew whether the command began. Its death counts as a crash, so `--once-per` runs
     /// the job again.
-    fn without_guardian(&self, guard: &GuardSet, guarded: Guarded, lost: bool) -> Outcome {
-        let ended = guarded.destroy();
+    fn without_guardian(&self, guard: &GuardSet, guardian: GuardianHandle, lost: bool) -> Outcome {
+        let ended = guardian.destroy();
         self.reporter.note("the guardian of the command died; the command was killed");
-        Outcome {
-            ended,
-            has_begun: false,
-            lost: lost || clock::now() > guard.valid_until(),
-            timed_out: false,
-        }
+        Outcome { ended, executed: false, lost: lost || clock::now() > guard.valid_until(), timed_out: false }
     }
 
-    fn forward(&mut self, guarded: &Guarded, outside: Outside, started: bool) {
-        match outside {
+    fn forward(&mut self, guardian: &GuardianHandle, event: SignalEvent, started: bool) {
+        match event {
             // Terminal signals sent before the command started did not reach it.
-            Outside::Signal(number, from_terminal) => {
-                guarded.tell(Message::Signal(number, from_terminal && started));
+            SignalEvent::Signal(number, from_terminal) => {
+                guardian.send(Message::Signal(number, from_terminal && started));
             }
             // The command's result could no longer be reported.
-            Outside::FrontGone => {
-                self.is_left = true;
-                guarded.tell(Message::Stop);
+            SignalEvent::FrontGone => {
+                self.front_is_gone = true;
+                guardian.send(Message::Stop);
             }
         }
     }
 
     /// Says once when renewals begin to fail, and once when they are answered again.
-    fn tell_doubt(&mut self, guard: &GuardSet, unsure: &mut bool) {
+    fn report_renewal_status(&mut self, guard: &GuardSet, unsure: &mut bool) {
         let now = guard.status() == Status::Unsure;
         if std::mem::replace(unsure, now) == now {
             return;
         }
-        let (name, left) = (title(&self.plan.wanted.names), human(guard.remaining()));
+        let (name, left) = (title(&self.plan.lock.names), human(guard.remaining()));
         let message = if now {
             format!(
                 "the lock {name} could not be renewed, retrying; it expires in {left} unless that succeeds"
@@ -288,7 +297,7 @@ impl Run<'_> {
             format!("the lock {name} is being renewed again")
         };
         let event = if now { "unsure" } else { "held" };
-        self.reporter.tell(
+        self.reporter.event(
             event,
             json!({ "remaining_ms": u64::try_from(guard.remaining().as_millis()).unwrap_or(u64::MAX) }),
             Some(message),
@@ -297,18 +306,18 @@ impl Run<'_> {
 
     /// Reports what the guardian did, and decides whether the lock was provably held until the last process
     /// was reaped.
-    fn judge(&self, guard: &GuardSet, report: Report, lost: bool) -> Outcome {
-        if report.cut_short && self.is_left {
+    fn evaluate(&self, guard: &GuardSet, report: Report, lost: bool) -> Outcome {
+        if report.cut_short && self.front_is_gone {
             self.reporter.note("the process that the shell started is gone; the command was stopped");
         } else if report.cut_short && !lost {
             self.reporter.note(&format!(
                 "the lock {} was not renewed in time; the command was stopped before the lease expired",
-                title(&self.plan.wanted.names)
+                title(&self.plan.lock.names)
             ));
         }
         if let Some(span) = self.plan.max_time.filter(|_| report.timed_out) {
             let message = format!("stopped the command after {} (--max-time)", human(span));
-            self.reporter.tell(
+            self.reporter.event(
                 "timed-out",
                 json!({ "max_time_ms": crate::view::millis(span) }),
                 Some(message),
@@ -328,21 +337,21 @@ impl Run<'_> {
         }
         let outlived = report.reaped_at > guard.valid_until();
         let lost = lost || report.cut_short || outlived;
-        Outcome { ended: report.ended, has_begun: report.has_begun, lost, timed_out: report.timed_out }
+        Outcome { ended: report.ended, executed: report.executed, lost, timed_out: report.timed_out }
     }
 
     /// Records the run, waits for `--hold-at-least`, and releases the locks.
-    async fn finish(mut self, guard: GuardSet, mut outcome: Outcome, granted_at: Instant) -> Ended {
+    async fn finish(mut self, guard: GuardSet, mut outcome: Outcome, granted_at: Instant) -> ExitStatus {
         let mut code = if outcome.timed_out { exit::TIMED_OUT.into() } else { outcome.ended };
-        if let Some(slot) = self.slot.take().filter(|_| outcome.has_begun && !outcome.lost) {
-            code = self.write_down(&slot, &guard.guards()[0], code, &mut outcome).await;
+        if let Some(slot) = self.slot.take().filter(|_| outcome.executed && !outcome.lost) {
+            code = self.record(&slot, &guard.guards()[0], code, &mut outcome).await;
         }
         let until = granted_at.plus(self.plan.hold_at_least);
         if let Some(ended) = self.ended.filter(|_| !outcome.lost && clock::now() < until) {
             code = ended;
         } else if !outcome.lost && clock::now() < until {
             let lost = guard.lost();
-            let hold = unless_ended(&mut self.signals, clock::timeout_at(until, lost));
+            let hold = unless_terminated(&mut self.signals, clock::timeout_at(until, lost));
             match hold.await {
                 Ok(None) => {}
                 Ok(Some((name, why))) => {
@@ -358,74 +367,76 @@ impl Run<'_> {
 
     /// Releases the locks, and reports who broke one that was lost.
     async fn release(&mut self, guard: GuardSet, outcome: &mut Outcome) {
-        let known = outcome.lost;
+        let loss_is_known = outcome.lost;
         let (tokens, left) = (guard.fencing_tokens(), human(guard.remaining()));
-        let until = if known { clock::now().plus(LOST_RELEASE) } else { Instant::FAR };
-        let answers = clock::timeout_at(until, guard.unlock()).await.unwrap_or_default();
-        for ((name, answer), token) in answers.into_iter().zip(tokens) {
-            match answer {
-                Ok(answer) => {
-                    self.tell_released(&name, answer, known);
-                    if answer != Released::Released && !std::mem::replace(&mut outcome.lost, true) {
-                        self.inquiry = Some(Box::pin(breaking::inquire(self.locks.clone(), name, token)));
+        let until = if loss_is_known { clock::now().plus(LOST_RELEASE_TIMEOUT) } else { Instant::FAR };
+        let replies = clock::timeout_at(until, guard.unlock()).await.unwrap_or_default();
+        for ((name, reply), token) in replies.into_iter().zip(tokens) {
+            match reply {
+                Ok(reply) => {
+                    self.report_released(&name, reply, loss_is_known);
+                    if reply != Released::Released && !std::mem::replace(&mut outcome.lost, true) {
+                        self.break_lookup =
+                            Some(Box::pin(breaking::find_breaker(self.locks.clone(), name, token)));
                     }
                 }
-                Err(error) => self.reporter.note(&exit::unreleased(&name, &left, &error)),
+                Err(error) => self.reporter.note(&exit::release_failed(&name, &left, &error)),
             }
         }
-        if self.inquiry.is_some() {
-            let found = answered(&mut self.inquiry).await;
-            self.tell_broken(found);
+        if self.break_lookup.is_some() {
+            let found = answered(&mut self.break_lookup).await;
+            self.report_break(found);
         }
     }
 
     /// Reports the earlier run, releases the lock, and returns that run's exit code.
-    async fn done_already(self, guard: GuardSet, past: &Past) -> Ended {
-        if let (Some(once), [name, ..]) = (&self.plan.once, &self.plan.wanted.names[..]) {
-            self.reporter.already_ran(past.record.json(), past.message(once, name), past.is_trouble());
+    async fn skip(self, guard: GuardSet, past: &PastRun) -> ExitStatus {
+        if let (Some(once), [name, ..]) = (&self.plan.once, &self.plan.lock.names[..]) {
+            self.reporter.already_ran(past.record.json(), past.message(once, name), past.needs_attention());
         }
         let left = human(guard.remaining());
-        for (name, answer) in guard.unlock().await {
-            match answer {
+        for (name, reply) in guard.unlock().await {
+            match reply {
                 // A loss is harmless here, because nothing ran.
-                Ok(answer) => self.tell_released(&name, answer, true),
-                Err(error) => self.reporter.note(&exit::unreleased(&name, &left, &error)),
+                Ok(reply) => self.report_released(&name, reply, true),
+                Err(error) => self.reporter.note(&exit::release_failed(&name, &left, &error)),
             }
         }
         past.record.code().into()
     }
 
     /// Records the command's result for `--once-per`. Returns the status to exit with.
-    async fn write_down(
+    async fn record(
         &mut self,
-        slot: &once::Run,
+        slot: &once::PendingRun,
         guard: &Guard,
-        ended: Ended,
+        ended: ExitStatus,
         outcome: &mut Outcome,
-    ) -> Ended {
+    ) -> ExitStatus {
         let code = ended.code();
         let (name, details) = (guard.name(), json!({ "slot": slot.slot(), "code": code }));
-        let (ttl, locks) = (self.plan.wanted.ttl, self.locks.clone());
-        match self.unless_given_up(guard, slot.write(&locks, guard, ttl, code)).await {
-            Ok(Written::Recorded) => self.reporter.tell("recorded", details, None),
-            Ok(Written::ButLatest(error)) => {
-                self.reporter.tell("recorded", details, None);
+        let (ttl, locks) = (self.plan.lock.ttl, self.locks.clone());
+        match self.await_recording(guard, slot.write(&locks, guard, ttl, code)).await {
+            Ok(RecordOutcome::Recorded) => self.reporter.event("recorded", details, None),
+            Ok(RecordOutcome::LatestFailed(error)) => {
+                self.reporter.event("recorded", details, None);
                 self.reporter.note(&format!(
                     "if the store's clock is set back, the command may run for an earlier period: {error}"
                 ));
             }
-            Ok(Written::NotKept) => {
+            Ok(RecordOutcome::NotKept) => {
                 let message = format!(
                     "the run of {name} for slot \"{}\" was not recorded: it took longer than --once-per",
                     slot.slot()
                 );
-                self.reporter.tell("not-kept", details, Some(message));
+                self.reporter.event("not-kept", details, Some(message));
             }
             Err(error) if error.kind() == ErrorKind::Lost => {
                 self.reporter.note(&format!("the command ran, and may run again: {error}"));
                 outcome.lost = true;
-                let inquiry = breaking::inquire(self.locks.clone(), name.clone(), guard.fencing_token());
-                self.inquiry = Some(Box::pin(inquiry));
+                let break_lookup =
+                    breaking::find_breaker(self.locks.clone(), name.clone(), guard.fencing_token());
+                self.break_lookup = Some(Box::pin(break_lookup));
             }
             Err(error) => {
                 let why = format!(
@@ -442,21 +453,21 @@ impl Run<'_> {
 
     /// Waits for the run to be recorded. A long delay is reported, after which any termination signal, even
     /// an earlier one, cancels the attempts.
-    async fn unless_given_up(
+    async fn await_recording(
         &mut self,
         guard: &Guard,
-        attempts: impl Future<Output = leasehold::Result<Written>>,
-    ) -> leasehold::Result<Written> {
+        attempts: impl Future<Output = leasehold::Result<RecordOutcome>>,
+    ) -> leasehold::Result<RecordOutcome> {
         let mut attempts = pin!(attempts);
-        let mut to_be_said = pin!(clock::sleep(PATIENCE));
-        let mut is_said = false;
+        let mut slow = pin!(clock::sleep(SLOW_RECORDING));
+        let mut is_reported = false;
         loop {
             tokio::select! {
                 biased;
                 written = &mut attempts => return written,
-                outside = self.signals.next() => self.ended = self.ended.or(ending(outside)),
-                () = &mut to_be_said, if !is_said => {
-                    is_said = true;
+                event = self.signals.next() => self.ended = self.ended.or(termination_status(event)),
+                () = &mut slow, if !is_reported => {
+                    is_reported = true;
                     self.reporter.note(&format!(
                         "the run of {} cannot be recorded yet; retrying for up to {}",
                         guard.name(),
@@ -464,85 +475,85 @@ impl Run<'_> {
                     ));
                 }
             }
-            if is_said && self.ended.is_some() {
+            if is_reported && self.ended.is_some() {
                 let error = Error::new(ErrorKind::Unknown, "interrupted by a signal");
                 return Err(error.on_store(&self.locks.location()).for_name(guard.name()));
             }
         }
     }
 
-    fn heed(&self, guarded: &Guarded, heard: &Heard) {
-        self.reporter.tell("asked", heard.details(), Some(heard.message()));
+    fn handle_ask(&self, guardian: &GuardianHandle, request: &ReleaseRequest) {
+        self.reporter.event("asked", request.details(), Some(request.message()));
         match &self.plan.on_ask {
-            Some(OnAsk::Signal(number)) => guarded.tell(Message::Signal(*number, false)),
-            Some(OnAsk::Exec(text)) => guarded.run_beside(&errand(text, heard)),
+            Some(OnAsk::Signal(number)) => guardian.send(Message::Signal(*number, false)),
+            Some(OnAsk::Exec(text)) => guardian.run_hook(&hook(text, request)),
             Some(OnAsk::Tell) | None => {}
         }
     }
 
-    fn tell_broken(&self, found: Option<(Name, Noted)>) {
-        if let Some((name, noted)) = found {
-            let message = format!("the lock {name} was broken {}", noted.by_and_why());
-            self.reporter.tell("broken", self.details(&name, noted.json()), Some(message));
+    fn report_break(&self, found: Option<(Name, BreakNote)>) {
+        if let Some((name, note)) = found {
+            let message = format!("the lock {name} was broken {}", note.summary());
+            self.reporter.event("broken", self.details(&name, note.json()), Some(message));
         }
     }
 
     /// Releases the locks and reports why the command did not start.
-    async fn give_up(self, guard: GuardSet, why: &str) -> Ended {
+    async fn give_up(self, guard: GuardSet, why: &str) -> ExitStatus {
         let _ = guard.unlock().await;
         self.reporter.failed(why, exit::FAILURE)
     }
 
     fn environment(&self, guard: &GuardSet) -> Variables {
         let grants = guard.guards().iter().map(|guard| (guard.fencing_token(), guard.claim_id()));
-        let mut variables = environment::of(&self.plan.wanted.names, grants);
-        variables.push(("LEASEHOLD_TTL_MS", Some(self.plan.wanted.ttl.as_millis().to_string().into())));
+        let mut variables = environment::for_locks(&self.plan.lock.names, grants);
+        variables.push(("LEASEHOLD_TTL_MS", Some(self.plan.lock.ttl.as_millis().to_string().into())));
         variables
     }
 
     /// Adds the lock's name to an event if the run has several locks.
     fn details(&self, name: &Name, mut details: serde_json::Value) -> serde_json::Value {
-        if self.plan.wanted.names.len() > 1 {
+        if self.plan.lock.names.len() > 1 {
             details["name"] = json!(name.to_string());
         }
         details
     }
 
-    fn tell_acquired(&self, guard: &GuardSet) {
-        let ttl = u64::try_from(self.plan.wanted.ttl.as_millis()).unwrap_or(u64::MAX);
+    fn report_acquired(&self, guard: &GuardSet) {
+        let ttl = u64::try_from(self.plan.lock.ttl.as_millis()).unwrap_or(u64::MAX);
         for guard in guard.guards() {
             let (token, owner) = (guard.fencing_token().get(), guard.claim_id().to_string());
             let details =
                 self.details(guard.name(), json!({ "token": token, "owner": owner, "ttl_ms": ttl }));
-            self.reporter.tell("acquired", details, None);
+            self.reporter.event("acquired", details, None);
         }
     }
 
-    fn tell_exited(&self, outcome: &Outcome) {
+    fn report_exited(&self, outcome: &Outcome) {
         let (code, signal) = match outcome.ended {
-            Ended::Code(code) => (Some(code), None),
-            Ended::Signal(number) => (None, Some(number)),
+            ExitStatus::Code(code) => (Some(code), None),
+            ExitStatus::Signal(number) => (None, Some(number)),
         };
-        self.reporter.tell("exited", json!({ "code": code, "signal": signal, "lost": outcome.lost }), None);
+        self.reporter.event("exited", json!({ "code": code, "signal": signal, "lost": outcome.lost }), None);
     }
 
-    fn tell_released(&self, name: &Name, answer: Released, known: bool) {
-        let (word, message) = match answer {
+    fn report_released(&self, name: &Name, reply: Released, loss_is_known: bool) {
+        let (word, message) = match reply {
             Released::Released => ("released", None),
             Released::NotHeld => ("not-held", Some("was no longer held")),
             Released::HeldByOther => ("held-by-other", Some("had passed to another holder")),
         };
-        let message = message.filter(|_| !known);
+        let message = message.filter(|_| !loss_is_known);
         let message = message.map(|what| format!("the lock {name} {what} at release"));
-        self.reporter.tell("released", self.details(name, json!({ "answer": word })), message);
+        self.reporter.event("released", self.details(name, json!({ "answer": word })), message);
     }
 }
 
 /// Starts looking up who broke a lost lock. Only a removed lock qualifies: an unreachable store would not
 /// reply.
-fn inquiry(locks: &Locks, guard: &GuardSet, name: &Name, why: Loss) -> Option<Inquiry> {
+fn break_lookup(locks: &Locks, guard: &GuardSet, name: &Name, why: Loss) -> Option<BreakLookup> {
     let lost = guard.guards().iter().find(|guard| guard.name() == name && why == Loss::Removed)?;
-    Some(Box::pin(breaking::inquire(locks.clone(), name.clone(), lost.fencing_token())))
+    Some(Box::pin(breaking::find_breaker(locks.clone(), name.clone(), lost.fencing_token())))
 }
 
 /// A process that the command left running, for a message.
@@ -552,19 +563,19 @@ fn leftover(pid: i32, padded_name: &[u8]) -> String {
 }
 
 /// The hook for `--on-ask exec:`.
-fn errand(text: &str, heard: &Heard) -> Errand {
+fn hook(text: &str, request: &ReleaseRequest) -> Hook {
     /// Keeps the hook within one message.
-    const MOST_BYTES: usize = 3000;
+    const MAX_BYTES: usize = 3000;
     let cut = |text: &str| {
-        let end = (0..=text.len().min(MOST_BYTES)).rev().find(|&end| text.is_char_boundary(end));
+        let end = (0..=text.len().min(MAX_BYTES)).rev().find(|&end| text.is_char_boundary(end));
         OsString::from(&text[..end.unwrap_or(0)])
     };
     let variables = [
-        ("LEASEHOLD_NAME", child::os_string(heard.name.as_bytes())),
-        ("LEASEHOLD_TOKEN", heard.token.to_string().into()),
-        ("LEASEHOLD_ASK_BY", cut(&heard.by)),
-        ("LEASEHOLD_ASK_WHY", cut(&heard.why)),
+        ("LEASEHOLD_NAME", child::os_string(request.name.as_bytes())),
+        ("LEASEHOLD_TOKEN", request.token.to_string().into()),
+        ("LEASEHOLD_ASK_BY", cut(&request.by)),
+        ("LEASEHOLD_ASK_WHY", cut(&request.why)),
     ];
     let variables = variables.map(|(name, value)| (OsString::from(name), value));
-    Errand { text: text.into(), variables: variables.into() }
+    Hook { text: text.into(), variables: variables.into() }
 }

@@ -5,16 +5,16 @@ use std::fmt::Write as _;
 
 use leasehold::{LockView, Locks, Name, Note, Query, Result};
 
-use crate::about::{About, user_metadata};
+use crate::about::{ProcessInfo, user_metadata};
 use crate::args::ShowArgs;
 use crate::asking;
-use crate::breaking::{self, Noted};
+use crate::breaking::{self, BreakNote};
 use crate::graph::Graph;
 use crate::pattern::{self, Pattern};
 use crate::view::{self, DIM, GOOD, HEADING, WARN, styled};
 
 /// How many owners are followed from the named locks.
-const MOST_OWNERS: usize = 64;
+const MAX_OWNERS: usize = 64;
 
 pub(crate) async fn run(store: &str, args: &ShowArgs) -> Result<(String, u8)> {
     let names = args.names.iter().map(|name| Name::new(name.as_encoded_bytes()));
@@ -25,8 +25,9 @@ pub(crate) async fn run(store: &str, args: &ShowArgs) -> Result<(String, u8)> {
         names.extend(pattern::expand(&locks, name).await?);
     }
     if args.graph {
-        let views = if names.is_empty() { waited_for(&locks).await? } else { around(&locks, names).await? };
-        let graph = Graph::of(&views);
+        let views =
+            if names.is_empty() { contended(&locks).await? } else { reachable(&locks, names).await? };
+        let graph = Graph::new(&views);
         return Ok((if args.json { view::json_line(&graph.json()) } else { graph.text() }, 0));
     }
     let knows_waiters = locks.guarantees().knows_waiters;
@@ -35,9 +36,9 @@ pub(crate) async fn run(store: &str, args: &ShowArgs) -> Result<(String, u8)> {
         let view = locks.show(name.as_bytes()).await?;
         let notes = Notes::of(&locks, &view).await?;
         texts.push(if args.json {
-            let mut object = view::lock_and_line_json(&view, knows_waiters);
-            object["broken"] = notes.broken.as_ref().map(Noted::json).into();
-            object["asked"] = notes.asked.as_ref().map(asking::note_json).into();
+            let mut object = view::lock_with_queue_json(&view, knows_waiters);
+            object["broken"] = notes.broken.as_ref().map(BreakNote::json).into();
+            object["asked"] = notes.asked.as_ref().map(asking::ask_json).into();
             view::json_line(&object)
         } else {
             describe(&view, &notes, &view::store(&locks), knows_waiters)
@@ -49,16 +50,16 @@ pub(crate) async fn run(store: &str, args: &ShowArgs) -> Result<(String, u8)> {
 /// The notes shown with a lock.
 #[derive(Debug, Default)]
 struct Notes {
-    broken: Option<Noted>,
+    broken: Option<BreakNote>,
     /// A release request for the current holder.
     asked: Option<Note>,
 }
 
 impl Notes {
     async fn of(locks: &Locks, view: &LockView) -> Result<Self> {
-        let broken = breaking::last(locks, &view.name).await?;
+        let broken = breaking::last_break(locks, &view.name).await?;
         let asked = match &view.holder {
-            Some(holder) => asking::of(locks, &view.name, holder).await?,
+            Some(holder) => asking::pending_ask(locks, &view.name, holder).await?,
             None => None,
         };
         Ok(Self { broken, asked })
@@ -66,7 +67,7 @@ impl Notes {
 }
 
 /// Every lock that has waiters.
-async fn waited_for(locks: &Locks) -> Result<Vec<LockView>> {
+async fn contended(locks: &Locks) -> Result<Vec<LockView>> {
     let mut views = Vec::new();
     for view in Pattern::new("".as_ref()).list(locks).await?.into_iter().filter(|view| view.waiters > 0) {
         views.push(locks.show(view.name.as_bytes()).await?);
@@ -75,7 +76,7 @@ async fn waited_for(locks: &Locks) -> Result<Vec<LockView>> {
 }
 
 /// The named locks and, transitively, those that their holders wait for. This covers any cycle through them.
-async fn around(locks: &Locks, names: Vec<Name>) -> Result<Vec<LockView>> {
+async fn reachable(locks: &Locks, names: Vec<Name>) -> Result<Vec<LockView>> {
     let mut views = BTreeMap::new();
     let mut owners = BTreeSet::new();
     let mut open = VecDeque::from(names);
@@ -86,7 +87,7 @@ async fn around(locks: &Locks, names: Vec<Name>) -> Result<Vec<LockView>> {
         let view = locks.show(name.as_bytes()).await?;
         let record = view.holder.as_ref().and_then(|holder| holder.record.as_ref());
         if let Some(owner) = record.and_then(|record| record.owner.clone())
-            && owners.len() < MOST_OWNERS
+            && owners.len() < MAX_OWNERS
             && owners.insert(owner.clone())
         {
             let waits = locks.inspect(&Query::Waits { owner }).await?;
@@ -106,12 +107,12 @@ fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) ->
         }
         Some(holder) => {
             lines.push(("state", styled(WARN, "held")));
-            lines.push(("holder", view::who(holder)));
+            lines.push(("holder", view::holder_name(holder)));
             let record = holder.record.clone().unwrap_or_default();
             if record.owner.is_some() {
                 lines.push(("process", view::holding_process(&record)));
             }
-            let About { user, command, .. } = About::of(&record);
+            let ProcessInfo { user, command, .. } = ProcessInfo::of(&record);
             lines.extend(user.map(|user| ("user", view::escaped(&user))));
             lines.extend(command.map(|command| ("command", view::escaped(&command))));
             lines.extend(holder.token.map(|token| ("token", token.to_string())));
@@ -127,8 +128,8 @@ fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) ->
             }
         }
     }
-    lines.extend(notes.asked.as_ref().map(|note| ("asked", asking::note_told(note, view))));
-    lines.extend(notes.broken.as_ref().map(|noted| ("broken", noted.told(view))));
+    lines.extend(notes.asked.as_ref().map(|note| ("asked", asking::describe_ask(note, view))));
+    lines.extend(notes.broken.as_ref().map(|note| ("broken", note.describe(view))));
     lines.push(("waiting", if knows_waiters { view.waiters.to_string() } else { "unknown".into() }));
     let mut text = String::new();
     for (key, value) in lines {
@@ -137,12 +138,12 @@ fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) ->
     }
     if !view.queue.is_empty() {
         text.push('\n');
-        text += &line(view);
+        text += &queue_table(view);
     }
     text
 }
 
-fn line(view: &LockView) -> String {
+fn queue_table(view: &LockView) -> String {
     let none = || styled(DIM, "-");
     let rows = view.queue.iter().zip(1_u32..).map(|(waiter, position)| {
         let record = waiter.record.as_ref();
@@ -203,7 +204,7 @@ mod tests {
 
     #[test]
     fn json_queue_has_positions_owners_and_times() {
-        let json = view::lock_and_line_json(&view(), true);
+        let json = view::lock_with_queue_json(&view(), true);
         assert_eq!(json["waiters"], 2);
         let first = &json["queue"][0];
         assert_eq!((&first["position"], &first["owner"]), (&json!(1), &json!("checkout 18#0f")));

@@ -9,8 +9,8 @@ use std::time::Duration;
 use leasehold::Holder;
 use serde_json::{Value, json};
 
-use crate::exit::Ended;
-use crate::plan::{Quiet, Wanted};
+use crate::exit::ExitStatus;
+use crate::plan::{LockRequest, Quiet};
 use crate::{environment, view};
 
 /// Writes lines on a separate thread, so that a stalled reader cannot block the command, renewals or the
@@ -21,47 +21,47 @@ struct Writer {
     /// Receives one acknowledgement per line.
     written: Receiver<()>,
     /// The number of unacknowledged lines.
-    open: Cell<usize>,
+    pending: Cell<usize>,
 }
 
 impl Writer {
     /// How long to wait on exit for the last lines to be read.
-    const PATIENCE: Duration = Duration::from_secs(1);
+    const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
     /// How long to wait for a message to be written, so that it precedes the command's next output.
-    const ORDER: Duration = Duration::from_millis(100);
+    const ORDER_TIMEOUT: Duration = Duration::from_millis(100);
 
-    fn to(mut file: impl std::io::Write + Send + 'static) -> std::io::Result<Self> {
+    fn spawn(mut file: impl std::io::Write + Send + 'static) -> std::io::Result<Self> {
         let (lines, to_write) = channel::<String>();
-        let (tell, written) = channel();
+        let (acknowledge, written) = channel();
         std::thread::Builder::new().spawn(move || {
             for line in to_write {
                 let _ = file.write_all(line.as_bytes());
-                let _ = tell.send(());
+                let _ = acknowledge.send(());
             }
         })?;
-        Ok(Self { lines, written, open: Cell::new(0) })
+        Ok(Self { lines, written, pending: Cell::new(0) })
     }
 
     fn send(&self, line: String) {
         if self.lines.send(line).is_ok() {
-            self.open.set(self.open.get() + 1);
+            self.pending.set(self.pending.get() + 1);
         }
     }
 
     /// Like `send`, but waits briefly for the write unless the reader is already behind.
     fn send_in_order(&self, line: String) {
-        self.settle(Duration::ZERO);
-        let is_read = self.open.get() == 0;
+        self.flush(Duration::ZERO);
+        let is_read = self.pending.get() == 0;
         self.send(line);
         if is_read {
-            self.settle(Self::ORDER);
+            self.flush(Self::ORDER_TIMEOUT);
         }
     }
 
     /// Waits until all lines are written. The timeout applies to each line.
-    fn settle(&self, patience: Duration) {
-        while self.open.get() > 0 && self.written.recv_timeout(patience).is_ok() {
-            self.open.set(self.open.get() - 1);
+    fn flush(&self, timeout: Duration) {
+        while self.pending.get() > 0 && self.written.recv_timeout(timeout).is_ok() {
+            self.pending.set(self.pending.get() - 1);
         }
     }
 }
@@ -69,7 +69,7 @@ impl Writer {
 impl Drop for Reporter {
     fn drop(&mut self) {
         for writer in self.events.iter().chain(self.messages.get().into_iter().flatten()) {
-            writer.settle(Writer::PATIENCE);
+            writer.flush(Writer::EXIT_TIMEOUT);
         }
     }
 }
@@ -88,39 +88,39 @@ pub(crate) struct Reporter {
 
 impl Reporter {
     /// With `json`, standard error gets events instead of messages.
-    pub(crate) fn new(wanted: &Wanted, json: bool) -> Self {
+    pub(crate) fn new(lock: &LockRequest, json: bool) -> Self {
         Self {
-            names: wanted.names.iter().map(ToString::to_string).collect(),
+            names: lock.names.iter().map(ToString::to_string).collect(),
             events: None,
             messages: OnceCell::new(),
             json,
-            quiet: wanted.quiet,
-            repeats_names: environment::lists_fit(&wanted.names),
+            quiet: lock.quiet,
+            repeats_names: environment::lists_fit(&lock.names),
         }
     }
 
     /// Writes all events to this file, too.
     pub(crate) fn copy_events_to(&mut self, file: File) -> std::io::Result<()> {
-        self.events = Some(Writer::to(file)?);
+        self.events = Some(Writer::spawn(file)?);
         Ok(())
     }
 
     /// Reports an event, with an optional human-readable message.
-    pub(crate) fn tell(&self, event: &str, details: Value, message: Option<String>) {
+    pub(crate) fn event(&self, event: &str, details: Value, message: Option<String>) {
         self.write(event, details, message, true);
     }
 
-    fn write(&self, event: &str, details: Value, message: Option<String>, aloud: bool) {
+    fn write(&self, event: &str, details: Value, message: Option<String>, to_stderr: bool) {
         if self.json || self.events.is_some() {
             let line = self.event_line(event, details);
             if let Some(events) = &self.events {
                 events.send(line.clone());
             }
-            if self.json && aloud {
+            if self.json && to_stderr {
                 self.print(line);
             }
         }
-        if let Some(message) = message.filter(|_| aloud && !self.json) {
+        if let Some(message) = message.filter(|_| to_stderr && !self.json) {
             self.print(format!("leasehold: {message}\n"));
         }
     }
@@ -142,7 +142,7 @@ impl Reporter {
     }
 
     fn print(&self, line: String) {
-        match self.messages.get_or_init(|| Writer::to(std::io::stderr()).ok()) {
+        match self.messages.get_or_init(|| Writer::spawn(std::io::stderr()).ok()) {
             Some(writer) => writer.send_in_order(line),
             None => drop(std::io::stderr().write_all(line.as_bytes())),
         }
@@ -165,8 +165,8 @@ impl Reporter {
     }
 
     /// Reports that the job already ran.
-    pub(crate) fn already_ran(&self, details: Value, message: String, is_trouble: bool) {
-        self.write("done", details, Some(message), is_trouble || !self.quiet.progress);
+    pub(crate) fn already_ran(&self, details: Value, message: String, needs_attention: bool) {
+        self.write("done", details, Some(message), needs_attention || !self.quiet.progress);
     }
 
     /// A note that `--quiet` suppresses.
@@ -176,18 +176,18 @@ impl Reporter {
 
     /// Reports an informational message.
     pub(crate) fn note(&self, message: &str) {
-        self.tell("note", json!({ "message": message }), Some(message.to_owned()));
+        self.event("note", json!({ "message": message }), Some(message.to_owned()));
     }
 
     /// Reports a failure and returns `code`.
-    pub(crate) fn failed(&self, why: &str, code: u8) -> Ended {
-        self.tell("failed", json!({ "error": why, "code": code }), Some(why.to_owned()));
+    pub(crate) fn failed(&self, why: &str, code: u8) -> ExitStatus {
+        self.event("failed", json!({ "error": why, "code": code }), Some(why.to_owned()));
         code.into()
     }
 }
 
 /// Writes a message to standard error. Unlike `eprintln!`, it never panics.
-pub(crate) fn say(message: &str) {
+pub(crate) fn log(message: &str) {
     // A single write keeps lines from different processes from interleaving.
     let _ = std::io::stderr().write_all(format!("leasehold: {message}\n").as_bytes());
 }

@@ -19,32 +19,32 @@ pub(crate) const STARTED: &str = "leasehold_run_started_timestamp_seconds";
 pub(crate) const ENDED: &str = "leasehold_run_ended_timestamp_seconds";
 
 #[derive(Debug, Default)]
-pub(crate) struct Telemetry {
+pub(crate) struct Metrics {
     handle: Option<PrometheusHandle>,
     file: Option<PathBuf>,
     names: Vec<String>,
     command: &'static str,
 }
 
-impl Telemetry {
+impl Metrics {
     /// Installs the recorder if the flags request metrics. Call this before connecting to the store.
     pub(crate) fn start(
-        wanted: &MetricsArgs,
+        args: &MetricsArgs,
         command: &'static str,
         names: &[Name],
         reporter: &Reporter,
     ) -> Self {
-        if wanted.metrics_listen.is_none() && wanted.metrics_file.is_none() {
+        if args.metrics_listen.is_none() && args.metrics_file.is_none() {
             return Self::default();
         }
-        let bound = wanted.metrics_listen.and_then(|address| {
+        let bound = args.metrics_listen.and_then(|address| {
             let bound = TcpListener::bind(address);
             let why =
                 |error: &io::Error| reporter.note(&format!("metrics are not served: {address}: {error}"));
             bound.inspect_err(why).ok()
         });
         // Without a destination, metrics would only use memory.
-        if bound.is_none() && wanted.metrics_file.is_none() {
+        if bound.is_none() && args.metrics_file.is_none() {
             return Self::default();
         }
         let Ok(builder) = PrometheusBuilder::new().set_buckets(observe::BUCKETS) else {
@@ -52,7 +52,7 @@ impl Telemetry {
         };
         let recorder = builder.build_recorder();
         let handle = recorder.handle();
-        if let Err(error) = listener::attend(bound, handle.clone()) {
+        if let Err(error) = listener::spawn(bound, handle.clone()) {
             reporter.note(&format!("metrics are disabled: {error}"));
             return Self::default();
         }
@@ -61,14 +61,14 @@ impl Telemetry {
         }
         let names: Vec<String> = names.iter().map(label).collect();
         describe();
-        let telemetry = Self { handle: Some(handle), file: wanted.metrics_file.clone(), names, command };
-        telemetry.tell(STARTED, seconds());
+        let telemetry = Self { handle: Some(handle), file: args.metrics_file.clone(), names, command };
+        telemetry.set_gauge(STARTED, seconds());
         // Write now, so that even a run that is killed leaves its start time.
         telemetry.write(reporter);
         telemetry
     }
 
-    fn tell(&self, name: &'static str, value: f64) {
+    fn set_gauge(&self, name: &'static str, value: f64) {
         for lock in &self.names {
             metrics::gauge!(name, "command" => self.command, "lock" => lock.clone()).set(value);
         }
@@ -79,8 +79,8 @@ impl Telemetry {
         if self.handle.is_none() {
             return;
         }
-        self.tell(EXIT_CODE, f64::from(code));
-        self.tell(ENDED, seconds());
+        self.set_gauge(EXIT_CODE, f64::from(code));
+        self.set_gauge(ENDED, seconds());
         self.write(reporter);
     }
 
@@ -114,16 +114,16 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
     let mut name = std::ffi::OsString::from(".leasehold-");
     // Random, because pids are not unique across containers.
     name.push(clock::claim_id().to_string());
-    let beside = path.with_file_name(name);
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).open(&beside)?;
+    let temporary = path.with_file_name(name);
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).open(&temporary)?;
     let written = (|| {
         file.write_all(text.as_bytes())?;
         // The collector runs as another user, and the umask may be restrictive.
         file.set_permissions(fs::Permissions::from_mode(0o644))?;
-        fs::rename(&beside, path)
+        fs::rename(&temporary, path)
     })();
     if written.is_err() {
-        let _ = fs::remove_file(&beside);
+        let _ = fs::remove_file(&temporary);
     }
     written
 }
@@ -134,4 +134,4 @@ pub(crate) fn label(name: &Name) -> String {
 }
 
 /// The limit on distinct `lock` labels.
-pub(crate) const MOST_LABELS: usize = 1000;
+pub(crate) const MAX_LABELS: usize = 1000;

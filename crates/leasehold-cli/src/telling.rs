@@ -6,34 +6,34 @@ use std::time::{Duration, UNIX_EPOCH};
 use leasehold::Holder;
 use serde_json::{Value, json};
 
-use crate::looks::{Event, Kind};
+use crate::looks::{Event, EventKind};
 use crate::view;
 
 /// The version of the JSON format. It changes only if an existing field changes its meaning.
 const VERSION: u32 = 1;
 
-pub(crate) fn word(kind: Kind) -> &'static str {
+pub(crate) fn word(kind: EventKind) -> &'static str {
     match kind {
-        Kind::Held => "held",
-        Kind::Acquired => "acquired",
-        Kind::PassedOn => "passed on",
-        Kind::TakenOver => "taken over",
-        Kind::Ended => "ended",
-        Kind::Expired => "expired",
-        Kind::Waiters => "waiting",
+        EventKind::Held => "held",
+        EventKind::Acquired => "acquired",
+        EventKind::PassedOn => "passed on",
+        EventKind::TakenOver => "taken over",
+        EventKind::Ended => "ended",
+        EventKind::Expired => "expired",
+        EventKind::Waiters => "waiting",
     }
 }
 
-pub(crate) fn rest(event: &Event) -> String {
-    let before = event.before.as_ref().map(holding).unwrap_or_default();
-    let holder = event.holder.as_ref().map(holding).unwrap_or_default();
+pub(crate) fn details(event: &Event) -> String {
+    let before = event.before.as_ref().map(describe_holder).unwrap_or_default();
+    let holder = event.holder.as_ref().map(describe_holder).unwrap_or_default();
     let mut text = match event.kind {
-        Kind::Held | Kind::Acquired => format!("by {holder}"),
-        Kind::PassedOn | Kind::TakenOver => format!("from {before} to {holder}"),
-        Kind::Ended | Kind::Expired => format!("was held by {before}"),
-        Kind::Waiters => return format!("{}, {} before", event.waiters, event.waiters_before),
+        EventKind::Held | EventKind::Acquired => format!("by {holder}"),
+        EventKind::PassedOn | EventKind::TakenOver => format!("from {before} to {holder}"),
+        EventKind::Ended | EventKind::Expired => format!("was held by {before}"),
+        EventKind::Waiters => return format!("{}, {} before", event.waiters, event.waiters_before),
     };
-    if matches!(event.kind, Kind::PassedOn | Kind::TakenOver) && !event.is_direct() {
+    if matches!(event.kind, EventKind::PassedOn | EventKind::TakenOver) && !event.is_direct() {
         text += ", possibly via others";
     }
     if event.waiters > 0 {
@@ -43,8 +43,8 @@ pub(crate) fn rest(event: &Event) -> String {
 }
 
 /// The holder with its label and token.
-fn holding(holder: &Holder) -> String {
-    let mut text = view::who(holder);
+fn describe_holder(holder: &Holder) -> String {
+    let mut text = view::holder_name(holder);
     if let Some(label) = holder.record.as_ref().and_then(|record| record.label.as_deref()) {
         let _ = write!(text, " \"{}\"", view::escaped(label));
     }
@@ -57,15 +57,15 @@ fn holding(holder: &Holder) -> String {
 /// `knows_waiters` is whether the store can count waiters.
 pub(crate) fn json(event: &Event, knows_waiters: bool) -> Value {
     let name = match event.kind {
-        Kind::Held => "held",
-        Kind::Acquired => "acquired",
-        Kind::PassedOn => "passed_on",
-        Kind::TakenOver => "taken_over",
-        Kind::Ended => "ended",
-        Kind::Expired => "expired",
-        Kind::Waiters => "waiters",
+        EventKind::Held => "held",
+        EventKind::Acquired => "acquired",
+        EventKind::PassedOn => "passed_on",
+        EventKind::TakenOver => "taken_over",
+        EventKind::Ended => "ended",
+        EventKind::Expired => "expired",
+        EventKind::Waiters => "waiters",
     };
-    let mut object = bare_json(name, event.wall);
+    let mut object = base_json(name, event.wall);
     if let (Some(object), Value::Object(named)) =
         (object.as_object_mut(), view::named_json(&event.name, "name"))
     {
@@ -80,12 +80,12 @@ pub(crate) fn json(event: &Event, knows_waiters: bool) -> Value {
 }
 
 /// The fields common to all events.
-pub(crate) fn bare_json(event: &str, wall: Duration) -> Value {
+pub(crate) fn base_json(event: &str, wall: Duration) -> Value {
     json!({ "version": VERSION, "event": event, "unix_ms": u64::try_from(wall.as_millis()).unwrap_or(u64::MAX) })
 }
 
 /// An RFC 3339 timestamp in UTC.
-pub(crate) fn stamp(wall: Duration) -> String {
+pub(crate) fn timestamp(wall: Duration) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + wall.min(LATEST)).to_string()
 }
 
@@ -97,17 +97,17 @@ mod tests {
     use leasehold::{FencingToken, LockView};
 
     use super::*;
-    use crate::looks::Looks;
-    use crate::looks::tests::{held, look};
+    use crate::looks::Tracker;
+    use crate::looks::tests::{held, snapshot};
 
     fn events(before: Option<LockView>, now: Option<LockView>) -> Vec<Event> {
-        let mut looks = Looks::default();
-        looks.take(look(0, before));
-        looks.take(look(1000, now))
+        let mut tracker = Tracker::default();
+        tracker.update(snapshot(0, before));
+        tracker.update(snapshot(1000, now))
     }
 
     fn line(event: &Event) -> String {
-        format!("{} {} {}", word(event.kind), event.name, rest(event))
+        format!("{} {} {}", word(event.kind), event.name, details(event))
     }
 
     #[test]
@@ -126,9 +126,9 @@ mod tests {
             (Some(one), Some(next), "passed on a from vm:1 (token 1000) to vm:2 (token 1001), 3 waiting"),
             (Some(two), Some(held("a", 2, 30_000, 1)), "waiting a 1, 3 before"),
         ];
-        for (before, now, said) in cases {
+        for (before, now, expected) in cases {
             let events = events(before, now);
-            assert_eq!(events.iter().map(line).collect::<Vec<_>>(), [said]);
+            assert_eq!(events.iter().map(line).collect::<Vec<_>>(), [expected]);
         }
     }
 
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn any_clock_value_gives_a_valid_timestamp() {
-        assert_eq!(stamp(Duration::from_millis(1_795_239_334_661)), "2026-11-21T05:35:34Z");
-        assert_eq!(stamp(Duration::MAX), "9999-12-31T23:59:59Z");
+        assert_eq!(timestamp(Duration::from_millis(1_795_239_334_661)), "2026-11-21T05:35:34Z");
+        assert_eq!(timestamp(Duration::MAX), "9999-12-31T23:59:59Z");
     }
 }

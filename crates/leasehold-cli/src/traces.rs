@@ -29,7 +29,7 @@ use crate::status::Reporter;
 use crate::view::escaped;
 
 /// How long to wait for the collector on exit, after the locks are released.
-const PATIENCE: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Few and quick retries, so that an unreachable collector does not delay the exit.
 const RETRIES: usize = 2;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
@@ -40,49 +40,49 @@ const COMPRESSIONS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_COMPRESSION", "OTEL_
 
 #[derive(Debug, Default)]
 pub(crate) struct Traces {
-    sending: Option<Sending>,
+    active: Option<Active>,
 }
 
 #[derive(Debug)]
-struct Sending {
+struct Active {
     provider: SdkTracerProvider,
     /// Covers the whole `run` or `hold`, and is the parent of the library's spans.
     span: Span,
     /// The last export error.
     failure: Arc<Mutex<Option<String>>>,
     /// Limits warnings to one per run.
-    was_noted: bool,
+    has_warned: bool,
 }
 
 impl Traces {
     /// Starts tracing if the environment requests it. Call this before connecting to the store.
     pub(crate) fn start(command: &'static str, names: &[Name], reporter: &Reporter) -> Self {
-        if !is_asked_for() {
+        if !is_enabled() {
             return Self::default();
         }
-        let begun = offered().and_then(|()| exporter());
-        let exporter = match begun {
+        let result = check_supported().and_then(|()| exporter());
+        let exporter = match result {
             Ok(exporter) => exporter,
             Err(why) => {
                 reporter.note(&format!("traces are not sent: {why}"));
                 return Self::default();
             }
         };
-        let unheeded = asked(&COMPRESSIONS).filter(|(_, value)| !value.eq_ignore_ascii_case("none"));
-        if let Some((name, value)) = &unheeded {
+        let compression = first_set(&COMPRESSIONS).filter(|(_, value)| !value.eq_ignore_ascii_case("none"));
+        if let Some((name, value)) = &compression {
             reporter.note(&format!("traces are sent uncompressed: {name} asks for {}", escaped(value)));
         }
         let failure = Arc::default();
-        let watched = Watched { exporter, failure: Arc::clone(&failure) };
+        let tracking = TrackingExporter { exporter, failure: Arc::clone(&failure) };
         let provider =
-            SdkTracerProvider::builder().with_batch_exporter(watched).with_resource(resource()).build();
+            SdkTracerProvider::builder().with_batch_exporter(tracking).with_resource(resource()).build();
         let layer = tracing_opentelemetry::layer()
             .with_tracer(provider.tracer("leasehold"))
             .with_location(false)
             .with_threads(false)
             .with_target(false)
             .with_tracked_inactivity(false);
-        let subscriber = tracing_subscriber::registry().with(ours()).with(layer);
+        let subscriber = tracing_subscriber::registry().with(target_filter()).with(layer);
         if tracing::subscriber::set_global_default(subscriber).is_err() {
             return Self::default();
         }
@@ -95,40 +95,40 @@ impl Traces {
             exit_code = Empty,
         );
         // Cannot fail: the layer is installed and the span has not been entered.
-        let _ = span.set_parent(caller());
-        Self { sending: Some(Sending { provider, span, failure, was_noted: unheeded.is_some() }) }
+        let _ = span.set_parent(parent_context());
+        Self { active: Some(Active { provider, span, failure, has_warned: compression.is_some() }) }
     }
 
     /// Runs `work` inside the root span.
     pub(crate) async fn within<T>(&self, work: impl Future<Output = T>) -> T {
-        let span = self.sending.as_ref().map_or_else(Span::none, |sending| sending.span.clone());
+        let span = self.active.as_ref().map_or_else(Span::none, |active| active.span.clone());
         work.instrument(span).await
     }
 
-    /// Records the exit code and flushes, waiting at most [`PATIENCE`].
+    /// Records the exit code and flushes, waiting at most [`FLUSH_TIMEOUT`].
     pub(crate) fn end(self, code: u8, reporter: &Reporter) {
-        let Some(Sending { provider, span, failure, was_noted }) = self.sending else { return };
+        let Some(Active { provider, span, failure, has_warned }) = self.active else { return };
         span.record("exit_code", i64::from(code));
         if code != 0 {
             span.record("otel.status_code", "error");
         }
         drop(span);
-        let (tell, told) = channel();
+        let (sender, receiver) = channel();
         // On a separate thread, because shutting down the exporter can block past the timeout.
-        let closing = move || drop(tell.send(provider.shutdown_with_timeout(PATIENCE)));
+        let closing = move || drop(sender.send(provider.shutdown_with_timeout(FLUSH_TIMEOUT)));
         let is_closing = thread::Builder::new().name("leasehold-traces".into()).spawn(closing).is_ok();
-        let is_done = is_closing && told.recv_timeout(PATIENCE).is_ok_and(|sent| sent.is_ok());
+        let is_done = is_closing && receiver.recv_timeout(FLUSH_TIMEOUT).is_ok_and(|sent| sent.is_ok());
         let failure = failure.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let late = || format!("the collector did not accept them within {PATIENCE:?}");
+        let late = || format!("the collector did not accept them within {FLUSH_TIMEOUT:?}");
         let why = failure.or_else(|| (!is_done).then(late));
-        if let Some(why) = why.filter(|_| !was_noted) {
+        if let Some(why) = why.filter(|_| !has_warned) {
             reporter.note(&format!("some traces were not delivered: {why}"));
         }
     }
 }
 
 /// Filters out the logs of stores and other crates.
-fn ours<S>() -> impl Layer<S>
+fn target_filter<S>() -> impl Layer<S>
 where
     S: tracing::Subscriber,
 {
@@ -136,7 +136,7 @@ where
 }
 
 /// The name and value of the first non-empty variable.
-fn asked(names: &[&'static str]) -> Option<(&'static str, String)> {
+fn first_set(names: &[&'static str]) -> Option<(&'static str, String)> {
     let value = |name: &&'static str| {
         let value = env::var_os(name).filter(|value| !value.is_empty())?;
         Some((*name, value.to_string_lossy().into_owned()))
@@ -144,25 +144,25 @@ fn asked(names: &[&'static str]) -> Option<(&'static str, String)> {
     names.iter().find_map(value)
 }
 
-fn is_asked_for() -> bool {
+fn is_enabled() -> bool {
     let is_disabled =
-        asked(&["OTEL_SDK_DISABLED"]).is_some_and(|(_, value)| value.eq_ignore_ascii_case("true"));
-    let is_none = asked(&["OTEL_TRACES_EXPORTER"]).is_some_and(|(_, value)| value.trim() == "none");
-    !is_disabled && !is_none && asked(&ENDPOINTS).is_some()
+        first_set(&["OTEL_SDK_DISABLED"]).is_some_and(|(_, value)| value.eq_ignore_ascii_case("true"));
+    let is_none = first_set(&["OTEL_TRACES_EXPORTER"]).is_some_and(|(_, value)| value.trim() == "none");
+    !is_disabled && !is_none && first_set(&ENDPOINTS).is_some()
 }
 
 /// Checks that the requested export is supported. Errors omit the URL, which may contain a password.
-fn offered() -> Result<(), String> {
-    let Some((name, url)) = asked(&ENDPOINTS) else { return Ok(()) };
+fn check_supported() -> Result<(), String> {
+    let Some((name, url)) = first_set(&ENDPOINTS) else { return Ok(()) };
     let scheme = url.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
     if !matches!(scheme.as_deref(), Some("http" | "https")) {
         return Err(format!("{name} is not a URL that begins with http:// or https://"));
     }
-    for (names, ours) in [(&PROTOCOLS[..], "http/protobuf"), (&["OTEL_TRACES_EXPORTER"], "otlp")] {
-        let other = asked(names)
-            .filter(|(_, value)| !value.split(',').any(|one| one.trim().eq_ignore_ascii_case(ours)));
+    for (names, supported) in [(&PROTOCOLS[..], "http/protobuf"), (&["OTEL_TRACES_EXPORTER"], "otlp")] {
+        let other = first_set(names)
+            .filter(|(_, value)| !value.split(',').any(|one| one.trim().eq_ignore_ascii_case(supported)));
         if let Some((name, value)) = other {
-            return Err(format!("{name} asks for {}, but only {ours} is supported", escaped(&value)));
+            return Err(format!("{name} asks for {}, but only {supported} is supported", escaped(&value)));
         }
     }
     Ok(())
@@ -181,7 +181,7 @@ fn exporter() -> Result<SpanExporter, String> {
 /// The resource from the environment. The service name defaults to `leasehold`.
 fn resource() -> Resource {
     // Set explicitly, because the SDK would prefer the name in OTEL_RESOURCE_ATTRIBUTES.
-    if let Some((_, name)) = asked(&["OTEL_SERVICE_NAME"]) {
+    if let Some((_, name)) = first_set(&["OTEL_SERVICE_NAME"]) {
         return Resource::builder().with_service_name(name).build();
     }
     let resource = Resource::builder().build();
@@ -193,7 +193,7 @@ fn resource() -> Resource {
 }
 
 /// The parent span from the environment, if any.
-fn caller() -> Context {
+fn parent_context() -> Context {
     let named = |name: &str| Some((name.to_ascii_lowercase(), env::var(name).ok()?));
     let carrier: HashMap<_, _> = ["TRACEPARENT", "TRACESTATE"].into_iter().filter_map(named).collect();
     TraceContextPropagator::new().extract_with_context(&Context::new(), &carrier)
@@ -201,12 +201,12 @@ fn caller() -> Context {
 
 /// An exporter that remembers its last error.
 #[derive(Debug)]
-struct Watched {
+struct TrackingExporter {
     exporter: SpanExporter,
     failure: Arc<Mutex<Option<String>>>,
 }
 
-impl Export for Watched {
+impl Export for TrackingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let result = self.exporter.export(batch).await;
         if let Err(error) = &result {
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn logs_of_stores_and_other_crates_are_not_exported() {
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(ours()), || {
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(target_filter()), || {
             assert!(enabled!(target: "leasehold", Level::WARN));
             assert!(enabled!(target: "leasehold", Level::DEBUG));
             assert!(!enabled!(target: "leasehold", Level::TRACE));

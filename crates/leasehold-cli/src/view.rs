@@ -7,7 +7,7 @@ use anstyle::{AnsiColor, Style};
 use leasehold::{Escaped, Holder, LockView, Locks, Name, Record, Waiter};
 use serde_json::{Value, json};
 
-use crate::about::{About, user_metadata};
+use crate::about::{ProcessInfo, user_metadata};
 use crate::plan::human;
 
 pub(crate) const HEADING: Style = Style::new().bold();
@@ -33,7 +33,7 @@ pub(crate) fn lock_json(view: &LockView, knows_waiters: bool) -> Value {
     object
 }
 
-pub(crate) fn lock_and_line_json(view: &LockView, knows_waiters: bool) -> Value {
+pub(crate) fn lock_with_queue_json(view: &LockView, knows_waiters: bool) -> Value {
     let mut object = lock_json(view, knows_waiters);
     let queue = view.queue.iter().zip(1_u64..).map(|(waiter, position)| waiter_json(waiter, position, view));
     object["queue"] = queue.collect();
@@ -86,7 +86,7 @@ pub(crate) fn json_line(object: &Value) -> String {
 
 pub(crate) fn holder_json(holder: &Holder) -> Value {
     let record = holder.record.clone().unwrap_or_default();
-    let About { user, command, .. } = About::of(&record);
+    let ProcessInfo { user, command, .. } = ProcessInfo::of(&record);
     json!({
         "token": holder.token,
         "owner": record.owner,
@@ -105,7 +105,7 @@ pub(crate) fn holder_json(holder: &Holder) -> Value {
 
 fn waiter_json(waiter: &Waiter, position: u64, view: &LockView) -> Value {
     let record = waiter.record.clone().unwrap_or_default();
-    let About { user, command, .. } = About::of(&record);
+    let ProcessInfo { user, command, .. } = ProcessInfo::of(&record);
     json!({
         "position": position,
         "owner": record.owner,
@@ -126,7 +126,7 @@ pub(crate) fn millis(span: Duration) -> u64 {
 }
 
 /// A short name for a holder.
-pub(crate) fn who(holder: &Holder) -> String {
+pub(crate) fn holder_name(holder: &Holder) -> String {
     match (&holder.record, &holder.foreign) {
         (_, Some(foreign)) => format!("another library ({foreign})"),
         (Some(record), None) => record.owner.as_deref().map_or_else(|| holding_process(record), escaped),
@@ -134,16 +134,16 @@ pub(crate) fn who(holder: &Holder) -> String {
     }
 }
 
-pub(crate) fn who_and_why(holder: &Holder) -> String {
+pub(crate) fn holder_with_label(holder: &Holder) -> String {
     match holder.record.as_ref().and_then(|record| record.label.as_deref()) {
-        Some(label) => format!("{} \"{}\"", who(holder), escaped(label)),
-        None => who(holder),
+        Some(label) => format!("{} \"{}\"", holder_name(holder), escaped(label)),
+        None => holder_name(holder),
     }
 }
 
 /// The process of a holder. That of `acquire` has exited, so its pid would mislead.
 pub(crate) fn holding_process(record: &Record) -> String {
-    if About::of(record).is_handle() {
+    if ProcessInfo::of(record).is_handle() {
         format!("{} (handle)", escaped(&record.host))
     } else {
         process(record)
@@ -180,7 +180,7 @@ pub(crate) fn age(unix_micros: Option<u64>, view: &LockView) -> Option<Duration>
 }
 
 /// Converts the times in a fresh view to the local clock, so that ages keep advancing between polls.
-pub(crate) fn to_own_clock(view: &mut LockView) {
+pub(crate) fn to_local_clock(view: &mut LockView) {
     let Some(theirs) = view.now_unix_micros.take() else { return };
     let ours = u64::try_from(leasehold::clock::wall().as_micros()).unwrap_or(theirs);
     let waiters = view.queue.iter_mut().map(|waiter| &mut waiter.since_unix_micros);
@@ -262,7 +262,7 @@ mod tests {
         let mut holder = Holder::default();
         holder.token = Some(FencingToken::new(7));
         holder.record = Some(Record { host: "h\x1b]0;x\x07".into(), pid: 3, ..Record::default() });
-        assert_eq!(who(&holder), "h\\u{1b}]0;x\\u{7}:3");
+        assert_eq!(holder_name(&holder), "h\\u{1b}]0;x\\u{7}:3");
         view.holder = Some(holder);
         let json = lock_json(&view, true);
         assert_eq!(json["name"], "a\\u{1b}[2J\\xff");

@@ -10,13 +10,13 @@ use serde_json::json;
 
 use crate::args::WatchArgs;
 use crate::exit::Stopped;
-use crate::looks::{Event, Kind, Look, Looks};
+use crate::looks::{Event, EventKind, Snapshot, Tracker};
 use crate::pattern::Pattern;
 use crate::plan::human;
 use crate::telling;
 use crate::view::{self, BAD, DIM, GOOD, WARN, styled};
 
-const PAGE: usize = 500;
+const PAGE_SIZE: usize = 500;
 
 pub(crate) async fn run(store: &str, args: &WatchArgs) -> Result<u8, Stopped> {
     let pattern = Pattern::new(&args.pattern);
@@ -24,14 +24,14 @@ pub(crate) async fn run(store: &str, args: &WatchArgs) -> Result<u8, Stopped> {
     let Some(locks) = clock::timeout_at(deadline, leasehold::connect(store)).await.transpose()? else {
         return Ok(0);
     };
-    let mut lines = Lines { json: args.json, knows_waiters: locks.guarantees().knows_waiters };
-    let (mut looks, mut away, mut changes) = (Looks::default(), None, 0);
-    while let Some(looked) = clock::timeout_at(deadline, look(&locks, &pattern)).await {
-        match looked {
-            Ok(look) => {
-                let back = away.take().map(|since| clock::now().since(since));
-                let is_first = !looks.has_looked();
-                let mut events = looks.take(look);
+    let mut lines = Printer { json: args.json, knows_waiters: locks.guarantees().knows_waiters };
+    let (mut tracker, mut outage, mut changes) = (Tracker::default(), None, 0);
+    while let Some(result) = clock::timeout_at(deadline, take_snapshot(&locks, &pattern)).await {
+        match result {
+            Ok(snapshot) => {
+                let back = outage.take().map(|since| clock::now().since(since));
+                let is_first = !tracker.has_snapshot();
+                let mut events = tracker.update(snapshot);
                 if is_first {
                     events.retain(|_| !args.changes_only);
                 } else {
@@ -42,9 +42,9 @@ pub(crate) async fn run(store: &str, args: &WatchArgs) -> Result<u8, Stopped> {
                 lines.write(back, &events)?;
             }
             // Tolerate outages after the first successful poll.
-            Err(error) if error.is_transient() && looks.has_looked() => {
-                if away.is_none() {
-                    away = Some(clock::now());
+            Err(error) if error.is_transient() && tracker.has_snapshot() => {
+                if outage.is_none() {
+                    outage = Some(clock::now());
                     lines.unreachable(&error)?;
                 }
             }
@@ -63,10 +63,10 @@ pub(crate) async fn run(store: &str, args: &WatchArgs) -> Result<u8, Stopped> {
 }
 
 /// Lists the matching held locks, page by page.
-pub(crate) async fn look(locks: &Locks, pattern: &Pattern) -> leasehold::Result<Look> {
+pub(crate) async fn take_snapshot(locks: &Locks, pattern: &Pattern) -> leasehold::Result<Snapshot> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
-        let query = Query::Prefix { prefix: pattern.prefix().to_vec(), after, limit: PAGE };
+        let query = Query::Prefix { prefix: pattern.prefix().to_vec(), after, limit: PAGE_SIZE };
         let at = clock::now();
         let page = locks.inspect(&query).await?;
         found.extend(
@@ -74,21 +74,21 @@ pub(crate) async fn look(locks: &Locks, pattern: &Pattern) -> leasehold::Result<
         );
         after = page.next;
         if after.is_none() {
-            return Ok(Look { ended: clock::now(), wall: clock::wall(), found });
+            return Ok(Snapshot { ended: clock::now(), wall: clock::wall(), found });
         }
     }
 }
 
-struct Lines {
+struct Printer {
     json: bool,
     knows_waiters: bool,
 }
 
-impl Lines {
+impl Printer {
     /// Prints the events of one poll in a single write. `back` is the length of the outage that just ended,
     /// if any.
     fn write(&mut self, back: Option<Duration>, events: &[Event]) -> std::io::Result<()> {
-        let back = back.map(|away| self.back(away)).unwrap_or_default();
+        let back = back.map(|outage| self.back(outage)).unwrap_or_default();
         let lines = events.iter().map(|event| self.line(event));
         put(&lines.fold(back, |text, line| text + &line))
     }
@@ -98,44 +98,50 @@ impl Lines {
             return view::json_line(&telling::json(event, self.knows_waiters));
         }
         let style = match event.kind {
-            Kind::Acquired => GOOD,
-            Kind::PassedOn => WARN,
-            Kind::TakenOver | Kind::Expired => BAD,
-            Kind::Held | Kind::Ended | Kind::Waiters => Style::new(),
+            EventKind::Acquired => GOOD,
+            EventKind::PassedOn => WARN,
+            EventKind::TakenOver | EventKind::Expired => BAD,
+            EventKind::Held | EventKind::Ended | EventKind::Waiters => Style::new(),
         };
-        told(
+        text_line(
             event.wall,
             style,
             telling::word(event.kind),
-            &format!("{}  {}", event.name, telling::rest(event)),
+            &format!("{}  {}", event.name, telling::details(event)),
         )
     }
 
-    fn back(&self, away: Duration) -> String {
+    fn back(&self, outage: Duration) -> String {
         let wall = clock::wall();
         if self.json {
-            let mut object = telling::bare_json("back", wall);
-            object["away_ms"] = json!(u64::try_from(away.as_millis()).unwrap_or(u64::MAX));
+            let mut object = telling::base_json("back", wall);
+            object["away_ms"] = json!(u64::try_from(outage.as_millis()).unwrap_or(u64::MAX));
             return view::json_line(&object);
         }
-        let text =
-            format!("the store is reachable again after {}; changes during the outage were missed", human(away));
-        told(wall, GOOD, "back", &text)
+        let text = format!(
+            "the store is reachable again after {}; changes during the outage were missed",
+            human(outage)
+        );
+        text_line(wall, GOOD, "back", &text)
     }
 
     fn unreachable(&self, error: &Error) -> std::io::Result<()> {
         let wall = clock::wall();
         if self.json {
-            let mut object = telling::bare_json("unreachable", wall);
+            let mut object = telling::base_json("unreachable", wall);
             object["error"] = json!(error.to_string());
             return put(&view::json_line(&object));
         }
-        put(&told(wall, BAD, "unreachable", &view::escaped(&error.to_string())))
+        put(&text_line(wall, BAD, "unreachable", &view::escaped(&error.to_string())))
     }
 }
 
-fn told(wall: Duration, style: Style, word: &str, text: &str) -> String {
-    format!("{}  {}  {text}\n", styled(DIM, telling::stamp(wall)), styled(style, format_args!("{word:11}")))
+fn text_line(wall: Duration, style: Style, word: &str, text: &str) -> String {
+    format!(
+        "{}  {}  {text}\n",
+        styled(DIM, telling::timestamp(wall)),
+        styled(style, format_args!("{word:11}"))
+    )
 }
 
 /// Writes at once: whoever reads a pipe wants to know now.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{filled, patience};
+use super::{reason, wait_limit};
 
 #[derive(Args, Debug)]
 #[command(after_help = ASK_HELP)]
@@ -14,11 +14,11 @@ pub(crate) struct AskArgs {
     pub(crate) name: OsString,
 
     /// The reason, shown to the holder
-    #[arg(long, value_name = "TEXT", value_parser = filled)]
+    #[arg(long, value_name = "TEXT", value_parser = reason)]
     pub(crate) why: String,
 
     /// Wait this long for the release, and for a store that is down
-    #[arg(short, long, value_name = "DURATION", value_parser = patience)]
+    #[arg(short, long, value_name = "DURATION", value_parser = wait_limit)]
     pub(crate) wait: Option<Duration>,
 
     /// Exit code if the lock was not released in time

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 
-use super::{duration, filled};
+use super::{duration, reason};
 
 #[derive(Args, Debug)]
 #[command(after_help = BREAK_HELP, group = ArgGroup::new("expected").required(true))]
@@ -22,7 +22,7 @@ pub(crate) struct BreakArgs {
     pub(crate) expect_owner: Option<String>,
 
     /// The reason, shown to the holder and kept for up to thirty days
-    #[arg(long, value_name = "TEXT", value_parser = filled)]
+    #[arg(long, value_name = "TEXT", value_parser = reason)]
     pub(crate) reason: String,
 
     /// How long the holder has to stop before the lock passes on [default: the rest of its lease, at least

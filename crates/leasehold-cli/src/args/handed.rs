@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{WantedArgs, duration};
+use super::{LockArgs, duration};
 
 #[derive(Args, Debug)]
 #[command(after_help = ACQUIRE_HELP)]
 pub(crate) struct AcquireArgs {
     #[command(flatten)]
-    pub(crate) wanted: WantedArgs,
+    pub(crate) lock: LockArgs,
 
     /// Print one JSON object per lock, and write messages to standard error as JSON lines
     #[arg(long)]

@@ -2,13 +2,13 @@
 
 use clap::{Args, ValueEnum};
 
-use super::{MetricsArgs, WantedArgs};
+use super::{LockArgs, MetricsArgs};
 
 #[derive(Args, Debug)]
 #[command(after_help = HOLD_HELP)]
 pub(crate) struct HoldArgs {
     #[command(flatten)]
-    pub(crate) wanted: WantedArgs,
+    pub(crate) lock: LockArgs,
 
     /// Also release when this process exits; a shell's own pid is $$
     #[arg(long, value_name = "PID", value_parser = clap::value_parser!(i32).range(1..))]

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
 
 use super::span;
-use crate::once::MOST_SLOT_BYTES;
+use crate::once::MAX_SLOT_BYTES;
 
 #[derive(Args, Debug)]
 pub(crate) struct OnceArgs {
@@ -79,9 +79,9 @@ fn period(text: &str) -> Result<Duration, String> {
 }
 
 fn slot(text: &str) -> Result<String, String> {
-    if !(1..=MOST_SLOT_BYTES).contains(&text.len()) || text.bytes().any(|byte| !(b' '..=b'~').contains(&byte))
+    if !(1..=MAX_SLOT_BYTES).contains(&text.len()) || text.bytes().any(|byte| !(b' '..=b'~').contains(&byte))
     {
-        return Err(format!("expected 1 to {MOST_SLOT_BYTES} characters of printable ASCII"));
+        return Err(format!("expected 1 to {MAX_SLOT_BYTES} characters of printable ASCII"));
     }
     Ok(text.into())
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 
-use super::{MetricsArgs, OnceArgs, WantedArgs, duration, on_ask, on_lost};
+use super::{LockArgs, MetricsArgs, OnceArgs, duration, on_ask, on_lost};
 use crate::plan::{OnAsk, OnLost};
 
 #[derive(Args, Debug)]
@@ -17,7 +17,7 @@ use crate::plan::{OnAsk, OnLost};
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct RunArgs {
     #[command(flatten)]
-    pub(crate) wanted: WantedArgs,
+    pub(crate) lock: LockArgs,
 
     /// The grace period between signalling the command and killing it [default: 5s, or a sixth of the TTL if
     /// that is shorter]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 
 /// Each poll lists all matching locks, so the rate is limited.
-const LEAST_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Args, Debug)]
 #[command(after_help = WATCH_HELP)]
@@ -54,5 +54,5 @@ Examples:
 
 pub(super) fn interval(text: &str) -> Result<Duration, String> {
     let interval = super::duration(text)?;
-    if interval < LEAST_INTERVAL { Err("the minimum is 100ms".into()) } else { Ok(interval) }
+    if interval < MIN_INTERVAL { Err("the minimum is 100ms".into()) } else { Ok(interval) }
 }

@@ -13,9 +13,9 @@ use super::guarded::is_inherited;
 use crate::exit;
 
 /// Starts the holder with the user's arguments and relays its output. Returns the exit code.
-pub(crate) fn start_holder(typed: &[OsString]) -> io::Result<u8> {
+pub(crate) fn start_holder(argv: &[OsString]) -> io::Result<u8> {
     let mut command = Command::new(super::SELF);
-    command.arg0(super::HOLDER).arg(std::process::id().to_string()).args(typed);
+    command.arg0(super::HOLDER).arg(std::process::id().to_string()).args(argv);
     let holder = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut holder = holder.map_err(|error| io::Error::other(super::cannot_start(&error)))?;
     let mut lines = Vec::new();
@@ -46,9 +46,9 @@ pub(crate) fn close_output() -> io::Result<()> {
     for number in open.filter(|&number| number > 2 && is_inherited(number)) {
         nix::unistd::close(number)?;
     }
-    let nowhere = File::options().write(true).open("/dev/null")?;
+    let null = File::options().write(true).open("/dev/null")?;
     if matches!(FileType::from_raw_mode(fstat(io::stderr())?.st_mode), FileType::Fifo | FileType::Socket) {
-        rustix::stdio::dup2_stderr(&nowhere)?;
+        rustix::stdio::dup2_stderr(&null)?;
     }
-    Ok(rustix::stdio::dup2_stdout(&nowhere)?)
+    Ok(rustix::stdio::dup2_stdout(&null)?)
 }

@@ -8,15 +8,15 @@ use std::io;
 use leasehold::clock::Instant;
 
 use super::Role;
-use crate::exit::Ended;
-use crate::plan::{Leash, RunPlan};
+use crate::exit::ExitStatus;
+use crate::plan::{RunPlan, StopPolicy};
 
 fn unsupported() -> io::Error {
     io::Error::new(io::ErrorKind::Unsupported, "this command needs Linux")
 }
 
 pub(crate) fn helper(_: &[OsString]) -> Role {
-    Role::Over(crate::exit::FAILURE)
+    Role::Finished(crate::exit::FAILURE)
 }
 
 pub(crate) fn find_program(_: &OsStr) -> Result<(), (u8, String)> {
@@ -31,7 +31,7 @@ pub(crate) fn has_terminal() -> bool {
     false
 }
 
-pub(crate) fn as_front(_: &[OsString], _: &RunPlan) -> io::Result<Ended> {
+pub(crate) fn run_front(_: &[OsString], _: &RunPlan) -> io::Result<ExitStatus> {
     Err(unsupported())
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn open_descriptor(_: i32) -> io::Result<File> {
     Err(unsupported())
 }
 
-pub(crate) fn not_started(_: i32) -> String {
+pub(crate) fn start_error(_: i32) -> String {
     unsupported().to_string()
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn signal_name(number: i32) -> String {
     number.to_string()
 }
 
-pub(crate) fn others_can_read(_: &std::path::Path) -> bool {
+pub(crate) fn is_world_readable(_: &std::path::Path) -> bool {
     false
 }
 
@@ -68,7 +68,7 @@ impl TerminalSettings {
     }
 }
 
-pub(crate) fn asks_to_end(_: i32) -> bool {
+pub(crate) fn is_termination(_: i32) -> bool {
     true
 }
 
@@ -79,25 +79,25 @@ pub(crate) fn os_string(bytes: &[u8]) -> OsString {
 }
 
 #[derive(Debug)]
-pub(crate) struct Surroundings {
+pub(crate) struct RunnerContext {
     pub(crate) stdin: Input,
     pub(crate) group: Option<i32>,
     pub(crate) front: Option<()>,
 }
 
-impl Surroundings {
-    pub(crate) fn bare() -> io::Result<Self> {
+impl RunnerContext {
+    pub(crate) fn direct() -> io::Result<Self> {
         Err(unsupported())
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Outside {
+pub(crate) enum SignalEvent {
     Signal(i32, bool),
     FrontGone,
 }
 
-pub(crate) fn die_if_interrupted(_: Ended) {}
+pub(crate) fn die_if_interrupted(_: ExitStatus) {}
 
 pub(crate) fn start_holder(_: &[OsString]) -> io::Result<u8> {
     Err(unsupported())
@@ -123,7 +123,7 @@ pub(crate) fn enclosing_runners() -> Vec<String> {
     Vec::new()
 }
 
-pub(crate) fn stop_job() {}
+pub(crate) fn suspend_job() {}
 
 pub(crate) fn survive_file_size_limit() {}
 
@@ -140,11 +140,11 @@ impl Signals {
         Ok(Self)
     }
 
-    pub(crate) fn is_stopped(&self) -> bool {
+    pub(crate) fn is_suspended(&self) -> bool {
         false
     }
 
-    pub(crate) async fn next(&mut self) -> Outside {
+    pub(crate) async fn next(&mut self) -> SignalEvent {
         std::future::pending().await
     }
 }
@@ -153,7 +153,7 @@ impl Signals {
 pub(crate) struct Process(Infallible);
 
 impl Process {
-    pub(crate) fn of(_: i32) -> io::Result<Self> {
+    pub(crate) fn watch(_: i32) -> io::Result<Self> {
         Err(unsupported())
     }
 
@@ -164,8 +164,8 @@ impl Process {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Report {
-    pub(crate) ended: Ended,
-    pub(crate) has_begun: bool,
+    pub(crate) ended: ExitStatus,
+    pub(crate) executed: bool,
     pub(crate) cut_short: bool,
     pub(crate) timed_out: bool,
     pub(crate) leftovers: u32,
@@ -185,14 +185,14 @@ pub(crate) enum Message {
 }
 
 #[derive(Debug)]
-pub(crate) struct Errand {
+pub(crate) struct Hook {
     pub(crate) text: OsString,
     pub(crate) variables: Vec<(OsString, OsString)>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Orders {
-    pub(crate) leash: Leash,
+pub(crate) struct GuardianConfig {
+    pub(crate) policy: StopPolicy,
     pub(crate) deadline: Instant,
     pub(crate) group: Option<i32>,
     pub(crate) leaves_running: bool,
@@ -200,11 +200,11 @@ pub(crate) struct Orders {
 }
 
 #[derive(Debug)]
-pub(crate) struct Guarded(Infallible);
+pub(crate) struct GuardianHandle(Infallible);
 
-impl Guarded {
+impl GuardianHandle {
     pub(crate) fn start(
-        _: &Orders,
+        _: &GuardianConfig,
         _: &[(&str, Option<OsString>)],
         (): (),
         _: Option<&File>,
@@ -213,11 +213,11 @@ impl Guarded {
         Err(unsupported())
     }
 
-    pub(crate) fn tell(&self, _: Message) {
+    pub(crate) fn send(&self, _: Message) {
         match self.0 {}
     }
 
-    pub(crate) fn run_beside(&self, _: &Errand) {
+    pub(crate) fn run_hook(&self, _: &Hook) {
         match self.0 {}
     }
 
@@ -225,11 +225,11 @@ impl Guarded {
         match self.0 {}
     }
 
-    pub(crate) fn part(self) {
+    pub(crate) fn join(self) {
         match self.0 {}
     }
 
-    pub(crate) fn destroy(self) -> Ended {
+    pub(crate) fn destroy(self) -> ExitStatus {
         match self.0 {}
     }
 }

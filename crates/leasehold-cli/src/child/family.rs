@@ -14,27 +14,27 @@ use rustix::process::{
 
 /// The descendants of this process, except for children that it inherited.
 #[derive(Debug)]
-pub(crate) struct Family {
-    strangers: HashSet<i32>,
+pub(crate) struct ProcessTree {
+    excluded: HashSet<i32>,
 }
 
-impl Family {
+impl ProcessTree {
     /// Starts tracking descendants. Existing children are excluded: they belong to a shell that exec'd this
     /// program.
-    pub(crate) fn found() -> Self {
+    pub(crate) fn track() -> Self {
         let _ = rustix::process::set_child_subreaper(Some(getpid()));
-        Self { strangers: children_of(own_pid()).into_iter().collect() }
+        Self { excluded: children_of(own_pid()).into_iter().collect() }
     }
 
     /// The live members, parents before children.
     pub(crate) fn members(&self) -> Vec<i32> {
-        self.members_but(None)
+        self.members_except(None)
     }
 
     /// Like `members`, without the subtree rooted at `other`.
-    pub(crate) fn members_but(&self, other: Option<i32>) -> Vec<i32> {
+    pub(crate) fn members_except(&self, other: Option<i32>) -> Vec<i32> {
         let mut found = Vec::new();
-        let mut seen = self.strangers.clone();
+        let mut seen = self.excluded.clone();
         seen.extend(other);
         let mut next = children_of(own_pid());
         while let Some(pid) = next.pop() {
@@ -49,7 +49,7 @@ impl Family {
     /// Whether a shell could resume our process group: some member has a parent in the same session but
     /// another group. The kernel makes the same check for orphaned groups before it honours ^Z, but mistakes
     /// the guardian for a shell.
-    pub(crate) fn has_a_shell(&self) -> bool {
+    pub(crate) fn has_job_control(&self) -> bool {
         let Some(own) = stat(own_pid()) else { return true };
         let members = self.members();
         let is_shell = |parent: Stat| parent.session == own.session && parent.group != own.group;
@@ -65,14 +65,14 @@ impl Family {
         let members = self.members();
         let known: HashSet<i32> = members.iter().copied().chain([own_pid()]).collect();
         for pid in members {
-            signal_if_still(pid, signal, |stat| {
+            signal_if(pid, signal, |stat| {
                 known.contains(&stat.parent) && group.is_none_or(|group| group == stat.group)
             });
         }
     }
 
     /// Sends a terminating signal, and resumes stopped processes so that they receive it.
-    pub(crate) fn end(&self, signal: Signal) {
+    pub(crate) fn terminate(&self, signal: Signal) {
         self.signal(signal, None);
         if signal != Signal::KILL {
             self.signal(Signal::CONT, None);
@@ -80,14 +80,14 @@ impl Family {
     }
 
     /// Reaps one exited child. Fails if no children remain.
-    pub(crate) fn reap(&self) -> Result<Option<(i32, WaitStatus)>, NoneLeft> {
+    pub(crate) fn reap(&self) -> Result<Option<(i32, WaitStatus)>, NoChildren> {
         loop {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) => return Ok(Some((pid.as_raw_nonzero().get(), status))),
-                Ok(None) if !self.strangers.is_empty() && self.members().is_empty() => return Err(NoneLeft),
+                Ok(None) if !self.excluded.is_empty() && self.members().is_empty() => return Err(NoChildren),
                 Ok(None) => return Ok(None),
                 Err(Errno::INTR) => {}
-                Err(_) => return Err(NoneLeft),
+                Err(_) => return Err(NoChildren),
             }
         }
     }
@@ -96,23 +96,23 @@ impl Family {
     pub(crate) fn destroy(&self, main: Option<i32>) -> Option<WaitStatus> {
         let mut ended = None;
         loop {
-            self.end(Signal::KILL);
+            self.terminate(Signal::KILL);
             loop {
                 match self.reap() {
                     Ok(Some((pid, status))) if Some(pid) == main => ended = Some(status),
                     Ok(Some(_)) => {}
                     Ok(None) => break,
-                    Err(NoneLeft) => return ended,
+                    Err(NoChildren) => return ended,
                 }
             }
-            pollster::block_on(leasehold::clock::sleep(crate::plan::Leash::KILL_AGAIN));
+            pollster::block_on(leasehold::clock::sleep(crate::plan::StopPolicy::KILL_INTERVAL));
         }
     }
 }
 
 /// All children have been reaped.
 #[derive(Debug)]
-pub(crate) struct NoneLeft;
+pub(crate) struct NoChildren;
 
 pub(super) fn own_pid() -> i32 {
     getpid().as_raw_nonzero().get()
@@ -132,11 +132,11 @@ fn stat(pid: i32) -> Option<Stat> {
 }
 
 /// Signals a process after checking its identity, because pids are reused.
-fn signal_if_still(pid: i32, signal: Signal, meant: impl Fn(&Stat) -> bool) {
+fn signal_if(pid: i32, signal: Signal, is_target: impl Fn(&Stat) -> bool) {
     let Some(number) = Pid::from_raw(pid) else { return };
     let handle = pidfd_open(number, PidfdFlags::empty());
     if handle.as_ref().is_err_and(|error| *error == Errno::SRCH)
-        || !stat(pid).is_some_and(|stat| meant(&stat))
+        || !stat(pid).is_some_and(|stat| is_target(&stat))
     {
         return;
     }
@@ -160,13 +160,13 @@ pub(super) fn parent(pid: i32) -> Option<i32> {
 }
 
 /// The start time in ticks since boot; `None` once the process has exited, even as a zombie.
-pub(super) fn began(pid: i32) -> Option<u64> {
+pub(super) fn start_time(pid: i32) -> Option<u64> {
     let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
     let mut fields = fields(&text)?;
     let state = fields.next()?;
     // Field 22.
-    let began = fields.nth(18)?.parse().ok()?;
-    (!matches!(state, "Z" | "X")).then_some(began)
+    let start_time = fields.nth(18)?.parse().ok()?;
+    (!matches!(state, "Z" | "X")).then_some(start_time)
 }
 
 /// The fields of `/proc/PID/stat` from the third on. The second is the program name in parentheses, which may
@@ -185,14 +185,14 @@ fn children_of(pid: i32) -> Vec<i32> {
                 children.extend(list.split_ascii_whitespace().filter_map(|pid| pid.parse::<i32>().ok()));
             }
             // Either the thread is gone, or the kernel was built without these lists.
-            Err(_) if thread.path().exists() => return children_by_search(pid),
+            Err(_) if thread.path().exists() => return children_by_scan(pid),
             Err(_) => {}
         }
     }
     children
 }
 
-fn children_by_search(parent: i32) -> Vec<i32> {
+fn children_by_scan(parent: i32) -> Vec<i32> {
     processes().filter(|&pid| stat(pid).is_some_and(|stat| stat.parent == parent)).collect()
 }
 
@@ -210,11 +210,11 @@ mod tests {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
         assert!(children_of(own_pid()).contains(&pid));
-        assert!(children_by_search(own_pid()).contains(&pid));
-        assert!(began(pid) > Some(0) && began(pid) >= began(own_pid()));
+        assert!(children_by_scan(own_pid()).contains(&pid));
+        assert!(start_time(pid) > Some(0) && start_time(pid) >= start_time(own_pid()));
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!(began(pid), None);
-        assert!(!children_by_search(own_pid()).contains(&pid));
+        assert_eq!(start_time(pid), None);
+        assert!(!children_by_scan(own_pid()).contains(&pid));
     }
 }

@@ -20,13 +20,13 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::process::{Signal, getpgid, getpid, kill_process};
 
-use super::family::{Family, NoneLeft};
-use super::guardian::ended;
-use super::signals::{self, PASSED_ON};
+use super::family::{NoChildren, ProcessTree};
+use super::guardian::exit_status;
+use super::signals::{self, FORWARDED};
 use super::wire::{self, Message};
-use crate::exit::{self, Ended};
+use crate::exit::{self, ExitStatus};
 use crate::plan::RunPlan;
-use crate::status::say;
+use crate::status::log;
 
 pub(crate) type Input = OwnedFd;
 
@@ -37,7 +37,7 @@ pub(crate) fn os_string(bytes: &[u8]) -> OsString {
 
 /// What a runner inherits from the process that started it.
 #[derive(Debug)]
-pub(crate) struct Surroundings {
+pub(crate) struct RunnerContext {
     /// The command's standard input.
     pub(crate) stdin: Input,
     /// The process group for the command to join; `None` creates a new one.
@@ -46,9 +46,9 @@ pub(crate) struct Surroundings {
     pub(crate) front: Option<OwnedFd>,
 }
 
-impl Surroundings {
+impl RunnerContext {
     /// For a runner that the user started directly, without a terminal.
-    pub(crate) fn bare() -> io::Result<Self> {
+    pub(crate) fn direct() -> io::Result<Self> {
         Ok(Self { stdin: io::stdin().as_fd().try_clone_to_owned()?, group: None, front: None })
     }
 }
@@ -59,66 +59,66 @@ pub(crate) fn has_terminal() -> bool {
 }
 
 /// Starts the runner with the user's arguments and forwards signals to it until it exits.
-pub(crate) fn as_front(typed: &[OsString], plan: &RunPlan) -> io::Result<Ended> {
-    let (here, there) = wire::pair()?;
+pub(crate) fn run_front(argv: &[OsString], plan: &RunPlan) -> io::Result<ExitStatus> {
+    let (local, remote) = wire::pair()?;
     let stdin = io::stdin().as_fd().try_clone_to_owned()?;
     // Passed in a memfd, so that a password in the store URL does not appear on a second command line.
     let mut arguments = File::from(memfd_create("leasehold arguments", MemfdFlags::CLOEXEC)?);
-    for argument in typed {
+    for argument in argv {
         arguments.write_all(argument.as_bytes())?;
         arguments.write_all(b"\0")?;
     }
     arguments.rewind()?;
-    wire::hand_over(&here, &[&stdin, &arguments.into()])?;
+    wire::send_fds(&local, &[&stdin, &arguments.into()])?;
     drop(stdin);
 
-    let family = Family::found();
+    let tree = ProcessTree::track();
     let group = getpgid(None)?.as_raw_nonzero();
     // Block signals first, so that the runner learns of an early ^Z and does not start the command in a
     // stopped job.
-    let (arrivals, users_mask) = Arrivals::hold_back()?;
+    let (incoming, user_mask) = FrontSignals::block()?;
     let mut command = Command::new(super::SELF);
-    command.arg0(super::RUNNER).arg(group.to_string()).arg(signals::bits(&users_mask).to_string());
+    command.arg0(super::RUNNER).arg(group.to_string()).arg(signals::bits(&user_mask).to_string());
     let runner = command
-        .stdin(Stdio::from(there))
+        .stdin(Stdio::from(remote))
         .process_group(0)
         .spawn()
         .map_err(|error| io::Error::other(super::cannot_start(&error)))?
         .id();
     let runner = i32::try_from(runner).map_err(io::Error::other)?;
     drop(command);
-    let nowhere = File::options().read(true).write(true).open("/dev/null")?;
-    rustix::stdio::dup2_stdin(&nowhere)?;
-    rustix::stdio::dup2_stdout(&nowhere)?;
+    let null = File::options().read(true).write(true).open("/dev/null")?;
+    rustix::stdio::dup2_stdin(&null)?;
+    rustix::stdio::dup2_stdout(&null)?;
 
     loop {
-        if let Some(ended) = reaped(&family, runner) {
-            return Ok(after(&family, ended, plan));
+        if let Some(ended) = reap_runner(&tree, runner) {
+            return Ok(handle_runner_exit(&tree, ended, plan));
         }
-        if let Some(arrival) = arrivals.next()? {
-            pass_on(&here, &family, &arrival)?;
+        if let Some(info) = incoming.next()? {
+            forward(&local, &tree, &info)?;
         }
     }
 }
 
 /// The front's incoming signals. SIGTSTP is left pending, so that a SIGCONT cancels it.
-struct Arrivals {
+struct FrontSignals {
     others: SignalFd,
     stops: SignalFd,
     marks: SignalFd,
 }
 
-impl Arrivals {
+impl FrontSignals {
     /// Blocks the signals. Also returns the previous mask.
-    fn hold_back() -> io::Result<(Self, SigSet)> {
-        let mut others: SigSet = PASSED_ON.into_iter().filter(|&signal| signal != SIGTSTP).collect();
+    fn block() -> io::Result<(Self, SigSet)> {
+        let mut others: SigSet = FORWARDED.into_iter().filter(|&signal| signal != SIGTSTP).collect();
         others.add(SIGCHLD);
         let stops = SigSet::from(SIGTSTP);
-        let users_mask = (others | stops).thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+        let user_mask = (others | stops).thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
         let open = |signals| SignalFd::with_flags(signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK);
-        let arrivals =
+        let incoming =
             Self { others: open(&others)?, stops: open(&stops)?, marks: open(&SigSet::from(SIGTTOU))? };
-        Ok((arrivals, users_mask))
+        Ok((incoming, user_mask))
     }
 
     /// Waits for a signal; `None` if it was cancelled. SIGTSTP comes last, so that earlier signals are
@@ -127,7 +127,7 @@ impl Arrivals {
         let mut fds =
             [&self.others, &self.stops].map(|fd| PollFd::from_borrowed_fd(fd.as_fd(), PollFlags::IN));
         match poll(&mut fds, None) {
-            Ok(_) if fds[0].revents().is_empty() => self.last_stop(),
+            Ok(_) if fds[0].revents().is_empty() => self.pending_stop(),
             Ok(_) => Ok(self.others.read_signal()?),
             Err(Errno::INTR) => Ok(None),
             Err(error) => Err(error.into()),
@@ -140,7 +140,7 @@ impl Arrivals {
     /// arrived in between, which would leave us stopped forever. Since SIGCONT cancels every pending stop
     /// signal, a pending SIGTTOU serves as a marker to detect this. SIGTTOU is blocked only here: at other
     /// times it must stop the whole job when the command uses the terminal from the background.
-    fn last_stop(&self) -> io::Result<Option<siginfo>> {
+    fn pending_stop(&self) -> io::Result<Option<siginfo>> {
         let mask = SigSet::from(SIGTTOU).thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
         kill_process(getpid(), Signal::TTOU)?;
         let stop = self.stops.read_signal()?;
@@ -158,35 +158,35 @@ impl Arrivals {
     }
 }
 
-fn pass_on(runner: &OwnedFd, family: &Family, arrival: &siginfo) -> io::Result<()> {
+fn forward(runner: &OwnedFd, tree: &ProcessTree, info: &siginfo) -> io::Result<()> {
     /// The `si_code` of a signal generated by the kernel, which here means the terminal.
     const SI_KERNEL: i32 = 0x80;
-    let number = i32::try_from(arrival.ssi_signo).unwrap_or(0);
+    let number = i32::try_from(info.ssi_signo).unwrap_or(0);
     if number == SIGCHLD as i32 {
         return Ok(());
     }
-    wire::tell(runner, Message::Signal(number, arrival.ssi_code == SI_KERNEL));
+    wire::send(runner, Message::Signal(number, info.ssi_code == SI_KERNEL));
     if number == SIGTSTP as i32 {
-        if !family.has_a_shell() {
+        if !tree.has_job_control() {
             // No shell would resume us, so cancel the stop. This SIGCONT is forwarded like any other.
             kill_process(getpid(), Signal::CONT)?;
         }
         let stop: SigSet = [SIGTSTP].into_iter().collect();
         stop.thread_unblock()?;
         stop.thread_block()?;
-        if !signals::waits_here(SIGCONT) {
+        if !signals::is_pending(SIGCONT) {
             // The kernel ignored the stop because our group is orphaned. It may still stop the command, whose
             // guardian looks like a shell, and then nothing else would resume it.
-            wire::tell(runner, Message::Signal(SIGCONT as i32, false));
+            wire::send(runner, Message::Signal(SIGCONT as i32, false));
         }
     }
     Ok(())
 }
 
-fn reaped(family: &Family, runner: i32) -> Option<Ended> {
-    while let Ok(Some((pid, status))) = family.reap() {
+fn reap_runner(tree: &ProcessTree, runner: i32) -> Option<ExitStatus> {
+    while let Ok(Some((pid, status))) = tree.reap() {
         if pid == runner {
-            return Some(ended(status));
+            return Some(exit_status(status));
         }
     }
     None
@@ -194,44 +194,45 @@ fn reaped(family: &Family, runner: i32) -> Option<Ended> {
 
 /// Handles the runner's exit. If the runner was killed, the guardian is now our child and is stopping the
 /// command.
-fn after(family: &Family, runner: Ended, plan: &RunPlan) -> Ended {
+fn handle_runner_exit(tree: &ProcessTree, runner: ExitStatus, plan: &RunPlan) -> ExitStatus {
     let number = match runner {
-        Ended::Signal(number) if !signals::is_interrupt(number) => number,
+        ExitStatus::Signal(number) if !signals::is_interrupt(number) => number,
         // The runner handles interrupts: it dies of one only before or after its work.
         ended => return ended,
     };
-    say(&format!(
+    log(&format!(
         "the process that held the lock {} was killed by signal {number}; stopping the command",
-        crate::plan::title(&plan.wanted.names)
+        crate::plan::title(&plan.lock.names)
     ));
-    let patience = clock::now().plus(plan.leash.kill_after).plus(plan.leash.margin).plus(plan.leash.linger);
-    while plan.leash.on_lost == crate::plan::OnLost::Ignore || clock::now() < patience {
-        match family.reap() {
-            Err(NoneLeft) => return exit::LOST.into(),
+    let deadline =
+        clock::now().plus(plan.policy.kill_after).plus(plan.policy.margin).plus(plan.policy.linger);
+    while plan.policy.on_lost == crate::plan::OnLost::Ignore || clock::now() < deadline {
+        match tree.reap() {
+            Err(NoChildren) => return exit::LOST.into(),
             Ok(Some(_)) => {}
-            Ok(None) => pollster::block_on(clock::sleep(crate::plan::Leash::KILL_AGAIN)),
+            Ok(None) => pollster::block_on(clock::sleep(crate::plan::StopPolicy::KILL_INTERVAL)),
         }
     }
-    family.destroy(None);
+    tree.destroy(None);
     exit::LOST.into()
 }
 
 /// Initialises a runner that a front started. Returns the user's arguments and the context.
-pub(crate) fn behind(arguments: &[OsString]) -> io::Result<(Vec<OsString>, Surroundings)> {
+pub(crate) fn become_runner(arguments: &[OsString]) -> io::Result<(Vec<OsString>, RunnerContext)> {
     let by_hand = || io::Error::other("started by hand?");
     let number = |at: usize| arguments.get(at).and_then(|digits| digits.to_str()?.parse::<u64>().ok());
     let group = number(0).and_then(|group| i32::try_from(group).ok()).ok_or_else(by_hand)?;
     // Undo the front's signal mask.
-    let mut users_mask = number(1).map(signals::mask).ok_or_else(by_hand)?;
+    let mut user_mask = number(1).map(signals::mask).ok_or_else(by_hand)?;
     // Allow messages to be written from the background, even with `stty tostop`.
-    users_mask.add(SIGTTOU);
-    users_mask.thread_set_mask()?;
+    user_mask.add(SIGTTOU);
+    user_mask.thread_set_mask()?;
     let front = io::stdin().as_fd().try_clone_to_owned()?;
-    let [stdin, typed] = <[OwnedFd; 2]>::try_from(wire::take_over(&front)?).map_err(|_| by_hand())?;
+    let [stdin, argv] = <[OwnedFd; 2]>::try_from(wire::receive_fds(&front)?).map_err(|_| by_hand())?;
     let mut text = Vec::new();
-    File::from(typed).read_to_end(&mut text)?;
-    let mut typed: Vec<OsString> =
-        text.split(|&byte| byte == 0).map(|part| OsStr::from_bytes(part).into()).collect();
-    typed.pop();
-    Ok((typed, Surroundings { stdin, group: Some(group), front: Some(front) }))
+    File::from(argv).read_to_end(&mut text)?;
+    let mut argv: Vec<OsString> =
+        text.split(|&byte| byte == 0).map(|bytes| OsStr::from_bytes(bytes).into()).collect();
+    argv.pop();
+    Ok((argv, RunnerContext { stdin, group: Some(group), front: Some(front) }))
 }

@@ -11,87 +11,87 @@ use std::process::{Child, Command, Stdio};
 use nix::sys::signal::SIGTSTP;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 
-use super::family::Family;
-use super::guardian::{Orders, ended};
-use super::wire::{self, Errand, Line, Message};
-use crate::exit::Ended;
+use super::family::ProcessTree;
+use super::guardian::{GuardianConfig, exit_status};
+use super::wire::{self, Channel, Hook, Message};
+use crate::exit::ExitStatus;
 
 /// A command that runs under a guardian.
 #[derive(Debug)]
-pub(crate) struct Guarded {
+pub(crate) struct GuardianHandle {
     guardian: Child,
-    control: Line,
-    family: Family,
-    main: Option<i32>,
+    control: Channel,
+    tree: ProcessTree,
+    command_pid: Option<i32>,
 }
 
-impl Guarded {
-    /// Starts a guardian. It and the command inherit `lifeline`. With `is_stopped`, the command starts
+impl GuardianHandle {
+    /// Starts a guardian. It and the command inherit `liveness_file`. With `is_suspended`, the command starts
     /// suspended, as if ^Z had reached it.
     pub(crate) fn start(
-        orders: &Orders,
+        config: &GuardianConfig,
         environment: &[(&str, Option<OsString>)],
         stdin: OwnedFd,
-        lifeline: Option<&File>,
-        is_stopped: bool,
+        liveness_file: Option<&File>,
+        is_suspended: bool,
     ) -> io::Result<Self> {
-        let family = Family::found();
-        let (here, there) = wire::pair()?;
-        wire::hand_over(&here, &[&stdin])?;
+        let tree = ProcessTree::track();
+        let (local, remote) = wire::pair()?;
+        wire::send_fds(&local, &[&stdin])?;
         drop(stdin);
-        if is_stopped {
+        if is_suspended {
             // Queued before the guardian exists, so that it is the first message.
-            wire::tell(&here, Message::Signal(SIGTSTP as i32, false));
+            wire::send(&local, Message::Signal(SIGTSTP as i32, false));
         }
         let mut command = Command::new(super::SELF);
-        command.arg0(super::GUARDIAN).args(orders.arguments());
+        command.arg0(super::GUARDIAN).args(config.arguments());
         super::set_variables(environment, &mut command);
-        command.stdin(Stdio::from(there)).process_group(0);
+        command.stdin(Stdio::from(remote)).process_group(0);
         // The duplicate lacks close-on-exec, unlike every other descriptor that we open.
-        let inherited = lifeline.map(rustix::io::dup).transpose()?;
+        let inherited = liveness_file.map(rustix::io::dup).transpose()?;
         let guardian = command.spawn()?;
         drop(inherited);
-        let nowhere = File::options().read(true).write(true).open("/dev/null")?;
-        rustix::stdio::dup2_stdin(&nowhere)?;
-        rustix::stdio::dup2_stdout(&nowhere)?;
-        let control = Line::new(here)?;
-        Ok(Self { guardian, control, family, main: None })
+        let null = File::options().read(true).write(true).open("/dev/null")?;
+        rustix::stdio::dup2_stdin(&null)?;
+        rustix::stdio::dup2_stdout(&null)?;
+        let control = Channel::new(local)?;
+        Ok(Self { guardian, control, tree, command_pid: None })
     }
 
-    pub(crate) fn tell(&self, message: Message) {
-        self.control.tell(message);
+    pub(crate) fn send(&self, message: Message) {
+        self.control.send(message);
     }
 
-    /// Has the guardian run this beside the command: within the same family, after those that it was asked
+    /// Has the guardian run this beside the command: within the same tree, after those that it was asked
     /// for before.
-    pub(crate) fn run_beside(&self, errand: &Errand) {
-        self.control.ask(errand);
+    pub(crate) fn run_hook(&self, hook: &Hook) {
+        self.control.ask(hook);
     }
 
     /// The guardian's next message; `None` once it has died. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<Message> {
-        let said = poll_fn(|context| self.control.poll(context)).await?;
-        if let Message::Started(pid) = said {
-            self.main = i32::try_from(pid).ok();
+        let message = poll_fn(|context| self.control.poll(context)).await?;
+        if let Message::Started(pid) = message {
+            self.command_pid = i32::try_from(pid).ok();
         }
-        Some(said)
+        Some(message)
     }
 
     /// Reaps the guardian after its final message.
-    pub(crate) fn part(mut self) {
+    pub(crate) fn join(mut self) {
         let _ = self.guardian.wait();
     }
 
     /// Kills and reaps the guardian, the command and all descendants. Returns the command's status.
-    pub(crate) fn destroy(mut self) -> Ended {
+    pub(crate) fn destroy(mut self) -> ExitStatus {
         let _ = self.guardian.kill();
-        let status = self.family.destroy(self.main);
-        status.map_or(Ended::Signal(9), ended)
+        let status = self.tree.destroy(self.command_pid);
+        status.map_or(ExitStatus::Signal(9), exit_status)
     }
 }
 
 /// Describes the errno of [`Message::Failed`].
-pub(crate) fn not_started(errno: i32) -> String {
+pub(crate) fn start_error(errno: i32) -> String {
     if errno == rustix::io::Errno::TIME.raw_os_error() {
         super::start::TOO_LATE.into()
     } else {
@@ -116,9 +116,9 @@ pub(crate) fn open_descriptor(number: i32) -> io::Result<File> {
 /// Whether this process was started with the descriptor open. Ours are all close-on-exec, which an inherited
 /// one cannot be.
 pub(super) fn is_inherited(number: i32) -> bool {
-    const CLOSED_ON_EXEC: u32 = 0o2_000_000;
-    let about = std::fs::read_to_string(format!("/proc/self/fdinfo/{number}")).unwrap_or_default();
+    const O_CLOEXEC: u32 = 0o2_000_000;
+    let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{number}")).unwrap_or_default();
     let flags =
-        about.lines().find_map(|line| u32::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok());
-    flags.is_some_and(|flags| flags & CLOSED_ON_EXEC == 0)
+        info.lines().find_map(|line| u32::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok());
+    flags.is_some_and(|flags| flags & O_CLOEXEC == 0)
 }

@@ -27,24 +27,24 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 
-use super::family::{self, Family, NoneLeft};
-use super::signals::{asks_to_end, waits_here};
-use super::start::{self, Starting};
-use super::watch::{Act, Watch};
-use super::wire::{self, Errand, Heard, Message, Report};
-use crate::exit::Ended;
-use crate::plan::{Leash, OnLost};
+use super::family::{self, NoChildren, ProcessTree};
+use super::signals::{is_pending, is_termination};
+use super::start::{self, Launcher};
+use super::watch::{Action, StopSchedule};
+use super::wire::{self, Hook, Message, Received, Report};
+use crate::exit::ExitStatus;
+use crate::plan::{OnLost, StopPolicy};
 
 /// The variable that names the descriptor which becomes readable when the lock is lost.
 const LOST_FD: &str = "LEASEHOLD_LOST_FD";
 
 /// How many of the processes that a command left running are reported by name.
-const NAMED_LEFTOVERS: usize = 5;
+const MAX_NAMED_LEFTOVERS: usize = 5;
 
 /// What the guardian is told on its command line. Nothing of it is secret.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Orders {
-    pub(crate) leash: Leash,
+pub(crate) struct GuardianConfig {
+    pub(crate) policy: StopPolicy,
     /// Until when the lock can be trusted as yet.
     pub(crate) deadline: clock::Instant,
     /// The process group that the command joins; `None`: one of its own.
@@ -57,19 +57,19 @@ pub(crate) struct Orders {
 
 const NUMBERS: usize = 7;
 
-impl Orders {
+impl GuardianConfig {
     /// As arguments of the guardian.
     pub(crate) fn arguments(&self) -> Vec<OsString> {
-        let on_lost = match self.leash.on_lost {
+        let on_lost = match self.policy.on_lost {
             OnLost::Ignore => "ignore".into(),
             OnLost::Kill => "kill".into(),
             OnLost::Signal(number) => number.to_string(),
         };
         let numbers: [String; NUMBERS] = [
             on_lost,
-            self.leash.kill_after.as_nanos().to_string(),
-            self.leash.margin.as_nanos().to_string(),
-            self.leash.linger.as_nanos().to_string(),
+            self.policy.kill_after.as_nanos().to_string(),
+            self.policy.margin.as_nanos().to_string(),
+            self.policy.linger.as_nanos().to_string(),
             wire::nanos(self.deadline).to_string(),
             self.group.unwrap_or(0).to_string(),
             u8::from(self.leaves_running).to_string(),
@@ -86,16 +86,16 @@ impl Orders {
         };
         let number = |at: usize| numbers[at].to_str()?.parse::<u64>().ok();
         let span = |at: usize| number(at).map(Duration::from_nanos);
-        let leash = Leash { on_lost, kill_after: span(1)?, margin: span(2)?, linger: span(3)? };
+        let policy = StopPolicy { on_lost, kill_after: span(1)?, margin: span(2)?, linger: span(3)? };
         let group = i32::try_from(number(5)?).ok().filter(|&group| group != 0);
-        let orders = Self {
-            leash,
+        let config = Self {
+            policy,
             deadline: wire::instant(number(4)?),
             group,
             leaves_running: number(6)? == 1,
             command: command.to_vec(),
         };
-        (!orders.command.is_empty()).then_some(orders)
+        (!config.command.is_empty()).then_some(config)
     }
 }
 
@@ -123,60 +123,62 @@ pub(crate) fn check_system_calls() -> Result<(), String> {
 }
 
 pub(crate) fn main(arguments: &[OsString]) -> io::Result<()> {
-    let orders = Orders::parse(arguments).ok_or_else(|| io::Error::other("started by hand?"))?;
+    let config = GuardianConfig::parse(arguments).ok_or_else(|| io::Error::other("started by hand?"))?;
     let control = io::stdin().as_fd().try_clone_to_owned()?;
-    let stdin = wire::take_over(&control)?.pop().ok_or_else(|| io::Error::other("no standard input was received"))?;
-    let mut guardian = match Guardian::start(&orders, control.try_clone()?, stdin) {
+    let stdin = wire::receive_fds(&control)?
+        .pop()
+        .ok_or_else(|| io::Error::other("no standard input was received"))?;
+    let mut guardian = match Guardian::start(&config, control.try_clone()?, stdin) {
         Ok(guardian) => guardian,
         Err(error) => {
-            wire::tell(&control, Message::Failed(error.raw_os_error().unwrap_or(0)));
+            wire::send(&control, Message::Failed(error.raw_os_error().unwrap_or(0)));
             return Ok(());
         }
     };
     drop(control);
-    let nowhere = File::options().read(true).write(true).open("/dev/null")?;
-    rustix::stdio::dup2_stdin(&nowhere)?;
-    rustix::stdio::dup2_stdout(&nowhere)?;
+    let null = File::options().read(true).write(true).open("/dev/null")?;
+    rustix::stdio::dup2_stdin(&null)?;
+    rustix::stdio::dup2_stdout(&null)?;
     guardian.serve()
 }
 
 struct Guardian {
     control: OwnedFd,
     runner_is_gone: bool,
-    family: Family,
-    watch: Watch,
+    tree: ProcessTree,
+    schedule: StopSchedule,
     child_died: SignalFd,
     timer: OwnedFd,
     /// The write end of `LEASEHOLD_LOST_FD`, closed when the lock is lost.
     lost: Option<OwnedFd>,
-    main: i32,
-    starting: Starting,
+    command_pid: i32,
+    launcher: Launcher,
     /// Whether the command was executed.
-    has_begun: bool,
+    executed: bool,
     /// The process group that the command shares with the front, if any.
     shared_group: Option<i32>,
-    ended: Option<Ended>,
+    ended: Option<ExitStatus>,
     leaves_running: bool,
     /// How many processes the command left running, once counted.
     leftovers: Option<u32>,
     /// Queued hooks, which run one at a time.
-    errands: VecDeque<Errand>,
-    errand: Option<i32>,
+    hooks: VecDeque<Hook>,
+    hook: Option<i32>,
     /// The signals that the user had blocked.
-    users_mask: SigSet,
+    user_mask: SigSet,
 }
 
 impl Guardian {
-    fn start(orders: &Orders, control: OwnedFd, stdin: OwnedFd) -> io::Result<Self> {
-        let mut watch = Watch::new(orders.leash, orders.deadline);
-        let signals = said_before_the_start(&control, &mut watch)?;
+    fn start(config: &GuardianConfig, control: OwnedFd, stdin: OwnedFd) -> io::Result<Self> {
+        let mut schedule = StopSchedule::new(config.policy, config.deadline);
+        let signals = drain_before_start(&control, &mut schedule)?;
         // Opened first to get a single-digit descriptor, which is all that some shells support.
         let (lost_reader, lost) = pipe_with(PipeFlags::CLOEXEC)?;
         fcntl_setfd(&lost_reader, FdFlags::empty())?;
-        let family = Family::found();
-        let mut users_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
-        users_mask.remove(nix::sys::signal::SIGTTOU);
-        if let Some(group) = orders.group.filter(|_| orders.leaves_running) {
+        let tree = ProcessTree::track();
+        let mut user_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
+        user_mask.remove(nix::sys::signal::SIGTTOU);
+        if let Some(group) = config.group.filter(|_| config.leaves_running) {
             // The command may exit on ^C before the front forwards it. In the same group, the signal is
             // already pending here by then.
             rustix::process::setpgid(None, Pid::from_raw(group))?;
@@ -188,43 +190,43 @@ impl Guardian {
 
         let mut command = Command::new(super::SELF);
         let arguments =
-            start::arguments(orders.leash.on_lost, watch.latest_start(), &users_mask, &orders.command);
-        command.process_group(orders.group.unwrap_or(0)).env(LOST_FD, lost_reader.as_raw_fd().to_string());
-        let starting = Starting::spawn(command, arguments, &stdin, &signals)?;
+            start::arguments(config.policy.on_lost, schedule.latest_start(), &user_mask, &config.command);
+        command.process_group(config.group.unwrap_or(0)).env(LOST_FD, lost_reader.as_raw_fd().to_string());
+        let launcher = Launcher::spawn(command, arguments, &stdin, &signals)?;
         drop(stdin);
-        let pid = starting.pid;
-        wire::tell(&control, Message::Started(pid));
+        let pid = launcher.pid;
+        wire::send(&control, Message::Started(pid));
         Ok(Self {
             control,
             runner_is_gone: false,
-            family,
-            watch,
+            tree,
+            schedule,
             child_died,
             timer,
             lost: Some(lost),
-            main: i32::try_from(pid).map_err(io::Error::other)?,
-            starting,
-            has_begun: true,
-            shared_group: orders.group,
+            command_pid: i32::try_from(pid).map_err(io::Error::other)?,
+            launcher,
+            executed: true,
+            shared_group: config.group,
             ended: None,
-            leaves_running: orders.leaves_running,
+            leaves_running: config.leaves_running,
             leftovers: None,
-            errands: VecDeque::new(),
-            errand: None,
-            users_mask,
+            hooks: VecDeque::new(),
+            hook: None,
+            user_mask,
         })
     }
 
     fn serve(&mut self) -> io::Result<()> {
         loop {
             // Read messages before checking the clock: after a pause, a later deadline may be queued.
-            self.listen();
+            self.read_messages();
             if self.reap() || self.may_leave() {
                 self.report();
                 return Ok(());
             }
-            if let Some(act) = self.watch.due(clock::now()) {
-                self.act(act);
+            if let Some(action) = self.schedule.due(clock::now()) {
+                self.act(action);
             }
             self.wait()?;
         }
@@ -233,39 +235,45 @@ impl Guardian {
     /// Whether to leave the remaining processes running. The children of a signalled command are unfinished
     /// work, not services.
     fn may_leave(&self) -> bool {
-        if !self.leaves_running || self.watch.is_stopping() || !matches!(self.ended, Some(Ended::Code(_))) {
-            return false;
-        }
-        if nix::sys::signal::Signal::iterator().any(|signal| asks_to_end(signal as i32) && waits_here(signal))
+        if !self.leaves_running
+            || self.schedule.is_stopping()
+            || !matches!(self.ended, Some(ExitStatus::Code(_)))
         {
             return false;
         }
-        if let Some(errand) = self.errand.and_then(Pid::from_raw) {
-            let _ = kill_process_group(errand, Signal::KILL);
+        if nix::sys::signal::Signal::iterator()
+            .any(|signal| is_termination(signal as i32) && is_pending(signal))
+        {
+            return false;
         }
-        self.errand.is_none()
+        if let Some(hook) = self.hook.and_then(Pid::from_raw) {
+            let _ = kill_process_group(hook, Signal::KILL);
+        }
+        self.hook.is_none()
     }
 
-    fn listen(&mut self) {
+    fn read_messages(&mut self) {
         while !self.runner_is_gone {
-            match wire::hear(&self.control) {
-                Heard::Message(Message::Deadline(at)) => self.watch.renewed(at),
-                Heard::Message(Message::Stop) => self.stop(),
-                Heard::Message(Message::TimeUp) => {
+            match wire::receive(&self.control) {
+                Received::Message(Message::Deadline(at)) => self.schedule.renewed(at),
+                Received::Message(Message::Stop) => self.stop(),
+                Received::Message(Message::TimeUp) => {
                     // The command may have ended in time without having been reaped yet.
                     self.reap();
-                    if let Some(act) = self.watch.time_up(clock::now()) {
-                        self.act(act);
+                    if let Some(action) = self.schedule.time_up(clock::now()) {
+                        self.act(action);
                     }
                 }
-                Heard::Message(Message::Signal(number, from_terminal)) => self.pass_on(number, from_terminal),
-                Heard::Message(_) => {}
-                Heard::Errand(errand) => {
-                    self.errands.push_back(errand);
-                    self.run_errand();
+                Received::Message(Message::Signal(number, from_terminal)) => {
+                    self.forward(number, from_terminal);
                 }
-                Heard::Nothing => return,
-                Heard::Gone => {
+                Received::Message(_) => {}
+                Received::Hook(hook) => {
+                    self.hooks.push_back(hook);
+                    self.run_next_hook();
+                }
+                Received::Empty => return,
+                Received::Closed => {
                     self.runner_is_gone = true;
                     self.stop();
                 }
@@ -275,58 +283,58 @@ impl Guardian {
 
     /// Starts the next hook, unless one is running or the command is finishing. A hook that fails to start is
     /// skipped.
-    fn run_errand(&mut self) {
-        if self.errand.is_some() || self.ended.is_some() || self.watch.is_stopping() {
+    fn run_next_hook(&mut self) {
+        if self.hook.is_some() || self.ended.is_some() || self.schedule.is_stopping() {
             return;
         }
-        let Some(Errand { text, variables }) = self.errands.pop_front() else { return };
+        let Some(Hook { text, variables }) = self.hooks.pop_front() else { return };
         let mut command = Command::new(super::SELF);
         let shell = ["/bin/sh".into(), "-c".into(), text];
-        let latest = self.watch.latest_start();
-        let arguments = start::arguments(OnLost::Kill, latest, &self.users_mask, &shell);
+        let latest = self.schedule.latest_start();
+        let arguments = start::arguments(OnLost::Kill, latest, &self.user_mask, &shell);
         command.envs(variables).process_group(0);
         // Standard output is reserved for the command.
         let output = io::stderr().as_fd().try_clone_to_owned();
         command.stdout(output.map_or_else(|_| Stdio::null(), Stdio::from));
         let started = File::open("/dev/null")
-            .and_then(|nothing| Starting::spawn(command, arguments, &nothing.into(), &[]));
-        self.errand = started.ok().and_then(|child| i32::try_from(child.pid).ok());
+            .and_then(|nothing| Launcher::spawn(command, arguments, &nothing.into(), &[]));
+        self.hook = started.ok().and_then(|child| i32::try_from(child.pid).ok());
     }
 
     fn stop(&mut self) {
-        self.say_lost();
-        if let Some(act) = self.watch.stop(clock::now()) {
-            self.act(act);
+        self.notify_lost();
+        if let Some(action) = self.schedule.stop(clock::now()) {
+            self.act(action);
         }
     }
 
-    fn act(&mut self, act: Act) {
-        if self.watch.cut_short() {
-            self.say_lost();
-        } else if self.leftovers.is_none() && !self.watch.timed_out() {
-            let left = self.family.members_but(self.errand);
-            for &pid in left.iter().take(NAMED_LEFTOVERS) {
-                wire::tell(&self.control, Message::Leftover(pid, family::name(pid)));
+    fn act(&mut self, action: Action) {
+        if self.schedule.cut_short() {
+            self.notify_lost();
+        } else if self.leftovers.is_none() && !self.schedule.timed_out() {
+            let left = self.tree.members_except(self.hook);
+            for &pid in left.iter().take(MAX_NAMED_LEFTOVERS) {
+                wire::send(&self.control, Message::Leftover(pid, family::name(pid)));
             }
             self.leftovers = Some(u32::try_from(left.len()).unwrap_or(u32::MAX));
         }
-        let signal = match act {
-            Act::Signal(number) => Signal::from_named_raw(number).unwrap_or(Signal::TERM),
-            Act::Kill => Signal::KILL,
+        let signal = match action {
+            Action::Signal(number) => Signal::from_named_raw(number).unwrap_or(Signal::TERM),
+            Action::Kill => Signal::KILL,
         };
-        self.family.end(signal);
+        self.tree.terminate(signal);
     }
 
-    fn say_lost(&mut self) {
+    fn notify_lost(&mut self) {
         if let Some(pipe) = self.lost.take() {
             let _ = rustix::io::write(&pipe, b"lost\n");
         }
     }
 
-    fn pass_on(&mut self, number: i32, from_terminal: bool) {
+    fn forward(&mut self, number: i32, from_terminal: bool) {
         let Some(signal) = Signal::from_named_raw(number) else { return };
         self.send(signal, from_terminal);
-        if asks_to_end(number) {
+        if is_termination(number) {
             self.leaves_running = false;
             // A stopped command handles the signal only once resumed.
             self.send(Signal::CONT, from_terminal);
@@ -334,13 +342,15 @@ impl Guardian {
     }
 
     fn send(&self, signal: Signal, from_terminal: bool) {
-        match (self.shared_group, Pid::from_raw(self.main)) {
+        match (self.shared_group, Pid::from_raw(self.command_pid)) {
             // The terminal has sent it to the whole group already.
             (Some(_), _) if from_terminal => {}
-            (Some(group), _) => self.family.signal(signal, Some(group)),
+            (Some(group), _) => self.tree.signal(signal, Some(group)),
             // The command's pid cannot be reused for another group until it is reaped.
-            (None, Some(main)) if self.ended.is_none() => drop(kill_process_group(main, signal)),
-            (None, _) => self.family.signal(signal, Some(self.main)),
+            (None, Some(command_pid)) if self.ended.is_none() => {
+                let _ = kill_process_group(command_pid, signal);
+            }
+            (None, _) => self.tree.signal(signal, Some(self.command_pid)),
         }
     }
 
@@ -348,37 +358,37 @@ impl Guardian {
     fn reap(&mut self) -> bool {
         while let Ok(Some(_)) = self.child_died.read_signal() {}
         loop {
-            match self.family.reap() {
-                Ok(Some((pid, status))) if pid == self.main => {
-                    self.ended = Some(ended(status));
-                    self.has_begun = !self.starting.never_began();
-                    self.watch.command_ended(clock::now());
+            match self.tree.reap() {
+                Ok(Some((pid, status))) if pid == self.command_pid => {
+                    self.ended = Some(exit_status(status));
+                    self.executed = !self.launcher.never_executed();
+                    self.schedule.command_ended(clock::now());
                 }
-                Ok(Some((pid, _))) if Some(pid) == self.errand => {
-                    self.errand = None;
-                    self.run_errand();
+                Ok(Some((pid, _))) if Some(pid) == self.hook => {
+                    self.hook = None;
+                    self.run_next_hook();
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => return false,
-                Err(NoneLeft) => return true,
+                Err(NoChildren) => return true,
             }
         }
     }
 
     fn report(&self) {
         let report = Report {
-            ended: self.ended.unwrap_or(Ended::Signal(9)),
-            has_begun: self.has_begun,
-            cut_short: self.watch.cut_short(),
-            timed_out: self.watch.timed_out(),
+            ended: self.ended.unwrap_or(ExitStatus::Signal(9)),
+            executed: self.executed,
+            cut_short: self.schedule.cut_short(),
+            timed_out: self.schedule.timed_out(),
             leftovers: self.leftovers.unwrap_or(0),
             reaped_at: clock::now(),
         };
-        wire::tell(&self.control, Message::Done(report));
+        wire::send(&self.control, Message::Done(report));
     }
 
     fn wait(&self) -> io::Result<()> {
-        set(&self.timer, self.watch.next(clock::now()))?;
+        set_timer(&self.timer, self.schedule.next(clock::now()))?;
         let mut fds = vec![
             PollFd::from_borrowed_fd(self.child_died.as_fd(), PollFlags::IN),
             PollFd::new(&self.timer, PollFlags::IN),
@@ -395,30 +405,30 @@ impl Guardian {
 
 /// Reads the messages queued before the start, and returns the signals that the command missed. Fails if the
 /// command would run without the lock, however briefly.
-fn said_before_the_start(control: &OwnedFd, watch: &mut Watch) -> io::Result<Vec<i32>> {
+fn drain_before_start(control: &OwnedFd, schedule: &mut StopSchedule) -> io::Result<Vec<i32>> {
     let too_late = || io::Error::from(rustix::io::Errno::TIME);
     let mut signals = Vec::new();
     loop {
-        match wire::hear(control) {
-            Heard::Message(Message::Deadline(at)) => watch.renewed(at),
-            Heard::Message(Message::Signal(number, _)) => signals.push(number),
-            Heard::Message(Message::Stop) | Heard::Gone => return Err(too_late()),
-            Heard::Message(_) | Heard::Errand(_) => {}
-            Heard::Nothing if clock::now() >= watch.latest_start() => return Err(too_late()),
-            Heard::Nothing => return Ok(signals),
+        match wire::receive(control) {
+            Received::Message(Message::Deadline(at)) => schedule.renewed(at),
+            Received::Message(Message::Signal(number, _)) => signals.push(number),
+            Received::Message(Message::Stop) | Received::Closed => return Err(too_late()),
+            Received::Message(_) | Received::Hook(_) => {}
+            Received::Empty if clock::now() >= schedule.latest_start() => return Err(too_late()),
+            Received::Empty => return Ok(signals),
         }
     }
 }
 
-pub(crate) fn ended(status: WaitStatus) -> Ended {
+pub(crate) fn exit_status(status: WaitStatus) -> ExitStatus {
     match (status.exit_status(), status.terminating_signal()) {
-        (Some(code), _) => Ended::Code(u8::try_from(code).unwrap_or(u8::MAX)),
-        (None, Some(number)) => Ended::Signal(u8::try_from(number).unwrap_or(9)),
-        (None, None) => Ended::Signal(9),
+        (Some(code), _) => ExitStatus::Code(u8::try_from(code).unwrap_or(u8::MAX)),
+        (None, Some(number)) => ExitStatus::Signal(u8::try_from(number).unwrap_or(9)),
+        (None, None) => ExitStatus::Signal(9),
     }
 }
 
-fn set(timer: &OwnedFd, at: clock::Instant) -> io::Result<()> {
+fn set_timer(timer: &OwnedFd, at: clock::Instant) -> io::Result<()> {
     // Zero would disarm the timer, and the kernel's range is limited.
     let at = at.after_boot().clamp(Duration::from_nanos(1), Duration::from_secs(1 << 40));
     let value = Timespec {
@@ -439,23 +449,23 @@ mod tests {
         for (on_lost, group) in
             [(OnLost::Ignore, None), (OnLost::Kill, Some(77)), (OnLost::Signal(12), Some(1 << 22))]
         {
-            let leash = Leash {
+            let policy = StopPolicy {
                 on_lost,
                 kill_after: Duration::from_millis(1500),
                 margin: Duration::from_nanos(1),
                 linger: Duration::ZERO,
             };
             let command = ["sh", "-c", "", "--", "\u{e9}"].map(OsString::from).to_vec();
-            let orders = Orders {
-                leash,
+            let config = GuardianConfig {
+                policy,
                 deadline: wire::instant(123_456),
                 group,
                 leaves_running: group.is_some(),
                 command,
             };
-            assert_eq!(Orders::parse(&orders.arguments()), Some(orders));
+            assert_eq!(GuardianConfig::parse(&config.arguments()), Some(config));
         }
-        assert_eq!(Orders::parse(&[]), None);
-        assert_eq!(Orders::parse(&["kill", "1", "1", "1", "1", "0", "0"].map(OsString::from)), None);
+        assert_eq!(GuardianConfig::parse(&[]), None);
+        assert_eq!(GuardianConfig::parse(&["kill", "1", "1", "1", "1", "0", "0"].map(OsString::from)), None);
     }
 }

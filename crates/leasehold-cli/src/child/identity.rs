@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 use nix::unistd::{User, geteuid};
 
-use super::family::{began, own_pid, parent};
+use super::family::{own_pid, parent, start_time};
 
 /// The user name, or the uid if there is none.
 pub(crate) fn user_name() -> String {
@@ -31,5 +31,5 @@ pub(crate) fn enclosing_runners() -> Vec<String> {
 fn identity(pid: i32) -> Option<String> {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let namespace = fs::metadata("/proc/self/ns/pid").ok()?.ino();
-    Some(format!("{}:{namespace}:{pid}:{}", boot.trim(), began(pid)?))
+    Some(format!("{}:{namespace}:{pid}:{}", boot.trim(), start_time(pid)?))
 }

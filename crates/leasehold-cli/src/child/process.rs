@@ -9,10 +9,10 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::sync::watch;
 
-use super::family::began;
+use super::family::start_time;
 
 /// The polling interval when pidfds are unavailable.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A process that is not our child, tracked in a way that is immune to pid reuse.
 #[derive(Debug)]
@@ -20,10 +20,10 @@ pub(crate) struct Process(watch::Receiver<bool>);
 
 impl Process {
     /// Starts watching the process. Fails if it does not exist.
-    pub(crate) fn of(pid: i32) -> io::Result<Self> {
+    pub(crate) fn watch(pid: i32) -> io::Result<Self> {
         let number = Pid::from_raw(pid).ok_or(io::ErrorKind::InvalidInput)?;
         let handle = pidfd_open(number, PidfdFlags::empty());
-        let since = began(pid);
+        let since = start_time(pid);
         if handle.is_err() && since.is_none() {
             return Err(Errno::SRCH.into());
         }
@@ -32,17 +32,17 @@ impl Process {
             Ok(handle) => while poll(&mut [PollFd::new(&handle, PollFlags::IN)], None) == Err(Errno::INTR) {},
             // Seccomp may forbid pidfds. A process that reuses the pid has a different start time.
             Err(_) => {
-                while began(pid) == since {
-                    pollster::block_on(clock::sleep(CHECK_EVERY));
+                while start_time(pid) == since {
+                    pollster::block_on(clock::sleep(POLL_INTERVAL));
                 }
             }
         };
-        let (tell, told) = watch::channel(false);
+        let (sender, receiver) = watch::channel(false);
         std::thread::Builder::new().name("parent".into()).spawn(move || {
             wait();
-            tell.send_replace(true);
+            sender.send_replace(true);
         })?;
-        Ok(Self(told))
+        Ok(Self(receiver))
     }
 
     pub(crate) async fn ended(&self) {

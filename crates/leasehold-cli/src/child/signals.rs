@@ -10,16 +10,16 @@ use nix::sys::signal::{SIGCONT, SIGTSTP, SigSet};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::wire::{Line, Message};
-use crate::exit::Ended;
+use super::wire::{Channel, Message};
+use crate::exit::ExitStatus;
 
 /// The signals forwarded to the command. If another one kills this process, the guardian stops the command.
-pub(crate) const PASSED_ON: [nix::sys::signal::Signal; 8] = {
+pub(crate) const FORWARDED: [nix::sys::signal::Signal; 8] = {
     use nix::sys::signal::{SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
     [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGTSTP, SIGCONT]
 };
 
-pub(crate) fn asks_to_end(number: i32) -> bool {
+pub(crate) fn is_termination(number: i32) -> bool {
     use nix::sys::signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
     [SIGHUP, SIGINT, SIGQUIT, SIGTERM].iter().any(|&signal| signal as i32 == number)
 }
@@ -32,9 +32,9 @@ pub(super) fn is_interrupt(number: u8) -> bool {
 
 /// Re-raises INT or QUIT if that is the exit status. A shell aborts a script or loop after ^C only if its
 /// child died of the signal.
-pub(crate) fn die_if_interrupted(ended: Ended) {
+pub(crate) fn die_if_interrupted(ended: ExitStatus) {
     // The kernel does not let process 1 die of its own signal.
-    if let Ended::Signal(number) = ended
+    if let ExitStatus::Signal(number) = ended
         && is_interrupt(number)
         && std::process::id() != 1
     {
@@ -46,7 +46,7 @@ pub(crate) fn die_if_interrupted(ended: Ended) {
 
 /// Suspends this job as ^Z does. The kernel ignores the signal if no shell could resume it. Call this on the
 /// main thread, which the kernel stops first, so that it returns only after the job resumes.
-pub(crate) fn stop_job() {
+pub(crate) fn suspend_job() {
     let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(0), nix::sys::signal::SIGTSTP);
 }
 
@@ -54,12 +54,12 @@ pub(crate) fn stop_job() {
 /// original behaviour. Requires a runtime.
 pub(crate) fn survive_file_size_limit() {
     // On failure the signal keeps its default action.
-    let _ = Signals::to(&[nix::sys::signal::SIGXFSZ]);
+    let _ = Signals::subscribe(&[nix::sys::signal::SIGXFSZ]);
 }
 
 /// An event from outside this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outside {
+pub(crate) enum SignalEvent {
     /// A signal number, and whether the terminal sent it.
     Signal(i32, bool),
     /// The front has died.
@@ -70,73 +70,73 @@ pub(crate) enum Outside {
 #[derive(Debug)]
 pub(crate) struct Signals {
     streams: Vec<(i32, Signal)>,
-    front: Option<Line>,
-    is_stopped: bool,
+    front: Option<Channel>,
+    is_suspended: bool,
 }
 
 impl Signals {
     /// Starts listening. Signals that were ignored at start-up (as under nohup) stay ignored, for the command
     /// too.
     pub(crate) fn listen(front: Option<OwnedFd>) -> io::Result<Self> {
-        let front = front.map(Line::new).transpose()?;
-        let mut wanted = PASSED_ON.to_vec();
+        let front = front.map(Channel::new).transpose()?;
+        let mut wanted = FORWARDED.to_vec();
         if front.is_none() {
             // Without a terminal this is not a resize: some container images use it as their stop signal.
             wanted.push(nix::sys::signal::SIGWINCH);
         }
-        Ok(Self { front, ..Self::to(&wanted)? })
+        Ok(Self { front, ..Self::subscribe(&wanted)? })
     }
 
     /// Listens for what a full-screen program must handle: termination and resumption.
     pub(crate) fn for_screen() -> io::Result<Self> {
         use nix::sys::signal::{SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM};
-        Self::to(&[SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGCONT])
+        Self::subscribe(&[SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGCONT])
     }
 
-    fn to(wanted: &[nix::sys::signal::Signal]) -> io::Result<Self> {
+    fn subscribe(wanted: &[nix::sys::signal::Signal]) -> io::Result<Self> {
         let ignored = ignored();
         let mut streams = Vec::new();
         let wanted = wanted.iter().map(|&signal| signal as i32);
         for number in wanted.filter(|number| ignored >> (number - 1) & 1 == 0) {
             streams.push((number, signal(SignalKind::from_raw(number))?));
         }
-        Ok(Self { streams, front: None, is_stopped: false })
+        Ok(Self { streams, front: None, is_suspended: false })
     }
 
     /// Whether the last job control signal received was SIGTSTP.
-    pub(crate) fn is_stopped(&self) -> bool {
-        self.is_stopped
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.is_suspended
     }
 
     /// Waits for the next event. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Outside {
-        let outside = poll_fn(|context| self.poll(context)).await;
-        if let Outside::Signal(number, _) = outside {
-            self.is_stopped = match number {
+    pub(crate) async fn next(&mut self) -> SignalEvent {
+        let event = poll_fn(|context| self.poll(context)).await;
+        if let SignalEvent::Signal(number, _) = event {
+            self.is_suspended = match number {
                 _ if number == SIGTSTP as i32 => true,
                 _ if number == SIGCONT as i32 => false,
-                _ => self.is_stopped,
+                _ => self.is_suspended,
             };
         }
-        outside
+        event
     }
 
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Outside> {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<SignalEvent> {
         for (number, stream) in &mut self.streams {
             if let Poll::Ready(Some(())) = stream.poll_recv(context) {
-                return Poll::Ready(Outside::Signal(*number, false));
+                return Poll::Ready(SignalEvent::Signal(*number, false));
             }
         }
         let Some(front) = &self.front else { return Poll::Pending };
-        while let Poll::Ready(said) = front.poll(context) {
-            match said {
+        while let Poll::Ready(message) = front.poll(context) {
+            match message {
                 Some(Message::Signal(number, from_terminal)) => {
-                    return Poll::Ready(Outside::Signal(number, from_terminal));
+                    return Poll::Ready(SignalEvent::Signal(number, from_terminal));
                 }
                 Some(_) => {}
                 None => {
                     self.front = None;
-                    return Poll::Ready(Outside::FrontGone);
+                    return Poll::Ready(SignalEvent::FrontGone);
                 }
             }
         }
@@ -157,19 +157,19 @@ pub(crate) fn mask(bits: u64) -> SigSet {
 
 /// The ignored signals, as the kernel's bit set.
 fn ignored() -> u64 {
-    in_status(&std::fs::read_to_string("/proc/self/status").unwrap_or_default(), "SigIgn:")
+    status_field(&std::fs::read_to_string("/proc/self/status").unwrap_or_default(), "SigIgn:")
 }
 
 /// Reads a signal set from the text of `/proc/PID/status`.
-fn in_status(status: &str, which: &str) -> u64 {
+fn status_field(status: &str, which: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(which));
     line.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or(0)
 }
 
 /// Whether a blocked signal is pending.
-pub(crate) fn waits_here(signal: nix::sys::signal::Signal) -> bool {
+pub(crate) fn is_pending(signal: nix::sys::signal::Signal) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let waiting = in_status(&status, "SigPnd:") | in_status(&status, "ShdPnd:");
+    let waiting = status_field(&status, "SigPnd:") | status_field(&status, "ShdPnd:");
     waiting >> (signal as i32 - 1) & 1 == 1
 }
 

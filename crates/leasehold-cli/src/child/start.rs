@@ -19,10 +19,10 @@ use rustix::fs::{Access, access};
 use rustix::process::{Signal, getpid, getppid, kill_process, set_parent_process_death_signal};
 
 use super::signals;
-use super::wire::{self, Heard, Message};
+use super::wire::{self, Message, Received};
 use crate::exit;
 use crate::plan::OnLost;
-use crate::status::say;
+use crate::status::log;
 
 pub(crate) const TOO_LATE: &str = "the lease expired before the command could start";
 
@@ -47,12 +47,12 @@ pub(crate) fn arguments(
 
 /// The guardian's handle to a launcher.
 #[derive(Debug)]
-pub(crate) struct Starting {
+pub(crate) struct Launcher {
     pub(crate) pid: u32,
-    line: OwnedFd,
+    socket: OwnedFd,
 }
 
-impl Starting {
+impl Launcher {
     /// Starts a launcher, which raises `signals` before it execs `program`.
     pub(crate) fn spawn(
         mut command: Command,
@@ -60,45 +60,45 @@ impl Starting {
         stdin: &OwnedFd,
         signals: &[i32],
     ) -> io::Result<Self> {
-        let (line, there) = wire::pair()?;
-        wire::hand_over(&line, &[stdin])?;
+        let (socket, remote) = wire::pair()?;
+        wire::send_fds(&socket, &[stdin])?;
         for &number in signals {
-            wire::tell(&line, Message::Signal(number, false));
+            wire::send(&socket, Message::Signal(number, false));
         }
-        command.arg0(super::START).args(arguments).stdin(Stdio::from(there));
-        Ok(Self { pid: command.spawn()?.id(), line })
+        command.arg0(super::LAUNCHER).args(arguments).stdin(Stdio::from(remote));
+        Ok(Self { pid: command.spawn()?.id(), socket })
     }
 
     /// Whether a launcher that has exited failed to exec the command. Its last message decides.
-    pub(crate) fn never_began(&self) -> bool {
-        let mut has_begun = false;
-        while let Heard::Message(said) = wire::hear(&self.line) {
-            has_begun = matches!(said, Message::Started(_));
+    pub(crate) fn never_executed(&self) -> bool {
+        let mut executed = false;
+        while let Received::Message(message) = wire::receive(&self.socket) {
+            executed = matches!(message, Message::Started(_));
         }
-        !has_begun
+        !executed
     }
 }
 
 /// Execs the command, or reports the failure and returns an exit code.
 pub(crate) fn main(arguments: &[OsString]) -> u8 {
     // The exec closes this copy.
-    let Ok(line) = io::stdin().as_fd().try_clone_to_owned() else { return exit::FAILURE };
-    let stdin = wire::take_over(&line).ok().and_then(|mut files| files.pop());
+    let Ok(socket) = io::stdin().as_fd().try_clone_to_owned() else { return exit::FAILURE };
+    let stdin = wire::receive_fds(&socket).ok().and_then(|mut files| files.pop());
     if stdin.is_none_or(|stdin| rustix::stdio::dup2_stdin(&stdin).is_err()) {
         return exit::FAILURE;
     }
     // All signals are still blocked. If the guardian sent these directly, they could arrive after the exec.
-    while let Heard::Message(Message::Signal(number, _)) = wire::hear(&line) {
+    while let Received::Message(Message::Signal(number, _)) = wire::receive(&socket) {
         if let Some(signal) = Signal::from_named_raw(number) {
             let _ = kill_process(getpid(), signal);
         }
     }
-    let code = become_command(arguments, &line);
-    wire::tell(&line, Message::Failed(0));
+    let code = exec_command(arguments, &socket);
+    wire::send(&socket, Message::Failed(0));
     code
 }
 
-fn become_command(arguments: &[OsString], line: &OwnedFd) -> u8 {
+fn exec_command(arguments: &[OsString], socket: &OwnedFd) -> u8 {
     let [guardian, death, latest, blocked, program, rest @ ..] = arguments else { return exit::FAILURE };
     let number = |text: &OsString| text.to_str().and_then(|digits| digits.parse::<u64>().ok());
     if death == "follow" {
@@ -111,27 +111,27 @@ fn become_command(arguments: &[OsString], line: &OwnedFd) -> u8 {
     // The whole run may have been frozen since the guardian checked the time.
     let latest = number(latest).map(wire::instant);
     if latest.is_none_or(|latest| clock::now() >= latest) {
-        say(TOO_LATE);
+        log(TOO_LATE);
         return exit::FAILURE;
     }
     let Some(blocked) = number(blocked).map(signals::mask) else { return exit::FAILURE };
-    if take_signals(&blocked).is_err() {
+    if unblock_signals(&blocked).is_err() {
         return exit::FAILURE;
     }
-    wire::tell(line, Message::Started(std::process::id()));
+    wire::send(socket, Message::Started(std::process::id()));
     exec(Command::new(program).args(rest))
 }
 
 /// Replaces this process with the command. On failure, prints the reason and returns an exit code.
 pub(crate) fn exec(command: &mut Command) -> u8 {
     let error = command.exec();
-    let (code, why) = explain(command.get_program(), &error);
-    say(&why);
+    let (code, why) = exec_error(command.get_program(), &error);
+    log(&why);
     code
 }
 
 /// Sets the signal mask to `blocked`, which delivers pending signals.
-fn take_signals(blocked: &SigSet) -> nix::Result<()> {
+fn unblock_signals(blocked: &SigSet) -> nix::Result<()> {
     // Job control first: a suspended job stops here, and handles termination signals after it resumes.
     let mut mask = SigSet::all();
     for signal in [SIGTSTP, SIGTTIN, SIGCONT].into_iter().filter(|&signal| !blocked.contains(signal)) {
@@ -147,7 +147,7 @@ pub(crate) fn find(program: &OsStr) -> Result<(), (u8, String)> {
         vec![program.into()]
     } else {
         let path = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
-        std::env::split_paths(&path).map(|folder| folder.join(program)).collect()
+        std::env::split_paths(&path).map(|directory| directory.join(program)).collect()
     };
     let mut best = io::Error::from(io::ErrorKind::NotFound);
     for candidate in candidates.iter().filter(|_| !program.is_empty()) {
@@ -157,7 +157,7 @@ pub(crate) fn find(program: &OsStr) -> Result<(), (u8, String)> {
             Err(_) => {}
         }
     }
-    Err(explain(program, &best))
+    Err(exec_error(program, &best))
 }
 
 fn executable(path: &Path) -> io::Result<()> {
@@ -167,7 +167,7 @@ fn executable(path: &Path) -> io::Result<()> {
     Ok(access(path, Access::EXEC_OK)?)
 }
 
-fn explain(program: &OsStr, error: &io::Error) -> (u8, String) {
+fn exec_error(program: &OsStr, error: &io::Error) -> (u8, String) {
     let program = leasehold::Escaped(program.as_encoded_bytes());
     match error.kind() {
         io::ErrorKind::NotFound => (exit::NOT_FOUND, format!("{program}: command not found")),

@@ -15,20 +15,20 @@ use leasehold::clock::Instant;
 use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recv, recvmsg, send, sendmsg, socketpair,
+    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recv, recvmsg, sendmsg, socketpair,
 };
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 
-use crate::exit::Ended;
+use crate::exit::ExitStatus;
 
-/// What the guardian found once the whole family was gone.
+/// What the guardian found once the whole tree was gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Report {
     /// How the command itself ended.
-    pub(crate) ended: Ended,
+    pub(crate) ended: ExitStatus,
     /// Whether it was executed at all: if not, `ended` tells of the process that was to become it.
-    pub(crate) has_begun: bool,
+    pub(crate) executed: bool,
     /// Whether the guardian stopped it before it ended by itself.
     pub(crate) cut_short: bool,
     /// Whether the guardian stopped it at its maximum run time.
@@ -67,12 +67,12 @@ pub(crate) enum Message {
 /// What the runner has the guardian start beside the command: a text for a shell, and the variables that it
 /// finds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Errand {
+pub(crate) struct Hook {
     pub(crate) text: OsString,
     pub(crate) variables: Vec<(OsString, OsString)>,
 }
 
-impl Errand {
+impl Hook {
     const KIND: [u8; 8] = 7_u64.to_le_bytes();
 
     /// None of its parts holds a zero byte: they were arguments of a program, or are safe to print.
@@ -102,7 +102,7 @@ fn os_string(bytes: &[u8]) -> OsString {
 const WORDS: usize = 5;
 /// More than any message takes: a text for a shell has 4 KiB at most, and what goes with it is cut to less
 /// than 7.
-const MOST_BYTES: usize = 16 * 1024;
+const MAX_BYTES: usize = 16 * 1024;
 
 impl Message {
     fn encode(self) -> [u8; WORDS * 8] {
@@ -127,11 +127,11 @@ impl Message {
             Self::Failed(errno) => [5, u64::from(errno.unsigned_abs()), 0, 0, 0],
             Self::Done(report) => {
                 let ended = match report.ended {
-                    Ended::Code(code) => u64::from(code),
-                    Ended::Signal(number) => 256 + u64::from(number),
+                    ExitStatus::Code(code) => u64::from(code),
+                    ExitStatus::Signal(number) => 256 + u64::from(number),
                 };
                 let flags = u64::from(report.cut_short)
-                    | u64::from(!report.has_begun) << 1
+                    | u64::from(!report.executed) << 1
                     | u64::from(report.timed_out) << 2;
                 [6, ended, flags, u64::from(report.leftovers), nanos(report.reaped_at)]
             }
@@ -159,8 +159,9 @@ impl Message {
             4 => Self::Started(u32::try_from(a).ok()?),
             5 => Self::Failed(i32::try_from(a).ok()?),
             6 => Self::Done(Report {
-                ended: u8::try_from(a).map_or(Ended::Signal(u8::try_from(a & 0xff).ok()?), Ended::Code),
-                has_begun: b & 2 == 0,
+                ended: u8::try_from(a)
+                    .map_or(ExitStatus::Signal(u8::try_from(a & 0xff).ok()?), ExitStatus::Code),
+                executed: b & 2 == 0,
                 cut_short: b & 1 != 0,
                 timed_out: b & 4 != 0,
                 leftovers: u32::try_from(c).ok()?,
@@ -184,12 +185,12 @@ pub(crate) fn instant(nanos: u64) -> Instant {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Heard {
+pub(crate) enum Received {
     Message(Message),
     /// Runner to guardian: start this beside the command.
-    Errand(Errand),
-    Nothing,
-    Gone,
+    Hook(Hook),
+    Empty,
+    Closed,
 }
 
 /// Both ends of a new connection, close-on-exec.
@@ -199,37 +200,37 @@ pub(crate) fn pair() -> rustix::io::Result<(OwnedFd, OwnedFd)> {
 
 /// Sends without blocking. The message is lost if the buffer is full or the reader is dead. That is safe: a
 /// later deadline or the end of file supersedes it, and a missed deadline only stops the command sooner.
-pub(crate) fn tell(socket: impl AsFd, message: Message) {
-    let _ = send(socket, &message.encode(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+pub(crate) fn send(socket: impl AsFd, message: Message) {
+    let _ = rustix::net::send(socket, &message.encode(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
 }
 
 /// Receives without blocking.
-pub(crate) fn hear(socket: impl AsFd) -> Heard {
-    let mut bytes = [0_u8; MOST_BYTES];
+pub(crate) fn receive(socket: impl AsFd) -> Received {
+    let mut bytes = [0_u8; MAX_BYTES];
     loop {
         return match recv(&socket, &mut bytes, RecvFlags::DONTWAIT) {
-            Ok((0, _)) => Heard::Gone,
+            Ok((0, _)) => Received::Closed,
             Ok((length, _)) => {
-                let message = Message::decode(&bytes[..length]).map(Heard::Message);
-                match message.or_else(|| Errand::decode(&bytes[..length]).map(Heard::Errand)) {
-                    Some(heard) => heard,
+                let message = Message::decode(&bytes[..length]).map(Received::Message);
+                match message.or_else(|| Hook::decode(&bytes[..length]).map(Received::Hook)) {
+                    Some(received) => received,
                     None => continue,
                 }
             }
             // If the peer closed with unread data, the kernel reports a reset before the peer's remaining
             // messages.
             Err(Errno::INTR | Errno::CONNRESET) => continue,
-            Err(Errno::AGAIN) => Heard::Nothing,
-            Err(_) => Heard::Gone,
+            Err(Errno::AGAIN) => Received::Empty,
+            Err(_) => Received::Closed,
         };
     }
 }
 
 /// One end of a connection, for async code.
 #[derive(Debug)]
-pub(crate) struct Line(UnixDatagram);
+pub(crate) struct Channel(UnixDatagram);
 
-impl Line {
+impl Channel {
     pub(crate) fn new(socket: OwnedFd) -> io::Result<Self> {
         // Tokio has no SEQPACKET type, but a datagram socket is polled the same way.
         let socket = std::os::unix::net::UnixDatagram::from(socket);
@@ -237,40 +238,41 @@ impl Line {
         Ok(Self(UnixDatagram::from_std(socket)?))
     }
 
-    /// See [`tell`].
-    pub(crate) fn tell(&self, message: Message) {
-        tell(&self.0, message);
+    /// See [`send`].
+    pub(crate) fn send(&self, message: Message) {
+        send(&self.0, message);
     }
 
-    /// Sends an errand, as [`tell`]. Lost, it is not done: whoever does not read is being stopped.
-    pub(crate) fn ask(&self, errand: &Errand) {
-        let _ = send(&self.0, &errand.encode(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+    /// Sends an errand, as [`send`]. Lost, it is not done: whoever does not read is being stopped.
+    pub(crate) fn ask(&self, hook: &Hook) {
+        let _ = rustix::net::send(&self.0, &hook.encode(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
     }
 
     /// The next message; `None` once the peer has closed.
     pub(crate) fn poll(&self, context: &mut Context<'_>) -> Poll<Option<Message>> {
         // Read before consulting the runtime, whose readiness state is stale after a pause.
-        let mut heard = hear(&self.0);
+        let mut received = receive(&self.0);
         loop {
-            match heard {
-                Heard::Message(message) => return Poll::Ready(Some(message)),
+            match received {
+                Received::Message(message) => return Poll::Ready(Some(message)),
                 // Guardians only have errands to run.
-                Heard::Errand(_) => {
-                    heard = hear(&self.0);
+                Received::Hook(_) => {
+                    received = receive(&self.0);
                     continue;
                 }
-                Heard::Gone => return Poll::Ready(None),
-                Heard::Nothing => ready!(self.0.poll_recv_ready(context)).ok(),
+                Received::Closed => return Poll::Ready(None),
+                Received::Empty => ready!(self.0.poll_recv_ready(context)).ok(),
             };
             let nothing = || io::Error::from(io::ErrorKind::WouldBlock);
-            let again = || Some(hear(&self.0)).filter(|heard| *heard != Heard::Nothing).ok_or_else(nothing);
-            heard = self.0.try_io(Interest::READABLE, again).unwrap_or(Heard::Nothing);
+            let again =
+                || Some(receive(&self.0)).filter(|received| *received != Received::Empty).ok_or_else(nothing);
+            received = self.0.try_io(Interest::READABLE, again).unwrap_or(Received::Empty);
         }
     }
 }
 
 /// Sends up to two descriptors.
-pub(crate) fn hand_over(socket: impl AsFd, files: &[&OwnedFd]) -> rustix::io::Result<()> {
+pub(crate) fn send_fds(socket: impl AsFd, files: &[&OwnedFd]) -> rustix::io::Result<()> {
     let files: Vec<_> = files.iter().map(AsFd::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -279,7 +281,7 @@ pub(crate) fn hand_over(socket: impl AsFd, files: &[&OwnedFd]) -> rustix::io::Re
 }
 
 /// Waits for descriptors, which must be the peer's first message.
-pub(crate) fn take_over(socket: impl AsFd) -> rustix::io::Result<Vec<OwnedFd>> {
+pub(crate) fn receive_fds(socket: impl AsFd) -> rustix::io::Result<Vec<OwnedFd>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     recvmsg(socket, &mut [IoSliceMut::new(&mut [0; 1])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
@@ -297,9 +299,9 @@ mod tests {
     #[test]
     fn every_message_is_read_as_it_was_written() {
         let at = instant(1_234_567_890_123);
-        let report = |ended, has_begun: bool| {
-            let cut_short = !has_begun;
-            Report { ended, has_begun, cut_short, timed_out: has_begun, leftovers: 7, reaped_at: at }
+        let report = |ended, executed: bool| {
+            let cut_short = !executed;
+            Report { ended, executed, cut_short, timed_out: executed, leftovers: 7, reaped_at: at }
         };
         for message in [
             Message::Deadline(at),
@@ -309,8 +311,8 @@ mod tests {
             Message::Failed(2),
             Message::TimeUp,
             Message::Leftover(77, *b"fifteen letters\0"),
-            Message::Done(report(Ended::Code(255), true)),
-            Message::Done(report(Ended::Signal(9), false)),
+            Message::Done(report(ExitStatus::Code(255), true)),
+            Message::Done(report(ExitStatus::Signal(9), false)),
         ] {
             assert_eq!(Message::decode(&message.encode()), Some(message));
         }
@@ -320,50 +322,50 @@ mod tests {
 
     #[test]
     fn an_errand_is_read_as_it_was_written() {
-        let (here, there) = pair().unwrap();
-        let errand = |text: &str, variables: &[(&str, &[u8])]| Errand {
+        let (local, remote) = pair().unwrap();
+        let hook = |text: &str, variables: &[(&str, &[u8])]| Hook {
             text: text.into(),
             variables: variables.iter().map(|(name, value)| ((*name).into(), os_string(value))).collect(),
         };
-        for errand in [
-            errand(&"x".repeat(4096), &[("A", &[b'y'; 7000]), ("B", b"\xff\n=")]),
-            errand("echo", &[]),
+        for hook in [
+            hook(&"x".repeat(4096), &[("A", &[b'y'; 7000]), ("B", b"\xff\n=")]),
+            hook("echo", &[]),
             // As long as a message of the other kind.
-            errand(&"x".repeat(32), &[]),
+            hook(&"x".repeat(32), &[]),
         ] {
-            send(&here, &errand.encode(), SendFlags::empty()).unwrap();
-            tell(&here, Message::Stop);
-            assert_eq!(hear(&there), Heard::Errand(errand));
-            assert_eq!(hear(&there), Heard::Message(Message::Stop));
+            rustix::net::send(&local, &hook.encode(), SendFlags::empty()).unwrap();
+            send(&local, Message::Stop);
+            assert_eq!(receive(&remote), Received::Hook(hook));
+            assert_eq!(receive(&remote), Received::Message(Message::Stop));
         }
     }
 
     #[test]
     fn closed_socket_differs_from_empty_one() {
-        let (here, there) = pair().unwrap();
-        assert_eq!(hear(&here), Heard::Nothing);
-        tell(&there, Message::Stop);
-        assert_eq!(hear(&here), Heard::Message(Message::Stop));
-        drop(there);
-        assert_eq!(hear(&here), Heard::Gone);
+        let (local, remote) = pair().unwrap();
+        assert_eq!(receive(&local), Received::Empty);
+        send(&remote, Message::Stop);
+        assert_eq!(receive(&local), Received::Message(Message::Stop));
+        drop(remote);
+        assert_eq!(receive(&local), Received::Closed);
     }
 
     #[test]
     fn last_message_arrives_although_peer_closed_with_unread_data() {
-        let (here, there) = pair().unwrap();
-        tell(&here, Message::Stop);
-        tell(&there, Message::Failed(2));
-        drop(there);
-        assert_eq!(hear(&here), Heard::Message(Message::Failed(2)));
-        assert_eq!(hear(&here), Heard::Gone);
+        let (local, remote) = pair().unwrap();
+        send(&local, Message::Stop);
+        send(&remote, Message::Failed(2));
+        drop(remote);
+        assert_eq!(receive(&local), Received::Message(Message::Failed(2)));
+        assert_eq!(receive(&local), Received::Closed);
     }
 
     #[test]
     fn descriptors_are_transferred() {
-        let (here, there) = pair().unwrap();
+        let (local, remote) = pair().unwrap();
         let (reader, writer) = rustix::pipe::pipe().unwrap();
-        hand_over(&here, &[&writer]).unwrap();
-        let files = take_over(&there).unwrap();
+        send_fds(&local, &[&writer]).unwrap();
+        let files = receive_fds(&remote).unwrap();
         rustix::io::write(&files[0], b"x").unwrap();
         assert_eq!(rustix::io::read(&reader, &mut [0_u8; 4]).unwrap(), 1);
     }

@@ -10,12 +10,12 @@ use clap::ArgMatches;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::{Found, Kind, Origin, SETTINGS, STORE, Setting, Settings, check};
+use super::{Configured, Origin, SETTINGS, STORE, Setting, Settings, ValueKind, validate};
 use crate::child;
-use crate::status::say;
+use crate::status::log;
 use crate::view::escaped;
 
-const SYSTEM: &str = "/etc/leasehold/config.toml";
+const SYSTEM_FILE: &str = "/etc/leasehold/config.toml";
 const VARIABLE: &str = "LEASEHOLD_CONFIG";
 
 /// The configuration files to read.
@@ -45,30 +45,32 @@ impl Sources {
         if let Some(path) = named {
             return Ok(Self { files: vec![path], named: true });
         }
-        let user =
-            user_folder(std::env::var_os("XDG_CONFIG_HOME").as_deref(), std::env::var_os("HOME").as_deref());
-        let user = user.map(|folder| folder.join("leasehold/config.toml"));
-        Ok(Self { files: user.into_iter().chain([PathBuf::from(SYSTEM)]).collect(), named: false })
+        let user = user_directory(
+            std::env::var_os("XDG_CONFIG_HOME").as_deref(),
+            std::env::var_os("HOME").as_deref(),
+        );
+        let user = user.map(|directory| directory.join("leasehold/config.toml"));
+        Ok(Self { files: user.into_iter().chain([PathBuf::from(SYSTEM_FILE)]).collect(), named: false })
     }
 }
 
 /// The user's configuration directory. Relative paths are ignored, as the XDG specification requires.
-fn user_folder(xdg: Option<&OsStr>, home: Option<&OsStr>) -> Option<PathBuf> {
+fn user_directory(xdg: Option<&OsStr>, home: Option<&OsStr>) -> Option<PathBuf> {
     let absolute = |path: &OsStr| Some(PathBuf::from(path)).filter(|path| path.is_absolute());
     xdg.and_then(absolute).or_else(|| home.and_then(absolute).map(|home| home.join(".config")))
 }
 
 /// Reads and validates a file. It may be missing unless the user named it.
-pub(super) fn read(path: &Path, is_named: bool) -> Result<Vec<Found>, String> {
+pub(super) fn read(path: &Path, is_named: bool) -> Result<Vec<Configured>, String> {
     let shown = escaped(&path.to_string_lossy());
-    if !can_be_read_again(path) {
+    if !is_rereadable(path) {
         return Err(format!(
             "{shown}: not a regular file; the configuration is read twice, so it cannot be a pipe"
         ));
     }
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
-        Err(error) if absent(&error) && !is_named => return Ok(Vec::new()),
+        Err(error) if is_missing(&error) && !is_named => return Ok(Vec::new()),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             return Err(format!("{shown}: the file is not in UTF-8; save it in that encoding"));
         }
@@ -77,8 +79,8 @@ pub(super) fn read(path: &Path, is_named: bool) -> Result<Vec<Found>, String> {
     };
     let file = File { path, text: &text };
     // Never quote the line, which may contain a password.
-    let table =
-        DeTable::parse(&text).map_err(|error| file.wrong(&error.span().unwrap_or(0..0), error.message()))?;
+    let table = DeTable::parse(&text)
+        .map_err(|error| file.error_at(&error.span().unwrap_or(0..0), error.message()))?;
     let mut found = Vec::new();
     for (key, value) in table.get_ref() {
         match (&**key.get_ref(), value.get_ref()) {
@@ -88,9 +90,10 @@ pub(super) fn read(path: &Path, is_named: bool) -> Result<Vec<Found>, String> {
                 }
             }
             ("run", other) => {
-                return Err(
-                    file.wrong(&key.span(), &format!("run must be a section, [run], not {}", a(other)))
-                );
+                return Err(file.error_at(
+                    &key.span(),
+                    &format!("run must be a section, [run], not {}", type_name(other)),
+                ));
             }
             (name, _) => found.push(file.setting(key, name, value)?),
         }
@@ -100,18 +103,18 @@ pub(super) fn read(path: &Path, is_named: bool) -> Result<Vec<Found>, String> {
 
 /// Whether two processes would read the same content. Directories and inaccessible paths pass, and fail later
 /// with a better message. This does not open the file, which would block on a FIFO.
-fn can_be_read_again(path: &Path) -> bool {
+fn is_rereadable(path: &Path) -> bool {
     let is_null = || fs::canonicalize(path).is_ok_and(|path| path == Path::new("/dev/null"));
     fs::metadata(path).map_or(true, |found| found.is_file() || found.is_dir() || is_null())
 }
 
-fn absent(error: &io::Error) -> bool {
+fn is_missing(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
-struct File<'a> {
-    path: &'a Path,
-    text: &'a str,
+struct File<'type_name> {
+    path: &'type_name Path,
+    text: &'type_name str,
 }
 
 impl File<'_> {
@@ -119,7 +122,7 @@ impl File<'_> {
         self.text.bytes().take(span.start).filter(|&byte| byte == b'\n').count() + 1
     }
 
-    fn wrong(&self, at: &Range<usize>, what: &str) -> String {
+    fn error_at(&self, at: &Range<usize>, what: &str) -> String {
         format!("{}:{}: {}", escaped(&self.path.to_string_lossy()), self.line(at), escaped(what.trim_end()))
     }
 
@@ -128,31 +131,33 @@ impl File<'_> {
         key: &Spanned<K>,
         name: &str,
         value: &Spanned<DeValue<'_>>,
-    ) -> Result<Found, String> {
+    ) -> Result<Configured, String> {
         let at = key.span();
         let Some(setting) = SETTINGS.iter().find(|setting| setting.key == name) else {
             let known: Vec<&str> = SETTINGS.iter().map(|setting| setting.key).collect();
-            return Err(self
-                .wrong(&at, &format!("there is no setting {name}; the settings are {}", known.join(", "))));
+            return Err(self.error_at(
+                &at,
+                &format!("there is no setting {name}; the settings are {}", known.join(", ")),
+            ));
         };
         let values = values(setting, value.get_ref()).ok_or_else(|| {
-            let what = a(value.get_ref());
-            self.wrong(&at, &format!("{name} is {what}; expected something like {}", setting.example))
+            let what = type_name(value.get_ref());
+            self.error_at(&at, &format!("{name} is {what}; expected something like {}", setting.example))
         })?;
-        check(setting, &values).map_err(|why| self.wrong(&at, &format!("{name}: {why}")))?;
-        Ok(Found { setting, values, origin: Origin::File(self.path.to_owned(), self.line(&at)) })
+        validate(setting, &values).map_err(|why| self.error_at(&at, &format!("{name}: {why}")))?;
+        Ok(Configured { setting, values, origin: Origin::File(self.path.to_owned(), self.line(&at)) })
     }
 }
 
 /// Converts a value to command-line syntax; `None` if it has the wrong type.
 fn values(setting: &Setting, value: &DeValue<'_>) -> Option<Vec<String>> {
     match (setting.kind, value) {
-        (Kind::Text, DeValue::String(text)) => Some(vec![text.to_string()]),
-        (Kind::Number, DeValue::Integer(number)) => {
+        (ValueKind::Text, DeValue::String(text)) => Some(vec![text.to_string()]),
+        (ValueKind::Number, DeValue::Integer(number)) => {
             let number = i64::from_str_radix(number.as_str(), number.radix()).ok()?;
             Some(vec![number.to_string()])
         }
-        (Kind::Pairs, DeValue::Table(pairs)) => pairs
+        (ValueKind::Pairs, DeValue::Table(pairs)) => pairs
             .iter()
             .map(|(key, value)| match value.get_ref() {
                 // A key containing = would be split in the wrong place.
@@ -166,7 +171,7 @@ fn values(setting: &Setting, value: &DeValue<'_>) -> Option<Vec<String>> {
     }
 }
 
-fn a(value: &DeValue<'_>) -> String {
+fn type_name(value: &DeValue<'_>) -> String {
     match value {
         DeValue::Table(_) => "an unexpected table".to_owned(),
         DeValue::Array(_) | DeValue::Integer(_) => format!("an {}", value.type_str()),
@@ -175,20 +180,20 @@ fn a(value: &DeValue<'_>) -> String {
 }
 
 /// Warns if the store's password comes from a world-readable file.
-pub(crate) fn warn_of_readable(settings: &Settings) {
-    let Some(Found { values, origin: origin @ Origin::File(path, _), .. }) = settings.get(STORE) else {
+pub(crate) fn warn_if_password_exposed(settings: &Settings) {
+    let Some(Configured { values, origin: origin @ Origin::File(path, _), .. }) = settings.get(STORE) else {
         return;
     };
-    if values.iter().any(|url| holds_password(url)) && child::others_can_read(path) {
+    if values.iter().any(|url| has_password(url)) && child::is_world_readable(path) {
         let shown = escaped(&path.to_string_lossy());
-        say(&format!(
+        log(&format!(
             "{origin}: the store has a password, and the file is world-readable: chmod o-r {shown}"
         ));
     }
 }
 
 /// Whether the URL, or one nested in it, contains a password.
-fn holds_password(url: &str) -> bool {
+fn has_password(url: &str) -> bool {
     // Node URLs are query parameters, so each level of nesting may add a layer of percent-encoding.
     let mut plain = url.to_owned();
     for _ in 0..3 {
@@ -213,13 +218,13 @@ mod tests {
 
     #[test]
     fn user_directory_follows_xdg_rules() {
-        let folder =
-            |xdg: Option<&str>, home: Option<&str>| user_folder(xdg.map(OsStr::new), home.map(OsStr::new));
-        assert_eq!(folder(Some("/x"), Some("/h")), Some("/x".into()));
+        let directory =
+            |xdg: Option<&str>, home: Option<&str>| user_directory(xdg.map(OsStr::new), home.map(OsStr::new));
+        assert_eq!(directory(Some("/x"), Some("/h")), Some("/x".into()));
         for xdg in [None, Some(""), Some("x")] {
-            assert_eq!(folder(xdg, Some("/h")), Some("/h/.config".into()));
-            assert_eq!(folder(xdg, Some("h")), None);
-            assert_eq!(folder(xdg, None), None);
+            assert_eq!(directory(xdg, Some("/h")), Some("/h/.config".into()));
+            assert_eq!(directory(xdg, Some("h")), None);
+            assert_eq!(directory(xdg, None), None);
         }
     }
 
@@ -234,7 +239,7 @@ mod tests {
             "quorum:?node=redis%3A%2F%2Fu%3Ap%40b",
             "quorum:?node=ring:%3Fnode=redis%253A%252F%252Fu%253Ap%2540b",
         ] {
-            assert!(holds_password(url), "{url}");
+            assert!(has_password(url), "{url}");
         }
         for url in [
             "redis://h:6379/0",
@@ -244,7 +249,7 @@ mod tests {
             "etcd://a:1,b:2/x@y",
             "memory:",
         ] {
-            assert!(!holds_password(url), "{url}");
+            assert!(!has_password(url), "{url}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use leasehold::{Connector, Result};
 use serde_json::{Value, json};
 
-use super::{Kind, Origin, SETTINGS, STORE, Setting, Settings, Sources};
+use super::{Origin, SETTINGS, STORE, Setting, Settings, Sources, ValueKind};
 use crate::view::{self, DIM, escaped, styled};
 
 pub(crate) fn show(settings: &Settings, json: bool) -> Result<String> {
@@ -29,13 +29,11 @@ type Row = (&'static Setting, Vec<String>, Origin);
 
 fn row(settings: &Settings, setting: &'static Setting) -> Result<Row> {
     let built_in = || Some(setting.built_in.to_owned()).filter(|text| !text.is_empty()).into_iter().collect();
-    let (mut values, origin) = match settings
-        .get(setting)
-        .or(settings.typed.iter().find(|typed| typed.setting.key == setting.key))
-    {
-        Some(found) => (found.values.clone(), found.origin.clone()),
-        None => (built_in(), Origin::BuiltIn),
-    };
+    let (mut values, origin) =
+        match settings.get(setting).or(settings.flags.iter().find(|flag| flag.setting.key == setting.key)) {
+            Some(found) => (found.values.clone(), found.origin.clone()),
+            None => (built_in(), Origin::BuiltIn),
+        };
     if setting.key == STORE.key {
         // Strips the password.
         values = vec![Connector::new(values.concat()).location()?.to_string()];
@@ -45,10 +43,10 @@ fn row(settings: &Settings, setting: &'static Setting) -> Result<Row> {
 
 fn object((setting, values, origin): Row) -> Value {
     let value = match (setting.kind, &values[..]) {
-        (Kind::Pairs, values) => values.iter().filter_map(|pair| pair.split_once('=')).collect(),
+        (ValueKind::Pairs, values) => values.iter().filter_map(|pair| pair.split_once('=')).collect(),
         (_, []) => Value::Null,
-        (Kind::Number, [number, ..]) => number.parse::<u8>().ok().into(),
-        (Kind::Text, [text, ..]) => text.as_str().into(),
+        (ValueKind::Number, [number, ..]) => number.parse::<u8>().ok().into(),
+        (ValueKind::Text, [text, ..]) => text.as_str().into(),
     };
     let (from, file, line) = match &origin {
         Origin::CommandLine => ("command-line", None, None),
@@ -70,10 +68,10 @@ fn object((setting, values, origin): Row) -> Value {
 pub(crate) fn path(sources: &Sources, json: bool) -> String {
     let files = sources.files.iter().map(|path| (path.to_string_lossy().into_owned(), path.exists()));
     if json {
-        return view::json_lines(files.map(|(path, is_there)| json!({ "path": path, "exists": is_there })));
+        return view::json_lines(files.map(|(path, exists)| json!({ "path": path, "exists": exists })));
     }
-    let lines = files.map(|(path, is_there)| {
-        let note = if is_there { String::new() } else { styled(DIM, "  (not found)") };
+    let lines = files.map(|(path, exists)| {
+        let note = if exists { String::new() } else { styled(DIM, "  (not found)") };
         format!("{}{note}\n", escaped(&path))
     });
     lines.collect::<Vec<_>>().concat()

@@ -7,12 +7,12 @@ use leasehold::{FencingToken, Record};
 use serde_json::{Value, json};
 
 /// Followed by the text of `--slot`.
-pub(super) const OF_KEY: &str = "once:key:";
+pub(super) const KEY_PREFIX: &str = "once:key:";
 /// Followed by the length in milliseconds, a colon, and the number of such lengths from the Unix epoch to the
 /// start of the run.
-pub(super) const OF_PERIOD: &str = "once:period:";
+pub(super) const PERIOD_PREFIX: &str = "once:period:";
 /// Followed by the length in milliseconds: a copy of the latest record.
-pub(super) const OF_LATEST: &str = "once-latest:";
+pub(super) const LATEST_PREFIX: &str = "once-latest:";
 
 const SLOT: &str = "slot";
 const TOKEN: &str = "token";

@@ -5,7 +5,7 @@ use std::time::Duration;
 use leasehold::{Locks, Name, Result};
 use serde_json::Value;
 
-use super::record::{OF_KEY, OF_LATEST, OF_PERIOD, RunRecord};
+use super::record::{KEY_PREFIX, LATEST_PREFIX, PERIOD_PREFIX, RunRecord};
 use crate::args::OnceCommand;
 use crate::pattern::Pattern;
 use crate::plan::human;
@@ -46,7 +46,7 @@ async fn list(locks: &Locks, pattern: &Pattern, json: bool) -> Result<String> {
 }
 
 async fn clear(locks: &Locks, name: Name, slot: Option<&str>) -> Result<String> {
-    let entries = match slot.map(|slot| format!("{OF_KEY}{slot}")) {
+    let entries = match slot.map(|slot| format!("{KEY_PREFIX}{slot}")) {
         Some(kind) => {
             let note = locks.note(name.as_bytes(), &kind).await?;
             Vec::from_iter(note.map(|note| Entry {
@@ -70,7 +70,8 @@ async fn clear(locks: &Locks, name: Name, slot: Option<&str>) -> Result<String> 
 
 async fn entries(locks: &Locks, is_wanted: impl Fn(&Name) -> bool) -> Result<Vec<Entry>> {
     let notes = locks.notes().await?.into_iter().filter(|(name, kind, _)| {
-        is_wanted(name) && [OF_KEY, OF_PERIOD, OF_LATEST].iter().any(|prefix| kind.starts_with(prefix))
+        is_wanted(name)
+            && [KEY_PREFIX, PERIOD_PREFIX, LATEST_PREFIX].iter().any(|prefix| kind.starts_with(prefix))
     });
     Ok(notes.map(|(name, kind, note)| Entry { name, kind, record: RunRecord(note.record) }).collect())
 }
@@ -85,7 +86,7 @@ fn distinct(mut entries: Vec<Entry>) -> Vec<Entry> {
 impl Entry {
     /// The length of its period in milliseconds; `None` for a slot.
     fn period_millis(&self) -> Option<u64> {
-        let rest = self.kind.strip_prefix(OF_PERIOD).or(self.kind.strip_prefix(OF_LATEST))?;
+        let rest = self.kind.strip_prefix(PERIOD_PREFIX).or(self.kind.strip_prefix(LATEST_PREFIX))?;
         rest.split(':').next()?.parse().ok()
     }
 
@@ -96,7 +97,7 @@ impl Entry {
     }
 
     fn row(&self) -> Vec<String> {
-        let slot = || format!("slot {}", escaped(self.kind.strip_prefix(OF_KEY).unwrap_or_default()));
+        let slot = || format!("slot {}", escaped(self.kind.strip_prefix(KEY_PREFIX).unwrap_or_default()));
         vec![
             self.name.to_string(),
             self.period_millis().map_or_else(slot, |millis| human(Duration::from_millis(millis))),

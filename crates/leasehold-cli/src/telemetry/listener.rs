@@ -16,66 +16,66 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::Semaphore;
 
 /// Each connection uses a descriptor that the store may need. Further ones wait in the listen backlog.
-const MOST_CONNECTIONS: usize = 16;
-const SERVED_FOR: Duration = Duration::from_secs(10);
+const MAX_CONNECTIONS: usize = 16;
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay after a failed accept, for example when descriptors are exhausted.
-const PAUSE: Duration = Duration::from_millis(500);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(500);
 /// How often samples are folded into buckets, which frees their memory.
-const UPKEEP: Duration = Duration::from_secs(5);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Starts a dedicated thread, so that scrapes never delay renewals or the command.
-pub(super) fn attend(listener: Option<TcpListener>, handle: PrometheusHandle) -> io::Result<()> {
+pub(super) fn spawn(listener: Option<TcpListener>, handle: PrometheusHandle) -> io::Result<()> {
     if let Some(listener) = &listener {
         listener.set_nonblocking(true)?;
     }
     // The runtime is built after its thread has started: dropping one here, in async code, would panic.
-    let (give, take) = std::sync::mpsc::channel::<tokio::runtime::Runtime>();
-    let attending = move || {
-        let Ok(runtime) = take.recv() else { return };
+    let (sender, receiver) = std::sync::mpsc::channel::<tokio::runtime::Runtime>();
+    let run = move || {
+        let Ok(runtime) = receiver.recv() else { return };
         runtime.block_on(async {
             if let Some(listener) = listener.and_then(|it| tokio::net::TcpListener::from_std(it).ok()) {
                 tokio::spawn(serve(listener, handle.clone()));
             }
             loop {
-                clock::sleep(UPKEEP).await;
+                clock::sleep(UPKEEP_INTERVAL).await;
                 handle.run_upkeep();
             }
         });
     };
-    std::thread::Builder::new().name("leasehold-metrics".into()).spawn(attending)?;
-    let _ = give.send(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+    std::thread::Builder::new().name("leasehold-metrics".into()).spawn(run)?;
+    let _ = sender.send(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
     Ok(())
 }
 
 async fn serve(listener: tokio::net::TcpListener, handle: PrometheusHandle) {
-    let places = Arc::new(Semaphore::new(MOST_CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     // The semaphore is never closed.
-    while let Ok(place) = places.clone().acquire_owned().await {
+    while let Ok(permit) = permits.clone().acquire_owned().await {
         let Ok((stream, _)) = listener.accept().await else {
-            clock::sleep(PAUSE).await;
+            clock::sleep(ACCEPT_BACKOFF).await;
             continue;
         };
         let handle = handle.clone();
         tokio::spawn(async move {
             let service = service_fn(|request| {
-                let answer = answer(&request, &handle);
-                async { Ok::<_, Infallible>(answer) }
+                let response = response(&request, &handle);
+                async { Ok::<_, Infallible>(response) }
             });
             let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
             // The client sees an error as a closed connection.
-            let _ = clock::timeout_at(clock::now().plus(SERVED_FOR), connection).await;
-            drop(place);
+            let _ = clock::timeout_at(clock::now().plus(CONNECTION_TIMEOUT), connection).await;
+            drop(permit);
         });
     }
 }
 
-fn answer(request: &Request<Incoming>, handle: &PrometheusHandle) -> Response<String> {
+fn response(request: &Request<Incoming>, handle: &PrometheusHandle) -> Response<String> {
     if request.uri().path() != "/metrics" {
-        let mut answer = Response::new("metrics are at /metrics\n".to_owned());
-        *answer.status_mut() = StatusCode::NOT_FOUND;
-        return answer;
+        let mut response = Response::new("metrics are at /metrics\n".to_owned());
+        *response.status_mut() = StatusCode::NOT_FOUND;
+        return response;
     }
-    let mut answer = Response::new(handle.render());
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
-    answer
+    let mut response = Response::new(handle.render());
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
+    response
 }

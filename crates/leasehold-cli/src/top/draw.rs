@@ -12,16 +12,16 @@ use ratatui::text::Span;
 
 use super::one;
 use super::state::Top;
-use crate::looks::Seen;
+use crate::looks::TrackedLock;
 use crate::view;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ink {
+pub(super) enum Palette {
     Coloured,
     Plain,
 }
 
-impl Ink {
+impl Palette {
     pub(super) fn colour(self, colour: Color) -> Style {
         match self {
             Self::Coloured => Style::new().fg(colour),
@@ -32,12 +32,12 @@ impl Ink {
 
 pub(super) const STRONG: Style = Style::new().add_modifier(Modifier::BOLD);
 pub(super) const FAINT: Style = Style::new().add_modifier(Modifier::DIM);
-const CHOSEN: Style = Style::new().add_modifier(Modifier::REVERSED);
+const SELECTED: Style = Style::new().add_modifier(Modifier::REVERSED);
 
 /// The regions of the screen. Those that do not fit are empty. The order of priority is rows, title, footer,
 /// heading, counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Parts {
+pub(super) struct Layout {
     pub(super) title: Rect,
     pub(super) counts: Rect,
     pub(super) heading: Rect,
@@ -45,11 +45,11 @@ pub(super) struct Parts {
     pub(super) footer: Rect,
 }
 
-impl Parts {
-    pub(super) fn of(area: Rect) -> Self {
+impl Layout {
+    pub(super) fn new(area: Rect) -> Self {
         let mut top = area.y;
-        let mut line = |is_there: bool| {
-            let line = Rect { y: top, height: u16::from(is_there), ..area };
+        let mut line = |exists: bool| {
+            let line = Rect { y: top, height: u16::from(exists), ..area };
             top += line.height;
             line
         };
@@ -68,32 +68,32 @@ impl Parts {
     }
 
     /// The region between title and footer, for the detail view and the help.
-    pub(super) fn body_of_one(&self) -> Rect {
+    pub(super) fn body(&self) -> Rect {
         let top = self.counts.y.min(self.heading.y).min(self.rows.y);
         Rect { y: top, height: self.rows.bottom() - top, ..self.rows }
     }
 }
 
 /// Draws the screen as of `now`.
-pub(super) fn draw(frame: &mut Frame<'_>, top: &Top, ink: Ink, now: Now) {
+pub(super) fn draw(frame: &mut Frame<'_>, top: &Top, palette: Palette, now: Now) {
     let area = frame.area();
     if area.is_empty() {
         return;
     }
-    let parts = Parts::of(area);
+    let layout = Layout::new(area);
     let buffer = frame.buffer_mut();
-    line(buffer, parts.title, &title(top, area.width, ink));
-    line(buffer, parts.footer, &footer(top, ink));
+    line(buffer, layout.title, &title(top, area.width, palette));
+    line(buffer, layout.footer, &footer(top, palette));
     if top.is_help {
-        let body = parts.body_of_one();
+        let body = layout.body();
         for (text, row) in HELP.iter().zip(body.rows()) {
             line(buffer, row, &[Span::raw(*text)]);
         }
     } else if let Some(open) = &top.open {
-        one::draw(buffer, parts.body_of_one(), top, open, ink, now);
+        one::draw(buffer, layout.body(), top, open, palette, now);
     } else {
-        line(buffer, parts.counts, &counts(top, ink));
-        list(buffer, &parts, top, ink, now);
+        line(buffer, layout.counts, &counts(top, palette));
+        list(buffer, &layout, top, palette, now);
     }
 }
 
@@ -109,8 +109,8 @@ pub(super) fn line(buffer: &mut Buffer, area: Rect, spans: &[Span<'_>]) {
     }
 }
 
-fn title(top: &Top, width: u16, ink: Ink) -> Vec<Span<'static>> {
-    let mut held = format!("{} held", top.looks.held().len());
+fn title(top: &Top, width: u16, palette: Palette) -> Vec<Span<'static>> {
+    let mut held = format!("{} held", top.tracker.held().len());
     if top.knows_waiters {
         let _ = write!(held, ", {} waiting", top.waiters);
     }
@@ -120,46 +120,46 @@ fn title(top: &Top, width: u16, ink: Ink) -> Vec<Span<'static>> {
     }
     spans.push(Span::styled(held, STRONG));
     if top.is_paused() {
-        spans.push(Span::styled("  paused", ink.colour(Color::Yellow).add_modifier(Modifier::BOLD)));
+        spans.push(Span::styled("  paused", palette.colour(Color::Yellow).add_modifier(Modifier::BOLD)));
     }
     spans.push(Span::styled(format!("  {}", top.store), FAINT));
     spans
 }
 
-fn counts(top: &Top, ink: Ink) -> Vec<Span<'static>> {
+fn counts(top: &Top, palette: Palette) -> Vec<Span<'static>> {
     let counts = top.counts;
-    let ran_out = if counts.ran_out > 0 { ink.colour(Color::Red) } else { Style::new() };
+    let expired = if counts.expired > 0 { palette.colour(Color::Red) } else { Style::new() };
     let order = if top.is_reversed { ", reversed" } else { "" };
     let mut spans = vec![
         Span::raw(format!(
             "{:.1} hand-offs/s  {} passed on  {} ended  ",
             top.rate(),
-            counts.handed_on,
+            counts.hand_offs,
             counts.ended
         )),
-        Span::styled(format!("{} expired", counts.ran_out), ran_out),
+        Span::styled(format!("{} expired", counts.expired), expired),
         Span::styled(format!("  by {}{order}", top.sort.word()), FAINT),
     ];
     if !top.filter.is_empty() && !top.is_filtering {
         spans.push(Span::styled(
             format!("  filter {}", view::escaped(&top.filter)),
-            ink.colour(Color::Yellow),
+            palette.colour(Color::Yellow),
         ));
     }
     spans
 }
 
-fn footer(top: &Top, ink: Ink) -> Vec<Span<'static>> {
+fn footer(top: &Top, palette: Palette) -> Vec<Span<'static>> {
     if top.is_filtering {
-        let typed = format!("/{}", view::escaped(&top.filter));
+        let input = format!("/{}", view::escaped(&top.filter));
         return vec![
-            Span::raw(typed),
-            Span::styled(" ", CHOSEN),
+            Span::raw(input),
+            Span::styled(" ", SELECTED),
             Span::styled("  Enter to apply, Esc to clear", FAINT),
         ];
     }
-    if let Some(trouble) = &top.trouble {
-        return vec![Span::styled(trouble.clone(), ink.colour(Color::Red).add_modifier(Modifier::BOLD))];
+    if let Some(error) = &top.error {
+        return vec![Span::styled(error.clone(), palette.colour(Color::Red).add_modifier(Modifier::BOLD))];
     }
     let keys = if top.is_help {
         "any key goes back"
@@ -248,54 +248,65 @@ fn columns(width: u16) -> Vec<(Column, u16, u16)> {
         all.iter().filter(|(_, from)| width >= *from).map(|(column, _)| *column).collect();
     let gaps = GAP * u16::try_from(here.len() - 1).unwrap_or(0);
     let fixed = here.iter().filter_map(|column| column.width().ok()).sum::<u16>();
-    let parts = here.iter().filter_map(|column| column.width().err()).sum::<u16>();
+    let weights = here.iter().filter_map(|column| column.width().err()).sum::<u16>();
     let rest = width.saturating_sub(gaps + fixed);
     let mut at = 0;
     here.into_iter()
         .map(|column| {
-            let wide = column.width().unwrap_or_else(|part| rest * part / parts.max(1));
-            let place = (column, at, wide);
+            let wide = column.width().unwrap_or_else(|weight| rest * weight / weights.max(1));
+            let position = (column, at, wide);
             at += wide + GAP;
-            place
+            position
         })
         .collect()
 }
 
-fn list(buffer: &mut Buffer, parts: &Parts, top: &Top, ink: Ink, now: Now) {
-    let columns = columns(parts.rows.width);
+fn list(buffer: &mut Buffer, layout: &Layout, top: &Top, palette: Palette, now: Now) {
+    let columns = columns(layout.rows.width);
     for &(column, x, wide) in &columns {
-        let area = Rect { x: parts.heading.x + x, width: wide, ..parts.heading };
+        let area = Rect { x: layout.heading.x + x, width: wide, ..layout.heading };
         line(buffer, area, &[Span::styled(column.heading(), STRONG)]);
     }
     if top.rows.is_empty() {
         let why =
             if top.filter.is_empty() { "no Leasehold locks found" } else { "nothing matches the filter" };
-        line(buffer, Rect { height: parts.rows.height.min(1), ..parts.rows }, &[Span::styled(why, FAINT)]);
+        line(buffer, Rect { height: layout.rows.height.min(1), ..layout.rows }, &[Span::styled(why, FAINT)]);
     }
     let shown = top.rows.iter().enumerate().skip(top.offset);
-    for ((at, name), area) in shown.zip(parts.rows.rows()) {
-        let Some(seen) = top.looks.get(name) else { continue };
+    for ((at, name), area) in shown.zip(layout.rows.rows()) {
+        let Some(seen) = top.tracker.get(name) else { continue };
         for &(column, x, wide) in &columns {
             let area = Rect { x: area.x + x, width: wide, ..area };
-            let (text, style) = cell(column, seen, wide, top, ink, now);
+            let (text, style) = cell(column, seen, wide, top, palette, now);
             line(buffer, area, &[Span::styled(text, style)]);
         }
         if at == top.selected {
-            buffer.set_style(area, CHOSEN);
+            buffer.set_style(area, SELECTED);
         }
     }
 }
 
-fn cell(column: Column, seen: &Seen, wide: u16, top: &Top, ink: Ink, now: Now) -> (String, Style) {
+fn cell(
+    column: Column,
+    seen: &TrackedLock,
+    wide: u16,
+    top: &Top,
+    palette: Palette,
+    now: Now,
+) -> (String, Style) {
     let none = || "-".to_owned();
     let holder = &seen.holder;
     let left = seen.left(now.boot);
     let text = match column {
         Column::Name => return (cut(&seen.name.to_string(), wide), Style::new()),
-        Column::Holder => return (cut(&view::who(holder), wide), ink.colour(Color::Yellow)),
-        Column::HeldFor => format!("{:>7}", age(holder.since_unix_micros, now).map_or_else(none, short)),
-        Column::Left => format!("{:>7}", left.map_or_else(none, short)),
-        Column::Bar => return (bar(left, seen.longest, wide), ink.colour(hue(left, seen.longest))),
+        Column::Holder => return (cut(&view::holder_name(holder), wide), palette.colour(Color::Yellow)),
+        Column::HeldFor => {
+            format!("{:>7}", age(holder.since_unix_micros, now).map_or_else(none, short_duration))
+        }
+        Column::Left => format!("{:>7}", left.map_or_else(none, short_duration)),
+        Column::Bar => {
+            return (bar(left, seen.longest, wide), palette.colour(lease_colour(left, seen.longest)));
+        }
         Column::Waiters => {
             format!("{:>4}", if top.knows_waiters { seen.waiters.to_string() } else { none() })
         }
@@ -330,7 +341,7 @@ pub(super) fn cut(text: &str, wide: u16) -> String {
 }
 
 /// Formats a duration in at most seven characters.
-pub(super) fn short(span: Duration) -> String {
+pub(super) fn short_duration(span: Duration) -> String {
     let seconds = span.as_secs();
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
     match seconds {
@@ -354,7 +365,7 @@ pub(super) fn bar(left: Option<Duration>, longest: Duration, wide: u16) -> Strin
 }
 
 /// Green for a healthy lease, yellow if renewals are late, red if it is about to expire.
-pub(super) fn hue(left: Option<Duration>, longest: Duration) -> Color {
+pub(super) fn lease_colour(left: Option<Duration>, longest: Duration) -> Color {
     match left {
         Some(left) if left >= longest * 6 / 10 => Color::Green,
         Some(left) if left >= longest * 3 / 10 => Color::Yellow,

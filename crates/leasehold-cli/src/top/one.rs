@@ -9,9 +9,9 @@ use ratatui::layout::Rect;
 use ratatui::style::{Color, Style};
 use ratatui::text::Span;
 
-use super::draw::{FAINT, Ink, STRONG, age, bar, hue, line, short};
-use super::state::{Open, Top};
-use crate::about::{About, user_metadata};
+use super::draw::{FAINT, Palette, STRONG, age, bar, lease_colour, line, short_duration};
+use super::state::{Detail, Top};
+use crate::about::{ProcessInfo, user_metadata};
 use crate::looks::Event;
 use crate::telling;
 use crate::view;
@@ -19,24 +19,24 @@ use crate::view;
 /// One line of the view.
 type Spans = Vec<Span<'static>>;
 
-const BAR: u16 = 40;
+const MAX_BAR_WIDTH: u16 = 40;
 
 /// An upper bound on the number of lines in the detail view.
-pub(super) fn length<'a>(history: impl Iterator<Item = &'a Event>, open: &Open) -> usize {
+pub(super) fn detail_height<'a>(history: impl Iterator<Item = &'a Event>, open: &Detail) -> usize {
     let record = open.view.holder.as_ref().and_then(|holder| holder.record.as_ref());
     let metadata = record.map_or(0, |record| record.metadata.len());
     14 + metadata + open.view.queue.len() + history.filter(|event| event.name == open.view.name).count()
 }
 
-pub(super) fn draw(buffer: &mut Buffer, area: Rect, top: &Top, open: &Open, ink: Ink, now: Now) {
+pub(super) fn draw(buffer: &mut Buffer, area: Rect, top: &Top, open: &Detail, palette: Palette, now: Now) {
     let view = &open.view;
-    let holder = about(top, view, area.width, ink, now);
-    let heading = |text: &'static str, is_there: bool| {
+    let holder = holder_lines(top, view, area.width, palette, now);
+    let heading = |text: &'static str, exists: bool| {
         let lines: Vec<Spans> = vec![Vec::new(), vec![Span::styled(text, STRONG)]];
-        lines.into_iter().filter(move |_| is_there)
+        lines.into_iter().filter(move |_| exists)
     };
-    let waiting = view.queue.iter().zip(1_u32..).map(|(waiter, place)| place_of(waiter, place, now));
-    let history = top.history_of(&view.name).map(happened);
+    let waiting = view.queue.iter().zip(1_u32..).map(|(waiter, position)| waiter_line(waiter, position, now));
+    let history = top.history_of(&view.name).map(event_line);
     let lines = holder
         .into_iter()
         .chain(heading("  #  WAITING  WHO", !view.queue.is_empty()))
@@ -48,7 +48,7 @@ pub(super) fn draw(buffer: &mut Buffer, area: Rect, top: &Top, open: &Open, ink:
     }
 }
 
-fn about(top: &Top, view: &LockView, width: u16, ink: Ink, now: Now) -> Vec<Spans> {
+fn holder_lines(top: &Top, view: &LockView, width: u16, palette: Palette, now: Now) -> Vec<Spans> {
     let fact = |key: &'static str, value: String, style: Style| {
         vec![Span::styled(format!("{key:<10}  "), STRONG), Span::styled(value, style)]
     };
@@ -56,26 +56,28 @@ fn about(top: &Top, view: &LockView, width: u16, ink: Ink, now: Now) -> Vec<Span
     let mut lines = vec![plain("name", view.name.to_string())];
     if let Some(holder) = &view.holder {
         let record = holder.record.clone().unwrap_or_default();
-        lines.push(fact("holder", view::who(holder), ink.colour(Color::Yellow)));
+        lines.push(fact("holder", view::holder_name(holder), palette.colour(Color::Yellow)));
         if record.owner.is_some() {
             lines.push(plain("process", view::holding_process(&record)));
         }
-        let About { user, command, .. } = About::of(&record);
+        let ProcessInfo { user, command, .. } = ProcessInfo::of(&record);
         lines.extend(user.map(|user| plain("user", view::escaped(&user))));
         lines.extend(command.map(|command| plain("command", view::escaped(&command))));
         lines.extend(record.label.as_ref().map(|label| plain("label", view::escaped(label))));
         lines.extend(holder.token.map(|token| plain("token", token.to_string())));
-        lines.extend(age(holder.since_unix_micros, now).map(|span| plain("held for", short(span))));
-        let seen = top.looks.get(&view.name);
+        lines.extend(age(holder.since_unix_micros, now).map(|span| plain("held for", short_duration(span))));
+        let seen = top.tracker.get(&view.name);
         let left = seen.and_then(|seen| seen.left(now.boot));
         let endless = if top.knows_waiters { "no expiry" } else { "unknown" };
-        let mut spans =
-            plain("left", left.map_or_else(|| endless.into(), |left| format!("{:<7}  ", short(left))));
+        let mut spans = plain(
+            "left",
+            left.map_or_else(|| endless.into(), |left| format!("{:<7}  ", short_duration(left))),
+        );
         if let Some((seen, left)) = seen.zip(left) {
-            let wide = width.saturating_sub(22).min(BAR);
+            let wide = width.saturating_sub(22).min(MAX_BAR_WIDTH);
             spans.push(Span::styled(
                 bar(Some(left), seen.longest, wide),
-                ink.colour(hue(Some(left), seen.longest)),
+                palette.colour(lease_colour(Some(left), seen.longest)),
             ));
         }
         lines.push(spans);
@@ -84,16 +86,16 @@ fn about(top: &Top, view: &LockView, width: u16, ink: Ink, now: Now) -> Vec<Span
             lines.push(plain("meta", format!("{}={}", view::escaped(key), view::escaped(value))));
         }
     } else {
-        lines.push(fact("state", "free".into(), ink.colour(Color::Green)));
+        lines.push(fact("state", "free".into(), palette.colour(Color::Green)));
         lines.extend(view.last_token.map(|token| plain("last token", token.to_string())));
     }
     lines.push(plain("waiting", if top.knows_waiters { view.waiters.to_string() } else { "unknown".into() }));
     lines
 }
 
-fn place_of(waiter: &Waiter, place: u32, now: Now) -> Spans {
-    let since = age(waiter.since_unix_micros, now).map_or_else(|| "-".to_owned(), short);
-    let mut text = format!("{place:>3}  {since:>7}  {}", view::waiter(waiter));
+fn waiter_line(waiter: &Waiter, position: u32, now: Now) -> Spans {
+    let since = age(waiter.since_unix_micros, now).map_or_else(|| "-".to_owned(), short_duration);
+    let mut text = format!("{position:>3}  {since:>7}  {}", view::waiter(waiter));
     if let Some(record) = &waiter.record {
         if record.owner.is_some() {
             let _ = write!(text, " ({})", view::process(record));
@@ -105,10 +107,10 @@ fn place_of(waiter: &Waiter, place: u32, now: Now) -> Spans {
     vec![Span::raw(text)]
 }
 
-fn happened(event: &Event) -> Spans {
+fn event_line(event: &Event) -> Spans {
     // Omit the date to save space.
-    let stamp = telling::stamp(event.wall);
-    let time = stamp.split_once('T').map_or(stamp.as_str(), |(_, time)| time);
+    let timestamp = telling::timestamp(event.wall);
+    let time = timestamp.split_once('T').map_or(timestamp.as_str(), |(_, time)| time);
     let when = Span::styled(format!("{time}  "), FAINT);
-    vec![when, Span::raw(format!("{:11}  {}", telling::word(event.kind), telling::rest(event)))]
+    vec![when, Span::raw(format!("{:11}  {}", telling::word(event.kind), telling::details(event)))]
 }

@@ -15,10 +15,10 @@ use ratatui::{Frame, Terminal};
 use crate::child::TerminalSettings;
 
 /// Ensures that the terminal is restored exactly once, even by a panic on another thread.
-static IS_OURS: AtomicBool = AtomicBool::new(false);
+static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
 static HOOK: Once = Once::new();
 /// The settings at start-up. After resuming in the background we would read the shell's own settings instead.
-static BEFORE: OnceLock<Option<TerminalSettings>> = OnceLock::new();
+static ORIGINAL_SETTINGS: OnceLock<Option<TerminalSettings>> = OnceLock::new();
 
 /// The alternate screen. The terminal is restored on drop, and before a panic message is printed.
 #[derive(Debug)]
@@ -29,32 +29,32 @@ impl Screen {
         HOOK.call_once(|| {
             let before = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |panic| {
-                give_back();
+                restore();
                 before(panic);
             }));
         });
-        BEFORE.get_or_init(TerminalSettings::now);
+        ORIGINAL_SETTINGS.get_or_init(TerminalSettings::now);
         enter()?;
-        Ok(Self(blank().inspect_err(|_| give_back())?))
+        Ok(Self(blank().inspect_err(|_| restore())?))
     }
 
     pub(crate) fn draw(&mut self, draw: impl FnOnce(&mut Frame<'_>)) -> io::Result<()> {
-        if !IS_OURS.load(Ordering::SeqCst) {
+        if !IS_ACTIVE.load(Ordering::SeqCst) {
             return Err(io::Error::other("internal error: see above"));
         }
         self.0.draw(draw).map(|_| ())
     }
 
     /// Runs `work` with the terminal restored.
-    pub(crate) fn without(&mut self, work: impl FnOnce()) -> io::Result<()> {
-        give_back();
+    pub(crate) fn while_restored(&mut self, work: impl FnOnce()) -> io::Result<()> {
+        restore();
         work();
-        self.retake()
+        self.reset()
     }
 
     /// Sets the terminal up again, because it may have been changed during a suspension.
-    pub(crate) fn retake(&mut self) -> io::Result<()> {
-        give_back();
+    pub(crate) fn reset(&mut self) -> io::Result<()> {
+        restore();
         enter()?;
         self.0 = blank()?;
         Ok(())
@@ -63,15 +63,15 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        give_back();
+        restore();
     }
 }
 
 fn enter() -> io::Result<()> {
-    IS_OURS.store(true, Ordering::SeqCst);
+    IS_ACTIVE.store(true, Ordering::SeqCst);
     let entered = enable_raw_mode()
         .and_then(|()| execute!(stdout(), EnterAlternateScreen, Hide, Clear(ClearType::All)));
-    entered.inspect_err(|_| give_back())
+    entered.inspect_err(|_| restore())
 }
 
 /// A terminal with empty buffers. `Terminal::clear` would query the cursor position, and the reply would mix
@@ -81,11 +81,11 @@ fn blank() -> io::Result<Terminal<CrosstermBackend<Stdout>>> {
 }
 
 /// Ignores errors, because the terminal may be gone.
-fn give_back() {
-    if IS_OURS.swap(false, Ordering::SeqCst) {
+fn restore() {
+    if IS_ACTIVE.swap(false, Ordering::SeqCst) {
         let _ = execute!(stdout(), LeaveAlternateScreen, Show);
         let _ = disable_raw_mode();
-        if let Some(Some(before)) = BEFORE.get() {
+        if let Some(Some(before)) = ORIGINAL_SETTINGS.get() {
             before.restore();
         }
     }
@@ -105,8 +105,8 @@ mod tests {
             screen.draw(|frame| frame.render_widget("the screen is taken", frame.area())).unwrap();
             panic!("panicked on the screen");
         }
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("tmux");
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("tmux");
         let tmux = |arguments: &[&str]| {
             let mut command = std::process::Command::new("tmux");
             let output = command.arg("-S").arg(&socket).args(["-f", "/dev/null"]).args(arguments).output();

@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use leasehold::clock::{Instant, Now};
 use leasehold::{LockView, Name};
-use ratatui::crossterm::event::{Event as Typed, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
+use ratatui::crossterm::event::{Event as InputEvent, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use ratatui::layout::Rect;
 
-use super::draw::Parts;
+use super::draw::Layout;
 use super::one;
 use crate::exit;
-use crate::looks::{Event, Kind, Look, Looks, Seen};
+use crate::looks::{Event, EventKind, Snapshot, TrackedLock, Tracker};
 use crate::view;
 
-const REMEMBERED: usize = 10_000;
+const MAX_HISTORY: usize = 10_000;
 /// The window for the hand-off rate.
-const LATELY: Duration = Duration::from_secs(10);
+const RATE_WINDOW: Duration = Duration::from_secs(10);
 
 /// A side effect requested by a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Act {
+pub(super) enum Action {
     Nothing,
-    Look,
+    Poll,
     /// ^Z
-    Stop,
+    Suspend,
     Quit(u8),
 }
 
@@ -60,7 +60,7 @@ impl Sort {
 
 /// The lock in the detail view.
 #[derive(Debug)]
-pub(super) struct Open {
+pub(super) struct Detail {
     /// Its last known state. The queue is empty until the next poll.
     pub(super) view: LockView,
     /// The number of lines scrolled off the top.
@@ -70,11 +70,11 @@ pub(super) struct Open {
 /// Totals since start-up.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Counts {
-    pub(super) handed_on: u64,
+    pub(super) hand_offs: u64,
     /// Locks that became free for any reason, including expiry.
     pub(super) ended: u64,
     /// Leases that expired, whether or not the lock has a new holder.
-    pub(super) ran_out: u64,
+    pub(super) expired: u64,
 }
 
 #[derive(Debug)]
@@ -84,7 +84,7 @@ pub(super) struct Top {
     pub(super) store: String,
     pub(super) interval: Duration,
     pub(super) knows_waiters: bool,
-    pub(super) looks: Looks,
+    pub(super) tracker: Tracker,
     /// The locks that match the filter, in display order.
     pub(super) rows: Vec<Name>,
     pub(super) waiters: u64,
@@ -99,13 +99,13 @@ pub(super) struct Top {
     pub(super) filter: String,
     /// Whether the filter is being typed.
     pub(super) is_filtering: bool,
-    pub(super) open: Option<Open>,
+    pub(super) open: Option<Detail>,
     pub(super) is_help: bool,
     paused: Option<Now>,
     /// The error of the last poll, safe to print.
-    pub(super) trouble: Option<String>,
+    pub(super) error: Option<String>,
     pub(super) counts: Counts,
-    lately: VecDeque<(Instant, u64)>,
+    recent: VecDeque<(Instant, u64)>,
     began: Option<Instant>,
     history: VecDeque<Event>,
 }
@@ -116,7 +116,7 @@ impl Top {
             store: view::escaped(store),
             interval,
             knows_waiters,
-            looks: Looks::default(),
+            tracker: Tracker::default(),
             rows: Vec::new(),
             waiters: 0,
             selected: 0,
@@ -129,45 +129,49 @@ impl Top {
             open: None,
             is_help: false,
             paused: None,
-            trouble: None,
+            error: None,
             counts: Counts::default(),
-            lately: VecDeque::new(),
+            recent: VecDeque::new(),
             began: None,
             history: VecDeque::new(),
         }
     }
 
     /// Applies the result of a poll, unless the display is paused.
-    pub(super) fn took(&mut self, looked: leasehold::Result<(Look, Option<LockView>)>, now: Instant) {
-        match looked {
+    pub(super) fn handle_poll(
+        &mut self,
+        result: leasehold::Result<(Snapshot, Option<LockView>)>,
+        now: Instant,
+    ) {
+        match result {
             _ if self.is_paused() => {}
-            Ok((look, opened)) => self.take(look, opened, now),
-            Err(error) => self.trouble = Some(view::escaped(&error.to_string())),
+            Ok((snapshot, opened)) => self.update(snapshot, opened, now),
+            Err(error) => self.error = Some(view::escaped(&error.to_string())),
         }
     }
 
-    pub(super) fn take(&mut self, look: Look, opened: Option<LockView>, now: Instant) {
-        self.trouble = None;
+    pub(super) fn update(&mut self, snapshot: Snapshot, opened: Option<LockView>, now: Instant) {
+        self.error = None;
         self.began.get_or_insert(now);
-        let mut handed_on = 0;
-        for event in self.looks.take(look) {
+        let mut hand_offs = 0;
+        for event in self.tracker.update(snapshot) {
             let counts = &mut self.counts;
             match event.kind {
-                Kind::Held | Kind::Acquired | Kind::Waiters => {}
-                Kind::PassedOn => handed_on += 1,
-                Kind::TakenOver => (handed_on, counts.ran_out) = (handed_on + 1, counts.ran_out + 1),
-                Kind::Ended => counts.ended += 1,
-                Kind::Expired => (counts.ended, counts.ran_out) = (counts.ended + 1, counts.ran_out + 1),
+                EventKind::Held | EventKind::Acquired | EventKind::Waiters => {}
+                EventKind::PassedOn => hand_offs += 1,
+                EventKind::TakenOver => (hand_offs, counts.expired) = (hand_offs + 1, counts.expired + 1),
+                EventKind::Ended => counts.ended += 1,
+                EventKind::Expired => (counts.ended, counts.expired) = (counts.ended + 1, counts.expired + 1),
             }
             self.history.push_back(event);
         }
-        self.history.drain(..self.history.len().saturating_sub(REMEMBERED));
-        self.counts.handed_on += handed_on;
-        self.lately.push_back((now, handed_on));
-        while self.lately.front().is_some_and(|&(at, _)| now.since(at) > LATELY) {
-            self.lately.pop_front();
+        self.history.drain(..self.history.len().saturating_sub(MAX_HISTORY));
+        self.counts.hand_offs += hand_offs;
+        self.recent.push_back((now, hand_offs));
+        while self.recent.front().is_some_and(|&(at, _)| now.since(at) > RATE_WINDOW) {
+            self.recent.pop_front();
         }
-        self.waiters = self.looks.held().map(|seen| seen.waiters).sum();
+        self.waiters = self.tracker.held().map(|seen| seen.waiters).sum();
         if let (Some(open), Some(view)) = (&mut self.open, opened)
             && open.view.name == view.name
         {
@@ -178,11 +182,11 @@ impl Top {
 
     /// Recent hand-offs per second.
     pub(super) fn rate(&self) -> f64 {
-        let Some((began, &(last, _))) = self.began.zip(self.lately.back()) else { return 0.0 };
-        let seconds = last.since(began).min(LATELY).max(self.interval).as_secs_f64();
+        let Some((began, &(last, _))) = self.began.zip(self.recent.back()) else { return 0.0 };
+        let seconds = last.since(began).min(RATE_WINDOW).max(self.interval).as_secs_f64();
         // The counts within the window are small enough to be exact as floats.
         let seen =
-            self.lately.iter().map(|&(_, count)| u32::try_from(count).unwrap_or(u32::MAX)).map(f64::from);
+            self.recent.iter().map(|&(_, count)| u32::try_from(count).unwrap_or(u32::MAX)).map(f64::from);
         seen.sum::<f64>() / seconds
     }
 
@@ -207,7 +211,8 @@ impl Top {
     /// Filters and sorts the rows. The selection follows its lock, or keeps its position if the lock is gone.
     fn arrange(&mut self) {
         let chosen = self.rows.get(self.selected).cloned();
-        let mut seen: Vec<&Seen> = self.looks.held().filter(|seen| passes(seen, &self.filter)).collect();
+        let mut seen: Vec<&TrackedLock> =
+            self.tracker.held().filter(|seen| matches_filter(seen, &self.filter)).collect();
         // The sorts are stable, so ties stay in name order.
         match self.sort {
             Sort::Name => {}
@@ -223,34 +228,34 @@ impl Top {
             seen.reverse();
         }
         let rows: Vec<Name> = seen.into_iter().map(|seen| seen.name.clone()).collect();
-        let place = chosen.and_then(|chosen| rows.iter().position(|name| *name == chosen));
-        self.selected = place.unwrap_or(self.selected).min(rows.len().saturating_sub(1));
+        let position = chosen.and_then(|chosen| rows.iter().position(|name| *name == chosen));
+        self.selected = position.unwrap_or(self.selected).min(rows.len().saturating_sub(1));
         self.rows = rows;
     }
 
     /// Scrolls so that the selection is visible and the screen is as full as possible.
     pub(super) fn fit(&mut self, area: Rect) {
-        let parts = Parts::of(area);
+        let layout = Layout::new(area);
         if let Some(open) = &mut self.open {
-            self.page = usize::from(parts.body_of_one().height).max(1);
-            let lines = one::length(self.history.iter(), open);
+            self.page = usize::from(layout.body().height).max(1);
+            let lines = one::detail_height(self.history.iter(), open);
             open.scroll = open.scroll.min(lines.saturating_sub(self.page));
             return;
         }
-        self.page = usize::from(parts.rows.height).max(1);
+        self.page = usize::from(layout.rows.height).max(1);
         let last = self.rows.len().saturating_sub(self.page);
         self.offset =
             self.offset.min(self.selected).max((self.selected + 1).saturating_sub(self.page)).min(last);
     }
 
-    pub(super) fn typed(&mut self, typed: &Typed, now: Now) -> Act {
-        match typed {
-            Typed::Key(key) if key.kind != KeyEventKind::Release => self.key(*key, now),
-            _ => Act::Nothing,
+    pub(super) fn handle_input(&mut self, input: &InputEvent, now: Now) -> Action {
+        match input {
+            InputEvent::Key(key) if key.kind != KeyEventKind::Release => self.key(*key, now),
+            _ => Action::Nothing,
         }
     }
 
-    fn key(&mut self, mut key: KeyEvent, now: Now) -> Act {
+    fn key(&mut self, mut key: KeyEvent, now: Now) -> Action {
         // Esc followed quickly by a key is reported as Alt with that key. Nothing is bound to Alt.
         if key.modifiers.contains(KeyModifiers::ALT) {
             self.key(KeyEvent::new(KeyCode::Esc, KeyModifiers::NONE), now);
@@ -258,17 +263,17 @@ impl Top {
         }
         if key.modifiers.contains(KeyModifiers::CONTROL) {
             return match key.code {
-                KeyCode::Char('c') => Act::Quit(exit::signalled(2)),
-                KeyCode::Char('z') => Act::Stop,
-                _ => Act::Nothing,
+                KeyCode::Char('c') => Action::Quit(exit::signalled(2)),
+                KeyCode::Char('z') => Action::Suspend,
+                _ => Action::Nothing,
             };
         }
         if self.is_filtering {
-            self.key_of_filter(key.code);
-            return Act::Nothing;
+            self.filter_key(key.code);
+            return Action::Nothing;
         }
         match key.code {
-            KeyCode::Char('q') => return Act::Quit(0),
+            KeyCode::Char('q') => return Action::Quit(0),
             KeyCode::Char('p' | ' ') => return self.pause(now),
             KeyCode::Char('?') => self.is_help = !self.is_help,
             // Any other key only closes the help.
@@ -277,12 +282,12 @@ impl Top {
             _ if self.open.is_some() => self.scroll(key.code),
             KeyCode::Esc => self.filter_by(String::new()),
             KeyCode::Enter | KeyCode::Right => return self.open(),
-            code => self.key_of_list(code),
+            code => self.list_key(code),
         }
-        Act::Nothing
+        Action::Nothing
     }
 
-    fn key_of_filter(&mut self, code: KeyCode) {
+    fn filter_key(&mut self, code: KeyCode) {
         match code {
             KeyCode::Enter => self.is_filtering = false,
             KeyCode::Esc => {
@@ -299,7 +304,7 @@ impl Top {
         }
     }
 
-    fn key_of_list(&mut self, code: KeyCode) {
+    fn list_key(&mut self, code: KeyCode) {
         match code {
             KeyCode::Char('/') => self.is_filtering = true,
             KeyCode::Char('n') => self.sort_by(Sort::Name),
@@ -326,19 +331,19 @@ impl Top {
         }
     }
 
-    fn pause(&mut self, now: Now) -> Act {
+    fn pause(&mut self, now: Now) -> Action {
         self.paused = if self.is_paused() { None } else { Some(now) };
-        if self.is_paused() { Act::Nothing } else { Act::Look }
+        if self.is_paused() { Action::Nothing } else { Action::Poll }
     }
 
-    fn open(&mut self) -> Act {
-        let Some(seen) = self.rows.get(self.selected).and_then(|name| self.looks.get(name)) else {
-            return Act::Nothing;
+    fn open(&mut self) -> Action {
+        let Some(seen) = self.rows.get(self.selected).and_then(|name| self.tracker.get(name)) else {
+            return Action::Nothing;
         };
         let mut view = LockView::free(seen.name.clone());
         (view.holder, view.waiters) = (Some(seen.holder.clone()), seen.waiters);
-        self.open = Some(Open { view, scroll: 0 });
-        Act::Look
+        self.open = Some(Detail { view, scroll: 0 });
+        Action::Poll
     }
 
     fn filter_by(&mut self, filter: String) {
@@ -355,21 +360,21 @@ impl Top {
 }
 
 /// The position after a navigation key.
-fn moved(place: usize, code: KeyCode, page: usize, last: usize) -> usize {
-    let place = match code {
-        KeyCode::Up | KeyCode::Char('k') => place.saturating_sub(1),
-        KeyCode::Down | KeyCode::Char('j') => place.saturating_add(1),
-        KeyCode::PageUp => place.saturating_sub(page),
-        KeyCode::PageDown => place.saturating_add(page),
+fn moved(position: usize, code: KeyCode, page: usize, last: usize) -> usize {
+    let position = match code {
+        KeyCode::Up | KeyCode::Char('k') => position.saturating_sub(1),
+        KeyCode::Down | KeyCode::Char('j') => position.saturating_add(1),
+        KeyCode::PageUp => position.saturating_sub(page),
+        KeyCode::PageDown => position.saturating_add(page),
         KeyCode::Home | KeyCode::Char('g') => 0,
         KeyCode::End | KeyCode::Char('G') => last,
-        _ => place,
+        _ => position,
     };
-    place.min(last)
+    position.min(last)
 }
 
 /// Whether the displayed name, holder or label contains the filter, ignoring case.
-fn passes(seen: &Seen, filter: &str) -> bool {
+fn matches_filter(seen: &TrackedLock, filter: &str) -> bool {
     if filter.is_empty() {
         return true;
     }
@@ -377,7 +382,7 @@ fn passes(seen: &Seen, filter: &str) -> bool {
     let has = |text: &str| text.to_lowercase().contains(&filter);
     let label = || seen.holder.record.as_ref().and_then(|record| record.label.as_deref());
     has(&seen.name.to_string())
-        || has(&view::who(&seen.holder))
+        || has(&view::holder_name(&seen.holder))
         || label().is_some_and(|label| has(&view::escaped(label)))
 }
 
@@ -386,7 +391,7 @@ pub(super) mod tests {
     use leasehold::{Error, ErrorKind, Waiter};
 
     use super::*;
-    use crate::looks::tests::{at, held, look};
+    use crate::looks::tests::{at, held, snapshot};
 
     pub(in crate::top) fn top() -> Top {
         Top::new("redis://db:6379", Duration::from_secs(1), true)
@@ -397,19 +402,19 @@ pub(super) mod tests {
     }
 
     /// Three locks: `a` held by 3 with 2 waiters, `b` by 1 with 5, `c` by 2 with none.
-    pub(in crate::top) fn three(began: u64) -> Look {
+    pub(in crate::top) fn three(began: u64) -> Snapshot {
         let mut locks = [held("a", 3, 20_000, 2), held("b", 1, 30_000, 5), held("c", 2, 10_000, 0)];
         for (lock, since) in locks.iter_mut().zip([990_000, 900_000, 999_000]) {
             lock.holder.as_mut().unwrap().since_unix_micros = Some(since * 1000);
         }
-        look(began, locks)
+        snapshot(began, locks)
     }
 
-    pub(in crate::top) fn press(top: &mut Top, code: KeyCode) -> Act {
-        top.typed(&Typed::Key(KeyEvent::new(code, KeyModifiers::NONE)), now(50))
+    pub(in crate::top) fn press(top: &mut Top, code: KeyCode) -> Action {
+        top.handle_input(&InputEvent::Key(KeyEvent::new(code, KeyModifiers::NONE)), now(50))
     }
 
-    pub(in crate::top) fn types(top: &mut Top, text: &str) {
+    pub(in crate::top) fn type_text(top: &mut Top, text: &str) {
         for c in text.chars() {
             press(top, KeyCode::Char(c));
         }
@@ -426,18 +431,18 @@ pub(super) mod tests {
     #[test]
     fn keys_select_and_reverse_the_sort_order() {
         let mut top = top();
-        top.take(three(0), None, at(10));
+        top.update(three(0), None, at(10));
         for (key, order) in [('t', "c a b"), ('h', "b a c"), ('w', "b a c"), ('n', "a b c")] {
-            types(&mut top, &key.to_string());
+            type_text(&mut top, &key.to_string());
             assert_eq!(names(&top), order, "{key}");
-            types(&mut top, "r");
+            type_text(&mut top, "r");
             let other: Vec<_> = order.split(' ').rev().collect();
             assert_eq!(names(&top), other.join(" "), "{key} and reversed");
         }
         // Sorted by name and still reversed; `s` cycles through all orders.
         let mut seen = Vec::new();
         for _ in 0..4 {
-            types(&mut top, "s");
+            type_text(&mut top, "s");
             seen.push((top.sort, top.is_reversed));
         }
         let all = [Sort::Left, Sort::HeldFor, Sort::Waiters, Sort::Name];
@@ -447,35 +452,35 @@ pub(super) mod tests {
     #[test]
     fn unknown_times_sort_last() {
         let mut top = top();
-        top.take(look(0, [held("a", 1, None, 0), held("b", 1, 5_000, 0)]), None, at(10));
+        top.update(snapshot(0, [held("a", 1, None, 0), held("b", 1, 5_000, 0)]), None, at(10));
         for key in ["t", "h"] {
-            types(&mut top, key);
+            type_text(&mut top, key);
             assert_eq!(top.rows.len(), 2);
         }
-        types(&mut top, "t");
+        type_text(&mut top, "t");
         assert_eq!(names(&top), "b a");
     }
 
     #[test]
     fn selection_follows_its_lock() {
         let mut top = top();
-        top.take(three(0), None, at(10));
+        top.update(three(0), None, at(10));
         press(&mut top, KeyCode::Down);
         assert_eq!(chosen(&top), "b");
-        types(&mut top, "w");
+        type_text(&mut top, "w");
         assert_eq!((chosen(&top), top.selected), ("b".into(), 0));
-        types(&mut top, "n");
-        top.take(
-            look(1000, [held("a0", 9, 30_000, 0), held("a1", 9, 30_000, 0), held("b", 1, 30_000, 5)]),
+        type_text(&mut top, "n");
+        top.update(
+            snapshot(1000, [held("a0", 9, 30_000, 0), held("a1", 9, 30_000, 0), held("b", 1, 30_000, 5)]),
             None,
             at(1010),
         );
         assert_eq!((chosen(&top), top.selected), ("b".into(), 2));
         // The lock is gone, so the nearest row is selected.
-        top.take(look(2000, [held("a0", 9, 30_000, 0)]), None, at(2010));
+        top.update(snapshot(2000, [held("a0", 9, 30_000, 0)]), None, at(2010));
         assert_eq!(chosen(&top), "a0");
-        top.take(look(3000, []), None, at(3010));
-        assert_eq!((top.selected, press(&mut top, KeyCode::Enter)), (0, Act::Nothing));
+        top.update(snapshot(3000, []), None, at(3010));
+        assert_eq!((top.selected, press(&mut top, KeyCode::Enter)), (0, Action::Nothing));
         for code in [KeyCode::Up, KeyCode::Down, KeyCode::PageDown, KeyCode::End, KeyCode::Home] {
             press(&mut top, code);
             assert_eq!(top.selected, 0, "{code:?}");
@@ -486,7 +491,7 @@ pub(super) mod tests {
     fn navigation_keeps_the_selection_in_range_and_visible() {
         let mut top = top();
         let many = (0..100).map(|n| held(&format!("n{n:02}"), 1, 30_000, 0));
-        top.take(look(0, many), None, at(10));
+        top.update(snapshot(0, many), None, at(10));
         // Title, counts, heading, ten rows, footer.
         let area = Rect::new(0, 0, 80, 14);
         top.fit(area);
@@ -517,20 +522,20 @@ pub(super) mod tests {
     #[test]
     fn filter_can_be_typed_applied_and_cleared() {
         let mut top = top();
-        top.take(three(0), None, at(10));
-        types(&mut top, "/");
+        top.update(three(0), None, at(10));
+        type_text(&mut top, "/");
         // These keys are now text input.
-        types(&mut top, "VM:1q");
+        type_text(&mut top, "VM:1q");
         assert_eq!((names(&top), top.is_filtering), (String::new(), true));
         press(&mut top, KeyCode::Backspace);
         assert_eq!(names(&top), "b", "matches the holder, ignoring case");
-        assert_eq!(press(&mut top, KeyCode::Enter), Act::Nothing);
+        assert_eq!(press(&mut top, KeyCode::Enter), Action::Nothing);
         assert!(!top.is_filtering);
-        top.take(three(1000), None, at(1010));
+        top.update(three(1000), None, at(1010));
         assert_eq!(names(&top), "b", "the filter survives a poll");
         press(&mut top, KeyCode::Esc);
         assert_eq!(names(&top), "a b c");
-        types(&mut top, "/c");
+        type_text(&mut top, "/c");
         assert_eq!(names(&top), "c", "by the name");
         press(&mut top, KeyCode::Esc);
         assert_eq!((names(&top), top.is_filtering), ("a b c".into(), false));
@@ -541,49 +546,49 @@ pub(super) mod tests {
         let mut view = held("a", 1, 30_000, 0);
         view.holder.as_mut().unwrap().record.as_mut().unwrap().label = Some("Nightly".into());
         let mut top = top();
-        top.take(look(0, [view, held("b", 1, 30_000, 0)]), None, at(10));
-        types(&mut top, "/nightl");
+        top.update(snapshot(0, [view, held("b", 1, 30_000, 0)]), None, at(10));
+        type_text(&mut top, "/nightl");
         assert_eq!(names(&top), "a");
     }
 
     #[test]
     fn pause_freezes_the_display() {
         let mut top = top();
-        top.took(Ok((three(0), None)), at(10));
+        top.handle_poll(Ok((three(0), None)), at(10));
         assert_eq!(top.shown_at(now(70)).boot, at(70));
-        assert_eq!(press(&mut top, KeyCode::Char('p')), Act::Nothing);
-        top.took(Ok((look(1000, []), None)), at(1010));
-        top.took(Err(Error::new(ErrorKind::Unavailable, "gone")), at(1020));
-        assert_eq!((names(&top), top.trouble.clone(), top.counts.ended), ("a b c".into(), None, 0));
+        assert_eq!(press(&mut top, KeyCode::Char('p')), Action::Nothing);
+        top.handle_poll(Ok((snapshot(1000, []), None)), at(1010));
+        top.handle_poll(Err(Error::new(ErrorKind::Unavailable, "gone")), at(1020));
+        assert_eq!((names(&top), top.error.clone(), top.counts.ended), ("a b c".into(), None, 0));
         assert_eq!(top.shown_at(now(9000)).boot, at(50));
-        assert_eq!(press(&mut top, KeyCode::Char('p')), Act::Look);
-        top.took(Ok((look(2000, []), None)), at(2010));
+        assert_eq!(press(&mut top, KeyCode::Char('p')), Action::Poll);
+        top.handle_poll(Ok((snapshot(2000, []), None)), at(2010));
         assert_eq!((names(&top), top.counts.ended), (String::new(), 3));
     }
 
     #[test]
     fn hand_offs_ends_and_expiries_are_counted() {
         let mut top = top();
-        top.take(
-            look(0, [held("a", 1, 30_000, 0), held("b", 1, 4000, 0), held("c", 1, 4000, 0)]),
+        top.update(
+            snapshot(0, [held("a", 1, 30_000, 0), held("b", 1, 4000, 0), held("c", 1, 4000, 0)]),
             None,
             at(0),
         );
-        top.take(
-            look(3000, [held("a", 1, 30_000, 0), held("b", 1, 1000, 0), held("c", 1, 1000, 0)]),
+        top.update(
+            snapshot(3000, [held("a", 1, 30_000, 0), held("b", 1, 1000, 0), held("c", 1, 1000, 0)]),
             None,
             at(3000),
         );
-        top.take(look(5000, [held("a", 2, 30_000, 0), held("b", 2, 4000, 0)]), None, at(5000));
+        top.update(snapshot(5000, [held("a", 2, 30_000, 0), held("b", 2, 4000, 0)]), None, at(5000));
         let counts = top.counts;
-        assert_eq!((counts.handed_on, counts.ended, counts.ran_out), (2, 1, 2));
+        assert_eq!((counts.hand_offs, counts.ended, counts.expired), (2, 1, 2));
         assert!((top.rate() - 0.4).abs() < 1e-9, "{}", top.rate());
         // The hand-offs have left the rate window.
-        top.take(look(20_000, [held("a", 2, 30_000, 0)]), None, at(20_000));
+        top.update(snapshot(20_000, [held("a", 2, 30_000, 0)]), None, at(20_000));
         assert!(top.rate().abs() < 1e-9, "{}", top.rate());
         let b = Name::new("b").unwrap();
         let kinds: Vec<_> = top.history_of(&b).map(|event| event.kind).collect();
-        assert_eq!(kinds, [Kind::Ended, Kind::TakenOver, Kind::Held]);
+        assert_eq!(kinds, [EventKind::Ended, EventKind::TakenOver, EventKind::Held]);
     }
 
     #[test]
@@ -591,27 +596,27 @@ pub(super) mod tests {
         let mut top = top();
         for round in 0..4 {
             let found = (0..6000).map(|n| held(&format!("{round}.{n}"), 1, 30_000, 0));
-            top.take(look(round * 1000, found), None, at(round * 1000));
+            top.update(snapshot(round * 1000, found), None, at(round * 1000));
         }
-        assert_eq!(top.history.len(), REMEMBERED);
+        assert_eq!(top.history.len(), MAX_HISTORY);
         assert_eq!(top.counts.ended, 18_000);
     }
 
     #[test]
     fn detail_view_opens_updates_scrolls_and_closes() {
         let mut top = top();
-        top.take(three(0), None, at(10));
+        top.update(three(0), None, at(10));
         press(&mut top, KeyCode::Down);
-        assert_eq!(press(&mut top, KeyCode::Enter), Act::Look);
+        assert_eq!(press(&mut top, KeyCode::Enter), Action::Poll);
         assert_eq!(top.open_name().unwrap().to_string(), "b");
         // Known data appears before the next poll.
         assert_eq!(top.open.as_ref().unwrap().view.waiters, 5);
         let mut view = held("b", 1, 30_000, 1);
         view.queue = vec![Waiter::new(leasehold::ClaimId::from_bytes([7; 16]), None, None)];
-        top.take(three(1000), Some(view), at(1010));
+        top.update(three(1000), Some(view), at(1010));
         assert_eq!(top.open.as_ref().unwrap().view.queue.len(), 1);
         // A late reply for a previously opened lock is ignored.
-        top.take(three(2000), Some(held("a", 3, 20_000, 2)), at(2010));
+        top.update(three(2000), Some(held("a", 3, 20_000, 2)), at(2010));
         assert_eq!(top.open_name().unwrap().to_string(), "b");
         press(&mut top, KeyCode::PageDown);
         top.fit(Rect::new(0, 0, 80, 24));
@@ -628,33 +633,33 @@ pub(super) mod tests {
     #[test]
     fn quit_suspend_and_help_keys_work() {
         let mut top = top();
-        top.take(three(0), None, at(10));
+        top.update(three(0), None, at(10));
         let control = |top: &mut Top, c| {
-            top.typed(&Typed::Key(KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL)), now(0))
+            top.handle_input(&InputEvent::Key(KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL)), now(0))
         };
-        assert_eq!(press(&mut top, KeyCode::Char('q')), Act::Quit(0));
-        assert_eq!(control(&mut top, 'z'), Act::Stop);
-        types(&mut top, "?");
+        assert_eq!(press(&mut top, KeyCode::Char('q')), Action::Quit(0));
+        assert_eq!(control(&mut top, 'z'), Action::Suspend);
+        type_text(&mut top, "?");
         assert!(top.is_help);
-        types(&mut top, "j");
+        type_text(&mut top, "j");
         assert_eq!((top.is_help, top.selected), (false, 0), "the key only closed the help");
-        types(&mut top, "/");
-        assert_eq!(control(&mut top, 'c'), Act::Quit(130), "also while a filter is typed");
-        top.typed(&Typed::Key(KeyEvent::new(KeyCode::Char('?'), KeyModifiers::ALT)), now(0));
+        type_text(&mut top, "/");
+        assert_eq!(control(&mut top, 'c'), Action::Quit(130), "also while a filter is typed");
+        top.handle_input(&InputEvent::Key(KeyEvent::new(KeyCode::Char('?'), KeyModifiers::ALT)), now(0));
         assert!(top.is_help && !top.is_filtering, "Esc and the key after it");
-        types(&mut top, "x/");
+        type_text(&mut top, "x/");
         let mut released = KeyEvent::new(KeyCode::Char('x'), KeyModifiers::NONE);
         released.kind = KeyEventKind::Release;
-        top.typed(&Typed::Key(released), now(0));
+        top.handle_input(&InputEvent::Key(released), now(0));
         assert_eq!(top.filter, "");
     }
 
     #[test]
     fn error_is_shown_until_a_poll_succeeds() {
         let mut top = top();
-        top.took(Err(Error::new(ErrorKind::Rejected, "a\x1b[2Jb")), at(10));
-        assert_eq!(top.trouble.as_deref(), Some("a\\u{1b}[2Jb"));
-        top.took(Ok((three(0), None)), at(20));
-        assert_eq!(top.trouble, None);
+        top.handle_poll(Err(Error::new(ErrorKind::Rejected, "a\x1b[2Jb")), at(10));
+        assert_eq!(top.error.as_deref(), Some("a\\u{1b}[2Jb"));
+        top.handle_poll(Ok((three(0), None)), at(20));
+        assert_eq!(top.error, None);
     }
 }

@@ -7,17 +7,17 @@ use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::KeyCode;
 use ratatui::style::{Color, Modifier};
 
-use super::draw::{Ink, draw};
+use super::draw::{Palette, draw};
 use super::state::Top;
-use super::state::tests::{now, press, three, top, types};
-use crate::looks::tests::{at, held, look};
+use super::state::tests::{now, press, three, top, type_text};
+use crate::looks::tests::{at, held, snapshot};
 
-fn screen(top: &mut Top, width: u16, height: u16, ink: Ink, now: Now) -> TestBackend {
+fn screen(top: &mut Top, width: u16, height: u16, palette: Palette, now: Now) -> TestBackend {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     terminal
         .draw(|frame| {
             top.fit(frame.area());
-            draw(frame, top, ink, top.shown_at(now));
+            draw(frame, top, palette, top.shown_at(now));
         })
         .unwrap();
     terminal.backend().clone()
@@ -25,7 +25,7 @@ fn screen(top: &mut Top, width: u16, height: u16, ink: Ink, now: Now) -> TestBac
 
 /// The screen's lines without trailing spaces.
 fn lines(top: &mut Top, width: u16, height: u16) -> Vec<String> {
-    let backend = screen(top, width, height, Ink::Coloured, now(1000));
+    let backend = screen(top, width, height, Palette::Coloured, now(1000));
     let rows = backend.buffer().content().chunks(usize::from(width.max(1)));
     rows.map(|row| row.iter().map(ratatui::buffer::Cell::symbol).collect::<String>().trim_end().to_owned())
         .collect()
@@ -33,7 +33,7 @@ fn lines(top: &mut Top, width: u16, height: u16) -> Vec<String> {
 
 fn of_three() -> Top {
     let mut top = top();
-    top.take(three(0), None, at(10));
+    top.update(three(0), None, at(10));
     top
 }
 
@@ -56,7 +56,7 @@ fn wide_screen_adds_tokens_and_labels() {
     let mut view = held("a", 3, 20_000, 2);
     view.holder.as_mut().unwrap().record.as_mut().unwrap().label = Some("nightly\n".into());
     let mut top = top();
-    top.take(look(0, [view]), None, at(10));
+    top.update(snapshot(0, [view]), None, at(10));
     let lines = lines(&mut top, 200, 50);
     let columns: Vec<_> = lines[2].split_whitespace().collect();
     assert_eq!(columns, ["NAME", "HOLDER", "HELD", "LEFT", "WAIT", "TOKEN", "LABEL"]);
@@ -96,8 +96,8 @@ fn no_view_panics_at_any_size() {
         (0..3).map(|n| Waiter::new(ClaimId::from_bytes([n; 16]), Some(5), Some(Record::default()))).collect();
     let prepare: [fn(&mut Top); 6] = [
         |_| {},
-        |top| types(top, "?"),
-        |top| types(top, "/é"),
+        |top| type_text(top, "?"),
+        |top| type_text(top, "/é"),
         |top| {
             press(top, KeyCode::Enter);
         },
@@ -105,15 +105,15 @@ fn no_view_panics_at_any_size() {
             press(top, KeyCode::Enter);
             press(top, KeyCode::End);
         },
-        |top| top.took(Err(Error::new(ErrorKind::Unavailable, "gone".repeat(99))), at(20)),
+        |top| top.handle_poll(Err(Error::new(ErrorKind::Unavailable, "gone".repeat(99))), at(20)),
     ];
     for prepare in prepare {
         for width in (0..90).chain([200, 1000]) {
             for height in (0..9).chain([50]) {
                 let mut top = top();
-                top.take(look(0, [view.clone(), held("b", 1, None, 0)]), None, at(10));
+                top.update(snapshot(0, [view.clone(), held("b", 1, None, 0)]), None, at(10));
                 prepare(&mut top);
-                screen(&mut top, width, height, Ink::Coloured, now(1010));
+                screen(&mut top, width, height, Palette::Coloured, now(1010));
             }
         }
     }
@@ -124,8 +124,8 @@ fn untrusted_text_is_escaped_and_wide_characters_stay_aligned() {
     let mut wide = held("名前名前名前名前名前名前名前名前名前", 1, 10_000, 0);
     wide.holder.as_mut().unwrap().record.as_mut().unwrap().host = "h\u{7}".into();
     let mut top = top();
-    top.take(look(0, [held("a\n\u{1b}[2J\u{202e}b", 2, 10_000, 0), wide]), None, at(10));
-    let backend = screen(&mut top, 80, 24, Ink::Coloured, now(0));
+    top.update(snapshot(0, [held("a\n\u{1b}[2J\u{202e}b", 2, 10_000, 0), wide]), None, at(10));
+    let backend = screen(&mut top, 80, 24, Palette::Coloured, now(0));
     let all: String = backend.buffer().content().iter().map(ratatui::buffer::Cell::symbol).collect();
     assert!(!all.contains(['\u{1b}', '\n', '\u{202e}', '\u{7}']), "{all}");
     assert!(all.contains("a\\u{a}\\u{1b}[2J\\u{202e}b"), "{all}");
@@ -139,7 +139,7 @@ fn untrusted_text_is_escaped_and_wide_characters_stay_aligned() {
 #[test]
 fn detail_view_shows_queue_and_history() {
     let mut top = top();
-    top.take(look(0, [held("b", 9, 30_000, 0)]), None, at(10));
+    top.update(snapshot(0, [held("b", 9, 30_000, 0)]), None, at(10));
     press(&mut top, KeyCode::Enter);
     let mut view = held("b", 1, 30_000, 2);
     let holder = view.holder.as_mut().unwrap();
@@ -152,7 +152,7 @@ fn detail_view_shows_queue_and_history() {
         Waiter::new(ClaimId::from_bytes([7; 16]), Some(939_000_000), Some(waiter)),
         Waiter::new(ClaimId::from_bytes([8; 16]), None, None),
     ];
-    top.take(look(1000, [view.clone()]), Some(view), at(1010));
+    top.update(snapshot(1000, [view.clone()]), Some(view), at(1010));
     let lines = lines(&mut top, 80, 24);
     let expected = "\
 leasehold top  1 held, 2 waiting  redis://db:6379
@@ -184,7 +184,7 @@ fn detail_view_shows_that_a_lock_became_free() {
     press(&mut top, KeyCode::Enter);
     let mut free = leasehold::LockView::free(leasehold::Name::new("a").unwrap());
     free.last_token = Some(leasehold::FencingToken::new(3000));
-    top.take(look(1000, []), Some(free), at(1010));
+    top.update(snapshot(1000, []), Some(free), at(1010));
     let lines = lines(&mut top, 80, 24);
     assert_eq!(lines[1..5], ["name        a", "state       free", "last token  3000", "waiting     0"]);
     assert!(lines[7].contains("ended        was held by vm:3 (token 3000)"), "{lines:#?}");
@@ -193,8 +193,8 @@ fn detail_view_shows_that_a_lock_became_free() {
 #[test]
 fn error_pause_and_filter_are_displayed() {
     let mut top = of_three();
-    top.took(Err(Error::new(ErrorKind::Unavailable, "could not connect")), at(20));
-    types(&mut top, "p/b");
+    top.handle_poll(Err(Error::new(ErrorKind::Unavailable, "could not connect")), at(20));
+    type_text(&mut top, "p/b");
     let typing = lines(&mut top, 80, 24);
     assert!(typing[0].contains("  paused  "), "{}", typing[0]);
     assert!(typing[23].starts_with("/b"), "{}", typing[23]);
@@ -204,16 +204,16 @@ fn error_pause_and_filter_are_displayed() {
     let kept = lines(&mut top, 80, 24);
     assert!(kept[1].ends_with("by name  filter b"), "{}", kept[1]);
     assert_eq!(kept[23], "could not connect");
-    types(&mut top, "/x");
+    type_text(&mut top, "/x");
     assert_eq!(lines(&mut top, 80, 24)[3], "nothing matches the filter");
 }
 
 #[test]
 fn plain_mode_has_no_colours() {
-    let coloured = |ink| {
+    let coloured = |palette| {
         let mut top = of_three();
-        top.took(Err(Error::new(ErrorKind::Unavailable, "gone")), at(20));
-        let backend = screen(&mut top, 80, 24, ink, now(1010));
+        top.handle_poll(Err(Error::new(ErrorKind::Unavailable, "gone")), at(20));
+        let backend = screen(&mut top, 80, 24, palette, now(1010));
         backend
             .buffer()
             .content()
@@ -221,10 +221,10 @@ fn plain_mode_has_no_colours() {
             .filter(|cell| cell.fg != Color::Reset || cell.bg != Color::Reset)
             .count()
     };
-    assert_eq!(coloured(Ink::Plain), 0);
-    assert!(coloured(Ink::Coloured) > 10);
+    assert_eq!(coloured(Palette::Plain), 0);
+    assert!(coloured(Palette::Coloured) > 10);
     // The selection is still highlighted.
-    let backend = screen(&mut of_three(), 80, 24, Ink::Plain, now(1010));
+    let backend = screen(&mut of_three(), 80, 24, Palette::Plain, now(1010));
     let reversed = |row| backend.buffer()[(0, row)].modifier.contains(Modifier::REVERSED);
     assert_eq!([reversed(3), reversed(4)], [true, false]);
 }
@@ -232,7 +232,7 @@ fn plain_mode_has_no_colours() {
 #[test]
 fn unknown_waiter_counts_are_omitted() {
     let mut top = Top::new("consul://db", std::time::Duration::from_secs(1), false);
-    top.take(look(0, [held("a", 1, None, 0)]), None, at(10));
+    top.update(snapshot(0, [held("a", 1, None, 0)]), None, at(10));
     let lines = lines(&mut top, 80, 24);
     assert_eq!(lines[0], "leasehold top  1 held  consul://db");
     let row: Vec<_> = lines[3].split_whitespace().collect();
@@ -242,7 +242,7 @@ fn unknown_waiter_counts_are_omitted() {
 #[test]
 fn long_list_draws_the_visible_rows() {
     let mut top = top();
-    top.take(look(0, (0..10_000).map(|n| held(&format!("n{n:05}"), 1, 30_000, 0))), None, at(10));
+    top.update(snapshot(0, (0..10_000).map(|n| held(&format!("n{n:05}"), 1, 30_000, 0))), None, at(10));
     press(&mut top, KeyCode::End);
     let lines = lines(&mut top, 80, 24);
     assert!(lines[22].starts_with("n09999 ") && lines[3].starts_with("n09980 "), "{lines:#?}");
