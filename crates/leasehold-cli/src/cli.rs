@@ -1,249 +1,206 @@
-//! From arguments to an exit code.
+//! The command line: global flags and the list of subcommands.
 
-use std::ffi::OsString;
-use std::io::Write as _;
-use std::path::Path;
+use std::path::PathBuf;
 
-use clap::error::{ContextKind, ContextValue, ErrorKind as ClapError};
+use clap::{Parser, Subcommand, ValueEnum};
+use clap_complete::Shell;
 
-use crate::args::{BreakArgs, Command, ConfigCommand, LocalStore, RunArgs};
-use crate::child::{self, Role, RunnerContext};
-use crate::config::{self, ParseError, Settings, Sources};
-use crate::exit::ExitStatus;
-use crate::plan::RunPlan;
-use crate::status::log;
-use crate::{
-    asking, breaking, check, doctor, exit, explain, generate, handed, hold, ls, nested, once, run, show, top,
-    wait, watch,
-};
+use crate::commands::acquire::AcquireArgs;
+use crate::commands::ask::AskArgs;
+use crate::commands::break_lock::BreakArgs;
+use crate::commands::check::CheckArgs;
+use crate::commands::config::ConfigArgs;
+use crate::commands::doctor::DoctorArgs;
+use crate::commands::handles::{ReleaseArgs, RenewArgs};
+use crate::commands::hold::HoldArgs;
+use crate::commands::ls::LsArgs;
+use crate::commands::once::OnceCommand;
+use crate::commands::run::args::RunArgs;
+use crate::commands::show::ShowArgs;
+use crate::commands::top::TopArgs;
+use crate::commands::wait::WaitArgs;
+use crate::commands::watch::WatchArgs;
 
-/// The user's embedded store.
-const DEFAULT_STORE: &str = "sqlite:";
+/// Runs commands under a distributed lock, and shows who holds what.
+///
+/// Locks live in a store: Redis or Valkey, etcd, Consul, or a local file that needs no server. A lock is a
+/// lease that is renewed while it is held. Each holder gets a fencing token, a number larger than that of any
+/// earlier holder.
+#[derive(Debug, Parser)]
+#[command(name = "leasehold", version, after_help = HELP, max_term_width = 100)]
+pub(crate) struct Cli {
+    /// The store: redis://host:6379, etcd://host:2379, consul://host:8500, sqlite:/path/to/file and others
+    ///
+    /// Defaults to LEASEHOLD_STORE, then to the configuration file, then to this user's embedded store. Keep
+    /// passwords in the variable or the file, because all local users can read a command line.
+    /// `sqlite:~/file` is relative to the home directory. Other relative paths are accepted only on the
+    /// command line.
+    #[arg(long, global = true, value_name = "URL")]
+    pub(crate) store: Option<String>,
 
-/// Does what the arguments say.
-pub(crate) fn main(arguments: Vec<OsString>) -> ExitStatus {
-    let (argv, behind, starter) = match child::role(arguments) {
-        Role::Finished(code) => return code.into(),
-        Role::Main(argv) => (argv, None, None),
-        Role::Holder(argv, starter) => (argv, None, Some(starter)),
-        Role::Runner(argv, context) => (argv, Some(context), None),
-    };
-    let (cli, settings) = match config::parse(&argv) {
-        Ok(parsed) => parsed,
-        Err(failure) => return report_parse_error(&argv, failure).into(),
-    };
-    // The process that started this one has printed it.
-    if behind.is_none() && starter.is_none() {
-        config::warn_if_password_exposed(&settings);
-    }
-    let store = cli.store.as_deref().unwrap_or(DEFAULT_STORE);
-    let uses_store =
-        !matches!(cli.command, Command::Config(_) | Command::Completions { .. } | Command::Man { .. });
-    if cli.local_store == LocalStore::Deny
-        && uses_store
-        && let Some(why) = local_store_error(cli.store.as_deref())
-    {
-        log(&settings.explain(&why));
-        return exit::USAGE.into();
-    }
-    let code = match cli.command {
-        Command::Run(args) => return run_command(*args, store, &settings, &argv, behind),
-        Command::Hold(args) if args.detach && starter.is_none() => {
-            return or_failure(child::start_holder(&argv).map(ExitStatus::Code));
-        }
-        Command::Hold(args) => return or_failure(on_runtime(hold::run(store, &settings, args, starter))),
-        Command::Acquire(args) => return or_failure(on_runtime(handed::acquire(store, &settings, args))),
-        Command::Once(command) => answer(once::records::run(store, &command)),
-        Command::Renew(args) => answer(handed::renew(store, &args)),
-        Command::Release(args) => answer(handed::release(store, &args)),
-        Command::Ask(args) => answer(asking::run(store, &args)),
-        Command::Break(args) => break_lock(store, &args),
-        Command::Ls(args) => answer(ls::run(store, &args)),
-        Command::Show(args) => answer(show::run(store, &args)),
-        Command::Wait(args) => answer(wait::run(store, &args)),
-        Command::Watch(args) => going_on(watch::run(store, &args)),
-        Command::Top(args) => going_on(top::run(store, &args)),
-        Command::Check(args) => answer(check::run(store, &args)),
-        Command::Doctor(args) => answer(doctor::run(store, &args)),
-        Command::Config(args) => show_config(&args.command, cli.config.as_deref(), &settings),
-        Command::Completions { shell } => output(generate::completions(shell), 0),
-        Command::Man { directory } => output(generate::man(directory.as_deref()), 0),
-    };
-    code.into()
+    /// Read defaults from this file only [default: LEASEHOLD_CONFIG, or the files listed by `leasehold config
+    /// path`]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+
+    /// With deny, reject a store that other hosts cannot see, such as the default file
+    #[arg(long, global = true, value_name = "POLICY", default_value = "allow")]
+    pub(crate) local_store: LocalStore,
+
+    #[command(subcommand)]
+    pub(crate) command: Command,
 }
 
-/// Prints help or a usage error, and returns the exit code.
-fn report_parse_error(argv: &[OsString], failure: ParseError) -> u8 {
-    match failure {
-        ParseError::Arguments(error) if lacks_command(&error) => {
-            log("no command; put -- before it: leasehold run nightly-backup -- ./backup.sh");
-        }
-        ParseError::Arguments(error) => {
-            let is_help = !error.use_stderr();
-            let _ = config::printable(argv, error).print();
-            if is_help {
-                return 0;
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum LocalStore {
+    Allow,
+    Deny,
+}
+
+const HELP: &str = "\
+Exit codes:
+  64    invalid arguments
+  122   the command was stopped at its --max-time
+  123   the lock was lost
+  124   the lock was not acquired in time
+  125   Leasehold failed
+
+Environment:
+  LEASEHOLD_STORE     the store, like --store
+  LEASEHOLD_CONFIG    the configuration file, like --config
+  `leasehold config --help` lists the others
+
+Examples:
+  leasehold run nightly-backup -- ./backup.sh       one at a time on this machine
+  leasehold run -n nightly-backup -- ./backup.sh    exit 124 if it is already running
+  leasehold --store redis://db:6379 run deploy -- make deploy
+  leasehold ls                                      who holds what
+  leasehold doctor                                  check the store";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Runs a command while holding a lock
+    Run(Box<RunArgs>),
+    /// Holds a lock until it is signalled or another process exits
+    Hold(HoldArgs),
+    /// Acquires a lock, leaves it held, and prints a handle for renewing and releasing it
+    Acquire(AcquireArgs),
+    /// Extends locks that were taken by `acquire`
+    Renew(RenewArgs),
+    /// Releases locks that were taken by `acquire`
+    Release(ReleaseArgs),
+    /// Asks the holder of a lock to release it
+    Ask(AskArgs),
+    /// Takes a lock away from a stuck holder
+    Break(BreakArgs),
+    /// Lists the locks that are held
+    Ls(LsArgs),
+    /// Shows a lock's holder, token and queue, or the wait-for graph
+    Show(ShowArgs),
+    /// Waits until a lock is free, has a given holder, or has a newer token, without acquiring it
+    Wait(WaitArgs),
+    /// Prints a line whenever a lock's holder or number of waiters changes
+    Watch(WatchArgs),
+    /// Shows who holds what, live and full-screen
+    Top(TopArgs),
+    /// Checks whether a fencing token is still the newest for its lock
+    Check(CheckArgs),
+    /// Checks whether the store is suitable for locks, and explains each finding
+    Doctor(DoctorArgs),
+    /// Lists or clears the records of `run --once-per`
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  leasehold once ls\n  leasehold once clear nightly-backup"
+    )]
+    Once(OnceCommand),
+    /// Shows the settings from configuration files and the environment
+    Config(ConfigArgs),
+    /// Prints the completions for a shell
+    #[command(after_help = "Example:\n  leasehold completions bash > /etc/bash_completion.d/leasehold")]
+    Completions {
+        /// The shell
+        shell: Shell,
+    },
+    /// Prints the manual page, or writes one page per command to a directory
+    #[command(after_help = "Examples:\n  leasehold man | man -l -\n  leasehold man /usr/share/man/man1")]
+    Man {
+        /// The output directory; by default the main page goes to standard output
+        directory: Option<PathBuf>,
+    },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flag_definitions_are_consistent() {
+        use clap::CommandFactory as _;
+        Cli::command().debug_assert();
+    }
+
+    /// The source of the integration tests, split after each function and table.
+    fn test_chunks() -> Vec<String> {
+        let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/command");
+        let files = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+        let files = files.filter(|path| path.extension().is_some_and(|extension| extension == "rs"));
+        let texts: Vec<String> = files.map(|path| std::fs::read_to_string(path).unwrap()).collect();
+        texts
+            .iter()
+            .flat_map(|text| text.split("\n}\n").flat_map(|chunk| chunk.split("\n];\n")))
+            // That test names the flags without exercising them.
+            .filter(|chunk| !chunk.contains("fn help_completions_and_manual"))
+            .map(str::to_owned)
+            .collect()
+    }
+
+    /// The flags that no test passes to `command`.
+    fn untested(command: &clap::Command, calls: &[&str], chunks: &[String]) -> Vec<String> {
+        let of_command: Vec<&String> =
+            chunks.iter().filter(|chunk| calls.iter().any(|call| chunk.contains(call))).collect();
+        let is_given = |flag: &str| {
+            of_command.iter().any(|chunk| {
+                // As a separate argument, as `--flag=value`, or inside a shell command.
+                ["\"", "=", " "].iter().any(|after| chunk.contains(&format!("{flag}{after}")))
+            })
+        };
+        let options = command.get_arguments().filter(|argument| !argument.is_global_set());
+        options
+            .filter_map(|option| {
+                option
+                    .get_long()
+                    .map(|long| format!("--{long}"))
+                    .or_else(|| option.get_short().map(|short| format!("-{short}")))
+            })
+            .filter(|flag| !["--help", "--version"].contains(&flag.as_str()) && !is_given(flag))
+            .collect()
+    }
+
+    #[test]
+    fn every_flag_is_used_by_a_test() {
+        use clap::CommandFactory as _;
+        let chunks = test_chunks();
+        for command in Cli::command().get_subcommands() {
+            let name = command.get_name();
+            let word = format!("\"{name}\"");
+            let calls = match name {
+                "run" => vec![&*word, "place.start(", "$L run", "\\\"$0\\\" run"],
+                "hold" => vec![&*word, "hold(&place"],
+                _ => vec![&*word],
+            };
+            assert_eq!(untested(command, &calls, &chunks), [""; 0], "options of {name} without a test");
+            for subcommand in command.get_subcommands() {
+                let word = format!("\"{}\"", subcommand.get_name());
+                assert_eq!(
+                    untested(subcommand, &[&word], &chunks),
+                    [""; 0],
+                    "options of {name} {}",
+                    subcommand.get_name()
+                );
             }
         }
-        ParseError::Configuration(problem) => log(&problem),
-    }
-    exit::USAGE
-}
-
-/// Why `--local-store deny` rejects this store, if it does.
-fn local_store_error(store: Option<&str>) -> Option<String> {
-    let Some(store) = store else {
-        return Some(
-            "no store is set, and --local-store deny forbids the local file: set LEASEHOLD_STORE or --store"
-                .into(),
-        );
-    };
-    let location = leasehold::Connector::new(store).location().ok()?;
-    let is_local =
-        location.split("node=").any(|node| node.starts_with("sqlite:") || node.starts_with("memory:"));
-    is_local.then(|| {
-        format!(
-            "--local-store deny forbids {}: other hosts do not see its locks",
-            crate::view::escaped(&location)
-        )
-    })
-}
-
-fn or_failure(done: std::io::Result<ExitStatus>) -> ExitStatus {
-    done.unwrap_or_else(|error| output(Err(error), exit::FAILURE).into())
-}
-
-/// Whether `run` was given lock names but no command.
-fn lacks_command(error: &clap::Error) -> bool {
-    let missing =
-        error.get(ContextKind::InvalidArg).filter(|_| error.kind() == ClapError::MissingRequiredArgument);
-    matches!(missing, Some(ContextValue::Strings(missing)) if matches!(&missing[..], [one] if one.contains("COMMAND")))
-}
-
-/// What `leasehold config` prints.
-fn show_config(command: &ConfigCommand, file: Option<&Path>, settings: &Settings) -> u8 {
-    let text = match command {
-        ConfigCommand::Show(how) => config::show(settings, how.json).map_err(|error| error.to_string()),
-        ConfigCommand::Path(how) => Sources::for_flag(file).map(|sources| config::path(&sources, how.json)),
-    };
-    text.map_or_else(
-        |problem| {
-            log(&problem);
-            exit::USAGE
-        },
-        |text| output(print(&text), 0),
-    )
-}
-
-fn run_command(
-    args: RunArgs,
-    store: &str,
-    settings: &Settings,
-    argv: &[OsString],
-    behind: Option<RunnerContext>,
-) -> ExitStatus {
-    let explain = args.explain;
-    let plan = match RunPlan::check(args) {
-        Ok(plan) => plan,
-        Err(problem) => {
-            log(&settings.explain(&problem));
-            return exit::USAGE.into();
-        }
-    };
-    if explain {
-        return match explain::run(store, &plan) {
-            Ok(text) => output(print(&text), 0),
-            Err(error) => {
-                log(&error.to_string());
-                exit::USAGE
-            }
-        }
-        .into();
-    }
-    if let Err((code, why)) = child::find_program(&plan.command[0]) {
-        log(&why);
-        return code.into();
-    }
-    if plan.is_reentrant && behind.is_none() {
-        match on_runtime(nested::reenter(store, &plan)) {
-            Ok(Ok(Some(mut command))) => return child::exec(&mut command).into(),
-            Ok(Ok(None)) => {}
-            Ok(Err(error)) => return failed(&error).into(),
-            Err(error) => return or_failure(Err(error)),
-        }
-    }
-    if let Err(why) = child::check_system_calls() {
-        log(&why);
-        return exit::FAILURE.into();
-    }
-    let done = match behind {
-        None if child::has_terminal() => child::run_front(argv, &plan),
-        None => RunnerContext::direct().and_then(|direct| on_runtime(run::run(store, &plan, direct))),
-        Some(context) => on_runtime(run::run(store, &plan, context)),
-    };
-    or_failure(done)
-}
-
-/// It answers before it is done.
-fn break_lock(store: &str, args: &BreakArgs) -> u8 {
-    match on_runtime(breaking::run(store, args)) {
-        Ok(Ok((written, code))) => output(written, code),
-        Ok(Err(error)) => answer(std::future::ready(Err(error))),
-        Err(error) => output(Err(error), exit::FAILURE),
-    }
-}
-
-/// Runs `work` to completion on this thread.
-fn on_runtime<T>(work: impl Future<Output = T>) -> std::io::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    let done = runtime.block_on(async {
-        child::survive_file_size_limit();
-        work.await
-    });
-    drop(runtime);
-    leasehold::stores::sqlite::wait_until_closed();
-    Ok(done)
-}
-
-/// The exit code of a command that asks the store and prints an answer.
-fn answer(work: impl Future<Output = leasehold::Result<(String, u8)>>) -> u8 {
-    match on_runtime(work) {
-        Ok(Ok((text, code))) => output(print(&text), code),
-        Ok(Err(error)) => failed(&error),
-        Err(error) => output(Err(error), exit::FAILURE),
-    }
-}
-
-/// The exit code of a command that shows what goes on.
-fn going_on(work: impl Future<Output = Result<u8, exit::Stopped>>) -> u8 {
-    match on_runtime(work) {
-        Ok(Ok(code)) => code,
-        Ok(Err(exit::Stopped::Store(error))) => failed(&error),
-        Ok(Err(exit::Stopped::Output(error))) => output(Err(error), 0),
-        Err(error) => output(Err(error), exit::FAILURE),
-    }
-}
-
-fn failed(error: &leasehold::Error) -> u8 {
-    log(&error.to_string());
-    exit::for_error(error)
-}
-
-fn print(text: &str) -> std::io::Result<()> {
-    let mut out = anstream::stdout();
-    out.write_all(text.as_bytes())?;
-    out.flush()
-}
-
-/// The exit code of a command that has it, whether or not its output was written.
-fn output(written: std::io::Result<()>, code: u8) -> u8 {
-    match written {
-        Ok(()) => code,
-        // `| head` has seen enough; what was done or found is as it is.
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => code,
-        Err(error) => {
-            log(&error.to_string());
-            exit::FAILURE
+        for global in ["--store", "--config", "--local-store"] {
+            assert!(chunks.iter().any(|chunk| chunk.contains(&format!("\"{global}\""))), "{global}");
         }
     }
 }

@@ -1,47 +1,27 @@
 //! `leasehold`: runs a command while holding a distributed lock, and shows who holds what.
-// They panic where standard error takes nothing: `status::log` does not.
+// `eprintln!` panics if standard error is closed; use `output::log`.
 #![warn(clippy::print_stderr)]
 
-mod about;
-mod acquire;
-mod args;
-mod asking;
-mod breaking;
-mod check;
 mod child;
 mod cli;
+mod commands;
 mod config;
-mod connect;
-mod doctor;
-mod environment;
+mod dispatch;
 mod exit;
-mod explain;
-mod generate;
-mod graph;
-mod handed;
-mod hold;
-mod looks;
-mod ls;
-mod nested;
+mod inspect;
+mod lock;
 mod once;
-mod pattern;
-mod plan;
-mod run;
-mod show;
-mod status;
+mod output;
+mod parse;
 mod telemetry;
-mod telling;
-mod top;
-mod traces;
-mod view;
-mod wait;
-mod watch;
 
 use std::process::ExitCode;
 
+use crate::output::log;
+
 fn main() -> ExitCode {
     std::panic::set_hook(Box::new(report_panic));
-    let ended = std::panic::catch_unwind(|| cli::main(std::env::args_os().collect()));
+    let ended = std::panic::catch_unwind(|| dispatch::main(std::env::args_os().collect()));
     let ended = ended.unwrap_or(exit::ExitStatus::Code(exit::FAILURE));
     child::die_if_interrupted(ended);
     ExitCode::from(ended.code())
@@ -51,8 +31,8 @@ fn main() -> ExitCode {
 fn report_panic(panic: &std::panic::PanicHookInfo<'_>) {
     let text = panic.to_string().replace('\n', " ");
     if text.contains("Resource temporarily unavailable") {
-        status::log("cannot start a thread (check the process limit: ulimit -u)");
+        log("cannot start a thread (check the process limit: ulimit -u)");
     } else {
-        status::log(&format!("internal error: {text}"));
+        log(&format!("internal error: {text}"));
     }
 }

@@ -7,12 +7,12 @@ use leasehold::{FencingToken, Record};
 use serde_json::{Value, json};
 
 /// Followed by the text of `--slot`.
-pub(super) const KEY_PREFIX: &str = "once:key:";
+pub(crate) const KEY_PREFIX: &str = "once:key:";
 /// Followed by the length in milliseconds, a colon, and the number of such lengths from the Unix epoch to the
 /// start of the run.
-pub(super) const PERIOD_PREFIX: &str = "once:period:";
+pub(crate) const PERIOD_PREFIX: &str = "once:period:";
 /// Followed by the length in milliseconds: a copy of the latest record.
-pub(super) const LATEST_PREFIX: &str = "once-latest:";
+pub(crate) const LATEST_PREFIX: &str = "once-latest:";
 
 const SLOT: &str = "slot";
 const TOKEN: &str = "token";
@@ -21,11 +21,11 @@ const STARTED: &str = "started-ms";
 const ENDED: &str = "ended-ms";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RunRecord(pub(super) Record);
+pub(crate) struct RunRecord(pub(crate) Record);
 
 impl RunRecord {
     /// A record for this process. Times are Unix times.
-    pub(super) fn new(
+    pub(crate) fn new(
         slot: String,
         token: FencingToken,
         code: u8,
@@ -52,7 +52,7 @@ impl RunRecord {
         self.number(CODE).map_or(0, |code| u8::try_from(code).unwrap_or(u8::MAX))
     }
 
-    pub(super) fn started(&self) -> Option<Timestamp> {
+    pub(crate) fn started(&self) -> Option<Timestamp> {
         Timestamp::from_millisecond(self.number(STARTED)?.try_into().ok()?).ok()
     }
 

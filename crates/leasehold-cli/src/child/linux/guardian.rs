@@ -1,0 +1,465 @@
+//! The guardian: the command's parent, a single-threaded process that enforces a deadline even if the runner
+//! dies.
+//!
+//! It exits once the command's whole process tree is reaped. It has no access to the store. It never writes
+//! to the user's terminal or pipes, because a stalled reader would block it.
+
+use std::collections::VecDeque;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use leasehold::clock;
+use nix::sys::signal::{SigSet, SigmaskHow};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::pipe::{PipeFlags, pipe_with};
+use rustix::process::{
+    Pid, Signal, getpid, kill_process_group, parent_process_death_signal, set_child_subreaper,
+    set_parent_process_death_signal,
+};
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
+};
+
+use super::helper::SELF;
+use super::launcher::{self, Launcher};
+use super::procfs;
+use super::schedule::{Action, StopSchedule};
+use super::signals::{is_pending, is_termination};
+use super::socket::{self, Hook, Message, Received, Report};
+use super::tree::{NoChildren, ProcessTree, exit_status};
+use crate::child::policy::{OnLost, StopPolicy};
+use crate::exit::ExitStatus;
+
+/// The variable that names the descriptor which becomes readable when the lock is lost.
+const LOST_FD: &str = "LEASEHOLD_LOST_FD";
+
+/// How many of the processes that a command left running are reported by name.
+const MAX_NAMED_LEFTOVERS: usize = 5;
+
+/// What the guardian is told on its command line. Nothing of it is secret.
+#[derive(Debug, PartialEq)]
+pub(crate) struct GuardianConfig {
+    pub(crate) policy: StopPolicy,
+    /// Until when the lock can be trusted as yet.
+    pub(crate) deadline: clock::Instant,
+    /// The process group that the command joins; `None`: one of its own.
+    pub(crate) group: Option<i32>,
+    /// Whether processes may outlive a command that exits by itself.
+    pub(crate) leaves_running: bool,
+    /// The program and its arguments.
+    pub(crate) command: Vec<OsString>,
+}
+
+const NUMBERS: usize = 7;
+
+impl GuardianConfig {
+    /// As arguments of the guardian.
+    pub(crate) fn arguments(&self) -> Vec<OsString> {
+        let on_lost = match self.policy.on_lost {
+            OnLost::Ignore => "ignore".into(),
+            OnLost::Kill => "kill".into(),
+            OnLost::Signal(number) => number.to_string(),
+        };
+        let numbers: [String; NUMBERS] = [
+            on_lost,
+            self.policy.kill_after.as_nanos().to_string(),
+            self.policy.margin.as_nanos().to_string(),
+            self.policy.linger.as_nanos().to_string(),
+            socket::nanos(self.deadline).to_string(),
+            self.group.unwrap_or(0).to_string(),
+            u8::from(self.leaves_running).to_string(),
+        ];
+        numbers.into_iter().map(OsString::from).chain(self.command.iter().cloned()).collect()
+    }
+
+    fn parse(arguments: &[OsString]) -> Option<Self> {
+        let (numbers, command) = arguments.split_at_checked(NUMBERS)?;
+        let on_lost = match numbers[0].to_str()? {
+            "ignore" => OnLost::Ignore,
+            "kill" => OnLost::Kill,
+            number => OnLost::Signal(number.parse().ok()?),
+        };
+        let number = |at: usize| numbers[at].to_str()?.parse::<u64>().ok();
+        let span = |at: usize| number(at).map(Duration::from_nanos);
+        let policy = StopPolicy { on_lost, kill_after: span(1)?, margin: span(2)?, linger: span(3)? };
+        let group = i32::try_from(number(5)?).ok().filter(|&group| group != 0);
+        let config = Self {
+            policy,
+            deadline: socket::instant(number(4)?),
+            group,
+            leaves_running: number(6)? == 1,
+            command: command.to_vec(),
+        };
+        (!config.command.is_empty()).then_some(config)
+    }
+}
+
+/// Checks that seccomp allows the system calls needed to stop a command in time. Call this before acquiring a
+/// lock.
+pub(crate) fn check_system_calls() -> Result<(), String> {
+    let signal = parent_process_death_signal().and_then(set_parent_process_death_signal);
+    let subreaper = set_child_subreaper(Some(getpid()));
+    let signals = SignalFd::with_flags(&SigSet::empty(), SfdFlags::SFD_CLOEXEC);
+    let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC);
+    let outcomes: [(&str, io::Result<()>); 3] = [
+        ("prctl", signal.and(subreaper).map_err(Into::into)),
+        ("signalfd", signals.map(drop).map_err(Into::into)),
+        ("timerfd_create", timer.map(drop).map_err(Into::into)),
+    ];
+    for (call, outcome) in outcomes {
+        outcome.map_err(|error| {
+            format!(
+                "the system call {call} failed, but is needed to stop the command if the lock is lost: {error}; \
+                 allow it in the seccomp profile of the container"
+            )
+        })?;
+    }
+    Ok(())
+}
+
+pub(crate) fn main(arguments: &[OsString]) -> io::Result<()> {
+    let config = GuardianConfig::parse(arguments).ok_or_else(|| io::Error::other("started by hand?"))?;
+    let control = io::stdin().as_fd().try_clone_to_owned()?;
+    let stdin = socket::receive_fds(&control)?
+        .pop()
+        .ok_or_else(|| io::Error::other("no standard input was received"))?;
+    let mut guardian = match Guardian::start(&config, control.try_clone()?, stdin) {
+        Ok(guardian) => guardian,
+        Err(error) => {
+            socket::send(&control, Message::Failed(error.raw_os_error().unwrap_or(0)));
+            return Ok(());
+        }
+    };
+    drop(control);
+    let null = File::options().read(true).write(true).open("/dev/null")?;
+    rustix::stdio::dup2_stdin(&null)?;
+    rustix::stdio::dup2_stdout(&null)?;
+    guardian.serve()
+}
+
+struct Guardian {
+    control: OwnedFd,
+    runner_is_gone: bool,
+    tree: ProcessTree,
+    schedule: StopSchedule,
+    child_died: SignalFd,
+    timer: OwnedFd,
+    /// The write end of `LEASEHOLD_LOST_FD`, closed when the lock is lost.
+    lost: Option<OwnedFd>,
+    command_pid: i32,
+    launcher: Launcher,
+    /// Whether the command was executed.
+    executed: bool,
+    /// The process group that the command shares with the front, if any.
+    shared_group: Option<i32>,
+    ended: Option<ExitStatus>,
+    leaves_running: bool,
+    /// How many processes the command left running, once counted.
+    leftovers: Option<u32>,
+    /// Queued hooks, which run one at a time.
+    hooks: VecDeque<Hook>,
+    hook: Option<i32>,
+    /// The signals that the user had blocked.
+    user_mask: SigSet,
+}
+
+impl Guardian {
+    fn start(config: &GuardianConfig, control: OwnedFd, stdin: OwnedFd) -> io::Result<Self> {
+        let mut schedule = StopSchedule::new(config.policy, config.deadline);
+        let signals = drain_before_start(&control, &mut schedule)?;
+        // Opened first to get a single-digit descriptor, which is all that some shells support.
+        let (lost_reader, lost) = pipe_with(PipeFlags::CLOEXEC)?;
+        fcntl_setfd(&lost_reader, FdFlags::empty())?;
+        let tree = ProcessTree::track();
+        let mut user_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
+        user_mask.remove(nix::sys::signal::SIGTTOU);
+        if let Some(group) = config.group.filter(|_| config.leaves_running) {
+            // The command may exit on ^C before the front forwards it. In the same group, the signal is
+            // already pending here by then.
+            rustix::process::setpgid(None, Pid::from_raw(group))?;
+        }
+        let mut died = SigSet::empty();
+        died.add(nix::sys::signal::SIGCHLD);
+        let child_died = SignalFd::with_flags(&died, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
+        let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
+
+        let mut command = Command::new(SELF);
+        let arguments =
+            launcher::arguments(config.policy.on_lost, schedule.latest_start(), &user_mask, &config.command);
+        command.process_group(config.group.unwrap_or(0)).env(LOST_FD, lost_reader.as_raw_fd().to_string());
+        let launcher = Launcher::spawn(command, arguments, &stdin, &signals)?;
+        drop(stdin);
+        let pid = launcher.pid;
+        socket::send(&control, Message::Started(pid));
+        Ok(Self {
+            control,
+            runner_is_gone: false,
+            tree,
+            schedule,
+            child_died,
+            timer,
+            lost: Some(lost),
+            command_pid: i32::try_from(pid).map_err(io::Error::other)?,
+            launcher,
+            executed: true,
+            shared_group: config.group,
+            ended: None,
+            leaves_running: config.leaves_running,
+            leftovers: None,
+            hooks: VecDeque::new(),
+            hook: None,
+            user_mask,
+        })
+    }
+
+    fn serve(&mut self) -> io::Result<()> {
+        loop {
+            // Read messages before checking the clock: after a pause, a later deadline may be queued.
+            self.read_messages();
+            if self.reap() || self.may_leave() {
+                self.report();
+                return Ok(());
+            }
+            if let Some(action) = self.schedule.due(clock::now()) {
+                self.act(action);
+            }
+            self.wait()?;
+        }
+    }
+
+    /// Whether to leave the remaining processes running. The children of a signalled command are unfinished
+    /// work, not services.
+    fn may_leave(&self) -> bool {
+        if !self.leaves_running
+            || self.schedule.is_stopping()
+            || !matches!(self.ended, Some(ExitStatus::Code(_)))
+        {
+            return false;
+        }
+        if nix::sys::signal::Signal::iterator()
+            .any(|signal| is_termination(signal as i32) && is_pending(signal))
+        {
+            return false;
+        }
+        if let Some(hook) = self.hook.and_then(Pid::from_raw) {
+            let _ = kill_process_group(hook, Signal::KILL);
+        }
+        self.hook.is_none()
+    }
+
+    fn read_messages(&mut self) {
+        while !self.runner_is_gone {
+            match socket::receive(&self.control) {
+                Received::Message(Message::Deadline(at)) => self.schedule.renewed(at),
+                Received::Message(Message::Stop) => self.stop(),
+                Received::Message(Message::TimeUp) => {
+                    // The command may have ended in time without having been reaped yet.
+                    self.reap();
+                    if let Some(action) = self.schedule.time_up(clock::now()) {
+                        self.act(action);
+                    }
+                }
+                Received::Message(Message::Signal(number, from_terminal)) => {
+                    self.forward(number, from_terminal);
+                }
+                Received::Message(_) => {}
+                Received::Hook(hook) => {
+                    self.hooks.push_back(hook);
+                    self.run_next_hook();
+                }
+                Received::Empty => return,
+                Received::Closed => {
+                    self.runner_is_gone = true;
+                    self.stop();
+                }
+            }
+        }
+    }
+
+    /// Starts the next hook, unless one is running or the command is finishing. A hook that fails to start is
+    /// skipped.
+    fn run_next_hook(&mut self) {
+        if self.hook.is_some() || self.ended.is_some() || self.schedule.is_stopping() {
+            return;
+        }
+        let Some(Hook { text, variables }) = self.hooks.pop_front() else { return };
+        let mut command = Command::new(SELF);
+        let shell = ["/bin/sh".into(), "-c".into(), text];
+        let latest = self.schedule.latest_start();
+        let arguments = launcher::arguments(OnLost::Kill, latest, &self.user_mask, &shell);
+        command.envs(variables).process_group(0);
+        // Standard output is reserved for the command.
+        let output = io::stderr().as_fd().try_clone_to_owned();
+        command.stdout(output.map_or_else(|_| Stdio::null(), Stdio::from));
+        let started = File::open("/dev/null")
+            .and_then(|nothing| Launcher::spawn(command, arguments, &nothing.into(), &[]));
+        self.hook = started.ok().and_then(|child| i32::try_from(child.pid).ok());
+    }
+
+    fn stop(&mut self) {
+        self.notify_lost();
+        if let Some(action) = self.schedule.stop(clock::now()) {
+            self.act(action);
+        }
+    }
+
+    fn act(&mut self, action: Action) {
+        if self.schedule.cut_short() {
+            self.notify_lost();
+        } else if self.leftovers.is_none() && !self.schedule.timed_out() {
+            let left = self.tree.members_except(self.hook);
+            for &pid in left.iter().take(MAX_NAMED_LEFTOVERS) {
+                socket::send(&self.control, Message::Leftover(pid, procfs::name(pid)));
+            }
+            self.leftovers = Some(u32::try_from(left.len()).unwrap_or(u32::MAX));
+        }
+        let signal = match action {
+            Action::Signal(number) => Signal::from_named_raw(number).unwrap_or(Signal::TERM),
+            Action::Kill => Signal::KILL,
+        };
+        self.tree.terminate(signal);
+    }
+
+    fn notify_lost(&mut self) {
+        if let Some(pipe) = self.lost.take() {
+            let _ = rustix::io::write(&pipe, b"lost\n");
+        }
+    }
+
+    fn forward(&mut self, number: i32, from_terminal: bool) {
+        let Some(signal) = Signal::from_named_raw(number) else { return };
+        self.send(signal, from_terminal);
+        if is_termination(number) {
+            self.leaves_running = false;
+            // A stopped command handles the signal only once resumed.
+            self.send(Signal::CONT, from_terminal);
+        }
+    }
+
+    fn send(&self, signal: Signal, from_terminal: bool) {
+        match (self.shared_group, Pid::from_raw(self.command_pid)) {
+            // The terminal has sent it to the whole group already.
+            (Some(_), _) if from_terminal => {}
+            (Some(group), _) => self.tree.signal(signal, Some(group)),
+            // The command's pid cannot be reused for another group until it is reaped.
+            (None, Some(command_pid)) if self.ended.is_none() => {
+                let _ = kill_process_group(command_pid, signal);
+            }
+            (None, _) => self.tree.signal(signal, Some(self.command_pid)),
+        }
+    }
+
+    /// Reaps exited children. Returns true once none remain.
+    fn reap(&mut self) -> bool {
+        while let Ok(Some(_)) = self.child_died.read_signal() {}
+        loop {
+            match self.tree.reap() {
+                Ok(Some((pid, status))) if pid == self.command_pid => {
+                    self.ended = Some(exit_status(status));
+                    self.executed = !self.launcher.never_executed();
+                    self.schedule.command_ended(clock::now());
+                }
+                Ok(Some((pid, _))) if Some(pid) == self.hook => {
+                    self.hook = None;
+                    self.run_next_hook();
+                }
+                Ok(Some(_)) => {}
+                Ok(None) => return false,
+                Err(NoChildren) => return true,
+            }
+        }
+    }
+
+    fn report(&self) {
+        let report = Report {
+            ended: self.ended.unwrap_or(ExitStatus::Signal(9)),
+            executed: self.executed,
+            cut_short: self.schedule.cut_short(),
+            timed_out: self.schedule.timed_out(),
+            leftovers: self.leftovers.unwrap_or(0),
+            reaped_at: clock::now(),
+        };
+        socket::send(&self.control, Message::Done(report));
+    }
+
+    fn wait(&self) -> io::Result<()> {
+        set_timer(&self.timer, self.schedule.next(clock::now()))?;
+        let mut fds = vec![
+            PollFd::from_borrowed_fd(self.child_died.as_fd(), PollFlags::IN),
+            PollFd::new(&self.timer, PollFlags::IN),
+        ];
+        if !self.runner_is_gone {
+            fds.push(PollFd::new(&self.control, PollFlags::IN));
+        }
+        match poll(&mut fds, None) {
+            Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Reads the messages queued before the start, and returns the signals that the command missed. Fails if the
+/// command would run without the lock, however briefly.
+fn drain_before_start(control: &OwnedFd, schedule: &mut StopSchedule) -> io::Result<Vec<i32>> {
+    let too_late = || io::Error::from(rustix::io::Errno::TIME);
+    let mut signals = Vec::new();
+    loop {
+        match socket::receive(control) {
+            Received::Message(Message::Deadline(at)) => schedule.renewed(at),
+            Received::Message(Message::Signal(number, _)) => signals.push(number),
+            Received::Message(Message::Stop) | Received::Closed => return Err(too_late()),
+            Received::Message(_) | Received::Hook(_) => {}
+            Received::Empty if clock::now() >= schedule.latest_start() => return Err(too_late()),
+            Received::Empty => return Ok(signals),
+        }
+    }
+}
+
+fn set_timer(timer: &OwnedFd, at: clock::Instant) -> io::Result<()> {
+    // Zero would disarm the timer, and the kernel's range is limited.
+    let at = at.after_boot().clamp(Duration::from_nanos(1), Duration::from_secs(1 << 40));
+    let value = Timespec {
+        tv_sec: i64::try_from(at.as_secs()).unwrap_or(i64::MAX),
+        tv_nsec: i64::from(at.subsec_nanos()),
+    };
+    let spec = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: value };
+    timerfd_settime(timer, TimerfdTimerFlags::ABSTIME, &spec)?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn orders_are_read_as_they_were_written() {
+        for (on_lost, group) in
+            [(OnLost::Ignore, None), (OnLost::Kill, Some(77)), (OnLost::Signal(12), Some(1 << 22))]
+        {
+            let policy = StopPolicy {
+                on_lost,
+                kill_after: Duration::from_millis(1500),
+                margin: Duration::from_nanos(1),
+                linger: Duration::ZERO,
+            };
+            let command = ["sh", "-c", "", "--", "\u{e9}"].map(OsString::from).to_vec();
+            let config = GuardianConfig {
+                policy,
+                deadline: socket::instant(123_456),
+                group,
+                leaves_running: group.is_some(),
+                command,
+            };
+            assert_eq!(GuardianConfig::parse(&config.arguments()), Some(config));
+        }
+        assert_eq!(GuardianConfig::parse(&[]), None);
+        assert_eq!(GuardianConfig::parse(&["kill", "1", "1", "1", "1", "0", "0"].map(OsString::from)), None);
+    }
+}

@@ -1,0 +1,102 @@
+//! The runner's handle to its guardian.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::future::poll_fn;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
+
+use nix::sys::signal::SIGTSTP;
+
+use super::guardian::GuardianConfig;
+use super::helper::{GUARDIAN, SELF};
+use super::launcher::TOO_LATE;
+use super::socket::{self, Channel, Hook, Message};
+use super::tree::{ProcessTree, exit_status};
+use crate::child::command::{cannot_start, set_variables};
+use crate::exit::ExitStatus;
+
+/// A command that runs under a guardian.
+#[derive(Debug)]
+pub(crate) struct GuardianHandle {
+    guardian: Child,
+    control: Channel,
+    tree: ProcessTree,
+    command_pid: Option<i32>,
+}
+
+impl GuardianHandle {
+    /// Starts a guardian. It and the command inherit `liveness_file`. With `is_suspended`, the command starts
+    /// suspended, as if ^Z had reached it.
+    pub(crate) fn start(
+        config: &GuardianConfig,
+        environment: &[(&str, Option<OsString>)],
+        stdin: OwnedFd,
+        liveness_file: Option<&File>,
+        is_suspended: bool,
+    ) -> io::Result<Self> {
+        let tree = ProcessTree::track();
+        let (local, remote) = socket::pair()?;
+        socket::send_fds(&local, &[&stdin])?;
+        drop(stdin);
+        if is_suspended {
+            // Queued before the guardian exists, so that it is the first message.
+            socket::send(&local, Message::Signal(SIGTSTP as i32, false));
+        }
+        let mut command = Command::new(SELF);
+        command.arg0(GUARDIAN).args(config.arguments());
+        set_variables(environment, &mut command);
+        command.stdin(Stdio::from(remote)).process_group(0);
+        // The duplicate lacks close-on-exec, unlike every other descriptor that we open.
+        let inherited = liveness_file.map(rustix::io::dup).transpose()?;
+        let guardian = command.spawn()?;
+        drop(inherited);
+        let null = File::options().read(true).write(true).open("/dev/null")?;
+        rustix::stdio::dup2_stdin(&null)?;
+        rustix::stdio::dup2_stdout(&null)?;
+        let control = Channel::new(local)?;
+        Ok(Self { guardian, control, tree, command_pid: None })
+    }
+
+    pub(crate) fn send(&self, message: Message) {
+        self.control.send(message);
+    }
+
+    /// Has the guardian run this beside the command: within the same tree, after those that it was asked
+    /// for before.
+    pub(crate) fn run_hook(&self, hook: &Hook) {
+        self.control.ask(hook);
+    }
+
+    /// The guardian's next message; `None` once it has died. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Option<Message> {
+        let message = poll_fn(|context| self.control.poll(context)).await?;
+        if let Message::Started(pid) = message {
+            self.command_pid = i32::try_from(pid).ok();
+        }
+        Some(message)
+    }
+
+    /// Reaps the guardian after its final message.
+    pub(crate) fn join(mut self) {
+        let _ = self.guardian.wait();
+    }
+
+    /// Kills and reaps the guardian, the command and all descendants. Returns the command's status.
+    pub(crate) fn destroy(mut self) -> ExitStatus {
+        let _ = self.guardian.kill();
+        let status = self.tree.destroy(self.command_pid);
+        status.map_or(ExitStatus::Signal(9), exit_status)
+    }
+}
+
+/// Describes the errno of [`Message::Failed`].
+pub(crate) fn start_error(errno: i32) -> String {
+    if errno == rustix::io::Errno::TIME.raw_os_error() {
+        TOO_LATE.into()
+    } else {
+        cannot_start(&io::Error::from_raw_os_error(errno))
+    }
+}

@@ -1,0 +1,93 @@
+//! Reads process information from `/proc`.
+
+use std::fs;
+
+use rustix::process::getpid;
+
+pub(super) fn own_pid() -> i32 {
+    getpid().as_raw_nonzero().get()
+}
+
+pub(super) struct Stat {
+    pub(super) parent: i32,
+    pub(super) group: i32,
+    pub(super) session: i32,
+}
+
+pub(super) fn stat(pid: i32) -> Option<Stat> {
+    let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    let mut fields = fields(&text)?.skip(1).map(str::parse::<i32>);
+    let mut next = || fields.next()?.ok();
+    Some(Stat { parent: next()?, group: next()?, session: next()? })
+}
+
+/// The name of a process, safe to print.
+pub(super) fn name(pid: i32) -> [u8; 16] {
+    let text = fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
+    std::array::from_fn(|at| text.trim_ascii_end().get(at).copied().unwrap_or(0))
+}
+
+/// The parent of a process, if visible.
+pub(super) fn parent(pid: i32) -> Option<i32> {
+    stat(pid).map(|stat| stat.parent).filter(|&parent| parent != 0)
+}
+
+/// The start time in ticks since boot; `None` once the process has exited, even as a zombie.
+pub(super) fn start_time(pid: i32) -> Option<u64> {
+    let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    let mut fields = fields(&text)?;
+    let state = fields.next()?;
+    // Field 22.
+    let start_time = fields.nth(18)?.parse().ok()?;
+    (!matches!(state, "Z" | "X")).then_some(start_time)
+}
+
+/// The fields of `/proc/PID/stat` from the third on. The second is the program name in parentheses, which may
+/// contain any byte.
+fn fields(stat: &[u8]) -> Option<std::str::SplitAsciiWhitespace<'_>> {
+    let name_end = stat.iter().rposition(|&byte| byte == b')')?;
+    Some(std::str::from_utf8(&stat[name_end + 1..]).ok()?.split_ascii_whitespace())
+}
+
+pub(super) fn children_of(pid: i32) -> Vec<i32> {
+    let mut children = Vec::new();
+    let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return children };
+    for thread in threads.flatten() {
+        match fs::read_to_string(thread.path().join("children")) {
+            Ok(list) => {
+                children.extend(list.split_ascii_whitespace().filter_map(|pid| pid.parse::<i32>().ok()));
+            }
+            // Either the thread is gone, or the kernel was built without these lists.
+            Err(_) if thread.path().exists() => return children_by_scan(pid),
+            Err(_) => {}
+        }
+    }
+    children
+}
+
+fn children_by_scan(parent: i32) -> Vec<i32> {
+    processes().filter(|&pid| stat(pid).is_some_and(|stat| stat.parent == parent)).collect()
+}
+
+pub(super) fn processes() -> impl Iterator<Item = i32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_ways_of_finding_children_agree() {
+        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let pid = i32::try_from(child.id()).unwrap();
+        assert!(children_of(own_pid()).contains(&pid));
+        assert!(children_by_scan(own_pid()).contains(&pid));
+        assert!(start_time(pid) > Some(0) && start_time(pid) >= start_time(own_pid()));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!(start_time(pid), None);
+        assert!(!children_by_scan(own_pid()).contains(&pid));
+    }
+}

@@ -1,0 +1,250 @@
+//! Decides when to signal and kill the command: a pure state machine, without processes or a clock.
+
+use leasehold::clock::Instant;
+
+use crate::child::policy::{OnLost, StopPolicy};
+
+/// What to do to the command's process tree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Send this signal to every process.
+    Signal(i32),
+    /// Kill every process. Repeated until none remain.
+    Kill,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Running,
+    /// The command has exited, and its descendants have until then to follow.
+    Lingering {
+        until: Instant,
+    },
+    /// The processes have been signalled.
+    Stopping {
+        kill_at: Instant,
+    },
+    Killing,
+}
+
+#[derive(Debug)]
+pub(crate) struct StopSchedule {
+    policy: StopPolicy,
+    deadline: Instant,
+    phase: Phase,
+    cut_short: bool,
+    timed_out: bool,
+}
+
+impl StopSchedule {
+    /// For a command that has just started, under a lease valid until `deadline`.
+    pub(crate) fn new(policy: StopPolicy, deadline: Instant) -> Self {
+        Self { policy, deadline, phase: Phase::Running, cut_short: false, timed_out: false }
+    }
+
+    /// Whether the command was stopped because the lock or the runner was lost.
+    pub(crate) fn cut_short(&self) -> bool {
+        self.cut_short
+    }
+
+    /// Whether the command was stopped at its maximum run time.
+    pub(crate) fn timed_out(&self) -> bool {
+        self.timed_out
+    }
+
+    /// Handles the end of `--max-time`.
+    pub(crate) fn time_up(&mut self, now: Instant) -> Option<Action> {
+        (self.phase == Phase::Running).then(|| {
+            self.timed_out = true;
+            self.terminate(now)
+        })
+    }
+
+    /// Starts a graceful stop while the lock is still held.
+    fn terminate(&mut self, now: Instant) -> Action {
+        self.phase = Phase::Stopping { kill_at: now.plus(self.policy.kill_after).min(self.kill_time()) };
+        Action::Signal(OnLost::TERM)
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        matches!(self.phase, Phase::Stopping { .. } | Phase::Killing)
+    }
+
+    /// Handles a renewal. It never moves the deadline back or cancels a stop.
+    pub(crate) fn renewed(&mut self, deadline: Instant) {
+        self.deadline = self.deadline.max(deadline);
+    }
+
+    /// Handles the loss of the lock or of the runner.
+    pub(crate) fn stop(&mut self, now: Instant) -> Option<Action> {
+        if self.is_stopping() && self.policy.on_lost != OnLost::Kill {
+            return None;
+        }
+        let running = self.phase == Phase::Running;
+        let action = match self.policy.on_lost {
+            OnLost::Ignore if running => return None,
+            OnLost::Ignore => Action::Signal(OnLost::TERM),
+            OnLost::Kill => Action::Kill,
+            OnLost::Signal(number) => Action::Signal(number),
+        };
+        self.cut_short |= running;
+        let kill_at = now.plus(self.policy.kill_after).min(self.kill_time());
+        let too_late = action == Action::Kill || kill_at <= now;
+        self.phase = if too_late { Phase::Killing } else { Phase::Stopping { kill_at } };
+        Some(if too_late { Action::Kill } else { action })
+    }
+
+    pub(crate) fn command_ended(&mut self, now: Instant) {
+        if self.phase == Phase::Running {
+            self.phase = Phase::Lingering { until: now.plus(self.policy.linger) };
+        }
+    }
+
+    /// Advances to `now` and returns the action that is due.
+    pub(crate) fn due(&mut self, now: Instant) -> Option<Action> {
+        match self.phase {
+            Phase::Running | Phase::Lingering { .. } if now >= self.stop_time() => self.stop(now),
+            Phase::Lingering { until } if now >= until => Some(self.terminate(now)),
+            Phase::Stopping { kill_at } if now >= kill_at => {
+                self.phase = Phase::Killing;
+                Some(Action::Kill)
+            }
+            Phase::Killing => Some(Action::Kill),
+            _ => None,
+        }
+    }
+
+    /// When `due` must next be called.
+    pub(crate) fn next(&self, now: Instant) -> Instant {
+        match self.phase {
+            Phase::Running => self.stop_time(),
+            Phase::Lingering { until } => until.min(self.stop_time()),
+            Phase::Stopping { kill_at } => kill_at,
+            Phase::Killing => now.plus(StopPolicy::KILL_INTERVAL),
+        }
+    }
+
+    /// The command must not start after this time, whatever `--on-lost` says.
+    pub(crate) fn latest_start(&self) -> Instant {
+        self.stop_time().min(self.deadline.minus(self.policy.margin))
+    }
+
+    /// When to kill the processes so that they are dead before the lease expires.
+    fn kill_time(&self) -> Instant {
+        if self.policy.on_lost == OnLost::Ignore {
+            Instant::FAR
+        } else {
+            self.deadline.minus(self.policy.margin)
+        }
+    }
+
+    /// The last moment at which the full grace period fits into the lease.
+    fn stop_time(&self) -> Instant {
+        match self.policy.on_lost {
+            OnLost::Ignore => Instant::FAR,
+            OnLost::Kill => self.kill_time(),
+            OnLost::Signal(_) => self.kill_time().minus(self.policy.kill_after),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn at(seconds: u64) -> Instant {
+        Instant::since_boot(Duration::from_secs(seconds))
+    }
+
+    fn schedule(on_lost: OnLost) -> StopSchedule {
+        let policy = StopPolicy {
+            on_lost,
+            kill_after: Duration::from_secs(5),
+            margin: Duration::from_secs(1),
+            linger: Duration::from_secs(2),
+        };
+        StopSchedule::new(policy, at(130))
+    }
+
+    const TERM: OnLost = OnLost::Signal(OnLost::TERM);
+
+    #[test]
+    fn signals_then_kills_before_the_deadline() {
+        let mut schedule = schedule(TERM);
+        assert_eq!((schedule.due(at(123)), schedule.next(at(123))), (None, at(124)));
+        assert_eq!(schedule.due(at(124)), Some(Action::Signal(15)));
+        assert_eq!((schedule.due(at(128)), schedule.next(at(128))), (None, at(129)));
+        assert_eq!(schedule.due(at(129)), Some(Action::Kill));
+        assert!(schedule.cut_short());
+    }
+
+    #[test]
+    fn renewal_only_moves_the_deadline_forward() {
+        let mut schedule = schedule(TERM);
+        schedule.renewed(at(160));
+        schedule.renewed(at(150));
+        assert_eq!((schedule.due(at(153)), schedule.next(at(153))), (None, at(154)));
+    }
+
+    #[test]
+    fn renewal_does_not_cancel_or_delay_a_stop() {
+        let mut schedule = schedule(TERM);
+        assert_eq!(schedule.stop(at(100)), Some(Action::Signal(15)));
+        assert_eq!(schedule.stop(at(101)), None);
+        schedule.renewed(at(200));
+        assert_eq!(schedule.due(at(105)), Some(Action::Kill));
+    }
+
+    #[test]
+    fn max_time_stops_only_a_running_command_and_loss_still_kills() {
+        let mut schedule = schedule(OnLost::Kill);
+        assert_eq!((schedule.time_up(at(100)), schedule.next(at(100))), (Some(Action::Signal(15)), at(105)));
+        assert!(schedule.timed_out() && !schedule.cut_short());
+        assert_eq!(schedule.stop(at(101)), Some(Action::Kill));
+        let mut schedule = self::schedule(TERM);
+        schedule.command_ended(at(99));
+        assert_eq!((schedule.time_up(at(100)), schedule.timed_out()), (None, false));
+    }
+
+    #[test]
+    fn late_wake_up_kills_immediately() {
+        let mut schedule = schedule(TERM);
+        assert_eq!(schedule.due(at(140)), Some(Action::Kill));
+        assert!(schedule.cut_short());
+    }
+
+    #[test]
+    fn late_loss_shortens_the_grace_period() {
+        let mut schedule = schedule(OnLost::Signal(10));
+        assert_eq!(schedule.stop(at(123)), Some(Action::Signal(10)));
+        assert_eq!(schedule.next(at(123)), at(128));
+        let mut schedule = self::schedule(TERM);
+        schedule.stop(at(127));
+        assert_eq!(schedule.next(at(127)), at(129));
+    }
+
+    #[test]
+    fn kill_acts_at_the_last_moment_and_ignore_never_acts() {
+        let mut schedule = schedule(OnLost::Kill);
+        assert_eq!((schedule.due(at(128)), schedule.next(at(128))), (None, at(129)));
+        assert_eq!(schedule.due(at(129)), Some(Action::Kill));
+        let mut schedule = self::schedule(OnLost::Ignore);
+        assert_eq!(schedule.stop(at(100)), None);
+        assert_eq!((schedule.due(at(1000)), schedule.next(at(1000))), (None, Instant::FAR));
+        assert!(!schedule.cut_short());
+    }
+
+    #[test]
+    fn stopping_leftovers_does_not_count_as_a_loss() {
+        for on_lost in [TERM, OnLost::Kill, OnLost::Ignore] {
+            let mut schedule = schedule(on_lost);
+            schedule.command_ended(at(100));
+            assert_eq!((schedule.due(at(101)), schedule.next(at(101))), (None, at(102)));
+            assert_eq!(schedule.due(at(102)), Some(Action::Signal(15)), "{on_lost:?}");
+            assert_eq!(schedule.due(at(107)), Some(Action::Kill));
+            assert!(!schedule.cut_short());
+        }
+    }
+}

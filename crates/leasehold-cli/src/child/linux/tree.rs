@@ -1,0 +1,143 @@
+//! Signals, kills and reaps all descendants of this process.
+//!
+//! As a subreaper, this process remains the ancestor of orphans and of processes that leave the command's
+//! group or session.
+
+use std::collections::HashSet;
+
+use rustix::io::Errno;
+use rustix::process::{
+    Pid, PidfdFlags, Signal, WaitOptions, WaitStatus, getpid, kill_process, pidfd_open, pidfd_send_signal,
+    wait,
+};
+
+use super::procfs::{Stat, children_of, own_pid, processes, stat};
+use crate::child::policy::StopPolicy;
+use crate::exit::ExitStatus;
+
+/// The descendants of this process, except for children that it inherited.
+#[derive(Debug)]
+pub(crate) struct ProcessTree {
+    excluded: HashSet<i32>,
+}
+
+impl ProcessTree {
+    /// Starts tracking descendants. Existing children are excluded: they belong to a shell that exec'd this
+    /// program.
+    pub(crate) fn track() -> Self {
+        let _ = rustix::process::set_child_subreaper(Some(getpid()));
+        Self { excluded: children_of(own_pid()).into_iter().collect() }
+    }
+
+    /// The live members, parents before children.
+    pub(crate) fn members(&self) -> Vec<i32> {
+        self.members_except(None)
+    }
+
+    /// Like `members`, without the subtree rooted at `other`.
+    pub(crate) fn members_except(&self, other: Option<i32>) -> Vec<i32> {
+        let mut found = Vec::new();
+        let mut seen = self.excluded.clone();
+        seen.extend(other);
+        let mut next = children_of(own_pid());
+        while let Some(pid) = next.pop() {
+            if seen.insert(pid) {
+                found.push(pid);
+                next.extend(children_of(pid));
+            }
+        }
+        found
+    }
+
+    /// Whether a shell could resume our process group: some member has a parent in the same session but
+    /// another group. The kernel makes the same check for orphaned groups before it honours ^Z, but mistakes
+    /// the guardian for a shell.
+    pub(crate) fn has_job_control(&self) -> bool {
+        let Some(own) = stat(own_pid()) else { return true };
+        let members = self.members();
+        let is_shell = |parent: Stat| parent.session == own.session && parent.group != own.group;
+        let others = processes().filter(|pid| !members.contains(pid)).filter_map(stat);
+        // A parent that cannot be inspected may be a shell. The parent of a container's first process is 0.
+        others
+            .filter(|other| other.group == own.group && other.parent != 0)
+            .any(|other| stat(other.parent).is_none_or(is_shell))
+    }
+
+    /// Sends a signal to all members, or to those of one process group.
+    pub(crate) fn signal(&self, signal: Signal, group: Option<i32>) {
+        let members = self.members();
+        let known: HashSet<i32> = members.iter().copied().chain([own_pid()]).collect();
+        for pid in members {
+            signal_if(pid, signal, |stat| {
+                known.contains(&stat.parent) && group.is_none_or(|group| group == stat.group)
+            });
+        }
+    }
+
+    /// Sends a terminating signal, and resumes stopped processes so that they receive it.
+    pub(crate) fn terminate(&self, signal: Signal) {
+        self.signal(signal, None);
+        if signal != Signal::KILL {
+            self.signal(Signal::CONT, None);
+        }
+    }
+
+    /// Reaps one exited child. Fails if no children remain.
+    pub(crate) fn reap(&self) -> Result<Option<(i32, WaitStatus)>, NoChildren> {
+        loop {
+            match wait(WaitOptions::NOHANG) {
+                Ok(Some((pid, status))) => return Ok(Some((pid.as_raw_nonzero().get(), status))),
+                Ok(None) if !self.excluded.is_empty() && self.members().is_empty() => return Err(NoChildren),
+                Ok(None) => return Ok(None),
+                Err(Errno::INTR) => {}
+                Err(_) => return Err(NoChildren),
+            }
+        }
+    }
+
+    /// Kills and reaps all members. Returns the status of `main` if this call reaped it.
+    pub(crate) fn destroy(&self, main: Option<i32>) -> Option<WaitStatus> {
+        let mut ended = None;
+        loop {
+            self.terminate(Signal::KILL);
+            loop {
+                match self.reap() {
+                    Ok(Some((pid, status))) if Some(pid) == main => ended = Some(status),
+                    Ok(Some(_)) => {}
+                    Ok(None) => break,
+                    Err(NoChildren) => return ended,
+                }
+            }
+            pollster::block_on(leasehold::clock::sleep(StopPolicy::KILL_INTERVAL));
+        }
+    }
+}
+
+/// All children have been reaped.
+#[derive(Debug)]
+pub(crate) struct NoChildren;
+
+/// Signals a process after checking its identity, because pids are reused.
+fn signal_if(pid: i32, signal: Signal, is_target: impl Fn(&Stat) -> bool) {
+    let Some(number) = Pid::from_raw(pid) else { return };
+    let handle = pidfd_open(number, PidfdFlags::empty());
+    if handle.as_ref().is_err_and(|error| *error == Errno::SRCH)
+        || !stat(pid).is_some_and(|stat| is_target(&stat))
+    {
+        return;
+    }
+    let sent = handle.and_then(|handle| pidfd_send_signal(&handle, signal));
+    // Seccomp filters may forbid pidfds. The fallback is racy, but only if the process exits and the pid
+    // space wraps around within microseconds.
+    if sent.is_err_and(|error| error != Errno::SRCH) {
+        let _ = kill_process(number, signal);
+    }
+}
+
+pub(crate) fn exit_status(status: WaitStatus) -> ExitStatus {
+    match (status.exit_status(), status.terminating_signal()) {
+        (Some(code), _) => ExitStatus::Code(u8::try_from(code).unwrap_or(u8::MAX)),
+        (None, Some(number)) => ExitStatus::Signal(u8::try_from(number).unwrap_or(9)),
+        (None, None) => ExitStatus::Signal(9),
+    }
+}

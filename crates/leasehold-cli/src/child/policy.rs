@@ -1,0 +1,63 @@
+//! How a command is stopped when its lock is lost.
+
+use std::time::Duration;
+
+use crate::output::text;
+
+/// What happens to the command when the lock is lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnLost {
+    /// Send this signal, then kill after the grace period.
+    Signal(i32),
+    Kill,
+    /// Let it run. Only the exit code shows the loss.
+    Ignore,
+}
+
+impl OnLost {
+    /// The number of SIGTERM.
+    pub(crate) const TERM: i32 = 15;
+    /// The number of SIGKILL.
+    pub(crate) const KILL: i32 = 9;
+}
+
+/// How the command is stopped before its lease expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StopPolicy {
+    pub(crate) on_lost: OnLost,
+    /// The grace period between the first signal and the kill.
+    pub(crate) kill_after: Duration,
+    /// The time between the kill and lease expiry, for the processes to die and be reaped.
+    pub(crate) margin: Duration,
+    /// How long descendants may keep running after the command exits.
+    pub(crate) linger: Duration,
+}
+
+impl StopPolicy {
+    /// How often to repeat the kill while processes remain.
+    pub(crate) const KILL_INTERVAL: Duration = Duration::from_millis(10);
+
+    /// Fits the policy to the TTL. At least 40% of it is reserved for renewals, which occur every 10%, so
+    /// that a few slow replies do not stop the command.
+    pub(crate) fn fit(on_lost: OnLost, kill_after: Option<Duration>, ttl: Duration) -> Result<Self, String> {
+        let margin = (ttl / 10).clamp(Duration::from_millis(20), Duration::from_secs(1));
+        let max = (ttl * 6 / 10).saturating_sub(margin);
+        if max.is_zero() {
+            return Err(format!(
+                "--ttl {} is too short to run a command; use at least 1s",
+                text::duration(ttl)
+            ));
+        }
+        let kill_after = kill_after.unwrap_or_else(|| (ttl / 6).min(Duration::from_secs(5)).min(max));
+        if kill_after > max {
+            return Err(format!(
+                "--kill-after {} does not fit into --ttl {}: the command must be dead before the lock passes on, \
+                 so it can have {} at most",
+                text::duration(kill_after),
+                text::duration(ttl),
+                text::duration(max)
+            ));
+        }
+        Ok(Self { on_lost, kill_after, margin, linger: kill_after.min(Duration::from_secs(1)) })
+    }
+}

@@ -1,0 +1,196 @@
+//! `leasehold break`: takes a lock away from a stuck holder.
+
+use std::ffi::OsString;
+use std::io::Write as _;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+use leasehold::{Broken, FencingToken, Holder, Name, Result};
+use serde_json::{Value, json};
+
+use crate::output::json::{self, millis};
+use crate::output::{log, text};
+use crate::{exit, parse};
+
+#[derive(Args, Debug)]
+#[command(after_help = BREAK_HELP, group = ArgGroup::new("expected").required(true))]
+pub(crate) struct BreakArgs {
+    /// The lock
+    pub(crate) name: OsString,
+
+    /// The holder's fencing token, as `show` prints it; any other holder is left alone
+    #[arg(long, value_name = "N", group = "expected")]
+    pub(crate) expect_token: Option<u64>,
+
+    /// The holder's --owner, such as the id of a cancelled job; any other holder is left alone
+    #[arg(long, value_name = "TEXT", group = "expected")]
+    pub(crate) expect_owner: Option<String>,
+
+    /// The reason, shown to the holder and kept for up to thirty days
+    #[arg(long, value_name = "TEXT", value_parser = parse::reason)]
+    pub(crate) reason: String,
+
+    /// How long the holder has to stop before the lock passes on [default: the rest of its lease, at least
+    /// 15s; less for leases over a minute]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    pub(crate) delay: Option<Duration>,
+
+    /// Print the result as a JSON object
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+const BREAK_HELP: &str = "\
+For a holder that is stuck; try `leasehold ask` first. The holder notices at its next renewal, and `leasehold run` then stops \
+its command. `break` waits for the delay and passes the lock on. If interrupted, the lock passes on two seconds after the delay \
+(later on Consul).
+
+A holder that is frozen or cut off stops only when its lease expires. If that is more than a minute away, give it as --delay.
+
+Exit codes:
+  0     the lock was taken from that holder
+  1     nothing was done: the lock is free or has a different holder
+  64    invalid arguments
+  125   Leasehold failed
+
+Examples:
+  leasehold break deploy --expect-owner job-4711 --reason cancelled
+  leasehold break deploy --expect-token 1795273921472126 --reason 'runner-3 hangs, see OPS-42'";
+
+/// The lower bound of the default `--delay`.
+const MIN_DELAY: Duration = Duration::from_secs(15);
+/// Leases up to this length are waited out in full, so that even a frozen or partitioned holder has stopped.
+const MAX_FULL_WAIT: Duration = Duration::from_secs(60);
+/// How long a notified holder needs to stop: the default `--kill-after`, plus slack for a slow machine.
+const STOP_TIME: Duration = Duration::from_secs(7);
+
+/// Prints the result right away, then waits out the delay.
+pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Result<()>, u8)> {
+    let name = Name::new(args.name.as_encoded_bytes())?;
+    let locks = leasehold::connect(store).await?;
+    let holder = locks.show(name.as_bytes()).await?.holder;
+    let remaining = holder.as_ref().and_then(|holder| holder.remaining);
+    let delay = args.delay.unwrap_or_else(|| safe_delay(remaining).max(MIN_DELAY));
+    let reply = match (expected_token(args, holder.as_ref()), holder) {
+        (Some(token), _) => locks.break_lock(name.as_bytes(), token, &args.reason, delay).await?,
+        (None, Some(other)) => Broken::HolderChanged(other),
+        (None, None) => Broken::NotHeld,
+    };
+    let broken = match reply {
+        Broken::Broken(broken) => broken,
+        Broken::NotHeld => {
+            let text = format!("nothing was done: nobody holds {name}");
+            return Ok((print_result(args, &name, None, &text, json!({})), exit::MISMATCH));
+        }
+        Broken::HolderChanged(holder) => {
+            let text = format!("nothing was done: {name} is held by {}", text::holder_with_token(&holder));
+            return Ok((print_result(args, &name, Some(&holder), &text, json!({})), exit::MISMATCH));
+        }
+    };
+    if let Some(error) = &broken.unwritten {
+        log(&format!("could not record that {name} was broken: {error}"));
+    }
+    let free_in = broken.free_in();
+    let more = json!({
+        "broken": true,
+        "reason": args.reason,
+        "free_in_ms": millis(free_in),
+        "written_down": broken.unwritten.is_none(),
+    });
+    let text = format!("{name} was taken from {}", text::holder_with_token(&broken.holder));
+    let written = print_result(args, &name, Some(&broken.holder), &text, more);
+    if delay < safe_delay(remaining) {
+        log(&short_delay_warning(delay, remaining));
+    }
+    if !free_in.is_zero() {
+        let left = text::duration(free_in);
+        log(&format!("nobody gets {name} for {left}, so that the holder can stop; ^C is safe"));
+    }
+    // Finish the break even if the result could not be printed.
+    if let Err(error) = broken.pass_on().await {
+        log(&format!("could not pass {name} on; it becomes free shortly: {error}"));
+    }
+    Ok((written, 0))
+}
+
+/// The token of the grant to break. The store compares it again, so a lock that changes hands in between is
+/// left alone.
+fn expected_token(args: &BreakArgs, holder: Option<&Holder>) -> Option<FencingToken> {
+    let Some(owner) = &args.expect_owner else { return args.expect_token.map(FencingToken::new) };
+    let holder = holder?;
+    holder.token.filter(|_| holder.record.as_ref().is_some_and(|record| record.owner.as_ref() == Some(owner)))
+}
+
+/// How long a holder with `remaining` left on its lease (`None` if unknown) may need to notice a break and stop.
+fn safe_delay(remaining: Option<Duration>) -> Duration {
+    remaining.map_or(MAX_FULL_WAIT, |remaining| {
+        remaining.min(MAX_FULL_WAIT.max(time_to_notice(remaining).saturating_add(STOP_TIME)))
+    })
+}
+
+/// An upper bound on the time until a connected holder next renews. That is at most 0.11 TTL, and a lease
+/// renewed this often has nearly its full TTL left. A seventh adds about a third as slack.
+fn time_to_notice(remaining: Duration) -> Duration {
+    remaining / 7
+}
+
+fn short_delay_warning(delay: Duration, remaining: Option<Duration>) -> String {
+    let lease = remaining.map_or_else(
+        || "this store does not report when its lease expires".to_owned(),
+        |remaining| {
+            format!(
+                "it notices within {}, or within {} if it is cut off; consider a longer --delay",
+                text::duration(time_to_notice(remaining)),
+                text::duration(remaining)
+            )
+        },
+    );
+    format!("{} from now the holder may not have stopped: {lease}", text::duration(delay))
+}
+
+fn print_result(
+    args: &BreakArgs,
+    name: &Name,
+    holder: Option<&Holder>,
+    text: &str,
+    more: Value,
+) -> std::io::Result<()> {
+    let line = if args.json {
+        let mut object = json::named(name, "name");
+        object["broken"] = false.into();
+        object["holder"] = holder.map(json::holder).into();
+        json::line(&json::merged(object, more))
+    } else {
+        format!("{text}\n")
+    };
+    let mut out = std::io::stdout();
+    out.write_all(line.as_bytes())?;
+    out.flush()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn safe_delay_covers_a_short_lease_or_the_time_to_notice_and_stop() {
+        let seconds = Duration::from_secs;
+        for (remaining, delay) in
+            [(0, 0), (20, 20), (60, 60), (61, 60), (120, 60), (371, 60), (700, 107), (3600, 514 + 7 + 1)]
+        {
+            let safe = safe_delay(Some(seconds(remaining)));
+            assert!(safe <= seconds(delay) && safe + seconds(1) > seconds(delay), "{remaining}: {safe:?}");
+            // The longest renewal interval of a lease with that much left.
+            assert!(
+                time_to_notice(seconds(remaining)) >= seconds(remaining) * 10 / 9 * 11 / 100,
+                "{remaining}"
+            );
+        }
+        assert_eq!(safe_delay(None), seconds(60));
+        assert_eq!(safe_delay(Some(Duration::MAX)), Duration::MAX / 7 + STOP_TIME);
+        assert!(
+            short_delay_warning(Duration::ZERO, None)
+                .starts_with("0s from now the holder may not have stopped: ")
+        );
+    }
+}

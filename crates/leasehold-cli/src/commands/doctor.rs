@@ -1,0 +1,85 @@
+//! `leasehold doctor`: checks whether the store is suitable for locks.
+
+use std::fmt::Write as _;
+
+use clap::Args;
+use leasehold::{Finding, Result, Severity};
+
+use crate::exit;
+use crate::output::json;
+use crate::output::style::{BAD, DIM, GOOD, HEADING, WARN, styled};
+use crate::output::text::escaped;
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Exit codes:\n  0   locks work here, perhaps with warnings\n  1   they do not\n\nExample:\n  leasehold --store redis://db:6379 doctor"
+)]
+pub(crate) struct DoctorArgs {
+    /// Print one JSON object per line
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+pub(crate) async fn run(store: &str, args: &DoctorArgs) -> Result<(String, u8)> {
+    let findings = leasehold::diagnose(store).await;
+    let broken = findings.iter().any(|finding| finding.severity == Severity::Failure);
+    let text = if args.json {
+        json::lines(findings.iter().map(|finding| serde_json::json!(finding)))
+    } else {
+        render(&findings)
+    };
+    Ok((text, if broken { exit::UNHEALTHY } else { 0 }))
+}
+
+/// Groups the findings by severity, worst first.
+fn render(findings: &[Finding]) -> String {
+    let groups = [
+        (Severity::Failure, styled(BAD, "✗"), "Locks do not work"),
+        (Severity::Warning, styled(WARN, "!"), "Warnings"),
+        (Severity::Note, styled(DIM, "·"), "Notes"),
+        (Severity::Good, styled(GOOD, "✓"), "Passed"),
+    ];
+    let widest = findings.iter().map(|finding| finding.check.chars().count()).max().unwrap_or(0);
+    let mut text = String::new();
+    for (severity, mark, heading) in groups {
+        let mut group = findings.iter().filter(|finding| finding.severity == severity).peekable();
+        if group.peek().is_none() {
+            continue;
+        }
+        let _ = writeln!(text, "{}", styled(HEADING, heading));
+        for finding in group {
+            let check = escaped(&finding.check);
+            let _ = writeln!(text, "  {mark} {check:widest$}  {}", escaped(&finding.found));
+            if !finding.meaning.is_empty() {
+                let _ = writeln!(text, "    {:widest$}  {}", "", styled(DIM, escaped(&finding.meaning)));
+            }
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn findings_are_ordered_by_severity() {
+        let findings = [
+            Finding::new("reach", Severity::Good, "12 ms", ""),
+            Finding::new("role", Severity::Failure, "replica", "takes no writes"),
+            Finding::new("eviction", Severity::Warning, "allkeys-lru", "locks can vanish"),
+        ];
+        let text = anstream::adapter::strip_str(&render(&findings)).to_string();
+        let expected = "\
+Locks do not work
+  ✗ role      replica
+              takes no writes
+Warnings
+  ! eviction  allkeys-lru
+              locks can vanish
+Passed
+  ✓ reach     12 ms
+";
+        assert_eq!(text, expected);
+    }
+}

@@ -1,0 +1,180 @@
+//! `leasehold renew` and `release`: operate on the handles that `acquire` prints.
+
+use std::ffi::OsString;
+use std::io::Read as _;
+use std::time::Duration;
+
+use clap::Args;
+use leasehold::{Error, ErrorKind, Handle, Name, Released, Renewal, Result};
+use serde_json::json;
+
+use crate::output::json::{self, millis};
+use crate::output::{log, text};
+use crate::{exit, parse};
+
+#[derive(Args, Debug)]
+#[command(after_help = RENEW_HELP)]
+pub(crate) struct RenewArgs {
+    /// A handle from the third column of `acquire`, or - to read one per line from standard input
+    #[arg(required = true, value_name = "HANDLE")]
+    pub(crate) handles: Vec<OsString>,
+
+    /// The new TTL, counted from now; a lease is never shortened
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse::duration)]
+    pub(crate) ttl: Duration,
+
+    /// Print a JSON object for each lock
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+const RENEW_HELP: &str = "\
+Prints the name and the remaining lease of each lock that is still held, separated by a tab.
+
+Exit codes:
+  0     all locks were renewed
+  64    invalid arguments
+  123   a lock was lost
+  125   Leasehold failed: the state of a lock is unknown
+
+Examples:
+  leasehold renew --ttl 10m \"$handle\"
+  cut -f3 handles | leasehold renew -";
+
+#[derive(Args, Debug)]
+#[command(after_help = RELEASE_HELP)]
+pub(crate) struct ReleaseArgs {
+    /// A handle from the third column of `acquire`, or - to read one per line from standard input
+    #[arg(required = true, value_name = "HANDLE")]
+    pub(crate) handles: Vec<OsString>,
+
+    /// Print a JSON object for each lock
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+const RELEASE_HELP: &str = "\
+Releases all the locks, even if one of them was already lost.
+
+Exit codes:
+  0     all locks were released
+  64    invalid arguments
+  123   a lock had already been lost
+  125   Leasehold failed: a lock may stay held until its TTL expires
+
+Examples:
+  leasehold release \"$handle\"
+  cut -f3 handles | leasehold release -";
+
+/// The result for one handle.
+struct Outcome {
+    line: Option<String>,
+    object: serde_json::Value,
+    code: u8,
+}
+
+pub(crate) async fn renew(store: &str, args: &RenewArgs) -> Result<(String, u8)> {
+    let handles = handles(&args.handles)?;
+    let locks = leasehold::connect(store).await?;
+    let mut outcomes = Vec::new();
+    for handle in &handles {
+        let result = locks.renew(handle, args.ttl).await;
+        // This error would repeat for every handle.
+        if let Err(error) = &result
+            && error.kind() == ErrorKind::Invalid
+        {
+            return Err(error.clone());
+        }
+        let name = handle.name();
+        outcomes.push(match result {
+            Ok(Renewal::Renewed(left)) => Outcome {
+                line: Some(format!("{name}\t{}\n", text::duration(left))),
+                object: json!({ "held": true, "remaining_ms": millis(left) }),
+                code: 0,
+            },
+            Ok(Renewal::Lost) => lost(name, "is lost: this handle no longer holds it"),
+            Err(error) => failed(name, &error),
+        });
+    }
+    Ok(summarise(&handles, outcomes, args.json))
+}
+
+pub(crate) async fn release(store: &str, args: &ReleaseArgs) -> Result<(String, u8)> {
+    let handles = handles(&args.handles)?;
+    let locks = leasehold::connect(store).await?;
+    let mut outcomes = Vec::new();
+    for handle in &handles {
+        let name = handle.name();
+        outcomes.push(match locks.release(handle).await {
+            Ok(Released::Released) => {
+                Outcome { line: None, object: json!({ "answer": "released" }), code: 0 }
+            }
+            Ok(Released::NotHeld) => {
+                Outcome { object: json!({ "answer": "not-held" }), ..lost(name, "was no longer held") }
+            }
+            Ok(Released::HeldByOther) => Outcome {
+                object: json!({ "answer": "held-by-other" }),
+                ..lost(name, "had passed to another holder")
+            },
+            Err(error) => failed(name, &error),
+        });
+    }
+    Ok(summarise(&handles, outcomes, args.json))
+}
+
+fn lost(name: &Name, what: &str) -> Outcome {
+    log(&format!("the lock {name} {what}"));
+    Outcome { line: None, object: json!({ "held": false }), code: exit::LOST }
+}
+
+fn failed(name: &Name, error: &Error) -> Outcome {
+    log(&format!("the lock {name}: {error}"));
+    Outcome { line: None, object: json!({ "error": error.to_string() }), code: exit::FAILURE }
+}
+
+/// The output and exit code. A lost lock takes precedence over a failure, which a retry may resolve.
+fn summarise(handles: &[Handle], outcomes: Vec<Outcome>, json: bool) -> (String, u8) {
+    let codes: Vec<u8> = outcomes.iter().map(|result| result.code).collect();
+    let worst = [exit::LOST, exit::FAILURE].into_iter().find(|code| codes.contains(code));
+    let lines = handles.iter().zip(outcomes).map(|(handle, result)| {
+        if !json {
+            return result.line.unwrap_or_default();
+        }
+        let mut object = json::named(handle.name(), "name");
+        object["token"] = json!(handle.fencing_token());
+        json::line(&json::merged(object, result.object))
+    });
+    (lines.collect(), worst.unwrap_or(0))
+}
+
+/// Parses and deduplicates handles; `-` reads standard input. Whole output lines of `acquire` are accepted
+/// too.
+fn handles(given: &[OsString]) -> Result<Vec<Handle>> {
+    let mut handles: Vec<Handle> = Vec::new();
+    let mut seen = std::collections::HashSet::new();
+    let mut add = |text: &str| -> Result<()> {
+        let handle: Handle = text.rsplit('\t').next().unwrap_or_default().parse()?;
+        if seen.insert(handle.to_string()) {
+            handles.push(handle);
+        }
+        Ok(())
+    };
+    for text in given {
+        match text.to_str() {
+            Some("-") => {
+                let mut all = String::new();
+                let read = std::io::stdin().read_to_string(&mut all);
+                read.map_err(|error| Error::invalid("standard input could not be read").caused_by(error))?;
+                all.lines().map(str::trim).filter(|line| !line.is_empty()).try_for_each(&mut add)?;
+            }
+            Some(lines) if lines.contains('\n') => lines.lines().try_for_each(&mut add)?,
+            Some(text) => add(text)?,
+            // Not UTF-8: fail with the usual parse error.
+            None => add("")?,
+        }
+    }
+    if handles.is_empty() {
+        return Err(Error::invalid("no handle on standard input"));
+    }
+    Ok(handles)
+}

@@ -1,0 +1,186 @@
+//! The flags of `run`.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+
+use crate::child::{self, OnLost};
+use crate::lock::request::LockArgs;
+use crate::once::args::OnceArgs;
+use crate::parse;
+use crate::telemetry::args::MetricsArgs;
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = RUN_HELP,
+    override_usage = "leasehold run [OPTIONS] NAME... -- COMMAND...\n       leasehold run [OPTIONS] NAME... -c TEXT",
+    group = ArgGroup::new("what").required(true).args(["shell_command", "command"])
+)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
+pub(crate) struct RunArgs {
+    #[command(flatten)]
+    pub(crate) lock: LockArgs,
+
+    /// The grace period between signalling the command and killing it [default: 5s, or a sixth of the TTL if
+    /// that is shorter]
+    #[arg(short, long, value_name = "DURATION", value_parser = parse::duration)]
+    pub(crate) kill_after: Option<Duration>,
+
+    /// Stop the command after this long (TERM, then KILL after --kill-after) and exit 122; 0 means no limit
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    pub(crate) max_time: Option<Duration>,
+
+    /// When the command exits, release the lock and leave the services that it started running, like flock -o
+    #[arg(short = 'o', long)]
+    pub(crate) leave_running: bool,
+
+    /// If enclosing runs already hold all the locks, run the command under them. They must use this version
+    /// of Leasehold, without --leave-running
+    #[arg(long, conflicts_with_all = ["once_per", "max_time"])]
+    pub(crate) reentrant: bool,
+
+    /// Keep the lock at least this long, even if the command ends sooner
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    pub(crate) hold_at_least: Option<Duration>,
+
+    /// How to stop the command if the lock is lost: term, kill, ignore, or a signal name or number. The exit
+    /// code is always 123
+    #[arg(long, value_name = "ACTION", default_value = "term", value_parser = on_lost)]
+    pub(crate) on_lost: OnLost,
+
+    #[command(flatten)]
+    pub(crate) once: OnceArgs,
+
+    /// Listen for `leasehold ask`, at a cost of ten requests per TTL. tell: print the request; SIGNAL: send
+    /// this signal to the command; exec:TEXT: run TEXT with /bin/sh alongside it
+    #[arg(long, value_name = "tell|SIGNAL|exec:TEXT", value_parser = on_ask)]
+    pub(crate) on_ask: Option<OnAsk>,
+
+    #[command(flatten)]
+    pub(crate) metrics: MetricsArgs,
+
+    /// Write events to this open file descriptor, one JSON object per line
+    #[arg(long, value_name = "FD", value_parser = clap::value_parser!(i32).range(1..))]
+    pub(crate) status_fd: Option<i32>,
+
+    /// Write messages to standard error as JSON objects, one per line
+    #[arg(long)]
+    pub(crate) json: bool,
+
+    /// Print the plan (store, lock, lease, action on loss) without running anything
+    #[arg(long)]
+    pub(crate) explain: bool,
+
+    /// Run this text with /bin/sh instead of a command
+    #[arg(short = 'c', value_name = "TEXT")]
+    pub(crate) shell_command: Option<OsString>,
+
+    /// The command and its arguments
+    #[arg(last = true, value_name = "COMMAND")]
+    pub(crate) command: Vec<OsString>,
+}
+
+const RUN_HELP: &str = "\
+Exit codes:
+  the command's own, or 128+N if signal N ended it
+  (with --once-per: that of the earlier run, if there was one)
+  0     it succeeded, and the lock was held throughout
+  64    invalid arguments
+  122   the command was stopped at its --max-time
+  123   the lock was lost while it ran
+  124   the lock was not acquired in time (see -E)
+  125   Leasehold failed before the command started, or could not record its run
+  126   the command cannot be executed
+  127   the command or its interpreter was not found
+
+Environment:
+  LEASEHOLD_NAME      the lock
+  LEASEHOLD_TOKEN     its fencing token
+  LEASEHOLD_OWNER     the id of the claim
+  LEASEHOLD_NAMES, LEASEHOLD_TOKENS, LEASEHOLD_OWNERS
+                      one line per lock; with several locks only these are set
+  LEASEHOLD_TTL_MS    the TTL
+  LEASEHOLD_LOST_FD   a descriptor that becomes readable when the lock is lost
+  LEASEHOLD_ASK_BY, LEASEHOLD_ASK_WHY
+                      for --on-ask exec: the requester and the reason
+
+Examples:
+  leasehold run nightly-backup -- ./backup.sh
+  leasehold run -w 10s --ttl 1m deploy -- make deploy
+  leasehold run account:3 account:17 -- ./transfer.sh
+  leasehold run --explain --ttl 10s deploy -- make deploy
+  leasehold run -q --once-per 1day --time-zone local nightly-backup -- ./backup.sh
+  leasehold run -n --quiet-if-busy report -c 'make-report > report.tmp && mv report.tmp report'";
+
+/// How `run` responds to `leasehold ask`, in addition to printing the request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum OnAsk {
+    Tell,
+    /// Send this signal to the command.
+    Signal(i32),
+    /// Run this shell script alongside the command.
+    Exec(String),
+}
+
+impl OnAsk {
+    pub(crate) const MAX_BYTES: usize = 4096;
+}
+
+fn on_lost(text: &str) -> Result<OnLost, String> {
+    match text {
+        "term" => Ok(OnLost::Signal(OnLost::TERM)),
+        "kill" => Ok(OnLost::Kill),
+        "ignore" => Ok(OnLost::Ignore),
+        signal => match child::signal_number(signal) {
+            Some(OnLost::KILL) => Ok(OnLost::Kill),
+            Some(number) => Ok(OnLost::Signal(number)),
+            None => Err("expected term, kill, ignore, or a signal such as INT, SIGUSR1 or 10".into()),
+        },
+    }
+}
+
+fn on_ask(text: &str) -> Result<OnAsk, String> {
+    if let Some(text) = text.strip_prefix("exec:") {
+        return match text.len() {
+            0 => Err("exec: needs a command".into()),
+            1..=OnAsk::MAX_BYTES => Ok(OnAsk::Exec(text.into())),
+            _ => Err(format!("more than {} bytes: put it into a script", OnAsk::MAX_BYTES)),
+        };
+    }
+    match (text, child::signal_number(text)) {
+        ("tell", _) => Ok(OnAsk::Tell),
+        (_, Some(number)) => Ok(OnAsk::Signal(number)),
+        (_, None) => Err("expected tell, a signal such as TERM or USR1, or exec:COMMAND".into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+    use crate::parse::reason;
+
+    #[test]
+    fn on_lost_accepts_keywords_and_signals() {
+        assert_eq!(on_lost("term"), Ok(OnLost::Signal(15)));
+        assert_eq!(on_lost("USR1"), Ok(OnLost::Signal(10)));
+        assert_eq!(on_lost("sigint"), Ok(OnLost::Signal(2)));
+        assert_eq!(on_lost("9"), Ok(OnLost::Kill));
+        assert_eq!(on_lost("KILL"), Ok(OnLost::Kill));
+        for bad in ["", "TERMINATE", "0", "-1", "65", "1000"] {
+            assert!(on_lost(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn on_ask_accepts_tell_signals_and_scripts() {
+        assert_eq!(on_ask("tell"), Ok(OnAsk::Tell));
+        assert_eq!(on_ask("sigusr1"), Ok(OnAsk::Signal(10)));
+        assert_eq!(on_ask("exec:echo $LEASEHOLD_NAME"), Ok(OnAsk::Exec("echo $LEASEHOLD_NAME".into())));
+        for bad in ["", "exec:", "ignore", "0", &format!("exec:{}", "x".repeat(OnAsk::MAX_BYTES + 1))] {
+            assert!(on_ask(bad).is_err(), "{bad}");
+        }
+        assert!(reason(" \n").is_err() && reason("why").is_ok());
+    }
+}

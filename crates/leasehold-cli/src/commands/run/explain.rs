@@ -1,0 +1,132 @@
+//! `leasehold run --explain`: describes the plan without connecting or running anything.
+
+use leasehold::{Connector, RENEWALS_PER_TTL, Result};
+use serde_json::json;
+
+use super::args::OnAsk;
+use super::plan::RunPlan;
+use crate::child::{self, OnLost, StopPolicy};
+use crate::lock::request::WaitLimit;
+use crate::output::json::{self, millis};
+use crate::output::style::{HEADING, styled};
+use crate::output::text::{self, escaped};
+
+pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
+    let store = Connector::new(store).location()?;
+    let RunPlan { lock, policy, .. } = plan;
+    let every = lock.ttl / RENEWALS_PER_TTL;
+    let command: Vec<String> = plan.command.iter().map(|word| escaped(&word.to_string_lossy())).collect();
+    if plan.json {
+        return Ok(as_json(&store, plan, &command));
+    }
+    let found = match child::find_program(&plan.command[0]) {
+        Ok(()) => String::new(),
+        Err((code, why)) => format!(" ({why}: exit code {code})"),
+    };
+    let wait = match lock.wait_limit {
+        WaitLimit::None => format!("not at all; if it is held, exit code {}", lock.busy_code),
+        WaitLimit::For(span) => format!("for {}, then exit code {}", text::duration(span), lock.busy_code),
+        WaitLimit::Forever => "forever".to_owned(),
+    };
+    let mut rows = vec![
+        ("store", store.to_string()),
+        (if lock.names.len() > 1 { "locks" } else { "lock" }, text::names(&lock.names)),
+        ("wait", wait),
+        ("lease", format!("{}, renewed every {}", text::duration(lock.ttl), text::duration(every))),
+        ("on loss", on_loss(policy)),
+        ("crash", format!("others wait up to {}, plus the store's own delay", text::duration(lock.ttl))),
+    ];
+    if !plan.hold_at_least.is_zero() {
+        rows.push((
+            "hold",
+            format!("{} at least, even if the command ends sooner", text::duration(plan.hold_at_least)),
+        ));
+    }
+    rows.extend(
+        plan.max_time.map(|span| ("max time", format!("{}, then TERM; exit code 122", text::duration(span)))),
+    );
+    rows.extend(plan.leaves_running.then(|| ("services", "left running when the command exits".into())));
+    rows.extend(plan.is_reentrant.then(|| ("nested", "runs under the locks of an enclosing run".into())));
+    rows.extend(plan.once.as_ref().map(|once| ("once", once.plan())));
+    rows.extend(plan.on_ask.as_ref().map(|on_ask| {
+        let then = match on_ask {
+            OnAsk::Tell => "print the request".to_owned(),
+            OnAsk::Signal(_) => format!("print the request and send the command {}", on_ask_name(on_ask)),
+            OnAsk::Exec(text) => format!("print the request and run: {}", escaped(text)),
+        };
+        ("on ask", format!("{then}; checked every {}", text::duration(every)))
+    }));
+    if let Some(address) = plan.metrics.metrics_listen {
+        rows.push(("metrics", format!("at http://{address}/metrics during the run")));
+    }
+    if let Some(path) = &plan.metrics.metrics_file {
+        rows.push(("metrics", format!("to {} at the start and the end", escaped(&path.to_string_lossy()))));
+    }
+    rows.push(("command", format!("{}{found}", command.join(" "))));
+    let line =
+        |(key, value): (&str, String)| format!("{}{:2$}{value}\n", styled(HEADING, key), "", 10 - key.len());
+    Ok(rows.into_iter().map(line).collect())
+}
+
+fn on_loss(policy: &StopPolicy) -> String {
+    let stop = text::duration(policy.kill_after + policy.margin);
+    match policy.on_lost {
+        OnLost::Ignore => "the command keeps running; exit code 123".to_owned(),
+        OnLost::Kill => format!(
+            "the command is killed, {} before the lease ends at the latest; exit code 123",
+            text::duration(policy.margin)
+        ),
+        OnLost::Signal(_) => format!(
+            "the command gets {}, {stop} before the lease ends at the latest, and is killed {} later; exit code 123",
+            on_lost_name(policy.on_lost),
+            text::duration(policy.kill_after)
+        ),
+    }
+}
+
+fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
+    let RunPlan { lock, policy, .. } = plan;
+    json::line(&json!({
+            "store": store,
+            "names": lock.names.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "wait_ms": match lock.wait_limit {
+                WaitLimit::None => Some(0),
+                WaitLimit::For(span) => Some(millis(span)),
+                WaitLimit::Forever => None,
+            },
+            "busy_code": lock.busy_code,
+            "ttl_ms": millis(lock.ttl),
+            "renewed_every_ms": millis(lock.ttl / RENEWALS_PER_TTL),
+            "on_lost": on_lost_name(policy.on_lost),
+            "kill_after_ms": millis(policy.kill_after),
+            "dead_before_the_end_ms": millis(policy.margin),
+            "hold_at_least_ms": millis(plan.hold_at_least),
+            "once_per_ms": plan.once.as_ref().map(|once| millis(once.per)),
+            "time_zone": plan.once.as_ref().map(|once| once.periods.zone_name()),
+            "max_time_ms": plan.max_time.map(millis),
+            "leave_running": plan.leaves_running,
+            "reentrant": plan.is_reentrant,
+            "slot": plan.once.as_ref().and_then(|once| once.key.as_ref()),
+            "retry_failed": plan.once.as_ref().map(|once| once.retry_failed),
+            "on_ask": plan.on_ask.as_ref().map(on_ask_name),
+            "metrics_listen": plan.metrics.metrics_listen.map(|address| address.to_string()),
+            "metrics_file": plan.metrics.metrics_file.as_ref().map(|path| path.to_string_lossy()),
+            "command": command,
+    }))
+}
+
+fn on_ask_name(on_ask: &OnAsk) -> String {
+    match on_ask {
+        OnAsk::Tell => "tell".to_owned(),
+        OnAsk::Signal(number) => child::signal_name(*number),
+        OnAsk::Exec(text) => format!("exec:{text}"),
+    }
+}
+
+fn on_lost_name(on_lost: OnLost) -> String {
+    match on_lost {
+        OnLost::Signal(number) => child::signal_name(number),
+        OnLost::Kill => "KILL".to_owned(),
+        OnLost::Ignore => "nothing".to_owned(),
+    }
+}

@@ -1,0 +1,127 @@
+//! Validates the flags of `run` and derives its plan.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use super::args::{OnAsk, RunArgs};
+use crate::child::StopPolicy;
+use crate::lock::process_info::ProcessInfo;
+use crate::lock::request::{LockRequest, MAX_TTL};
+use crate::once::Once;
+use crate::once::args::OnceArgs;
+use crate::once::period::Periods;
+use crate::telemetry::args::MetricsArgs;
+
+/// Everything that `run` needs to know.
+#[derive(Clone, Debug)]
+pub(crate) struct RunPlan {
+    pub(crate) lock: LockRequest,
+    pub(crate) command: Vec<OsString>,
+    pub(crate) policy: StopPolicy,
+    pub(crate) hold_at_least: Duration,
+    pub(crate) max_time: Option<Duration>,
+    pub(crate) leaves_running: bool,
+    pub(crate) is_reentrant: bool,
+    /// Whether the command is run once only for some time or purpose.
+    pub(crate) once: Option<Once>,
+    /// What is done when somebody asks for the lock; `None`: nobody listens.
+    pub(crate) on_ask: Option<OnAsk>,
+    pub(crate) metrics: MetricsArgs,
+    pub(crate) status_fd: Option<i32>,
+    pub(crate) json: bool,
+}
+
+impl RunPlan {
+    /// Checks the flags against each other.
+    ///
+    /// # Errors
+    /// What is wrong with them, for the user.
+    pub(crate) fn check(args: RunArgs) -> Result<Self, String> {
+        let program = args.command.first().map_or("sh -c".into(), |program| program.to_string_lossy());
+        let mut info = ProcessInfo::this_process(&program, args.on_ask.is_some());
+        // An inner run could outlive such a hold, so it must not re-enter it.
+        info.process.take_if(|_| args.leave_running);
+        let mut lock = LockRequest::check(args.lock, info)?;
+        let once = once(args.once, lock.names.len())?;
+        lock.note_retention = once.as_ref().map_or(Duration::ZERO, |once| once.per);
+        let policy = StopPolicy::fit(args.on_lost, args.kill_after, lock.ttl)?;
+        let command = match args.shell_command {
+            Some(text) => vec!["/bin/sh".into(), "-c".into(), text],
+            None => args.command,
+        };
+        Ok(Self {
+            lock,
+            command,
+            policy,
+            hold_at_least: args.hold_at_least.unwrap_or_default(),
+            max_time: args.max_time.filter(|span| !span.is_zero()),
+            leaves_running: args.leave_running,
+            is_reentrant: args.reentrant,
+            once,
+            on_ask: args.on_ask,
+            metrics: args.metrics,
+            status_fd: args.status_fd,
+            json: args.json,
+        })
+    }
+}
+
+fn once(args: OnceArgs, locks: usize) -> Result<Option<Once>, String> {
+    let Some(per) = args.once_per else { return Ok(None) };
+    if locks > 1 {
+        return Err("--once-per takes exactly one lock".into());
+    }
+    if per > MAX_TTL {
+        return Err("--once-per is more than 366 days".into());
+    }
+    let periods = Periods::new(per, args.time_zone, args.period_start.as_deref())?;
+    Ok(Some(Once { per, periods, key: args.slot, retry_failed: args.retry_failed }))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::cli::{Cli, Command};
+    use crate::lock::request::WaitLimit;
+
+    fn plan(flags: &[&str]) -> Result<RunPlan, String> {
+        let all = ["leasehold", "run", "x"].iter().chain(flags).chain(&["--", "true"]);
+        match Cli::try_parse_from(all).map_err(|error| error.to_string())?.command {
+            Command::Run(args) => RunPlan::check(*args),
+            _ => unreachable!("the subcommand is run"),
+        }
+    }
+
+    #[test]
+    fn default_policy_fits_every_usable_ttl() {
+        for millis in [35, 50, 100, 1000, 10_000, 30_000, 3_600_000] {
+            let plan = plan(&["--ttl", &format!("{millis}ms")]).unwrap();
+            let StopPolicy { kill_after, margin, .. } = plan.policy;
+            assert!(kill_after + margin <= plan.lock.ttl * 6 / 10, "{millis} ms");
+        }
+        assert_eq!(plan(&[]).unwrap().policy.kill_after, Duration::from_secs(5));
+        assert_eq!(plan(&["--ttl", "6s"]).unwrap().policy.kill_after, Duration::from_secs(1));
+    }
+
+    #[test]
+    fn excessive_kill_after_is_rejected_with_the_maximum() {
+        assert!(plan(&["-k", "17s"]).is_ok());
+        let error = plan(&["-k", "18s"]).unwrap_err();
+        assert!(error.contains("17s at most"), "{error}");
+        for ttl in ["0s", "1ms", "33ms", "2years"] {
+            assert!(plan(&["--ttl", ttl]).is_err(), "{ttl}");
+        }
+    }
+
+    #[test]
+    fn wait_flags_select_the_wait_limit() {
+        assert_eq!(plan(&[]).unwrap().lock.wait_limit, WaitLimit::Forever);
+        assert_eq!(plan(&["-n"]).unwrap().lock.wait_limit, WaitLimit::None);
+        assert_eq!(plan(&["-w", "0"]).unwrap().lock.wait_limit, WaitLimit::None);
+        assert_eq!(plan(&["-w", "2s"]).unwrap().lock.wait_limit, WaitLimit::For(Duration::from_secs(2)));
+        assert_eq!(plan(&["-w", "forever"]).unwrap().lock.wait_limit, WaitLimit::Forever);
+        assert!(plan(&["-n", "-w", "2s"]).is_err());
+    }
+}

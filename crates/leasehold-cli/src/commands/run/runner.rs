@@ -1,0 +1,576 @@
+//! The runner: starts the command under a guardian, sends the guardian each new deadline, and releases the
+//! locks once all processes are reaped.
+
+use std::ffi::OsString;
+use std::os::fd::OwnedFd;
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use leasehold::clock::{self, Instant};
+use leasehold::{Error, ErrorKind, Guard, GuardSet, Locks, Loss, Name, Released, Status};
+use serde_json::json;
+
+use super::args::OnAsk;
+use super::plan::RunPlan;
+use crate::child::{
+    self, GuardianConfig, GuardianHandle, Hook, Message, OnLost, Report, RunnerContext, SignalEvent, Signals,
+};
+use crate::exit::{self, ExitStatus};
+use crate::inspect::notes::{BreakNote, find_breaker};
+use crate::lock::acquire::{
+    LOST_RELEASE_TIMEOUT, acquire_locks, register, termination_status, unless_terminated,
+};
+use crate::lock::ask_listener::{AskListener, ReleaseRequest};
+use crate::lock::environment::{self, Variables};
+use crate::lock::reporter::Reporter;
+use crate::once::{self, PastRun, RecordOutcome, SlotState};
+use crate::output::json::millis;
+use crate::output::{log, text};
+use crate::telemetry::prometheus::Metrics;
+use crate::telemetry::traces::Traces;
+
+/// How long recording a run may take before the delay is reported.
+const SLOW_RECORDING: Duration = Duration::from_secs(1);
+
+pub(crate) async fn run(store: &str, plan: &RunPlan, context: RunnerContext) -> ExitStatus {
+    let mut reporter = Reporter::new(&plan.lock, plan.json);
+    if let Some(number) = plan.status_fd {
+        let file = child::open_descriptor(number).map_err(|error| (error, exit::USAGE));
+        let copied =
+            file.and_then(|file| reporter.copy_events_to(file).map_err(|error| (error, exit::FAILURE)));
+        if let Err((error, code)) = copied {
+            log(&format!("--status-fd {number}: {error}"));
+            return code.into();
+        }
+    }
+    if !environment::lists_fit(&plan.lock.names) {
+        reporter.progress("too many names for the environment: LEASEHOLD_NAMES, _TOKENS and _OWNERS are not set; --status-fd reports the tokens");
+    }
+    let telemetry = Metrics::start(&plan.metrics, "run", &plan.lock.names, &reporter);
+    let traces = Traces::start("run", &plan.lock.names, &reporter);
+    let ended = Box::pin(traces.within(acquire_and_run(store, plan, context, &reporter))).await;
+    telemetry.end(ended.code(), &reporter);
+    traces.end(ended.code(), &reporter);
+    ended
+}
+
+async fn acquire_and_run(
+    store: &str,
+    plan: &RunPlan,
+    context: RunnerContext,
+    reporter: &Reporter,
+) -> ExitStatus {
+    let mut signals = match Signals::listen(context.front) {
+        Ok(signals) => signals,
+        Err(error) => return reporter.failed(&format!("cannot listen for signals: {error}"), exit::FAILURE),
+    };
+    let asked = match unless_terminated(&mut signals, acquire_locks(store, &plan.lock, reporter)).await {
+        Ok(asked) => asked,
+        Err(code) => return code,
+    };
+    match asked {
+        Ok((locks, Some(guard))) => {
+            let config = GuardianConfig {
+                policy: plan.policy,
+                deadline: guard.valid_until(),
+                group: context.group,
+                leaves_running: plan.leaves_running,
+                command: plan.command.clone(),
+            };
+            let (slot, ended, break_lookup) = (None, None, None);
+            let run = Run {
+                plan,
+                reporter,
+                signals,
+                locks,
+                slot,
+                ended,
+                break_lookup,
+                leftovers: Vec::new(),
+                front_is_gone: false,
+            };
+            run.execute(guard, config, context.stdin).await
+        }
+        Ok((_, None)) => plan.lock.busy_code.into(),
+        Err(error) => reporter.failed(&error.to_string(), exit::for_error(&error)),
+    }
+}
+
+/// How the command finished.
+struct Outcome {
+    ended: ExitStatus,
+    /// Whether it is known to have been executed.
+    executed: bool,
+    /// Whether the lock cannot be shown to have been held until everything was reaped.
+    lost: bool,
+    /// Whether it was stopped at its maximum run time.
+    timed_out: bool,
+}
+
+struct Run<'a> {
+    plan: &'a RunPlan,
+    reporter: &'a Reporter,
+    signals: Signals,
+    locks: Locks,
+    /// The `--once-per` run to record.
+    slot: Option<once::PendingRun>,
+    /// A termination signal received after the command finished.
+    ended: Option<ExitStatus>,
+    /// Some of the processes that the command left running.
+    leftovers: Vec<String>,
+    /// The lookup, while in flight, of who broke the lost lock.
+    break_lookup: Option<BreakLookup>,
+    /// Whether the front died before the command finished.
+    front_is_gone: bool,
+}
+
+type BreakLookup = Pin<Box<dyn Future<Output = Option<(Name, BreakNote)>> + Send>>;
+
+async fn answered(break_lookup: &mut Option<BreakLookup>) -> Option<(Name, BreakNote)> {
+    let Some(lookup) = break_lookup else { return std::future::pending().await };
+    let found = lookup.await;
+    *break_lookup = None;
+    found
+}
+
+impl Run<'_> {
+    /// Does everything from the grant to the release.
+    async fn execute(mut self, guard: GuardSet, mut config: GuardianConfig, stdin: OwnedFd) -> ExitStatus {
+        let granted_at = clock::now();
+        self.report_acquired(&guard);
+        if let Some(once) = &self.plan.once {
+            let lookup = once::check_slot(once, &self.locks, &guard.guards()[0], granted_at);
+            match unless_terminated(&mut self.signals, lookup).await {
+                Ok(Ok(SlotState::Pending(slot))) => self.slot = Some(slot),
+                Ok(Ok(SlotState::Done(past))) => return self.skip(guard, &past).await,
+                Ok(Err(error)) => {
+                    return self
+                        .give_up(guard, &format!("cannot check whether the job already ran: {error}"))
+                        .await;
+                }
+                Err(code) => {
+                    let _ = guard.unlock().await;
+                    return code;
+                }
+            }
+        }
+        register(&self.locks, &guard, self.plan.lock.ttl).await;
+        let policy = self.plan.policy;
+        if guard.remaining() <= policy.kill_after + policy.margin {
+            // A hand-off starts with a short lease. A failure to extend it is reported below.
+            let _ = guard.extend(self.plan.lock.ttl).await;
+        }
+        let changed = guard.changed();
+        config.deadline = guard.valid_until();
+        if guard.remaining() <= policy.kill_after + policy.margin {
+            let left = text::duration(guard.remaining());
+            let why = format!(
+                "only {left} of the lease is left, too little to stop the command in time; raise --ttl"
+            );
+            return self.give_up(guard, &why).await;
+        }
+        let environment = self.environment(&guard);
+        let liveness_file = self.locks.liveness_file();
+        let is_suspended = self.signals.is_suspended();
+        let guardian =
+            match GuardianHandle::start(&config, &environment, stdin, liveness_file.as_deref(), is_suspended)
+            {
+                Ok(guardian) => guardian,
+                Err(error) => return self.give_up(guard, &child::cannot_start(&error)).await,
+            };
+        let outcome = match self.supervise(&guard, guardian, config.deadline, changed).await {
+            Ok(outcome) => outcome,
+            Err(why) => return self.give_up(guard, &why).await,
+        };
+        self.report_exited(&outcome);
+        self.finish(guard, outcome, granted_at).await
+    }
+
+    /// Monitors the command, the locks and signals until the whole process tree has exited.
+    async fn supervise(
+        &mut self,
+        guard: &GuardSet,
+        mut guardian: GuardianHandle,
+        mut deadline: Instant,
+        changed: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<Outcome, String> {
+        let ignore = self.plan.policy.on_lost == OnLost::Ignore;
+        let mut changed: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(changed);
+        let mut loss = pin!(guard.lost());
+        let mut asks = AskListener::new(guard, self.plan.lock.ttl, self.plan.on_ask.is_some());
+        let (mut lost, mut started, mut unsure) = (false, false, false);
+        let mut time_up = Instant::FAR;
+        loop {
+            // The guardian kills at the margin. If it cannot, for example because it is stopped, the runner
+            // does so at this time.
+            let last = if ignore { Instant::FAR } else { deadline.minus(self.plan.policy.margin / 2) };
+            tokio::select! {
+                // Messages first: after a pause, learn what the guardian did in the meantime.
+                biased;
+                message = guardian.next() => match message {
+                    Some(Message::Done(report)) => {
+                        guardian.join();
+                        return Ok(self.evaluate(guard, report, lost));
+                    }
+                    Some(Message::Started(pid)) => {
+                        started = true;
+                        time_up = self.plan.max_time.map_or(time_up, |span| clock::now().plus(span));
+                        self.reporter.event("started", json!({ "pid": pid }), None);
+                    }
+                    Some(Message::Failed(errno)) => {
+                        guardian.join();
+                        return Err(child::start_error(errno));
+                    }
+                    Some(Message::Leftover(pid, name)) => self.leftovers.push(leftover(pid, &name)),
+                    Some(_) => {}
+                    None => return Ok(self.without_guardian(guard, guardian, lost)),
+                },
+                (name, why) = &mut loss, if !lost => {
+                    guardian.send(Message::Stop);
+                    lost = true;
+                    self.report_loss(guard, &name, why);
+                }
+                found = answered(&mut self.break_lookup) => self.report_break(found),
+                request = asks.next(guard), if !lost => self.handle_ask(&guardian, &request),
+                () = &mut changed, if !lost => {
+                    changed = Box::pin(guard.changed());
+                    deadline = deadline.max(guard.valid_until());
+                    guardian.send(Message::Deadline(deadline));
+                    self.report_renewal_status(guard, &mut unsure);
+                }
+                event = self.signals.next() => self.forward(&guardian, event, started),
+                () = clock::sleep_until(time_up) => {
+                    time_up = Instant::FAR;
+                    guardian.send(Message::TimeUp);
+                }
+                () = clock::sleep_until(last) => {
+                    let ended = guardian.destroy();
+                    self.reporter.note("the guardian did not stop the command in time; the command was killed");
+                    return Ok(Outcome { ended, executed: true, lost: true, timed_out: false });
+                }
+            }
+        }
+    }
+
+    fn report_loss(&mut self, guard: &GuardSet, name: &Name, why: Loss) {
+        let ignore = self.plan.policy.on_lost == OnLost::Ignore;
+        let then = if ignore { "the command keeps running" } else { "stopping the command" };
+        let message = format!("the lock {name} is lost: {why}; {then}");
+        let details = self.details(name, json!({ "reason": why.to_string() }));
+        self.reporter.event("lost", details, Some(message));
+        self.break_lookup = break_lookup(&self.locks, guard, name, why);
+    }
+
+    /// Only the guardian knew whether the command began. Its death counts as a crash, so `--once-per` runs
+    /// the job again.
+    fn without_guardian(&self, guard: &GuardSet, guardian: GuardianHandle, lost: bool) -> Outcome {
+        let ended = guardian.destroy();
+        self.reporter.note("the guardian of the command died; the command was killed");
+        Outcome { ended, executed: false, lost: lost || clock::now() > guard.valid_until(), timed_out: false }
+    }
+
+    fn forward(&mut self, guardian: &GuardianHandle, event: SignalEvent, started: bool) {
+        match event {
+            // Terminal signals sent before the command started did not reach it.
+            SignalEvent::Signal(number, from_terminal) => {
+                guardian.send(Message::Signal(number, from_terminal && started));
+            }
+            // The command's result could no longer be reported.
+            SignalEvent::FrontGone => {
+                self.front_is_gone = true;
+                guardian.send(Message::Stop);
+            }
+        }
+    }
+
+    /// Says once when renewals begin to fail, and once when they are answered again.
+    fn report_renewal_status(&mut self, guard: &GuardSet, unsure: &mut bool) {
+        let now = guard.status() == Status::Unsure;
+        if std::mem::replace(unsure, now) == now {
+            return;
+        }
+        let (name, left) = (text::names(&self.plan.lock.names), text::duration(guard.remaining()));
+        let message = if now {
+            format!(
+                "the lock {name} could not be renewed, retrying; it expires in {left} unless that succeeds"
+            )
+        } else {
+            format!("the lock {name} is being renewed again")
+        };
+        let event = if now { "unsure" } else { "held" };
+        self.reporter.event(
+            event,
+            json!({ "remaining_ms": u64::try_from(guard.remaining().as_millis()).unwrap_or(u64::MAX) }),
+            Some(message),
+        );
+    }
+
+    /// Reports what the guardian did, and decides whether the lock was provably held until the last process
+    /// was reaped.
+    fn evaluate(&self, guard: &GuardSet, report: Report, lost: bool) -> Outcome {
+        if report.cut_short && self.front_is_gone {
+            self.reporter.note("the process that the shell started is gone; the command was stopped");
+        } else if report.cut_short && !lost {
+            self.reporter.note(&format!(
+                "the lock {} was not renewed in time; the command was stopped before the lease expired",
+                text::names(&self.plan.lock.names)
+            ));
+        }
+        if let Some(span) = self.plan.max_time.filter(|_| report.timed_out) {
+            let message = format!("stopped the command after {} (--max-time)", text::duration(span));
+            self.reporter.event("timed-out", json!({ "max_time_ms": millis(span) }), Some(message));
+        }
+        if report.leftovers > 0 {
+            let more = match (report.leftovers as usize).saturating_sub(self.leftovers.len()) {
+                0 => String::new(),
+                more => format!(" and {more} more"),
+            };
+            let advice =
+                if self.plan.leaves_running { "" } else { "; --leave-running lets services survive" };
+            self.reporter.note(&format!(
+                "stopped {}{more}, left running by the command{advice}",
+                self.leftovers.join(", ")
+            ));
+        }
+        let outlived = report.reaped_at > guard.valid_until();
+        let lost = lost || report.cut_short || outlived;
+        Outcome { ended: report.ended, executed: report.executed, lost, timed_out: report.timed_out }
+    }
+
+    /// Records the run, waits for `--hold-at-least`, and releases the locks.
+    async fn finish(mut self, guard: GuardSet, mut outcome: Outcome, granted_at: Instant) -> ExitStatus {
+        let mut code = if outcome.timed_out { exit::TIMED_OUT.into() } else { outcome.ended };
+        if let Some(slot) = self.slot.take().filter(|_| outcome.executed && !outcome.lost) {
+            code = self.record(&slot, &guard.guards()[0], code, &mut outcome).await;
+        }
+        let until = granted_at.plus(self.plan.hold_at_least);
+        if let Some(ended) = self.ended.filter(|_| !outcome.lost && clock::now() < until) {
+            code = ended;
+        } else if !outcome.lost && clock::now() < until {
+            let lost = guard.lost();
+            let hold = unless_terminated(&mut self.signals, clock::timeout_at(until, lost));
+            match hold.await {
+                Ok(None) => {}
+                Ok(Some((name, why))) => {
+                    self.reporter.note(&format!("the lock {name} is lost: {why}"));
+                    outcome.lost = true;
+                }
+                Err(ended) => code = ended,
+            }
+        }
+        self.release(guard, &mut outcome).await;
+        if outcome.lost { exit::LOST.into() } else { code }
+    }
+
+    /// Releases the locks, and reports who broke one that was lost.
+    async fn release(&mut self, guard: GuardSet, outcome: &mut Outcome) {
+        let loss_is_known = outcome.lost;
+        let (tokens, left) = (guard.fencing_tokens(), text::duration(guard.remaining()));
+        let until = if loss_is_known { clock::now().plus(LOST_RELEASE_TIMEOUT) } else { Instant::FAR };
+        let replies = clock::timeout_at(until, guard.unlock()).await.unwrap_or_default();
+        for ((name, reply), token) in replies.into_iter().zip(tokens) {
+            match reply {
+                Ok(reply) => {
+                    self.report_released(&name, reply, loss_is_known);
+                    if reply != Released::Released && !std::mem::replace(&mut outcome.lost, true) {
+                        self.break_lookup = Some(Box::pin(find_breaker(self.locks.clone(), name, token)));
+                    }
+                }
+                Err(error) => self.reporter.note(&exit::release_failed(&name, &left, &error)),
+            }
+        }
+        if self.break_lookup.is_some() {
+            let found = answered(&mut self.break_lookup).await;
+            self.report_break(found);
+        }
+    }
+
+    /// Reports the earlier run, releases the lock, and returns that run's exit code.
+    async fn skip(self, guard: GuardSet, past: &PastRun) -> ExitStatus {
+        if let (Some(once), [name, ..]) = (&self.plan.once, &self.plan.lock.names[..]) {
+            self.reporter.already_ran(past.record.json(), past.message(once, name), past.needs_attention());
+        }
+        let left = text::duration(guard.remaining());
+        for (name, reply) in guard.unlock().await {
+            match reply {
+                // A loss is harmless here, because nothing ran.
+                Ok(reply) => self.report_released(&name, reply, true),
+                Err(error) => self.reporter.note(&exit::release_failed(&name, &left, &error)),
+            }
+        }
+        past.record.code().into()
+    }
+
+    /// Records the command's result for `--once-per`. Returns the status to exit with.
+    async fn record(
+        &mut self,
+        slot: &once::PendingRun,
+        guard: &Guard,
+        ended: ExitStatus,
+        outcome: &mut Outcome,
+    ) -> ExitStatus {
+        let code = ended.code();
+        let (name, details) = (guard.name(), json!({ "slot": slot.slot(), "code": code }));
+        let (ttl, locks) = (self.plan.lock.ttl, self.locks.clone());
+        match self.await_recording(guard, slot.write(&locks, guard, ttl, code)).await {
+            Ok(RecordOutcome::Recorded) => self.reporter.event("recorded", details, None),
+            Ok(RecordOutcome::LatestFailed(error)) => {
+                self.reporter.event("recorded", details, None);
+                self.reporter.note(&format!(
+                    "if the store's clock is set back, the command may run for an earlier period: {error}"
+                ));
+            }
+            Ok(RecordOutcome::NotKept) => {
+                let message = format!(
+                    "the run of {name} for slot \"{}\" was not recorded: it took longer than --once-per",
+                    slot.slot()
+                );
+                self.reporter.event("not-kept", details, Some(message));
+            }
+            Err(error) if error.kind() == ErrorKind::Lost => {
+                self.reporter.note(&format!("the command ran, and may run again: {error}"));
+                outcome.lost = true;
+                let break_lookup = find_breaker(self.locks.clone(), name.clone(), guard.fencing_token());
+                self.break_lookup = Some(Box::pin(break_lookup));
+            }
+            Err(error) => {
+                let why = format!(
+                    "the command exited with {code}, but that could not be recorded, so it may run again: {error}"
+                );
+                if code == 0 {
+                    return self.reporter.failed(&why, exit::FAILURE);
+                }
+                self.reporter.failed(&why, code);
+            }
+        }
+        ended
+    }
+
+    /// Waits for the run to be recorded. A long delay is reported, after which any termination signal, even
+    /// an earlier one, cancels the attempts.
+    async fn await_recording(
+        &mut self,
+        guard: &Guard,
+        attempts: impl Future<Output = leasehold::Result<RecordOutcome>>,
+    ) -> leasehold::Result<RecordOutcome> {
+        let mut attempts = pin!(attempts);
+        let mut slow = pin!(clock::sleep(SLOW_RECORDING));
+        let mut is_reported = false;
+        loop {
+            tokio::select! {
+                biased;
+                written = &mut attempts => return written,
+                event = self.signals.next() => self.ended = self.ended.or(termination_status(event)),
+                () = &mut slow, if !is_reported => {
+                    is_reported = true;
+                    self.reporter.note(&format!(
+                        "the run of {} cannot be recorded yet; retrying for up to {}",
+                        guard.name(),
+                        text::duration(guard.remaining())
+                    ));
+                }
+            }
+            if is_reported && self.ended.is_some() {
+                let error = Error::new(ErrorKind::Unknown, "interrupted by a signal");
+                return Err(error.on_store(&self.locks.location()).for_name(guard.name()));
+            }
+        }
+    }
+
+    fn handle_ask(&self, guardian: &GuardianHandle, request: &ReleaseRequest) {
+        self.reporter.event("asked", request.details(), Some(request.message()));
+        match &self.plan.on_ask {
+            Some(OnAsk::Signal(number)) => guardian.send(Message::Signal(*number, false)),
+            Some(OnAsk::Exec(text)) => guardian.run_hook(&hook(text, request)),
+            Some(OnAsk::Tell) | None => {}
+        }
+    }
+
+    fn report_break(&self, found: Option<(Name, BreakNote)>) {
+        if let Some((name, note)) = found {
+            let message = format!("the lock {name} was broken {}", note.summary());
+            self.reporter.event("broken", self.details(&name, note.json()), Some(message));
+        }
+    }
+
+    /// Releases the locks and reports why the command did not start.
+    async fn give_up(self, guard: GuardSet, why: &str) -> ExitStatus {
+        let _ = guard.unlock().await;
+        self.reporter.failed(why, exit::FAILURE)
+    }
+
+    fn environment(&self, guard: &GuardSet) -> Variables {
+        let grants = guard.guards().iter().map(|guard| (guard.fencing_token(), guard.claim_id()));
+        let mut variables = environment::for_locks(&self.plan.lock.names, grants);
+        variables.push(("LEASEHOLD_TTL_MS", Some(self.plan.lock.ttl.as_millis().to_string().into())));
+        variables
+    }
+
+    /// Adds the lock's name to an event if the run has several locks.
+    fn details(&self, name: &Name, mut details: serde_json::Value) -> serde_json::Value {
+        if self.plan.lock.names.len() > 1 {
+            details["name"] = json!(name.to_string());
+        }
+        details
+    }
+
+    fn report_acquired(&self, guard: &GuardSet) {
+        let ttl = u64::try_from(self.plan.lock.ttl.as_millis()).unwrap_or(u64::MAX);
+        for guard in guard.guards() {
+            let (token, owner) = (guard.fencing_token().get(), guard.claim_id().to_string());
+            let details =
+                self.details(guard.name(), json!({ "token": token, "owner": owner, "ttl_ms": ttl }));
+            self.reporter.event("acquired", details, None);
+        }
+    }
+
+    fn report_exited(&self, outcome: &Outcome) {
+        let (code, signal) = match outcome.ended {
+            ExitStatus::Code(code) => (Some(code), None),
+            ExitStatus::Signal(number) => (None, Some(number)),
+        };
+        self.reporter.event("exited", json!({ "code": code, "signal": signal, "lost": outcome.lost }), None);
+    }
+
+    fn report_released(&self, name: &Name, reply: Released, loss_is_known: bool) {
+        let (word, message) = match reply {
+            Released::Released => ("released", None),
+            Released::NotHeld => ("not-held", Some("was no longer held")),
+            Released::HeldByOther => ("held-by-other", Some("had passed to another holder")),
+        };
+        let message = message.filter(|_| !loss_is_known);
+        let message = message.map(|what| format!("the lock {name} {what} at release"));
+        self.reporter.event("released", self.details(name, json!({ "answer": word })), message);
+    }
+}
+
+/// Starts looking up who broke a lost lock. Only a removed lock qualifies: an unreachable store would not
+/// reply.
+fn break_lookup(locks: &Locks, guard: &GuardSet, name: &Name, why: Loss) -> Option<BreakLookup> {
+    let lost = guard.guards().iter().find(|guard| guard.name() == name && why == Loss::Removed)?;
+    Some(Box::pin(find_breaker(locks.clone(), name.clone(), lost.fencing_token())))
+}
+
+/// A process that the command left running, for a message.
+fn leftover(pid: i32, padded_name: &[u8]) -> String {
+    let name = padded_name.split(|&byte| byte == 0).next().unwrap_or_default();
+    format!("\"{}\" (pid {pid})", leasehold::Escaped(name))
+}
+
+/// The hook for `--on-ask exec:`.
+fn hook(text: &str, request: &ReleaseRequest) -> Hook {
+    /// Keeps the hook within one message.
+    const MAX_BYTES: usize = 3000;
+    let cut = |text: &str| {
+        let end = (0..=text.len().min(MAX_BYTES)).rev().find(|&end| text.is_char_boundary(end));
+        OsString::from(&text[..end.unwrap_or(0)])
+    };
+    let variables = [
+        ("LEASEHOLD_NAME", child::os_string(request.name.as_bytes())),
+        ("LEASEHOLD_TOKEN", request.token.to_string().into()),
+        ("LEASEHOLD_ASK_BY", cut(&request.by)),
+        ("LEASEHOLD_ASK_WHY", cut(&request.why)),
+    ];
+    let variables = variables.map(|(name, value)| (OsString::from(name), value));
+    Hook { text: text.into(), variables: variables.into() }
+}

@@ -1,0 +1,238 @@
+//! `leasehold show`: prints a lock and its queue, or the wait-for graph.
+
+mod graph;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ffi::OsString;
+use std::fmt::Write as _;
+
+use clap::Args;
+use leasehold::{LockView, Locks, Name, Note, Query, Result};
+
+use self::graph::Graph;
+use crate::inspect::notes::{BreakNote, ask_json, describe_ask, last_break, pending_ask};
+use crate::inspect::pattern::{self, Pattern};
+use crate::lock::process_info::{ProcessInfo, user_metadata};
+use crate::output::json;
+use crate::output::style::{DIM, GOOD, HEADING, WARN, styled, table};
+use crate::output::text::{self, escaped};
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  leasehold show nightly-backup\n  leasehold show --graph\n  leasehold show --json nightly-backup | jq .queue"
+)]
+pub(crate) struct ShowArgs {
+    /// Locks, or patterns with * or ?; optional with --graph
+    #[arg(required_unless_present = "graph", value_name = "NAME")]
+    pub(crate) names: Vec<OsString>,
+
+    /// Draw the wait-for graph and mark cycles
+    #[arg(long)]
+    pub(crate) graph: bool,
+
+    /// Print one JSON object for each lock, or one with the nodes and edges of the graph
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+/// How many owners are followed from the named locks.
+const MAX_OWNERS: usize = 64;
+
+pub(crate) async fn run(store: &str, args: &ShowArgs) -> Result<(String, u8)> {
+    let names = args.names.iter().map(|name| Name::new(name.as_encoded_bytes()));
+    let typed = names.collect::<std::result::Result<Vec<_>, _>>()?;
+    let locks = leasehold::connect(store).await?;
+    let mut names = Vec::new();
+    for name in typed {
+        names.extend(pattern::expand(&locks, name).await?);
+    }
+    if args.graph {
+        let views =
+            if names.is_empty() { contended(&locks).await? } else { reachable(&locks, names).await? };
+        let graph = Graph::new(&views);
+        return Ok((if args.json { json::line(&graph.json()) } else { graph.text() }, 0));
+    }
+    let knows_waiters = locks.guarantees().knows_waiters;
+    let mut texts = Vec::new();
+    for name in names {
+        let view = locks.show(name.as_bytes()).await?;
+        let notes = Notes::of(&locks, &view).await?;
+        texts.push(if args.json {
+            let mut object = json::lock_with_queue(&view, knows_waiters);
+            object["broken"] = notes.broken.as_ref().map(BreakNote::json).into();
+            object["asked"] = notes.asked.as_ref().map(ask_json).into();
+            json::line(&object)
+        } else {
+            describe(&view, &notes, &text::store(&locks), knows_waiters)
+        });
+    }
+    Ok((texts.join(if args.json { "" } else { "\n" }), 0))
+}
+
+/// The notes shown with a lock.
+#[derive(Debug, Default)]
+struct Notes {
+    broken: Option<BreakNote>,
+    /// A release request for the current holder.
+    asked: Option<Note>,
+}
+
+impl Notes {
+    async fn of(locks: &Locks, view: &LockView) -> Result<Self> {
+        let broken = last_break(locks, &view.name).await?;
+        let asked = match &view.holder {
+            Some(holder) => pending_ask(locks, &view.name, holder).await?,
+            None => None,
+        };
+        Ok(Self { broken, asked })
+    }
+}
+
+/// Every lock that has waiters.
+async fn contended(locks: &Locks) -> Result<Vec<LockView>> {
+    let mut views = Vec::new();
+    for view in Pattern::new("".as_ref()).list(locks).await?.into_iter().filter(|view| view.waiters > 0) {
+        views.push(locks.show(view.name.as_bytes()).await?);
+    }
+    Ok(views)
+}
+
+/// The named locks and, transitively, those that their holders wait for. This covers any cycle through them.
+async fn reachable(locks: &Locks, names: Vec<Name>) -> Result<Vec<LockView>> {
+    let mut views = BTreeMap::new();
+    let mut owners = BTreeSet::new();
+    let mut open = VecDeque::from(names);
+    while let Some(name) = open.pop_front() {
+        if views.contains_key(&name) {
+            continue;
+        }
+        let view = locks.show(name.as_bytes()).await?;
+        let record = view.holder.as_ref().and_then(|holder| holder.record.as_ref());
+        if let Some(owner) = record.and_then(|record| record.owner.clone())
+            && owners.len() < MAX_OWNERS
+            && owners.insert(owner.clone())
+        {
+            let waits = locks.inspect(&Query::Waits { owner }).await?;
+            open.extend(waits.items.into_iter().map(|view| view.name));
+        }
+        views.insert(name, view);
+    }
+    Ok(views.into_values().collect())
+}
+
+fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) -> String {
+    let mut lines: Vec<(&str, String)> = vec![("name", view.name.to_string()), ("store", store.into())];
+    match &view.holder {
+        None => {
+            lines.push(("state", styled(GOOD, "free")));
+            lines.extend(view.last_token.map(|token| ("last token", token.to_string())));
+        }
+        Some(holder) => {
+            lines.push(("state", styled(WARN, "held")));
+            lines.push(("holder", text::holder_name(holder)));
+            let record = holder.record.clone().unwrap_or_default();
+            if record.owner.is_some() {
+                lines.push(("process", text::holding_process(&record)));
+            }
+            let ProcessInfo { user, command, .. } = ProcessInfo::of(&record);
+            lines.extend(user.map(|user| ("user", escaped(&user))));
+            lines.extend(command.map(|command| ("command", escaped(&command))));
+            lines.extend(holder.token.map(|token| ("token", token.to_string())));
+            lines.extend(
+                text::age(holder.since_unix_micros, view).map(|span| ("held for", text::rough(span))),
+            );
+            let endless = if knows_waiters { "no expiry" } else { "unknown" };
+            lines.push(("left", holder.remaining.map_or_else(|| endless.into(), text::rough)));
+            lines.extend(holder.id.map(|id| ("claim", id.to_string())));
+            lines.extend(record.label.as_ref().map(|label| ("label", escaped(label))));
+            for (key, value) in user_metadata(&record) {
+                lines.push(("meta", format!("{}={}", escaped(key), escaped(value))));
+            }
+        }
+    }
+    lines.extend(notes.asked.as_ref().map(|note| ("asked", describe_ask(note, view))));
+    lines.extend(notes.broken.as_ref().map(|note| ("broken", note.describe(view))));
+    lines.push(("waiting", if knows_waiters { view.waiters.to_string() } else { "unknown".into() }));
+    let mut text = String::new();
+    for (key, value) in lines {
+        let padding = 10 - key.len();
+        let _ = writeln!(text, "{}{:padding$}  {value}", styled(HEADING, key), "");
+    }
+    if !view.queue.is_empty() {
+        text.push('\n');
+        text += &queue_table(view);
+    }
+    text
+}
+
+fn queue_table(view: &LockView) -> String {
+    let none = || styled(DIM, "-");
+    let rows = view.queue.iter().zip(1_u32..).map(|(waiter, position)| {
+        let record = waiter.record.as_ref();
+        let label = record.and_then(|record| record.label.as_deref());
+        vec![
+            position.to_string(),
+            text::waiter(waiter),
+            record.map_or_else(none, text::process),
+            text::age(waiter.since_unix_micros, view).map_or_else(none, text::rough),
+            label.map_or_else(none, escaped),
+        ]
+    });
+    table(&["#", "WAITER", "PROCESS", "WAITING", "LABEL"], &rows.collect::<Vec<_>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold::{ClaimId, Holder, Record, Waiter};
+    use serde_json::json;
+
+    use super::*;
+
+    /// A held lock with two waiters: one with an owner and one without a record.
+    fn view() -> LockView {
+        let record = |owner: &str| Record {
+            owner: Some(owner.into()),
+            host: "vm\x1b".into(),
+            pid: 7,
+            label: Some("why\n".into()),
+            ..Record::default()
+        };
+        let mut view = LockView::free(Name::new("x").unwrap());
+        let mut holder = Holder::default();
+        holder.record = Some(record("checkout 17#0f"));
+        view.holder = Some(holder);
+        let since = u64::try_from(leasehold::clock::wall().as_micros()).unwrap() - 61_000_000;
+        view.queue = vec![
+            Waiter::new(ClaimId::from_bytes([1; 16]), Some(since), Some(record("checkout 18#0f"))),
+            Waiter::new(ClaimId::from_bytes([2; 16]), None, None),
+        ];
+        view.waiters = 2;
+        view
+    }
+
+    #[test]
+    fn queue_is_shown_in_order_and_escaped() {
+        let text =
+            anstream::adapter::strip_str(&describe(&view(), &Notes::default(), "memory:", true)).to_string();
+        assert!(text.contains("holder      checkout 17#0f\nprocess     vm\\u{1b}:7\n"), "{text}");
+        let expected = "waiting     2\n\n\
+                        #  WAITER          PROCESS     WAITING  LABEL\n\
+                        1  checkout 18#0f  vm\\u{1b}:7  1m 1s    why\\u{a}\n\
+                        2  unknown         -           -        -\n";
+        assert!(text.ends_with(expected), "{text}");
+        let free = describe(&LockView::free(Name::new("x").unwrap()), &Notes::default(), "memory:", true);
+        assert!(anstream::adapter::strip_str(&free).to_string().ends_with("waiting     0\n"), "{free}");
+    }
+
+    #[test]
+    fn json_queue_has_positions_owners_and_times() {
+        let json = json::lock_with_queue(&view(), true);
+        assert_eq!(json["waiters"], 2);
+        let first = &json["queue"][0];
+        assert_eq!((&first["position"], &first["owner"]), (&json!(1), &json!("checkout 18#0f")));
+        assert_eq!((&first["pid"], &first["label"]), (&json!(7), &json!("why\n")));
+        assert_eq!(first["claim"], "01".repeat(16));
+        assert!(first["waiting_ms"].as_u64().unwrap() >= 61_000 && first["since_unix_ms"].is_u64(), "{json}");
+        assert_eq!((&json["queue"][1]["position"], &json["queue"][1]["owner"]), (&json!(2), &json!(null)));
+    }
+}

@@ -1,0 +1,109 @@
+//! The detail view: one lock's holder, queue and history.
+
+use std::fmt::Write as _;
+
+use leasehold::clock::Now;
+use leasehold::{LockView, Waiter};
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+use ratatui::style::{Color, Style};
+use ratatui::text::Span;
+
+use super::state::{Detail, Top};
+use super::widgets::{FAINT, Palette, STRONG, age, bar, lease_colour, line, short_duration};
+use crate::inspect::tracker::Event;
+use crate::lock::process_info::{ProcessInfo, user_metadata};
+use crate::output::event;
+use crate::output::text::{self, escaped};
+
+/// One line of the view.
+type Spans = Vec<Span<'static>>;
+
+const MAX_BAR_WIDTH: u16 = 40;
+
+pub(super) fn render(buffer: &mut Buffer, area: Rect, top: &Top, open: &Detail, palette: Palette, now: Now) {
+    let view = &open.view;
+    let holder = holder_lines(top, view, area.width, palette, now);
+    let heading = |text: &'static str, exists: bool| {
+        let lines: Vec<Spans> = vec![Vec::new(), vec![Span::styled(text, STRONG)]];
+        lines.into_iter().filter(move |_| exists)
+    };
+    let waiting = view.queue.iter().zip(1_u32..).map(|(waiter, position)| waiter_line(waiter, position, now));
+    let history = top.history_of(&view.name).map(event_line);
+    let lines = holder
+        .into_iter()
+        .chain(heading("  #  WAITING  WHO", !view.queue.is_empty()))
+        .chain(waiting)
+        .chain(heading("HISTORY", true))
+        .chain(history);
+    for (spans, row) in lines.skip(open.scroll).zip(area.rows()) {
+        line(buffer, row, &spans);
+    }
+}
+
+fn holder_lines(top: &Top, view: &LockView, width: u16, palette: Palette, now: Now) -> Vec<Spans> {
+    let fact = |key: &'static str, value: String, style: Style| {
+        vec![Span::styled(format!("{key:<10}  "), STRONG), Span::styled(value, style)]
+    };
+    let plain = |key, value| fact(key, value, Style::new());
+    let mut lines = vec![plain("name", view.name.to_string())];
+    if let Some(holder) = &view.holder {
+        let record = holder.record.clone().unwrap_or_default();
+        lines.push(fact("holder", text::holder_name(holder), palette.colour(Color::Yellow)));
+        if record.owner.is_some() {
+            lines.push(plain("process", text::holding_process(&record)));
+        }
+        let ProcessInfo { user, command, .. } = ProcessInfo::of(&record);
+        lines.extend(user.map(|user| plain("user", escaped(&user))));
+        lines.extend(command.map(|command| plain("command", escaped(&command))));
+        lines.extend(record.label.as_ref().map(|label| plain("label", escaped(label))));
+        lines.extend(holder.token.map(|token| plain("token", token.to_string())));
+        lines.extend(age(holder.since_unix_micros, now).map(|span| plain("held for", short_duration(span))));
+        let seen = top.tracker.get(&view.name);
+        let left = seen.and_then(|seen| seen.left(now.boot));
+        let endless = if top.knows_waiters { "no expiry" } else { "unknown" };
+        let mut spans = plain(
+            "left",
+            left.map_or_else(|| endless.into(), |left| format!("{:<7}  ", short_duration(left))),
+        );
+        if let Some((seen, left)) = seen.zip(left) {
+            let wide = width.saturating_sub(22).min(MAX_BAR_WIDTH);
+            spans.push(Span::styled(
+                bar(Some(left), seen.longest, wide),
+                palette.colour(lease_colour(Some(left), seen.longest)),
+            ));
+        }
+        lines.push(spans);
+        lines.extend(holder.id.map(|id| plain("claim", id.to_string())));
+        for (key, value) in user_metadata(&record) {
+            lines.push(plain("meta", format!("{}={}", escaped(key), escaped(value))));
+        }
+    } else {
+        lines.push(fact("state", "free".into(), palette.colour(Color::Green)));
+        lines.extend(view.last_token.map(|token| plain("last token", token.to_string())));
+    }
+    lines.push(plain("waiting", if top.knows_waiters { view.waiters.to_string() } else { "unknown".into() }));
+    lines
+}
+
+fn waiter_line(waiter: &Waiter, position: u32, now: Now) -> Spans {
+    let since = age(waiter.since_unix_micros, now).map_or_else(|| "-".to_owned(), short_duration);
+    let mut text = format!("{position:>3}  {since:>7}  {}", text::waiter(waiter));
+    if let Some(record) = &waiter.record {
+        if record.owner.is_some() {
+            let _ = write!(text, " ({})", text::process(record));
+        }
+        if let Some(label) = &record.label {
+            let _ = write!(text, " \"{}\"", escaped(label));
+        }
+    }
+    vec![Span::raw(text)]
+}
+
+fn event_line(event: &Event) -> Spans {
+    // Omit the date to save space.
+    let timestamp = event::timestamp(event.wall);
+    let time = timestamp.split_once('T').map_or(timestamp.as_str(), |(_, time)| time);
+    let when = Span::styled(format!("{time}  "), FAINT);
+    vec![when, Span::raw(format!("{:11}  {}", event::word(event.kind), event::details(event)))]
+}

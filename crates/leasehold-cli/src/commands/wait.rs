@@ -1,0 +1,109 @@
+//! `leasehold wait`: polls a lock until a condition holds, without acquiring it or joining its queue.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+use leasehold::clock::{self, Instant};
+use leasehold::{Connector, Holder, LockView, Name, Result};
+use serde_json::json;
+
+use crate::inspect::poll::poll_until;
+use crate::lock::connect::connect;
+use crate::output::{json, log, text};
+use crate::{exit, parse};
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = WAIT_HELP,
+    group = ArgGroup::new("until").required(true).args(["free", "held_by", "token_above"])
+)]
+pub(crate) struct WaitArgs {
+    /// The lock
+    pub(crate) name: OsString,
+
+    /// Until it is free
+    #[arg(long)]
+    pub(crate) free: bool,
+
+    /// Until it is held by this owner, process (HOST:PID), host or claim, as `show` prints them
+    #[arg(long, value_name = "WHO")]
+    pub(crate) held_by: Option<String>,
+
+    /// Until a larger token has been granted
+    #[arg(long, value_name = "N")]
+    pub(crate) token_above: Option<u64>,
+
+    /// Give up after this long, or never with "forever". Also waits for a store that is down at the start
+    #[arg(short, long, value_name = "DURATION", value_parser = parse::wait_limit)]
+    pub(crate) wait: Option<Duration>,
+
+    /// Exit code on timeout
+    #[arg(short = 'E', long, value_name = "CODE", default_value_t = exit::BUSY)]
+    pub(crate) conflict_exit_code: u8,
+
+    /// Print the state of the lock as a JSON object
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+const WAIT_HELP: &str = "\
+Polls about once a second and does not queue, so the lock may be held again by the time this exits. For \
+mutual exclusion, use `leasehold run`.
+
+Exit codes:
+  0     the condition is met
+  64    invalid arguments
+  124   timed out (see -E)
+  125   Leasehold failed
+
+Examples:
+  leasehold wait deploy --free && echo 'no deployment running'
+  leasehold wait nightly-backup --token-above 17 -w 1h    until it has run again";
+
+pub(crate) async fn run(store: &str, args: &WaitArgs) -> Result<(String, u8)> {
+    let name = Name::new(args.name.as_encoded_bytes())?;
+    let deadline = args.wait.map_or(Instant::FAR, |span| clock::now().plus(span));
+    let locks = connect(Connector::new(store), args.wait.map(|_| deadline), log).await?;
+    let knows_waiters = locks.guarantees().knows_waiters;
+    let (view, is_met) = poll_until(&locks, &name, deadline, |view| is_met(args, view)).await?;
+    let code = if is_met { 0 } else { args.conflict_exit_code };
+    Ok((render(args, &view, knows_waiters, is_met), code))
+}
+
+fn is_met(args: &WaitArgs, view: &LockView) -> bool {
+    let holder = view.holder.as_ref();
+    if args.free {
+        return holder.is_none();
+    }
+    if let Some(who) = &args.held_by {
+        return holder.is_some_and(|holder| is_held_by(holder, who));
+    }
+    // Prefer the holder's token: later ones may only be reserved for hand-offs within its process.
+    let newest = holder.and_then(|holder| holder.token).or(view.last_token);
+    newest.map(leasehold::FencingToken::get) > args.token_above
+}
+
+/// Matches the holder's owner, process, host or claim id.
+fn is_held_by(holder: &Holder, who: &str) -> bool {
+    let record = holder.record.as_ref();
+    record.and_then(|record| record.owner.as_deref()) == Some(who)
+        || record.is_some_and(|record| record.host == who || format!("{}:{}", record.host, record.pid) == who)
+        || text::holder_name(holder) == who
+        || holder.id.is_some_and(|id| id.to_string() == who)
+}
+
+fn render(args: &WaitArgs, view: &LockView, knows_waiters: bool, is_met: bool) -> String {
+    if args.json {
+        let mut object = json::lock(view, knows_waiters);
+        object["reached"] = json!(is_met);
+        return json::line(&object);
+    }
+    match &view.holder {
+        None => format!("{} is free\n", view.name),
+        Some(holder) => {
+            let token = holder.token.map_or_else(String::new, |token| format!(" with token {token}"));
+            format!("{} is held by {}{token}\n", view.name, text::holder_name(holder))
+        }
+    }
+}

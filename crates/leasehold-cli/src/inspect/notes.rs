@@ -1,0 +1,161 @@
+//! Reads the notes that `ask` and `break` leave on a lock.
+
+use std::time::Duration;
+
+use leasehold::{FencingToken, Holder, LockView, Locks, Name, Note, Record, Result};
+use serde_json::{Value, json};
+
+use crate::output::text::{self, escaped};
+
+/// The kind of note that stores a release request.
+const ASK_KIND: &str = "ask";
+
+/// The metadata key for the claim that a request is addressed to.
+const CLAIM_KEY: &str = "claim";
+
+/// The kind of note that records a break.
+const BREAK_KIND: &str = "break";
+
+const TOKEN_KEY: &str = "broken-token";
+
+const HOLDER_KEY: &str = "broken-holder";
+
+/// The time limit for finding out who broke a lost lock.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The record of a break.
+#[derive(Debug)]
+pub(crate) struct BreakNote {
+    record: Record,
+    since_unix_micros: Option<u64>,
+}
+
+impl BreakNote {
+    fn has_token(&self, token: FencingToken) -> bool {
+        self.token() == Some(token)
+    }
+
+    fn token(&self) -> Option<FencingToken> {
+        self.record.metadata.get(TOKEN_KEY)?.parse().ok().map(FencingToken::new)
+    }
+
+    fn reason(&self) -> &str {
+        self.record.label.as_deref().unwrap_or_default()
+    }
+
+    /// The process that broke the lock and its reason, safe to print.
+    pub(crate) fn summary(&self) -> String {
+        format!("by {}: {}", text::process(&self.record), escaped(self.reason()))
+    }
+
+    /// Like `summary`, with the age of the break and the former holder.
+    pub(crate) fn describe(&self, view: &LockView) -> String {
+        let age = text::age(self.since_unix_micros, view);
+        let ago = age.map_or_else(String::new, |age| format!("{} ago ", text::rough(age)));
+        // The stored text includes the token and the remaining lease.
+        let holder = self.record.metadata.get(HOLDER_KEY);
+        let held = holder.map_or_else(String::new, |who| format!(" (it was held by {})", escaped(who)));
+        format!("{ago}{}{held}", self.summary())
+    }
+
+    pub(crate) fn json(&self) -> Value {
+        json!({
+            "token": self.token(),
+            "holder": self.record.metadata.get(HOLDER_KEY),
+            "host": self.record.host,
+            "pid": self.record.pid,
+            "reason": self.reason(),
+            "since_unix_ms": self.since_unix_micros.map(|micros| micros / 1000),
+        })
+    }
+}
+
+impl From<Note> for BreakNote {
+    fn from(note: Note) -> Self {
+        Self { record: note.record, since_unix_micros: note.since_unix_micros }
+    }
+}
+
+/// The most recent break on record. One round trip.
+pub(crate) async fn last_break(locks: &Locks, name: &Name) -> Result<Option<BreakNote>> {
+    Ok(locks.note(name.as_bytes(), BREAK_KIND).await?.map(BreakNote::from))
+}
+
+/// The break that ended the grant with this token, if any. `holder` is the current holder. At most one round
+/// trip.
+pub(crate) async fn find_break(
+    locks: &Locks,
+    name: &Name,
+    token: FencingToken,
+    holder: Option<&Holder>,
+) -> Result<Option<BreakNote>> {
+    // During the delay the breaker appears as the holder, and its note may not have been written yet.
+    let breaker = holder.and_then(|holder| {
+        let (record, since_unix_micros) = (holder.record.clone()?, holder.since_unix_micros);
+        Some(BreakNote { record, since_unix_micros }).filter(|note| note.has_token(token))
+    });
+    match breaker {
+        Some(note) => Ok(Some(note)),
+        None => Ok(last_break(locks, name).await?.filter(|note| note.has_token(token))),
+    }
+}
+
+/// Looks up who broke a lost lock. `None` if it was not broken, or if the store does not reply in time.
+pub(crate) async fn find_breaker(locks: Locks, name: Name, token: FencingToken) -> Option<(Name, BreakNote)> {
+    let lookup = async {
+        let view = locks.show(name.as_bytes()).await?;
+        find_break(&locks, &name, token, view.holder.as_ref()).await
+    };
+    let deadline = leasehold::clock::now().plus(LOOKUP_TIMEOUT);
+    let note = leasehold::clock::timeout_at(deadline, lookup).await?.ok()??;
+    Some((name, note))
+}
+
+/// The pending release request for this holder, if any. One round trip.
+pub(crate) async fn pending_ask(locks: &Locks, name: &Name, holder: &Holder) -> Result<Option<Note>> {
+    let Some(id) = holder.id else { return Ok(None) };
+    let note = locks.note(name.as_bytes(), ASK_KIND).await?;
+    Ok(note.filter(|note| note.record.metadata.get(CLAIM_KEY) == Some(&id.to_string())))
+}
+
+/// The requester and the reason, safe to print.
+pub(crate) fn describe_ask(note: &Note, view: &LockView) -> String {
+    let age = text::age(note.since_unix_micros, view);
+    let ago = age.map_or_else(String::new, |age| format!("{} ago ", text::rough(age)));
+    let why = escaped(note.record.label.as_deref().unwrap_or_default());
+    format!("{ago}by {}: {why}", text::process(&note.record))
+}
+
+pub(crate) fn ask_json(note: &Note) -> Value {
+    json!({
+        "host": note.record.host,
+        "pid": note.record.pid,
+        "why": note.record.label,
+        "since_unix_ms": note.since_unix_micros.map(|micros| micros / 1000),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn break_description_escapes_control_characters() {
+        let mut record =
+            Record { host: "h".into(), pid: 7, label: Some("hangs\x1b[2J".into()), ..Record::default() };
+        record.metadata.insert(TOKEN_KEY.into(), "17".into());
+        record.metadata.insert(HOLDER_KEY.into(), "vm:3\n, token 17".into());
+        let since = u64::try_from(leasehold::clock::wall().as_micros()).unwrap() - 120_000_000;
+        let note = BreakNote { record, since_unix_micros: Some(since) };
+        let view = LockView::free(Name::new("x").unwrap());
+        let text = note.describe(&view);
+        assert!(
+            text.starts_with("2m ago by h:7: hangs\\u{1b}[2J (it was held by vm:3\\u{a}, token 17)"),
+            "{text}"
+        );
+        assert_eq!(note.json()["token"], 17);
+        assert!(note.has_token(FencingToken::new(17)) && !note.has_token(FencingToken::new(18)));
+        let odd = BreakNote { record: Record::default(), since_unix_micros: None };
+        assert_eq!((odd.describe(&view), odd.token()), ("by :0: ".to_owned(), None));
+    }
+}

@@ -1,0 +1,133 @@
+//! Selects locks by prefix or glob pattern.
+
+use std::ffi::OsStr;
+
+use leasehold::{LockView, Locks, Name, Query, Result, clock};
+use wildmatch::WildMatch;
+
+use super::tracker::Snapshot;
+use crate::child;
+
+/// The requested page size. A store may return fewer locks.
+const PAGE_SIZE: usize = 2_500;
+
+/// Matches the names that start with a text and, if it contains `*` or `?`, those that match it as a glob.
+#[derive(Clone, Debug)]
+pub(crate) struct Pattern {
+    /// The part before the first wildcard, which the store filters by.
+    prefix: Vec<u8>,
+    text: Vec<u8>,
+    glob: Option<WildMatch>,
+}
+
+impl Pattern {
+    pub(crate) fn new(text: &OsStr) -> Self {
+        let bytes = text.as_encoded_bytes();
+        match bytes.iter().position(|byte| matches!(byte, b'*' | b'?')) {
+            None => Self { prefix: bytes.to_vec(), text: bytes.to_vec(), glob: None },
+            Some(at) => Self {
+                prefix: bytes[..at].to_vec(),
+                text: bytes.to_vec(),
+                glob: Some(WildMatch::new(&String::from_utf8_lossy(bytes))),
+            },
+        }
+    }
+
+    pub(crate) fn prefix(&self) -> &[u8] {
+        &self.prefix
+    }
+
+    /// Invalid UTF-8 in a name matches only wildcards.
+    pub(crate) fn is_match(&self, name: &Name) -> bool {
+        name.as_bytes().starts_with(&self.text)
+            || self.glob.as_ref().is_some_and(|glob| glob.matches(&String::from_utf8_lossy(name.as_bytes())))
+    }
+
+    /// The matching locks that are held.
+    pub(crate) async fn list(&self, locks: &Locks) -> Result<Vec<LockView>> {
+        let (mut found, mut after) = (Vec::new(), None);
+        loop {
+            let page = locks
+                .inspect(&Query::Prefix { prefix: self.prefix.clone(), after, limit: PAGE_SIZE })
+                .await?;
+            found.extend(page.items.into_iter().filter(|view| self.is_match(&view.name)));
+            after = page.next;
+            if after.is_none() {
+                return Ok(found);
+            }
+        }
+    }
+}
+
+/// Expands wildcards to the matching held locks. The name is taken literally if the store knows such a lock
+/// or nothing matches.
+pub(crate) async fn expand(locks: &Locks, name: Name) -> Result<Vec<Name>> {
+    let pattern = Pattern::new(&child::os_string(name.as_bytes()));
+    let is_known = |view: LockView| view.holder.is_some() || view.last_token.is_some();
+    if pattern.glob.is_none() || is_known(locks.show(name.as_bytes()).await?) {
+        return Ok(vec![name]);
+    }
+    let names: Vec<_> = pattern.list(locks).await?.into_iter().map(|view| view.name).collect();
+    Ok(if names.is_empty() { vec![name] } else { names })
+}
+
+const POLL_PAGE_SIZE: usize = 500;
+
+/// Lists the matching held locks, page by page.
+pub(crate) async fn take_snapshot(locks: &Locks, pattern: &Pattern) -> leasehold::Result<Snapshot> {
+    let (mut found, mut after) = (Vec::new(), None);
+    loop {
+        let query = Query::Prefix { prefix: pattern.prefix().to_vec(), after, limit: POLL_PAGE_SIZE };
+        let at = clock::now();
+        let page = locks.inspect(&query).await?;
+        found.extend(
+            page.items.into_iter().filter(|view| pattern.is_match(&view.name)).map(|view| (at, view)),
+        );
+        after = page.next;
+        if after.is_none() {
+            return Ok(Snapshot { ended: clock::now(), wall: clock::wall(), found });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn matching(pattern: &str, names: &[&str]) -> Vec<String> {
+        let pattern = Pattern::new(pattern.as_ref());
+        let names = names.iter().map(|name| Name::new(name).unwrap());
+        // The store applies this filter.
+        let names = names.filter(|name| name.as_bytes().starts_with(pattern.prefix()));
+        names.filter(|name| pattern.is_match(name)).map(|name| name.to_string()).collect()
+    }
+
+    #[test]
+    fn pattern_is_a_prefix_unless_it_has_wildcards() {
+        let names = ["a", "ab", "a:b", "a:é:c", "a:é:cd", "b"];
+        assert_eq!(matching("", &names), names);
+        assert_eq!(matching("a:", &names), ["a:b", "a:é:c", "a:é:cd"]);
+        assert_eq!(matching("*", &names), names);
+        assert_eq!(matching("a:*:c", &names), ["a:é:c"]);
+        assert_eq!(matching("a:?:c*", &names), ["a:é:c", "a:é:cd"]);
+        assert_eq!(matching("?", &names), ["a", "b"]);
+        assert_eq!(matching("*b", &names), ["ab", "a:b", "b"]);
+        // No other characters are special.
+        assert_eq!(matching("[ab]*", &["[ab]c", "a", "b"]), ["[ab]c"]);
+        assert_eq!(matching("{a}:*", &["{a}:1", "a:1"]), ["{a}:1"]);
+    }
+
+    #[test]
+    fn store_prefix_ends_at_the_first_wildcard() {
+        assert_eq!(Pattern::new("tenant:*:x?".as_ref()).prefix(), b"tenant:");
+        assert_eq!(Pattern::new("?a".as_ref()).prefix(), b"");
+        assert_eq!(Pattern::new("plain".as_ref()).prefix(), b"plain");
+    }
+
+    #[test]
+    fn wildcards_match_invalid_utf8() {
+        let pattern = Pattern::new("a*c".as_ref());
+        assert!(pattern.is_match(&Name::new(b"a\xff\xfe\nc").unwrap()));
+        assert!(!pattern.is_match(&Name::new(b"a\xff\xfe\nd").unwrap()));
+    }
+}

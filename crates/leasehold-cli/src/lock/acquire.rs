@@ -1,0 +1,180 @@
+//! Acquires locks on behalf of `run`, `hold` and `acquire`.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use leasehold::clock::{self, Instant};
+use leasehold::{Connector, Error, ErrorKind, GuardSet, Holder, Locks, MutexSet, Name};
+use tokio::sync::mpsc::unbounded_channel;
+
+use super::connect::connect;
+use super::nested::EnclosingRuns;
+use super::reporter::Reporter;
+use super::request::{LockRequest, WaitLimit};
+use crate::child::{self, SignalEvent, Signals};
+use crate::exit::{self, ExitStatus};
+use crate::output::text;
+use crate::telemetry::prometheus::{MAX_LABELS, lock_label};
+
+const FIND_HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a plain run waits for the slowest nodes of a quorum when it connects.
+const QUORUM_GRACE: Duration = Duration::from_millis(20);
+/// The longest delay accepted to make new locks visible to `ls`.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit for releasing a lock that is already lost.
+pub(crate) const LOST_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The status to exit with, if the event requests termination.
+pub(crate) fn termination_status(event: SignalEvent) -> Option<ExitStatus> {
+    match event {
+        SignalEvent::Signal(number, _) if child::is_termination(number) => {
+            number.try_into().ok().map(ExitStatus::Signal)
+        }
+        SignalEvent::Signal(..) => None,
+        SignalEvent::FrontGone => Some(exit::FAILURE.into()),
+    }
+}
+
+/// Runs `work`. A termination signal cancels it and yields the status to exit with.
+pub(crate) async fn unless_terminated<T>(
+    signals: &mut Signals,
+    work: impl Future<Output = T>,
+) -> Result<T, ExitStatus> {
+    let mut work = pin!(work);
+    loop {
+        tokio::select! {
+            // Signals first: one that arrived before the work finished must be seen, even if it only suspends
+            // the job.
+            biased;
+            event = signals.next() => {
+                if let Some(code) = termination_status(event) {
+                    return Err(code);
+                }
+            }
+            done = &mut work => return Ok(done),
+        }
+    }
+}
+
+/// Connects and acquires the locks. `None` means that they stayed busy, which has been reported.
+pub(crate) async fn acquire_locks(
+    store: &str,
+    lock: &LockRequest,
+    reporter: &Reporter,
+) -> Result<(Locks, Option<GuardSet>), Error> {
+    let started = clock::now();
+    let enclosing = EnclosingRuns::find();
+    let mut store = Connector::new(store);
+    // A handle or a record outlives this process, so it should reach every node first. A nested run reads,
+    // which waits for all nodes anyway.
+    if lock.is_renewed && lock.note_retention.is_zero() && enclosing.is_none() {
+        store = store.quorum_grace(QUORUM_GRACE);
+    }
+    let locks = connect(store, lock.store_deadline(started), |down| reporter.progress(down)).await?;
+    // The number of labels is bounded, because every name comes from the command line.
+    let locks = locks.metric_labels(MAX_LABELS, |name| Some(lock_label(name)));
+    let max = locks.guarantees().most_ttl;
+    if lock.note_retention > max {
+        let message = format!(
+            "this store keeps records for at most {}, but --once-per needs {}; use a shorter period or another store",
+            text::duration(max),
+            text::duration(lock.note_retention)
+        );
+        return Err(Error::invalid(message).on_store(&locks.location()));
+    }
+    let mutex = locks.all(lock.names.iter().map(Name::as_bytes)).ttl(lock.ttl);
+    let mut mutex = mutex.wait_for_store(lock.waits_for_store);
+    if let Some(label) = &lock.label {
+        mutex = mutex.label(label);
+    }
+    if let Some(owner) = &lock.owner {
+        mutex = mutex.owner(owner);
+    }
+    for (key, value) in &lock.metadata {
+        mutex = mutex.metadata(key, value);
+    }
+    let was_busy = match mutex.try_lock().await {
+        Ok(Some(guard)) => return Ok((locks, Some(guard))),
+        Ok(None) => true,
+        Err(error) if lock.waits_for_store && error.is_transient() => false,
+        Err(error) => return Err(error),
+    };
+    if lock.wait_limit != WaitLimit::None {
+        enclosing.check_deadlock(&locks, &lock.names).await?;
+        let deadline = lock.deadline(started);
+        match Box::pin(wait(&locks, mutex, lock, deadline, reporter)).await {
+            Ok(Some(guard)) => return Ok((locks, Some(guard))),
+            Ok(None) => {}
+            Err(error) if error.kind() == ErrorKind::Busy => {}
+            // The deadline passed while a request was in flight.
+            Err(error) if was_busy && error.kind() == ErrorKind::Unknown && clock::now() >= deadline => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let (name, holder, description) = find_holder(&locks, lock).await;
+    let gave_up = match lock.wait_limit {
+        WaitLimit::For(span) => format!("; gave up after {}", text::duration(span)),
+        _ => String::new(),
+    };
+    reporter.busy(holder.as_ref(), format!("{name} is held by {description}{gave_up}"));
+    Ok((locks, None))
+}
+
+/// Waits for the locks and reports each change of holder.
+async fn wait(
+    locks: &Locks,
+    mutex: MutexSet,
+    lock: &LockRequest,
+    deadline: Instant,
+    reporter: &Reporter,
+) -> Result<Option<GuardSet>, Error> {
+    let (name, holder, description) = find_holder(locks, lock).await;
+    reporter.waiting(holder.as_ref(), format!("waiting for {name}, held by {description}"));
+    let mut reported = holder.and_then(|holder| holder.id);
+    let (sender, mut tickets) = unbounded_channel();
+    let mutex = mutex.on_wait(move |ticket| drop(sender.send(ticket.clone())));
+    let mut granted = pin!(async {
+        match lock.wait_limit {
+            WaitLimit::Forever => mutex.lock().await.map(Some),
+            _ => mutex.lock_for(deadline.since(clock::now())).await,
+        }
+    });
+    loop {
+        let ticket = tokio::select! {
+            biased;
+            granted = &mut granted => return granted,
+            Some(ticket) = tickets.recv() => ticket,
+        };
+        if let Some(holder) = ticket.holder().filter(|holder| holder.id.is_some() && holder.id != reported) {
+            reported = holder.id;
+            reporter.waiting(
+                Some(holder),
+                format!("waiting for {}, now held by {}", ticket.name, text::holder_with_label(holder)),
+            );
+        }
+    }
+}
+
+/// Makes the locks visible to `ls` on stores that list them only after a renewal. A failure merely delays
+/// that.
+pub(crate) async fn register(locks: &Locks, guard: &GuardSet, ttl: Duration) {
+    if !locks.guarantees().lists_at_once {
+        let _ = clock::timeout_at(clock::now().plus(REGISTER_TIMEOUT.min(ttl / 10)), guard.extend(ttl)).await;
+    }
+}
+
+/// The first busy lock, its holder, and a description of holder and store. Used only for messages, so errors
+/// are ignored.
+async fn find_holder(locks: &Locks, lock: &LockRequest) -> (String, Option<Holder>, String) {
+    let (until, store) = (clock::now().plus(FIND_HOLDER_TIMEOUT), text::store(locks));
+    for name in &lock.names {
+        let Some(Ok(view)) = clock::timeout_at(until, locks.show(name.as_bytes())).await else { break };
+        if let Some(holder) = &view.holder {
+            let age = text::age(holder.since_unix_micros, &view);
+            let age = age.map_or_else(String::new, |age| format!(" for {}", text::brief(age)));
+            let description = format!("{}{age} ({store})", text::holder_with_label(holder));
+            return (name.to_string(), view.holder, description);
+        }
+    }
+    (text::names(&lock.names), None, format!("another process ({store})"))
+}

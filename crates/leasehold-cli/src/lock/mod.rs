@@ -1,0 +1,10 @@
+//! Acquiring and holding locks: the code shared by `run`, `hold` and `acquire`.
+
+pub(crate) mod acquire;
+pub(crate) mod ask_listener;
+pub(crate) mod connect;
+pub(crate) mod environment;
+pub(crate) mod nested;
+pub(crate) mod process_info;
+pub(crate) mod reporter;
+pub(crate) mod request;

@@ -1,0 +1,76 @@
+//! Detects locks that are held by an enclosing `leasehold run`.
+
+use std::process::Command;
+
+use leasehold::{Connector, Error, ErrorKind, Holder, Locks, Name, Result, clock};
+
+use super::connect::connect;
+use super::environment;
+use super::process_info::ProcessInfo;
+use crate::child;
+use crate::commands::run::plan::RunPlan;
+
+/// The runs that enclose this process.
+pub(crate) struct EnclosingRuns {
+    runners: Vec<String>,
+    /// The claims of the innermost run, from the environment. These also identify a run in another namespace
+    /// or of an older release.
+    claims: String,
+}
+
+impl EnclosingRuns {
+    pub(crate) fn find() -> Self {
+        Self {
+            runners: child::enclosing_runners(),
+            claims: std::env::var("LEASEHOLD_OWNERS").unwrap_or_default(),
+        }
+    }
+
+    pub(crate) fn is_none(&self) -> bool {
+        self.runners.is_empty() && self.claims.is_empty()
+    }
+
+    /// Whether that holder's guardian stops this process before its lock can pass on.
+    fn supervises(&self, holder: &Holder) -> bool {
+        ProcessInfo::holder(holder).process.is_some_and(|process| self.runners.contains(&process))
+    }
+
+    /// Fails if one of the locks cannot become free before this process ends.
+    pub(crate) async fn check_deadlock(&self, locks: &Locks, names: &[Name]) -> Result<()> {
+        for name in names.iter().take_while(|_| !self.is_none()) {
+            // The wait that follows deals with a store that is down.
+            let Ok(view) = locks.show(name.as_bytes()).await else { break };
+            let is_inherited =
+                |holder: &Holder| holder.id.is_some_and(|id| self.claims.contains(&id.to_string()));
+            if view.holder.is_some_and(|holder| self.supervises(&holder) || is_inherited(&holder)) {
+                let what = format!(
+                    "{name} is held by the run that started this command, which would wait for itself"
+                );
+                return Err(Error::new(ErrorKind::Deadlock, what)
+                    .advise("remove the inner lock, or see --reentrant in `leasehold run --help`"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// For `--reentrant`: the command, ready to be executed, if enclosing runs hold all of its locks.
+pub(crate) async fn reenter(store: &str, plan: &RunPlan) -> Result<Option<Command>> {
+    let enclosing = EnclosingRuns::find();
+    if enclosing.runners.is_empty() {
+        return Ok(None);
+    }
+    let locks = connect(Connector::new(store), plan.lock.store_deadline(clock::now()), |_| ()).await?;
+    let mut grants = Vec::new();
+    for name in &plan.lock.names {
+        let holder = locks.show(name.as_bytes()).await?.holder.filter(|holder| enclosing.supervises(holder));
+        let Some(grant) = holder.and_then(|holder| holder.token.zip(holder.id)) else { return Ok(None) };
+        grants.push(grant);
+    }
+    let mut command = Command::new(&plan.command[0]);
+    child::set_variables(
+        &environment::for_locks(&plan.lock.names, grants.into_iter()),
+        command.args(&plan.command[1..]),
+    );
+    Ok(Some(command))
+}

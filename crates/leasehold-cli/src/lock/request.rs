@@ -1,0 +1,167 @@
+//! The flags that select locks and set their options, and the request that they describe.
+
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::Args;
+use leasehold::clock::Instant;
+use leasehold::{MAX_RECORD_BYTES, Name, Owner, Record};
+
+use super::process_info::ProcessInfo;
+use crate::{exit, parse};
+
+/// The flags shared by all subcommands that acquire locks.
+#[derive(Args, Debug)]
+pub(crate) struct LockArgs {
+    /// The lock name: 1 to 512 bytes, compared exactly. Several locks are acquired together or not at all
+    #[arg(required = true, value_name = "NAME")]
+    pub(crate) names: Vec<OsString>,
+
+    /// Give up immediately if the lock is held
+    #[arg(short, long, conflicts_with = "wait")]
+    pub(crate) nonblock: bool,
+
+    /// Give up after this long, or never with "forever". Also waits for a store that is down. The default is
+    /// to wait forever for the lock but not for the store
+    #[arg(short, long, value_name = "DURATION", value_parser = parse::wait_limit)]
+    pub(crate) wait: Option<Duration>,
+
+    /// Exit code when the lock was not acquired in time
+    #[arg(short = 'E', long, value_name = "CODE", default_value_t = exit::BUSY)]
+    pub(crate) conflict_exit_code: u8,
+
+    /// Exit 0 silently when the lock was not acquired in time
+    #[arg(long, conflicts_with = "conflict_exit_code")]
+    pub(crate) quiet_if_busy: bool,
+
+    /// Print nothing while waiting, or if the job already succeeded (--once-per); errors are still printed
+    #[arg(short, long)]
+    pub(crate) quiet: bool,
+
+    /// The length of the lease, and so the longest that others wait after a crash. The lease is renewed ten
+    /// times per TTL
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse::duration)]
+    pub(crate) ttl: Duration,
+
+    /// The purpose of the lock, shown to others
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) label: Option<String>,
+
+    /// Identifies the unit of work, for deadlock detection. Use one unique value for all locks that it
+    /// acquires
+    #[arg(long, value_name = "TEXT", value_parser = parse::owner)]
+    pub(crate) owner: Option<Owner>,
+
+    /// Metadata shown to others (may be repeated)
+    #[arg(long = "meta", value_name = "KEY=VALUE", value_parser = parse::key_value)]
+    pub(crate) metadata: Vec<(String, String)>,
+}
+
+/// How long to wait for the lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WaitLimit {
+    None,
+    For(Duration),
+    Forever,
+}
+
+/// Which messages are suppressed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Quiet {
+    /// Those about waiting, and about a job that already succeeded.
+    pub(crate) progress: bool,
+    /// Those about other holders.
+    pub(crate) busy: bool,
+}
+
+/// The longest TTL that any store supports.
+pub(crate) const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
+
+/// The validated form of [`LockArgs`].
+#[derive(Clone, Debug)]
+pub(crate) struct LockRequest {
+    /// Without duplicates, in the order given.
+    pub(crate) names: Vec<Name>,
+    pub(crate) wait_limit: WaitLimit,
+    /// Whether to wait for an unreachable store too.
+    pub(crate) waits_for_store: bool,
+    pub(crate) busy_code: u8,
+    pub(crate) quiet: Quiet,
+    /// Whether this process will renew the locks.
+    pub(crate) is_renewed: bool,
+    pub(crate) ttl: Duration,
+    pub(crate) label: Option<String>,
+    pub(crate) owner: Option<Owner>,
+    pub(crate) metadata: Vec<(String, String)>,
+    /// How long the store must be able to retain notes.
+    pub(crate) note_retention: Duration,
+}
+
+impl LockRequest {
+    /// The error is a usage message.
+    pub(crate) fn check(args: LockArgs, info: ProcessInfo) -> Result<Self, String> {
+        let mut names: Vec<Name> = Vec::with_capacity(args.names.len());
+        let mut seen = HashSet::new();
+        for name in &args.names {
+            let name = Name::new(name.as_encoded_bytes()).map_err(|bad| bad.to_string())?;
+            if seen.insert(name.clone()) {
+                names.push(name);
+            }
+        }
+        if names.len() > 1 && names.iter().any(|name| name.as_bytes().contains(&b'\n')) {
+            return Err("with several locks, no name may contain a line break".into());
+        }
+        if args.ttl > MAX_TTL {
+            return Err("--ttl is more than 366 days".into());
+        }
+        let wait_limit = match (args.nonblock, args.wait) {
+            (true, _) => WaitLimit::None,
+            (false, Some(span)) if span.is_zero() => WaitLimit::None,
+            (false, None | Some(Duration::MAX)) => WaitLimit::Forever,
+            (false, Some(span)) => WaitLimit::For(span),
+        };
+        Ok(Self {
+            names,
+            wait_limit,
+            waits_for_store: wait_limit != WaitLimit::None && args.wait.is_some(),
+            busy_code: if args.quiet_if_busy { 0 } else { args.conflict_exit_code },
+            quiet: Quiet { progress: args.quiet, busy: args.quiet_if_busy },
+            is_renewed: !info.is_handle(),
+            metadata: metadata(&args, info),
+            ttl: args.ttl,
+            label: args.label,
+            owner: args.owner,
+            note_retention: Duration::ZERO,
+        })
+    }
+
+    /// The deadline for a wait that began at `started`.
+    pub(crate) fn deadline(&self, started: Instant) -> Instant {
+        match self.wait_limit {
+            WaitLimit::None => started,
+            WaitLimit::For(span) => started.plus(span),
+            WaitLimit::Forever => Instant::FAR,
+        }
+    }
+
+    /// The deadline for reaching the store; `None` means no retries.
+    pub(crate) fn store_deadline(&self, started: Instant) -> Option<Instant> {
+        self.waits_for_store.then(|| self.deadline(started))
+    }
+}
+
+/// The user's metadata, and ours if the record has room for it.
+fn metadata(args: &LockArgs, info: ProcessInfo) -> Vec<(String, String)> {
+    let record = Record {
+        owner: args.owner.as_ref().map(Owner::to_string),
+        label: args.label.clone(),
+        metadata: args.metadata.iter().cloned().chain(info.into_metadata()).collect(),
+        ..Record::of_this_process()
+    };
+    if record.encode().len() <= MAX_RECORD_BYTES {
+        record.metadata.into_iter().collect()
+    } else {
+        args.metadata.clone()
+    }
+}

@@ -1,0 +1,112 @@
+//! Formats holders, names and durations as text that is safe to print.
+
+use std::time::Duration;
+
+use leasehold::{Escaped, Holder, LockView, Locks, Name, Record, Waiter};
+
+use crate::lock::process_info::ProcessInfo;
+
+/// A short name for a holder.
+pub(crate) fn holder_name(holder: &Holder) -> String {
+    match (&holder.record, &holder.foreign) {
+        (_, Some(foreign)) => format!("another library ({foreign})"),
+        (Some(record), None) => record.owner.as_deref().map_or_else(|| holding_process(record), escaped),
+        (None, None) => "unknown".into(),
+    }
+}
+
+pub(crate) fn holder_with_label(holder: &Holder) -> String {
+    match holder.record.as_ref().and_then(|record| record.label.as_deref()) {
+        Some(label) => format!("{} \"{}\"", holder_name(holder), escaped(label)),
+        None => holder_name(holder),
+    }
+}
+
+/// The process of a holder. That of `acquire` has exited, so its pid would mislead.
+pub(crate) fn holding_process(record: &Record) -> String {
+    if ProcessInfo::of(record).is_handle() {
+        format!("{} (handle)", escaped(&record.host))
+    } else {
+        process(record)
+    }
+}
+
+/// The store's location, without secrets.
+pub(crate) fn store(locks: &Locks) -> String {
+    escaped(&locks.location())
+}
+
+/// A short name for a waiter.
+pub(crate) fn waiter(waiter: &Waiter) -> String {
+    waiter.record.as_ref().map_or_else(|| "unknown".into(), owner_or_process)
+}
+
+fn owner_or_process(record: &Record) -> String {
+    record.owner.as_deref().map_or_else(|| process(record), escaped)
+}
+
+pub(crate) fn process(record: &Record) -> String {
+    format!("{}:{}", escaped(&record.host), record.pid)
+}
+
+/// Makes untrusted text safe to print.
+pub(crate) fn escaped(text: &str) -> String {
+    Escaped(text.as_bytes()).to_string()
+}
+
+/// The age of a timestamp when the view was taken, by the store's clock.
+pub(crate) fn age(unix_micros: Option<u64>, view: &LockView) -> Option<Duration> {
+    let now = view.now_unix_micros.map_or_else(leasehold::clock::wall, Duration::from_micros);
+    now.checked_sub(Duration::from_micros(unix_micros?))
+}
+
+/// A duration in one unit, rounded down.
+pub(crate) fn brief(span: Duration) -> String {
+    match span.as_secs() {
+        seconds @ ..120 => format!("{seconds}s"),
+        seconds @ 120..7200 => format!("{}m", seconds / 60),
+        seconds @ 7200..172_800 => format!("{}h", seconds / 3600),
+        seconds => format!("{}d", seconds / 86_400),
+    }
+}
+
+/// A duration, rounded to seconds from ten seconds up to avoid false precision.
+pub(crate) fn rough(span: Duration) -> String {
+    duration(if span >= Duration::from_secs(10) { Duration::from_secs(span.as_secs()) } else { span })
+}
+
+/// Lists names for a message.
+pub(crate) fn names(names: &[Name]) -> String {
+    const SHOWN: usize = 20;
+    let shown = names.iter().take(SHOWN).map(Name::to_string).collect::<Vec<_>>().join(", ");
+    if names.len() > SHOWN { format!("{shown} and {} more", names.len() - SHOWN) } else { shown }
+}
+
+/// Formats a duration to the millisecond, or to the second from one minute up.
+pub(crate) fn duration(span: Duration) -> String {
+    let millis = Duration::from_millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
+    let rounded =
+        if span >= Duration::from_secs(60) { Duration::from_secs(millis.as_secs()) } else { millis };
+    humantime::format_duration(rounded).to_string()
+}
+
+pub(crate) fn holder_with_token(holder: &Holder) -> String {
+    let who = holder_name(holder);
+    match holder.token {
+        Some(token) => format!("{who} with token {token}"),
+        None => format!("{who} without a token"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn durations_are_rounded_for_display() {
+        assert_eq!(duration(Duration::from_nanos(1_234_567_890)), "1s 234ms");
+        assert_eq!(duration(Duration::from_millis(61_234)), "1m 1s");
+        assert_eq!(duration(Duration::ZERO), "0s");
+    }
+}

@@ -1,0 +1,67 @@
+//! Parsers for flag values that several subcommands share.
+
+use std::time::Duration;
+
+use leasehold::Owner;
+
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+    let text = text.trim();
+    if text.contains('M') {
+        return Err("M means months; write 10m for ten minutes".into());
+    }
+    // A bare number means seconds, as for flock and timeout.
+    match text.parse::<f64>() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).or_else(|_| span(text)),
+        Err(_) => span(text),
+    }
+}
+
+pub(crate) fn span(text: &str) -> Result<Duration, String> {
+    humantime::parse_duration(text)
+        .map_err(|error| format!("{error}; expected a duration such as 30s, 250ms or 1m30s"))
+}
+
+/// A duration, or "forever" ([`Duration::MAX`]), which overrides a configured limit.
+pub(crate) fn wait_limit(text: &str) -> Result<Duration, String> {
+    if text == "forever" { Ok(Duration::MAX) } else { duration(text) }
+}
+
+pub(crate) fn reason(text: &str) -> Result<String, String> {
+    if text.trim().is_empty() { Err("give a reason; the holder will see it".into()) } else { Ok(text.into()) }
+}
+
+pub(crate) fn owner(text: &str) -> Result<Owner, String> {
+    Owner::existing(text).map_err(|bad| bad.to_string())
+}
+
+pub(crate) fn key_value(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
+    if key.is_empty() {
+        return Err("the key is empty".into());
+    }
+    Ok((key.into(), value.into()))
+}
+
+/// Each poll lists all matching locks, so the rate is limited.
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) fn interval(text: &str) -> Result<Duration, String> {
+    let interval = duration(text)?;
+    if interval < MIN_INTERVAL { Err("the minimum is 100ms".into()) } else { Ok(interval) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_accept_seconds_and_reject_months() {
+        assert_eq!(duration("10m"), Ok(Duration::from_secs(600)));
+        assert_eq!([duration("5"), duration(" 0.25")], [5000, 250].map(|ms| Ok(Duration::from_millis(ms))));
+        for bad in ["1M30s", "-1", "nan", "inf", ""] {
+            assert!(duration(bad).is_err(), "{bad}");
+        }
+        let error = duration("10M").unwrap_err();
+        assert!(error.contains("10m for ten minutes"), "{error}");
+    }
+}
