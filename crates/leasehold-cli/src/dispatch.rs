@@ -19,7 +19,7 @@ use crate::config::sources::Sources;
 use crate::config::{self, ParseError};
 use crate::exit::{self, ExitStatus};
 use crate::lock::nested::reenter;
-use crate::output::text::escaped;
+use crate::output::text::{self, escaped};
 use crate::output::{log, print};
 
 /// The user's embedded store.
@@ -187,7 +187,7 @@ fn run_command(
         return exit::FAILURE.into();
     }
     let done = match behind {
-        None if child::has_terminal() => child::run_front(argv, &plan),
+        None if child::has_terminal() => child::run_front(argv, plan.policy, &text::names(&plan.lock.names)),
         None => RunnerContext::direct()
             .and_then(|direct| on_runtime(commands::run::runner::run(store, &plan, direct))),
         Some(context) => on_runtime(commands::run::runner::run(store, &plan, context)),

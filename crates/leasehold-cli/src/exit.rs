@@ -1,5 +1,7 @@
 //! Leasehold's own exit codes. A command's exit code is passed through.
 
+use serde::{Deserialize, Serialize};
+
 /// The command was stopped at its `--max-time`.
 pub(crate) const TIMED_OUT: u8 = 122;
 /// The lock was lost while the command ran, or cannot be shown to have been held.
@@ -20,7 +22,7 @@ pub(crate) const MISMATCH: u8 = 1;
 pub(crate) const UNHEALTHY: u8 = 1;
 
 /// How a process exited, or should exit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ExitStatus {
     Code(u8),
     Signal(u8),

@@ -21,10 +21,10 @@ use crate::output::log;
 
 fn main() -> ExitCode {
     std::panic::set_hook(Box::new(report_panic));
-    let ended = std::panic::catch_unwind(|| dispatch::main(std::env::args_os().collect()));
-    let ended = ended.unwrap_or(exit::ExitStatus::Code(exit::FAILURE));
-    child::die_if_interrupted(ended);
-    ExitCode::from(ended.code())
+    let status = std::panic::catch_unwind(|| dispatch::main(std::env::args_os().collect()));
+    let status = status.unwrap_or(exit::ExitStatus::Code(exit::FAILURE));
+    child::die_if_interrupted(status);
+    ExitCode::from(status.code())
 }
 
 /// Some dependencies panic when they cannot start a thread, for example to resolve a host name.

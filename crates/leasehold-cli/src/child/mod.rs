@@ -7,11 +7,13 @@
 //! - The **command** starts as a **launcher**, which prepares the process and then execs the program.
 //! - The **front** exists only on a terminal. The shell starts it, and it shares a process group with the
 //!   command. Job control therefore works as usual while the runner keeps renewing.
+#![cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "the stubs use little of the shared code"))]
 
 mod command;
 #[cfg(target_os = "linux")]
 mod linux;
 mod policy;
+mod protocol;
 mod role;
 #[cfg(not(target_os = "linux"))]
 mod unsupported;
@@ -20,6 +22,7 @@ pub(crate) use self::command::{cannot_start, os_string, set_variables};
 #[cfg(target_os = "linux")]
 pub(crate) use self::linux::*;
 pub(crate) use self::policy::{OnLost, StopPolicy};
+pub(crate) use self::protocol::{GuardianConfig, Hook, Message, Report, SignalEvent};
 pub(crate) use self::role::{Role, RunnerContext};
 #[cfg(not(target_os = "linux"))]
 pub(crate) use self::unsupported::*;

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::output::text;
 
 /// What happens to the command when the lock is lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum OnLost {
     /// Send this signal, then kill after the grace period.
     Signal(i32),
@@ -22,7 +24,7 @@ impl OnLost {
 }
 
 /// How the command is stopped before its lease expires.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StopPolicy {
     pub(crate) on_lost: OnLost,
     /// The grace period between the first signal and the kill.

@@ -4,19 +4,15 @@ use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 
-/// What this process was started as.
 #[derive(Debug)]
 pub(crate) enum Role {
-    /// The command that the user typed, with these arguments.
+    /// Started by the user with these arguments.
     Main(Vec<OsString>),
-    /// The runner behind a front, with the arguments that the user typed.
-    #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux has fronts"))]
+    /// The runner behind a front, with the user's arguments.
     Runner(Vec<OsString>, RunnerContext),
-    /// The holder of `hold --detach`, with the arguments that the user typed and the pid of the process that
-    /// started it.
-    #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux has holders"))]
+    /// The background process of `hold --detach`, with the user's arguments and the foreground process's pid.
     Holder(Vec<OsString>, i32),
-    /// A helper, which has done its work.
+    /// A helper that has finished with this exit code.
     Finished(u8),
 }
 

@@ -6,11 +6,9 @@ use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 
-use leasehold::clock::Instant;
-
 use super::policy::StopPolicy;
+use super::protocol::{GuardianConfig, Message, SignalEvent};
 use super::role::Role;
-use crate::commands::run::plan::RunPlan;
 use crate::exit::{self, ExitStatus};
 
 fn unsupported() -> io::Error {
@@ -33,7 +31,7 @@ pub(crate) fn has_terminal() -> bool {
     false
 }
 
-pub(crate) fn run_front(_: &[OsString], _: &RunPlan) -> io::Result<ExitStatus> {
+pub(crate) fn run_front(_: &[OsString], _: StopPolicy, _: &str) -> io::Result<ExitStatus> {
     Err(unsupported())
 }
 
@@ -72,12 +70,6 @@ impl TerminalSettings {
 
 pub(crate) fn is_termination(_: i32) -> bool {
     true
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum SignalEvent {
-    Signal(i32, bool),
-    FrontGone,
 }
 
 pub(crate) fn die_if_interrupted(_: ExitStatus) {}
@@ -145,49 +137,13 @@ impl Process {
     }
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Report {
-    pub(crate) ended: ExitStatus,
-    pub(crate) executed: bool,
-    pub(crate) cut_short: bool,
-    pub(crate) timed_out: bool,
-    pub(crate) leftovers: u32,
-    pub(crate) reaped_at: Instant,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Message {
-    Deadline(Instant),
-    Stop,
-    TimeUp,
-    Leftover(i32, [u8; 16]),
-    Signal(i32, bool),
-    Started(u32),
-    Failed(i32),
-    Done(Report),
-}
-
-#[derive(Debug)]
-pub(crate) struct Hook {
-    pub(crate) text: OsString,
-    pub(crate) variables: Vec<(OsString, OsString)>,
-}
-
-#[derive(Debug)]
-pub(crate) struct GuardianConfig {
-    pub(crate) policy: StopPolicy,
-    pub(crate) deadline: Instant,
-    pub(crate) group: Option<i32>,
-    pub(crate) leaves_running: bool,
-    pub(crate) command: Vec<OsString>,
-}
-
 #[derive(Debug)]
 pub(crate) struct GuardianHandle(Infallible);
 
 impl GuardianHandle {
     pub(crate) fn start(
         _: &GuardianConfig,
+        _: &[OsString],
         _: &[(&str, Option<OsString>)],
         _: OwnedFd,
         _: Option<&File>,
@@ -196,11 +152,7 @@ impl GuardianHandle {
         Err(unsupported())
     }
 
-    pub(crate) fn send(&self, _: Message) {
-        match self.0 {}
-    }
-
-    pub(crate) fn run_hook(&self, _: &Hook) {
+    pub(crate) fn send(&self, _: &Message) {
         match self.0 {}
     }
 

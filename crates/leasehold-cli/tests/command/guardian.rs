@@ -9,22 +9,21 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use rustix::net::{
     AddressFamily, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketFlags, SocketType,
     recv, send, sendmsg, socketpair,
 };
 use rustix::process::Signal;
+use serde_json::{Value, json};
 
 use crate::common;
 use crate::common::{LEASEHOLD, TestEnv};
 
-const DEADLINE: u64 = 1;
-const SIGNAL: u64 = 3;
-const STARTED: u64 = 4;
-const FAILED: u64 = 5;
-const DONE: u64 = 6;
-const NEVER_STARTED: u64 = 2;
+/// Deadlines, as times since boot.
+const EXPIRED: Duration = Duration::from_nanos(1);
+const NEVER: Duration = Duration::MAX;
 
 /// A guardian that is waiting to receive its command's stdin.
 struct Guardian {
@@ -33,11 +32,14 @@ struct Guardian {
 }
 
 impl Guardian {
-    fn new(env: &TestEnv, on_lost: &str, deadline: u64, command: &[&str]) -> Self {
+    fn new(env: &TestEnv, on_lost: &Value, deadline: Duration, command: &[&str]) -> Self {
         let (control, remote) = pair();
         let mut guardian = Command::new(LEASEHOLD);
-        guardian.arg0("leasehold-guardian").arg(on_lost).args(["200000000", "20000000", "200000000"]);
-        guardian.arg(deadline.to_string()).args(["0", "0"]).args(command).current_dir(env.dir.path());
+        let grace = Duration::from_millis(200);
+        let policy =
+            json!({ "on_lost": on_lost, "kill_after": grace, "margin": grace / 10, "linger": grace });
+        let config = json!({ "policy": policy, "deadline": deadline, "leaves_running": false });
+        guardian.arg0("leasehold-guardian").arg(config.to_string()).args(command).current_dir(env.dir.path());
         let guardian = guardian.stdin(Stdio::from(remote)).spawn().unwrap();
         Self { guardian, control }
     }
@@ -49,8 +51,8 @@ impl Guardian {
         pid
     }
 
-    fn send(&self, words: [u64; 5]) {
-        send(&self.control, &words.map(u64::to_le_bytes).concat(), SendFlags::NOSIGNAL).unwrap();
+    fn send(&self, message: &Value) {
+        send(&self.control, message.to_string().as_bytes(), SendFlags::NOSIGNAL).unwrap();
     }
 
     /// Must precede all other messages.
@@ -58,8 +60,15 @@ impl Guardian {
         send_stdin(&self.control);
     }
 
-    fn receive(&self) -> [u64; 5] {
+    fn receive(&self) -> Value {
         receive(&self.control).expect("the guardian exited")
+    }
+
+    #[track_caller]
+    fn expect_done(&self, status: &Value, executed: bool) {
+        let report = &self.receive()["Done"];
+        assert_eq!((&report["status"], &report["executed"]), (status, &executed.into()));
+        assert!(report["cut_short"] == false && report["timed_out"] == false, "{report}");
     }
 }
 
@@ -77,12 +86,10 @@ fn send_stdin(control: &OwnedFd) {
 }
 
 /// The next message, or `None` if the socket is closed.
-fn receive(control: &OwnedFd) -> Option<[u64; 5]> {
-    let mut bytes = [0_u8; 40];
+fn receive(control: &OwnedFd) -> Option<Value> {
+    let mut bytes = [0_u8; 1024];
     let length = recv(control, &mut bytes, RecvFlags::empty()).unwrap().0;
-    assert!(length == 0 || length == 40, "{length}");
-    let mut words = bytes.chunks_exact(8).map(|word| u64::from_le_bytes(word.try_into().unwrap()));
-    (length > 0).then(|| std::array::from_fn(|_| words.next().unwrap()))
+    (length > 0).then(|| common::parse_json(&bytes[..length]))
 }
 
 impl Drop for Guardian {
@@ -100,11 +107,11 @@ fn serialize() -> MutexGuard<'static, ()> {
 }
 
 /// Stops the guardian while sending, so that it finds all messages queued.
-fn send_batch(guardian: &Guardian, messages: &[[u64; 5]]) {
+fn send_batch(guardian: &Guardian, messages: &[Value]) {
     let pid = guardian.stop();
     guardian.send_stdin();
     for message in messages {
-        guardian.send(*message);
+        guardian.send(message);
     }
     common::send(pid, Signal::CONT);
 }
@@ -112,11 +119,11 @@ fn send_batch(guardian: &Guardian, messages: &[[u64; 5]]) {
 #[test]
 fn command_is_not_started_after_the_lease_expired() {
     let _serial = serialize();
-    for on_lost in ["15", "kill", "ignore"] {
+    for on_lost in [json!({ "Signal": 15 }), json!("Kill"), json!("Ignore")] {
         let env = TestEnv::new();
-        let mut late = Guardian::new(&env, on_lost, 1, &["touch", "ran"]);
+        let mut late = Guardian::new(&env, &on_lost, EXPIRED, &["touch", "ran"]);
         late.send_stdin();
-        assert_eq!(late.receive()[0], FAILED, "{on_lost}");
+        assert!(late.receive()["Failed"].is_number(), "{on_lost}");
         assert!(late.guardian.wait().unwrap().success());
         assert!(!env.path("ran").exists(), "{on_lost}");
     }
@@ -127,12 +134,12 @@ fn command_is_not_started_if_the_runner_is_gone() {
     let _serial = serialize();
     let env = TestEnv::new();
     // With `ignore`, nothing would ever stop the command.
-    let mut orphan = Guardian::new(&env, "ignore", u64::MAX, &["touch", "ran"]);
+    let mut orphan = Guardian::new(&env, &json!("Ignore"), NEVER, &["touch", "ran"]);
     let pid = orphan.stop();
     orphan.send_stdin();
     orphan.control = File::open("/dev/null").unwrap().into();
     common::send(pid, Signal::CONT);
-    orphan.guardian.wait().unwrap();
+    assert!(orphan.guardian.wait().unwrap().success());
     assert!(!env.path("ran").exists());
 }
 
@@ -140,10 +147,10 @@ fn command_is_not_started_if_the_runner_is_gone() {
 fn pending_renewal_is_read_before_the_deadline_is_checked() {
     let _serial = serialize();
     let env = TestEnv::new();
-    let mut renewed = Guardian::new(&env, "15", 1, &["touch", "ran"]);
-    send_batch(&renewed, &[[DEADLINE, u64::MAX, 0, 0, 0]]);
-    assert_eq!(renewed.receive()[0], STARTED);
-    assert_eq!(renewed.receive()[..3], [DONE, 0, 0]);
+    let mut renewed = Guardian::new(&env, &json!({ "Signal": 15 }), EXPIRED, &["touch", "ran"]);
+    send_batch(&renewed, &[json!({ "Deadline": NEVER })]);
+    assert!(renewed.receive()["Started"].is_number());
+    renewed.expect_done(&json!({ "Code": 0 }), true);
     assert!(renewed.guardian.wait().unwrap().success());
     assert!(env.path("ran").exists());
 }
@@ -152,22 +159,27 @@ fn pending_renewal_is_read_before_the_deadline_is_checked() {
 fn interrupt_before_the_start_reaches_the_command() {
     let _serial = serialize();
     let env = TestEnv::new();
-    let interrupted = Guardian::new(&env, "15", u64::MAX, &["sleep", "100"]);
-    send_batch(&interrupted, &[[SIGNAL, 2, 1, 0, 0]]);
-    assert_eq!(interrupted.receive()[0], STARTED);
-    assert_eq!(interrupted.receive()[..3], [DONE, 256 + 2, NEVER_STARTED]);
+    let interrupted = Guardian::new(&env, &json!({ "Signal": 15 }), NEVER, &["sleep", "100"]);
+    send_batch(&interrupted, &[json!({ "Signal": { "number": 2, "from_terminal": true } })]);
+    assert!(interrupted.receive()["Started"].is_number());
+    interrupted.expect_done(&json!({ "Signal": 2 }), false);
 }
 
 /// Runs the helper that execs the command, with this deadline. Returns its exit code, its message to the
 /// guardian, and its stderr.
-fn become_command(env: &TestEnv, deadline: u64) -> (Option<i32>, Option<[u64; 5]>, String) {
+fn run_launcher(env: &TestEnv, deadline: Duration) -> (Option<i32>, Option<Value>, String) {
     let (control, remote) = pair();
     send_stdin(&control);
-    let mut starting = Command::new(LEASEHOLD);
-    starting.arg0("leasehold-start").arg(std::process::id().to_string());
-    starting.args(["stay", &deadline.to_string(), "0", "touch", "ran"]).current_dir(env.dir.path());
-    let output = starting.stdin(Stdio::from(remote)).output().unwrap();
-    drop(starting);
+    let mut launcher = Command::new(LEASEHOLD);
+    let config = json!({
+        "guardian_pid": std::process::id(),
+        "dies_with_guardian": false,
+        "latest_start": deadline,
+        "blocked_signals": 0,
+    });
+    launcher.arg0("leasehold-start").args([&config.to_string(), "touch", "ran"]).current_dir(env.dir.path());
+    let output = launcher.stdin(Stdio::from(remote)).output().unwrap();
+    drop(launcher);
     (output.status.code(), receive(&control), String::from_utf8(output.stderr).unwrap())
 }
 
@@ -175,11 +187,12 @@ fn become_command(env: &TestEnv, deadline: u64) -> (Option<i32>, Option<[u64; 5]
 fn exec_helper_checks_the_deadline_itself() {
     let _serial = serialize();
     let env = TestEnv::new();
-    let (code, message, errors) = become_command(&env, 1);
-    assert_eq!((code, message.map(|words| words[0])), (Some(125), Some(FAILED)), "{errors}");
+    let (code, message, errors) = run_launcher(&env, EXPIRED);
+    assert_eq!((code, message), (Some(125), Some(json!({ "Failed": 0 }))), "{errors}");
     assert!(errors.contains("the lease ran out before the command could start"), "{errors}");
     assert!(!env.path("ran").exists());
-    let (code, message, errors) = become_command(&env, u64::MAX);
-    assert_eq!((code, message.map(|words| words[0]), errors.as_str()), (Some(0), Some(STARTED), ""));
+    let (code, message, errors) = run_launcher(&env, NEVER);
+    assert_eq!((code, errors.as_str()), (Some(0), ""));
+    assert!(message.unwrap()["Started"].is_number());
     assert!(env.path("ran").exists());
 }

@@ -4,21 +4,20 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::process::CommandExt as _;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use rustix::fs::{FileType, fstat};
 
 use super::files::is_inherited;
-use super::helper::{HOLDER, SELF};
+use super::helper::{self, HOLDER};
 use crate::child::command::cannot_start;
+use crate::child::role::Role;
 use crate::exit;
 
 /// Starts the holder with the user's arguments and relays its output. Returns the exit code.
 pub(crate) fn start_holder(argv: &[OsString]) -> io::Result<u8> {
-    let mut command = Command::new(SELF);
-    command.arg0(HOLDER).arg(std::process::id().to_string()).args(argv);
-    let holder = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
+    let mut command = helper::command(HOLDER, &std::process::id())?;
+    let holder = command.args(argv).stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut holder = holder.map_err(|error| io::Error::other(cannot_start(&error)))?;
     let mut lines = Vec::new();
     holder.stdout.take().map(|mut output| output.read_to_end(&mut lines)).transpose()?;
@@ -30,12 +29,11 @@ pub(crate) fn start_holder(argv: &[OsString]) -> io::Result<u8> {
     Ok(0)
 }
 
-/// Detaches from the terminal. Returns the user's arguments and the pid of the foreground process.
-pub(super) fn become_holder(arguments: &[OsString]) -> io::Result<(Vec<OsString>, i32)> {
-    let starter = arguments.first().and_then(|pid| pid.to_str()?.parse().ok());
-    let starter = starter.ok_or_else(|| io::Error::other("started by hand?"))?;
+/// Initialises the background process, detaching it from the terminal.
+pub(super) fn become_holder(arguments: &[OsString]) -> io::Result<Role> {
+    let (starter, argv) = helper::parse(arguments)?;
     rustix::process::setsid()?;
-    Ok((arguments[1..].to_vec(), starter))
+    Ok(Role::Holder(argv.to_vec(), starter))
 }
 
 /// Closes the holder's output, which lets the foreground process exit. Standard error is closed too if a

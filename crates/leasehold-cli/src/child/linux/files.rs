@@ -35,3 +35,11 @@ pub(super) fn is_inherited(number: i32) -> bool {
         info.lines().find_map(|line| u32::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok());
     flags.is_some_and(|flags| flags & O_CLOEXEC == 0)
 }
+
+/// Redirects standard input and output to /dev/null, so that pipes reach end of file when the command closes
+/// them, not when this process exits.
+pub(super) fn release_stdio() -> io::Result<()> {
+    let null = File::options().read(true).write(true).open("/dev/null")?;
+    rustix::stdio::dup2_stdin(&null)?;
+    Ok(rustix::stdio::dup2_stdout(&null)?)
+}

@@ -4,13 +4,12 @@
 //! So the runner is a child of the front, in a separate process group that the terminal does not signal. The
 //! command joins the front's group, where ^C, ^Z, `fg` and `bg` reach it as usual.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Read as _, Seek as _, Write as _};
+use std::io::{self, Seek as _, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use leasehold::clock;
 use nix::sys::signal::{SIGCHLD, SIGCONT, SIGTSTP, SIGTTOU, SigSet, SigmaskHow};
@@ -19,17 +18,27 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::process::{Signal, getpgid, getpid, kill_process};
+use serde::{Deserialize, Serialize};
 
-use super::helper::{RUNNER, SELF};
+use super::files::release_stdio;
+use super::helper::{self, RUNNER, started_manually};
 use super::signals::{self, FORWARDED};
-use super::socket::{self, Message};
+use super::socket;
 use super::tree::{NoChildren, ProcessTree, exit_status};
 use crate::child::command::cannot_start;
 use crate::child::policy::{OnLost, StopPolicy};
-use crate::child::role::RunnerContext;
-use crate::commands::run::plan::RunPlan;
+use crate::child::protocol::Message;
+use crate::child::role::{Role, RunnerContext};
 use crate::exit::{self, ExitStatus};
-use crate::output::{log, text};
+use crate::output::log;
+
+#[derive(Serialize, Deserialize)]
+struct RunnerConfig {
+    /// The front's process group.
+    group: i32,
+    /// The signal mask that the front was started with.
+    blocked_signals: u64,
+}
 
 /// Whether this process has a controlling terminal.
 pub(crate) fn has_terminal() -> bool {
@@ -37,26 +46,23 @@ pub(crate) fn has_terminal() -> bool {
 }
 
 /// Starts the runner with the user's arguments and forwards signals to it until it exits.
-pub(crate) fn run_front(argv: &[OsString], plan: &RunPlan) -> io::Result<ExitStatus> {
+pub(crate) fn run_front(argv: &[OsString], policy: StopPolicy, lock_names: &str) -> io::Result<ExitStatus> {
     let (local, remote) = socket::pair()?;
     let stdin = io::stdin().as_fd().try_clone_to_owned()?;
     // Passed in a memfd, so that a password in the store URL does not appear on a second command line.
     let mut arguments = File::from(memfd_create("leasehold arguments", MemfdFlags::CLOEXEC)?);
-    for argument in argv {
-        arguments.write_all(argument.as_bytes())?;
-        arguments.write_all(b"\0")?;
-    }
+    arguments.write_all(&serde_json::to_vec(argv)?)?;
     arguments.rewind()?;
     socket::send_fds(&local, &[&stdin, &arguments.into()])?;
     drop(stdin);
 
     let tree = ProcessTree::track();
-    let group = getpgid(None)?.as_raw_nonzero();
+    let group = getpgid(None)?.as_raw_nonzero().get();
     // Block signals first, so that the runner learns of an early ^Z and does not start the command in a
     // stopped job.
     let (incoming, user_mask) = FrontSignals::block()?;
-    let mut command = Command::new(SELF);
-    command.arg0(RUNNER).arg(group.to_string()).arg(signals::bits(&user_mask).to_string());
+    let config = RunnerConfig { group, blocked_signals: signals::bits(&user_mask) };
+    let mut command = helper::command(RUNNER, &config)?;
     let runner = command
         .stdin(Stdio::from(remote))
         .process_group(0)
@@ -65,13 +71,11 @@ pub(crate) fn run_front(argv: &[OsString], plan: &RunPlan) -> io::Result<ExitSta
         .id();
     let runner = i32::try_from(runner).map_err(io::Error::other)?;
     drop(command);
-    let null = File::options().read(true).write(true).open("/dev/null")?;
-    rustix::stdio::dup2_stdin(&null)?;
-    rustix::stdio::dup2_stdout(&null)?;
+    release_stdio()?;
 
     loop {
-        if let Some(ended) = reap_runner(&tree, runner) {
-            return Ok(handle_runner_exit(&tree, ended, plan));
+        if let Some(status) = reap_runner(&tree, runner) {
+            return Ok(handle_runner_exit(&tree, status, policy, lock_names));
         }
         if let Some(info) = incoming.next()? {
             forward(&local, &tree, &info)?;
@@ -143,7 +147,7 @@ fn forward(runner: &OwnedFd, tree: &ProcessTree, info: &siginfo) -> io::Result<(
     if number == SIGCHLD as i32 {
         return Ok(());
     }
-    socket::send(runner, Message::Signal(number, info.ssi_code == SI_KERNEL));
+    socket::send(runner, &Message::Signal { number, from_terminal: info.ssi_code == SI_KERNEL });
     if number == SIGTSTP as i32 {
         if !tree.has_job_control() {
             // No shell would resume us, so cancel the stop. This SIGCONT is forwarded like any other.
@@ -155,7 +159,7 @@ fn forward(runner: &OwnedFd, tree: &ProcessTree, info: &siginfo) -> io::Result<(
         if !signals::is_pending(SIGCONT) {
             // The kernel ignored the stop because our group is orphaned. It may still stop the command, whose
             // guardian looks like a shell, and then nothing else would resume it.
-            socket::send(runner, Message::Signal(SIGCONT as i32, false));
+            socket::send(runner, &Message::Signal { number: SIGCONT as i32, from_terminal: false });
         }
     }
     Ok(())
@@ -172,19 +176,22 @@ fn reap_runner(tree: &ProcessTree, runner: i32) -> Option<ExitStatus> {
 
 /// Handles the runner's exit. If the runner was killed, the guardian is now our child and is stopping the
 /// command.
-fn handle_runner_exit(tree: &ProcessTree, runner: ExitStatus, plan: &RunPlan) -> ExitStatus {
+fn handle_runner_exit(
+    tree: &ProcessTree,
+    runner: ExitStatus,
+    policy: StopPolicy,
+    lock_names: &str,
+) -> ExitStatus {
     let number = match runner {
         ExitStatus::Signal(number) if !signals::is_interrupt(number) => number,
         // The runner handles interrupts: it dies of one only before or after its work.
-        ended => return ended,
+        status => return status,
     };
     log(&format!(
-        "the process that held the lock {} was killed by signal {number}; stopping the command",
-        text::names(&plan.lock.names)
+        "the process that held the lock {lock_names} was killed by signal {number}; stopping the command"
     ));
-    let deadline =
-        clock::now().plus(plan.policy.kill_after).plus(plan.policy.margin).plus(plan.policy.linger);
-    while plan.policy.on_lost == OnLost::Ignore || clock::now() < deadline {
+    let deadline = clock::now().plus(policy.kill_after).plus(policy.margin).plus(policy.linger);
+    while policy.on_lost == OnLost::Ignore || clock::now() < deadline {
         match tree.reap() {
             Err(NoChildren) => return exit::LOST.into(),
             Ok(Some(_)) => {}
@@ -195,22 +202,17 @@ fn handle_runner_exit(tree: &ProcessTree, runner: ExitStatus, plan: &RunPlan) ->
     exit::LOST.into()
 }
 
-/// Initialises a runner that a front started. Returns the user's arguments and the context.
-pub(crate) fn become_runner(arguments: &[OsString]) -> io::Result<(Vec<OsString>, RunnerContext)> {
-    let by_hand = || io::Error::other("started by hand?");
-    let number = |at: usize| arguments.get(at).and_then(|digits| digits.to_str()?.parse::<u64>().ok());
-    let group = number(0).and_then(|group| i32::try_from(group).ok()).ok_or_else(by_hand)?;
+/// Initialises a runner that a front started.
+pub(crate) fn become_runner(arguments: &[OsString]) -> io::Result<Role> {
+    let (RunnerConfig { group, blocked_signals }, _) = helper::parse(arguments)?;
     // Undo the front's signal mask.
-    let mut user_mask = number(1).map(signals::mask).ok_or_else(by_hand)?;
+    let mut user_mask = signals::mask(blocked_signals);
     // Allow messages to be written from the background, even with `stty tostop`.
     user_mask.add(SIGTTOU);
     user_mask.thread_set_mask()?;
     let front = io::stdin().as_fd().try_clone_to_owned()?;
-    let [stdin, argv] = <[OwnedFd; 2]>::try_from(socket::receive_fds(&front)?).map_err(|_| by_hand())?;
-    let mut text = Vec::new();
-    File::from(argv).read_to_end(&mut text)?;
-    let mut argv: Vec<OsString> =
-        text.split(|&byte| byte == 0).map(|bytes| OsStr::from_bytes(bytes).into()).collect();
-    argv.pop();
-    Ok((argv, RunnerContext { stdin, group: Some(group), front: Some(front) }))
+    let [stdin, argv] =
+        <[OwnedFd; 2]>::try_from(socket::receive_fds(&front)?).map_err(|_| started_manually())?;
+    let argv = serde_json::from_str(&io::read_to_string(File::from(argv))?)?;
+    Ok(Role::Runner(argv, RunnerContext { stdin, group: Some(group), front: Some(front) }))
 }

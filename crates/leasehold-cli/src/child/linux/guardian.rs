@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use leasehold::clock;
@@ -27,14 +27,15 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 
-use super::helper::SELF;
+use super::files::release_stdio;
 use super::launcher::{self, Launcher};
-use super::procfs;
 use super::schedule::{Action, StopSchedule};
 use super::signals::{is_pending, is_termination};
-use super::socket::{self, Hook, Message, Received, Report};
+use super::socket::{self, Received};
 use super::tree::{NoChildren, ProcessTree, exit_status};
-use crate::child::policy::{OnLost, StopPolicy};
+use super::{helper, procfs};
+use crate::child::policy::OnLost;
+use crate::child::protocol::{GuardianConfig, Hook, Message, Report};
 use crate::exit::ExitStatus;
 
 /// The variable that names the descriptor which becomes readable when the lock is lost.
@@ -42,64 +43,6 @@ const LOST_FD: &str = "LEASEHOLD_LOST_FD";
 
 /// How many of the processes that a command left running are reported by name.
 const MAX_NAMED_LEFTOVERS: usize = 5;
-
-/// What the guardian is told on its command line. Nothing of it is secret.
-#[derive(Debug, PartialEq)]
-pub(crate) struct GuardianConfig {
-    pub(crate) policy: StopPolicy,
-    /// Until when the lock can be trusted as yet.
-    pub(crate) deadline: clock::Instant,
-    /// The process group that the command joins; `None`: one of its own.
-    pub(crate) group: Option<i32>,
-    /// Whether processes may outlive a command that exits by itself.
-    pub(crate) leaves_running: bool,
-    /// The program and its arguments.
-    pub(crate) command: Vec<OsString>,
-}
-
-const NUMBERS: usize = 7;
-
-impl GuardianConfig {
-    /// As arguments of the guardian.
-    pub(crate) fn arguments(&self) -> Vec<OsString> {
-        let on_lost = match self.policy.on_lost {
-            OnLost::Ignore => "ignore".into(),
-            OnLost::Kill => "kill".into(),
-            OnLost::Signal(number) => number.to_string(),
-        };
-        let numbers: [String; NUMBERS] = [
-            on_lost,
-            self.policy.kill_after.as_nanos().to_string(),
-            self.policy.margin.as_nanos().to_string(),
-            self.policy.linger.as_nanos().to_string(),
-            socket::nanos(self.deadline).to_string(),
-            self.group.unwrap_or(0).to_string(),
-            u8::from(self.leaves_running).to_string(),
-        ];
-        numbers.into_iter().map(OsString::from).chain(self.command.iter().cloned()).collect()
-    }
-
-    fn parse(arguments: &[OsString]) -> Option<Self> {
-        let (numbers, command) = arguments.split_at_checked(NUMBERS)?;
-        let on_lost = match numbers[0].to_str()? {
-            "ignore" => OnLost::Ignore,
-            "kill" => OnLost::Kill,
-            number => OnLost::Signal(number.parse().ok()?),
-        };
-        let number = |at: usize| numbers[at].to_str()?.parse::<u64>().ok();
-        let span = |at: usize| number(at).map(Duration::from_nanos);
-        let policy = StopPolicy { on_lost, kill_after: span(1)?, margin: span(2)?, linger: span(3)? };
-        let group = i32::try_from(number(5)?).ok().filter(|&group| group != 0);
-        let config = Self {
-            policy,
-            deadline: socket::instant(number(4)?),
-            group,
-            leaves_running: number(6)? == 1,
-            command: command.to_vec(),
-        };
-        (!config.command.is_empty()).then_some(config)
-    }
-}
 
 /// Checks that seccomp allows the system calls needed to stop a command in time. Call this before acquiring a
 /// lock.
@@ -125,22 +68,20 @@ pub(crate) fn check_system_calls() -> Result<(), String> {
 }
 
 pub(crate) fn main(arguments: &[OsString]) -> io::Result<()> {
-    let config = GuardianConfig::parse(arguments).ok_or_else(|| io::Error::other("started by hand?"))?;
+    let (config, program) = helper::parse(arguments)?;
     let control = io::stdin().as_fd().try_clone_to_owned()?;
     let stdin = socket::receive_fds(&control)?
         .pop()
         .ok_or_else(|| io::Error::other("no standard input was received"))?;
-    let mut guardian = match Guardian::start(&config, control.try_clone()?, stdin) {
+    let mut guardian = match Guardian::start(&config, program, control.try_clone()?, stdin) {
         Ok(guardian) => guardian,
         Err(error) => {
-            socket::send(&control, Message::Failed(error.raw_os_error().unwrap_or(0)));
+            socket::send(&control, &Message::Failed(error.raw_os_error().unwrap_or(0)));
             return Ok(());
         }
     };
     drop(control);
-    let null = File::options().read(true).write(true).open("/dev/null")?;
-    rustix::stdio::dup2_stdin(&null)?;
-    rustix::stdio::dup2_stdout(&null)?;
+    release_stdio()?;
     guardian.serve()
 }
 
@@ -159,7 +100,7 @@ struct Guardian {
     executed: bool,
     /// The process group that the command shares with the front, if any.
     shared_group: Option<i32>,
-    ended: Option<ExitStatus>,
+    status: Option<ExitStatus>,
     leaves_running: bool,
     /// How many processes the command left running, once counted.
     leftovers: Option<u32>,
@@ -171,7 +112,12 @@ struct Guardian {
 }
 
 impl Guardian {
-    fn start(config: &GuardianConfig, control: OwnedFd, stdin: OwnedFd) -> io::Result<Self> {
+    fn start(
+        config: &GuardianConfig,
+        program: &[OsString],
+        control: OwnedFd,
+        stdin: OwnedFd,
+    ) -> io::Result<Self> {
         let mut schedule = StopSchedule::new(config.policy, config.deadline);
         let signals = drain_before_start(&control, &mut schedule)?;
         // Opened first to get a single-digit descriptor, which is all that some shells support.
@@ -185,19 +131,17 @@ impl Guardian {
             // already pending here by then.
             rustix::process::setpgid(None, Pid::from_raw(group))?;
         }
-        let mut died = SigSet::empty();
-        died.add(nix::sys::signal::SIGCHLD);
+        let died = SigSet::from(nix::sys::signal::SIGCHLD);
         let child_died = SignalFd::with_flags(&died, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
 
-        let mut command = Command::new(SELF);
-        let arguments =
-            launcher::arguments(config.policy.on_lost, schedule.latest_start(), &user_mask, &config.command);
+        let mut command = launcher::command(config.policy.on_lost, schedule.latest_start(), &user_mask)?;
+        command.args(program);
         command.process_group(config.group.unwrap_or(0)).env(LOST_FD, lost_reader.as_raw_fd().to_string());
-        let launcher = Launcher::spawn(command, arguments, &stdin, &signals)?;
+        let launcher = Launcher::spawn(command, &stdin, &signals)?;
         drop(stdin);
         let pid = launcher.pid;
-        socket::send(&control, Message::Started(pid));
+        socket::send(&control, &Message::Started(pid));
         Ok(Self {
             control,
             runner_is_gone: false,
@@ -210,7 +154,7 @@ impl Guardian {
             launcher,
             executed: true,
             shared_group: config.group,
-            ended: None,
+            status: None,
             leaves_running: config.leaves_running,
             leftovers: None,
             hooks: VecDeque::new(),
@@ -239,7 +183,7 @@ impl Guardian {
     fn may_leave(&self) -> bool {
         if !self.leaves_running
             || self.schedule.is_stopping()
-            || !matches!(self.ended, Some(ExitStatus::Code(_)))
+            || !matches!(self.status, Some(ExitStatus::Code(_)))
         {
             return false;
         }
@@ -266,14 +210,14 @@ impl Guardian {
                         self.act(action);
                     }
                 }
-                Received::Message(Message::Signal(number, from_terminal)) => {
+                Received::Message(Message::Signal { number, from_terminal }) => {
                     self.forward(number, from_terminal);
                 }
-                Received::Message(_) => {}
-                Received::Hook(hook) => {
+                Received::Message(Message::Hook(hook)) => {
                     self.hooks.push_back(hook);
                     self.run_next_hook();
                 }
+                Received::Message(_) => {}
                 Received::Empty => return,
                 Received::Closed => {
                     self.runner_is_gone = true;
@@ -286,20 +230,17 @@ impl Guardian {
     /// Starts the next hook, unless one is running or the command is finishing. A hook that fails to start is
     /// skipped.
     fn run_next_hook(&mut self) {
-        if self.hook.is_some() || self.ended.is_some() || self.schedule.is_stopping() {
+        if self.hook.is_some() || self.status.is_some() || self.schedule.is_stopping() {
             return;
         }
-        let Some(Hook { text, variables }) = self.hooks.pop_front() else { return };
-        let mut command = Command::new(SELF);
-        let shell = ["/bin/sh".into(), "-c".into(), text];
+        let Some(Hook { script, variables }) = self.hooks.pop_front() else { return };
         let latest = self.schedule.latest_start();
-        let arguments = launcher::arguments(OnLost::Kill, latest, &self.user_mask, &shell);
-        command.envs(variables).process_group(0);
+        let Ok(mut command) = launcher::command(OnLost::Kill, latest, &self.user_mask) else { return };
+        command.args(["/bin/sh", "-c", &script]).envs(variables).process_group(0);
         // Standard output is reserved for the command.
         let output = io::stderr().as_fd().try_clone_to_owned();
         command.stdout(output.map_or_else(|_| Stdio::null(), Stdio::from));
-        let started = File::open("/dev/null")
-            .and_then(|nothing| Launcher::spawn(command, arguments, &nothing.into(), &[]));
+        let started = File::open("/dev/null").and_then(|null| Launcher::spawn(command, &null.into(), &[]));
         self.hook = started.ok().and_then(|child| i32::try_from(child.pid).ok());
     }
 
@@ -316,7 +257,7 @@ impl Guardian {
         } else if self.leftovers.is_none() && !self.schedule.timed_out() {
             let left = self.tree.members_except(self.hook);
             for &pid in left.iter().take(MAX_NAMED_LEFTOVERS) {
-                socket::send(&self.control, Message::Leftover(pid, procfs::name(pid)));
+                socket::send(&self.control, &Message::Leftover { pid, name: procfs::name(pid) });
             }
             self.leftovers = Some(u32::try_from(left.len()).unwrap_or(u32::MAX));
         }
@@ -349,7 +290,7 @@ impl Guardian {
             (Some(_), _) if from_terminal => {}
             (Some(group), _) => self.tree.signal(signal, Some(group)),
             // The command's pid cannot be reused for another group until it is reaped.
-            (None, Some(command_pid)) if self.ended.is_none() => {
+            (None, Some(command_pid)) if self.status.is_none() => {
                 let _ = kill_process_group(command_pid, signal);
             }
             (None, _) => self.tree.signal(signal, Some(self.command_pid)),
@@ -362,7 +303,7 @@ impl Guardian {
         loop {
             match self.tree.reap() {
                 Ok(Some((pid, status))) if pid == self.command_pid => {
-                    self.ended = Some(exit_status(status));
+                    self.status = Some(exit_status(status));
                     self.executed = !self.launcher.never_executed();
                     self.schedule.command_ended(clock::now());
                 }
@@ -379,14 +320,14 @@ impl Guardian {
 
     fn report(&self) {
         let report = Report {
-            ended: self.ended.unwrap_or(ExitStatus::Signal(9)),
+            status: self.status.unwrap_or(ExitStatus::Signal(9)),
             executed: self.executed,
             cut_short: self.schedule.cut_short(),
             timed_out: self.schedule.timed_out(),
             leftovers: self.leftovers.unwrap_or(0),
             reaped_at: clock::now(),
         };
-        socket::send(&self.control, Message::Done(report));
+        socket::send(&self.control, &Message::Done(report));
     }
 
     fn wait(&self) -> io::Result<()> {
@@ -413,9 +354,9 @@ fn drain_before_start(control: &OwnedFd, schedule: &mut StopSchedule) -> io::Res
     loop {
         match socket::receive(control) {
             Received::Message(Message::Deadline(at)) => schedule.renewed(at),
-            Received::Message(Message::Signal(number, _)) => signals.push(number),
+            Received::Message(Message::Signal { number, .. }) => signals.push(number),
             Received::Message(Message::Stop) | Received::Closed => return Err(too_late()),
-            Received::Message(_) | Received::Hook(_) => {}
+            Received::Message(_) => {}
             Received::Empty if clock::now() >= schedule.latest_start() => return Err(too_late()),
             Received::Empty => return Ok(signals),
         }
@@ -432,34 +373,4 @@ fn set_timer(timer: &OwnedFd, at: clock::Instant) -> io::Result<()> {
     let spec = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: value };
     timerfd_settime(timer, TimerfdTimerFlags::ABSTIME, &spec)?;
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn orders_are_read_as_they_were_written() {
-        for (on_lost, group) in
-            [(OnLost::Ignore, None), (OnLost::Kill, Some(77)), (OnLost::Signal(12), Some(1 << 22))]
-        {
-            let policy = StopPolicy {
-                on_lost,
-                kill_after: Duration::from_millis(1500),
-                margin: Duration::from_nanos(1),
-                linger: Duration::ZERO,
-            };
-            let command = ["sh", "-c", "", "--", "\u{e9}"].map(OsString::from).to_vec();
-            let config = GuardianConfig {
-                policy,
-                deadline: socket::instant(123_456),
-                group,
-                leaves_running: group.is_some(),
-                command,
-            };
-            assert_eq!(GuardianConfig::parse(&config.arguments()), Some(config));
-        }
-        assert_eq!(GuardianConfig::parse(&[]), None);
-        assert_eq!(GuardianConfig::parse(&["kill", "1", "1", "1", "1", "0", "0"].map(OsString::from)), None);
-    }
 }

@@ -6,16 +6,17 @@ use std::future::poll_fn;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt as _;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use nix::sys::signal::SIGTSTP;
 
-use super::guardian::GuardianConfig;
-use super::helper::{GUARDIAN, SELF};
+use super::files::release_stdio;
+use super::helper::{self, GUARDIAN};
 use super::launcher::TOO_LATE;
-use super::socket::{self, Channel, Hook, Message};
+use super::socket::{self, Channel};
 use super::tree::{ProcessTree, exit_status};
 use crate::child::command::{cannot_start, set_variables};
+use crate::child::protocol::{GuardianConfig, Message};
 use crate::exit::ExitStatus;
 
 /// A command that runs under a guardian.
@@ -32,6 +33,7 @@ impl GuardianHandle {
     /// suspended, as if ^Z had reached it.
     pub(crate) fn start(
         config: &GuardianConfig,
+        program: &[OsString],
         environment: &[(&str, Option<OsString>)],
         stdin: OwnedFd,
         liveness_file: Option<&File>,
@@ -43,31 +45,23 @@ impl GuardianHandle {
         drop(stdin);
         if is_suspended {
             // Queued before the guardian exists, so that it is the first message.
-            socket::send(&local, Message::Signal(SIGTSTP as i32, false));
+            socket::send(&local, &Message::Signal { number: SIGTSTP as i32, from_terminal: false });
         }
-        let mut command = Command::new(SELF);
-        command.arg0(GUARDIAN).args(config.arguments());
+        let mut command = helper::command(GUARDIAN, config)?;
+        command.args(program);
         set_variables(environment, &mut command);
         command.stdin(Stdio::from(remote)).process_group(0);
         // The duplicate lacks close-on-exec, unlike every other descriptor that we open.
         let inherited = liveness_file.map(rustix::io::dup).transpose()?;
         let guardian = command.spawn()?;
         drop(inherited);
-        let null = File::options().read(true).write(true).open("/dev/null")?;
-        rustix::stdio::dup2_stdin(&null)?;
-        rustix::stdio::dup2_stdout(&null)?;
+        release_stdio()?;
         let control = Channel::new(local)?;
         Ok(Self { guardian, control, tree, command_pid: None })
     }
 
-    pub(crate) fn send(&self, message: Message) {
+    pub(crate) fn send(&self, message: &Message) {
         self.control.send(message);
-    }
-
-    /// Has the guardian run this beside the command: within the same tree, after those that it was asked
-    /// for before.
-    pub(crate) fn run_hook(&self, hook: &Hook) {
-        self.control.ask(hook);
     }
 
     /// The guardian's next message; `None` once it has died. Cancel safe.

@@ -9,40 +9,45 @@
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
 use leasehold::clock::{self, Instant};
 use nix::sys::signal::{SIGCONT, SIGTSTP, SIGTTIN, SigSet};
-use rustix::process::{Signal, getpid, getppid, kill_process, set_parent_process_death_signal};
+use rustix::process::{Signal, getpid, kill_process, set_parent_process_death_signal};
+use serde::{Deserialize, Serialize};
 
-use super::helper::LAUNCHER;
+use super::helper::{self, LAUNCHER};
 use super::program::exec;
 use super::signals;
-use super::socket::{self, Message, Received};
+use super::socket::{self, Received};
 use crate::child::policy::OnLost;
+use crate::child::protocol::{BootTime, Message};
 use crate::exit;
 use crate::output::log;
 
 pub(crate) const TOO_LATE: &str = "the lease expired before the command could start";
 
-/// The arguments for a guardian to start `command` with, if it is not later than `latest`, and with these
-/// signals blocked. The guardian itself has all blocked when it does: it never takes those that came to it,
-/// and one of them would end it.
-pub(crate) fn arguments(
-    on_lost: OnLost,
-    latest: Instant,
-    blocked: &SigSet,
-    command: &[OsString],
-) -> Vec<OsString> {
-    let guardian = getpid().as_raw_nonzero().to_string();
-    // Whoever ignores losses wants the command to go on whatever happens.
-    let death = if on_lost == OnLost::Ignore { "stay" } else { "follow" };
-    [guardian, death.into(), socket::nanos(latest).to_string(), signals::bits(blocked).to_string()]
-        .into_iter()
-        .map(OsString::from)
-        .chain(command.iter().cloned())
-        .collect()
+#[derive(Serialize, Deserialize)]
+struct LauncherConfig {
+    guardian_pid: u32,
+    /// False with `--on-lost ignore`, where the command must keep running whatever happens.
+    dies_with_guardian: bool,
+    #[serde(with = "BootTime")]
+    latest_start: Instant,
+    /// The command's signal mask. The guardian cannot pass it on by inheritance: it keeps all signals
+    /// blocked, because a pending one could kill it.
+    blocked_signals: u64,
+}
+
+/// The command for [`Launcher::spawn`]. The caller appends the program and its arguments.
+pub(super) fn command(on_lost: OnLost, latest_start: Instant, blocked: &SigSet) -> io::Result<Command> {
+    let config = LauncherConfig {
+        guardian_pid: std::process::id(),
+        dies_with_guardian: on_lost != OnLost::Ignore,
+        latest_start,
+        blocked_signals: signals::bits(blocked),
+    };
+    helper::command(LAUNCHER, &config)
 }
 
 /// The guardian's handle to a launcher.
@@ -53,19 +58,14 @@ pub(crate) struct Launcher {
 }
 
 impl Launcher {
-    /// Starts a launcher, which raises `signals` before it execs `program`.
-    pub(crate) fn spawn(
-        mut command: Command,
-        arguments: Vec<OsString>,
-        stdin: &OwnedFd,
-        signals: &[i32],
-    ) -> io::Result<Self> {
+    /// Starts a launcher, which raises `signals` before it execs the program.
+    pub(crate) fn spawn(mut command: Command, stdin: &OwnedFd, signals: &[i32]) -> io::Result<Self> {
         let (socket, remote) = socket::pair()?;
         socket::send_fds(&socket, &[stdin])?;
         for &number in signals {
-            socket::send(&socket, Message::Signal(number, false));
+            socket::send(&socket, &Message::Signal { number, from_terminal: false });
         }
-        command.arg0(LAUNCHER).args(arguments).stdin(Stdio::from(remote));
+        command.stdin(Stdio::from(remote));
         Ok(Self { pid: command.spawn()?.id(), socket })
     }
 
@@ -88,37 +88,36 @@ pub(crate) fn main(arguments: &[OsString]) -> u8 {
         return exit::FAILURE;
     }
     // All signals are still blocked. If the guardian sent these directly, they could arrive after the exec.
-    while let Received::Message(Message::Signal(number, _)) = socket::receive(&socket) {
+    while let Received::Message(Message::Signal { number, .. }) = socket::receive(&socket) {
         if let Some(signal) = Signal::from_named_raw(number) {
             let _ = kill_process(getpid(), signal);
         }
     }
     let code = exec_command(arguments, &socket);
-    socket::send(&socket, Message::Failed(0));
+    socket::send(&socket, &Message::Failed(0));
     code
 }
 
 fn exec_command(arguments: &[OsString], socket: &OwnedFd) -> u8 {
-    let [guardian, death, latest, blocked, program, rest @ ..] = arguments else { return exit::FAILURE };
-    let number = |text: &OsString| text.to_str().and_then(|digits| digits.parse::<u64>().ok());
-    if death == "follow" {
+    let Ok((config, [program, rest @ ..])) = helper::parse::<LauncherConfig>(arguments) else {
+        return exit::FAILURE;
+    };
+    if config.dies_with_guardian {
         let _ = set_parent_process_death_signal(Some(Signal::KILL));
     }
     // If the guardian died before that call, nothing would ever stop the command.
-    if getppid().map(|pid| OsString::from(pid.as_raw_nonzero().to_string())) != Some(guardian.clone()) {
+    if std::os::unix::process::parent_id() != config.guardian_pid {
         return exit::FAILURE;
     }
     // The whole run may have been frozen since the guardian checked the time.
-    let latest = number(latest).map(socket::instant);
-    if latest.is_none_or(|latest| clock::now() >= latest) {
+    if clock::now() >= config.latest_start {
         log(TOO_LATE);
         return exit::FAILURE;
     }
-    let Some(blocked) = number(blocked).map(signals::mask) else { return exit::FAILURE };
-    if unblock_signals(&blocked).is_err() {
+    if unblock_signals(&signals::mask(config.blocked_signals)).is_err() {
         return exit::FAILURE;
     }
-    socket::send(socket, Message::Started(std::process::id()));
+    socket::send(socket, &Message::Started(std::process::id()));
     exec(Command::new(program).args(rest))
 }
 

@@ -22,9 +22,9 @@ pub(super) fn stat(pid: i32) -> Option<Stat> {
 }
 
 /// The name of a process, safe to print.
-pub(super) fn name(pid: i32) -> [u8; 16] {
+pub(super) fn name(pid: i32) -> String {
     let text = fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
-    std::array::from_fn(|at| text.trim_ascii_end().get(at).copied().unwrap_or(0))
+    leasehold::Escaped(text.trim_ascii_end()).to_string()
 }
 
 /// The parent of a process, if visible.

@@ -10,7 +10,8 @@ use nix::sys::signal::{SIGCONT, SIGTSTP, SigSet};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::socket::{Channel, Message};
+use super::socket::Channel;
+use crate::child::protocol::{Message, SignalEvent};
 use crate::exit::ExitStatus;
 
 /// The signals forwarded to the command. If another one kills this process, the guardian stops the command.
@@ -32,9 +33,9 @@ pub(super) fn is_interrupt(number: u8) -> bool {
 
 /// Re-raises INT or QUIT if that is the exit status. A shell aborts a script or loop after ^C only if its
 /// child died of the signal.
-pub(crate) fn die_if_interrupted(ended: ExitStatus) {
+pub(crate) fn die_if_interrupted(status: ExitStatus) {
     // The kernel does not let process 1 die of its own signal.
-    if let ExitStatus::Signal(number) = ended
+    if let ExitStatus::Signal(number) = status
         && is_interrupt(number)
         && std::process::id() != 1
     {
@@ -55,15 +56,6 @@ pub(crate) fn suspend_job() {
 pub(crate) fn survive_file_size_limit() {
     // On failure the signal keeps its default action.
     let _ = Signals::subscribe(&[nix::sys::signal::SIGXFSZ]);
-}
-
-/// An event from outside this process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SignalEvent {
-    /// A signal number, and whether the terminal sent it.
-    Signal(i32, bool),
-    /// The front has died.
-    FrontGone,
 }
 
 /// Listens for signals, including those that the front forwards.
@@ -130,7 +122,7 @@ impl Signals {
         let Some(front) = &self.front else { return Poll::Pending };
         while let Poll::Ready(message) = front.poll(context) {
             match message {
-                Some(Message::Signal(number, from_terminal)) => {
+                Some(Message::Signal { number, from_terminal }) => {
                     return Poll::Ready(SignalEvent::Signal(number, from_terminal));
                 }
                 Some(_) => {}

@@ -97,15 +97,15 @@ impl ProcessTree {
 
     /// Kills and reaps all members. Returns the status of `main` if this call reaped it.
     pub(crate) fn destroy(&self, main: Option<i32>) -> Option<WaitStatus> {
-        let mut ended = None;
+        let mut main_status = None;
         loop {
             self.terminate(Signal::KILL);
             loop {
                 match self.reap() {
-                    Ok(Some((pid, status))) if Some(pid) == main => ended = Some(status),
+                    Ok(Some((pid, status))) if Some(pid) == main => main_status = Some(status),
                     Ok(Some(_)) => {}
                     Ok(None) => break,
-                    Err(NoChildren) => return ended,
+                    Err(NoChildren) => return main_status,
                 }
             }
             pollster::block_on(leasehold::clock::sleep(StopPolicy::KILL_INTERVAL));

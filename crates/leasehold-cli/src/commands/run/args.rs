@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 
-use crate::child::{self, OnLost};
+use crate::child::{self, Hook, OnLost};
 use crate::lock::request::LockArgs;
 use crate::once::args::OnceArgs;
 use crate::parse;
@@ -123,10 +123,6 @@ pub(crate) enum OnAsk {
     Exec(String),
 }
 
-impl OnAsk {
-    pub(crate) const MAX_BYTES: usize = 4096;
-}
-
 fn on_lost(text: &str) -> Result<OnLost, String> {
     match text {
         "term" => Ok(OnLost::Signal(OnLost::TERM)),
@@ -144,8 +140,8 @@ fn on_ask(text: &str) -> Result<OnAsk, String> {
     if let Some(text) = text.strip_prefix("exec:") {
         return match text.len() {
             0 => Err("exec: needs a command".into()),
-            1..=OnAsk::MAX_BYTES => Ok(OnAsk::Exec(text.into())),
-            _ => Err(format!("more than {} bytes: put it into a script", OnAsk::MAX_BYTES)),
+            1..=Hook::MAX_SCRIPT_BYTES => Ok(OnAsk::Exec(text.into())),
+            _ => Err(format!("more than {} bytes: put it into a script", Hook::MAX_SCRIPT_BYTES)),
         };
     }
     match (text, child::signal_number(text)) {
@@ -178,7 +174,7 @@ mod tests {
         assert_eq!(on_ask("tell"), Ok(OnAsk::Tell));
         assert_eq!(on_ask("sigusr1"), Ok(OnAsk::Signal(10)));
         assert_eq!(on_ask("exec:echo $LEASEHOLD_NAME"), Ok(OnAsk::Exec("echo $LEASEHOLD_NAME".into())));
-        for bad in ["", "exec:", "ignore", "0", &format!("exec:{}", "x".repeat(OnAsk::MAX_BYTES + 1))] {
+        for bad in ["", "exec:", "ignore", "0", &format!("exec:{}", "x".repeat(Hook::MAX_SCRIPT_BYTES + 1))] {
             assert!(on_ask(bad).is_err(), "{bad}");
         }
         assert!(reason(" \n").is_err() && reason("why").is_ok());

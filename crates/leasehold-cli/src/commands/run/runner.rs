@@ -48,10 +48,10 @@ pub(crate) async fn run(store: &str, plan: &RunPlan, context: RunnerContext) -> 
     }
     let telemetry = Metrics::start(&plan.metrics, "run", &plan.lock.names, &reporter);
     let traces = Traces::start("run", &plan.lock.names, &reporter);
-    let ended = Box::pin(traces.within(acquire_and_run(store, plan, context, &reporter))).await;
-    telemetry.end(ended.code(), &reporter);
-    traces.end(ended.code(), &reporter);
-    ended
+    let status = Box::pin(traces.within(acquire_and_run(store, plan, context, &reporter))).await;
+    telemetry.end(status.code(), &reporter);
+    traces.end(status.code(), &reporter);
+    status
 }
 
 async fn acquire_and_run(
@@ -75,16 +75,15 @@ async fn acquire_and_run(
                 deadline: guard.valid_until(),
                 group: context.group,
                 leaves_running: plan.leaves_running,
-                command: plan.command.clone(),
             };
-            let (slot, ended, break_lookup) = (None, None, None);
+            let (slot, terminated, break_lookup) = (None, None, None);
             let run = Run {
                 plan,
                 reporter,
                 signals,
                 locks,
                 slot,
-                ended,
+                terminated,
                 break_lookup,
                 leftovers: Vec::new(),
                 front_is_gone: false,
@@ -98,7 +97,7 @@ async fn acquire_and_run(
 
 /// How the command finished.
 struct Outcome {
-    ended: ExitStatus,
+    status: ExitStatus,
     /// Whether it is known to have been executed.
     executed: bool,
     /// Whether the lock cannot be shown to have been held until everything was reaped.
@@ -115,7 +114,7 @@ struct Run<'a> {
     /// The `--once-per` run to record.
     slot: Option<once::PendingRun>,
     /// A termination signal received after the command finished.
-    ended: Option<ExitStatus>,
+    terminated: Option<ExitStatus>,
     /// Some of the processes that the command left running.
     leftovers: Vec<String>,
     /// The lookup, while in flight, of who broke the lost lock.
@@ -172,12 +171,17 @@ impl Run<'_> {
         let environment = self.environment(&guard);
         let liveness_file = self.locks.liveness_file();
         let is_suspended = self.signals.is_suspended();
-        let guardian =
-            match GuardianHandle::start(&config, &environment, stdin, liveness_file.as_deref(), is_suspended)
-            {
-                Ok(guardian) => guardian,
-                Err(error) => return self.give_up(guard, &child::cannot_start(&error)).await,
-            };
+        let guardian = match GuardianHandle::start(
+            &config,
+            &self.plan.command,
+            &environment,
+            stdin,
+            liveness_file.as_deref(),
+            is_suspended,
+        ) {
+            Ok(guardian) => guardian,
+            Err(error) => return self.give_up(guard, &child::cannot_start(&error)).await,
+        };
         let outcome = match self.supervise(&guard, guardian, config.deadline, changed).await {
             Ok(outcome) => outcome,
             Err(why) => return self.give_up(guard, &why).await,
@@ -221,12 +225,14 @@ impl Run<'_> {
                         guardian.join();
                         return Err(child::start_error(errno));
                     }
-                    Some(Message::Leftover(pid, name)) => self.leftovers.push(leftover(pid, &name)),
+                    Some(Message::Leftover { pid, name }) => {
+                        self.leftovers.push(format!("\"{name}\" (pid {pid})"));
+                    }
                     Some(_) => {}
                     None => return Ok(self.without_guardian(guard, guardian, lost)),
                 },
                 (name, why) = &mut loss, if !lost => {
-                    guardian.send(Message::Stop);
+                    guardian.send(&Message::Stop);
                     lost = true;
                     self.report_loss(guard, &name, why);
                 }
@@ -235,18 +241,18 @@ impl Run<'_> {
                 () = &mut changed, if !lost => {
                     changed = Box::pin(guard.changed());
                     deadline = deadline.max(guard.valid_until());
-                    guardian.send(Message::Deadline(deadline));
+                    guardian.send(&Message::Deadline(deadline));
                     self.report_renewal_status(guard, &mut unsure);
                 }
                 event = self.signals.next() => self.forward(&guardian, event, started),
                 () = clock::sleep_until(time_up) => {
                     time_up = Instant::FAR;
-                    guardian.send(Message::TimeUp);
+                    guardian.send(&Message::TimeUp);
                 }
                 () = clock::sleep_until(last) => {
-                    let ended = guardian.destroy();
+                    let status = guardian.destroy();
                     self.reporter.note("the guardian did not stop the command in time; the command was killed");
-                    return Ok(Outcome { ended, executed: true, lost: true, timed_out: false });
+                    return Ok(Outcome { status, executed: true, lost: true, timed_out: false });
                 }
             }
         }
@@ -264,21 +270,26 @@ impl Run<'_> {
     /// Only the guardian knew whether the command began. Its death counts as a crash, so `--once-per` runs
     /// the job again.
     fn without_guardian(&self, guard: &GuardSet, guardian: GuardianHandle, lost: bool) -> Outcome {
-        let ended = guardian.destroy();
+        let status = guardian.destroy();
         self.reporter.note("the guardian of the command died; the command was killed");
-        Outcome { ended, executed: false, lost: lost || clock::now() > guard.valid_until(), timed_out: false }
+        Outcome {
+            status,
+            executed: false,
+            lost: lost || clock::now() > guard.valid_until(),
+            timed_out: false,
+        }
     }
 
     fn forward(&mut self, guardian: &GuardianHandle, event: SignalEvent, started: bool) {
         match event {
             // Terminal signals sent before the command started did not reach it.
             SignalEvent::Signal(number, from_terminal) => {
-                guardian.send(Message::Signal(number, from_terminal && started));
+                guardian.send(&Message::Signal { number, from_terminal: from_terminal && started });
             }
             // The command's result could no longer be reported.
             SignalEvent::FrontGone => {
                 self.front_is_gone = true;
-                guardian.send(Message::Stop);
+                guardian.send(&Message::Stop);
             }
         }
     }
@@ -334,18 +345,18 @@ impl Run<'_> {
         }
         let outlived = report.reaped_at > guard.valid_until();
         let lost = lost || report.cut_short || outlived;
-        Outcome { ended: report.ended, executed: report.executed, lost, timed_out: report.timed_out }
+        Outcome { status: report.status, executed: report.executed, lost, timed_out: report.timed_out }
     }
 
     /// Records the run, waits for `--hold-at-least`, and releases the locks.
     async fn finish(mut self, guard: GuardSet, mut outcome: Outcome, granted_at: Instant) -> ExitStatus {
-        let mut code = if outcome.timed_out { exit::TIMED_OUT.into() } else { outcome.ended };
+        let mut code = if outcome.timed_out { exit::TIMED_OUT.into() } else { outcome.status };
         if let Some(slot) = self.slot.take().filter(|_| outcome.executed && !outcome.lost) {
             code = self.record(&slot, &guard.guards()[0], code, &mut outcome).await;
         }
         let until = granted_at.plus(self.plan.hold_at_least);
-        if let Some(ended) = self.ended.filter(|_| !outcome.lost && clock::now() < until) {
-            code = ended;
+        if let Some(status) = self.terminated.filter(|_| !outcome.lost && clock::now() < until) {
+            code = status;
         } else if !outcome.lost && clock::now() < until {
             let lost = guard.lost();
             let hold = unless_terminated(&mut self.signals, clock::timeout_at(until, lost));
@@ -355,7 +366,7 @@ impl Run<'_> {
                     self.reporter.note(&format!("the lock {name} is lost: {why}"));
                     outcome.lost = true;
                 }
-                Err(ended) => code = ended,
+                Err(status) => code = status,
             }
         }
         self.release(guard, &mut outcome).await;
@@ -406,10 +417,10 @@ impl Run<'_> {
         &mut self,
         slot: &once::PendingRun,
         guard: &Guard,
-        ended: ExitStatus,
+        status: ExitStatus,
         outcome: &mut Outcome,
     ) -> ExitStatus {
-        let code = ended.code();
+        let code = status.code();
         let (name, details) = (guard.name(), json!({ "slot": slot.slot(), "code": code }));
         let (ttl, locks) = (self.plan.lock.ttl, self.locks.clone());
         match self.await_recording(guard, slot.write(&locks, guard, ttl, code)).await {
@@ -443,7 +454,7 @@ impl Run<'_> {
                 self.reporter.failed(&why, code);
             }
         }
-        ended
+        status
     }
 
     /// Waits for the run to be recorded. A long delay is reported, after which any termination signal, even
@@ -460,7 +471,7 @@ impl Run<'_> {
             tokio::select! {
                 biased;
                 written = &mut attempts => return written,
-                event = self.signals.next() => self.ended = self.ended.or(termination_status(event)),
+                event = self.signals.next() => self.terminated = self.terminated.or(termination_status(event)),
                 () = &mut slow, if !is_reported => {
                     is_reported = true;
                     self.reporter.note(&format!(
@@ -470,7 +481,7 @@ impl Run<'_> {
                     ));
                 }
             }
-            if is_reported && self.ended.is_some() {
+            if is_reported && self.terminated.is_some() {
                 let error = Error::new(ErrorKind::Unknown, "interrupted by a signal");
                 return Err(error.on_store(&self.locks.location()).for_name(guard.name()));
             }
@@ -480,8 +491,10 @@ impl Run<'_> {
     fn handle_ask(&self, guardian: &GuardianHandle, request: &ReleaseRequest) {
         self.reporter.event("asked", request.details(), Some(request.message()));
         match &self.plan.on_ask {
-            Some(OnAsk::Signal(number)) => guardian.send(Message::Signal(*number, false)),
-            Some(OnAsk::Exec(text)) => guardian.run_hook(&hook(text, request)),
+            Some(OnAsk::Signal(number)) => {
+                guardian.send(&Message::Signal { number: *number, from_terminal: false })
+            }
+            Some(OnAsk::Exec(text)) => guardian.send(&Message::Hook(hook(text, request))),
             Some(OnAsk::Tell) | None => {}
         }
     }
@@ -525,7 +538,7 @@ impl Run<'_> {
     }
 
     fn report_exited(&self, outcome: &Outcome) {
-        let (code, signal) = match outcome.ended {
+        let (code, signal) = match outcome.status {
             ExitStatus::Code(code) => (Some(code), None),
             ExitStatus::Signal(number) => (None, Some(number)),
         };
@@ -551,18 +564,10 @@ fn break_lookup(locks: &Locks, guard: &GuardSet, name: &Name, why: Loss) -> Opti
     Some(Box::pin(find_breaker(locks.clone(), name.clone(), lost.fencing_token())))
 }
 
-/// A process that the command left running, for a message.
-fn leftover(pid: i32, padded_name: &[u8]) -> String {
-    let name = padded_name.split(|&byte| byte == 0).next().unwrap_or_default();
-    format!("\"{}\" (pid {pid})", leasehold::Escaped(name))
-}
-
 /// The hook for `--on-ask exec:`.
-fn hook(text: &str, request: &ReleaseRequest) -> Hook {
-    /// Keeps the hook within one message.
-    const MAX_BYTES: usize = 3000;
+fn hook(script: &str, request: &ReleaseRequest) -> Hook {
     let cut = |text: &str| {
-        let end = (0..=text.len().min(MAX_BYTES)).rev().find(|&end| text.is_char_boundary(end));
+        let end = (0..=text.len().min(Hook::MAX_VALUE_BYTES)).rev().find(|&end| text.is_char_boundary(end));
         OsString::from(&text[..end.unwrap_or(0)])
     };
     let variables = [
@@ -571,6 +576,6 @@ fn hook(text: &str, request: &ReleaseRequest) -> Hook {
         ("LEASEHOLD_ASK_BY", cut(&request.by)),
         ("LEASEHOLD_ASK_WHY", cut(&request.why)),
     ];
-    let variables = variables.map(|(name, value)| (OsString::from(name), value));
-    Hook { text: text.into(), variables: variables.into() }
+    let variables = variables.map(|(name, value)| (name.to_owned(), value));
+    Hook { script: script.into(), variables: variables.into() }
 }
