@@ -208,10 +208,10 @@ const INVALID_FILES: &[(&str, &str)] = &[
     ),
     ("stroe = 'memory:'", ":1: there is no setting stroe; the settings are store, run.ttl"),
     ("\n[run]\n\nttl = '10s'\ntl = '10s'", ":5: there is no setting run.tl;"),
-    ("run = 3", ":1: run is a section"),
+    ("run = 3", ":1: run must be a section"),
     ("[runs]\nttl = '10s'", ":1: there is no setting runs;"),
-    ("store = 5", ":1: store is an integer; write it as in store = \"redis"),
-    ("[run]\nttl = 30", ":2: run.ttl is an integer; write it as in ttl = \"30s\""),
+    ("store = 5", ":1: store is an integer; expected something like store = \"redis"),
+    ("[run]\nttl = 30", ":2: run.ttl is an integer; expected something like ttl = \"30s\""),
     ("[run]\nconflict-exit-code = '9'", ":2: run.conflict-exit-code is a string"),
     ("[run]\nlabel = ['a']", ":2: run.label is an array"),
     ("[run]\nmeta = { 'a=b' = 'c' }", ":2: run.meta is an unexpected table"),
@@ -266,7 +266,7 @@ fn invalid_variable_is_reported_by_name() {
     for (variable, expected) in [
         ("LEASEHOLD_TTL=30M", "LEASEHOLD_TTL: \"30M\" is invalid"),
         ("LEASEHOLD_TTL=", "LEASEHOLD_TTL is empty"),
-        ("LEASEHOLD_META=a=b\nc", "LEASEHOLD_META: \"c\" is invalid: write KEY=VALUE"),
+        ("LEASEHOLD_META=a=b\nc", "LEASEHOLD_META: \"c\" is invalid: expected KEY=VALUE"),
         ("LEASEHOLD_ON_LOST=TERMINATE", "LEASEHOLD_ON_LOST: "),
         (
             "LEASEHOLD_CONFLICT_EXIT_CODE=+00",
@@ -382,7 +382,7 @@ fn file_is_located_by_flag_environment_or_home() {
         assert_eq!(last == "/etc/leasehold/config.toml", matches!(label, ".config" | "xdg"), "{paths:?}");
     }
     let output = env.run(["--config", "absent", "config", "path"]);
-    assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), "absent  (not there)\n"));
+    assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), "absent  (not found)\n"));
     env.exits(64, ["--config", "absent", "ls"]);
 }
 

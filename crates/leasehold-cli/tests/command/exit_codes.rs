@@ -207,7 +207,7 @@ fn table_covers_every_subcommand() {
     let needs_store = |command: &str| !matches!(command, "config" | "completions" | "man");
     for command in commands {
         let in_table = |rows: &[Row]| rows.iter().any(|(_, arguments, _)| arguments.contains(&command));
-        assert!(in_table(USAGE), "{command} has no row for wrong arguments");
+        assert!(in_table(USAGE), "{command} has no row for invalid arguments");
         let has_normal_row = [SUCCESS, NEGATIVE, LOST].into_iter().any(in_table);
         // These two run until interrupted and are tested separately.
         let is_endless = matches!(command, "watch" | "top");

@@ -189,7 +189,7 @@ fn exec_helper_checks_the_deadline_itself() {
     let env = TestEnv::new();
     let (code, message, errors) = run_launcher(&env, EXPIRED);
     assert_eq!((code, message), (Some(125), Some(json!({ "Failed": 0 }))), "{errors}");
-    assert!(errors.contains("the lease ran out before the command could start"), "{errors}");
+    assert!(errors.contains("the lease expired before the command could start"), "{errors}");
     assert!(!env.path("ran").exists());
     let (code, message, errors) = run_launcher(&env, NEVER);
     assert_eq!((code, errors.as_str()), (Some(0), ""));

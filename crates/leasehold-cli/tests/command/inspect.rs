@@ -126,7 +126,7 @@ fn ls_returns_all_pages_and_shows_binary_names_in_hex() {
 fn doctor_reports_whether_locks_work() {
     let env = TestEnv::new();
     let output = env.exits(0, ["doctor"]);
-    assert!(text(&output.stdout).contains("As it should be"), "{}", text(&output.stdout));
+    assert!(text(&output.stdout).contains("Passed"), "{}", text(&output.stdout));
     for line in text(&env.run(["doctor", "--json"]).stdout).lines() {
         let finding: Value = serde_json::from_str(line).unwrap();
         assert!(
@@ -153,7 +153,7 @@ fn check_reports_whether_a_token_is_the_newest() {
     let first: u64 = running.first_line.parse().unwrap();
     for (token, code, words) in [
         (first, 0, format!("holds x with token {first}")),
-        (first - 1, 1, format!("is old: {first} was granted since")),
+        (first - 1, 1, format!("is stale: {first} has since been granted")),
         (first + 1, 1, format!("was never granted: the newest is {first}")),
     ] {
         let output = check(token);

@@ -256,7 +256,7 @@ fn silent_collector_delays_the_exit_briefly_and_the_release_not_at_all() {
     // The exporter's own timeout is 10 s.
     let took = clock::now().since(begun);
     assert!(took < Duration::from_secs(6), "{took:?}");
-    let line = "leasehold: traces were not all delivered: the collector did not accept them within 1s\n";
+    let line = "leasehold: some traces were not delivered: the collector did not accept them within 1s\n";
     assert_eq!((output.status.code(), text(&output.stderr)), (Some(5), line));
 }
 
@@ -273,7 +273,7 @@ fn export_failure_prints_one_line_without_secrets_and_keeps_the_exit_code() {
         (
             &unreachable,
             &[],
-            "traces were not all delivered: Operation failed: HTTP export failed: network error",
+            "some traces were not delivered: Operation failed: HTTP export failed: network error",
         ),
         (&plain, &[], "network error"),
         (&refused, &[], "status code: 401"),

@@ -433,7 +433,7 @@ fn killing_the_front_or_the_runner_ends_the_command() {
     let runner = runner_of(command);
     assert_eq!(children(runner).len(), 1);
     send(runner, Signal::KILL);
-    terminal.wait_for("was ended by signal 9");
+    terminal.wait_for("was killed by signal 9");
     eventually("the command is dead", || !is_alive(command));
     terminal.type_text("wait $!; echo code $?\n");
     terminal.wait_for("code 123");

@@ -35,12 +35,9 @@ fn check_display_and_keys(env: &TestEnv) {
         screen.contains("by waiters") && names(screen) == ["other", "job\\u{1b}[2J\\u{a}1"]
     });
     terminal.keys(&["Home", "Enter"]);
-    for part in [
-        "holder      checkout 17",
-        "claim       ",
-        "SEEN SINCE top BEGAN",
-        &format!(":{} \"urgent\"", waiting.id()),
-    ] {
+    for part in
+        ["holder      checkout 17", "claim       ", "HISTORY", &format!(":{} \"urgent\"", waiting.id())]
+    {
         terminal.wait_for(part);
     }
     // A hand-off happens while the detail view is open.
@@ -49,7 +46,7 @@ fn check_display_and_keys(env: &TestEnv) {
     terminal.wait_for("passed on");
     terminal.wait_for(&format!("from checkout 17 (token {token})"));
     terminal.keys(&["Escape"]);
-    terminal.wait_for("1 handed on");
+    terminal.wait_for("1 passed on");
 
     terminal.keys(&["/", "n", "i", "g", "h", "t", "l"]);
     let screen = terminal
