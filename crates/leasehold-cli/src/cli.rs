@@ -148,8 +148,8 @@ mod tests {
         texts
             .iter()
             .flat_map(|text| text.split("\n}\n").flat_map(|chunk| chunk.split("\n];\n")))
-            // That test names the flags without exercising them.
-            .filter(|chunk| !chunk.contains("fn help_completions_and_manual"))
+            // The help tests name flags without exercising them.
+            .filter(|chunk| !chunk.contains("fn help_"))
             .map(str::to_owned)
             .collect()
     }
@@ -184,8 +184,8 @@ mod tests {
             let name = command.get_name();
             let word = format!("\"{name}\"");
             let calls = match name {
-                "run" => vec![&*word, "place.start(", "$L run", "\\\"$0\\\" run"],
-                "hold" => vec![&*word, "hold(&place"],
+                "run" => vec![&*word, "env.start(", "$L run", "\\\"$0\\\" run"],
+                "hold" => vec![&*word, ".hold(", ".hold_listed("],
                 _ => vec![&*word],
             };
             assert_eq!(untested(command, &calls, &chunks), [""; 0], "options of {name} without a test");

@@ -1,5 +1,7 @@
 //! Leasehold's own exit codes. A command's exit code is passed through.
 
+use std::io;
+
 use serde::{Deserialize, Serialize};
 
 /// The command was stopped at its `--max-time`.
@@ -54,28 +56,30 @@ pub(crate) fn signalled(number: i32) -> u8 {
     u8::try_from(number).map_or(u8::MAX, |number| number.saturating_add(128))
 }
 
-/// The message for a failed release.
-pub(crate) fn release_failed(name: &leasehold::Name, left: &str, error: &leasehold::Error) -> String {
-    format!("could not release the lock {name}; it expires in {left}: {error}")
-}
-
-/// Why a command that goes on for long ended before it was to.
+/// Why a subcommand failed. `dispatch` prints it and exits accordingly.
 #[derive(Debug)]
-pub(crate) enum Stopped {
-    /// The store failed.
-    Store(leasehold::Error),
-    /// What is shown could not be written, or what is typed not be read.
-    Output(std::io::Error),
+pub(crate) enum Failure {
+    /// Invalid flags. For those set by the configuration, the origin is added to the message.
+    Flags(String),
+    Io(io::Error),
+    /// An exit code and a message.
+    Exit(u8, String),
 }
 
-impl From<leasehold::Error> for Stopped {
-    fn from(error: leasehold::Error) -> Self {
-        Self::Store(error)
+impl Failure {
+    pub(crate) fn usage(message: impl std::fmt::Display) -> Self {
+        Self::Exit(USAGE, message.to_string())
     }
 }
 
-impl From<std::io::Error> for Stopped {
-    fn from(error: std::io::Error) -> Self {
-        Self::Output(error)
+impl From<leasehold::Error> for Failure {
+    fn from(error: leasehold::Error) -> Self {
+        Self::Exit(for_error(&error), error.to_string())
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
     }
 }

@@ -13,6 +13,7 @@ mod lock;
 mod once;
 mod output;
 mod parse;
+mod runtime;
 mod telemetry;
 
 use std::process::ExitCode;

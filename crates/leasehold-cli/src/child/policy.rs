@@ -53,8 +53,8 @@ impl StopPolicy {
         let kill_after = kill_after.unwrap_or_else(|| (ttl / 6).min(Duration::from_secs(5)).min(max));
         if kill_after > max {
             return Err(format!(
-                "--kill-after {} does not fit into --ttl {}: the command must be dead before the lock passes on, \
-                 so it can have {} at most",
+                "--kill-after {} does not fit into --ttl {}: the command must be dead before the lock passes \
+                 on, so it can have {} at most",
                 text::duration(kill_after),
                 text::duration(ttl),
                 text::duration(max)

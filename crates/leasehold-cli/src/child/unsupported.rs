@@ -132,7 +132,7 @@ impl Process {
         Err(unsupported())
     }
 
-    pub(crate) async fn ended(&self) {
+    pub(crate) async fn exited(&self) {
         match self.0 {}
     }
 }

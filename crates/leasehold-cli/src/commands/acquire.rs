@@ -1,21 +1,18 @@
 //! `leasehold acquire`: acquires locks and leaves them held, to be renewed and released by handle.
 
-use std::io::Write as _;
 use std::time::Duration;
 
 use clap::Args;
-use leasehold::{Error, GuardSet, Handle, Locks, clock};
+use leasehold::{Error, Handle, Locks, clock};
 use serde_json::json;
 
-use crate::child::Signals;
-use crate::config::settings::Settings;
-use crate::exit::{self, ExitStatus};
+use crate::exit::{self, ExitStatus, Failure};
 use crate::lock::acquire::{acquire_locks, unless_terminated};
 use crate::lock::process_info::{ACQUIRE, ProcessInfo};
 use crate::lock::reporter::Reporter;
 use crate::lock::request::{LockArgs, LockRequest};
 use crate::output::json::{self, millis};
-use crate::output::log;
+use crate::output::{log, print};
 
 #[derive(Args, Debug)]
 #[command(after_help = ACQUIRE_HELP)]
@@ -46,67 +43,46 @@ Examples:
 /// The time limit for releasing locks after a failed hand-over.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Takes what the arguments name, in the store at `store`, and leaves it held; returns the exit code.
-pub(crate) async fn acquire(store: &str, settings: &Settings, args: AcquireArgs) -> ExitStatus {
-    let lock = match LockRequest::check(args.lock, ProcessInfo::this_process(ACQUIRE, false)) {
-        Ok(lock) => lock,
-        Err(problem) => {
-            log(&settings.explain(&problem));
-            return exit::USAGE.into();
-        }
-    };
-    let reporter = Reporter::new(&lock, args.json);
-    let mut signals = match Signals::listen(None) {
-        Ok(signals) => signals,
-        Err(error) => return reporter.failed(&format!("cannot listen for signals: {error}"), exit::FAILURE),
-    };
-    match unless_terminated(&mut signals, acquire_locks(store, &lock, &reporter)).await {
-        Ok(Ok((locks, Some(guards)))) => {
-            let handed = hand_over(&locks, &mut signals, guards).await;
-            let handles = match handed {
-                Ok(Ok(handles)) => handles,
-                Ok(Err((error, is_released))) => {
-                    // The store may be away for longer than this process waits for it at its end.
-                    let released = clock::timeout_at(clock::now().plus(RELEASE_TIMEOUT), locks.close());
-                    let what = match unless_terminated(&mut signals, released).await {
-                        Ok(Some(())) if is_released => "nothing is held",
-                        _ => "could not release the locks; they expire after their TTL",
-                    };
-                    return reporter.failed(&format!("{what}: {error}"), exit::FAILURE);
-                }
-                Err(code) => return code,
-            };
-            if let Err(error) = print(&handles, &lock, args.json) {
-                // Nobody would know how to release it.
-                release_all(&locks, &handles).await;
-                return reporter.failed(&format!("the handle could not be written: {error}"), exit::FAILURE);
-            }
-            ExitStatus::Code(0)
-        }
-        Ok(Ok((_, None))) => lock.busy_code.into(),
-        Ok(Err(error)) => reporter.failed(&error.to_string(), exit::for_error(&error)),
-        Err(code) => code,
-    }
+pub(crate) async fn run(store: &str, args: &AcquireArgs) -> Result<ExitStatus, Failure> {
+    let info = ProcessInfo::this_process(ACQUIRE, false);
+    let lock = LockRequest::check(&args.lock, info).map_err(Failure::Flags)?;
+    Ok(acquire_and_print(store, &lock, args.json).await.err().unwrap_or(ExitStatus::Code(0)))
 }
 
-/// Hands all of them over, or none: what is held already when one fails, or a signal comes, is released. With
-/// the error comes whether that was answered for all that had been handed over.
-async fn hand_over(
-    locks: &Locks,
-    signals: &mut Signals,
-    guards: GuardSet,
-) -> std::result::Result<std::result::Result<Vec<Handle>, (Error, bool)>, ExitStatus> {
+/// Leaves all the locks held, or none. The error is the status to exit with.
+async fn acquire_and_print(store: &str, lock: &LockRequest, json: bool) -> Result<(), ExitStatus> {
+    let reporter = Reporter::new(lock, json);
+    let (mut signals, locks, guards) = acquire_locks(store, lock, &reporter, None).await?;
     let mut handles = Vec::new();
-    for guard in guards.into_guards() {
-        match unless_terminated(signals, guard.hand_over()).await {
-            Ok(Ok(handle)) => handles.push(handle),
-            failed => {
-                let is_released = release_all(locks, &handles).await;
-                return failed.map(|result| result.map(|_| Vec::new()).map_err(|error| (error, is_released)));
-            }
+    let hand_over = async {
+        for guard in guards.into_guards() {
+            handles.push(guard.hand_over().await?);
+        }
+        Ok::<_, Error>(())
+    };
+    match unless_terminated(&mut signals, hand_over).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => {
+            let is_released = release_all(&locks, &handles).await;
+            // The remaining guards were dropped. An outage may outlast the usual wait for them on exit.
+            let closed = clock::timeout_at(clock::now().plus(RELEASE_TIMEOUT), locks.close());
+            let state = match unless_terminated(&mut signals, closed).await {
+                Ok(Some(())) if is_released => "nothing is held",
+                _ => "could not release the locks; they expire after their TTL",
+            };
+            return Err(reporter.failed(&format!("{state}: {error}"), exit::FAILURE));
+        }
+        Err(status) => {
+            release_all(&locks, &handles).await;
+            return Err(status);
         }
     }
-    Ok(Ok(handles))
+    if let Err(error) = print_handles(&handles, lock, json) {
+        // Without the handles, the caller could not release the locks.
+        release_all(&locks, &handles).await;
+        return Err(reporter.failed(&format!("the handle could not be written: {error}"), exit::FAILURE));
+    }
+    Ok(())
 }
 
 /// Returns whether the store replied to every release.
@@ -121,7 +97,7 @@ async fn release_all(locks: &Locks, handles: &[Handle]) -> bool {
     all_replied
 }
 
-fn print(handles: &[Handle], lock: &LockRequest, json: bool) -> std::io::Result<()> {
+fn print_handles(handles: &[Handle], lock: &LockRequest, json: bool) -> std::io::Result<()> {
     let lines = handles.iter().map(|handle| {
         if json {
             let mut object = json::named(handle.name(), "name");
@@ -132,7 +108,5 @@ fn print(handles: &[Handle], lock: &LockRequest, json: bool) -> std::io::Result<
         }
         format!("{}\t{}\t{handle}\n", handle.name(), handle.fencing_token())
     });
-    let mut out = std::io::stdout();
-    out.write_all(lines.collect::<String>().as_bytes())?;
-    out.flush()
+    print(&lines.collect::<String>())
 }

@@ -39,8 +39,8 @@ pub(crate) struct AskArgs {
 }
 
 const ASK_HELP: &str = "\
-A holder that listens (`run --on-ask`, `hold`, or a program that calls Guard::asked) is notified within a tenth of its TTL, \
-and decides what to do. The request lasts an hour.
+A holder that listens (`run --on-ask`, `hold`, or a program that calls Guard::asked) is notified within a \
+tenth of its TTL, and decides what to do. The request lasts an hour.
 
 Exit codes:
   0     the request was sent (with -w: the lock was released), or the lock is free

@@ -1,7 +1,6 @@
 //! `leasehold break`: takes a lock away from a stuck holder.
 
 use std::ffi::OsString;
-use std::io::Write as _;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
@@ -9,7 +8,7 @@ use leasehold::{Broken, FencingToken, Holder, Name, Result};
 use serde_json::{Value, json};
 
 use crate::output::json::{self, millis};
-use crate::output::{log, text};
+use crate::output::{log, print, text};
 use crate::{exit, parse};
 
 #[derive(Args, Debug)]
@@ -41,11 +40,12 @@ pub(crate) struct BreakArgs {
 }
 
 const BREAK_HELP: &str = "\
-For a holder that is stuck; try `leasehold ask` first. The holder notices at its next renewal, and `leasehold run` then stops \
-its command. `break` waits for the delay and passes the lock on. If interrupted, the lock passes on two seconds after the delay \
-(later on Consul).
+Use this only for a stuck holder; try `leasehold ask` first. The holder notices at its next renewal, and \
+`leasehold run` then stops its command. `break` waits for the delay and passes the lock on. If interrupted, \
+the lock passes on two seconds after the delay (later on Consul).
 
-A holder that is frozen or cut off stops only when its lease expires. If that is more than a minute away, give it as --delay.
+A holder that is frozen or cut off stops only when its lease expires. If that is more than a minute away, \
+pass it as --delay.
 
 Exit codes:
   0     the lock was taken from that holder
@@ -121,7 +121,8 @@ fn expected_token(args: &BreakArgs, holder: Option<&Holder>) -> Option<FencingTo
     holder.token.filter(|_| holder.record.as_ref().is_some_and(|record| record.owner.as_ref() == Some(owner)))
 }
 
-/// How long a holder with `remaining` left on its lease (`None` if unknown) may need to notice a break and stop.
+/// How long a holder with `remaining` left on its lease (`None` if unknown) may need to notice a break and
+/// stop.
 fn safe_delay(remaining: Option<Duration>) -> Duration {
     remaining.map_or(MAX_FULL_WAIT, |remaining| {
         remaining.min(MAX_FULL_WAIT.max(time_to_notice(remaining).saturating_add(STOP_TIME)))
@@ -163,9 +164,7 @@ fn print_result(
     } else {
         format!("{text}\n")
     };
-    let mut out = std::io::stdout();
-    out.write_all(line.as_bytes())?;
-    out.flush()
+    print(&line)
 }
 
 #[cfg(test)]

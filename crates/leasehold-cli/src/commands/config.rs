@@ -1,14 +1,17 @@
 //! `leasehold config show` and `path`.
 
+use std::path::Path;
+
 use clap::{Args, Subcommand};
-use leasehold::{Connector, Result};
+use leasehold::Connector;
 use serde_json::{Value, json};
 
 use crate::config::settings::{Origin, SETTINGS, STORE, Setting, Settings, ValueKind};
 use crate::config::sources::Sources;
-use crate::output::json;
+use crate::exit::{ExitStatus, Failure};
 use crate::output::style::{DIM, styled, table};
 use crate::output::text::escaped;
+use crate::output::{finish, json, print};
 
 #[derive(Args, Debug)]
 #[command(after_help = CONFIG_HELP)]
@@ -54,8 +57,21 @@ Each setting comes from the command line, the environment, the user's file or th
 The files are $XDG_CONFIG_HOME/leasehold/config.toml (else ~/.config/leasehold/config.toml) and
 /etc/leasehold/config.toml. A file named by --config or LEASEHOLD_CONFIG replaces both.";
 
-pub(crate) fn show(settings: &Settings, json: bool) -> Result<String> {
-    let rows = SETTINGS.iter().map(|setting| row(settings, setting)).collect::<Result<Vec<_>>>()?;
+pub(crate) fn run(
+    args: &ConfigArgs,
+    file: Option<&Path>,
+    settings: &Settings,
+) -> Result<ExitStatus, Failure> {
+    let text = match &args.command {
+        ConfigCommand::Show(output) => show(settings, output.json).map_err(Failure::usage)?,
+        ConfigCommand::Path(output) => path(&Sources::for_flag(file).map_err(Failure::usage)?, output.json),
+    };
+    finish(print(&text), 0)
+}
+
+fn show(settings: &Settings, json: bool) -> leasehold::Result<String> {
+    let rows =
+        SETTINGS.iter().map(|setting| row(settings, setting)).collect::<leasehold::Result<Vec<_>>>()?;
     if json {
         return Ok(json::lines(rows.into_iter().map(object)));
     }
@@ -75,7 +91,7 @@ pub(crate) fn show(settings: &Settings, json: bool) -> Result<String> {
 
 type Row = (&'static Setting, Vec<String>, Origin);
 
-fn row(settings: &Settings, setting: &'static Setting) -> Result<Row> {
+fn row(settings: &Settings, setting: &'static Setting) -> leasehold::Result<Row> {
     let built_in = || Some(setting.built_in.to_owned()).filter(|text| !text.is_empty()).into_iter().collect();
     let (mut values, origin) =
         match settings.get(setting).or(settings.flags.iter().find(|flag| flag.setting.key == setting.key)) {
@@ -106,14 +122,14 @@ fn object((setting, values, origin): Row) -> Value {
         "setting": setting.key,
         "value": value,
         "from": from,
-        "variable": setting.variable,
+        "variable": setting.variable(),
         "file": file,
         "line": line,
     })
 }
 
 /// Lists the configuration files and whether they exist.
-pub(crate) fn path(sources: &Sources, json: bool) -> String {
+fn path(sources: &Sources, json: bool) -> String {
     let files = sources.files.iter().map(|path| (path.to_string_lossy().into_owned(), path.exists()));
     if json {
         return json::lines(files.map(|(path, exists)| json!({ "path": path, "exists": exists })));

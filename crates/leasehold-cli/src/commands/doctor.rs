@@ -11,14 +11,20 @@ use crate::output::style::{BAD, DIM, GOOD, HEADING, WARN, styled};
 use crate::output::text::escaped;
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Exit codes:\n  0   locks work here, perhaps with warnings\n  1   they do not\n\nExample:\n  leasehold --store redis://db:6379 doctor"
-)]
+#[command(after_help = DOCTOR_HELP)]
 pub(crate) struct DoctorArgs {
     /// Print one JSON object per line
     #[arg(long)]
     pub(crate) json: bool,
 }
+
+const DOCTOR_HELP: &str = "\
+Exit codes:
+  0   locks work here, perhaps with warnings
+  1   they do not
+
+Example:
+  leasehold --store redis://db:6379 doctor";
 
 pub(crate) async fn run(store: &str, args: &DoctorArgs) -> Result<(String, u8)> {
     let findings = leasehold::diagnose(store).await;

@@ -5,9 +5,10 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use clap::Args;
-use leasehold::{Error, ErrorKind, Handle, Name, Released, Renewal, Result};
+use leasehold::{Error, ErrorKind, Handle, Name, Renewal, Result};
 use serde_json::json;
 
+use crate::lock::held::describe_release;
 use crate::output::json::{self, millis};
 use crate::output::{log, text};
 use crate::{exit, parse};
@@ -106,16 +107,11 @@ pub(crate) async fn release(store: &str, args: &ReleaseArgs) -> Result<(String, 
     for handle in &handles {
         let name = handle.name();
         outcomes.push(match locks.release(handle).await {
-            Ok(Released::Released) => {
-                Outcome { line: None, object: json!({ "answer": "released" }), code: 0 }
+            Ok(reply) => {
+                let (word, problem) = describe_release(reply);
+                let code = problem.map_or(0, |problem| lost(name, problem).code);
+                Outcome { line: None, object: json!({ "answer": word }), code }
             }
-            Ok(Released::NotHeld) => {
-                Outcome { object: json!({ "answer": "not-held" }), ..lost(name, "was no longer held") }
-            }
-            Ok(Released::HeldByOther) => Outcome {
-                object: json!({ "answer": "held-by-other" }),
-                ..lost(name, "had passed to another holder")
-            },
             Err(error) => failed(name, &error),
         });
     }
@@ -134,15 +130,15 @@ fn failed(name: &Name, error: &Error) -> Outcome {
 
 /// The output and exit code. A lost lock takes precedence over a failure, which a retry may resolve.
 fn summarise(handles: &[Handle], outcomes: Vec<Outcome>, json: bool) -> (String, u8) {
-    let codes: Vec<u8> = outcomes.iter().map(|result| result.code).collect();
+    let codes: Vec<u8> = outcomes.iter().map(|outcome| outcome.code).collect();
     let worst = [exit::LOST, exit::FAILURE].into_iter().find(|code| codes.contains(code));
-    let lines = handles.iter().zip(outcomes).map(|(handle, result)| {
+    let lines = handles.iter().zip(outcomes).map(|(handle, outcome)| {
         if !json {
-            return result.line.unwrap_or_default();
+            return outcome.line.unwrap_or_default();
         }
         let mut object = json::named(handle.name(), "name");
         object["token"] = json!(handle.fencing_token());
-        json::line(&json::merged(object, result.object))
+        json::line(&json::merged(object, outcome.object))
     });
     (lines.collect(), worst.unwrap_or(0))
 }

@@ -1,25 +1,20 @@
 //! `leasehold hold`: holds a lock until a signal arrives or another process exits.
 
-use std::io::Write as _;
-
 use clap::{Args, ValueEnum};
-use leasehold::clock::{self, Instant};
-use leasehold::{Guard, GuardSet, Locks, Loss, Name, Released, Status};
+use leasehold::{GuardSet, Locks, Loss, Name, Released};
 use serde_json::json;
 
 use crate::child::{self, Process, SignalEvent, Signals};
-use crate::config::settings::Settings;
-use crate::exit::{self, ExitStatus};
-use crate::inspect::notes::find_breaker;
-use crate::lock::acquire::{LOST_RELEASE_TIMEOUT, acquire_locks, register, unless_terminated};
+use crate::exit::{self, ExitStatus, Failure};
+use crate::lock::acquire::{acquire_locks, register};
 use crate::lock::ask_listener::AskListener;
+use crate::lock::held::{break_lookup, release_locks, renewal_change};
 use crate::lock::process_info::ProcessInfo;
 use crate::lock::reporter::Reporter;
 use crate::lock::request::{LockArgs, LockRequest};
-use crate::output::{log, text};
+use crate::output::print;
 use crate::telemetry::args::MetricsArgs;
-use crate::telemetry::prometheus::Metrics;
-use crate::telemetry::traces::Traces;
+use crate::telemetry::instrumented;
 
 #[derive(Args, Debug)]
 #[command(after_help = HOLD_HELP)]
@@ -56,8 +51,8 @@ pub(crate) enum HoldOnAsk {
 }
 
 const HOLD_HELP: &str = "\
-Prints the name and the fencing token of each lock, separated by a tab. Releases on INT, TERM, HUP or QUIT, or when the \
-parent exits. Unlike `leasehold run`, it stops nothing if the lock is lost.
+Prints the name and the fencing token of each lock, separated by a tab. Releases on INT, TERM, HUP or QUIT, \
+or when the parent exits. Unlike `leasehold run`, it stops nothing if the lock is lost.
 
 Exit codes:
   0     the lock was held and released; with --detach: it is held now
@@ -71,44 +66,26 @@ Examples:
   leasehold hold deploy --parent $$ --detach || exit";
 
 /// With `--detach`, `starter` is the foreground process that waits for the grant.
-pub(crate) async fn run(
-    store: &str,
-    settings: &Settings,
-    args: HoldArgs,
-    starter: Option<i32>,
-) -> ExitStatus {
-    let lock = match LockRequest::check(args.lock, ProcessInfo::this_process("leasehold hold", true)) {
-        Ok(lock) => lock,
-        Err(problem) => {
-            log(&settings.explain(&problem));
-            return exit::USAGE.into();
-        }
-    };
+pub(crate) async fn run(store: &str, args: &HoldArgs, starter: Option<i32>) -> Result<ExitStatus, Failure> {
+    let info = ProcessInfo::this_process("leasehold hold", true);
+    let lock = LockRequest::check(&args.lock, info).map_err(Failure::Flags)?;
     if args.detach && lock.busy_code == 0 {
-        log("with --detach, exit code 0 means that the lock is held: remove --quiet-if-busy and -E 0");
-        return exit::USAGE.into();
+        return Err(Failure::usage(
+            "with --detach, exit code 0 means that the lock is held: remove --quiet-if-busy and -E 0",
+        ));
     }
     // Attach before acquiring, so that a parent that has already exited is detected.
-    let parent = match args.parent.map(Process::watch).transpose() {
-        Ok(parent) => parent,
-        Err(error) => {
-            log(&format!("--parent {}: {error}", args.parent.unwrap_or_default()));
-            return if error.kind() == std::io::ErrorKind::WouldBlock { exit::FAILURE } else { exit::USAGE }
-                .into();
-        }
-    };
+    let parent = args.parent.map(Process::watch).transpose().map_err(|error| {
+        let code = if error.kind() == std::io::ErrorKind::WouldBlock { exit::FAILURE } else { exit::USAGE };
+        Failure::Exit(code, format!("--parent {}: {error}", args.parent.unwrap_or_default()))
+    })?;
     let reporter = Reporter::new(&lock, args.json);
     let starter = match starter.map(Process::watch).transpose() {
         Ok(starter) => starter,
-        Err(error) => return reporter.failed(&format!("--detach: {error}"), exit::FAILURE),
+        Err(error) => return Ok(reporter.failed(&format!("--detach: {error}"), exit::FAILURE)),
     };
-    let telemetry = Metrics::start(&args.metrics, "hold", &lock.names, &reporter);
-    let traces = Traces::start("hold", &lock.names, &reporter);
-    let holding = acquire_and_hold(store, &lock, parent.as_ref(), starter.as_ref(), args.on_ask, &reporter);
-    let ended = Box::pin(traces.within(holding)).await;
-    telemetry.end(ended.code(), &reporter);
-    traces.end(ended.code(), &reporter);
-    ended
+    let work = acquire_and_hold(store, &lock, parent.as_ref(), starter.as_ref(), args.on_ask, &reporter);
+    Ok(instrumented("hold", &args.metrics, &lock.names, &reporter, Box::pin(work)).await)
 }
 
 async fn acquire_and_hold(
@@ -119,48 +96,37 @@ async fn acquire_and_hold(
     on_ask: HoldOnAsk,
     reporter: &Reporter,
 ) -> ExitStatus {
-    let mut signals = match Signals::listen(None) {
-        Ok(signals) => signals,
-        Err(error) => return reporter.failed(&format!("cannot listen for signals: {error}"), exit::FAILURE),
-    };
-    let asking = unless_terminated(&mut signals, acquire_locks(store, lock, reporter));
-    let asked = tokio::select! {
-        asked = asking => asked,
-        () = ended(starter) => return exit::FAILURE.into(),
-        () = ended(parent) => {
+    let (signals, locks, guard) = tokio::select! {
+        result = acquire_locks(store, lock, reporter, None) => match result {
+            Ok(acquired) => acquired,
+            Err(status) => return status,
+        },
+        () = exited(starter) => return exit::FAILURE.into(),
+        () = exited(parent) => {
             return reporter.failed("the parent exited before the lock was free", exit::FAILURE);
         }
     };
-    match asked {
-        Ok(Ok((locks, Some(guard)))) => {
-            let holding = Holding { lock, reporter, locks: &locks, on_ask };
-            register(&locks, &guard, lock.ttl).await;
-            // A failed write is no reason to release, except that with --detach it means the starter was
-            // interrupted.
-            let printed = print_tokens(&guard);
-            if starter.is_some() && printed.and_then(|()| child::close_output()).is_err() {
-                holding.release(guard, false).await;
-                return exit::FAILURE.into();
-            }
-            holding.hold(signals, parent, guard).await.into()
-        }
-        Ok(Ok((_, None))) => lock.busy_code.into(),
-        Ok(Err(error)) => reporter.failed(&error.to_string(), exit::for_error(&error)),
-        Err(code) => code,
+    let holding = Holding { lock, reporter, locks: &locks, on_ask };
+    register(&locks, &guard, lock.ttl).await;
+    // A failed write is no reason to release, except that with --detach it means the starter was
+    // interrupted.
+    let printed = print_tokens(&guard);
+    if starter.is_some() && printed.and_then(|()| child::close_output()).is_err() {
+        holding.release(guard, false).await;
+        return exit::FAILURE.into();
     }
+    holding.hold(signals, parent, guard).await.into()
 }
 
 fn print_tokens(guard: &GuardSet) -> std::io::Result<()> {
     let lines = guard.guards().iter().map(|guard| format!("{}\t{}\n", guard.name(), guard.fencing_token()));
-    let mut out = std::io::stdout();
-    out.write_all(lines.collect::<String>().as_bytes())?;
-    out.flush()
+    print(&lines.collect::<String>())
 }
 
 /// Resolves when the process exits, or never for `None`.
-async fn ended(process: Option<&Process>) {
+async fn exited(process: Option<&Process>) {
     match process {
-        Some(process) => process.ended().await,
+        Some(process) => process.exited().await,
         None => std::future::pending().await,
     }
 }
@@ -188,8 +154,12 @@ impl Holding<'_> {
                     SignalEvent::Signal(number, _) if child::is_termination(number) => break false,
                     SignalEvent::Signal(..) | SignalEvent::FrontGone => {}
                 },
-                () = ended(parent) => break false,
-                () = guard.changed() => self.report_renewal_status(&guard, &mut is_unsure),
+                () = exited(parent) => break false,
+                () = guard.changed() => {
+                    if let Some(message) = renewal_change(&guard, &self.lock.names, &mut is_unsure) {
+                        self.reporter.note(&message);
+                    }
+                }
                 request = asks.next(&guard) => {
                     self.reporter.event("asked", request.details(), Some(request.message()));
                     if self.on_ask == HoldOnAsk::Release {
@@ -204,9 +174,8 @@ impl Holding<'_> {
 
     /// Releases the locks. Returns 0 if all were still held and are now released.
     async fn release(&self, guard: GuardSet, lost: bool) -> u8 {
-        let (mut code, left) = (0, text::duration(guard.remaining()));
-        let until = if lost { clock::now().plus(LOST_RELEASE_TIMEOUT) } else { Instant::FAR };
-        for (name, reply) in clock::timeout_at(until, guard.unlock()).await.unwrap_or_default() {
+        let mut code = 0;
+        for (name, reply) in release_locks(guard, lost).await {
             match reply {
                 Ok(Released::Released) => {}
                 Ok(Released::NotHeld | Released::HeldByOther) => {
@@ -215,9 +184,9 @@ impl Holding<'_> {
                     }
                     code = exit::LOST;
                 }
-                Err(error) => {
+                Err(message) => {
                     code = if code == 0 { exit::FAILURE } else { code };
-                    self.reporter.note(&exit::release_failed(&name, &left, &error));
+                    self.reporter.note(&message);
                 }
             }
         }
@@ -226,27 +195,11 @@ impl Holding<'_> {
 
     /// Reports who broke the lock, if it was broken.
     async fn report_break(&self, guard: &GuardSet, name: &Name, why: Loss) {
-        let lost = guard.guards().iter().find(|guard| guard.name() == name && why == Loss::Removed);
-        let Some(token) = lost.map(Guard::fencing_token) else { return };
-        if let Some((name, note)) = find_breaker(self.locks.clone(), name.clone(), token).await {
+        if let Some(lookup) = break_lookup(self.locks, guard, name, why)
+            && let Some((name, note)) = lookup.await
+        {
             let message = format!("the lock {name} was broken {}", note.summary());
             self.reporter.event("broken", note.json(), Some(message));
         }
-    }
-
-    /// Says once when renewals begin to fail, and once when they are answered again.
-    fn report_renewal_status(&self, guard: &GuardSet, is_unsure: &mut bool) {
-        let now = guard.status() == Status::Unsure;
-        if std::mem::replace(is_unsure, now) == now {
-            return;
-        }
-        let (name, left) = (text::names(&self.lock.names), text::duration(guard.remaining()));
-        self.reporter.note(&if now {
-            format!(
-                "the lock {name} could not be renewed, retrying; it expires in {left} unless that succeeds"
-            )
-        } else {
-            format!("the lock {name} is being renewed again")
-        });
     }
 }

@@ -13,9 +13,7 @@ use crate::output::style::{DIM, WARN, styled, table, width};
 use crate::output::text::{self, escaped};
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  leasehold ls\n  leasehold ls 'tenant:*:report'\n  leasehold ls --json | jq .name"
-)]
+#[command(after_help = LS_HELP)]
 pub(crate) struct LsArgs {
     /// A name prefix, or a pattern with * or ?
     #[arg(default_value = "")]
@@ -29,6 +27,12 @@ pub(crate) struct LsArgs {
     #[arg(long)]
     pub(crate) json: bool,
 }
+
+const LS_HELP: &str = "\
+Examples:
+  leasehold ls
+  leasehold ls 'tenant:*:report'
+  leasehold ls --json | jq .name";
 
 /// The table width when the output is not a terminal.
 const DEFAULT_WIDTH: usize = 80;

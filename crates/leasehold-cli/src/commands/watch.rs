@@ -1,7 +1,6 @@
 //! `leasehold watch`: polls the locks and prints a line for each change.
 
 use std::ffi::OsString;
-use std::io::Write as _;
 use std::time::Duration;
 
 use anstyle::Style;
@@ -10,12 +9,13 @@ use leasehold::Error;
 use leasehold::clock::{self, Instant};
 use serde_json::json;
 
-use crate::exit::Stopped;
-use crate::inspect::pattern::{Pattern, take_snapshot};
+use crate::exit::Failure;
+use crate::inspect::pattern::Pattern;
 use crate::inspect::tracker::{Event, EventKind, Tracker};
+use crate::output::json::{self, millis};
 use crate::output::style::{BAD, DIM, GOOD, WARN, styled};
 use crate::output::text::{self, escaped};
-use crate::output::{event, json};
+use crate::output::{event, print};
 use crate::parse;
 
 #[derive(Args, Debug)]
@@ -54,7 +54,7 @@ running out, it is reported as `expired` or `taken over`.
 Exit codes:
   0     the --for or --count limit was reached
   64    invalid arguments
-  125   Leasehold failed; outages after the first answer are tolerated
+  125   Leasehold failed; outages after the first poll are tolerated
   130   interrupted
 
 Examples:
@@ -62,15 +62,15 @@ Examples:
   leasehold watch 'tenant:*:report' --json | jq .event
   leasehold watch deploy --changes-only --count 1     until something happens to deploy";
 
-pub(crate) async fn run(store: &str, args: &WatchArgs) -> Result<u8, Stopped> {
+pub(crate) async fn run(store: &str, args: &WatchArgs) -> Result<u8, Failure> {
     let pattern = Pattern::new(&args.pattern);
     let deadline = args.span.map_or(Instant::FAR, |span| clock::now().plus(span));
     let Some(locks) = clock::timeout_at(deadline, leasehold::connect(store)).await.transpose()? else {
         return Ok(0);
     };
-    let mut lines = Printer { json: args.json, knows_waiters: locks.guarantees().knows_waiters };
+    let printer = Printer { json: args.json, knows_waiters: locks.guarantees().knows_waiters };
     let (mut tracker, mut outage, mut changes) = (Tracker::default(), None, 0);
-    while let Some(result) = clock::timeout_at(deadline, take_snapshot(&locks, &pattern)).await {
+    while let Some(result) = clock::timeout_at(deadline, pattern.snapshot(&locks)).await {
         match result {
             Ok(snapshot) => {
                 let back = outage.take().map(|since| clock::now().since(since));
@@ -83,13 +83,13 @@ pub(crate) async fn run(store: &str, args: &WatchArgs) -> Result<u8, Stopped> {
                     events.truncate(usize::try_from(left).unwrap_or(usize::MAX));
                     changes += events.len() as u64;
                 }
-                lines.write(back, &events)?;
+                printer.write(back, &events)?;
             }
             // Tolerate outages after the first successful poll.
             Err(error) if error.is_transient() && tracker.has_snapshot() => {
                 if outage.is_none() {
                     outage = Some(clock::now());
-                    lines.unreachable(&error)?;
+                    printer.unreachable(&error)?;
                 }
             }
             Err(error) => return Err(error.into()),
@@ -114,10 +114,10 @@ struct Printer {
 impl Printer {
     /// Prints the events of one poll in a single write. `back` is the length of the outage that just ended,
     /// if any.
-    fn write(&mut self, back: Option<Duration>, events: &[Event]) -> std::io::Result<()> {
+    fn write(&self, back: Option<Duration>, events: &[Event]) -> std::io::Result<()> {
         let back = back.map(|outage| self.back(outage)).unwrap_or_default();
         let lines = events.iter().map(|event| self.line(event));
-        put(&lines.fold(back, |text, line| text + &line))
+        print(&lines.fold(back, |text, line| text + &line))
     }
 
     fn line(&self, event: &Event) -> String {
@@ -142,7 +142,7 @@ impl Printer {
         let wall = clock::wall();
         if self.json {
             let mut object = event::base_json("back", wall);
-            object["away_ms"] = json!(u64::try_from(outage.as_millis()).unwrap_or(u64::MAX));
+            object["away_ms"] = json!(millis(outage));
             return json::line(&object);
         }
         let text = format!(
@@ -157,19 +157,12 @@ impl Printer {
         if self.json {
             let mut object = event::base_json("unreachable", wall);
             object["error"] = json!(error.to_string());
-            return put(&json::line(&object));
+            return print(&json::line(&object));
         }
-        put(&text_line(wall, BAD, "unreachable", &escaped(&error.to_string())))
+        print(&text_line(wall, BAD, "unreachable", &escaped(&error.to_string())))
     }
 }
 
 fn text_line(wall: Duration, style: Style, word: &str, text: &str) -> String {
     format!("{}  {}  {text}\n", styled(DIM, event::timestamp(wall)), styled(style, format_args!("{word:11}")))
-}
-
-/// Writes at once: whoever reads a pipe wants to know now.
-fn put(text: &str) -> std::io::Result<()> {
-    let mut out = anstream::stdout();
-    out.write_all(text.as_bytes())?;
-    out.flush()
 }

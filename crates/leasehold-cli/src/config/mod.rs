@@ -77,8 +77,8 @@ fn is_on_command_line(matches: &ArgMatches, id: &str) -> bool {
 }
 
 fn from_environment(setting: &'static Setting) -> Result<Option<Configured>, String> {
-    let Some(value) = std::env::var_os(setting.variable) else { return Ok(None) };
-    let name = setting.variable;
+    let name = setting.variable();
+    let Some(value) = std::env::var_os(&name) else { return Ok(None) };
     let value = value.into_string().map_err(|_| format!("{name} is not valid UTF-8"))?;
     // If an empty store fell back to the embedded file, two hosts could hold the same lock.
     if value.is_empty() {
@@ -99,10 +99,10 @@ fn read(matches: &ArgMatches, sources: &Sources) -> Result<Settings, String> {
         sources.files.iter().map(|path| file::read(path, sources.named)).collect::<Result<Vec<_>, _>>()?;
     let (mut found, mut flags) = (Vec::new(), Vec::new());
     for setting in SETTINGS {
-        if is_on_command_line(matches, setting.id) {
+        if is_on_command_line(matches, &setting.id()) {
             if setting.is_global() {
                 let values = matches
-                    .get_raw(setting.id)
+                    .get_raw(&setting.id())
                     .into_iter()
                     .flatten()
                     .map(|value| value.to_string_lossy().into_owned());
@@ -127,15 +127,15 @@ fn with_defaults(settings: &Settings, mut command: Command) -> Command {
         .collect();
     for Configured { setting, values, .. } in &settings.found {
         if setting.is_global() {
-            command = command.mut_arg(setting.id, |argument| argument.default_values(values.clone()));
+            command = command.mut_arg(setting.id(), |argument| argument.default_values(values.clone()));
             continue;
         }
         for name in &acquiring {
             command = command.mut_subcommand(name, |subcommand| {
-                if !has(&subcommand, setting.id) {
+                if !has(&subcommand, &setting.id()) {
                     return subcommand;
                 }
-                subcommand.mut_arg(setting.id, |argument| argument.default_values(values.clone()))
+                subcommand.mut_arg(setting.id(), |argument| argument.default_values(values.clone()))
             });
         }
     }
@@ -185,14 +185,14 @@ mod tests {
         let run = command.find_subcommand("run").unwrap();
         for setting in SETTINGS {
             let place = if setting.is_global() { &command } else { run };
-            let argument = place.get_arguments().find(|argument| argument.get_id() == setting.id).unwrap();
-            assert_eq!(setting.flag, format!("--{}", argument.get_long().unwrap()));
+            let argument = place.get_arguments().find(|argument| argument.get_id() == &setting.id()).unwrap();
+            assert_eq!(setting.flag(), format!("--{}", argument.get_long().unwrap()));
             let key = setting.key.rsplit('.').next().unwrap();
-            assert_eq!((key, setting.example.split(' ').next()), (&setting.flag[2..], Some(key)));
-            let variable = format!("LEASEHOLD_{}", key.to_uppercase().replace('-', "_"));
-            assert_eq!(setting.variable, variable);
+            assert_eq!((key, setting.example.split(' ').next()), (&setting.flag()[2..], Some(key)));
+            let help = command.find_subcommand("config").unwrap().get_after_help().unwrap().to_string();
+            assert!(help.contains(&setting.variable()), "{key} is missing from `config --help`");
             for taken in ["NAME", "NAMES", "TOKEN", "TOKENS", "OWNER", "OWNERS", "TTL_MS", "LOST_FD"] {
-                assert_ne!(setting.variable, format!("LEASEHOLD_{taken}"));
+                assert_ne!(setting.variable(), format!("LEASEHOLD_{taken}"));
             }
         }
     }
@@ -202,10 +202,11 @@ mod tests {
         let line = ["leasehold", "run", "x", "--", "true"];
         let matches = Cli::command().try_get_matches_from(line).unwrap();
         let run = matches.subcommand().unwrap().1;
-        for setting in
-            SETTINGS.iter().filter(|setting| run.value_source(setting.id) == Some(ValueSource::DefaultValue))
+        for setting in SETTINGS
+            .iter()
+            .filter(|setting| run.value_source(&setting.id()) == Some(ValueSource::DefaultValue))
         {
-            let raw = run.get_raw(setting.id).unwrap().map(|value| value.to_str().unwrap());
+            let raw = run.get_raw(&setting.id()).unwrap().map(|value| value.to_str().unwrap());
             assert_eq!(raw.collect::<Vec<_>>(), [setting.built_in], "{}", setting.key);
         }
     }

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use clap::ArgMatches;
 
 const SYSTEM_FILE: &str = "/etc/leasehold/config.toml";
-
 const VARIABLE: &str = "LEASEHOLD_CONFIG";
 
 /// The configuration files to read.

@@ -17,7 +17,7 @@ pub(crate) fn validate(setting: &Setting, values: &[String]) -> Result<(), Strin
         return places.collect::<leasehold::Result<()>>().map_err(|error| error.to_string());
     }
     for value in values {
-        let flag = format!("{}={value}", setting.flag);
+        let flag = format!("{}={value}", setting.flag());
         let line = ["leasehold", "run", &flag, "name", "--", "true"];
         if let Err(error) = Cli::command().try_get_matches_from(line) {
             let why = error.source().map_or_else(|| error.kind().to_string(), ToString::to_string);

@@ -15,9 +15,7 @@ const CLAIM_KEY: &str = "claim";
 
 /// The kind of note that records a break.
 const BREAK_KIND: &str = "break";
-
 const TOKEN_KEY: &str = "broken-token";
-
 const HOLDER_KEY: &str = "broken-holder";
 
 /// The time limit for finding out who broke a lost lock.

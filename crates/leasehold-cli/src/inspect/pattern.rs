@@ -10,6 +10,8 @@ use crate::child;
 
 /// The requested page size. A store may return fewer locks.
 const PAGE_SIZE: usize = 2_500;
+/// The page size for repeated polling.
+const POLL_PAGE_SIZE: usize = 500;
 
 /// Matches the names that start with a text and, if it contains `*` or `?`, those that match it as a glob.
 #[derive(Clone, Debug)]
@@ -33,10 +35,6 @@ impl Pattern {
         }
     }
 
-    pub(crate) fn prefix(&self) -> &[u8] {
-        &self.prefix
-    }
-
     /// Invalid UTF-8 in a name matches only wildcards.
     pub(crate) fn is_match(&self, name: &Name) -> bool {
         name.as_bytes().starts_with(&self.text)
@@ -45,15 +43,24 @@ impl Pattern {
 
     /// The matching locks that are held.
     pub(crate) async fn list(&self, locks: &Locks) -> Result<Vec<LockView>> {
+        Ok(self.scan(locks, PAGE_SIZE).await?.found.into_iter().map(|(_, view)| view).collect())
+    }
+
+    /// Like `list`, with the times that a tracker needs.
+    pub(crate) async fn snapshot(&self, locks: &Locks) -> Result<Snapshot> {
+        self.scan(locks, POLL_PAGE_SIZE).await
+    }
+
+    async fn scan(&self, locks: &Locks, limit: usize) -> Result<Snapshot> {
         let (mut found, mut after) = (Vec::new(), None);
         loop {
-            let page = locks
-                .inspect(&Query::Prefix { prefix: self.prefix.clone(), after, limit: PAGE_SIZE })
-                .await?;
-            found.extend(page.items.into_iter().filter(|view| self.is_match(&view.name)));
+            let requested_at = clock::now();
+            let page = locks.inspect(&Query::Prefix { prefix: self.prefix.clone(), after, limit }).await?;
+            let matching = page.items.into_iter().filter(|view| self.is_match(&view.name));
+            found.extend(matching.map(|view| (requested_at, view)));
             after = page.next;
             if after.is_none() {
-                return Ok(found);
+                return Ok(Snapshot { ended: clock::now(), wall: clock::wall(), found });
             }
         }
     }
@@ -71,25 +78,6 @@ pub(crate) async fn expand(locks: &Locks, name: Name) -> Result<Vec<Name>> {
     Ok(if names.is_empty() { vec![name] } else { names })
 }
 
-const POLL_PAGE_SIZE: usize = 500;
-
-/// Lists the matching held locks, page by page.
-pub(crate) async fn take_snapshot(locks: &Locks, pattern: &Pattern) -> leasehold::Result<Snapshot> {
-    let (mut found, mut after) = (Vec::new(), None);
-    loop {
-        let query = Query::Prefix { prefix: pattern.prefix().to_vec(), after, limit: POLL_PAGE_SIZE };
-        let at = clock::now();
-        let page = locks.inspect(&query).await?;
-        found.extend(
-            page.items.into_iter().filter(|view| pattern.is_match(&view.name)).map(|view| (at, view)),
-        );
-        after = page.next;
-        if after.is_none() {
-            return Ok(Snapshot { ended: clock::now(), wall: clock::wall(), found });
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -98,7 +86,7 @@ mod tests {
         let pattern = Pattern::new(pattern.as_ref());
         let names = names.iter().map(|name| Name::new(name).unwrap());
         // The store applies this filter.
-        let names = names.filter(|name| name.as_bytes().starts_with(pattern.prefix()));
+        let names = names.filter(|name| name.as_bytes().starts_with(&pattern.prefix));
         names.filter(|name| pattern.is_match(name)).map(|name| name.to_string()).collect()
     }
 
@@ -119,9 +107,9 @@ mod tests {
 
     #[test]
     fn store_prefix_ends_at_the_first_wildcard() {
-        assert_eq!(Pattern::new("tenant:*:x?".as_ref()).prefix(), b"tenant:");
-        assert_eq!(Pattern::new("?a".as_ref()).prefix(), b"");
-        assert_eq!(Pattern::new("plain".as_ref()).prefix(), b"plain");
+        assert_eq!(Pattern::new("tenant:*:x?".as_ref()).prefix, b"tenant:");
+        assert_eq!(Pattern::new("?a".as_ref()).prefix, b"");
+        assert_eq!(Pattern::new("plain".as_ref()).prefix, b"plain");
     }
 
     #[test]

@@ -9,7 +9,6 @@ use crate::output::log;
 
 /// The polling interval backs off between these bounds.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
-
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Polls at least once, until the condition holds or the deadline passes. Returns the last view and whether

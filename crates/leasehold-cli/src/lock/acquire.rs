@@ -1,5 +1,6 @@
 //! Acquires locks on behalf of `run`, `hold` and `acquire`.
 
+use std::os::fd::OwnedFd;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -21,8 +22,6 @@ const FIND_HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
 const QUORUM_GRACE: Duration = Duration::from_millis(20);
 /// The longest delay accepted to make new locks visible to `ls`.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time limit for releasing a lock that is already lost.
-pub(crate) const LOST_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The status to exit with, if the event requests termination.
 pub(crate) fn termination_status(event: SignalEvent) -> Option<ExitStatus> {
@@ -56,8 +55,25 @@ pub(crate) async fn unless_terminated<T>(
     }
 }
 
-/// Connects and acquires the locks. `None` means that they stayed busy, which has been reported.
+/// Starts listening for signals, connects, and acquires the locks. The error is the status to exit with,
+/// whose cause has been reported.
 pub(crate) async fn acquire_locks(
+    store: &str,
+    lock: &LockRequest,
+    reporter: &Reporter,
+    front: Option<OwnedFd>,
+) -> Result<(Signals, Locks, GuardSet), ExitStatus> {
+    let mut signals = Signals::listen(front)
+        .map_err(|error| reporter.failed(&format!("cannot listen for signals: {error}"), exit::FAILURE))?;
+    match unless_terminated(&mut signals, connect_and_lock(store, lock, reporter)).await? {
+        Ok((locks, Some(guard))) => Ok((signals, locks, guard)),
+        Ok((_, None)) => Err(lock.busy_code.into()),
+        Err(error) => Err(reporter.failed(&error.to_string(), exit::for_error(&error))),
+    }
+}
+
+/// `None` means that the locks stayed busy, which has been reported.
+async fn connect_and_lock(
     store: &str,
     lock: &LockRequest,
     reporter: &Reporter,
@@ -76,23 +92,14 @@ pub(crate) async fn acquire_locks(
     let max = locks.guarantees().most_ttl;
     if lock.note_retention > max {
         let message = format!(
-            "this store keeps records for at most {}, but --once-per needs {}; use a shorter period or another store",
+            "this store keeps records for at most {}, but --once-per needs {}; use a shorter period or \
+             another store",
             text::duration(max),
             text::duration(lock.note_retention)
         );
         return Err(Error::invalid(message).on_store(&locks.location()));
     }
-    let mutex = locks.all(lock.names.iter().map(Name::as_bytes)).ttl(lock.ttl);
-    let mut mutex = mutex.wait_for_store(lock.waits_for_store);
-    if let Some(label) = &lock.label {
-        mutex = mutex.label(label);
-    }
-    if let Some(owner) = &lock.owner {
-        mutex = mutex.owner(owner);
-    }
-    for (key, value) in &lock.metadata {
-        mutex = mutex.metadata(key, value);
-    }
+    let mutex = locks.all(lock.names.iter().map(Name::as_bytes)).options(lock.options.clone());
     let was_busy = match mutex.try_lock().await {
         Ok(Some(guard)) => return Ok((locks, Some(guard))),
         Ok(None) => true,

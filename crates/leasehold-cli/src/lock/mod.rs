@@ -4,6 +4,7 @@ pub(crate) mod acquire;
 pub(crate) mod ask_listener;
 pub(crate) mod connect;
 pub(crate) mod environment;
+pub(crate) mod held;
 pub(crate) mod nested;
 pub(crate) mod process_info;
 pub(crate) mod reporter;

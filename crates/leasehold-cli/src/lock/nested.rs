@@ -1,14 +1,12 @@
 //! Detects locks that are held by an enclosing `leasehold run`.
 
-use std::process::Command;
-
 use leasehold::{Connector, Error, ErrorKind, Holder, Locks, Name, Result, clock};
 
 use super::connect::connect;
-use super::environment;
+use super::environment::{self, Variables};
 use super::process_info::ProcessInfo;
+use super::request::LockRequest;
 use crate::child;
-use crate::commands::run::plan::RunPlan;
 
 /// The runs that enclose this process.
 pub(crate) struct EnclosingRuns {
@@ -54,23 +52,18 @@ impl EnclosingRuns {
     }
 }
 
-/// For `--reentrant`: the command, ready to be executed, if enclosing runs hold all of its locks.
-pub(crate) async fn reenter(store: &str, plan: &RunPlan) -> Result<Option<Command>> {
+/// For `--reentrant`: the command's variables, if enclosing runs hold all of its locks.
+pub(crate) async fn reenter(store: &str, lock: &LockRequest) -> Result<Option<Variables>> {
     let enclosing = EnclosingRuns::find();
     if enclosing.runners.is_empty() {
         return Ok(None);
     }
-    let locks = connect(Connector::new(store), plan.lock.store_deadline(clock::now()), |_| ()).await?;
+    let locks = connect(Connector::new(store), lock.store_deadline(clock::now()), |_| ()).await?;
     let mut grants = Vec::new();
-    for name in &plan.lock.names {
+    for name in &lock.names {
         let holder = locks.show(name.as_bytes()).await?.holder.filter(|holder| enclosing.supervises(holder));
         let Some(grant) = holder.and_then(|holder| holder.token.zip(holder.id)) else { return Ok(None) };
         grants.push(grant);
     }
-    let mut command = Command::new(&plan.command[0]);
-    child::set_variables(
-        &environment::for_locks(&plan.lock.names, grants.into_iter()),
-        command.args(&plan.command[1..]),
-    );
-    Ok(Some(command))
+    Ok(Some(environment::for_locks(&lock.names, grants.into_iter())))
 }

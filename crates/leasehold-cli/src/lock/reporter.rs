@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::environment;
 use super::request::{LockRequest, Quiet};
 use crate::exit::ExitStatus;
-use crate::output::json;
+use crate::output::json::{self, millis};
 
 /// Writes lines on a separate thread, so that a stalled reader cannot block the command, renewals or the
 /// release.
@@ -129,7 +129,7 @@ impl Reporter {
     fn event_line(&self, event: &str, details: Value) -> String {
         let mut object = json!({
             "event": event,
-            "unix_ms": u64::try_from(leasehold::clock::wall().as_millis()).unwrap_or(u64::MAX),
+            "unix_ms": millis(leasehold::clock::wall()),
         });
         if let (Some(object), Value::Object(details)) = (object.as_object_mut(), details) {
             match &self.names[..] {

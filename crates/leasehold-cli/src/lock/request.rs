@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use leasehold::clock::Instant;
-use leasehold::{MAX_RECORD_BYTES, Name, Owner, Record};
+use leasehold::{LockOptions, MAX_RECORD_BYTES, Name, Owner, Record};
 
 use super::process_info::ProcessInfo;
 use crate::{exit, parse};
@@ -54,8 +54,8 @@ pub(crate) struct LockArgs {
     pub(crate) owner: Option<Owner>,
 
     /// Metadata shown to others (may be repeated)
-    #[arg(long = "meta", value_name = "KEY=VALUE", value_parser = parse::key_value)]
-    pub(crate) metadata: Vec<(String, String)>,
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse::key_value)]
+    pub(crate) meta: Vec<(String, String)>,
 }
 
 /// How long to wait for the lock.
@@ -91,16 +91,14 @@ pub(crate) struct LockRequest {
     /// Whether this process will renew the locks.
     pub(crate) is_renewed: bool,
     pub(crate) ttl: Duration,
-    pub(crate) label: Option<String>,
-    pub(crate) owner: Option<Owner>,
-    pub(crate) metadata: Vec<(String, String)>,
+    pub(crate) options: LockOptions,
     /// How long the store must be able to retain notes.
     pub(crate) note_retention: Duration,
 }
 
 impl LockRequest {
     /// The error is a usage message.
-    pub(crate) fn check(args: LockArgs, info: ProcessInfo) -> Result<Self, String> {
+    pub(crate) fn check(args: &LockArgs, info: ProcessInfo) -> Result<Self, String> {
         let mut names: Vec<Name> = Vec::with_capacity(args.names.len());
         let mut seen = HashSet::new();
         for name in &args.names {
@@ -121,17 +119,16 @@ impl LockRequest {
             (false, None | Some(Duration::MAX)) => WaitLimit::Forever,
             (false, Some(span)) => WaitLimit::For(span),
         };
+        let waits_for_store = wait_limit != WaitLimit::None && args.wait.is_some();
         Ok(Self {
             names,
             wait_limit,
-            waits_for_store: wait_limit != WaitLimit::None && args.wait.is_some(),
+            waits_for_store,
             busy_code: if args.quiet_if_busy { 0 } else { args.conflict_exit_code },
             quiet: Quiet { progress: args.quiet, busy: args.quiet_if_busy },
             is_renewed: !info.is_handle(),
-            metadata: metadata(&args, info),
+            options: options(args, info, waits_for_store),
             ttl: args.ttl,
-            label: args.label,
-            owner: args.owner,
             note_retention: Duration::ZERO,
         })
     }
@@ -151,17 +148,79 @@ impl LockRequest {
     }
 }
 
+/// The one place where flags become library options.
+fn options(args: &LockArgs, info: ProcessInfo, waits_for_store: bool) -> LockOptions {
+    let mut options = LockOptions::new().ttl(args.ttl).wait_for_store(waits_for_store);
+    if let Some(label) = &args.label {
+        options = options.label(label);
+    }
+    if let Some(owner) = &args.owner {
+        options = options.owner(owner);
+    }
+    for (key, value) in metadata(args, info) {
+        options = options.metadata(key, value);
+    }
+    options
+}
+
 /// The user's metadata, and ours if the record has room for it.
 fn metadata(args: &LockArgs, info: ProcessInfo) -> Vec<(String, String)> {
     let record = Record {
         owner: args.owner.as_ref().map(Owner::to_string),
         label: args.label.clone(),
-        metadata: args.metadata.iter().cloned().chain(info.into_metadata()).collect(),
+        metadata: args.meta.iter().cloned().chain(info.into_metadata()).collect(),
         ..Record::of_this_process()
     };
     if record.encode().len() <= MAX_RECORD_BYTES {
         record.metadata.into_iter().collect()
     } else {
-        args.metadata.clone()
+        args.meta.clone()
+    }
+}
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    /// Library options and the flags that set them.
+    const FLAGS: &[(&str, &str)] = &[
+        ("ttl", "ttl"),
+        ("label", "label"),
+        ("metadata", "meta"),
+        ("owner", "owner"),
+        ("wait_for_store", "wait"),
+    ];
+
+    /// Library options and the reasons why they have no flag.
+    const WITHOUT_FLAG: &[(&str, &str)] = &[
+        ("renew", "the subcommand decides: `run` and `hold` renew, `acquire` does not"),
+        ("max_hold", "`run --max-time` stops the command first instead of letting the lease expire"),
+        ("max_wait", "--wait is passed to `lock_for`, because it also covers connecting"),
+        ("on_wait", "a callback, which the command uses to report holders"),
+        ("tell_after", "the command reports every wait as soon as it starts"),
+        ("retry", "tunes polling; next to starting a process, the default is fast enough"),
+        ("fairness", "the command always uses a `MutexSet`, which has no such method"),
+        ("max_queue", "scripts bound their wait with --nonblock or --wait"),
+        ("deadlock_after", "--owner enables detection, and the default delay is short"),
+        ("replicas", "only counts acknowledgements, for a caller that inspects the guard"),
+        ("require_replicas", "specific to Redis, whereas every flag works on every store"),
+        ("replicas_on_disk", "only modifies the two options above"),
+    ];
+
+    #[test]
+    fn every_library_option_has_a_flag_or_a_reason() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../leasehold/src/api/options.rs");
+        let source = std::fs::read_to_string(path).unwrap();
+        let methods =
+            source.lines().filter_map(|line| line.trim().strip_prefix("pub fn ")?.split(['(', '<']).next());
+        let options: BTreeSet<_> = methods.filter(|name| !["new", "options"].contains(name)).collect();
+        let listed: BTreeSet<_> = FLAGS.iter().chain(WITHOUT_FLAG).map(|(option, _)| *option).collect();
+        assert_eq!(options, listed, "add a flag to `LockArgs`, or a reason to `WITHOUT_FLAG`");
+
+        let command = LockArgs::augment_args(clap::Command::new("test"));
+        for (_, flag) in FLAGS {
+            assert!(command.get_arguments().any(|argument| argument.get_long() == Some(flag)), "{flag}");
+        }
     }
 }

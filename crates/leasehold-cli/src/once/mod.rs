@@ -114,7 +114,8 @@ impl PastRun {
         let failed = if code == 0 { String::new() } else { format!(" and failed (exit {code})") };
         if let Some(started) = self.in_future() {
             return format!(
-                "{name} already ran on {host}{failed}, dated {} ({}), which is in the future; check the clocks, then use `leasehold once clear`",
+                "{name} already ran on {host}{failed}, dated {} ({}), which is in the future; check the \
+                 clocks, then use `leasehold once clear`",
                 periods.local(started),
                 periods.zone_name()
             );

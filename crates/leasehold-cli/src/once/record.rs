@@ -13,7 +13,6 @@ pub(crate) const KEY_PREFIX: &str = "once:key:";
 pub(crate) const PERIOD_PREFIX: &str = "once:period:";
 /// Followed by the length in milliseconds: a copy of the latest record.
 pub(crate) const LATEST_PREFIX: &str = "once-latest:";
-
 const SLOT: &str = "slot";
 const TOKEN: &str = "token";
 const CODE: &str = "code";

@@ -6,8 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use leasehold::Holder;
 use serde_json::{Value, json};
 
-use super::json;
-use super::text::{self, escaped};
+use super::json::{self, millis};
+use super::text;
 use crate::inspect::tracker::{Event, EventKind};
 
 /// The version of the JSON format. It changes only if an existing field changes its meaning.
@@ -45,10 +45,7 @@ pub(crate) fn details(event: &Event) -> String {
 
 /// The holder with its label and token.
 fn describe_holder(holder: &Holder) -> String {
-    let mut text = text::holder_name(holder);
-    if let Some(label) = holder.record.as_ref().and_then(|record| record.label.as_deref()) {
-        let _ = write!(text, " \"{}\"", escaped(label));
-    }
+    let mut text = text::holder_with_label(holder);
     if let Some(token) = holder.token {
         let _ = write!(text, " (token {token})");
     }
@@ -66,10 +63,7 @@ pub(crate) fn json(event: &Event, knows_waiters: bool) -> Value {
         EventKind::Expired => "expired",
         EventKind::Waiters => "waiters",
     };
-    let mut object = base_json(name, event.wall);
-    if let (Some(object), Value::Object(named)) = (object.as_object_mut(), json::named(&event.name, "name")) {
-        object.extend(named);
-    }
+    let mut object = json::merged(base_json(name, event.wall), json::named(&event.name, "name"));
     object["before"] = event.before.as_ref().map(json::holder).into();
     object["holder"] = event.holder.as_ref().map(json::holder).into();
     object["direct"] = event.is_direct().into();
@@ -80,7 +74,7 @@ pub(crate) fn json(event: &Event, knows_waiters: bool) -> Value {
 
 /// The fields common to all events.
 pub(crate) fn base_json(event: &str, wall: Duration) -> Value {
-    json!({ "version": VERSION, "event": event, "unix_ms": u64::try_from(wall.as_millis()).unwrap_or(u64::MAX) })
+    json!({ "version": VERSION, "event": event, "unix_ms": millis(wall) })
 }
 
 /// An RFC 3339 timestamp in UTC.

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use leasehold::{Holder, LockView, Name, Waiter};
+use leasehold::{Holder, LockView, Name, Record, Waiter};
 use serde_json::{Value, json};
 
 use super::text::{self, escaped};
@@ -71,29 +71,31 @@ pub(crate) fn line(object: &Value) -> String {
 }
 
 pub(crate) fn holder(holder: &Holder) -> Value {
-    let record = holder.record.clone().unwrap_or_default();
-    let ProcessInfo { user, command, .. } = ProcessInfo::of(&record);
-    json!({
+    let fields = json!({
         "token": holder.token,
-        "owner": record.owner,
-        "host": record.host,
-        "pid": record.pid,
-        "label": record.label,
-        "meta": user_metadata(&record),
-        "user": user,
-        "command": command,
         "remaining_ms": holder.remaining.map(millis),
         "since_unix_ms": holder.since_unix_micros.map(|micros| micros / 1000),
         "claim": holder.id.map(|id| id.to_string()),
         "foreign": holder.foreign,
-    })
+    });
+    merged(record_fields(holder.record.as_ref()), fields)
 }
 
 fn waiter(waiter: &Waiter, position: u64, view: &LockView) -> Value {
-    let record = waiter.record.clone().unwrap_or_default();
+    let fields = json!({
+        "position": position,
+        "since_unix_ms": waiter.since_unix_micros.map(|micros| micros / 1000),
+        "waiting_ms": text::age(waiter.since_unix_micros, view).map(millis),
+        "claim": waiter.id.to_string(),
+    });
+    merged(record_fields(waiter.record.as_ref()), fields)
+}
+
+/// The fields that holders and waiters have in common.
+fn record_fields(record: Option<&Record>) -> Value {
+    let record = record.cloned().unwrap_or_default();
     let ProcessInfo { user, command, .. } = ProcessInfo::of(&record);
     json!({
-        "position": position,
         "owner": record.owner,
         "host": record.host,
         "pid": record.pid,
@@ -101,9 +103,6 @@ fn waiter(waiter: &Waiter, position: u64, view: &LockView) -> Value {
         "meta": user_metadata(&record),
         "user": user,
         "command": command,
-        "since_unix_ms": waiter.since_unix_micros.map(|micros| micros / 1000),
-        "waiting_ms": text::age(waiter.since_unix_micros, view).map(millis),
-        "claim": waiter.id.to_string(),
     })
 }
 
@@ -114,7 +113,7 @@ pub(crate) fn millis(span: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
 
-    use leasehold::{FencingToken, Record};
+    use leasehold::FencingToken;
 
     use super::*;
     use crate::output::text::holder_name;

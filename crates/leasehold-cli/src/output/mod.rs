@@ -5,16 +5,28 @@ pub(crate) mod json;
 pub(crate) mod style;
 pub(crate) mod text;
 
-use std::io::Write as _;
+use std::io::{self, Write as _};
+
+use crate::exit::{ExitStatus, Failure};
 
 /// Writes a message to standard error. Unlike `eprintln!`, it never panics.
 pub(crate) fn log(message: &str) {
     // A single write keeps lines from different processes from interleaving.
-    let _ = std::io::stderr().write_all(format!("leasehold: {message}\n").as_bytes());
+    let _ = io::stderr().write_all(format!("leasehold: {message}\n").as_bytes());
 }
 
-pub(crate) fn print(text: &str) -> std::io::Result<()> {
+/// Writes to standard output and flushes, so that a reader of a pipe sees it immediately.
+pub(crate) fn print(text: &str) -> io::Result<()> {
     let mut out = anstream::stdout();
     out.write_all(text.as_bytes())?;
     out.flush()
+}
+
+/// The status of a subcommand that has written its result. A closed pipe, as with `| head`, does not change
+/// it.
+pub(crate) fn finish(written: io::Result<()>, code: u8) -> Result<ExitStatus, Failure> {
+    match written {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
+        _ => Ok(code.into()),
+    }
 }

@@ -11,9 +11,7 @@ pub(crate) const GOOD: Style = AnsiColor::Green.on_default();
 
 /// Needs attention, or held.
 pub(crate) const WARN: Style = AnsiColor::Yellow.on_default();
-
 pub(crate) const BAD: Style = AnsiColor::Red.on_default().bold();
-
 pub(crate) const DIM: Style = Style::new().dimmed();
 
 /// Wraps `text` in ANSI codes, which `print` strips unless colour is enabled.

@@ -31,7 +31,6 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Few and quick retries, so that an unreachable collector does not delay the exit.
 const RETRIES: usize = 2;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
-
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
 const PROTOCOLS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
 const COMPRESSIONS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_COMPRESSION", "OTEL_EXPORTER_OTLP_COMPRESSION"];

@@ -59,8 +59,8 @@ pub(crate) fn check_system_calls() -> Result<(), String> {
     for (call, outcome) in outcomes {
         outcome.map_err(|error| {
             format!(
-                "the system call {call} failed, but is needed to stop the command if the lock is lost: {error}; \
-                 allow it in the seccomp profile of the container"
+                "the system call {call} failed, but is needed to stop the command if the lock is lost: \
+                 {error}; allow it in the seccomp profile of the container"
             )
         })?;
     }

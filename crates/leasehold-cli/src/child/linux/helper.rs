@@ -11,7 +11,6 @@ use serde::de::DeserializeOwned;
 /// This executable, even after an upgrade has replaced its file. All helpers are therefore of the same
 /// version.
 const SELF: &str = "/proc/self/exe";
-
 pub(super) const GUARDIAN: &str = "leasehold-guardian";
 pub(super) const LAUNCHER: &str = "leasehold-start";
 pub(super) const RUNNER: &str = "leasehold-runner";

@@ -45,7 +45,7 @@ impl Process {
         Ok(Self(receiver))
     }
 
-    pub(crate) async fn ended(&self) {
-        let _ = self.0.clone().wait_for(|has_ended| *has_ended).await;
+    pub(crate) async fn exited(&self) {
+        let _ = self.0.clone().wait_for(|has_exited| *has_exited).await;
     }
 }

@@ -14,7 +14,8 @@ use crate::telemetry::args::MetricsArgs;
 #[derive(Args, Debug)]
 #[command(
     after_help = RUN_HELP,
-    override_usage = "leasehold run [OPTIONS] NAME... -- COMMAND...\n       leasehold run [OPTIONS] NAME... -c TEXT",
+    override_usage = "leasehold run [OPTIONS] NAME... -- COMMAND...\n       \
+                      leasehold run [OPTIONS] NAME... -c TEXT",
     group = ArgGroup::new("what").required(true).args(["shell_command", "command"])
 )]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]

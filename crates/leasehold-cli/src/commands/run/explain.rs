@@ -13,10 +13,10 @@ use crate::output::text::{self, escaped};
 
 pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
     let store = Connector::new(store).location()?;
-    let RunPlan { lock, policy, .. } = plan;
+    let RunPlan { args, lock, policy, .. } = plan;
     let every = lock.ttl / RENEWALS_PER_TTL;
     let command: Vec<String> = plan.command.iter().map(|word| escaped(&word.to_string_lossy())).collect();
-    if plan.json {
+    if args.json {
         return Ok(as_json(&store, plan, &command));
     }
     let found = match child::find_program(&plan.command[0]) {
@@ -36,19 +36,16 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
         ("on loss", on_loss(policy)),
         ("crash", format!("others wait up to {}, plus the store's own delay", text::duration(lock.ttl))),
     ];
-    if !plan.hold_at_least.is_zero() {
-        rows.push((
-            "hold",
-            format!("{} at least, even if the command ends sooner", text::duration(plan.hold_at_least)),
-        ));
+    if let Some(span) = args.hold_at_least.filter(|span| !span.is_zero()) {
+        rows.push(("hold", format!("{} at least, even if the command ends sooner", text::duration(span))));
     }
     rows.extend(
-        plan.max_time.map(|span| ("max time", format!("{}, then TERM; exit code 122", text::duration(span)))),
+        args.max_time.map(|span| ("max time", format!("{}, then TERM; exit code 122", text::duration(span)))),
     );
-    rows.extend(plan.leaves_running.then(|| ("services", "left running when the command exits".into())));
-    rows.extend(plan.is_reentrant.then(|| ("nested", "runs under the locks of an enclosing run".into())));
+    rows.extend(args.leave_running.then(|| ("services", "left running when the command exits".into())));
+    rows.extend(args.reentrant.then(|| ("nested", "runs under the locks of an enclosing run".into())));
     rows.extend(plan.once.as_ref().map(|once| ("once", once.plan())));
-    rows.extend(plan.on_ask.as_ref().map(|on_ask| {
+    rows.extend(args.on_ask.as_ref().map(|on_ask| {
         let then = match on_ask {
             OnAsk::Tell => "print the request".to_owned(),
             OnAsk::Signal(_) => format!("print the request and send the command {}", on_ask_name(on_ask)),
@@ -56,10 +53,10 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
         };
         ("on ask", format!("{then}; checked every {}", text::duration(every)))
     }));
-    if let Some(address) = plan.metrics.metrics_listen {
+    if let Some(address) = args.metrics.metrics_listen {
         rows.push(("metrics", format!("at http://{address}/metrics during the run")));
     }
-    if let Some(path) = &plan.metrics.metrics_file {
+    if let Some(path) = &args.metrics.metrics_file {
         rows.push(("metrics", format!("to {} at the start and the end", escaped(&path.to_string_lossy()))));
     }
     rows.push(("command", format!("{}{found}", command.join(" "))));
@@ -77,7 +74,8 @@ fn on_loss(policy: &StopPolicy) -> String {
             text::duration(policy.margin)
         ),
         OnLost::Signal(_) => format!(
-            "the command gets {}, {stop} before the lease ends at the latest, and is killed {} later; exit code 123",
+            "the command gets {}, {stop} before the lease ends at the latest, and is killed {} later; exit \
+             code 123",
             on_lost_name(policy.on_lost),
             text::duration(policy.kill_after)
         ),
@@ -85,33 +83,33 @@ fn on_loss(policy: &StopPolicy) -> String {
 }
 
 fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
-    let RunPlan { lock, policy, .. } = plan;
+    let RunPlan { args, lock, policy, .. } = plan;
     json::line(&json!({
-            "store": store,
-            "names": lock.names.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            "wait_ms": match lock.wait_limit {
-                WaitLimit::None => Some(0),
-                WaitLimit::For(span) => Some(millis(span)),
-                WaitLimit::Forever => None,
-            },
-            "busy_code": lock.busy_code,
-            "ttl_ms": millis(lock.ttl),
-            "renewed_every_ms": millis(lock.ttl / RENEWALS_PER_TTL),
-            "on_lost": on_lost_name(policy.on_lost),
-            "kill_after_ms": millis(policy.kill_after),
-            "dead_before_the_end_ms": millis(policy.margin),
-            "hold_at_least_ms": millis(plan.hold_at_least),
-            "once_per_ms": plan.once.as_ref().map(|once| millis(once.per)),
-            "time_zone": plan.once.as_ref().map(|once| once.periods.zone_name()),
-            "max_time_ms": plan.max_time.map(millis),
-            "leave_running": plan.leaves_running,
-            "reentrant": plan.is_reentrant,
-            "slot": plan.once.as_ref().and_then(|once| once.key.as_ref()),
-            "retry_failed": plan.once.as_ref().map(|once| once.retry_failed),
-            "on_ask": plan.on_ask.as_ref().map(on_ask_name),
-            "metrics_listen": plan.metrics.metrics_listen.map(|address| address.to_string()),
-            "metrics_file": plan.metrics.metrics_file.as_ref().map(|path| path.to_string_lossy()),
-            "command": command,
+        "store": store,
+        "names": lock.names.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "wait_ms": match lock.wait_limit {
+            WaitLimit::None => Some(0),
+            WaitLimit::For(span) => Some(millis(span)),
+            WaitLimit::Forever => None,
+        },
+        "busy_code": lock.busy_code,
+        "ttl_ms": millis(lock.ttl),
+        "renewed_every_ms": millis(lock.ttl / RENEWALS_PER_TTL),
+        "on_lost": on_lost_name(policy.on_lost),
+        "kill_after_ms": millis(policy.kill_after),
+        "dead_before_the_end_ms": millis(policy.margin),
+        "hold_at_least_ms": millis(args.hold_at_least.unwrap_or_default()),
+        "once_per_ms": plan.once.as_ref().map(|once| millis(once.per)),
+        "time_zone": plan.once.as_ref().map(|once| once.periods.zone_name()),
+        "max_time_ms": args.max_time.map(millis),
+        "leave_running": args.leave_running,
+        "reentrant": args.reentrant,
+        "slot": plan.once.as_ref().and_then(|once| once.key.as_ref()),
+        "retry_failed": plan.once.as_ref().map(|once| once.retry_failed),
+        "on_ask": args.on_ask.as_ref().map(on_ask_name),
+        "metrics_listen": args.metrics.metrics_listen.map(|address| address.to_string()),
+        "metrics_file": args.metrics.metrics_file.as_ref().map(|path| path.to_string_lossy()),
+        "command": command,
     }))
 }
 

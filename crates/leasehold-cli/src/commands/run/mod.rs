@@ -1,6 +1,45 @@
 //! `leasehold run`: runs a command while holding locks.
 
 pub(crate) mod args;
-pub(crate) mod explain;
-pub(crate) mod plan;
-pub(crate) mod runner;
+mod explain;
+mod plan;
+mod runner;
+
+use std::ffi::OsString;
+use std::process::Command;
+
+use self::args::RunArgs;
+use self::plan::RunPlan;
+use crate::child::{self, RunnerContext};
+use crate::exit::{self, ExitStatus, Failure};
+use crate::lock::nested::reenter;
+use crate::output::{finish, print, text};
+use crate::runtime::block_on;
+
+/// `context` is set if this process is the runner behind a front.
+pub(crate) fn run(
+    store: &str,
+    args: RunArgs,
+    argv: &[OsString],
+    context: Option<RunnerContext>,
+) -> Result<ExitStatus, Failure> {
+    let plan = RunPlan::check(args).map_err(Failure::Flags)?;
+    if plan.args.explain {
+        return finish(print(&explain::run(store, &plan).map_err(Failure::usage)?), 0);
+    }
+    child::find_program(&plan.command[0]).map_err(|(code, why)| Failure::Exit(code, why))?;
+    if plan.args.reentrant
+        && context.is_none()
+        && let Some(variables) = block_on(reenter(store, &plan.lock))??
+    {
+        let mut command = Command::new(&plan.command[0]);
+        child::set_variables(&variables, command.args(&plan.command[1..]));
+        return Ok(child::exec(&mut command).into());
+    }
+    child::check_system_calls().map_err(|why| Failure::Exit(exit::FAILURE, why))?;
+    if context.is_none() && child::has_terminal() {
+        return Ok(child::run_front(argv, plan.policy, &text::names(&plan.lock.names))?);
+    }
+    let context = context.map_or_else(RunnerContext::direct, Ok)?;
+    block_on(runner::run(store, &plan, context))?
+}

@@ -3,70 +3,46 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use super::args::{OnAsk, RunArgs};
+use super::args::RunArgs;
 use crate::child::StopPolicy;
 use crate::lock::process_info::ProcessInfo;
 use crate::lock::request::{LockRequest, MAX_TTL};
 use crate::once::Once;
 use crate::once::args::OnceArgs;
 use crate::once::period::Periods;
-use crate::telemetry::args::MetricsArgs;
 
-/// Everything that `run` needs to know.
-#[derive(Clone, Debug)]
+/// The flags of `run`, and the values derived from them.
+#[derive(Debug)]
 pub(crate) struct RunPlan {
+    pub(crate) args: RunArgs,
     pub(crate) lock: LockRequest,
+    /// The program and its arguments, with `-c` expanded.
     pub(crate) command: Vec<OsString>,
     pub(crate) policy: StopPolicy,
-    pub(crate) hold_at_least: Duration,
-    pub(crate) max_time: Option<Duration>,
-    pub(crate) leaves_running: bool,
-    pub(crate) is_reentrant: bool,
-    /// Whether the command is run once only for some time or purpose.
     pub(crate) once: Option<Once>,
-    /// What is done when somebody asks for the lock; `None`: nobody listens.
-    pub(crate) on_ask: Option<OnAsk>,
-    pub(crate) metrics: MetricsArgs,
-    pub(crate) status_fd: Option<i32>,
-    pub(crate) json: bool,
 }
 
 impl RunPlan {
-    /// Checks the flags against each other.
-    ///
-    /// # Errors
-    /// What is wrong with them, for the user.
-    pub(crate) fn check(args: RunArgs) -> Result<Self, String> {
+    /// The error is a usage message.
+    pub(crate) fn check(mut args: RunArgs) -> Result<Self, String> {
+        args.max_time.take_if(|limit| limit.is_zero());
         let program = args.command.first().map_or("sh -c".into(), |program| program.to_string_lossy());
         let mut info = ProcessInfo::this_process(&program, args.on_ask.is_some());
         // An inner run could outlive such a hold, so it must not re-enter it.
         info.process.take_if(|_| args.leave_running);
-        let mut lock = LockRequest::check(args.lock, info)?;
-        let once = once(args.once, lock.names.len())?;
+        let mut lock = LockRequest::check(&args.lock, info)?;
+        let once = once(&args.once, lock.names.len())?;
         lock.note_retention = once.as_ref().map_or(Duration::ZERO, |once| once.per);
         let policy = StopPolicy::fit(args.on_lost, args.kill_after, lock.ttl)?;
-        let command = match args.shell_command {
-            Some(text) => vec!["/bin/sh".into(), "-c".into(), text],
-            None => args.command,
+        let command = match &args.shell_command {
+            Some(text) => vec!["/bin/sh".into(), "-c".into(), text.clone()],
+            None => args.command.clone(),
         };
-        Ok(Self {
-            lock,
-            command,
-            policy,
-            hold_at_least: args.hold_at_least.unwrap_or_default(),
-            max_time: args.max_time.filter(|span| !span.is_zero()),
-            leaves_running: args.leave_running,
-            is_reentrant: args.reentrant,
-            once,
-            on_ask: args.on_ask,
-            metrics: args.metrics,
-            status_fd: args.status_fd,
-            json: args.json,
-        })
+        Ok(Self { args, lock, command, policy, once })
     }
 }
 
-fn once(args: OnceArgs, locks: usize) -> Result<Option<Once>, String> {
+fn once(args: &OnceArgs, locks: usize) -> Result<Option<Once>, String> {
     let Some(per) = args.once_per else { return Ok(None) };
     if locks > 1 {
         return Err("--once-per takes exactly one lock".into());
@@ -74,8 +50,8 @@ fn once(args: OnceArgs, locks: usize) -> Result<Option<Once>, String> {
     if per > MAX_TTL {
         return Err("--once-per is more than 366 days".into());
     }
-    let periods = Periods::new(per, args.time_zone, args.period_start.as_deref())?;
-    Ok(Some(Once { per, periods, key: args.slot, retry_failed: args.retry_failed }))
+    let periods = Periods::new(per, args.time_zone.clone(), args.period_start.as_deref())?;
+    Ok(Some(Once { per, periods, key: args.slot.clone(), retry_failed: args.retry_failed }))
 }
 
 #[cfg(test)]

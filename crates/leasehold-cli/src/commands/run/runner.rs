@@ -7,7 +7,7 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use leasehold::clock::{self, Instant};
-use leasehold::{Error, ErrorKind, Guard, GuardSet, Locks, Loss, Name, Released, Status};
+use leasehold::{Error, ErrorKind, Guard, GuardSet, Locks, Loss, Name, Released};
 use serde_json::json;
 
 use super::args::OnAsk;
@@ -15,43 +15,37 @@ use super::plan::RunPlan;
 use crate::child::{
     self, GuardianConfig, GuardianHandle, Hook, Message, OnLost, Report, RunnerContext, SignalEvent, Signals,
 };
-use crate::exit::{self, ExitStatus};
+use crate::exit::{self, ExitStatus, Failure};
 use crate::inspect::notes::{BreakNote, find_breaker};
-use crate::lock::acquire::{
-    LOST_RELEASE_TIMEOUT, acquire_locks, register, termination_status, unless_terminated,
-};
+use crate::lock::acquire::{acquire_locks, register, termination_status, unless_terminated};
 use crate::lock::ask_listener::{AskListener, ReleaseRequest};
 use crate::lock::environment::{self, Variables};
+use crate::lock::held::{BreakLookup, break_lookup, describe_release, release_locks, renewal_change};
 use crate::lock::reporter::Reporter;
 use crate::once::{self, PastRun, RecordOutcome, SlotState};
 use crate::output::json::millis;
-use crate::output::{log, text};
-use crate::telemetry::prometheus::Metrics;
-use crate::telemetry::traces::Traces;
+use crate::output::text;
+use crate::runtime::complete;
+use crate::telemetry::instrumented;
 
 /// How long recording a run may take before the delay is reported.
 const SLOW_RECORDING: Duration = Duration::from_secs(1);
 
-pub(crate) async fn run(store: &str, plan: &RunPlan, context: RunnerContext) -> ExitStatus {
-    let mut reporter = Reporter::new(&plan.lock, plan.json);
-    if let Some(number) = plan.status_fd {
-        let file = child::open_descriptor(number).map_err(|error| (error, exit::USAGE));
-        let copied =
-            file.and_then(|file| reporter.copy_events_to(file).map_err(|error| (error, exit::FAILURE)));
-        if let Err((error, code)) = copied {
-            log(&format!("--status-fd {number}: {error}"));
-            return code.into();
-        }
+pub(crate) async fn run(store: &str, plan: &RunPlan, context: RunnerContext) -> Result<ExitStatus, Failure> {
+    let mut reporter = Reporter::new(&plan.lock, plan.args.json);
+    if let Some(number) = plan.args.status_fd {
+        let failure = |code, error| Failure::Exit(code, format!("--status-fd {number}: {error}"));
+        let file = child::open_descriptor(number).map_err(|error| failure(exit::USAGE, error))?;
+        reporter.copy_events_to(file).map_err(|error| failure(exit::FAILURE, error))?;
     }
     if !environment::lists_fit(&plan.lock.names) {
-        reporter.progress("too many names for the environment: LEASEHOLD_NAMES, _TOKENS and _OWNERS are not set; --status-fd reports the tokens");
+        reporter.progress(
+            "too many names for the environment: LEASEHOLD_NAMES, _TOKENS and _OWNERS are not set; \
+             --status-fd reports the tokens",
+        );
     }
-    let telemetry = Metrics::start(&plan.metrics, "run", &plan.lock.names, &reporter);
-    let traces = Traces::start("run", &plan.lock.names, &reporter);
-    let status = Box::pin(traces.within(acquire_and_run(store, plan, context, &reporter))).await;
-    telemetry.end(status.code(), &reporter);
-    traces.end(status.code(), &reporter);
-    status
+    let work = Box::pin(acquire_and_run(store, plan, context, &reporter));
+    Ok(instrumented("run", &plan.args.metrics, &plan.lock.names, &reporter, work).await)
 }
 
 async fn acquire_and_run(
@@ -60,39 +54,22 @@ async fn acquire_and_run(
     context: RunnerContext,
     reporter: &Reporter,
 ) -> ExitStatus {
-    let mut signals = match Signals::listen(context.front) {
-        Ok(signals) => signals,
-        Err(error) => return reporter.failed(&format!("cannot listen for signals: {error}"), exit::FAILURE),
+    let (signals, locks, guard) = match acquire_locks(store, &plan.lock, reporter, context.front).await {
+        Ok(acquired) => acquired,
+        Err(status) => return status,
     };
-    let asked = match unless_terminated(&mut signals, acquire_locks(store, &plan.lock, reporter)).await {
-        Ok(asked) => asked,
-        Err(code) => return code,
+    let run = Run {
+        plan,
+        reporter,
+        signals,
+        locks,
+        slot: None,
+        terminated: None,
+        break_lookup: None,
+        leftovers: Vec::new(),
+        front_is_gone: false,
     };
-    match asked {
-        Ok((locks, Some(guard))) => {
-            let config = GuardianConfig {
-                policy: plan.policy,
-                deadline: guard.valid_until(),
-                group: context.group,
-                leaves_running: plan.leaves_running,
-            };
-            let (slot, terminated, break_lookup) = (None, None, None);
-            let run = Run {
-                plan,
-                reporter,
-                signals,
-                locks,
-                slot,
-                terminated,
-                break_lookup,
-                leftovers: Vec::new(),
-                front_is_gone: false,
-            };
-            run.execute(guard, config, context.stdin).await
-        }
-        Ok((_, None)) => plan.lock.busy_code.into(),
-        Err(error) => reporter.failed(&error.to_string(), exit::for_error(&error)),
-    }
+    run.execute(guard, context.group, context.stdin).await
 }
 
 /// How the command finished.
@@ -123,18 +100,9 @@ struct Run<'a> {
     front_is_gone: bool,
 }
 
-type BreakLookup = Pin<Box<dyn Future<Output = Option<(Name, BreakNote)>> + Send>>;
-
-async fn answered(break_lookup: &mut Option<BreakLookup>) -> Option<(Name, BreakNote)> {
-    let Some(lookup) = break_lookup else { return std::future::pending().await };
-    let found = lookup.await;
-    *break_lookup = None;
-    found
-}
-
 impl Run<'_> {
     /// Does everything from the grant to the release.
-    async fn execute(mut self, guard: GuardSet, mut config: GuardianConfig, stdin: OwnedFd) -> ExitStatus {
+    async fn execute(mut self, guard: GuardSet, group: Option<i32>, stdin: OwnedFd) -> ExitStatus {
         let granted_at = clock::now();
         self.report_acquired(&guard);
         if let Some(once) = &self.plan.once {
@@ -160,7 +128,8 @@ impl Run<'_> {
             let _ = guard.extend(self.plan.lock.ttl).await;
         }
         let changed = guard.changed();
-        config.deadline = guard.valid_until();
+        let leaves_running = self.plan.args.leave_running;
+        let config = GuardianConfig { policy, deadline: guard.valid_until(), group, leaves_running };
         if guard.remaining() <= policy.kill_after + policy.margin {
             let left = text::duration(guard.remaining());
             let why = format!(
@@ -199,9 +168,9 @@ impl Run<'_> {
         changed: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Outcome, String> {
         let ignore = self.plan.policy.on_lost == OnLost::Ignore;
-        let mut changed: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(changed);
+        let mut changed: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(changed);
         let mut loss = pin!(guard.lost());
-        let mut asks = AskListener::new(guard, self.plan.lock.ttl, self.plan.on_ask.is_some());
+        let mut asks = AskListener::new(guard, self.plan.lock.ttl, self.plan.args.on_ask.is_some());
         let (mut lost, mut started, mut unsure) = (false, false, false);
         let mut time_up = Instant::FAR;
         loop {
@@ -218,7 +187,7 @@ impl Run<'_> {
                     }
                     Some(Message::Started(pid)) => {
                         started = true;
-                        time_up = self.plan.max_time.map_or(time_up, |span| clock::now().plus(span));
+                        time_up = self.plan.args.max_time.map_or(time_up, |span| clock::now().plus(span));
                         self.reporter.event("started", json!({ "pid": pid }), None);
                     }
                     Some(Message::Failed(errno)) => {
@@ -236,7 +205,7 @@ impl Run<'_> {
                     lost = true;
                     self.report_loss(guard, &name, why);
                 }
-                found = answered(&mut self.break_lookup) => self.report_break(found),
+                found = complete(&mut self.break_lookup) => self.report_break(found),
                 request = asks.next(guard), if !lost => self.handle_ask(&guardian, &request),
                 () = &mut changed, if !lost => {
                     changed = Box::pin(guard.changed());
@@ -251,7 +220,8 @@ impl Run<'_> {
                 }
                 () = clock::sleep_until(last) => {
                     let status = guardian.destroy();
-                    self.reporter.note("the guardian did not stop the command in time; the command was killed");
+                    let message = "the guardian did not stop the command in time; the command was killed";
+                    self.reporter.note(message);
                     return Ok(Outcome { status, executed: true, lost: true, timed_out: false });
                 }
             }
@@ -294,26 +264,11 @@ impl Run<'_> {
         }
     }
 
-    /// Says once when renewals begin to fail, and once when they are answered again.
-    fn report_renewal_status(&mut self, guard: &GuardSet, unsure: &mut bool) {
-        let now = guard.status() == Status::Unsure;
-        if std::mem::replace(unsure, now) == now {
-            return;
+    fn report_renewal_status(&self, guard: &GuardSet, unsure: &mut bool) {
+        if let Some(message) = renewal_change(guard, &self.plan.lock.names, unsure) {
+            let details = json!({ "remaining_ms": millis(guard.remaining()) });
+            self.reporter.event(if *unsure { "unsure" } else { "held" }, details, Some(message));
         }
-        let (name, left) = (text::names(&self.plan.lock.names), text::duration(guard.remaining()));
-        let message = if now {
-            format!(
-                "the lock {name} could not be renewed, retrying; it expires in {left} unless that succeeds"
-            )
-        } else {
-            format!("the lock {name} is being renewed again")
-        };
-        let event = if now { "unsure" } else { "held" };
-        self.reporter.event(
-            event,
-            json!({ "remaining_ms": u64::try_from(guard.remaining().as_millis()).unwrap_or(u64::MAX) }),
-            Some(message),
-        );
     }
 
     /// Reports what the guardian did, and decides whether the lock was provably held until the last process
@@ -327,7 +282,7 @@ impl Run<'_> {
                 text::names(&self.plan.lock.names)
             ));
         }
-        if let Some(span) = self.plan.max_time.filter(|_| report.timed_out) {
+        if let Some(span) = self.plan.args.max_time.filter(|_| report.timed_out) {
             let message = format!("stopped the command after {} (--max-time)", text::duration(span));
             self.reporter.event("timed-out", json!({ "max_time_ms": millis(span) }), Some(message));
         }
@@ -337,7 +292,7 @@ impl Run<'_> {
                 more => format!(" and {more} more"),
             };
             let advice =
-                if self.plan.leaves_running { "" } else { "; --leave-running lets services survive" };
+                if self.plan.args.leave_running { "" } else { "; --leave-running lets services survive" };
             self.reporter.note(&format!(
                 "stopped {}{more}, left running by the command{advice}",
                 self.leftovers.join(", ")
@@ -354,7 +309,7 @@ impl Run<'_> {
         if let Some(slot) = self.slot.take().filter(|_| outcome.executed && !outcome.lost) {
             code = self.record(&slot, &guard.guards()[0], code, &mut outcome).await;
         }
-        let until = granted_at.plus(self.plan.hold_at_least);
+        let until = granted_at.plus(self.plan.args.hold_at_least.unwrap_or_default());
         if let Some(status) = self.terminated.filter(|_| !outcome.lost && clock::now() < until) {
             code = status;
         } else if !outcome.lost && clock::now() < until {
@@ -376,9 +331,8 @@ impl Run<'_> {
     /// Releases the locks, and reports who broke one that was lost.
     async fn release(&mut self, guard: GuardSet, outcome: &mut Outcome) {
         let loss_is_known = outcome.lost;
-        let (tokens, left) = (guard.fencing_tokens(), text::duration(guard.remaining()));
-        let until = if loss_is_known { clock::now().plus(LOST_RELEASE_TIMEOUT) } else { Instant::FAR };
-        let replies = clock::timeout_at(until, guard.unlock()).await.unwrap_or_default();
+        let tokens = guard.fencing_tokens();
+        let replies = release_locks(guard, loss_is_known).await;
         for ((name, reply), token) in replies.into_iter().zip(tokens) {
             match reply {
                 Ok(reply) => {
@@ -387,11 +341,11 @@ impl Run<'_> {
                         self.break_lookup = Some(Box::pin(find_breaker(self.locks.clone(), name, token)));
                     }
                 }
-                Err(error) => self.reporter.note(&exit::release_failed(&name, &left, &error)),
+                Err(message) => self.reporter.note(&message),
             }
         }
         if self.break_lookup.is_some() {
-            let found = answered(&mut self.break_lookup).await;
+            let found = complete(&mut self.break_lookup).await;
             self.report_break(found);
         }
     }
@@ -401,12 +355,11 @@ impl Run<'_> {
         if let (Some(once), [name, ..]) = (&self.plan.once, &self.plan.lock.names[..]) {
             self.reporter.already_ran(past.record.json(), past.message(once, name), past.needs_attention());
         }
-        let left = text::duration(guard.remaining());
-        for (name, reply) in guard.unlock().await {
+        for (name, reply) in release_locks(guard, false).await {
             match reply {
                 // A loss is harmless here, because nothing ran.
                 Ok(reply) => self.report_released(&name, reply, true),
-                Err(error) => self.reporter.note(&exit::release_failed(&name, &left, &error)),
+                Err(message) => self.reporter.note(&message),
             }
         }
         past.record.code().into()
@@ -446,7 +399,8 @@ impl Run<'_> {
             }
             Err(error) => {
                 let why = format!(
-                    "the command exited with {code}, but that could not be recorded, so it may run again: {error}"
+                    "the command exited with {code}, but that could not be recorded, so it may run again: \
+                     {error}"
                 );
                 if code == 0 {
                     return self.reporter.failed(&why, exit::FAILURE);
@@ -471,7 +425,9 @@ impl Run<'_> {
             tokio::select! {
                 biased;
                 written = &mut attempts => return written,
-                event = self.signals.next() => self.terminated = self.terminated.or(termination_status(event)),
+                event = self.signals.next() => {
+                    self.terminated = self.terminated.or(termination_status(event));
+                }
                 () = &mut slow, if !is_reported => {
                     is_reported = true;
                     self.reporter.note(&format!(
@@ -490,9 +446,9 @@ impl Run<'_> {
 
     fn handle_ask(&self, guardian: &GuardianHandle, request: &ReleaseRequest) {
         self.reporter.event("asked", request.details(), Some(request.message()));
-        match &self.plan.on_ask {
+        match &self.plan.args.on_ask {
             Some(OnAsk::Signal(number)) => {
-                guardian.send(&Message::Signal { number: *number, from_terminal: false })
+                guardian.send(&Message::Signal { number: *number, from_terminal: false });
             }
             Some(OnAsk::Exec(text)) => guardian.send(&Message::Hook(hook(text, request))),
             Some(OnAsk::Tell) | None => {}
@@ -528,7 +484,7 @@ impl Run<'_> {
     }
 
     fn report_acquired(&self, guard: &GuardSet) {
-        let ttl = u64::try_from(self.plan.lock.ttl.as_millis()).unwrap_or(u64::MAX);
+        let ttl = millis(self.plan.lock.ttl);
         for guard in guard.guards() {
             let (token, owner) = (guard.fencing_token().get(), guard.claim_id().to_string());
             let details =
@@ -546,22 +502,11 @@ impl Run<'_> {
     }
 
     fn report_released(&self, name: &Name, reply: Released, loss_is_known: bool) {
-        let (word, message) = match reply {
-            Released::Released => ("released", None),
-            Released::NotHeld => ("not-held", Some("was no longer held")),
-            Released::HeldByOther => ("held-by-other", Some("had passed to another holder")),
-        };
+        let (word, message) = describe_release(reply);
         let message = message.filter(|_| !loss_is_known);
         let message = message.map(|what| format!("the lock {name} {what} at release"));
         self.reporter.event("released", self.details(name, json!({ "answer": word })), message);
     }
-}
-
-/// Starts looking up who broke a lost lock. Only a removed lock qualifies: an unreachable store would not
-/// reply.
-fn break_lookup(locks: &Locks, guard: &GuardSet, name: &Name, why: Loss) -> Option<BreakLookup> {
-    let lost = guard.guards().iter().find(|guard| guard.name() == name && why == Loss::Removed)?;
-    Some(Box::pin(find_breaker(locks.clone(), name.clone(), lost.fencing_token())))
 }
 
 /// The hook for `--on-ask exec:`.

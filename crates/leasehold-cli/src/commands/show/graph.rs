@@ -122,7 +122,14 @@ impl Graph {
             .iter()
             .map(|node| {
                 let Record { owner, host, pid, label, .. } = &node.record;
-                json!({ "id": node.id, "owner": owner, "host": host, "pid": pid, "label": label, "in_circle": node.in_cycle })
+                json!({
+                    "id": node.id,
+                    "owner": owner,
+                    "host": host,
+                    "pid": pid,
+                    "label": label,
+                    "in_circle": node.in_cycle,
+                })
             })
             .collect();
         let edges =

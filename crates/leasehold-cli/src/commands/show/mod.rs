@@ -18,9 +18,7 @@ use crate::output::style::{DIM, GOOD, HEADING, WARN, styled, table};
 use crate::output::text::{self, escaped};
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  leasehold show nightly-backup\n  leasehold show --graph\n  leasehold show --json nightly-backup | jq .queue"
-)]
+#[command(after_help = SHOW_HELP)]
 pub(crate) struct ShowArgs {
     /// Locks, or patterns with * or ?; optional with --graph
     #[arg(required_unless_present = "graph", value_name = "NAME")]
@@ -35,15 +33,21 @@ pub(crate) struct ShowArgs {
     pub(crate) json: bool,
 }
 
+const SHOW_HELP: &str = "\
+Examples:
+  leasehold show nightly-backup
+  leasehold show --graph
+  leasehold show --json nightly-backup | jq .queue";
+
 /// How many owners are followed from the named locks.
 const MAX_OWNERS: usize = 64;
 
 pub(crate) async fn run(store: &str, args: &ShowArgs) -> Result<(String, u8)> {
     let names = args.names.iter().map(|name| Name::new(name.as_encoded_bytes()));
-    let typed = names.collect::<std::result::Result<Vec<_>, _>>()?;
+    let patterns = names.collect::<std::result::Result<Vec<_>, _>>()?;
     let locks = leasehold::connect(store).await?;
     let mut names = Vec::new();
-    for name in typed {
+    for name in patterns {
         names.extend(pattern::expand(&locks, name).await?);
     }
     if args.graph {

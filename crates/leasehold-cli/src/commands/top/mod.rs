@@ -8,7 +8,6 @@ mod state;
 mod widgets;
 
 use std::ffi::OsString;
-use std::future::pending;
 use std::io::{self, IsTerminal as _, stdout};
 use std::pin::Pin;
 use std::time::Duration;
@@ -24,11 +23,12 @@ use self::screen::Screen;
 use self::state::{Action, Top};
 use self::widgets::Palette;
 use crate::child::{self, SignalEvent, Signals};
-use crate::exit::{self, Stopped};
-use crate::inspect::pattern::{Pattern, take_snapshot};
+use crate::exit::{self, Failure};
+use crate::inspect::pattern::Pattern;
 use crate::inspect::tracker::Snapshot;
 use crate::output::log;
 use crate::parse;
+use crate::runtime::complete;
 
 #[derive(Args, Debug)]
 #[command(after_help = TOP_HELP)]
@@ -52,7 +52,7 @@ Each poll costs as much as `leasehold ls`. Set NO_COLOR to disable colours.
 Exit codes:
   0     q
   64    invalid arguments, or no terminal
-  125   Leasehold failed; outages after the first answer are tolerated
+  125   Leasehold failed; outages after the first poll are tolerated
   130   ^C
 
 Examples:
@@ -65,7 +65,7 @@ const FRAME_INTERVAL: Duration = Duration::from_millis(250);
 /// All locks, and the one in the detail view with its queue.
 type PollResult = leasehold::Result<(Snapshot, Option<LockView>)>;
 
-pub(crate) async fn run(store: &str, args: &TopArgs) -> Result<u8, Stopped> {
+pub(crate) async fn run(store: &str, args: &TopArgs) -> Result<u8, Failure> {
     if !stdout().is_terminal() || std::env::var_os("TERM").is_some_and(|term| term == "dumb") {
         log("top needs a terminal; use `leasehold watch` or `leasehold ls` instead");
         return Ok(exit::USAGE);
@@ -95,7 +95,7 @@ struct App {
 }
 
 impl App {
-    async fn run(mut self) -> Result<u8, Stopped> {
+    async fn run(mut self) -> Result<u8, Failure> {
         let mut in_flight: Option<Pin<Box<dyn Future<Output = PollResult>>>> = None;
         let mut next = clock::now().plus(self.top.interval);
         loop {
@@ -108,15 +108,16 @@ impl App {
             let action = tokio::select! {
                 input = self.input.recv() => self.drain_input(input)?,
                 event = self.signals.next() => match event {
-                    SignalEvent::Signal(number, _) if child::is_termination(number) => Action::Quit(exit::signalled(number)),
+                    SignalEvent::Signal(number, _) if child::is_termination(number) => {
+                        Action::Quit(exit::signalled(number))
+                    }
                     // Resumed after a suspension.
                     SignalEvent::Signal(..) | SignalEvent::FrontGone => {
                         self.screen.reset()?;
                         Action::Nothing
                     }
                 },
-                result = finished(&mut in_flight) => {
-                    in_flight = None;
+                result = complete(&mut in_flight) => {
                     next = clock::now().plus(self.top.interval);
                     self.top.handle_poll(result, clock::now());
                     Action::Nothing
@@ -163,7 +164,7 @@ impl App {
 }
 
 async fn poll(locks: Locks, pattern: Pattern, open: Option<Name>) -> PollResult {
-    let mut all = take_snapshot(&locks, &pattern).await?;
+    let mut all = pattern.snapshot(&locks).await?;
     for (_, view) in &mut all.found {
         to_local_clock(view);
     }
@@ -171,14 +172,6 @@ async fn poll(locks: Locks, pattern: Pattern, open: Option<Name>) -> PollResult 
     let mut view = locks.show(name.as_bytes()).await?;
     to_local_clock(&mut view);
     Ok((all, Some(view)))
-}
-
-/// The end of the look that is under way; never, if there is none.
-async fn finished(in_flight: &mut Option<Pin<Box<dyn Future<Output = PollResult>>>>) -> PollResult {
-    match in_flight {
-        Some(in_flight) => in_flight.await,
-        None => pending().await,
-    }
 }
 
 /// Reads terminal events on a separate thread, because the call blocks.

@@ -386,7 +386,7 @@ fn matches_filter(seen: &TrackedLock, filter: &str) -> bool {
 }
 
 /// An upper bound on the number of lines in the detail view.
-pub(super) fn detail_height<'a>(history: impl Iterator<Item = &'a Event>, open: &Detail) -> usize {
+fn detail_height<'a>(history: impl Iterator<Item = &'a Event>, open: &Detail) -> usize {
     let record = open.view.holder.as_ref().and_then(|holder| holder.record.as_ref());
     let metadata = record.map_or(0, |record| record.metadata.len());
     14 + metadata + open.view.queue.len() + history.filter(|event| event.name == open.view.name).count()

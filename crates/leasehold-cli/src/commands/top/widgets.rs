@@ -24,7 +24,6 @@ impl Palette {
 }
 
 pub(super) const STRONG: Style = Style::new().add_modifier(Modifier::BOLD);
-
 pub(super) const FAINT: Style = Style::new().add_modifier(Modifier::DIM);
 
 /// Draws spans on one line, clipped to the area.

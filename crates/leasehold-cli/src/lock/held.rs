@@ -1,0 +1,60 @@
+//! Reports on held locks and releases them.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use leasehold::clock::{self, Instant};
+use leasehold::{GuardSet, Locks, Loss, Name, Released, Status};
+
+use crate::inspect::notes::{BreakNote, find_breaker};
+use crate::output::text;
+
+/// The time limit for releasing a lock that is already lost.
+const LOST_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(crate) type BreakLookup = Pin<Box<dyn Future<Output = Option<(Name, BreakNote)>> + Send>>;
+
+/// Starts looking up who broke a lost lock. Only a removed lock qualifies: an unreachable store would not
+/// reply.
+pub(crate) fn break_lookup(locks: &Locks, guard: &GuardSet, name: &Name, why: Loss) -> Option<BreakLookup> {
+    let lost = guard.guards().iter().find(|guard| guard.name() == name && why == Loss::Removed)?;
+    Some(Box::pin(find_breaker(locks.clone(), name.clone(), lost.fencing_token())))
+}
+
+/// Updates `is_unsure`, and returns a message if renewals have just started to fail or have recovered.
+pub(crate) fn renewal_change(guard: &GuardSet, names: &[Name], is_unsure: &mut bool) -> Option<String> {
+    let was_unsure = std::mem::replace(is_unsure, guard.status() == Status::Unsure);
+    (was_unsure != *is_unsure).then(|| {
+        let (name, left) = (text::names(names), text::duration(guard.remaining()));
+        if was_unsure {
+            format!("the lock {name} is being renewed again")
+        } else {
+            format!(
+                "the lock {name} could not be renewed, retrying; it expires in {left} unless that succeeds"
+            )
+        }
+    })
+}
+
+/// Releases the locks. Returns the reply for each, or a message if its release failed. After a loss, the wait
+/// is limited, and a timeout returns no replies.
+pub(crate) async fn release_locks(guard: GuardSet, is_lost: bool) -> Vec<(Name, Result<Released, String>)> {
+    let left = text::duration(guard.remaining());
+    let deadline = if is_lost { clock::now().plus(LOST_RELEASE_TIMEOUT) } else { Instant::FAR };
+    let replies = clock::timeout_at(deadline, guard.unlock()).await.unwrap_or_default();
+    let described = replies.into_iter().map(|(name, reply)| {
+        let reply = reply
+            .map_err(|error| format!("could not release the lock {name}; it expires in {left}: {error}"));
+        (name, reply)
+    });
+    described.collect()
+}
+
+/// The JSON value for a release reply, and what went wrong, if anything.
+pub(crate) fn describe_release(reply: Released) -> (&'static str, Option<&'static str>) {
+    match reply {
+        Released::Released => ("released", None),
+        Released::NotHeld => ("not-held", Some("was no longer held")),
+        Released::HeldByOther => ("held-by-other", Some("had passed to another holder")),
+    }
+}
