@@ -154,7 +154,7 @@ mod tests {
             .collect()
     }
 
-    /// The flags that no test passes to `command`.
+    /// The flags that no test passes to `command` in either spelling.
     fn untested(command: &clap::Command, calls: &[&str], chunks: &[String]) -> Vec<String> {
         let of_command: Vec<&String> =
             chunks.iter().filter(|chunk| calls.iter().any(|call| chunk.contains(call))).collect();
@@ -165,15 +165,11 @@ mod tests {
             })
         };
         let options = command.get_arguments().filter(|argument| !argument.is_global_set());
-        options
-            .filter_map(|option| {
-                option
-                    .get_long()
-                    .map(|long| format!("--{long}"))
-                    .or_else(|| option.get_short().map(|short| format!("-{short}")))
-            })
-            .filter(|flag| !["--help", "--version"].contains(&flag.as_str()) && !is_given(flag))
-            .collect()
+        let spellings = options.filter(|option| !option.is_positional()).map(|option| {
+            let long = option.get_long().map(|long| format!("--{long}"));
+            long.into_iter().chain(option.get_short().map(|short| format!("-{short}"))).collect::<Vec<_>>()
+        });
+        spellings.filter(|flags| !flags.iter().any(|flag| is_given(flag))).flatten().collect()
     }
 
     #[test]

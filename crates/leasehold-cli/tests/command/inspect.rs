@@ -63,7 +63,7 @@ fn owner_is_shown_and_the_command_still_gets_its_claim_id() {
     );
     for names in [&[][..], &["x"]] {
         let graph = env.run([&["show", "--graph"], names].concat());
-        assert_eq!(text(&graph.stdout), "nobody waits\n");
+        assert_eq!(text(&graph.stdout), "no waiters\n");
         let graph = env.run([&["show", "--graph", "--json"], names].concat());
         assert_eq!(text(&graph.stdout), "{\"edges\":[],\"nodes\":[]}\n");
     }
