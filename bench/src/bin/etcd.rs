@@ -27,9 +27,7 @@ fn main() {
         _ => Version::V3_5,
     };
     let server = EtcdServer::builder().version(version).start();
-    println!(
-        "etcd {version:?}: lock + unlock cycles per second, medians of {ROUNDS} interleaved rounds of {SPAN:?}"
-    );
+    println!("etcd {version:?}: lock + unlock cycles/s, medians of {ROUNDS} interleaved rounds of {SPAN:?}");
     println!("{:>8} {:>12} {:>12} {:>12}", "workers", "raw", "leasehold", "concurrency");
     for workers in [1, 64] {
         let (mut raws, mut ours, mut theirs) = (Vec::new(), Vec::new(), Vec::new());

@@ -202,7 +202,8 @@ impl SqlFence {
         let condition = require_condition(condition)?;
         let comma = if assignments.trim().is_empty() { "" } else { ", " };
         Ok(format!(
-            "UPDATE {table} SET {assignments}{comma}{column} = {parameter} WHERE ({condition}) AND {column} <= {parameter}"
+            "UPDATE {table} SET {assignments}{comma}{column} = {parameter} \
+             WHERE ({condition}) AND {column} <= {parameter}"
         ))
     }
 

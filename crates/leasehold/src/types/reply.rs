@@ -123,9 +123,9 @@ impl fmt::Display for Released {
 /// # let store = MemoryStore::new();
 /// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
 /// use leasehold::store::Revoked;
-/// let nobody = Held::unanswered(&claim);
+/// let ungranted = Held::unanswered(&claim);
 /// let by = Claim::new(claim.name.clone(), leasehold::clock::claim_id(), Duration::from_secs(5));
-/// assert_eq!(store.revoke(&nobody, &by).await?, Revoked::NotHeld);
+/// assert_eq!(store.revoke(&ungranted, &by).await?, Revoked::NotHeld);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,8 +12,8 @@ use crate::types::{
 /// Clause 14: revocation affects only the specified grant, and transfers the lock to the revoker's claim.
 pub async fn a_lock_is_revoked_from_one_grant_only(store: &dyn Store) {
     let name = unique_name("revoked");
-    let nobody = Held { token: Some(FencingToken::new(1)), ..Held::unanswered(&claim(&name, TTL)) };
-    assert_eq!(revoke(store, &nobody, &claim(&name, TTL)).await, Revoked::NotHeld);
+    let ungranted = Held { token: Some(FencingToken::new(1)), ..Held::unanswered(&claim(&name, TTL)) };
+    assert_eq!(revoke(store, &ungranted, &claim(&name, TTL)).await, Revoked::NotHeld);
     let mine = claim(&name, TTL);
     let grant = expect_grant(store, &mine).await;
     let held = Held::new(&mine, &grant);
