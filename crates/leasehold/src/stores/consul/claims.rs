@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::api::{Entry, Grip};
-use super::sessions::{Seat, Session};
+use super::connection::{Entry, Grip};
+use super::leases::{Seat, Session};
 use crate::clock::{self, Instant};
 use crate::types::{Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Held, Name, Result};
 

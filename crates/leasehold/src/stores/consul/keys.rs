@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::api::Entry;
+use super::connection::Entry;
 use crate::types::{ClaimId, Escaped, FencingToken, Holder, Name, Record};
 
 /// What `consul lock` puts behind a name, and so do we: both exclude each other.

@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
 use super::ConsulStore;
-use super::api::Api;
 use super::config::{DEFAULT_TIMEOUT, LockDelay};
-use super::sessions::{self, Landed, Pool, Room, Seat, Session};
+use super::connection::Api;
+use super::leases::{self, Landed, Pool, Room, Seat, Session};
 use crate::clock;
 use crate::types::{Binding, Claim, Error, ErrorKind, Result};
 
@@ -54,7 +54,7 @@ impl Maker {
     /// Puts a session where the next claim finds it.
     pub(super) fn give(&self, session: Arc<Session>) {
         if self.pool.give(session) {
-            sessions::attend(&self.pool, &self.keeping);
+            leases::attend(&self.pool, &self.keeping);
         }
     }
 

@@ -3,19 +3,19 @@
 //! A lock is the key `NAME/.lock` with the flags of Consul's own locks, held by a session: `consul lock NAME` and Leasehold
 //! exclude each other. `docs/stores/consul.md` tells the rest.
 
-mod api;
 mod claims;
 mod config;
+mod connection;
 mod diagnose;
+mod error;
 mod keys;
-mod line;
-mod look;
+mod leases;
+mod limiter;
+mod list;
 mod making;
-mod refusal;
 mod release;
 mod renew;
 mod revoke;
-mod sessions;
 mod throttle;
 mod waiting;
 
@@ -33,12 +33,12 @@ use crate::types::{
     Acquired, Claim, Error, ErrorKind, FencingToken, Finding, Grant, Guarantees, Held, Holder, LockView,
     MAX_RECORD_BYTES, Page, Query, Released, Renewal, Result, Revoked, Ticket,
 };
-use api::{Api, Effect, Entry, Grip, Op, Txn, TxnError};
 use claims::{Claims, Turn};
 use config::LockDelay;
+use connection::{Api, Effect, Entry, Grip, Op, Txn, TxnError};
 use keys::{Keyspace, LOCK_FLAGS, Occupant, SEMAPHORE_FLAGS, value_of};
+use leases::{Pool, Seat, Session};
 use making::Maker;
-use sessions::{Pool, Seat, Session};
 use waiting::Waiting;
 
 /// The least TTL of a session of Consul's.
@@ -97,8 +97,9 @@ impl ConsulStore {
     /// The dial and two.
     pub async fn connect(config: ConsulConfig, runtime: Handle) -> Result<Arc<Self>> {
         let api = Arc::new(Api::new(&config, runtime)?);
-        let guarantees = look::guarantees(&api, config.lock_delay).await?;
-        let (keeping, pool, lock_delay) = (api.beside(api::KEEPING), Arc::default(), config.lock_delay);
+        let guarantees = list::guarantees(&api, config.lock_delay).await?;
+        let (keeping, pool, lock_delay) =
+            (api.beside(connection::KEEPING), Arc::default(), config.lock_delay);
         let maker = Maker { api: api.clone(), keeping: keeping.clone(), pool, lock_delay };
         let store = Arc::new(Self {
             keyspace: Keyspace::new(&config.prefix),
@@ -109,7 +110,7 @@ impl ConsulStore {
             waiting: Arc::new(Waiting::new(api.clone())),
             guarantees,
             keeping,
-            giving_back: api.beside(api::GIVING_BACK),
+            giving_back: api.beside(connection::GIVING_BACK),
             api,
         });
         let reaping = release::reap(Arc::downgrade(&store), store.claims.shares.clone());

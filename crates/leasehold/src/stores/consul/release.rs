@@ -6,10 +6,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::Notify;
 
-use super::api::{Effect, Entry, Grip, Op, Txn};
 use super::claims::{Hold, Passed};
+use super::connection::{Effect, Entry, Grip, Op, Txn};
 use super::keys::Occupant;
-use super::sessions::Session;
+use super::leases::Session;
 use super::{ConsulStore, TRIES, says};
 use crate::clock;
 use crate::types::{ClaimId, Error, ErrorKind, Held, Released, Result};

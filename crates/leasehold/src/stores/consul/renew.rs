@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::api::{Effect, Entry, Op, TXN_OPS, Txn};
 use super::claims::Hold;
+use super::connection::{Effect, Entry, Op, TXN_OPS, Txn};
 use super::keys::{LOCK_FLAGS, Occupant, value_of};
-use super::sessions::Session;
+use super::leases::Session;
 use super::{ConsulStore, whole_millis};
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;

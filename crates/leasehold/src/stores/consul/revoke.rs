@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::api::{Effect, Entry, Op, Txn};
 use super::claims::Turn;
+use super::connection::{Effect, Entry, Op, Txn};
 use super::keys::{LOCK_FLAGS, Occupant, value_of};
-use super::sessions::Seat;
+use super::leases::Seat;
 use super::{ConsulStore, TRIES, is_answer, unexpected};
 use crate::clock;
 use crate::types::{Claim, Error, ErrorKind, FencingToken, Held, Result, Revoked};

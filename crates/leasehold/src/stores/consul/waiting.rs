@@ -12,8 +12,8 @@ use std::time::Duration;
 use reqwest::StatusCode;
 use tokio::sync::{Notify, Semaphore};
 
-use super::api::{Answer, Api, Entry};
-use super::line::Line;
+use super::connection::{Answer, Api, Entry};
+use super::limiter::Line;
 use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::link::Effect;
+use super::connection::Effect;
 use super::messages::{
     AlarmResponse, Compare, Empty, MemberListResponse, PutRequest, RangeRequest, RequestOp, StatusResponse,
     TxnRequest, TxnResponse,

@@ -8,10 +8,10 @@ use futures_util::stream;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
-use super::link::{Effect, Line, Link};
+use super::connection::{Effect, Line, Link};
+use super::error::Trouble;
 use super::messages::{LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseRevokeResponse, LeaseTtl};
 use super::pool::{Pool, Room};
-use super::trouble::Trouble;
 use crate::clock::{self, Instant, Now};
 use crate::types::{Error, ErrorKind, Name, Result};
 

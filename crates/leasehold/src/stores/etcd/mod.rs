@@ -3,27 +3,27 @@
 //! A claim is a key below the name, called after the lease that it rests on; the one made first holds the lock, the others
 //! wait behind it in the order of their making. `docs/stores/etcd.md` tells the rest.
 
-mod checks;
+mod acquire;
 mod claims;
 mod config;
+mod connection;
 mod diagnose;
+mod error;
 mod keys;
 mod leases;
-mod link;
-mod look;
+mod list;
+mod maintenance;
 mod messages;
 mod owners;
+mod polling;
 mod pool;
-mod present;
 mod queue;
 mod release;
 mod renew;
 mod revoke;
-mod tend;
-mod trouble;
+mod transport;
 mod waiting;
 mod watches;
-mod wire;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,11 +39,11 @@ use crate::types::{
     Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal, Result,
     Revoked, Ticket,
 };
-use checks::Checks;
 use claims::Claims;
+use connection::Link;
 use keys::Keyspace;
 use leases::Leases;
-use link::Link;
+use polling::Checks;
 use queue::Queues;
 use watches::Watches;
 
@@ -111,8 +111,8 @@ impl EtcdStore {
             tending: Arc::default(),
             link,
         });
-        store.link.runtime.spawn(tend::tend(Arc::downgrade(&store)));
-        store.link.runtime.spawn(tend::reap(Arc::downgrade(&store)));
+        store.link.runtime.spawn(maintenance::tend(Arc::downgrade(&store)));
+        store.link.runtime.spawn(maintenance::reap(Arc::downgrade(&store)));
         Ok(store)
     }
 

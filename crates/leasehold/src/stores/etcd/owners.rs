@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::claims::Entry;
+use super::connection::Effect;
+use super::error::Trouble;
 use super::keys::{Place, Stand, Wait, holder, token, waiter};
-use super::link::Effect;
 use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
-use super::trouble::Trouble;
 use super::{EtcdStore, RANGE, TXN};
 use crate::clock::Instant;
 use crate::types::{LockView, Name, Record, Result, Ticket};

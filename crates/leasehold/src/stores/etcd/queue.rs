@@ -9,10 +9,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use super::connection::Effect;
+use super::error::Trouble;
 use super::keys::{Keyspace, Place};
-use super::link::Effect;
 use super::messages::{KeyValue, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse};
-use super::trouble::Trouble;
 use super::{EtcdStore, RANGE, TXN};
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Name, Result};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::claims::Entry;
-use super::link::Effect;
+use super::connection::Effect;
+use super::error::Trouble;
 use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse};
-use super::trouble::Trouble;
 use super::{EtcdStore, TXN};
 use crate::clock::Instant;
 use crate::types::{Held, Released, Result};

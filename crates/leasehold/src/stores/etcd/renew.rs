@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::claims::Entry;
+use super::connection::Effect;
+use super::error::Trouble;
 use super::keys::token;
 use super::leases::{Lease, seconds};
-use super::link::Effect;
 use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, TxnRequest, TxnResponse};
-use super::trouble::Trouble;
 use super::{EtcdStore, TXN};
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;

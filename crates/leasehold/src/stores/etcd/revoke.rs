@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
+use super::connection::Effect;
+use super::error::Trouble;
 use super::keys::{claim_in, revokers_value, token};
 use super::leases::{Lease, seconds};
-use super::link::Effect;
 use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use super::renew::Item;
-use super::trouble::Trouble;
 use super::{EtcdStore, RANGE, TXN};
 use crate::clock::{self, Instant};
 use crate::types::{Claim, Error, ErrorKind, Held, Result, Revoked};

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::claims::Entry;
+use super::connection::Effect;
+use super::error::Trouble;
 use super::keys::{Place, token};
-use super::link::Effect;
 use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, TxnRequest, TxnResponse};
 use super::queue::Ahead;
-use super::trouble::Trouble;
 use super::watches::Watch;
 use super::{EtcdStore, TXN};
 use crate::clock::{self, Instant};

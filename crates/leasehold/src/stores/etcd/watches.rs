@@ -8,7 +8,7 @@ use futures_util::stream;
 use tokio::sync::{Notify, mpsc};
 use tonic::Status;
 
-use super::link::{Line, Link};
+use super::connection::{Line, Link};
 use super::messages::{
     DELETED, WITHOUT_WRITES, WatchCancel, WatchCreate, WatchRequest, WatchResponse, Watching,
 };

@@ -2,7 +2,7 @@
 
 use reqwest::StatusCode;
 
-use super::api::Effect;
+use super::connection::Effect;
 use crate::types::{Error, ErrorKind};
 
 /// Readings of Consul's words. They are not part of its interface; what is not recognised is taken for the worse.

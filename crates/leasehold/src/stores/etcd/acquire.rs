@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::claims::Entry;
+use super::connection::Effect;
+use super::error::Trouble;
 use super::keys::{claim_in, holder, token};
 use super::leases::Lease;
-use super::link::Effect;
 use super::messages::{
     Compare, KeyValue, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
 use super::queue::{Ahead, NEAREST, Queue};
-use super::trouble::Trouble;
 use super::{EtcdStore, RANGE, TXN};
 use crate::clock::{self, Instant};
 use crate::store::{HAND_OFF_TTL, check_ttl};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::{Notify, watch};
 
-use super::api::Api;
+use super::connection::Api;
 use crate::clock::{self, Instant};
 use crate::types::Result;
 

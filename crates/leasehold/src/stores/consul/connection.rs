@@ -15,8 +15,8 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::config::ConsulConfig;
-use super::line::Line;
-use super::refusal::{Refusal, is_over_limit, refused};
+use super::error::{Refusal, is_over_limit, refused};
+use super::limiter::Line;
 use super::throttle::Throttle;
 use crate::clock;
 use crate::clock::task;

@@ -4,7 +4,7 @@ use std::error::Error as _;
 
 use tonic::{Code, Status};
 
-use super::wire::NotSent;
+use super::transport::NotSent;
 use crate::types::{Error, ErrorKind};
 
 /// Why a call gave no answer.

@@ -5,8 +5,8 @@ use std::time::Duration;
 use reqwest::{Method, StatusCode};
 use serde_json::Value as Json;
 
-use super::api::{Api, Effect, Entry, TXN_OPS};
 use super::config::LockDelay;
+use super::connection::{Api, Effect, Entry, TXN_OPS};
 use super::keys::{LOCK_FLAGS, Occupant};
 use super::{ConsulStore, LEAST_TTL, MOST_TTL};
 use crate::types::{

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
 
+use super::connection::Effect;
 use super::keys::{holder, token, waiter};
-use super::link::Effect;
 use super::messages::{KeyValue, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use super::{EtcdStore, RANGE, TXN};
 use crate::clock::Instant;

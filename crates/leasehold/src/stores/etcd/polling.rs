@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::TXN;
-use super::link::{Effect, Link};
+use super::connection::{Effect, Link};
 use super::messages::{KeyValue, RangeRequest, TxnRequest, TxnResponse};
 use crate::clock;
 

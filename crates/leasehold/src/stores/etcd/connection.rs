@@ -17,9 +17,9 @@ use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use super::config::EtcdConfig;
+use super::error::{Reason, Trouble, Verdict, verdict};
 use super::messages::{AuthenticateRequest, AuthenticateResponse, Empty, StatusResponse};
-use super::trouble::{Reason, Trouble, Verdict, verdict};
-use super::wire::{Connector, Wire};
+use super::transport::{Connector, Wire};
 use crate::clock::{self, Instant};
 use crate::store::address::{Secret, login_variable};
 use crate::store::tls;
