@@ -1,4 +1,4 @@
-//! What this process knows of its claims: which session each has, until when, and whether a request of it may still be under way.
+//! The local state of each claim: its session, its expiry, and whether a request may still be in flight.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,23 +11,22 @@ use super::leases::{Seat, Session};
 use crate::clock::{self, Instant};
 use crate::types::{Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Held, Name, Result};
 
-/// For how long a withdrawn claim is refused.
+/// How long a withdrawn claim is rejected.
 const GONE_FOR: Duration = Duration::from_secs(3600);
-/// So many more things to remember, and what has ended is swept out.
+/// The table is not swept while it is smaller than this.
 const SWEEP_AFTER: usize = 256;
 
-/// The claims of one store.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     table: Mutex<Table>,
-    /// Rung when a claim shares a session.
+    /// Notified when a claim joins a shared session.
     pub(super) shares: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
 struct Table {
     known: HashMap<(Name, ClaimId), Known>,
-    /// Claims that were withdrawn, and until when they are refused.
+    /// Withdrawn claims, and until when they are rejected.
     gone: HashMap<ClaimId, Instant>,
     sweep_at: usize,
 }
@@ -35,57 +34,54 @@ struct Table {
 #[derive(Debug)]
 struct Known {
     session: Seat,
-    /// Sessions by which it may hold instead, or come to hold: those to which it was to move, no answer having come, and those by
-    /// which an unanswered request was to lock.
+    /// Other sessions that hold the lock or may yet do so, because a move or acquire request went unanswered.
     others: Vec<Seat>,
     token: Option<FencingToken>,
     grip: Option<Grip>,
     presenting: u32,
-    /// Whether a request that could lock went unanswered.
+    /// Whether a request that could take the lock went unanswered.
     is_tainted: bool,
-    /// On a shared session, which others keep: when the claim is over unless it is renewed.
+    /// When a claim on a shared session expires unless it is renewed. Otherwise `Instant::FAR`.
     until: Instant,
-    /// It was left to its end, or handed over: another process may renew it by now.
+    /// The lock was left to expire or handed over, so another process may be renewing it.
     is_let_go: bool,
-    /// It is over, and what it has is being given back: nothing may be granted or renewed any more.
+    /// The claim has expired and is being released. It must not be granted or renewed.
     is_ended: bool,
 }
 
-/// What a claim holds, as far as is known here.
+/// A snapshot of a claim's local state.
 #[derive(Clone, Debug)]
 pub(super) struct Hold {
     pub(super) session: Arc<Session>,
     pub(super) others: Vec<Arc<Session>>,
     pub(super) token: Option<FencingToken>,
     pub(super) grip: Option<Grip>,
-    /// Whether all of its requests were answered.
+    /// Whether every request of the claim has been answered.
     pub(super) is_clean: bool,
 }
 
-/// A claim on a shared session whose time is over.
+/// An overdue claim on a shared session.
 #[derive(Debug)]
 pub(super) struct Passed {
     pub(super) held: Held,
     pub(super) hold: Hold,
-    /// Whether it is over for good: it held, or was given up. Else somebody may still wait by it.
+    /// Whether the claim was granted or withdrawn. Otherwise a waiter may still be using it.
     pub(super) is_over: bool,
 }
 
 impl Hold {
-    /// Its sessions.
     pub(super) fn sessions(&self) -> impl Iterator<Item = &Arc<Session>> {
         std::iter::once(&self.session).chain(&self.others)
     }
 
-    /// Its session by which the key is held, if the key is held by one, whatever its value says.
+    /// The session of this claim that holds the key, regardless of the key's value.
     pub(super) fn session_of(&self, entry: &Entry) -> Option<&Arc<Session>> {
         let session = self.session(entry.session()?)?;
-        // By a shared one another claim of the name may hold.
+        // A shared session may hold the key for another claim.
         let is_own = !session.is_shared || self.grip.is_some_and(|grip| grip.is_that_of(entry));
         is_own.then_some(session)
     }
 
-    /// Its session of this id.
     pub(super) fn session(&self, id: &str) -> Option<&Arc<Session>> {
         self.sessions().find(|session| session.id == id)
     }
@@ -96,10 +92,10 @@ impl Claims {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a presentation of a claim that has a session already; `None` if it has none.
+    /// Begins an attempt with the claim's existing session. Returns `None` if it has none.
     ///
     /// # Errors
-    /// `Rejected` if it was withdrawn, `Unavailable` while it is being ended.
+    /// `Rejected` if the claim was withdrawn, `Unavailable` while it is being reaped.
     pub(super) fn present_again(&self, claim: &Claim) -> Result<Option<Turn<'_>>> {
         let mut table = self.table();
         table.refuse_the_gone(claim)?;
@@ -108,10 +104,10 @@ impl Claims {
         Ok(Some(Turn::new(self, claim, known.session.session().clone())))
     }
 
-    /// Begins a presentation with this session, or the one that it was given meanwhile.
+    /// Begins an attempt with the given session, unless the claim got another in the meantime.
     ///
     /// # Errors
-    /// As [`present_again`](Self::present_again); the session is then to be given back.
+    /// See [`present_again`](Self::present_again). The caller must then recycle the session.
     pub(super) fn present(&self, claim: &Claim, seat: Seat) -> Result<Turn<'_>> {
         let mut table = self.table();
         table.refuse_the_gone(claim)?;
@@ -124,42 +120,41 @@ impl Claims {
         Ok(Turn::new(self, claim, known.session.session().clone()))
     }
 
-    /// What a claim holds, or may hold.
     pub(super) fn hold(&self, name: &Name, id: ClaimId) -> Option<Hold> {
         self.table().known.get(&(name.clone(), id)).map(Known::hold)
     }
 
-    /// What is left of the lease of a claim; `None` if this process does not keep it, or not alone.
+    /// The claim's remaining time. Returns `None` unless only this process renews it.
     pub(super) fn left(&self, name: &Name, id: ClaimId) -> Option<Duration> {
         let now = clock::now();
         let table = self.table();
         let known = table.known.get(&(name.clone(), id))?;
         let session = known.session.session();
         let left = session.left(now).min(known.until.since(now));
-        // One that is there after its time has somebody else who renews it.
+        // If the claim has outlived its lease, another process is renewing it.
         (!known.is_let_go && !session.is_strange && !left.is_zero()).then_some(left)
     }
 
-    /// Withdraws a claim for good.
+    /// Rejects further attempts with this claim.
     pub(super) fn withdraw(&self, id: ClaimId) {
         let mut table = self.table();
         table.gone.insert(id, clock::now().plus(GONE_FOR));
         table.sweep();
     }
 
-    /// Forgets a claim: what it had is given back, or has ended.
+    /// Forgets a claim that was released or lost.
     pub(super) fn forget(&self, name: &Name, id: ClaimId) {
         self.table().known.remove(&(name.clone(), id));
     }
 
-    /// A request of a claim went unanswered.
+    /// Records that a request of the claim went unanswered.
     pub(super) fn taint(&self, name: &Name, id: ClaimId) {
         if let Some(known) = self.table().known.get_mut(&(name.clone(), id)) {
             known.is_tainted = true;
         }
     }
 
-    /// Takes in that a claim holds by this session, which another process may have made; gives what is known of it now.
+    /// Records that `session`, which may be foreign, holds the lock for the claim. Returns the new state.
     pub(super) fn adopt(&self, held: &Held, token: FencingToken, grip: Grip, session: &Arc<Session>) -> Hold {
         let mut table = self.table();
         table.sweep();
@@ -178,7 +173,7 @@ impl Claims {
         known.hold()
     }
 
-    /// Notes that a hold is about to move to this session.
+    /// Records that `session` may come to hold the lock for the claim.
     pub(super) fn moves(&self, held: &Held, session: &Arc<Session>) {
         if let Some(known) = self.table().known.get_mut(&(held.name.clone(), held.id))
             && !known.others.iter().any(|other| Arc::ptr_eq(other.session(), session))
@@ -187,14 +182,14 @@ impl Claims {
         }
     }
 
-    /// It does not move there.
+    /// Undoes [`moves`](Self::moves).
     pub(super) fn stays(&self, held: &Held, session: &Arc<Session>) {
         if let Some(known) = self.table().known.get_mut(&(held.name.clone(), held.id)) {
             known.others.retain(|other| !Arc::ptr_eq(other.session(), session));
         }
     }
 
-    /// A claim on a shared session was renewed, to last so long at least: until when it lasts; `None` if it has been ended.
+    /// Extends a claim to at least `until`. Returns its new expiry, or `None` if it has already expired.
     pub(super) fn heard(&self, held: &Held, until: Instant) -> Option<Instant> {
         let mut table = self.table();
         let known = table.known.get_mut(&(held.name.clone(), held.id)).filter(|known| !known.is_ended)?;
@@ -202,8 +197,8 @@ impl Claims {
         Some(known.until)
     }
 
-    /// Takes the claims on shared sessions whose time is over: from here on they are granted and renewed nothing. The second is
-    /// whether there are others.
+    /// Marks the overdue claims on shared sessions as expired, so that they cannot be granted or renewed, and
+    /// returns them. Also returns whether any claim is on a shared session.
     pub(super) fn passed(&self, now: Instant) -> (Vec<Passed>, bool) {
         let mut table = self.table();
         let Table { known, gone, .. } = &mut *table;
@@ -229,14 +224,13 @@ impl Claims {
         (passed, is_any)
     }
 
-    /// One that had passed may be presented again: somebody may still wait by it.
+    /// Makes an expired claim usable again, because a waiter may still submit it.
     pub(super) fn goes_on(&self, held: &Held, until: Instant) {
         if let Some(known) = self.table().known.get_mut(&(held.name.clone(), held.id)) {
             (known.is_ended, known.until) = (false, until);
         }
     }
 
-    /// How many things are remembered.
     pub(super) fn len(&self) -> usize {
         self.table().known.len()
     }
@@ -290,7 +284,8 @@ impl Table {
         Err(Error::new(ErrorKind::Rejected, "this claim was withdrawn before its request arrived"))
     }
 
-    /// Forgets what ended without a release: Consul keeps a session for twice its TTL, and its leader may have changed.
+    /// Forgets claims that expired without a release. The margin is wide because Consul keeps a session for
+    /// twice its TTL, and longer after a leader change.
     fn sweep(&mut self) {
         if self.known.len() + self.gone.len() < self.sweep_at.max(SWEEP_AFTER) {
             return;
@@ -305,7 +300,8 @@ impl Table {
     }
 }
 
-/// One presentation of a claim. Dropped while an answer is due, it taints the claim: its session is never used for another.
+/// One submission of a claim. Dropping it while a reply is outstanding taints the claim, so that its
+/// dedicated session is never reused.
 #[derive(Debug)]
 pub(super) struct Turn<'a> {
     claims: &'a Claims,
@@ -319,17 +315,17 @@ impl<'a> Turn<'a> {
         Self { claims, key: (claim.name.clone(), claim.id), session, is_unanswered: false }
     }
 
-    /// A request that could lock is about to be sent.
+    /// Call before sending a request that could take the lock.
     pub(super) fn sent(&mut self) {
         self.is_unanswered = true;
     }
 
-    /// It was answered, or was never sent.
+    /// Call once the request is known to have been answered or never sent.
     pub(super) fn answered(&mut self) {
         self.is_unanswered = false;
     }
 
-    /// The session has ended: the claim goes on with this one.
+    /// Replaces a session that can no longer be used.
     pub(super) fn replace(&mut self, seat: Seat) {
         self.session = seat.session().clone();
         if let Some(known) = self.claims.table().known.get_mut(&self.key) {
@@ -337,10 +333,10 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// The session is not the one that holds: this is.
+    /// Switches to `session`, and keeps tracking the previous one.
     pub(super) fn is_held_by(&mut self, session: Arc<Session>) {
         if let Some(known) = self.claims.table().known.get_mut(&self.key) {
-            // What may come late by the other is shut out at the release.
+            // The release must also block late requests on the previous session.
             let other = std::mem::replace(&mut known.session, Seat::new(session.clone()));
             known.others.push(other);
             known.others.retain(|other| !Arc::ptr_eq(other.session(), &session));
@@ -349,14 +345,13 @@ impl<'a> Turn<'a> {
         self.session = session;
     }
 
-    /// The claim holds the lock.
     pub(super) fn granted(self, token: FencingToken, grip: Grip) {
         if let Some(known) = self.claims.table().known.get_mut(&self.key) {
             (known.token, known.grip) = (Some(token), Some(grip));
         }
     }
 
-    /// The claim holds nothing: its session, if nothing else of the claim is under way, for the next.
+    /// Ends an attempt that was not granted. Returns the session for reuse if no request is in flight.
     pub(super) fn refused(self) -> Option<Arc<Session>> {
         let mut table = self.claims.table();
         let known = table.known.get(&self.key)?;

@@ -1,4 +1,4 @@
-//! What a Consul URL says.
+//! Parsing of Consul URLs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use crate::store::address::{Form, Secret, non_empty};
 use crate::store::tls;
 use crate::types::Result;
 
-/// How long a request may take unless the URL says otherwise.
+/// The default timeout of a request.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest lock-delay that Consul takes.
+/// The longest lock-delay that Consul accepts.
 pub const MOST_LOCK_DELAY: Duration = Duration::from_secs(60);
-/// The ACL token, where the URL has none.
+/// The environment variable that supplies the ACL token if the URL has none.
 pub const TOKEN_VARIABLE: &str = "LEASEHOLD_CONSUL_TOKEN";
 
 const FORM: Form = Form {
@@ -23,24 +23,23 @@ const FORM: Form = Form {
 };
 const MOST_PREFIX: usize = 512;
 
-/// For how long Consul keeps a lock shut after its holder's session was lost.
+/// How long Consul blocks a lock after its holder's session is invalidated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LockDelay(Option<Duration>);
 
 impl LockDelay {
-    /// What the URL says, if it says anything.
     pub(super) fn given(self) -> Option<Duration> {
         self.0
     }
 
-    /// For a claim of this TTL. Unless said otherwise as long as that, so that the holder's lease has ended before another's
-    /// begins, whatever becomes of the session; up to Consul's most.
+    /// The lock-delay for a claim. It defaults to the TTL, up to Consul's maximum, so that the holder's lease
+    /// expires before the next one begins even if the session is invalidated early.
     pub(super) fn of(self, ttl: Duration) -> Duration {
         self.0.unwrap_or(ttl.min(MOST_LOCK_DELAY))
     }
 }
 
-/// How to reach a Consul agent: a checked URL. Neither `Debug` nor an error shows its token.
+/// A validated Consul URL. The token never appears in `Debug` output or errors.
 ///
 /// ```
 /// use leasehold::stores::consul::ConsulConfig;
@@ -52,7 +51,6 @@ impl LockDelay {
 pub struct ConsulConfig {
     pub(super) host: String,
     pub(super) port: u16,
-    /// Whether it is spoken, and how.
     pub(super) is_tls: bool,
     pub(super) tls: tls::Options,
     token: Option<Secret>,
@@ -63,26 +61,23 @@ pub struct ConsulConfig {
 }
 
 impl ConsulConfig {
-    /// Reads a URL, without any I/O: files that it names are read when the store connects.
+    /// Parses a URL without any I/O. Files named in it are read when the store connects.
     ///
-    /// Schemes: `consul` (HTTP, default port 8500) and `consuls` (HTTPS, default port 8501). The path is the prefix of all
-    /// keys. Parameters: `dc` (default: the agent's own datacenter), `lock_delay` (0 to 60 s, default: the TTL of each claim, 60 s at most), `timeout`
-    /// (default `5s`), and for TLS `ca`, `fingerprint`, `cert` and `key` (`docs/tls.md`). The ACL token is the URL's password.
+    /// - Scheme: `consul` (HTTP, default port 8500) or `consuls` (HTTPS, default port 8501).
+    /// - Password: the ACL token.
+    /// - Path: the key prefix.
+    /// - Parameters: `dc` (default: the agent's datacenter), `lock_delay` (0 to 60 s; default: each claim's
+    ///   TTL, at most 60 s), `timeout` (default `5s`), and for TLS `ca`, `fingerprint`, `cert` and `key` (see
+    ///   `docs/tls.md`).
     ///
     /// # Errors
-    /// `Invalid`, naming the part that is wrong.
-    ///
-    /// ```
-    /// # use leasehold::stores::consul::ConsulConfig;
-    /// assert!(ConsulConfig::from_url("consul://localhost:8500/locks").is_ok());
-    /// assert!(ConsulConfig::from_url("redis://localhost").is_err());
-    /// ```
+    /// `Invalid`, naming the incorrect part.
     pub fn from_url(text: &str) -> Result<Self> {
         FORM.read(text, || Self::parse(text))
     }
 
     fn parse(text: &str) -> Result<Self> {
-        // The parser's own words never repeat the text, which may hold a token.
+        // The parser's errors never quote the input, which may contain a token.
         let url =
             Url::parse(text).map_err(|error| FORM.bad(format!("the URL of the Consul agent: {error}")))?;
         let is_tls = match url.scheme() {
@@ -143,7 +138,7 @@ impl ConsulConfig {
                 self.prefix.len()
             )));
         }
-        // Consul's servers tidy such paths, and `consul lock` too: two prefixes could mean the same keys.
+        // The servers and `consul lock` normalise such paths, so two prefixes could refer to the same keys.
         let is_untidy = |part: &str| matches!(part, "" | "." | "..") || !part.chars().all(is_printed);
         if !self.prefix.is_empty() && self.prefix.split('/').any(is_untidy) {
             return Err(
@@ -158,7 +153,7 @@ impl ConsulConfig {
         Ok(self)
     }
 
-    /// Where the agent is and under which prefix, as a URL without the token.
+    /// Returns the store's URL without the token.
     pub fn location(&self) -> Arc<str> {
         let scheme = if self.is_tls { "consuls" } else { "consul" };
         let prefix = if self.prefix.is_empty() { String::new() } else { format!("/{}", self.prefix) };
@@ -171,8 +166,10 @@ impl ConsulConfig {
         format!("{left}{}{right}:{}", self.host, self.port)
     }
 
-    /// The same agent, with this lock-delay: for how long Consul gives a lock to nobody after its holder's session was lost.
-    /// One shorter than the TTL allows two holders when the agent's node leaves the cluster. Default: the TTL, 60 s at most.
+    /// Sets how long Consul blocks a lock after its holder's session is invalidated.
+    ///
+    /// The default is the TTL, at most 60 s. A lock-delay shorter than the TTL allows two holders if the
+    /// agent's node leaves the cluster.
     ///
     /// # Errors
     /// `Invalid` if it is longer than 60 s.
@@ -181,7 +178,7 @@ impl ConsulConfig {
         self.check()
     }
 
-    /// The same agent, with this time for a request to be answered in. Default 5 s.
+    /// Sets the timeout of a request. The default is 5 s.
     ///
     /// # Errors
     /// `Invalid` if it is under a millisecond or over ten minutes.
@@ -190,7 +187,7 @@ impl ConsulConfig {
         self.check()
     }
 
-    /// The ACL token, from the URL, else the environment.
+    /// The ACL token from the URL or, failing that, the environment.
     pub(super) fn token(&self, environment: impl Fn(&str) -> Option<String>) -> Option<Secret> {
         let given = || environment(TOKEN_VARIABLE).and_then(non_empty).map(Secret::new);
         self.token.clone().or_else(given)
@@ -206,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_gives_every_part() {
+    fn every_part_of_a_url_is_parsed() {
         let url = "consuls://:t%2Fk+n@db.Example:7000/app%20x/locks/?dc=eu-1&ca=/ca%20x.pem&cert=/c&key=/k&lock_delay=0s&timeout=250ms";
         let config = read(url);
         assert_eq!((&*config.host, config.port, config.is_tls), ("db.example", 7000, true));
@@ -227,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_token_comes_from_the_url_then_the_environment_and_is_never_shown() {
+    fn token_comes_from_the_url_then_the_environment_and_is_redacted() {
         let environment = |name: &str| (name == TOKEN_VARIABLE).then(|| "hunter3".to_owned());
         let config = read("consul://:hunter2@h");
         assert_eq!(config.token(environment).unwrap().expose(), "hunter2");
@@ -237,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_url_is_refused_naming_the_part_and_never_the_token() {
+    fn invalid_url_error_names_the_part_but_not_the_token() {
         for (url, part) in [
             ("http://:hunter2@h", "scheme"),
             ("consul://", "host"),

@@ -1,4 +1,4 @@
-//! Consul's HTTP interface: the calls that locks need, and their JSON.
+//! The client for Consul's HTTP API.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,19 +24,18 @@ use crate::store::address::login_variable;
 use crate::store::tls;
 use crate::types::{Error, ErrorKind, Escaped, Result};
 
-/// Requests under way at a time for claims and looks. An agent turns the 201st connection from one address away, unless set
-/// otherwise, and several processes may share that.
+/// The limit on concurrent acquire and inspect requests. By default an agent accepts 200 connections per
+/// address, which several processes may share.
 const AT_A_TIME: usize = 24;
-/// ... for what keeps held locks: whoever asks for locks never stands in its way.
+/// Renewals have a separate limit, so that acquire requests never delay them.
 pub(super) const KEEPING: usize = 24;
-/// ... for what gives locks back, which those who ask for them wait for.
+/// So do releases, which acquire requests are waiting for.
 pub(super) const GIVING_BACK: usize = 12;
-/// The largest answer that is read.
 const MOST_BODY: usize = 32 << 20;
-/// Operations that every version takes in one transaction.
+/// The largest transaction that every Consul version accepts.
 pub(super) const TXN_OPS: usize = 64;
 
-/// The agent.
+/// A client for one agent.
 #[derive(Clone, Debug)]
 pub(super) struct Api {
     client: Client,
@@ -49,20 +48,17 @@ pub(super) struct Api {
     throttle: Throttle,
 }
 
-/// An answer: the server did what was asked, or not (404, 409).
+/// An HTTP response. 404 and 409 are regular replies, not errors.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) status: StatusCode,
-    /// Consul tells one with every answer to a read, and never 0.
+    /// `X-Consul-Index`, or 0 if absent. Consul sends a non-zero index with every read.
     pub(super) index: u64,
     body: Vec<u8>,
 }
 
 impl Answer {
-    /// Reads the body.
-    ///
-    /// # Errors
-    /// `Rejected` if it is not what Consul says there.
+    /// Parses the body, and fails with `Rejected` if it is not the expected JSON.
     pub(super) fn json<T: DeserializeOwned>(&self) -> Result<T> {
         serde_json::from_slice(&self.body).map_err(|error| {
             let shown = Escaped(&self.body[..self.body.len().min(80)]).to_string();
@@ -71,15 +67,15 @@ impl Answer {
         })
     }
 
-    /// Whether a 404 is Consul's own: of a key that is not there or a session that has ended. What stands before it, a load balancer
-    /// without a backend for a moment, says 404 too, and means nothing by it.
+    /// Whether a 404 comes from Consul, for a missing key or session. A load balancer that temporarily has no
+    /// backend may also return 404.
     fn is_consuls_own(&self) -> bool {
         let text = self.text();
         self.index > 0 || (text.starts_with("Session id '") && text.ends_with("' not found"))
     }
 
-    /// Whether the agent takes no such key in a path: Consul 1.8 does not know all printed characters (400), and newer versions allow
-    /// few (500). In transactions all of them take any key.
+    /// Whether the agent rejected the key in the URL path. Consul 1.8 rejects some printable characters
+    /// (400), and newer versions reject many (500). Transactions accept any key in every version.
     pub(super) fn refuses_path(&self) -> bool {
         let is_named = || self.text().to_ascii_lowercase().contains("invalid key name");
         self.status == StatusCode::BAD_REQUEST || (self.status.is_server_error() && is_named())
@@ -91,7 +87,7 @@ impl Answer {
     }
 }
 
-/// What a request does, which says what a missing answer means.
+/// Whether a request changes anything, which determines what a missing reply means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Reads,
@@ -99,7 +95,7 @@ pub(super) enum Effect {
 }
 
 impl Effect {
-    /// The error of an answer that cannot be read: what was to be written may have been.
+    /// The error for an unparsable reply. A write may still have been applied.
     fn unread(self, error: Error) -> Error {
         match self {
             Self::Reads => error,
@@ -112,10 +108,10 @@ impl Effect {
 }
 
 impl Api {
-    /// Prepares to call an agent. Nothing is sent.
+    /// Creates a client without sending anything.
     ///
     /// # Errors
-    /// `Invalid` if a file cannot be read or holds no certificate.
+    /// `Invalid` if a file cannot be read or contains no certificate.
     pub(super) fn new(config: &ConsulConfig, runtime: Handle) -> Result<Self> {
         let mut headers = HeaderMap::new();
         if let Some(token) = config.token(login_variable) {
@@ -124,8 +120,8 @@ impl Api {
             value.set_sensitive(true);
             headers.insert("x-consul-token", value);
         }
-        // A proxy of the environment would see the token; one that redirects could send it elsewhere; and whether a request is
-        // sent again is for the claim to say.
+        // A proxy from the environment or a redirect could leak the token. Only the caller knows whether a
+        // retry is safe.
         let builder = Client::builder()
             .default_headers(headers)
             .no_proxy()
@@ -138,7 +134,7 @@ impl Api {
             .connect_timeout(config.timeout)
             .pool_idle_timeout(Duration::from_secs(60))
             .pool_max_idle_per_host(AT_A_TIME);
-        // Without TLS too, or the client would read the system's certificates, and fail where there are none.
+        // Needed even without TLS, or reqwest loads the system certificates and fails if there are none.
         let tls = if config.is_tls { tls::config(&config.tls, &[b"http/1.1"]) } else { tls::unused() };
         let client = builder
             .tls_backend_preconfigured(tls?)
@@ -157,17 +153,17 @@ impl Api {
         })
     }
 
-    /// The same agent, for requests that stand in a line of their own, so many of them at a time.
+    /// A client for the same agent with a separate concurrency limit.
     pub(super) fn beside(&self, at_a_time: usize) -> Self {
         Self { line: Line::new(at_a_time), ..self.clone() }
     }
 
-    /// The runtime on which requests live.
     pub(super) fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
-    /// How long a request may take from when it is sent; one that is about a lease must not outlast it.
+    /// The timeout of a request, from when it is sent. One that concerns a lease gets at most a third of its
+    /// TTL.
     pub(super) fn within(&self, ttl: Option<Duration>) -> Duration {
         ttl.map_or(self.timeout, |ttl| self.timeout.min(ttl / 3))
     }
@@ -191,11 +187,12 @@ impl Api {
         Ok(url)
     }
 
-    /// Sends a request and takes its answer. Dropped, it goes on in the background: its connection stays good. That the agent takes no
-    /// such key in a path is an answer.
+    /// Sends a request. If the future is dropped, the request finishes in the background so that its
+    /// connection can be reused. A rejected key path is returned as a reply.
     ///
     /// # Errors
-    /// `Unavailable` if nothing was done, `Unknown` if that cannot be told, `Rejected` if the server will not.
+    /// `Unavailable` if the request had no effect, `Unknown` if it may have had one, `Rejected` if the server
+    /// rejected it.
     pub(super) async fn call(
         &self,
         method: Method,
@@ -208,10 +205,10 @@ impl Api {
         self.call_from(place, method, path, query, body, how).await
     }
 
-    /// Waits for its turn to send a request, which does not count for how long that may take. Dropped, nothing was sent.
+    /// Waits for a permit to send a request. The wait does not count towards the request's timeout.
     ///
     /// # Errors
-    /// `Unavailable` if it does not come, and nobody else's is answered for so long.
+    /// `Unavailable` if no other request gets a reply within that timeout.
     pub(super) async fn place(&self, within: Duration) -> Result<OwnedSemaphorePermit> {
         let none = || {
             let what = "the requests that are under way are not answered, and no other can be sent";
@@ -220,7 +217,7 @@ impl Api {
         self.line.turn(within).await.ok_or_else(none)
     }
 
-    /// Waits for what another request does, as [`place`](Self::place) does.
+    /// Awaits the result of another request, timing out like [`place`](Self::place).
     pub(super) async fn borne<T>(&self, within: Duration, wait: impl Future<Output = T>) -> Option<T> {
         self.line.borne(within, wait).await
     }
@@ -256,10 +253,8 @@ impl Api {
         self.judged(path, effect, answer.map(|answer| answer.map_err(|_| task::Ended)))
     }
 
-    /// Waits for a change: a read that the server answers late. Dropped, it is given up.
-    ///
-    /// # Errors
-    /// As [`call`](Self::call).
+    /// Sends a read, usually a blocking query. Unlike [`call`](Self::call), it needs no permit and is
+    /// cancelled on drop.
     pub(super) async fn wait(&self, path: &[&str], query: &[(&str, &str)], most: Duration) -> Result<Answer> {
         let mut request = Request::new(Method::GET, self.url(path, query)?);
         *request.timeout_mut() = Some(most);
@@ -307,7 +302,7 @@ async fn fetch(client: Client, request: Request) -> Result<Answer, reqwest::Erro
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await? {
         if body.len() + chunk.len() > MOST_BODY {
-            // Said in the way of the server: it is refused as what it is, too long.
+            // Reported as an HTTP status, so that it is classified like any other.
             let body = b"the answer is longer than 32 MiB".to_vec();
             return Ok(Answer { status: StatusCode::PAYLOAD_TOO_LARGE, index, body });
         }
@@ -316,7 +311,7 @@ async fn fetch(client: Client, request: Request) -> Result<Answer, reqwest::Erro
     Ok(Answer { status, index, body })
 }
 
-/// A request without an answer. The client's own words may hold the URL, in which there is no token.
+/// The error for a request that got no reply. reqwest's messages may contain the URL, but never the token.
 fn failed(unanswered: ErrorKind, error: reqwest::Error) -> Error {
     if error.is_connect() {
         let error = error.without_url();
@@ -337,7 +332,7 @@ fn failed(unanswered: ErrorKind, error: reqwest::Error) -> Error {
     Error::new(unanswered, what).caused_by(Chain::of(&error.without_url()))
 }
 
-/// An error with its causes in one line.
+/// An error and its causes, on one line.
 #[derive(Debug)]
 struct Chain(String);
 
@@ -361,7 +356,7 @@ impl Chain {
     }
 }
 
-/// A key, as Consul tells it.
+/// A key-value entry.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Entry {
@@ -377,29 +372,28 @@ pub(super) struct Entry {
     session: Option<String>,
 }
 
-/// A hold of a key by a session, told apart from every other hold of it by the same session.
+/// Distinguishes one acquisition of a key from others by the same session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Grip {
-    /// Of the latest write.
+    /// The index of the latest write.
     pub(super) index: u64,
-    /// As of which the key was made: whoever lets go deletes it, and who writes over it does not.
+    /// The create index. A release deletes the key and so changes this; overwriting the value does not.
     made: u64,
 }
 
 impl Grip {
-    /// Whether nobody has let go since.
+    /// Whether the key has not been released since this version.
     pub(super) fn is_that_of(&self, entry: &Entry) -> bool {
         self.made == entry.create_index
     }
 }
 
 impl Entry {
-    /// The hold of whoever has it now.
     pub(super) fn grip(&self) -> Grip {
         Grip { index: self.modify_index, made: self.create_index }
     }
 
-    /// Whose lock it is.
+    /// The session that holds the key.
     pub(super) fn session(&self) -> Option<&str> {
         self.session.as_deref().filter(|session| !session.is_empty())
     }
@@ -447,16 +441,16 @@ impl<'a> Op<'a> {
     }
 }
 
-/// How a transaction ended.
+/// The result of a transaction.
 #[derive(Debug)]
 pub(super) enum Txn {
-    /// All of it was done: one entry for each operation that tells one.
+    /// Committed, with an entry for each operation that returns one.
     Done(Vec<Entry>),
-    /// None of it was done.
+    /// Rolled back.
     Conflict(Vec<TxnError>),
 }
 
-/// Why an operation kept its transaction from being done.
+/// Why an operation failed its transaction.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct TxnError {
@@ -464,7 +458,6 @@ pub(super) struct TxnError {
     pub(super) what: String,
 }
 
-/// A session, as Consul tells it.
 #[derive(Deserialize)]
 struct Named {
     #[serde(rename = "ID")]
@@ -472,10 +465,7 @@ struct Named {
 }
 
 impl Api {
-    /// Does all of this or none of it, in one round trip.
-    ///
-    /// # Errors
-    /// As [`call`](Self::call).
+    /// Applies `ops` atomically, in one round trip.
     pub(super) async fn txn(&self, ops: &[Op<'_>], how: (Effect, Duration)) -> Result<Txn> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
@@ -486,7 +476,7 @@ impl Api {
         let ops: Vec<_> = ops.iter().map(|op| BTreeMap::from([("KV", op)])).collect();
         let body = serde_json::to_string(&ops)
             .map_err(|error| Error::invalid("the transaction cannot be written").caused_by(error))?;
-        // A reading transaction asks the leader, who makes sure that he is one still.
+        // A consistent read makes the leader verify that it is still the leader.
         let consistent = [("consistent", "")];
         let query = if how.0 == Effect::Reads { &consistent[..] } else { &[] };
         let answer = self.call(Method::PUT, &["txn"], query, Some(body), how).await?;
@@ -508,18 +498,15 @@ impl Api {
         Ok(Txn::Conflict(errors))
     }
 
-    /// The entries of these keys, as the leader has them now. Of what is not there, and then only, it is asked twice. One that
-    /// is there and may not be read is an error of its own: Consul leaves it out, and says so of none that is absent.
-    ///
-    /// # Errors
-    /// As [`call`](Self::call).
+    /// Reads keys from the leader. A missing key fails the transaction, which is then repeated without it.
+    /// Consul silently omits a key that exists but that the token may not read; such a key yields an error.
     pub(super) async fn entries(
         &self,
         keys: &[&str],
         within: Duration,
     ) -> Result<Vec<Result<Option<Entry>>>> {
         let mut there: Vec<bool> = vec![true; keys.len()];
-        // Each time at least one more is known to be absent.
+        // Each retry excludes at least one more missing key.
         for _ in 0..=keys.len() {
             let asked: Vec<usize> = (0..keys.len()).filter(|at| there[*at]).collect();
             if asked.is_empty() {
@@ -552,10 +539,7 @@ impl Api {
         Ok(keys.iter().map(|_| Ok(None)).collect())
     }
 
-    /// The keys that begin with `beginning`, by a transaction, which has their values come too.
-    ///
-    /// # Errors
-    /// As [`call`](Self::call).
+    /// Lists the keys that start with `beginning` through a transaction, which also transfers their values.
     pub(super) async fn tree(&self, beginning: &str, within: Duration) -> Result<Vec<String>> {
         match self.txn(&[Op::new("get-tree", beginning)], (Effect::Reads, within)).await? {
             Txn::Done(entries) => Ok(entries.into_iter().map(|entry| entry.key).collect()),
@@ -571,18 +555,12 @@ impl Api {
         Refusal::of_right(&format!("the key {key} is there and is not shown"), "key").on_store(&self.location)
     }
 
-    /// The entry of a key, as the leader has it now.
-    ///
-    /// # Errors
-    /// As [`call`](Self::call).
+    /// Reads one key from the leader.
     pub(super) async fn entry(&self, key: &str, within: Duration) -> Result<Option<Entry>> {
         self.entries(&[key], within).await?.pop().unwrap_or(Ok(None))
     }
 
-    /// Makes a session that ends when it is not renewed, and for no other reason: no health check is tied to it.
-    ///
-    /// # Errors
-    /// As [`call`](Self::call).
+    /// Creates a session without health checks.
     pub(super) async fn create_session(
         &self,
         ttl: Duration,
@@ -593,7 +571,6 @@ impl Api {
         self.create_session_from(place, ttl, lock_delay, within).await
     }
 
-    /// The same, its turn having come.
     pub(super) async fn create_session_from(
         &self,
         place: OwnedSemaphorePermit,
@@ -601,7 +578,7 @@ impl Api {
         lock_delay: Duration,
         within: Duration,
     ) -> Result<String> {
-        // A check that fails would end the session within its TTL, and with it locks that their holders still trust.
+        // A failing check would invalidate the session early, while holders still rely on its locks.
         let body = serde_json::json!({
             "Name": "leasehold", "TTL": millis(ttl), "LockDelay": millis(lock_delay), "Behavior": "delete",
             "Checks": [], "NodeChecks": [],
@@ -612,10 +589,7 @@ impl Api {
         answer.json::<Named>().map(|made| made.id).map_err(|error| error.on_store(&self.location))
     }
 
-    /// Gives a session its whole TTL again; false if it has ended.
-    ///
-    /// # Errors
-    /// As [`call`](Self::call).
+    /// Restores a session's full TTL. Returns false if the session no longer exists.
     pub(super) async fn renew_session(&self, id: &str, within: Duration) -> Result<bool> {
         let how = (Effect::Writes, within);
         let answer = self.call(Method::PUT, &["session", "renew", id], &[], None, how).await?;
@@ -630,10 +604,6 @@ impl Api {
         Err(Error::new(ErrorKind::Unknown, what).on_store(&self.location))
     }
 
-    /// Ends a session: nothing can be locked with it any more.
-    ///
-    /// # Errors
-    /// As [`call`](Self::call).
     pub(super) async fn destroy_session(&self, id: &str, within: Duration) -> Result<()> {
         let how = (Effect::Writes, within);
         self.call(Method::PUT, &["session", "destroy", id], &[], None, how).await.map(drop)

@@ -1,4 +1,4 @@
-//! What an operator should know about Consul before trusting it with locks.
+//! Health and configuration checks for `leasehold doctor`.
 
 use std::time::Duration;
 
@@ -11,7 +11,6 @@ use super::{ConsulStore, list};
 use crate::clock;
 use crate::types::{Error, ErrorKind, Finding, Name, Persistence, Result, Severity};
 
-/// Round trips whose median is told.
 const PINGS: usize = 20;
 const LACKING: &str = "no lock can be taken";
 
@@ -120,7 +119,7 @@ impl ConsulStore {
         Finding::new("lock-delay", severity, format!("{delay:?}"), meaning)
     }
 
-    /// The time of a read that the leader confirms; nothing if the token may not read.
+    /// Measures a consistent read. Returns `None` if the token lacks read permission.
     async fn round_trip(&self) -> Result<Option<Finding>> {
         let key = self.probe()?;
         let mut times = Vec::with_capacity(PINGS);
@@ -143,13 +142,13 @@ impl ConsulStore {
         Ok(Some(Finding::new("round trip", severity, found, meaning)))
     }
 
-    /// A key of nobody's, under our prefix.
+    /// An unused key under the prefix.
     fn probe(&self) -> Result<String> {
         let name = Name::new(format!("leasehold-probe-{}", clock::claim_id()))?;
         Ok(self.keyspace.key(&name))
     }
 
-    /// Tries each right that a lock needs, on a key of its own.
+    /// Tests each permission that locks need, on a probe key.
     async fn rights(&self) -> Vec<Finding> {
         let finding = |right: &str, tried: Result<()>, lacking: &str| match tried {
             Ok(()) => Finding::new(right, Severity::Good, "granted", "a lock needs it"),
@@ -161,10 +160,10 @@ impl ConsulStore {
         let made = session.as_ref().map(drop).map_err(Error::clone);
         findings.push(finding("session write", made, LACKING));
         let Ok(key) = self.probe() else { return findings };
-        // A transaction tells of no right that lacks where there is no key: a plain read does.
+        // For a missing key, only a plain read reports a missing permission; a transaction does not.
         let how = (Effect::Reads, within());
         let read = self.api.call(Method::GET, &["kv", &key], &[], None, how).await;
-        // Where the prefix has characters that the agent takes in no path, nothing tells.
+        // There is no way to test this if the agent rejects the prefix in a path.
         if !read.as_ref().is_ok_and(Answer::refuses_path) {
             let lacking = "nobody can be told who has a lock, and nothing can be renewed";
             findings.push(finding("key read", read.map(drop), lacking));

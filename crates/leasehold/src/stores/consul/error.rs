@@ -1,4 +1,5 @@
-//! What a server that will not do it says, and what that means for who asked.
+//! Classifies Consul's errors. Its messages are not a stable API, so unrecognised ones get the most cautious
+//! classification.
 
 use reqwest::StatusCode;
 
@@ -9,7 +10,7 @@ use crate::types::{Error, ErrorKind};
 #[derive(Debug)]
 pub(super) struct Refusal;
 
-/// Said before anything was proposed: no leader to ask, or none that can be reached.
+/// Errors raised before the write is proposed to Raft, because no leader is available.
 const NOT_DONE: [&str; 7] = [
     "no cluster leader",
     "no known consul servers",
@@ -26,7 +27,7 @@ impl Refusal {
         text.contains("permission denied") || text.contains("acl not found")
     }
 
-    /// A right is missing, on what this was about.
+    /// The error for a missing ACL permission on the resource type `about`.
     pub(super) fn of_right(text: &str, about: &str) -> Error {
         let advice = if text.to_ascii_lowercase().contains("acl not found") {
             "the ACL token is unknown there: see docs/stores/consul.md for the rights that one needs"
@@ -40,13 +41,13 @@ impl Refusal {
     }
 }
 
-/// Whether a request was turned away, and not done, since too many came.
+/// Whether a rate limit rejected the request, which then had no effect.
 pub(super) fn is_over_limit(status: StatusCode, text: &str) -> bool {
     let is_named = || text.to_ascii_lowercase().contains("rate limit exceeded");
     status == StatusCode::TOO_MANY_REQUESTS || (status.is_server_error() && is_named())
 }
 
-/// The error of an answer that is neither success nor a plain no.
+/// The error for an unexpected HTTP status.
 pub(super) fn refused(status: StatusCode, text: &str, effect: Effect) -> Error {
     let lower = text.to_ascii_lowercase();
     if status == StatusCode::FORBIDDEN || status == StatusCode::UNAUTHORIZED || Refusal::is_permission(text) {
@@ -69,7 +70,7 @@ pub(super) fn refused(status: StatusCode, text: &str, effect: Effect) -> Error {
         let kind = if is_not_done { ErrorKind::Unavailable } else { ErrorKind::Unknown };
         return Error::new(kind, format!("Consul failed with {}: {text}", status.as_u16()));
     }
-    // Said before anything is done. The rest may come from what stands between, about an answer of the agent's.
+    // These are returned before any change. Other statuses may come from a proxy, after the agent has acted.
     let is_refusal = matches!(status, StatusCode::BAD_REQUEST | StatusCode::METHOD_NOT_ALLOWED);
     let kind = if effect == Effect::Reads || is_refusal { ErrorKind::Rejected } else { ErrorKind::Unknown };
     Error::new(kind, format!("Consul answered {}: {text}", status.as_u16()))
@@ -80,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_unknown_unless_nothing_can_have_been_done() {
+    fn failed_write_is_unknown_unless_it_certainly_had_no_effect() {
         let kind = |status: u16, text: &str, effect| {
             refused(StatusCode::from_u16(status).unwrap(), text, effect).kind()
         };

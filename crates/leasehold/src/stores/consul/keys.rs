@@ -1,17 +1,17 @@
-//! Which key a lock has, and what its value says.
+//! The format of keys and values.
 
 use std::time::Duration;
 
 use super::connection::Entry;
 use crate::types::{ClaimId, Escaped, FencingToken, Holder, Name, Record};
 
-/// What `consul lock` puts behind a name, and so do we: both exclude each other.
+/// The suffix that `consul lock` uses.
 const SUFFIX: &str = "/.lock";
-/// Under the prefix, the keys of claims that are given up while a request of theirs may still be under way.
+/// The directory of tombstones, which mark claims that were withdrawn with a request possibly in flight.
 const BARRED: &str = ".gone/";
 /// The flags of Consul's own locks.
 pub(super) const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
-/// The flags of Consul's semaphores, whose key has the same name.
+/// The flags of Consul's semaphores, which use the same key.
 pub(super) const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 
 /// The keys of the locks under one prefix.
@@ -26,27 +26,29 @@ impl Keyspace {
         Self { prefix: if prefix.is_empty() { String::new() } else { format!("{prefix}/") } }
     }
 
-    /// The key of a lock: another one for each name.
+    /// The key of a lock. Distinct names have distinct keys.
     pub(super) fn key(&self, name: &Name) -> String {
         let mut key = self.prefix.clone();
         escape(name.as_bytes(), &mut key);
         key + SUFFIX
     }
 
-    /// The key that bars a claim from a shared session, held by that session: no lock's, for those end otherwise.
+    /// The key of a claim's tombstone on a shared session. It lacks the suffix, so it cannot collide with a
+    /// lock.
     pub(super) fn bar(&self, claim: ClaimId, session: &str) -> String {
         format!("{}{BARRED}{session}/{claim}", self.prefix)
     }
 
-    /// The lock of a key; `None` if it is no lock's of ours.
+    /// The inverse of [`key`](Self::key).
     pub(super) fn name(&self, key: &str) -> Option<Name> {
         let text = key.strip_prefix(&self.prefix)?.strip_suffix(SUFFIX)?;
         let name = Name::stored(unescape(text)?)?;
-        // A text that no name is written as stands for none.
+        // Reject non-canonical encodings.
         (self.key(&name) == key).then_some(name)
     }
 
-    /// What the keys of all names that begin so begin with, at least: no more than every version of Consul takes in a path.
+    /// A key prefix that covers all names starting with `prefix`, cut to what every Consul version accepts in
+    /// a path.
     pub(super) fn beginning(&self, prefix: &[u8]) -> String {
         let plain = |byte: &&u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
         let plain = prefix.iter().take_while(plain).map(|byte| char::from(*byte));
@@ -54,9 +56,11 @@ impl Keyspace {
     }
 }
 
-/// Whether a key may have a character as it is. An agent refuses a path with one that its Go does not print: besides control
-/// characters the spaces but the plain one, what only shapes the text around it, and private use. A list that never changes,
-/// for with it the keys would: what a later Unicode adds stays as it is, and some agents refuse it.
+/// Whether a character may appear unescaped in a key. Agents reject paths with characters that Go considers
+/// unprintable: control, format and private-use characters, and spaces other than U+0020.
+///
+/// This list must never change, because keys would change with it. Characters added by later Unicode versions
+/// stay unescaped, although some agents reject them.
 pub(super) fn is_printed(c: char) -> bool {
     let is_blank =
         matches!(c, '\u{a0}' | '\u{1680}' | '\u{2000}'..='\u{200a}' | '\u{202f}' | '\u{205f}' | '\u{3000}');
@@ -73,8 +77,8 @@ pub(super) fn is_printed(c: char) -> bool {
     !(c.is_control() || is_blank || is_line || shapes || is_private)
 }
 
-/// Writes a name into a key. Printable text stays as it is. Escaped as `%XX` are `%` itself, what is no UTF-8 or not printed,
-/// and what a tidied path would lose: a slash without a part before or behind it, and the parts `.` and `..`.
+/// Appends a name to a key. Percent-encodes `%`, invalid UTF-8, unprintable characters, and anything that
+/// path normalisation would remove: leading, trailing and repeated slashes, and the segments `.` and `..`.
 fn escape(name: &[u8], out: &mut String) {
     use std::fmt::Write as _;
     let hex = |out: &mut String, bytes: &[u8]| {
@@ -123,9 +127,10 @@ fn unescape(text: &str) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// What the value of a held key says: `lh1:<claim>:<ttl ms>:<token>:<record>`, with a `+` behind the TTL where others hold by the
-/// same session. The token is 0 where it is the index of the
-/// write itself; a hold that has moved to another session keeps the one that it was granted with.
+/// The value of a held key: `lh1:<claim>:<ttl ms>:<token>:<record>`.
+///
+/// A `+` after the TTL marks a shared session. Token 0 stands for the key's modify index; a lock that has
+/// moved to another session stores its original token.
 #[derive(Debug)]
 pub(super) struct Value {
     pub(super) id: ClaimId,
@@ -135,7 +140,7 @@ pub(super) struct Value {
     pub(super) record: Option<Record>,
 }
 
-/// The value of a claim's hold by a session of that TTL.
+/// Encodes a [`Value`].
 pub(super) fn value_of(
     claim: ClaimId,
     (ttl, is_shared): (Duration, bool),
@@ -159,14 +164,14 @@ impl Value {
     }
 }
 
-/// Who has the key, as read.
+/// What holds a key.
 #[derive(Debug)]
 pub(super) enum Occupant {
-    /// Nobody: there is no key, or only what an ended hold left.
+    /// The key is missing, or is an unlocked lock key.
     Nobody,
-    /// A claim of Leasehold's.
+    /// A Leasehold claim.
     Claim { value: Value, token: FencingToken },
-    /// Another program, by Consul's own lock protocol.
+    /// Another program.
     Foreign(String),
 }
 
@@ -178,13 +183,12 @@ impl Occupant {
                 let token = if value.token == 0 { entry.modify_index } else { value.token };
                 Self::Claim { value, token: FencingToken::new(token) }
             }
-            // What no lock left there keeps every claim away, whoever has it.
+            // A key without the lock flags blocks every claim, even if no session holds it.
             (None, _) if entry.flags == LOCK_FLAGS => Self::Nobody,
             (session, _) => Self::Foreign(foreign(entry, session)),
         }
     }
 
-    /// As others see it; `remaining` is what is known of its lease.
     pub(super) fn into_holder(self, remaining: Option<Duration>) -> Option<Holder> {
         match self {
             Self::Nobody => None,
@@ -224,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_name_has_the_key_of_consul_lock() {
+    fn plain_names_use_the_same_key_as_consul_lock() {
         let keys = Keyspace::new("p/q");
         assert_eq!(keys.key(&name("a")), "p/q/a/.lock");
         assert_eq!(keys.key(&name("a/b c:é.x")), "p/q/a/b c:é.x/.lock");
@@ -234,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_names_have_one_key_and_each_key_tells_its_name() {
+    fn keys_are_distinct_and_round_trip() {
         let names: &[&[u8]] = &[
             b"a",
             b"a/",
@@ -287,11 +291,11 @@ mod tests {
     }
 
     #[test]
-    fn random_names_and_values_are_read_as_they_were_written_and_no_text_is_misread() {
+    fn random_names_and_values_round_trip() {
         let seed = 0x1ea5_e401_d5ee_d001;
         let mut random = fastrand::Rng::with_seed(seed);
         let keys = Keyspace::new("p");
-        // Bytes that mean something in a key, and any others.
+        // Mix bytes that are special in a key with random ones.
         let special = b"//..%:2F \xc2\xa0\xe2\x80\xa8\0lock";
         for round in 0..20_000 {
             let bytes: Vec<u8> = (0..random.usize(1..24))
@@ -300,7 +304,7 @@ mod tests {
             let key = keys.key(&name(&bytes));
             assert_eq!(keys.name(&key), Some(name(&bytes)), "seed {seed:#x}, round {round}: {key}");
             assert!(key.starts_with(&keys.beginning(&bytes[..random.usize(..=bytes.len())])), "{key}");
-            // As a key that somebody else wrote, it is that of no name or of one that is written so.
+            // A foreign key parses only if it is the canonical encoding of a name.
             let stranger = format!("p/{}{SUFFIX}", String::from_utf8_lossy(&bytes));
             assert!(keys.name(&stranger).is_none_or(|name| keys.key(&name) == stranger), "{stranger}");
 
@@ -312,7 +316,7 @@ mod tests {
                     .into_bytes();
             let value = Value::read(&text).unwrap();
             assert_eq!((value.id, value.ttl, value.is_shared, value.token), (id, ttl, is_shared, token));
-            // One that was damaged is another value or none, and nothing worse.
+            // A corrupt value must not cause a panic.
             let at = random.usize(..text.len());
             text[at] = random.u8(..);
             text.truncate(random.usize(at..=text.len()));
@@ -321,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn what_bars_a_claim_is_no_locks_key() {
+    fn tombstone_key_is_not_a_lock_key() {
         let id = ClaimId::from_bytes(*b"0123456789abcdef");
         let keys = Keyspace::new("p");
         assert_eq!(keys.bar(id, "s"), format!("p/.gone/s/{id}"));
@@ -330,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_says_whose_hold_it_is() {
+    fn values_round_trip_and_malformed_ones_are_rejected() {
         let id = ClaimId::from_bytes(*b"0123456789abcdef");
         let mut text = String::new();
         for is_shared in [true, false] {

@@ -1,5 +1,7 @@
-//! Sessions of Consul's. One is shared by all claims of its TTL that are renewed; each other claim has one of its own, and warm
-//! ones are kept for the next.
+//! Sessions, which are Consul's leases.
+//!
+//! Renewed claims with the same TTL share one session. Every other claim gets a dedicated session, which is
+//! kept for reuse afterwards.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,34 +15,34 @@ use super::connection::Api;
 use crate::clock::{self, Instant};
 use crate::types::Result;
 
-/// Idle sessions of one TTL that are kept.
+/// The limit on idle dedicated sessions per TTL.
 const IDLE: usize = 64;
-/// Those of them that are renewed, so that the next claims find them fresh.
+/// How many of those are renewed, so that new claims find them fresh.
 const WARM: usize = 4;
-/// For how long after its last use an idle session is kept warm.
+/// How long a session is kept warm after its last use.
 const WARM_FOR: Duration = Duration::from_secs(300);
-/// When the idle ones are first looked at: often they are in use again by then.
+/// The delay before the first maintenance round. Idle sessions are often reused by then.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How many claims may be barred from a shared session before new claims have another: what bars them stays as long as it does.
+/// Tombstones last as long as their shared session, so one with this many is closed to new claims.
 const MOST_BARRED: usize = 64;
 
-/// A session: a lease by the leader's clock.
+/// A Consul session: a lease timed by the leader's clock.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) id: String,
     pub(super) ttl: Duration,
-    /// Whether another process made it, which may still know it for the claim, or use it for another.
+    /// Whether another process created it. That process may still track it for the claim, or reuse it.
     pub(super) is_strange: bool,
-    /// Whether claims share it: it ends for none of them alone.
+    /// A shared session is never destroyed on behalf of a single claim.
     pub(super) is_shared: bool,
-    /// Before the latest renewal that was answered, or its making, was sent; `None` if nobody here knows of one.
+    /// When the latest confirmed create or renew request was sent, if known.
     renewed: Mutex<Option<Instant>>,
-    /// How many claims have it.
+    /// The number of claims that use it.
     seats: AtomicUsize,
     barred: AtomicUsize,
 }
 
-/// A claim's having of a session.
+/// A claim's use of a session. The pool never destroys a shared session while one of these exists.
 #[derive(Debug)]
 pub(super) struct Seat(Arc<Session>);
 
@@ -66,7 +68,7 @@ impl Session {
         Arc::new(Self { is_shared, renewed: Mutex::new(Some(sent)), ..Self::unknown(id, ttl) })
     }
 
-    /// One of which nobody here knows when it was renewed last.
+    /// A session of another process, whose last renewal is unknown.
     pub(super) fn strange(id: &str, ttl: Duration, is_shared: bool) -> Arc<Self> {
         Arc::new(Self { is_strange: true, is_shared, ..Self::unknown(id.to_owned(), ttl) })
     }
@@ -88,18 +90,18 @@ impl Session {
         self.renewed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in that a renewal sent then was answered.
+    /// Records that a renewal sent at `sent` succeeded.
     pub(super) fn renewed(&self, sent: Instant) {
         let mut renewed = self.at();
         *renewed = (*renewed).max(Some(sent));
     }
 
-    /// How long ago it was renewed: for ever, if that is not known.
+    /// The time since the last renewal, or `Duration::MAX` if unknown.
     pub(super) fn age(&self, now: Instant) -> Duration {
         self.at().map_or(Duration::MAX, |renewed| now.since(renewed))
     }
 
-    /// What is left of its TTL for certain.
+    /// A lower bound on the remaining time.
     pub(super) fn left(&self, now: Instant) -> Duration {
         self.ttl.saturating_sub(self.age(now))
     }
@@ -109,7 +111,7 @@ impl Session {
         self.barred.fetch_add(1, Ordering::Relaxed) + 1 >= MOST_BARRED
     }
 
-    /// Whether a claim may begin with it as it is.
+    /// Whether a new claim can use it without renewing it first.
     fn is_fresh(&self, now: Instant) -> bool {
         self.age(now) <= self.ttl / 6
     }
@@ -401,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_taken_once_and_only_while_it_is_fresh() {
+    fn idle_session_is_reused_once_and_only_while_fresh() {
         let pool = Pool::default();
         assert!(pool.take(TTL).is_none());
         assert!(pool.give(aged("old", TTL / 2)));
@@ -412,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_are_kept_warm_and_the_rest_is_let_go() {
+    fn most_recently_used_idle_sessions_are_kept_warm() {
         let pool = Pool::default();
         for number in 0..6 {
             let _ = pool.give(aged(&number.to_string(), TTL / 5));
@@ -430,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_never_takes_time_away() {
+    fn late_renewal_reply_never_shortens_a_session() {
         let session = aged("one", Duration::ZERO);
         let now = clock::now();
         session.renewed(now.minus(TTL));
@@ -438,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_made_elsewhere_is_due_at_once_however_long_the_machine_is_up() {
+    fn foreign_session_is_due_immediately_regardless_of_uptime() {
         let ttl = Duration::from_secs(10 * 365 * 24 * 3600);
         let (session, now) = (Session::strange("x", ttl, false), clock::now());
         assert_eq!(session.left(now), Duration::ZERO);

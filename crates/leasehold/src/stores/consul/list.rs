@@ -1,4 +1,4 @@
-//! What the servers promise, and who holds what.
+//! Inspecting and listing locks.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::types::{
     Error, ErrorKind, FencingToken, Guarantees, LockView, Name, Page, Persistence, Query, Result,
 };
 
-/// The usual time of an election, and of the grain of Consul's own timers.
+/// Allows for a typical leader election and the granularity of Consul's timers.
 const ELECTION: Duration = Duration::from_secs(10);
 
-/// What an agent says of itself: `None` if the token may not read it.
+/// Reads the agent's self-description. Returns `None` if the token lacks permission.
 pub(super) async fn agent(api: &Api) -> Result<Option<Json>> {
     let how = (Effect::Reads, api.within(None));
     match api.call(Method::GET, &["agent", "self"], &[], None, how).await {
@@ -25,7 +25,7 @@ pub(super) async fn agent(api: &Api) -> Result<Option<Json>> {
             let what = format!("there is no Consul agent: {} {}", answer.status.as_u16(), answer.text());
             Err(Error::new(ErrorKind::Rejected, what).on_store(&api.location))
         }
-        // Most likely this right is missing. If it is worse, the next question, which takes none, tells.
+        // Probably a missing permission. Any worse problem also fails the next request, which needs none.
         Err(error) if error.kind() == ErrorKind::Rejected => Ok(None),
         Err(error) => Err(error),
     }
@@ -46,22 +46,22 @@ pub(super) async fn guarantees(api: &Api, lock_delay: LockDelay) -> Result<Guara
     let at = |path: &str| agent.as_ref().and_then(|agent| agent.pointer(path));
     let version = at("/Config/Version").and_then(Json::as_str).unwrap_or("of unknown version");
     let mut guarantees = Guarantees::strict(format!("Consul {version}"));
-    // An agent that is a client says nothing of the servers' disks: they sync every entry unless somebody builds them not to.
+    // A client agent cannot report on the servers' disks, but stock servers sync every entry.
     guarantees.persistence = match at("/DebugConfig/DevMode").and_then(Json::as_bool) {
         Some(true) => Persistence::None,
         Some(false) => Persistence::Durable,
         None => Persistence::Unknown,
     };
     guarantees.least_ttl = LEAST_TTL;
-    // The servers decide; only an agent that is one can tell that their operator allows others.
+    // The minimum is a server setting, so only a server agent knows whether it was changed.
     if at("/Config/Server").and_then(Json::as_bool) == Some(true) {
         let least = at("/DebugConfig/SessionTTLMin").and_then(Json::as_str).and_then(span);
         guarantees.least_ttl = least.filter(|least| !least.is_zero()).unwrap_or(LEAST_TTL);
     }
     guarantees.most_ttl = MOST_TTL;
-    // The leader ends a session at twice its TTL, and then the lock stays shut for the lock-delay.
+    // The leader expires a session after twice its TTL, and the lock-delay follows.
     guarantees.slack = lock_delay.given().unwrap_or_default() + ELECTION;
-    // Where none is given it is the TTL: of those beyond 60 s this says too much.
+    // The default lock-delay is one more TTL. This overestimates for TTLs above 60 s.
     guarantees.slack_ttls = if lock_delay.given().is_some() { 1 } else { 2 };
     guarantees.takes_ballots = false;
     guarantees.knows_waiters = false;
@@ -76,7 +76,7 @@ impl ConsulStore {
                 let entry = self.api.entry(&key, self.api.within(None)).await?;
                 Ok(Page { items: vec![self.view(name, entry.as_ref())], next: None })
             }
-            // There is no line in which anybody would be seen.
+            // Waiters are not recorded in Consul.
             Query::Waits { .. } => Ok(Page { items: Vec::new(), next: None }),
             Query::Prefix { prefix, after, limit } => self.listing(prefix, after.as_ref(), *limit).await,
         }
@@ -96,7 +96,7 @@ impl ConsulStore {
         }
     }
 
-    /// Keys are asked for by their names alone, and then those of a page.
+    /// Lists all keys without their values, then reads the values for one page.
     async fn listing(&self, prefix: &[u8], after: Option<&Name>, limit: usize) -> Result<Page<LockView>> {
         let limit = limit.max(1);
         let how = (Effect::Reads, self.api.within(None));
@@ -118,7 +118,7 @@ impl ConsulStore {
             let keys: Vec<String> = names.iter().map(|name| self.keyspace.key(name)).collect();
             let asked: Vec<&str> = keys.iter().map(String::as_str).collect();
             let entries = self.api.entries(&asked, self.api.within(None)).await?;
-            // What may not be read is not listed, nor what no lock ever had.
+            // Skip keys that are unreadable or not held.
             let held = |entry: &Entry| entry.session().is_some();
             let entries = entries.into_iter().map(|entry| entry.ok().flatten().filter(held));
             let views = names.iter().zip(entries).map(|(name, entry)| self.view(name, entry.as_ref()));
@@ -134,7 +134,7 @@ impl ConsulStore {
     }
 }
 
-/// A span of time as Go writes it: `1m30s`, `1.5s`, `250ms`.
+/// Parses a duration in Go's format: `1m30s`, `1.5s`, `250ms`.
 fn span(text: &str) -> Option<Duration> {
     let (mut total, mut rest) = (Duration::ZERO, text);
     while !rest.is_empty() {
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_read_as_go_writes_them() {
+    fn go_durations_are_parsed() {
         let millis = |text| span(text).map(|span| span.as_millis());
         assert_eq!(
             ["1.5s", "10s", "1m30s", "1h0m0s", "250ms", "0s"].map(millis),

@@ -1,7 +1,7 @@
-//! The store over Consul.
+//! The Consul store.
 //!
-//! A lock is the key `NAME/.lock` with the flags of Consul's own locks, held by a session: `consul lock NAME` and Leasehold
-//! exclude each other. `docs/stores/consul.md` tells the rest.
+//! A lock is the key `NAME/.lock`, held by a session and flagged like Consul's own locks, so Leasehold and
+//! `consul lock NAME` exclude each other. See `docs/stores/consul.md`.
 
 mod claims;
 mod config;
@@ -41,16 +41,15 @@ use leases::{Pool, Seat, Session};
 use making::Maker;
 use waiting::Waiting;
 
-/// The least TTL of a session of Consul's.
+/// Consul's default bounds on a session's TTL.
 const LEAST_TTL: Duration = Duration::from_secs(10);
-/// The largest.
 const MOST_TTL: Duration = Duration::from_secs(24 * 3600);
-/// Which operation of a claim's transaction is the look for what bars it.
+/// The index of the tombstone check in an acquire transaction.
 const BARRED_AT: usize = 2;
-/// How often one presentation tries anew because the key changed between two of its requests.
+/// An operation is repeated if the key changes between two of its requests.
 const TRIES: usize = 4;
 
-/// Locks on a cluster of Consul's servers, reached through one agent.
+/// Locks in one Consul cluster, accessed through one agent.
 ///
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")]
@@ -62,11 +61,9 @@ const TRIES: usize = 4;
 /// ```
 #[derive(Debug)]
 pub struct ConsulStore {
-    /// For claims and looks.
+    /// For acquiring and inspecting. Each client has a separate concurrency limit.
     api: Arc<Api>,
-    /// For renewals.
     keeping: Api,
-    /// For releases.
     giving_back: Api,
     keyspace: Keyspace,
     lock_delay: LockDelay,
@@ -77,24 +74,26 @@ pub struct ConsulStore {
     guarantees: Guarantees,
 }
 
-/// How the presentation of a claim ended.
+/// The outcome of submitting a claim.
 enum Taken {
     Granted(FencingToken, Grip, Duration),
     Busy(Holder, u64),
-    /// Nobody has it, and Consul gives it to nobody yet.
+    /// The lock is free, but its lock-delay has not elapsed.
     Delayed,
 }
 
 impl ConsulStore {
-    /// Looks at the agent to see what it can promise. Connections live on `runtime`, which must have I/O and time enabled;
-    /// the store's own methods work under any executor.
+    /// Connects to the agent and determines the cluster's guarantees.
+    ///
+    /// Connections run on `runtime`, which must have I/O and time enabled. The store's methods work under any
+    /// executor.
     ///
     /// # Errors
-    /// `Unavailable` if the agent cannot be reached or there is no leader, `Rejected` if it refuses the token, `Invalid` if a
-    /// file that the URL names cannot be read.
+    /// `Unavailable` if the agent is unreachable or there is no leader, `Rejected` if it rejects the token,
+    /// `Invalid` if a file named in the URL cannot be read.
     ///
     /// # Round trips
-    /// The dial and two.
+    /// Two after connecting.
     pub async fn connect(config: ConsulConfig, runtime: Handle) -> Result<Arc<Self>> {
         let api = Arc::new(Api::new(&config, runtime)?);
         let guarantees = list::guarantees(&api, config.lock_delay).await?;
@@ -118,13 +117,13 @@ impl ConsulStore {
         Ok(store)
     }
 
-    /// How many things it remembers of claims, waiters and idle sessions: a test's look for leaks.
+    /// Returns the numbers of tracked claims, waiters and pooled sessions, for leak tests.
     #[doc(hidden)]
     pub fn remembered(&self) -> (usize, usize, usize) {
         (self.claims.len(), self.waiting.len(), self.pool.len())
     }
 
-    /// What is wrong with a claim, before any I/O; else its TTL as Consul takes it.
+    /// Validates a claim without any I/O, and returns its session TTL.
     fn checked(&self, claim: &Claim) -> Result<Duration> {
         check_ttl(&self.guarantees, claim.ttl)?;
         if claim.record.len() > MAX_RECORD_BYTES {
@@ -153,7 +152,7 @@ impl ConsulStore {
             let seat = self.seat(claim, ttl, within).await?;
             let its = seat.session().clone();
             let turn = self.claims.present(claim, seat);
-            // It was refused, or has been given another meanwhile.
+            // The claim was rejected, or got another session in the meantime.
             if turn.as_ref().ok().is_none_or(|turn| !Arc::ptr_eq(&turn.session, &its)) {
                 self.give_back(its);
             }
@@ -165,7 +164,7 @@ impl ConsulStore {
             self.waiting.granted(&claim.name, claim.id, token.get());
             return Ok(Acquired::Granted(Grant { token, ttl: ttl.min(claim.ttl), session: 0 }));
         }
-        // A strange one, by which the claim holds nothing any more, is its maker's alone.
+        // A foreign session that holds nothing for this claim is left to its creator.
         if let Some(session) = turn.refused().filter(|session| !session.is_strange) {
             self.give_back(session);
         }
@@ -183,7 +182,8 @@ impl ConsulStore {
         }
     }
 
-    /// Asks for the lock. Each request locks only what is as it was seen: one that comes late, or twice, changes nothing.
+    /// Tries to lock the key. Each request is conditional on the state last seen, so a late or duplicate
+    /// request has no effect.
     async fn take(
         &self,
         key: &str,
@@ -194,7 +194,7 @@ impl ConsulStore {
         let (mut unlocked, mut is_replaced): (Option<u64>, bool) = (None, false);
         for _ in 0..TRIES {
             if turn.session.is_strange {
-                // It is its maker's, who ends it as he likes: by it the claim may hold, and locks nothing anew.
+                // Its creator may destroy it at any time, so it may keep a lock but must not take one.
                 let entry = self.api.entry(key, within).await?;
                 if let Some(taken) = self.seen(entry.as_ref(), claim, turn, (began, within)).await? {
                     return Ok(taken);
@@ -250,11 +250,11 @@ impl ConsulStore {
                 });
             }
         }
-        // Each time somebody had it, and had given it back when it was asked who.
+        // On every attempt the lock was held, but released before its holder could be read.
         Ok(Taken::Busy(Holder::default(), 0))
     }
 
-    /// What a key that could not be locked says; `None` if nobody has it.
+    /// Interprets a key that could not be locked. Returns `None` if the lock is free.
     async fn seen(
         &self,
         entry: Option<&Entry>,
@@ -274,7 +274,7 @@ impl ConsulStore {
                 }
                 let session = turn.session.clone();
                 if session.is_strange && session.is_shared {
-                    // Its maker gives the claim back at an end that is not known here. The next renewal moves it.
+                    // Its creator will expire the claim at an unknown time. The next renewal moves the lock.
                     return Ok(Some(Taken::Granted(token, entry.grip(), Duration::ZERO)));
                 }
                 if session.left(began) < session.ttl / 2 {
@@ -306,7 +306,7 @@ fn says(errors: &[TxnError], words: &str) -> bool {
     errors.iter().any(|error| error.what.contains(words))
 }
 
-/// Whether it says what became of the lock.
+/// Whether the result shows what happened to the lock.
 fn is_answer(answer: &Result<Txn>) -> bool {
     match answer {
         Ok(Txn::Done(entries)) => !entries.is_empty(),
@@ -315,7 +315,7 @@ fn is_answer(answer: &Result<Txn>) -> bool {
     }
 }
 
-/// Who has a lock that Consul keeps shut.
+/// The placeholder reported as the holder during a lock-delay.
 fn nobody() -> Holder {
     let foreign = "nobody: Consul's lock-delay, after a holder that was lost";
     Holder { foreign: Some(foreign.into()), ..Holder::default() }
@@ -325,7 +325,6 @@ fn unexpected() -> Error {
     Error::new(ErrorKind::Unknown, "the answer of the transaction has no entry")
 }
 
-/// The error of a key that is there and is no lock's.
 fn another_kind(entry: &Entry) -> Error {
     let what = match entry.flags {
         SEMAPHORE_FLAGS => format!("the key {} is that of a Consul semaphore, not of a lock", entry.key),
@@ -336,7 +335,7 @@ fn another_kind(entry: &Entry) -> Error {
 
 impl Drop for ConsulStore {
     fn drop(&mut self) {
-        // Whoever ends what nobody renews finds that there is no store any more.
+        // Wake the reaper so that it exits.
         self.claims.shares.notify_one();
     }
 }

@@ -1,4 +1,4 @@
-//! Giving a lock back.
+//! Releasing a lock.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,9 +14,8 @@ use super::{ConsulStore, TRIES, says};
 use crate::clock;
 use crate::types::{ClaimId, Error, ErrorKind, Held, Released, Result};
 
-/// How often claims on shared sessions are looked over whose time may be over.
 const REAPED_EVERY: Duration = Duration::from_secs(1);
-/// How long one is left alone that may wait still, until it is looked at again.
+/// When to check again on an overdue claim that may still be waiting.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
 impl ConsulStore {
@@ -38,8 +37,8 @@ impl ConsulStore {
         answer
     }
 
-    /// The common case: all requests of the claim were answered, and its session is none of another process. The key goes if it is
-    /// as this claim wrote it: a request that comes late, or twice, touches no later hold.
+    /// The fast path: every request was answered and the session is not foreign. The key is deleted only if
+    /// it is unchanged, so a late or duplicate request cannot affect a later holder.
     async fn give_up(
         &self,
         key: &str,
@@ -56,9 +55,11 @@ impl ConsulStore {
         self.take_back(key, held, (Some(hold), false), within).await
     }
 
-    /// Whatever may have become of the claim: takes back what it holds, and sees to it that nothing of it that comes late can lock.
-    /// A session of its own is ended for that, last, for Consul's lock-delay strikes a lock that is held when its session ends. From one
-    /// that others have the claim is barred, first, so that nothing comes between the look at the key and that.
+    /// Releases a claim in any state, and ensures that none of its late requests can take the lock.
+    ///
+    /// A shared session gets a tombstone first, so that no request can slip in after the key is read. A
+    /// dedicated session is destroyed last, because destroying it while it holds the key triggers the
+    /// lock-delay.
     async fn take_back(
         &self,
         key: &str,
@@ -75,13 +76,13 @@ impl ConsulStore {
         }
         let answer = self.take_key(key, held, (hold, is_reaped), within).await?;
         for session in hold.into_iter().flat_map(Hold::sessions).filter(|session| !session.is_shared) {
-            // If its maker has given the claim back, it may hold another lock by now.
+            // If its creator already released the claim, the session may hold another lock by now.
             if session.is_strange && answer != Some(Released::Released) {
                 continue;
             }
             let ended = self.giving_back.destroy_session(&session.id, within).await;
             ended.map_err(|error| match answer {
-                // The lock is given back, and what may come late is not shut out yet.
+                // The lock is released, but late requests are not blocked yet.
                 Some(Released::Released) => {
                     let what = "the lock was given back, and its session could not be ended";
                     Error::new(ErrorKind::Unknown, what).caused_by(error)
@@ -89,15 +90,16 @@ impl ConsulStore {
                 _ => error,
             })?;
         }
-        // By a shared session it may hold still, and is known then by its grip alone, should its value be written over.
+        // Keep tracking the claim on failure: a shared session may still hold the key, and only the key's
+        // version identifies the claim if the value was overwritten.
         let changing = "the key changed again and again while the lock was given back";
         let answer = answer.ok_or_else(|| Error::new(ErrorKind::Unavailable, changing))?;
         self.claims.forget(&held.name, held.id);
         Ok(answer)
     }
 
-    /// Deletes the key if the claim holds it; `None` if it changed each time before that was done. One that is `reaped` may be
-    /// held by it through another process, which renews it there.
+    /// Deletes the key if the claim holds it. Returns `None` if the key kept changing. With `is_reaped`, a
+    /// key on an unknown session is kept, because another process has taken over renewing it.
     async fn take_key(
         &self,
         key: &str,
@@ -109,7 +111,7 @@ impl ConsulStore {
             let entry = self.giving_back.entry(key, within).await?;
             let (is_ours, is_shared) = match (&Occupant::of(entry.as_ref()), &entry) {
                 (Occupant::Claim { value, .. }, _) if value.id == held.id => (true, value.is_shared),
-                // Somebody wrote over the value; the session still says whose it is.
+                // The value was overwritten, but the session still identifies the holder.
                 (_, Some(entry)) => (hold.is_some_and(|hold| hold.session_of(entry).is_some()), true),
                 (_, None) => (false, true),
             };
@@ -121,7 +123,7 @@ impl ConsulStore {
             };
             let ops = [Op::new("check-index", key).at(entry.modify_index), Op::new("delete", key)];
             if let Txn::Done(_) = self.giving_back.txn(&ops, (Effect::Writes, within)).await? {
-                // Another process made it, for this claim alone, and will find it lost.
+                // Another process created the session for this claim alone, and will see the lock as lost.
                 if let (None, Some(session), false) = (hold, entry.session(), is_shared) {
                     self.destroy_in_the_background(Session::strange(session, Duration::ZERO, false));
                 }
@@ -131,8 +133,8 @@ impl ConsulStore {
         Ok(None)
     }
 
-    /// Sees to it that no request of the claim which arrives from now on can lock by this session: each asks for a key not to be that
-    /// is made here, and ends with the session.
+    /// Prevents the claim's late requests from locking with this session. Each of them checks that the
+    /// tombstone does not exist. Consul deletes it with the session.
     async fn bar(&self, claim: ClaimId, session: &Arc<Session>, within: Duration) -> Result<()> {
         let key = self.keyspace.bar(claim, &session.id);
         let ops = [Op::new("lock", &key).of(&session.id).with("", 0)];
@@ -143,7 +145,7 @@ impl ConsulStore {
                 }
                 Ok(())
             }
-            // It has ended, and nothing can be locked by it any more.
+            // The session has expired, so it cannot lock anything.
             Txn::Conflict(errors) if says(&errors, "invalid session") => {
                 self.pool.forget(session);
                 Ok(())
@@ -155,7 +157,7 @@ impl ConsulStore {
         }
     }
 
-    /// Ends a session that nothing waits for. Should that fail, its TTL ends it.
+    /// If this fails, the session expires.
     pub(super) fn destroy_in_the_background(&self, session: Arc<Session>) {
         let api = self.api.clone();
         self.api.runtime().spawn(async move {
@@ -165,8 +167,7 @@ impl ConsulStore {
         });
     }
 
-    /// Gives back what claims on shared sessions have whose renewals failed to come, as a session of their own would; whether there
-    /// are other such claims.
+    /// Releases the overdue claims. Returns whether any claim is on a shared session.
     async fn reap_once(&self) -> bool {
         let (passed, is_any) = self.claims.passed(clock::now());
         let ends = passed.iter().map(|Passed { held, hold, is_over }| async move {
@@ -192,7 +193,7 @@ impl ConsulStore {
     }
 }
 
-/// Ends claims on shared sessions that nobody renews, for as long as there is a store.
+/// Runs until the store is dropped.
 pub(super) async fn reap(store: Weak<ConsulStore>, shares: Arc<Notify>) {
     loop {
         let Some(store) = store.upgrade() else { return };
@@ -206,7 +207,7 @@ pub(super) async fn reap(store: Weak<ConsulStore>, shares: Arc<Notify>) {
     }
 }
 
-/// How a lock stands that the claim does not hold.
+/// The result of releasing a lock that the claim does not hold.
 fn without_it(entry: Option<&Entry>) -> Released {
     match entry.and_then(Entry::session) {
         None => Released::NotHeld,

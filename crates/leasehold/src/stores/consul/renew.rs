@@ -1,5 +1,5 @@
-//! Keeping what is held: each hold is confirmed by the leader, and a session renewed when a third of its TTL has passed. Those
-//! that claims share are renewed before that, by whoever looks after them.
+//! Renewal. The leader confirms every lock, and a session is renewed after a third of its TTL. Shared
+//! sessions are normally renewed earlier, in the background.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::clock::{self, Instant};
 use crate::store::check_ttl;
 use crate::types::{Binding, Error, ErrorKind, FencingToken, Held, Renewal, Result};
 
-/// A hold that the leader has confirmed.
+/// A held lock that the leader has confirmed.
 struct Confirmed {
     entry: Entry,
     token: FencingToken,
@@ -24,20 +24,20 @@ struct Confirmed {
     record: String,
 }
 
-/// What is to be done for a hold.
+/// What it takes to renew a lock.
 enum Need {
-    /// It is to go on by another session, of its own and of that TTL.
+    /// Move it to a dedicated session with this TTL.
     Move(Duration),
-    /// Its session is to be renewed.
+    /// Renew its session.
     Renewal,
     Nothing,
 }
 
-/// Whether sessions that were to be renewed were there, by their ids.
+/// For each renewed session ID, whether the session still existed.
 type Renewed = HashMap<String, Result<bool>>;
 
 impl ConsulStore {
-    /// One answer for each: reads of up to 64 keys at a time, and a renewal for each session that is due.
+    /// Reads the keys in batches, then renews each session that is due.
     pub(super) async fn renew_all(&self, held: &[Held]) -> Vec<Result<Renewal>> {
         let began = clock::now();
         let longest = held.iter().filter_map(|held| held.extend).max();
@@ -55,7 +55,7 @@ impl ConsulStore {
         join_all(answers).await
     }
 
-    /// What each has by its key; `None` if it has lost it.
+    /// Reads each lock's key. `None` means that the lock is lost.
     async fn look_at_holds(&self, held: &[Held], within: Duration) -> Vec<Result<Option<Confirmed>>> {
         let keys: Vec<String> = held.iter().map(|held| self.keyspace.key(&held.name)).collect();
         let asked: Vec<&str> = keys.iter().map(String::as_str).collect();
@@ -66,7 +66,7 @@ impl ConsulStore {
         held.iter().zip(entries).map(|(held, entry)| Ok(self.confirmed(held, entry?))).collect()
     }
 
-    /// What `held` has by this entry; `None` if it has lost it.
+    /// Returns `None` if `entry` shows that the lock is lost.
     fn confirmed(&self, held: &Held, entry: Option<Entry>) -> Option<Confirmed> {
         let entry = entry.filter(|entry| entry.session().is_some());
         let known = self.claims.hold(&held.name, held.id);
@@ -75,7 +75,7 @@ impl ConsulStore {
                 let record = value.record.map(|record| record.encode()).unwrap_or_default();
                 Some((token, value.ttl, value.is_shared, record))
             }
-            // Somebody wrote over the value; the session still says whose it is.
+            // The value was overwritten, but the session still identifies the holder.
             (_, Some(entry)) => known.as_ref().and_then(|hold| {
                 let session = hold.session_of(entry)?;
                 Some((hold.token?, session.ttl, session.is_shared, String::new()))
@@ -89,14 +89,15 @@ impl ConsulStore {
         };
         let id = entry.session().unwrap_or_default();
         let session = known.as_ref().and_then(|hold| hold.session(id).cloned());
-        // Made by another process, which handed the claim over to us.
+        // An unknown session belongs to the process that handed the claim over.
         let session = session.unwrap_or_else(|| Session::strange(id, ttl, is_shared));
         let hold = self.claims.adopt(held, token, entry.grip(), &session);
         Some(Confirmed { entry, token, hold, record })
     }
 
-    /// A claim that lost its hold may have a new one since, by another token; else its session is done with, and ends by its TTL:
-    /// were it ended here, and did it hold the lock against all appearance, the lock would be free before its holder is told.
+    /// Forgets a lost claim, unless it has since been granted again with another token. The session is left
+    /// to expire: if it did still hold the lock, destroying it would free the lock before the holder is
+    /// notified.
     fn lost(&self, held: &Held, known: Option<&Hold>) {
         let Some(hold) = known.filter(|hold| hold.is_clean) else { return };
         if hold.token.is_some() && (held.token.is_none() || hold.token == held.token) {
@@ -104,7 +105,7 @@ impl ConsulStore {
         }
     }
 
-    /// Renews each session that is due, however many hold by it, once.
+    /// Renews each due session once, however many locks it holds.
     async fn renew_sessions(
         &self,
         held: &[Held],
@@ -152,15 +153,15 @@ impl ConsulStore {
         if !session.is_shared {
             return Ok(Renewal::Renewed(left));
         }
-        // Others have it too: the claim has a time of its own, at whose end it is given back by this store.
+        // A claim on a shared session has a separate expiry, which this store enforces.
         let wanted = held.extend.map_or(began, |wanted| began.plus(wanted));
         let Some(until) = self.claims.heard(held, wanted) else { return Ok(Renewal::Lost) };
-        // Another process gives it back at an end that is not known here.
+        // The creator of a foreign session will expire the claim at an unknown time.
         let left = if session.is_strange { Duration::ZERO } else { left };
         Ok(Renewal::Renewed(left.min(until.since(began))))
     }
 
-    /// A session of one claim's own that lasts at least as long as `old` may, from now on.
+    /// Returns a dedicated session that lasts at least as long as `old` could.
     async fn session_no_shorter(
         &self,
         old: &Session,
@@ -168,7 +169,7 @@ impl ConsulStore {
         within: Duration,
     ) -> Result<Arc<Session>> {
         let began = clock::now();
-        // When its maker renewed a strange one last is not known.
+        // A foreign session may have just been renewed.
         let least = if old.is_strange { old.ttl } else { old.left(began) };
         let new = self.session(&self.keeping, ttl, within).await?;
         if new.left(began) >= least {
@@ -180,7 +181,7 @@ impl ConsulStore {
             Ok(false) => return self.maker.make(&self.keeping, (ttl, false), within).await,
             Err(error) => {
                 self.give_back(new);
-                // Nothing was done to the lock.
+                // The lock is unaffected.
                 let what = "no session could be had to which the lock would move";
                 return Err(Error::new(ErrorKind::Unavailable, what).caused_by(error));
             }
@@ -188,8 +189,8 @@ impl ConsulStore {
         Ok(new)
     }
 
-    /// A session's TTL is for good: a longer lease is another session's, to which the hold moves in one transaction, and so is one
-    /// that is to end by itself and is held by a session that others have. Its token stays, written into the value.
+    /// Moves a lock to a dedicated session in one transaction, preserving its fencing token in the value.
+    /// Needed for a longer TTL, because a session's TTL is fixed, and for leaving a shared session.
     async fn move_on(
         &self,
         held: &Held,
@@ -207,7 +208,7 @@ impl ConsulStore {
             Op::new("unlock", key).of(&old.id).with(&value, LOCK_FLAGS),
             Op::new("lock", key).of(&new.id).with(&value, LOCK_FLAGS),
         ];
-        // Its time must not end on the way, or what is renewed here would be given back there.
+        // Extend the claim first, or the reaper could release it during the move.
         if self.claims.heard(held, clock::now().plus(ttl)).is_none() {
             self.give_back(new);
             return Ok(Renewal::Lost);
@@ -220,7 +221,8 @@ impl ConsulStore {
                 }
                 let grip = entries.last().map_or(confirmed.entry.grip(), Entry::grip);
                 self.claims.adopt(held, confirmed.token, grip, &new);
-                // Where a request with the old one may still be under way, it ends by its TTL: the next release destroys it.
+                // If a request on the old session may be in flight, keep tracking it so the release destroys
+                // it.
                 if confirmed.hold.is_clean {
                     self.give_back(old.clone());
                 } else {
@@ -246,12 +248,11 @@ impl ConsulStore {
     }
 }
 
-/// What a hold by that session needs.
 fn need(held: &Held, session: &Session, began: Instant) -> Need {
     let is_due = match held.extend {
-        // A session's TTL has whole milliseconds only: what the claim has beyond them makes it no longer.
+        // Session TTLs are whole milliseconds, so a fraction of one does not count as longer.
         Some(longer) if whole_millis(longer) > session.ttl => return Need::Move(whole_millis(longer)),
-        // It goes on whatever becomes of those with whom it shares the session now, and ends by itself.
+        // The lock must last, and expire, independently of the other claims on its session.
         Some(_) if session.is_shared && (session.is_strange || held.binding == Binding::Expiry) => {
             return Need::Move(session.ttl);
         }
@@ -267,7 +268,7 @@ mod tests {
     use crate::types::{Claim, Name};
 
     #[test]
-    fn a_ttl_with_a_part_of_a_millisecond_moves_no_hold_at_each_renewal() {
+    fn fractional_millisecond_in_the_ttl_does_not_move_the_lock() {
         let (ttl, now) = (Duration::from_secs(100) / 7, clock::now());
         assert_ne!(ttl, whole_millis(ttl));
         let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), ttl).with_renewals(true);

@@ -1,5 +1,5 @@
-//! Taking a lock from its holder by hand: the key changes from the holder's session to one of the revoker's in one transaction,
-//! so that nobody gets in between and no lock-delay begins.
+//! Revoking a lock. One transaction moves the key from the holder's session to the revoker's, so no other
+//! claim can take it in between and no lock-delay starts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ impl ConsulStore {
         let key = self.keyspace.key(&held.name);
         let mut turn: Option<Turn<'_>> = None;
         let answer = self.change_hands(&key, (held, by), (ttl, within), &mut turn).await;
-        // One of whose request nobody heard may come to hold by it: the revoker's release ends it, or else its TTL.
+        // After an unanswered request the session is kept, until the revoker releases it or it expires.
         if let Some(session) = turn.and_then(Turn::refused) {
             self.destroy_in_the_background(session);
         }
@@ -39,7 +39,7 @@ impl ConsulStore {
                 return Ok(Revoked::NotHeld);
             };
             match Occupant::of(Some(entry)) {
-                // An earlier request, of whose answer nobody heard.
+                // An earlier request succeeded, but its reply was lost.
                 Occupant::Claim { value, .. } if value.id == by.id => {
                     return self.has_it_already(old, by, within).await;
                 }
@@ -53,7 +53,7 @@ impl ConsulStore {
             };
             let session = its.session.clone();
             let value = value_of(by.id, (ttl, false), None, &by.record);
-            // As it was seen, which is as its holder wrote it: a request that comes late changes nothing.
+            // Conditional on the holder's write, so a late request has no effect.
             let ops = [
                 Op::new("check-index", key).at(entry.modify_index),
                 Op::new("unlock", key).of(old).with(&value, LOCK_FLAGS),
@@ -76,7 +76,7 @@ impl ConsulStore {
         Err(Error::new(ErrorKind::Unavailable, what))
     }
 
-    /// The lock is the revoker's: it has it for its whole TTL from now on.
+    /// Restores the full TTL of a lock that the revoker already holds.
     async fn has_it_already(&self, session: &str, by: &Claim, within: Duration) -> Result<Revoked> {
         if self.api.renew_session(session, within).await? {
             return Ok(Revoked::Revoked(by.ttl));
@@ -85,14 +85,14 @@ impl ConsulStore {
         Err(Error::new(ErrorKind::Unavailable, what))
     }
 
-    /// Begins a revocation by a session for the revoker alone, of which its release knows. It keeps the lock shut for as long as
-    /// another's, should it end before its time.
+    /// Begins an attempt with a new dedicated session, tracked so that the revoker's release finds it. The
+    /// session has the usual lock-delay, in case it is invalidated early.
     async fn begun(&self, by: &Claim, ttl: Duration, within: Duration) -> Result<Turn<'_>> {
         let session = self.maker.make(&self.api, (ttl, false), within).await?;
         match self.claims.present(by, Seat::new(session.clone())) {
             Ok(mut turn) => {
                 if !Arc::ptr_eq(&turn.session, &session) {
-                    // By the other an earlier request may hold, or come to.
+                    // An earlier request may have locked the key with the other session, or may yet do so.
                     turn.is_held_by(session);
                 }
                 Ok(turn)

@@ -1,15 +1,15 @@
-//! Holding writes back after the servers have refused one for coming too fast.
+//! Delays writes after the servers have rate-limited one.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::clock::{self, Instant};
 
-/// The first pause. Each refused write after one doubles it.
+/// The first pause. It doubles each time a write is rejected after a pause.
 const LEAST: Duration = Duration::from_millis(250);
 const MOST: Duration = Duration::from_secs(2);
 
-/// What all requests of a store know of the servers' limits.
+/// Shared by all requests of a store.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Throttle(Arc<Mutex<Option<Pause>>>);
 
@@ -24,12 +24,12 @@ impl Throttle {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in whether a write was refused for a limit.
+    /// Records whether a write was rate-limited.
     pub(super) fn answered(&self, is_refused: bool) {
         let (mut pause, now) = (self.pause(), clock::now());
         match *pause {
             _ if !is_refused => *pause = None,
-            // It was sent before the pause began.
+            // The write was sent before the pause began.
             Some(Pause { until, .. }) if now < until => {}
             before => {
                 let length = before.map_or(LEAST, |before| (before.length * 2).min(MOST));
@@ -38,7 +38,7 @@ impl Throttle {
         }
     }
 
-    /// Waits until a write may be sent. Those that wait are sent at different moments.
+    /// Waits until a write may be sent, with jitter to spread the delayed writes.
     pub(super) async fn passed(&self) {
         let pause = *self.pause();
         if let Some(Pause { until, length }) = pause.filter(|pause| clock::now() < pause.until) {
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_grows_with_refusals_one_after_the_other_and_ends_with_a_write_that_is_done() {
+    fn pause_doubles_on_consecutive_rejections_and_resets_on_success() {
         let throttle = Throttle::default();
         let length = || throttle.pause().map(|pause| pause.length);
         throttle.answered(true);

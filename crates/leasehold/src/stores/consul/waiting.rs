@@ -1,8 +1,8 @@
-//! The waiters of this process. Each lock that is waited for has one blocking query, whoever waits for it; when it tells that
-//! the lock is free, one waiter is called, and tries.
+//! Waiting for a lock. All local waiters for a lock share one blocking query. When it reports the lock free,
+//! one waiter is woken to try it.
 //!
-//! There is no line over processes: the first waiter of each tries, and whoever comes first has it. One that was beaten lets
-//! the others a little more time at the next.
+//! There is no queue across processes: their first waiters race. A process that loses a race backs off
+//! slightly longer before the next.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -17,31 +17,30 @@ use super::limiter::Line;
 use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 
-/// How long the server may hold a query back. One whose answer is lost on the way is noticed only when it is over.
+/// How long a blocking query may block. A lost reply goes unnoticed for this long.
 const QUERY_FOR: Duration = Duration::from_secs(8);
-/// ... and by how much longer at random, so that those of many processes do not end together.
+/// Keeps the queries of many processes from ending at the same time.
 const QUERY_JITTER: Duration = Duration::from_secs(4);
-/// Queries at a time: each keeps a connection. Whoever comes after them asks again and again.
+/// Each blocking query occupies a connection. Locks beyond this limit are polled instead.
 const QUERIES: usize = 32;
-/// Looks at a time, that are answered at once: what all ask when the agent is back, and those without a query now and then.
+/// The limit on concurrent non-blocking reads: polls, and the burst when the agent comes back.
 const LOOKS: usize = 8;
-/// How often those ask.
 const POLL: Duration = Duration::from_millis(500);
-/// Between two answers that tell the same: a key that is not there is told of whenever one beside it changes.
+/// The pause after a reply with no change. A query for a missing key returns whenever another key changes.
 const CALM: Duration = Duration::from_millis(100);
-/// When the next waiter is called, if the one before neither took the lock nor said why not.
+/// When to wake the next waiter if the previous one has neither taken the lock nor reported back.
 const NEXT_AFTER: Duration = Duration::from_secs(1);
-/// How much longer a process holds back for each time it was beaten, and for how many of them.
+/// The additional back-off for each lost race.
 const HOLD_BACK: Duration = Duration::from_millis(2);
 const MOST_BEATEN: u32 = 8;
-/// How often a lock is tried that Consul keeps shut, where it is not known since when.
+/// The retry interval during a lock-delay whose start is unknown.
 const SHUT: Duration = Duration::from_secs(1);
-/// Where it is known, each try is so many times later than the one before by a power of two, up to this one: the lock-delay is
-/// the holder's, which may be shorter than ours.
+/// If the start is known, the interval doubles up to this many times. Retrying is still necessary, because
+/// the previous holder's lock-delay may be shorter than ours.
 const MOST_DOUBLED: u32 = 3;
-/// For how long a seat is kept for one that went to try.
+/// How long a waiter keeps its position while it is not listening.
 const SEAT_FOR: Duration = Duration::from_secs(60);
-/// After so many errors in a row everybody looks, and bears it for as long as it will; before, one does.
+/// After this many consecutive errors, all waiters are woken instead of one.
 const OUTAGE: u32 = 4;
 const BACK_OFF_LEAST: Duration = Duration::from_millis(100);
 const BACK_OFF_MOST: Duration = Duration::from_secs(2);
@@ -55,16 +54,16 @@ pub(super) struct Waiting {
     looks: Line,
 }
 
-/// The waiters for one lock, in the order in which they came.
+/// The waiters for one lock, in order of arrival.
 #[derive(Debug, Default)]
 struct Watch {
     seats: VecDeque<Seat>,
     bell: Arc<Notify>,
     is_served: bool,
-    /// As of which index it was last seen held.
+    /// The latest index at which the lock was seen held.
     seen: u64,
     beaten: u32,
-    /// Somebody found it kept shut, and would keep one of its own shut for so long.
+    /// Set when a waiter hits a lock-delay, to that waiter's own lock-delay.
     delayed: Option<Duration>,
 }
 
@@ -77,14 +76,13 @@ struct Seat {
     is_called: bool,
 }
 
-/// What the one who serves a lock finds to do.
+/// The state of a lock's waiters, as seen by its watcher task.
 #[derive(Debug, PartialEq, Eq)]
 enum News {
-    /// Nobody waits any more.
     Over,
-    /// Whoever was called found that Consul keeps the lock shut: for how long from its release, as far as it knows.
+    /// A waiter hit a lock-delay, estimated to last this long from when the lock became free.
     Delayed(Duration),
-    /// Somebody is there to be called, and nobody is trying.
+    /// A waiter can be woken, and none is currently trying the lock.
     Somebody,
     None,
 }
@@ -99,12 +97,11 @@ impl Waiting {
         self.watches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many waiters are remembered.
     pub(super) fn len(&self) -> usize {
         self.watches().values().map(|watch| watch.seats.len()).sum()
     }
 
-    /// A claim that is to wait found the lock held, as of this index.
+    /// Records that a waiter found the lock held at `index`.
     pub(super) fn busy(&self, name: &Name, id: ClaimId, index: u64) {
         let mut watches = self.watches();
         let watch = watches.entry(name.clone()).or_default();
@@ -115,7 +112,7 @@ impl Waiting {
         }
     }
 
-    /// ... found it free, and kept shut. `delay`: how long a lock-delay is as far as the claim knows.
+    /// Records that a waiter hit a lock-delay, estimated to last for `delay`.
     pub(super) fn delayed(&self, name: &Name, id: ClaimId, delay: Duration) {
         let mut watches = self.watches();
         let watch = watches.entry(name.clone()).or_default();
@@ -124,7 +121,7 @@ impl Waiting {
         watch.bell.notify_one();
     }
 
-    /// A claim has the lock, by the write of this index.
+    /// Records that a claim took the lock at `index`.
     pub(super) fn granted(&self, name: &Name, id: ClaimId, index: u64) {
         let mut watches = self.watches();
         if let Some(watch) = watches.get_mut(name) {
@@ -134,7 +131,6 @@ impl Waiting {
         }
     }
 
-    /// A claim waits no more.
     pub(super) fn forget(&self, name: &Name, id: ClaimId) {
         let mut watches = self.watches();
         let Some(watch) = watches.get_mut(name) else { return };
@@ -162,7 +158,7 @@ impl Waiting {
         listening.bell.notified().await;
     }
 
-    /// Calls the waiter that has been there for longest and was not called yet.
+    /// Wakes the oldest waiter that has not been woken yet.
     fn call(&self, name: &Name) {
         let mut watches = self.watches();
         let Some(watch) = watches.get_mut(name) else { return };
@@ -172,13 +168,13 @@ impl Waiting {
             seat.bell.notify_one();
             return;
         }
-        // All were called, and the lock is still free: once more from the front.
+        // All have been woken and the lock is still free. Start again from the front.
         for seat in &mut watch.seats {
             seat.is_called = false;
         }
     }
 
-    /// Has everybody look: the agent does not answer, and each is to decide for how long it bears that.
+    /// Wakes every waiter during an outage, so that each can apply its own retry policy.
     fn call_all(&self, name: &Name) {
         if let Some(watch) = self.watches().get_mut(name) {
             for seat in &mut watch.seats {
@@ -187,7 +183,7 @@ impl Waiting {
         }
     }
 
-    /// `index`: as of which the lock was seen as the caller knows it.
+    /// `index` is that of the caller's latest read.
     fn news(&self, name: &Name, index: u64) -> News {
         let mut watches = self.watches();
         let Some(watch) = watches.get_mut(name) else { return News::Over };
@@ -200,14 +196,14 @@ impl Waiting {
         if let Some(delay) = watch.delayed.take() {
             return News::Delayed(delay);
         }
-        // Who tried since then knows better: the news of that is on its way.
+        // A waiter has seen a newer state, which the query is about to report.
         let is_late = watch.seen > index;
         let is_tried = watch.seats.iter().any(|seat| seat.is_called);
         let is_listening = watch.seats.iter().any(|seat| seat.listeners > 0);
         if is_late || is_tried || !is_listening { News::None } else { News::Somebody }
     }
 
-    /// How long this process holds back before it tries a lock that has just become free.
+    /// How long this process waits before trying a lock that has just become free.
     fn hold_back(&self, name: &Name) -> Duration {
         let beaten = self.watches().get(name).map_or(0, |watch| watch.beaten);
         if beaten == 0 { Duration::ZERO } else { clock::jitter(HOLD_BACK * beaten) }
@@ -215,7 +211,7 @@ impl Waiting {
 }
 
 impl Watch {
-    /// The seat of a claim: its own, or a new one at the end.
+    /// Finds a claim's waiter, or appends a new one.
     fn seat(&mut self, id: ClaimId) -> &mut Seat {
         let at = self.seats.iter().position(|seat| seat.id == id).unwrap_or_else(|| {
             self.seats.push_back(Seat {
@@ -233,13 +229,13 @@ impl Watch {
     fn leave(&mut self, id: ClaimId) {
         let Some(at) = self.seats.iter().position(|seat| seat.id == id) else { return };
         drop(self.seats.remove(at));
-        // Whoever was called and goes leaves the turn to the next.
+        // If this waiter had been woken, the next one must be.
         self.bell.notify_one();
     }
 }
 
 impl Seat {
-    /// It was presented: what it was called for is done. True if it had been called.
+    /// Resets the waiter after it has tried the lock. Returns whether it had been woken.
     fn tried(&mut self) -> bool {
         self.heard = clock::now();
         self.bell = Arc::default();
@@ -247,7 +243,7 @@ impl Seat {
     }
 }
 
-/// Somebody who listens, as long as this lives.
+/// Counts as a listener of a waiter until dropped.
 struct Listening<'a> {
     waiting: &'a Waiting,
     name: &'a Name,
@@ -266,12 +262,12 @@ impl Drop for Listening<'_> {
     }
 }
 
-/// What was seen of a lock.
+/// The last observed state of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seen {
     Nothing,
     Held,
-    /// Since before anybody here looked.
+    /// Already free at the first read.
     Free,
     FreeSince(Instant),
 }
@@ -287,10 +283,10 @@ impl Seen {
     }
 }
 
-/// Reads a key as soon as it is this one's turn.
+/// A non-blocking read, subject to the limiter.
 ///
 /// # Errors
-/// As [`Api::wait`]; `Unavailable` too if no look at all is answered for as long as one may take.
+/// See [`Api::wait`]. Also `Unavailable` if no read gets a reply within the timeout.
 async fn look(line: &Line, api: &Api, path: &[&str], query: &[(&str, &str)]) -> Result<Answer> {
     let none = || Error::new(ErrorKind::Unavailable, "no look at a lock is answered").on_store(&api.location);
     let _turn = line.turn(api.timeout).await.ok_or_else(none)?;
@@ -303,7 +299,7 @@ async fn look(line: &Line, api: &Api, path: &[&str], query: &[(&str, &str)]) -> 
 
 type Reading = Pin<Box<dyn Future<Output = Result<(Option<Entry>, u64)>> + Send>>;
 
-/// One who serves the waiters for a lock: a task on the store's runtime.
+/// The task that watches one lock and wakes its waiters.
 struct Served {
     waiting: Arc<Waiting>,
     name: Name,
@@ -314,7 +310,7 @@ struct Served {
 impl Served {
     async fn serve(self, bell: Arc<Notify>) {
         let mut seen = if self.seen == 0 { Seen::Nothing } else { Seen::Held };
-        // While Consul keeps the lock shut, only the time counts.
+        // During a lock-delay, only the timer wakes waiters.
         let (mut call_at, mut is_shut, mut has_called) = (Instant::FAR, false, false);
         let mut refusals = 0;
         let (mut back_off, mut errors) = (BACK_OFF_LEAST, 0);
@@ -331,10 +327,11 @@ impl Served {
                         } else if seen != was && !is_shut {
                             call_at = clock::now().plus(self.waiting.hold_back(&self.name));
                         }
-                        // An index that goes back is another count: what came before means nothing there.
+                        // An index that goes backwards has been reset, so start over.
                         index = if now_at < index { 0 } else { now_at };
                         (back_off, errors) = (BACK_OFF_LEAST, 0);
-                        // Between two looks at a free lock whoever was called may have had it and given it back.
+                        // A woken waiter may have taken and released the lock between two reads that show it
+                        // free.
                         let is_news = seen != was || std::mem::take(&mut has_called);
                         reading = self.read(index, if is_news { Duration::ZERO } else { CALM });
                     }
@@ -372,7 +369,7 @@ impl Served {
         }
     }
 
-    /// The key, as soon as it is otherwise than at that index.
+    /// Reads the key once it has changed since `index`.
     fn read(&self, index: u64, pause: Duration) -> Reading {
         let (api, key) = (self.waiting.api.clone(), self.key.clone());
         let (queries, looks) = (self.waiting.queries.clone(), self.waiting.looks.clone());
@@ -391,7 +388,7 @@ impl Served {
             };
             let wait = QUERY_FOR + clock::jitter(QUERY_JITTER);
             let query = [("index", &*index.to_string()), ("wait", &*format!("{}ms", wait.as_millis()))];
-            // The server adds a sixteenth at random.
+            // The server adds up to a sixteenth as jitter.
             let most = wait + wait / 8 + api.timeout;
             let answer = api.wait(&path, &query, most).await?;
             drop(permit);
@@ -400,7 +397,7 @@ impl Served {
     }
 }
 
-/// When to try a lock again that Consul keeps shut: when a lock-delay as we know it is over; sooner where it may be another's.
+/// When to retry during a lock-delay: at its estimated end, or earlier in case it is shorter.
 fn reopens(seen: Seen, delay: Duration, refusals: u32) -> Instant {
     let (now, jitter) = (clock::now(), clock::jitter(CALM));
     let soon = now.plus(SHUT).plus(jitter);
@@ -409,7 +406,7 @@ fn reopens(seen: Seen, delay: Duration, refusals: u32) -> Instant {
     if over > now { over.min(now.plus(SHUT * 2_u32.pow(refusals)).plus(jitter)) } else { soon }
 }
 
-/// What an answer tells of the key, and as of which index.
+/// Extracts the key and the index from a reply, or polls by transaction if the agent rejected the path.
 async fn told(api: &Api, key: &str, answer: Answer) -> Result<(Option<Entry>, u64)> {
     if answer.refuses_path() {
         clock::sleep(POLL + clock::jitter(POLL)).await;

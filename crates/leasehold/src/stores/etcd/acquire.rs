@@ -1,4 +1,4 @@
-//! Presenting a claim: one transaction that makes its key and reads who is first.
+//! Acquiring a lock: one transaction creates the claim's key and reads the head of the queue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,47 +19,46 @@ use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Held, MAX_RECORD_BYTES, Name, Result, Ticket,
 };
 
-/// How often a presentation is begun anew because its lease ended, or keys of longer names came and went.
+/// An attempt is repeated if its lease expired or the keys of nested names interfered.
 const ATTEMPTS: usize = 8;
 
-/// Keys of a queue that are read with the transaction that joins it.
+/// How many keys the transaction that joins a queue reads.
 const FEW: i64 = 8;
 
-/// What is left of a shared lease is told in so many steps.
+/// A shared lease's remaining time is rounded down to a multiple of its TTL divided by this.
 const GRANT_STEPS: u32 = 20;
 
-/// What one transaction made of a claim.
+/// The outcome of one acquire transaction.
 #[derive(Debug)]
 enum Stands {
-    /// Its key is the first.
+    /// The key, created at this revision, heads the queue.
     First(i64),
-    /// Its key was made at that revision, and stands behind others.
+    /// The key, created at this revision, is behind others.
     InLine(i64, Line),
-    /// Somebody else's is the first, and it has none.
+    /// Another key holds the lock, and none was created.
     Busy(KeyValue),
     Withdrawn,
-    /// Another claim has the key; its lease cannot be used for this name.
+    /// Another claim owns the key, so this lease cannot be used for this name.
     Taken,
-    /// A presentation that was believed lost has made its key on a lease that was left.
+    /// An earlier, unanswered request created the key on an abandoned lease.
     Stale,
-    /// Keys of longer names are in the way of seeing it.
+    /// The keys of nested names hide the lock's state.
     Unclear,
 }
 
-/// What is known of a queue in which a claim stands.
+/// What the acquire transaction saw of the queue.
 #[derive(Debug)]
 struct Line {
-    /// When it was looked at.
     revision: i64,
-    /// How many keys there were below the name.
+    /// The number of keys under the name.
     count: i64,
-    /// All of it, if it is short.
+    /// The whole queue, if it is short.
     queue: Option<Arc<Queue>>,
 }
 
-/// A claim's place in the queue.
+/// Where a claim is in the queue.
 struct Position {
-    /// How many are before it, the holder included.
+    /// The number of claims ahead, including the holder.
     before: usize,
     holder: Option<KeyValue>,
     ahead: Ahead,
@@ -73,7 +72,7 @@ impl Position {
 }
 
 impl EtcdStore {
-    /// What is wrong with a claim, before any I/O.
+    /// Validates a claim without any I/O.
     pub(super) fn check(&self, claim: &Claim) -> Result<()> {
         check_ttl(&self.guarantees, claim.ttl)?;
         if claim.record.len() > MAX_RECORD_BYTES {
@@ -89,7 +88,6 @@ impl EtcdStore {
         Ok(())
     }
 
-    /// Presents a claim.
     pub(super) async fn present(&self, claim: &Claim) -> Result<Acquired> {
         self.check(claim)?;
         let asked = clock::now();
@@ -123,7 +121,7 @@ impl EtcdStore {
         }
     }
 
-    /// Where the claim stands, on a lease that lasts.
+    /// Submits the claim on a live lease, retrying until the outcome is definite.
     async fn stand(
         &self,
         claim: &Claim,
@@ -141,20 +139,21 @@ impl EtcdStore {
                     (state.is_unsure, state.is_unsure || state.created.is_some())
                 };
                 if may_have_key {
-                    // Over by our count only, it may be there still: the claim would wait behind itself.
+                    // The server may still have the lease and the key, and the claim would wait behind
+                    // itself.
                     self.withdraw(entry, deadline).await?;
                     entry.state().is_unsure = is_unsure;
                 }
                 let lease = self.leases.take(&claim.name, ttl, claim.renewed, deadline).await?;
                 if may_have_key {
-                    // Under the same key: a presentation that is still on its way makes no second one.
+                    // Reuse the key, so that a request still in flight cannot create a second one.
                     entry.rests_anew(&lease);
                 } else {
                     entry.settle(&lease);
                 }
                 lease
             };
-            // Until it is answered, whoever drops this leaves a key behind, or not.
+            // If this future is dropped before the reply, the key may or may not exist.
             let was_unsure = std::mem::replace(&mut entry.state().is_unsure, true);
             let stands = if claim.queue {
                 self.enqueue(entry).await
@@ -164,7 +163,7 @@ impl EtcdStore {
             match stands {
                 Ok(Stands::Taken) => {
                     entry.state().is_unsure = was_unsure;
-                    // The name stays marked in that lease: there is a key of it.
+                    // The name stays reserved on the old lease, because its key exists.
                     let lease = self.leases.take(&claim.name, ttl, claim.renewed, deadline).await?;
                     entry.state().named = None;
                     entry.settle(&lease);
@@ -175,7 +174,7 @@ impl EtcdStore {
                     entry.state().is_unsure = was_unsure;
                 }
                 Ok(stands) => {
-                    // An earlier one that was not answered may be on its way still, and arrive after the release.
+                    // An earlier unanswered request may still be in flight and arrive after the release.
                     entry.state().is_unsure = was_unsure;
                     return Ok((stands, lease));
                 }
@@ -184,7 +183,7 @@ impl EtcdStore {
                     self.has_ended(&lease);
                 }
                 Err(Trouble::Full(error)) => {
-                    // The write that crosses the quota is refused so, and done all the same.
+                    // The write that exceeds the quota is reported as failed but still applied.
                     self.withdraw(entry, deadline).await?;
                     entry.state().is_unsure = was_unsure;
                     return Err(error);
@@ -201,7 +200,7 @@ impl EtcdStore {
         Err(Error::new(ErrorKind::Unavailable, what).advise("do not nest the names of busy locks"))
     }
 
-    /// The key and the operation that makes it.
+    /// Returns the claim's key, the operation that creates it, and its lease's TTL.
     fn making(&self, entry: &Entry) -> (Vec<u8>, RequestOp, Duration) {
         let state = entry.state();
         let (named, lease) = (state.named.as_ref(), state.lease.as_ref());
@@ -214,7 +213,7 @@ impl EtcdStore {
         (key, put.into(), ttl)
     }
 
-    /// Makes the key unless it exists, and reads the queue if it is short.
+    /// Creates the key unless it exists, and reads the queue if it is short.
     async fn enqueue(&self, entry: &Entry) -> Result<Stands, Trouble> {
         let (key, put, ttl) = self.making(entry);
         let tombstone = self.keyspace.tombstone(entry.id);
@@ -253,7 +252,7 @@ impl EtcdStore {
         Ok(Stands::InLine(created, Line { revision, count: few.count, queue: queue.map(Arc::new) }))
     }
 
-    /// Makes the key if there is none of the name, and leaves none if there is.
+    /// Creates the key only if the lock has no other.
     async fn take_if_free(&self, entry: &Entry, deadline: Instant) -> Result<Stands, Trouble> {
         let mut newer_than = 0;
         loop {
@@ -280,7 +279,7 @@ impl EtcdStore {
             }
             match self.as_it_stands(entry, &key, answer) {
                 Stands::Unclear if newer_than == 0 => {
-                    // What comes first belongs to a longer name: is there any of this one?
+                    // The oldest key belongs to a nested name. Check whether this lock has any.
                     let (line, revision) = self.line_of(&entry.name, deadline).await?;
                     match line.into_iter().next() {
                         Some(first) => return Ok(Stands::Busy(first)),
@@ -292,7 +291,8 @@ impl EtcdStore {
         }
     }
 
-    /// Reads the answer of a transaction that made no key: the tombstone, the key, the first.
+    /// Interprets a transaction that created no key. It read the tombstone, the claim's key and the oldest
+    /// key.
     fn as_it_stands(&self, entry: &Entry, key: &[u8], answer: TxnResponse) -> Stands {
         let revision = answer.revision();
         let mut reads = answer.into_reads().map(|kvs| kvs.into_iter().next());
@@ -312,7 +312,7 @@ impl EtcdStore {
         }
     }
 
-    /// The answer to the claim.
+    /// Turns an outcome into the reply to the caller.
     async fn told(
         &self,
         claim: &Claim,
@@ -326,7 +326,7 @@ impl EtcdStore {
             Stands::First(created) => grant(entry, lease, created, asked).map(Acquired::Granted),
             Stands::InLine(created, line) => {
                 entry.state().created = Some(created);
-                // Boxed, for what is rare must not make the common case carry its room.
+                // Boxed to keep the common future small.
                 Box::pin(self.in_line(claim, entry, lease, (created, line), asked, deadline)).await
             }
             Stands::Busy(first) => Ok(Acquired::Busy(holder(&first))),
@@ -350,12 +350,12 @@ impl EtcdStore {
     ) -> Result<Acquired> {
         let ticket = Ticket::new(claim).with_session(lease.id.cast_unsigned());
         let position = match self.position(claim, entry, created, line, deadline).await {
-            // It stands in line, whatever is known of the place.
+            // The claim is queued even though its position is unknown.
             Err(error) if error.is_transient() && claim.queue => return Ok(Acquired::Queued(ticket)),
             position => position?,
         };
         let Some(waiters) = position.before.checked_sub(1) else {
-            // Those before it have gone since.
+            // The claims ahead have left in the meantime.
             return grant(entry, lease, created, asked).map(Acquired::Granted);
         };
         let waiters = waiters as u64;
@@ -377,8 +377,8 @@ impl EtcdStore {
         Ok(Acquired::Queued(ticket.with_ahead(waiters).with_holder(holder)))
     }
 
-    /// Where a claim stands. A long queue is read once for many claims: one that has just joined is the last, and its place is the
-    /// number of the keys.
+    /// Locates a claim in the queue. A long queue is not read again for each claim: one that has just joined
+    /// is last, so the key count gives its position.
     async fn position(
         &self,
         claim: &Claim,
@@ -398,7 +398,7 @@ impl EtcdStore {
                 recent => recent,
             };
             let before = known.claims_among(line.count).saturating_sub(1);
-            // Others' names below this one may be among them: nobody is turned away for these.
+            // The count may include keys of nested names, so read the queue before rejecting a claim.
             let is_full = claim.queue_limit.is_some_and(|limit| before > limit as usize);
             if let Some(holder) = &holder {
                 shared.is_held_by(holder);
@@ -411,7 +411,7 @@ impl EtcdStore {
         Ok(Position::in_queue(&queue, created))
     }
 
-    /// Deletes the key of a claim, without a word to whatever of it is still to come.
+    /// Deletes a claim's key without writing a tombstone.
     pub(super) async fn withdraw(&self, entry: &Entry, deadline: Instant) -> Result<()> {
         let Some(key) = entry.key(&self.keyspace) else { return Ok(()) };
         let request = TxnRequest {
@@ -426,7 +426,7 @@ impl EtcdStore {
         Ok(())
     }
 
-    /// All keys of the name, the oldest first, and the revision of the look.
+    /// Reads all keys of a lock, oldest first. Also returns the revision of the read.
     pub(super) async fn line_of(&self, name: &Name, deadline: Instant) -> Result<(Vec<KeyValue>, i64)> {
         let request = RangeRequest::oldest_first(self.keyspace.span(name));
         let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
@@ -435,7 +435,7 @@ impl EtcdStore {
         Ok((own.collect(), revision))
     }
 
-    /// The entry of what is held: known, or found by its token.
+    /// Returns the entry for `held`, looking its key up on the server if the claim is not tracked.
     pub(super) async fn entry_of(&self, held: &Held, deadline: Instant) -> Result<Option<Arc<Entry>>> {
         if let Some(entry) = self.claims.get(held.id).filter(|entry| entry.name == held.name) {
             return Ok(Some(entry));
@@ -453,11 +453,10 @@ impl EtcdStore {
         Ok(Some(self.adopt(&held.name, held.id, found, &lease)))
     }
 
-    /// Notes a claim that did not come by its key here: another process, or an earlier store of this one, presented it, or it
-    /// took the key over.
+    /// Starts tracking a claim whose key was created by another store or taken over by a revocation.
     pub(super) fn adopt(&self, name: &Name, id: ClaimId, found: KeyValue, lease: &Arc<Lease>) -> Arc<Entry> {
         let entry = self.claims.adopt(name, id, found.value, lease, found.create_revision);
-        // Its key may be called after another lease than it rests on.
+        // The key may be named after a different lease from the one it is attached to.
         let hex = found.key.iter().rposition(|byte| *byte == b'/').map(|slash| &found.key[slash + 1..]);
         let named = hex.and_then(|hex| i64::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok());
         if let Some(named) = named {
@@ -467,7 +466,7 @@ impl EtcdStore {
     }
 }
 
-/// What is granted to a claim whose key is the first. Presented again it has no more time than its lease has.
+/// Builds the grant for the claim at the head of the queue. Resubmitting a claim does not extend its lease.
 fn grant(entry: &Entry, lease: &Lease, created: i64, asked: Instant) -> Result<Grant> {
     {
         let mut state = entry.state();
@@ -478,19 +477,19 @@ fn grant(entry: &Entry, lease: &Lease, created: i64, asked: Instant) -> Result<G
     }
     let whole = lease.ttl();
     let left = lease.left(asked).min(whole);
-    // In steps: locks that came one after the other are then renewed together, for what paces a renewal is the TTL.
+    // Round down, so that locks acquired in quick succession get the same TTL and are renewed together.
     let step = u64::try_from((whole / GRANT_STEPS).as_nanos()).unwrap_or(u64::MAX).max(1);
     let odd = u64::try_from(left.as_nanos()).unwrap_or_default() % step;
     let ttl = if lease.is_shared { left.saturating_sub(Duration::from_nanos(odd)) } else { left };
     Ok(Grant { token: token(created), ttl, session: lease.id.cast_unsigned() })
 }
 
-/// Presented again in the moment in which its store ends it.
+/// The error for a claim that is resubmitted while the store is reaping it.
 fn ending() -> Error {
     Error::new(ErrorKind::Unavailable, "the time of the claim ran out, and its key is being deleted")
 }
 
-/// Whatever was not answered for sure was done or not.
+/// After a failed withdrawal the key may still exist, so the outcome of the acquire is unknown.
 fn unsure(trouble: Trouble) -> Error {
     let error = Error::from(trouble);
     match error.kind() {

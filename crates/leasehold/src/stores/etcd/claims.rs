@@ -1,4 +1,4 @@
-//! What a store remembers of the claims that were presented to it: which key is theirs, and on which lease it rests.
+//! The local state of each submitted claim: its key and its lease.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,49 +12,47 @@ use super::watches::Watch;
 use crate::clock::{self, Instant};
 use crate::types::{Binding, Claim, ClaimId, Held, Name};
 
-/// A claim as this store knows it.
+/// A claim tracked by this store.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) name: Name,
     pub(super) id: ClaimId,
-    /// What stands in its key.
+    /// The value of the claim's key.
     pub(super) value: Vec<u8>,
     state: Mutex<State>,
-    /// How many wait for it now.
+    /// The number of tasks waiting for the grant.
     watchers: AtomicUsize,
 }
 
-/// Where a claim stands.
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct State {
-    /// The lease that the key is called after.
+    /// The lease that the key is named after.
     pub(super) named: Option<Arc<Lease>>,
-    /// The lease that the key rests on: the same, until another TTL is asked for.
+    /// The lease that the key is attached to. Differs from `named` once the key has moved.
     pub(super) lease: Option<Arc<Lease>>,
-    /// Leases that the key may rest on instead: it was to be put on them, and nobody said whether it was.
+    /// The targets of unanswered moves. The key may be attached to any of them instead.
     pub(super) moves: Vec<Arc<Lease>>,
-    /// The revision at which the key was made, once that is known.
+    /// The key's create revision, once known.
     pub(super) created: Option<i64>,
-    /// The revision at which the key was made that was seen to be the first of its name.
+    /// The create revision of the key that was seen at the head of the queue.
     pub(super) granted: Option<i64>,
-    /// What is known of those before it, while it waits.
+    /// The keys known to be ahead, while the claim waits.
     pub(super) ahead: Option<Ahead>,
-    /// The watch of the key before its own, and when that is checked next. It goes on while its waiter is busy with something else.
+    /// The watch on the preceding key, and when to poll next. It survives cancellation of the wait.
     pub(super) watching: Option<(Arc<Watch>, Instant)>,
-    /// Whether it joined behind more claims than it could remember.
+    /// Whether the claim joined behind more keys than [`Ahead`] tracks.
     pub(super) was_far: bool,
-    /// What the process knows of its queue.
     pub(super) queue: Option<Arc<Shared>>,
-    /// Whether it says itself that it holds the lock, or is about to.
+    /// Whether the claim has written, or is about to write, the [`Keyspace::holder`] hint.
     pub(super) is_published: bool,
-    /// The key that says that its owner waits, and at which revision the claim's own was made then.
+    /// The claim's [`Keyspace::wait`] key, and the create revision that it refers to.
     pub(super) announced: Option<(Vec<u8>, i64)>,
-    /// Whether a presentation went unanswered, so that there may be a key all the same.
+    /// Whether a request went unanswered, so the key may exist or appear later.
     pub(super) is_unsure: bool,
-    /// When the claim is over, whoever else keeps its lease alive.
+    /// When the claim expires, even if other claims keep its lease alive.
     pub(super) until: Instant,
-    /// It is over, and its key is being deleted: nothing may be granted or renewed any more.
+    /// The claim has expired and its key is being deleted. It must not be granted or renewed.
     pub(super) is_ended: bool,
 }
 
@@ -63,23 +61,21 @@ impl Entry {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Its key, if it ever had one.
+    /// The claim's key, once it has one.
     pub(super) fn key(&self, keyspace: &Keyspace) -> Option<Vec<u8>> {
         let named = self.state().named.as_ref().map(|lease| lease.id);
         named.map(|lease| keyspace.key(&self.name, lease))
     }
 
-    /// What the process knows of its queue.
     pub(super) fn queue(&self, queues: &Queues) -> Arc<Shared> {
         self.state().queue.get_or_insert_with(|| queues.of(&self.name)).clone()
     }
 
-    /// The lease that it rests on.
     pub(super) fn lease(&self) -> Option<Arc<Lease>> {
         self.state().lease.clone()
     }
 
-    /// Rests on this lease from now on, under a new key; gives the one that the old key was called after.
+    /// Starts over with a new key, named after `lease` and attached to it.
     pub(super) fn settle(&self, lease: &Arc<Lease>) {
         let mut state = self.state();
         let old = state.named.replace(lease.clone());
@@ -91,7 +87,7 @@ impl Entry {
         }
     }
 
-    /// Is to rest on this lease from now on, under the key that it had, which is gone or may not have been made.
+    /// Starts over on `lease` with the same key, which has been deleted or was never created.
     pub(super) fn rests_anew(&self, lease: &Arc<Lease>) {
         let mut state = self.state();
         state.begin_anew();
@@ -99,27 +95,26 @@ impl Entry {
         left.extend(state.lease.replace(lease.clone()));
         let named = state.named.clone();
         drop(state);
-        // The name stays marked in the lease that the key is called after.
+        // The name stays reserved on the lease that the key is named after.
         for old in left.iter().filter(|old| named.as_ref().is_none_or(|named| named.id != old.id)) {
             old.leave(&self.name);
         }
     }
 
-    /// Whether its key, of which nothing was known, was made on another lease than the one that it is to rest on.
+    /// Whether a key found on `lease` was created by an earlier, unanswered request with an abandoned lease.
     pub(super) fn is_stale(&self, lease: i64) -> bool {
         let state = self.state();
         state.created.is_none() && state.lease.as_ref().is_some_and(|own| own.id != lease)
     }
 
-    /// Its key was seen to rest on another lease than `old`: `to`, or what is known by that id. Gives the leases of its own
-    /// that nothing rests on now.
+    /// Records that the key has moved from `old` to `to`. Returns the dedicated leases that are now unused.
     pub(super) fn has_moved(&self, old: &Arc<Lease>, to: &Arc<Lease>) -> Vec<Arc<Lease>> {
         let mut state = self.state();
         if !state.lease.as_ref().is_some_and(|lease| Arc::ptr_eq(lease, old)) {
-            // Somebody else saw it before.
+            // Another task has already recorded the move.
             return Vec::new();
         }
-        // Whatever was begun before is void: the key has been written since.
+        // The key has been modified, so the other pending moves can no longer succeed.
         let (mut to, mut void) = (to.clone(), std::mem::take(&mut state.moves));
         if let Some(at) = void.iter().position(|lease| lease.id == to.id) {
             to = void.swap_remove(at);
@@ -140,7 +135,7 @@ impl Entry {
         void
     }
 
-    /// The key cannot come to rest on this lease any more.
+    /// Records that the key can no longer move to `lease`.
     pub(super) fn gives_up_move(&self, lease: &Lease) {
         self.state().moves.retain(|other| other.id != lease.id);
         lease.leave(&self.name);
@@ -150,8 +145,8 @@ impl Entry {
         self.watchers.load(Ordering::Acquire) > 0
     }
 
-    /// Whether its time is over and its store has to see to its end, since others keep its lease alive. From then on no
-    /// renewal comes in between.
+    /// Marks the claim expired if it is overdue on a shared lease, where the server will not expire it. No
+    /// renewal succeeds afterwards. Returns whether the claim is expired.
     pub(super) fn has_passed(&self, now: Instant) -> bool {
         let mut state = self.state();
         if !self.is_watched()
@@ -163,7 +158,7 @@ impl Entry {
         state.is_ended
     }
 
-    /// Whether its lease was over at that time, and its key with it.
+    /// Whether the lease, and with it the key, had expired at `then`.
     pub(super) fn has_lapsed(&self, then: Instant) -> bool {
         let state = self.state();
         let is_over = match &state.lease {
@@ -173,7 +168,7 @@ impl Entry {
         is_over && !self.is_watched()
     }
 
-    /// As its holder, or who waited, would release it.
+    /// The argument for releasing this claim.
     pub(super) fn as_held(&self) -> Held {
         let state = self.state();
         Held {
@@ -188,14 +183,14 @@ impl Entry {
         }
     }
 
-    /// It was heard of: goes on until then at least, unless it is over already.
+    /// Extends the claim to at least `until`. Returns false if it has already expired.
     pub(super) fn is_heard(&self, until: Instant) -> bool {
         let mut state = self.state();
         state.until = state.until.max(until);
         !state.is_ended
     }
 
-    /// Counts one that waits for it, until dropped; the claim lives meanwhile. `None` if it is over.
+    /// Keeps the claim alive until the guard is dropped. Returns `None` if it has expired.
     pub(super) fn watched(self: &Arc<Self>) -> Option<Watched> {
         let state = self.state();
         if state.is_ended {
@@ -207,7 +202,7 @@ impl Entry {
     }
 }
 
-/// Somebody waits for a claim.
+/// Held by a task while it waits for the claim's grant.
 #[derive(Debug)]
 pub(super) struct Watched(Arc<Entry>);
 
@@ -220,7 +215,6 @@ impl Drop for Watched {
     }
 }
 
-/// The claims of a store.
 #[derive(Debug, Default)]
 pub(super) struct Claims(Mutex<HashMap<ClaimId, Arc<Entry>>>);
 
@@ -229,7 +223,6 @@ impl Claims {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is known of a claim; noted, if nothing is.
     pub(super) fn note(&self, claim: &Claim) -> Arc<Entry> {
         let new = || {
             let value = keys::value(claim.id, clock::wall().as_micros(), seconds(claim.ttl), &claim.record);
@@ -238,7 +231,7 @@ impl Claims {
         self.table().entry(claim.id).or_insert_with(new).clone()
     }
 
-    /// Notes a claim whose key was found in the store.
+    /// Starts tracking a claim whose key was found on the server.
     pub(super) fn adopt(
         &self,
         name: &Name,
@@ -257,7 +250,7 @@ impl Claims {
         self.table().get(&id).cloned()
     }
 
-    /// Forgets a claim that has no key any more, and gives the leases of its own that nothing rests on now.
+    /// Forgets a claim whose key is gone. Returns the dedicated leases that are now unused.
     pub(super) fn forget(&self, entry: &Arc<Entry>) -> Vec<Arc<Lease>> {
         {
             let mut table = self.table();
@@ -278,12 +271,10 @@ impl Claims {
         leases
     }
 
-    /// Those for which `wanted`.
     pub(super) fn filter(&self, mut wanted: impl FnMut(&Entry) -> bool) -> Vec<Arc<Entry>> {
         self.table().values().filter(|entry| wanted(entry)).cloned().collect()
     }
 
-    /// How many are remembered.
     pub(super) fn count(&self) -> usize {
         self.table().len()
     }
@@ -297,12 +288,12 @@ impl Entry {
 }
 
 impl State {
-    /// Its key is to be made anew, behind all that are there now.
+    /// Prepares to create the key again, at the back of the queue.
     fn begin_anew(&mut self) {
         (self.created, self.granted, self.ahead, self.watching) = (None, None, None, None);
     }
 
-    /// Whether the key was seen to be the first of its name: then it is for as long as it is there.
+    /// Whether the key was seen at the head of the queue. It stays there until it is deleted.
     pub(super) fn is_first(&self) -> bool {
         self.created.is_some() && self.granted == self.created
     }

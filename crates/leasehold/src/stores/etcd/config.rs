@@ -1,4 +1,4 @@
-//! What an etcd URL says.
+//! Parsing of etcd URLs.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use crate::store::address::{Form, Secret, non_empty};
 use crate::store::tls;
 use crate::types::{Error, Escaped, RESERVED_PREFIX, Result};
 
-/// How long a call may take unless the URL says otherwise.
+/// The default timeout of a request.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Used where the URL names no user.
+/// The environment variable that supplies the user name if the URL has none.
 pub const USERNAME_VARIABLE: &str = "LEASEHOLD_ETCD_USERNAME";
-/// Used where the URL has no password.
+/// The environment variable that supplies the password if the URL has none.
 pub const PASSWORD_VARIABLE: &str = "LEASEHOLD_ETCD_PASSWORD";
 
 const DEFAULT_PORT: u16 = 2379;
@@ -24,7 +24,7 @@ const FORM: Form = Form {
     secret: "password",
 };
 
-/// How to reach an etcd cluster: a checked URL. Neither `Debug` nor an error shows its password.
+/// A validated etcd URL. The password never appears in `Debug` output or errors.
 ///
 /// ```
 /// use leasehold::stores::etcd::EtcdConfig;
@@ -34,35 +34,30 @@ const FORM: Form = Form {
 /// ```
 #[derive(Clone, Debug)]
 pub struct EtcdConfig {
-    /// `host:port` of the members, in the order of the URL.
+    /// Each member's `host:port`, in URL order.
     pub(super) endpoints: Vec<String>,
-    /// Whether it is spoken, and how.
     pub(super) is_tls: bool,
     pub(super) tls: tls::Options,
     pub(super) username: Option<String>,
     pub(super) password: Option<Secret>,
     pub(super) password_file: Option<PathBuf>,
-    /// What stands before every name, without a slash at its end.
+    /// The key prefix, without a trailing slash.
     pub(super) prefix: String,
     pub(super) timeout: Duration,
 }
 
 impl EtcdConfig {
-    /// Reads a URL, without any I/O: files that it names are read when the store connects.
+    /// Parses a URL without any I/O. Files named in it are read when the store connects.
     ///
-    /// Schemes: `etcd`, and `etcds` for TLS. It names one or more members, separated by commas (default port 2379), and in its path
-    /// what stands before the names: `etcd://a,b,c/app` keeps the lock `x` where `etcdctl lock app/x` does, and
-    /// `etcd://a//app` where `etcdctl lock /app/x` does. Parameters: `timeout` of a call (default `2s`), `password_file`, and
-    /// with TLS `ca`, `fingerprint`, `cert` and `key` (`docs/tls.md`).
+    /// - Scheme: `etcd`, or `etcds` for TLS.
+    /// - Hosts: one or more members, separated by commas. The default port is 2379.
+    /// - Path: the key prefix. The lock `x` is `etcdctl lock app/x` with `etcd://a,b,c/app`, and `etcdctl
+    ///   lock /app/x` with `etcd://a//app`.
+    /// - Parameters: `timeout` per request (default `2s`), `password_file`, and for TLS `ca`, `fingerprint`,
+    ///   `cert` and `key` (see `docs/tls.md`).
     ///
     /// # Errors
-    /// `Invalid`, naming the part that is wrong.
-    ///
-    /// ```
-    /// # use leasehold::stores::etcd::EtcdConfig;
-    /// assert!(EtcdConfig::from_url("etcd://a:2379,b:2379/locks").is_ok());
-    /// assert!(EtcdConfig::from_url("redis://localhost").is_err());
-    /// ```
+    /// `Invalid`, naming the incorrect part.
     pub fn from_url(text: &str) -> Result<Self> {
         FORM.read(text, || Self::parse(text))
     }
@@ -130,7 +125,7 @@ impl EtcdConfig {
         Ok(self)
     }
 
-    /// The store as a URL without secrets.
+    /// The store's URL without secrets.
     pub(crate) fn location(&self) -> Arc<str> {
         let scheme = if self.is_tls { "etcds" } else { "etcd" };
         let slash = if self.prefix.is_empty() { "" } else { "/" };
@@ -138,10 +133,11 @@ impl EtcdConfig {
         format!("{scheme}://{}{slash}{prefix}", self.endpoints.join(",")).into()
     }
 
-    /// The user and password to log in with, from the URL, else the file, else the environment; `None` without a user.
+    /// Returns the user and password from the URL, the password file or the environment, in that order.
+    /// Returns `None` if there is no user.
     ///
     /// # Errors
-    /// `Invalid` if the password's file cannot be read, or there is a user and no password.
+    /// `Invalid` if the password file cannot be read or the user has no password.
     pub(super) fn credentials(
         &self,
         environment: impl Fn(&str) -> Option<String>,
@@ -156,23 +152,23 @@ impl EtcdConfig {
             }
             (None, None) => environment(PASSWORD_VARIABLE).and_then(non_empty).map(Secret::new),
         };
-        // With client certificates the server may go by their common name, and the user in the URL is not needed.
+        // Client certificates are no exception: they authenticate by common name and need no user.
         let missing =
             || FORM.bad("there is a user and no password").advise(format!("set {PASSWORD_VARIABLE}"));
         password.map(|password| Some((username, password))).ok_or_else(missing)
     }
 }
 
-/// The text of a file that the URL names.
+/// Reads a file named in the URL.
 pub(super) fn read(path: &PathBuf, parameter: &str) -> Result<String> {
     std::fs::read_to_string(path).map_err(|error| {
         Error::invalid(format!("{parameter} {} cannot be read", path.display())).caused_by(error)
     })
 }
 
-/// `host:port` of one member.
+/// Normalises one member to `host:port`.
 fn endpoint(text: &str) -> Result<String> {
-    // The parser's own words never repeat the text, which may hold a part of a password.
+    // The parser's errors never quote the input, which may contain part of a password.
     let url = Url::parse(&format!("etcd://{text}"))
         .map_err(|error| FORM.bad(format!("a host of the URL: {error}")))?;
     if text.contains('%') {
@@ -195,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_gives_every_part() {
+    fn every_part_of_a_url_is_parsed() {
         let config = of(
             "etcds://al%40ice:p%2Fw%25%2B+&=@A.example:7000,[::1],c/app/x?timeout=250ms&ca=/a%20b&cert=/c&key=/k",
         );
@@ -211,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_url_is_refused_naming_the_part_and_never_the_password() {
+    fn invalid_url_error_names_the_part_but_not_the_password() {
         for (url, part) in [
             ("etcd:h", "://"),
             ("http://u:hunter2@h", "scheme"),

@@ -1,4 +1,4 @@
-//! The way to etcd: one connection to one of its members, made anew at another one when it fails.
+//! The etcd client: one connection to one member, with failover to the others.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,11 +25,11 @@ use crate::store::address::{Secret, login_variable};
 use crate::store::tls;
 use crate::types::{Error, ErrorKind, Result};
 
-/// How long one member may take to be connected before the next one is tried beside it.
+/// The head start of each member before the next one is dialled in parallel.
 const STAGGER: Duration = Duration::from_millis(250);
-/// After a dial that failed at every member the next one waits for this, and up to four times as long.
+/// The pause after every member has failed. Jitter makes it up to four times as long.
 const AFTER_FAILURE: Duration = Duration::from_millis(50);
-/// The largest answer: a line of ten thousand waiters fits.
+/// Large enough for a queue of ten thousand waiters.
 const LARGEST_ANSWER: usize = 64 << 20;
 
 /// Whether a call changes anything.
@@ -39,28 +39,27 @@ pub(super) enum Effect {
     Writes,
 }
 
-/// One connection to one member.
+/// An authenticated connection to one member.
 #[derive(Debug)]
 pub(super) struct Line {
     wire: Wire,
-    /// Which of the URL's members.
+    /// The member's index in the URL.
     index: usize,
     number: u64,
     token: Mutex<Option<MetadataValue<Ascii>>>,
-    /// The login under way, whose end all hear who wait for it.
+    /// The login in progress, shared by all callers.
     login: Mutex<Option<watch::Receiver<LoggedIn>>>,
-    /// Tells its streams that it was given up.
+    /// Notifies the connection's streams when it is abandoned.
     over: watch::Sender<bool>,
     pub(super) status: StatusResponse,
 }
 
-/// How a dial ended, once it did.
+/// `None` while the dial is in progress.
 type Dialled = Option<Result<Arc<Line>>>;
 
-/// How a login ended, once it did.
+/// `None` while the login is in progress.
 type LoggedIn = Option<Result<()>>;
 
-/// All that it takes to reach the members.
 #[derive(Debug)]
 pub(super) struct Link {
     connector: Connector,
@@ -71,15 +70,15 @@ pub(super) struct Link {
     pub(super) timeout: Duration,
     pub(super) runtime: Handle,
     open: Mutex<(Option<Arc<Line>>, u64)>,
-    /// The dial under way, whose end all hear who wait for it.
+    /// The dial in progress, shared by all callers.
     dial: Mutex<Option<watch::Receiver<Dialled>>>,
-    /// Which member is tried first: the last that was good, or the one after the last that was not.
+    /// The member to dial first: the last one that worked, or the one after the last that failed.
     first: AtomicUsize,
     disturbed: Notify,
 }
 
 impl Link {
-    /// Reads the files that the URL names; connects to nothing yet.
+    /// Reads the files named in the URL, but does not connect.
     pub(super) fn new(config: &EtcdConfig, runtime: Handle) -> Result<Arc<Self>> {
         let location = config.location();
         let login = config.credentials(login_variable).map_err(|error| error.on_store(&location))?;
@@ -111,17 +110,17 @@ impl Link {
         self.login.as_ref().map(|(user, _)| user.as_str())
     }
 
-    /// The members of the URL, as `host:port`.
+    /// Each member's `host:port`.
     pub(super) fn names(&self) -> &[String] {
         &self.names
     }
 
-    /// When a call about a lease of that length must have been answered.
+    /// The deadline of a call. One that concerns a lease gets at most a third of its TTL.
     pub(super) fn deadline(&self, ttl: Option<Duration>) -> Instant {
         clock::now().plus(ttl.map_or(self.timeout, |ttl| self.timeout.min(ttl / 3)))
     }
 
-    /// Has everything that is held confirmed at once.
+    /// Asks for all held locks to be revalidated immediately.
     pub(super) fn disturb(&self) {
         self.disturbed.notify_one();
     }
@@ -130,7 +129,7 @@ impl Link {
         self.disturbed.notified().await;
     }
 
-    /// The connection, made if there is none.
+    /// Returns the current connection, dialling if there is none.
     pub(super) async fn line(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Line>> {
         if let Some(line) = self.state().0.clone() {
             return Ok(line);
@@ -145,7 +144,7 @@ impl Link {
         dialled.unwrap_or_else(|| Err(late().advise("is it running, and is this its address?")))
     }
 
-    /// The end of the dial under way, which is begun if there is none: on the runtime, whatever executor this is.
+    /// Joins the dial in progress, or starts one on the store's runtime.
     fn dialled(self: &Arc<Self>) -> watch::Receiver<Dialled> {
         let mut dial = self.dial.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(dialled) = dial.as_ref() {
@@ -159,7 +158,7 @@ impl Link {
             let failed = line.is_err();
             let _ = tell.send_replace(Some(line));
             if failed {
-                // Until then whoever asks hears the same, and nothing is sent.
+                // During the pause, callers get the same error without any traffic.
                 clock::sleep(AFTER_FAILURE + clock::jitter(AFTER_FAILURE * 3)).await;
             }
             *link.dial.lock().unwrap_or_else(PoisonError::into_inner) = None;
@@ -185,7 +184,7 @@ impl Link {
         Ok(line)
     }
 
-    /// The first member that answers: each has a little time before the next one is tried beside it.
+    /// Dials the members at staggered times and returns the first that responds.
     async fn dial_all(&self, number: u64) -> Result<Arc<Line>> {
         let count = self.endpoints.len();
         let first = self.first.load(Ordering::Relaxed);
@@ -193,7 +192,7 @@ impl Link {
             let head_start = STAGGER * u32::try_from(place).unwrap_or(u32::MAX);
             clock::sleep(head_start).await;
             let index = (first + place) % count;
-            // The whole of it: a server that freezes in the middle of a TLS handshake is waited for by nothing else.
+            // Nothing else times out a server that freezes during the TLS handshake.
             let dialled =
                 clock::timeout_at(clock::now().plus(self.timeout * 2), self.dial(index, number)).await;
             let late = || Err(Error::new(ErrorKind::Unavailable, "it did not take the connection in time"));
@@ -207,7 +206,7 @@ impl Link {
                 Err(failure) => failures.push(failure),
             }
         }
-        // A refusal says more than that a member is away.
+        // A rejection is more informative than an unreachable member.
         failures.sort_by_key(|(_, error)| error.is_transient());
         let told: Vec<String> =
             failures.iter().map(|(index, error)| format!("{}: {error}", self.names[*index])).collect();
@@ -239,7 +238,7 @@ impl Link {
         Ok(Line { wire, index, number, token: Mutex::new(token), login: Mutex::default(), over, status })
     }
 
-    /// The token of a login, where there is a user and the servers have such.
+    /// Returns an auth token, or `None` if there is no user or authentication is disabled.
     async fn log_in(&self, wire: &Wire) -> Result<Option<MetadataValue<Ascii>>> {
         let Some((name, password)) = &self.login else { return Ok(None) };
         let request = AuthenticateRequest { name: name.clone(), password: password.expose().to_owned() };
@@ -255,7 +254,7 @@ impl Link {
         }
     }
 
-    /// Gives a connection up, for it does not answer: the next call begins with another member.
+    /// Abandons an unresponsive connection. The next dial starts with another member.
     pub(super) fn give_up(&self, line: &Line) {
         let mut state = self.state();
         if state.0.as_ref().is_some_and(|open| open.number == line.number) {
@@ -267,12 +266,12 @@ impl Link {
         line.over.send_replace(true);
     }
 
-    /// The number of the connection that is open now, if one is.
+    /// The number of the current connection.
     pub(super) fn number(&self) -> Option<u64> {
         self.state().0.as_ref().map(|line| line.number)
     }
 
-    /// Gives up the connection of that number, if it is open still.
+    /// Abandons the connection with this number if it is still the current one.
     pub(super) fn give_up_number(&self, number: u64) {
         let open = self.state().0.clone();
         if let Some(line) = open.filter(|line| line.number == number) {
@@ -280,7 +279,7 @@ impl Link {
         }
     }
 
-    /// Takes in why a stream ended: nothing goes on as it was.
+    /// Recovers from the error that closed a stream.
     pub(super) async fn hear(self: &Arc<Self>, line: &Arc<Line>, status: Status) {
         match verdict(status, self.user()) {
             Verdict::LogIn(_) => {
@@ -295,7 +294,7 @@ impl Link {
         }
     }
 
-    /// One call. What was surely not done is tried once more, at another member.
+    /// Makes a unary call. Retries up to twice if it is a read or certainly had no effect.
     pub(super) async fn call<Q, A>(
         self: &Arc<Self>,
         path: &'static str,
@@ -322,7 +321,7 @@ impl Link {
             let error = match verdict {
                 Verdict::LogIn(_) if may_again && self.login.is_some() => {
                     match self.log_in_anew(&line, token.as_ref(), deadline).await {
-                        // The connection was given up, and there may be another one.
+                        // The connection was abandoned. Retry on a new one.
                         Err(error) if error.is_transient() && clock::now() < deadline => {}
                         login => login?,
                     }
@@ -340,7 +339,7 @@ impl Link {
                     error
                 }
                 Verdict::Unknown(error) => {
-                    // One that had only the rest of its caller's time says nothing against the connection.
+                    // A call that timed out with very little time to run is no evidence of a bad connection.
                     if clock::now() < deadline || clock::now().since(began) >= self.timeout / 4 {
                         self.give_up(&line);
                     }
@@ -366,10 +365,11 @@ impl Link {
         }
     }
 
-    /// Logs in again, unless somebody else just did. A connection on which that takes too long is given up.
+    /// Replaces the `old` token, unless another task just did. Abandons the connection if that takes too
+    /// long.
     ///
     /// # Errors
-    /// None of them is `Unknown`, for nothing was done.
+    /// Never `Unknown`, because a login does not affect any lock.
     async fn log_in_anew(
         self: &Arc<Self>,
         line: &Arc<Line>,
@@ -382,7 +382,7 @@ impl Link {
         if let Some(login) = login.and_then(|login| login.ok()?.clone()) {
             return login;
         }
-        // As with any call: who had only the rest of its caller's time knows nothing against the connection.
+        // As in `call`, a very short wait is no evidence of a bad connection.
         if clock::now().since(began) >= self.timeout / 4 {
             self.give_up(line);
         }
@@ -393,8 +393,8 @@ impl Link {
         Error::new(ErrorKind::Unavailable, "etcd did not take the login in time").on_store(&self.location)
     }
 
-    /// The end of the login under way, which is begun if there is none: on the runtime, for whoever asked for it may be polled no
-    /// more, and all others wait for it too. `None`: the token is another one already.
+    /// Joins the login in progress, or starts one. Returns `None` if the token has already been replaced. The
+    /// login is spawned because others depend on it even if this caller is no longer polled.
     fn login(
         self: &Arc<Self>,
         line: &Arc<Line>,
@@ -415,7 +415,7 @@ impl Link {
             if ended.as_ref().is_err_and(Error::is_transient) {
                 link.give_up(&line);
             }
-            // With the new token in its place, so that whoever comes now begins another only if that one is refused too.
+            // The new token is already stored, so another login starts only if that is rejected too.
             *line.login() = None;
             let _ = tell.send_replace(Some(ended));
         });
@@ -448,7 +448,7 @@ impl Line {
         self.login.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Resolves when it was given up.
+    /// Resolves when the connection is abandoned.
     pub(super) fn over(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut over = self.over.subscribe();
         async move {
@@ -456,7 +456,7 @@ impl Line {
         }
     }
 
-    /// A stream of questions and one of answers.
+    /// Opens a bidirectional stream.
     pub(super) async fn stream<Q, A>(
         &self,
         path: &'static str,
@@ -485,7 +485,7 @@ async fn ready(wire: &Wire) -> std::result::Result<Grpc<Wire>, Status> {
 
 fn asked<T>(question: T, token: Option<&MetadataValue<Ascii>>) -> Request<T> {
     let mut request = Request::new(question);
-    // A member without a leader then says so at once, where it would have waited.
+    // Makes a member without a leader fail immediately instead of blocking.
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
     if let Some(token) = token {
         request.metadata_mut().insert("token", token.clone());

@@ -1,4 +1,4 @@
-//! What an operator should know about a cluster before trusting it with locks.
+//! Health and configuration checks for `leasehold doctor`.
 
 use std::time::Duration;
 
@@ -15,10 +15,8 @@ const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 const MEMBERS: &str = "/etcdserverpb.Cluster/MemberList";
 
-/// Round trips whose median is told.
 const LOOKS: usize = 20;
 const NOSPACE: i32 = 1;
-/// The quota of a server that was given none.
 const USUAL_QUOTA: i64 = 2 << 30;
 
 impl EtcdStore {
@@ -174,7 +172,7 @@ impl EtcdStore {
         Ok(Finding::new("round trip", severity, found, meaning))
     }
 
-    /// Makes a key as a lock does, and deletes it.
+    /// Creates a key the way a lock does, then deletes it.
     async fn rights(&self) -> Result<()> {
         let deadline = self.link.deadline(None);
         let name = Name::new(format!("leasehold-probe-{}", clock::claim_id()))?;
@@ -183,7 +181,7 @@ impl EtcdStore {
         let put = PutRequest { key: key.clone(), lease: lease.id, ..PutRequest::default() };
         let compare = vec![Compare::created_at(&self.keyspace.tombstone(clock::claim_id()), 0)];
         let read = RangeRequest::oldest_first(self.keyspace.span(&name)).at_most(1);
-        // One transaction may not both make and delete a key.
+        // A transaction cannot both create and delete the same key.
         let make = TxnRequest { compare, success: vec![put.into(), read.into()], failure: Vec::new() };
         let delete = TxnRequest { success: vec![RequestOp::delete(&key)], ..TxnRequest::default() };
         let mut answer = Ok(());
@@ -216,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_told_apart() {
+    fn versions_are_rated() {
         for (version, severity) in [
             ("3.3.27", Severity::Failure),
             ("3.4.23", Severity::Note),

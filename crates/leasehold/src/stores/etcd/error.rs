@@ -1,4 +1,4 @@
-//! What etcd's refusals mean: whether anything was done, whether to ask again, and what people can do.
+//! Classifies etcd's errors: whether the call took effect, whether to retry, and what to advise.
 
 use std::error::Error as _;
 
@@ -7,16 +7,16 @@ use tonic::{Code, Status};
 use super::transport::NotSent;
 use crate::types::{Error, ErrorKind};
 
-/// Why a call gave no answer.
+/// Why a call failed.
 #[derive(Clone, Debug)]
 pub(super) enum Trouble {
-    /// The lease that it rests on is over; nothing was done.
+    /// The lease no longer exists. The call had no effect.
     NoLease,
-    /// The database is full; a write may have been done all the same.
+    /// The database is full. A write may still have been applied.
     Full(Error),
-    /// The user may not use one of the keys; nothing was done.
+    /// The user lacks permission for one of the keys. The call had no effect.
     Denied(Error),
-    /// What is told to the caller.
+    /// Any other error.
     Failed(Error),
 }
 
@@ -35,23 +35,23 @@ impl From<Trouble> for Error {
     }
 }
 
-/// What to make of a refusal.
+/// How the client should handle a failed call.
 #[derive(Debug)]
 pub(super) enum Verdict {
-    /// Nothing was done, and another login may be all that it takes.
+    /// No effect. Logging in again may fix it.
     LogIn(Error),
-    /// Nothing was done, for the connection was over before.
+    /// No effect: the connection was already closed.
     Unsent(Error),
-    /// Nothing was done, and another member may do it.
+    /// No effect. Another member may succeed.
     Elsewhere(Error),
-    /// It was done or not; this member is not to be asked again for now.
+    /// The call may have taken effect. Avoid this member for now.
     Unknown(Error),
-    /// This is the answer.
+    /// Do not retry.
     Final(Trouble),
 }
 
 impl Verdict {
-    /// What the caller is told where nothing more is tried.
+    /// The error to return when there are no more retries.
     pub(super) fn into_trouble(self) -> Trouble {
         match self {
             Self::LogIn(error) | Self::Unsent(error) | Self::Elsewhere(error) | Self::Unknown(error) => {
@@ -75,7 +75,7 @@ fn was_not_sent(status: &Status) -> bool {
 
 const MAJORITY: &str = "is a majority of the members up, and can they reach each other?";
 
-/// Reads a refusal. Etcd tells its errors apart by their text, which is a part of its API.
+/// Classifies an error by its message, which is part of etcd's API.
 pub(super) fn verdict(status: Status, user: Option<&str>) -> Verdict {
     let text = status.message().to_owned();
     let has = |part: &str| text.contains(part);
@@ -98,7 +98,7 @@ pub(super) fn verdict(status: Status, user: Option<&str>) -> Verdict {
         return Verdict::Elsewhere(error.advise(MAJORITY));
     }
     if status.source().is_some() {
-        // No word of the server's, but of the connection, whatever the code.
+        // A transport error, regardless of the status code.
         let error = Error::new(ErrorKind::Unknown, "etcd did not answer the call");
         return Verdict::Unknown(error.caused_by(Reason(status)));
     }
@@ -124,7 +124,7 @@ pub(super) fn verdict(status: Status, user: Option<&str>) -> Verdict {
     Verdict::Unknown(error.caused_by(Reason(status)))
 }
 
-/// What a refusal for good is about, and what people can do; nothing if it may have been done.
+/// The message and advice for a permanent rejection. Returns `None` if the call may have taken effect.
 fn refusal(status: &Status, user: Option<&str>) -> Option<(String, &'static str)> {
     let has = |part: &str| status.message().contains(part);
     let (what, advice) = match status.code() {
@@ -159,7 +159,7 @@ fn refusal(status: &Status, user: Option<&str>) -> Option<(String, &'static str)
     Some((what.to_owned(), advice))
 }
 
-/// What etcd or its connection said, in few words.
+/// Displays a status and its causes concisely.
 #[derive(Debug)]
 pub(super) struct Reason(pub(super) Status);
 
@@ -168,7 +168,7 @@ impl std::fmt::Display for Reason {
         let mut told = self.0.message().to_owned();
         let mut cause = self.0.source();
         while let Some(error) = cause {
-            // Each of them repeats some of the others.
+            // The causes often repeat each other.
             let text = error.to_string();
             if !told.contains(&text) {
                 told = format!("{told}: {text}");
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_is_read_as_what_it_means() {
+    fn errors_are_classified() {
         let of = |code, text: &str| verdict(Status::new(code, text), Some("bob"));
         assert!(matches!(
             of(Code::NotFound, "etcdserver: requested lease not found"),
@@ -211,11 +211,11 @@ mod tests {
             assert_eq!(error.kind(), ErrorKind::Rejected);
             assert!(error.to_string().contains(advice), "{error}");
         }
-        // Whatever code the client makes of a broken connection: the server did not say it.
+        // The status code of a broken connection comes from the client, not the server.
         let mut broken = Status::new(Code::ResourceExhausted, "h2 protocol error");
         broken.set_source(std::sync::Arc::new(std::io::Error::other("enhance your calm")));
         assert!(matches!(verdict(broken, None), Verdict::Unknown(_)));
-        // What was never written to a connection was not done.
+        // A request that was never sent had no effect.
         let unsent = NotSent(h2::Error::from(h2::Reason::NO_ERROR));
         assert!(matches!(verdict(Status::from_error(unsent.into()), None), Verdict::Unsent(_)));
         let Verdict::Final(Trouble::Failed(busy)) =

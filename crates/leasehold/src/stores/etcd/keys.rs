@@ -1,4 +1,4 @@
-//! Which keys a lock uses, and what stands in them.
+//! The format of keys and values.
 
 use std::fmt::Write as _;
 
@@ -7,30 +7,30 @@ use std::time::Duration;
 use super::messages::KeyValue;
 use crate::types::{ClaimId, Escaped, FencingToken, Holder, Name, RESERVED_PREFIX, Record, Waiter};
 
-/// Of another library's value, so much is shown.
+/// How much of a foreign value is displayed.
 const SHOWN_BYTES: usize = 64;
-/// `lh1:`, the claim in hexadecimal digits, `:`.
+/// The length of `lh1:<claim ID in hex>:`.
 const HEAD_BYTES: usize = 37;
-/// Between a prefix and a name: the key says who holds the lock.
+/// Separates the prefix from the name in the key of a holder hint.
 const HOLDER: &[u8] = b"/leasehold:holder/";
-/// Behind the seconds: this claim took the key over from another.
+/// Follows the TTL in the value of a claim that took the key over by revocation.
 const REVOKER: char = 'r';
 
-/// Where a store's locks are.
+/// The keys under one prefix.
 #[derive(Debug)]
 pub(super) struct Keyspace {
     /// Ends with `/` unless it is empty.
     prefix: Vec<u8>,
 }
 
-/// The keys from the first to before the second.
+/// A half-open range of keys.
 pub(super) type Span = (Vec<u8>, Vec<u8>);
 
-/// A claim's place in a queue: places are in the order of the revisions at which the keys were created.
+/// A claim's position in a queue, ordered by create revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     pub(super) created: i64,
-    /// The number that ends the key in hexadecimal digits: the lease that the claim was made with.
+    /// The last segment of the key: the ID of the claim's original lease.
     pub(super) suffix: i64,
 }
 
@@ -43,39 +43,39 @@ impl Keyspace {
         Self { prefix }
     }
 
-    /// The key of a claim of `name` on a lease: what `etcdctl lock` makes of that name and lease.
+    /// The key of a claim. `etcdctl lock` derives the same key from a name and a lease.
     pub(super) fn key(&self, name: &Name, lease: i64) -> Vec<u8> {
         let mut hex = String::with_capacity(16);
         let _ = write!(hex, "{lease:x}");
         [&*self.prefix, name.as_bytes(), b"/", hex.as_bytes()].concat()
     }
 
-    /// Where the keys of `name` are, and those of the names that go on after it with a slash.
+    /// The range of the keys of `name`. It includes those of nested names (`name/...`).
     pub(super) fn span(&self, name: &Name) -> Span {
         after([&*self.prefix, name.as_bytes(), b"/"].concat())
     }
 
-    /// Where the keys of the names are that begin so.
+    /// The range of the keys of all names that start with `names`.
     pub(super) fn span_of_all(&self, names: &[u8]) -> Span {
         after([&*self.prefix, names].concat())
     }
 
-    /// The key that says that a claim was withdrawn.
+    /// The key that marks a claim as withdrawn.
     pub(super) fn tombstone(&self, id: ClaimId) -> Vec<u8> {
         [&*self.prefix, RESERVED_PREFIX, b"gone/", id.to_string().as_bytes()].concat()
     }
 
-    /// The key that says the place of the claim that holds a lock, where the queue is long.
+    /// The holder hint: a key with the holder's [`Place`], written only when the queue is long.
     pub(super) fn holder(&self, name: &Name) -> Vec<u8> {
         [&*self.prefix, &HOLDER[1..], name.as_bytes()].concat()
     }
 
-    /// The key that says that a claim of `owner` waits. Its value is a [`Wait`].
+    /// The key that records that a claim of `owner` is waiting. Its value is a [`Wait`].
     pub(super) fn wait(&self, owner: &str, id: ClaimId) -> Vec<u8> {
         [&*self.waits_of(owner), id.to_string().as_bytes()].concat()
     }
 
-    /// The keys that say what `owner` waits for, and those of owners whose text continues after it with a slash.
+    /// The range of the wait keys of `owner`. It includes those of nested owners (`owner/...`).
     pub(super) fn waits(&self, owner: &str) -> Span {
         after(self.waits_of(owner))
     }
@@ -84,18 +84,18 @@ impl Keyspace {
         [&*self.prefix, RESERVED_PREFIX, b"waits/", owner.as_bytes(), b"/"].concat()
     }
 
-    /// Which claim of `owner` a key of [`waits`](Self::waits) is about.
+    /// Parses a key from [`waits`](Self::waits). Returns `None` unless it belongs to `owner` itself.
     pub(super) fn waiting_claim(&self, owner: &str, key: &[u8]) -> Option<ClaimId> {
         let id = key.strip_prefix(&*self.waits_of(owner))?;
         ClaimId::parse(std::str::from_utf8(id).ok()?)
     }
 
-    /// Whether it is the key of a claim of `name`: not of a name that goes on after it, nor another program's.
+    /// Whether `key` is a claim on `name`, rather than a claim on a nested name or an unrelated key.
     pub(super) fn is_of(&self, name: &Name, key: &[u8]) -> bool {
         self.split(key).is_some_and(|own| own == name.as_bytes())
     }
 
-    /// The place that a key has in the queue of `name`, if it is one of its claims.
+    /// The key's position, if it is a claim on `name`.
     pub(super) fn place(&self, name: &Name, kv: &KeyValue) -> Option<Place> {
         if !self.is_of(name, &kv.key) {
             return None;
@@ -104,13 +104,12 @@ impl Keyspace {
         Some(Place { created: kv.create_revision, suffix: number(&kv.key[slash + 1..])? })
     }
 
-    /// The key at a place in the queue of `name`.
     pub(super) fn key_at(&self, name: &Name, place: Place) -> Vec<u8> {
         self.key(name, place.suffix)
     }
 
-    /// The name whose claim stands in a key, if it is one. None does in a [`holder`](Self::holder) of a longer prefix, which may end
-    /// like one.
+    /// The lock that `key` is a claim on, if any. Excludes [`holder`](Self::holder) hints under a longer
+    /// prefix, which can look like claims.
     pub(super) fn name_of(&self, key: &[u8]) -> Option<Name> {
         let is_holder = key.windows(HOLDER.len()).any(|part| part == HOLDER);
         self.split(key).filter(|_| !is_holder).and_then(Name::stored)
@@ -125,31 +124,29 @@ impl Keyspace {
     }
 }
 
-/// Reads hexadecimal digits as [`Keyspace::key`] writes them: a negative number has sixteen.
+/// Parses a lease ID as [`Keyspace::key`] writes it: in hex, as two's complement.
 fn number(digits: &[u8]) -> Option<i64> {
     u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok().map(u64::cast_signed)
 }
 
 impl Place {
-    /// As text: the revision, a slash, the digits.
     pub(super) fn encode(self) -> String {
         format!("{}/{:x}", self.created, self.suffix)
     }
 
-    /// Reads [`encode`](Self::encode).
     pub(super) fn decode(text: &[u8]) -> Option<Self> {
         let (created, suffix) = std::str::from_utf8(text).ok()?.split_once('/')?;
         Some(Self { created: created.parse().ok()?, suffix: number(suffix.as_bytes())? })
     }
 }
 
-/// What the key of a wait says ([`Keyspace::wait`]).
+/// The value of a [`Keyspace::wait`] key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Wait {
     pub(super) name: Name,
-    /// That of the claim that waits.
+    /// The waiter's position.
     pub(super) place: Place,
-    /// Who held the lock when that was written, if it was known.
+    /// The holder at the time of writing, if known.
     pub(super) holder: Option<Place>,
 }
 
@@ -168,7 +165,7 @@ impl Wait {
     }
 }
 
-/// All that begins with `start`.
+/// The range of all keys that begin with `start`.
 fn after(start: Vec<u8>) -> Span {
     let mut end = start.clone();
     while let Some(last) = end.pop() {
@@ -177,27 +174,27 @@ fn after(start: Vec<u8>) -> Span {
             return (start, end);
         }
     }
-    // Nothing is after it: to the end of all keys.
+    // There is no upper bound, which etcd writes as a zero byte.
     if start.is_empty() { (vec![0], vec![0]) } else { (start, vec![0]) }
 }
 
-/// What a claim's key says: whose it is, since when by its own clock, for how many seconds at a time, and its record.
+/// The value of a claim's key: its ID, its start time by the client's clock, its TTL and its record.
 pub(super) fn value(id: ClaimId, since_unix_micros: u128, seconds: i64, record: &str) -> Vec<u8> {
     format!("lh1:{id}:{since_unix_micros}:{seconds}:{record}").into_bytes()
 }
 
-/// What the key of a lock says that was taken from its holder: the same of who took it, with an `r` behind the seconds. The token
-/// of the key remains that of the holder before, and is no word for the revoker.
+/// Like [`value`], but marked as a revoker's. The key's create revision remains the previous holder's fencing
+/// token and does not identify the revoker.
 pub(super) fn revokers_value(id: ClaimId, since_unix_micros: u128, seconds: i64, record: &str) -> Vec<u8> {
     format!("lh1:{id}:{since_unix_micros}:{seconds}{REVOKER}:{record}").into_bytes()
 }
 
-/// What stands in a key.
+/// The parsed value of a claim's key.
 #[derive(Debug)]
 pub(super) enum Stand {
-    /// A claim of Leasehold's.
+    /// Written by Leasehold.
     Claim { id: ClaimId, since: Option<u64>, ttl: Option<Duration>, is_revoker: bool, record: Option<Record> },
-    /// Another program's.
+    /// Written by another program.
     Foreign(String),
 }
 
@@ -227,7 +224,7 @@ impl Stand {
     }
 }
 
-/// Whose claim stands in a key, if it is one of Leasehold's.
+/// The claim ID in a value written by Leasehold.
 pub(super) fn claim_in(value: &[u8]) -> Option<ClaimId> {
     match Stand::read(value) {
         Stand::Claim { id, .. } => Some(id),
@@ -235,12 +232,12 @@ pub(super) fn claim_in(value: &[u8]) -> Option<ClaimId> {
     }
 }
 
-/// The token of a claim: the revision at which its key was made.
+/// A claim's fencing token is the create revision of its key.
 pub(super) fn token(create_revision: i64) -> FencingToken {
     FencingToken::new(u64::try_from(create_revision).unwrap_or_default())
 }
 
-/// The holder whose key this is, as others see it; at most its whole TTL is left, and only the lease tells how much.
+/// Describes the holder of a key. `remaining` is the full TTL, an upper bound: only the lease knows more.
 pub(super) fn holder(kv: &KeyValue) -> Holder {
     let mut holder = Holder { token: Some(token(kv.create_revision)), ..Holder::default() };
     match Stand::read(&kv.value) {
@@ -253,7 +250,7 @@ pub(super) fn holder(kv: &KeyValue) -> Holder {
     holder
 }
 
-/// The waiter whose key this is, as others see it. One of another program has no claim, and is told by its revision.
+/// Describes a waiter. A foreign waiter gets a claim ID derived from its lease and revision.
 pub(super) fn waiter(kv: &KeyValue) -> Waiter {
     let order = u64::try_from(kv.create_revision).ok();
     let waiter = match Stand::read(&kv.value) {
@@ -279,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_the_one_that_etcdctl_makes_and_tells_its_name() {
+    fn keys_match_etcdctl_and_round_trip() {
         let keys = Keyspace::new("app");
         assert_eq!(keys.key(&name("a"), 0x0069_4d7a), b"app/a/694d7a");
         assert_eq!(Keyspace::new("").key(&name("a/b"), 15), b"a/b/f");
@@ -294,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_go_on_and_keys_of_others_do_not_count() {
+    fn nested_names_and_foreign_keys_are_not_claims() {
         let keys = Keyspace::new("app");
         let a = name("a");
         for other in [
@@ -314,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_says_whose_it_is_and_a_strange_one_is_shown() {
+    fn values_round_trip_and_foreign_values_are_escaped() {
         let id = ClaimId::from_bytes([7; 16]);
         for is_taken in [false, true] {
             let value = if is_taken { revokers_value } else { value }(id, 12, 30, "{\"pid\":3}");
@@ -331,14 +328,14 @@ mod tests {
         assert_eq!(shown, "\\u{1b}[31m");
     }
 
-    /// Some bytes that keys are made of, and some that they are not.
+    /// Random text that mixes separators, hex digits and invalid bytes.
     fn text(random: &mut fastrand::Rng, most: usize) -> Vec<u8> {
         let bytes = b"//01afg: !r-\xff\0";
         (0..random.usize(0..=most)).map(|_| bytes[random.usize(..bytes.len())]).collect()
     }
 
     #[test]
-    fn every_key_is_read_as_what_it_was_made_of_and_as_no_other_name() {
+    fn random_keys_round_trip_and_match_no_other_name() {
         let mut random = fastrand::Rng::with_seed(1);
         for round in 0..20_000 {
             let keys = Keyspace::new(["", "app", "a/b", "/"][random.usize(..4)]);
@@ -360,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_wrote_is_read_without_harm() {
+    fn corrupt_keys_and_values_are_not_misread() {
         let mut random = fastrand::Rng::with_seed(2);
         let (keys, id) = (Keyspace::new("app"), ClaimId::from_bytes([7; 16]));
         let own = Wait { name: name("a"), place: Place { created: 7, suffix: 31 }, holder: None }.encode();
@@ -369,7 +366,7 @@ mod tests {
                 let mut changed = value.clone();
                 let at = random.usize(..changed.len());
                 changed.splice(at..random.usize(at..changed.len()), text(&mut random, 3));
-                // A claim that is read has the id that stands there, and a place its numbers.
+                // Anything that still parses must match the bytes.
                 assert!(
                     claim_in(&changed).is_none_or(|id| changed[4..].starts_with(id.to_string().as_bytes()))
                 );
@@ -382,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn the_waits_of_an_owner_are_not_those_of_one_whose_text_goes_on() {
+    fn waits_of_a_nested_owner_are_excluded() {
         let (keys, id) = (Keyspace::new("app"), ClaimId::from_bytes([7; 16]));
         let (own, other) = (keys.wait("me", id), keys.wait(&format!("me/{id}"), id));
         assert_eq!((keys.waiting_claim("me", &own), keys.waiting_claim("me", &other)), (Some(id), None));
@@ -390,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_ends_behind_all_that_begins_so() {
+    fn span_covers_every_key_with_the_prefix() {
         assert_eq!(after(b"a/".to_vec()), (b"a/".to_vec(), b"a0".to_vec()));
         assert_eq!(after(b"a\xff\xff".to_vec()).1, b"b");
         assert_eq!(after(b"\xff".to_vec()).1, b"\0");

@@ -1,4 +1,4 @@
-//! The leases that keys rest on. Those of claims that their holders renew are shared: many locks, one keep-alive.
+//! Leases. Claims that their holders renew share a lease, so one keep-alive covers many locks.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -20,47 +20,46 @@ const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
 
-/// How often a keep-alive is sent whose stream ended before the answer.
+/// Attempts per keep-alive, if its stream keeps closing before the reply.
 const BEATS: usize = 3;
-/// A shared lease that nobody used for so long is let go.
+/// A shared lease is revoked after being unused for this long.
 const IDLE: Duration = Duration::from_secs(15);
-/// Tombstones of so long a time share a lease of [`GRAVE_TTL`].
+/// Tombstones written within this window share a lease.
 const GRAVE_SHARED: Duration = Duration::from_secs(600);
-/// How long a tombstone stays at least, less [`GRAVE_SHARED`]: longer than any request can be on its way.
+/// A tombstone lasts at least this long, minus [`GRAVE_SHARED`]: longer than any request is in flight.
 const GRAVE_TTL: Duration = Duration::from_secs(3600);
 
-/// A lease.
 #[derive(Debug)]
 pub(super) struct Lease {
     pub(super) id: i64,
-    /// Whether claims of several names may rest on it.
+    /// Whether claims for several locks may use it.
     pub(super) is_shared: bool,
-    /// Whether another store was granted it: nobody knows here what else rests on it.
+    /// Whether it was granted to another store, and so may have keys that this one does not know about.
     is_found: bool,
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
-    /// What the server said last, and when that was asked.
+    /// The TTL in the server's latest reply, and when that request was sent.
     ttl: Duration,
     sent: Now,
     is_over: bool,
-    /// The names whose keys are called after it: at most one claim of each.
+    /// The locks with a claim on this lease. Keys are named after the lease, so each has at most one.
     names: HashSet<Name>,
-    /// Those of them whose keys rest on another lease now.
+    /// The subset of `names` whose keys have moved to another lease.
     moved: HashSet<Name>,
     used: Instant,
 }
 
 impl Lease {
-    /// One that was granted in answer to a question of that time.
+    /// A lease granted in reply to a request sent at `sent`.
     pub(super) fn new(id: i64, ttl: Duration, sent: Now, is_shared: bool) -> Arc<Self> {
         let state = State::new(ttl, sent);
         Arc::new(Self { id, is_shared, is_found: false, state: Mutex::new(state) })
     }
 
-    /// One of which only the id was found in the store.
+    /// A lease known only by the ID on a key.
     pub(super) fn found(id: i64) -> Arc<Self> {
         let state = State::new(Duration::ZERO, clock::look());
         Arc::new(Self { id, is_shared: false, is_found: true, state: Mutex::new(state) })
@@ -70,23 +69,22 @@ impl Lease {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How long it lasts from each keep-alive.
     pub(super) fn ttl(&self) -> Duration {
         self.state().ttl
     }
 
-    /// How much of it is left at least; nothing once the server said that it is over.
+    /// A lower bound on the remaining time. Zero once the server has reported the lease expired.
     pub(super) fn left(&self, now: Instant) -> Duration {
         let state = self.state();
         if state.is_over { Duration::ZERO } else { state.sent.boot.plus(state.ttl).since(now) }
     }
 
-    /// When the keep-alive was sent that it rests on.
+    /// When the latest confirmed keep-alive was sent.
     pub(super) fn sent(&self) -> Now {
         self.state().sent
     }
 
-    /// The server ended it, or does not know it. Whether that is news.
+    /// Records that the server no longer has the lease. Returns false if that was already known.
     pub(super) fn end(&self) -> bool {
         !std::mem::replace(&mut self.state().is_over, true)
     }
@@ -98,7 +96,6 @@ impl Lease {
         }
     }
 
-    /// Makes room for another claim of the name.
     pub(super) fn leave(&self, name: &Name) {
         let mut state = self.state();
         state.names.remove(name);
@@ -106,7 +103,7 @@ impl Lease {
         state.used = clock::now();
     }
 
-    /// The key of that name, which is called after it, rests on another one now.
+    /// Records that the key for `name` has moved to another lease, but is still named after this one.
     pub(super) fn moves_off(&self, name: &Name) {
         let mut state = self.state();
         if state.names.contains(name) {
@@ -115,13 +112,12 @@ impl Lease {
         state.used = clock::now();
     }
 
-    /// Whether it was over at that time.
     pub(super) fn was_over(&self, then: Instant) -> bool {
         let state = self.state();
         state.sent.boot.plus(state.ttl) <= then
     }
 
-    /// When it is to be kept alive, if it is to be.
+    /// When the next keep-alive is due.
     pub(super) fn due(&self) -> Instant {
         let state = self.state();
         if state.is_over { Instant::FAR } else { state.sent.boot.plus(state.ttl / 5) }
@@ -144,7 +140,7 @@ impl Lease {
         self.state().names.extend(names);
     }
 
-    /// Whether no key rests on it.
+    /// Whether no key is attached.
     pub(super) fn is_empty(&self) -> bool {
         self.state().is_empty()
     }
@@ -168,7 +164,7 @@ impl State {
     }
 }
 
-/// All leases of a store, and the stream that keeps them alive.
+/// A store's leases and the stream that keeps them alive.
 #[derive(Debug)]
 pub(super) struct Leases {
     pub(super) link: Arc<Link>,
@@ -177,13 +173,12 @@ pub(super) struct Leases {
     beats: Arc<Mutex<Beats>>,
 }
 
-/// The stream of keep-alives: what was asked and not answered yet, in order.
 #[derive(Debug, Default)]
 struct Beats {
     /// The stream of now, by its number.
     ask: Option<(u64, mpsc::UnboundedSender<LeaseId>)>,
     streams: u64,
-    /// Who waits for an answer about a lease, on which stream.
+    /// The unanswered keep-alives of each lease, in order, each with the number of its stream.
     waiting: HashMap<i64, VecDeque<(u64, oneshot::Sender<i64>)>>,
 }
 
@@ -191,7 +186,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A TTL in the whole seconds that etcd counts in, never less than was asked.
+/// Rounds a TTL up to whole seconds, etcd's unit.
 pub(super) fn seconds(ttl: Duration) -> i64 {
     let whole = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
     i64::try_from(whole).unwrap_or(i64::MAX)
@@ -202,10 +197,10 @@ impl Leases {
         Self { link, shared: Arc::default(), grave: Mutex::default(), beats: Arc::default() }
     }
 
-    /// A lease for a claim of `name`: of its own, or one that several share.
+    /// Returns a shared or dedicated lease for a claim on `name`.
     ///
     /// # Round trips
-    /// None where a shared one is warm, else one.
+    /// None if a fresh shared lease is available, otherwise one.
     pub(super) async fn take(
         &self,
         name: &Name,
@@ -230,11 +225,11 @@ impl Leases {
         }
     }
 
-    /// A new lease that nothing shares.
+    /// Creates a dedicated lease.
     pub(super) async fn grant(&self, ttl: Duration, deadline: Instant) -> Result<Arc<Lease>> {
         let (told, answer) = oneshot::channel();
         let link = self.link.clone();
-        // Not dropped with the caller: a lease that nobody knows of would stay for as long as it lasts.
+        // Spawned so that the lease is revoked, not leaked, if the caller is cancelled.
         self.link.runtime.spawn(async move {
             let granted = grant(&link, ttl, false, deadline).await;
             if let Err(Ok(lease)) = told.send(granted) {
@@ -245,7 +240,7 @@ impl Leases {
         answer.await.map_err(ended)?
     }
 
-    /// A lease for tombstones, shared by those of some minutes.
+    /// Returns the ID of a lease for tombstones.
     pub(super) async fn grave(&self, deadline: Instant) -> Result<i64> {
         let now = clock::now();
         let known = locked(&self.grave).clone();
@@ -258,13 +253,13 @@ impl Leases {
         Ok(id)
     }
 
-    /// Forgets the lease for tombstones: somebody revoked it.
+    /// Called when the tombstone lease turns out to have been revoked.
     pub(super) fn open_grave_anew(&self) {
         *locked(&self.grave) = None;
     }
 
-    /// Ends a lease that has no key any more, in the background; should that fail, it ends by itself.
-    /// One that was found is left alone.
+    /// Revokes a lease that has no keys left, in the background. If that fails, the lease expires. Foreign
+    /// leases are never revoked.
     pub(super) fn revoke(&self, lease: &Lease) {
         if lease.is_found {
             return;
@@ -274,10 +269,10 @@ impl Leases {
         self.link.runtime.spawn(async move { revoke(&link, id).await });
     }
 
-    /// Keeps a lease alive; false if there is no such lease.
+    /// Sends a keep-alive. Returns false if the lease no longer exists.
     ///
     /// # Errors
-    /// `Unknown` if no answer came.
+    /// `Unknown` if there is no reply.
     pub(super) async fn keep_alive(&self, lease: &Lease, deadline: Instant) -> Result<bool> {
         for _ in 0..BEATS {
             let (sent, number) = (clock::look(), self.link.number());
@@ -287,10 +282,10 @@ impl Leases {
                     return Ok(true);
                 }
                 Some(Ok(_)) => return Ok(false),
-                // The stream has ended: another one may be had.
+                // The stream closed. Retry on a new one.
                 Some(Err(_)) => {}
                 None => {
-                    // A stream may hang where calls do not: all of them are made anew.
+                    // A stream can hang while unary calls still work, so replace the whole connection.
                     if let Some(number) = number {
                         self.link.give_up_number(number);
                     }
@@ -302,7 +297,7 @@ impl Leases {
         Err(Error::new(ErrorKind::Unknown, what).on_store(&self.link.location))
     }
 
-    /// Sends a keep-alive; the answer is the TTL.
+    /// The reply is the lease's TTL.
     fn ask(&self, id: i64) -> oneshot::Receiver<i64> {
         let (told, answer) = oneshot::channel();
         let mut beats = locked(&self.beats);
@@ -320,19 +315,19 @@ impl Leases {
             self.link.runtime.spawn(work);
         }
         let stream = beats.streams;
-        // Under the lock, so that no answer comes before.
+        // Registered under the lock, so the reply cannot arrive first.
         beats.waiting.entry(id).or_default().push_back((stream, told));
         answer
     }
 
-    /// How long a lease has left, by the server; `None` if it would not say.
+    /// Asks the server for a lease's remaining time. Returns `None` if the call fails.
     pub(super) async fn time_to_live(&self, id: i64, deadline: Instant) -> Option<Duration> {
         let answer =
             self.link.call::<_, LeaseTtl>(TIME_TO_LIVE, LeaseId { id }, Effect::Reads, deadline).await;
         answer.ok().map(|told| Duration::from_secs(u64::try_from(told.ttl).unwrap_or_default()))
     }
 
-    /// The shared leases that rest on nobody's renewals and are to be kept warm, after letting go of the idle ones.
+    /// Revokes idle shared leases. Returns the remaining ones without keys, which no holder keeps alive.
     pub(super) fn warm(&self, now: Instant) -> Vec<Arc<Lease>> {
         let (idle, warm) = self.shared.sort_out(now);
         for lease in &idle {
@@ -341,7 +336,7 @@ impl Leases {
         warm
     }
 
-    /// How many leases are shared: for a test's look.
+    /// The number of shared leases.
     pub(super) fn count(&self) -> usize {
         self.shared.count()
     }
@@ -354,7 +349,7 @@ async fn grant(link: &Arc<Link>, ttl: Duration, is_shared: bool, deadline: Insta
     let granted = answer.map_err(|trouble| {
         let error = Error::from(trouble);
         match error.kind() {
-            // A lease that was granted and not heard of holds no key: nothing was done to the lock.
+            // Even if the lease was granted, it has no keys, so the lock is unaffected.
             ErrorKind::Unknown => {
                 Error::new(ErrorKind::Unavailable, "etcd granted no lease in time").caused_by(error)
             }
@@ -414,7 +409,7 @@ async fn answers(
 }
 
 impl Beats {
-    /// Whoever waits for a stream that has ended hears that no answer comes; a later one goes on.
+    /// Fails the keep-alives that were sent on this stream.
     fn end(&mut self, number: u64) {
         if self.ask.as_ref().is_some_and(|(stream, _)| *stream == number) {
             self.ask = None;
@@ -427,7 +422,7 @@ impl Beats {
 
     fn hear(&mut self, number: u64, answer: &LeaseTtl) {
         let Some(waiting) = self.waiting.get_mut(&answer.id) else { return };
-        // The server answers one question of a stream after the other.
+        // The server replies in order within a stream.
         if let Some(at) = waiting.iter().position(|(stream, _)| *stream == number)
             && let Some((_, told)) = waiting.remove(at)
         {

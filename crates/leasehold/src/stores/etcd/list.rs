@@ -1,4 +1,4 @@
-//! Who holds what, for people.
+//! Inspecting and listing locks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,15 +12,14 @@ use super::{EtcdStore, RANGE, TXN};
 use crate::clock::Instant;
 use crate::types::{LockView, Name, Page, Query, Result};
 
-/// Keys in one look over many: without their values, which may be other programs' and large.
+/// Keys per page of a scan. Values are skipped, because those of other programs may be large.
 const KEYS: i64 = 1000;
 /// Values in one look: a server takes up to 128 operations in a transaction.
 const VALUES: usize = 100;
 
-/// Leases that are asked for at a time.
 const ASKED_AT_ONCE: usize = 32;
 
-/// The keys of some names, in the order of the names; those of one name by age.
+/// The keys of each lock, oldest first.
 type Lines = BTreeMap<Name, Vec<KeyValue>>;
 
 impl EtcdStore {
@@ -64,18 +63,18 @@ impl EtcdStore {
         }
     }
 
-    /// How long a lease has left; none does for a key that has none.
+    /// The remaining time of a key's lease. ID 0 means that the key has none.
     async fn left_of(&self, lease: i64, deadline: Instant) -> Option<Duration> {
         if lease == 0 { None } else { self.leases.time_to_live(lease, deadline).await }
     }
 
-    /// The keys of the names that begin so and come after that one, without values, of at least so many names if there are
-    /// as many.
+    /// Returns the keys, without values, of the first `names` locks that start with `prefix` and follow
+    /// `after`.
     async fn lines(&self, prefix: &[u8], after: Option<&Name>, names: usize) -> Result<Lines> {
         let (mut from, end) = self.keyspace.span_of_all(prefix);
         let mut lines = Lines::new();
-        // Keys are in the order of their bytes, in which the slash behind a name counts: `a!/1` comes before `a/1`. So a page of names
-        // is only known when all keys were read; that is the price of keys that etcdctl knows too.
+        // In etcdctl's format, key order differs from name order (`a!/1` sorts before `a/1`), so every page
+        // of names requires a scan of all keys.
         loop {
             let mut request = RangeRequest { key: from, range_end: end.clone(), ..RangeRequest::default() }
                 .without_values();
@@ -103,7 +102,7 @@ impl EtcdStore {
         Ok(lines)
     }
 
-    /// The same lines, with the values of the first `each` keys of every line.
+    /// Reads the value of each holder's key.
     async fn with_values(&self, mut lines: Lines, each: usize) -> Result<Lines> {
         let mut wanted: Vec<&mut KeyValue> =
             lines.values_mut().flat_map(|line| line.iter_mut().take(each)).collect();
@@ -115,14 +114,14 @@ impl EtcdStore {
             for (kv, read) in batch.iter_mut().zip(answer.into_reads()) {
                 match read.into_iter().next().filter(|read| read.create_revision == kv.create_revision) {
                     Some(read) => **kv = read,
-                    // Gone since: it is not shown.
+                    // Deleted in the meantime.
                     None => kv.key.clear(),
                 }
             }
         }
         for (name, line) in &mut lines {
             if line.len() > each && line.iter().take(each).any(|kv| kv.key.is_empty()) {
-                // Whoever was next has the lock by now, and the value of that key was not read.
+                // The next waiter holds the lock now, and its value has not been read.
                 (*line, _) = self.line_of(name, self.link.deadline(None)).await?;
             }
             line.retain(|kv| !kv.key.is_empty());
@@ -132,7 +131,6 @@ impl EtcdStore {
     }
 }
 
-/// A lock whose keys these are, with its waiters or without.
 fn view(name: Name, line: &[KeyValue], with_waiters: bool) -> LockView {
     let mut view = LockView::free(name);
     if let Some((first, waiters)) = line.split_first() {

@@ -1,5 +1,4 @@
-//! What a store does by itself: it keeps the leases of its waiters alive and a used one warm, ends what its holders gave up
-//! without a word, and lets go of what is idle.
+//! Background tasks: keep-alives for waiters and unused shared leases, and expiry of abandoned claims.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -13,21 +12,20 @@ use super::EtcdStore;
 use super::leases::Lease;
 use crate::clock::{self, Instant};
 
-/// Between two rounds at least, and at most.
+/// Bounds on the pause between keep-alive rounds.
 const LEAST_PAUSE: Duration = Duration::from_millis(50);
 const MOST_PAUSE: Duration = Duration::from_secs(1);
-/// How often claims are looked over that may have passed, and how many are ended at a time.
 const REAPED_EVERY: Duration = Duration::from_millis(500);
 const ENDED_AT_ONCE: usize = 8;
-/// For so long a claim is remembered whose lease has ended, for its release.
+/// How long a claim is tracked after its lease expires, in case it is still released.
 const REMEMBERED: Duration = Duration::from_secs(60);
 
-/// Tends a store for as long as there is one.
+/// Keeps alive the leases that no holder renews, until the store is dropped.
 pub(super) async fn tend(store: Weak<EtcdStore>) {
     loop {
         let Some((tending, next)) = round(&store).await else { return };
         let _ = clock::timeout_at(next, tending.notified()).await;
-        // Many who begin to wait at once are one round.
+        // Coalesces a burst of new waiters into one round.
         clock::sleep(LEAST_PAUSE).await;
     }
 }
@@ -47,7 +45,7 @@ async fn round(store: &Weak<EtcdStore>) -> Option<(Arc<tokio::sync::Notify>, Ins
     Some((store.tending.clone(), next.min(clock::now().plus(MOST_PAUSE))))
 }
 
-/// Ends what its holders gave up without a word, for as long as there is a store: beside the keep-alives, which must not wait for it.
+/// Releases overdue claims until the store is dropped. A separate task, so it never delays a keep-alive.
 pub(super) async fn reap(store: Weak<EtcdStore>) {
     while let Some(store) = store.upgrade() {
         let now = clock::now();
@@ -62,7 +60,7 @@ pub(super) async fn reap(store: Weak<EtcdStore>) {
         });
         ends.await;
         for entry in store.claims.filter(|entry| entry.has_lapsed(now.minus(REMEMBERED))) {
-            // Its leases are left alone: another process may have renewed them since.
+            // Do not revoke the leases: another process may have renewed them.
             let _leases = store.claims.forget(&entry);
         }
         drop(store);
@@ -76,7 +74,6 @@ impl EtcdStore {
         if let Ok(false) = self.leases.keep_alive(lease, deadline).await {
             tracing::warn!(lease = lease.id, store = %self.link.location, "etcd ended a lease before its time");
             lease.end();
-            // Whoever relies on it hears of it at once.
             self.link.disturb();
         }
     }

@@ -1,14 +1,14 @@
-//! The messages of etcd's API, version 3, that a lock needs: fields and numbers as in etcd's `rpc.proto`, `kv.proto` and
-//! `auth.proto`. Fields that nothing reads are left out, as the format allows.
+//! The etcd v3 messages that locks need, as defined in `rpc.proto`, `kv.proto` and `auth.proto`. Unused
+//! fields are omitted.
 
 use prost::{Message, Oneof};
 
-/// Sorts by the revision at which a key was made.
+/// Sorts by create revision.
 pub(super) const BY_CREATION: i32 = 2;
 pub(super) const ASCENDING: i32 = 1;
-/// An event that tells of a deletion.
+/// The type of a delete event.
 pub(super) const DELETED: i32 = 1;
-/// A watch that leaves writes out.
+/// The watch filter that omits put events.
 pub(super) const WITHOUT_WRITES: i32 = 0;
 const EQUAL: i32 = 0;
 const LESS: i32 = 2;
@@ -70,7 +70,7 @@ pub(super) struct RangeResponse {
     pub(super) kvs: Vec<KeyValue>,
     #[prost(bool, tag = "3")]
     pub(super) more: bool,
-    /// How many keys the range has, also where fewer were asked for.
+    /// The number of keys in the range, regardless of the limit.
     #[prost(int64, tag = "4")]
     pub(super) count: i64,
 }
@@ -203,7 +203,7 @@ pub(super) struct LeaseId {
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct LeaseRevokeResponse {}
 
-/// The answer to a keep-alive, and to a question for the time to live. A TTL that is not positive: there is no such lease.
+/// The reply to a keep-alive or time-to-live request. A TTL of zero or less means that the lease is gone.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct LeaseTtl {
     #[prost(int64, tag = "2")]
@@ -246,7 +246,7 @@ pub(super) struct WatchRequest {
 pub(super) struct Event {
     #[prost(int32, tag = "1")]
     pub(super) kind: i32,
-    /// Of a deletion: the key, and as `mod_revision` when it was deleted.
+    /// In a delete event, `mod_revision` is the revision of the deletion.
     #[prost(message, optional, tag = "2")]
     pub(super) kv: Option<KeyValue>,
 }
@@ -267,7 +267,6 @@ pub(super) struct WatchResponse {
     pub(super) events: Vec<Event>,
 }
 
-/// A question that has no words.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Empty {}
 
@@ -336,7 +335,7 @@ pub(super) struct AlarmResponse {
 }
 
 impl Compare {
-    /// The key was made at that revision; at 0: it does not exist.
+    /// The key was created at `revision`. Revision 0 means that it does not exist.
     pub(super) fn created_at(key: &[u8], revision: i64) -> Self {
         Self {
             result: EQUAL,
@@ -347,7 +346,7 @@ impl Compare {
         }
     }
 
-    /// The key was written last at that revision.
+    /// The key was last modified at `revision`.
     pub(super) fn modified_at(key: &[u8], revision: i64) -> Self {
         Self {
             result: EQUAL,
@@ -358,13 +357,12 @@ impl Compare {
         }
     }
 
-    /// Every key of the range was made before that revision: at 1, there is none.
+    /// Every key in the range was created before `revision`. Revision 1 means that the range is empty.
     pub(super) fn all_created_before((key, range_end): (Vec<u8>, Vec<u8>), revision: i64) -> Self {
         let operand = Some(Operand::CreateRevision(revision));
         Self { result: LESS, target: CREATION, key, operand, range_end }
     }
 
-    /// The key has that value.
     pub(super) fn has_value(key: &[u8], value: &[u8]) -> Self {
         Self {
             result: EQUAL,
@@ -377,37 +375,33 @@ impl Compare {
 }
 
 impl RangeRequest {
-    /// One key.
     pub(super) fn one(key: &[u8]) -> Self {
         Self { key: key.into(), ..Self::default() }
     }
 
-    /// The keys of a range, in the order of their bytes: what a server finds fastest.
+    /// Reads a range in key order, which is the fastest for the server.
     pub(super) fn all((key, range_end): (Vec<u8>, Vec<u8>)) -> Self {
         Self { key, range_end, ..Self::default() }
     }
 
-    /// As it was at that revision; 0 is now.
+    /// Revision 0 means the latest.
     pub(super) fn at_revision(self, revision: i64) -> Self {
         Self { revision, ..self }
     }
 
-    /// The keys of a range, the oldest first.
     pub(super) fn oldest_first((key, range_end): (Vec<u8>, Vec<u8>)) -> Self {
         Self { key, range_end, sort_order: ASCENDING, sort_target: BY_CREATION, ..Self::default() }
     }
 
-    /// Without the values.
     pub(super) fn without_values(self) -> Self {
         Self { keys_only: true, ..self }
     }
 
-    /// At most so many; 0 is all.
+    /// A limit of 0 means no limit.
     pub(super) fn at_most(self, limit: i64) -> Self {
         Self { limit, ..self }
     }
 
-    /// Only what was made at that revision.
     pub(super) fn created_at(self, revision: i64) -> Self {
         Self { min_create_revision: revision, max_create_revision: revision, ..self }
     }
@@ -426,19 +420,18 @@ impl From<PutRequest> for RequestOp {
 }
 
 impl RequestOp {
-    /// Deletes one key.
     pub(super) fn delete(key: &[u8]) -> Self {
         Self { request: Some(Request::Delete(DeleteRequest { key: key.into() })) }
     }
 }
 
 impl TxnResponse {
-    /// The revision of the store after it.
+    /// The store's revision after the transaction.
     pub(super) fn revision(&self) -> i64 {
         self.header.as_ref().map_or(0, |header| header.revision)
     }
 
-    /// The answers to its reads, in their order.
+    /// The responses to the transaction's reads, in order.
     pub(super) fn into_ranges(self) -> impl Iterator<Item = RangeResponse> {
         self.responses.into_iter().filter_map(|op| match op.response {
             Some(Response::Range(range)) => Some(range),
@@ -446,7 +439,7 @@ impl TxnResponse {
         })
     }
 
-    /// What its reads found, in their order.
+    /// The first key found by each of the transaction's reads, in order.
     pub(super) fn into_reads(self) -> impl Iterator<Item = Vec<KeyValue>> {
         self.into_ranges().map(|range| range.kvs)
     }

@@ -1,7 +1,7 @@
-//! The store over etcd: the lock of etcd's own recipe, so that `etcdctl lock` and it exclude each other.
+//! The etcd store. It follows etcd's lock recipe, so it and `etcdctl lock` exclude each other.
 //!
-//! A claim is a key below the name, called after the lease that it rests on; the one made first holds the lock, the others
-//! wait behind it in the order of their making. `docs/stores/etcd.md` tells the rest.
+//! A claim is a key under the lock's name, named after its lease. The oldest key holds the lock, and the
+//! others wait in order of creation. See `docs/stores/etcd.md`.
 
 mod acquire;
 mod claims;
@@ -49,7 +49,7 @@ use watches::Watches;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
-/// Leases are counted in whole seconds, looked over twice a second, and ended at some rate.
+/// How late a lease may expire: etcd counts whole seconds, checks twice a second and rate-limits expiry.
 const SLACK: Duration = Duration::from_secs(2);
 
 /// Locks in one etcd cluster.
@@ -72,27 +72,29 @@ pub struct EtcdStore {
     queues: Queues,
     checks: Checks,
     guarantees: Guarantees,
-    /// Rung when somebody begins to wait.
+    /// Wakes the keep-alive task when a claim starts waiting.
     tending: Arc<Notify>,
 }
 
 impl EtcdStore {
-    /// Connects to the first member that answers, and looks what the cluster can promise. The connection lives on `runtime`,
-    /// which must have I/O and time enabled; the store's own methods work under any executor.
+    /// Connects to the first member that responds and determines the cluster's guarantees.
+    ///
+    /// The connection runs on `runtime`, which must have I/O and time enabled. The store's methods work under
+    /// any executor.
     ///
     /// # Errors
-    /// `Unavailable` if no member can be reached that has a leader, `Rejected` if they refuse the login, `Invalid` if a file that
-    /// the URL names cannot be read.
+    /// `Unavailable` if no member with a leader is reachable, `Rejected` if authentication fails, `Invalid`
+    /// if a file named in the URL cannot be read.
     ///
     /// # Round trips
-    /// The dial and two, one more with a user, and another that nobody waits for.
+    /// Two after connecting (three with a user), plus one in the background.
     pub async fn connect(config: EtcdConfig, runtime: Handle) -> Result<Arc<Self>> {
         let link = Link::new(&config, runtime)?;
         let place = |error: Error| error.on_store(&link.location);
         let deadline = link.deadline(None).plus(link.timeout);
         let line = link.line(deadline).await?;
         let leases = Leases::new(link.clone());
-        // A server gives no lease that is shorter than one and a half elections: what it makes of a second says how long that is.
+        // etcd rounds a TTL up to 1.5 election timeouts, so a one-second lease reveals the minimum.
         let probe = leases.grant(Duration::from_secs(1), deadline).await.map_err(place)?;
         let mut guarantees = Guarantees::strict(format!("etcd {}", line.status.version));
         guarantees.fifo = true;
@@ -116,13 +118,13 @@ impl EtcdStore {
         Ok(store)
     }
 
-    /// How many claims, watches and queues it remembers: a test's look for leaks.
+    /// Returns the number of tracked claims, watches and queues, for leak tests.
     #[doc(hidden)]
     pub fn remembered(&self) -> usize {
         self.claims.count() + self.watches.count() + self.queues.count()
     }
 
-    /// How many leases are shared now: a test's look.
+    /// Returns the number of shared leases, for tests.
     #[doc(hidden)]
     pub fn shared_leases(&self) -> usize {
         self.leases.count()

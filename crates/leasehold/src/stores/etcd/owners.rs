@@ -1,5 +1,5 @@
-//! Which locks an owner waits for: each such claim has a key below its owner's, on the same lease, so that a search for a deadlock
-//! reads these few and not all queues.
+//! An index of the locks that each owner waits for, so that deadlock detection need not read every queue.
+//! Each waiting claim has a key under its owner, attached to the claim's lease.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use super::{EtcdStore, RANGE, TXN};
 use crate::clock::Instant;
 use crate::types::{LockView, Name, Record, Result, Ticket};
 
-/// Waits of one owner that are read: it does one thing at a time, and should have one. Fewer than a transaction's 128 operations.
+/// How many waits of one owner are read; it normally has one. Must fit in a transaction (128 operations).
 const MOST_WAITS: i64 = 100;
 
 impl EtcdStore {
-    /// Writes that a claim of `owner` waits, unless that was written before.
+    /// Writes the claim's wait key, unless it has been written already.
     pub(super) async fn announce_wait(&self, ticket: &Ticket, owner: &str) -> Result<()> {
         let entry = self.claims.get(ticket.id).filter(|entry| entry.name == ticket.name);
         match entry.and_then(|entry| self.announcement(&entry, owner)) {
@@ -26,14 +26,14 @@ impl EtcdStore {
         }
     }
 
-    /// The same, beside the waiting, for a claim whose record names an owner.
+    /// Writes the wait key in the background if the claim's record names an owner.
     pub(super) fn announce_owner(&self, entry: &Arc<Entry>) {
         if let Stand::Claim { record: Some(Record { owner: Some(owner), .. }), .. } =
             Stand::read(&entry.value)
             && let Some(announcement) = self.announcement(entry, &owner)
         {
             self.link.runtime.spawn(async move {
-                // The next search for a deadlock from this claim tries again.
+                // This claim's next deadlock check retries.
                 if let Err(error) = announcement.await {
                     tracing::debug!(%error, "could not say that an owner waits");
                 }
@@ -41,7 +41,7 @@ impl EtcdStore {
         }
     }
 
-    /// What writes it, if there is something to write.
+    /// Returns a future that writes the wait key, or `None` if there is nothing to write.
     fn announcement(
         &self,
         entry: &Arc<Entry>,
@@ -56,7 +56,7 @@ impl EtcdStore {
             if state.is_ended || state.announced == announced {
                 return None;
             }
-            // Before it is sent, so that a release takes it back.
+            // Recorded before sending, so that a release deletes the key.
             state.announced = announced;
             (place, state.lease.clone()?)
         };
@@ -72,7 +72,7 @@ impl EtcdStore {
             let deadline = link.deadline(Some(lease.ttl()));
             let written = link.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await;
             match (&written, &mut entry.state().announced) {
-                // There is no such key, and a release that deleted it would be refused too.
+                // The key was not written, and a release that tried to delete it would be denied too.
                 (Err(Trouble::Denied(_)), announced) => *announced = None,
                 (Err(_), Some((_, at))) => *at = 0,
                 _ => {}
@@ -81,7 +81,7 @@ impl EtcdStore {
         })
     }
 
-    /// The locks for which claims of `owner` wait, each with these claims and the holder.
+    /// The locks that `owner` waits for, each with its holder and the owner's waiting claims.
     pub(super) async fn waits_of(&self, owner: &str) -> Result<Vec<LockView>> {
         let deadline = self.link.deadline(None);
         let request = RangeRequest::all(self.keyspace.waits(owner)).at_most(MOST_WAITS);
@@ -113,7 +113,7 @@ impl EtcdStore {
                     place.insert(view)
                 }
             };
-            // It may have been handed the lock since.
+            // The claim may have been granted in the meantime.
             if view.last_token != Some(token(own.create_revision)) {
                 view.queue.push(waiter(&own));
                 view.waiters += 1;
@@ -122,7 +122,7 @@ impl EtcdStore {
         Ok(views.into_values().filter(|view| !view.queue.is_empty()).collect())
     }
 
-    /// The key that holds a lock; `held` did when somebody looked.
+    /// The key that holds a lock. `held` is an earlier holder, which is tried first.
     async fn holder_of(
         &self,
         name: &Name,

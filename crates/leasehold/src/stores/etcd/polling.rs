@@ -1,4 +1,4 @@
-//! Keys that waiters check now and then, in case an event was lost: those of a moment are read in one request.
+//! Batches the reads with which waiters poll their keys, in case a watch event was lost.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -10,15 +10,14 @@ use super::connection::{Effect, Link};
 use super::messages::{KeyValue, RangeRequest, TxnRequest, TxnResponse};
 use crate::clock;
 
-/// For so long others are waited for whose keys go with the same request.
+/// How long a batch collects keys before it is sent.
 const GATHERED_FOR: Duration = Duration::from_millis(100);
 /// Keys in one request: a server takes up to 128 operations in a transaction.
 const BATCH: usize = 100;
 
-/// A key, and who is told what it is like, without its value; nobody is told anything if that could not be read.
+/// A key, and where to send its metadata. The sender is dropped if the read fails.
 type Check = (Vec<u8>, oneshot::Sender<Option<KeyValue>>);
 
-/// The checks that are due.
 #[derive(Debug, Default)]
 pub(super) struct Checks(Arc<Mutex<Vec<Check>>>);
 
@@ -27,7 +26,7 @@ fn take(due: &Mutex<Vec<Check>>) -> Vec<Check> {
 }
 
 impl Checks {
-    /// Has a key read soon.
+    /// Adds a key to the next batch.
     pub(super) fn read(&self, link: &Arc<Link>, key: Vec<u8>) -> oneshot::Receiver<Option<KeyValue>> {
         let (tell, told) = oneshot::channel();
         let is_first = {

@@ -1,9 +1,8 @@
-//! What a process knows of the queues in which its claims wait.
+//! Snapshots of the queues in which this process's claims wait.
 //!
-//! Keys are ordered by the revision at which they were created, so nothing ever comes in front of a claim that waits: what was there
-//! before it only gets less. One read of the queue therefore serves a claim for as long as it waits, and all claims of the process that
-//! were in the queue by then. After that a claim reads single keys only: its own, and a few that it knows to be before it. A server
-//! has no index for the order, and reads the whole queue for each question about it.
+//! The server has no index on create revision, so every ordered query scans the whole queue. But keys only
+//! ever join at the back, so one snapshot serves every claim that was queued when it was taken, for as long
+//! as it waits. After that a claim reads only individual keys: its own and a few ahead of it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -17,27 +16,27 @@ use super::{EtcdStore, RANGE, TXN};
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Name, Result};
 
-/// Of the keys before a waiter so many are remembered, the nearest. A claim with fewer before it knows all of them.
+/// How many of the keys directly ahead a waiter tracks.
 pub(super) const NEAREST: usize = 8;
-/// For so long a holder that was seen is told to who joins a long queue.
+/// How long a cached holder is reported to claims that join a long queue.
 const RECENT: Duration = Duration::from_secs(1);
-/// Keys in one answer: a key has up to a kilobyte.
+/// Keys per page. A key can be up to a kilobyte long.
 const PAGE: i64 = 10_000;
 
-/// A queue as it was at some revision.
+/// A snapshot of a queue.
 #[derive(Debug)]
 pub(super) struct Queue {
     pub(super) revision: i64,
-    /// In their order.
+    /// Sorted.
     places: Vec<Place>,
-    /// Keys among them that are of other names or programs.
+    /// The number of keys in the range that belong to nested names or other programs.
     strays: usize,
-    /// The first key, with its value unless it went before that was read.
+    /// The first key, unless it was deleted before its value was read.
     pub(super) holder: Option<KeyValue>,
 }
 
 impl Queue {
-    /// Made of all keys below the name.
+    /// Builds a snapshot from all keys under the name.
     pub(super) fn new(keyspace: &Keyspace, name: &Name, kvs: &[KeyValue], revision: i64) -> Self {
         let mut places: Vec<Place> = kvs.iter().filter_map(|kv| keyspace.place(name, kv)).collect();
         places.sort_unstable();
@@ -46,12 +45,11 @@ impl Queue {
         Self { revision, strays: kvs.len() - places.len(), places, holder }
     }
 
-    /// How many were before a claim.
     pub(super) fn count_before(&self, created: i64) -> usize {
         self.places.partition_point(|place| place.created < created)
     }
 
-    /// What a claim that was created then knows by this of those before it.
+    /// What this snapshot shows of the keys ahead of the one created at `created`.
     pub(super) fn ahead_of(&self, created: i64) -> Ahead {
         let before = &self.places[..self.count_before(created)];
         let is_direct = self.revision >= created;
@@ -63,88 +61,81 @@ impl Queue {
         }
     }
 
-    /// The first of it.
     pub(super) fn first(&self) -> Option<Place> {
         self.places.first().copied()
     }
 
-    /// How many of `keys` below the name are claims of it, as far as this tells.
+    /// Estimates how many of `keys` under the name are claims on this lock.
     pub(super) fn claims_among(&self, keys: i64) -> usize {
         usize::try_from(keys).unwrap_or_default().saturating_sub(self.strays)
     }
 
-    /// Whether it is so long that it is not read for every claim that joins.
+    /// Whether the queue is too long to read for every claim that joins.
     pub(super) fn is_long(&self) -> bool {
         self.places.len() > NEAREST * 4
     }
 }
 
-/// What a waiter knows of the keys before its own. Those that went are taken out; none ever comes.
+/// The keys known to be ahead of a waiter. The set only shrinks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Ahead {
-    /// One next to the other, the nearest first.
+    /// Consecutive keys, nearest first.
     near: Vec<Place>,
-    /// The first of the queue, if there may be others between.
+    /// The head of the queue, if it is beyond `near`.
     first: Option<Place>,
-    /// Whether nothing is between the waiter and the first of `near`, or where that was.
+    /// Whether there is no unknown key between the waiter and `near`.
     is_direct: bool,
-    /// Whether `near` has all of them.
+    /// Whether `near` contains every key ahead.
     is_whole: bool,
 }
 
 impl Ahead {
-    /// Nobody is before it.
     pub(super) fn nobody() -> Self {
         Self { near: Vec::new(), first: None, is_direct: true, is_whole: true }
     }
 
-    /// Those that it knows of.
     pub(super) fn known(&self) -> impl Iterator<Item = Place> + '_ {
         self.near.iter().chain(&self.first).copied()
     }
 
-    /// The one to wait for.
+    /// The key to watch.
     pub(super) fn next(&self) -> Option<Place> {
         self.known().next()
     }
 
-    /// The one directly before the waiter, if that is known.
+    /// The key directly ahead, if known.
     pub(super) fn direct(&self) -> Option<Place> {
         self.near.first().copied().filter(|_| self.is_direct)
     }
 
-    /// Whether there is nobody for sure.
+    /// Whether it is certain that no key is ahead.
     pub(super) fn is_nobody(&self) -> bool {
         self.near.is_empty() && self.is_whole
     }
 
-    /// Whether it knows all of them.
     pub(super) fn is_whole(&self) -> bool {
         self.is_whole
     }
 
-    /// Takes out those that are gone.
     pub(super) fn retain(&mut self, is_there: impl Fn(Place) -> bool) {
         self.near.retain(|place| is_there(*place));
         self.first = self.first.filter(|place| is_there(*place));
     }
 }
 
-/// Each queue that is known, for as long as somebody needs it.
 type Table = Mutex<HashMap<Name, Weak<Shared>>>;
 
-/// The queues in which claims of a process wait, each read once for all of them.
+/// One cache per queue, kept for as long as a claim uses it.
 #[derive(Debug, Default)]
 pub(super) struct Queues(Arc<Table>);
 
-/// What is known of one queue.
 #[derive(Debug)]
 pub(super) struct Shared {
     name: Name,
     queues: Weak<Table>,
-    /// The queue when it was read last, and when its holder was last seen to have the lock.
+    /// The latest snapshot, and when its holder was last confirmed.
     last: Mutex<Option<(Arc<Queue>, Instant)>>,
-    /// Held by who reads it.
+    /// Held while the queue is being read.
     reading: tokio::sync::Mutex<()>,
 }
 
@@ -153,7 +144,6 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Queues {
-    /// What is known of the queue of `name`.
     pub(super) fn of(&self, name: &Name) -> Arc<Shared> {
         let mut queues = locked(&self.0);
         if let Some(known) = queues.get(name).and_then(Weak::upgrade) {
@@ -169,7 +159,6 @@ impl Queues {
         new
     }
 
-    /// How many are remembered.
     pub(super) fn count(&self) -> usize {
         locked(&self.0).len()
     }
@@ -179,7 +168,7 @@ impl Drop for Shared {
     fn drop(&mut self) {
         let Some(queues) = self.queues.upgrade() else { return };
         let mut queues = locked(&queues);
-        // Another may have taken its place.
+        // A new cache may have replaced this one.
         if queues.get(&self.name).is_some_and(|known| known.strong_count() == 0) {
             queues.remove(&self.name);
         }
@@ -187,19 +176,18 @@ impl Drop for Shared {
 }
 
 impl Shared {
-    /// The queue when it was read last.
     pub(super) fn last(&self) -> Option<Arc<Queue>> {
         locked(&self.last).as_ref().map(|(queue, _)| queue.clone())
     }
 
-    /// Who held the lock a moment ago.
+    /// The holder, if it was confirmed within [`RECENT`].
     pub(super) fn recent_holder(&self) -> Option<KeyValue> {
         let last = locked(&self.last);
         let (queue, seen) = last.as_ref()?;
         queue.holder.clone().filter(|_| clock::now().since(*seen) < RECENT)
     }
 
-    /// This key holds the lock now.
+    /// Records that `holder` holds the lock now.
     pub(super) fn is_held_by(&self, holder: &KeyValue) {
         if let Some((queue, seen)) = &mut *locked(&self.last)
             && queue.holder.as_ref().is_some_and(|known| known.create_revision == holder.create_revision)
@@ -210,7 +198,7 @@ impl Shared {
 }
 
 impl EtcdStore {
-    /// A queue as it was at `revision` or later: read by one for all who ask for it meanwhile.
+    /// Returns a snapshot taken at `revision` or later. Concurrent callers share one read.
     pub(super) async fn queue_at(
         &self,
         shared: &Shared,
@@ -227,8 +215,9 @@ impl EtcdStore {
         Ok(read)
     }
 
-    /// The key that holds `name`, if it can be told without reading the queue: by its own word, or because it held when that was
-    /// read last. Whatever was the first once is the first for as long as it is there. With the revision of this look.
+    /// Tries to find the holder's key without reading the queue: either `held`, an earlier holder, or the key
+    /// that the holder hint points to. A key that once headed the queue does so until it is deleted. Also
+    /// returns the revision of the read.
     pub(super) async fn known_holder(
         &self,
         name: &Name,
@@ -254,8 +243,8 @@ impl EtcdStore {
         Ok((answer.kvs.into_iter().next().filter(is_at(Some(says))), revision))
     }
 
-    /// Reads keys of a queue, and last the one that its holder writes about itself ([`Keyspace::holder`]), if asked for. That one is
-    /// missing from the answer if the user may read the keys of the lock only.
+    /// Runs `reads`, followed by the optional read of the [`holder`](super::keys::Keyspace::holder) hint. The
+    /// hint is omitted from the reply if the user has access to lock keys only.
     pub(super) async fn read_with_holder(
         &self,
         reads: Vec<RequestOp>,
@@ -278,7 +267,7 @@ impl EtcdStore {
         let (mut from, end) = self.keyspace.span(name);
         let (mut kvs, mut revision) = (Vec::new(), 0);
         loop {
-            // All pages as of the first.
+            // Read every page at the revision of the first.
             let request =
                 RangeRequest::all((from, end.clone())).without_values().at_most(PAGE).at_revision(revision);
             let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
@@ -307,7 +296,7 @@ impl EtcdStore {
 mod tests {
     use super::*;
 
-    /// A queue whose keys were created then.
+    /// A queue of keys with these create revisions.
     fn queue(created: impl IntoIterator<Item = i64>, revision: i64) -> Queue {
         let (keyspace, name) = (Keyspace::new(""), Name::new("a").unwrap());
         let kv = |created| KeyValue {
@@ -320,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_knows_the_nearest_before_it_and_the_first() {
+    fn waiter_tracks_the_nearest_keys_and_the_head() {
         let ahead = queue(1..=30, 30).ahead_of(21);
         assert_eq!(
             ahead.known().map(|place| place.created).collect::<Vec<_>>(),
@@ -328,19 +317,19 @@ mod tests {
         );
         assert_eq!(ahead.direct().map(|place| place.created), Some(20));
         assert!(!ahead.is_whole() && !ahead.is_nobody());
-        // One that joined after the queue was read may have others right before it.
+        // A claim that joined after the snapshot may have unknown keys directly ahead.
         assert_eq!(queue(1..=30, 30).ahead_of(35).direct(), None);
         assert!(queue(1..=30, 30).ahead_of(1).is_nobody());
         assert!(!queue([], 30).ahead_of(31).is_nobody(), "who came since is not known");
     }
 
     #[test]
-    fn whatever_order_others_leave_in_nobody_is_first_who_is_not_and_everybody_comes_to_be() {
+    fn waiter_is_first_exactly_when_all_keys_ahead_are_gone() {
         let mut random = fastrand::Rng::with_seed(3);
         for round in 0..500 {
             let count = random.i64(1..40);
             let mut there: Vec<i64> = (1..=count).collect();
-            // Each knows the queue as it was when somebody read it last.
+            // Each waiter starts from a snapshot of a random age.
             let mut read = |own: i64| {
                 let revision = random.i64(1..=count);
                 (own, queue(1..=revision, revision).ahead_of(own))
@@ -365,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_that_nobody_needs_is_forgotten() {
+    fn unused_queue_cache_is_dropped() {
         let queues = Queues::default();
         let (a, b) = (Name::new("a").unwrap(), Name::new("b").unwrap());
         let (first, second) = (queues.of(&a), queues.of(&a));

@@ -1,4 +1,4 @@
-//! Giving a lock back, or a place in line up: one transaction that deletes the claim's own key and no other.
+//! Releasing a lock or leaving its queue: one transaction that deletes only the claim's own key.
 
 use std::sync::Arc;
 
@@ -10,26 +10,26 @@ use super::{EtcdStore, TXN};
 use crate::clock::Instant;
 use crate::types::{Held, Released, Result};
 
-/// What is read with a release.
+/// What a release transaction also reads.
 #[derive(Clone, Copy)]
 enum Reads {
     None,
-    /// The first key of the name, as it was before; and whatever comes of the release, a tombstone is made if one is needed.
+    /// The head of the queue before the deletion. This is the final attempt, so a required tombstone is
+    /// written even if the comparison fails.
     First,
 }
 
 impl EtcdStore {
-    /// Releases a claim.
     pub(super) async fn give_back(&self, held: &Held) -> Result<Released> {
         let deadline = self.link.deadline(None);
         let known = self.claims.get(held.id).filter(|entry| entry.name == held.name);
-        // A presentation may be under way that nobody waits for any more.
+        // A cancelled acquire request may still be in flight.
         let is_suspect = held.suspect || known.as_ref().is_some_and(|entry| entry.state().is_unsure);
         let entry = if known.is_some() {
             known
         } else {
             if is_suspect {
-                // First, so that nothing comes between the look and it.
+                // Before the read, so that a late request cannot create the key in between.
                 self.bury(held, deadline).await?;
             }
             self.entry_of(held, deadline).await?
@@ -37,7 +37,7 @@ impl EtcdStore {
         let keyed = entry.as_ref().and_then(|entry| Some((entry.clone(), entry.key(&self.keyspace)?)));
         let Some((entry, key)) = keyed else {
             if let Some(entry) = entry {
-                // It never came to have a key.
+                // The claim never had a key.
                 if is_suspect {
                     self.bury(held, deadline).await?;
                 }
@@ -51,14 +51,14 @@ impl EtcdStore {
         Ok(released)
     }
 
-    /// Forgets a claim whose key is gone for good.
+    /// Forgets a claim whose key is permanently gone, and revokes its dedicated leases.
     pub(super) fn forget(&self, entry: &Arc<Entry>) {
         for lease in self.claims.forget(entry) {
             self.leases.revoke(&lease);
         }
     }
 
-    /// Says that the claim was withdrawn, for whatever of it is still to come.
+    /// Marks the claim as withdrawn, so that its late requests are rejected.
     async fn bury(&self, held: &Held, deadline: Instant) -> Result<()> {
         loop {
             let grave = self.leases.grave(deadline).await?;
@@ -81,9 +81,9 @@ impl EtcdStore {
         is_suspect: bool,
         deadline: Instant,
     ) -> Result<Released> {
-        // By its value, which names the claim: no other claim's key has it, whenever and by whomever it was made.
+        // The value contains the claim ID, so it never matches another claim's key.
         let is_own = Compare::has_value(key, &entry.value);
-        // Where it is known whether the claim holds the lock, the queue is not read for that.
+        // Avoid reading the queue if it is already known whether the claim holds the lock.
         if let Some((known, released)) = self.as_known(entry, key) {
             let (compare, reads) = (vec![is_own.clone(), known], Reads::None);
             if self.delete_if(held, entry, key, compare, reads, is_suspect, deadline).await?.succeeded {
@@ -98,8 +98,8 @@ impl EtcdStore {
         self.released(held, key, was_there, (first, created), deadline).await
     }
 
-    /// What must be so for a release to have a known answer, and the answer: its key is there still that was the first, or another
-    /// is that comes before it.
+    /// Predicts the result of a release, with the condition that proves it: either the claim's key still
+    /// heads the queue, or a key ahead of it still exists.
     fn as_known(&self, entry: &Entry, key: &[u8]) -> Option<(Compare, Released)> {
         let state = entry.state();
         if state.is_first() {
@@ -110,8 +110,8 @@ impl EtcdStore {
         Some((Compare::created_at(&key, before.created), Released::HeldByOther))
     }
 
-    /// Deletes the key, and what was written about it, if all that is so.
-    #[expect(clippy::too_many_arguments, reason = "all of them are one request")]
+    /// Deletes the key and its hint keys if `compare` holds.
+    #[expect(clippy::too_many_arguments, reason = "they form one request")]
     async fn delete_if(
         &self,
         held: &Held,
@@ -158,11 +158,11 @@ impl EtcdStore {
                 Ok(answer) => return Ok(answer),
                 Err(Trouble::NoLease) => self.leases.open_grave_anew(),
                 Err(Trouble::Full(error)) => {
-                    // A tombstone takes room, and a deletion does not: it goes first, and the release is tried again.
+                    // A tombstone needs space but a deletion does not. Delete now; the release is retried.
                     return self.withdraw(entry, deadline).await.and(Err(error));
                 }
                 Err(Trouble::Denied(_)) if has_hints => {
-                    // The user may have rights to the keys of the lock only. Then the others were not written either.
+                    // The user may have access to lock keys only, in which case no hints were written.
                     let mut state = entry.state();
                     (state.announced, state.is_published) = (None, false);
                 }
@@ -171,7 +171,7 @@ impl EtcdStore {
         }
     }
 
-    /// What a release came to: the first key was read before it was done.
+    /// Derives the result of a release from the key that was `first` before it.
     async fn released(
         &self,
         held: &Held,
@@ -184,7 +184,7 @@ impl EtcdStore {
             Some(first) if was_there && first.key == key => return Ok(Released::Released),
             Some(first) if self.keyspace.is_of(&held.name, &first.key) => true,
             None => false,
-            // The first is of a longer name: who is there now tells whether it was in line.
+            // The first key belongs to a nested name, so read this lock's queue.
             Some(_) => {
                 let (line, _) = self.line_of(&held.name, deadline).await?;
                 let is_before = |kv: &KeyValue| created.is_none_or(|created| kv.create_revision < created);

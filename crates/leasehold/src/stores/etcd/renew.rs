@@ -1,4 +1,4 @@
-//! Renewing what is held: one keep-alive for each lease, and one look at the keys for each hundred claims.
+//! Renewal: one keep-alive per lease, and one read per batch of keys.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,21 +20,20 @@ use crate::types::{Binding, Error, ErrorKind, Held, Renewal, Result};
 /// Keys in one look: a server takes up to 128 operations in a transaction.
 const BATCH: usize = 100;
 
-/// One item of a renewal on its way.
+/// A lock being renewed.
 #[derive(Debug)]
 pub(super) struct Item<'a> {
     pub(super) held: &'a Held,
     entry: Arc<Entry>,
     pub(super) key: Vec<u8>,
     lease: Arc<Lease>,
-    /// What it may rest on instead.
+    /// Other leases that the key may be attached to.
     moves: Vec<Arc<Lease>>,
 }
 
 impl EtcdStore {
-    /// Renews, and answers for each item.
     pub(super) async fn renew_all(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        // What comes to the end of its longest hold asks for little, and must not cost the others their answer.
+        // Use the longest TTL: a lock near its maximum hold time must not shorten the others' deadline.
         let longest = held.iter().filter_map(|held| held.extend).max();
         let deadline = self.link.deadline(longest.map(|ttl| ttl.max(self.guarantees.least_ttl)));
         let items = join_all(held.iter().map(|held| self.item(held, deadline))).await;
@@ -58,7 +57,8 @@ impl EtcdStore {
                 item.entry.gives_up_move(lease);
             }
         }
-        // Only now: a keep-alive that a deposed leader took is worth nothing, and a look at the keys needs the real one.
+        // Read the keys after the keep-alives. A deposed leader may accept a keep-alive, but only the real
+        // leader can serve the read.
         let looked_for: Vec<&Item<'_>> = items.iter().flatten().flatten().collect();
         let looks = join_all(looked_for.chunks(BATCH).map(|batch| self.keys_of(batch, deadline))).await;
         let mut looks = looks.into_iter().flatten();
@@ -69,7 +69,7 @@ impl EtcdStore {
             async move {
                 match (item?, looked) {
                     (Some(item), Some(looked)) => {
-                        // Each has its own time: what is asked for may be another lease.
+                        // A new deadline per lock, because it may have to move to another lease.
                         let deadline = self
                             .link
                             .deadline(item.held.extend.map(|ttl| ttl.max(self.guarantees.least_ttl)));
@@ -82,17 +82,17 @@ impl EtcdStore {
         join_all(settled).await
     }
 
-    /// The server does not know a lease any more. Whatever else rests on it is to hear of that at once.
+    /// Records that the server no longer has `lease`, and triggers revalidation of the other locks.
     pub(super) fn has_ended(&self, lease: &Lease) {
         if lease.end() {
             self.link.disturb();
         }
     }
 
-    /// What is known of one item; `None` if it is lost.
+    /// Returns `None` if the lock is known to be lost.
     async fn item<'a>(&self, held: &'a Held, deadline: Instant) -> Result<Option<Item<'a>>> {
         if let Some(ttl) = held.extend {
-            // Less than the least is what is left of the longest hold.
+            // A TTL below the minimum is valid here: it is the remainder of the maximum hold time.
             check_ttl(&self.guarantees, ttl.max(self.guarantees.least_ttl))?;
         }
         let Some(entry) = self.entry_of(held, deadline).await? else { return Ok(None) };
@@ -103,7 +103,7 @@ impl EtcdStore {
         Ok(Some(Item { held, entry, key, lease, moves: state.moves }))
     }
 
-    /// The keys that were made when the locks were granted, those that are there still.
+    /// Reads each lock's key. `None` means that it was deleted or recreated.
     async fn keys_of(&self, batch: &[&Item<'_>], deadline: Instant) -> Vec<Result<Option<KeyValue>>> {
         let request = TxnRequest {
             success: batch.iter().map(|item| RangeRequest::one(&item.key).without_values().into()).collect(),
@@ -127,7 +127,7 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<Renewal> {
         let Item { held, entry, .. } = item;
-        // Written over by somebody who gave it no lease it is not a lock's any more.
+        // A key that was overwritten without a lease is no longer a lock.
         let Some(key) = looked?.filter(|key| key.lease != 0) else {
             self.forget(entry);
             return Ok(Renewal::Lost);
@@ -143,12 +143,12 @@ impl EtcdStore {
         match beats.get(&lease.id) {
             Some(Ok(true)) => {}
             Some(Err(error)) => return Err(error.clone()),
-            // The key is there and its lease is not: it cannot be so for long.
+            // The server is about to delete the key.
             Some(Ok(false)) => {
                 let what = "etcd has ended the lease of the lock, and its key goes with it";
                 return Err(Error::new(ErrorKind::Unknown, what));
             }
-            // From the next renewal on.
+            // The next renewal will keep the new lease alive.
             None => {
                 let what = "another has put the lock on another lease, which is not kept alive from here yet";
                 return Err(Error::new(ErrorKind::Unknown, what));
@@ -156,14 +156,14 @@ impl EtcdStore {
         }
         let wanted = held.extend.unwrap_or_default();
         let is_short = seconds(wanted) > seconds(lease.ttl());
-        // Whoever goes away and leaves the lock to its end takes it out of the company of locks that are renewed.
+        // A lock that is left to expire must leave the shared lease, which others keep alive.
         let is_alone = held.binding == Binding::Expiry && lease.is_shared;
         if is_short || is_alone {
             let ttl = wanted.max(lease.ttl());
             let Some(lease) = self.move_over(item, lease, &key, ttl, !is_alone, deadline).await? else {
                 return Ok(Renewal::Lost);
             };
-            // It may be one that others had before, and was kept alive some time ago.
+            // The new lease may be a shared one that has less than its full TTL left.
             let now = clock::now();
             let until = if lease.is_shared { now.plus(wanted) } else { Instant::FAR };
             let left = lease.left(now).min(until.since(now));
@@ -173,29 +173,29 @@ impl EtcdStore {
         if !entry.is_heard(if lease.is_shared { now.plus(wanted) } else { Instant::FAR }) {
             return Ok(Renewal::Lost);
         }
-        // Counted by the caller from before the keep-alive was sent. The same for all locks of a TTL, so that they go on being
-        // renewed together.
+        // The caller counts from before the keep-alive was sent. Locks with the same TTL get the same value,
+        // which keeps them in one renewal batch.
         let until = entry.state().until.since(now);
         Ok(Renewal::Renewed(lease.ttl().min(until)))
     }
 
-    /// What is left of one that is only confirmed.
+    /// The remaining time of a lock that is confirmed but not extended.
     async fn remaining(&self, entry: &Entry, lease: &Lease, deadline: Instant) -> Duration {
         let now = clock::now();
         if lease.ttl().is_zero() {
-            // Found in the store: only the server knows.
+            // A foreign lease: only the server knows.
             return self.leases.time_to_live(lease.id, deadline).await.unwrap_or_default();
         }
         let left = lease.left(now);
         if lease.is_shared { left.min(entry.state().until.since(now)) } else { left }
     }
 
-    /// The lease that the key was seen to rest on.
+    /// Records that the key was seen on lease `id`, and returns that lease.
     fn lease_under(&self, item: &Item<'_>, id: i64) -> Arc<Lease> {
         if id == item.lease.id {
             return item.lease.clone();
         }
-        // A move that was not answered was done, or another process moved it.
+        // Either an unanswered move took effect or another process moved the key.
         let known = item.moves.iter().find(|lease| lease.id == id).cloned();
         let lease = known.unwrap_or_else(|| Lease::found(id));
         self.has_moved(&item.entry, &item.lease, &lease);
@@ -208,7 +208,7 @@ impl EtcdStore {
         }
     }
 
-    /// Puts the key on another lease than `old`; it stays the key that it is. `None` if it is gone.
+    /// Moves the key to another lease, preserving its create revision. Returns `None` if the key is gone.
     async fn move_over(
         &self,
         item: &Item<'_>,
@@ -229,14 +229,15 @@ impl EtcdStore {
             lease
         } else {
             let lease = self.leases.take(&held.name, ttl, is_shared, deadline).await?;
-            // Before it is asked for: should nobody hear the answer, both leases are kept alive until the key is seen.
+            // Recorded before sending: if the reply is lost, both leases are kept alive until the key is
+            // read.
             entry.state().moves.push(lease.clone());
             lease
         };
         let put =
             PutRequest { key: key.clone(), lease: lease.id, ignore_value: true, ..PutRequest::default() };
         let request = TxnRequest {
-            // As it was seen: of several moves that are on their way, one is done.
+            // Ensures that only one of several in-flight moves takes effect.
             compare: vec![Compare::modified_at(key, seen.mod_revision)],
             success: vec![put.into()],
             failure: vec![RangeRequest::one(key).without_values().into()],
@@ -260,7 +261,7 @@ impl EtcdStore {
                     self.has_ended(&lease);
                     entry.gives_up_move(&lease);
                 }
-                // It rests on the one or the other: the next renewal keeps both alive, and sees which.
+                // The key may be on either lease. The next renewal keeps both alive and finds out.
                 Err(trouble.into())
             }
         }
@@ -268,12 +269,11 @@ impl EtcdStore {
 }
 
 impl Item<'_> {
-    /// Whether it rests on that lease for all that was known before.
     pub(super) fn is_known_to_rest_on(&self, lease: i64) -> bool {
         self.lease.id == lease || self.moves.iter().any(|known| known.id == lease)
     }
 
-    /// The key, if it is the one that was made when the lock was granted.
+    /// Returns the key if its create revision matches the grant.
     fn own(&self, kvs: Vec<KeyValue>) -> Option<KeyValue> {
         let created = self.held.token.or_else(|| self.entry.state().created.map(token));
         kvs.into_iter().next().filter(|kv| created == Some(token(kv.create_revision)))

@@ -1,5 +1,5 @@
-//! Taking a lock from its holder by hand: the holder's key is given another value and another lease, and stays the key that it
-//! is, first in line and watched by the next.
+//! Revoking a lock. The holder's key gets a new value and lease but is not recreated, so it stays at the head
+//! of the queue and the next waiter keeps watching it.
 
 use std::sync::Arc;
 
@@ -13,18 +13,17 @@ use super::{EtcdStore, RANGE, TXN};
 use crate::clock::{self, Instant};
 use crate::types::{Claim, Error, ErrorKind, Held, Result, Revoked};
 
-/// How a lock stands that is to be taken from a grant.
+/// The state of a lock that is being revoked.
 enum Stands {
     Free,
-    /// That grant has it.
+    /// Held by the grant to revoke.
     Held(KeyValue),
-    /// The revoker has it already.
+    /// Already held by the revoker.
     Taken(KeyValue),
     ByOther,
 }
 
 impl EtcdStore {
-    /// Takes the lock of `held`, for `by` to have.
     pub(super) async fn take_away(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         self.check(by)?;
         let deadline = self.link.deadline(None);
@@ -34,7 +33,7 @@ impl EtcdStore {
         };
         let lease = self.leases.grant(by.ttl, deadline).await?;
         let written = self.write_over(by, &found, &lease, deadline).await;
-        // The write that crosses the quota is refused so, and done all the same.
+        // The write that exceeds the quota is reported as failed but still applied.
         let may_be_done = matches!(written, Err(Trouble::Full(_)));
         let why_not = match written {
             Ok(true) => return Ok(Revoked::Revoked(lease.left(clock::now()).min(by.ttl))),
@@ -42,7 +41,7 @@ impl EtcdStore {
                 Error::new(ErrorKind::Rejected, "this claim was withdrawn before its request arrived")
             }
             Err(Trouble::Full(error)) => error,
-            // The key may rest on the lease: that ends by itself.
+            // The key may be attached to the lease, so let the lease expire.
             Err(Trouble::Failed(error)) if error.kind() == ErrorKind::Unknown => return Err(error),
             Err(trouble) => {
                 self.leases.revoke(&lease);
@@ -61,7 +60,7 @@ impl EtcdStore {
         }
     }
 
-    /// What came of a write that was refused; `None` if nothing did, and `held` has the lock still.
+    /// Checks the effect of a write that was reported as failed. Returns `None` if `held` still has the lock.
     async fn look_after(
         &self,
         held: &Held,
@@ -90,7 +89,7 @@ impl EtcdStore {
         })
     }
 
-    /// The answer where nothing is to be written.
+    /// The result for a lock that needs no write.
     async fn has_it(&self, stands: Stands, by: &Claim, deadline: Instant) -> Result<Revoked> {
         let found = match stands {
             Stands::Free => return Ok(Revoked::NotHeld),
@@ -105,8 +104,8 @@ impl EtcdStore {
         Err(Error::new(ErrorKind::Unavailable, what))
     }
 
-    /// Gives the key the revoker's value and lease; false if it is not as it was seen. A key rests on the lease that it was put on
-    /// last, and on no other.
+    /// Gives the key the revoker's value and lease, which detaches it from the holder's lease. Returns false
+    /// if the key has changed or the revoker's claim was withdrawn.
     async fn write_over(
         &self,
         by: &Claim,
@@ -118,7 +117,8 @@ impl EtcdStore {
         let put =
             PutRequest { key: found.key.clone(), value: value.clone(), lease: lease.id, ignore_value: false };
         let request = TxnRequest {
-            // By its value, for the holder may put it on another lease meanwhile. A request that comes late changes nothing.
+            // Compare the value, because the holder may move the key to another lease in the meantime. A late
+            // request has no effect.
             compare: vec![
                 Compare::created_at(&found.key, found.create_revision),
                 Compare::has_value(&found.key, &found.value),
@@ -135,7 +135,7 @@ impl EtcdStore {
         Ok(answer.succeeded)
     }
 
-    /// Whether the lock was taken from its holder: its key is there, and somebody else's. `seen` is without the value.
+    /// Whether the key now belongs to another claim. `seen` was read without its value.
     pub(super) async fn is_taken_away(
         &self,
         item: &Item<'_>,
@@ -143,7 +143,7 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<bool> {
         if item.is_known_to_rest_on(seen.lease) {
-            // Whoever takes it away puts it on a lease of its own.
+            // A revoker always attaches the key to a new lease.
             return Ok(false);
         }
         let request = RangeRequest::one(&item.key);

@@ -1,8 +1,8 @@
-//! One HTTP/2 connection to a member, and calls over it.
+//! The HTTP/2 transport for gRPC calls to one member.
 //!
-//! A call writes its request into the connection and reads its own answer, wherever it is made; one task keeps the connection. A
-//! client that puts queues and tasks between the two (tonic's `Channel`, hyper's) takes more processor time, up to twice, for calls as
-//! small as a lock's.
+//! Each call writes its request and reads its response directly, and one task drives the connection. Clients
+//! that put queues and tasks in between (tonic's `Channel`, hyper) use up to twice the CPU time for requests
+//! this small.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -25,18 +25,17 @@ use crate::clock;
 use crate::store::tls;
 use crate::types::Result;
 
-/// A server takes it amiss if it is asked whether it lives more often than every 5 s, or while no call is under way, and ends the
-/// connection. Calls that time out tell of a frozen one sooner.
+/// Servers disconnect clients that ping more often than every 5 s or with no call in flight. Call timeouts
+/// detect a frozen server sooner.
 const PING_EVERY: Duration = Duration::from_secs(6);
 const PING_WITHIN: Duration = Duration::from_secs(2);
-/// How much of one answer may be on its way unread.
+/// The flow-control window of one response.
 const WINDOW: u32 = 2 << 20;
-/// How much of all answers: so much that callers who do not come to read theirs are in nobody's way.
+/// The connection's window, large enough that callers that stop reading do not block the others.
 const WINDOW_OF_ALL: u32 = 1 << 30;
-/// So many calls at once until the server has said how many it takes.
+/// The limit on concurrent calls until the server announces its own.
 const CALLS_AT_FIRST: usize = 100;
 
-/// How members are reached.
 #[derive(Clone, Debug)]
 pub(super) struct Connector {
     tcp: HttpConnector,
@@ -44,7 +43,7 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    /// Reads the files that the URL names.
+    /// Reads the files named in the URL.
     pub(super) fn new(config: &EtcdConfig) -> Result<Self> {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
@@ -55,17 +54,17 @@ impl Connector {
     }
 }
 
-/// A connection. It is closed when the last of its clones and calls is dropped.
+/// An HTTP/2 connection. It closes when its last clone and call are dropped.
 #[derive(Clone, Debug)]
 pub(super) struct Wire {
     calls: SendRequest<Bytes>,
     member: Uri,
     runtime: Handle,
-    /// Held by each call that is under way too.
+    /// Cloned by each call in flight, so the reference count shows whether there are any.
     open: Arc<()>,
 }
 
-/// The connection was over before the call was written to it.
+/// The connection closed before the request was sent.
 #[derive(Debug)]
 pub(super) struct NotSent(pub(super) h2::Error);
 
@@ -82,7 +81,7 @@ impl std::error::Error for NotSent {
 }
 
 impl Wire {
-    /// Connects to a member; the connection is kept on `runtime`, where this must be called too.
+    /// Connects to a member. Must be called on `runtime`, which then drives the connection.
     pub(super) async fn connect(
         connector: &Connector,
         member: &Uri,
@@ -116,12 +115,11 @@ impl Wire {
         Ok(Self { calls, member: member.clone(), runtime: runtime.clone(), open })
     }
 
-    /// What its calls are addressed to.
     pub(super) fn member(&self) -> &Uri {
         &self.member
     }
 
-    /// Writes what there is of a question, and has the rest written as it comes.
+    /// Writes the available part of a request body, and spawns a task for the rest.
     fn ask(&self, mut question: tonic::body::Body, mut stream: SendStream<Bytes>) {
         if write(&mut question, &mut stream, &mut Context::from_waker(Waker::noop())).is_pending() {
             self.runtime.spawn(poll_fn(move |cx| write(&mut question, &mut stream, cx)));
@@ -152,9 +150,9 @@ impl Service<Request<tonic::body::Body>> for Wire {
     }
 }
 
-/// Writes what there is. `Ready`: it was all, or nobody wants more of it.
+/// Writes the available frames. Ready once the body is complete or the stream is closed.
 fn write(question: &mut tonic::body::Body, stream: &mut SendStream<Bytes>, cx: &mut Context<'_>) -> Poll<()> {
-    // Kept back, for the last part carries the end.
+    // Hold one frame back, so that the last one can carry the end-of-stream flag.
     let mut part = None;
     loop {
         let next = Pin::new(&mut *question).poll_frame(cx);
@@ -174,7 +172,7 @@ fn write(question: &mut tonic::body::Body, stream: &mut SendStream<Bytes>, cx: &
     }
 }
 
-/// The body of an answer. Dropped before its end, it ends the call.
+/// Dropping an unfinished body cancels the call.
 #[derive(Debug)]
 pub(super) struct Answer {
     stream: RecvStream,
@@ -199,7 +197,7 @@ impl Body for Answer {
     }
 }
 
-/// Keeps a connection until it ends, or its server does not answer while a call is under way.
+/// Drives a connection until it closes or a ping goes unanswered.
 async fn keep(
     connection: impl Future<Output = std::result::Result<(), h2::Error>>,
     pings: Option<PingPong>,
@@ -219,11 +217,11 @@ async fn keep(
     }
 }
 
-/// Resolves when a ping was not answered.
+/// Resolves when a ping goes unanswered. Pings only while a call is in flight.
 async fn frozen(mut pings: PingPong, open: Weak<()>) {
     loop {
         clock::sleep(PING_EVERY).await;
-        // The connection itself is one of them.
+        // The transport itself holds one reference.
         if open.strong_count() < 2 {
             continue;
         }

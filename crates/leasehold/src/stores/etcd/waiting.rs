@@ -1,4 +1,4 @@
-//! Waiting in a queue: a watch of the one key before the claim's own, and now and then a read of a few single keys.
+//! Waiting in a queue: watch the preceding key, and occasionally poll a few individual keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use crate::clock::{self, Instant};
 use crate::store::Woken;
 use crate::types::{Error, Grant, Result, Ticket};
 
-/// From one read without a reason to the next: at least this, and up to twice as long. A server can lose an event.
+/// Waiters poll because the server can lose events. Jitter makes the interval up to twice as long.
 const LOOK_EVERY: Duration = Duration::from_secs(4);
-/// After a read that failed.
+/// The pause after a failed read.
 const AFTER_FAILURE: Duration = Duration::from_millis(200);
 
 fn next_check() -> Instant {
     clock::now().plus(LOOK_EVERY + clock::jitter(LOOK_EVERY))
 }
 
-/// What a read of single keys found.
+/// The result of reading a waiter's key and those ahead of it.
 struct Seen {
     own: Option<KeyValue>,
     ahead: Ahead,
@@ -32,16 +32,16 @@ struct Seen {
 }
 
 impl EtcdStore {
-    /// Waits until the claim's key is the first of its name.
+    /// Waits until the claim's key heads the queue.
     pub(super) async fn wait(&self, ticket: &Ticket) -> Woken {
         let Some(entry) = self.claims.get(ticket.id).filter(|entry| entry.name == ticket.name) else {
             return Woken::Look;
         };
-        // From now on, and as long as this waits, its lease is kept alive.
+        // The lease is kept alive while this guard exists.
         let Some(_watched) = entry.watched() else { return Woken::Look };
         self.tending.notify_one();
         self.announce_owner(&entry);
-        // The queue is read as of then at least, if it must be.
+        // The minimum revision of the next snapshot.
         let mut read_from = 0;
         loop {
             let state = entry.state().clone();
@@ -69,10 +69,10 @@ impl EtcdStore {
                     clock::sleep(pause).await;
                     continue;
                 }
-                // To be told by a presentation.
+                // Resubmitting the claim reports the error.
                 Err(_) => return Woken::Look,
             };
-            // On another lease it was taken away as soon as it was the first.
+            // A different lease means that the lock was revoked as soon as the key reached the head.
             if seen.own.is_none_or(|own| own.create_revision != created || own.lease != lease.id) {
                 return Woken::Look;
             }
@@ -83,7 +83,7 @@ impl EtcdStore {
                 return Woken::Granted { grant, sent: lease.sent() };
             }
             let Some(next) = seen.ahead.next() else {
-                // All that it knew of are gone, and there may be others.
+                // All tracked keys are gone, but there may be others.
                 entry.state().ahead = None;
                 read_from = seen.revision;
                 continue;
@@ -96,7 +96,7 @@ impl EtcdStore {
         }
     }
 
-    /// Waits until the key before the claim's own is deleted, or something else may have changed. Gives the watch that told.
+    /// Waits until the preceding key is deleted or the queue may have changed. Returns the watch used.
     async fn reason_to_look(&self, entry: &Entry, own: Place, lease: i64) -> Option<Arc<Watch>> {
         loop {
             let (ahead, watching) = {
@@ -106,14 +106,14 @@ impl EtcdStore {
             let (watch, check_at) = if let Some(watching) = watching {
                 watching
             } else {
-                // It rings when it stands, too.
+                // The watch also fires once it is established.
                 let watch = self.watches.watch(&self.keyspace.key_at(&entry.name, ahead.next()?));
                 let watching = (Arc::new(watch), next_check());
                 entry.state().watching = Some(watching.clone());
                 watching
             };
             let rang = clock::timeout_at(check_at, watch.rings()).await.is_some();
-            // At once: a ring is heard once, and this may be dropped at the next await.
+            // Clear it now: the notification is consumed, and this future may be dropped at the next await.
             entry.state().watching = None;
             if !rang {
                 watch.must_stand();
@@ -123,19 +123,20 @@ impl EtcdStore {
                         continue;
                     }
                     Some(_) => {}
-                    // Which one is directly before it: one read tells all claims of the process.
+                    // Find the key directly ahead. One snapshot serves all claims of this process.
                     None => entry.state().ahead = None,
                 }
             }
             if !watch.goes_on() {
-                // Its stream has ended, for many at once, or the server ended it and may do so again.
+                // Back off: a closed stream wakes many waiters at once, and the server may cancel the watch
+                // again.
                 clock::sleep(clock::jitter(AFTER_FAILURE)).await;
             }
             return Some(watch);
         }
     }
 
-    /// Whether the claim's own key is as it was, and the one directly before it is there. What cannot be read is not.
+    /// Whether the claim's key is unchanged and the one directly ahead still exists. False if a read fails.
     async fn are_there(&self, entry: &Entry, own: Place, lease: i64, direct: Place) -> bool {
         let read = |place| self.checks.read(&self.link, self.keyspace.key_at(&entry.name, place));
         let (own_read, direct_read) = (read(own), read(direct));
@@ -144,7 +145,7 @@ impl EtcdStore {
             && direct_read.await.ok().flatten().is_some_and(|kv| kv.create_revision == direct.created)
     }
 
-    /// Reads the claim's own key and those that it knows to be before it. `deleted`: a key that was, and when.
+    /// Reads the claim's key and the tracked keys ahead. `deleted` is the key and revision of a delete event.
     async fn look_ahead(
         &self,
         entry: &Entry,
@@ -159,7 +160,7 @@ impl EtcdStore {
         let reads: Vec<_> = places
             .map(|place| RangeRequest::one(&self.keyspace.key_at(name, place)).without_values().into())
             .collect();
-        // If the one directly before it said that it held the lock, nobody else is there.
+        // If the hint shows that the deleted key directly ahead held the lock, no other key is ahead.
         let left = ahead.direct().filter(|_| !ahead.is_whole()).zip(deleted);
         let left = left.filter(|(direct, (key, _))| self.keyspace.key_at(name, *direct) == *key);
         let holder = left.as_ref().map(|(_, (_, revision))| {
@@ -183,8 +184,8 @@ impl EtcdStore {
         Ok(Seen { own, ahead, revision })
     }
 
-    /// Notes that a claim was handed the lock. After a long queue it also says so at the server, in the background: the next waiter
-    /// and a search for a deadlock then need not read the queue.
+    /// Records a hand-off. After a long queue, also writes the holder hint in the background, so that the
+    /// next waiter and deadlock detection need not read the queue.
     fn has_been_handed(&self, entry: &Arc<Entry>, own: Place, lease: i64) {
         {
             let mut state = entry.state();
@@ -210,7 +211,7 @@ impl EtcdStore {
             let deadline = link.deadline(None);
             if let Err(trouble) = link.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await {
                 if matches!(trouble, Trouble::Denied(_)) {
-                    // There is no such key, and a release that deleted it would be refused too.
+                    // The hint was not written, and a release that tried to delete it would be denied too.
                     entry.state().is_published = false;
                 }
                 tracing::debug!(error = %Error::from(trouble), "could not say who holds a lock");

@@ -1,4 +1,4 @@
-//! One stream of watches for all waiters of a store: each is told when the key before its own is deleted.
+//! Watches for key deletions. All waiters of a store share one stream.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -15,7 +15,6 @@ use super::messages::{
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// The watches of a store.
 #[derive(Debug)]
 pub(super) struct Watches {
     link: Arc<Link>,
@@ -28,21 +27,20 @@ struct State {
     ask: Option<(u64, mpsc::UnboundedSender<WatchRequest>)>,
     streams: u64,
     last: i64,
-    /// Who is rung for a watch, and on which stream it goes on.
+    /// The stream number and signal of each active watch.
     bells: HashMap<i64, (u64, Arc<Bell>)>,
-    /// The watches that do not stand yet.
+    /// Watches that the server has not confirmed yet.
     unheard: HashSet<i64>,
 }
 
-/// What a watch has to tell.
 #[derive(Debug, Default)]
 struct Bell {
     notify: Notify,
-    /// The revision at which the key was deleted; 0 while no event told of it.
+    /// The revision at which the key was deleted, or 0 before any delete event.
     deleted: AtomicI64,
 }
 
-/// A watch of one key. Dropped, it ends.
+/// A watch on one key, cancelled on drop.
 #[derive(Debug)]
 pub(super) struct Watch {
     pub(super) key: Vec<u8>,
@@ -60,8 +58,9 @@ impl Watches {
         Self { link, state: Arc::default() }
     }
 
-    /// Watches a key for its deletion from when the watch stands, which rings too: what happened before is for a look to find.
-    /// (From a revision that is past, a server would bring the watch up only at its next round, ten times a second.)
+    /// Watches a key for deletion. The watch also fires once it is established, so the caller can check for
+    /// an earlier deletion. Starting from a past revision instead would be slower: the server catches such
+    /// watches up only ten times a second.
     pub(super) fn watch(&self, key: &[u8]) -> Watch {
         let mut state = locked(&self.state);
         state.last += 1;
@@ -87,19 +86,18 @@ impl Watches {
         Watch { key: key.into(), state: self.state.clone(), id, bell }
     }
 
-    /// How many keys are watched: for a test's look.
     pub(super) fn count(&self) -> usize {
         locked(&self.state).bells.len()
     }
 }
 
 impl Watch {
-    /// Whether it goes on at the server, or will.
+    /// Whether the watch is established or pending.
     pub(super) fn goes_on(&self) -> bool {
         locked(&self.state).bells.contains_key(&self.id)
     }
 
-    /// Ends its stream if the server has not said yet that the watch stands: it had more than enough time.
+    /// Closes the stream if the server still has not confirmed this watch.
     pub(super) fn must_stand(&self) {
         let mut state = locked(&self.state);
         if let Some((stream, _)) = state.bells.get(&self.id).filter(|_| state.unheard.contains(&self.id)) {
@@ -109,12 +107,12 @@ impl Watch {
         }
     }
 
-    /// Resolves when the watch stands, and when the key was deleted, or may have been: then it is time to look.
+    /// Resolves when the watch is established, and whenever the key may have been deleted.
     pub(super) async fn rings(&self) {
         self.bell.notify.notified().await;
     }
 
-    /// At which revision the key was deleted, if an event has told.
+    /// The revision of the delete event, if one has arrived.
     pub(super) fn deleted(&self) -> Option<i64> {
         Some(self.bell.deleted.load(Ordering::Acquire)).filter(|revision| *revision > 0)
     }
@@ -124,7 +122,7 @@ impl Drop for Watch {
     fn drop(&mut self) {
         let mut state = locked(&self.state);
         state.unheard.remove(&self.id);
-        // One that has ended at the server is not in the table any more.
+        // A watch that the server cancelled has already been removed.
         if let Some((stream, _)) = state.bells.remove(&self.id)
             && let Some((_, ask)) = state.ask.as_ref().filter(|(number, _)| *number == stream)
         {
@@ -154,7 +152,7 @@ async fn serve(
 }
 
 impl State {
-    /// A stream has ended, and its watches with it; what goes on on a later one goes on.
+    /// Fires and removes the watches on this stream. Their waiters read their keys and watch again.
     fn end(&mut self, number: u64) {
         if self.ask.as_ref().is_some_and(|(stream, _)| *stream == number) {
             self.ask = None;
@@ -188,11 +186,7 @@ async fn listen(
     }
 }
 
-/// Takes in an answer.
-///
-/// # Errors
-/// What ended a watch other than that its past is compacted away, such as a login that has run out: nothing good comes of this
-/// stream any more.
+/// Fails if the server cancelled a watch for any reason but compaction, such as an expired auth token.
 fn hear(state: &mut State, answer: &WatchResponse) -> Result<(), Status> {
     let ring = |bells: &HashMap<i64, (u64, Arc<Bell>)>, deleted: i64| {
         if let Some((_, bell)) = bells.get(&answer.watch_id) {
@@ -227,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_beginning_and_the_end_of_a_watch_and_a_deletion_ring_and_nothing_else_does() {
+    fn watch_fires_only_on_creation_cancellation_and_deletion() {
         let mut state = State::default();
         let bells: Vec<Arc<Bell>> = (0..4).map(|_| Arc::default()).collect();
         state.bells.extend((1..).zip(bells.iter().map(|bell| (7, bell.clone()))));
@@ -258,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_is_cut_or_garbled_rings_nobody_elses_bell() {
+    fn corrupt_reply_does_not_fire_other_watches() {
         use prost::Message as _;
         let mut random = fastrand::Rng::with_seed(4);
         let kv = KeyValue { key: b"a/1f".into(), mod_revision: 9, ..KeyValue::default() };
@@ -282,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_that_is_never_heard_of_ends_its_stream_and_one_that_stands_does_not() {
+    fn only_an_unconfirmed_watch_closes_its_stream() {
         let state = Arc::new(Mutex::new(State::default()));
         let bell = Arc::new(Bell::default());
         let watch = Watch { key: Vec::new(), state: state.clone(), id: 1, bell: bell.clone() };
@@ -303,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_stream_ends_its_own_watches_and_not_those_of_the_next() {
+    fn closing_a_stream_keeps_the_watches_of_its_successor() {
         let mut state = State::default();
         let bells: Vec<Arc<Bell>> = (0..2).map(|_| Arc::default()).collect();
         state.bells.extend((1..).zip(bells.iter().zip(1..).map(|(bell, stream)| (stream, bell.clone()))));
