@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::connection::{Entry, Grip};
 use super::leases::{Seat, Session};
+use super::messages::{Entry, Grip};
 use crate::clock::{self, Instant};
 use crate::types::{Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Held, Name, Result};
 

@@ -1,25 +1,22 @@
 //! The client for Consul's HTTP API.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use reqwest::header::{HeaderMap, HeaderValue};
 use reqwest::{Client, Method, Request, StatusCode, redirect, retry};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::config::ConsulConfig;
-use super::error::{Refusal, is_over_limit, refused};
+use super::error::{Effect, Refusal, failed, is_over_limit, refused};
 use super::limiter::Line;
+use super::messages::{Entry, Op, Txn, TxnError};
 use super::throttle::Throttle;
-use crate::clock;
-use crate::clock::task;
+use crate::clock::{self, task};
 use crate::store::address::login_variable;
 use crate::store::tls;
 use crate::types::{Error, ErrorKind, Escaped, Result};
@@ -84,26 +81,6 @@ impl Answer {
     pub(super) fn text(&self) -> String {
         let text = String::from_utf8_lossy(&self.body[..self.body.len().min(400)]);
         Escaped(text.trim().as_bytes()).to_string()
-    }
-}
-
-/// Whether a request changes anything, which determines what a missing reply means.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Effect {
-    Reads,
-    Writes,
-}
-
-impl Effect {
-    /// The error for an unparsable reply. A write may still have been applied.
-    fn unread(self, error: Error) -> Error {
-        match self {
-            Self::Reads => error,
-            Self::Writes => {
-                let what = "the answer cannot be read, so that nobody knows what was done";
-                Error::new(ErrorKind::Unknown, what).caused_by(error)
-            }
-        }
     }
 }
 
@@ -309,153 +286,6 @@ async fn fetch(client: Client, request: Request) -> Result<Answer, reqwest::Erro
         body.extend_from_slice(&chunk);
     }
     Ok(Answer { status, index, body })
-}
-
-/// The error for a request that got no reply. reqwest's messages may contain the URL, but never the token.
-fn failed(unanswered: ErrorKind, error: reqwest::Error) -> Error {
-    if error.is_connect() {
-        let error = error.without_url();
-        if let Some(refusal) = tls::failed(&error) {
-            return refusal;
-        }
-        return Error::new(ErrorKind::Unavailable, "could not connect to the Consul agent")
-            .caused_by(Chain::of(&error))
-            .advise(
-                "is it running there, and does it speak what the URL says: consul: is HTTP, consuls: HTTPS?",
-            );
-    }
-    let what = if error.is_timeout() {
-        "no answer came in time"
-    } else {
-        "the connection broke before the answer came"
-    };
-    Error::new(unanswered, what).caused_by(Chain::of(&error.without_url()))
-}
-
-/// An error and its causes, on one line.
-#[derive(Debug)]
-struct Chain(String);
-
-impl fmt::Display for Chain {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Chain {}
-
-impl Chain {
-    fn of(error: &dyn std::error::Error) -> Self {
-        let mut text = error.to_string();
-        let mut next = error.source();
-        while let Some(cause) = next {
-            text = format!("{text}: {cause}");
-            next = cause.source();
-        }
-        Self(text)
-    }
-}
-
-/// A key-value entry.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct Entry {
-    pub(super) key: String,
-    #[serde(default)]
-    pub(super) flags: u64,
-    #[serde(default, deserialize_with = "from_base64")]
-    pub(super) value: Vec<u8>,
-    pub(super) modify_index: u64,
-    #[serde(default)]
-    create_index: u64,
-    #[serde(default)]
-    session: Option<String>,
-}
-
-/// Distinguishes one acquisition of a key from others by the same session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Grip {
-    /// The index of the latest write.
-    pub(super) index: u64,
-    /// The create index. A release deletes the key and so changes this; overwriting the value does not.
-    made: u64,
-}
-
-impl Grip {
-    /// Whether the key has not been released since this version.
-    pub(super) fn is_that_of(&self, entry: &Entry) -> bool {
-        self.made == entry.create_index
-    }
-}
-
-impl Entry {
-    pub(super) fn grip(&self) -> Grip {
-        Grip { index: self.modify_index, made: self.create_index }
-    }
-
-    /// The session that holds the key.
-    pub(super) fn session(&self) -> Option<&str> {
-        self.session.as_deref().filter(|session| !session.is_empty())
-    }
-}
-
-fn from_base64<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Vec<u8>, D::Error> {
-    let text = Option::<String>::deserialize(deserializer)?.unwrap_or_default();
-    BASE64.decode(text).map_err(serde::de::Error::custom)
-}
-
-/// One operation on a key within a transaction.
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct Op<'a> {
-    verb: &'static str,
-    key: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    flags: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    index: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    session: Option<&'a str>,
-}
-
-impl<'a> Op<'a> {
-    pub(super) fn new(verb: &'static str, key: &'a str) -> Self {
-        Self { verb, key, ..Self::default() }
-    }
-
-    pub(super) fn of(mut self, session: &'a str) -> Self {
-        self.session = Some(session);
-        self
-    }
-
-    pub(super) fn at(mut self, index: u64) -> Self {
-        self.index = Some(index);
-        self
-    }
-
-    pub(super) fn with(mut self, value: &str, flags: u64) -> Self {
-        (self.value, self.flags) = (Some(BASE64.encode(value)), Some(flags));
-        self
-    }
-}
-
-/// The result of a transaction.
-#[derive(Debug)]
-pub(super) enum Txn {
-    /// Committed, with an entry for each operation that returns one.
-    Done(Vec<Entry>),
-    /// Rolled back.
-    Conflict(Vec<TxnError>),
-}
-
-/// Why an operation failed its transaction.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct TxnError {
-    pub(super) op_index: usize,
-    pub(super) what: String,
 }
 
 #[derive(Deserialize)]

@@ -5,9 +5,11 @@ use std::time::Duration;
 use reqwest::Method;
 use serde_json::Value as Json;
 
-use super::connection::{Answer, Effect, Op, Txn};
+use super::connection::Answer;
+use super::error::Effect;
 use super::keys::{LOCK_FLAGS, value_of};
-use super::{ConsulStore, list};
+use super::messages::{Op, Txn};
+use super::{ConsulStore, agent};
 use crate::clock;
 use crate::types::{Error, ErrorKind, Finding, Name, Persistence, Result, Severity};
 
@@ -26,7 +28,7 @@ impl ConsulStore {
     }
 
     async fn look_over(&self) -> Result<Vec<Finding>> {
-        let agent = list::agent(&self.api).await?;
+        let agent = agent::agent(&self.api).await?;
         let mut findings =
             vec![Finding::new("reach", Severity::Good, &*self.api.location, "the agent answers")];
         findings.push(self.role(agent.as_ref()));
@@ -51,7 +53,7 @@ impl ConsulStore {
         };
         let is_server = agent.pointer("/Config/Server").and_then(Json::as_bool);
         let role = if is_server == Some(true) { "a server" } else { "a client" };
-        let text = |path| list::text(Some(agent), path).unwrap_or("unknown");
+        let text = |path| agent::text(Some(agent), path).unwrap_or("unknown");
         let found = format!(
             "{}, {role}, node {}, datacenter {}",
             self.guarantees.server,
@@ -64,7 +66,7 @@ impl ConsulStore {
     }
 
     async fn servers(&self) -> Result<Vec<Finding>> {
-        let leader = list::leader(&self.api).await?;
+        let leader = agent::leader(&self.api).await?;
         let how = (Effect::Reads, self.api.within(None));
         let answer = self.api.call(Method::GET, &["status", "peers"], &[], None, how).await?;
         let peers: Vec<String> = answer.json()?;

@@ -1,10 +1,32 @@
 //! Classifies Consul's errors. Its messages are not a stable API, so unrecognised ones get the most cautious
 //! classification.
 
+use std::fmt;
+
 use reqwest::StatusCode;
 
-use super::connection::Effect;
+use crate::store::tls;
 use crate::types::{Error, ErrorKind};
+
+/// Whether a request changes anything, which determines what a missing reply means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Effect {
+    Reads,
+    Writes,
+}
+
+impl Effect {
+    /// The error for an unparsable reply. A write may still have been applied.
+    pub(super) fn unread(self, error: Error) -> Error {
+        match self {
+            Self::Reads => error,
+            Self::Writes => {
+                let what = "the answer cannot be read, so that nobody knows what was done";
+                Error::new(ErrorKind::Unknown, what).caused_by(error)
+            }
+        }
+    }
+}
 
 /// Readings of Consul's words. They are not part of its interface; what is not recognised is taken for the worse.
 #[derive(Debug)]
@@ -74,6 +96,51 @@ pub(super) fn refused(status: StatusCode, text: &str, effect: Effect) -> Error {
     let is_refusal = matches!(status, StatusCode::BAD_REQUEST | StatusCode::METHOD_NOT_ALLOWED);
     let kind = if effect == Effect::Reads || is_refusal { ErrorKind::Rejected } else { ErrorKind::Unknown };
     Error::new(kind, format!("Consul answered {}: {text}", status.as_u16()))
+}
+
+/// The error for a request that got no reply. reqwest's messages may contain the URL, but never the token.
+pub(super) fn failed(unanswered: ErrorKind, error: reqwest::Error) -> Error {
+    if error.is_connect() {
+        let error = error.without_url();
+        if let Some(refusal) = tls::failed(&error) {
+            return refusal;
+        }
+        return Error::new(ErrorKind::Unavailable, "could not connect to the Consul agent")
+            .caused_by(Chain::of(&error))
+            .advise(
+                "is it running there, and does it speak what the URL says: consul: is HTTP, consuls: HTTPS?",
+            );
+    }
+    let what = if error.is_timeout() {
+        "no answer came in time"
+    } else {
+        "the connection broke before the answer came"
+    };
+    Error::new(unanswered, what).caused_by(Chain::of(&error.without_url()))
+}
+
+/// An error and its causes, on one line.
+#[derive(Debug)]
+struct Chain(String);
+
+impl fmt::Display for Chain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Chain {}
+
+impl Chain {
+    fn of(error: &dyn std::error::Error) -> Self {
+        let mut text = error.to_string();
+        let mut next = error.source();
+        while let Some(cause) = next {
+            text = format!("{text}: {cause}");
+            next = cause.source();
+        }
+        Self(text)
+    }
 }
 
 #[cfg(test)]

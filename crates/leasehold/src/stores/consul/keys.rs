@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::connection::Entry;
+use super::messages::Entry;
 use crate::types::{ClaimId, Escaped, FencingToken, Holder, Name, Record};
 
 /// The suffix that `consul lock` uses.

@@ -26,6 +26,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Tombstones last as long as their shared session, so one with this many is closed to new claims.
 const MOST_BARRED: usize = 64;
 
+pub(super) fn whole_millis(span: Duration) -> Duration {
+    Duration::from_millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+}
+
 /// A Consul session: a lease timed by the leader's clock.
 #[derive(Debug)]
 pub(super) struct Session {

@@ -1,22 +1,15 @@
 //! Releasing a lock.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use tokio::sync::Notify;
-
-use super::claims::{Hold, Passed};
-use super::connection::{Effect, Entry, Grip, Op, Txn};
+use super::claims::Hold;
+use super::error::Effect;
 use super::keys::Occupant;
 use super::leases::Session;
-use super::{ConsulStore, TRIES, says};
-use crate::clock;
+use super::messages::{Entry, Grip, Op, Txn, says};
+use super::{ConsulStore, TRIES};
 use crate::types::{ClaimId, Error, ErrorKind, Held, Released, Result};
-
-const REAPED_EVERY: Duration = Duration::from_secs(1);
-/// When to check again on an overdue claim that may still be waiting.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
 impl ConsulStore {
     pub(super) async fn release_once(&self, held: &Held) -> Result<Released> {
@@ -60,7 +53,7 @@ impl ConsulStore {
     /// A shared session gets a tombstone first, so that no request can slip in after the key is read. A
     /// dedicated session is destroyed last, because destroying it while it holds the key triggers the
     /// lock-delay.
-    async fn take_back(
+    pub(super) async fn take_back(
         &self,
         key: &str,
         held: &Held,
@@ -100,7 +93,7 @@ impl ConsulStore {
 
     /// Deletes the key if the claim holds it. Returns `None` if the key kept changing. With `is_reaped`, a
     /// key on an unknown session is kept, because another process has taken over renewing it.
-    async fn take_key(
+    pub(super) async fn take_key(
         &self,
         key: &str,
         held: &Held,
@@ -165,45 +158,6 @@ impl ConsulStore {
                 tracing::debug!(%error, "a session is left to end by its TTL");
             }
         });
-    }
-
-    /// Releases the overdue claims. Returns whether any claim is on a shared session.
-    async fn reap_once(&self) -> bool {
-        let (passed, is_any) = self.claims.passed(clock::now());
-        let ends = passed.iter().map(|Passed { held, hold, is_over }| async move {
-            let (key, within) = (self.keyspace.key(&held.name), self.api.within(None));
-            let answer = if *is_over {
-                self.take_back(&key, held, (Some(hold), true), within).await.map(drop)
-            } else {
-                self.take_key(&key, held, (Some(hold), true), within).await.map(drop)
-            };
-            match answer {
-                Ok(()) if !is_over => self.claims.goes_on(held, clock::now().plus(LOOK_AGAIN)),
-                Ok(()) => {}
-                Err(error) => {
-                    tracing::debug!(lock = %held.name, claim = %held.id, %error, "could not end a claim");
-                    if !is_over {
-                        self.claims.goes_on(held, clock::now());
-                    }
-                }
-            }
-        });
-        join_all(ends).await;
-        is_any
-    }
-}
-
-/// Runs until the store is dropped.
-pub(super) async fn reap(store: Weak<ConsulStore>, shares: Arc<Notify>) {
-    loop {
-        let Some(store) = store.upgrade() else { return };
-        let is_any = store.reap_once().await;
-        drop(store);
-        if is_any {
-            clock::sleep(REAPED_EVERY).await;
-        } else {
-            shares.notified().await;
-        }
     }
 }
 

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use super::ConsulStore;
 use super::claims::Hold;
-use super::connection::{Effect, Entry, Op, TXN_OPS, Txn};
+use super::connection::TXN_OPS;
+use super::error::Effect;
 use super::keys::{LOCK_FLAGS, Occupant, value_of};
-use super::leases::Session;
-use super::{ConsulStore, whole_millis};
+use super::leases::{Session, whole_millis};
+use super::messages::{Entry, Op, Txn};
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
 use crate::types::{Binding, Error, ErrorKind, FencingToken, Held, Renewal, Result};

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::claims::Turn;
-use super::connection::{Effect, Entry, Op, Txn};
+use super::error::Effect;
 use super::keys::{LOCK_FLAGS, Occupant, value_of};
 use super::leases::Seat;
-use super::{ConsulStore, TRIES, is_answer, unexpected};
+use super::messages::{Entry, Op, Txn, is_answer, unexpected};
+use super::{ConsulStore, TRIES};
 use crate::clock;
 use crate::types::{Claim, Error, ErrorKind, FencingToken, Held, Result, Revoked};
 

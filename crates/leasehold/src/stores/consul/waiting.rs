@@ -12,8 +12,9 @@ use std::time::Duration;
 use reqwest::StatusCode;
 use tokio::sync::{Notify, Semaphore};
 
-use super::connection::{Answer, Api, Entry};
+use super::connection::{Answer, Api};
 use super::limiter::Line;
+use super::messages::Entry;
 use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 

@@ -3,21 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::EtcdStore;
 use super::claims::Entry;
 use super::connection::Effect;
 use super::error::Trouble;
 use super::keys::{claim_in, holder, token};
 use super::leases::Lease;
-use super::messages::{
-    Compare, KeyValue, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
-};
+use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, RequestOp, TXN, TxnRequest, TxnResponse};
 use super::queue::{Ahead, NEAREST, Queue};
-use super::{EtcdStore, RANGE, TXN};
 use crate::clock::{self, Instant};
 use crate::store::{HAND_OFF_TTL, check_ttl};
-use crate::types::{
-    Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Held, MAX_RECORD_BYTES, Name, Result, Ticket,
-};
+use crate::types::{Acquired, Claim, Error, ErrorKind, Grant, MAX_RECORD_BYTES, Result, Ticket};
 
 /// An attempt is repeated if its lease expired or the keys of nested names interfered.
 const ATTEMPTS: usize = 8;
@@ -424,45 +420,6 @@ impl EtcdStore {
             self.link.call(TXN, request, Effect::Writes, deadline).await.map_err(unsure)?;
         entry.state().is_unsure = false;
         Ok(())
-    }
-
-    /// Reads all keys of a lock, oldest first. Also returns the revision of the read.
-    pub(super) async fn line_of(&self, name: &Name, deadline: Instant) -> Result<(Vec<KeyValue>, i64)> {
-        let request = RangeRequest::oldest_first(self.keyspace.span(name));
-        let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
-        let revision = answer.header.map_or(0, |header| header.revision);
-        let own = answer.kvs.into_iter().filter(|kv| self.keyspace.is_of(name, &kv.key));
-        Ok((own.collect(), revision))
-    }
-
-    /// Returns the entry for `held`, looking its key up on the server if the claim is not tracked.
-    pub(super) async fn entry_of(&self, held: &Held, deadline: Instant) -> Result<Option<Arc<Entry>>> {
-        if let Some(entry) = self.claims.get(held.id).filter(|entry| entry.name == held.name) {
-            return Ok(Some(entry));
-        }
-        let request = RangeRequest::oldest_first(self.keyspace.span(&held.name));
-        let request = match held.token.and_then(|token| i64::try_from(token.get()).ok()) {
-            Some(created) => request.created_at(created),
-            None => request,
-        };
-        let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
-        let is_own =
-            |kv: &KeyValue| self.keyspace.is_of(&held.name, &kv.key) && claim_in(&kv.value) == Some(held.id);
-        let Some(found) = answer.kvs.into_iter().find(is_own) else { return Ok(None) };
-        let lease = Lease::found(found.lease);
-        Ok(Some(self.adopt(&held.name, held.id, found, &lease)))
-    }
-
-    /// Starts tracking a claim whose key was created by another store or taken over by a revocation.
-    pub(super) fn adopt(&self, name: &Name, id: ClaimId, found: KeyValue, lease: &Arc<Lease>) -> Arc<Entry> {
-        let entry = self.claims.adopt(name, id, found.value, lease, found.create_revision);
-        // The key may be named after a different lease from the one it is attached to.
-        let hex = found.key.iter().rposition(|byte| *byte == b'/').map(|slash| &found.key[slash + 1..]);
-        let named = hex.and_then(|hex| i64::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok());
-        if let Some(named) = named {
-            entry.state().named = Some(Lease::found(named));
-        }
-        entry
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use super::EtcdStore;
 use super::connection::Effect;
 use super::messages::{
     AlarmResponse, Compare, Empty, MemberListResponse, PutRequest, RangeRequest, RequestOp, StatusResponse,
-    TxnRequest, TxnResponse,
+    TXN, TxnRequest, TxnResponse,
 };
-use super::{EtcdStore, TXN};
 use crate::clock;
 use crate::types::{Finding, Name, Result, Severity};
 

@@ -1,7 +1,6 @@
 //! The format of keys and values.
 
 use std::fmt::Write as _;
-
 use std::time::Duration;
 
 use super::messages::KeyValue;

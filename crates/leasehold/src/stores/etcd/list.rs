@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
 
+use super::EtcdStore;
 use super::connection::Effect;
 use super::keys::{holder, token, waiter};
-use super::messages::{KeyValue, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
-use super::{EtcdStore, RANGE, TXN};
+use super::messages::{KeyValue, RANGE, RangeRequest, RangeResponse, TXN, TxnRequest, TxnResponse};
 use crate::clock::Instant;
 use crate::types::{LockView, Name, Page, Query, Result};
 

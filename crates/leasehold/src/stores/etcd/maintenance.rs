@@ -4,9 +4,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 
 use super::EtcdStore;
 use super::leases::Lease;
@@ -20,8 +19,24 @@ const ENDED_AT_ONCE: usize = 8;
 /// How long a claim is tracked after its lease expires, in case it is still released.
 const REMEMBERED: Duration = Duration::from_secs(60);
 
+impl EtcdStore {
+    pub(super) fn start_maintenance(self: &Arc<Self>) {
+        self.link.runtime.spawn(tend(Arc::downgrade(self)));
+        self.link.runtime.spawn(reap(Arc::downgrade(self)));
+    }
+
+    async fn beat(&self, lease: &Arc<Lease>) {
+        let deadline = self.link.deadline(Some(lease.ttl()));
+        if let Ok(false) = self.leases.keep_alive(lease, deadline).await {
+            tracing::warn!(lease = lease.id, store = %self.link.location, "etcd ended a lease before its time");
+            lease.end();
+            self.link.disturb();
+        }
+    }
+}
+
 /// Keeps alive the leases that no holder renews, until the store is dropped.
-pub(super) async fn tend(store: Weak<EtcdStore>) {
+async fn tend(store: Weak<EtcdStore>) {
     loop {
         let Some((tending, next)) = round(&store).await else { return };
         let _ = clock::timeout_at(next, tending.notified()).await;
@@ -46,7 +61,7 @@ async fn round(store: &Weak<EtcdStore>) -> Option<(Arc<tokio::sync::Notify>, Ins
 }
 
 /// Releases overdue claims until the store is dropped. A separate task, so it never delays a keep-alive.
-pub(super) async fn reap(store: Weak<EtcdStore>) {
+async fn reap(store: Weak<EtcdStore>) {
     while let Some(store) = store.upgrade() {
         let now = clock::now();
         let passed = store.claims.filter(|entry| entry.has_passed(now));
@@ -65,16 +80,5 @@ pub(super) async fn reap(store: Weak<EtcdStore>) {
         }
         drop(store);
         clock::sleep(REAPED_EVERY).await;
-    }
-}
-
-impl EtcdStore {
-    async fn beat(&self, lease: &Arc<Lease>) {
-        let deadline = self.link.deadline(Some(lease.ttl()));
-        if let Ok(false) = self.leases.keep_alive(lease, deadline).await {
-            tracing::warn!(lease = lease.id, store = %self.link.location, "etcd ended a lease before its time");
-            lease.end();
-            self.link.disturb();
-        }
     }
 }

@@ -3,6 +3,10 @@
 
 use prost::{Message, Oneof};
 
+pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
+
+pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
+
 /// Sorts by create revision.
 pub(super) const BY_CREATION: i32 = 2;
 pub(super) const ASCENDING: i32 = 1;

@@ -18,6 +18,7 @@ mod owners;
 mod polling;
 mod pool;
 mod queue;
+mod read;
 mod release;
 mod renew;
 mod revoke;
@@ -32,8 +33,6 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-pub use config::{DEFAULT_TIMEOUT, EtcdConfig, PASSWORD_VARIABLE, USERNAME_VARIABLE};
-
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal, Result,
@@ -47,8 +46,8 @@ use polling::Checks;
 use queue::Queues;
 use watches::Watches;
 
-const RANGE: &str = "/etcdserverpb.KV/Range";
-const TXN: &str = "/etcdserverpb.KV/Txn";
+pub use config::{DEFAULT_TIMEOUT, EtcdConfig, PASSWORD_VARIABLE, USERNAME_VARIABLE};
+
 /// How late a lease may expire: etcd counts whole seconds, checks twice a second and rate-limits expiry.
 const SLACK: Duration = Duration::from_secs(2);
 
@@ -113,8 +112,7 @@ impl EtcdStore {
             tending: Arc::default(),
             link,
         });
-        store.link.runtime.spawn(maintenance::tend(Arc::downgrade(&store)));
-        store.link.runtime.spawn(maintenance::reap(Arc::downgrade(&store)));
+        store.start_maintenance();
         Ok(store)
     }
 

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::EtcdStore;
 use super::claims::Entry;
 use super::connection::Effect;
 use super::error::Trouble;
 use super::keys::{Place, Stand, Wait, holder, token, waiter};
-use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
-use super::{EtcdStore, RANGE, TXN};
+use super::messages::{
+    Compare, KeyValue, PutRequest, RANGE, RangeRequest, RangeResponse, TXN, TxnRequest, TxnResponse,
+};
 use crate::clock::Instant;
 use crate::types::{LockView, Name, Record, Result, Ticket};
 

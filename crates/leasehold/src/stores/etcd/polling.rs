@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::TXN;
 use super::connection::{Effect, Link};
-use super::messages::{KeyValue, RangeRequest, TxnRequest, TxnResponse};
+use super::messages::{KeyValue, RangeRequest, TXN, TxnRequest, TxnResponse};
 use crate::clock;
 
 /// How long a batch collects keys before it is sent.

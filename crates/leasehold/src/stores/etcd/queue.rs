@@ -8,20 +8,15 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use super::connection::Effect;
-use super::error::Trouble;
 use super::keys::{Keyspace, Place};
-use super::messages::{KeyValue, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse};
-use super::{EtcdStore, RANGE, TXN};
+use super::messages::KeyValue;
 use crate::clock::{self, Instant};
-use crate::types::{Error, ErrorKind, Name, Result};
+use crate::types::Name;
 
 /// How many of the keys directly ahead a waiter tracks.
 pub(super) const NEAREST: usize = 8;
 /// How long a cached holder is reported to claims that join a long queue.
 const RECENT: Duration = Duration::from_secs(1);
-/// Keys per page. A key can be up to a kilobyte long.
-const PAGE: i64 = 10_000;
 
 /// A snapshot of a queue.
 #[derive(Debug)]
@@ -131,12 +126,12 @@ pub(super) struct Queues(Arc<Table>);
 
 #[derive(Debug)]
 pub(super) struct Shared {
-    name: Name,
+    pub(super) name: Name,
     queues: Weak<Table>,
     /// The latest snapshot, and when its holder was last confirmed.
     last: Mutex<Option<(Arc<Queue>, Instant)>>,
     /// Held while the queue is being read.
-    reading: tokio::sync::Mutex<()>,
+    pub(super) reading: tokio::sync::Mutex<()>,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -180,6 +175,10 @@ impl Shared {
         locked(&self.last).as_ref().map(|(queue, _)| queue.clone())
     }
 
+    pub(super) fn update(&self, queue: Arc<Queue>) {
+        *locked(&self.last) = Some((queue, clock::now()));
+    }
+
     /// The holder, if it was confirmed within [`RECENT`].
     pub(super) fn recent_holder(&self) -> Option<KeyValue> {
         let last = locked(&self.last);
@@ -194,101 +193,6 @@ impl Shared {
         {
             *seen = clock::now();
         }
-    }
-}
-
-impl EtcdStore {
-    /// Returns a snapshot taken at `revision` or later. Concurrent callers share one read.
-    pub(super) async fn queue_at(
-        &self,
-        shared: &Shared,
-        revision: i64,
-        deadline: Instant,
-    ) -> Result<Arc<Queue>> {
-        let late = || Error::new(ErrorKind::Unavailable, "the queue of the lock was not read in time");
-        let _reading = clock::timeout_at(deadline, shared.reading.lock()).await.ok_or_else(late)?;
-        if let Some(known) = shared.last().filter(|known| known.revision >= revision) {
-            return Ok(known);
-        }
-        let read = Arc::new(self.read_queue(&shared.name, deadline).await?);
-        *locked(&shared.last) = Some((read.clone(), clock::now()));
-        Ok(read)
-    }
-
-    /// Tries to find the holder's key without reading the queue: either `held`, an earlier holder, or the key
-    /// that the holder hint points to. A key that once headed the queue does so until it is deleted. Also
-    /// returns the revision of the read.
-    pub(super) async fn known_holder(
-        &self,
-        name: &Name,
-        held: Option<Place>,
-        deadline: Instant,
-    ) -> Result<(Option<KeyValue>, i64)> {
-        let reads = held.map(|held| RangeRequest::one(&self.keyspace.key_at(name, held)).into());
-        let holder = RangeRequest::one(&self.keyspace.holder(name));
-        let answer = self.read_with_holder(reads.into_iter().collect(), Some(holder), deadline).await?;
-        let revision = answer.revision();
-        let mut reads = answer.into_reads().map(|kvs| kvs.into_iter().next());
-        let held_still = held.and_then(|_| reads.next().flatten());
-        let says = reads.next().flatten();
-        let is_at = |place: Option<Place>| {
-            move |kv: &KeyValue| place.is_some_and(|place| place.created == kv.create_revision)
-        };
-        if let Some(kv) = held_still.filter(is_at(held)) {
-            return Ok((Some(kv), revision));
-        }
-        let Some(says) = says.and_then(|kv| Place::decode(&kv.value)) else { return Ok((None, revision)) };
-        let request = RangeRequest::one(&self.keyspace.key_at(name, says));
-        let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
-        Ok((answer.kvs.into_iter().next().filter(is_at(Some(says))), revision))
-    }
-
-    /// Runs `reads`, followed by the optional read of the [`holder`](super::keys::Keyspace::holder) hint. The
-    /// hint is omitted from the reply if the user has access to lock keys only.
-    pub(super) async fn read_with_holder(
-        &self,
-        reads: Vec<RequestOp>,
-        holder: Option<RangeRequest>,
-        deadline: Instant,
-    ) -> Result<TxnResponse> {
-        if let Some(holder) = holder {
-            let success = reads.iter().cloned().chain([holder.into()]).collect();
-            let request = TxnRequest { success, ..TxnRequest::default() };
-            match self.link.call(TXN, request, Effect::Reads, deadline).await {
-                Err(Trouble::Denied(_)) => {}
-                answer => return Ok(answer?),
-            }
-        }
-        let request = TxnRequest { success: reads, ..TxnRequest::default() };
-        Ok(self.link.call(TXN, request, Effect::Reads, deadline).await?)
-    }
-
-    async fn read_queue(&self, name: &Name, deadline: Instant) -> Result<Queue> {
-        let (mut from, end) = self.keyspace.span(name);
-        let (mut kvs, mut revision) = (Vec::new(), 0);
-        loop {
-            // Read every page at the revision of the first.
-            let request =
-                RangeRequest::all((from, end.clone())).without_values().at_most(PAGE).at_revision(revision);
-            let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
-            if revision == 0 {
-                revision = answer.header.map_or(0, |header| header.revision);
-            }
-            let last = answer.kvs.last().map(|kv| [&*kv.key, b"\0"].concat());
-            kvs.extend(answer.kvs);
-            match last.filter(|_| answer.more) {
-                Some(next) => from = next,
-                None => break,
-            }
-        }
-        let mut queue = Queue::new(&self.keyspace, name, &kvs, revision);
-        if let Some(first) = queue.holder.take() {
-            let answer: RangeResponse =
-                self.link.call(RANGE, RangeRequest::one(&first.key), Effect::Reads, deadline).await?;
-            let is_same = |kv: &KeyValue| kv.create_revision == first.create_revision;
-            queue.holder = answer.kvs.into_iter().next().filter(is_same);
-        }
-        Ok(queue)
     }
 }
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use super::EtcdStore;
 use super::claims::Entry;
 use super::connection::Effect;
 use super::error::Trouble;
-use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse};
-use super::{EtcdStore, TXN};
+use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, RequestOp, TXN, TxnRequest, TxnResponse};
 use crate::clock::Instant;
 use crate::types::{Held, Released, Result};
 

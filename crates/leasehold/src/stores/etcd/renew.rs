@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use super::EtcdStore;
 use super::claims::Entry;
 use super::connection::Effect;
 use super::error::Trouble;
-use super::keys::token;
+use super::keys::{claim_in, token};
 use super::leases::{Lease, seconds};
-use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, TxnRequest, TxnResponse};
-use super::{EtcdStore, TXN};
+use super::messages::{
+    Compare, KeyValue, PutRequest, RANGE, RangeRequest, RangeResponse, TXN, TxnRequest, TxnResponse,
+};
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
 use crate::types::{Binding, Error, ErrorKind, Held, Renewal, Result};
@@ -22,10 +24,10 @@ const BATCH: usize = 100;
 
 /// A lock being renewed.
 #[derive(Debug)]
-pub(super) struct Item<'a> {
-    pub(super) held: &'a Held,
+struct Item<'a> {
+    held: &'a Held,
     entry: Arc<Entry>,
-    pub(super) key: Vec<u8>,
+    key: Vec<u8>,
     lease: Arc<Lease>,
     /// Other leases that the key may be attached to.
     moves: Vec<Arc<Lease>>,
@@ -179,6 +181,19 @@ impl EtcdStore {
         Ok(Renewal::Renewed(lease.ttl().min(until)))
     }
 
+    /// Whether the key now belongs to another claim. `seen` was read without its value.
+    async fn is_taken_away(&self, item: &Item<'_>, seen: &KeyValue, deadline: Instant) -> Result<bool> {
+        if item.is_known_to_rest_on(seen.lease) {
+            // A revoker always attaches the key to a new lease.
+            return Ok(false);
+        }
+        let request = RangeRequest::one(&item.key);
+        let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
+        let own = answer.kvs.into_iter().next();
+        let own = own.filter(|own| own.create_revision == seen.create_revision);
+        Ok(own.is_none_or(|own| claim_in(&own.value) != Some(item.held.id)))
+    }
+
     /// The remaining time of a lock that is confirmed but not extended.
     async fn remaining(&self, entry: &Entry, lease: &Lease, deadline: Instant) -> Duration {
         let now = clock::now();
@@ -269,7 +284,7 @@ impl EtcdStore {
 }
 
 impl Item<'_> {
-    pub(super) fn is_known_to_rest_on(&self, lease: i64) -> bool {
+    fn is_known_to_rest_on(&self, lease: i64) -> bool {
         self.lease.id == lease || self.moves.iter().any(|known| known.id == lease)
     }
 

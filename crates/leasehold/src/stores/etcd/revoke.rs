@@ -3,13 +3,12 @@
 
 use std::sync::Arc;
 
+use super::EtcdStore;
 use super::connection::Effect;
 use super::error::Trouble;
 use super::keys::{claim_in, revokers_value, token};
 use super::leases::{Lease, seconds};
-use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
-use super::renew::Item;
-use super::{EtcdStore, RANGE, TXN};
+use super::messages::{Compare, KeyValue, PutRequest, TXN, TxnRequest, TxnResponse};
 use crate::clock::{self, Instant};
 use crate::types::{Claim, Error, ErrorKind, Held, Result, Revoked};
 
@@ -133,23 +132,5 @@ impl EtcdStore {
             self.adopt(&by.name, by.id, kv, lease);
         }
         Ok(answer.succeeded)
-    }
-
-    /// Whether the key now belongs to another claim. `seen` was read without its value.
-    pub(super) async fn is_taken_away(
-        &self,
-        item: &Item<'_>,
-        seen: &KeyValue,
-        deadline: Instant,
-    ) -> Result<bool> {
-        if item.is_known_to_rest_on(seen.lease) {
-            // A revoker always attaches the key to a new lease.
-            return Ok(false);
-        }
-        let request = RangeRequest::one(&item.key);
-        let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
-        let own = answer.kvs.into_iter().next();
-        let own = own.filter(|own| own.create_revision == seen.create_revision);
-        Ok(own.is_none_or(|own| claim_in(&own.value) != Some(item.held.id)))
     }
 }

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::EtcdStore;
 use super::claims::Entry;
 use super::connection::Effect;
 use super::error::Trouble;
 use super::keys::{Place, token};
-use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, TxnRequest, TxnResponse};
+use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, TXN, TxnRequest, TxnResponse};
 use super::queue::Ahead;
 use super::watches::Watch;
-use super::{EtcdStore, TXN};
 use crate::clock::{self, Instant};
 use crate::store::Woken;
 use crate::types::{Error, Grant, Result, Ticket};

@@ -12,6 +12,7 @@ use super::connection::{Line, Link};
 use super::messages::{
     DELETED, WITHOUT_WRITES, WatchCancel, WatchCreate, WatchRequest, WatchResponse, Watching,
 };
+use crate::types::Result;
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 

@@ -1,0 +1,116 @@
+//! What the agent reports about itself and the cluster, and the guarantees that follow.
+
+use std::time::Duration;
+
+use reqwest::{Method, StatusCode};
+use serde_json::Value as Json;
+
+use super::config::LockDelay;
+use super::connection::Api;
+use super::error::Effect;
+use crate::types::{Error, ErrorKind, Guarantees, Persistence, Result};
+
+/// Consul's default bounds on a session's TTL.
+const LEAST_TTL: Duration = Duration::from_secs(10);
+const MOST_TTL: Duration = Duration::from_secs(24 * 3600);
+/// Allows for a typical leader election and the granularity of Consul's timers.
+const ELECTION: Duration = Duration::from_secs(10);
+
+/// Reads the agent's self-description. Returns `None` if the token lacks permission.
+pub(super) async fn agent(api: &Api) -> Result<Option<Json>> {
+    let how = (Effect::Reads, api.within(None));
+    match api.call(Method::GET, &["agent", "self"], &[], None, how).await {
+        Ok(answer) if answer.status == StatusCode::OK => answer.json().map(Some),
+        Ok(answer) => {
+            let what = format!("there is no Consul agent: {} {}", answer.status.as_u16(), answer.text());
+            Err(Error::new(ErrorKind::Rejected, what).on_store(&api.location))
+        }
+        // Probably a missing permission. Any worse problem also fails the next request, which needs none.
+        Err(error) if error.kind() == ErrorKind::Rejected => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// The leader's address, empty if there is none.
+pub(super) async fn leader(api: &Api) -> Result<String> {
+    let how = (Effect::Reads, api.within(None));
+    api.call(Method::GET, &["status", "leader"], &[], None, how).await?.json()
+}
+
+pub(super) async fn guarantees(api: &Api, lock_delay: LockDelay) -> Result<Guarantees> {
+    let agent = agent(api).await?;
+    if leader(api).await?.is_empty() {
+        let none = Error::new(ErrorKind::Unavailable, "Consul has no leader at the moment");
+        return Err(none.on_store(&api.location));
+    }
+    let at = |path: &str| agent.as_ref().and_then(|agent| agent.pointer(path));
+    let version = at("/Config/Version").and_then(Json::as_str).unwrap_or("of unknown version");
+    let mut guarantees = Guarantees::strict(format!("Consul {version}"));
+    // A client agent cannot report on the servers' disks, but stock servers sync every entry.
+    guarantees.persistence = match at("/DebugConfig/DevMode").and_then(Json::as_bool) {
+        Some(true) => Persistence::None,
+        Some(false) => Persistence::Durable,
+        None => Persistence::Unknown,
+    };
+    guarantees.least_ttl = LEAST_TTL;
+    // The minimum is a server setting, so only a server agent knows whether it was changed.
+    if at("/Config/Server").and_then(Json::as_bool) == Some(true) {
+        let least = at("/DebugConfig/SessionTTLMin").and_then(Json::as_str).and_then(span);
+        guarantees.least_ttl = least.filter(|least| !least.is_zero()).unwrap_or(LEAST_TTL);
+    }
+    guarantees.most_ttl = MOST_TTL;
+    // The leader expires a session after twice its TTL, and the lock-delay follows.
+    guarantees.slack = lock_delay.given().unwrap_or_default() + ELECTION;
+    // The default lock-delay is one more TTL. This overestimates for TTLs above 60 s.
+    guarantees.slack_ttls = if lock_delay.given().is_some() { 1 } else { 2 };
+    guarantees.takes_ballots = false;
+    guarantees.knows_waiters = false;
+    Ok(guarantees)
+}
+
+/// Parses a duration in Go's format: `1m30s`, `1.5s`, `250ms`.
+fn span(text: &str) -> Option<Duration> {
+    let (mut total, mut rest) = (Duration::ZERO, text);
+    while !rest.is_empty() {
+        let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
+        let unit = rest[number..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |unit| number + unit);
+        let seconds = match &rest[number..unit] {
+            "h" => 3600.0,
+            "m" => 60.0,
+            "s" => 1.0,
+            "ms" => 0.001,
+            _ => return None,
+        };
+        let part = Duration::try_from_secs_f64(rest[..number].parse::<f64>().ok()? * seconds).ok()?;
+        total = total.checked_add(part)?;
+        rest = &rest[unit..];
+    }
+    Some(total)
+}
+
+/// The agent's own words on itself, for `diagnose`.
+pub(super) fn text<'a>(agent: Option<&'a Json>, path: &str) -> Option<&'a str> {
+    agent?.pointer(path)?.as_str()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn go_durations_are_parsed() {
+        let millis = |text| span(text).map(|span| span.as_millis());
+        assert_eq!(
+            ["1.5s", "10s", "1m30s", "1h0m0s", "250ms", "0s"].map(millis),
+            [1500, 10_000, 90_000, 3_600_000, 250, 0].map(Some)
+        );
+        assert_eq!(["s", "1", "1d", "-1s", "1e999s", "1..5s", ".s"].map(millis), [None; 7]);
+        assert_eq!(span(&"999999999999999h".repeat(6)), None, "more than a span can be");
+        let mut random = fastrand::Rng::with_seed(7);
+        for _ in 0..20_000 {
+            let parts = ["1", "9", ".", "h", "m", "s", "ms", "-", "é", " "];
+            let text: String = (0..random.usize(..9)).map(|_| parts[random.usize(..parts.len())]).collect();
+            let _ = span(&text);
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! The JSON messages of Consul's key-value and transaction APIs.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::types::{Error, ErrorKind, Result};
+
+/// A key-value entry.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Entry {
+    pub(super) key: String,
+    #[serde(default)]
+    pub(super) flags: u64,
+    #[serde(default, deserialize_with = "from_base64")]
+    pub(super) value: Vec<u8>,
+    pub(super) modify_index: u64,
+    #[serde(default)]
+    create_index: u64,
+    #[serde(default)]
+    session: Option<String>,
+}
+
+impl Entry {
+    pub(super) fn grip(&self) -> Grip {
+        Grip { index: self.modify_index, made: self.create_index }
+    }
+
+    /// The session that holds the key.
+    pub(super) fn session(&self) -> Option<&str> {
+        self.session.as_deref().filter(|session| !session.is_empty())
+    }
+}
+
+fn from_base64<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Vec<u8>, D::Error> {
+    let text = Option::<String>::deserialize(deserializer)?.unwrap_or_default();
+    BASE64.decode(text).map_err(serde::de::Error::custom)
+}
+
+/// Distinguishes one acquisition of a key from others by the same session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Grip {
+    /// The index of the latest write.
+    pub(super) index: u64,
+    /// The create index. A release deletes the key and so changes this; overwriting the value does not.
+    made: u64,
+}
+
+impl Grip {
+    /// Whether the key has not been released since this version.
+    pub(super) fn is_that_of(&self, entry: &Entry) -> bool {
+        self.made == entry.create_index
+    }
+}
+
+/// One operation on a key within a transaction.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Op<'a> {
+    verb: &'static str,
+    key: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    flags: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    index: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    session: Option<&'a str>,
+}
+
+impl<'a> Op<'a> {
+    pub(super) fn new(verb: &'static str, key: &'a str) -> Self {
+        Self { verb, key, ..Self::default() }
+    }
+
+    pub(super) fn of(mut self, session: &'a str) -> Self {
+        self.session = Some(session);
+        self
+    }
+
+    pub(super) fn at(mut self, index: u64) -> Self {
+        self.index = Some(index);
+        self
+    }
+
+    pub(super) fn with(mut self, value: &str, flags: u64) -> Self {
+        (self.value, self.flags) = (Some(BASE64.encode(value)), Some(flags));
+        self
+    }
+}
+
+/// The result of a transaction.
+#[derive(Debug)]
+pub(super) enum Txn {
+    /// Committed, with an entry for each operation that returns one.
+    Done(Vec<Entry>),
+    /// Rolled back.
+    Conflict(Vec<TxnError>),
+}
+
+/// Why an operation failed its transaction.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct TxnError {
+    pub(super) op_index: usize,
+    pub(super) what: String,
+}
+
+pub(super) fn says(errors: &[TxnError], words: &str) -> bool {
+    errors.iter().any(|error| error.what.contains(words))
+}
+
+/// Whether the result shows what happened to the lock.
+pub(super) fn is_answer(answer: &Result<Txn>) -> bool {
+    match answer {
+        Ok(Txn::Done(entries)) => !entries.is_empty(),
+        Ok(Txn::Conflict(_)) => true,
+        Err(error) => error.kind() != ErrorKind::Unknown,
+    }
+}
+
+pub(super) fn unexpected() -> Error {
+    Error::new(ErrorKind::Unknown, "the answer of the transaction has no entry")
+}
