@@ -6,24 +6,24 @@ use reqwest::{Method, StatusCode};
 use serde_json::Value as Json;
 
 use super::config::LockDelay;
-use super::connection::Api;
+use super::connection::Client;
 use super::error::Effect;
 use crate::types::{Error, ErrorKind, Guarantees, Persistence, Result};
 
 /// Consul's default bounds on a session's TTL.
-const LEAST_TTL: Duration = Duration::from_secs(10);
-const MOST_TTL: Duration = Duration::from_secs(24 * 3600);
+const MIN_TTL: Duration = Duration::from_secs(10);
+const MAX_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Allows for a typical leader election and the granularity of Consul's timers.
-const ELECTION: Duration = Duration::from_secs(10);
+const ELECTION_SLACK: Duration = Duration::from_secs(10);
 
 /// Reads the agent's self-description. Returns `None` if the token lacks permission.
-pub(super) async fn agent(api: &Api) -> Result<Option<Json>> {
-    let how = (Effect::Reads, api.within(None));
-    match api.call(Method::GET, &["agent", "self"], &[], None, how).await {
-        Ok(answer) if answer.status == StatusCode::OK => answer.json().map(Some),
-        Ok(answer) => {
-            let what = format!("there is no Consul agent: {} {}", answer.status.as_u16(), answer.text());
-            Err(Error::new(ErrorKind::Rejected, what).on_store(&api.location))
+pub(super) async fn agent(client: &Client) -> Result<Option<Json>> {
+    let how = (Effect::Reads, client.timeout_for(None));
+    match client.call(Method::GET, &["agent", "self"], &[], None, how).await {
+        Ok(reply) if reply.status == StatusCode::OK => reply.json().map(Some),
+        Ok(reply) => {
+            let message = format!("there is no Consul agent: {} {}", reply.status.as_u16(), reply.text());
+            Err(Error::new(ErrorKind::Rejected, message).on_store(&client.location))
         }
         // Probably a missing permission. Any worse problem also fails the next request, which needs none.
         Err(error) if error.kind() == ErrorKind::Rejected => Ok(None),
@@ -32,16 +32,16 @@ pub(super) async fn agent(api: &Api) -> Result<Option<Json>> {
 }
 
 /// The leader's address, empty if there is none.
-pub(super) async fn leader(api: &Api) -> Result<String> {
-    let how = (Effect::Reads, api.within(None));
-    api.call(Method::GET, &["status", "leader"], &[], None, how).await?.json()
+pub(super) async fn leader(client: &Client) -> Result<String> {
+    let how = (Effect::Reads, client.timeout_for(None));
+    client.call(Method::GET, &["status", "leader"], &[], None, how).await?.json()
 }
 
-pub(super) async fn guarantees(api: &Api, lock_delay: LockDelay) -> Result<Guarantees> {
-    let agent = agent(api).await?;
-    if leader(api).await?.is_empty() {
-        let none = Error::new(ErrorKind::Unavailable, "Consul has no leader at the moment");
-        return Err(none.on_store(&api.location));
+pub(super) async fn guarantees(client: &Client, lock_delay: LockDelay) -> Result<Guarantees> {
+    let agent = agent(client).await?;
+    if leader(client).await?.is_empty() {
+        let error = Error::new(ErrorKind::Unavailable, "Consul has no leader at the moment");
+        return Err(error.on_store(&client.location));
     }
     let at = |path: &str| agent.as_ref().and_then(|agent| agent.pointer(path));
     let version = at("/Config/Version").and_then(Json::as_str).unwrap_or("of unknown version");
@@ -52,24 +52,24 @@ pub(super) async fn guarantees(api: &Api, lock_delay: LockDelay) -> Result<Guara
         Some(false) => Persistence::Durable,
         None => Persistence::Unknown,
     };
-    guarantees.least_ttl = LEAST_TTL;
+    guarantees.least_ttl = MIN_TTL;
     // The minimum is a server setting, so only a server agent knows whether it was changed.
     if at("/Config/Server").and_then(Json::as_bool) == Some(true) {
-        let least = at("/DebugConfig/SessionTTLMin").and_then(Json::as_str).and_then(span);
-        guarantees.least_ttl = least.filter(|least| !least.is_zero()).unwrap_or(LEAST_TTL);
+        let min_ttl = at("/DebugConfig/SessionTTLMin").and_then(Json::as_str).and_then(parse_duration);
+        guarantees.least_ttl = min_ttl.filter(|min_ttl| !min_ttl.is_zero()).unwrap_or(MIN_TTL);
     }
-    guarantees.most_ttl = MOST_TTL;
+    guarantees.most_ttl = MAX_TTL;
     // The leader expires a session after twice its TTL, and the lock-delay follows.
-    guarantees.slack = lock_delay.given().unwrap_or_default() + ELECTION;
+    guarantees.slack = lock_delay.configured().unwrap_or_default() + ELECTION_SLACK;
     // The default lock-delay is one more TTL. This overestimates for TTLs above 60 s.
-    guarantees.slack_ttls = if lock_delay.given().is_some() { 1 } else { 2 };
+    guarantees.slack_ttls = if lock_delay.configured().is_some() { 1 } else { 2 };
     guarantees.takes_ballots = false;
     guarantees.knows_waiters = false;
     Ok(guarantees)
 }
 
 /// Parses a duration in Go's format: `1m30s`, `1.5s`, `250ms`.
-fn span(text: &str) -> Option<Duration> {
+fn parse_duration(text: &str) -> Option<Duration> {
     let (mut total, mut rest) = (Duration::ZERO, text);
     while !rest.is_empty() {
         let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
@@ -99,18 +99,18 @@ mod tests {
 
     #[test]
     fn go_durations_are_parsed() {
-        let millis = |text| span(text).map(|span| span.as_millis());
+        let millis = |text| parse_duration(text).map(|parse_duration| parse_duration.as_millis());
         assert_eq!(
             ["1.5s", "10s", "1m30s", "1h0m0s", "250ms", "0s"].map(millis),
             [1500, 10_000, 90_000, 3_600_000, 250, 0].map(Some)
         );
         assert_eq!(["s", "1", "1d", "-1s", "1e999s", "1..5s", ".s"].map(millis), [None; 7]);
-        assert_eq!(span(&"999999999999999h".repeat(6)), None, "more than a span can be");
+        assert_eq!(parse_duration(&"999999999999999h".repeat(6)), None, "more than a span can be");
         let mut random = fastrand::Rng::with_seed(7);
         for _ in 0..20_000 {
             let parts = ["1", "9", ".", "h", "m", "s", "ms", "-", "é", " "];
             let text: String = (0..random.usize(..9)).map(|_| parts[random.usize(..parts.len())]).collect();
-            let _ = span(&text);
+            let _ = parse_duration(&text);
         }
     }
 }

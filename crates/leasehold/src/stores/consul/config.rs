@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use url::Url;
 
-use super::keys::is_printed;
+use super::keys::is_printable;
 use crate::store::address::{Form, Secret, non_empty};
 use crate::store::tls;
 use crate::types::Result;
@@ -13,7 +13,10 @@ use crate::types::Result;
 /// The default timeout of a request.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest lock-delay that Consul accepts.
-pub const MOST_LOCK_DELAY: Duration = Duration::from_secs(60);
+pub const MAX_LOCK_DELAY: Duration = Duration::from_secs(60);
+/// An alias of [`MAX_LOCK_DELAY`].
+#[doc(hidden)]
+pub const MOST_LOCK_DELAY: Duration = MAX_LOCK_DELAY;
 /// The environment variable that supplies the ACL token if the URL has none.
 pub const TOKEN_VARIABLE: &str = "LEASEHOLD_CONSUL_TOKEN";
 
@@ -21,21 +24,21 @@ const FORM: Form = Form {
     example: "consul://[:token@]host[:port][/prefix][?dc=..&lock_delay=15s&timeout=5s], and for TLS consuls:// with ca=FILE or fingerprint=SHA256, cert=FILE&key=FILE",
     secret: "token",
 };
-const MOST_PREFIX: usize = 512;
+const MAX_PREFIX_BYTES: usize = 512;
 
 /// How long Consul blocks a lock after its holder's session is invalidated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LockDelay(Option<Duration>);
 
 impl LockDelay {
-    pub(super) fn given(self) -> Option<Duration> {
+    pub(super) fn configured(self) -> Option<Duration> {
         self.0
     }
 
     /// The lock-delay for a claim. It defaults to the TTL, up to Consul's maximum, so that the holder's lease
     /// expires before the next one begins even if the session is invalidated early.
-    pub(super) fn of(self, ttl: Duration) -> Duration {
-        self.0.unwrap_or(ttl.min(MOST_LOCK_DELAY))
+    pub(super) fn for_ttl(self, ttl: Duration) -> Duration {
+        self.0.unwrap_or(ttl.min(MAX_LOCK_DELAY))
     }
 }
 
@@ -132,21 +135,21 @@ impl ConsulConfig {
     }
 
     fn check(self) -> Result<Self> {
-        if self.prefix.len() > MOST_PREFIX {
+        if self.prefix.len() > MAX_PREFIX_BYTES {
             return Err(FORM.bad(format!(
-                "the prefix has {} bytes, at most {MOST_PREFIX} are allowed",
+                "the prefix has {} bytes, at most {MAX_PREFIX_BYTES} are allowed",
                 self.prefix.len()
             )));
         }
         // The servers and `consul lock` normalise such paths, so two prefixes could refer to the same keys.
-        let is_untidy = |part: &str| matches!(part, "" | "." | "..") || !part.chars().all(is_printed);
-        if !self.prefix.is_empty() && self.prefix.split('/').any(is_untidy) {
+        let is_invalid = |part: &str| matches!(part, "" | "." | "..") || !part.chars().all(is_printable);
+        if !self.prefix.is_empty() && self.prefix.split('/').any(is_invalid) {
             return Err(
                 FORM.bad("the prefix has a part that is empty, . or .., or a character that is not printed")
             );
         }
         FORM.timeout(self.timeout)?;
-        if let Some(delay) = self.lock_delay.given().filter(|delay| *delay > MOST_LOCK_DELAY) {
+        if let Some(delay) = self.lock_delay.configured().filter(|delay| *delay > MAX_LOCK_DELAY) {
             return Err(FORM.bad(format!("the lock_delay {delay:?} is out of range: 0 to 60 s")));
         }
         self.tls.check(FORM, self.is_tls, "consuls://")?;
@@ -210,15 +213,15 @@ mod tests {
         assert_eq!(config.token(|_| None).unwrap().expose(), "t/k+n");
         assert_eq!((&*config.prefix, config.datacenter.as_deref()), ("app x/locks", Some("eu-1")));
         assert_eq!(config.tls.ca, Some("/ca x.pem".into()));
-        assert_eq!(config.lock_delay.of(MOST_LOCK_DELAY), Duration::ZERO);
+        assert_eq!(config.lock_delay.for_ttl(MAX_LOCK_DELAY), Duration::ZERO);
         assert_eq!(config.timeout, Duration::from_millis(250));
         assert_eq!(&*config.location(), "consuls://db.example:7000/app x/locks?dc=eu-1");
 
         let plain = read("consul://[::1]");
         assert_eq!((plain.port, plain.is_tls, &*plain.prefix), (8500, false, ""));
-        assert_eq!((plain.lock_delay.given(), plain.timeout), (None, DEFAULT_TIMEOUT));
+        assert_eq!((plain.lock_delay.configured(), plain.timeout), (None, DEFAULT_TIMEOUT));
         let ttls = [10, 60, 61].map(Duration::from_secs);
-        assert_eq!(ttls.map(|ttl| plain.lock_delay.of(ttl).as_secs()), [10, 60, 60]);
+        assert_eq!(ttls.map(|ttl| plain.lock_delay.for_ttl(ttl).as_secs()), [10, 60, 60]);
         assert_eq!(&*plain.location(), "consul://[::1]:8500");
         assert_eq!(read("consuls://h/").port, 8501);
     }

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::header::{HeaderMap, HeaderValue};
-use reqwest::{Client, Method, Request, StatusCode, redirect, retry};
+use reqwest::{Method, Request, StatusCode, redirect, retry};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::config::ConsulConfig;
-use super::error::{Effect, Refusal, failed, is_over_limit, refused};
-use super::limiter::Line;
+use super::error::{Effect, Refusal, is_rate_limited, status_error, transport_error};
+use super::limiter::Limiter;
 use super::messages::{Entry, Op, Txn, TxnError};
 use super::throttle::Throttle;
 use crate::clock::{self, task};
@@ -23,57 +23,57 @@ use crate::types::{Error, ErrorKind, Escaped, Result};
 
 /// The limit on concurrent acquire and inspect requests. By default an agent accepts 200 connections per
 /// address, which several processes may share.
-const AT_A_TIME: usize = 24;
+const MAX_CONCURRENT_REQUESTS: usize = 24;
 /// Renewals have a separate limit, so that acquire requests never delay them.
-pub(super) const KEEPING: usize = 24;
+pub(super) const MAX_CONCURRENT_RENEWALS: usize = 24;
 /// So do releases, which acquire requests are waiting for.
-pub(super) const GIVING_BACK: usize = 12;
-const MOST_BODY: usize = 32 << 20;
+pub(super) const MAX_CONCURRENT_RELEASES: usize = 12;
+const MAX_REPLY_BYTES: usize = 32 << 20;
 /// The largest transaction that every Consul version accepts.
-pub(super) const TXN_OPS: usize = 64;
+pub(super) const MAX_TXN_OPS: usize = 64;
 
 /// A client for one agent.
 #[derive(Clone, Debug)]
-pub(super) struct Api {
-    client: Client,
+pub(super) struct Client {
+    http: reqwest::Client,
     base: String,
     datacenter: Option<String>,
     runtime: Handle,
     pub(super) location: Arc<str>,
     pub(super) timeout: Duration,
-    line: Line,
+    limiter: Limiter,
     throttle: Throttle,
 }
 
 /// An HTTP response. 404 and 409 are regular replies, not errors.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct Reply {
     pub(super) status: StatusCode,
     /// `X-Consul-Index`, or 0 if absent. Consul sends a non-zero index with every read.
     pub(super) index: u64,
     body: Vec<u8>,
 }
 
-impl Answer {
+impl Reply {
     /// Parses the body, and fails with `Rejected` if it is not the expected JSON.
     pub(super) fn json<T: DeserializeOwned>(&self) -> Result<T> {
         serde_json::from_slice(&self.body).map_err(|error| {
             let shown = Escaped(&self.body[..self.body.len().min(80)]).to_string();
-            let what = format!("the answer is none of Consul's: {shown}");
-            Error::new(ErrorKind::Rejected, what).caused_by(error).advise("is this a Consul agent?")
+            let message = format!("the answer is none of Consul's: {shown}");
+            Error::new(ErrorKind::Rejected, message).caused_by(error).advise("is this a Consul agent?")
         })
     }
 
     /// Whether a 404 comes from Consul, for a missing key or session. A load balancer that temporarily has no
     /// backend may also return 404.
-    fn is_consuls_own(&self) -> bool {
+    fn is_from_consul(&self) -> bool {
         let text = self.text();
         self.index > 0 || (text.starts_with("Session id '") && text.ends_with("' not found"))
     }
 
     /// Whether the agent rejected the key in the URL path. Consul 1.8 rejects some printable characters
     /// (400), and newer versions reject many (500). Transactions accept any key in every version.
-    pub(super) fn refuses_path(&self) -> bool {
+    pub(super) fn is_path_rejected(&self) -> bool {
         let is_named = || self.text().to_ascii_lowercase().contains("invalid key name");
         self.status == StatusCode::BAD_REQUEST || (self.status.is_server_error() && is_named())
     }
@@ -84,7 +84,7 @@ impl Answer {
     }
 }
 
-impl Api {
+impl Client {
     /// Creates a client without sending anything.
     ///
     /// # Errors
@@ -99,7 +99,7 @@ impl Api {
         }
         // A proxy from the environment or a redirect could leak the token. Only the caller knows whether a
         // retry is safe.
-        let builder = Client::builder()
+        let builder = reqwest::Client::builder()
             .default_headers(headers)
             .no_proxy()
             .redirect(redirect::Policy::none())
@@ -110,29 +110,29 @@ impl Api {
             .tcp_user_timeout(config.timeout.saturating_mul(2))
             .connect_timeout(config.timeout)
             .pool_idle_timeout(Duration::from_secs(60))
-            .pool_max_idle_per_host(AT_A_TIME);
+            .pool_max_idle_per_host(MAX_CONCURRENT_REQUESTS);
         // Needed even without TLS, or reqwest loads the system certificates and fails if there are none.
         let tls = if config.is_tls { tls::config(&config.tls, &[b"http/1.1"]) } else { tls::unused() };
-        let client = builder
+        let http = builder
             .tls_backend_preconfigured(tls?)
             .build()
             .map_err(|error| Error::invalid("the HTTP client cannot be set up").caused_by(error))?;
         let scheme = if config.is_tls { "https" } else { "http" };
         Ok(Self {
-            client,
+            http,
             base: format!("{scheme}://{}/v1/", config.authority()),
             datacenter: config.datacenter.clone(),
             runtime,
             location: config.location(),
             timeout: config.timeout,
-            line: Line::new(AT_A_TIME),
+            limiter: Limiter::new(MAX_CONCURRENT_REQUESTS),
             throttle: Throttle::default(),
         })
     }
 
     /// A client for the same agent with a separate concurrency limit.
-    pub(super) fn beside(&self, at_a_time: usize) -> Self {
-        Self { line: Line::new(at_a_time), ..self.clone() }
+    pub(super) fn with_limit(&self, limit: usize) -> Self {
+        Self { limiter: Limiter::new(limit), ..self.clone() }
     }
 
     pub(super) fn runtime(&self) -> &Handle {
@@ -141,13 +141,13 @@ impl Api {
 
     /// The timeout of a request, from when it is sent. One that concerns a lease gets at most a third of its
     /// TTL.
-    pub(super) fn within(&self, ttl: Option<Duration>) -> Duration {
+    pub(super) fn timeout_for(&self, ttl: Option<Duration>) -> Duration {
         ttl.map_or(self.timeout, |ttl| self.timeout.min(ttl / 3))
     }
 
     fn url(&self, path: &[&str], query: &[(&str, &str)]) -> Result<url::Url> {
-        let wrong = |_| Error::invalid("the agent's address makes no URL");
-        let mut url = url::Url::parse(&self.base).map_err(wrong)?;
+        let invalid = |_| Error::invalid("the agent's address makes no URL");
+        let mut url = url::Url::parse(&self.base).map_err(invalid)?;
         if let Ok(mut segments) = url.path_segments_mut() {
             segments.pop_if_empty().extend(path);
         }
@@ -177,129 +177,138 @@ impl Api {
         query: &[(&str, &str)],
         body: Option<String>,
         how: (Effect, Duration),
-    ) -> Result<Answer> {
-        let place = self.place(how.1).await?;
-        self.call_from(place, method, path, query, body, how).await
+    ) -> Result<Reply> {
+        let permit = self.permit(how.1).await?;
+        self.send(permit, method, path, query, body, how).await
     }
 
     /// Waits for a permit to send a request. The wait does not count towards the request's timeout.
     ///
     /// # Errors
     /// `Unavailable` if no other request gets a reply within that timeout.
-    pub(super) async fn place(&self, within: Duration) -> Result<OwnedSemaphorePermit> {
-        let none = || {
-            let what = "the requests that are under way are not answered, and no other can be sent";
-            Error::new(ErrorKind::Unavailable, what).on_store(&self.location)
+    pub(super) async fn permit(&self, timeout: Duration) -> Result<OwnedSemaphorePermit> {
+        let timed_out = || {
+            let message = "the requests that are under way are not answered, and no other can be sent";
+            Error::new(ErrorKind::Unavailable, message).on_store(&self.location)
         };
-        self.line.turn(within).await.ok_or_else(none)
+        self.limiter.permit(timeout).await.ok_or_else(timed_out)
     }
 
-    /// Awaits the result of another request, timing out like [`place`](Self::place).
-    pub(super) async fn borne<T>(&self, within: Duration, wait: impl Future<Output = T>) -> Option<T> {
-        self.line.borne(within, wait).await
-    }
-
-    async fn call_from(
+    /// Awaits the result of another request, timing out like [`permit`](Self::permit).
+    pub(super) async fn unless_stalled<T>(
         &self,
-        place: OwnedSemaphorePermit,
+        timeout: Duration,
+        wait: impl Future<Output = T>,
+    ) -> Option<T> {
+        self.limiter.unless_stalled(timeout, wait).await
+    }
+
+    async fn send(
+        &self,
+        permit: OwnedSemaphorePermit,
         method: Method,
         path: &[&str],
         query: &[(&str, &str)],
         body: Option<String>,
-        (effect, within): (Effect, Duration),
-    ) -> Result<Answer> {
+        (effect, timeout): (Effect, Duration),
+    ) -> Result<Reply> {
         let url = self.url(path, query)?;
         if effect == Effect::Writes {
-            self.throttle.passed().await;
+            self.throttle.ready().await;
         }
         let mut request = Request::new(method, url);
-        *request.timeout_mut() = Some(within.saturating_add(Duration::from_secs(1)));
+        *request.timeout_mut() = Some(timeout.saturating_add(Duration::from_secs(1)));
         *request.body_mut() = body.map(Into::into);
-        let client = self.client.clone();
+        let http = self.http.clone();
         let work = self.runtime.spawn(async move {
-            let _place = place;
-            fetch(client, request).await
+            let _permit = permit;
+            fetch(http, request).await
         });
-        let answer = clock::timeout_at(clock::now().plus(within), work).await;
-        if let Some(Ok(Ok(answer))) = &answer {
-            self.line.moves();
+        let reply = clock::timeout_at(clock::now().plus(timeout), work).await;
+        if let Some(Ok(Ok(reply))) = &reply {
+            self.limiter.record_reply();
             if effect == Effect::Writes {
-                self.throttle.answered(is_over_limit(answer.status, &answer.text()));
+                self.throttle.record(is_rate_limited(reply.status, &reply.text()));
             }
         }
-        self.judged(path, effect, answer.map(|answer| answer.map_err(|_| task::Ended)))
+        self.classify(path, effect, reply.map(|reply| reply.map_err(|_| task::Ended)))
     }
 
     /// Sends a read, usually a blocking query. Unlike [`call`](Self::call), it needs no permit and is
     /// cancelled on drop.
-    pub(super) async fn wait(&self, path: &[&str], query: &[(&str, &str)], most: Duration) -> Result<Answer> {
+    pub(super) async fn query(
+        &self,
+        path: &[&str],
+        query: &[(&str, &str)],
+        timeout: Duration,
+    ) -> Result<Reply> {
         let mut request = Request::new(Method::GET, self.url(path, query)?);
-        *request.timeout_mut() = Some(most);
-        let work = task::spawn_on(&self.runtime, fetch(self.client.clone(), request));
-        self.judged(path, Effect::Reads, clock::timeout_at(clock::now().plus(most), work).await)
+        *request.timeout_mut() = Some(timeout);
+        let work = task::spawn_on(&self.runtime, fetch(self.http.clone(), request));
+        self.classify(path, Effect::Reads, clock::timeout_at(clock::now().plus(timeout), work).await)
     }
 
-    fn judged(
+    fn classify(
         &self,
         path: &[&str],
         effect: Effect,
-        answer: Option<Result<Result<Answer, reqwest::Error>, task::Ended>>,
-    ) -> Result<Answer> {
+        reply: Option<Result<Result<Reply, reqwest::Error>, task::Ended>>,
+    ) -> Result<Reply> {
         let unanswered = match effect {
             Effect::Reads => ErrorKind::Unavailable,
             Effect::Writes => ErrorKind::Unknown,
         };
-        let error = match answer {
+        let error = match reply {
             None => Error::new(unanswered, "no answer came in time"),
             Some(Err(task::Ended)) => {
                 Error::new(unanswered, "the runtime that kept the connection has ended")
             }
-            Some(Ok(Err(error))) => failed(unanswered, error),
-            Some(Ok(Ok(answer))) => match answer.status {
-                StatusCode::OK | StatusCode::CONFLICT => return Ok(answer),
-                _ if path.first() == Some(&"kv") && answer.refuses_path() => return Ok(answer),
-                StatusCode::NOT_FOUND if answer.is_consuls_own() => return Ok(answer),
+            Some(Ok(Err(error))) => transport_error(unanswered, error),
+            Some(Ok(Ok(reply))) => match reply.status {
+                StatusCode::OK | StatusCode::CONFLICT => return Ok(reply),
+                _ if path.first() == Some(&"kv") && reply.is_path_rejected() => return Ok(reply),
+                StatusCode::NOT_FOUND if reply.is_from_consul() => return Ok(reply),
                 StatusCode::NOT_FOUND => {
-                    let what = format!("an answer came that is none of Consul's: 404 {}", answer.text());
-                    Error::new(unanswered, what).advise(
+                    let message = format!("an answer came that is none of Consul's: 404 {}", reply.text());
+                    Error::new(unanswered, message).advise(
                         "is this a Consul agent, or does what stands before it reach none at the moment?",
                     )
                 }
-                status => refused(status, &answer.text(), effect),
+                status => status_error(status, &reply.text(), effect),
             },
         };
         Err(error.on_store(&self.location))
     }
 }
 
-async fn fetch(client: Client, request: Request) -> Result<Answer, reqwest::Error> {
-    let mut response = client.execute(request).await?;
+async fn fetch(http: reqwest::Client, request: Request) -> Result<Reply, reqwest::Error> {
+    let mut response = http.execute(request).await?;
     let index = response.headers().get("x-consul-index").and_then(|value| value.to_str().ok()?.parse().ok());
     let (status, index) = (response.status(), index.unwrap_or(0));
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await? {
-        if body.len() + chunk.len() > MOST_BODY {
+        if body.len() + chunk.len() > MAX_REPLY_BYTES {
             // Reported as an HTTP status, so that it is classified like any other.
             let body = b"the answer is longer than 32 MiB".to_vec();
-            return Ok(Answer { status: StatusCode::PAYLOAD_TOO_LARGE, index, body });
+            return Ok(Reply { status: StatusCode::PAYLOAD_TOO_LARGE, index, body });
         }
         body.extend_from_slice(&chunk);
     }
-    Ok(Answer { status, index, body })
+    Ok(Reply { status, index, body })
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct SessionId {
     #[serde(rename = "ID")]
     id: String,
 }
 
-impl Api {
+impl Client {
     /// Applies `ops` atomically, in one round trip.
     pub(super) async fn txn(&self, ops: &[Op<'_>], how: (Effect, Duration)) -> Result<Txn> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
-        struct Told {
+        struct TxnReply {
             results: Option<Vec<BTreeMap<String, Option<Entry>>>>,
             errors: Option<Vec<TxnError>>,
         }
@@ -309,21 +318,22 @@ impl Api {
         // A consistent read makes the leader verify that it is still the leader.
         let consistent = [("consistent", "")];
         let query = if how.0 == Effect::Reads { &consistent[..] } else { &[] };
-        let answer = self.call(Method::PUT, &["txn"], query, Some(body), how).await?;
-        let told: Told = answer.json().map_err(|error| how.0.unread(error).on_store(&self.location))?;
-        if answer.status == StatusCode::OK {
-            let entries = told.results.unwrap_or_default();
+        let reply = self.call(Method::PUT, &["txn"], query, Some(body), how).await?;
+        let parsed: TxnReply =
+            reply.json().map_err(|error| how.0.unparsable(error).on_store(&self.location))?;
+        if reply.status == StatusCode::OK {
+            let entries = parsed.results.unwrap_or_default();
             return Ok(Txn::Done(
-                entries.into_iter().filter_map(|mut one| one.remove("KV").flatten()).collect(),
+                entries.into_iter().filter_map(|mut result| result.remove("KV").flatten()).collect(),
             ));
         }
-        let errors = told.errors.unwrap_or_default();
-        if answer.status != StatusCode::CONFLICT || errors.is_empty() {
-            let what = format!("Consul answered {}: {}", answer.status.as_u16(), answer.text());
-            return Err(how.0.unread(Error::new(ErrorKind::Rejected, what)).on_store(&self.location));
+        let errors = parsed.errors.unwrap_or_default();
+        if reply.status != StatusCode::CONFLICT || errors.is_empty() {
+            let message = format!("Consul answered {}: {}", reply.status.as_u16(), reply.text());
+            return Err(how.0.unparsable(Error::new(ErrorKind::Rejected, message)).on_store(&self.location));
         }
-        if let Some(error) = errors.iter().find(|error| Refusal::is_permission(&error.what)) {
-            return Err(Refusal::of_right(&error.what, "key").on_store(&self.location));
+        if let Some(error) = errors.iter().find(|error| Refusal::is_permission_error(&error.message)) {
+            return Err(Refusal::permission_denied(&error.message, "key").on_store(&self.location));
         }
         Ok(Txn::Conflict(errors))
     }
@@ -333,35 +343,35 @@ impl Api {
     pub(super) async fn entries(
         &self,
         keys: &[&str],
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Vec<Result<Option<Entry>>>> {
-        let mut there: Vec<bool> = vec![true; keys.len()];
+        let mut may_exist: Vec<bool> = vec![true; keys.len()];
         // Each retry excludes at least one more missing key.
         for _ in 0..=keys.len() {
-            let asked: Vec<usize> = (0..keys.len()).filter(|at| there[*at]).collect();
-            if asked.is_empty() {
+            let requested: Vec<usize> = (0..keys.len()).filter(|at| may_exist[*at]).collect();
+            if requested.is_empty() {
                 break;
             }
-            let ops: Vec<_> = asked.iter().map(|at| Op::new("get", keys[*at])).collect();
-            match self.txn(&ops, (Effect::Reads, within)).await? {
+            let ops: Vec<_> = requested.iter().map(|at| Op::new("get", keys[*at])).collect();
+            match self.txn(&ops, (Effect::Reads, timeout)).await? {
                 Txn::Done(entries) => {
                     let found: BTreeMap<String, Entry> =
                         entries.into_iter().map(|entry| (entry.key.clone(), entry)).collect();
-                    let told = |(key, is_there): (&&str, bool)| match found.get(*key) {
-                        None if is_there => Err(self.hidden(key)),
+                    let parsed = |(key, exists): (&&str, bool)| match found.get(*key) {
+                        None if exists => Err(self.unreadable(key)),
                         entry => Ok(entry.cloned()),
                     };
-                    return Ok(keys.iter().zip(there).map(told).collect());
+                    return Ok(keys.iter().zip(may_exist).map(parsed).collect());
                 }
                 Txn::Conflict(errors) => {
                     let missing: Vec<usize> =
-                        errors.iter().filter_map(|error| asked.get(error.op_index).copied()).collect();
+                        errors.iter().filter_map(|error| requested.get(error.op_index).copied()).collect();
                     if missing.is_empty() {
-                        let what = "a read was refused without a reason";
-                        return Err(Error::new(ErrorKind::Rejected, what).on_store(&self.location));
+                        let message = "a read was refused without a reason";
+                        return Err(Error::new(ErrorKind::Rejected, message).on_store(&self.location));
                     }
                     for at in missing {
-                        there[at] = false;
+                        may_exist[at] = false;
                     }
                 }
             }
@@ -369,25 +379,26 @@ impl Api {
         Ok(keys.iter().map(|_| Ok(None)).collect())
     }
 
-    /// Lists the keys that start with `beginning` through a transaction, which also transfers their values.
-    pub(super) async fn tree(&self, beginning: &str, within: Duration) -> Result<Vec<String>> {
-        match self.txn(&[Op::new("get-tree", beginning)], (Effect::Reads, within)).await? {
+    /// Lists the keys that start with `key_prefix` through a transaction, which also transfers their values.
+    pub(super) async fn list_keys(&self, key_prefix: &str, timeout: Duration) -> Result<Vec<String>> {
+        match self.txn(&[Op::new("get-tree", key_prefix)], (Effect::Reads, timeout)).await? {
             Txn::Done(entries) => Ok(entries.into_iter().map(|entry| entry.key).collect()),
             Txn::Conflict(errors) => {
-                let why = errors.into_iter().map(|error| error.what).collect::<Vec<_>>().join("; ");
-                Err(Error::new(ErrorKind::Rejected, format!("Consul lists no keys: {why}"))
+                let reasons = errors.into_iter().map(|error| error.message).collect::<Vec<_>>().join("; ");
+                Err(Error::new(ErrorKind::Rejected, format!("Consul lists no keys: {reasons}"))
                     .on_store(&self.location))
             }
         }
     }
 
-    fn hidden(&self, key: &str) -> Error {
-        Refusal::of_right(&format!("the key {key} is there and is not shown"), "key").on_store(&self.location)
+    fn unreadable(&self, key: &str) -> Error {
+        Refusal::permission_denied(&format!("the key {key} is there and is not shown"), "key")
+            .on_store(&self.location)
     }
 
     /// Reads one key from the leader.
-    pub(super) async fn entry(&self, key: &str, within: Duration) -> Result<Option<Entry>> {
-        self.entries(&[key], within).await?.pop().unwrap_or(Ok(None))
+    pub(super) async fn entry(&self, key: &str, timeout: Duration) -> Result<Option<Entry>> {
+        self.entries(&[key], timeout).await?.pop().unwrap_or(Ok(None))
     }
 
     /// Creates a session without health checks.
@@ -395,51 +406,52 @@ impl Api {
         &self,
         ttl: Duration,
         lock_delay: Duration,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<String> {
-        let place = self.place(within).await?;
-        self.create_session_from(place, ttl, lock_delay, within).await
+        let permit = self.permit(timeout).await?;
+        self.create_session_from(permit, ttl, lock_delay, timeout).await
     }
 
     pub(super) async fn create_session_from(
         &self,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
         ttl: Duration,
         lock_delay: Duration,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<String> {
         // A failing check would invalidate the session early, while holders still rely on its locks.
         let body = serde_json::json!({
             "Name": "leasehold", "TTL": millis(ttl), "LockDelay": millis(lock_delay), "Behavior": "delete",
             "Checks": [], "NodeChecks": [],
         });
-        let how = (Effect::Writes, within);
+        let how = (Effect::Writes, timeout);
         let (path, body) = (["session", "create"], Some(body.to_string()));
-        let answer = self.call_from(place, Method::PUT, &path, &[], body, how).await?;
-        answer.json::<Named>().map(|made| made.id).map_err(|error| error.on_store(&self.location))
+        let reply = self.send(permit, Method::PUT, &path, &[], body, how).await?;
+        reply.json::<SessionId>().map(|session| session.id).map_err(|error| error.on_store(&self.location))
     }
 
     /// Restores a session's full TTL. Returns false if the session no longer exists.
-    pub(super) async fn renew_session(&self, id: &str, within: Duration) -> Result<bool> {
-        let how = (Effect::Writes, within);
-        let answer = self.call(Method::PUT, &["session", "renew", id], &[], None, how).await?;
-        if answer.status == StatusCode::NOT_FOUND {
+    pub(super) async fn renew_session(&self, id: &str, timeout: Duration) -> Result<bool> {
+        let how = (Effect::Writes, timeout);
+        let reply = self.call(Method::PUT, &["session", "renew", id], &[], None, how).await?;
+        if reply.status == StatusCode::NOT_FOUND {
             return Ok(false);
         }
-        let told: Vec<Named> = answer.json().map_err(|error| how.0.unread(error).on_store(&self.location))?;
-        if told.iter().any(|session| session.id == id) {
+        let parsed: Vec<SessionId> =
+            reply.json().map_err(|error| how.0.unparsable(error).on_store(&self.location))?;
+        if parsed.iter().any(|session| session.id == id) {
             return Ok(true);
         }
-        let what = "Consul told of another session than was to be renewed";
-        Err(Error::new(ErrorKind::Unknown, what).on_store(&self.location))
+        let message = "Consul told of another session than was to be renewed";
+        Err(Error::new(ErrorKind::Unknown, message).on_store(&self.location))
     }
 
-    pub(super) async fn destroy_session(&self, id: &str, within: Duration) -> Result<()> {
-        let how = (Effect::Writes, within);
+    pub(super) async fn destroy_session(&self, id: &str, timeout: Duration) -> Result<()> {
+        let how = (Effect::Writes, timeout);
         self.call(Method::PUT, &["session", "destroy", id], &[], None, how).await.map(drop)
     }
 }
 
-fn millis(span: Duration) -> String {
-    format!("{}ms", span.as_millis())
+fn millis(duration: Duration) -> String {
+    format!("{}ms", duration.as_millis())
 }

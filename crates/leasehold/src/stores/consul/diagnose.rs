@@ -5,20 +5,20 @@ use std::time::Duration;
 use reqwest::Method;
 use serde_json::Value as Json;
 
-use super::connection::Answer;
+use super::connection::Reply;
 use super::error::Effect;
-use super::keys::{LOCK_FLAGS, value_of};
+use super::keys::{LOCK_FLAGS, encode_value};
 use super::messages::{Op, Txn};
 use super::{ConsulStore, agent};
 use crate::clock;
 use crate::types::{Error, ErrorKind, Finding, Name, Persistence, Result, Severity};
 
-const PINGS: usize = 20;
-const LACKING: &str = "no lock can be taken";
+const SAMPLES: usize = 20;
+const CANNOT_ACQUIRE: &str = "no lock can be taken";
 
 impl ConsulStore {
     pub(super) async fn findings(&self) -> Vec<Finding> {
-        match self.look_over().await {
+        match self.run_checks().await {
             Ok(findings) => findings,
             Err(error) => {
                 let meaning = "no lock can be taken or kept";
@@ -27,10 +27,10 @@ impl ConsulStore {
         }
     }
 
-    async fn look_over(&self) -> Result<Vec<Finding>> {
-        let agent = agent::agent(&self.api).await?;
+    async fn run_checks(&self) -> Result<Vec<Finding>> {
+        let agent = agent::agent(&self.client).await?;
         let mut findings =
-            vec![Finding::new("reach", Severity::Good, &*self.api.location, "the agent answers")];
+            vec![Finding::new("reach", Severity::Good, &*self.client.location, "the agent answers")];
         findings.push(self.role(agent.as_ref()));
         findings.extend(self.servers().await?);
         findings.push(self.persistence());
@@ -38,7 +38,7 @@ impl ConsulStore {
         if let Some(finding) = self.round_trip().await? {
             findings.push(finding);
         }
-        findings.extend(self.rights().await);
+        findings.extend(self.permissions().await);
         Ok(findings)
     }
 
@@ -66,12 +66,12 @@ impl ConsulStore {
     }
 
     async fn servers(&self) -> Result<Vec<Finding>> {
-        let leader = agent::leader(&self.api).await?;
-        let how = (Effect::Reads, self.api.within(None));
-        let answer = self.api.call(Method::GET, &["status", "peers"], &[], None, how).await?;
-        let peers: Vec<String> = answer.json()?;
+        let leader = agent::leader(&self.client).await?;
+        let how = (Effect::Reads, self.client.timeout_for(None));
+        let reply = self.client.call(Method::GET, &["status", "peers"], &[], None, how).await?;
+        let peers: Vec<String> = reply.json()?;
         let leader = if leader.is_empty() {
-            Finding::new("leader", Severity::Failure, "there is none", LACKING)
+            Finding::new("leader", Severity::Failure, "there is none", CANNOT_ACQUIRE)
         } else {
             Finding::new("leader", Severity::Good, leader, "every lock is decided there")
         };
@@ -106,7 +106,7 @@ impl ConsulStore {
     }
 
     fn delay(&self) -> Finding {
-        let Some(delay) = self.lock_delay.given() else {
+        let Some(delay) = self.lock_delay.configured() else {
             let meaning = "nobody gets a lock for so long whose holder's session was ended; leases up to 60 s have one holder even \
                            if the agent's node leaves the cluster, longer ones may have two: mind the token";
             return Finding::new("lock-delay", Severity::Good, "the TTL of each lock, 60 s at most", meaning);
@@ -124,10 +124,10 @@ impl ConsulStore {
     /// Measures a consistent read. Returns `None` if the token lacks read permission.
     async fn round_trip(&self) -> Result<Option<Finding>> {
         let key = self.probe()?;
-        let mut times = Vec::with_capacity(PINGS);
-        for _ in 0..PINGS {
+        let mut times = Vec::with_capacity(SAMPLES);
+        for _ in 0..SAMPLES {
             let sent = clock::now();
-            match self.api.entry(&key, self.api.within(None)).await {
+            match self.client.entry(&key, self.client.timeout_for(None)).await {
                 Ok(_) => times.push(clock::now().since(sent)),
                 Err(error) if error.kind() == ErrorKind::Rejected => return Ok(None),
                 Err(error) => return Err(error),
@@ -140,7 +140,7 @@ impl ConsulStore {
         } else {
             (Severity::Good, "each lock and each unlock takes somewhat longer")
         };
-        let found = format!("median of {PINGS} reads: {} us", median.as_micros());
+        let found = format!("median of {SAMPLES} reads: {} us", median.as_micros());
         Ok(Some(Finding::new("round trip", severity, found, meaning)))
     }
 
@@ -151,33 +151,33 @@ impl ConsulStore {
     }
 
     /// Tests each permission that locks need, on a probe key.
-    async fn rights(&self) -> Vec<Finding> {
-        let finding = |right: &str, tried: Result<()>, lacking: &str| match tried {
-            Ok(()) => Finding::new(right, Severity::Good, "granted", "a lock needs it"),
-            Err(error) => Finding::new(right, Severity::Failure, error.to_string(), lacking),
+    async fn permissions(&self) -> Vec<Finding> {
+        let finding = |permission: &str, result: Result<()>, consequence: &str| match result {
+            Ok(()) => Finding::new(permission, Severity::Good, "granted", "a lock needs it"),
+            Err(error) => Finding::new(permission, Severity::Failure, error.to_string(), consequence),
         };
-        let within = || self.api.within(None);
+        let timeout = || self.client.timeout_for(None);
         let mut findings = Vec::new();
-        let session = self.api.create_session(self.guarantees.least_ttl, Duration::ZERO, within()).await;
-        let made = session.as_ref().map(drop).map_err(Error::clone);
-        findings.push(finding("session write", made, LACKING));
+        let session = self.client.create_session(self.guarantees.least_ttl, Duration::ZERO, timeout()).await;
+        let created = session.as_ref().map(drop).map_err(Error::clone);
+        findings.push(finding("session write", created, CANNOT_ACQUIRE));
         let Ok(key) = self.probe() else { return findings };
         // For a missing key, only a plain read reports a missing permission; a transaction does not.
-        let how = (Effect::Reads, within());
-        let read = self.api.call(Method::GET, &["kv", &key], &[], None, how).await;
+        let how = (Effect::Reads, timeout());
+        let read = self.client.call(Method::GET, &["kv", &key], &[], None, how).await;
         // There is no way to test this if the agent rejects the prefix in a path.
-        if !read.as_ref().is_ok_and(Answer::refuses_path) {
-            let lacking = "nobody can be told who has a lock, and nothing can be renewed";
-            findings.push(finding("key read", read.map(drop), lacking));
+        if !read.as_ref().is_ok_and(Reply::is_path_rejected) {
+            let consequence = "nobody can be told who has a lock, and nothing can be renewed";
+            findings.push(finding("key read", read.map(drop), consequence));
         }
         if let Ok(session) = &session {
-            findings.push(finding("key write", self.try_lock(&key, session).await, LACKING));
-            let _ = self.api.destroy_session(session, within()).await;
+            findings.push(finding("key write", self.try_lock(&key, session).await, CANNOT_ACQUIRE));
+            let _ = self.client.destroy_session(session, timeout()).await;
         }
-        let how = (Effect::Reads, within());
-        let keys = self.keyspace.beginning(b"");
+        let how = (Effect::Reads, timeout());
+        let keys = self.keyspace.key_prefix(b"");
         let (path, query) = (["kv", &keys], [("keys", ""), ("separator", "/")]);
-        if let Err(error) = self.api.call(Method::GET, &path, &query, None, how).await {
+        if let Err(error) = self.client.call(Method::GET, &path, &query, None, how).await {
             let meaning = "locks work; a listing shows none";
             findings.push(Finding::new("key list", Severity::Note, error.to_string(), meaning));
         }
@@ -185,18 +185,20 @@ impl ConsulStore {
     }
 
     async fn try_lock(&self, key: &str, session: &str) -> Result<()> {
-        let how = || (Effect::Writes, self.api.within(None));
-        let value = value_of(clock::claim_id(), (self.guarantees.least_ttl, false), None, "{}");
-        let ops =
-            [Op::new("check-not-exists", key), Op::new("lock", key).of(session).with(&value, LOCK_FLAGS)];
-        match self.api.txn(&ops, how()).await? {
+        let how = || (Effect::Writes, self.client.timeout_for(None));
+        let value = encode_value(clock::claim_id(), (self.guarantees.least_ttl, false), None, "{}");
+        let ops = [
+            Op::new("check-not-exists", key),
+            Op::new("lock", key).session(session).with(&value, LOCK_FLAGS),
+        ];
+        match self.client.txn(&ops, how()).await? {
             Txn::Done(_) => {}
             Txn::Conflict(errors) => {
-                let why = errors.into_iter().map(|error| error.what).collect::<Vec<_>>().join("; ");
-                return Err(Error::new(ErrorKind::Rejected, format!("a lock was refused: {why}")));
+                let reasons = errors.into_iter().map(|error| error.message).collect::<Vec<_>>().join("; ");
+                return Err(Error::new(ErrorKind::Rejected, format!("a lock was refused: {reasons}")));
             }
         }
-        let ops = [Op::new("check-session", key).of(session), Op::new("delete", key)];
-        self.api.txn(&ops, how()).await.map(drop)
+        let ops = [Op::new("check-session", key).session(session), Op::new("delete", key)];
+        self.client.txn(&ops, how()).await.map(drop)
     }
 }

@@ -17,12 +17,12 @@ pub(super) enum Effect {
 
 impl Effect {
     /// The error for an unparsable reply. A write may still have been applied.
-    pub(super) fn unread(self, error: Error) -> Error {
+    pub(super) fn unparsable(self, error: Error) -> Error {
         match self {
             Self::Reads => error,
             Self::Writes => {
-                let what = "the answer cannot be read, so that nobody knows what was done";
-                Error::new(ErrorKind::Unknown, what).caused_by(error)
+                let message = "the answer cannot be read, so that nobody knows what was done";
+                Error::new(ErrorKind::Unknown, message).caused_by(error)
             }
         }
     }
@@ -33,7 +33,7 @@ impl Effect {
 pub(super) struct Refusal;
 
 /// Errors raised before the write is proposed to Raft, because no leader is available.
-const NOT_DONE: [&str; 7] = [
+const NO_EFFECT_ERRORS: [&str; 7] = [
     "no cluster leader",
     "no known consul servers",
     "failed to get conn",
@@ -44,19 +44,19 @@ const NOT_DONE: [&str; 7] = [
 ];
 
 impl Refusal {
-    pub(super) fn is_permission(text: &str) -> bool {
+    pub(super) fn is_permission_error(text: &str) -> bool {
         let text = text.to_ascii_lowercase();
         text.contains("permission denied") || text.contains("acl not found")
     }
 
-    /// The error for a missing ACL permission on the resource type `about`.
-    pub(super) fn of_right(text: &str, about: &str) -> Error {
+    /// The error for a missing ACL permission on the resource type `resource`.
+    pub(super) fn permission_denied(text: &str, resource: &str) -> Error {
         let advice = if text.to_ascii_lowercase().contains("acl not found") {
             "the ACL token is unknown there: see docs/stores/consul.md for the rights that one needs"
                 .to_owned()
         } else {
             format!(
-                "the ACL token lacks a right on {about}s: it needs session write on the agent's node, and key write under the prefix"
+                "the ACL token lacks a right on {resource}s: it needs session write on the agent's node, and key write under the prefix"
             )
         };
         Error::new(ErrorKind::Rejected, format!("Consul denies it: {text}")).advise(advice)
@@ -64,18 +64,21 @@ impl Refusal {
 }
 
 /// Whether a rate limit rejected the request, which then had no effect.
-pub(super) fn is_over_limit(status: StatusCode, text: &str) -> bool {
+pub(super) fn is_rate_limited(status: StatusCode, text: &str) -> bool {
     let is_named = || text.to_ascii_lowercase().contains("rate limit exceeded");
     status == StatusCode::TOO_MANY_REQUESTS || (status.is_server_error() && is_named())
 }
 
 /// The error for an unexpected HTTP status.
-pub(super) fn refused(status: StatusCode, text: &str, effect: Effect) -> Error {
+pub(super) fn status_error(status: StatusCode, text: &str, effect: Effect) -> Error {
     let lower = text.to_ascii_lowercase();
-    if status == StatusCode::FORBIDDEN || status == StatusCode::UNAUTHORIZED || Refusal::is_permission(text) {
-        return Refusal::of_right(text, "session and key");
+    if status == StatusCode::FORBIDDEN
+        || status == StatusCode::UNAUTHORIZED
+        || Refusal::is_permission_error(text)
+    {
+        return Refusal::permission_denied(text, "session and key");
     }
-    if is_over_limit(status, text) {
+    if is_rate_limited(status, text) {
         return Error::new(ErrorKind::Unavailable, format!("Consul turns requests away: {text}"))
             .advise("it limits how many come at a time (limits in the agent's configuration)");
     }
@@ -88,50 +91,51 @@ pub(super) fn refused(status: StatusCode, text: &str, effect: Effect) -> Error {
             .advise("use a ttl within these bounds (session_ttl_min in the servers' configuration)");
     }
     if status.is_server_error() {
-        let is_not_done = effect == Effect::Reads || NOT_DONE.iter().any(|words| lower.contains(words));
-        let kind = if is_not_done { ErrorKind::Unavailable } else { ErrorKind::Unknown };
+        let had_no_effect =
+            effect == Effect::Reads || NO_EFFECT_ERRORS.iter().any(|words| lower.contains(words));
+        let kind = if had_no_effect { ErrorKind::Unavailable } else { ErrorKind::Unknown };
         return Error::new(kind, format!("Consul failed with {}: {text}", status.as_u16()));
     }
     // These are returned before any change. Other statuses may come from a proxy, after the agent has acted.
-    let is_refusal = matches!(status, StatusCode::BAD_REQUEST | StatusCode::METHOD_NOT_ALLOWED);
-    let kind = if effect == Effect::Reads || is_refusal { ErrorKind::Rejected } else { ErrorKind::Unknown };
+    let is_rejection = matches!(status, StatusCode::BAD_REQUEST | StatusCode::METHOD_NOT_ALLOWED);
+    let kind = if effect == Effect::Reads || is_rejection { ErrorKind::Rejected } else { ErrorKind::Unknown };
     Error::new(kind, format!("Consul answered {}: {text}", status.as_u16()))
 }
 
 /// The error for a request that got no reply. reqwest's messages may contain the URL, but never the token.
-pub(super) fn failed(unanswered: ErrorKind, error: reqwest::Error) -> Error {
+pub(super) fn transport_error(unanswered: ErrorKind, error: reqwest::Error) -> Error {
     if error.is_connect() {
         let error = error.without_url();
-        if let Some(refusal) = tls::failed(&error) {
-            return refusal;
+        if let Some(rejection) = tls::failed(&error) {
+            return rejection;
         }
         return Error::new(ErrorKind::Unavailable, "could not connect to the Consul agent")
-            .caused_by(Chain::of(&error))
+            .caused_by(ErrorChain::of(&error))
             .advise(
                 "is it running there, and does it speak what the URL says: consul: is HTTP, consuls: HTTPS?",
             );
     }
-    let what = if error.is_timeout() {
+    let message = if error.is_timeout() {
         "no answer came in time"
     } else {
         "the connection broke before the answer came"
     };
-    Error::new(unanswered, what).caused_by(Chain::of(&error.without_url()))
+    Error::new(unanswered, message).caused_by(ErrorChain::of(&error.without_url()))
 }
 
 /// An error and its causes, on one line.
 #[derive(Debug)]
-struct Chain(String);
+struct ErrorChain(String);
 
-impl fmt::Display for Chain {
+impl fmt::Display for ErrorChain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Chain {}
+impl std::error::Error for ErrorChain {}
 
-impl Chain {
+impl ErrorChain {
     fn of(error: &dyn std::error::Error) -> Self {
         let mut text = error.to_string();
         let mut next = error.source();
@@ -150,7 +154,7 @@ mod tests {
     #[test]
     fn failed_write_is_unknown_unless_it_certainly_had_no_effect() {
         let kind = |status: u16, text: &str, effect| {
-            refused(StatusCode::from_u16(status).unwrap(), text, effect).kind()
+            status_error(StatusCode::from_u16(status).unwrap(), text, effect).kind()
         };
         let write = |status, text| kind(status, text, Effect::Writes);
         assert_eq!(write(500, "No cluster leader"), ErrorKind::Unavailable);

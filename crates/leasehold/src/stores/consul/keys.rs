@@ -8,7 +8,7 @@ use crate::types::{ClaimId, Escaped, FencingToken, Holder, Name, Record};
 /// The suffix that `consul lock` uses.
 const SUFFIX: &str = "/.lock";
 /// The directory of tombstones, which mark claims that were withdrawn with a request possibly in flight.
-const BARRED: &str = ".gone/";
+const TOMBSTONES: &str = ".gone/";
 /// The flags of Consul's own locks.
 pub(super) const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 /// The flags of Consul's semaphores, which use the same key.
@@ -35,8 +35,8 @@ impl Keyspace {
 
     /// The key of a claim's tombstone on a shared session. It lacks the suffix, so it cannot collide with a
     /// lock.
-    pub(super) fn bar(&self, claim: ClaimId, session: &str) -> String {
-        format!("{}{BARRED}{session}/{claim}", self.prefix)
+    pub(super) fn tombstone(&self, claim: ClaimId, session: &str) -> String {
+        format!("{}{TOMBSTONES}{session}/{claim}", self.prefix)
     }
 
     /// The inverse of [`key`](Self::key).
@@ -49,7 +49,7 @@ impl Keyspace {
 
     /// A key prefix that covers all names starting with `prefix`, cut to what every Consul version accepts in
     /// a path.
-    pub(super) fn beginning(&self, prefix: &[u8]) -> String {
+    pub(super) fn key_prefix(&self, prefix: &[u8]) -> String {
         let plain = |byte: &&u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
         let plain = prefix.iter().take_while(plain).map(|byte| char::from(*byte));
         self.prefix.chars().chain(plain).collect()
@@ -61,11 +61,11 @@ impl Keyspace {
 ///
 /// This list must never change, because keys would change with it. Characters added by later Unicode versions
 /// stay unescaped, although some agents reject them.
-pub(super) fn is_printed(c: char) -> bool {
-    let is_blank =
+pub(super) fn is_printable(c: char) -> bool {
+    let is_space =
         matches!(c, '\u{a0}' | '\u{1680}' | '\u{2000}'..='\u{200a}' | '\u{202f}' | '\u{205f}' | '\u{3000}');
-    let is_line = matches!(c, '\u{2028}' | '\u{2029}');
-    let shapes = matches!(
+    let is_separator = matches!(c, '\u{2028}' | '\u{2029}');
+    let is_format = matches!(
         c,
         '\u{ad}' | '\u{600}'..='\u{605}' | '\u{61c}' | '\u{6dd}' | '\u{70f}' | '\u{8e2}' | '\u{180e}'
             | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
@@ -74,7 +74,7 @@ pub(super) fn is_printed(c: char) -> bool {
     );
     let is_private =
         matches!(c, '\u{e000}'..='\u{f8ff}' | '\u{fffe}'..='\u{ffff}' | '\u{e0000}'..='\u{10ffff}');
-    !(c.is_control() || is_blank || is_line || shapes || is_private)
+    !(c.is_control() || is_space || is_separator || is_format || is_private)
 }
 
 /// Appends a name to a key. Percent-encodes `%`, invalid UTF-8, unprintable characters, and anything that
@@ -98,7 +98,7 @@ fn escape(name: &[u8], out: &mut String) {
                 dots = if name.get(at + 1) == Some(&b'.') { 2 } else { 1 };
             }
             let is_loose = c == '/' && (at == 0 || at + 1 == name.len() || name[at - 1] == b'/');
-            if c == '%' || !is_printed(c) || is_loose || dots > 0 {
+            if c == '%' || !is_printable(c) || is_loose || dots > 0 {
                 hex(out, c.encode_utf8(&mut [0; 4]).as_bytes());
                 dots = dots.saturating_sub(1);
             } else {
@@ -141,7 +141,7 @@ pub(super) struct Value {
 }
 
 /// Encodes a [`Value`].
-pub(super) fn value_of(
+pub(super) fn encode_value(
     claim: ClaimId,
     (ttl, is_shared): (Duration, bool),
     token: Option<FencingToken>,
@@ -168,7 +168,7 @@ impl Value {
 #[derive(Debug)]
 pub(super) enum Occupant {
     /// The key is missing, or is an unlocked lock key.
-    Nobody,
+    Free,
     /// A Leasehold claim.
     Claim { value: Value, token: FencingToken },
     /// Another program.
@@ -177,21 +177,21 @@ pub(super) enum Occupant {
 
 impl Occupant {
     pub(super) fn of(entry: Option<&Entry>) -> Self {
-        let Some(entry) = entry else { return Self::Nobody };
+        let Some(entry) = entry else { return Self::Free };
         match (entry.session(), Value::read(&entry.value)) {
             (Some(_), Some(value)) => {
                 let token = if value.token == 0 { entry.modify_index } else { value.token };
                 Self::Claim { value, token: FencingToken::new(token) }
             }
             // A key without the lock flags blocks every claim, even if no session holds it.
-            (None, _) if entry.flags == LOCK_FLAGS => Self::Nobody,
+            (None, _) if entry.flags == LOCK_FLAGS => Self::Free,
             (session, _) => Self::Foreign(foreign(entry, session)),
         }
     }
 
     pub(super) fn into_holder(self, remaining: Option<Duration>) -> Option<Holder> {
         match self {
-            Self::Nobody => None,
+            Self::Free => None,
             Self::Claim { value, token } => Some(Holder {
                 id: Some(value.id),
                 token: Some(token),
@@ -278,15 +278,15 @@ mod tests {
             let name = name(bytes);
             let key = keys.key(&name);
             assert_eq!(keys.name(&key), Some(name.clone()), "{key}");
-            let untidy = key.split('/').any(|part| matches!(part, "" | "." | ".."));
-            assert!(!untidy && key.chars().all(is_printed), "{key}");
-            assert!(key.starts_with(&keys.beginning(name.as_bytes())));
+            let is_unnormalised = key.split('/').any(|part| matches!(part, "" | "." | ".."));
+            assert!(!is_unnormalised && key.chars().all(is_printable), "{key}");
+            assert!(key.starts_with(&keys.key_prefix(name.as_bytes())));
             assert!(seen.insert(key), "{name}");
         }
-        for stranger in
+        for foreign in
             ["p/.lock", "q/a/.lock", "p/a", "p/a//.lock", "p/%61/.lock", "p/a%/.lock", "p/a%2f/.lock"]
         {
-            assert_eq!(keys.name(stranger), None, "{stranger}");
+            assert_eq!(keys.name(foreign), None, "{foreign}");
         }
     }
 
@@ -303,16 +303,16 @@ mod tests {
                 .collect();
             let key = keys.key(&name(&bytes));
             assert_eq!(keys.name(&key), Some(name(&bytes)), "seed {seed:#x}, round {round}: {key}");
-            assert!(key.starts_with(&keys.beginning(&bytes[..random.usize(..=bytes.len())])), "{key}");
+            assert!(key.starts_with(&keys.key_prefix(&bytes[..random.usize(..=bytes.len())])), "{key}");
             // A foreign key parses only if it is the canonical encoding of a name.
-            let stranger = format!("p/{}{SUFFIX}", String::from_utf8_lossy(&bytes));
-            assert!(keys.name(&stranger).is_none_or(|name| keys.key(&name) == stranger), "{stranger}");
+            let foreign = format!("p/{}{SUFFIX}", String::from_utf8_lossy(&bytes));
+            assert!(keys.name(&foreign).is_none_or(|name| keys.key(&name) == foreign), "{foreign}");
 
             let id = ClaimId::from_bytes(std::array::from_fn(|_| random.u8(..)));
             let ttl = Duration::from_millis(random.u64(..1 << 40));
             let (is_shared, token) = (random.bool(), random.u64(1..1 << 53));
             let mut text =
-                value_of(id, (ttl, is_shared), Some(FencingToken::new(token)), r#"{"host":"h:1"}"#)
+                encode_value(id, (ttl, is_shared), Some(FencingToken::new(token)), r#"{"host":"h:1"}"#)
                     .into_bytes();
             let value = Value::read(&text).unwrap();
             assert_eq!((value.id, value.ttl, value.is_shared, value.token), (id, ttl, is_shared, token));
@@ -328,9 +328,9 @@ mod tests {
     fn tombstone_key_is_not_a_lock_key() {
         let id = ClaimId::from_bytes(*b"0123456789abcdef");
         let keys = Keyspace::new("p");
-        assert_eq!(keys.bar(id, "s"), format!("p/.gone/s/{id}"));
-        assert_eq!(keys.name(&keys.bar(id, "s")), None);
-        assert_ne!(keys.bar(id, "s"), keys.key(&name(format!(".gone/s/{id}"))));
+        assert_eq!(keys.tombstone(id, "s"), format!("p/.gone/s/{id}"));
+        assert_eq!(keys.name(&keys.tombstone(id, "s")), None);
+        assert_ne!(keys.tombstone(id, "s"), keys.key(&name(format!(".gone/s/{id}"))));
     }
 
     #[test]
@@ -338,7 +338,7 @@ mod tests {
         let id = ClaimId::from_bytes(*b"0123456789abcdef");
         let mut text = String::new();
         for is_shared in [true, false] {
-            text = value_of(id, (Duration::from_secs(30), is_shared), None, r#"{"host":"h:1"}"#);
+            text = encode_value(id, (Duration::from_secs(30), is_shared), None, r#"{"host":"h:1"}"#);
             let value = Value::read(text.as_bytes()).unwrap();
             assert_eq!((value.id, value.ttl, value.token), (id, Duration::from_secs(30), 0));
             assert_eq!((value.is_shared, value.record.unwrap().host), (is_shared, "h:1".into()));

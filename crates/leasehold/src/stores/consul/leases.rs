@@ -11,23 +11,23 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::{Notify, watch};
 
-use super::connection::Api;
+use super::connection::Client;
 use crate::clock::{self, Instant};
 use crate::types::Result;
 
 /// The limit on idle dedicated sessions per TTL.
-const IDLE: usize = 64;
+const MAX_IDLE: usize = 64;
 /// How many of those are renewed, so that new claims find them fresh.
-const WARM: usize = 4;
+const MAX_WARM: usize = 4;
 /// How long a session is kept warm after its last use.
-const WARM_FOR: Duration = Duration::from_secs(300);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The delay before the first maintenance round. Idle sessions are often reused by then.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(1);
 /// Tombstones last as long as their shared session, so one with this many is closed to new claims.
-const MOST_BARRED: usize = 64;
+const MAX_TOMBSTONES: usize = 64;
 
-pub(super) fn whole_millis(span: Duration) -> Duration {
-    Duration::from_millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+pub(super) fn whole_millis(duration: Duration) -> Duration {
+    Duration::from_millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// A Consul session: a lease timed by the leader's clock.
@@ -36,23 +36,23 @@ pub(super) struct Session {
     pub(super) id: String,
     pub(super) ttl: Duration,
     /// Whether another process created it. That process may still track it for the claim, or reuse it.
-    pub(super) is_strange: bool,
+    pub(super) is_foreign: bool,
     /// A shared session is never destroyed on behalf of a single claim.
     pub(super) is_shared: bool,
     /// When the latest confirmed create or renew request was sent, if known.
     renewed: Mutex<Option<Instant>>,
     /// The number of claims that use it.
-    seats: AtomicUsize,
-    barred: AtomicUsize,
+    claims: AtomicUsize,
+    tombstones: AtomicUsize,
 }
 
 /// A claim's use of a session. The pool never destroys a shared session while one of these exists.
 #[derive(Debug)]
-pub(super) struct Seat(Arc<Session>);
+pub(super) struct SessionRef(Arc<Session>);
 
-impl Seat {
+impl SessionRef {
     pub(super) fn new(session: Arc<Session>) -> Self {
-        session.seats.fetch_add(1, Ordering::Relaxed);
+        session.claims.fetch_add(1, Ordering::Relaxed);
         Self(session)
     }
 
@@ -61,9 +61,9 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for SessionRef {
     fn drop(&mut self) {
-        self.0.seats.fetch_sub(1, Ordering::Relaxed);
+        self.0.claims.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -73,20 +73,20 @@ impl Session {
     }
 
     /// A session of another process, whose last renewal is unknown.
-    pub(super) fn strange(id: &str, ttl: Duration, is_shared: bool) -> Arc<Self> {
-        Arc::new(Self { is_strange: true, is_shared, ..Self::unknown(id.to_owned(), ttl) })
+    pub(super) fn foreign(id: &str, ttl: Duration, is_shared: bool) -> Arc<Self> {
+        Arc::new(Self { is_foreign: true, is_shared, ..Self::unknown(id.to_owned(), ttl) })
     }
 
     fn unknown(id: String, ttl: Duration) -> Self {
-        let (is_strange, is_shared, renewed) = (false, false, Mutex::default());
+        let (is_foreign, is_shared, renewed) = (false, false, Mutex::default());
         Self {
             id,
             ttl,
-            is_strange,
+            is_foreign,
             is_shared,
             renewed,
-            seats: AtomicUsize::new(0),
-            barred: AtomicUsize::new(0),
+            claims: AtomicUsize::new(0),
+            tombstones: AtomicUsize::new(0),
         }
     }
 
@@ -95,7 +95,7 @@ impl Session {
     }
 
     /// Records that a renewal sent at `sent` succeeded.
-    pub(super) fn renewed(&self, sent: Instant) {
+    pub(super) fn record_renewal(&self, sent: Instant) {
         let mut renewed = self.at();
         *renewed = (*renewed).max(Some(sent));
     }
@@ -106,13 +106,13 @@ impl Session {
     }
 
     /// A lower bound on the remaining time.
-    pub(super) fn left(&self, now: Instant) -> Duration {
+    pub(super) fn remaining(&self, now: Instant) -> Duration {
         self.ttl.saturating_sub(self.age(now))
     }
 
     /// Takes in that one more claim is barred from it; true if these are too many.
     pub(super) fn bars(&self) -> bool {
-        self.barred.fetch_add(1, Ordering::Relaxed) + 1 >= MOST_BARRED
+        self.tombstones.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_TOMBSTONES
     }
 
     /// Whether a new claim can use it without renewing it first.
@@ -121,7 +121,7 @@ impl Session {
     }
 
     fn is_empty(&self) -> bool {
-        self.seats.load(Ordering::Relaxed) == 0
+        self.claims.load(Ordering::Relaxed) == 0
     }
 }
 
@@ -145,7 +145,7 @@ struct Shared {
 pub(super) struct Pool {
     shelf: Mutex<Shelf>,
     /// Rung when a shared session has ended before its time.
-    pub(super) disturbed: Notify,
+    pub(super) revalidate: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -159,22 +159,22 @@ struct Shelf {
 }
 
 /// What came of the making of a shared session, once it is over.
-pub(super) type Landed = Option<Result<Arc<Seat>>>;
+pub(super) type Landed = Option<Result<Arc<SessionRef>>>;
 
 /// Where a claim finds a shared session.
 #[derive(Debug)]
 pub(super) enum Room {
     /// Here, and it is fresh.
-    On(Seat),
+    On(SessionRef),
     /// Where somebody else has one made.
     Soon(watch::Receiver<Landed>),
     /// One is to be made now, or this one freshened.
-    New { stale: Option<Seat>, tell: watch::Sender<Landed> },
+    New { stale: Option<SessionRef>, tell: watch::Sender<Landed> },
 }
 
 /// What is to be done for the idle ones.
 #[derive(Debug, Default)]
-pub(super) struct Chores {
+pub(super) struct Sweep {
     pub(super) renew: Vec<Arc<Session>>,
     pub(super) destroy: Vec<Arc<Session>>,
     /// When to look again; `None` if none is left.
@@ -203,10 +203,10 @@ impl Pool {
         let one = shelf.shared.iter_mut().find(|one| !one.is_closed && one.session.ttl == ttl);
         let stale = one.map(|one| {
             one.used = now;
-            Seat::new(one.session.clone())
+            SessionRef::new(one.session.clone())
         });
         let stale = match stale {
-            Some(seat) if seat.session().is_fresh(now) => return Room::On(seat),
+            Some(session_ref) if session_ref.session().is_fresh(now) => return Room::On(session_ref),
             stale => stale,
         };
         // One that nobody makes any more, its runtime having ended, is made anew.
@@ -261,34 +261,34 @@ impl Pool {
     }
 
     /// What is due now. What is too old to be used and not kept warm is taken out, to be destroyed.
-    pub(super) fn chores(&self) -> Chores {
+    pub(super) fn sweep(&self) -> Sweep {
         let now = clock::now();
-        let mut chores = Chores::default();
+        let mut sweep = Sweep::default();
         let mut shelf = self.shelf();
         for (ttl, sessions) in &mut shelf.idle {
             let count = sessions.len();
             let mut kept = Vec::with_capacity(count);
             for (at, one) in sessions.drain(..).enumerate() {
-                let is_warm = at + WARM >= count && now.since(one.used) < WARM_FOR;
+                let is_warm = at + MAX_WARM >= count && now.since(one.used) < IDLE_TIMEOUT;
                 let is_old = one.session.age(now) > *ttl / 8;
-                if at + IDLE < count || (is_old && !is_warm) {
-                    chores.destroy.push(one.session);
+                if at + MAX_IDLE < count || (is_old && !is_warm) {
+                    sweep.destroy.push(one.session);
                     continue;
                 }
                 if is_old {
-                    chores.renew.push(one.session.clone());
+                    sweep.renew.push(one.session.clone());
                 }
                 kept.push(one);
             }
             *sessions = kept;
             if !sessions.is_empty() {
                 let next = now.plus(*ttl / 32);
-                chores.next = Some(chores.next.map_or(next, |other| other.min(next)));
+                sweep.next = Some(sweep.next.map_or(next, |other| other.min(next)));
             }
         }
         shelf.idle.retain(|_, sessions| !sessions.is_empty());
-        shelf.shared.retain(|one| one.is_kept(now, &mut chores));
-        chores
+        shelf.shared.retain(|one| one.is_kept(now, &mut sweep));
+        sweep
     }
 
     /// Takes out one that has ended.
@@ -301,7 +301,7 @@ impl Pool {
         shelf.shared.retain(|one| !Arc::ptr_eq(&one.session, session));
         if shelf.shared.len() < count {
             // Whoever has it hears of that at once.
-            self.disturbed.notify_one();
+            self.revalidate.notify_one();
         }
     }
 }
@@ -309,47 +309,47 @@ impl Pool {
 impl Shared {
     /// Notes what is to be done for it; false if nobody needs it any more. It is fresh at all times, so that claims can begin with
     /// it, however long others have it.
-    fn is_kept(&self, now: Instant, chores: &mut Chores) -> bool {
-        let is_over = self.is_closed || now.since(self.used) >= WARM_FOR;
+    fn is_kept(&self, now: Instant, sweep: &mut Sweep) -> bool {
+        let is_over = self.is_closed || now.since(self.used) >= IDLE_TIMEOUT;
         if is_over && self.session.is_empty() {
-            chores.destroy.push(self.session.clone());
+            sweep.destroy.push(self.session.clone());
             return false;
         }
         if self.session.age(now) > self.session.ttl / 8 {
-            chores.renew.push(self.session.clone());
+            sweep.renew.push(self.session.clone());
         }
         let next = now.plus(self.session.ttl / 32);
-        chores.next = Some(chores.next.map_or(next, |other| other.min(next)));
+        sweep.next = Some(sweep.next.map_or(next, |other| other.min(next)));
         true
     }
 }
 
 /// Looks after the sessions of a store that no claim has for itself, as long as there are any.
-pub(super) fn attend(pool: &Arc<Pool>, api: &Api) {
-    let (pool, there) = (Arc::downgrade(pool), api.clone());
-    api.runtime().spawn(async move {
+pub(super) fn attend(pool: &Arc<Pool>, client: &Client) {
+    let (pool, there) = (Arc::downgrade(pool), client.clone());
+    client.runtime().spawn(async move {
         let mut next = None;
         loop {
-            clock::sleep_until(next.unwrap_or_else(|| clock::now().plus(LOOK_EVERY))).await;
+            clock::sleep_until(next.unwrap_or_else(|| clock::now().plus(FIRST_SWEEP_DELAY))).await;
             let Some(pool) = pool.upgrade() else { return };
-            let chores = pool.chores();
-            let renewals = chores.renew.iter().map(|session| async {
+            let sweep = pool.sweep();
+            let renewals = sweep.renew.iter().map(|session| async {
                 let sent = clock::now();
-                match there.renew_session(&session.id, there.within(Some(session.ttl))).await {
-                    Ok(true) => session.renewed(sent),
+                match there.renew_session(&session.id, there.timeout_for(Some(session.ttl))).await {
+                    Ok(true) => session.record_renewal(sent),
                     Ok(false) => pool.forget(session),
                     Err(error) => tracing::debug!(%error, "a session could not be renewed"),
                 }
             });
             join_all(renewals).await;
-            for session in &chores.destroy {
+            for session in &sweep.destroy {
                 // It ends by its TTL, if not by this.
-                let _ = there.destroy_session(&session.id, there.within(None)).await;
+                let _ = there.destroy_session(&session.id, there.timeout_for(None)).await;
             }
-            if chores.next.is_none() && pool.retire() {
+            if sweep.next.is_none() && pool.retire() {
                 return;
             }
-            next = chores.next;
+            next = sweep.next;
         }
     });
 }
@@ -368,25 +368,25 @@ mod tests {
         Session::new(id.into(), TTL, true, clock::now().minus(age))
     }
 
-    fn seat(pool: &Pool) -> Seat {
-        let Room::On(seat) = pool.room(TTL) else { panic!("a fresh one is there") };
-        seat
+    fn session_ref(pool: &Pool) -> SessionRef {
+        let Room::On(session_ref) = pool.room(TTL) else { panic!("a fresh one is there") };
+        session_ref
     }
 
     #[test]
     fn one_is_shared_and_kept_fresh_and_a_closed_one_ends_with_the_last_claim_that_has_it() {
         let pool = Pool::default();
         assert!(pool.give(shared("one", Duration::ZERO)));
-        let first = seat(&pool);
+        let first = session_ref(&pool);
         assert!(matches!(pool.room(TTL * 2), Room::New { stale: None, .. }), "of another TTL");
         assert!(!pool.give(shared("made beside it", Duration::ZERO)));
-        let second = seat(&pool);
+        let second = session_ref(&pool);
         let one = second.session().clone();
         assert_eq!(one.id, "one");
         let destroyed =
-            |pool: &Pool| pool.chores().destroy.iter().map(|one| one.id.clone()).collect::<Vec<_>>();
+            |pool: &Pool| pool.sweep().destroy.iter().map(|one| one.id.clone()).collect::<Vec<_>>();
         assert_eq!(destroyed(&pool), ["made beside it"]);
-        assert_eq!((1..=MOST_BARRED).filter(|_| one.bars()).count(), 1);
+        assert_eq!((1..=MAX_TOMBSTONES).filter(|_| one.bars()).count(), 1);
         drop(first);
         pool.close(&one);
         assert!(matches!(pool.room(TTL), Room::New { stale: None, .. }));
@@ -397,7 +397,7 @@ mod tests {
         let _ = pool.give(shared("stale", TTL / 5));
         let Room::New { stale: Some(stale), tell } = pool.room(TTL) else { panic!("it is to be freshened") };
         assert!(matches!(pool.room(TTL), Room::Soon(_)), "once");
-        assert_eq!(pool.chores().renew.len(), 1);
+        assert_eq!(pool.sweep().renew.len(), 1);
         pool.close(stale.session());
         assert!(destroyed(&pool).is_empty(), "whoever freshens it has it");
         drop(tell);
@@ -423,14 +423,14 @@ mod tests {
         for number in 0..6 {
             let _ = pool.give(aged(&number.to_string(), TTL / 5));
         }
-        let chores = pool.chores();
+        let sweep = pool.sweep();
         let ids = |sessions: &[Arc<Session>]| sessions.iter().map(|one| one.id.clone()).collect::<Vec<_>>();
-        assert_eq!(ids(&chores.renew), ["2", "3", "4", "5"]);
-        assert_eq!(ids(&chores.destroy), ["0", "1"]);
-        assert!(chores.next.is_some());
-        chores.renew.iter().for_each(|session| session.renewed(clock::now()));
-        let chores = pool.chores();
-        assert!(chores.renew.is_empty() && chores.destroy.is_empty(), "nothing is due");
+        assert_eq!(ids(&sweep.renew), ["2", "3", "4", "5"]);
+        assert_eq!(ids(&sweep.destroy), ["0", "1"]);
+        assert!(sweep.next.is_some());
+        sweep.renew.iter().for_each(|session| session.record_renewal(clock::now()));
+        let sweep = pool.sweep();
+        assert!(sweep.renew.is_empty() && sweep.destroy.is_empty(), "nothing is due");
         pool.forget(&aged("strange", TTL));
         assert_eq!(pool.len(), 4);
     }
@@ -439,17 +439,17 @@ mod tests {
     fn late_renewal_reply_never_shortens_a_session() {
         let session = aged("one", Duration::ZERO);
         let now = clock::now();
-        session.renewed(now.minus(TTL));
-        assert!(session.left(now) > TTL / 2);
+        session.record_renewal(now.minus(TTL));
+        assert!(session.remaining(now) > TTL / 2);
     }
 
     #[test]
     fn foreign_session_is_due_immediately_regardless_of_uptime() {
         let ttl = Duration::from_secs(10 * 365 * 24 * 3600);
-        let (session, now) = (Session::strange("x", ttl, false), clock::now());
-        assert_eq!(session.left(now), Duration::ZERO);
+        let (session, now) = (Session::foreign("x", ttl, false), clock::now());
+        assert_eq!(session.remaining(now), Duration::ZERO);
         assert!(session.age(now) >= ttl);
-        session.renewed(now);
-        assert_eq!(session.left(now), ttl);
+        session.record_renewal(now);
+        assert_eq!(session.remaining(now), ttl);
     }
 }

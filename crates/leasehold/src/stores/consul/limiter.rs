@@ -10,36 +10,40 @@ use crate::clock::{self, Instant};
 
 /// Time spent queued here does not mean that Consul is slow, so waits time out only when replies stop.
 #[derive(Clone, Debug)]
-pub(super) struct Line {
-    places: Arc<Semaphore>,
-    moved: Arc<Mutex<Instant>>,
+pub(super) struct Limiter {
+    permits: Arc<Semaphore>,
+    last_reply: Arc<Mutex<Instant>>,
 }
 
-impl Line {
-    pub(super) fn new(at_a_time: usize) -> Self {
-        Self { places: Arc::new(Semaphore::new(at_a_time)), moved: Arc::new(Mutex::new(clock::now())) }
+impl Limiter {
+    pub(super) fn new(limit: usize) -> Self {
+        Self { permits: Arc::new(Semaphore::new(limit)), last_reply: Arc::new(Mutex::new(clock::now())) }
     }
 
     fn latest(&self) -> MutexGuard<'_, Instant> {
-        self.moved.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_reply.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn moves(&self) {
+    pub(super) fn record_reply(&self) {
         *self.latest() = clock::now();
     }
 
-    /// Waits for a permit. Returns `None` if no request gets a reply for `most`.
-    pub(super) async fn turn(&self, most: Duration) -> Option<OwnedSemaphorePermit> {
-        self.borne(most, self.places.clone().acquire_owned()).await?.ok()
+    /// Waits for a permit. Returns `None` if no request gets a reply for `timeout`.
+    pub(super) async fn permit(&self, timeout: Duration) -> Option<OwnedSemaphorePermit> {
+        self.unless_stalled(timeout, self.permits.clone().acquire_owned()).await?.ok()
     }
 
-    /// Awaits work that depends on queued requests. Returns `None` if no request gets a reply for `most`.
-    pub(super) async fn borne<T>(&self, most: Duration, wait: impl Future<Output = T>) -> Option<T> {
-        let mut wait = pin!(wait);
+    /// Awaits work that depends on queued requests. Returns `None` if no request gets a reply for `timeout`.
+    pub(super) async fn unless_stalled<T>(
+        &self,
+        timeout: Duration,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut work = pin!(work);
         loop {
-            let over = clock::timeout_at(clock::now().plus(most), wait.as_mut()).await;
-            if over.is_some() || clock::now().since(*self.latest()) >= most {
-                return over;
+            let output = clock::timeout_at(clock::now().plus(timeout), work.as_mut()).await;
+            if output.is_some() || clock::now().since(*self.latest()) >= timeout {
+                return output;
             }
         }
     }

@@ -7,54 +7,54 @@ use futures_util::future::join_all;
 use tokio::sync::Notify;
 
 use super::ConsulStore;
-use super::claims::Passed;
+use super::claims::Overdue;
 use crate::clock;
 
-const REAPED_EVERY: Duration = Duration::from_secs(1);
+const REAP_INTERVAL: Duration = Duration::from_secs(1);
 /// When to check again on an overdue claim that may still be waiting.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 impl ConsulStore {
     pub(super) fn start_maintenance(self: &Arc<Self>) {
-        self.api.runtime().spawn(reap(Arc::downgrade(self), self.claims.shares.clone()));
+        self.client.runtime().spawn(reap(Arc::downgrade(self), self.claims.new_shared_claim.clone()));
     }
 
     /// Releases the overdue claims. Returns whether any claim is on a shared session.
     async fn reap_once(&self) -> bool {
-        let (passed, is_any) = self.claims.passed(clock::now());
-        let ends = passed.iter().map(|Passed { held, hold, is_over }| async move {
-            let (key, within) = (self.keyspace.key(&held.name), self.api.within(None));
-            let answer = if *is_over {
-                self.take_back(&key, held, (Some(hold), true), within).await.map(drop)
+        let (overdue, any_shared) = self.claims.expire_overdue(clock::now());
+        let releases = overdue.iter().map(|Overdue { held, state, is_final }| async move {
+            let (key, timeout) = (self.keyspace.key(&held.name), self.client.timeout_for(None));
+            let reply = if *is_final {
+                self.release_any(&key, held, (Some(state), true), timeout).await.map(drop)
             } else {
-                self.take_key(&key, held, (Some(hold), true), within).await.map(drop)
+                self.delete_key(&key, held, (Some(state), true), timeout).await.map(drop)
             };
-            match answer {
-                Ok(()) if !is_over => self.claims.goes_on(held, clock::now().plus(LOOK_AGAIN)),
+            match reply {
+                Ok(()) if !is_final => self.claims.revive(held, clock::now().plus(RECHECK_INTERVAL)),
                 Ok(()) => {}
                 Err(error) => {
                     tracing::debug!(lock = %held.name, claim = %held.id, %error, "could not end a claim");
-                    if !is_over {
-                        self.claims.goes_on(held, clock::now());
+                    if !is_final {
+                        self.claims.revive(held, clock::now());
                     }
                 }
             }
         });
-        join_all(ends).await;
-        is_any
+        join_all(releases).await;
+        any_shared
     }
 }
 
 /// Runs until the store is dropped.
-async fn reap(store: Weak<ConsulStore>, shares: Arc<Notify>) {
+async fn reap(store: Weak<ConsulStore>, new_shared_claim: Arc<Notify>) {
     loop {
         let Some(store) = store.upgrade() else { return };
-        let is_any = store.reap_once().await;
+        let any_shared = store.reap_once().await;
         drop(store);
-        if is_any {
-            clock::sleep(REAPED_EVERY).await;
+        if any_shared {
+            clock::sleep(REAP_INTERVAL).await;
         } else {
-            shares.notified().await;
+            new_shared_claim.notified().await;
         }
     }
 }

@@ -8,8 +8,8 @@ use tokio::sync::{oneshot, watch};
 
 use super::ConsulStore;
 use super::config::{DEFAULT_TIMEOUT, LockDelay};
-use super::connection::Api;
-use super::leases::{self, Landed, Pool, Room, Seat, Session};
+use super::connection::Client;
+use super::leases::{self, Landed, Pool, Room, Session, SessionRef};
 use crate::clock;
 use crate::types::{Binding, Claim, Error, ErrorKind, Result};
 
@@ -17,68 +17,79 @@ use crate::types::{Binding, Claim, Error, ErrorKind, Result};
 #[derive(Clone, Debug)]
 pub(super) struct Maker {
     /// For claims.
-    pub(super) api: Arc<Api>,
+    pub(super) client: Arc<Client>,
     /// For those that are kept warm.
-    pub(super) keeping: Api,
+    pub(super) renew_client: Client,
     pub(super) pool: Arc<Pool>,
     pub(super) lock_delay: LockDelay,
 }
 
 impl Maker {
     /// Makes or freshens the session that the claims of a TTL share, for all who wait for it.
-    async fn fly(self, ttl: Duration, stale: Option<Seat>, within: Duration, tell: watch::Sender<Landed>) {
-        let made = self.shared(ttl, stale, within).await;
+    async fn fly(
+        self,
+        ttl: Duration,
+        stale: Option<SessionRef>,
+        timeout: Duration,
+        tell: watch::Sender<Landed>,
+    ) {
+        let made = self.shared(ttl, stale, timeout).await;
         self.pool.land(ttl);
         tell.send_replace(Some(made.map(Arc::new)));
     }
 
-    async fn shared(&self, ttl: Duration, stale: Option<Seat>, within: Duration) -> Result<Seat> {
-        if let Some(seat) = stale {
+    async fn shared(
+        &self,
+        ttl: Duration,
+        stale: Option<SessionRef>,
+        timeout: Duration,
+    ) -> Result<SessionRef> {
+        if let Some(session_ref) = stale {
             let sent = clock::now();
-            match self.api.renew_session(&seat.session().id, within).await {
+            match self.client.renew_session(&session_ref.session().id, timeout).await {
                 Ok(true) => {
-                    seat.session().renewed(sent);
-                    return Ok(seat);
+                    session_ref.session().record_renewal(sent);
+                    return Ok(session_ref);
                 }
-                Ok(false) => self.pool.forget(seat.session()),
+                Ok(false) => self.pool.forget(session_ref.session()),
                 // Nothing was done to the lock.
                 Err(error) if error.kind() == ErrorKind::Unknown => return Err(late().caused_by(error)),
                 Err(error) => return Err(error),
             }
         }
-        let seat = Seat::new(self.make(&self.api, (ttl, true), within).await?);
-        self.give(seat.session().clone());
-        Ok(seat)
+        let session_ref = SessionRef::new(self.make(&self.client, (ttl, true), timeout).await?);
+        self.give(session_ref.session().clone());
+        Ok(session_ref)
     }
 
     /// Puts a session where the next claim finds it.
     pub(super) fn give(&self, session: Arc<Session>) {
         if self.pool.give(session) {
-            leases::attend(&self.pool, &self.keeping);
+            leases::attend(&self.pool, &self.renew_client);
         }
     }
 
     /// Makes a session. One that is made when nobody waits for it any more serves the next claim.
     pub(super) async fn make(
         &self,
-        api: &Api,
+        client: &Client,
         (ttl, is_shared): (Duration, bool),
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Arc<Session>> {
-        let place = api.place(within).await?;
+        let permit = client.permit(timeout).await?;
         let (tell, told) = oneshot::channel();
-        let (there, maker) = (api.clone(), self.clone());
-        let (lock_delay, latest) = (self.lock_delay.of(ttl), within + DEFAULT_TIMEOUT);
-        api.runtime().spawn(async move {
+        let (there, maker) = (client.clone(), self.clone());
+        let (lock_delay, latest) = (self.lock_delay.for_ttl(ttl), timeout + DEFAULT_TIMEOUT);
+        client.runtime().spawn(async move {
             let sent = clock::now();
-            let made = there.create_session_from(place, ttl, lock_delay, latest).await;
+            let made = there.create_session_from(permit, ttl, lock_delay, latest).await;
             let unwanted = tell.send(made.map(|id| Session::new(id, ttl, is_shared, sent)));
             if let Err(Ok(session)) = unwanted {
                 maker.give(session);
             }
         });
         let unmade = || Error::new(ErrorKind::Unavailable, "no session could be made for the lock");
-        match clock::timeout_at(clock::now().plus(within), pin!(told)).await {
+        match clock::timeout_at(clock::now().plus(timeout), pin!(told)).await {
             Some(Ok(Ok(session))) => Ok(session),
             // One that was made all the same ends by its TTL, and holds nothing.
             Some(Ok(Err(error))) if error.kind() == ErrorKind::Unknown => Err(unmade().caused_by(error)),
@@ -95,48 +106,58 @@ fn late() -> Error {
 
 impl ConsulStore {
     /// A session for a claim.
-    pub(super) async fn seat(&self, claim: &Claim, ttl: Duration, within: Duration) -> Result<Seat> {
+    pub(super) async fn session_for(
+        &self,
+        claim: &Claim,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> Result<SessionRef> {
         // One that nobody renews is to end by itself, whatever becomes of others.
         if claim.renewed && claim.binding == Binding::Process {
-            return self.shared_session(ttl, within).await;
+            return self.shared_session(ttl, timeout).await;
         }
-        Ok(Seat::new(self.session(&self.api, ttl, within).await?))
+        Ok(SessionRef::new(self.session(&self.client, ttl, timeout).await?))
     }
 
     /// A session that one claim is to have for itself: a warm one, or one made for it.
-    pub(super) async fn session(&self, api: &Api, ttl: Duration, within: Duration) -> Result<Arc<Session>> {
+    pub(super) async fn session(
+        &self,
+        client: &Client,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> Result<Arc<Session>> {
         match self.maker.pool.take(ttl) {
             Some(session) => Ok(session),
-            None => self.maker.make(api, (ttl, false), within).await,
+            None => self.maker.make(client, (ttl, false), timeout).await,
         }
     }
 
     /// A seat on the session that the claims of a TTL share, fresh. Whoever comes first has it made, the others wait for that:
     /// for one request, and its turn in the line.
-    pub(super) async fn shared_session(&self, ttl: Duration, within: Duration) -> Result<Seat> {
+    pub(super) async fn shared_session(&self, ttl: Duration, timeout: Duration) -> Result<SessionRef> {
         let mut landed = match self.maker.pool.room(ttl) {
-            Room::On(seat) => return Ok(seat),
+            Room::On(session_ref) => return Ok(session_ref),
             Room::Soon(landed) => landed,
             Room::New { stale, tell } => {
                 let landed = tell.subscribe();
-                self.api.runtime().spawn(self.maker.clone().fly(ttl, stale, within, tell));
+                self.client.runtime().spawn(self.maker.clone().fly(ttl, stale, timeout, tell));
                 landed
             }
         };
         let landed = async { landed.wait_for(Option::is_some).await.ok().and_then(|landed| landed.clone()) };
-        let landed = self.api.borne(within, landed).await.ok_or_else(late)?;
+        let landed = self.client.unless_stalled(timeout, landed).await.ok_or_else(late)?;
         let ended = || Err(Error::new(ErrorKind::Unavailable, "the runtime of the store has ended"));
         // The seat of the flight is there until ours is taken.
-        landed.unwrap_or_else(ended).map(|seat| Seat::new(seat.session().clone()))
+        landed.unwrap_or_else(ended).map(|session_ref| SessionRef::new(session_ref.session().clone()))
     }
 
     /// Puts a session back for the next claim, if it is one of our own and was one claim's.
-    pub(super) fn give_back(&self, session: Arc<Session>) {
+    pub(super) fn recycle(&self, session: Arc<Session>) {
         if session.is_shared {
             // Others have it still.
-        } else if session.is_strange {
+        } else if session.is_foreign {
             // Whoever made it would take a loss of the claim for the end of the session, and end it under the next claim.
-            self.destroy_in_the_background(session);
+            self.destroy_in_background(session);
         } else {
             self.maker.give(session);
         }

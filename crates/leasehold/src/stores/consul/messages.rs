@@ -23,8 +23,8 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    pub(super) fn grip(&self) -> Grip {
-        Grip { index: self.modify_index, made: self.create_index }
+    pub(super) fn version(&self) -> Version {
+        Version { index: self.modify_index, created: self.create_index }
     }
 
     /// The session that holds the key.
@@ -40,17 +40,17 @@ fn from_base64<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Resul
 
 /// Distinguishes one acquisition of a key from others by the same session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Grip {
+pub(super) struct Version {
     /// The index of the latest write.
     pub(super) index: u64,
     /// The create index. A release deletes the key and so changes this; overwriting the value does not.
-    made: u64,
+    created: u64,
 }
 
-impl Grip {
+impl Version {
     /// Whether the key has not been released since this version.
-    pub(super) fn is_that_of(&self, entry: &Entry) -> bool {
-        self.made == entry.create_index
+    pub(super) fn matches(&self, entry: &Entry) -> bool {
+        self.created == entry.create_index
     }
 }
 
@@ -75,7 +75,7 @@ impl<'a> Op<'a> {
         Self { verb, key, ..Self::default() }
     }
 
-    pub(super) fn of(mut self, session: &'a str) -> Self {
+    pub(super) fn session(mut self, session: &'a str) -> Self {
         self.session = Some(session);
         self
     }
@@ -105,22 +105,23 @@ pub(super) enum Txn {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct TxnError {
     pub(super) op_index: usize,
-    pub(super) what: String,
+    #[serde(rename = "What")]
+    pub(super) message: String,
 }
 
-pub(super) fn says(errors: &[TxnError], words: &str) -> bool {
-    errors.iter().any(|error| error.what.contains(words))
+pub(super) fn mentions(errors: &[TxnError], text: &str) -> bool {
+    errors.iter().any(|error| error.message.contains(text))
 }
 
 /// Whether the result shows what happened to the lock.
-pub(super) fn is_answer(answer: &Result<Txn>) -> bool {
-    match answer {
+pub(super) fn is_definite(reply: &Result<Txn>) -> bool {
+    match reply {
         Ok(Txn::Done(entries)) => !entries.is_empty(),
         Ok(Txn::Conflict(_)) => true,
         Err(error) => error.kind() != ErrorKind::Unknown,
     }
 }
 
-pub(super) fn unexpected() -> Error {
+pub(super) fn missing_entry() -> Error {
     Error::new(ErrorKind::Unknown, "the answer of the transaction has no entry")
 }

@@ -35,16 +35,16 @@ use crate::types::{
 };
 use claims::Claims;
 use config::LockDelay;
-use connection::Api;
+use connection::Client;
 use keys::Keyspace;
 use leases::Pool;
 use making::Maker;
 use waiting::Waiting;
 
-pub use config::{ConsulConfig, DEFAULT_TIMEOUT, MOST_LOCK_DELAY, TOKEN_VARIABLE};
+pub use config::{ConsulConfig, DEFAULT_TIMEOUT, MAX_LOCK_DELAY, MOST_LOCK_DELAY, TOKEN_VARIABLE};
 
 /// An operation is repeated if the key changes between two of its requests.
-const TRIES: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
 /// Locks in one Consul cluster, accessed through one agent.
 ///
@@ -59,9 +59,9 @@ const TRIES: usize = 4;
 #[derive(Debug)]
 pub struct ConsulStore {
     /// For acquiring and inspecting. Each client has a separate concurrency limit.
-    api: Arc<Api>,
-    keeping: Api,
-    giving_back: Api,
+    client: Arc<Client>,
+    renew_client: Client,
+    release_client: Client,
     keyspace: Keyspace,
     lock_delay: LockDelay,
     pool: Arc<Pool>,
@@ -84,22 +84,22 @@ impl ConsulStore {
     /// # Round trips
     /// Two after connecting.
     pub async fn connect(config: ConsulConfig, runtime: Handle) -> Result<Arc<Self>> {
-        let api = Arc::new(Api::new(&config, runtime)?);
-        let guarantees = agent::guarantees(&api, config.lock_delay).await?;
-        let (keeping, pool, lock_delay) =
-            (api.beside(connection::KEEPING), Arc::default(), config.lock_delay);
-        let maker = Maker { api: api.clone(), keeping: keeping.clone(), pool, lock_delay };
+        let client = Arc::new(Client::new(&config, runtime)?);
+        let guarantees = agent::guarantees(&client, config.lock_delay).await?;
+        let (renew_client, pool, lock_delay) =
+            (client.with_limit(connection::MAX_CONCURRENT_RENEWALS), Arc::default(), config.lock_delay);
+        let maker = Maker { client: client.clone(), renew_client: renew_client.clone(), pool, lock_delay };
         let store = Arc::new(Self {
             keyspace: Keyspace::new(&config.prefix),
             lock_delay,
             pool: maker.pool.clone(),
             maker,
             claims: Claims::default(),
-            waiting: Arc::new(Waiting::new(api.clone())),
+            waiting: Arc::new(Waiting::new(client.clone())),
             guarantees,
-            keeping,
-            giving_back: api.beside(connection::GIVING_BACK),
-            api,
+            renew_client,
+            release_client: client.with_limit(connection::MAX_CONCURRENT_RELEASES),
+            client,
         });
         store.start_maintenance();
         Ok(store)
@@ -115,16 +115,16 @@ impl ConsulStore {
 impl Drop for ConsulStore {
     fn drop(&mut self) {
         // Wake the reaper so that it exits.
-        self.claims.shares.notify_one();
+        self.claims.new_shared_claim.notify_one();
     }
 }
 
 #[async_trait]
 impl Store for ConsulStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        self.acquire_once(claim)
+        self.acquire_claim(claim)
             .await
-            .map_err(|error| error.for_name(&claim.name).on_store(&self.api.location))
+            .map_err(|error| error.for_name(&claim.name).on_store(&self.client.location))
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -133,29 +133,31 @@ impl Store for ConsulStore {
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        let answers = self.renew_all(held).await.into_iter().zip(held);
-        let location = &self.api.location;
-        answers
-            .map(|(answer, held)| answer.map_err(|error| error.for_name(&held.name).on_store(location)))
+        let replies = self.renew_all(held).await.into_iter().zip(held);
+        let location = &self.client.location;
+        replies
+            .map(|(reply, held)| reply.map_err(|error| error.for_name(&held.name).on_store(location)))
             .collect()
     }
 
     async fn revalidation_needed(&self) {
-        self.pool.disturbed.notified().await;
+        self.pool.revalidate.notified().await;
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        self.release_once(held).await.map_err(|error| error.for_name(&held.name).on_store(&self.api.location))
+        self.release_claim(held)
+            .await
+            .map_err(|error| error.for_name(&held.name).on_store(&self.client.location))
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.revoke_once(held, by)
+        self.revoke_claim(held, by)
             .await
-            .map_err(|error| error.for_name(&held.name).on_store(&self.api.location))
+            .map_err(|error| error.for_name(&held.name).on_store(&self.client.location))
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        self.look_at(query).await.map_err(|error| error.on_store(&self.api.location))
+        self.query(query).await.map_err(|error| error.on_store(&self.client.location))
     }
 
     fn guarantees(&self) -> Guarantees {
@@ -163,7 +165,7 @@ impl Store for ConsulStore {
     }
 
     fn location(&self) -> Arc<str> {
-        self.api.location.clone()
+        self.client.location.clone()
     }
 
     async fn diagnose(&self) -> Vec<Finding> {

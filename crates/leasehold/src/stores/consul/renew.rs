@@ -8,10 +8,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::ConsulStore;
-use super::claims::Hold;
-use super::connection::TXN_OPS;
+use super::claims::ClaimState;
+use super::connection::MAX_TXN_OPS;
 use super::error::Effect;
-use super::keys::{LOCK_FLAGS, Occupant, value_of};
+use super::keys::{LOCK_FLAGS, Occupant, encode_value};
 use super::leases::{Session, whole_millis};
 use super::messages::{Entry, Op, Txn};
 use crate::clock::{self, Instant};
@@ -22,16 +22,16 @@ use crate::types::{Binding, Error, ErrorKind, FencingToken, Held, Renewal, Resul
 struct Confirmed {
     entry: Entry,
     token: FencingToken,
-    hold: Hold,
+    state: ClaimState,
     record: String,
 }
 
 /// What it takes to renew a lock.
-enum Need {
+enum Action {
     /// Move it to a dedicated session with this TTL.
     Move(Duration),
     /// Renew its session.
-    Renewal,
+    Renew,
     Nothing,
 }
 
@@ -41,68 +41,68 @@ type Renewed = HashMap<String, Result<bool>>;
 impl ConsulStore {
     /// Reads the keys in batches, then renews each session that is due.
     pub(super) async fn renew_all(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        let began = clock::now();
+        let started = clock::now();
         let longest = held.iter().filter_map(|held| held.extend).max();
-        let within = self.api.within(longest.map(|ttl| ttl.max(self.guarantees.least_ttl)));
-        let looks = held.chunks(TXN_OPS).map(|batch| self.look_at_holds(batch, within));
-        let looks: Vec<_> = join_all(looks).await.into_iter().flatten().collect();
-        let renewed = self.renew_sessions(held, &looks, (began, within)).await;
+        let timeout = self.client.timeout_for(longest.map(|ttl| ttl.max(self.guarantees.least_ttl)));
+        let reads = held.chunks(MAX_TXN_OPS).map(|batch| self.confirm_batch(batch, timeout));
+        let reads: Vec<_> = join_all(reads).await.into_iter().flatten().collect();
+        let renewed = self.renew_sessions(held, &reads, (started, timeout)).await;
         let renewed = &renewed;
-        let answers = held.iter().zip(looks).map(|(held, look)| async move {
-            match look? {
-                Some(confirmed) => self.renew_one(held, &confirmed, renewed, (began, within)).await,
+        let replies = held.iter().zip(reads).map(|(held, read)| async move {
+            match read? {
+                Some(confirmed) => self.renew_one(held, &confirmed, renewed, (started, timeout)).await,
                 None => Ok(Renewal::Lost),
             }
         });
-        join_all(answers).await
+        join_all(replies).await
     }
 
     /// Reads each lock's key. `None` means that the lock is lost.
-    async fn look_at_holds(&self, held: &[Held], within: Duration) -> Vec<Result<Option<Confirmed>>> {
+    async fn confirm_batch(&self, held: &[Held], timeout: Duration) -> Vec<Result<Option<Confirmed>>> {
         let keys: Vec<String> = held.iter().map(|held| self.keyspace.key(&held.name)).collect();
-        let asked: Vec<&str> = keys.iter().map(String::as_str).collect();
-        let entries = match self.keeping.entries(&asked, within).await {
+        let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+        let entries = match self.renew_client.entries(&keys, timeout).await {
             Ok(entries) => entries,
             Err(error) => return held.iter().map(|_| Err(error.clone())).collect(),
         };
-        held.iter().zip(entries).map(|(held, entry)| Ok(self.confirmed(held, entry?))).collect()
+        held.iter().zip(entries).map(|(held, entry)| Ok(self.confirm(held, entry?))).collect()
     }
 
     /// Returns `None` if `entry` shows that the lock is lost.
-    fn confirmed(&self, held: &Held, entry: Option<Entry>) -> Option<Confirmed> {
+    fn confirm(&self, held: &Held, entry: Option<Entry>) -> Option<Confirmed> {
         let entry = entry.filter(|entry| entry.session().is_some());
-        let known = self.claims.hold(&held.name, held.id);
+        let known = self.claims.state(&held.name, held.id);
         let ours = match (Occupant::of(entry.as_ref()), &entry) {
             (Occupant::Claim { value, token }, _) if value.id == held.id => {
                 let record = value.record.map(|record| record.encode()).unwrap_or_default();
                 Some((token, value.ttl, value.is_shared, record))
             }
             // The value was overwritten, but the session still identifies the holder.
-            (_, Some(entry)) => known.as_ref().and_then(|hold| {
-                let session = hold.session_of(entry)?;
-                Some((hold.token?, session.ttl, session.is_shared, String::new()))
+            (_, Some(entry)) => known.as_ref().and_then(|state| {
+                let session = state.session_of(entry)?;
+                Some((state.token?, session.ttl, session.is_shared, String::new()))
             }),
             (_, None) => None,
         };
         let ours = ours.filter(|(token, ..)| held.token.is_none_or(|held| held == *token));
         let (Some(entry), Some((token, ttl, is_shared, record))) = (entry, ours) else {
-            self.lost(held, known.as_ref());
+            self.forget_lost(held, known.as_ref());
             return None;
         };
         let id = entry.session().unwrap_or_default();
-        let session = known.as_ref().and_then(|hold| hold.session(id).cloned());
+        let session = known.as_ref().and_then(|state| state.session(id).cloned());
         // An unknown session belongs to the process that handed the claim over.
-        let session = session.unwrap_or_else(|| Session::strange(id, ttl, is_shared));
-        let hold = self.claims.adopt(held, token, entry.grip(), &session);
-        Some(Confirmed { entry, token, hold, record })
+        let session = session.unwrap_or_else(|| Session::foreign(id, ttl, is_shared));
+        let state = self.claims.adopt(held, token, entry.version(), &session);
+        Some(Confirmed { entry, token, state, record })
     }
 
     /// Forgets a lost claim, unless it has since been granted again with another token. The session is left
     /// to expire: if it did still hold the lock, destroying it would free the lock before the holder is
     /// notified.
-    fn lost(&self, held: &Held, known: Option<&Hold>) {
-        let Some(hold) = known.filter(|hold| hold.is_clean) else { return };
-        if hold.token.is_some() && (held.token.is_none() || hold.token == held.token) {
+    fn forget_lost(&self, held: &Held, known: Option<&ClaimState>) {
+        let Some(state) = known.filter(|state| state.is_clean) else { return };
+        if state.token.is_some() && (held.token.is_none() || state.token == held.token) {
             self.claims.forget(&held.name, held.id);
         }
     }
@@ -111,25 +111,25 @@ impl ConsulStore {
     async fn renew_sessions(
         &self,
         held: &[Held],
-        looks: &[Result<Option<Confirmed>>],
-        (began, within): (Instant, Duration),
+        reads: &[Result<Option<Confirmed>>],
+        (started, timeout): (Instant, Duration),
     ) -> Renewed {
         let mut due: HashMap<&str, &Arc<Session>> = HashMap::new();
-        for (held, look) in held.iter().zip(looks) {
-            let Ok(Some(Confirmed { hold, .. })) = look else { continue };
-            if matches!(need(held, &hold.session, began), Need::Renewal) {
-                due.insert(&hold.session.id, &hold.session);
+        for (held, read) in held.iter().zip(reads) {
+            let Ok(Some(Confirmed { state, .. })) = read else { continue };
+            if matches!(action(held, &state.session, started), Action::Renew) {
+                due.insert(&state.session.id, &state.session);
             }
         }
         let renewals = due.into_values().map(|session| async move {
             let sent = clock::now();
-            let is_there = self.keeping.renew_session(&session.id, within).await;
-            match is_there {
-                Ok(true) => session.renewed(sent),
+            let exists = self.renew_client.renew_session(&session.id, timeout).await;
+            match exists {
+                Ok(true) => session.record_renewal(sent),
                 Ok(false) => self.pool.forget(session),
                 Err(_) => {}
             }
-            (session.id.clone(), is_there)
+            (session.id.clone(), exists)
         });
         join_all(renewals).await.into_iter().collect()
     }
@@ -139,53 +139,53 @@ impl ConsulStore {
         held: &Held,
         confirmed: &Confirmed,
         renewed: &Renewed,
-        (began, within): (Instant, Duration),
+        (started, timeout): (Instant, Duration),
     ) -> Result<Renewal> {
-        let session = &confirmed.hold.session;
-        match (need(held, session, began), renewed.get(&session.id)) {
-            (Need::Move(ttl), _) => return self.move_on(held, confirmed, ttl, within).await,
-            (Need::Renewal, Some(Err(error))) => return Err(error.clone()),
-            (Need::Renewal, Some(Ok(false))) => {
-                self.lost(held, Some(&confirmed.hold));
+        let session = &confirmed.state.session;
+        match (action(held, session, started), renewed.get(&session.id)) {
+            (Action::Move(ttl), _) => return self.move_key(held, confirmed, ttl, timeout).await,
+            (Action::Renew, Some(Err(error))) => return Err(error.clone()),
+            (Action::Renew, Some(Ok(false))) => {
+                self.forget_lost(held, Some(&confirmed.state));
                 return Ok(Renewal::Lost);
             }
             _ => {}
         }
-        let left = session.left(began);
+        let remaining = session.remaining(started);
         if !session.is_shared {
-            return Ok(Renewal::Renewed(left));
+            return Ok(Renewal::Renewed(remaining));
         }
         // A claim on a shared session has a separate expiry, which this store enforces.
-        let wanted = held.extend.map_or(began, |wanted| began.plus(wanted));
-        let Some(until) = self.claims.heard(held, wanted) else { return Ok(Renewal::Lost) };
+        let wanted = held.extend.map_or(started, |wanted| started.plus(wanted));
+        let Some(until) = self.claims.extend(held, wanted) else { return Ok(Renewal::Lost) };
         // The creator of a foreign session will expire the claim at an unknown time.
-        let left = if session.is_strange { Duration::ZERO } else { left };
-        Ok(Renewal::Renewed(left.min(until.since(began))))
+        let remaining = if session.is_foreign { Duration::ZERO } else { remaining };
+        Ok(Renewal::Renewed(remaining.min(until.since(started))))
     }
 
     /// Returns a dedicated session that lasts at least as long as `old` could.
-    async fn session_no_shorter(
+    async fn session_outlasting(
         &self,
         old: &Session,
         ttl: Duration,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Arc<Session>> {
-        let began = clock::now();
+        let started = clock::now();
         // A foreign session may have just been renewed.
-        let least = if old.is_strange { old.ttl } else { old.left(began) };
-        let new = self.session(&self.keeping, ttl, within).await?;
-        if new.left(began) >= least {
+        let min_remaining = if old.is_foreign { old.ttl } else { old.remaining(started) };
+        let new = self.session(&self.renew_client, ttl, timeout).await?;
+        if new.remaining(started) >= min_remaining {
             return Ok(new);
         }
         let sent = clock::now();
-        match self.keeping.renew_session(&new.id, within).await {
-            Ok(true) => new.renewed(sent),
-            Ok(false) => return self.maker.make(&self.keeping, (ttl, false), within).await,
+        match self.renew_client.renew_session(&new.id, timeout).await {
+            Ok(true) => new.record_renewal(sent),
+            Ok(false) => return self.maker.make(&self.renew_client, (ttl, false), timeout).await,
             Err(error) => {
-                self.give_back(new);
+                self.recycle(new);
                 // The lock is unaffected.
-                let what = "no session could be had to which the lock would move";
-                return Err(Error::new(ErrorKind::Unavailable, what).caused_by(error));
+                let message = "no session could be had to which the lock would move";
+                return Err(Error::new(ErrorKind::Unavailable, message).caused_by(error));
             }
         }
         Ok(new)
@@ -193,56 +193,56 @@ impl ConsulStore {
 
     /// Moves a lock to a dedicated session in one transaction, preserving its fencing token in the value.
     /// Needed for a longer TTL, because a session's TTL is fixed, and for leaving a shared session.
-    async fn move_on(
+    async fn move_key(
         &self,
         held: &Held,
         confirmed: &Confirmed,
         ttl: Duration,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Renewal> {
         check_ttl(&self.guarantees, ttl)?;
         let key = &self.keyspace.key(&held.name);
-        let old = &confirmed.hold.session;
-        let new = self.session_no_shorter(old, ttl, within).await?;
-        let value = value_of(held.id, (ttl, false), Some(confirmed.token), &confirmed.record);
+        let old = &confirmed.state.session;
+        let new = self.session_outlasting(old, ttl, timeout).await?;
+        let value = encode_value(held.id, (ttl, false), Some(confirmed.token), &confirmed.record);
         let ops = [
             Op::new("check-index", key).at(confirmed.entry.modify_index),
-            Op::new("unlock", key).of(&old.id).with(&value, LOCK_FLAGS),
-            Op::new("lock", key).of(&new.id).with(&value, LOCK_FLAGS),
+            Op::new("unlock", key).session(&old.id).with(&value, LOCK_FLAGS),
+            Op::new("lock", key).session(&new.id).with(&value, LOCK_FLAGS),
         ];
         // Extend the claim first, or the reaper could release it during the move.
-        if self.claims.heard(held, clock::now().plus(ttl)).is_none() {
-            self.give_back(new);
+        if self.claims.extend(held, clock::now().plus(ttl)).is_none() {
+            self.recycle(new);
             return Ok(Renewal::Lost);
         }
-        self.claims.moves(held, &new);
-        match self.keeping.txn(&ops, (Effect::Writes, within)).await {
+        self.claims.add_session(held, &new);
+        match self.renew_client.txn(&ops, (Effect::Writes, timeout)).await {
             Ok(Txn::Done(entries)) => {
-                if self.claims.heard(held, clock::now().plus(ttl)).is_none() {
+                if self.claims.extend(held, clock::now().plus(ttl)).is_none() {
                     return Ok(Renewal::Lost);
                 }
-                let grip = entries.last().map_or(confirmed.entry.grip(), Entry::grip);
-                self.claims.adopt(held, confirmed.token, grip, &new);
+                let version = entries.last().map_or(confirmed.entry.version(), Entry::version);
+                self.claims.adopt(held, confirmed.token, version, &new);
                 // If a request on the old session may be in flight, keep tracking it so the release destroys
                 // it.
-                if confirmed.hold.is_clean {
-                    self.give_back(old.clone());
+                if confirmed.state.is_clean {
+                    self.recycle(old.clone());
                 } else {
-                    self.claims.moves(held, old);
+                    self.claims.add_session(held, old);
                 }
-                Ok(Renewal::Renewed(new.left(clock::now())))
+                Ok(Renewal::Renewed(new.remaining(clock::now())))
             }
             Ok(Txn::Conflict(_)) => {
-                self.claims.stays(held, &new);
-                self.destroy_in_the_background(new);
+                self.claims.remove_session(held, &new);
+                self.destroy_in_background(new);
                 Err(Error::new(ErrorKind::Unavailable, "the key changed while its lease was made longer"))
             }
             Err(error) => {
                 if error.kind() == ErrorKind::Unknown {
                     self.claims.taint(&held.name, held.id);
                 } else {
-                    self.claims.stays(held, &new);
-                    self.give_back(new);
+                    self.claims.remove_session(held, &new);
+                    self.recycle(new);
                 }
                 Err(error)
             }
@@ -250,18 +250,18 @@ impl ConsulStore {
     }
 }
 
-fn need(held: &Held, session: &Session, began: Instant) -> Need {
+fn action(held: &Held, session: &Session, started: Instant) -> Action {
     let is_due = match held.extend {
         // Session TTLs are whole milliseconds, so a fraction of one does not count as longer.
-        Some(longer) if whole_millis(longer) > session.ttl => return Need::Move(whole_millis(longer)),
+        Some(longer) if whole_millis(longer) > session.ttl => return Action::Move(whole_millis(longer)),
         // The lock must last, and expire, independently of the other claims on its session.
-        Some(_) if session.is_shared && (session.is_strange || held.binding == Binding::Expiry) => {
-            return Need::Move(session.ttl);
+        Some(_) if session.is_shared && (session.is_foreign || held.binding == Binding::Expiry) => {
+            return Action::Move(session.ttl);
         }
-        Some(_) => session.age(began) >= session.ttl / 3,
-        None => session.left(began).is_zero(),
+        Some(_) => session.age(started) >= session.ttl / 3,
+        None => session.remaining(started).is_zero(),
     };
-    if is_due { Need::Renewal } else { Need::Nothing }
+    if is_due { Action::Renew } else { Action::Nothing }
 }
 
 #[cfg(test)]
@@ -276,8 +276,8 @@ mod tests {
         let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), ttl).with_renewals(true);
         let mut held = Held::unanswered(&claim);
         let session = Session::new("one".into(), whole_millis(ttl), true, now);
-        assert!(matches!(need(&held, &session, now), Need::Nothing));
+        assert!(matches!(action(&held, &session, now), Action::Nothing));
         held.extend = Some(ttl + Duration::from_millis(1));
-        assert!(matches!(need(&held, &session, now), Need::Move(longer) if longer > session.ttl));
+        assert!(matches!(action(&held, &session, now), Action::Move(longer) if longer > session.ttl));
     }
 }

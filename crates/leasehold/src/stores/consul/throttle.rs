@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::clock::{self, Instant};
 
 /// The first pause. It doubles each time a write is rejected after a pause.
-const LEAST: Duration = Duration::from_millis(250);
-const MOST: Duration = Duration::from_secs(2);
+const MIN_PAUSE: Duration = Duration::from_millis(250);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// Shared by all requests of a store.
 #[derive(Clone, Debug, Default)]
@@ -25,21 +25,21 @@ impl Throttle {
     }
 
     /// Records whether a write was rate-limited.
-    pub(super) fn answered(&self, is_refused: bool) {
+    pub(super) fn record(&self, is_rate_limited: bool) {
         let (mut pause, now) = (self.pause(), clock::now());
         match *pause {
-            _ if !is_refused => *pause = None,
+            _ if !is_rate_limited => *pause = None,
             // The write was sent before the pause began.
             Some(Pause { until, .. }) if now < until => {}
             before => {
-                let length = before.map_or(LEAST, |before| (before.length * 2).min(MOST));
+                let length = before.map_or(MIN_PAUSE, |before| (before.length * 2).min(MAX_PAUSE));
                 *pause = Some(Pause { until: now.plus(length), length });
             }
         }
     }
 
     /// Waits until a write may be sent, with jitter to spread the delayed writes.
-    pub(super) async fn passed(&self) {
+    pub(super) async fn ready(&self) {
         let pause = *self.pause();
         if let Some(Pause { until, length }) = pause.filter(|pause| clock::now() < pause.until) {
             clock::sleep_until(until.plus(clock::jitter(length))).await;
@@ -55,16 +55,16 @@ mod tests {
     fn pause_doubles_on_consecutive_rejections_and_resets_on_success() {
         let throttle = Throttle::default();
         let length = || throttle.pause().map(|pause| pause.length);
-        throttle.answered(true);
-        throttle.answered(true);
-        assert_eq!(length(), Some(LEAST), "both were under way together");
-        let began = clock::now();
-        pollster::block_on(throttle.passed());
-        assert!(clock::now().since(began) >= LEAST / 2);
-        throttle.answered(true);
-        assert_eq!(length(), Some(LEAST * 2));
-        throttle.answered(false);
+        throttle.record(true);
+        throttle.record(true);
+        assert_eq!(length(), Some(MIN_PAUSE), "both were under way together");
+        let started = clock::now();
+        pollster::block_on(throttle.ready());
+        assert!(clock::now().since(started) >= MIN_PAUSE / 2);
+        throttle.record(true);
+        assert_eq!(length(), Some(MIN_PAUSE * 2));
+        throttle.record(false);
         assert_eq!(length(), None);
-        pollster::block_on(throttle.passed());
+        pollster::block_on(throttle.ready());
     }
 }

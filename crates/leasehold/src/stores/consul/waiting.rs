@@ -12,86 +12,87 @@ use std::time::Duration;
 use reqwest::StatusCode;
 use tokio::sync::{Notify, Semaphore};
 
-use super::connection::{Answer, Api};
-use super::limiter::Line;
+use super::connection::{Client, Reply};
+use super::limiter::Limiter;
 use super::messages::Entry;
 use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 
 /// How long a blocking query may block. A lost reply goes unnoticed for this long.
-const QUERY_FOR: Duration = Duration::from_secs(8);
+const QUERY_WAIT: Duration = Duration::from_secs(8);
 /// Keeps the queries of many processes from ending at the same time.
 const QUERY_JITTER: Duration = Duration::from_secs(4);
 /// Each blocking query occupies a connection. Locks beyond this limit are polled instead.
-const QUERIES: usize = 32;
+const MAX_BLOCKING_QUERIES: usize = 32;
 /// The limit on concurrent non-blocking reads: polls, and the burst when the agent comes back.
-const LOOKS: usize = 8;
-const POLL: Duration = Duration::from_millis(500);
+const MAX_CONCURRENT_READS: usize = 8;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a reply with no change. A query for a missing key returns whenever another key changes.
-const CALM: Duration = Duration::from_millis(100);
+const NO_CHANGE_PAUSE: Duration = Duration::from_millis(100);
 /// When to wake the next waiter if the previous one has neither taken the lock nor reported back.
-const NEXT_AFTER: Duration = Duration::from_secs(1);
+const WAKE_NEXT_AFTER: Duration = Duration::from_secs(1);
 /// The additional back-off for each lost race.
-const HOLD_BACK: Duration = Duration::from_millis(2);
-const MOST_BEATEN: u32 = 8;
+const RACE_BACK_OFF: Duration = Duration::from_millis(2);
+const MAX_LOST_RACES: u32 = 8;
 /// The retry interval during a lock-delay whose start is unknown.
-const SHUT: Duration = Duration::from_secs(1);
+const LOCK_DELAY_RETRY: Duration = Duration::from_secs(1);
 /// If the start is known, the interval doubles up to this many times. Retrying is still necessary, because
 /// the previous holder's lock-delay may be shorter than ours.
-const MOST_DOUBLED: u32 = 3;
+const MAX_DOUBLINGS: u32 = 3;
 /// How long a waiter keeps its position while it is not listening.
-const SEAT_FOR: Duration = Duration::from_secs(60);
+const WAITER_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this many consecutive errors, all waiters are woken instead of one.
-const OUTAGE: u32 = 4;
-const BACK_OFF_LEAST: Duration = Duration::from_millis(100);
-const BACK_OFF_MOST: Duration = Duration::from_secs(2);
+const OUTAGE_ERRORS: u32 = 4;
+const MIN_BACK_OFF: Duration = Duration::from_millis(100);
+const MAX_BACK_OFF: Duration = Duration::from_secs(2);
 
 /// All waiters of one store.
 #[derive(Debug)]
 pub(super) struct Waiting {
-    api: Arc<Api>,
+    client: Arc<Client>,
     watches: Mutex<HashMap<Name, Watch>>,
     queries: Arc<Semaphore>,
-    looks: Line,
+    reads: Limiter,
 }
 
 /// The waiters for one lock, in order of arrival.
 #[derive(Debug, Default)]
 struct Watch {
-    seats: VecDeque<Seat>,
-    bell: Arc<Notify>,
-    is_served: bool,
+    waiters: VecDeque<Waiter>,
+    notify: Arc<Notify>,
+    has_watcher: bool,
     /// The latest index at which the lock was seen held.
     seen: u64,
-    beaten: u32,
+    lost_races: u32,
     /// Set when a waiter hits a lock-delay, to that waiter's own lock-delay.
     delayed: Option<Duration>,
 }
 
 #[derive(Debug)]
-struct Seat {
+struct Waiter {
     id: ClaimId,
-    bell: Arc<Notify>,
+    notify: Arc<Notify>,
     listeners: u32,
-    heard: Instant,
-    is_called: bool,
+    last_active: Instant,
+    is_woken: bool,
 }
 
 /// The state of a lock's waiters, as seen by its watcher task.
 #[derive(Debug, PartialEq, Eq)]
-enum News {
-    Over,
+enum Status {
+    NoWaiters,
     /// A waiter hit a lock-delay, estimated to last this long from when the lock became free.
     Delayed(Duration),
     /// A waiter can be woken, and none is currently trying the lock.
-    Somebody,
+    Wakeable,
     None,
 }
 
 impl Waiting {
-    pub(super) fn new(api: Arc<Api>) -> Self {
-        let (queries, looks) = (Arc::new(Semaphore::new(QUERIES)), Line::new(LOOKS));
-        Self { api, watches: Mutex::default(), queries, looks }
+    pub(super) fn new(client: Arc<Client>) -> Self {
+        let (queries, reads) =
+            (Arc::new(Semaphore::new(MAX_BLOCKING_QUERIES)), Limiter::new(MAX_CONCURRENT_READS));
+        Self { client, watches: Mutex::default(), queries, reads }
     }
 
     fn watches(&self) -> MutexGuard<'_, HashMap<Name, Watch>> {
@@ -99,7 +100,7 @@ impl Waiting {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.watches().values().map(|watch| watch.seats.len()).sum()
+        self.watches().values().map(|watch| watch.waiters.len()).sum()
     }
 
     /// Records that a waiter found the lock held at `index`.
@@ -107,9 +108,9 @@ impl Waiting {
         let mut watches = self.watches();
         let watch = watches.entry(name.clone()).or_default();
         watch.seen = watch.seen.max(index);
-        let was_called = watch.seat(id).tried();
-        if was_called {
-            watch.beaten = (watch.beaten + 1).min(MOST_BEATEN);
+        let was_woken = watch.waiter(id).finish_attempt();
+        if was_woken {
+            watch.lost_races = (watch.lost_races + 1).min(MAX_LOST_RACES);
         }
     }
 
@@ -117,16 +118,16 @@ impl Waiting {
     pub(super) fn delayed(&self, name: &Name, id: ClaimId, delay: Duration) {
         let mut watches = self.watches();
         let watch = watches.entry(name.clone()).or_default();
-        watch.seat(id).tried();
+        watch.waiter(id).finish_attempt();
         watch.delayed = Some(delay);
-        watch.bell.notify_one();
+        watch.notify.notify_one();
     }
 
     /// Records that a claim took the lock at `index`.
     pub(super) fn granted(&self, name: &Name, id: ClaimId, index: u64) {
         let mut watches = self.watches();
         if let Some(watch) = watches.get_mut(name) {
-            watch.beaten = 0;
+            watch.lost_races = 0;
             watch.seen = watch.seen.max(index);
             watch.leave(id);
         }
@@ -136,7 +137,7 @@ impl Waiting {
         let mut watches = self.watches();
         let Some(watch) = watches.get_mut(name) else { return };
         watch.leave(id);
-        if watch.seats.is_empty() && !watch.is_served {
+        if watch.waiters.is_empty() && !watch.has_watcher {
             watches.remove(name);
         }
     }
@@ -146,101 +147,101 @@ impl Waiting {
         let listening = {
             let mut watches = self.watches();
             let watch = watches.entry(name.clone()).or_default();
-            let seat = watch.seat(id);
-            seat.listeners += 1;
-            let bell = seat.bell.clone();
-            if !std::mem::replace(&mut watch.is_served, true) {
-                let served = Served { waiting: self.clone(), name: name.clone(), key, seen: watch.seen };
-                self.api.runtime().spawn(served.serve(watch.bell.clone()));
+            let waiter = watch.waiter(id);
+            waiter.listeners += 1;
+            let notify = waiter.notify.clone();
+            if !std::mem::replace(&mut watch.has_watcher, true) {
+                let watcher = Watcher { waiting: self.clone(), name: name.clone(), key, seen: watch.seen };
+                self.client.runtime().spawn(watcher.run(watch.notify.clone()));
             }
-            watch.bell.notify_one();
-            Listening { waiting: self, name, id, bell }
+            watch.notify.notify_one();
+            Listening { waiting: self, name, id, notify }
         };
-        listening.bell.notified().await;
+        listening.notify.notified().await;
     }
 
     /// Wakes the oldest waiter that has not been woken yet.
-    fn call(&self, name: &Name) {
+    fn wake_next(&self, name: &Name) {
         let mut watches = self.watches();
         let Some(watch) = watches.get_mut(name) else { return };
-        let mut seats = watch.seats.iter_mut().filter(|seat| seat.listeners > 0);
-        if let Some(seat) = seats.find(|seat| !seat.is_called) {
-            seat.is_called = true;
-            seat.bell.notify_one();
+        let mut waiters = watch.waiters.iter_mut().filter(|waiter| waiter.listeners > 0);
+        if let Some(waiter) = waiters.find(|waiter| !waiter.is_woken) {
+            waiter.is_woken = true;
+            waiter.notify.notify_one();
             return;
         }
         // All have been woken and the lock is still free. Start again from the front.
-        for seat in &mut watch.seats {
-            seat.is_called = false;
+        for waiter in &mut watch.waiters {
+            waiter.is_woken = false;
         }
     }
 
     /// Wakes every waiter during an outage, so that each can apply its own retry policy.
-    fn call_all(&self, name: &Name) {
+    fn wake_all(&self, name: &Name) {
         if let Some(watch) = self.watches().get_mut(name) {
-            for seat in &mut watch.seats {
-                seat.bell.notify_one();
+            for waiter in &mut watch.waiters {
+                waiter.notify.notify_one();
             }
         }
     }
 
     /// `index` is that of the caller's latest read.
-    fn news(&self, name: &Name, index: u64) -> News {
+    fn status(&self, name: &Name, index: u64) -> Status {
         let mut watches = self.watches();
-        let Some(watch) = watches.get_mut(name) else { return News::Over };
+        let Some(watch) = watches.get_mut(name) else { return Status::NoWaiters };
         let now = clock::now();
-        watch.seats.retain(|seat| seat.listeners > 0 || now.since(seat.heard) < SEAT_FOR);
-        if watch.seats.is_empty() {
+        watch.waiters.retain(|waiter| waiter.listeners > 0 || now.since(waiter.last_active) < WAITER_TIMEOUT);
+        if watch.waiters.is_empty() {
             watches.remove(name);
-            return News::Over;
+            return Status::NoWaiters;
         }
         if let Some(delay) = watch.delayed.take() {
-            return News::Delayed(delay);
+            return Status::Delayed(delay);
         }
         // A waiter has seen a newer state, which the query is about to report.
-        let is_late = watch.seen > index;
-        let is_tried = watch.seats.iter().any(|seat| seat.is_called);
-        let is_listening = watch.seats.iter().any(|seat| seat.listeners > 0);
-        if is_late || is_tried || !is_listening { News::None } else { News::Somebody }
+        let is_stale = watch.seen > index;
+        let is_trying = watch.waiters.iter().any(|waiter| waiter.is_woken);
+        let is_listening = watch.waiters.iter().any(|waiter| waiter.listeners > 0);
+        if is_stale || is_trying || !is_listening { Status::None } else { Status::Wakeable }
     }
 
     /// How long this process waits before trying a lock that has just become free.
-    fn hold_back(&self, name: &Name) -> Duration {
-        let beaten = self.watches().get(name).map_or(0, |watch| watch.beaten);
-        if beaten == 0 { Duration::ZERO } else { clock::jitter(HOLD_BACK * beaten) }
+    fn race_back_off(&self, name: &Name) -> Duration {
+        let lost_races = self.watches().get(name).map_or(0, |watch| watch.lost_races);
+        if lost_races == 0 { Duration::ZERO } else { clock::jitter(RACE_BACK_OFF * lost_races) }
     }
 }
 
 impl Watch {
     /// Finds a claim's waiter, or appends a new one.
-    fn seat(&mut self, id: ClaimId) -> &mut Seat {
-        let at = self.seats.iter().position(|seat| seat.id == id).unwrap_or_else(|| {
-            self.seats.push_back(Seat {
+    fn waiter(&mut self, id: ClaimId) -> &mut Waiter {
+        let at = self.waiters.iter().position(|waiter| waiter.id == id).unwrap_or_else(|| {
+            self.waiters.push_back(Waiter {
                 id,
-                bell: Arc::default(),
+                notify: Arc::default(),
                 listeners: 0,
-                heard: clock::now(),
-                is_called: false,
+                last_active: clock::now(),
+                is_woken: false,
             });
-            self.seats.len() - 1
+            self.waiters.len() - 1
         });
-        &mut self.seats[at]
+        &mut self.waiters[at]
     }
 
     fn leave(&mut self, id: ClaimId) {
-        let Some(at) = self.seats.iter().position(|seat| seat.id == id) else { return };
-        drop(self.seats.remove(at));
+        let Some(at) = self.waiters.iter().position(|waiter| waiter.id == id) else { return };
+        drop(self.waiters.remove(at));
         // If this waiter had been woken, the next one must be.
-        self.bell.notify_one();
+        self.notify.notify_one();
     }
 }
 
-impl Seat {
+impl Waiter {
     /// Resets the waiter after it has tried the lock. Returns whether it had been woken.
-    fn tried(&mut self) -> bool {
-        self.heard = clock::now();
-        self.bell = Arc::default();
-        std::mem::take(&mut self.is_called)
+    fn finish_attempt(&mut self) -> bool {
+        self.last_active = clock::now();
+        self.notify = Arc::default();
+        std::mem::take(&mut self.is_woken)
     }
 }
 
@@ -249,36 +250,36 @@ struct Listening<'a> {
     waiting: &'a Waiting,
     name: &'a Name,
     id: ClaimId,
-    bell: Arc<Notify>,
+    notify: Arc<Notify>,
 }
 
 impl Drop for Listening<'_> {
     fn drop(&mut self) {
         let mut watches = self.waiting.watches();
         let Some(watch) = watches.get_mut(self.name) else { return };
-        if let Some(seat) = watch.seats.iter_mut().find(|seat| seat.id == self.id) {
-            seat.listeners = seat.listeners.saturating_sub(1);
-            seat.heard = clock::now();
+        if let Some(waiter) = watch.waiters.iter_mut().find(|waiter| waiter.id == self.id) {
+            waiter.listeners = waiter.listeners.saturating_sub(1);
+            waiter.last_active = clock::now();
         }
     }
 }
 
 /// The last observed state of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Seen {
-    Nothing,
+enum LockState {
+    Unknown,
     Held,
     /// Already free at the first read.
     Free,
     FreeSince(Instant),
 }
 
-impl Seen {
-    fn then(self, is_held: bool) -> Self {
+impl LockState {
+    fn updated(self, is_held: bool) -> Self {
         match self {
             _ if is_held => Self::Held,
             Self::Free | Self::FreeSince(_) => self,
-            Self::Nothing => Self::Free,
+            Self::Unknown => Self::Free,
             Self::Held => Self::FreeSince(clock::now()),
         }
     }
@@ -287,83 +288,89 @@ impl Seen {
 /// A non-blocking read, subject to the limiter.
 ///
 /// # Errors
-/// See [`Api::wait`]. Also `Unavailable` if no read gets a reply within the timeout.
-async fn look(line: &Line, api: &Api, path: &[&str], query: &[(&str, &str)]) -> Result<Answer> {
-    let none = || Error::new(ErrorKind::Unavailable, "no look at a lock is answered").on_store(&api.location);
-    let _turn = line.turn(api.timeout).await.ok_or_else(none)?;
-    let answer = api.wait(path, query, api.timeout).await;
-    if answer.is_ok() {
-        line.moves();
+/// See [`Client::wait`]. Also `Unavailable` if no read gets a reply within the timeout.
+async fn read_now(
+    limiter: &Limiter,
+    client: &Client,
+    path: &[&str],
+    query: &[(&str, &str)],
+) -> Result<Reply> {
+    let timed_out =
+        || Error::new(ErrorKind::Unavailable, "no look at a lock is answered").on_store(&client.location);
+    let _permit = limiter.permit(client.timeout).await.ok_or_else(timed_out)?;
+    let reply = client.query(path, query, client.timeout).await;
+    if reply.is_ok() {
+        limiter.record_reply();
     }
-    answer
+    reply
 }
 
 type Reading = Pin<Box<dyn Future<Output = Result<(Option<Entry>, u64)>> + Send>>;
 
 /// The task that watches one lock and wakes its waiters.
-struct Served {
+struct Watcher {
     waiting: Arc<Waiting>,
     name: Name,
     key: String,
     seen: u64,
 }
 
-impl Served {
-    async fn serve(self, bell: Arc<Notify>) {
-        let mut seen = if self.seen == 0 { Seen::Nothing } else { Seen::Held };
+impl Watcher {
+    async fn run(self, notify: Arc<Notify>) {
+        let mut seen = if self.seen == 0 { LockState::Unknown } else { LockState::Held };
         // During a lock-delay, only the timer wakes waiters.
-        let (mut call_at, mut is_shut, mut has_called) = (Instant::FAR, false, false);
-        let mut refusals = 0;
-        let (mut back_off, mut errors) = (BACK_OFF_LEAST, 0);
+        let (mut wake_at, mut is_delayed, mut has_woken) = (Instant::FAR, false, false);
+        let mut doublings = 0;
+        let (mut back_off, mut errors) = (MIN_BACK_OFF, 0);
         let mut index = self.seen;
         let mut reading = self.read(index, Duration::ZERO);
         loop {
             tokio::select! {
-                answer = &mut reading => match answer {
-                    Ok((entry, now_at)) => {
-                        let was = seen;
-                        seen = seen.then(entry.is_some_and(|entry| entry.session().is_some()));
-                        if seen == Seen::Held {
-                            (call_at, is_shut, refusals) = (Instant::FAR, false, 0);
-                        } else if seen != was && !is_shut {
-                            call_at = clock::now().plus(self.waiting.hold_back(&self.name));
+                reply = &mut reading => match reply {
+                    Ok((entry, new_index)) => {
+                        let previous = seen;
+                        seen = seen.updated(entry.is_some_and(|entry| entry.session().is_some()));
+                        if seen == LockState::Held {
+                            (wake_at, is_delayed, doublings) = (Instant::FAR, false, 0);
+                        } else if seen != previous && !is_delayed {
+                            wake_at = clock::now().plus(self.waiting.race_back_off(&self.name));
                         }
                         // An index that goes backwards has been reset, so start over.
-                        index = if now_at < index { 0 } else { now_at };
-                        (back_off, errors) = (BACK_OFF_LEAST, 0);
+                        index = if new_index < index { 0 } else { new_index };
+                        (back_off, errors) = (MIN_BACK_OFF, 0);
                         // A woken waiter may have taken and released the lock between two reads that show it
                         // free.
-                        let is_news = seen != was || std::mem::take(&mut has_called);
-                        reading = self.read(index, if is_news { Duration::ZERO } else { CALM });
+                        let has_changed = seen != previous || std::mem::take(&mut has_woken);
+                        reading = self.read(index, if has_changed { Duration::ZERO } else { NO_CHANGE_PAUSE });
                     }
                     Err(error) => {
                         tracing::debug!(lock = %self.name, %error, "waiting without news from Consul");
-                        (seen, call_at, index, is_shut) = (Seen::Nothing, Instant::FAR, 0, false);
+                        (seen, wake_at, index, is_delayed) = (LockState::Unknown, Instant::FAR, 0, false);
                         errors += 1;
-                        if errors >= OUTAGE {
-                            self.waiting.call_all(&self.name);
+                        if errors >= OUTAGE_ERRORS {
+                            self.waiting.wake_all(&self.name);
                         } else {
-                            self.waiting.call(&self.name);
+                            self.waiting.wake_next(&self.name);
                         }
                         reading = self.read(0, back_off.saturating_add(clock::jitter(back_off)));
-                        back_off = (back_off * 2).min(BACK_OFF_MOST);
+                        back_off = (back_off * 2).min(MAX_BACK_OFF);
                     }
                 },
-                () = clock::sleep_until(call_at) => {
-                    self.waiting.call(&self.name);
-                    has_called = true;
-                    call_at = clock::now().plus(NEXT_AFTER);
+                () = clock::sleep_until(wake_at) => {
+                    self.waiting.wake_next(&self.name);
+                    has_woken = true;
+                    wake_at = clock::now().plus(WAKE_NEXT_AFTER);
                 }
-                () = bell.notified() => {}
+                () = notify.notified() => {}
             }
-            match (self.waiting.news(&self.name, index), seen) {
-                (News::Over, _) => return,
-                (News::Delayed(delay), _) => {
-                    (call_at, is_shut) = (reopens(seen, delay, refusals), true);
-                    refusals = (refusals + 1).min(MOST_DOUBLED);
+            match (self.waiting.status(&self.name, index), seen) {
+                (Status::NoWaiters, _) => return,
+                (Status::Delayed(delay), _) => {
+                    (wake_at, is_delayed) = (lock_delay_retry_at(seen, delay, doublings), true);
+                    doublings = (doublings + 1).min(MAX_DOUBLINGS);
                 }
-                (News::Somebody, Seen::Free | Seen::FreeSince(_)) if !is_shut => {
-                    call_at = call_at.min(clock::now());
+                (Status::Wakeable, LockState::Free | LockState::FreeSince(_)) if !is_delayed => {
+                    wake_at = wake_at.min(clock::now());
                 }
                 _ => {}
             }
@@ -372,51 +379,55 @@ impl Served {
 
     /// Reads the key once it has changed since `index`.
     fn read(&self, index: u64, pause: Duration) -> Reading {
-        let (api, key) = (self.waiting.api.clone(), self.key.clone());
-        let (queries, looks) = (self.waiting.queries.clone(), self.waiting.looks.clone());
+        let (client, key) = (self.waiting.client.clone(), self.key.clone());
+        let (queries, reads) = (self.waiting.queries.clone(), self.waiting.reads.clone());
         Box::pin(async move {
             if !pause.is_zero() {
                 clock::sleep(pause).await;
             }
             let path = ["kv", &key];
             if index == 0 {
-                let answer = look(&looks, &api, &path, &[("consistent", "")]).await?;
-                return told(&api, &key, answer).await;
+                let reply = read_now(&reads, &client, &path, &[("consistent", "")]).await?;
+                return parse_reply(&client, &key, reply).await;
             }
             let Ok(permit) = queries.try_acquire() else {
-                clock::sleep(POLL + clock::jitter(POLL)).await;
-                return told(&api, &key, look(&looks, &api, &path, &[]).await?).await;
+                clock::sleep(POLL_INTERVAL + clock::jitter(POLL_INTERVAL)).await;
+                return parse_reply(&client, &key, read_now(&reads, &client, &path, &[]).await?).await;
             };
-            let wait = QUERY_FOR + clock::jitter(QUERY_JITTER);
+            let wait = QUERY_WAIT + clock::jitter(QUERY_JITTER);
             let query = [("index", &*index.to_string()), ("wait", &*format!("{}ms", wait.as_millis()))];
             // The server adds up to a sixteenth as jitter.
-            let most = wait + wait / 8 + api.timeout;
-            let answer = api.wait(&path, &query, most).await?;
+            let timeout = wait + wait / 8 + client.timeout;
+            let reply = client.query(&path, &query, timeout).await?;
             drop(permit);
-            told(&api, &key, answer).await
+            parse_reply(&client, &key, reply).await
         })
     }
 }
 
 /// When to retry during a lock-delay: at its estimated end, or earlier in case it is shorter.
-fn reopens(seen: Seen, delay: Duration, refusals: u32) -> Instant {
-    let (now, jitter) = (clock::now(), clock::jitter(CALM));
-    let soon = now.plus(SHUT).plus(jitter);
-    let Seen::FreeSince(since) = seen else { return soon };
-    let over = since.plus(delay).plus(jitter);
-    if over > now { over.min(now.plus(SHUT * 2_u32.pow(refusals)).plus(jitter)) } else { soon }
+fn lock_delay_retry_at(seen: LockState, delay: Duration, doublings: u32) -> Instant {
+    let (now, jitter) = (clock::now(), clock::jitter(NO_CHANGE_PAUSE));
+    let soon = now.plus(LOCK_DELAY_RETRY).plus(jitter);
+    let LockState::FreeSince(since) = seen else { return soon };
+    let delay_end = since.plus(delay).plus(jitter);
+    if delay_end > now {
+        delay_end.min(now.plus(LOCK_DELAY_RETRY * 2_u32.pow(doublings)).plus(jitter))
+    } else {
+        soon
+    }
 }
 
 /// Extracts the key and the index from a reply, or polls by transaction if the agent rejected the path.
-async fn told(api: &Api, key: &str, answer: Answer) -> Result<(Option<Entry>, u64)> {
-    if answer.refuses_path() {
-        clock::sleep(POLL + clock::jitter(POLL)).await;
-        let entry = api.entry(key, api.within(None)).await?;
+async fn parse_reply(client: &Client, key: &str, reply: Reply) -> Result<(Option<Entry>, u64)> {
+    if reply.is_path_rejected() {
+        clock::sleep(POLL_INTERVAL + clock::jitter(POLL_INTERVAL)).await;
+        let entry = client.entry(key, client.timeout_for(None)).await?;
         let index = entry.as_ref().map_or(u64::MAX, |entry| entry.modify_index);
         return Ok((entry, index));
     }
-    if answer.status == StatusCode::NOT_FOUND {
-        return Ok((None, answer.index.max(1)));
+    if reply.status == StatusCode::NOT_FOUND {
+        return Ok((None, reply.index.max(1)));
     }
-    Ok((answer.json::<Vec<Entry>>()?.pop(), answer.index.max(1)))
+    Ok((reply.json::<Vec<Entry>>()?.pop(), reply.index.max(1)))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::keys::{self, Keyspace};
 use super::leases::{Lease, seconds};
-use super::queue::{Ahead, Queues, Shared};
+use super::queue::{Ahead, QueueCache, Queues};
 use super::watches::Watch;
 use crate::clock::{self, Instant};
 use crate::types::{Binding, Claim, ClaimId, Held, Name};
@@ -21,18 +21,18 @@ pub(super) struct Entry {
     pub(super) value: Vec<u8>,
     state: Mutex<State>,
     /// The number of tasks waiting for the grant.
-    watchers: AtomicUsize,
+    waiters: AtomicUsize,
 }
 
 #[derive(Clone, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct State {
     /// The lease that the key is named after.
-    pub(super) named: Option<Arc<Lease>>,
-    /// The lease that the key is attached to. Differs from `named` once the key has moved.
+    pub(super) naming_lease: Option<Arc<Lease>>,
+    /// The lease that the key is attached to. Differs from `naming_lease` once the key has moved.
     pub(super) lease: Option<Arc<Lease>>,
     /// The targets of unanswered moves. The key may be attached to any of them instead.
-    pub(super) moves: Vec<Arc<Lease>>,
+    pub(super) pending_moves: Vec<Arc<Lease>>,
     /// The key's create revision, once known.
     pub(super) created: Option<i64>,
     /// The create revision of the key that was seen at the head of the queue.
@@ -42,18 +42,18 @@ pub(super) struct State {
     /// The watch on the preceding key, and when to poll next. It survives cancellation of the wait.
     pub(super) watching: Option<(Arc<Watch>, Instant)>,
     /// Whether the claim joined behind more keys than [`Ahead`] tracks.
-    pub(super) was_far: bool,
-    pub(super) queue: Option<Arc<Shared>>,
+    pub(super) joined_long_queue: bool,
+    pub(super) queue: Option<Arc<QueueCache>>,
     /// Whether the claim has written, or is about to write, the [`Keyspace::holder`] hint.
-    pub(super) is_published: bool,
+    pub(super) has_holder_hint: bool,
     /// The claim's [`Keyspace::wait`] key, and the create revision that it refers to.
     pub(super) announced: Option<(Vec<u8>, i64)>,
     /// Whether a request went unanswered, so the key may exist or appear later.
-    pub(super) is_unsure: bool,
+    pub(super) is_in_doubt: bool,
     /// When the claim expires, even if other claims keep its lease alive.
-    pub(super) until: Instant,
+    pub(super) expires_at: Instant,
     /// The claim has expired and its key is being deleted. It must not be granted or renewed.
-    pub(super) is_ended: bool,
+    pub(super) is_expired: bool,
 }
 
 impl Entry {
@@ -63,11 +63,11 @@ impl Entry {
 
     /// The claim's key, once it has one.
     pub(super) fn key(&self, keyspace: &Keyspace) -> Option<Vec<u8>> {
-        let named = self.state().named.as_ref().map(|lease| lease.id);
-        named.map(|lease| keyspace.key(&self.name, lease))
+        let naming_lease = self.state().naming_lease.as_ref().map(|lease| lease.id);
+        naming_lease.map(|lease| keyspace.key(&self.name, lease))
     }
 
-    pub(super) fn queue(&self, queues: &Queues) -> Arc<Shared> {
+    pub(super) fn queue(&self, queues: &Queues) -> Arc<QueueCache> {
         self.state().queue.get_or_insert_with(|| queues.of(&self.name)).clone()
     }
 
@@ -76,11 +76,11 @@ impl Entry {
     }
 
     /// Starts over with a new key, named after `lease` and attached to it.
-    pub(super) fn settle(&self, lease: &Arc<Lease>) {
+    pub(super) fn use_new_key(&self, lease: &Arc<Lease>) {
         let mut state = self.state();
-        let old = state.named.replace(lease.clone());
+        let old = state.naming_lease.replace(lease.clone());
         state.lease = Some(lease.clone());
-        state.begin_anew();
+        state.reset_position();
         drop(state);
         if let Some(old) = old {
             old.leave(&self.name);
@@ -88,15 +88,18 @@ impl Entry {
     }
 
     /// Starts over on `lease` with the same key, which has been deleted or was never created.
-    pub(super) fn rests_anew(&self, lease: &Arc<Lease>) {
+    pub(super) fn reuse_key(&self, lease: &Arc<Lease>) {
         let mut state = self.state();
-        state.begin_anew();
-        let mut left = std::mem::take(&mut state.moves);
-        left.extend(state.lease.replace(lease.clone()));
-        let named = state.named.clone();
+        state.reset_position();
+        let mut abandoned = std::mem::take(&mut state.pending_moves);
+        abandoned.extend(state.lease.replace(lease.clone()));
+        let naming_lease = state.naming_lease.clone();
         drop(state);
         // The name stays reserved on the lease that the key is named after.
-        for old in left.iter().filter(|old| named.as_ref().is_none_or(|named| named.id != old.id)) {
+        for old in abandoned
+            .iter()
+            .filter(|old| naming_lease.as_ref().is_none_or(|naming_lease| naming_lease.id != old.id))
+        {
             old.leave(&self.name);
         }
     }
@@ -108,64 +111,64 @@ impl Entry {
     }
 
     /// Records that the key has moved from `old` to `to`. Returns the dedicated leases that are now unused.
-    pub(super) fn has_moved(&self, old: &Arc<Lease>, to: &Arc<Lease>) -> Vec<Arc<Lease>> {
+    pub(super) fn record_move(&self, old: &Arc<Lease>, to: &Arc<Lease>) -> Vec<Arc<Lease>> {
         let mut state = self.state();
         if !state.lease.as_ref().is_some_and(|lease| Arc::ptr_eq(lease, old)) {
             // Another task has already recorded the move.
             return Vec::new();
         }
         // The key has been modified, so the other pending moves can no longer succeed.
-        let (mut to, mut void) = (to.clone(), std::mem::take(&mut state.moves));
-        if let Some(at) = void.iter().position(|lease| lease.id == to.id) {
-            to = void.swap_remove(at);
+        let (mut to, mut unused) = (to.clone(), std::mem::take(&mut state.pending_moves));
+        if let Some(at) = unused.iter().position(|lease| lease.id == to.id) {
+            to = unused.swap_remove(at);
         }
         state.lease = Some(to);
-        let is_named = state.named.as_ref().is_some_and(|named| Arc::ptr_eq(named, old));
+        let is_named = state.naming_lease.as_ref().is_some_and(|naming_lease| Arc::ptr_eq(naming_lease, old));
         drop(state);
         if is_named {
-            old.moves_off(&self.name);
+            old.detach(&self.name);
         } else {
             old.leave(&self.name);
         }
-        for lease in &void {
+        for lease in &unused {
             lease.leave(&self.name);
         }
-        void.push(old.clone());
-        void.retain(|lease| !lease.is_shared);
-        void
+        unused.push(old.clone());
+        unused.retain(|lease| !lease.is_shared);
+        unused
     }
 
     /// Records that the key can no longer move to `lease`.
-    pub(super) fn gives_up_move(&self, lease: &Lease) {
-        self.state().moves.retain(|other| other.id != lease.id);
+    pub(super) fn cancel_move(&self, lease: &Lease) {
+        self.state().pending_moves.retain(|other| other.id != lease.id);
         lease.leave(&self.name);
     }
 
-    pub(super) fn is_watched(&self) -> bool {
-        self.watchers.load(Ordering::Acquire) > 0
+    pub(super) fn is_waiting(&self) -> bool {
+        self.waiters.load(Ordering::Acquire) > 0
     }
 
     /// Marks the claim expired if it is overdue on a shared lease, where the server will not expire it. No
     /// renewal succeeds afterwards. Returns whether the claim is expired.
-    pub(super) fn has_passed(&self, now: Instant) -> bool {
+    pub(super) fn expire_if_overdue(&self, now: Instant) -> bool {
         let mut state = self.state();
-        if !self.is_watched()
-            && state.until <= now
+        if !self.is_waiting()
+            && state.expires_at <= now
             && state.lease.as_ref().is_some_and(|lease| lease.is_shared)
         {
-            state.is_ended = true;
+            state.is_expired = true;
         }
-        state.is_ended
+        state.is_expired
     }
 
     /// Whether the lease, and with it the key, had expired at `then`.
-    pub(super) fn has_lapsed(&self, then: Instant) -> bool {
+    pub(super) fn had_expired_at(&self, then: Instant) -> bool {
         let state = self.state();
-        let is_over = match &state.lease {
-            Some(lease) => lease.was_over(then),
-            None => state.until <= then,
+        let has_expired = match &state.lease {
+            Some(lease) => lease.had_expired_at(then),
+            None => state.expires_at <= then,
         };
-        is_over && !self.is_watched()
+        has_expired && !self.is_waiting()
     }
 
     /// The argument for releasing this claim.
@@ -178,40 +181,40 @@ impl Entry {
             extend: None,
             binding: Binding::Process,
             session: 0,
-            suspect: state.is_unsure,
+            suspect: state.is_in_doubt,
             waiting: true,
         }
     }
 
-    /// Extends the claim to at least `until`. Returns false if it has already expired.
-    pub(super) fn is_heard(&self, until: Instant) -> bool {
+    /// Extends the claim to at least `expires_at`. Returns false if it has already expired.
+    pub(super) fn extend(&self, expires_at: Instant) -> bool {
         let mut state = self.state();
-        state.until = state.until.max(until);
-        !state.is_ended
+        state.expires_at = state.expires_at.max(expires_at);
+        !state.is_expired
     }
 
     /// Keeps the claim alive until the guard is dropped. Returns `None` if it has expired.
-    pub(super) fn watched(self: &Arc<Self>) -> Option<Watched> {
+    pub(super) fn start_waiting(self: &Arc<Self>) -> Option<WaitGuard> {
         let state = self.state();
-        if state.is_ended {
+        if state.is_expired {
             return None;
         }
-        self.watchers.fetch_add(1, Ordering::AcqRel);
+        self.waiters.fetch_add(1, Ordering::AcqRel);
         drop(state);
-        Some(Watched(self.clone()))
+        Some(WaitGuard(self.clone()))
     }
 }
 
 /// Held by a task while it waits for the claim's grant.
 #[derive(Debug)]
-pub(super) struct Watched(Arc<Entry>);
+pub(super) struct WaitGuard(Arc<Entry>);
 
-impl Drop for Watched {
+impl Drop for WaitGuard {
     fn drop(&mut self) {
         let mut state = self.0.state();
         let ttl = state.lease.as_ref().map_or(Duration::ZERO, |lease| lease.ttl());
-        state.until = state.until.max(clock::now().plus(ttl));
-        self.0.watchers.fetch_sub(1, Ordering::AcqRel);
+        state.expires_at = state.expires_at.max(clock::now().plus(ttl));
+        self.0.waiters.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -223,7 +226,7 @@ impl Claims {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn note(&self, claim: &Claim) -> Arc<Entry> {
+    pub(super) fn get_or_insert(&self, claim: &Claim) -> Arc<Entry> {
         let new = || {
             let value = keys::value(claim.id, clock::wall().as_micros(), seconds(claim.ttl), &claim.record);
             Entry::new(&claim.name, claim.id, value, State::new(clock::now().plus(claim.ttl)))
@@ -259,12 +262,12 @@ impl Claims {
             }
         }
         let mut state = entry.state();
-        let named = state.named.take();
-        let mut leases = std::mem::take(&mut state.moves);
+        let naming_lease = state.naming_lease.take();
+        let mut leases = std::mem::take(&mut state.pending_moves);
         leases.extend(state.lease.take());
-        let _ended = state.watching.take();
+        let _watch = state.watching.take();
         drop(state);
-        for lease in named.iter().chain(&leases) {
+        for lease in naming_lease.iter().chain(&leases) {
             lease.leave(&entry.name);
         }
         leases.retain(|lease| !lease.is_shared);
@@ -283,13 +286,13 @@ impl Claims {
 impl Entry {
     fn new(name: &Name, id: ClaimId, value: Vec<u8>, state: State) -> Arc<Self> {
         let (name, state) = (name.clone(), Mutex::new(state));
-        Arc::new(Self { name, id, value, state, watchers: AtomicUsize::new(0) })
+        Arc::new(Self { name, id, value, state, waiters: AtomicUsize::new(0) })
     }
 }
 
 impl State {
     /// Prepares to create the key again, at the back of the queue.
-    fn begin_anew(&mut self) {
+    fn reset_position(&mut self) {
         (self.created, self.granted, self.ahead, self.watching) = (None, None, None, None);
     }
 
@@ -298,22 +301,22 @@ impl State {
         self.created.is_some() && self.granted == self.created
     }
 
-    fn new(until: Instant) -> Self {
+    fn new(expires_at: Instant) -> Self {
         Self {
-            named: None,
+            naming_lease: None,
             lease: None,
-            moves: Vec::new(),
+            pending_moves: Vec::new(),
             created: None,
             granted: None,
             ahead: None,
             watching: None,
-            was_far: false,
+            joined_long_queue: false,
             queue: None,
-            is_published: false,
+            has_holder_hint: false,
             announced: None,
-            is_unsure: false,
-            until,
-            is_ended: false,
+            is_in_doubt: false,
+            expires_at,
+            is_expired: false,
         }
     }
 }

@@ -73,8 +73,8 @@ impl EtcdConfig {
         if rest.contains('#') {
             return Err(FORM.bad("a # ends the URL's text: write it as %23"));
         }
-        let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, path) = place.split_once('/').unwrap_or((place, ""));
+        let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (authority, path) = address.split_once('/').unwrap_or((address, ""));
         if path.contains('@') || query.contains('@') {
             return Err(FORM.bad("an @ of the prefix is written as %40"));
         }
@@ -91,7 +91,7 @@ impl EtcdConfig {
             timeout: DEFAULT_TIMEOUT,
         };
         FORM.parameters(query, |key, value| config.take_parameter(key, value))?;
-        config.check()
+        config.validate()
     }
 
     fn take_parameter(&mut self, key: &str, value: &str) -> Result<()> {
@@ -109,7 +109,7 @@ impl EtcdConfig {
         Ok(())
     }
 
-    fn check(self) -> Result<Self> {
+    fn validate(self) -> Result<Self> {
         if self.prefix.as_bytes().starts_with(RESERVED_PREFIX) {
             return Err(FORM.bad("the prefix begins with leasehold:, which is kept for Leasehold's own keys"));
         }
@@ -186,13 +186,13 @@ mod tests {
     use super::*;
     use crate::types::ErrorKind;
 
-    fn of(url: &str) -> EtcdConfig {
+    fn parse(url: &str) -> EtcdConfig {
         EtcdConfig::from_url(url).unwrap_or_else(|error| panic!("{url}: {error}"))
     }
 
     #[test]
     fn every_part_of_a_url_is_parsed() {
-        let config = of(
+        let config = parse(
             "etcds://al%40ice:p%2Fw%25%2B+&=@A.example:7000,[::1],c/app/x?timeout=250ms&ca=/a%20b&cert=/c&key=/k",
         );
         assert_eq!(config.endpoints, ["a.example:7000", "[::1]:2379", "c:2379"]);
@@ -201,9 +201,9 @@ mod tests {
         assert_eq!((config.prefix.as_str(), config.timeout), ("app/x", Duration::from_millis(250)));
         assert_eq!(config.tls.ca, Some("/a b".into()));
         assert_eq!(&*config.location(), "etcds://a.example:7000,[::1]:2379,c:2379/app/x");
-        let plain = of("etcd://h");
+        let plain = parse("etcd://h");
         assert_eq!((plain.prefix.as_str(), plain.timeout, plain.is_tls), ("", DEFAULT_TIMEOUT, false));
-        assert_eq!(of("etcd://h//locks/").prefix, "/locks");
+        assert_eq!(parse("etcd://h//locks/").prefix, "/locks");
     }
 
     #[test]
@@ -238,7 +238,7 @@ mod tests {
             assert!(text.contains(part), "{url}: {text}");
             assert!(!text.contains("hunter2"), "{text}");
         }
-        let config = of("etcd://user:hunter2@h/p");
+        let config = parse("etcd://user:hunter2@h/p");
         assert!(!format!("{config:?} {}", config.location()).contains("hunter2"));
     }
 
@@ -250,7 +250,9 @@ mod tests {
             _ => None,
         };
         let login = |url: &str| {
-            of(url).credentials(environment).map(|found| found.map(|(user, p)| (user, p.expose().to_owned())))
+            parse(url)
+                .credentials(environment)
+                .map(|found| found.map(|(user, p)| (user, p.expose().to_owned())))
         };
         let is = |user: &str, password: &str| Some((user.to_owned(), password.to_owned()));
         assert_eq!(login("etcd://u:p@h").unwrap(), is("u", "p"));
@@ -261,7 +263,7 @@ mod tests {
         assert_eq!(login(&url).unwrap(), is("u", "file-password"));
         drop(file);
         assert!(login(&url).unwrap_err().to_string().contains("password_file"));
-        assert_eq!(of("etcd://h").credentials(|_| None).unwrap(), None);
-        assert!(of("etcd://u@h").credentials(|_| None).unwrap_err().to_string().contains("no password"));
+        assert_eq!(parse("etcd://h").credentials(|_| None).unwrap(), None);
+        assert!(parse("etcd://u@h").credentials(|_| None).unwrap_err().to_string().contains("no password"));
     }
 }

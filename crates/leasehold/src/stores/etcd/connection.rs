@@ -17,9 +17,9 @@ use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use super::config::EtcdConfig;
-use super::error::{Reason, Trouble, Verdict, verdict};
+use super::error::{CallError, Failure, Reason, classify};
 use super::messages::{AuthenticateRequest, AuthenticateResponse, Empty, StatusResponse};
-use super::transport::{Connector, Wire};
+use super::transport::{Connector, Transport};
 use crate::clock::{self, Instant};
 use crate::store::address::{Secret, login_variable};
 use crate::store::tls;
@@ -28,9 +28,9 @@ use crate::types::{Error, ErrorKind, Result};
 /// The head start of each member before the next one is dialled in parallel.
 const STAGGER: Duration = Duration::from_millis(250);
 /// The pause after every member has failed. Jitter makes it up to four times as long.
-const AFTER_FAILURE: Duration = Duration::from_millis(50);
+const REDIAL_PAUSE: Duration = Duration::from_millis(50);
 /// Large enough for a queue of ten thousand waiters.
-const LARGEST_ANSWER: usize = 64 << 20;
+const MAX_REPLY_BYTES: usize = 64 << 20;
 
 /// Whether a call changes anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,27 +41,27 @@ pub(super) enum Effect {
 
 /// An authenticated connection to one member.
 #[derive(Debug)]
-pub(super) struct Line {
-    wire: Wire,
+pub(super) struct Connection {
+    transport: Transport,
     /// The member's index in the URL.
     index: usize,
     number: u64,
     token: Mutex<Option<MetadataValue<Ascii>>>,
     /// The login in progress, shared by all callers.
-    login: Mutex<Option<watch::Receiver<LoggedIn>>>,
+    login: Mutex<Option<watch::Receiver<LoginResult>>>,
     /// Notifies the connection's streams when it is abandoned.
-    over: watch::Sender<bool>,
+    abandoned: watch::Sender<bool>,
     pub(super) status: StatusResponse,
 }
 
 /// `None` while the dial is in progress.
-type Dialled = Option<Result<Arc<Line>>>;
+type DialResult = Option<Result<Arc<Connection>>>;
 
 /// `None` while the login is in progress.
-type LoggedIn = Option<Result<()>>;
+type LoginResult = Option<Result<()>>;
 
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct Client {
     connector: Connector,
     endpoints: Vec<Uri>,
     names: Vec<String>,
@@ -69,23 +69,23 @@ pub(super) struct Link {
     pub(super) location: Arc<str>,
     pub(super) timeout: Duration,
     pub(super) runtime: Handle,
-    open: Mutex<(Option<Arc<Line>>, u64)>,
+    current: Mutex<(Option<Arc<Connection>>, u64)>,
     /// The dial in progress, shared by all callers.
-    dial: Mutex<Option<watch::Receiver<Dialled>>>,
+    dial: Mutex<Option<watch::Receiver<DialResult>>>,
     /// The member to dial first: the last one that worked, or the one after the last that failed.
     first: AtomicUsize,
-    disturbed: Notify,
+    revalidate: Notify,
 }
 
-impl Link {
+impl Client {
     /// Reads the files named in the URL, but does not connect.
     pub(super) fn new(config: &EtcdConfig, runtime: Handle) -> Result<Arc<Self>> {
         let location = config.location();
         let login = config.credentials(login_variable).map_err(|error| error.on_store(&location))?;
         let scheme = if config.is_tls { "https" } else { "http" };
-        let endpoint = |place: &String| {
-            let wrong = |error| Error::invalid(format!("the host {place} cannot be used")).caused_by(error);
-            format!("{scheme}://{place}").parse::<Uri>().map_err(wrong)
+        let endpoint = |host: &String| {
+            let invalid = |error| Error::invalid(format!("the host {host} cannot be used")).caused_by(error);
+            format!("{scheme}://{host}").parse::<Uri>().map_err(invalid)
         };
         Ok(Arc::new(Self {
             connector: Connector::new(config).map_err(|error| error.on_store(&location))?,
@@ -95,15 +95,15 @@ impl Link {
             location,
             timeout: config.timeout,
             runtime,
-            open: Mutex::default(),
+            current: Mutex::default(),
             dial: Mutex::default(),
             first: AtomicUsize::new(0),
-            disturbed: Notify::new(),
+            revalidate: Notify::new(),
         }))
     }
 
-    fn state(&self) -> MutexGuard<'_, (Option<Arc<Line>>, u64)> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, (Option<Arc<Connection>>, u64)> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn user(&self) -> Option<&str> {
@@ -121,247 +121,258 @@ impl Link {
     }
 
     /// Asks for all held locks to be revalidated immediately.
-    pub(super) fn disturb(&self) {
-        self.disturbed.notify_one();
+    pub(super) fn request_revalidation(&self) {
+        self.revalidate.notify_one();
     }
 
     pub(super) async fn revalidation_needed(&self) {
-        self.disturbed.notified().await;
+        self.revalidate.notified().await;
     }
 
     /// Returns the current connection, dialling if there is none.
-    pub(super) async fn line(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Line>> {
-        if let Some(line) = self.state().0.clone() {
-            return Ok(line);
+    pub(super) async fn connection(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Connection>> {
+        if let Some(connection) = self.state().0.clone() {
+            return Ok(connection);
         }
-        let mut dialled = self.dialled();
-        let late = || {
+        let mut dialled = self.join_dial();
+        let timed_out = || {
             Error::new(ErrorKind::Unavailable, "no member of etcd was reached in time")
                 .on_store(&self.location)
         };
         let dialled = clock::timeout_at(deadline, dialled.wait_for(Option::is_some)).await;
         let dialled = dialled.and_then(|dialled| dialled.ok()?.clone());
-        dialled.unwrap_or_else(|| Err(late().advise("is it running, and is this its address?")))
+        dialled.unwrap_or_else(|| Err(timed_out().advise("is it running, and is this its address?")))
     }
 
     /// Joins the dial in progress, or starts one on the store's runtime.
-    fn dialled(self: &Arc<Self>) -> watch::Receiver<Dialled> {
+    fn join_dial(self: &Arc<Self>) -> watch::Receiver<DialResult> {
         let mut dial = self.dial.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(dialled) = dial.as_ref() {
             return dialled.clone();
         }
-        let (tell, dialled) = watch::channel(None);
+        let (sender, dialled) = watch::channel(None);
         *dial = Some(dialled.clone());
-        let link = self.clone();
+        let client = self.clone();
         self.runtime.spawn(async move {
-            let line = link.dial_once().await;
-            let failed = line.is_err();
-            let _ = tell.send_replace(Some(line));
+            let connection = client.dial_once().await;
+            let failed = connection.is_err();
+            let _ = sender.send_replace(Some(connection));
             if failed {
                 // During the pause, callers get the same error without any traffic.
-                clock::sleep(AFTER_FAILURE + clock::jitter(AFTER_FAILURE * 3)).await;
+                clock::sleep(REDIAL_PAUSE + clock::jitter(REDIAL_PAUSE * 3)).await;
             }
-            *link.dial.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *client.dial.lock().unwrap_or_else(PoisonError::into_inner) = None;
         });
         dialled
     }
 
-    async fn dial_once(&self) -> Result<Arc<Line>> {
-        if let Some(line) = self.state().0.clone() {
-            return Ok(line);
+    async fn dial_once(&self) -> Result<Arc<Connection>> {
+        if let Some(connection) = self.state().0.clone() {
+            return Ok(connection);
         }
         let (number, is_first) = {
             let mut state = self.state();
             state.1 += 1;
             (state.1, state.1 == 1)
         };
-        let line = self.dial_all(number).await?;
-        self.first.store(line.index, Ordering::Relaxed);
-        self.state().0 = Some(line.clone());
+        let connection = self.dial_all(number).await?;
+        self.first.store(connection.index, Ordering::Relaxed);
+        self.state().0 = Some(connection.clone());
         if !is_first {
-            self.disturb();
+            self.request_revalidation();
         }
-        Ok(line)
+        Ok(connection)
     }
 
     /// Dials the members at staggered times and returns the first that responds.
-    async fn dial_all(&self, number: u64) -> Result<Arc<Line>> {
+    async fn dial_all(&self, number: u64) -> Result<Arc<Connection>> {
         let count = self.endpoints.len();
         let first = self.first.load(Ordering::Relaxed);
-        let dials = (0..count).map(|place| async move {
-            let head_start = STAGGER * u32::try_from(place).unwrap_or(u32::MAX);
+        let dials = (0..count).map(|offset| async move {
+            let head_start = STAGGER * u32::try_from(offset).unwrap_or(u32::MAX);
             clock::sleep(head_start).await;
-            let index = (first + place) % count;
+            let index = (first + offset) % count;
             // Nothing else times out a server that freezes during the TLS handshake.
             let dialled =
                 clock::timeout_at(clock::now().plus(self.timeout * 2), self.dial(index, number)).await;
-            let late = || Err(Error::new(ErrorKind::Unavailable, "it did not take the connection in time"));
-            dialled.unwrap_or_else(late).map_err(|error| (index, error))
+            let timed_out =
+                || Err(Error::new(ErrorKind::Unavailable, "it did not take the connection in time"));
+            dialled.unwrap_or_else(timed_out).map_err(|error| (index, error))
         });
         let mut dials: FuturesUnordered<_> = dials.collect();
         let mut failures = Vec::new();
         while let Some(dialled) = dials.next().await {
             match dialled {
-                Ok(line) => return Ok(Arc::new(line)),
+                Ok(connection) => return Ok(Arc::new(connection)),
                 Err(failure) => failures.push(failure),
             }
         }
         // A rejection is more informative than an unreachable member.
         failures.sort_by_key(|(_, error)| error.is_transient());
-        let told: Vec<String> =
+        let reasons: Vec<String> =
             failures.iter().map(|(index, error)| format!("{}: {error}", self.names[*index])).collect();
         let kind = failures.first().map_or(ErrorKind::Unavailable, |(_, error)| error.kind());
         let kind = if kind == ErrorKind::Unknown { ErrorKind::Unavailable } else { kind };
-        Err(Error::new(kind, format!("no member of etcd can be used ({})", told.join("; ")))
+        Err(Error::new(kind, format!("no member of etcd can be used ({})", reasons.join("; ")))
             .on_store(&self.location))
     }
 
-    async fn dial(&self, index: usize, number: u64) -> Result<Line> {
-        let wire = Wire::connect(&self.connector, &self.endpoints[index], &self.runtime).await;
-        let wire = wire.map_err(|error| {
+    async fn dial(&self, index: usize, number: u64) -> Result<Connection> {
+        let transport = Transport::connect(&self.connector, &self.endpoints[index], &self.runtime).await;
+        let transport = transport.map_err(|error| {
             tls::failed(&*error).unwrap_or_else(|| {
                 Error::new(ErrorKind::Unavailable, "could not connect")
                     .caused_by(Reason(Status::from_error(error)))
             })
         })?;
         let until = clock::now().plus(self.timeout);
-        let late = || Error::new(ErrorKind::Unavailable, "it was connected and did not answer");
-        let token = clock::timeout_at(until, self.log_in(&wire)).await.ok_or_else(late)??;
-        let status = raw::<_, StatusResponse>(&wire, token.as_ref(), STATUS, Empty {});
-        let status = clock::timeout_at(until, status).await.ok_or_else(late)?;
-        let status = status.map_err(|status| Error::from(verdict(status, self.user()).into_trouble()))?;
+        let timed_out = || Error::new(ErrorKind::Unavailable, "it was connected and did not answer");
+        let token = clock::timeout_at(until, self.log_in(&transport)).await.ok_or_else(timed_out)??;
+        let status = unary::<_, StatusResponse>(&transport, token.as_ref(), STATUS, Empty {});
+        let status = clock::timeout_at(until, status).await.ok_or_else(timed_out)?;
+        let status = status.map_err(|status| Error::from(classify(status, self.user()).into_error()))?;
         if status.leader == 0 || status.is_learner {
-            let what = if status.is_learner { "it is a learner" } else { "it has no leader" };
-            return Err(Error::new(ErrorKind::Unavailable, what));
+            let message = if status.is_learner { "it is a learner" } else { "it has no leader" };
+            return Err(Error::new(ErrorKind::Unavailable, message));
         }
-        let over = watch::Sender::new(false);
-        Ok(Line { wire, index, number, token: Mutex::new(token), login: Mutex::default(), over, status })
+        let abandoned = watch::Sender::new(false);
+        Ok(Connection {
+            transport,
+            index,
+            number,
+            token: Mutex::new(token),
+            login: Mutex::default(),
+            abandoned,
+            status,
+        })
     }
 
     /// Returns an auth token, or `None` if there is no user or authentication is disabled.
-    async fn log_in(&self, wire: &Wire) -> Result<Option<MetadataValue<Ascii>>> {
+    async fn log_in(&self, transport: &Transport) -> Result<Option<MetadataValue<Ascii>>> {
         let Some((name, password)) = &self.login else { return Ok(None) };
         let request = AuthenticateRequest { name: name.clone(), password: password.expose().to_owned() };
-        match raw::<_, AuthenticateResponse>(wire, None, AUTHENTICATE, request).await {
-            Ok(answer) => {
+        match unary::<_, AuthenticateResponse>(transport, None, AUTHENTICATE, request).await {
+            Ok(reply) => {
                 let unreadable = |_| Error::new(ErrorKind::Rejected, "etcd's login answers with no token");
-                let mut token = MetadataValue::try_from(answer.token).map_err(unreadable)?;
+                let mut token = MetadataValue::try_from(reply.token).map_err(unreadable)?;
                 token.set_sensitive(true);
                 Ok(Some(token))
             }
             Err(status) if status.message().contains("authentication is not enabled") => Ok(None),
-            Err(status) => Err(verdict(status, Some(name)).into_trouble().into()),
+            Err(status) => Err(classify(status, Some(name)).into_error().into()),
         }
     }
 
     /// Abandons an unresponsive connection. The next dial starts with another member.
-    pub(super) fn give_up(&self, line: &Line) {
+    pub(super) fn abandon(&self, connection: &Connection) {
         let mut state = self.state();
-        if state.0.as_ref().is_some_and(|open| open.number == line.number) {
+        if state.0.as_ref().is_some_and(|current| current.number == connection.number) {
             state.0 = None;
-            self.first.store((line.index + 1) % self.endpoints.len(), Ordering::Relaxed);
+            self.first.store((connection.index + 1) % self.endpoints.len(), Ordering::Relaxed);
             drop(state);
-            self.disturb();
+            self.request_revalidation();
         }
-        line.over.send_replace(true);
+        connection.abandoned.send_replace(true);
     }
 
     /// The number of the current connection.
     pub(super) fn number(&self) -> Option<u64> {
-        self.state().0.as_ref().map(|line| line.number)
+        self.state().0.as_ref().map(|connection| connection.number)
     }
 
     /// Abandons the connection with this number if it is still the current one.
-    pub(super) fn give_up_number(&self, number: u64) {
-        let open = self.state().0.clone();
-        if let Some(line) = open.filter(|line| line.number == number) {
-            self.give_up(&line);
+    pub(super) fn abandon_by_number(&self, number: u64) {
+        let current = self.state().0.clone();
+        if let Some(connection) = current.filter(|connection| connection.number == number) {
+            self.abandon(&connection);
         }
     }
 
     /// Recovers from the error that closed a stream.
-    pub(super) async fn hear(self: &Arc<Self>, line: &Arc<Line>, status: Status) {
-        match verdict(status, self.user()) {
-            Verdict::LogIn(_) => {
+    pub(super) async fn recover(self: &Arc<Self>, connection: &Arc<Connection>, status: Status) {
+        match classify(status, self.user()) {
+            Failure::Unauthenticated(_) => {
                 let until = clock::now().plus(self.timeout);
-                if let Err(error) = self.log_in_anew(line, line.token().as_ref(), until).await {
+                if let Err(error) = self.refresh_token(connection, connection.token().as_ref(), until).await {
                     tracing::debug!(%error, "could not log in again");
-                    self.give_up(line);
+                    self.abandon(connection);
                 }
             }
-            Verdict::Unsent(_) | Verdict::Elsewhere(_) | Verdict::Unknown(_) => self.give_up(line),
-            Verdict::Final(_) => {}
+            Failure::Unsent(_) | Failure::MemberUnavailable(_) | Failure::Unknown(_) => {
+                self.abandon(connection)
+            }
+            Failure::Final(_) => {}
         }
     }
 
     /// Makes a unary call. Retries up to twice if it is a read or certainly had no effect.
-    pub(super) async fn call<Q, A>(
+    pub(super) async fn call<Req, Reply>(
         self: &Arc<Self>,
         path: &'static str,
-        request: Q,
+        request: Req,
         effect: Effect,
         deadline: Instant,
-    ) -> Result<A, Trouble>
+    ) -> Result<Reply, CallError>
     where
-        Q: prost::Message + Clone + 'static,
-        A: prost::Message + Default + 'static,
+        Req: prost::Message + Clone + 'static,
+        Reply: prost::Message + Default + 'static,
     {
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
-            tries += 1;
-            let line = self.line(deadline).await?;
-            let (token, began) = (line.token(), clock::now());
-            let answer = raw::<Q, A>(&line.wire, token.as_ref(), path, request.clone());
-            let verdict = match clock::timeout_at(deadline, answer).await {
-                Some(Ok(answer)) => return Ok(answer),
-                Some(Err(status)) => verdict(status, self.user()),
-                None => Verdict::Unknown(Error::new(ErrorKind::Unknown, "etcd did not answer in time")),
+            attempts += 1;
+            let connection = self.connection(deadline).await?;
+            let (token, started) = (connection.token(), clock::now());
+            let reply = unary::<Req, Reply>(&connection.transport, token.as_ref(), path, request.clone());
+            let failure = match clock::timeout_at(deadline, reply).await {
+                Some(Ok(reply)) => return Ok(reply),
+                Some(Err(status)) => classify(status, self.user()),
+                None => Failure::Unknown(Error::new(ErrorKind::Unknown, "etcd did not answer in time")),
             };
-            let may_again = tries <= 2 && clock::now() < deadline;
-            let error = match verdict {
-                Verdict::LogIn(_) if may_again && self.login.is_some() => {
-                    match self.log_in_anew(&line, token.as_ref(), deadline).await {
+            let may_retry = attempts <= 2 && clock::now() < deadline;
+            let error = match failure {
+                Failure::Unauthenticated(_) if may_retry && self.login.is_some() => {
+                    match self.refresh_token(&connection, token.as_ref(), deadline).await {
                         // The connection was abandoned. Retry on a new one.
                         Err(error) if error.is_transient() && clock::now() < deadline => {}
                         login => login?,
                     }
                     continue;
                 }
-                Verdict::Unsent(_) if may_again => {
-                    self.give_up(&line);
+                Failure::Unsent(_) if may_retry => {
+                    self.abandon(&connection);
                     continue;
                 }
-                Verdict::Elsewhere(error) | Verdict::Unsent(error) => {
-                    self.give_up(&line);
-                    if may_again && self.endpoints.len() > 1 {
+                Failure::MemberUnavailable(error) | Failure::Unsent(error) => {
+                    self.abandon(&connection);
+                    if may_retry && self.endpoints.len() > 1 {
                         continue;
                     }
                     error
                 }
-                Verdict::Unknown(error) => {
+                Failure::Unknown(error) => {
                     // A call that timed out with very little time to run is no evidence of a bad connection.
-                    if clock::now() < deadline || clock::now().since(began) >= self.timeout / 4 {
-                        self.give_up(&line);
+                    if clock::now() < deadline || clock::now().since(started) >= self.timeout / 4 {
+                        self.abandon(&connection);
                     }
                     match effect {
-                        Effect::Reads if may_again => continue,
+                        Effect::Reads if may_retry => continue,
                         Effect::Reads => Error::new(ErrorKind::Unavailable, "etcd did not answer a question")
                             .caused_by(error),
                         Effect::Writes => error,
                     }
                 }
-                verdict => return Err(self.place(verdict.into_trouble())),
+                failure => return Err(self.with_location(failure.into_error())),
             };
-            return Err(self.place(error.into()));
+            return Err(self.with_location(error.into()));
         }
     }
 
-    fn place(&self, trouble: Trouble) -> Trouble {
-        match trouble {
-            Trouble::Failed(error) => Trouble::Failed(error.on_store(&self.location)),
-            Trouble::Full(error) => Trouble::Full(error.on_store(&self.location)),
-            Trouble::Denied(error) => Trouble::Denied(error.on_store(&self.location)),
-            Trouble::NoLease => Trouble::NoLease,
+    fn with_location(&self, error: CallError) -> CallError {
+        match error {
+            CallError::Failed(error) => CallError::Failed(error.on_store(&self.location)),
+            CallError::Full(error) => CallError::Full(error.on_store(&self.location)),
+            CallError::Denied(error) => CallError::Denied(error.on_store(&self.location)),
+            CallError::NoLease => CallError::NoLease,
         }
     }
 
@@ -370,26 +381,26 @@ impl Link {
     ///
     /// # Errors
     /// Never `Unknown`, because a login does not affect any lock.
-    async fn log_in_anew(
+    async fn refresh_token(
         self: &Arc<Self>,
-        line: &Arc<Line>,
+        connection: &Arc<Connection>,
         old: Option<&MetadataValue<Ascii>>,
         deadline: Instant,
     ) -> Result<()> {
-        let Some(mut login) = self.login(line, old) else { return Ok(()) };
-        let began = clock::now();
+        let Some(mut login) = self.login(connection, old) else { return Ok(()) };
+        let started = clock::now();
         let login = clock::timeout_at(deadline, login.wait_for(Option::is_some)).await;
         if let Some(login) = login.and_then(|login| login.ok()?.clone()) {
             return login;
         }
         // As in `call`, a very short wait is no evidence of a bad connection.
-        if clock::now().since(began) >= self.timeout / 4 {
-            self.give_up(line);
+        if clock::now().since(started) >= self.timeout / 4 {
+            self.abandon(connection);
         }
-        Err(self.late_login())
+        Err(self.login_timed_out())
     }
 
-    fn late_login(&self) -> Error {
+    fn login_timed_out(&self) -> Error {
         Error::new(ErrorKind::Unavailable, "etcd did not take the login in time").on_store(&self.location)
     }
 
@@ -397,78 +408,78 @@ impl Link {
     /// login is spawned because others depend on it even if this caller is no longer polled.
     fn login(
         self: &Arc<Self>,
-        line: &Arc<Line>,
+        connection: &Arc<Connection>,
         old: Option<&MetadataValue<Ascii>>,
-    ) -> Option<watch::Receiver<LoggedIn>> {
-        let mut login = line.login();
-        if line.token().as_ref() != old {
+    ) -> Option<watch::Receiver<LoginResult>> {
+        let mut login = connection.login();
+        if connection.token().as_ref() != old {
             return None;
         }
         if let Some(login) = login.as_ref() {
             return Some(login.clone());
         }
-        let (tell, logged_in) = watch::channel(None);
+        let (sender, logged_in) = watch::channel(None);
         *login = Some(logged_in.clone());
-        let (link, line) = (self.clone(), line.clone());
+        let (client, connection) = (self.clone(), connection.clone());
         self.runtime.spawn(async move {
-            let ended = link.log_in_once(&line).await;
-            if ended.as_ref().is_err_and(Error::is_transient) {
-                link.give_up(&line);
+            let result = client.log_in_once(&connection).await;
+            if result.as_ref().is_err_and(Error::is_transient) {
+                client.abandon(&connection);
             }
             // The new token is already stored, so another login starts only if that is rejected too.
-            *line.login() = None;
-            let _ = tell.send_replace(Some(ended));
+            *connection.login() = None;
+            let _ = sender.send_replace(Some(result));
         });
         Some(logged_in)
     }
 
-    async fn log_in_once(&self, line: &Line) -> Result<()> {
+    async fn log_in_once(&self, connection: &Connection) -> Result<()> {
         let until = clock::now().plus(self.timeout);
         let token = tokio::select! {
-            token = clock::timeout_at(until, self.log_in(&line.wire)) => token,
-            () = line.over() => None,
+            token = clock::timeout_at(until, self.log_in(&connection.transport)) => token,
+            () = connection.abandoned() => None,
         };
-        let token = token.ok_or_else(|| self.late_login())?.map_err(|error| match error.kind() {
+        let token = token.ok_or_else(|| self.login_timed_out())?.map_err(|error| match error.kind() {
             ErrorKind::Unknown => Error::new(ErrorKind::Unavailable, "etcd did not answer the login")
                 .caused_by(error)
                 .on_store(&self.location),
             _ => error.on_store(&self.location),
         })?;
-        *line.token.lock().unwrap_or_else(PoisonError::into_inner) = token;
+        *connection.token.lock().unwrap_or_else(PoisonError::into_inner) = token;
         Ok(())
     }
 }
 
-impl Line {
+impl Connection {
     fn token(&self) -> Option<MetadataValue<Ascii>> {
         self.token.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn login(&self) -> MutexGuard<'_, Option<watch::Receiver<LoggedIn>>> {
+    fn login(&self) -> MutexGuard<'_, Option<watch::Receiver<LoginResult>>> {
         self.login.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Resolves when the connection is abandoned.
-    pub(super) fn over(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut over = self.over.subscribe();
+    pub(super) fn abandoned(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut abandoned = self.abandoned.subscribe();
         async move {
-            let _ = over.wait_for(|over| *over).await;
+            let _ = abandoned.wait_for(|abandoned| *abandoned).await;
         }
     }
 
     /// Opens a bidirectional stream.
-    pub(super) async fn stream<Q, A>(
+    pub(super) async fn stream<Req, Reply>(
         &self,
         path: &'static str,
-        questions: impl Stream<Item = Q> + Send + 'static,
-    ) -> std::result::Result<Streaming<A>, Status>
+        requests: impl Stream<Item = Req> + Send + 'static,
+    ) -> std::result::Result<Streaming<Reply>, Status>
     where
-        Q: prost::Message + 'static,
-        A: prost::Message + Default + 'static,
+        Req: prost::Message + 'static,
+        Reply: prost::Message + Default + 'static,
     {
-        let mut grpc = ready(&self.wire).await?;
-        let request = asked(questions, self.token().as_ref());
-        let codec: ProstCodec<Q, A> = ProstCodec::default();
+        let mut grpc = ready(&self.transport).await?;
+        let request = with_metadata(requests, self.token().as_ref());
+        let codec: ProstCodec<Req, Reply> = ProstCodec::default();
         Ok(grpc.streaming(request, PathAndQuery::from_static(path), codec).await?.into_inner())
     }
 }
@@ -476,15 +487,15 @@ impl Line {
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
-async fn ready(wire: &Wire) -> std::result::Result<Grpc<Wire>, Status> {
-    let mut grpc =
-        Grpc::with_origin(wire.clone(), wire.member().clone()).max_decoding_message_size(LARGEST_ANSWER);
+async fn ready(transport: &Transport) -> std::result::Result<Grpc<Transport>, Status> {
+    let mut grpc = Grpc::with_origin(transport.clone(), transport.member().clone())
+        .max_decoding_message_size(MAX_REPLY_BYTES);
     grpc.ready().await.map_err(Status::from_error)?;
     Ok(grpc)
 }
 
-fn asked<T>(question: T, token: Option<&MetadataValue<Ascii>>) -> Request<T> {
-    let mut request = Request::new(question);
+fn with_metadata<T>(message: T, token: Option<&MetadataValue<Ascii>>) -> Request<T> {
+    let mut request = Request::new(message);
     // Makes a member without a leader fail immediately instead of blocking.
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
     if let Some(token) = token {
@@ -493,18 +504,18 @@ fn asked<T>(question: T, token: Option<&MetadataValue<Ascii>>) -> Request<T> {
     request
 }
 
-async fn raw<Q, A>(
-    wire: &Wire,
+async fn unary<Req, Reply>(
+    transport: &Transport,
     token: Option<&MetadataValue<Ascii>>,
     path: &'static str,
-    question: Q,
-) -> std::result::Result<A, Status>
+    message: Req,
+) -> std::result::Result<Reply, Status>
 where
-    Q: prost::Message + 'static,
-    A: prost::Message + Default + 'static,
+    Req: prost::Message + 'static,
+    Reply: prost::Message + Default + 'static,
 {
-    let mut grpc = ready(wire).await?;
-    let codec: ProstCodec<Q, A> = ProstCodec::default();
-    let answer = grpc.unary(asked(question, token), PathAndQuery::from_static(path), codec).await?;
-    Ok(answer.into_inner())
+    let mut grpc = ready(transport).await?;
+    let codec: ProstCodec<Req, Reply> = ProstCodec::default();
+    let reply = grpc.unary(with_metadata(message, token), PathAndQuery::from_static(path), codec).await?;
+    Ok(reply.into_inner())
 }

@@ -15,9 +15,9 @@ const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 const MEMBERS: &str = "/etcdserverpb.Cluster/MemberList";
 
-const LOOKS: usize = 20;
+const SAMPLES: usize = 20;
 const NOSPACE: i32 = 1;
-const USUAL_QUOTA: i64 = 2 << 30;
+const DEFAULT_QUOTA: i64 = 2 << 30;
 
 impl EtcdStore {
     pub(super) async fn findings(&self) -> Vec<Finding> {
@@ -40,7 +40,7 @@ impl EtcdStore {
         findings.push(self.round_trip().await.unwrap_or_else(|error| {
             Finding::new("reading", Severity::Failure, error.to_string(), "locks cannot be looked at")
         }));
-        findings.push(match self.rights().await {
+        findings.push(match self.check_permissions().await {
             Ok(()) => Finding::new(
                 "rights",
                 Severity::Good,
@@ -51,24 +51,24 @@ impl EtcdStore {
                 Finding::new("rights", Severity::Failure, error.to_string(), "no lock can be taken")
             }
         });
-        let least = self.guarantees.least_ttl;
+        let min_ttl = self.guarantees.least_ttl;
         findings.push(Finding::new(
             "least TTL",
             Severity::Note,
-            format!("{} s", least.as_secs()),
+            format!("{} s", min_ttl.as_secs()),
             "leases are counted in whole seconds and last one and a half election time-outs at least",
         ));
         findings
     }
 
     async fn status(&self) -> Result<StatusResponse> {
-        Ok(self.link.call(STATUS, Empty {}, Effect::Reads, self.link.deadline(None)).await?)
+        Ok(self.client.call(STATUS, Empty {}, Effect::Reads, self.client.deadline(None)).await?)
     }
 
     fn read_status(&self, status: &StatusResponse) -> Vec<Finding> {
         let user =
-            self.link.user().map_or_else(|| "without a user".to_owned(), |user| format!("as user {user}"));
-        let reach = format!("{}, {user}", self.link.location);
+            self.client.user().map_or_else(|| "without a user".to_owned(), |user| format!("as user {user}"));
+        let reach = format!("{}, {user}", self.client.location);
         let mut findings = vec![
             Finding::new("reach", Severity::Good, reach, "a member answers"),
             Finding::new("version", version_severity(&status.version), &*status.version, VERSIONS),
@@ -86,7 +86,7 @@ impl EtcdStore {
         });
         let (size, used) = (status.db_size >> 20, status.db_size_in_use >> 20);
         let found = format!("{size} MiB on disk, {used} MiB in use");
-        findings.push(if status.db_size > USUAL_QUOTA / 10 * 8 {
+        findings.push(if status.db_size > DEFAULT_QUOTA / 10 * 8 {
             let meaning = "near the usual quota of 2 GiB, at which no lock can be taken: compact and defragment, or raise the quota";
             Finding::new("database", Severity::Warning, found, meaning)
         } else {
@@ -99,14 +99,14 @@ impl EtcdStore {
     }
 
     async fn members(&self) -> Result<Finding> {
-        let deadline = self.link.deadline(None);
-        let list: MemberListResponse = self.link.call(MEMBERS, Empty {}, Effect::Reads, deadline).await?;
+        let deadline = self.client.deadline(None);
+        let list: MemberListResponse = self.client.call(MEMBERS, Empty {}, Effect::Reads, deadline).await?;
         let voters = list.members.iter().filter(|member| !member.is_learner).count();
         let names: Vec<&str> = list.members.iter().map(|member| member.name.as_str()).collect();
         let found = format!(
             "{voters} that vote ({}); the URL names {}",
             names.join(", "),
-            self.link.names().join(", ")
+            self.client.names().join(", ")
         );
         Ok(match voters {
             0..=2 => Finding::new(
@@ -115,7 +115,7 @@ impl EtcdStore {
                 found,
                 "the loss of one stops all locks: run three or five",
             ),
-            _ if self.link.names().len() == 1 => Finding::new(
+            _ if self.client.names().len() == 1 => Finding::new(
                 "members",
                 Severity::Warning,
                 found,
@@ -131,17 +131,17 @@ impl EtcdStore {
     }
 
     async fn alarms(&self) -> Result<Finding> {
-        let deadline = self.link.deadline(None);
-        let answer: AlarmResponse = self.link.call(ALARM, Empty {}, Effect::Reads, deadline).await?;
-        let told: Vec<String> = answer
+        let deadline = self.client.deadline(None);
+        let reply: AlarmResponse = self.client.call(ALARM, Empty {}, Effect::Reads, deadline).await?;
+        let alarms: Vec<String> = reply
             .alarms
             .iter()
             .map(|alarm| {
-                let what = if alarm.alarm == NOSPACE { "NOSPACE" } else { "CORRUPT" };
-                format!("{what} at member {:x}", alarm.member_id)
+                let message = if alarm.alarm == NOSPACE { "NOSPACE" } else { "CORRUPT" };
+                format!("{message} at member {:x}", alarm.member_id)
             })
             .collect();
-        if told.is_empty() {
+        if alarms.is_empty() {
             return Ok(Finding::new(
                 "alarms",
                 Severity::Good,
@@ -150,15 +150,15 @@ impl EtcdStore {
             ));
         }
         let meaning = "no lock can be taken: mend the cause, then `etcdctl alarm disarm`";
-        Ok(Finding::new("alarms", Severity::Failure, told.join(", "), meaning))
+        Ok(Finding::new("alarms", Severity::Failure, alarms.join(", "), meaning))
     }
 
     async fn round_trip(&self) -> Result<Finding> {
-        let mut times = Vec::with_capacity(LOOKS);
+        let mut times = Vec::with_capacity(SAMPLES);
         let name = Name::new("leasehold-probe")?;
-        for _ in 0..LOOKS {
+        for _ in 0..SAMPLES {
             let sent = clock::now();
-            self.line_of(&name, self.link.deadline(None)).await?;
+            self.read_keys(&name, self.client.deadline(None)).await?;
             times.push(clock::now().since(sent));
         }
         times.sort_unstable();
@@ -168,13 +168,13 @@ impl EtcdStore {
         } else {
             (Severity::Good, "each lock and each unlock takes that long, and what a write to the disks takes")
         };
-        let found = format!("median of {LOOKS} reads: {} us", median.as_micros());
+        let found = format!("median of {SAMPLES} reads: {} us", median.as_micros());
         Ok(Finding::new("round trip", severity, found, meaning))
     }
 
     /// Creates a key the way a lock does, then deletes it.
-    async fn rights(&self) -> Result<()> {
-        let deadline = self.link.deadline(None);
+    async fn check_permissions(&self) -> Result<()> {
+        let deadline = self.client.deadline(None);
         let name = Name::new(format!("leasehold-probe-{}", clock::claim_id()))?;
         let lease = self.leases.grant(self.guarantees.least_ttl, deadline).await?;
         let key = self.keyspace.key(&name, lease.id);
@@ -182,17 +182,17 @@ impl EtcdStore {
         let compare = vec![Compare::created_at(&self.keyspace.tombstone(clock::claim_id()), 0)];
         let read = RangeRequest::oldest_first(self.keyspace.span(&name)).at_most(1);
         // A transaction cannot both create and delete the same key.
-        let make = TxnRequest { compare, success: vec![put.into(), read.into()], failure: Vec::new() };
+        let create = TxnRequest { compare, success: vec![put.into(), read.into()], failure: Vec::new() };
         let delete = TxnRequest { success: vec![RequestOp::delete(&key)], ..TxnRequest::default() };
-        let mut answer = Ok(());
-        for request in [make, delete] {
-            if answer.is_ok() {
-                let done = self.link.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await;
-                answer = done.map(drop).map_err(Into::into);
+        let mut reply = Ok(());
+        for request in [create, delete] {
+            if reply.is_ok() {
+                let done = self.client.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await;
+                reply = done.map(drop).map_err(Into::into);
             }
         }
         self.leases.revoke(&lease);
-        answer
+        reply
     }
 }
 

@@ -9,7 +9,7 @@ use crate::types::{Error, ErrorKind};
 
 /// Why a call failed.
 #[derive(Clone, Debug)]
-pub(super) enum Trouble {
+pub(super) enum CallError {
     /// The lease no longer exists. The call had no effect.
     NoLease,
     /// The database is full. A write may still have been applied.
@@ -20,44 +20,47 @@ pub(super) enum Trouble {
     Failed(Error),
 }
 
-impl From<Error> for Trouble {
+impl From<Error> for CallError {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
 }
 
-impl From<Trouble> for Error {
-    fn from(trouble: Trouble) -> Self {
-        match trouble {
-            Trouble::NoLease => Self::new(ErrorKind::Unavailable, "etcd ended the lease before it was used"),
-            Trouble::Full(error) | Trouble::Denied(error) | Trouble::Failed(error) => error,
+impl From<CallError> for Error {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::NoLease => {
+                Self::new(ErrorKind::Unavailable, "etcd ended the lease before it was used")
+            }
+            CallError::Full(error) | CallError::Denied(error) | CallError::Failed(error) => error,
         }
     }
 }
 
 /// How the client should handle a failed call.
 #[derive(Debug)]
-pub(super) enum Verdict {
+pub(super) enum Failure {
     /// No effect. Logging in again may fix it.
-    LogIn(Error),
+    Unauthenticated(Error),
     /// No effect: the connection was already closed.
     Unsent(Error),
     /// No effect. Another member may succeed.
-    Elsewhere(Error),
+    MemberUnavailable(Error),
     /// The call may have taken effect. Avoid this member for now.
     Unknown(Error),
     /// Do not retry.
-    Final(Trouble),
+    Final(CallError),
 }
 
-impl Verdict {
+impl Failure {
     /// The error to return when there are no more retries.
-    pub(super) fn into_trouble(self) -> Trouble {
+    pub(super) fn into_error(self) -> CallError {
         match self {
-            Self::LogIn(error) | Self::Unsent(error) | Self::Elsewhere(error) | Self::Unknown(error) => {
-                Trouble::Failed(error)
-            }
-            Self::Final(trouble) => trouble,
+            Self::Unauthenticated(error)
+            | Self::Unsent(error)
+            | Self::MemberUnavailable(error)
+            | Self::Unknown(error) => CallError::Failed(error),
+            Self::Final(error) => error,
         }
     }
 }
@@ -73,69 +76,69 @@ fn was_not_sent(status: &Status) -> bool {
     false
 }
 
-const MAJORITY: &str = "is a majority of the members up, and can they reach each other?";
+const MAJORITY_ADVICE: &str = "is a majority of the members up, and can they reach each other?";
 
 /// Classifies an error by its message, which is part of etcd's API.
-pub(super) fn verdict(status: Status, user: Option<&str>) -> Verdict {
+pub(super) fn classify(status: Status, user: Option<&str>) -> Failure {
     let text = status.message().to_owned();
     let has = |part: &str| text.contains(part);
     if has("requested lease not found") {
-        return Verdict::Final(Trouble::NoLease);
+        return Failure::Final(CallError::NoLease);
     }
     if has("invalid auth token") || has("auth store is old") {
         let error = Error::new(ErrorKind::Rejected, "etcd does not take the login any more")
             .caused_by(Reason(status));
-        return Verdict::LogIn(error);
+        return Failure::Unauthenticated(error);
     }
     if was_not_sent(&status) {
         let error = Error::new(ErrorKind::Unavailable, "could not reach etcd").caused_by(Reason(status));
-        return Verdict::Unsent(error.advise(MAJORITY));
+        return Failure::Unsent(error.advise(MAJORITY_ADVICE));
     }
     if has("no leader") || has("not supported for learner") {
-        let what =
+        let message =
             if has("no leader") { "this member of etcd has no leader" } else { "could not reach etcd" };
-        let error = Error::new(ErrorKind::Unavailable, what).caused_by(Reason(status));
-        return Verdict::Elsewhere(error.advise(MAJORITY));
+        let error = Error::new(ErrorKind::Unavailable, message).caused_by(Reason(status));
+        return Failure::MemberUnavailable(error.advise(MAJORITY_ADVICE));
     }
     if status.source().is_some() {
         // A transport error, regardless of the status code.
         let error = Error::new(ErrorKind::Unknown, "etcd did not answer the call");
-        return Verdict::Unknown(error.caused_by(Reason(status)));
+        return Failure::Unknown(error.caused_by(Reason(status)));
     }
     if has("has been compacted") {
-        let what = "etcd has thrown away the history that was to be read";
-        return Verdict::Final(Error::new(ErrorKind::Unavailable, what).caused_by(Reason(status)).into());
+        let message = "etcd has thrown away the history that was to be read";
+        return Failure::Final(Error::new(ErrorKind::Unavailable, message).caused_by(Reason(status)).into());
     }
     if has("too many requests") {
         let error = Error::new(ErrorKind::Unavailable, "etcd has too much to do").caused_by(Reason(status));
         let advice = "it writes more slowly than it is asked to: look at its disks";
-        return Verdict::Final(error.advise(advice).into());
+        return Failure::Final(error.advise(advice).into());
     }
-    if let Some((what, advice)) = refusal(&status, user) {
+    if let Some((message, advice)) = rejection(&status, user) {
         let (is_full, is_denied) = (has("space exceeded"), status.code() == Code::PermissionDenied);
-        let error = Error::new(ErrorKind::Rejected, what).caused_by(Reason(status)).advise(advice);
-        return Verdict::Final(match (is_full, is_denied) {
-            (true, _) => Trouble::Full(error),
-            (_, true) => Trouble::Denied(error),
+        let error = Error::new(ErrorKind::Rejected, message).caused_by(Reason(status)).advise(advice);
+        return Failure::Final(match (is_full, is_denied) {
+            (true, _) => CallError::Full(error),
+            (_, true) => CallError::Denied(error),
             _ => error.into(),
         });
     }
     let error = Error::new(ErrorKind::Unknown, "etcd did not answer the call");
-    Verdict::Unknown(error.caused_by(Reason(status)))
+    Failure::Unknown(error.caused_by(Reason(status)))
 }
 
 /// The message and advice for a permanent rejection. Returns `None` if the call may have taken effect.
-fn refusal(status: &Status, user: Option<&str>) -> Option<(String, &'static str)> {
+fn rejection(status: &Status, user: Option<&str>) -> Option<(String, &'static str)> {
     let has = |part: &str| status.message().contains(part);
-    let (what, advice) = match status.code() {
+    let (message, advice) = match status.code() {
         _ if has("space exceeded") => (
             "etcd's database is full",
             "compact and defragment it, then run `etcdctl alarm disarm`; or raise --quota-backend-bytes",
         ),
         Code::PermissionDenied => {
-            let who = user.map_or_else(|| "nobody".to_owned(), |user| format!("user {user}"));
+            let user = user.map_or_else(|| "nobody".to_owned(), |user| format!("user {user}"));
             return Some((
-                format!("etcd does not let {who} do this"),
+                format!("etcd does not let {user} do this"),
                 "grant a role with `readwrite` on the keys below the URL's prefix: `etcdctl role grant-permission --prefix`",
             ));
         }
@@ -156,7 +159,7 @@ fn refusal(status: &Status, user: Option<&str>) -> Option<(String, &'static str)
         | Code::NotFound => ("etcd refuses the call", "its own words say why"),
         _ => return None,
     };
-    Some((what.to_owned(), advice))
+    Some((message.to_owned(), advice))
 }
 
 /// Displays a status and its causes concisely.
@@ -165,17 +168,17 @@ pub(super) struct Reason(pub(super) Status);
 
 impl std::fmt::Display for Reason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut told = self.0.message().to_owned();
+        let mut message = self.0.message().to_owned();
         let mut cause = self.0.source();
         while let Some(error) = cause {
             // The causes often repeat each other.
             let text = error.to_string();
-            if !told.contains(&text) {
-                told = format!("{told}: {text}");
+            if !message.contains(&text) {
+                message = format!("{message}: {text}");
             }
             cause = error.source();
         }
-        f.write_str(&told)
+        f.write_str(&message)
     }
 }
 
@@ -187,15 +190,18 @@ mod tests {
 
     #[test]
     fn errors_are_classified() {
-        let of = |code, text: &str| verdict(Status::new(code, text), Some("bob"));
+        let of = |code, text: &str| classify(Status::new(code, text), Some("bob"));
         assert!(matches!(
             of(Code::NotFound, "etcdserver: requested lease not found"),
-            Verdict::Final(Trouble::NoLease)
+            Failure::Final(CallError::NoLease)
         ));
-        assert!(matches!(of(Code::Unauthenticated, "etcdserver: invalid auth token"), Verdict::LogIn(_)));
-        assert!(matches!(of(Code::Unavailable, "etcdserver: no leader"), Verdict::Elsewhere(_)));
+        assert!(matches!(
+            of(Code::Unauthenticated, "etcdserver: invalid auth token"),
+            Failure::Unauthenticated(_)
+        ));
+        assert!(matches!(of(Code::Unavailable, "etcdserver: no leader"), Failure::MemberUnavailable(_)));
         for text in ["etcdserver: request timed out", "etcdserver: leader changed", "transport error"] {
-            let Verdict::Unknown(error) = of(Code::Unavailable, text) else { panic!("{text}") };
+            let Failure::Unknown(error) = of(Code::Unavailable, text) else { panic!("{text}") };
             assert_eq!(error.kind(), ErrorKind::Unknown, "{text}");
         }
         for (code, text, advice) in [
@@ -204,21 +210,21 @@ mod tests {
             (Code::InvalidArgument, "etcdserver: user name is empty", "password"),
             (Code::Unimplemented, "unknown service", "3.4"),
         ] {
-            let Verdict::Final(trouble) = of(code, text) else { panic!("{text}") };
-            assert_eq!(matches!(trouble, Trouble::Full(_)), text.contains("space"), "{text}");
-            assert_eq!(matches!(trouble, Trouble::Denied(_)), text.contains("permission"), "{text}");
-            let error = Error::from(trouble);
+            let Failure::Final(error) = of(code, text) else { panic!("{text}") };
+            assert_eq!(matches!(error, CallError::Full(_)), text.contains("space"), "{text}");
+            assert_eq!(matches!(error, CallError::Denied(_)), text.contains("permission"), "{text}");
+            let error = Error::from(error);
             assert_eq!(error.kind(), ErrorKind::Rejected);
             assert!(error.to_string().contains(advice), "{error}");
         }
         // The status code of a broken connection comes from the client, not the server.
         let mut broken = Status::new(Code::ResourceExhausted, "h2 protocol error");
         broken.set_source(std::sync::Arc::new(std::io::Error::other("enhance your calm")));
-        assert!(matches!(verdict(broken, None), Verdict::Unknown(_)));
+        assert!(matches!(classify(broken, None), Failure::Unknown(_)));
         // A request that was never sent had no effect.
         let unsent = NotSent(h2::Error::from(h2::Reason::NO_ERROR));
-        assert!(matches!(verdict(Status::from_error(unsent.into()), None), Verdict::Unsent(_)));
-        let Verdict::Final(Trouble::Failed(busy)) =
+        assert!(matches!(classify(Status::from_error(unsent.into()), None), Failure::Unsent(_)));
+        let Failure::Final(CallError::Failed(busy)) =
             of(Code::ResourceExhausted, "etcdserver: too many requests")
         else {
             panic!()

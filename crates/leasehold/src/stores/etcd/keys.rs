@@ -7,7 +7,7 @@ use super::messages::KeyValue;
 use crate::types::{ClaimId, Escaped, FencingToken, Holder, Name, RESERVED_PREFIX, Record, Waiter};
 
 /// How much of a foreign value is displayed.
-const SHOWN_BYTES: usize = 64;
+const MAX_SHOWN_BYTES: usize = 64;
 /// The length of `lh1:<claim ID in hex>:`.
 const HEAD_BYTES: usize = 37;
 /// Separates the prefix from the name in the key of a holder hint.
@@ -27,7 +27,7 @@ pub(super) type Span = (Vec<u8>, Vec<u8>);
 
 /// A claim's position in a queue, ordered by create revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct Position {
     pub(super) created: i64,
     /// The last segment of the key: the ID of the claim's original lease.
     pub(super) suffix: i64,
@@ -51,12 +51,12 @@ impl Keyspace {
 
     /// The range of the keys of `name`. It includes those of nested names (`name/...`).
     pub(super) fn span(&self, name: &Name) -> Span {
-        after([&*self.prefix, name.as_bytes(), b"/"].concat())
+        prefix_span([&*self.prefix, name.as_bytes(), b"/"].concat())
     }
 
     /// The range of the keys of all names that start with `names`.
     pub(super) fn span_of_all(&self, names: &[u8]) -> Span {
-        after([&*self.prefix, names].concat())
+        prefix_span([&*self.prefix, names].concat())
     }
 
     /// The key that marks a claim as withdrawn.
@@ -64,7 +64,7 @@ impl Keyspace {
         [&*self.prefix, RESERVED_PREFIX, b"gone/", id.to_string().as_bytes()].concat()
     }
 
-    /// The holder hint: a key with the holder's [`Place`], written only when the queue is long.
+    /// The holder hint: a key with the holder's [`Position`], written only when the queue is long.
     pub(super) fn holder(&self, name: &Name) -> Vec<u8> {
         [&*self.prefix, &HOLDER[1..], name.as_bytes()].concat()
     }
@@ -76,7 +76,7 @@ impl Keyspace {
 
     /// The range of the wait keys of `owner`. It includes those of nested owners (`owner/...`).
     pub(super) fn waits(&self, owner: &str) -> Span {
-        after(self.waits_of(owner))
+        prefix_span(self.waits_of(owner))
     }
 
     fn waits_of(&self, owner: &str) -> Vec<u8> {
@@ -95,16 +95,16 @@ impl Keyspace {
     }
 
     /// The key's position, if it is a claim on `name`.
-    pub(super) fn place(&self, name: &Name, kv: &KeyValue) -> Option<Place> {
+    pub(super) fn position(&self, name: &Name, kv: &KeyValue) -> Option<Position> {
         if !self.is_of(name, &kv.key) {
             return None;
         }
         let slash = kv.key.iter().rposition(|byte| *byte == b'/')?;
-        Some(Place { created: kv.create_revision, suffix: number(&kv.key[slash + 1..])? })
+        Some(Position { created: kv.create_revision, suffix: parse_lease_id(&kv.key[slash + 1..])? })
     }
 
-    pub(super) fn key_at(&self, name: &Name, place: Place) -> Vec<u8> {
-        self.key(name, place.suffix)
+    pub(super) fn key_at(&self, name: &Name, position: Position) -> Vec<u8> {
+        self.key(name, position.suffix)
     }
 
     /// The lock that `key` is a claim on, if any. Excludes [`holder`](Self::holder) hints under a longer
@@ -124,18 +124,18 @@ impl Keyspace {
 }
 
 /// Parses a lease ID as [`Keyspace::key`] writes it: in hex, as two's complement.
-fn number(digits: &[u8]) -> Option<i64> {
+fn parse_lease_id(digits: &[u8]) -> Option<i64> {
     u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok().map(u64::cast_signed)
 }
 
-impl Place {
+impl Position {
     pub(super) fn encode(self) -> String {
         format!("{}/{:x}", self.created, self.suffix)
     }
 
     pub(super) fn decode(text: &[u8]) -> Option<Self> {
         let (created, suffix) = std::str::from_utf8(text).ok()?.split_once('/')?;
-        Some(Self { created: created.parse().ok()?, suffix: number(suffix.as_bytes())? })
+        Some(Self { created: created.parse().ok()?, suffix: parse_lease_id(suffix.as_bytes())? })
     }
 }
 
@@ -144,28 +144,28 @@ impl Place {
 pub(super) struct Wait {
     pub(super) name: Name,
     /// The waiter's position.
-    pub(super) place: Place,
+    pub(super) position: Position,
     /// The holder at the time of writing, if known.
-    pub(super) holder: Option<Place>,
+    pub(super) holder: Option<Position>,
 }
 
 impl Wait {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let holder = self.holder.map(Place::encode).unwrap_or_default();
-        [self.place.encode().as_bytes(), b" ", holder.as_bytes(), b" ", self.name.as_bytes()].concat()
+        let holder = self.holder.map(Position::encode).unwrap_or_default();
+        [self.position.encode().as_bytes(), b" ", holder.as_bytes(), b" ", self.name.as_bytes()].concat()
     }
 
     pub(super) fn decode(value: &[u8]) -> Option<Self> {
         let mut parts = value.splitn(3, |byte| *byte == b' ');
-        let place = Place::decode(parts.next()?)?;
+        let position = Position::decode(parts.next()?)?;
         let holder = parts.next()?;
-        let holder = if holder.is_empty() { None } else { Some(Place::decode(holder)?) };
-        Some(Self { name: Name::new(parts.next()?).ok()?, place, holder })
+        let holder = if holder.is_empty() { None } else { Some(Position::decode(holder)?) };
+        Some(Self { name: Name::new(parts.next()?).ok()?, position, holder })
     }
 }
 
 /// The range of all keys that begin with `start`.
-fn after(start: Vec<u8>) -> Span {
+fn prefix_span(start: Vec<u8>) -> Span {
     let mut end = start.clone();
     while let Some(last) = end.pop() {
         if last < u8::MAX {
@@ -184,23 +184,23 @@ pub(super) fn value(id: ClaimId, since_unix_micros: u128, seconds: i64, record: 
 
 /// Like [`value`], but marked as a revoker's. The key's create revision remains the previous holder's fencing
 /// token and does not identify the revoker.
-pub(super) fn revokers_value(id: ClaimId, since_unix_micros: u128, seconds: i64, record: &str) -> Vec<u8> {
+pub(super) fn revoker_value(id: ClaimId, since_unix_micros: u128, seconds: i64, record: &str) -> Vec<u8> {
     format!("lh1:{id}:{since_unix_micros}:{seconds}{REVOKER}:{record}").into_bytes()
 }
 
 /// The parsed value of a claim's key.
 #[derive(Debug)]
-pub(super) enum Stand {
+pub(super) enum Value {
     /// Written by Leasehold.
     Claim { id: ClaimId, since: Option<u64>, ttl: Option<Duration>, is_revoker: bool, record: Option<Record> },
     /// Written by another program.
     Foreign(String),
 }
 
-impl Stand {
+impl Value {
     pub(super) fn read(value: &[u8]) -> Self {
         Self::read_claim(value).unwrap_or_else(|| {
-            let shown = Escaped(&value[..value.len().min(SHOWN_BYTES)]).to_string();
+            let shown = Escaped(&value[..value.len().min(MAX_SHOWN_BYTES)]).to_string();
             Self::Foreign(if shown.is_empty() {
                 "an empty value, as etcdctl writes it".into()
             } else {
@@ -225,9 +225,9 @@ impl Stand {
 
 /// The claim ID in a value written by Leasehold.
 pub(super) fn claim_in(value: &[u8]) -> Option<ClaimId> {
-    match Stand::read(value) {
-        Stand::Claim { id, .. } => Some(id),
-        Stand::Foreign(_) => None,
+    match Value::read(value) {
+        Value::Claim { id, .. } => Some(id),
+        Value::Foreign(_) => None,
     }
 }
 
@@ -239,12 +239,12 @@ pub(super) fn token(create_revision: i64) -> FencingToken {
 /// Describes the holder of a key. `remaining` is the full TTL, an upper bound: only the lease knows more.
 pub(super) fn holder(kv: &KeyValue) -> Holder {
     let mut holder = Holder { token: Some(token(kv.create_revision)), ..Holder::default() };
-    match Stand::read(&kv.value) {
-        Stand::Claim { id, ttl, is_revoker, record, .. } => {
+    match Value::read(&kv.value) {
+        Value::Claim { id, ttl, is_revoker, record, .. } => {
             (holder.id, holder.remaining, holder.record) = (Some(id), ttl, record);
             holder.token = holder.token.filter(|_| !is_revoker);
         }
-        Stand::Foreign(shown) => holder.foreign = Some(shown),
+        Value::Foreign(shown) => holder.foreign = Some(shown),
     }
     holder
 }
@@ -252,14 +252,14 @@ pub(super) fn holder(kv: &KeyValue) -> Holder {
 /// Describes a waiter. A foreign waiter gets a claim ID derived from its lease and revision.
 pub(super) fn waiter(kv: &KeyValue) -> Waiter {
     let order = u64::try_from(kv.create_revision).ok();
-    let waiter = match Stand::read(&kv.value) {
-        Stand::Claim { id, since, record, .. } => Waiter::new(id, since, record),
-        Stand::Foreign(_) => Waiter::new(stranger(kv), None, None),
+    let waiter = match Value::read(&kv.value) {
+        Value::Claim { id, since, record, .. } => Waiter::new(id, since, record),
+        Value::Foreign(_) => Waiter::new(foreign_claim_id(kv), None, None),
     };
     waiter.with_order(order)
 }
 
-fn stranger(kv: &KeyValue) -> ClaimId {
+fn foreign_claim_id(kv: &KeyValue) -> ClaimId {
     ClaimId::from_bytes(
         (u128::from(kv.lease.cast_unsigned()) << 64 | u128::from(kv.create_revision.cast_unsigned()))
             .to_be_bytes(),
@@ -313,24 +313,24 @@ mod tests {
     fn values_round_trip_and_foreign_values_are_escaped() {
         let id = ClaimId::from_bytes([7; 16]);
         for is_taken in [false, true] {
-            let value = if is_taken { revokers_value } else { value }(id, 12, 30, "{\"pid\":3}");
-            let Stand::Claim { id: read, since, ttl, is_revoker, record } = Stand::read(&value) else {
+            let value = if is_taken { revoker_value } else { value }(id, 12, 30, "{\"pid\":3}");
+            let Value::Claim { id: read, since, ttl, is_revoker, record } = Value::read(&value) else {
                 panic!()
             };
             assert_eq!((read, since, ttl), (id, Some(12), Some(Duration::from_secs(30))));
             assert_eq!((record.unwrap().pid, is_revoker), (3, is_taken));
         }
-        for strange in [&b""[..], b"lh1:", b"lh2:00000000000000000000000000000000:1:{}", b"\x1b[31m"] {
-            assert!(claim_in(strange).is_none());
+        for foreign in [&b""[..], b"lh1:", b"lh2:00000000000000000000000000000000:1:{}", b"\x1b[31m"] {
+            assert!(claim_in(foreign).is_none());
         }
-        let Stand::Foreign(shown) = Stand::read(b"\x1b[31m") else { panic!() };
+        let Value::Foreign(shown) = Value::read(b"\x1b[31m") else { panic!() };
         assert_eq!(shown, "\\u{1b}[31m");
     }
 
     /// Random text that mixes separators, hex digits and invalid bytes.
-    fn text(random: &mut fastrand::Rng, most: usize) -> Vec<u8> {
+    fn text(random: &mut fastrand::Rng, max_len: usize) -> Vec<u8> {
         let bytes = b"//01afg: !r-\xff\0";
-        (0..random.usize(0..=most)).map(|_| bytes[random.usize(..bytes.len())]).collect()
+        (0..random.usize(0..=max_len)).map(|_| bytes[random.usize(..bytes.len())]).collect()
     }
 
     #[test]
@@ -340,17 +340,17 @@ mod tests {
             let keys = Keyspace::new(["", "app", "a/b", "/"][random.usize(..4)]);
             let Ok(name) = Name::new(text(&mut random, 12)) else { continue };
             let suffix = if random.bool() { random.i64(1..) } else { random.i64(..0) };
-            let place = Place { created: random.i64(1..), suffix };
-            let key = keys.key_at(&name, place);
-            let kv = KeyValue { key: key.clone(), create_revision: place.created, ..KeyValue::default() };
-            assert_eq!(keys.place(&name, &kv), Some(place), "round {round}: {name}");
+            let position = Position { created: random.i64(1..), suffix };
+            let key = keys.key_at(&name, position);
+            let kv = KeyValue { key: key.clone(), create_revision: position.created, ..KeyValue::default() };
+            assert_eq!(keys.position(&name, &kv), Some(position), "round {round}: {name}");
             assert_eq!(keys.name_of(&key), Some(name.clone()), "round {round}: {name}");
             let (start, end) = keys.span(&name);
             assert!(key >= start && key < end, "round {round}: {name}");
             if let Ok(other) = Name::new(text(&mut random, 12)) {
                 assert_eq!(keys.is_of(&other, &key), other == name, "round {round}: {name}, {other}");
             }
-            let wait = Wait { name, place, holder: random.bool().then_some(place) };
+            let wait = Wait { name, position, holder: random.bool().then_some(position) };
             assert_eq!(Wait::decode(&wait.encode()), Some(wait), "round {round}");
         }
     }
@@ -359,7 +359,8 @@ mod tests {
     fn corrupt_keys_and_values_are_not_misread() {
         let mut random = fastrand::Rng::with_seed(2);
         let (keys, id) = (Keyspace::new("app"), ClaimId::from_bytes([7; 16]));
-        let own = Wait { name: name("a"), place: Place { created: 7, suffix: 31 }, holder: None }.encode();
+        let own =
+            Wait { name: name("a"), position: Position { created: 7, suffix: 31 }, holder: None }.encode();
         for value in [value(id, 12, 30, "{\"pid\":3}"), own, keys.key(&name("a"), 31), keys.wait("me", id)] {
             for _ in 0..5_000 {
                 let mut changed = value.clone();
@@ -387,9 +388,9 @@ mod tests {
 
     #[test]
     fn span_covers_every_key_with_the_prefix() {
-        assert_eq!(after(b"a/".to_vec()), (b"a/".to_vec(), b"a0".to_vec()));
-        assert_eq!(after(b"a\xff\xff".to_vec()).1, b"b");
-        assert_eq!(after(b"\xff".to_vec()).1, b"\0");
-        assert_eq!(after(Vec::new()), (vec![0], vec![0]));
+        assert_eq!(prefix_span(b"a/".to_vec()), (b"a/".to_vec(), b"a0".to_vec()));
+        assert_eq!(prefix_span(b"a\xff\xff".to_vec()).1, b"b");
+        assert_eq!(prefix_span(b"\xff".to_vec()).1, b"\0");
+        assert_eq!(prefix_span(Vec::new()), (vec![0], vec![0]));
     }
 }

@@ -8,8 +8,8 @@ use futures_util::stream;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
-use super::connection::{Effect, Line, Link};
-use super::error::Trouble;
+use super::connection::{Client, Connection, Effect};
+use super::error::CallError;
 use super::messages::{LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseRevokeResponse, LeaseTtl};
 use super::pool::{Pool, Room};
 use crate::clock::{self, Instant, Now};
@@ -21,13 +21,13 @@ const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
 
 /// Attempts per keep-alive, if its stream keeps closing before the reply.
-const BEATS: usize = 3;
+const MAX_KEEP_ALIVE_ATTEMPTS: usize = 3;
 /// A shared lease is revoked after being unused for this long.
-const IDLE: Duration = Duration::from_secs(15);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Tombstones written within this window share a lease.
-const GRAVE_SHARED: Duration = Duration::from_secs(600);
-/// A tombstone lasts at least this long, minus [`GRAVE_SHARED`]: longer than any request is in flight.
-const GRAVE_TTL: Duration = Duration::from_secs(3600);
+const TOMBSTONE_WINDOW: Duration = Duration::from_secs(600);
+/// A tombstone lasts at least this long, minus [`TOMBSTONE_WINDOW`]: longer than any request is in flight.
+const TOMBSTONE_TTL: Duration = Duration::from_secs(3600);
 
 #[derive(Debug)]
 pub(super) struct Lease {
@@ -35,7 +35,7 @@ pub(super) struct Lease {
     /// Whether claims for several locks may use it.
     pub(super) is_shared: bool,
     /// Whether it was granted to another store, and so may have keys that this one does not know about.
-    is_found: bool,
+    is_foreign: bool,
     state: Mutex<State>,
 }
 
@@ -44,25 +44,25 @@ struct State {
     /// The TTL in the server's latest reply, and when that request was sent.
     ttl: Duration,
     sent: Now,
-    is_over: bool,
+    is_expired: bool,
     /// The locks with a claim on this lease. Keys are named after the lease, so each has at most one.
     names: HashSet<Name>,
     /// The subset of `names` whose keys have moved to another lease.
     moved: HashSet<Name>,
-    used: Instant,
+    last_used: Instant,
 }
 
 impl Lease {
     /// A lease granted in reply to a request sent at `sent`.
     pub(super) fn new(id: i64, ttl: Duration, sent: Now, is_shared: bool) -> Arc<Self> {
         let state = State::new(ttl, sent);
-        Arc::new(Self { id, is_shared, is_found: false, state: Mutex::new(state) })
+        Arc::new(Self { id, is_shared, is_foreign: false, state: Mutex::new(state) })
     }
 
     /// A lease known only by the ID on a key.
-    pub(super) fn found(id: i64) -> Arc<Self> {
+    pub(super) fn foreign(id: i64) -> Arc<Self> {
         let state = State::new(Duration::ZERO, clock::look());
-        Arc::new(Self { id, is_shared: false, is_found: true, state: Mutex::new(state) })
+        Arc::new(Self { id, is_shared: false, is_foreign: true, state: Mutex::new(state) })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -74,9 +74,9 @@ impl Lease {
     }
 
     /// A lower bound on the remaining time. Zero once the server has reported the lease expired.
-    pub(super) fn left(&self, now: Instant) -> Duration {
+    pub(super) fn remaining(&self, now: Instant) -> Duration {
         let state = self.state();
-        if state.is_over { Duration::ZERO } else { state.sent.boot.plus(state.ttl).since(now) }
+        if state.is_expired { Duration::ZERO } else { state.sent.boot.plus(state.ttl).since(now) }
     }
 
     /// When the latest confirmed keep-alive was sent.
@@ -85,8 +85,8 @@ impl Lease {
     }
 
     /// Records that the server no longer has the lease. Returns false if that was already known.
-    pub(super) fn end(&self) -> bool {
-        !std::mem::replace(&mut self.state().is_over, true)
+    pub(super) fn mark_expired(&self) -> bool {
+        !std::mem::replace(&mut self.state().is_expired, true)
     }
 
     fn confirm(&self, sent: Now, ttl: Duration) {
@@ -100,19 +100,19 @@ impl Lease {
         let mut state = self.state();
         state.names.remove(name);
         state.moved.remove(name);
-        state.used = clock::now();
+        state.last_used = clock::now();
     }
 
     /// Records that the key for `name` has moved to another lease, but is still named after this one.
-    pub(super) fn moves_off(&self, name: &Name) {
+    pub(super) fn detach(&self, name: &Name) {
         let mut state = self.state();
         if state.names.contains(name) {
             state.moved.insert(name.clone());
         }
-        state.used = clock::now();
+        state.last_used = clock::now();
     }
 
-    pub(super) fn was_over(&self, then: Instant) -> bool {
+    pub(super) fn had_expired_at(&self, then: Instant) -> bool {
         let state = self.state();
         state.sent.boot.plus(state.ttl) <= then
     }
@@ -120,17 +120,17 @@ impl Lease {
     /// When the next keep-alive is due.
     pub(super) fn due(&self) -> Instant {
         let state = self.state();
-        if state.is_over { Instant::FAR } else { state.sent.boot.plus(state.ttl / 5) }
+        if state.is_expired { Instant::FAR } else { state.sent.boot.plus(state.ttl / 5) }
     }
 
     /// Whether a claim of that name and TTL finds room on it; it is noted there then.
     pub(super) fn takes(&self, name: &Name, wanted: i64, now: Instant) -> bool {
         let mut state = self.state();
         let left = state.sent.boot.plus(state.ttl).since(now);
-        let fits = !state.is_over && seconds(state.ttl) == wanted && left >= state.ttl / 3 * 2;
+        let fits = !state.is_expired && seconds(state.ttl) == wanted && left >= state.ttl / 3 * 2;
         let takes = fits && state.names.insert(name.clone());
         if takes {
-            state.used = now;
+            state.last_used = now;
         }
         takes
     }
@@ -147,16 +147,16 @@ impl Lease {
 
     pub(super) fn is_idle(&self, now: Instant) -> bool {
         let state = self.state();
-        state.is_over
+        state.is_expired
             || state.sent.boot.plus(state.ttl) <= now
-            || (state.is_empty() && now.since(state.used) > IDLE)
+            || (state.is_empty() && now.since(state.last_used) > IDLE_TIMEOUT)
     }
 }
 
 impl State {
     fn new(ttl: Duration, sent: Now) -> Self {
         let (names, moved) = (HashSet::new(), HashSet::new());
-        Self { ttl, sent, is_over: false, names, moved, used: sent.boot }
+        Self { ttl, sent, is_expired: false, names, moved, last_used: sent.boot }
     }
 
     fn is_empty(&self) -> bool {
@@ -167,14 +167,14 @@ impl State {
 /// A store's leases and the stream that keeps them alive.
 #[derive(Debug)]
 pub(super) struct Leases {
-    pub(super) link: Arc<Link>,
+    pub(super) client: Arc<Client>,
     shared: Arc<Pool>,
-    grave: Mutex<Option<Arc<Lease>>>,
-    beats: Arc<Mutex<Beats>>,
+    tombstone_lease: Mutex<Option<Arc<Lease>>>,
+    keep_alives: Arc<Mutex<KeepAlives>>,
 }
 
 #[derive(Debug, Default)]
-struct Beats {
+struct KeepAlives {
     /// The stream of now, by its number.
     ask: Option<(u64, mpsc::UnboundedSender<LeaseId>)>,
     streams: u64,
@@ -193,8 +193,13 @@ pub(super) fn seconds(ttl: Duration) -> i64 {
 }
 
 impl Leases {
-    pub(super) fn new(link: Arc<Link>) -> Self {
-        Self { link, shared: Arc::default(), grave: Mutex::default(), beats: Arc::default() }
+    pub(super) fn new(client: Arc<Client>) -> Self {
+        Self {
+            client,
+            shared: Arc::default(),
+            tombstone_lease: Mutex::default(),
+            keep_alives: Arc::default(),
+        }
     }
 
     /// Returns a shared or dedicated lease for a claim on `name`.
@@ -215,9 +220,9 @@ impl Leases {
             Room::On(lease) => Ok(lease),
             Room::Soon(seat) => seat.taken().await,
             Room::New(seat) => {
-                let (link, pool, flight) = (self.link.clone(), self.shared.clone(), seat.flight());
-                self.link.runtime.spawn(async move {
-                    let granted = grant(&link, ttl, true, deadline).await;
+                let (client, pool, flight) = (self.client.clone(), self.shared.clone(), seat.flight());
+                self.client.runtime.spawn(async move {
+                    let granted = grant(&client, ttl, true, deadline).await;
                     pool.land(&flight, granted);
                 });
                 seat.taken().await
@@ -227,46 +232,48 @@ impl Leases {
 
     /// Creates a dedicated lease.
     pub(super) async fn grant(&self, ttl: Duration, deadline: Instant) -> Result<Arc<Lease>> {
-        let (told, answer) = oneshot::channel();
-        let link = self.link.clone();
+        let (sender, reply) = oneshot::channel();
+        let client = self.client.clone();
         // Spawned so that the lease is revoked, not leaked, if the caller is cancelled.
-        self.link.runtime.spawn(async move {
-            let granted = grant(&link, ttl, false, deadline).await;
-            if let Err(Ok(lease)) = told.send(granted) {
-                let _ = revoke(&link, lease.id).await;
+        self.client.runtime.spawn(async move {
+            let granted = grant(&client, ttl, false, deadline).await;
+            if let Err(Ok(lease)) = sender.send(granted) {
+                let _ = revoke(&client, lease.id).await;
             }
         });
         let ended = |_| Error::new(ErrorKind::Unavailable, "the runtime of the store has ended");
-        answer.await.map_err(ended)?
+        reply.await.map_err(ended)?
     }
 
     /// Returns the ID of a lease for tombstones.
-    pub(super) async fn grave(&self, deadline: Instant) -> Result<i64> {
+    pub(super) async fn tombstone_lease(&self, deadline: Instant) -> Result<i64> {
         let now = clock::now();
-        let known = locked(&self.grave).clone();
-        if let Some(lease) = known.filter(|lease| lease.left(now).saturating_add(GRAVE_SHARED) > GRAVE_TTL) {
+        let known = locked(&self.tombstone_lease).clone();
+        if let Some(lease) =
+            known.filter(|lease| lease.remaining(now).saturating_add(TOMBSTONE_WINDOW) > TOMBSTONE_TTL)
+        {
             return Ok(lease.id);
         }
-        let lease = self.grant(GRAVE_TTL, deadline).await?;
+        let lease = self.grant(TOMBSTONE_TTL, deadline).await?;
         let id = lease.id;
-        *locked(&self.grave) = Some(lease);
+        *locked(&self.tombstone_lease) = Some(lease);
         Ok(id)
     }
 
     /// Called when the tombstone lease turns out to have been revoked.
-    pub(super) fn open_grave_anew(&self) {
-        *locked(&self.grave) = None;
+    pub(super) fn forget_tombstone_lease(&self) {
+        *locked(&self.tombstone_lease) = None;
     }
 
     /// Revokes a lease that has no keys left, in the background. If that fails, the lease expires. Foreign
     /// leases are never revoked.
     pub(super) fn revoke(&self, lease: &Lease) {
-        if lease.is_found {
+        if lease.is_foreign {
             return;
         }
-        lease.end();
-        let (link, id) = (self.link.clone(), lease.id);
-        self.link.runtime.spawn(async move { revoke(&link, id).await });
+        lease.mark_expired();
+        let (client, id) = (self.client.clone(), lease.id);
+        self.client.runtime.spawn(async move { revoke(&client, id).await });
     }
 
     /// Sends a keep-alive. Returns false if the lease no longer exists.
@@ -274,8 +281,8 @@ impl Leases {
     /// # Errors
     /// `Unknown` if there is no reply.
     pub(super) async fn keep_alive(&self, lease: &Lease, deadline: Instant) -> Result<bool> {
-        for _ in 0..BEATS {
-            let (sent, number) = (clock::look(), self.link.number());
+        for _ in 0..MAX_KEEP_ALIVE_ATTEMPTS {
+            let (sent, number) = (clock::look(), self.client.number());
             match clock::timeout_at(deadline, self.ask(lease.id)).await {
                 Some(Ok(ttl)) if ttl > 0 => {
                     lease.confirm(sent, Duration::from_secs(ttl.unsigned_abs()));
@@ -287,48 +294,49 @@ impl Leases {
                 None => {
                     // A stream can hang while unary calls still work, so replace the whole connection.
                     if let Some(number) = number {
-                        self.link.give_up_number(number);
+                        self.client.abandon_by_number(number);
                     }
                     break;
                 }
             }
         }
-        let what = "etcd did not answer a keep-alive";
-        Err(Error::new(ErrorKind::Unknown, what).on_store(&self.link.location))
+        let message = "etcd did not answer a keep-alive";
+        Err(Error::new(ErrorKind::Unknown, message).on_store(&self.client.location))
     }
 
     /// The reply is the lease's TTL.
     fn ask(&self, id: i64) -> oneshot::Receiver<i64> {
-        let (told, answer) = oneshot::channel();
-        let mut beats = locked(&self.beats);
+        let (sender, reply) = oneshot::channel();
+        let mut keep_alives = locked(&self.keep_alives);
         let question = LeaseId { id };
-        let unsent = match &beats.ask {
+        let unsent = match &keep_alives.ask {
             Some((_, ask)) => ask.send(question).err().map(|error| error.0),
             None => Some(question),
         };
         if let Some(question) = unsent {
             let (ask, asked) = mpsc::unbounded_channel();
             let _ = ask.send(question);
-            beats.streams += 1;
-            beats.ask = Some((beats.streams, ask));
-            let work = beat(self.link.clone(), Arc::downgrade(&self.beats), beats.streams, asked);
-            self.link.runtime.spawn(work);
+            keep_alives.streams += 1;
+            keep_alives.ask = Some((keep_alives.streams, ask));
+            let work =
+                beat(self.client.clone(), Arc::downgrade(&self.keep_alives), keep_alives.streams, asked);
+            self.client.runtime.spawn(work);
         }
-        let stream = beats.streams;
+        let stream = keep_alives.streams;
         // Registered under the lock, so the reply cannot arrive first.
-        beats.waiting.entry(id).or_default().push_back((stream, told));
-        answer
+        keep_alives.waiting.entry(id).or_default().push_back((stream, sender));
+        reply
     }
 
     /// Asks the server for a lease's remaining time. Returns `None` if the call fails.
     pub(super) async fn time_to_live(&self, id: i64, deadline: Instant) -> Option<Duration> {
-        let answer =
-            self.link.call::<_, LeaseTtl>(TIME_TO_LIVE, LeaseId { id }, Effect::Reads, deadline).await;
-        answer.ok().map(|told| Duration::from_secs(u64::try_from(told.ttl).unwrap_or_default()))
+        let reply =
+            self.client.call::<_, LeaseTtl>(TIME_TO_LIVE, LeaseId { id }, Effect::Reads, deadline).await;
+        reply.ok().map(|sender| Duration::from_secs(u64::try_from(sender.ttl).unwrap_or_default()))
     }
 
     /// Revokes idle shared leases. Returns the remaining ones without keys, which no holder keeps alive.
-    pub(super) fn warm(&self, now: Instant) -> Vec<Arc<Lease>> {
+    pub(super) fn sweep(&self, now: Instant) -> Vec<Arc<Lease>> {
         let (idle, warm) = self.shared.sort_out(now);
         for lease in &idle {
             self.revoke(lease);
@@ -342,12 +350,17 @@ impl Leases {
     }
 }
 
-async fn grant(link: &Arc<Link>, ttl: Duration, is_shared: bool, deadline: Instant) -> Result<Arc<Lease>> {
+async fn grant(
+    client: &Arc<Client>,
+    ttl: Duration,
+    is_shared: bool,
+    deadline: Instant,
+) -> Result<Arc<Lease>> {
     let sent = clock::look();
     let request = LeaseGrantRequest { ttl: seconds(ttl) };
-    let answer = link.call::<_, LeaseGrantResponse>(GRANT, request, Effect::Writes, deadline).await;
-    let granted = answer.map_err(|trouble| {
-        let error = Error::from(trouble);
+    let reply = client.call::<_, LeaseGrantResponse>(GRANT, request, Effect::Writes, deadline).await;
+    let granted = reply.map_err(|error| {
+        let error = Error::from(error);
         match error.kind() {
             // Even if the lease was granted, it has no keys, so the lock is unaffected.
             ErrorKind::Unknown => {
@@ -363,52 +376,52 @@ async fn grant(link: &Arc<Link>, ttl: Duration, is_shared: bool, deadline: Insta
     Ok(Lease::new(granted.id, Duration::from_secs(ttl), sent, is_shared))
 }
 
-async fn revoke(link: &Arc<Link>, id: i64) -> Result<(), Trouble> {
-    let deadline = link.deadline(None);
-    link.call::<_, LeaseRevokeResponse>(REVOKE, LeaseId { id }, Effect::Writes, deadline).await.map(drop)
+async fn revoke(client: &Arc<Client>, id: i64) -> Result<(), CallError> {
+    let deadline = client.deadline(None);
+    client.call::<_, LeaseRevokeResponse>(REVOKE, LeaseId { id }, Effect::Writes, deadline).await.map(drop)
 }
 
 /// Sends keep-alives and tells their answers, until the connection is over or nobody asks any more.
 async fn beat(
-    link: Arc<Link>,
-    beats: Weak<Mutex<Beats>>,
+    client: Arc<Client>,
+    keep_alives: Weak<Mutex<KeepAlives>>,
     number: u64,
     asked: mpsc::UnboundedReceiver<LeaseId>,
 ) {
-    let deadline = link.deadline(None);
-    if let Ok(line) = link.line(deadline).await
-        && let Err(status) = answers(&line, &beats, number, asked).await
+    let deadline = client.deadline(None);
+    if let Ok(connection) = client.connection(deadline).await
+        && let Err(status) = replies(&connection, &keep_alives, number, asked).await
     {
         tracing::debug!(%status, "the stream of keep-alives ended");
-        link.hear(&line, status).await;
+        client.recover(&connection, status).await;
     }
-    if let Some(beats) = beats.upgrade() {
-        locked(&beats).end(number);
+    if let Some(keep_alives) = keep_alives.upgrade() {
+        locked(&keep_alives).end(number);
     }
 }
 
-async fn answers(
-    line: &Line,
-    beats: &Weak<Mutex<Beats>>,
+async fn replies(
+    connection: &Connection,
+    keep_alives: &Weak<Mutex<KeepAlives>>,
     number: u64,
     asked: mpsc::UnboundedReceiver<LeaseId>,
 ) -> Result<(), Status> {
-    let questions = stream::unfold(asked, |mut asked| async move { Some((asked.recv().await?, asked)) });
+    let requests = stream::unfold(asked, |mut asked| async move { Some((asked.recv().await?, asked)) });
     let work = async {
-        let mut answers = line.stream::<LeaseId, LeaseTtl>(KEEP_ALIVE, questions).await?;
-        while let Some(answer) = answers.message().await? {
-            let Some(beats) = beats.upgrade() else { break };
-            locked(&beats).hear(number, &answer);
+        let mut replies = connection.stream::<LeaseId, LeaseTtl>(KEEP_ALIVE, requests).await?;
+        while let Some(reply) = replies.message().await? {
+            let Some(keep_alives) = keep_alives.upgrade() else { break };
+            locked(&keep_alives).hear(number, &reply);
         }
         Ok(())
     };
     tokio::select! {
         ended = work => ended,
-        () = line.over() => Ok(()),
+        () = connection.abandoned() => Ok(()),
     }
 }
 
-impl Beats {
+impl KeepAlives {
     /// Fails the keep-alives that were sent on this stream.
     fn end(&mut self, number: u64) {
         if self.ask.as_ref().is_some_and(|(stream, _)| *stream == number) {
@@ -420,16 +433,16 @@ impl Beats {
         });
     }
 
-    fn hear(&mut self, number: u64, answer: &LeaseTtl) {
-        let Some(waiting) = self.waiting.get_mut(&answer.id) else { return };
+    fn hear(&mut self, number: u64, reply: &LeaseTtl) {
+        let Some(waiting) = self.waiting.get_mut(&reply.id) else { return };
         // The server replies in order within a stream.
         if let Some(at) = waiting.iter().position(|(stream, _)| *stream == number)
-            && let Some((_, told)) = waiting.remove(at)
+            && let Some((_, sender)) = waiting.remove(at)
         {
-            let _ = told.send(answer.ttl);
+            let _ = sender.send(reply.ttl);
         }
         if waiting.is_empty() {
-            self.waiting.remove(&answer.id);
+            self.waiting.remove(&reply.id);
         }
     }
 }

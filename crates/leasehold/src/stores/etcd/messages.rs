@@ -233,7 +233,7 @@ pub(super) struct WatchCancel {
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub(super) enum Watching {
+pub(super) enum WatchOp {
     #[prost(message, tag = "1")]
     Create(WatchCreate),
     #[prost(message, tag = "2")]
@@ -242,8 +242,8 @@ pub(super) enum Watching {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct WatchRequest {
-    #[prost(oneof = "Watching", tags = "1, 2")]
-    pub(super) request: Option<Watching>,
+    #[prost(oneof = "WatchOp", tags = "1, 2")]
+    pub(super) request: Option<WatchOp>,
 }
 
 #[derive(Clone, PartialEq, Message)]

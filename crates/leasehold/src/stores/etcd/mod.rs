@@ -39,10 +39,10 @@ use crate::types::{
     Revoked, Ticket,
 };
 use claims::Claims;
-use connection::Link;
+use connection::Client;
 use keys::Keyspace;
 use leases::Leases;
-use polling::Checks;
+use polling::Poller;
 use queue::Queues;
 use watches::Watches;
 
@@ -63,16 +63,16 @@ const SLACK: Duration = Duration::from_secs(2);
 /// ```
 #[derive(Debug)]
 pub struct EtcdStore {
-    link: Arc<Link>,
+    client: Arc<Client>,
     keyspace: Keyspace,
     leases: Leases,
     watches: Watches,
     claims: Claims,
     queues: Queues,
-    checks: Checks,
+    poller: Poller,
     guarantees: Guarantees,
     /// Wakes the keep-alive task when a claim starts waiting.
-    tending: Arc<Notify>,
+    new_waiter: Arc<Notify>,
 }
 
 impl EtcdStore {
@@ -88,14 +88,14 @@ impl EtcdStore {
     /// # Round trips
     /// Two after connecting (three with a user), plus one in the background.
     pub async fn connect(config: EtcdConfig, runtime: Handle) -> Result<Arc<Self>> {
-        let link = Link::new(&config, runtime)?;
-        let place = |error: Error| error.on_store(&link.location);
-        let deadline = link.deadline(None).plus(link.timeout);
-        let line = link.line(deadline).await?;
-        let leases = Leases::new(link.clone());
+        let client = Client::new(&config, runtime)?;
+        let with_location = |error: Error| error.on_store(&client.location);
+        let deadline = client.deadline(None).plus(client.timeout);
+        let connection = client.connection(deadline).await?;
+        let leases = Leases::new(client.clone());
         // etcd rounds a TTL up to 1.5 election timeouts, so a one-second lease reveals the minimum.
-        let probe = leases.grant(Duration::from_secs(1), deadline).await.map_err(place)?;
-        let mut guarantees = Guarantees::strict(format!("etcd {}", line.status.version));
+        let probe = leases.grant(Duration::from_secs(1), deadline).await.map_err(with_location)?;
+        let mut guarantees = Guarantees::strict(format!("etcd {}", connection.status.version));
         guarantees.fifo = true;
         guarantees.takes_ballots = false;
         guarantees.least_ttl = probe.ttl();
@@ -103,14 +103,14 @@ impl EtcdStore {
         leases.revoke(&probe);
         let store = Arc::new(Self {
             keyspace: Keyspace::new(&config.prefix),
-            watches: Watches::new(link.clone()),
+            watches: Watches::new(client.clone()),
             leases,
             claims: Claims::default(),
             queues: Queues::default(),
-            checks: Checks::default(),
+            poller: Poller::default(),
             guarantees,
-            tending: Arc::default(),
-            link,
+            new_waiter: Arc::default(),
+            client,
         });
         store.start_maintenance();
         Ok(store)
@@ -128,15 +128,15 @@ impl EtcdStore {
         self.leases.count()
     }
 
-    fn place(&self, error: Error) -> Error {
-        error.on_store(&self.link.location)
+    fn with_location(&self, error: Error) -> Error {
+        error.on_store(&self.client.location)
     }
 }
 
 #[async_trait]
 impl Store for EtcdStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        self.present(claim).await.map_err(|error| self.place(error).for_name(&claim.name))
+        self.acquire_claim(claim).await.map_err(|error| self.with_location(error).for_name(&claim.name))
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -144,28 +144,32 @@ impl Store for EtcdStore {
     }
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
-        self.announce_wait(ticket, owner).await.map_err(|error| self.place(error).for_name(&ticket.name))
+        self.announce_wait(ticket, owner)
+            .await
+            .map_err(|error| self.with_location(error).for_name(&ticket.name))
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        let answers = self.renew_all(held).await.into_iter().zip(held);
-        answers.map(|(answer, held)| answer.map_err(|error| self.place(error).for_name(&held.name))).collect()
+        let replies = self.renew_all(held).await.into_iter().zip(held);
+        replies
+            .map(|(reply, held)| reply.map_err(|error| self.with_location(error).for_name(&held.name)))
+            .collect()
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        self.give_back(held).await.map_err(|error| self.place(error).for_name(&held.name))
+        self.release_claim(held).await.map_err(|error| self.with_location(error).for_name(&held.name))
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.take_away(held, by).await.map_err(|error| self.place(error).for_name(&held.name))
+        self.revoke_claim(held, by).await.map_err(|error| self.with_location(error).for_name(&held.name))
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        self.look_at(query).await.map_err(|error| self.place(error))
+        self.query(query).await.map_err(|error| self.with_location(error))
     }
 
     async fn revalidation_needed(&self) {
-        self.link.revalidation_needed().await;
+        self.client.revalidation_needed().await;
     }
 
     fn guarantees(&self) -> Guarantees {
@@ -173,7 +177,7 @@ impl Store for EtcdStore {
     }
 
     fn location(&self) -> Arc<str> {
-        self.link.location.clone()
+        self.client.location.clone()
     }
 
     async fn diagnose(&self) -> Vec<Finding> {

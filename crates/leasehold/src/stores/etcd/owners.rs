@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::EtcdStore;
 use super::claims::Entry;
 use super::connection::Effect;
-use super::error::Trouble;
-use super::keys::{Place, Stand, Wait, holder, token, waiter};
+use super::error::CallError;
+use super::keys::{Position, Value, Wait, holder, token, waiter};
 use super::messages::{
     Compare, KeyValue, PutRequest, RANGE, RangeRequest, RangeResponse, TXN, TxnRequest, TxnResponse,
 };
@@ -16,7 +16,7 @@ use crate::clock::Instant;
 use crate::types::{LockView, Name, Record, Result, Ticket};
 
 /// How many waits of one owner are read; it normally has one. Must fit in a transaction (128 operations).
-const MOST_WAITS: i64 = 100;
+const MAX_WAITS: i64 = 100;
 
 impl EtcdStore {
     /// Writes the claim's wait key, unless it has been written already.
@@ -30,11 +30,11 @@ impl EtcdStore {
 
     /// Writes the wait key in the background if the claim's record names an owner.
     pub(super) fn announce_owner(&self, entry: &Arc<Entry>) {
-        if let Stand::Claim { record: Some(Record { owner: Some(owner), .. }), .. } =
-            Stand::read(&entry.value)
+        if let Value::Claim { record: Some(Record { owner: Some(owner), .. }), .. } =
+            Value::read(&entry.value)
             && let Some(announcement) = self.announcement(entry, &owner)
         {
-            self.link.runtime.spawn(async move {
+            self.client.runtime.spawn(async move {
                 // This claim's next deadlock check retries.
                 if let Err(error) = announcement.await {
                     tracing::debug!(%error, "could not say that an owner waits");
@@ -51,31 +51,34 @@ impl EtcdStore {
     ) -> Option<impl Future<Output = Result<()>> + Send + use<>> {
         let queue = entry.queue(&self.queues);
         let key = self.keyspace.wait(owner, entry.id);
-        let (place, lease) = {
+        let (position, lease) = {
             let mut state = entry.state();
-            let place = Place { created: state.created?, suffix: state.named.as_ref()?.id };
-            let announced = Some((key.clone(), place.created));
-            if state.is_ended || state.announced == announced {
+            let position = Position { created: state.created?, suffix: state.naming_lease.as_ref()?.id };
+            let announced = Some((key.clone(), position.created));
+            if state.is_expired || state.announced == announced {
                 return None;
             }
             // Recorded before sending, so that a release deletes the key.
             state.announced = announced;
-            (place, state.lease.clone()?)
+            (position, state.lease.clone()?)
         };
         let holder = queue.last().and_then(|queue| queue.first());
-        let value = Wait { name: entry.name.clone(), place, holder }.encode();
+        let value = Wait { name: entry.name.clone(), position, holder }.encode();
         let request = TxnRequest {
-            compare: vec![Compare::created_at(&self.keyspace.key_at(&entry.name, place), place.created)],
+            compare: vec![Compare::created_at(
+                &self.keyspace.key_at(&entry.name, position),
+                position.created,
+            )],
             success: vec![PutRequest { key, value, lease: lease.id, ..PutRequest::default() }.into()],
             failure: Vec::new(),
         };
-        let (link, entry) = (self.link.clone(), entry.clone());
+        let (client, entry) = (self.client.clone(), entry.clone());
         Some(async move {
-            let deadline = link.deadline(Some(lease.ttl()));
-            let written = link.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await;
+            let deadline = client.deadline(Some(lease.ttl()));
+            let written = client.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await;
             match (&written, &mut entry.state().announced) {
                 // The key was not written, and a release that tried to delete it would be denied too.
-                (Err(Trouble::Denied(_)), announced) => *announced = None,
+                (Err(CallError::Denied(_)), announced) => *announced = None,
                 (Err(_), Some((_, at))) => *at = 0,
                 _ => {}
             }
@@ -85,34 +88,36 @@ impl EtcdStore {
 
     /// The locks that `owner` waits for, each with its holder and the owner's waiting claims.
     pub(super) async fn waits_of(&self, owner: &str) -> Result<Vec<LockView>> {
-        let deadline = self.link.deadline(None);
-        let request = RangeRequest::all(self.keyspace.waits(owner)).at_most(MOST_WAITS);
-        let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
+        let deadline = self.client.deadline(None);
+        let request = RangeRequest::all(self.keyspace.waits(owner)).at_most(MAX_WAITS);
+        let reply: RangeResponse = self.client.call(RANGE, request, Effect::Reads, deadline).await?;
         let is_own = |kv: &KeyValue| self.keyspace.waiting_claim(owner, &kv.key).is_some();
         let waits: Vec<Wait> =
-            answer.kvs.iter().filter(|kv| is_own(kv)).filter_map(|kv| Wait::decode(&kv.value)).collect();
+            reply.kvs.iter().filter(|kv| is_own(kv)).filter_map(|kv| Wait::decode(&kv.value)).collect();
         if waits.is_empty() {
             return Ok(Vec::new());
         }
-        let reads =
-            waits.iter().map(|wait| RangeRequest::one(&self.keyspace.key_at(&wait.name, wait.place)).into());
+        let reads = waits
+            .iter()
+            .map(|wait| RangeRequest::one(&self.keyspace.key_at(&wait.name, wait.position)).into());
         let request = TxnRequest { success: reads.collect(), ..TxnRequest::default() };
-        let answer: TxnResponse = self.link.call(TXN, request, Effect::Reads, deadline).await?;
+        let reply: TxnResponse = self.client.call(TXN, request, Effect::Reads, deadline).await?;
         let mut views: BTreeMap<Name, LockView> = BTreeMap::new();
-        for (wait, found) in waits.iter().zip(answer.into_reads()) {
-            let Some(own) = found.into_iter().next().filter(|own| own.create_revision == wait.place.created)
+        for (wait, found) in waits.iter().zip(reply.into_reads()) {
+            let Some(own) =
+                found.into_iter().next().filter(|own| own.create_revision == wait.position.created)
             else {
                 continue;
             };
             let view = match views.entry(wait.name.clone()) {
                 std::collections::btree_map::Entry::Occupied(view) => view.into_mut(),
-                std::collections::btree_map::Entry::Vacant(place) => {
+                std::collections::btree_map::Entry::Vacant(position) => {
                     let mut view = LockView::free(wait.name.clone());
                     if let Some(first) = self.holder_of(&wait.name, wait.holder, deadline).await? {
                         view.last_token = Some(token(first.create_revision));
                         view.holder = Some(holder(&first));
                     }
-                    place.insert(view)
+                    position.insert(view)
                 }
             };
             // The claim may have been granted in the meantime.
@@ -128,13 +133,13 @@ impl EtcdStore {
     async fn holder_of(
         &self,
         name: &Name,
-        held: Option<Place>,
+        held: Option<Position>,
         deadline: Instant,
     ) -> Result<Option<KeyValue>> {
-        let shared = self.queues.of(name);
-        let last = shared.last().and_then(|queue| queue.first());
+        let cache = self.queues.of(name);
+        let last = cache.last().and_then(|queue| queue.first());
         match self.known_holder(name, last.max(held), deadline).await? {
-            (None, revision) => Ok(self.queue_at(&shared, revision, deadline).await?.holder.clone()),
+            (None, revision) => Ok(self.queue_at(&cache, revision, deadline).await?.holder.clone()),
             (found, _) => Ok(found),
         }
     }

@@ -93,7 +93,7 @@ impl Pool {
         let mut pool = locked(&self.0);
         pool.granted.retain(|lease| {
             let is_idle = lease.is_idle(now);
-            if is_idle && lease.is_empty() && !lease.left(now).is_zero() {
+            if is_idle && lease.is_empty() && !lease.remaining(now).is_zero() {
                 idle.push(lease.clone());
             }
             !is_idle

@@ -8,22 +8,22 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use super::keys::{Keyspace, Place};
+use super::keys::{Keyspace, Position};
 use super::messages::KeyValue;
 use crate::clock::{self, Instant};
 use crate::types::Name;
 
 /// How many of the keys directly ahead a waiter tracks.
-pub(super) const NEAREST: usize = 8;
+pub(super) const MAX_TRACKED: usize = 8;
 /// How long a cached holder is reported to claims that join a long queue.
-const RECENT: Duration = Duration::from_secs(1);
+const HOLDER_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// A snapshot of a queue.
 #[derive(Debug)]
 pub(super) struct Queue {
     pub(super) revision: i64,
     /// Sorted.
-    places: Vec<Place>,
+    positions: Vec<Position>,
     /// The number of keys in the range that belong to nested names or other programs.
     strays: usize,
     /// The first key, unless it was deleted before its value was read.
@@ -33,31 +33,31 @@ pub(super) struct Queue {
 impl Queue {
     /// Builds a snapshot from all keys under the name.
     pub(super) fn new(keyspace: &Keyspace, name: &Name, kvs: &[KeyValue], revision: i64) -> Self {
-        let mut places: Vec<Place> = kvs.iter().filter_map(|kv| keyspace.place(name, kv)).collect();
-        places.sort_unstable();
-        let holder = places.first().map(|first| keyspace.key_at(name, *first));
+        let mut positions: Vec<Position> = kvs.iter().filter_map(|kv| keyspace.position(name, kv)).collect();
+        positions.sort_unstable();
+        let holder = positions.first().map(|first| keyspace.key_at(name, *first));
         let holder = holder.and_then(|key| kvs.iter().find(|kv| kv.key == key).cloned());
-        Self { revision, strays: kvs.len() - places.len(), places, holder }
+        Self { revision, strays: kvs.len() - positions.len(), positions, holder }
     }
 
     pub(super) fn count_before(&self, created: i64) -> usize {
-        self.places.partition_point(|place| place.created < created)
+        self.positions.partition_point(|position| position.created < created)
     }
 
     /// What this snapshot shows of the keys ahead of the one created at `created`.
     pub(super) fn ahead_of(&self, created: i64) -> Ahead {
-        let before = &self.places[..self.count_before(created)];
+        let before = &self.positions[..self.count_before(created)];
         let is_direct = self.revision >= created;
         Ahead {
-            near: before.iter().rev().take(NEAREST).copied().collect(),
-            first: before.first().copied().filter(|_| before.len() > NEAREST),
+            near: before.iter().rev().take(MAX_TRACKED).copied().collect(),
+            first: before.first().copied().filter(|_| before.len() > MAX_TRACKED),
             is_direct,
-            is_whole: is_direct && before.len() <= NEAREST,
+            is_complete: is_direct && before.len() <= MAX_TRACKED,
         }
     }
 
-    pub(super) fn first(&self) -> Option<Place> {
-        self.places.first().copied()
+    pub(super) fn first(&self) -> Option<Position> {
+        self.positions.first().copied()
     }
 
     /// Estimates how many of `keys` under the name are claims on this lock.
@@ -67,7 +67,7 @@ impl Queue {
 
     /// Whether the queue is too long to read for every claim that joins.
     pub(super) fn is_long(&self) -> bool {
-        self.places.len() > NEAREST * 4
+        self.positions.len() > MAX_TRACKED * 4
     }
 }
 
@@ -75,57 +75,57 @@ impl Queue {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Ahead {
     /// Consecutive keys, nearest first.
-    near: Vec<Place>,
+    near: Vec<Position>,
     /// The head of the queue, if it is beyond `near`.
-    first: Option<Place>,
+    first: Option<Position>,
     /// Whether there is no unknown key between the waiter and `near`.
     is_direct: bool,
     /// Whether `near` contains every key ahead.
-    is_whole: bool,
+    is_complete: bool,
 }
 
 impl Ahead {
-    pub(super) fn nobody() -> Self {
-        Self { near: Vec::new(), first: None, is_direct: true, is_whole: true }
+    pub(super) fn clear() -> Self {
+        Self { near: Vec::new(), first: None, is_direct: true, is_complete: true }
     }
 
-    pub(super) fn known(&self) -> impl Iterator<Item = Place> + '_ {
+    pub(super) fn known(&self) -> impl Iterator<Item = Position> + '_ {
         self.near.iter().chain(&self.first).copied()
     }
 
     /// The key to watch.
-    pub(super) fn next(&self) -> Option<Place> {
+    pub(super) fn next(&self) -> Option<Position> {
         self.known().next()
     }
 
     /// The key directly ahead, if known.
-    pub(super) fn direct(&self) -> Option<Place> {
+    pub(super) fn direct(&self) -> Option<Position> {
         self.near.first().copied().filter(|_| self.is_direct)
     }
 
     /// Whether it is certain that no key is ahead.
-    pub(super) fn is_nobody(&self) -> bool {
-        self.near.is_empty() && self.is_whole
+    pub(super) fn is_clear(&self) -> bool {
+        self.near.is_empty() && self.is_complete
     }
 
-    pub(super) fn is_whole(&self) -> bool {
-        self.is_whole
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_complete
     }
 
-    pub(super) fn retain(&mut self, is_there: impl Fn(Place) -> bool) {
-        self.near.retain(|place| is_there(*place));
-        self.first = self.first.filter(|place| is_there(*place));
+    pub(super) fn retain(&mut self, exists: impl Fn(Position) -> bool) {
+        self.near.retain(|position| exists(*position));
+        self.first = self.first.filter(|position| exists(*position));
     }
 }
 
-type Table = Mutex<HashMap<Name, Weak<Shared>>>;
+type Table = Mutex<HashMap<Name, Weak<QueueCache>>>;
 
 /// One cache per queue, kept for as long as a claim uses it.
 #[derive(Debug, Default)]
 pub(super) struct Queues(Arc<Table>);
 
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct QueueCache {
     pub(super) name: Name,
     queues: Weak<Table>,
     /// The latest snapshot, and when its holder was last confirmed.
@@ -139,12 +139,12 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Queues {
-    pub(super) fn of(&self, name: &Name) -> Arc<Shared> {
+    pub(super) fn of(&self, name: &Name) -> Arc<QueueCache> {
         let mut queues = locked(&self.0);
         if let Some(known) = queues.get(name).and_then(Weak::upgrade) {
             return known;
         }
-        let new = Arc::new(Shared {
+        let new = Arc::new(QueueCache {
             name: name.clone(),
             queues: Arc::downgrade(&self.0),
             last: Mutex::default(),
@@ -159,7 +159,7 @@ impl Queues {
     }
 }
 
-impl Drop for Shared {
+impl Drop for QueueCache {
     fn drop(&mut self) {
         let Some(queues) = self.queues.upgrade() else { return };
         let mut queues = locked(&queues);
@@ -170,7 +170,7 @@ impl Drop for Shared {
     }
 }
 
-impl Shared {
+impl QueueCache {
     pub(super) fn last(&self) -> Option<Arc<Queue>> {
         locked(&self.last).as_ref().map(|(queue, _)| queue.clone())
     }
@@ -179,15 +179,15 @@ impl Shared {
         *locked(&self.last) = Some((queue, clock::now()));
     }
 
-    /// The holder, if it was confirmed within [`RECENT`].
+    /// The holder, if it was confirmed within [`HOLDER_CACHE_TTL`].
     pub(super) fn recent_holder(&self) -> Option<KeyValue> {
         let last = locked(&self.last);
         let (queue, seen) = last.as_ref()?;
-        queue.holder.clone().filter(|_| clock::now().since(*seen) < RECENT)
+        queue.holder.clone().filter(|_| clock::now().since(*seen) < HOLDER_CACHE_TTL)
     }
 
     /// Records that `holder` holds the lock now.
-    pub(super) fn is_held_by(&self, holder: &KeyValue) {
+    pub(super) fn confirm_holder(&self, holder: &KeyValue) {
         if let Some((queue, seen)) = &mut *locked(&self.last)
             && queue.holder.as_ref().is_some_and(|known| known.create_revision == holder.create_revision)
         {
@@ -216,15 +216,15 @@ mod tests {
     fn waiter_tracks_the_nearest_keys_and_the_head() {
         let ahead = queue(1..=30, 30).ahead_of(21);
         assert_eq!(
-            ahead.known().map(|place| place.created).collect::<Vec<_>>(),
+            ahead.known().map(|position| position.created).collect::<Vec<_>>(),
             [20, 19, 18, 17, 16, 15, 14, 13, 1]
         );
-        assert_eq!(ahead.direct().map(|place| place.created), Some(20));
-        assert!(!ahead.is_whole() && !ahead.is_nobody());
+        assert_eq!(ahead.direct().map(|position| position.created), Some(20));
+        assert!(!ahead.is_complete() && !ahead.is_clear());
         // A claim that joined after the snapshot may have unknown keys directly ahead.
         assert_eq!(queue(1..=30, 30).ahead_of(35).direct(), None);
-        assert!(queue(1..=30, 30).ahead_of(1).is_nobody());
-        assert!(!queue([], 30).ahead_of(31).is_nobody(), "who came since is not known");
+        assert!(queue(1..=30, 30).ahead_of(1).is_clear());
+        assert!(!queue([], 30).ahead_of(31).is_clear(), "who came since is not known");
     }
 
     #[test]
@@ -232,25 +232,25 @@ mod tests {
         let mut random = fastrand::Rng::with_seed(3);
         for round in 0..500 {
             let count = random.i64(1..40);
-            let mut there: Vec<i64> = (1..=count).collect();
+            let mut queued: Vec<i64> = (1..=count).collect();
             // Each waiter starts from a snapshot of a random age.
             let mut read = |own: i64| {
                 let revision = random.i64(1..=count);
                 (own, queue(1..=revision, revision).ahead_of(own))
             };
-            let mut waiting: HashMap<i64, Ahead> = there.iter().map(|own| read(*own)).collect();
-            while !there.is_empty() {
+            let mut waiting: HashMap<i64, Ahead> = queued.iter().map(|own| read(*own)).collect();
+            while !queued.is_empty() {
                 let is_in_order = random.bool();
-                let left = there.remove(if is_in_order { 0 } else { random.usize(..there.len()) });
+                let left = queued.remove(if is_in_order { 0 } else { random.usize(..queued.len()) });
                 waiting.remove(&left);
                 for (own, ahead) in &mut waiting {
-                    ahead.retain(|place| there.contains(&place.created));
-                    let is_first = there[0] == *own;
-                    assert!(is_first || !ahead.is_nobody(), "round {round}: {own} among {there:?}");
-                    if ahead.next().is_none() && !ahead.is_nobody() {
-                        *ahead = queue(there.iter().copied(), count).ahead_of(*own);
+                    ahead.retain(|position| queued.contains(&position.created));
+                    let is_first = queued[0] == *own;
+                    assert!(is_first || !ahead.is_clear(), "round {round}: {own} among {queued:?}");
+                    if ahead.next().is_none() && !ahead.is_clear() {
+                        *ahead = queue(queued.iter().copied(), count).ahead_of(*own);
                     }
-                    assert_eq!(ahead.is_nobody(), is_first, "round {round}: {own} among {there:?}");
+                    assert_eq!(ahead.is_clear(), is_first, "round {round}: {own} among {queued:?}");
                     assert!(ahead.next().is_none_or(|next| next.created < *own));
                 }
             }

@@ -5,26 +5,26 @@ use std::sync::Arc;
 use super::EtcdStore;
 use super::claims::Entry;
 use super::connection::Effect;
-use super::error::Trouble;
-use super::keys::{Place, claim_in};
+use super::error::CallError;
+use super::keys::{Position, claim_in};
 use super::leases::Lease;
 use super::messages::{
     KeyValue, RANGE, RangeRequest, RangeResponse, RequestOp, TXN, TxnRequest, TxnResponse,
 };
-use super::queue::{Queue, Shared};
+use super::queue::{Queue, QueueCache};
 use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Error, ErrorKind, Held, Name, Result};
 
 /// Keys per page. A key can be up to a kilobyte long.
-const PAGE: i64 = 10_000;
+const PAGE_SIZE: i64 = 10_000;
 
 impl EtcdStore {
     /// Reads all keys of a lock, oldest first. Also returns the revision of the read.
-    pub(super) async fn line_of(&self, name: &Name, deadline: Instant) -> Result<(Vec<KeyValue>, i64)> {
+    pub(super) async fn read_keys(&self, name: &Name, deadline: Instant) -> Result<(Vec<KeyValue>, i64)> {
         let request = RangeRequest::oldest_first(self.keyspace.span(name));
-        let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
-        let revision = answer.header.map_or(0, |header| header.revision);
-        let own = answer.kvs.into_iter().filter(|kv| self.keyspace.is_of(name, &kv.key));
+        let reply: RangeResponse = self.client.call(RANGE, request, Effect::Reads, deadline).await?;
+        let revision = reply.header.map_or(0, |header| header.revision);
+        let own = reply.kvs.into_iter().filter(|kv| self.keyspace.is_of(name, &kv.key));
         Ok((own.collect(), revision))
     }
 
@@ -38,11 +38,11 @@ impl EtcdStore {
             Some(created) => request.created_at(created),
             None => request,
         };
-        let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
+        let reply: RangeResponse = self.client.call(RANGE, request, Effect::Reads, deadline).await?;
         let is_own =
             |kv: &KeyValue| self.keyspace.is_of(&held.name, &kv.key) && claim_in(&kv.value) == Some(held.id);
-        let Some(found) = answer.kvs.into_iter().find(is_own) else { return Ok(None) };
-        let lease = Lease::found(found.lease);
+        let Some(found) = reply.kvs.into_iter().find(is_own) else { return Ok(None) };
+        let lease = Lease::foreign(found.lease);
         Ok(Some(self.adopt(&held.name, held.id, found, &lease)))
     }
 
@@ -51,9 +51,9 @@ impl EtcdStore {
         let entry = self.claims.adopt(name, id, found.value, lease, found.create_revision);
         // The key may be named after a different lease from the one it is attached to.
         let hex = found.key.iter().rposition(|byte| *byte == b'/').map(|slash| &found.key[slash + 1..]);
-        let named = hex.and_then(|hex| i64::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok());
-        if let Some(named) = named {
-            entry.state().named = Some(Lease::found(named));
+        let naming_lease = hex.and_then(|hex| i64::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok());
+        if let Some(naming_lease) = naming_lease {
+            entry.state().naming_lease = Some(Lease::foreign(naming_lease));
         }
         entry
     }
@@ -61,17 +61,17 @@ impl EtcdStore {
     /// Returns a snapshot taken at `revision` or later. Concurrent callers share one read.
     pub(super) async fn queue_at(
         &self,
-        shared: &Shared,
+        cache: &QueueCache,
         revision: i64,
         deadline: Instant,
     ) -> Result<Arc<Queue>> {
-        let late = || Error::new(ErrorKind::Unavailable, "the queue of the lock was not read in time");
-        let _reading = clock::timeout_at(deadline, shared.reading.lock()).await.ok_or_else(late)?;
-        if let Some(known) = shared.last().filter(|known| known.revision >= revision) {
+        let timed_out = || Error::new(ErrorKind::Unavailable, "the queue of the lock was not read in time");
+        let _reading = clock::timeout_at(deadline, cache.reading.lock()).await.ok_or_else(timed_out)?;
+        if let Some(known) = cache.last().filter(|known| known.revision >= revision) {
             return Ok(known);
         }
-        let read = Arc::new(self.read_queue(&shared.name, deadline).await?);
-        shared.update(read.clone());
+        let read = Arc::new(self.read_queue(&cache.name, deadline).await?);
+        cache.update(read.clone());
         Ok(read)
     }
 
@@ -81,26 +81,26 @@ impl EtcdStore {
     pub(super) async fn known_holder(
         &self,
         name: &Name,
-        held: Option<Place>,
+        held: Option<Position>,
         deadline: Instant,
     ) -> Result<(Option<KeyValue>, i64)> {
         let reads = held.map(|held| RangeRequest::one(&self.keyspace.key_at(name, held)).into());
         let holder = RangeRequest::one(&self.keyspace.holder(name));
-        let answer = self.read_with_holder(reads.into_iter().collect(), Some(holder), deadline).await?;
-        let revision = answer.revision();
-        let mut reads = answer.into_reads().map(|kvs| kvs.into_iter().next());
-        let held_still = held.and_then(|_| reads.next().flatten());
-        let says = reads.next().flatten();
-        let is_at = |place: Option<Place>| {
-            move |kv: &KeyValue| place.is_some_and(|place| place.created == kv.create_revision)
+        let reply = self.read_with_holder(reads.into_iter().collect(), Some(holder), deadline).await?;
+        let revision = reply.revision();
+        let mut reads = reply.into_reads().map(|kvs| kvs.into_iter().next());
+        let previous = held.and_then(|_| reads.next().flatten());
+        let hint = reads.next().flatten();
+        let is_at = |position: Option<Position>| {
+            move |kv: &KeyValue| position.is_some_and(|position| position.created == kv.create_revision)
         };
-        if let Some(kv) = held_still.filter(is_at(held)) {
+        if let Some(kv) = previous.filter(is_at(held)) {
             return Ok((Some(kv), revision));
         }
-        let Some(says) = says.and_then(|kv| Place::decode(&kv.value)) else { return Ok((None, revision)) };
-        let request = RangeRequest::one(&self.keyspace.key_at(name, says));
-        let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
-        Ok((answer.kvs.into_iter().next().filter(is_at(Some(says))), revision))
+        let Some(hint) = hint.and_then(|kv| Position::decode(&kv.value)) else { return Ok((None, revision)) };
+        let request = RangeRequest::one(&self.keyspace.key_at(name, hint));
+        let reply: RangeResponse = self.client.call(RANGE, request, Effect::Reads, deadline).await?;
+        Ok((reply.kvs.into_iter().next().filter(is_at(Some(hint))), revision))
     }
 
     /// Runs `reads`, followed by the optional read of the [`holder`](super::keys::Keyspace::holder) hint. The
@@ -114,13 +114,13 @@ impl EtcdStore {
         if let Some(holder) = holder {
             let success = reads.iter().cloned().chain([holder.into()]).collect();
             let request = TxnRequest { success, ..TxnRequest::default() };
-            match self.link.call(TXN, request, Effect::Reads, deadline).await {
-                Err(Trouble::Denied(_)) => {}
-                answer => return Ok(answer?),
+            match self.client.call(TXN, request, Effect::Reads, deadline).await {
+                Err(CallError::Denied(_)) => {}
+                reply => return Ok(reply?),
             }
         }
         let request = TxnRequest { success: reads, ..TxnRequest::default() };
-        Ok(self.link.call(TXN, request, Effect::Reads, deadline).await?)
+        Ok(self.client.call(TXN, request, Effect::Reads, deadline).await?)
     }
 
     async fn read_queue(&self, name: &Name, deadline: Instant) -> Result<Queue> {
@@ -128,25 +128,27 @@ impl EtcdStore {
         let (mut kvs, mut revision) = (Vec::new(), 0);
         loop {
             // Read every page at the revision of the first.
-            let request =
-                RangeRequest::all((from, end.clone())).without_values().at_most(PAGE).at_revision(revision);
-            let answer: RangeResponse = self.link.call(RANGE, request, Effect::Reads, deadline).await?;
+            let request = RangeRequest::all((from, end.clone()))
+                .without_values()
+                .at_most(PAGE_SIZE)
+                .at_revision(revision);
+            let reply: RangeResponse = self.client.call(RANGE, request, Effect::Reads, deadline).await?;
             if revision == 0 {
-                revision = answer.header.map_or(0, |header| header.revision);
+                revision = reply.header.map_or(0, |header| header.revision);
             }
-            let last = answer.kvs.last().map(|kv| [&*kv.key, b"\0"].concat());
-            kvs.extend(answer.kvs);
-            match last.filter(|_| answer.more) {
+            let last = reply.kvs.last().map(|kv| [&*kv.key, b"\0"].concat());
+            kvs.extend(reply.kvs);
+            match last.filter(|_| reply.more) {
                 Some(next) => from = next,
                 None => break,
             }
         }
         let mut queue = Queue::new(&self.keyspace, name, &kvs, revision);
         if let Some(first) = queue.holder.take() {
-            let answer: RangeResponse =
-                self.link.call(RANGE, RangeRequest::one(&first.key), Effect::Reads, deadline).await?;
+            let reply: RangeResponse =
+                self.client.call(RANGE, RangeRequest::one(&first.key), Effect::Reads, deadline).await?;
             let is_same = |kv: &KeyValue| kv.create_revision == first.create_revision;
-            queue.holder = answer.kvs.into_iter().next().filter(is_same);
+            queue.holder = reply.kvs.into_iter().next().filter(is_same);
         }
         Ok(queue)
     }

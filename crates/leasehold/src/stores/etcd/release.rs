@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::EtcdStore;
 use super::claims::Entry;
 use super::connection::Effect;
-use super::error::Trouble;
+use super::error::CallError;
 use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, RequestOp, TXN, TxnRequest, TxnResponse};
 use crate::clock::Instant;
 use crate::types::{Held, Released, Result};
@@ -20,17 +20,17 @@ enum Reads {
 }
 
 impl EtcdStore {
-    pub(super) async fn give_back(&self, held: &Held) -> Result<Released> {
-        let deadline = self.link.deadline(None);
+    pub(super) async fn release_claim(&self, held: &Held) -> Result<Released> {
+        let deadline = self.client.deadline(None);
         let known = self.claims.get(held.id).filter(|entry| entry.name == held.name);
         // A cancelled acquire request may still be in flight.
-        let is_suspect = held.suspect || known.as_ref().is_some_and(|entry| entry.state().is_unsure);
+        let is_suspect = held.suspect || known.as_ref().is_some_and(|entry| entry.state().is_in_doubt);
         let entry = if known.is_some() {
             known
         } else {
             if is_suspect {
                 // Before the read, so that a late request cannot create the key in between.
-                self.bury(held, deadline).await?;
+                self.write_tombstone(held, deadline).await?;
             }
             self.entry_of(held, deadline).await?
         };
@@ -39,12 +39,12 @@ impl EtcdStore {
             if let Some(entry) = entry {
                 // The claim never had a key.
                 if is_suspect {
-                    self.bury(held, deadline).await?;
+                    self.write_tombstone(held, deadline).await?;
                 }
                 self.forget(&entry);
             }
-            let (line, _) = self.line_of(&held.name, deadline).await?;
-            return Ok(if line.is_empty() { Released::NotHeld } else { Released::HeldByOther });
+            let (keys, _) = self.read_keys(&held.name, deadline).await?;
+            return Ok(if keys.is_empty() { Released::NotHeld } else { Released::HeldByOther });
         };
         let released = self.delete(held, &entry, &key, is_suspect, deadline).await?;
         self.forget(&entry);
@@ -59,16 +59,16 @@ impl EtcdStore {
     }
 
     /// Marks the claim as withdrawn, so that its late requests are rejected.
-    async fn bury(&self, held: &Held, deadline: Instant) -> Result<()> {
+    async fn write_tombstone(&self, held: &Held, deadline: Instant) -> Result<()> {
         loop {
-            let grave = self.leases.grave(deadline).await?;
+            let tombstone_lease = self.leases.tombstone_lease(deadline).await?;
             let key = self.keyspace.tombstone(held.id);
-            let put = PutRequest { key, lease: grave, ..PutRequest::default() };
+            let put = PutRequest { key, lease: tombstone_lease, ..PutRequest::default() };
             let request = TxnRequest { success: vec![put.into()], ..TxnRequest::default() };
-            match self.link.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await {
+            match self.client.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await {
                 Ok(_) => return Ok(()),
-                Err(Trouble::NoLease) => self.leases.open_grave_anew(),
-                Err(trouble) => return Err(trouble.into()),
+                Err(CallError::NoLease) => self.leases.forget_tombstone_lease(),
+                Err(error) => return Err(error.into()),
             }
         }
     }
@@ -84,23 +84,23 @@ impl EtcdStore {
         // The value contains the claim ID, so it never matches another claim's key.
         let is_own = Compare::has_value(key, &entry.value);
         // Avoid reading the queue if it is already known whether the claim holds the lock.
-        if let Some((known, released)) = self.as_known(entry, key) {
+        if let Some((known, released)) = self.expected_result(entry, key) {
             let (compare, reads) = (vec![is_own.clone(), known], Reads::None);
             if self.delete_if(held, entry, key, compare, reads, is_suspect, deadline).await?.succeeded {
                 return Ok(released);
             }
         }
-        let answer =
+        let reply =
             self.delete_if(held, entry, key, vec![is_own], Reads::First, is_suspect, deadline).await?;
-        let was_there = answer.succeeded;
-        let first = answer.into_reads().next().and_then(|kvs| kvs.into_iter().next());
+        let was_there = reply.succeeded;
+        let first = reply.into_reads().next().and_then(|kvs| kvs.into_iter().next());
         let created = entry.state().created;
-        self.released(held, key, was_there, (first, created), deadline).await
+        self.release_result(held, key, was_there, (first, created), deadline).await
     }
 
     /// Predicts the result of a release, with the condition that proves it: either the claim's key still
     /// heads the queue, or a key ahead of it still exists.
-    fn as_known(&self, entry: &Entry, key: &[u8]) -> Option<(Compare, Released)> {
+    fn expected_result(&self, entry: &Entry, key: &[u8]) -> Option<(Compare, Released)> {
         let state = entry.state();
         if state.is_first() {
             return Some((Compare::created_at(key, state.created?), Released::Released));
@@ -133,19 +133,19 @@ impl EtcdStore {
             let has_hints = {
                 let state = entry.state();
                 success.extend(state.announced.iter().map(|(wait, _)| RequestOp::delete(wait)));
-                if state.is_published {
+                if state.has_holder_hint {
                     success.push(RequestOp::delete(&self.keyspace.holder(&held.name)));
                 }
-                state.announced.is_some() || state.is_published
+                state.announced.is_some() || state.has_holder_hint
             };
             if is_suspect {
-                let grave = match self.leases.grave(deadline).await {
-                    Ok(grave) => grave,
+                let tombstone_lease = match self.leases.tombstone_lease(deadline).await {
+                    Ok(tombstone_lease) => tombstone_lease,
                     Err(error) => return self.withdraw(entry, deadline).await.and(Err(error)),
                 };
                 let put = PutRequest {
                     key: self.keyspace.tombstone(held.id),
-                    lease: grave,
+                    lease: tombstone_lease,
                     ..PutRequest::default()
                 };
                 success.push(put.clone().into());
@@ -154,25 +154,25 @@ impl EtcdStore {
                 }
             }
             let request = TxnRequest { compare: compare.clone(), success, failure };
-            match self.link.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await {
-                Ok(answer) => return Ok(answer),
-                Err(Trouble::NoLease) => self.leases.open_grave_anew(),
-                Err(Trouble::Full(error)) => {
+            match self.client.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await {
+                Ok(reply) => return Ok(reply),
+                Err(CallError::NoLease) => self.leases.forget_tombstone_lease(),
+                Err(CallError::Full(error)) => {
                     // A tombstone needs space but a deletion does not. Delete now; the release is retried.
                     return self.withdraw(entry, deadline).await.and(Err(error));
                 }
-                Err(Trouble::Denied(_)) if has_hints => {
+                Err(CallError::Denied(_)) if has_hints => {
                     // The user may have access to lock keys only, in which case no hints were written.
                     let mut state = entry.state();
-                    (state.announced, state.is_published) = (None, false);
+                    (state.announced, state.has_holder_hint) = (None, false);
                 }
-                Err(Trouble::Denied(error) | Trouble::Failed(error)) => return Err(error),
+                Err(CallError::Denied(error) | CallError::Failed(error)) => return Err(error),
             }
         }
     }
 
     /// Derives the result of a release from the key that was `first` before it.
-    async fn released(
+    async fn release_result(
         &self,
         held: &Held,
         key: &[u8],
@@ -186,12 +186,12 @@ impl EtcdStore {
             None => false,
             // The first key belongs to a nested name, so read this lock's queue.
             Some(_) => {
-                let (line, _) = self.line_of(&held.name, deadline).await?;
+                let (keys, _) = self.read_keys(&held.name, deadline).await?;
                 let is_before = |kv: &KeyValue| created.is_none_or(|created| kv.create_revision < created);
-                if was_there && !line.iter().any(is_before) {
+                if was_there && !keys.iter().any(is_before) {
                     return Ok(Released::Released);
                 }
-                !line.is_empty()
+                !keys.is_empty()
             }
         };
         Ok(if others { Released::HeldByOther } else { Released::NotHeld })

@@ -5,114 +5,119 @@ use std::sync::Arc;
 
 use super::EtcdStore;
 use super::connection::Effect;
-use super::error::Trouble;
-use super::keys::{claim_in, revokers_value, token};
+use super::error::CallError;
+use super::keys::{claim_in, revoker_value, token};
 use super::leases::{Lease, seconds};
 use super::messages::{Compare, KeyValue, PutRequest, TXN, TxnRequest, TxnResponse};
 use crate::clock::{self, Instant};
 use crate::types::{Claim, Error, ErrorKind, Held, Result, Revoked};
 
 /// The state of a lock that is being revoked.
-enum Stands {
+enum LockState {
     Free,
     /// Held by the grant to revoke.
     Held(KeyValue),
     /// Already held by the revoker.
-    Taken(KeyValue),
-    ByOther,
+    HeldByRevoker(KeyValue),
+    HeldByOther,
 }
 
 impl EtcdStore {
-    pub(super) async fn take_away(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.check(by)?;
-        let deadline = self.link.deadline(None);
-        let found = match self.stands(held, by, deadline).await? {
-            Stands::Held(found) => found,
-            other => return self.has_it(other, by, deadline).await,
+    pub(super) async fn revoke_claim(&self, held: &Held, by: &Claim) -> Result<Revoked> {
+        self.validate(by)?;
+        let deadline = self.client.deadline(None);
+        let found = match self.lock_state(held, by, deadline).await? {
+            LockState::Held(found) => found,
+            other => return self.resolve_without_write(other, by, deadline).await,
         };
         let lease = self.leases.grant(by.ttl, deadline).await?;
-        let written = self.write_over(by, &found, &lease, deadline).await;
+        let written = self.overwrite(by, &found, &lease, deadline).await;
         // The write that exceeds the quota is reported as failed but still applied.
-        let may_be_done = matches!(written, Err(Trouble::Full(_)));
-        let why_not = match written {
-            Ok(true) => return Ok(Revoked::Revoked(lease.left(clock::now()).min(by.ttl))),
+        let may_be_applied = matches!(written, Err(CallError::Full(_)));
+        let rejection = match written {
+            Ok(true) => return Ok(Revoked::Revoked(lease.remaining(clock::now()).min(by.ttl))),
             Ok(false) => {
                 Error::new(ErrorKind::Rejected, "this claim was withdrawn before its request arrived")
             }
-            Err(Trouble::Full(error)) => error,
+            Err(CallError::Full(error)) => error,
             // The key may be attached to the lease, so let the lease expire.
-            Err(Trouble::Failed(error)) if error.kind() == ErrorKind::Unknown => return Err(error),
-            Err(trouble) => {
+            Err(CallError::Failed(error)) if error.kind() == ErrorKind::Unknown => return Err(error),
+            Err(error) => {
                 self.leases.revoke(&lease);
-                return Err(trouble.into());
+                return Err(error.into());
             }
         };
-        match self.look_after(held, by, &lease, deadline).await {
+        match self.check_failed_write(held, by, &lease, deadline).await {
             Ok(Some(revoked)) => Ok(revoked),
-            Ok(None) => Err(why_not),
-            Err(error) if may_be_done => {
-                let what =
+            Ok(None) => Err(rejection),
+            Err(error) if may_be_applied => {
+                let message =
                     "etcd's database is full, and whether the lock was taken all the same was not to be seen";
-                Err(Error::new(ErrorKind::Unknown, what).caused_by(error))
+                Err(Error::new(ErrorKind::Unknown, message).caused_by(error))
             }
             Err(error) => Err(error),
         }
     }
 
     /// Checks the effect of a write that was reported as failed. Returns `None` if `held` still has the lock.
-    async fn look_after(
+    async fn check_failed_write(
         &self,
         held: &Held,
         by: &Claim,
         lease: &Lease,
         deadline: Instant,
     ) -> Result<Option<Revoked>> {
-        let stands = self.stands(held, by, deadline).await?;
-        if !matches!(&stands, Stands::Taken(found) if found.lease == lease.id) {
+        let state = self.lock_state(held, by, deadline).await?;
+        if !matches!(&state, LockState::HeldByRevoker(found) if found.lease == lease.id) {
             self.leases.revoke(lease);
         }
-        match stands {
-            Stands::Held(_) => Ok(None),
-            other => self.has_it(other, by, deadline).await.map(Some),
+        match state {
+            LockState::Held(_) => Ok(None),
+            other => self.resolve_without_write(other, by, deadline).await.map(Some),
         }
     }
 
-    async fn stands(&self, held: &Held, by: &Claim, deadline: Instant) -> Result<Stands> {
-        let (line, _) = self.line_of(&held.name, deadline).await?;
-        let Some(first) = line.into_iter().next() else { return Ok(Stands::Free) };
-        let is_its = held.token.is_none_or(|held| held == token(first.create_revision));
+    async fn lock_state(&self, held: &Held, by: &Claim, deadline: Instant) -> Result<LockState> {
+        let (keys, _) = self.read_keys(&held.name, deadline).await?;
+        let Some(first) = keys.into_iter().next() else { return Ok(LockState::Free) };
+        let token_matches = held.token.is_none_or(|held| held == token(first.create_revision));
         Ok(match claim_in(&first.value) {
-            Some(id) if id == held.id && is_its => Stands::Held(first),
-            Some(id) if id == by.id && is_its => Stands::Taken(first),
-            _ => Stands::ByOther,
+            Some(id) if id == held.id && token_matches => LockState::Held(first),
+            Some(id) if id == by.id && token_matches => LockState::HeldByRevoker(first),
+            _ => LockState::HeldByOther,
         })
     }
 
     /// The result for a lock that needs no write.
-    async fn has_it(&self, stands: Stands, by: &Claim, deadline: Instant) -> Result<Revoked> {
-        let found = match stands {
-            Stands::Free => return Ok(Revoked::NotHeld),
-            Stands::ByOther | Stands::Held(_) => return Ok(Revoked::HeldByOther),
-            Stands::Taken(found) => found,
+    async fn resolve_without_write(
+        &self,
+        state: LockState,
+        by: &Claim,
+        deadline: Instant,
+    ) -> Result<Revoked> {
+        let found = match state {
+            LockState::Free => return Ok(Revoked::NotHeld),
+            LockState::HeldByOther | LockState::Held(_) => return Ok(Revoked::HeldByOther),
+            LockState::HeldByRevoker(found) => found,
         };
-        let lease = Lease::found(found.lease);
+        let lease = Lease::foreign(found.lease);
         if self.leases.keep_alive(&lease, deadline).await? {
-            return Ok(Revoked::Revoked(lease.left(clock::now()).min(by.ttl)));
+            return Ok(Revoked::Revoked(lease.remaining(clock::now()).min(by.ttl)));
         }
-        let what = "etcd is ending the lease by which the lock was taken from its holder";
-        Err(Error::new(ErrorKind::Unavailable, what))
+        let message = "etcd is ending the lease by which the lock was taken from its holder";
+        Err(Error::new(ErrorKind::Unavailable, message))
     }
 
     /// Gives the key the revoker's value and lease, which detaches it from the holder's lease. Returns false
     /// if the key has changed or the revoker's claim was withdrawn.
-    async fn write_over(
+    async fn overwrite(
         &self,
         by: &Claim,
         found: &KeyValue,
         lease: &Arc<Lease>,
         deadline: Instant,
-    ) -> Result<bool, Trouble> {
-        let value = revokers_value(by.id, clock::wall().as_micros(), seconds(by.ttl), &by.record);
+    ) -> Result<bool, CallError> {
+        let value = revoker_value(by.id, clock::wall().as_micros(), seconds(by.ttl), &by.record);
         let put =
             PutRequest { key: found.key.clone(), value: value.clone(), lease: lease.id, ignore_value: false };
         let request = TxnRequest {
@@ -126,11 +131,11 @@ impl EtcdStore {
             success: vec![put.into()],
             failure: Vec::new(),
         };
-        let answer: TxnResponse = self.link.call(TXN, request, Effect::Writes, deadline).await?;
-        if answer.succeeded {
+        let reply: TxnResponse = self.client.call(TXN, request, Effect::Writes, deadline).await?;
+        if reply.succeeded {
             let kv = KeyValue { value, lease: lease.id, ..found.clone() };
             self.adopt(&by.name, by.id, kv, lease);
         }
-        Ok(answer.succeeded)
+        Ok(reply.succeeded)
     }
 }

@@ -27,14 +27,14 @@ use crate::types::Result;
 
 /// Servers disconnect clients that ping more often than every 5 s or with no call in flight. Call timeouts
 /// detect a frozen server sooner.
-const PING_EVERY: Duration = Duration::from_secs(6);
-const PING_WITHIN: Duration = Duration::from_secs(2);
+const PING_INTERVAL: Duration = Duration::from_secs(6);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The flow-control window of one response.
-const WINDOW: u32 = 2 << 20;
+const STREAM_WINDOW: u32 = 2 << 20;
 /// The connection's window, large enough that callers that stop reading do not block the others.
-const WINDOW_OF_ALL: u32 = 1 << 30;
+const CONNECTION_WINDOW: u32 = 1 << 30;
 /// The limit on concurrent calls until the server announces its own.
-const CALLS_AT_FIRST: usize = 100;
+const INITIAL_MAX_STREAMS: usize = 100;
 
 #[derive(Clone, Debug)]
 pub(super) struct Connector {
@@ -56,7 +56,7 @@ impl Connector {
 
 /// An HTTP/2 connection. It closes when its last clone and call are dropped.
 #[derive(Clone, Debug)]
-pub(super) struct Wire {
+pub(super) struct Transport {
     calls: SendRequest<Bytes>,
     member: Uri,
     runtime: Handle,
@@ -80,7 +80,7 @@ impl std::error::Error for NotSent {
     }
 }
 
-impl Wire {
+impl Transport {
     /// Connects to a member. Must be called on `runtime`, which then drives the connection.
     pub(super) async fn connect(
         connector: &Connector,
@@ -91,27 +91,27 @@ impl Wire {
         match &connector.tls {
             Some(tls) => {
                 let host = member.host().unwrap_or_default().trim_matches(['[', ']']);
-                Self::over(tls.connect(host, stream).await?, member, runtime).await
+                Self::handshake(tls.connect(host, stream).await?, member, runtime).await
             }
-            None => Self::over(stream, member, runtime).await,
+            None => Self::handshake(stream, member, runtime).await,
         }
     }
 
-    async fn over(
+    async fn handshake(
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         member: &Uri,
         runtime: &Handle,
     ) -> std::result::Result<Self, StdError> {
         let (calls, mut connection) = h2::client::Builder::new()
-            .initial_window_size(WINDOW)
-            .initial_connection_window_size(WINDOW_OF_ALL)
-            .initial_max_send_streams(CALLS_AT_FIRST)
+            .initial_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .initial_max_send_streams(INITIAL_MAX_STREAMS)
             .enable_push(false)
             .handshake(stream)
             .await?;
         let open = Arc::new(());
         let pings = connection.ping_pong();
-        runtime.spawn(keep(connection, pings, Arc::downgrade(&open)));
+        runtime.spawn(drive(connection, pings, Arc::downgrade(&open)));
         Ok(Self { calls, member: member.clone(), runtime: runtime.clone(), open })
     }
 
@@ -120,15 +120,15 @@ impl Wire {
     }
 
     /// Writes the available part of a request body, and spawns a task for the rest.
-    fn ask(&self, mut question: tonic::body::Body, mut stream: SendStream<Bytes>) {
-        if write(&mut question, &mut stream, &mut Context::from_waker(Waker::noop())).is_pending() {
-            self.runtime.spawn(poll_fn(move |cx| write(&mut question, &mut stream, cx)));
+    fn send_body(&self, mut body: tonic::body::Body, mut stream: SendStream<Bytes>) {
+        if write(&mut body, &mut stream, &mut Context::from_waker(Waker::noop())).is_pending() {
+            self.runtime.spawn(poll_fn(move |cx| write(&mut body, &mut stream, cx)));
         }
     }
 }
 
-impl Service<Request<tonic::body::Body>> for Wire {
-    type Response = Response<Answer>;
+impl Service<Request<tonic::body::Body>> for Transport {
+    type Response = Response<ResponseBody>;
     type Error = StdError;
     type Future = BoxFuture<Self::Response, Self::Error>;
 
@@ -137,27 +137,28 @@ impl Service<Request<tonic::body::Body>> for Wire {
     }
 
     fn call(&mut self, request: Request<tonic::body::Body>) -> Self::Future {
-        let (head, question) = request.into_parts();
-        let asked = self.calls.send_request(Request::from_parts(head, ()), false).map(|(answer, stream)| {
-            self.ask(question, stream);
-            answer
+        let (head, body) = request.into_parts();
+        let sent = self.calls.send_request(Request::from_parts(head, ()), false).map(|(reply, stream)| {
+            self.send_body(body, stream);
+            reply
         });
         let open = self.open.clone();
         Box::pin(async move {
-            let answer = asked.map_err(NotSent)?.await?;
-            Ok(answer.map(|stream| Answer { stream, _open: open }))
+            let reply = sent.map_err(NotSent)?.await?;
+            Ok(reply.map(|stream| ResponseBody { stream, _open: open }))
         })
     }
 }
 
 /// Writes the available frames. Ready once the body is complete or the stream is closed.
-fn write(question: &mut tonic::body::Body, stream: &mut SendStream<Bytes>, cx: &mut Context<'_>) -> Poll<()> {
+fn write(body: &mut tonic::body::Body, stream: &mut SendStream<Bytes>, cx: &mut Context<'_>) -> Poll<()> {
     // Hold one frame back, so that the last one can carry the end-of-stream flag.
     let mut part = None;
     loop {
-        let next = Pin::new(&mut *question).poll_frame(cx);
-        let is_all = matches!(next, Poll::Ready(None));
-        if (is_all || part.is_some()) && stream.send_data(part.take().unwrap_or_default(), is_all).is_err() {
+        let next = Pin::new(&mut *body).poll_frame(cx);
+        let is_last = matches!(next, Poll::Ready(None));
+        if (is_last || part.is_some()) && stream.send_data(part.take().unwrap_or_default(), is_last).is_err()
+        {
             return Poll::Ready(());
         }
         match next {
@@ -174,12 +175,12 @@ fn write(question: &mut tonic::body::Body, stream: &mut SendStream<Bytes>, cx: &
 
 /// Dropping an unfinished body cancels the call.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct ResponseBody {
     stream: RecvStream,
     _open: Arc<()>,
 }
 
-impl Body for Answer {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = h2::Error;
 
@@ -198,34 +199,34 @@ impl Body for Answer {
 }
 
 /// Drives a connection until it closes or a ping goes unanswered.
-async fn keep(
+async fn drive(
     connection: impl Future<Output = std::result::Result<(), h2::Error>>,
     pings: Option<PingPong>,
     open: Weak<()>,
 ) {
-    let frozen = async {
+    let unresponsive = async {
         match pings {
-            Some(pings) => frozen(pings, open).await,
+            Some(pings) => unresponsive(pings, open).await,
             None => std::future::pending().await,
         }
     };
     tokio::select! {
-        ended = connection => if let Err(error) = ended {
+        result = connection => if let Err(error) = result {
             tracing::debug!(%error, "a connection to etcd broke");
         },
-        () = frozen => tracing::debug!("a connection to etcd does not answer any more"),
+        () = unresponsive => tracing::debug!("a connection to etcd does not answer any more"),
     }
 }
 
 /// Resolves when a ping goes unanswered. Pings only while a call is in flight.
-async fn frozen(mut pings: PingPong, open: Weak<()>) {
+async fn unresponsive(mut pings: PingPong, open: Weak<()>) {
     loop {
-        clock::sleep(PING_EVERY).await;
+        clock::sleep(PING_INTERVAL).await;
         // The transport itself holds one reference.
         if open.strong_count() < 2 {
             continue;
         }
-        let until = clock::now().plus(PING_WITHIN);
+        let until = clock::now().plus(PING_TIMEOUT);
         if !matches!(clock::timeout_at(until, pings.ping(Ping::opaque())).await, Some(Ok(_))) {
             return;
         }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::EtcdStore;
 use super::claims::Entry;
 use super::connection::Effect;
-use super::error::Trouble;
-use super::keys::{Place, token};
+use super::error::CallError;
+use super::keys::{Position, token};
 use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, TXN, TxnRequest, TxnResponse};
 use super::queue::Ahead;
 use super::watches::Watch;
@@ -16,16 +16,16 @@ use crate::store::Woken;
 use crate::types::{Error, Grant, Result, Ticket};
 
 /// Waiters poll because the server can lose events. Jitter makes the interval up to twice as long.
-const LOOK_EVERY: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// The pause after a failed read.
-const AFTER_FAILURE: Duration = Duration::from_millis(200);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-fn next_check() -> Instant {
-    clock::now().plus(LOOK_EVERY + clock::jitter(LOOK_EVERY))
+fn next_poll() -> Instant {
+    clock::now().plus(POLL_INTERVAL + clock::jitter(POLL_INTERVAL))
 }
 
 /// The result of reading a waiter's key and those ahead of it.
-struct Seen {
+struct Observation {
     own: Option<KeyValue>,
     ahead: Ahead,
     revision: i64,
@@ -38,34 +38,36 @@ impl EtcdStore {
             return Woken::Look;
         };
         // The lease is kept alive while this guard exists.
-        let Some(_watched) = entry.watched() else { return Woken::Look };
-        self.tending.notify_one();
+        let Some(_guard) = entry.start_waiting() else { return Woken::Look };
+        self.new_waiter.notify_one();
         self.announce_owner(&entry);
         // The minimum revision of the next snapshot.
         let mut read_from = 0;
         loop {
             let state = entry.state().clone();
-            let (Some(named), Some(created), Some(lease)) = (state.named, state.created, state.lease) else {
+            let (Some(naming_lease), Some(created), Some(lease)) =
+                (state.naming_lease, state.created, state.lease)
+            else {
                 return Woken::Look;
             };
-            let own = Place { created, suffix: named.id };
-            let watch = self.reason_to_look(&entry, own, lease.id).await;
+            let own = Position { created, suffix: naming_lease.id };
+            let watch = self.wait_for_change(&entry, own, lease.id).await;
             let deleted = watch.as_ref().and_then(|watch| Some((watch.key.clone(), watch.deleted()?)));
-            let deadline = self.link.deadline(Some(lease.ttl()));
+            let deadline = self.client.deadline(Some(lease.ttl()));
             let seen = async {
                 let known = entry.state().ahead.clone();
                 let ahead = if let Some(ahead) = known {
                     ahead
                 } else {
-                    let shared = entry.queue(&self.queues);
-                    self.queue_at(&shared, created.max(read_from), deadline).await?.ahead_of(created)
+                    let cache = entry.queue(&self.queues);
+                    self.queue_at(&cache, created.max(read_from), deadline).await?.ahead_of(created)
                 };
-                self.look_ahead(&entry, own, ahead, deleted, deadline).await
+                self.read_ahead(&entry, own, ahead, deleted, deadline).await
             };
             let seen = match seen.await {
                 Ok(seen) => seen,
                 Err(error) if error.is_transient() => {
-                    let pause = AFTER_FAILURE + clock::jitter(AFTER_FAILURE);
+                    let pause = RETRY_PAUSE + clock::jitter(RETRY_PAUSE);
                     clock::sleep(pause).await;
                     continue;
                 }
@@ -76,8 +78,8 @@ impl EtcdStore {
             if seen.own.is_none_or(|own| own.create_revision != created || own.lease != lease.id) {
                 return Woken::Look;
             }
-            if seen.ahead.is_nobody() {
-                self.has_been_handed(&entry, own, lease.id);
+            if seen.ahead.is_clear() {
+                self.record_hand_off(&entry, own, lease.id);
                 let grant =
                     Grant { token: token(created), ttl: lease.ttl(), session: lease.id.cast_unsigned() };
                 return Woken::Granted { grant, sent: lease.sent() };
@@ -89,37 +91,37 @@ impl EtcdStore {
                 continue;
             };
             let next = self.keyspace.key_at(&entry.name, next);
-            let stays = watch.filter(|watch| watch.key == next && watch.goes_on());
-            let watching = stays.unwrap_or_else(|| Arc::new(self.watches.watch(&next)));
+            let reusable = watch.filter(|watch| watch.key == next && watch.is_active());
+            let watching = reusable.unwrap_or_else(|| Arc::new(self.watches.watch(&next)));
             let mut state = entry.state();
-            (state.ahead, state.watching) = (Some(seen.ahead), Some((watching, next_check())));
+            (state.ahead, state.watching) = (Some(seen.ahead), Some((watching, next_poll())));
         }
     }
 
     /// Waits until the preceding key is deleted or the queue may have changed. Returns the watch used.
-    async fn reason_to_look(&self, entry: &Entry, own: Place, lease: i64) -> Option<Arc<Watch>> {
+    async fn wait_for_change(&self, entry: &Entry, own: Position, lease: i64) -> Option<Arc<Watch>> {
         loop {
             let (ahead, watching) = {
                 let state = entry.state();
                 (state.ahead.clone()?, state.watching.clone())
             };
-            let (watch, check_at) = if let Some(watching) = watching {
+            let (watch, poll_at) = if let Some(watching) = watching {
                 watching
             } else {
                 // The watch also fires once it is established.
                 let watch = self.watches.watch(&self.keyspace.key_at(&entry.name, ahead.next()?));
-                let watching = (Arc::new(watch), next_check());
+                let watching = (Arc::new(watch), next_poll());
                 entry.state().watching = Some(watching.clone());
                 watching
             };
-            let rang = clock::timeout_at(check_at, watch.rings()).await.is_some();
+            let fired = clock::timeout_at(poll_at, watch.fired()).await.is_some();
             // Clear it now: the notification is consumed, and this future may be dropped at the next await.
             entry.state().watching = None;
-            if !rang {
-                watch.must_stand();
-                match ahead.direct().filter(|_| watch.goes_on()) {
-                    Some(direct) if self.are_there(entry, own, lease, direct).await => {
-                        entry.state().watching = Some((watch, next_check()));
+            if !fired {
+                watch.close_if_unconfirmed();
+                match ahead.direct().filter(|_| watch.is_active()) {
+                    Some(direct) if self.is_unchanged(entry, own, lease, direct).await => {
+                        entry.state().watching = Some((watch, next_poll()));
                         continue;
                     }
                     Some(_) => {}
@@ -127,18 +129,18 @@ impl EtcdStore {
                     None => entry.state().ahead = None,
                 }
             }
-            if !watch.goes_on() {
+            if !watch.is_active() {
                 // Back off: a closed stream wakes many waiters at once, and the server may cancel the watch
                 // again.
-                clock::sleep(clock::jitter(AFTER_FAILURE)).await;
+                clock::sleep(clock::jitter(RETRY_PAUSE)).await;
             }
             return Some(watch);
         }
     }
 
     /// Whether the claim's key is unchanged and the one directly ahead still exists. False if a read fails.
-    async fn are_there(&self, entry: &Entry, own: Place, lease: i64, direct: Place) -> bool {
-        let read = |place| self.checks.read(&self.link, self.keyspace.key_at(&entry.name, place));
+    async fn is_unchanged(&self, entry: &Entry, own: Position, lease: i64, direct: Position) -> bool {
+        let read = |position| self.poller.read(&self.client, self.keyspace.key_at(&entry.name, position));
         let (own_read, direct_read) = (read(own), read(direct));
         let is_own = |kv: KeyValue| kv.create_revision == own.created && kv.lease == lease;
         own_read.await.ok().flatten().is_some_and(is_own)
@@ -146,54 +148,54 @@ impl EtcdStore {
     }
 
     /// Reads the claim's key and the tracked keys ahead. `deleted` is the key and revision of a delete event.
-    async fn look_ahead(
+    async fn read_ahead(
         &self,
         entry: &Entry,
-        own: Place,
+        own: Position,
         mut ahead: Ahead,
         deleted: Option<(Vec<u8>, i64)>,
         deadline: Instant,
-    ) -> Result<Seen> {
+    ) -> Result<Observation> {
         let name = &entry.name;
-        let known: Vec<Place> = ahead.known().collect();
-        let places = [own].into_iter().chain(known.iter().copied());
-        let reads: Vec<_> = places
-            .map(|place| RangeRequest::one(&self.keyspace.key_at(name, place)).without_values().into())
+        let known: Vec<Position> = ahead.known().collect();
+        let positions = [own].into_iter().chain(known.iter().copied());
+        let reads: Vec<_> = positions
+            .map(|position| RangeRequest::one(&self.keyspace.key_at(name, position)).without_values().into())
             .collect();
         // If the hint shows that the deleted key directly ahead held the lock, no other key is ahead.
-        let left = ahead.direct().filter(|_| !ahead.is_whole()).zip(deleted);
-        let left = left.filter(|(direct, (key, _))| self.keyspace.key_at(name, *direct) == *key);
-        let holder = left.as_ref().map(|(_, (_, revision))| {
+        let departed = ahead.direct().filter(|_| !ahead.is_complete()).zip(deleted);
+        let departed = departed.filter(|(direct, (key, _))| self.keyspace.key_at(name, *direct) == *key);
+        let holder = departed.as_ref().map(|(_, (_, revision))| {
             RangeRequest::one(&self.keyspace.holder(name)).at_revision(revision - 1)
         });
-        let answer = self.read_with_holder(reads, holder, deadline).await?;
-        let revision = answer.revision();
-        let mut found = answer.into_reads().map(|kvs| kvs.into_iter().next());
+        let reply = self.read_with_holder(reads, holder, deadline).await?;
+        let revision = reply.revision();
+        let mut found = reply.into_reads().map(|kvs| kvs.into_iter().next());
         let own = found.next().flatten();
-        let there: Vec<Place> = known
+        let existing: Vec<Position> = known
             .into_iter()
             .zip(found.by_ref())
-            .filter(|(place, kv)| kv.as_ref().is_some_and(|kv| kv.create_revision == place.created))
-            .map(|(place, _)| place)
+            .filter(|(position, kv)| kv.as_ref().is_some_and(|kv| kv.create_revision == position.created))
+            .map(|(position, _)| position)
             .collect();
-        ahead.retain(|place| there.contains(&place));
-        let held = found.next().flatten().and_then(|kv| Place::decode(&kv.value));
-        if left.is_some_and(|(direct, _)| held == Some(direct) && !there.contains(&direct)) {
-            ahead = Ahead::nobody();
+        ahead.retain(|position| existing.contains(&position));
+        let held = found.next().flatten().and_then(|kv| Position::decode(&kv.value));
+        if departed.is_some_and(|(direct, _)| held == Some(direct) && !existing.contains(&direct)) {
+            ahead = Ahead::clear();
         }
-        Ok(Seen { own, ahead, revision })
+        Ok(Observation { own, ahead, revision })
     }
 
     /// Records a hand-off. After a long queue, also writes the holder hint in the background, so that the
     /// next waiter and deadlock detection need not read the queue.
-    fn has_been_handed(&self, entry: &Arc<Entry>, own: Place, lease: i64) {
+    fn record_hand_off(&self, entry: &Arc<Entry>, own: Position, lease: i64) {
         {
             let mut state = entry.state();
             (state.granted, state.ahead) = (Some(own.created), None);
-            if !state.was_far {
+            if !state.joined_long_queue {
                 return;
             }
-            state.is_published = true;
+            state.has_holder_hint = true;
         }
         let put = PutRequest {
             key: self.keyspace.holder(&entry.name),
@@ -206,15 +208,15 @@ impl EtcdStore {
             success: vec![put.into()],
             failure: Vec::new(),
         };
-        let (link, entry) = (self.link.clone(), entry.clone());
-        self.link.runtime.spawn(async move {
-            let deadline = link.deadline(None);
-            if let Err(trouble) = link.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await {
-                if matches!(trouble, Trouble::Denied(_)) {
+        let (client, entry) = (self.client.clone(), entry.clone());
+        self.client.runtime.spawn(async move {
+            let deadline = client.deadline(None);
+            if let Err(error) = client.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await {
+                if matches!(error, CallError::Denied(_)) {
                     // The hint was not written, and a release that tried to delete it would be denied too.
-                    entry.state().is_published = false;
+                    entry.state().has_holder_hint = false;
                 }
-                tracing::debug!(error = %Error::from(trouble), "could not say who holds a lock");
+                tracing::debug!(error = %Error::from(error), "could not say who holds a lock");
             }
         });
     }

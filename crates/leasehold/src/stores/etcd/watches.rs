@@ -8,9 +8,9 @@ use futures_util::stream;
 use tokio::sync::{Notify, mpsc};
 use tonic::Status;
 
-use super::connection::{Line, Link};
+use super::connection::{Client, Connection};
 use super::messages::{
-    DELETED, WITHOUT_WRITES, WatchCancel, WatchCreate, WatchRequest, WatchResponse, Watching,
+    DELETED, WITHOUT_WRITES, WatchCancel, WatchCreate, WatchOp, WatchRequest, WatchResponse,
 };
 use crate::types::Result;
 
@@ -18,7 +18,7 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 #[derive(Debug)]
 pub(super) struct Watches {
-    link: Arc<Link>,
+    client: Arc<Client>,
     state: Arc<Mutex<State>>,
 }
 
@@ -27,15 +27,15 @@ struct State {
     /// The stream of now, by its number.
     ask: Option<(u64, mpsc::UnboundedSender<WatchRequest>)>,
     streams: u64,
-    last: i64,
+    last_id: i64,
     /// The stream number and signal of each active watch.
-    bells: HashMap<i64, (u64, Arc<Bell>)>,
+    signals: HashMap<i64, (u64, Arc<Signal>)>,
     /// Watches that the server has not confirmed yet.
-    unheard: HashSet<i64>,
+    unconfirmed: HashSet<i64>,
 }
 
 #[derive(Debug, Default)]
-struct Bell {
+struct Signal {
     notify: Notify,
     /// The revision at which the key was deleted, or 0 before any delete event.
     deleted: AtomicI64,
@@ -47,7 +47,7 @@ pub(super) struct Watch {
     pub(super) key: Vec<u8>,
     state: Arc<Mutex<State>>,
     id: i64,
-    bell: Arc<Bell>,
+    signal: Arc<Signal>,
 }
 
 fn locked(state: &Mutex<State>) -> MutexGuard<'_, State> {
@@ -55,8 +55,8 @@ fn locked(state: &Mutex<State>) -> MutexGuard<'_, State> {
 }
 
 impl Watches {
-    pub(super) fn new(link: Arc<Link>) -> Self {
-        Self { link, state: Arc::default() }
+    pub(super) fn new(client: Arc<Client>) -> Self {
+        Self { client, state: Arc::default() }
     }
 
     /// Watches a key for deletion. The watch also fires once it is established, so the caller can check for
@@ -64,10 +64,10 @@ impl Watches {
     /// watches up only ten times a second.
     pub(super) fn watch(&self, key: &[u8]) -> Watch {
         let mut state = locked(&self.state);
-        state.last += 1;
-        let (id, bell) = (state.last, Arc::new(Bell::default()));
+        state.last_id += 1;
+        let (id, signal) = (state.last_id, Arc::new(Signal::default()));
         let create = WatchCreate { key: key.into(), filters: vec![WITHOUT_WRITES], watch_id: id };
-        let request = WatchRequest { request: Some(Watching::Create(create)) };
+        let request = WatchRequest { request: Some(WatchOp::Create(create)) };
         let unsent = match &state.ask {
             Some((_, ask)) => ask.send(request).err().map(|error| error.0),
             None => Some(request),
@@ -77,31 +77,33 @@ impl Watches {
             let _ = ask.send(request);
             state.streams += 1;
             state.ask = Some((state.streams, ask));
-            let work = serve(self.link.clone(), Arc::downgrade(&self.state), state.streams, asked);
-            self.link.runtime.spawn(work);
+            let work = serve(self.client.clone(), Arc::downgrade(&self.state), state.streams, asked);
+            self.client.runtime.spawn(work);
         }
         let stream = state.streams;
-        state.bells.insert(id, (stream, bell.clone()));
-        state.unheard.insert(id);
+        state.signals.insert(id, (stream, signal.clone()));
+        state.unconfirmed.insert(id);
         drop(state);
-        Watch { key: key.into(), state: self.state.clone(), id, bell }
+        Watch { key: key.into(), state: self.state.clone(), id, signal }
     }
 
     pub(super) fn count(&self) -> usize {
-        locked(&self.state).bells.len()
+        locked(&self.state).signals.len()
     }
 }
 
 impl Watch {
     /// Whether the watch is established or pending.
-    pub(super) fn goes_on(&self) -> bool {
-        locked(&self.state).bells.contains_key(&self.id)
+    pub(super) fn is_active(&self) -> bool {
+        locked(&self.state).signals.contains_key(&self.id)
     }
 
     /// Closes the stream if the server still has not confirmed this watch.
-    pub(super) fn must_stand(&self) {
+    pub(super) fn close_if_unconfirmed(&self) {
         let mut state = locked(&self.state);
-        if let Some((stream, _)) = state.bells.get(&self.id).filter(|_| state.unheard.contains(&self.id)) {
+        if let Some((stream, _)) =
+            state.signals.get(&self.id).filter(|_| state.unconfirmed.contains(&self.id))
+        {
             let stream = *stream;
             tracing::warn!(watch = self.id, "etcd does not answer a watch: the stream is made anew");
             state.end(stream);
@@ -109,25 +111,25 @@ impl Watch {
     }
 
     /// Resolves when the watch is established, and whenever the key may have been deleted.
-    pub(super) async fn rings(&self) {
-        self.bell.notify.notified().await;
+    pub(super) async fn fired(&self) {
+        self.signal.notify.notified().await;
     }
 
     /// The revision of the delete event, if one has arrived.
     pub(super) fn deleted(&self) -> Option<i64> {
-        Some(self.bell.deleted.load(Ordering::Acquire)).filter(|revision| *revision > 0)
+        Some(self.signal.deleted.load(Ordering::Acquire)).filter(|revision| *revision > 0)
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
         let mut state = locked(&self.state);
-        state.unheard.remove(&self.id);
+        state.unconfirmed.remove(&self.id);
         // A watch that the server cancelled has already been removed.
-        if let Some((stream, _)) = state.bells.remove(&self.id)
+        if let Some((stream, _)) = state.signals.remove(&self.id)
             && let Some((_, ask)) = state.ask.as_ref().filter(|(number, _)| *number == stream)
         {
-            let cancel = Watching::Cancel(WatchCancel { watch_id: self.id });
+            let cancel = WatchOp::Cancel(WatchCancel { watch_id: self.id });
             let _ = ask.send(WatchRequest { request: Some(cancel) });
         }
     }
@@ -135,17 +137,17 @@ impl Drop for Watch {
 
 /// Serves watches until their connection is over; then everybody looks, and watches anew.
 async fn serve(
-    link: Arc<Link>,
+    client: Arc<Client>,
     state: Weak<Mutex<State>>,
     number: u64,
     asked: mpsc::UnboundedReceiver<WatchRequest>,
 ) {
-    let deadline = link.deadline(None);
-    if let Ok(line) = link.line(deadline).await
-        && let Err(status) = listen(&line, &state, asked).await
+    let deadline = client.deadline(None);
+    if let Ok(connection) = client.connection(deadline).await
+        && let Err(status) = listen(&connection, &state, asked).await
     {
         tracing::debug!(%status, "the stream of watches ended");
-        link.hear(&line, status).await;
+        client.recover(&connection, status).await;
     }
     if let Some(state) = state.upgrade() {
         locked(&state).end(number);
@@ -158,9 +160,9 @@ impl State {
         if self.ask.as_ref().is_some_and(|(stream, _)| *stream == number) {
             self.ask = None;
         }
-        self.bells.retain(|_, (stream, bell)| {
+        self.signals.retain(|_, (stream, signal)| {
             if *stream == number {
-                bell.notify.notify_one();
+                signal.notify.notify_one();
             }
             *stream != number
         });
@@ -168,44 +170,44 @@ impl State {
 }
 
 async fn listen(
-    line: &Line,
+    connection: &Connection,
     state: &Weak<Mutex<State>>,
     asked: mpsc::UnboundedReceiver<WatchRequest>,
 ) -> Result<(), Status> {
-    let questions = stream::unfold(asked, |mut asked| async move { Some((asked.recv().await?, asked)) });
+    let requests = stream::unfold(asked, |mut asked| async move { Some((asked.recv().await?, asked)) });
     let work = async {
-        let mut answers = line.stream::<WatchRequest, WatchResponse>(WATCH, questions).await?;
-        while let Some(answer) = answers.message().await? {
+        let mut replies = connection.stream::<WatchRequest, WatchResponse>(WATCH, requests).await?;
+        while let Some(reply) = replies.message().await? {
             let Some(state) = state.upgrade() else { break };
-            hear(&mut locked(&state), &answer)?;
+            hear(&mut locked(&state), &reply)?;
         }
         Ok(())
     };
     tokio::select! {
         ended = work => ended,
-        () = line.over() => Ok(()),
+        () = connection.abandoned() => Ok(()),
     }
 }
 
 /// Fails if the server cancelled a watch for any reason but compaction, such as an expired auth token.
-fn hear(state: &mut State, answer: &WatchResponse) -> Result<(), Status> {
-    let ring = |bells: &HashMap<i64, (u64, Arc<Bell>)>, deleted: i64| {
-        if let Some((_, bell)) = bells.get(&answer.watch_id) {
-            bell.deleted.fetch_max(deleted, Ordering::AcqRel);
-            bell.notify.notify_one();
+fn hear(state: &mut State, reply: &WatchResponse) -> Result<(), Status> {
+    let fire = |signals: &HashMap<i64, (u64, Arc<Signal>)>, deleted: i64| {
+        if let Some((_, signal)) = signals.get(&reply.watch_id) {
+            signal.deleted.fetch_max(deleted, Ordering::AcqRel);
+            signal.notify.notify_one();
         }
     };
-    let deletion = answer.events.iter().find(|event| event.kind == DELETED);
-    state.unheard.remove(&answer.watch_id);
-    if answer.canceled {
-        ring(&state.bells, 0);
-        state.bells.remove(&answer.watch_id);
-        if answer.compact_revision == 0 && !answer.cancel_reason.is_empty() {
-            return Err(Status::unknown(answer.cancel_reason.clone()));
+    let deletion = reply.events.iter().find(|event| event.kind == DELETED);
+    state.unconfirmed.remove(&reply.watch_id);
+    if reply.canceled {
+        fire(&state.signals, 0);
+        state.signals.remove(&reply.watch_id);
+        if reply.compact_revision == 0 && !reply.cancel_reason.is_empty() {
+            return Err(Status::unknown(reply.cancel_reason.clone()));
         }
-    } else if answer.created || deletion.is_some() {
+    } else if reply.created || deletion.is_some() {
         let deleted = deletion.and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
-        ring(&state.bells, deleted);
+        fire(&state.signals, deleted);
     }
     Ok(())
 }
@@ -215,22 +217,22 @@ mod tests {
     use super::super::messages::{Event, KeyValue};
     use super::*;
 
-    fn rung(bell: &Bell) -> bool {
+    fn has_fired(signal: &Signal) -> bool {
         use std::future::Future as _;
-        let mut notified = std::pin::pin!(bell.notify.notified());
+        let mut notified = std::pin::pin!(signal.notify.notified());
         notified.as_mut().poll(&mut std::task::Context::from_waker(std::task::Waker::noop())).is_ready()
     }
 
     #[test]
     fn watch_fires_only_on_creation_cancellation_and_deletion() {
         let mut state = State::default();
-        let bells: Vec<Arc<Bell>> = (0..4).map(|_| Arc::default()).collect();
-        state.bells.extend((1..).zip(bells.iter().map(|bell| (7, bell.clone()))));
+        let signals: Vec<Arc<Signal>> = (0..4).map(|_| Arc::default()).collect();
+        state.signals.extend((1..).zip(signals.iter().map(|signal| (7, signal.clone()))));
         let kv = KeyValue { mod_revision: 9, ..KeyValue::default() };
         let event = |kind| vec![Event { kind, kv: Some(kv.clone()) }];
         hear(&mut state, &WatchResponse { watch_id: 1, events: event(0), ..Default::default() }).unwrap();
         hear(&mut state, &WatchResponse { watch_id: 1, ..Default::default() }).unwrap();
-        assert!(bells.iter().all(|bell| !rung(bell)));
+        assert!(signals.iter().all(|signal| !has_fired(signal)));
         hear(&mut state, &WatchResponse { watch_id: 2, events: event(DELETED), ..Default::default() })
             .unwrap();
         hear(
@@ -239,17 +241,20 @@ mod tests {
         )
         .unwrap();
         hear(&mut state, &WatchResponse { watch_id: 4, created: true, ..Default::default() }).unwrap();
-        assert_eq!(bells.iter().map(|bell| rung(bell)).collect::<Vec<_>>(), [false, true, true, true]);
-        assert!(state.bells.contains_key(&2) && !state.bells.contains_key(&3));
+        assert_eq!(
+            signals.iter().map(|signal| has_fired(signal)).collect::<Vec<_>>(),
+            [false, true, true, true]
+        );
+        assert!(state.signals.contains_key(&2) && !state.signals.contains_key(&3));
         let reason = "etcdserver: invalid auth token".to_owned();
-        let refused = WatchResponse {
+        let rejected = WatchResponse {
             watch_id: -1,
             created: true,
             canceled: true,
             cancel_reason: reason,
             ..Default::default()
         };
-        assert!(hear(&mut state, &refused).unwrap_err().message().contains("auth token"));
+        assert!(hear(&mut state, &rejected).unwrap_err().message().contains("auth token"));
     }
 
     #[test]
@@ -258,56 +263,58 @@ mod tests {
         let mut random = fastrand::Rng::with_seed(4);
         let kv = KeyValue { key: b"a/1f".into(), mod_revision: 9, ..KeyValue::default() };
         let events = vec![Event { kind: DELETED, kv: Some(kv) }];
-        let told = WatchResponse { watch_id: 1, events, ..Default::default() }.encode_to_vec();
+        let encoded = WatchResponse { watch_id: 1, events, ..Default::default() }.encode_to_vec();
         for _ in 0..10_000 {
-            let mut bytes = told.clone();
-            bytes.truncate(random.usize(..=told.len()));
-            if let Some(byte) = bytes.get_mut(random.usize(..told.len())) {
+            let mut bytes = encoded.clone();
+            bytes.truncate(random.usize(..=encoded.len()));
+            if let Some(byte) = bytes.get_mut(random.usize(..encoded.len())) {
                 *byte = random.u8(..);
             }
-            let Ok(answer) = WatchResponse::decode(&*bytes) else { continue };
+            let Ok(reply) = WatchResponse::decode(&*bytes) else { continue };
             let mut state = State::default();
-            let bells: Vec<Arc<Bell>> = (0..2).map(|_| Arc::default()).collect();
-            state.bells.extend((1..).zip(bells.iter().map(|bell| (7, bell.clone()))));
-            let _ = hear(&mut state, &answer);
-            let rung: Vec<bool> = bells.iter().map(|bell| rung(bell)).collect();
-            assert!(!rung[0] || answer.watch_id == 1, "{answer:?}");
-            assert!(!rung[1] || answer.watch_id == 2, "{answer:?}");
+            let signals: Vec<Arc<Signal>> = (0..2).map(|_| Arc::default()).collect();
+            state.signals.extend((1..).zip(signals.iter().map(|signal| (7, signal.clone()))));
+            let _ = hear(&mut state, &reply);
+            let has_fired: Vec<bool> = signals.iter().map(|signal| has_fired(signal)).collect();
+            assert!(!has_fired[0] || reply.watch_id == 1, "{reply:?}");
+            assert!(!has_fired[1] || reply.watch_id == 2, "{reply:?}");
         }
     }
 
     #[test]
     fn only_an_unconfirmed_watch_closes_its_stream() {
         let state = Arc::new(Mutex::new(State::default()));
-        let bell = Arc::new(Bell::default());
-        let watch = Watch { key: Vec::new(), state: state.clone(), id: 1, bell: bell.clone() };
+        let signal = Arc::new(Signal::default());
+        let watch = Watch { key: Vec::new(), state: state.clone(), id: 1, signal: signal.clone() };
         let begin = || {
             let mut state = locked(&state);
-            state.bells.insert(1, (1, bell.clone()));
-            state.unheard.insert(1);
+            state.signals.insert(1, (1, signal.clone()));
+            state.unconfirmed.insert(1);
         };
         begin();
         hear(&mut locked(&state), &WatchResponse { watch_id: 1, created: true, ..Default::default() })
             .unwrap();
-        assert!(rung(&bell));
-        watch.must_stand();
-        assert!(watch.goes_on() && !rung(&bell));
+        assert!(has_fired(&signal));
+        watch.close_if_unconfirmed();
+        assert!(watch.is_active() && !has_fired(&signal));
         begin();
-        watch.must_stand();
-        assert!(!watch.goes_on() && rung(&bell));
+        watch.close_if_unconfirmed();
+        assert!(!watch.is_active() && has_fired(&signal));
     }
 
     #[test]
     fn closing_a_stream_keeps_the_watches_of_its_successor() {
         let mut state = State::default();
-        let bells: Vec<Arc<Bell>> = (0..2).map(|_| Arc::default()).collect();
-        state.bells.extend((1..).zip(bells.iter().zip(1..).map(|(bell, stream)| (stream, bell.clone()))));
+        let signals: Vec<Arc<Signal>> = (0..2).map(|_| Arc::default()).collect();
+        state
+            .signals
+            .extend((1..).zip(signals.iter().zip(1..).map(|(signal, stream)| (stream, signal.clone()))));
         let (ask, _asked) = mpsc::unbounded_channel();
         state.ask = Some((2, ask));
         state.end(1);
-        assert!(rung(&bells[0]) && !rung(&bells[1]));
-        assert!(state.ask.is_some() && state.bells.contains_key(&2));
+        assert!(has_fired(&signals[0]) && !has_fired(&signals[1]));
+        assert!(state.ask.is_some() && state.signals.contains_key(&2));
         state.end(2);
-        assert!(rung(&bells[1]) && state.ask.is_none() && state.bells.is_empty());
+        assert!(has_fired(&signals[1]) && state.ask.is_none() && state.signals.is_empty());
     }
 }
