@@ -1,4 +1,6 @@
-//! The stores. Each imports only `types`, `error`, `address`, `tls`, `store` and `clock`; the ring is made of others, and knows them as `Store` only; so does `lazy`.
+//! The lock stores.
+//!
+//! No store imports another. `quorum`, `ring` and `lazy` wrap other stores through the `Store` trait.
 
 #[cfg(feature = "consul")]
 pub mod consul;
@@ -7,6 +9,8 @@ mod engine;
 #[cfg(feature = "etcd-plain")]
 pub mod etcd;
 pub(crate) mod lazy;
+#[cfg(any(feature = "consul", feature = "etcd-plain"))]
+mod lease_pool;
 pub mod memory;
 pub mod quorum;
 #[cfg(feature = "redis-plain")]
@@ -14,3 +18,9 @@ pub mod redis;
 pub mod ring;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
+
+/// Locks a mutex, ignoring poisoning.
+#[cfg(any(feature = "consul", feature = "etcd-plain"))]
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -53,12 +53,12 @@ impl ConsulStore {
         let mut attempt = if let Some(attempt) = self.claims.resume(claim)? {
             attempt
         } else {
-            let session_ref = self.session_for(claim, ttl, timeout).await?;
+            let session_ref = self.sessions.for_claim(claim, timeout).await?;
             let offered = session_ref.session().clone();
             let attempt = self.claims.begin(claim, session_ref);
             // The claim was rejected, or got another session in the meantime.
             if attempt.as_ref().ok().is_none_or(|attempt| !Arc::ptr_eq(&attempt.session, &offered)) {
-                self.recycle(offered);
+                self.sessions.recycle(offered);
             }
             attempt?
         };
@@ -70,7 +70,7 @@ impl ConsulStore {
         }
         // A foreign session that holds nothing for this claim is left to its creator.
         if let Some(session) = attempt.not_granted().filter(|session| !session.is_foreign) {
-            self.recycle(session);
+            self.sessions.recycle(session);
         }
         match outcome? {
             Outcome::Busy(holder, index) if claim.queue => {
@@ -78,7 +78,7 @@ impl ConsulStore {
                 Ok(Acquired::Queued(Ticket::without_queue(claim).with_holder(Some(holder))))
             }
             Outcome::Delayed if claim.queue => {
-                self.waiting.delayed(&claim.name, claim.id, self.lock_delay.for_ttl(ttl));
+                self.waiting.delayed(&claim.name, claim.id, self.sessions.lock_delay.for_ttl(ttl));
                 Ok(Acquired::Queued(Ticket::without_queue(claim).with_holder(Some(lock_delay_holder()))))
             }
             Outcome::Busy(holder, _) => Ok(Acquired::Busy(holder)),
@@ -106,7 +106,7 @@ impl ConsulStore {
                     return Ok(outcome);
                 }
                 unlocked = entry.map(|entry| entry.modify_index);
-                attempt.replace(self.session_for(claim, whole_millis(claim.ttl), timeout).await?);
+                attempt.replace(self.sessions.for_claim(claim, timeout).await?);
             }
             let session = attempt.session.clone();
             let value = encode_value(claim.id, (session.ttl, session.is_shared), None, &claim.record);
@@ -155,10 +155,10 @@ impl ConsulStore {
                     return Err(Error::new(ErrorKind::Unavailable, message));
                 }
                 attempt.replace(if session.is_shared {
-                    self.pool.forget(&session);
-                    self.shared_session(session.ttl, timeout).await?
+                    self.sessions.forget(&session);
+                    self.sessions.shared(&claim.name, session.ttl, timeout).await?
                 } else {
-                    SessionRef::new(self.maker.make(&self.client, (session.ttl, false), timeout).await?)
+                    SessionRef::new(self.sessions.create(&self.client, session.ttl, false, timeout).await?)
                 });
             }
         }
@@ -189,12 +189,10 @@ impl ConsulStore {
                     // Its creator will expire the claim at an unknown time. The next renewal moves the lock.
                     return Ok(Some(Outcome::Granted(token, entry.version(), Duration::ZERO)));
                 }
-                if session.remaining(started) < session.ttl / 2 {
-                    let sent = clock::now();
-                    if !self.client.renew_session(&session.id, timeout).await? {
-                        return Ok(None);
-                    }
-                    session.record_renewal(sent);
+                if session.remaining(started) < session.ttl / 2
+                    && !session.renew(&self.client, timeout).await?
+                {
+                    return Ok(None);
                 }
                 Ok(Some(Outcome::Granted(token, entry.version(), session.remaining(started))))
             }

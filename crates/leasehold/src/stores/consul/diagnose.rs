@@ -106,7 +106,7 @@ impl ConsulStore {
     }
 
     fn delay(&self) -> Finding {
-        let Some(delay) = self.lock_delay.configured() else {
+        let Some(delay) = self.sessions.lock_delay.configured() else {
             let meaning = "nobody gets a lock for so long whose holder's session was ended; leases up to 60 s have one holder even \
                            if the agent's node leaves the cluster, longer ones may have two: mind the token";
             return Finding::new("lock-delay", Severity::Good, "the TTL of each lock, 60 s at most", meaning);

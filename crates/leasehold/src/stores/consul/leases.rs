@@ -3,17 +3,21 @@
 //! Renewed claims with the same TTL share one session. Every other claim gets a dedicated session, which is
 //! kept for reuse afterwards.
 
+use std::borrow::Borrow;
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot};
 
+use super::config::{DEFAULT_TIMEOUT, LockDelay};
 use super::connection::Client;
 use crate::clock::{self, Instant};
-use crate::types::Result;
+use crate::stores::lease_pool::{LeasePool, SharedLease, runtime_shut_down};
+use crate::stores::lock;
+use crate::types::{Binding, Claim, Error, ErrorKind, Name, Result};
 
 /// The limit on idle dedicated sessions per TTL.
 const MAX_IDLE: usize = 64;
@@ -43,10 +47,121 @@ pub(super) struct Session {
     renewed: Mutex<Option<Instant>>,
     /// The number of claims that use it.
     claims: AtomicUsize,
+    /// When a claim last joined it or, for a dedicated session, returned it.
+    last_used: Mutex<Instant>,
     tombstones: AtomicUsize,
+    /// A closed shared session accepts no new claims, and is destroyed after its last one.
+    is_closed: AtomicBool,
 }
 
-/// A claim's use of a session. The pool never destroys a shared session while one of these exists.
+impl Session {
+    pub(super) fn new(id: String, ttl: Duration, is_shared: bool, sent: Instant) -> Arc<Self> {
+        Self::build(id, ttl, is_shared, Some(sent))
+    }
+
+    /// A session of another process, whose last renewal is unknown.
+    pub(super) fn foreign(id: &str, ttl: Duration, is_shared: bool) -> Arc<Self> {
+        Self::build(id.to_owned(), ttl, is_shared, None)
+    }
+
+    fn build(id: String, ttl: Duration, is_shared: bool, created: Option<Instant>) -> Arc<Self> {
+        Arc::new(Self {
+            id,
+            ttl,
+            is_foreign: created.is_none(),
+            is_shared,
+            renewed: Mutex::new(created),
+            claims: AtomicUsize::new(0),
+            last_used: Mutex::new(clock::now()),
+            tombstones: AtomicUsize::new(0),
+            is_closed: AtomicBool::new(false),
+        })
+    }
+
+    /// Restores the full TTL. Returns false if the session no longer exists.
+    pub(super) async fn renew(&self, client: &Client, timeout: Duration) -> Result<bool> {
+        let sent = clock::now();
+        let exists = client.renew_session(&self.id, timeout).await?;
+        if exists {
+            self.record_renewal(sent);
+        }
+        Ok(exists)
+    }
+
+    /// Records that a renewal sent at `sent` succeeded.
+    fn record_renewal(&self, sent: Instant) {
+        let mut renewed = lock(&self.renewed);
+        *renewed = (*renewed).max(Some(sent));
+    }
+
+    /// The time since the last renewal, or `Duration::MAX` if unknown.
+    pub(super) fn age(&self, now: Instant) -> Duration {
+        lock(&self.renewed).map_or(Duration::MAX, |renewed| now.since(renewed))
+    }
+
+    /// A lower bound on the remaining time.
+    pub(super) fn remaining(&self, now: Instant) -> Duration {
+        self.ttl.saturating_sub(self.age(now))
+    }
+
+    pub(super) fn record_tombstone(&self) {
+        if self.tombstones.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_TOMBSTONES {
+            self.close();
+        }
+    }
+
+    fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
+    fn is_open_for(&self, ttl: Duration) -> bool {
+        self.ttl == ttl && !self.is_closed.load(Ordering::Relaxed)
+    }
+
+    /// Whether a new claim can use it without renewing it first.
+    fn is_fresh(&self, now: Instant) -> bool {
+        self.age(now) <= self.ttl / 6
+    }
+
+    /// Whether it must be renewed now to stay fresh.
+    fn is_due(&self, now: Instant) -> bool {
+        self.age(now) > self.ttl / 8
+    }
+
+    fn touch(&self, now: Instant) {
+        *lock(&self.last_used) = now;
+    }
+
+    fn is_recently_used(&self, now: Instant) -> bool {
+        now.since(*lock(&self.last_used)) < IDLE_TIMEOUT
+    }
+
+    /// Whether a shared session has no claims and is not expected to get any.
+    fn is_obsolete(&self, now: Instant) -> bool {
+        let is_retired = self.is_closed.load(Ordering::Relaxed) || !self.is_recently_used(now);
+        is_retired && self.claims.load(Ordering::Relaxed) == 0
+    }
+}
+
+impl SharedLease for Session {
+    // The key's value and version distinguish the claims on one session.
+    const ONE_CLAIM_PER_NAME: bool = false;
+
+    fn accepts(&self, _: &Name, ttl: Duration, now: Instant) -> bool {
+        self.is_open_for(ttl) && self.is_fresh(now)
+    }
+
+    fn admit(&self, _: &Name, now: Instant) {
+        self.claims.fetch_add(1, Ordering::Relaxed);
+        self.touch(now);
+    }
+
+    fn leave(&self, _: &Name) {
+        self.claims.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A claim's use of a session. A shared session is never destroyed while one of these exists.
 #[derive(Debug)]
 pub(super) struct SessionRef(Arc<Session>);
 
@@ -61,297 +176,292 @@ impl SessionRef {
     }
 }
 
+impl Borrow<Arc<Session>> for SessionRef {
+    fn borrow(&self) -> &Arc<Session> {
+        &self.0
+    }
+}
+
 impl Drop for SessionRef {
     fn drop(&mut self) {
         self.0.claims.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Session {
-    pub(super) fn new(id: String, ttl: Duration, is_shared: bool, sent: Instant) -> Arc<Self> {
-        Arc::new(Self { is_shared, renewed: Mutex::new(Some(sent)), ..Self::unknown(id, ttl) })
-    }
-
-    /// A session of another process, whose last renewal is unknown.
-    pub(super) fn foreign(id: &str, ttl: Duration, is_shared: bool) -> Arc<Self> {
-        Arc::new(Self { is_foreign: true, is_shared, ..Self::unknown(id.to_owned(), ttl) })
-    }
-
-    fn unknown(id: String, ttl: Duration) -> Self {
-        let (is_foreign, is_shared, renewed) = (false, false, Mutex::default());
-        Self {
-            id,
-            ttl,
-            is_foreign,
-            is_shared,
-            renewed,
-            claims: AtomicUsize::new(0),
-            tombstones: AtomicUsize::new(0),
-        }
-    }
-
-    fn at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.renewed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Records that a renewal sent at `sent` succeeded.
-    pub(super) fn record_renewal(&self, sent: Instant) {
-        let mut renewed = self.at();
-        *renewed = (*renewed).max(Some(sent));
-    }
-
-    /// The time since the last renewal, or `Duration::MAX` if unknown.
-    pub(super) fn age(&self, now: Instant) -> Duration {
-        self.at().map_or(Duration::MAX, |renewed| now.since(renewed))
-    }
-
-    /// A lower bound on the remaining time.
-    pub(super) fn remaining(&self, now: Instant) -> Duration {
-        self.ttl.saturating_sub(self.age(now))
-    }
-
-    /// Takes in that one more claim is barred from it; true if these are too many.
-    pub(super) fn bars(&self) -> bool {
-        self.tombstones.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_TOMBSTONES
-    }
-
-    /// Whether a new claim can use it without renewing it first.
-    fn is_fresh(&self, now: Instant) -> bool {
-        self.age(now) <= self.ttl / 6
-    }
-
-    fn is_empty(&self) -> bool {
-        self.claims.load(Ordering::Relaxed) == 0
-    }
-}
-
-#[derive(Debug)]
-struct Idle {
-    session: Arc<Session>,
-    used: Instant,
-}
-
-/// A session that claims share.
-#[derive(Debug)]
-struct Shared {
-    session: Arc<Session>,
-    used: Instant,
-    /// Whether it takes no more claims.
-    is_closed: bool,
-}
-
-/// Sessions that claims share, and those that no claim has and of which no request is under way that could lock.
+/// The sessions that are kept for future claims.
 #[derive(Debug, Default)]
-pub(super) struct Pool {
-    shelf: Mutex<Shelf>,
-    /// Rung when a shared session has ended before its time.
-    pub(super) revalidate: Notify,
+struct Pool {
+    shared: LeasePool<Session>,
+    /// Dedicated sessions with no claim and no request in flight, by TTL, least recently used first.
+    idle: Mutex<HashMap<Duration, Vec<Arc<Session>>>>,
 }
 
+/// The maintenance that is due.
 #[derive(Debug, Default)]
-struct Shelf {
-    idle: HashMap<Duration, Vec<Idle>>,
-    shared: Vec<Shared>,
-    /// Where a shared session is being made or freshened: one of a TTL is enough.
-    flights: HashMap<Duration, watch::Receiver<Landed>>,
-    /// Whether somebody looks after them.
-    is_attended: bool,
-}
-
-/// What came of the making of a shared session, once it is over.
-pub(super) type Landed = Option<Result<Arc<SessionRef>>>;
-
-/// Where a claim finds a shared session.
-#[derive(Debug)]
-pub(super) enum Room {
-    /// Here, and it is fresh.
-    On(SessionRef),
-    /// Where somebody else has one made.
-    Soon(watch::Receiver<Landed>),
-    /// One is to be made now, or this one freshened.
-    New { stale: Option<SessionRef>, tell: watch::Sender<Landed> },
-}
-
-/// What is to be done for the idle ones.
-#[derive(Debug, Default)]
-pub(super) struct Sweep {
-    pub(super) renew: Vec<Arc<Session>>,
-    pub(super) destroy: Vec<Arc<Session>>,
-    /// When to look again; `None` if none is left.
-    pub(super) next: Option<Instant>,
+struct Sweep {
+    renew: Vec<Arc<Session>>,
+    /// These have been removed from the pool.
+    destroy: Vec<Arc<Session>>,
+    /// When to sweep again, or `None` if the pool is empty.
+    next: Option<Instant>,
 }
 
 impl Pool {
-    fn shelf(&self) -> MutexGuard<'_, Shelf> {
-        self.shelf.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// A fresh session of this TTL, the last used first.
-    pub(super) fn take(&self, ttl: Duration) -> Option<Arc<Session>> {
+    /// Takes the most recently used idle session that is fresh.
+    fn take_idle(&self, ttl: Duration) -> Option<Arc<Session>> {
         let now = clock::now();
-        let mut shelf = self.shelf();
-        let sessions = shelf.idle.get_mut(&ttl)?;
-        let at = sessions.iter().rposition(|idle| idle.session.is_fresh(now))?;
-        Some(sessions.remove(at).session)
+        let mut idle = lock(&self.idle);
+        let sessions = idle.get_mut(&ttl)?;
+        let index = sessions.iter().rposition(|session| session.is_fresh(now))?;
+        Some(sessions.remove(index))
     }
 
-    /// A seat on the shared session of this TTL, or what there is to wait for. A seat is taken before anybody can find that the
-    /// session is nobody's, and end it.
-    pub(super) fn room(&self, ttl: Duration) -> Room {
-        let now = clock::now();
-        let mut shelf = self.shelf();
-        let one = shelf.shared.iter_mut().find(|one| !one.is_closed && one.session.ttl == ttl);
-        let stale = one.map(|one| {
-            one.used = now;
-            SessionRef::new(one.session.clone())
-        });
-        let stale = match stale {
-            Some(session_ref) if session_ref.session().is_fresh(now) => return Room::On(session_ref),
-            stale => stale,
-        };
-        // One that nobody makes any more, its runtime having ended, is made anew.
-        if let Some(flight) = shelf.flights.get(&ttl).filter(|flight| flight.has_changed().is_ok()) {
-            return Room::Soon(flight.clone());
-        }
-        let (tell, landed) = watch::channel(None);
-        shelf.flights.insert(ttl, landed);
-        Room::New { stale, tell }
-    }
-
-    /// The making of a shared session of this TTL is over.
-    pub(super) fn land(&self, ttl: Duration) {
-        self.shelf().flights.remove(&ttl);
-    }
-
-    /// Takes in a new shared session, or takes another one back; true if nobody looks after them yet, and the caller is to see
-    /// to that.
-    pub(super) fn give(&self, session: Arc<Session>) -> bool {
-        let used = clock::now();
-        let mut shelf = self.shelf();
+    fn insert(&self, session: Arc<Session>) {
+        session.touch(clock::now());
         if session.is_shared {
-            // Of two that were made at a time one is enough.
-            let is_closed = shelf.shared.iter().any(|one| !one.is_closed && one.session.ttl == session.ttl);
-            shelf.shared.push(Shared { session, used, is_closed });
+            self.shared.with_leases(|shared| {
+                // A request that timed out can still create a session. One per TTL is enough.
+                if shared.iter().any(|other| other.is_open_for(session.ttl)) {
+                    session.close();
+                }
+                shared.push(session);
+            });
         } else {
-            shelf.idle.entry(session.ttl).or_default().push(Idle { session, used });
-        }
-        !std::mem::replace(&mut shelf.is_attended, true)
-    }
-
-    /// No more claims for this shared session: it ends with those that it has.
-    pub(super) fn close(&self, session: &Arc<Session>) {
-        let mut shelf = self.shelf();
-        for one in shelf.shared.iter_mut().filter(|one| Arc::ptr_eq(&one.session, session)) {
-            one.is_closed = true;
+            lock(&self.idle).entry(session.ttl).or_default().push(session);
         }
     }
 
-    /// Ends the looking after them, if there are none; false if there are.
-    fn retire(&self) -> bool {
-        let mut shelf = self.shelf();
-        let has_idle = shelf.idle.values().any(|sessions| !sessions.is_empty());
-        shelf.is_attended = has_idle || !shelf.shared.is_empty();
-        !shelf.is_attended
+    /// Returns whether the session was a shared one in the pool.
+    fn remove(&self, session: &Arc<Session>) -> bool {
+        // A renewal that is just completing could put it back, but it then accepts no new claims.
+        session.close();
+        if let Some(idle) = lock(&self.idle).get_mut(&session.ttl) {
+            idle.retain(|other| !Arc::ptr_eq(other, session));
+        }
+        self.shared
+            .with_leases(|shared| shared.extract_if(.., |other| Arc::ptr_eq(other, session)).count() > 0)
     }
 
-    /// How many there are.
-    pub(super) fn len(&self) -> usize {
-        let shelf = self.shelf();
-        shelf.idle.values().map(Vec::len).sum::<usize>() + shelf.shared.len()
+    fn count(&self) -> usize {
+        let idle: usize = lock(&self.idle).values().map(Vec::len).sum();
+        idle + self.shared.count()
     }
 
-    /// What is due now. What is too old to be used and not kept warm is taken out, to be destroyed.
-    pub(super) fn sweep(&self) -> Sweep {
-        let now = clock::now();
-        let mut sweep = Sweep::default();
-        let mut shelf = self.shelf();
-        for (ttl, sessions) in &mut shelf.idle {
-            let count = sessions.len();
-            let mut kept = Vec::with_capacity(count);
-            for (at, one) in sessions.drain(..).enumerate() {
-                let is_warm = at + MAX_WARM >= count && now.since(one.used) < IDLE_TIMEOUT;
-                let is_old = one.session.age(now) > *ttl / 8;
-                if at + MAX_IDLE < count || (is_old && !is_warm) {
-                    sweep.destroy.push(one.session);
-                    continue;
-                }
-                if is_old {
-                    sweep.renew.push(one.session.clone());
-                }
-                kept.push(one);
+    /// Removes the sessions that are no longer needed. The others are kept fresh for new claims.
+    fn sweep(&self, now: Instant) -> Sweep {
+        let (mut destroy, mut kept): (Vec<_>, Vec<_>) = self.shared.with_leases(|shared| {
+            (shared.extract_if(.., |session| session.is_obsolete(now)).collect(), shared.clone())
+        });
+        lock(&self.idle).retain(|_, sessions| {
+            let mut more_recent = sessions.len();
+            destroy.extend(sessions.extract_if(.., |session| {
+                more_recent -= 1;
+                let is_warm = more_recent < MAX_WARM && session.is_recently_used(now);
+                more_recent >= MAX_IDLE || (session.is_due(now) && !is_warm)
+            }));
+            kept.extend_from_slice(sessions);
+            !sessions.is_empty()
+        });
+        let next = kept.iter().map(|session| now.plus(session.ttl / 32)).min();
+        let renew = kept.into_iter().filter(|session| session.is_due(now)).collect();
+        Sweep { renew, destroy, next }
+    }
+}
+
+/// Creates, reuses and maintains a store's sessions.
+#[derive(Debug)]
+pub(super) struct Sessions {
+    client: Arc<Client>,
+    renew_client: Client,
+    pub(super) lock_delay: LockDelay,
+    pool: Pool,
+    /// Whether the task that sweeps the pool is running. It runs only while the pool has sessions.
+    is_maintained: Mutex<bool>,
+    /// Notified when a shared session turns out to be gone, and with it the locks that it held.
+    pub(super) revalidate: Notify,
+}
+
+impl Sessions {
+    pub(super) fn new(client: Arc<Client>, renew_client: Client, lock_delay: LockDelay) -> Arc<Self> {
+        let (pool, is_maintained, revalidate) = Default::default();
+        Arc::new(Self { client, renew_client, lock_delay, pool, is_maintained, revalidate })
+    }
+
+    /// Returns a fresh session for a claim.
+    pub(super) async fn for_claim(self: &Arc<Self>, claim: &Claim, timeout: Duration) -> Result<SessionRef> {
+        let ttl = whole_millis(claim.ttl);
+        // Any other claim must expire on the server, independently of the rest.
+        if claim.renewed && claim.binding == Binding::Process {
+            return self.shared(&claim.name, ttl, timeout).await;
+        }
+        Ok(SessionRef::new(self.dedicated(&self.client, ttl, timeout).await?))
+    }
+
+    /// Reuses an idle session, or creates one.
+    pub(super) async fn dedicated(
+        self: &Arc<Self>,
+        client: &Client,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> Result<Arc<Session>> {
+        match self.pool.take_idle(ttl) {
+            Some(session) => Ok(session),
+            None => self.create(client, ttl, false, timeout).await,
+        }
+    }
+
+    /// Joins the shared session with this TTL, renewing or creating it first if necessary.
+    pub(super) async fn shared(
+        self: &Arc<Self>,
+        name: &Name,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> Result<SessionRef> {
+        let join = self.pool.shared.join(name, ttl, self.client.runtime(), |shared| {
+            // Referenced while the pool is locked, so that it cannot be destroyed during the renewal.
+            let stale = shared.iter().find(|session| session.is_open_for(ttl)).map(|session| {
+                session.touch(clock::now());
+                SessionRef::new(session.clone())
+            });
+            self.clone().renew_or_create(stale, ttl, timeout)
+        });
+        // The pool has already counted this claim.
+        self.client.unless_stalled(timeout, join).await.ok_or_else(timed_out)?.map(SessionRef)
+    }
+
+    async fn renew_or_create(
+        self: Arc<Self>,
+        stale: Option<SessionRef>,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> Result<SessionRef> {
+        if let Some(stale) = stale {
+            match self.renew(&self.client, stale.session(), timeout).await {
+                Ok(true) => return Ok(stale),
+                Ok(false) => {}
+                // The lock is unaffected.
+                Err(error) if error.kind() == ErrorKind::Unknown => return Err(timed_out().caused_by(error)),
+                Err(error) => return Err(error),
             }
-            *sessions = kept;
-            if !sessions.is_empty() {
-                let next = now.plus(*ttl / 32);
-                sweep.next = Some(sweep.next.map_or(next, |other| other.min(next)));
-            }
         }
-        shelf.idle.retain(|_, sessions| !sessions.is_empty());
-        shelf.shared.retain(|one| one.is_kept(now, &mut sweep));
-        sweep
+        let created = SessionRef::new(self.create(&self.client, ttl, true, timeout).await?);
+        self.keep(created.session().clone());
+        Ok(created)
     }
 
-    /// Takes out one that has ended.
+    /// Creates a session. If the caller is cancelled or times out, the session is kept for the next claim.
+    pub(super) async fn create(
+        self: &Arc<Self>,
+        client: &Client,
+        ttl: Duration,
+        is_shared: bool,
+        timeout: Duration,
+    ) -> Result<Arc<Session>> {
+        let permit = client.permit(timeout).await?;
+        let (sender, receiver) = oneshot::channel();
+        let (client, sessions, lock_delay) = (client.clone(), self.clone(), self.lock_delay.for_ttl(ttl));
+        self.client.runtime().spawn(async move {
+            let sent = clock::now();
+            let id = client.create_session_from(permit, ttl, lock_delay, timeout + DEFAULT_TIMEOUT).await;
+            if let Err(Ok(unwanted)) = sender.send(id.map(|id| Session::new(id, ttl, is_shared, sent))) {
+                sessions.keep(unwanted);
+            }
+        });
+        let cause = match clock::timeout_at(clock::now().plus(timeout), receiver).await {
+            // If the session was created after all, it holds nothing and will expire.
+            Some(Ok(Err(error))) if error.kind() == ErrorKind::Unknown => error,
+            Some(Ok(result)) => return result,
+            Some(Err(_)) => runtime_shut_down(),
+            None => Error::new(ErrorKind::Unknown, "no answer came in time"),
+        };
+        Err(Error::new(ErrorKind::Unavailable, "no session could be made for the lock").caused_by(cause))
+    }
+
+    /// Like [`Session::renew`], but also forgets a session that no longer exists.
+    pub(super) async fn renew(
+        &self,
+        client: &Client,
+        session: &Arc<Session>,
+        timeout: Duration,
+    ) -> Result<bool> {
+        let exists = session.renew(client, timeout).await?;
+        if !exists {
+            self.forget(session);
+        }
+        Ok(exists)
+    }
+
+    /// Forgets a session that no longer exists.
     pub(super) fn forget(&self, session: &Arc<Session>) {
-        let mut shelf = self.shelf();
-        if let Some(sessions) = shelf.idle.get_mut(&session.ttl) {
-            sessions.retain(|idle| !Arc::ptr_eq(&idle.session, session));
-        }
-        let count = shelf.shared.len();
-        shelf.shared.retain(|one| !Arc::ptr_eq(&one.session, session));
-        if shelf.shared.len() < count {
-            // Whoever has it hears of that at once.
+        if self.pool.remove(session) {
             self.revalidate.notify_one();
         }
     }
-}
 
-impl Shared {
-    /// Notes what is to be done for it; false if nobody needs it any more. It is fresh at all times, so that claims can begin with
-    /// it, however long others have it.
-    fn is_kept(&self, now: Instant, sweep: &mut Sweep) -> bool {
-        let is_over = self.is_closed || now.since(self.used) >= IDLE_TIMEOUT;
-        if is_over && self.session.is_empty() {
-            sweep.destroy.push(self.session.clone());
-            return false;
+    /// Disposes of a session that a claim no longer needs and has no request in flight for.
+    pub(super) fn recycle(self: &Arc<Self>, session: Arc<Session>) {
+        if session.is_shared {
+            // Other claims still use it.
+        } else if session.is_foreign {
+            // It cannot be reused: its creator may destroy it on finding the claim lost.
+            self.destroy_in_background(session);
+        } else {
+            self.keep(session);
         }
-        if self.session.age(now) > self.session.ttl / 8 {
-            sweep.renew.push(self.session.clone());
+    }
+
+    /// If this fails, the session expires.
+    pub(super) fn destroy_in_background(&self, session: Arc<Session>) {
+        let client = self.client.clone();
+        self.client.runtime().spawn(async move {
+            if let Err(error) = client.destroy_session(&session.id, client.timeout_for(None)).await {
+                tracing::debug!(%error, "a session is left to end by its TTL");
+            }
+        });
+    }
+
+    /// The number of shared and idle sessions.
+    pub(super) fn count(&self) -> usize {
+        self.pool.count()
+    }
+
+    fn keep(self: &Arc<Self>, session: Arc<Session>) {
+        // Insert first: the task exits only if it finds the pool empty while holding `is_maintained`.
+        self.pool.insert(session);
+        if !std::mem::replace(&mut *lock(&self.is_maintained), true) {
+            self.client.runtime().spawn(maintain(Arc::downgrade(self)));
         }
-        let next = now.plus(self.session.ttl / 32);
-        sweep.next = Some(sweep.next.map_or(next, |other| other.min(next)));
-        true
     }
 }
 
-/// Looks after the sessions of a store that no claim has for itself, as long as there are any.
-pub(super) fn attend(pool: &Arc<Pool>, client: &Client) {
-    let (pool, there) = (Arc::downgrade(pool), client.clone());
-    client.runtime().spawn(async move {
-        let mut next = None;
-        loop {
-            clock::sleep_until(next.unwrap_or_else(|| clock::now().plus(FIRST_SWEEP_DELAY))).await;
-            let Some(pool) = pool.upgrade() else { return };
-            let sweep = pool.sweep();
-            let renewals = sweep.renew.iter().map(|session| async {
-                let sent = clock::now();
-                match there.renew_session(&session.id, there.timeout_for(Some(session.ttl))).await {
-                    Ok(true) => session.record_renewal(sent),
-                    Ok(false) => pool.forget(session),
-                    Err(error) => tracing::debug!(%error, "a session could not be renewed"),
-                }
-            });
-            join_all(renewals).await;
-            for session in &sweep.destroy {
-                // It ends by its TTL, if not by this.
-                let _ = there.destroy_session(&session.id, there.timeout_for(None)).await;
+/// Sweeps the pool until it is empty or the store is dropped.
+async fn maintain(sessions: Weak<Sessions>) {
+    let mut next = None;
+    loop {
+        clock::sleep_until(next.unwrap_or_else(|| clock::now().plus(FIRST_SWEEP_DELAY))).await;
+        let Some(sessions) = sessions.upgrade() else { return };
+        let (sweep, client) = (sessions.pool.sweep(clock::now()), &sessions.renew_client);
+        let renewals = sweep.renew.iter().map(|session| async {
+            if let Err(error) = sessions.renew(client, session, client.timeout_for(Some(session.ttl))).await {
+                tracing::debug!(%error, "could not renew a session");
             }
-            if sweep.next.is_none() && pool.retire() {
-                return;
-            }
-            next = sweep.next;
+        });
+        join_all(renewals).await;
+        for session in &sweep.destroy {
+            // If this fails, the session expires.
+            let _ = client.destroy_session(&session.id, client.timeout).await;
         }
-    });
+        next = sweep.next;
+        let mut is_maintained = lock(&sessions.is_maintained);
+        if sessions.pool.count() == 0 && next.is_none() {
+            *is_maintained = false;
+            return;
+        }
+    }
+}
+
+fn timed_out() -> Error {
+    Error::new(ErrorKind::Unavailable, "no session could be had for the lock in time")
 }
 
 #[cfg(test)]
@@ -368,71 +478,76 @@ mod tests {
         Session::new(id.into(), TTL, true, clock::now().minus(age))
     }
 
-    fn session_ref(pool: &Pool) -> SessionRef {
-        let Room::On(session_ref) = pool.room(TTL) else { panic!("a fresh one is there") };
-        session_ref
+    fn ids(sessions: &[Arc<Session>]) -> Vec<&str> {
+        sessions.iter().map(|session| &*session.id).collect()
+    }
+
+    fn accepts(session: &Session, ttl: Duration) -> bool {
+        session.accepts(&Name::new("a").unwrap(), ttl, clock::now())
     }
 
     #[test]
-    fn one_is_shared_and_kept_fresh_and_a_closed_one_ends_with_the_last_claim_that_has_it() {
-        let pool = Pool::default();
-        assert!(pool.give(shared("one", Duration::ZERO)));
-        let first = session_ref(&pool);
-        assert!(matches!(pool.room(TTL * 2), Room::New { stale: None, .. }), "of another TTL");
-        assert!(!pool.give(shared("made beside it", Duration::ZERO)));
-        let second = session_ref(&pool);
-        let one = second.session().clone();
-        assert_eq!(one.id, "one");
-        let destroyed =
-            |pool: &Pool| pool.sweep().destroy.iter().map(|one| one.id.clone()).collect::<Vec<_>>();
-        assert_eq!(destroyed(&pool), ["made beside it"]);
-        assert_eq!((1..=MAX_TOMBSTONES).filter(|_| one.bars()).count(), 1);
-        drop(first);
-        pool.close(&one);
-        assert!(matches!(pool.room(TTL), Room::New { stale: None, .. }));
-        pool.land(TTL);
-        assert!(destroyed(&pool).is_empty(), "a claim is about to have it");
-        drop(second);
-        assert_eq!(destroyed(&pool), ["one"]);
-        let _ = pool.give(shared("stale", TTL / 5));
-        let Room::New { stale: Some(stale), tell } = pool.room(TTL) else { panic!("it is to be freshened") };
-        assert!(matches!(pool.room(TTL), Room::Soon(_)), "once");
-        assert_eq!(pool.sweep().renew.len(), 1);
-        pool.close(stale.session());
-        assert!(destroyed(&pool).is_empty(), "whoever freshens it has it");
-        drop(tell);
-        assert!(matches!(pool.room(TTL), Room::New { .. }), "its making was given up");
-        pool.forget(stale.session());
-        assert_eq!(pool.len(), 0);
+    fn one_shared_session_per_ttl_is_kept_fresh() {
+        let (pool, first) = (Pool::default(), shared("first", TTL / 5));
+        pool.insert(first.clone());
+        pool.insert(shared("duplicate", Duration::ZERO));
+        assert!(!accepts(&first, TTL), "it must be renewed first");
+        let sweep = pool.sweep(clock::now());
+        assert_eq!((ids(&sweep.renew), ids(&sweep.destroy)), (vec!["first"], vec!["duplicate"]));
+        first.record_renewal(clock::now());
+        assert!(accepts(&first, TTL) && !accepts(&first, TTL * 2));
+        assert!(pool.remove(&first) && !pool.remove(&first));
+        assert_eq!(pool.count(), 0);
+    }
+
+    #[test]
+    fn session_with_too_many_tombstones_is_closed_and_destroyed_after_its_last_claim() {
+        let (pool, session) = (Pool::default(), shared("one", Duration::ZERO));
+        pool.insert(session.clone());
+        let claim = SessionRef::new(session.clone());
+        for _ in 0..MAX_TOMBSTONES {
+            assert!(accepts(&session, TTL));
+            session.record_tombstone();
+        }
+        assert!(!accepts(&session, TTL));
+        assert!(pool.sweep(clock::now().plus(IDLE_TIMEOUT)).destroy.is_empty());
+        drop(claim);
+        assert_eq!(ids(&pool.sweep(clock::now()).destroy), ["one"]);
     }
 
     #[test]
     fn idle_session_is_reused_once_and_only_while_fresh() {
         let pool = Pool::default();
-        assert!(pool.take(TTL).is_none());
-        assert!(pool.give(aged("old", TTL / 2)));
-        assert!(!pool.give(aged("fresh", Duration::ZERO)));
-        assert!(pool.take(TTL * 2).is_none(), "of another TTL");
-        assert_eq!(pool.take(TTL).unwrap().id, "fresh");
-        assert!(pool.take(TTL).is_none());
+        assert!(pool.take_idle(TTL).is_none());
+        pool.insert(aged("old", TTL / 2));
+        pool.insert(aged("fresh", Duration::ZERO));
+        assert!(pool.take_idle(TTL * 2).is_none());
+        assert_eq!(pool.take_idle(TTL).unwrap().id, "fresh");
+        assert!(pool.take_idle(TTL).is_none());
     }
 
     #[test]
-    fn most_recently_used_idle_sessions_are_kept_warm() {
+    fn most_recently_used_idle_sessions_are_kept_warm_until_the_idle_timeout() {
         let pool = Pool::default();
-        for number in 0..6 {
-            let _ = pool.give(aged(&number.to_string(), TTL / 5));
-        }
-        let sweep = pool.sweep();
-        let ids = |sessions: &[Arc<Session>]| sessions.iter().map(|one| one.id.clone()).collect::<Vec<_>>();
+        (0..6).for_each(|number| pool.insert(aged(&number.to_string(), TTL / 5)));
+        let sweep = pool.sweep(clock::now());
         assert_eq!(ids(&sweep.renew), ["2", "3", "4", "5"]);
         assert_eq!(ids(&sweep.destroy), ["0", "1"]);
         assert!(sweep.next.is_some());
         sweep.renew.iter().for_each(|session| session.record_renewal(clock::now()));
-        let sweep = pool.sweep();
-        assert!(sweep.renew.is_empty() && sweep.destroy.is_empty(), "nothing is due");
-        pool.forget(&aged("strange", TTL));
-        assert_eq!(pool.len(), 4);
+        let sweep = pool.sweep(clock::now());
+        assert!(sweep.renew.is_empty() && sweep.destroy.is_empty());
+        assert!(!pool.remove(&aged("unknown", TTL)));
+        assert_eq!(pool.count(), 4);
+        let sweep = pool.sweep(clock::now().plus(IDLE_TIMEOUT));
+        assert_eq!((sweep.destroy.len(), sweep.next), (4, None));
+    }
+
+    #[test]
+    fn idle_sessions_beyond_the_limit_are_destroyed_even_if_fresh() {
+        let pool = Pool::default();
+        (0..=MAX_IDLE).for_each(|number| pool.insert(aged(&number.to_string(), Duration::ZERO)));
+        assert_eq!(ids(&pool.sweep(clock::now()).destroy), ["0"]);
     }
 
     #[test]

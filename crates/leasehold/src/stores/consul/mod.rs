@@ -15,7 +15,6 @@ mod leases;
 mod limiter;
 mod list;
 mod maintenance;
-mod making;
 mod messages;
 mod release;
 mod renew;
@@ -34,11 +33,9 @@ use crate::types::{
     Ticket,
 };
 use claims::Claims;
-use config::LockDelay;
 use connection::Client;
 use keys::Keyspace;
-use leases::Pool;
-use making::Maker;
+use leases::Sessions;
 use waiting::Waiting;
 
 pub use config::{ConsulConfig, DEFAULT_TIMEOUT, MAX_LOCK_DELAY, MOST_LOCK_DELAY, TOKEN_VARIABLE};
@@ -63,9 +60,7 @@ pub struct ConsulStore {
     renew_client: Client,
     release_client: Client,
     keyspace: Keyspace,
-    lock_delay: LockDelay,
-    pool: Arc<Pool>,
-    maker: Maker,
+    sessions: Arc<Sessions>,
     claims: Claims,
     waiting: Arc<Waiting>,
     guarantees: Guarantees,
@@ -86,14 +81,10 @@ impl ConsulStore {
     pub async fn connect(config: ConsulConfig, runtime: Handle) -> Result<Arc<Self>> {
         let client = Arc::new(Client::new(&config, runtime)?);
         let guarantees = agent::guarantees(&client, config.lock_delay).await?;
-        let (renew_client, pool, lock_delay) =
-            (client.with_limit(connection::MAX_CONCURRENT_RENEWALS), Arc::default(), config.lock_delay);
-        let maker = Maker { client: client.clone(), renew_client: renew_client.clone(), pool, lock_delay };
+        let renew_client = client.with_limit(connection::MAX_CONCURRENT_RENEWALS);
         let store = Arc::new(Self {
             keyspace: Keyspace::new(&config.prefix),
-            lock_delay,
-            pool: maker.pool.clone(),
-            maker,
+            sessions: Sessions::new(client.clone(), renew_client.clone(), config.lock_delay),
             claims: Claims::default(),
             waiting: Arc::new(Waiting::new(client.clone())),
             guarantees,
@@ -108,7 +99,7 @@ impl ConsulStore {
     /// Returns the numbers of tracked claims, waiters and pooled sessions, for leak tests.
     #[doc(hidden)]
     pub fn remembered(&self) -> (usize, usize, usize) {
-        (self.claims.len(), self.waiting.len(), self.pool.len())
+        (self.claims.len(), self.waiting.len(), self.sessions.count())
     }
 }
 
@@ -141,7 +132,7 @@ impl Store for ConsulStore {
     }
 
     async fn revalidation_needed(&self) {
-        self.pool.revalidate.notified().await;
+        self.sessions.revalidate.notified().await;
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {

@@ -43,7 +43,7 @@ impl ConsulStore {
         let ops = [Op::new("check-index", key).at(version.index), Op::new("delete", key)];
         if let Txn::Done(_) = self.release_client.txn(&ops, (Effect::Writes, timeout)).await? {
             self.claims.forget(&held.name, held.id);
-            self.recycle(state.session.clone());
+            self.sessions.recycle(state.session.clone());
             return Ok(Released::Released);
         }
         self.release_any(key, held, (Some(state), false), timeout).await
@@ -119,7 +119,7 @@ impl ConsulStore {
             if let Txn::Done(_) = self.release_client.txn(&ops, (Effect::Writes, timeout)).await? {
                 // Another process created the session for this claim alone, and will see the lock as lost.
                 if let (None, Some(session), false) = (state, entry.session(), is_shared) {
-                    self.destroy_in_background(Session::foreign(session, Duration::ZERO, false));
+                    self.sessions.destroy_in_background(Session::foreign(session, Duration::ZERO, false));
                 }
                 return Ok(Some(Released::Released));
             }
@@ -134,14 +134,12 @@ impl ConsulStore {
         let ops = [Op::new("lock", &key).session(&session.id).with("", 0)];
         match self.release_client.txn(&ops, (Effect::Writes, timeout)).await? {
             Txn::Done(_) => {
-                if session.bars() {
-                    self.pool.close(session);
-                }
+                session.record_tombstone();
                 Ok(())
             }
             // The session has expired, so it cannot lock anything.
             Txn::Conflict(errors) if mentions(&errors, "invalid session") => {
-                self.pool.forget(session);
+                self.sessions.forget(session);
                 Ok(())
             }
             Txn::Conflict(_) => {
@@ -149,16 +147,6 @@ impl ConsulStore {
                 Err(Error::new(ErrorKind::Unavailable, message))
             }
         }
-    }
-
-    /// If this fails, the session expires.
-    pub(super) fn destroy_in_background(&self, session: Arc<Session>) {
-        let client = self.client.clone();
-        self.client.runtime().spawn(async move {
-            if let Err(error) = client.destroy_session(&session.id, client.timeout_for(None)).await {
-                tracing::debug!(%error, "a session is left to end by its TTL");
-            }
-        });
     }
 }
 

@@ -122,14 +122,7 @@ impl ConsulStore {
             }
         }
         let renewals = due.into_values().map(|session| async move {
-            let sent = clock::now();
-            let exists = self.renew_client.renew_session(&session.id, timeout).await;
-            match exists {
-                Ok(true) => session.record_renewal(sent),
-                Ok(false) => self.pool.forget(session),
-                Err(_) => {}
-            }
-            (session.id.clone(), exists)
+            (session.id.clone(), self.sessions.renew(&self.renew_client, session, timeout).await)
         });
         join_all(renewals).await.into_iter().collect()
     }
@@ -173,22 +166,20 @@ impl ConsulStore {
         let started = clock::now();
         // A foreign session may have just been renewed.
         let min_remaining = if old.is_foreign { old.ttl } else { old.remaining(started) };
-        let new = self.session(&self.renew_client, ttl, timeout).await?;
+        let new = self.sessions.dedicated(&self.renew_client, ttl, timeout).await?;
         if new.remaining(started) >= min_remaining {
             return Ok(new);
         }
-        let sent = clock::now();
-        match self.renew_client.renew_session(&new.id, timeout).await {
-            Ok(true) => new.record_renewal(sent),
-            Ok(false) => return self.maker.make(&self.renew_client, (ttl, false), timeout).await,
+        match new.renew(&self.renew_client, timeout).await {
+            Ok(true) => Ok(new),
+            Ok(false) => self.sessions.create(&self.renew_client, ttl, false, timeout).await,
             Err(error) => {
-                self.recycle(new);
+                self.sessions.recycle(new);
                 // The lock is unaffected.
                 let message = "no session could be had to which the lock would move";
-                return Err(Error::new(ErrorKind::Unavailable, message).caused_by(error));
+                Err(Error::new(ErrorKind::Unavailable, message).caused_by(error))
             }
         }
-        Ok(new)
     }
 
     /// Moves a lock to a dedicated session in one transaction, preserving its fencing token in the value.
@@ -212,7 +203,7 @@ impl ConsulStore {
         ];
         // Extend the claim first, or the reaper could release it during the move.
         if self.claims.extend(held, clock::now().plus(ttl)).is_none() {
-            self.recycle(new);
+            self.sessions.recycle(new);
             return Ok(Renewal::Lost);
         }
         self.claims.add_session(held, &new);
@@ -226,7 +217,7 @@ impl ConsulStore {
                 // If a request on the old session may be in flight, keep tracking it so the release destroys
                 // it.
                 if confirmed.state.is_clean {
-                    self.recycle(old.clone());
+                    self.sessions.recycle(old.clone());
                 } else {
                     self.claims.add_session(held, old);
                 }
@@ -234,7 +225,7 @@ impl ConsulStore {
             }
             Ok(Txn::Conflict(_)) => {
                 self.claims.remove_session(held, &new);
-                self.destroy_in_background(new);
+                self.sessions.destroy_in_background(new);
                 Err(Error::new(ErrorKind::Unavailable, "the key changed while its lease was made longer"))
             }
             Err(error) => {
@@ -242,7 +233,7 @@ impl ConsulStore {
                     self.claims.taint(&held.name, held.id);
                 } else {
                     self.claims.remove_session(held, &new);
-                    self.recycle(new);
+                    self.sessions.recycle(new);
                 }
                 Err(error)
             }

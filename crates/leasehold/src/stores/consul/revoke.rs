@@ -22,7 +22,7 @@ impl ConsulStore {
         let reply = self.transfer(&key, (held, by), (ttl, timeout), &mut attempt).await;
         // After an unanswered request the session is kept, until the revoker releases it or it expires.
         if let Some(session) = attempt.and_then(Attempt::not_granted) {
-            self.destroy_in_background(session);
+            self.sessions.destroy_in_background(session);
         }
         reply
     }
@@ -89,7 +89,7 @@ impl ConsulStore {
     /// Begins an attempt with a new dedicated session, tracked so that the revoker's release finds it. The
     /// session has the usual lock-delay, in case it is invalidated early.
     async fn begin_revocation(&self, by: &Claim, ttl: Duration, timeout: Duration) -> Result<Attempt<'_>> {
-        let session = self.maker.make(&self.client, (ttl, false), timeout).await?;
+        let session = self.sessions.create(&self.client, ttl, false, timeout).await?;
         match self.claims.begin(by, SessionRef::new(session.clone())) {
             Ok(mut attempt) => {
                 if !Arc::ptr_eq(&attempt.session, &session) {
@@ -99,7 +99,7 @@ impl ConsulStore {
                 Ok(attempt)
             }
             Err(error) => {
-                self.destroy_in_background(session);
+                self.sessions.destroy_in_background(session);
                 Err(error)
             }
         }

@@ -10,6 +10,7 @@ use super::leases::{Lease, seconds};
 use super::queue::{Ahead, QueueCache, Queues};
 use super::watches::Watch;
 use crate::clock::{self, Instant};
+use crate::stores::lease_pool::SharedLease as _;
 use crate::types::{Binding, Claim, ClaimId, Held, Name};
 
 /// A claim tracked by this store.

@@ -11,8 +11,8 @@ use tonic::Status;
 use super::connection::{Client, Connection, Effect};
 use super::error::CallError;
 use super::messages::{LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseRevokeResponse, LeaseTtl};
-use super::pool::{Pool, Room};
 use crate::clock::{self, Instant, Now};
+use crate::stores::lease_pool::{LeasePool, SharedLease, runtime_shut_down};
 use crate::types::{Error, ErrorKind, Name, Result};
 
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
@@ -54,7 +54,7 @@ struct State {
 
 impl Lease {
     /// A lease granted in reply to a request sent at `sent`.
-    pub(super) fn new(id: i64, ttl: Duration, sent: Now, is_shared: bool) -> Arc<Self> {
+    fn new(id: i64, ttl: Duration, sent: Now, is_shared: bool) -> Arc<Self> {
         let state = State::new(ttl, sent);
         Arc::new(Self { id, is_shared, is_foreign: false, state: Mutex::new(state) })
     }
@@ -76,7 +76,7 @@ impl Lease {
     /// A lower bound on the remaining time. Zero once the server has reported the lease expired.
     pub(super) fn remaining(&self, now: Instant) -> Duration {
         let state = self.state();
-        if state.is_expired { Duration::ZERO } else { state.sent.boot.plus(state.ttl).since(now) }
+        if state.is_expired { Duration::ZERO } else { state.expires_at().since(now) }
     }
 
     /// When the latest confirmed keep-alive was sent.
@@ -96,13 +96,6 @@ impl Lease {
         }
     }
 
-    pub(super) fn leave(&self, name: &Name) {
-        let mut state = self.state();
-        state.names.remove(name);
-        state.moved.remove(name);
-        state.last_used = clock::now();
-    }
-
     /// Records that the key for `name` has moved to another lease, but is still named after this one.
     pub(super) fn detach(&self, name: &Name) {
         let mut state = self.state();
@@ -114,7 +107,7 @@ impl Lease {
 
     pub(super) fn had_expired_at(&self, then: Instant) -> bool {
         let state = self.state();
-        state.sent.boot.plus(state.ttl) <= then
+        state.expires_at() <= then
     }
 
     /// When the next keep-alive is due.
@@ -123,33 +116,40 @@ impl Lease {
         if state.is_expired { Instant::FAR } else { state.sent.boot.plus(state.ttl / 5) }
     }
 
-    /// Whether a claim of that name and TTL finds room on it; it is noted there then.
-    pub(super) fn takes(&self, name: &Name, wanted: i64, now: Instant) -> bool {
-        let mut state = self.state();
-        let left = state.sent.boot.plus(state.ttl).since(now);
-        let fits = !state.is_expired && seconds(state.ttl) == wanted && left >= state.ttl / 3 * 2;
-        let takes = fits && state.names.insert(name.clone());
-        if takes {
-            state.last_used = now;
-        }
-        takes
-    }
-
-    /// Notes claims of these names.
-    pub(super) fn seat(&self, names: HashSet<Name>) {
-        self.state().names.extend(names);
-    }
-
     /// Whether no key is attached.
-    pub(super) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.state().is_empty()
     }
 
-    pub(super) fn is_idle(&self, now: Instant) -> bool {
+    fn is_idle(&self, now: Instant) -> bool {
         let state = self.state();
         state.is_expired
-            || state.sent.boot.plus(state.ttl) <= now
+            || state.expires_at() <= now
             || (state.is_empty() && now.since(state.last_used) > IDLE_TIMEOUT)
+    }
+}
+
+impl SharedLease for Lease {
+    // Both claims would have the same key.
+    const ONE_CLAIM_PER_NAME: bool = true;
+
+    fn accepts(&self, name: &Name, ttl: Duration, now: Instant) -> bool {
+        let state = self.state();
+        let is_fresh = !state.is_expired && state.expires_at().since(now) >= state.ttl / 3 * 2;
+        is_fresh && state.ttl == ttl && !state.names.contains(name)
+    }
+
+    fn admit(&self, name: &Name, now: Instant) {
+        let mut state = self.state();
+        state.names.insert(name.clone());
+        state.last_used = now;
+    }
+
+    fn leave(&self, name: &Name) {
+        let mut state = self.state();
+        state.names.remove(name);
+        state.moved.remove(name);
+        state.last_used = clock::now();
     }
 }
 
@@ -157,6 +157,10 @@ impl State {
     fn new(ttl: Duration, sent: Now) -> Self {
         let (names, moved) = (HashSet::new(), HashSet::new());
         Self { ttl, sent, is_expired: false, names, moved, last_used: sent.boot }
+    }
+
+    fn expires_at(&self) -> Instant {
+        self.sent.boot.plus(self.ttl)
     }
 
     fn is_empty(&self) -> bool {
@@ -167,8 +171,8 @@ impl State {
 /// A store's leases and the stream that keeps them alive.
 #[derive(Debug)]
 pub(super) struct Leases {
-    pub(super) client: Arc<Client>,
-    shared: Arc<Pool>,
+    client: Arc<Client>,
+    shared: LeasePool<Lease>,
     tombstone_lease: Mutex<Option<Arc<Lease>>>,
     keep_alives: Arc<Mutex<KeepAlives>>,
 }
@@ -196,7 +200,7 @@ impl Leases {
     pub(super) fn new(client: Arc<Client>) -> Self {
         Self {
             client,
-            shared: Arc::default(),
+            shared: LeasePool::default(),
             tombstone_lease: Mutex::default(),
             keep_alives: Arc::default(),
         }
@@ -216,18 +220,12 @@ impl Leases {
         if !is_shared {
             return self.grant(ttl, deadline).await;
         }
-        match self.shared.room(name, ttl, clock::now()) {
-            Room::On(lease) => Ok(lease),
-            Room::Soon(seat) => seat.taken().await,
-            Room::New(seat) => {
-                let (client, pool, flight) = (self.client.clone(), self.shared.clone(), seat.flight());
-                self.client.runtime.spawn(async move {
-                    let granted = grant(&client, ttl, true, deadline).await;
-                    pool.land(&flight, granted);
-                });
-                seat.taken().await
-            }
-        }
+        let ttl = Duration::from_secs(seconds(ttl).unsigned_abs());
+        let request = |_: &[_]| {
+            let client = self.client.clone();
+            async move { grant(&client, ttl, true, deadline).await }
+        };
+        self.shared.join(name, ttl, &self.client.runtime, request).await
     }
 
     /// Creates a dedicated lease.
@@ -241,8 +239,7 @@ impl Leases {
                 let _ = revoke(&client, lease.id).await;
             }
         });
-        let ended = |_| Error::new(ErrorKind::Unavailable, "the runtime of the store has ended");
-        reply.await.map_err(ended)?
+        reply.await.map_err(|_| runtime_shut_down())?
     }
 
     /// Returns the ID of a lease for tombstones.
@@ -337,8 +334,11 @@ impl Leases {
 
     /// Revokes idle shared leases. Returns the remaining ones without keys, which no holder keeps alive.
     pub(super) fn sweep(&self, now: Instant) -> Vec<Arc<Lease>> {
-        let (idle, warm) = self.shared.sort_out(now);
-        for lease in &idle {
+        let (idle, warm): (Vec<_>, Vec<_>) = self.shared.with_leases(|leases| {
+            let idle = leases.extract_if(.., |lease| lease.is_idle(now)).collect();
+            (idle, leases.iter().filter(|lease| lease.is_empty()).cloned().collect())
+        });
+        for lease in idle.iter().filter(|lease| lease.is_empty() && !lease.remaining(now).is_zero()) {
             self.revoke(lease);
         }
         warm

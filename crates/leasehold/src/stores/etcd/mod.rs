@@ -16,7 +16,6 @@ mod maintenance;
 mod messages;
 mod owners;
 mod polling;
-mod pool;
 mod queue;
 mod read;
 mod release;
