@@ -349,7 +349,7 @@ mod tests {
         let stale = Arc::new(Fake { id: 1, ttl: Duration::ZERO, claims: Mutex::default() });
         pool.with_leases(|leases| leases.push(stale));
         let (sender, claims_on_drop) = std::sync::mpsc::channel();
-        let renew = |leases: &[Arc<_>]| std::future::ready(Ok(Guard(leases[0].clone(), sender)));
+        let renew = |leases: &[Arc<Fake<false>>]| std::future::ready(Ok(Guard(leases[0].clone(), sender)));
         pool.join(&Name::new("a").unwrap(), TTL, &Handle::current(), renew).await.unwrap();
         assert_eq!((claims_on_drop.try_recv(), pool.count()), (Ok(1), 1));
     }

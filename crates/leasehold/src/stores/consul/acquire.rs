@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::claims::Attempt;
-use super::error::Effect;
+use super::error::{claim_withdrawn, missing_entry};
 use super::keys::{LOCK_FLAGS, Occupant, SEMAPHORE_FLAGS, encode_value};
 use super::leases::{Session, SessionRef, whole_millis};
-use super::messages::{Entry, Op, Txn, Version, is_definite, mentions, missing_entry};
+use super::messages::{Entry, Op, Txn, Version, mentions};
 use super::{ConsulStore, MAX_ATTEMPTS};
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
@@ -48,7 +48,7 @@ impl ConsulStore {
     pub(super) async fn acquire_claim(&self, claim: &Claim) -> Result<Acquired> {
         let ttl = self.validate(claim)?;
         let started = clock::now();
-        let timeout = self.client.timeout_for(Some(ttl));
+        let timeout = self.client.timeout_for(ttl);
         let key = self.keyspace.key(&claim.name);
         let mut attempt = if let Some(attempt) = self.claims.resume(claim)? {
             attempt
@@ -62,7 +62,7 @@ impl ConsulStore {
             }
             attempt?
         };
-        let outcome = self.lock_key(&key, claim, &mut attempt, (started, timeout)).await;
+        let outcome = self.lock_key(&key, claim, &mut attempt, started, timeout).await;
         if let Ok(Outcome::Granted(token, version, ttl)) = outcome {
             attempt.granted(token, version);
             self.waiting.granted(&claim.name, claim.id, token.get());
@@ -93,7 +93,8 @@ impl ConsulStore {
         key: &str,
         claim: &Claim,
         attempt: &mut Attempt<'_>,
-        (started, timeout): (Instant, Duration),
+        started: Instant,
+        timeout: Duration,
     ) -> Result<Outcome> {
         let (mut unlocked, mut is_replaced): (Option<u64>, bool) = (None, false);
         for _ in 0..MAX_ATTEMPTS {
@@ -101,7 +102,7 @@ impl ConsulStore {
                 // Its creator may destroy it at any time, so it may keep a lock but must not take one.
                 let entry = self.client.entry(key, timeout).await?;
                 if let Some(outcome) =
-                    self.conflict_outcome(entry.as_ref(), claim, attempt, (started, timeout)).await?
+                    self.conflict_outcome(entry.as_ref(), claim, attempt, started, timeout).await?
                 {
                     return Ok(outcome);
                 }
@@ -109,7 +110,7 @@ impl ConsulStore {
                 attempt.replace(self.sessions.for_claim(claim, timeout).await?);
             }
             let session = attempt.session.clone();
-            let value = encode_value(claim.id, (session.ttl, session.is_shared), None, &claim.record);
+            let value = encode_value(claim.id, session.ttl, session.is_shared, None, &claim.record);
             let unchanged = match unlocked {
                 None => Op::new("check-not-exists", key),
                 Some(index) => Op::new("check-index", key).at(index),
@@ -119,12 +120,7 @@ impl ConsulStore {
             if session.is_shared {
                 ops.push(Op::new("check-not-exists", &tombstone));
             }
-            attempt.sent();
-            let reply = self.client.txn(&ops, (Effect::Writes, timeout)).await;
-            if is_definite(&reply) {
-                attempt.answered();
-            }
-            let errors = match reply? {
+            let errors = match attempt.write(&self.client, &ops, timeout).await? {
                 Txn::Conflict(errors) => errors,
                 Txn::Done(entries) => {
                     let version = entries.last().map(Entry::version).ok_or_else(missing_entry)?;
@@ -136,15 +132,14 @@ impl ConsulStore {
                 }
             };
             if errors.iter().any(|error| error.op_index == TOMBSTONE_CHECK) {
-                let message = "this claim was withdrawn before its request arrived";
-                return Err(Error::new(ErrorKind::Rejected, message));
+                return Err(claim_withdrawn());
             }
             if mentions(&errors, "lock delay") {
                 return Ok(Outcome::Delayed);
             }
             let entry = self.client.entry(key, timeout).await?;
             if let Some(outcome) =
-                self.conflict_outcome(entry.as_ref(), claim, attempt, (started, timeout)).await?
+                self.conflict_outcome(entry.as_ref(), claim, attempt, started, timeout).await?
             {
                 return Ok(outcome);
             }
@@ -172,7 +167,8 @@ impl ConsulStore {
         entry: Option<&Entry>,
         claim: &Claim,
         attempt: &mut Attempt<'_>,
-        (started, timeout): (Instant, Duration),
+        started: Instant,
+        timeout: Duration,
     ) -> Result<Option<Outcome>> {
         let Some(entry) = entry else { return Ok(None) };
         if entry.flags != LOCK_FLAGS {

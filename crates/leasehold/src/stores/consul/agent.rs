@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use reqwest::{Method, StatusCode};
+use reqwest::StatusCode;
 use serde_json::Value as Json;
 
 use super::config::LockDelay;
 use super::connection::Client;
-use super::error::Effect;
 use crate::types::{Error, ErrorKind, Guarantees, Persistence, Result};
 
 /// Consul's default bounds on a session's TTL.
@@ -17,9 +16,8 @@ const MAX_TTL: Duration = Duration::from_secs(24 * 3600);
 const ELECTION_SLACK: Duration = Duration::from_secs(10);
 
 /// Reads the agent's self-description. Returns `None` if the token lacks permission.
-pub(super) async fn agent(client: &Client) -> Result<Option<Json>> {
-    let how = (Effect::Reads, client.timeout_for(None));
-    match client.call(Method::GET, &["agent", "self"], &[], None, how).await {
+pub(super) async fn describe(client: &Client) -> Result<Option<Json>> {
+    match client.get(&["agent", "self"], &[]).await {
         Ok(reply) if reply.status == StatusCode::OK => reply.json().map(Some),
         Ok(reply) => {
             let message = format!("there is no Consul agent: {} {}", reply.status.as_u16(), reply.text());
@@ -33,12 +31,11 @@ pub(super) async fn agent(client: &Client) -> Result<Option<Json>> {
 
 /// The leader's address, empty if there is none.
 pub(super) async fn leader(client: &Client) -> Result<String> {
-    let how = (Effect::Reads, client.timeout_for(None));
-    client.call(Method::GET, &["status", "leader"], &[], None, how).await?.json()
+    client.get(&["status", "leader"], &[]).await?.json()
 }
 
 pub(super) async fn guarantees(client: &Client, lock_delay: LockDelay) -> Result<Guarantees> {
-    let agent = agent(client).await?;
+    let agent = describe(client).await?;
     if leader(client).await?.is_empty() {
         let error = Error::new(ErrorKind::Unavailable, "Consul has no leader at the moment");
         return Err(error.on_store(&client.location));
@@ -86,11 +83,6 @@ fn parse_duration(text: &str) -> Option<Duration> {
         rest = &rest[unit..];
     }
     Some(total)
-}
-
-/// The agent's own words on itself, for `diagnose`.
-pub(super) fn text<'a>(agent: Option<&'a Json>, path: &str) -> Option<&'a str> {
-    agent?.pointer(path)?.as_str()
 }
 
 #[cfg(test)]

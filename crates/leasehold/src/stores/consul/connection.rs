@@ -12,7 +12,9 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::config::ConsulConfig;
-use super::error::{Effect, Refusal, is_rate_limited, status_error, transport_error};
+use super::error::{
+    Effect, is_permission_error, is_rate_limited, permission_denied, status_error, transport_error,
+};
 use super::limiter::Limiter;
 use super::messages::{Entry, Op, Txn, TxnError};
 use super::throttle::Throttle;
@@ -139,13 +141,12 @@ impl Client {
         &self.runtime
     }
 
-    /// The timeout of a request, from when it is sent. One that concerns a lease gets at most a third of its
-    /// TTL.
-    pub(super) fn timeout_for(&self, ttl: Option<Duration>) -> Duration {
-        ttl.map_or(self.timeout, |ttl| self.timeout.min(ttl / 3))
+    /// The timeout of a request that concerns a session with this TTL.
+    pub(super) fn timeout_for(&self, ttl: Duration) -> Duration {
+        self.timeout.min(ttl / 3)
     }
 
-    fn url(&self, path: &[&str], query: &[(&str, &str)]) -> Result<url::Url> {
+    fn request(&self, method: Method, path: &[&str], query: &[(&str, &str)]) -> Result<Request> {
         let invalid = |_| Error::invalid("the agent's address makes no URL");
         let mut url = url::Url::parse(&self.base).map_err(invalid)?;
         if let Ok(mut segments) = url.path_segments_mut() {
@@ -161,7 +162,7 @@ impl Client {
                 url.query_pairs_mut().append_pair(key, value);
             }
         }
-        Ok(url)
+        Ok(Request::new(method, url))
     }
 
     /// Sends a request. If the future is dropped, the request finishes in the background so that its
@@ -170,16 +171,13 @@ impl Client {
     /// # Errors
     /// `Unavailable` if the request had no effect, `Unknown` if it may have had one, `Rejected` if the server
     /// rejected it.
-    pub(super) async fn call(
-        &self,
-        method: Method,
-        path: &[&str],
-        query: &[(&str, &str)],
-        body: Option<String>,
-        how: (Effect, Duration),
-    ) -> Result<Reply> {
-        let permit = self.permit(how.1).await?;
-        self.send(permit, method, path, query, body, how).await
+    async fn call(&self, request: Request, effect: Effect, timeout: Duration) -> Result<Reply> {
+        self.send(self.permit(timeout).await?, request, effect, timeout).await
+    }
+
+    /// Sends a GET request with the default timeout.
+    pub(super) async fn get(&self, path: &[&str], query: &[(&str, &str)]) -> Result<Reply> {
+        self.call(self.request(Method::GET, path, query)?, Effect::Reads, self.timeout).await
     }
 
     /// Waits for a permit to send a request. The wait does not count towards the request's timeout.
@@ -206,19 +204,15 @@ impl Client {
     async fn send(
         &self,
         permit: OwnedSemaphorePermit,
-        method: Method,
-        path: &[&str],
-        query: &[(&str, &str)],
-        body: Option<String>,
-        (effect, timeout): (Effect, Duration),
+        mut request: Request,
+        effect: Effect,
+        timeout: Duration,
     ) -> Result<Reply> {
-        let url = self.url(path, query)?;
+        let has_key_path = has_key_path(&request);
         if effect == Effect::Writes {
             self.throttle.ready().await;
         }
-        let mut request = Request::new(method, url);
         *request.timeout_mut() = Some(timeout.saturating_add(Duration::from_secs(1)));
-        *request.body_mut() = body.map(Into::into);
         let http = self.http.clone();
         let work = self.runtime.spawn(async move {
             let _permit = permit;
@@ -231,7 +225,7 @@ impl Client {
                 self.throttle.record(is_rate_limited(reply.status, &reply.text()));
             }
         }
-        self.classify(path, effect, reply.map(|reply| reply.map_err(|_| task::Ended)))
+        self.classify(has_key_path, effect, reply.map(|reply| reply.map_err(|_| task::Ended)))
     }
 
     /// Sends a read, usually a blocking query. Unlike [`call`](Self::call), it needs no permit and is
@@ -242,15 +236,16 @@ impl Client {
         query: &[(&str, &str)],
         timeout: Duration,
     ) -> Result<Reply> {
-        let mut request = Request::new(Method::GET, self.url(path, query)?);
+        let mut request = self.request(Method::GET, path, query)?;
         *request.timeout_mut() = Some(timeout);
+        let has_key_path = has_key_path(&request);
         let work = task::spawn_on(&self.runtime, fetch(self.http.clone(), request));
-        self.classify(path, Effect::Reads, clock::timeout_at(clock::now().plus(timeout), work).await)
+        self.classify(has_key_path, Effect::Reads, clock::timeout_at(clock::now().plus(timeout), work).await)
     }
 
     fn classify(
         &self,
-        path: &[&str],
+        has_key_path: bool,
         effect: Effect,
         reply: Option<Result<Result<Reply, reqwest::Error>, task::Ended>>,
     ) -> Result<Reply> {
@@ -266,7 +261,7 @@ impl Client {
             Some(Ok(Err(error))) => transport_error(unanswered, error),
             Some(Ok(Ok(reply))) => match reply.status {
                 StatusCode::OK | StatusCode::CONFLICT => return Ok(reply),
-                _ if path.first() == Some(&"kv") && reply.is_path_rejected() => return Ok(reply),
+                _ if has_key_path && reply.is_path_rejected() => return Ok(reply),
                 StatusCode::NOT_FOUND if reply.is_from_consul() => return Ok(reply),
                 StatusCode::NOT_FOUND => {
                     let message = format!("an answer came that is none of Consul's: 404 {}", reply.text());
@@ -279,6 +274,10 @@ impl Client {
         };
         Err(error.on_store(&self.location))
     }
+}
+
+fn has_key_path(request: &Request) -> bool {
+    request.url().path_segments().and_then(|mut segments| segments.nth(1)) == Some("kv")
 }
 
 async fn fetch(http: reqwest::Client, request: Request) -> Result<Reply, reqwest::Error> {
@@ -305,7 +304,11 @@ struct SessionId {
 
 impl Client {
     /// Applies `ops` atomically, in one round trip.
-    pub(super) async fn txn(&self, ops: &[Op<'_>], how: (Effect, Duration)) -> Result<Txn> {
+    pub(super) async fn write(&self, ops: &[Op<'_>], timeout: Duration) -> Result<Txn> {
+        self.txn(ops, Effect::Writes, timeout).await
+    }
+
+    async fn txn(&self, ops: &[Op<'_>], effect: Effect, timeout: Duration) -> Result<Txn> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct TxnReply {
@@ -317,10 +320,12 @@ impl Client {
             .map_err(|error| Error::invalid("the transaction cannot be written").caused_by(error))?;
         // A consistent read makes the leader verify that it is still the leader.
         let consistent = [("consistent", "")];
-        let query = if how.0 == Effect::Reads { &consistent[..] } else { &[] };
-        let reply = self.call(Method::PUT, &["txn"], query, Some(body), how).await?;
+        let query = if effect == Effect::Reads { &consistent[..] } else { &[] };
+        let mut request = self.request(Method::PUT, &["txn"], query)?;
+        *request.body_mut() = Some(body.into());
+        let reply = self.call(request, effect, timeout).await?;
         let parsed: TxnReply =
-            reply.json().map_err(|error| how.0.unparsable(error).on_store(&self.location))?;
+            reply.json().map_err(|error| effect.unparsable(error).on_store(&self.location))?;
         if reply.status == StatusCode::OK {
             let entries = parsed.results.unwrap_or_default();
             return Ok(Txn::Done(
@@ -330,10 +335,10 @@ impl Client {
         let errors = parsed.errors.unwrap_or_default();
         if reply.status != StatusCode::CONFLICT || errors.is_empty() {
             let message = format!("Consul answered {}: {}", reply.status.as_u16(), reply.text());
-            return Err(how.0.unparsable(Error::new(ErrorKind::Rejected, message)).on_store(&self.location));
+            return Err(effect.unparsable(Error::new(ErrorKind::Rejected, message)).on_store(&self.location));
         }
-        if let Some(error) = errors.iter().find(|error| Refusal::is_permission_error(&error.message)) {
-            return Err(Refusal::permission_denied(&error.message, "key").on_store(&self.location));
+        if let Some(error) = errors.iter().find(|error| is_permission_error(&error.message)) {
+            return Err(permission_denied(&error.message, "key").on_store(&self.location));
         }
         Ok(Txn::Conflict(errors))
     }
@@ -342,7 +347,7 @@ impl Client {
     /// Consul silently omits a key that exists but that the token may not read; such a key yields an error.
     pub(super) async fn entries(
         &self,
-        keys: &[&str],
+        keys: &[String],
         timeout: Duration,
     ) -> Result<Vec<Result<Option<Entry>>>> {
         let mut may_exist: Vec<bool> = vec![true; keys.len()];
@@ -352,12 +357,12 @@ impl Client {
             if requested.is_empty() {
                 break;
             }
-            let ops: Vec<_> = requested.iter().map(|at| Op::new("get", keys[*at])).collect();
-            match self.txn(&ops, (Effect::Reads, timeout)).await? {
+            let ops: Vec<_> = requested.iter().map(|at| Op::new("get", &keys[*at])).collect();
+            match self.txn(&ops, Effect::Reads, timeout).await? {
                 Txn::Done(entries) => {
                     let found: BTreeMap<String, Entry> =
                         entries.into_iter().map(|entry| (entry.key.clone(), entry)).collect();
-                    let parsed = |(key, exists): (&&str, bool)| match found.get(*key) {
+                    let parsed = |(key, exists): (&String, bool)| match found.get(key) {
                         None if exists => Err(self.unreadable(key)),
                         entry => Ok(entry.cloned()),
                     };
@@ -381,7 +386,7 @@ impl Client {
 
     /// Lists the keys that start with `key_prefix` through a transaction, which also transfers their values.
     pub(super) async fn list_keys(&self, key_prefix: &str, timeout: Duration) -> Result<Vec<String>> {
-        match self.txn(&[Op::new("get-tree", key_prefix)], (Effect::Reads, timeout)).await? {
+        match self.txn(&[Op::new("get-tree", key_prefix)], Effect::Reads, timeout).await? {
             Txn::Done(entries) => Ok(entries.into_iter().map(|entry| entry.key).collect()),
             Txn::Conflict(errors) => {
                 let reasons = errors.into_iter().map(|error| error.message).collect::<Vec<_>>().join("; ");
@@ -392,13 +397,12 @@ impl Client {
     }
 
     fn unreadable(&self, key: &str) -> Error {
-        Refusal::permission_denied(&format!("the key {key} is there and is not shown"), "key")
-            .on_store(&self.location)
+        permission_denied(&format!("the key {key} is there and is not shown"), "key").on_store(&self.location)
     }
 
     /// Reads one key from the leader.
     pub(super) async fn entry(&self, key: &str, timeout: Duration) -> Result<Option<Entry>> {
-        self.entries(&[key], timeout).await?.pop().unwrap_or(Ok(None))
+        self.entries(&[key.to_owned()], timeout).await?.pop().unwrap_or(Ok(None))
     }
 
     /// Creates a session without health checks.
@@ -409,10 +413,10 @@ impl Client {
         timeout: Duration,
     ) -> Result<String> {
         let permit = self.permit(timeout).await?;
-        self.create_session_from(permit, ttl, lock_delay, timeout).await
+        self.create_session_with(permit, ttl, lock_delay, timeout).await
     }
 
-    pub(super) async fn create_session_from(
+    pub(super) async fn create_session_with(
         &self,
         permit: OwnedSemaphorePermit,
         ttl: Duration,
@@ -424,21 +428,21 @@ impl Client {
             "Name": "leasehold", "TTL": millis(ttl), "LockDelay": millis(lock_delay), "Behavior": "delete",
             "Checks": [], "NodeChecks": [],
         });
-        let how = (Effect::Writes, timeout);
-        let (path, body) = (["session", "create"], Some(body.to_string()));
-        let reply = self.send(permit, Method::PUT, &path, &[], body, how).await?;
+        let mut request = self.request(Method::PUT, &["session", "create"], &[])?;
+        *request.body_mut() = Some(body.to_string().into());
+        let reply = self.send(permit, request, Effect::Writes, timeout).await?;
         reply.json::<SessionId>().map(|session| session.id).map_err(|error| error.on_store(&self.location))
     }
 
     /// Restores a session's full TTL. Returns false if the session no longer exists.
     pub(super) async fn renew_session(&self, id: &str, timeout: Duration) -> Result<bool> {
-        let how = (Effect::Writes, timeout);
-        let reply = self.call(Method::PUT, &["session", "renew", id], &[], None, how).await?;
+        let request = self.request(Method::PUT, &["session", "renew", id], &[])?;
+        let reply = self.call(request, Effect::Writes, timeout).await?;
         if reply.status == StatusCode::NOT_FOUND {
             return Ok(false);
         }
         let parsed: Vec<SessionId> =
-            reply.json().map_err(|error| how.0.unparsable(error).on_store(&self.location))?;
+            reply.json().map_err(|error| Effect::Writes.unparsable(error).on_store(&self.location))?;
         if parsed.iter().any(|session| session.id == id) {
             return Ok(true);
         }
@@ -447,8 +451,8 @@ impl Client {
     }
 
     pub(super) async fn destroy_session(&self, id: &str, timeout: Duration) -> Result<()> {
-        let how = (Effect::Writes, timeout);
-        self.call(Method::PUT, &["session", "destroy", id], &[], None, how).await.map(drop)
+        let request = self.request(Method::PUT, &["session", "destroy", id], &[])?;
+        self.call(request, Effect::Writes, timeout).await.map(drop)
     }
 }
 

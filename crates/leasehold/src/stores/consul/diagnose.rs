@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use reqwest::Method;
 use serde_json::Value as Json;
 
 use super::connection::Reply;
-use super::error::Effect;
 use super::keys::{LOCK_FLAGS, encode_value};
 use super::messages::{Op, Txn};
 use super::{ConsulStore, agent};
@@ -28,16 +26,14 @@ impl ConsulStore {
     }
 
     async fn run_checks(&self) -> Result<Vec<Finding>> {
-        let agent = agent::agent(&self.client).await?;
+        let agent = agent::describe(&self.client).await?;
         let mut findings =
             vec![Finding::new("reach", Severity::Good, &*self.client.location, "the agent answers")];
         findings.push(self.role(agent.as_ref()));
         findings.extend(self.servers().await?);
         findings.push(self.persistence());
         findings.push(self.delay());
-        if let Some(finding) = self.round_trip().await? {
-            findings.push(finding);
-        }
+        findings.extend(self.round_trip().await?);
         findings.extend(self.permissions().await);
         Ok(findings)
     }
@@ -53,7 +49,7 @@ impl ConsulStore {
         };
         let is_server = agent.pointer("/Config/Server").and_then(Json::as_bool);
         let role = if is_server == Some(true) { "a server" } else { "a client" };
-        let text = |path| agent::text(Some(agent), path).unwrap_or("unknown");
+        let text = |path| agent.pointer(path).and_then(Json::as_str).unwrap_or("unknown");
         let found = format!(
             "{}, {role}, node {}, datacenter {}",
             self.guarantees.server,
@@ -67,8 +63,7 @@ impl ConsulStore {
 
     async fn servers(&self) -> Result<Vec<Finding>> {
         let leader = agent::leader(&self.client).await?;
-        let how = (Effect::Reads, self.client.timeout_for(None));
-        let reply = self.client.call(Method::GET, &["status", "peers"], &[], None, how).await?;
+        let reply = self.client.get(&["status", "peers"], &[]).await?;
         let peers: Vec<String> = reply.json()?;
         let leader = if leader.is_empty() {
             Finding::new("leader", Severity::Failure, "there is none", CANNOT_ACQUIRE)
@@ -127,7 +122,7 @@ impl ConsulStore {
         let mut times = Vec::with_capacity(SAMPLES);
         for _ in 0..SAMPLES {
             let sent = clock::now();
-            match self.client.entry(&key, self.client.timeout_for(None)).await {
+            match self.client.entry(&key, self.client.timeout).await {
                 Ok(_) => times.push(clock::now().since(sent)),
                 Err(error) if error.kind() == ErrorKind::Rejected => return Ok(None),
                 Err(error) => return Err(error),
@@ -156,15 +151,14 @@ impl ConsulStore {
             Ok(()) => Finding::new(permission, Severity::Good, "granted", "a lock needs it"),
             Err(error) => Finding::new(permission, Severity::Failure, error.to_string(), consequence),
         };
-        let timeout = || self.client.timeout_for(None);
+        let timeout = self.client.timeout;
         let mut findings = Vec::new();
-        let session = self.client.create_session(self.guarantees.least_ttl, Duration::ZERO, timeout()).await;
+        let session = self.client.create_session(self.guarantees.least_ttl, Duration::ZERO, timeout).await;
         let created = session.as_ref().map(drop).map_err(Error::clone);
         findings.push(finding("session write", created, CANNOT_ACQUIRE));
         let Ok(key) = self.probe() else { return findings };
         // For a missing key, only a plain read reports a missing permission; a transaction does not.
-        let how = (Effect::Reads, timeout());
-        let read = self.client.call(Method::GET, &["kv", &key], &[], None, how).await;
+        let read = self.client.get(&["kv", &key], &[]).await;
         // There is no way to test this if the agent rejects the prefix in a path.
         if !read.as_ref().is_ok_and(Reply::is_path_rejected) {
             let consequence = "nobody can be told who has a lock, and nothing can be renewed";
@@ -172,12 +166,11 @@ impl ConsulStore {
         }
         if let Ok(session) = &session {
             findings.push(finding("key write", self.try_lock(&key, session).await, CANNOT_ACQUIRE));
-            let _ = self.client.destroy_session(session, timeout()).await;
+            let _ = self.client.destroy_session(session, timeout).await;
         }
-        let how = (Effect::Reads, timeout());
         let keys = self.keyspace.key_prefix(b"");
         let (path, query) = (["kv", &keys], [("keys", ""), ("separator", "/")]);
-        if let Err(error) = self.client.call(Method::GET, &path, &query, None, how).await {
+        if let Err(error) = self.client.get(&path, &query).await {
             let meaning = "locks work; a listing shows none";
             findings.push(Finding::new("key list", Severity::Note, error.to_string(), meaning));
         }
@@ -185,13 +178,12 @@ impl ConsulStore {
     }
 
     async fn try_lock(&self, key: &str, session: &str) -> Result<()> {
-        let how = || (Effect::Writes, self.client.timeout_for(None));
-        let value = encode_value(clock::claim_id(), (self.guarantees.least_ttl, false), None, "{}");
+        let value = encode_value(clock::claim_id(), self.guarantees.least_ttl, false, None, "{}");
         let ops = [
             Op::new("check-not-exists", key),
             Op::new("lock", key).session(session).with(&value, LOCK_FLAGS),
         ];
-        match self.client.txn(&ops, how()).await? {
+        match self.client.write(&ops, self.client.timeout).await? {
             Txn::Done(_) => {}
             Txn::Conflict(errors) => {
                 let reasons = errors.into_iter().map(|error| error.message).collect::<Vec<_>>().join("; ");
@@ -199,6 +191,6 @@ impl ConsulStore {
             }
         }
         let ops = [Op::new("check-session", key).session(session), Op::new("delete", key)];
-        self.client.txn(&ops, how()).await.map(drop)
+        self.client.write(&ops, self.client.timeout).await.map(drop)
     }
 }

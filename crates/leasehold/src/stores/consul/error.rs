@@ -28,10 +28,6 @@ impl Effect {
     }
 }
 
-/// Readings of Consul's words. They are not part of its interface; what is not recognised is taken for the worse.
-#[derive(Debug)]
-pub(super) struct Refusal;
-
 /// Errors raised before the write is proposed to Raft, because no leader is available.
 const NO_EFFECT_ERRORS: [&str; 7] = [
     "no cluster leader",
@@ -43,24 +39,21 @@ const NO_EFFECT_ERRORS: [&str; 7] = [
     "timed out enqueuing operation",
 ];
 
-impl Refusal {
-    pub(super) fn is_permission_error(text: &str) -> bool {
-        let text = text.to_ascii_lowercase();
-        text.contains("permission denied") || text.contains("acl not found")
-    }
+pub(super) fn is_permission_error(text: &str) -> bool {
+    let text = text.to_ascii_lowercase();
+    text.contains("permission denied") || text.contains("acl not found")
+}
 
-    /// The error for a missing ACL permission on the resource type `resource`.
-    pub(super) fn permission_denied(text: &str, resource: &str) -> Error {
-        let advice = if text.to_ascii_lowercase().contains("acl not found") {
-            "the ACL token is unknown there: see docs/stores/consul.md for the rights that one needs"
-                .to_owned()
-        } else {
-            format!(
-                "the ACL token lacks a right on {resource}s: it needs session write on the agent's node, and key write under the prefix"
-            )
-        };
-        Error::new(ErrorKind::Rejected, format!("Consul denies it: {text}")).advise(advice)
-    }
+/// The error for a missing ACL permission on the resource type `resource`.
+pub(super) fn permission_denied(text: &str, resource: &str) -> Error {
+    let advice = if text.to_ascii_lowercase().contains("acl not found") {
+        "the ACL token is unknown there: see docs/stores/consul.md for the rights that one needs".to_owned()
+    } else {
+        format!(
+            "the ACL token lacks a right on {resource}s: it needs session write on the agent's node, and key write under the prefix"
+        )
+    };
+    Error::new(ErrorKind::Rejected, format!("Consul denies it: {text}")).advise(advice)
 }
 
 /// Whether a rate limit rejected the request, which then had no effect.
@@ -72,11 +65,8 @@ pub(super) fn is_rate_limited(status: StatusCode, text: &str) -> bool {
 /// The error for an unexpected HTTP status.
 pub(super) fn status_error(status: StatusCode, text: &str, effect: Effect) -> Error {
     let lower = text.to_ascii_lowercase();
-    if status == StatusCode::FORBIDDEN
-        || status == StatusCode::UNAUTHORIZED
-        || Refusal::is_permission_error(text)
-    {
-        return Refusal::permission_denied(text, "session and key");
+    if status == StatusCode::FORBIDDEN || status == StatusCode::UNAUTHORIZED || is_permission_error(text) {
+        return permission_denied(text, "session and key");
     }
     if is_rate_limited(status, text) {
         return Error::new(ErrorKind::Unavailable, format!("Consul turns requests away: {text}"))
@@ -145,6 +135,14 @@ impl ErrorChain {
         }
         Self(text)
     }
+}
+
+pub(super) fn claim_withdrawn() -> Error {
+    Error::new(ErrorKind::Rejected, "this claim was withdrawn before its request arrived")
+}
+
+pub(super) fn missing_entry() -> Error {
+    Error::new(ErrorKind::Unknown, "the answer of the transaction has no entry")
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::messages::Entry;
+use super::messages::{Entry, Op};
 use crate::types::{ClaimId, Escaped, FencingToken, Holder, Name, Record};
 
 /// The suffix that `consul lock` uses.
@@ -143,7 +143,8 @@ pub(super) struct Value {
 /// Encodes a [`Value`].
 pub(super) fn encode_value(
     claim: ClaimId,
-    (ttl, is_shared): (Duration, bool),
+    ttl: Duration,
+    is_shared: bool,
     token: Option<FencingToken>,
     record: &str,
 ) -> String {
@@ -217,6 +218,15 @@ fn foreign(entry: &Entry, session: Option<&str>) -> String {
     let value = &entry.value[..entry.value.len().min(60)];
     let value = if value.is_empty() { String::new() } else { format!(": {}", Escaped(value)) };
     format!("{kind}{session}{value}")
+}
+
+/// Moves a held key from one session to another, provided that it is unchanged since `entry` was read.
+pub(super) fn transfer<'a>(entry: &'a Entry, from: &'a str, to: &'a str, value: &str) -> [Op<'a>; 3] {
+    [
+        Op::new("check-index", &entry.key).at(entry.modify_index),
+        Op::new("unlock", &entry.key).session(from).with(value, LOCK_FLAGS),
+        Op::new("lock", &entry.key).session(to).with(value, LOCK_FLAGS),
+    ]
 }
 
 #[cfg(test)]
@@ -312,7 +322,7 @@ mod tests {
             let ttl = Duration::from_millis(random.u64(..1 << 40));
             let (is_shared, token) = (random.bool(), random.u64(1..1 << 53));
             let mut text =
-                encode_value(id, (ttl, is_shared), Some(FencingToken::new(token)), r#"{"host":"h:1"}"#)
+                encode_value(id, ttl, is_shared, Some(FencingToken::new(token)), r#"{"host":"h:1"}"#)
                     .into_bytes();
             let value = Value::read(&text).unwrap();
             assert_eq!((value.id, value.ttl, value.is_shared, value.token), (id, ttl, is_shared, token));
@@ -338,7 +348,7 @@ mod tests {
         let id = ClaimId::from_bytes(*b"0123456789abcdef");
         let mut text = String::new();
         for is_shared in [true, false] {
-            text = encode_value(id, (Duration::from_secs(30), is_shared), None, r#"{"host":"h:1"}"#);
+            text = encode_value(id, Duration::from_secs(30), is_shared, None, r#"{"host":"h:1"}"#);
             let value = Value::read(text.as_bytes()).unwrap();
             assert_eq!((value.id, value.ttl, value.token), (id, Duration::from_secs(30), 0));
             assert_eq!((value.is_shared, value.record.unwrap().host), (is_shared, "h:1".into()));

@@ -362,7 +362,7 @@ impl Sessions {
         let (client, sessions, lock_delay) = (client.clone(), self.clone(), self.lock_delay.for_ttl(ttl));
         self.client.runtime().spawn(async move {
             let sent = clock::now();
-            let id = client.create_session_from(permit, ttl, lock_delay, timeout + DEFAULT_TIMEOUT).await;
+            let id = client.create_session_with(permit, ttl, lock_delay, timeout + DEFAULT_TIMEOUT).await;
             if let Err(Ok(unwanted)) = sender.send(id.map(|id| Session::new(id, ttl, is_shared, sent))) {
                 sessions.keep(unwanted);
             }
@@ -414,7 +414,7 @@ impl Sessions {
     pub(super) fn destroy_in_background(&self, session: Arc<Session>) {
         let client = self.client.clone();
         self.client.runtime().spawn(async move {
-            if let Err(error) = client.destroy_session(&session.id, client.timeout_for(None)).await {
+            if let Err(error) = client.destroy_session(&session.id, client.timeout).await {
                 tracing::debug!(%error, "a session is left to end by its TTL");
             }
         });
@@ -442,7 +442,7 @@ async fn maintain(sessions: Weak<Sessions>) {
         let Some(sessions) = sessions.upgrade() else { return };
         let (sweep, client) = (sessions.pool.sweep(clock::now()), &sessions.renew_client);
         let renewals = sweep.renew.iter().map(|session| async {
-            if let Err(error) = sessions.renew(client, session, client.timeout_for(Some(session.ttl))).await {
+            if let Err(error) = sessions.renew(client, session, client.timeout_for(session.ttl)).await {
                 tracing::debug!(%error, "could not renew a session");
             }
         });

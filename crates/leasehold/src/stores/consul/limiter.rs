@@ -1,12 +1,13 @@
 //! Limits the number of concurrent requests.
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::clock::{self, Instant};
+use crate::stores::lock;
 
 /// Time spent queued here does not mean that Consul is slow, so waits time out only when replies stop.
 #[derive(Clone, Debug)]
@@ -20,12 +21,8 @@ impl Limiter {
         Self { permits: Arc::new(Semaphore::new(limit)), last_reply: Arc::new(Mutex::new(clock::now())) }
     }
 
-    fn latest(&self) -> MutexGuard<'_, Instant> {
-        self.last_reply.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn record_reply(&self) {
-        *self.latest() = clock::now();
+        *lock(&self.last_reply) = clock::now();
     }
 
     /// Waits for a permit. Returns `None` if no request gets a reply for `timeout`.
@@ -42,7 +39,7 @@ impl Limiter {
         let mut work = pin!(work);
         loop {
             let output = clock::timeout_at(clock::now().plus(timeout), work.as_mut()).await;
-            if output.is_some() || clock::now().since(*self.latest()) >= timeout {
+            if output.is_some() || clock::now().since(*lock(&self.last_reply)) >= timeout {
                 return output;
             }
         }

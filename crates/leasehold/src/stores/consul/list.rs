@@ -1,10 +1,9 @@
 //! Inspecting and listing locks.
 
-use reqwest::{Method, StatusCode};
+use reqwest::StatusCode;
 
 use super::ConsulStore;
 use super::connection::MAX_TXN_OPS;
-use super::error::Effect;
 use super::keys::{LOCK_FLAGS, Occupant};
 use super::messages::Entry;
 use crate::types::{FencingToken, LockView, Name, Page, Query, Result};
@@ -14,7 +13,7 @@ impl ConsulStore {
         match query {
             Query::One(name) => {
                 let key = self.keyspace.key(name);
-                let entry = self.client.entry(&key, self.client.timeout_for(None)).await?;
+                let entry = self.client.entry(&key, self.client.timeout).await?;
                 Ok(Page { items: vec![self.view(name, entry.as_ref())], next: None })
             }
             // Waiters are not recorded in Consul.
@@ -40,12 +39,11 @@ impl ConsulStore {
     /// Lists all keys without their values, then reads the values for one page.
     async fn list(&self, prefix: &[u8], after: Option<&Name>, limit: usize) -> Result<Page<LockView>> {
         let limit = limit.max(1);
-        let how = (Effect::Reads, self.client.timeout_for(None));
         let key_prefix = self.keyspace.key_prefix(prefix);
-        let reply = self.client.call(Method::GET, &["kv", &key_prefix], &[("keys", "")], None, how).await?;
+        let reply = self.client.get(&["kv", &key_prefix], &[("keys", "")]).await?;
         let keys: Vec<String> = match reply.status {
             StatusCode::NOT_FOUND => Vec::new(),
-            _ if reply.is_path_rejected() => self.client.list_keys(&key_prefix, how.1).await?,
+            _ if reply.is_path_rejected() => self.client.list_keys(&key_prefix, self.client.timeout).await?,
             _ => reply.json()?,
         };
         let mut names: Vec<Name> = keys
@@ -57,8 +55,7 @@ impl ConsulStore {
         let mut items = Vec::new();
         for names in names.chunks(MAX_TXN_OPS) {
             let keys: Vec<String> = names.iter().map(|name| self.keyspace.key(name)).collect();
-            let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-            let entries = self.client.entries(&keys, self.client.timeout_for(None)).await?;
+            let entries = self.client.entries(&keys, self.client.timeout).await?;
             // Skip keys that are unreadable or not held.
             let held = |entry: &Entry| entry.session().is_some();
             let entries = entries.into_iter().map(|entry| entry.ok().flatten().filter(held));

@@ -23,11 +23,11 @@ impl ConsulStore {
     async fn reap_once(&self) -> bool {
         let (overdue, any_shared) = self.claims.expire_overdue(clock::now());
         let releases = overdue.iter().map(|Overdue { held, state, is_final }| async move {
-            let (key, timeout) = (self.keyspace.key(&held.name), self.client.timeout_for(None));
+            let (key, timeout) = (self.keyspace.key(&held.name), self.client.timeout);
             let reply = if *is_final {
-                self.release_any(&key, held, (Some(state), true), timeout).await.map(drop)
+                self.release_any(&key, held, Some(state), true, timeout).await.map(drop)
             } else {
-                self.delete_key(&key, held, (Some(state), true), timeout).await.map(drop)
+                self.delete_key(&key, held, Some(state), true, timeout).await.map(drop)
             };
             match reply {
                 Ok(()) if !is_final => self.claims.revive(held, clock::now().plus(RECHECK_INTERVAL)),

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::types::{Error, ErrorKind, Result};
+use crate::types::Result;
 
 /// A key-value entry.
 #[derive(Clone, Debug, Deserialize)]
@@ -33,7 +33,7 @@ impl Entry {
     }
 }
 
-fn from_base64<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Vec<u8>, D::Error> {
+fn from_base64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
     let text = Option::<String>::deserialize(deserializer)?.unwrap_or_default();
     BASE64.decode(text).map_err(serde::de::Error::custom)
 }
@@ -111,17 +111,4 @@ pub(super) struct TxnError {
 
 pub(super) fn mentions(errors: &[TxnError], text: &str) -> bool {
     errors.iter().any(|error| error.message.contains(text))
-}
-
-/// Whether the result shows what happened to the lock.
-pub(super) fn is_definite(reply: &Result<Txn>) -> bool {
-    match reply {
-        Ok(Txn::Done(entries)) => !entries.is_empty(),
-        Ok(Txn::Conflict(_)) => true,
-        Err(error) => error.kind() != ErrorKind::Unknown,
-    }
-}
-
-pub(super) fn missing_entry() -> Error {
-    Error::new(ErrorKind::Unknown, "the answer of the transaction has no entry")
 }

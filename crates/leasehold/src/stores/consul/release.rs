@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::claims::ClaimState;
-use super::error::Effect;
 use super::keys::Occupant;
 use super::leases::Session;
 use super::messages::{Entry, Op, Txn, Version, mentions};
@@ -16,14 +15,14 @@ impl ConsulStore {
         if held.suspect {
             self.claims.withdraw(held.id);
         }
-        let timeout = self.client.timeout_for(None);
+        let timeout = self.client.timeout;
         let key = self.keyspace.key(&held.name);
         let state = self.claims.state(&held.name, held.id);
         let clean =
             state.as_ref().filter(|state| state.is_clean && !held.suspect && !state.session.is_foreign);
         let reply = match clean.and_then(|state| Some((state, state.version?))) {
-            Some((state, version)) => self.release_clean(&key, held, (state, version), timeout).await,
-            None => self.release_any(&key, held, (state.as_ref(), false), timeout).await,
+            Some((state, version)) => self.release_clean(&key, held, state, version, timeout).await,
+            None => self.release_any(&key, held, state.as_ref(), false, timeout).await,
         };
         if reply.is_ok() {
             self.waiting.forget(&held.name, held.id);
@@ -37,16 +36,17 @@ impl ConsulStore {
         &self,
         key: &str,
         held: &Held,
-        (state, version): (&ClaimState, Version),
+        state: &ClaimState,
+        version: Version,
         timeout: Duration,
     ) -> Result<Released> {
         let ops = [Op::new("check-index", key).at(version.index), Op::new("delete", key)];
-        if let Txn::Done(_) = self.release_client.txn(&ops, (Effect::Writes, timeout)).await? {
+        if let Txn::Done(_) = self.release_client.write(&ops, timeout).await? {
             self.claims.forget(&held.name, held.id);
             self.sessions.recycle(state.session.clone());
             return Ok(Released::Released);
         }
-        self.release_any(key, held, (Some(state), false), timeout).await
+        self.release_any(key, held, Some(state), false, timeout).await
     }
 
     /// Releases a claim in any state, and ensures that none of its late requests can take the lock.
@@ -58,7 +58,8 @@ impl ConsulStore {
         &self,
         key: &str,
         held: &Held,
-        (state, is_reaped): (Option<&ClaimState>, bool),
+        state: Option<&ClaimState>,
+        is_reaped: bool,
         timeout: Duration,
     ) -> Result<Released> {
         if let Some(state) = state
@@ -68,7 +69,7 @@ impl ConsulStore {
                 self.write_tombstone(held.id, session, timeout).await?;
             }
         }
-        let reply = self.delete_key(key, held, (state, is_reaped), timeout).await?;
+        let reply = self.delete_key(key, held, state, is_reaped, timeout).await?;
         for session in state.into_iter().flat_map(ClaimState::sessions).filter(|session| !session.is_shared) {
             // If its creator already released the claim, the session may hold another lock by now.
             if session.is_foreign && reply != Some(Released::Released) {
@@ -98,7 +99,8 @@ impl ConsulStore {
         &self,
         key: &str,
         held: &Held,
-        (state, is_reaped): (Option<&ClaimState>, bool),
+        state: Option<&ClaimState>,
+        is_reaped: bool,
         timeout: Duration,
     ) -> Result<Option<Released>> {
         for _ in 0..MAX_ATTEMPTS {
@@ -116,7 +118,7 @@ impl ConsulStore {
                 return Ok(Some(not_released(entry.as_ref())));
             };
             let ops = [Op::new("check-index", key).at(entry.modify_index), Op::new("delete", key)];
-            if let Txn::Done(_) = self.release_client.txn(&ops, (Effect::Writes, timeout)).await? {
+            if let Txn::Done(_) = self.release_client.write(&ops, timeout).await? {
                 // Another process created the session for this claim alone, and will see the lock as lost.
                 if let (None, Some(session), false) = (state, entry.session(), is_shared) {
                     self.sessions.destroy_in_background(Session::foreign(session, Duration::ZERO, false));
@@ -132,7 +134,7 @@ impl ConsulStore {
     async fn write_tombstone(&self, claim: ClaimId, session: &Arc<Session>, timeout: Duration) -> Result<()> {
         let key = self.keyspace.tombstone(claim, &session.id);
         let ops = [Op::new("lock", &key).session(&session.id).with("", 0)];
-        match self.release_client.txn(&ops, (Effect::Writes, timeout)).await? {
+        match self.release_client.write(&ops, timeout).await? {
             Txn::Done(_) => {
                 session.record_tombstone();
                 Ok(())

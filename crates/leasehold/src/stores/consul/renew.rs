@@ -10,10 +10,9 @@ use futures_util::future::join_all;
 use super::ConsulStore;
 use super::claims::ClaimState;
 use super::connection::MAX_TXN_OPS;
-use super::error::Effect;
-use super::keys::{LOCK_FLAGS, Occupant, encode_value};
+use super::keys::{Occupant, encode_value, transfer};
 use super::leases::{Session, whole_millis};
-use super::messages::{Entry, Op, Txn};
+use super::messages::{Entry, Txn};
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
 use crate::types::{Binding, Error, ErrorKind, FencingToken, Held, Renewal, Result};
@@ -43,14 +42,15 @@ impl ConsulStore {
     pub(super) async fn renew_all(&self, held: &[Held]) -> Vec<Result<Renewal>> {
         let started = clock::now();
         let longest = held.iter().filter_map(|held| held.extend).max();
-        let timeout = self.client.timeout_for(longest.map(|ttl| ttl.max(self.guarantees.least_ttl)));
+        let timeout =
+            self.client.timeout_for(longest.unwrap_or(Duration::MAX).max(self.guarantees.least_ttl));
         let reads = held.chunks(MAX_TXN_OPS).map(|batch| self.confirm_batch(batch, timeout));
         let reads: Vec<_> = join_all(reads).await.into_iter().flatten().collect();
-        let renewed = self.renew_sessions(held, &reads, (started, timeout)).await;
+        let renewed = self.renew_sessions(held, &reads, started, timeout).await;
         let renewed = &renewed;
         let replies = held.iter().zip(reads).map(|(held, read)| async move {
             match read? {
-                Some(confirmed) => self.renew_one(held, &confirmed, renewed, (started, timeout)).await,
+                Some(confirmed) => self.renew_one(held, &confirmed, renewed, started, timeout).await,
                 None => Ok(Renewal::Lost),
             }
         });
@@ -60,7 +60,6 @@ impl ConsulStore {
     /// Reads each lock's key. `None` means that the lock is lost.
     async fn confirm_batch(&self, held: &[Held], timeout: Duration) -> Vec<Result<Option<Confirmed>>> {
         let keys: Vec<String> = held.iter().map(|held| self.keyspace.key(&held.name)).collect();
-        let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
         let entries = match self.renew_client.entries(&keys, timeout).await {
             Ok(entries) => entries,
             Err(error) => return held.iter().map(|_| Err(error.clone())).collect(),
@@ -112,7 +111,8 @@ impl ConsulStore {
         &self,
         held: &[Held],
         reads: &[Result<Option<Confirmed>>],
-        (started, timeout): (Instant, Duration),
+        started: Instant,
+        timeout: Duration,
     ) -> Renewed {
         let mut due: HashMap<&str, &Arc<Session>> = HashMap::new();
         for (held, read) in held.iter().zip(reads) {
@@ -132,7 +132,8 @@ impl ConsulStore {
         held: &Held,
         confirmed: &Confirmed,
         renewed: &Renewed,
-        (started, timeout): (Instant, Duration),
+        started: Instant,
+        timeout: Duration,
     ) -> Result<Renewal> {
         let session = &confirmed.state.session;
         match (action(held, session, started), renewed.get(&session.id)) {
@@ -192,22 +193,17 @@ impl ConsulStore {
         timeout: Duration,
     ) -> Result<Renewal> {
         check_ttl(&self.guarantees, ttl)?;
-        let key = &self.keyspace.key(&held.name);
         let old = &confirmed.state.session;
         let new = self.session_outlasting(old, ttl, timeout).await?;
-        let value = encode_value(held.id, (ttl, false), Some(confirmed.token), &confirmed.record);
-        let ops = [
-            Op::new("check-index", key).at(confirmed.entry.modify_index),
-            Op::new("unlock", key).session(&old.id).with(&value, LOCK_FLAGS),
-            Op::new("lock", key).session(&new.id).with(&value, LOCK_FLAGS),
-        ];
+        let value = encode_value(held.id, ttl, false, Some(confirmed.token), &confirmed.record);
+        let ops = transfer(&confirmed.entry, &old.id, &new.id, &value);
         // Extend the claim first, or the reaper could release it during the move.
         if self.claims.extend(held, clock::now().plus(ttl)).is_none() {
             self.sessions.recycle(new);
             return Ok(Renewal::Lost);
         }
         self.claims.add_session(held, &new);
-        match self.renew_client.txn(&ops, (Effect::Writes, timeout)).await {
+        match self.renew_client.write(&ops, timeout).await {
             Ok(Txn::Done(entries)) => {
                 if self.claims.extend(held, clock::now().plus(ttl)).is_none() {
                     return Ok(Renewal::Lost);

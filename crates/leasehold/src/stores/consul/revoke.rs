@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::claims::Attempt;
-use super::error::Effect;
-use super::keys::{LOCK_FLAGS, Occupant, encode_value};
+use super::error::missing_entry;
+use super::keys::{Occupant, encode_value, transfer};
 use super::leases::SessionRef;
-use super::messages::{Entry, Op, Txn, is_definite, missing_entry};
+use super::messages::{Entry, Txn};
 use super::{ConsulStore, MAX_ATTEMPTS};
 use crate::clock;
 use crate::types::{Claim, Error, ErrorKind, FencingToken, Held, Result, Revoked};
@@ -16,10 +16,10 @@ use crate::types::{Claim, Error, ErrorKind, FencingToken, Held, Result, Revoked}
 impl ConsulStore {
     pub(super) async fn revoke_claim(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         let ttl = self.validate(by)?;
-        let timeout = self.client.timeout_for(Some(ttl));
+        let timeout = self.client.timeout_for(ttl);
         let key = self.keyspace.key(&held.name);
         let mut attempt: Option<Attempt<'_>> = None;
-        let reply = self.transfer(&key, (held, by), (ttl, timeout), &mut attempt).await;
+        let reply = self.take_over(&key, held, by, ttl, timeout, &mut attempt).await;
         // After an unanswered request the session is kept, until the revoker releases it or it expires.
         if let Some(session) = attempt.and_then(Attempt::not_granted) {
             self.sessions.destroy_in_background(session);
@@ -27,11 +27,13 @@ impl ConsulStore {
         reply
     }
 
-    async fn transfer<'a>(
+    async fn take_over<'a>(
         &'a self,
         key: &str,
-        (held, by): (&Held, &Claim),
-        (ttl, timeout): (Duration, Duration),
+        held: &Held,
+        by: &Claim,
+        ttl: Duration,
+        timeout: Duration,
         attempt: &mut Option<Attempt<'a>>,
     ) -> Result<Revoked> {
         for _ in 0..MAX_ATTEMPTS {
@@ -53,19 +55,10 @@ impl ConsulStore {
                 None => attempt.insert(self.begin_revocation(by, ttl, timeout).await?),
             };
             let session = current.session.clone();
-            let value = encode_value(by.id, (ttl, false), None, &by.record);
+            let value = encode_value(by.id, ttl, false, None, &by.record);
             // Conditional on the holder's write, so a late request has no effect.
-            let ops = [
-                Op::new("check-index", key).at(entry.modify_index),
-                Op::new("unlock", key).session(old).with(&value, LOCK_FLAGS),
-                Op::new("lock", key).session(&session.id).with(&value, LOCK_FLAGS),
-            ];
-            current.sent();
-            let reply = self.client.txn(&ops, (Effect::Writes, timeout)).await;
-            if is_definite(&reply) {
-                current.answered();
-            }
-            if let Txn::Done(entries) = reply? {
+            let ops = transfer(entry, old, &session.id, &value);
+            if let Txn::Done(entries) = current.write(&self.client, &ops, timeout).await? {
                 let version = entries.last().map(Entry::version).ok_or_else(missing_entry)?;
                 if let Some(attempt) = attempt.take() {
                     attempt.granted(FencingToken::new(version.index), version);

@@ -1,9 +1,10 @@
 //! Delays writes after the servers have rate-limited one.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::clock::{self, Instant};
+use crate::stores::lock;
 
 /// The first pause. It doubles each time a write is rejected after a pause.
 const MIN_PAUSE: Duration = Duration::from_millis(250);
@@ -20,13 +21,9 @@ struct Pause {
 }
 
 impl Throttle {
-    fn pause(&self) -> MutexGuard<'_, Option<Pause>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records whether a write was rate-limited.
     pub(super) fn record(&self, is_rate_limited: bool) {
-        let (mut pause, now) = (self.pause(), clock::now());
+        let (mut pause, now) = (lock(&self.0), clock::now());
         match *pause {
             _ if !is_rate_limited => *pause = None,
             // The write was sent before the pause began.
@@ -40,7 +37,7 @@ impl Throttle {
 
     /// Waits until a write may be sent, with jitter to spread the delayed writes.
     pub(super) async fn ready(&self) {
-        let pause = *self.pause();
+        let pause = *lock(&self.0);
         if let Some(Pause { until, length }) = pause.filter(|pause| clock::now() < pause.until) {
             clock::sleep_until(until.plus(clock::jitter(length))).await;
         }
@@ -54,7 +51,7 @@ mod tests {
     #[test]
     fn pause_doubles_on_consecutive_rejections_and_resets_on_success() {
         let throttle = Throttle::default();
-        let length = || throttle.pause().map(|pause| pause.length);
+        let length = || lock(&throttle.0).map(|pause| pause.length);
         throttle.record(true);
         throttle.record(true);
         assert_eq!(length(), Some(MIN_PAUSE), "both were under way together");

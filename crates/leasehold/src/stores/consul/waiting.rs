@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use reqwest::StatusCode;
@@ -16,6 +16,7 @@ use super::connection::{Client, Reply};
 use super::limiter::Limiter;
 use super::messages::Entry;
 use crate::clock::{self, Instant};
+use crate::stores::lock;
 use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 
 /// How long a blocking query may block. A lost reply goes unnoticed for this long.
@@ -95,17 +96,13 @@ impl Waiting {
         Self { client, watches: Mutex::default(), queries, reads }
     }
 
-    fn watches(&self) -> MutexGuard<'_, HashMap<Name, Watch>> {
-        self.watches.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn len(&self) -> usize {
-        self.watches().values().map(|watch| watch.waiters.len()).sum()
+        lock(&self.watches).values().map(|watch| watch.waiters.len()).sum()
     }
 
     /// Records that a waiter found the lock held at `index`.
     pub(super) fn busy(&self, name: &Name, id: ClaimId, index: u64) {
-        let mut watches = self.watches();
+        let mut watches = lock(&self.watches);
         let watch = watches.entry(name.clone()).or_default();
         watch.seen = watch.seen.max(index);
         let was_woken = watch.waiter(id).finish_attempt();
@@ -116,7 +113,7 @@ impl Waiting {
 
     /// Records that a waiter hit a lock-delay, estimated to last for `delay`.
     pub(super) fn delayed(&self, name: &Name, id: ClaimId, delay: Duration) {
-        let mut watches = self.watches();
+        let mut watches = lock(&self.watches);
         let watch = watches.entry(name.clone()).or_default();
         watch.waiter(id).finish_attempt();
         watch.delayed = Some(delay);
@@ -125,7 +122,7 @@ impl Waiting {
 
     /// Records that a claim took the lock at `index`.
     pub(super) fn granted(&self, name: &Name, id: ClaimId, index: u64) {
-        let mut watches = self.watches();
+        let mut watches = lock(&self.watches);
         if let Some(watch) = watches.get_mut(name) {
             watch.lost_races = 0;
             watch.seen = watch.seen.max(index);
@@ -134,7 +131,7 @@ impl Waiting {
     }
 
     pub(super) fn forget(&self, name: &Name, id: ClaimId) {
-        let mut watches = self.watches();
+        let mut watches = lock(&self.watches);
         let Some(watch) = watches.get_mut(name) else { return };
         watch.leave(id);
         if watch.waiters.is_empty() && !watch.has_watcher {
@@ -145,7 +142,7 @@ impl Waiting {
     /// Waits until the claim should try again.
     pub(super) async fn wait_for_grant(self: &Arc<Self>, name: &Name, id: ClaimId, key: String) {
         let listening = {
-            let mut watches = self.watches();
+            let mut watches = lock(&self.watches);
             let watch = watches.entry(name.clone()).or_default();
             let waiter = watch.waiter(id);
             waiter.listeners += 1;
@@ -162,7 +159,7 @@ impl Waiting {
 
     /// Wakes the oldest waiter that has not been woken yet.
     fn wake_next(&self, name: &Name) {
-        let mut watches = self.watches();
+        let mut watches = lock(&self.watches);
         let Some(watch) = watches.get_mut(name) else { return };
         let mut waiters = watch.waiters.iter_mut().filter(|waiter| waiter.listeners > 0);
         if let Some(waiter) = waiters.find(|waiter| !waiter.is_woken) {
@@ -178,7 +175,7 @@ impl Waiting {
 
     /// Wakes every waiter during an outage, so that each can apply its own retry policy.
     fn wake_all(&self, name: &Name) {
-        if let Some(watch) = self.watches().get_mut(name) {
+        if let Some(watch) = lock(&self.watches).get_mut(name) {
             for waiter in &mut watch.waiters {
                 waiter.notify.notify_one();
             }
@@ -187,7 +184,7 @@ impl Waiting {
 
     /// `index` is that of the caller's latest read.
     fn status(&self, name: &Name, index: u64) -> Status {
-        let mut watches = self.watches();
+        let mut watches = lock(&self.watches);
         let Some(watch) = watches.get_mut(name) else { return Status::NoWaiters };
         let now = clock::now();
         watch.waiters.retain(|waiter| waiter.listeners > 0 || now.since(waiter.last_active) < WAITER_TIMEOUT);
@@ -207,7 +204,7 @@ impl Waiting {
 
     /// How long this process waits before trying a lock that has just become free.
     fn race_back_off(&self, name: &Name) -> Duration {
-        let lost_races = self.watches().get(name).map_or(0, |watch| watch.lost_races);
+        let lost_races = lock(&self.watches).get(name).map_or(0, |watch| watch.lost_races);
         if lost_races == 0 { Duration::ZERO } else { clock::jitter(RACE_BACK_OFF * lost_races) }
     }
 }
@@ -255,7 +252,7 @@ struct Listening<'a> {
 
 impl Drop for Listening<'_> {
     fn drop(&mut self) {
-        let mut watches = self.waiting.watches();
+        let mut watches = lock(&self.waiting.watches);
         let Some(watch) = watches.get_mut(self.name) else { return };
         if let Some(waiter) = watch.waiters.iter_mut().find(|waiter| waiter.id == self.id) {
             waiter.listeners = waiter.listeners.saturating_sub(1);
@@ -422,7 +419,7 @@ fn lock_delay_retry_at(seen: LockState, delay: Duration, doublings: u32) -> Inst
 async fn parse_reply(client: &Client, key: &str, reply: Reply) -> Result<(Option<Entry>, u64)> {
     if reply.is_path_rejected() {
         clock::sleep(POLL_INTERVAL + clock::jitter(POLL_INTERVAL)).await;
-        let entry = client.entry(key, client.timeout_for(None)).await?;
+        let entry = client.entry(key, client.timeout).await?;
         let index = entry.as_ref().map_or(u64::MAX, |entry| entry.modify_index);
         return Ok((entry, index));
     }

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use super::EtcdStore;
 use super::claims::Entry;
-use super::connection::Effect;
-use super::error::CallError;
+use super::error::{CallError, claim_withdrawn};
 use super::keys::{claim_in, holder, token};
 use super::leases::Lease;
-use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, RequestOp, TXN, TxnRequest, TxnResponse};
+use super::messages::{Compare, KeyValue, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse};
 use super::queue::{Ahead, MAX_TRACKED, Queue};
 use crate::clock::{self, Instant};
 use crate::store::{HAND_OFF_TTL, check_ttl};
@@ -205,8 +204,8 @@ impl EtcdStore {
         let key = self.keyspace.key(&entry.name, id);
         let lease = lease.map_or(0, |lease| lease.id);
         drop(state);
-        let put = PutRequest { key: key.clone(), value: entry.value.clone(), lease, ignore_value: false };
-        (key, put.into(), ttl)
+        let put = RequestOp::put(key.clone(), entry.value.clone(), lease);
+        (key, put, ttl)
     }
 
     /// Creates the key unless it exists, and reads the queue if it is short.
@@ -224,13 +223,13 @@ impl EtcdStore {
             ],
         };
         let deadline = self.client.deadline(Some(ttl));
-        let reply: TxnResponse = self.client.call(TXN, request, Effect::Writes, deadline).await?;
+        let reply = self.client.write(request, deadline).await?;
         let (is_new, revision) = (reply.succeeded, reply.revision());
         let mut reads = reply.into_ranges();
         let created = if is_new {
             revision
         } else {
-            let mut first = || reads.next().and_then(|range| range.kvs.into_iter().next());
+            let mut first = || reads.next().and_then(RangeResponse::into_first);
             let (tombstone, own) = (first(), first());
             match own {
                 _ if tombstone.is_some() => return Ok(Outcome::Withdrawn),
@@ -269,7 +268,7 @@ impl EtcdStore {
                     first.into(),
                 ],
             };
-            let reply: TxnResponse = self.client.call(TXN, request, Effect::Writes, deadline).await?;
+            let reply = self.client.write(request, deadline).await?;
             if reply.succeeded {
                 return Ok(Outcome::First(reply.revision()));
             }
@@ -291,7 +290,7 @@ impl EtcdStore {
     /// key.
     fn conflict_outcome(&self, entry: &Entry, key: &[u8], reply: TxnResponse) -> Outcome {
         let revision = reply.revision();
-        let mut reads = reply.into_reads().map(|kvs| kvs.into_iter().next());
+        let mut reads = reply.into_reads();
         let (tombstone, own, first) =
             (reads.next().flatten(), reads.next().flatten(), reads.next().flatten());
         let first = first.filter(|first| self.keyspace.is_of(&entry.name, &first.key));
@@ -326,9 +325,7 @@ impl EtcdStore {
                 Box::pin(self.finish_queued(claim, entry, lease, (created, info), started, deadline)).await
             }
             Outcome::Busy(first) => Ok(Acquired::Busy(holder(&first))),
-            Outcome::Withdrawn => {
-                Err(Error::new(ErrorKind::Rejected, "this claim was withdrawn before its request arrived"))
-            }
+            Outcome::Withdrawn => Err(claim_withdrawn()),
             Outcome::KeyInUse | Outcome::Stale | Outcome::Obscured => {
                 Err(Error::new(ErrorKind::Unavailable, "the lock could not be looked at"))
             }
@@ -410,14 +407,10 @@ impl EtcdStore {
     /// Deletes a claim's key without writing a tombstone.
     pub(super) async fn withdraw(&self, entry: &Entry, deadline: Instant) -> Result<()> {
         let Some(key) = entry.key(&self.keyspace) else { return Ok(()) };
-        let request = TxnRequest {
-            compare: vec![Compare::has_value(&key, &entry.value)],
-            success: vec![RequestOp::delete(&key)],
-            failure: Vec::new(),
-        };
+        let request = TxnRequest::guarded(Compare::has_value(&key, &entry.value), RequestOp::delete(&key));
         entry.state().is_in_doubt = true;
-        let _gone: TxnResponse =
-            self.client.call(TXN, request, Effect::Writes, deadline).await.map_err(withdrawal_failed)?;
+
+        self.client.write(request, deadline).await.map_err(withdrawal_failed)?;
         entry.state().is_in_doubt = false;
         Ok(())
     }

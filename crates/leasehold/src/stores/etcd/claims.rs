@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use super::keys::{self, Keyspace};
@@ -11,6 +11,7 @@ use super::queue::{Ahead, QueueCache, Queues};
 use super::watches::Watch;
 use crate::clock::{self, Instant};
 use crate::stores::lease_pool::SharedLease as _;
+use crate::stores::lock;
 use crate::types::{Binding, Claim, ClaimId, Held, Name};
 
 /// A claim tracked by this store.
@@ -57,9 +58,45 @@ pub(super) struct State {
     pub(super) is_expired: bool,
 }
 
+impl State {
+    /// Prepares to create the key again, at the back of the queue.
+    fn reset_position(&mut self) {
+        (self.created, self.granted, self.ahead, self.watching) = (None, None, None, None);
+    }
+
+    /// Whether the key was seen at the head of the queue. It stays there until it is deleted.
+    pub(super) fn is_first(&self) -> bool {
+        self.created.is_some() && self.granted == self.created
+    }
+
+    fn new(expires_at: Instant) -> Self {
+        Self {
+            naming_lease: None,
+            lease: None,
+            pending_moves: Vec::new(),
+            created: None,
+            granted: None,
+            ahead: None,
+            watching: None,
+            joined_long_queue: false,
+            queue: None,
+            has_holder_hint: false,
+            announced: None,
+            is_in_doubt: false,
+            expires_at,
+            is_expired: false,
+        }
+    }
+}
+
 impl Entry {
+    fn new(name: &Name, id: ClaimId, value: Vec<u8>, state: State) -> Arc<Self> {
+        let (name, state) = (name.clone(), Mutex::new(state));
+        Arc::new(Self { name, id, value, state, waiters: AtomicUsize::new(0) })
+    }
+
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// The claim's key, once it has one.
@@ -223,16 +260,12 @@ impl Drop for WaitGuard {
 pub(super) struct Claims(Mutex<HashMap<ClaimId, Arc<Entry>>>);
 
 impl Claims {
-    fn table(&self) -> MutexGuard<'_, HashMap<ClaimId, Arc<Entry>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn get_or_insert(&self, claim: &Claim) -> Arc<Entry> {
         let new = || {
             let value = keys::value(claim.id, clock::wall().as_micros(), seconds(claim.ttl), &claim.record);
             Entry::new(&claim.name, claim.id, value, State::new(clock::now().plus(claim.ttl)))
         };
-        self.table().entry(claim.id).or_insert_with(new).clone()
+        lock(&self.0).entry(claim.id).or_insert_with(new).clone()
     }
 
     /// Starts tracking a claim whose key was found on the server.
@@ -247,17 +280,17 @@ impl Claims {
         let mut state = State::new(Instant::FAR);
         (state.lease, state.created) = (Some(lease.clone()), Some(created));
         let entry = Entry::new(name, id, value, state);
-        self.table().entry(id).or_insert(entry).clone()
+        lock(&self.0).entry(id).or_insert(entry).clone()
     }
 
-    pub(super) fn get(&self, id: ClaimId) -> Option<Arc<Entry>> {
-        self.table().get(&id).cloned()
+    pub(super) fn get(&self, name: &Name, id: ClaimId) -> Option<Arc<Entry>> {
+        lock(&self.0).get(&id).filter(|entry| entry.name == *name).cloned()
     }
 
     /// Forgets a claim whose key is gone. Returns the dedicated leases that are now unused.
     pub(super) fn forget(&self, entry: &Arc<Entry>) -> Vec<Arc<Lease>> {
         {
-            let mut table = self.table();
+            let mut table = lock(&self.0);
             if table.get(&entry.id).is_some_and(|known| Arc::ptr_eq(known, entry)) {
                 table.remove(&entry.id);
             }
@@ -276,48 +309,10 @@ impl Claims {
     }
 
     pub(super) fn filter(&self, mut wanted: impl FnMut(&Entry) -> bool) -> Vec<Arc<Entry>> {
-        self.table().values().filter(|entry| wanted(entry)).cloned().collect()
+        lock(&self.0).values().filter(|entry| wanted(entry)).cloned().collect()
     }
 
     pub(super) fn count(&self) -> usize {
-        self.table().len()
-    }
-}
-
-impl Entry {
-    fn new(name: &Name, id: ClaimId, value: Vec<u8>, state: State) -> Arc<Self> {
-        let (name, state) = (name.clone(), Mutex::new(state));
-        Arc::new(Self { name, id, value, state, waiters: AtomicUsize::new(0) })
-    }
-}
-
-impl State {
-    /// Prepares to create the key again, at the back of the queue.
-    fn reset_position(&mut self) {
-        (self.created, self.granted, self.ahead, self.watching) = (None, None, None, None);
-    }
-
-    /// Whether the key was seen at the head of the queue. It stays there until it is deleted.
-    pub(super) fn is_first(&self) -> bool {
-        self.created.is_some() && self.granted == self.created
-    }
-
-    fn new(expires_at: Instant) -> Self {
-        Self {
-            naming_lease: None,
-            lease: None,
-            pending_moves: Vec::new(),
-            created: None,
-            granted: None,
-            ahead: None,
-            watching: None,
-            joined_long_queue: false,
-            queue: None,
-            has_holder_hint: false,
-            announced: None,
-            is_in_doubt: false,
-            expires_at,
-            is_expired: false,
-        }
+        lock(&self.0).len()
     }
 }

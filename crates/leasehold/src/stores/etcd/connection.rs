@@ -1,8 +1,8 @@
 //! The etcd client: one connection to one member, with failover to the others.
 
 use std::future::Future;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -18,13 +18,24 @@ use tonic_prost::ProstCodec;
 
 use super::config::EtcdConfig;
 use super::error::{CallError, Failure, Reason, classify};
-use super::messages::{AuthenticateRequest, AuthenticateResponse, Empty, StatusResponse};
+use super::messages::{
+    AuthenticateRequest, AuthenticateResponse, Empty, RangeRequest, RangeResponse, RequestOp, StatusResponse,
+    TxnRequest, TxnResponse,
+};
 use super::transport::{Connector, Transport};
 use crate::clock::{self, Instant};
 use crate::store::address::{Secret, login_variable};
 use crate::store::tls;
+use crate::stores::lock;
 use crate::types::{Error, ErrorKind, Result};
 
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const TXN: &str = "/etcdserverpb.KV/Txn";
+pub(super) const STATUS: &str = "/etcdserverpb.Maintenance/Status";
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+
+/// Keys per read transaction. A server accepts up to 128 operations in one.
+pub(super) const MAX_BATCH: usize = 100;
 /// The head start of each member before the next one is dialled in parallel.
 const STAGGER: Duration = Duration::from_millis(250);
 /// The pause after every member has failed. Jitter makes it up to four times as long.
@@ -69,7 +80,9 @@ pub(super) struct Client {
     pub(super) location: Arc<str>,
     pub(super) timeout: Duration,
     pub(super) runtime: Handle,
-    current: Mutex<(Option<Arc<Connection>>, u64)>,
+    current: Mutex<Option<Arc<Connection>>>,
+    /// Counts dials, to number the connections.
+    dials: AtomicU64,
     /// The dial in progress, shared by all callers.
     dial: Mutex<Option<watch::Receiver<DialResult>>>,
     /// The member to dial first: the last one that worked, or the one after the last that failed.
@@ -96,14 +109,11 @@ impl Client {
             timeout: config.timeout,
             runtime,
             current: Mutex::default(),
+            dials: AtomicU64::new(0),
             dial: Mutex::default(),
             first: AtomicUsize::new(0),
             revalidate: Notify::new(),
         }))
-    }
-
-    fn state(&self) -> MutexGuard<'_, (Option<Arc<Connection>>, u64)> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn user(&self) -> Option<&str> {
@@ -131,7 +141,7 @@ impl Client {
 
     /// Returns the current connection, dialling if there is none.
     pub(super) async fn connection(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Connection>> {
-        if let Some(connection) = self.state().0.clone() {
+        if let Some(connection) = lock(&self.current).clone() {
             return Ok(connection);
         }
         let mut dialled = self.join_dial();
@@ -146,7 +156,7 @@ impl Client {
 
     /// Joins the dial in progress, or starts one on the store's runtime.
     fn join_dial(self: &Arc<Self>) -> watch::Receiver<DialResult> {
-        let mut dial = self.dial.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dial = lock(&self.dial);
         if let Some(dialled) = dial.as_ref() {
             return dialled.clone();
         }
@@ -161,24 +171,20 @@ impl Client {
                 // During the pause, callers get the same error without any traffic.
                 clock::sleep(REDIAL_PAUSE + clock::jitter(REDIAL_PAUSE * 3)).await;
             }
-            *client.dial.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *lock(&client.dial) = None;
         });
         dialled
     }
 
     async fn dial_once(&self) -> Result<Arc<Connection>> {
-        if let Some(connection) = self.state().0.clone() {
+        if let Some(connection) = lock(&self.current).clone() {
             return Ok(connection);
         }
-        let (number, is_first) = {
-            let mut state = self.state();
-            state.1 += 1;
-            (state.1, state.1 == 1)
-        };
+        let number = self.dials.fetch_add(1, Ordering::Relaxed);
         let connection = self.dial_all(number).await?;
         self.first.store(connection.index, Ordering::Relaxed);
-        self.state().0 = Some(connection.clone());
-        if !is_first {
+        *lock(&self.current) = Some(connection.clone());
+        if number > 0 {
             self.request_revalidation();
         }
         Ok(connection)
@@ -265,11 +271,11 @@ impl Client {
 
     /// Abandons an unresponsive connection. The next dial starts with another member.
     pub(super) fn abandon(&self, connection: &Connection) {
-        let mut state = self.state();
-        if state.0.as_ref().is_some_and(|current| current.number == connection.number) {
-            state.0 = None;
+        let mut current = lock(&self.current);
+        if current.as_ref().is_some_and(|current| current.number == connection.number) {
+            *current = None;
             self.first.store((connection.index + 1) % self.endpoints.len(), Ordering::Relaxed);
-            drop(state);
+            drop(current);
             self.request_revalidation();
         }
         connection.abandoned.send_replace(true);
@@ -277,12 +283,12 @@ impl Client {
 
     /// The number of the current connection.
     pub(super) fn number(&self) -> Option<u64> {
-        self.state().0.as_ref().map(|connection| connection.number)
+        lock(&self.current).as_ref().map(|connection| connection.number)
     }
 
     /// Abandons the connection with this number if it is still the current one.
     pub(super) fn abandon_by_number(&self, number: u64) {
-        let current = self.state().0.clone();
+        let current = lock(&self.current).clone();
         if let Some(connection) = current.filter(|connection| connection.number == number) {
             self.abandon(&connection);
         }
@@ -299,10 +305,35 @@ impl Client {
                 }
             }
             Failure::Unsent(_) | Failure::MemberUnavailable(_) | Failure::Unknown(_) => {
-                self.abandon(connection)
+                self.abandon(connection);
             }
             Failure::Final(_) => {}
         }
+    }
+
+    pub(super) async fn read(
+        self: &Arc<Self>,
+        request: RangeRequest,
+        deadline: Instant,
+    ) -> Result<RangeResponse, CallError> {
+        self.call(RANGE, request, Effect::Reads, deadline).await
+    }
+
+    /// Runs several reads in one transaction.
+    pub(super) async fn read_all(
+        self: &Arc<Self>,
+        reads: Vec<RequestOp>,
+        deadline: Instant,
+    ) -> Result<TxnResponse, CallError> {
+        self.call(TXN, TxnRequest::unconditional(reads), Effect::Reads, deadline).await
+    }
+
+    pub(super) async fn write(
+        self: &Arc<Self>,
+        request: TxnRequest,
+        deadline: Instant,
+    ) -> Result<TxnResponse, CallError> {
+        self.call(TXN, request, Effect::Writes, deadline).await
     }
 
     /// Makes a unary call. Retries up to twice if it is a read or certainly had no effect.
@@ -387,7 +418,7 @@ impl Client {
         old: Option<&MetadataValue<Ascii>>,
         deadline: Instant,
     ) -> Result<()> {
-        let Some(mut login) = self.login(connection, old) else { return Ok(()) };
+        let Some(mut login) = self.join_login(connection, old) else { return Ok(()) };
         let started = clock::now();
         let login = clock::timeout_at(deadline, login.wait_for(Option::is_some)).await;
         if let Some(login) = login.and_then(|login| login.ok()?.clone()) {
@@ -406,12 +437,12 @@ impl Client {
 
     /// Joins the login in progress, or starts one. Returns `None` if the token has already been replaced. The
     /// login is spawned because others depend on it even if this caller is no longer polled.
-    fn login(
+    fn join_login(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
         old: Option<&MetadataValue<Ascii>>,
     ) -> Option<watch::Receiver<LoginResult>> {
-        let mut login = connection.login();
+        let mut login = lock(&connection.login);
         if connection.token().as_ref() != old {
             return None;
         }
@@ -427,7 +458,7 @@ impl Client {
                 client.abandon(&connection);
             }
             // The new token is already stored, so another login starts only if that is rejected too.
-            *connection.login() = None;
+            *lock(&connection.login) = None;
             let _ = sender.send_replace(Some(result));
         });
         Some(logged_in)
@@ -445,18 +476,14 @@ impl Client {
                 .on_store(&self.location),
             _ => error.on_store(&self.location),
         })?;
-        *connection.token.lock().unwrap_or_else(PoisonError::into_inner) = token;
+        *lock(&connection.token) = token;
         Ok(())
     }
 }
 
 impl Connection {
     fn token(&self) -> Option<MetadataValue<Ascii>> {
-        self.token.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn login(&self) -> MutexGuard<'_, Option<watch::Receiver<LoginResult>>> {
-        self.login.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.token).clone()
     }
 
     /// Resolves when the connection is abandoned.
@@ -472,7 +499,7 @@ impl Connection {
         &self,
         path: &'static str,
         requests: impl Stream<Item = Req> + Send + 'static,
-    ) -> std::result::Result<Streaming<Reply>, Status>
+    ) -> Result<Streaming<Reply>, Status>
     where
         Req: prost::Message + 'static,
         Reply: prost::Message + Default + 'static,
@@ -484,10 +511,7 @@ impl Connection {
     }
 }
 
-const STATUS: &str = "/etcdserverpb.Maintenance/Status";
-const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
-
-async fn ready(transport: &Transport) -> std::result::Result<Grpc<Transport>, Status> {
+async fn ready(transport: &Transport) -> Result<Grpc<Transport>, Status> {
     let mut grpc = Grpc::with_origin(transport.clone(), transport.member().clone())
         .max_decoding_message_size(MAX_REPLY_BYTES);
     grpc.ready().await.map_err(Status::from_error)?;
@@ -509,7 +533,7 @@ async fn unary<Req, Reply>(
     token: Option<&MetadataValue<Ascii>>,
     path: &'static str,
     message: Req,
-) -> std::result::Result<Reply, Status>
+) -> Result<Reply, Status>
 where
     Req: prost::Message + 'static,
     Reply: prost::Message + Default + 'static,

@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use super::EtcdStore;
-use super::connection::Effect;
+use super::connection::{Effect, STATUS};
 use super::messages::{
-    AlarmResponse, Compare, Empty, MemberListResponse, PutRequest, RangeRequest, RequestOp, StatusResponse,
-    TXN, TxnRequest, TxnResponse,
+    AlarmResponse, Compare, Empty, MemberListResponse, RangeRequest, RequestOp, StatusResponse, TxnRequest,
 };
 use crate::clock;
 use crate::types::{Finding, Name, Result, Severity};
 
-const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 const MEMBERS: &str = "/etcdserverpb.Cluster/MemberList";
 
@@ -108,26 +106,15 @@ impl EtcdStore {
             names.join(", "),
             self.client.names().join(", ")
         );
-        Ok(match voters {
-            0..=2 => Finding::new(
-                "members",
+        let (severity, meaning) = match voters {
+            0..=2 => (Severity::Warning, "the loss of one stops all locks: run three or five".to_owned()),
+            _ if self.client.names().len() == 1 => (
                 Severity::Warning,
-                found,
-                "the loss of one stops all locks: run three or five",
+                "the URL names one: while that is away, so are the locks. Name all of them".to_owned(),
             ),
-            _ if self.client.names().len() == 1 => Finding::new(
-                "members",
-                Severity::Warning,
-                found,
-                "the URL names one: while that is away, so are the locks. Name all of them",
-            ),
-            voters => Finding::new(
-                "members",
-                Severity::Good,
-                found,
-                format!("locks go on while {} of them are up", voters / 2 + 1),
-            ),
-        })
+            _ => (Severity::Good, format!("locks go on while {} of them are up", voters / 2 + 1)),
+        };
+        Ok(Finding::new("members", severity, found, meaning))
     }
 
     async fn alarms(&self) -> Result<Finding> {
@@ -178,21 +165,19 @@ impl EtcdStore {
         let name = Name::new(format!("leasehold-probe-{}", clock::claim_id()))?;
         let lease = self.leases.grant(self.guarantees.least_ttl, deadline).await?;
         let key = self.keyspace.key(&name, lease.id);
-        let put = PutRequest { key: key.clone(), lease: lease.id, ..PutRequest::default() };
+        let put = RequestOp::put(key.clone(), Vec::new(), lease.id);
         let compare = vec![Compare::created_at(&self.keyspace.tombstone(clock::claim_id()), 0)];
         let read = RangeRequest::oldest_first(self.keyspace.span(&name)).at_most(1);
         // A transaction cannot both create and delete the same key.
-        let create = TxnRequest { compare, success: vec![put.into(), read.into()], failure: Vec::new() };
-        let delete = TxnRequest { success: vec![RequestOp::delete(&key)], ..TxnRequest::default() };
-        let mut reply = Ok(());
-        for request in [create, delete] {
-            if reply.is_ok() {
-                let done = self.client.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await;
-                reply = done.map(drop).map_err(Into::into);
-            }
-        }
+        let create = TxnRequest { compare, success: vec![put, read.into()], failure: Vec::new() };
+        let delete = TxnRequest::unconditional(vec![RequestOp::delete(&key)]);
+        let result = async {
+            self.client.write(create, deadline).await?;
+            self.client.write(delete, deadline).await
+        };
+        let result = result.await;
         self.leases.revoke(&lease);
-        reply
+        Ok(result.map(drop)?)
     }
 }
 

@@ -65,15 +65,8 @@ impl Failure {
     }
 }
 
-fn was_not_sent(status: &Status) -> bool {
-    let mut cause = status.source();
-    while let Some(error) = cause {
-        if error.is::<NotSent>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(status.source(), |&error| error.source())
 }
 
 const MAJORITY_ADVICE: &str = "is a majority of the members up, and can they reach each other?";
@@ -90,7 +83,7 @@ pub(super) fn classify(status: Status, user: Option<&str>) -> Failure {
             .caused_by(Reason(status));
         return Failure::Unauthenticated(error);
     }
-    if was_not_sent(&status) {
+    if causes(&status).any(<dyn std::error::Error>::is::<NotSent>) {
         let error = Error::new(ErrorKind::Unavailable, "could not reach etcd").caused_by(Reason(status));
         return Failure::Unsent(error.advise(MAJORITY_ADVICE));
     }
@@ -169,20 +162,22 @@ pub(super) struct Reason(pub(super) Status);
 impl std::fmt::Display for Reason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut message = self.0.message().to_owned();
-        let mut cause = self.0.source();
-        while let Some(error) = cause {
+        for error in causes(&self.0) {
             // The causes often repeat each other.
             let text = error.to_string();
             if !message.contains(&text) {
                 message = format!("{message}: {text}");
             }
-            cause = error.source();
         }
         f.write_str(&message)
     }
 }
 
 impl std::error::Error for Reason {}
+
+pub(super) fn claim_withdrawn() -> Error {
+    Error::new(ErrorKind::Rejected, "this claim was withdrawn before its request arrived")
+}
 
 #[cfg(test)]
 mod tests {

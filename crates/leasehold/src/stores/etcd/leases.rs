@@ -1,23 +1,23 @@
 //! Leases. Claims that their holders renew share a lease, so one keep-alive covers many locks.
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::stream;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::connection::{Client, Connection, Effect};
+use super::connection::{Client, Effect};
 use super::error::CallError;
 use super::messages::{LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseRevokeResponse, LeaseTtl};
+use super::stream::{Outbox, Protocol};
 use crate::clock::{self, Instant, Now};
 use crate::stores::lease_pool::{LeasePool, SharedLease, runtime_shut_down};
+use crate::stores::lock;
 use crate::types::{Error, ErrorKind, Name, Result};
 
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
-const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
 
 /// Attempts per keep-alive, if its stream keeps closing before the reply.
@@ -66,7 +66,7 @@ impl Lease {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     pub(super) fn ttl(&self) -> Duration {
@@ -177,19 +177,6 @@ pub(super) struct Leases {
     keep_alives: Arc<Mutex<KeepAlives>>,
 }
 
-#[derive(Debug, Default)]
-struct KeepAlives {
-    /// The stream of now, by its number.
-    ask: Option<(u64, mpsc::UnboundedSender<LeaseId>)>,
-    streams: u64,
-    /// The unanswered keep-alives of each lease, in order, each with the number of its stream.
-    waiting: HashMap<i64, VecDeque<(u64, oneshot::Sender<i64>)>>,
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Rounds a TTL up to whole seconds, etcd's unit.
 pub(super) fn seconds(ttl: Duration) -> i64 {
     let whole = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
@@ -245,7 +232,7 @@ impl Leases {
     /// Returns the ID of a lease for tombstones.
     pub(super) async fn tombstone_lease(&self, deadline: Instant) -> Result<i64> {
         let now = clock::now();
-        let known = locked(&self.tombstone_lease).clone();
+        let known = lock(&self.tombstone_lease).clone();
         if let Some(lease) =
             known.filter(|lease| lease.remaining(now).saturating_add(TOMBSTONE_WINDOW) > TOMBSTONE_TTL)
         {
@@ -253,13 +240,13 @@ impl Leases {
         }
         let lease = self.grant(TOMBSTONE_TTL, deadline).await?;
         let id = lease.id;
-        *locked(&self.tombstone_lease) = Some(lease);
+        *lock(&self.tombstone_lease) = Some(lease);
         Ok(id)
     }
 
     /// Called when the tombstone lease turns out to have been revoked.
     pub(super) fn forget_tombstone_lease(&self) {
-        *locked(&self.tombstone_lease) = None;
+        *lock(&self.tombstone_lease) = None;
     }
 
     /// Revokes a lease that has no keys left, in the background. If that fails, the lease expires. Foreign
@@ -280,7 +267,7 @@ impl Leases {
     pub(super) async fn keep_alive(&self, lease: &Lease, deadline: Instant) -> Result<bool> {
         for _ in 0..MAX_KEEP_ALIVE_ATTEMPTS {
             let (sent, number) = (clock::look(), self.client.number());
-            match clock::timeout_at(deadline, self.ask(lease.id)).await {
+            match clock::timeout_at(deadline, self.send_keep_alive(lease.id)).await {
                 Some(Ok(ttl)) if ttl > 0 => {
                     lease.confirm(sent, Duration::from_secs(ttl.unsigned_abs()));
                     return Ok(true);
@@ -302,24 +289,10 @@ impl Leases {
     }
 
     /// The reply is the lease's TTL.
-    fn ask(&self, id: i64) -> oneshot::Receiver<i64> {
+    fn send_keep_alive(&self, id: i64) -> oneshot::Receiver<i64> {
         let (sender, reply) = oneshot::channel();
-        let mut keep_alives = locked(&self.keep_alives);
-        let question = LeaseId { id };
-        let unsent = match &keep_alives.ask {
-            Some((_, ask)) => ask.send(question).err().map(|error| error.0),
-            None => Some(question),
-        };
-        if let Some(question) = unsent {
-            let (ask, asked) = mpsc::unbounded_channel();
-            let _ = ask.send(question);
-            keep_alives.streams += 1;
-            keep_alives.ask = Some((keep_alives.streams, ask));
-            let work =
-                beat(self.client.clone(), Arc::downgrade(&self.keep_alives), keep_alives.streams, asked);
-            self.client.runtime.spawn(work);
-        }
-        let stream = keep_alives.streams;
+        let mut keep_alives = lock(&self.keep_alives);
+        let stream = keep_alives.outbox.send(LeaseId { id }, &self.client, &self.keep_alives);
         // Registered under the lock, so the reply cannot arrive first.
         keep_alives.waiting.entry(id).or_default().push_back((stream, sender));
         reply
@@ -329,7 +302,7 @@ impl Leases {
     pub(super) async fn time_to_live(&self, id: i64, deadline: Instant) -> Option<Duration> {
         let reply =
             self.client.call::<_, LeaseTtl>(TIME_TO_LIVE, LeaseId { id }, Effect::Reads, deadline).await;
-        reply.ok().map(|sender| Duration::from_secs(u64::try_from(sender.ttl).unwrap_or_default()))
+        reply.ok().map(|reply| Duration::from_secs(u64::try_from(reply.ttl).unwrap_or_default()))
     }
 
     /// Revokes idle shared leases. Returns the remaining ones without keys, which no holder keeps alive.
@@ -381,68 +354,40 @@ async fn revoke(client: &Arc<Client>, id: i64) -> Result<(), CallError> {
     client.call::<_, LeaseRevokeResponse>(REVOKE, LeaseId { id }, Effect::Writes, deadline).await.map(drop)
 }
 
-/// Sends keep-alives and tells their answers, until the connection is over or nobody asks any more.
-async fn beat(
-    client: Arc<Client>,
-    keep_alives: Weak<Mutex<KeepAlives>>,
-    number: u64,
-    asked: mpsc::UnboundedReceiver<LeaseId>,
-) {
-    let deadline = client.deadline(None);
-    if let Ok(connection) = client.connection(deadline).await
-        && let Err(status) = replies(&connection, &keep_alives, number, asked).await
-    {
-        tracing::debug!(%status, "the stream of keep-alives ended");
-        client.recover(&connection, status).await;
-    }
-    if let Some(keep_alives) = keep_alives.upgrade() {
-        locked(&keep_alives).end(number);
-    }
+#[derive(Debug, Default)]
+struct KeepAlives {
+    outbox: Outbox<LeaseId>,
+    /// The unanswered keep-alives of each lease, in order, each with the number of its stream.
+    waiting: HashMap<i64, VecDeque<(u64, oneshot::Sender<i64>)>>,
 }
 
-async fn replies(
-    connection: &Connection,
-    keep_alives: &Weak<Mutex<KeepAlives>>,
-    number: u64,
-    asked: mpsc::UnboundedReceiver<LeaseId>,
-) -> Result<(), Status> {
-    let requests = stream::unfold(asked, |mut asked| async move { Some((asked.recv().await?, asked)) });
-    let work = async {
-        let mut replies = connection.stream::<LeaseId, LeaseTtl>(KEEP_ALIVE, requests).await?;
-        while let Some(reply) = replies.message().await? {
-            let Some(keep_alives) = keep_alives.upgrade() else { break };
-            locked(&keep_alives).hear(number, &reply);
-        }
-        Ok(())
-    };
-    tokio::select! {
-        ended = work => ended,
-        () = connection.abandoned() => Ok(()),
-    }
-}
+impl Protocol for KeepAlives {
+    type Request = LeaseId;
+    type Reply = LeaseTtl;
+    const PATH: &'static str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-impl KeepAlives {
-    /// Fails the keep-alives that were sent on this stream.
-    fn end(&mut self, number: u64) {
-        if self.ask.as_ref().is_some_and(|(stream, _)| *stream == number) {
-            self.ask = None;
-        }
-        self.waiting.retain(|_, waiting| {
-            waiting.retain(|(stream, _)| *stream != number);
-            !waiting.is_empty()
-        });
+    fn outbox(&mut self) -> &mut Outbox<LeaseId> {
+        &mut self.outbox
     }
 
-    fn hear(&mut self, number: u64, reply: &LeaseTtl) {
-        let Some(waiting) = self.waiting.get_mut(&reply.id) else { return };
+    fn receive(&mut self, stream: u64, reply: &LeaseTtl) -> Result<(), Status> {
+        let Some(waiting) = self.waiting.get_mut(&reply.id) else { return Ok(()) };
         // The server replies in order within a stream.
-        if let Some(at) = waiting.iter().position(|(stream, _)| *stream == number)
-            && let Some((_, sender)) = waiting.remove(at)
+        if let Some(index) = waiting.iter().position(|(sent_on, _)| *sent_on == stream)
+            && let Some((_, sender)) = waiting.remove(index)
         {
             let _ = sender.send(reply.ttl);
         }
         if waiting.is_empty() {
             self.waiting.remove(&reply.id);
         }
+        Ok(())
+    }
+
+    fn abort(&mut self, stream: u64) {
+        self.waiting.retain(|_, waiting| {
+            waiting.retain(|(sent_on, _)| *sent_on != stream);
+            !waiting.is_empty()
+        });
     }
 }

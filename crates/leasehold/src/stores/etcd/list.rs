@@ -6,16 +6,14 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt as _};
 
 use super::EtcdStore;
-use super::connection::Effect;
+use super::connection::MAX_BATCH;
 use super::keys::{holder, token, waiter};
-use super::messages::{KeyValue, RANGE, RangeRequest, RangeResponse, TXN, TxnRequest, TxnResponse};
+use super::messages::{KeyValue, RangeRequest};
 use crate::clock::Instant;
 use crate::types::{LockView, Name, Page, Query, Result};
 
 /// Keys per page of a scan. Values are skipped, because those of other programs may be large.
 const PAGE_SIZE: i64 = 1000;
-/// Values in one look: a server takes up to 128 operations in a transaction.
-const VALUES: usize = 100;
 
 const MAX_CONCURRENT_LEASE_READS: usize = 32;
 
@@ -43,7 +41,7 @@ impl EtcdStore {
                     locks.pop_last();
                 }
                 let next = locks.keys().next_back().filter(|_| more).cloned();
-                let locks = self.with_values(locks, 1).await?;
+                let locks = self.with_values(locks).await?;
                 let leases: BTreeSet<i64> =
                     locks.values().filter_map(|keys| keys.first()).map(|kv| kv.lease).collect();
                 let deadline = self.client.deadline(None);
@@ -76,11 +74,9 @@ impl EtcdStore {
         // In etcdctl's format, key order differs from name order (`a!/1` sorts before `a/1`), so every page
         // of names requires a scan of all keys.
         loop {
-            let mut request = RangeRequest { key: from, range_end: end.clone(), ..RangeRequest::default() }
-                .without_values();
-            request.limit = PAGE_SIZE;
+            let request = RangeRequest::all((from, end.clone())).without_values().at_most(PAGE_SIZE);
             let deadline = self.client.deadline(None);
-            let reply: RangeResponse = self.client.call(RANGE, request, Effect::Reads, deadline).await?;
+            let reply = self.client.read(request, deadline).await?;
             let last = reply.kvs.last().map(|kv| kv.key.clone());
             for kv in reply.kvs {
                 let name = self.keyspace.name_of(&kv.key).filter(|name| name.is_listed_under(prefix));
@@ -103,16 +99,14 @@ impl EtcdStore {
     }
 
     /// Reads the value of each holder's key.
-    async fn with_values(&self, mut locks: Locks, each: usize) -> Result<Locks> {
-        let mut wanted: Vec<&mut KeyValue> =
-            locks.values_mut().flat_map(|keys| keys.iter_mut().take(each)).collect();
-        for batch in wanted.chunks_mut(VALUES) {
+    async fn with_values(&self, mut locks: Locks) -> Result<Locks> {
+        let mut wanted: Vec<&mut KeyValue> = locks.values_mut().filter_map(|keys| keys.first_mut()).collect();
+        for batch in wanted.chunks_mut(MAX_BATCH) {
             let reads = batch.iter().map(|kv| RangeRequest::one(&kv.key).into()).collect();
-            let request = TxnRequest { success: reads, ..TxnRequest::default() };
             let deadline = self.client.deadline(None);
-            let reply: TxnResponse = self.client.call(TXN, request, Effect::Reads, deadline).await?;
+            let reply = self.client.read_all(reads, deadline).await?;
             for (kv, read) in batch.iter_mut().zip(reply.into_reads()) {
-                match read.into_iter().next().filter(|read| read.create_revision == kv.create_revision) {
+                match read.filter(|read| read.create_revision == kv.create_revision) {
                     Some(read) => **kv = read,
                     // Deleted in the meantime.
                     None => kv.key.clear(),
@@ -120,7 +114,7 @@ impl EtcdStore {
             }
         }
         for (name, keys) in &mut locks {
-            if keys.len() > each && keys.iter().take(each).any(|kv| kv.key.is_empty()) {
+            if keys.len() > 1 && keys[0].key.is_empty() {
                 // The next waiter holds the lock now, and its value has not been read.
                 (*keys, _) = self.read_keys(name, self.client.deadline(None)).await?;
             }

@@ -3,10 +3,6 @@
 
 use prost::{Message, Oneof};
 
-pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
-
-pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
-
 /// Sorts by create revision.
 pub(super) const BY_CREATION: i32 = 2;
 pub(super) const ASCENDING: i32 = 1;
@@ -339,26 +335,18 @@ pub(super) struct AlarmResponse {
 }
 
 impl Compare {
+    fn equal(key: &[u8], target: i32, operand: Operand) -> Self {
+        Self { result: EQUAL, target, key: key.into(), operand: Some(operand), range_end: Vec::new() }
+    }
+
     /// The key was created at `revision`. Revision 0 means that it does not exist.
     pub(super) fn created_at(key: &[u8], revision: i64) -> Self {
-        Self {
-            result: EQUAL,
-            target: CREATION,
-            key: key.into(),
-            operand: Some(Operand::CreateRevision(revision)),
-            range_end: Vec::new(),
-        }
+        Self::equal(key, CREATION, Operand::CreateRevision(revision))
     }
 
     /// The key was last modified at `revision`.
     pub(super) fn modified_at(key: &[u8], revision: i64) -> Self {
-        Self {
-            result: EQUAL,
-            target: MODIFICATION,
-            key: key.into(),
-            operand: Some(Operand::ModRevision(revision)),
-            range_end: Vec::new(),
-        }
+        Self::equal(key, MODIFICATION, Operand::ModRevision(revision))
     }
 
     /// Every key in the range was created before `revision`. Revision 1 means that the range is empty.
@@ -368,13 +356,7 @@ impl Compare {
     }
 
     pub(super) fn has_value(key: &[u8], value: &[u8]) -> Self {
-        Self {
-            result: EQUAL,
-            target: VALUE,
-            key: key.into(),
-            operand: Some(Operand::Value(value.into())),
-            range_end: Vec::new(),
-        }
+        Self::equal(key, VALUE, Operand::Value(value.into()))
     }
 }
 
@@ -424,8 +406,29 @@ impl From<PutRequest> for RequestOp {
 }
 
 impl RequestOp {
+    pub(super) fn put(key: Vec<u8>, value: Vec<u8>, lease: i64) -> Self {
+        PutRequest { key, value, lease, ignore_value: false }.into()
+    }
+
     pub(super) fn delete(key: &[u8]) -> Self {
         Self { request: Some(Request::Delete(DeleteRequest { key: key.into() })) }
+    }
+}
+
+impl TxnRequest {
+    pub(super) fn unconditional(success: Vec<RequestOp>) -> Self {
+        Self { success, ..Self::default() }
+    }
+
+    /// Applies `operation` only if `condition` holds.
+    pub(super) fn guarded(condition: Compare, operation: RequestOp) -> Self {
+        Self { compare: vec![condition], success: vec![operation], failure: Vec::new() }
+    }
+}
+
+impl RangeResponse {
+    pub(super) fn into_first(self) -> Option<KeyValue> {
+        self.kvs.into_iter().next()
     }
 }
 
@@ -444,7 +447,7 @@ impl TxnResponse {
     }
 
     /// The first key found by each of the transaction's reads, in order.
-    pub(super) fn into_reads(self) -> impl Iterator<Item = Vec<KeyValue>> {
-        self.into_ranges().map(|range| range.kvs)
+    pub(super) fn into_reads(self) -> impl Iterator<Item = Option<KeyValue>> {
+        self.into_ranges().map(RangeResponse::into_first)
     }
 }

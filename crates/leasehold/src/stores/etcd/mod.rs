@@ -21,6 +21,7 @@ mod read;
 mod release;
 mod renew;
 mod revoke;
+mod stream;
 mod transport;
 mod waiting;
 mod watches;

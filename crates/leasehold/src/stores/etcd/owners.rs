@@ -1,17 +1,14 @@
 //! An index of the locks that each owner waits for, so that deadlock detection need not read every queue.
 //! Each waiting claim has a key under its owner, attached to the claim's lease.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
 
 use super::EtcdStore;
 use super::claims::Entry;
-use super::connection::Effect;
 use super::error::CallError;
 use super::keys::{Position, Value, Wait, holder, token, waiter};
-use super::messages::{
-    Compare, KeyValue, PutRequest, RANGE, RangeRequest, RangeResponse, TXN, TxnRequest, TxnResponse,
-};
+use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest};
 use crate::clock::Instant;
 use crate::types::{LockView, Name, Record, Result, Ticket};
 
@@ -21,7 +18,7 @@ const MAX_WAITS: i64 = 100;
 impl EtcdStore {
     /// Writes the claim's wait key, unless it has been written already.
     pub(super) async fn announce_wait(&self, ticket: &Ticket, owner: &str) -> Result<()> {
-        let entry = self.claims.get(ticket.id).filter(|entry| entry.name == ticket.name);
+        let entry = self.claims.get(&ticket.name, ticket.id);
         match entry.and_then(|entry| self.announcement(&entry, owner)) {
             Some(announcement) => announcement.await,
             None => Ok(()),
@@ -69,13 +66,13 @@ impl EtcdStore {
                 &self.keyspace.key_at(&entry.name, position),
                 position.created,
             )],
-            success: vec![PutRequest { key, value, lease: lease.id, ..PutRequest::default() }.into()],
+            success: vec![RequestOp::put(key, value, lease.id)],
             failure: Vec::new(),
         };
         let (client, entry) = (self.client.clone(), entry.clone());
         Some(async move {
             let deadline = client.deadline(Some(lease.ttl()));
-            let written = client.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await;
+            let written = client.write(request, deadline).await;
             match (&written, &mut entry.state().announced) {
                 // The key was not written, and a release that tried to delete it would be denied too.
                 (Err(CallError::Denied(_)), announced) => *announced = None,
@@ -90,7 +87,7 @@ impl EtcdStore {
     pub(super) async fn waits_of(&self, owner: &str) -> Result<Vec<LockView>> {
         let deadline = self.client.deadline(None);
         let request = RangeRequest::all(self.keyspace.waits(owner)).at_most(MAX_WAITS);
-        let reply: RangeResponse = self.client.call(RANGE, request, Effect::Reads, deadline).await?;
+        let reply = self.client.read(request, deadline).await?;
         let is_own = |kv: &KeyValue| self.keyspace.waiting_claim(owner, &kv.key).is_some();
         let waits: Vec<Wait> =
             reply.kvs.iter().filter(|kv| is_own(kv)).filter_map(|kv| Wait::decode(&kv.value)).collect();
@@ -99,25 +96,23 @@ impl EtcdStore {
         }
         let reads = waits
             .iter()
-            .map(|wait| RangeRequest::one(&self.keyspace.key_at(&wait.name, wait.position)).into());
-        let request = TxnRequest { success: reads.collect(), ..TxnRequest::default() };
-        let reply: TxnResponse = self.client.call(TXN, request, Effect::Reads, deadline).await?;
+            .map(|wait| RangeRequest::one(&self.keyspace.key_at(&wait.name, wait.position)).into())
+            .collect();
+        let reply = self.client.read_all(reads, deadline).await?;
         let mut views: BTreeMap<Name, LockView> = BTreeMap::new();
         for (wait, found) in waits.iter().zip(reply.into_reads()) {
-            let Some(own) =
-                found.into_iter().next().filter(|own| own.create_revision == wait.position.created)
-            else {
+            let Some(own) = found.filter(|own| own.create_revision == wait.position.created) else {
                 continue;
             };
             let view = match views.entry(wait.name.clone()) {
-                std::collections::btree_map::Entry::Occupied(view) => view.into_mut(),
-                std::collections::btree_map::Entry::Vacant(position) => {
+                btree_map::Entry::Occupied(view) => view.into_mut(),
+                btree_map::Entry::Vacant(slot) => {
                     let mut view = LockView::free(wait.name.clone());
                     if let Some(first) = self.holder_of(&wait.name, wait.holder, deadline).await? {
                         view.last_token = Some(token(first.create_revision));
                         view.holder = Some(holder(&first));
                     }
-                    position.insert(view)
+                    slot.insert(view)
                 }
             };
             // The claim may have been granted in the meantime.

@@ -4,13 +4,10 @@ use std::sync::Arc;
 
 use super::EtcdStore;
 use super::claims::Entry;
-use super::connection::Effect;
 use super::error::CallError;
 use super::keys::{Position, claim_in};
 use super::leases::Lease;
-use super::messages::{
-    KeyValue, RANGE, RangeRequest, RangeResponse, RequestOp, TXN, TxnRequest, TxnResponse,
-};
+use super::messages::{KeyValue, RangeRequest, RequestOp, TxnResponse};
 use super::queue::{Queue, QueueCache};
 use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Error, ErrorKind, Held, Name, Result};
@@ -22,7 +19,7 @@ impl EtcdStore {
     /// Reads all keys of a lock, oldest first. Also returns the revision of the read.
     pub(super) async fn read_keys(&self, name: &Name, deadline: Instant) -> Result<(Vec<KeyValue>, i64)> {
         let request = RangeRequest::oldest_first(self.keyspace.span(name));
-        let reply: RangeResponse = self.client.call(RANGE, request, Effect::Reads, deadline).await?;
+        let reply = self.client.read(request, deadline).await?;
         let revision = reply.header.map_or(0, |header| header.revision);
         let own = reply.kvs.into_iter().filter(|kv| self.keyspace.is_of(name, &kv.key));
         Ok((own.collect(), revision))
@@ -30,7 +27,7 @@ impl EtcdStore {
 
     /// Returns the entry for `held`, looking its key up on the server if the claim is not tracked.
     pub(super) async fn entry_of(&self, held: &Held, deadline: Instant) -> Result<Option<Arc<Entry>>> {
-        if let Some(entry) = self.claims.get(held.id).filter(|entry| entry.name == held.name) {
+        if let Some(entry) = self.claims.get(&held.name, held.id) {
             return Ok(Some(entry));
         }
         let request = RangeRequest::oldest_first(self.keyspace.span(&held.name));
@@ -38,7 +35,7 @@ impl EtcdStore {
             Some(created) => request.created_at(created),
             None => request,
         };
-        let reply: RangeResponse = self.client.call(RANGE, request, Effect::Reads, deadline).await?;
+        let reply = self.client.read(request, deadline).await?;
         let is_own =
             |kv: &KeyValue| self.keyspace.is_of(&held.name, &kv.key) && claim_in(&kv.value) == Some(held.id);
         let Some(found) = reply.kvs.into_iter().find(is_own) else { return Ok(None) };
@@ -88,7 +85,7 @@ impl EtcdStore {
         let holder = RangeRequest::one(&self.keyspace.holder(name));
         let reply = self.read_with_holder(reads.into_iter().collect(), Some(holder), deadline).await?;
         let revision = reply.revision();
-        let mut reads = reply.into_reads().map(|kvs| kvs.into_iter().next());
+        let mut reads = reply.into_reads();
         let previous = held.and_then(|_| reads.next().flatten());
         let hint = reads.next().flatten();
         let is_at = |position: Option<Position>| {
@@ -99,8 +96,8 @@ impl EtcdStore {
         }
         let Some(hint) = hint.and_then(|kv| Position::decode(&kv.value)) else { return Ok((None, revision)) };
         let request = RangeRequest::one(&self.keyspace.key_at(name, hint));
-        let reply: RangeResponse = self.client.call(RANGE, request, Effect::Reads, deadline).await?;
-        Ok((reply.kvs.into_iter().next().filter(is_at(Some(hint))), revision))
+        let reply = self.client.read(request, deadline).await?;
+        Ok((reply.into_first().filter(is_at(Some(hint))), revision))
     }
 
     /// Runs `reads`, followed by the optional read of the [`holder`](super::keys::Keyspace::holder) hint. The
@@ -112,15 +109,13 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<TxnResponse> {
         if let Some(holder) = holder {
-            let success = reads.iter().cloned().chain([holder.into()]).collect();
-            let request = TxnRequest { success, ..TxnRequest::default() };
-            match self.client.call(TXN, request, Effect::Reads, deadline).await {
+            let reads = reads.iter().cloned().chain([holder.into()]).collect();
+            match self.client.read_all(reads, deadline).await {
                 Err(CallError::Denied(_)) => {}
                 reply => return Ok(reply?),
             }
         }
-        let request = TxnRequest { success: reads, ..TxnRequest::default() };
-        Ok(self.client.call(TXN, request, Effect::Reads, deadline).await?)
+        Ok(self.client.read_all(reads, deadline).await?)
     }
 
     async fn read_queue(&self, name: &Name, deadline: Instant) -> Result<Queue> {
@@ -132,7 +127,7 @@ impl EtcdStore {
                 .without_values()
                 .at_most(PAGE_SIZE)
                 .at_revision(revision);
-            let reply: RangeResponse = self.client.call(RANGE, request, Effect::Reads, deadline).await?;
+            let reply = self.client.read(request, deadline).await?;
             if revision == 0 {
                 revision = reply.header.map_or(0, |header| header.revision);
             }
@@ -145,10 +140,9 @@ impl EtcdStore {
         }
         let mut queue = Queue::new(&self.keyspace, name, &kvs, revision);
         if let Some(first) = queue.holder.take() {
-            let reply: RangeResponse =
-                self.client.call(RANGE, RangeRequest::one(&first.key), Effect::Reads, deadline).await?;
+            let reply = self.client.read(RangeRequest::one(&first.key), deadline).await?;
             let is_same = |kv: &KeyValue| kv.create_revision == first.create_revision;
-            queue.holder = reply.kvs.into_iter().next().filter(is_same);
+            queue.holder = reply.into_first().filter(is_same);
         }
         Ok(queue)
     }

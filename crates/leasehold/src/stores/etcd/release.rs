@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use super::EtcdStore;
 use super::claims::Entry;
-use super::connection::Effect;
 use super::error::CallError;
-use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, RequestOp, TXN, TxnRequest, TxnResponse};
+use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest, TxnResponse};
 use crate::clock::Instant;
-use crate::types::{Held, Released, Result};
+use crate::types::{ClaimId, Held, Released, Result};
 
 /// What a release transaction also reads.
 #[derive(Clone, Copy)]
@@ -22,7 +21,7 @@ enum Reads {
 impl EtcdStore {
     pub(super) async fn release_claim(&self, held: &Held) -> Result<Released> {
         let deadline = self.client.deadline(None);
-        let known = self.claims.get(held.id).filter(|entry| entry.name == held.name);
+        let known = self.claims.get(&held.name, held.id);
         // A cancelled acquire request may still be in flight.
         let is_suspect = held.suspect || known.as_ref().is_some_and(|entry| entry.state().is_in_doubt);
         let entry = if known.is_some() {
@@ -46,7 +45,7 @@ impl EtcdStore {
             let (keys, _) = self.read_keys(&held.name, deadline).await?;
             return Ok(if keys.is_empty() { Released::NotHeld } else { Released::HeldByOther });
         };
-        let released = self.delete(held, &entry, &key, is_suspect, deadline).await?;
+        let released = self.delete(&entry, &key, is_suspect, deadline).await?;
         self.forget(&entry);
         Ok(released)
     }
@@ -58,14 +57,17 @@ impl EtcdStore {
         }
     }
 
+    async fn put_tombstone(&self, id: ClaimId, deadline: Instant) -> Result<RequestOp> {
+        let lease = self.leases.tombstone_lease(deadline).await?;
+        Ok(RequestOp::put(self.keyspace.tombstone(id), Vec::new(), lease))
+    }
+
     /// Marks the claim as withdrawn, so that its late requests are rejected.
     async fn write_tombstone(&self, held: &Held, deadline: Instant) -> Result<()> {
         loop {
-            let tombstone_lease = self.leases.tombstone_lease(deadline).await?;
-            let key = self.keyspace.tombstone(held.id);
-            let put = PutRequest { key, lease: tombstone_lease, ..PutRequest::default() };
-            let request = TxnRequest { success: vec![put.into()], ..TxnRequest::default() };
-            match self.client.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await {
+            let put = self.put_tombstone(held.id, deadline).await?;
+            let request = TxnRequest::unconditional(vec![put]);
+            match self.client.write(request, deadline).await {
                 Ok(_) => return Ok(()),
                 Err(CallError::NoLease) => self.leases.forget_tombstone_lease(),
                 Err(error) => return Err(error.into()),
@@ -75,7 +77,6 @@ impl EtcdStore {
 
     async fn delete(
         &self,
-        held: &Held,
         entry: &Entry,
         key: &[u8],
         is_suspect: bool,
@@ -86,16 +87,14 @@ impl EtcdStore {
         // Avoid reading the queue if it is already known whether the claim holds the lock.
         if let Some((known, released)) = self.expected_result(entry, key) {
             let (compare, reads) = (vec![is_own.clone(), known], Reads::None);
-            if self.delete_if(held, entry, key, compare, reads, is_suspect, deadline).await?.succeeded {
+            if self.delete_if(entry, key, compare, reads, is_suspect, deadline).await?.succeeded {
                 return Ok(released);
             }
         }
-        let reply =
-            self.delete_if(held, entry, key, vec![is_own], Reads::First, is_suspect, deadline).await?;
-        let was_there = reply.succeeded;
-        let first = reply.into_reads().next().and_then(|kvs| kvs.into_iter().next());
-        let created = entry.state().created;
-        self.release_result(held, key, was_there, (first, created), deadline).await
+        let reply = self.delete_if(entry, key, vec![is_own], Reads::First, is_suspect, deadline).await?;
+        let was_deleted = reply.succeeded;
+        let first = reply.into_reads().next().flatten();
+        self.release_result(entry, key, was_deleted, first, deadline).await
     }
 
     /// Predicts the result of a release, with the condition that proves it: either the claim's key still
@@ -111,10 +110,8 @@ impl EtcdStore {
     }
 
     /// Deletes the key and its hint keys if `compare` holds.
-    #[expect(clippy::too_many_arguments, reason = "they form one request")]
     async fn delete_if(
         &self,
-        held: &Held,
         entry: &Entry,
         key: &[u8],
         compare: Vec<Compare>,
@@ -123,7 +120,7 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<TxnResponse> {
         loop {
-            let first = RangeRequest::oldest_first(self.keyspace.span(&held.name)).at_most(1);
+            let first = RangeRequest::oldest_first(self.keyspace.span(&entry.name)).at_most(1);
             let mut failure: Vec<RequestOp> = match reads {
                 Reads::First => vec![first.into()],
                 Reads::None => Vec::new(),
@@ -134,27 +131,22 @@ impl EtcdStore {
                 let state = entry.state();
                 success.extend(state.announced.iter().map(|(wait, _)| RequestOp::delete(wait)));
                 if state.has_holder_hint {
-                    success.push(RequestOp::delete(&self.keyspace.holder(&held.name)));
+                    success.push(RequestOp::delete(&self.keyspace.holder(&entry.name)));
                 }
                 state.announced.is_some() || state.has_holder_hint
             };
             if is_suspect {
-                let tombstone_lease = match self.leases.tombstone_lease(deadline).await {
-                    Ok(tombstone_lease) => tombstone_lease,
+                let put = match self.put_tombstone(entry.id, deadline).await {
+                    Ok(put) => put,
                     Err(error) => return self.withdraw(entry, deadline).await.and(Err(error)),
                 };
-                let put = PutRequest {
-                    key: self.keyspace.tombstone(held.id),
-                    lease: tombstone_lease,
-                    ..PutRequest::default()
-                };
-                success.push(put.clone().into());
+                success.push(put.clone());
                 if matches!(reads, Reads::First) {
-                    failure.push(put.into());
+                    failure.push(put);
                 }
             }
             let request = TxnRequest { compare: compare.clone(), success, failure };
-            match self.client.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await {
+            match self.client.write(request, deadline).await {
                 Ok(reply) => return Ok(reply),
                 Err(CallError::NoLease) => self.leases.forget_tombstone_lease(),
                 Err(CallError::Full(error)) => {
@@ -174,26 +166,27 @@ impl EtcdStore {
     /// Derives the result of a release from the key that was `first` before it.
     async fn release_result(
         &self,
-        held: &Held,
+        entry: &Entry,
         key: &[u8],
-        was_there: bool,
-        (first, created): (Option<KeyValue>, Option<i64>),
+        was_deleted: bool,
+        first: Option<KeyValue>,
         deadline: Instant,
     ) -> Result<Released> {
-        let others = match first {
-            Some(first) if was_there && first.key == key => return Ok(Released::Released),
-            Some(first) if self.keyspace.is_of(&held.name, &first.key) => true,
+        let created = entry.state().created;
+        let has_others = match first {
+            Some(first) if was_deleted && first.key == key => return Ok(Released::Released),
+            Some(first) if self.keyspace.is_of(&entry.name, &first.key) => true,
             None => false,
             // The first key belongs to a nested name, so read this lock's queue.
             Some(_) => {
-                let (keys, _) = self.read_keys(&held.name, deadline).await?;
+                let (keys, _) = self.read_keys(&entry.name, deadline).await?;
                 let is_before = |kv: &KeyValue| created.is_none_or(|created| kv.create_revision < created);
-                if was_there && !keys.iter().any(is_before) {
+                if was_deleted && !keys.iter().any(is_before) {
                     return Ok(Released::Released);
                 }
                 !keys.is_empty()
             }
         };
-        Ok(if others { Released::HeldByOther } else { Released::NotHeld })
+        Ok(if has_others { Released::HeldByOther } else { Released::NotHeld })
     }
 }

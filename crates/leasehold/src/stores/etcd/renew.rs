@@ -8,19 +8,14 @@ use futures_util::future::join_all;
 
 use super::EtcdStore;
 use super::claims::Entry;
-use super::connection::Effect;
+use super::connection::MAX_BATCH;
 use super::error::CallError;
 use super::keys::{claim_in, token};
 use super::leases::{Lease, seconds};
-use super::messages::{
-    Compare, KeyValue, PutRequest, RANGE, RangeRequest, RangeResponse, TXN, TxnRequest, TxnResponse,
-};
+use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, TxnRequest};
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
 use crate::types::{Binding, Error, ErrorKind, Held, Renewal, Result};
-
-/// Keys in one look: a server takes up to 128 operations in a transaction.
-const BATCH: usize = 100;
 
 /// A lock being renewed.
 #[derive(Debug)]
@@ -37,7 +32,7 @@ impl EtcdStore {
     pub(super) async fn renew_all(&self, held: &[Held]) -> Vec<Result<Renewal>> {
         // Use the longest TTL: a lock near its maximum hold time must not shorten the others' deadline.
         let longest = held.iter().filter_map(|held| held.extend).max();
-        let deadline = self.client.deadline(longest.map(|ttl| ttl.max(self.guarantees.least_ttl)));
+        let deadline = self.renewal_deadline(longest);
         let items = join_all(held.iter().map(|held| self.prepare_renewal(held, deadline))).await;
         let mut keep_alives: HashMap<i64, Arc<Lease>> = HashMap::new();
         for item in items.iter().flatten().flatten().filter(|item| item.held.extend.is_some()) {
@@ -66,7 +61,7 @@ impl EtcdStore {
         // Read the keys after the keep-alives. A deposed leader may accept a keep-alive, but only the real
         // leader can serve the read.
         let live: Vec<&Item<'_>> = items.iter().flatten().flatten().collect();
-        let reads = join_all(live.chunks(BATCH).map(|batch| self.read_batch(batch, deadline))).await;
+        let reads = join_all(live.chunks(MAX_BATCH).map(|batch| self.read_batch(batch, deadline))).await;
         let mut reads = reads.into_iter().flatten();
         let missing = || Err(Error::new(ErrorKind::Unknown, "no answer"));
         let renewals = items.into_iter().map(|item| {
@@ -76,9 +71,7 @@ impl EtcdStore {
                 match (item?, read) {
                     (Some(item), Some(read)) => {
                         // A new deadline per lock, because it may have to move to another lease.
-                        let deadline = self
-                            .client
-                            .deadline(item.held.extend.map(|ttl| ttl.max(self.guarantees.least_ttl)));
+                        let deadline = self.renewal_deadline(item.held.extend);
                         self.renew_one(&item, read, keep_alives, deadline).await
                     }
                     _ => Ok(Renewal::Lost),
@@ -86,6 +79,10 @@ impl EtcdStore {
             }
         });
         join_all(renewals).await
+    }
+
+    fn renewal_deadline(&self, ttl: Option<Duration>) -> Instant {
+        self.client.deadline(ttl.map(|ttl| ttl.max(self.guarantees.least_ttl)))
     }
 
     /// Records that the server no longer has `lease`, and triggers revalidation of the other locks.
@@ -112,15 +109,10 @@ impl EtcdStore {
 
     /// Reads each lock's key. `None` means that it was deleted or recreated.
     async fn read_batch(&self, batch: &[&Item<'_>], deadline: Instant) -> Vec<Result<Option<KeyValue>>> {
-        let request = TxnRequest {
-            success: batch.iter().map(|item| RangeRequest::one(&item.key).without_values().into()).collect(),
-            ..TxnRequest::default()
-        };
-        let reply = self.client.call::<_, TxnResponse>(TXN, request, Effect::Reads, deadline).await;
-        match reply {
+        let reads = batch.iter().map(|item| RangeRequest::one(&item.key).without_values().into()).collect();
+        match self.client.read_all(reads, deadline).await {
             Ok(reply) => {
-                let own = |(item, kvs): (&&Item<'_>, Vec<KeyValue>)| Ok(item.granted_key(kvs));
-                batch.iter().zip(reply.into_reads()).map(own).collect()
+                batch.iter().zip(reply.into_reads()).map(|(item, kv)| Ok(item.granted_key(kv))).collect()
             }
             Err(error) => vec![Err(error.into()); batch.len()],
         }
@@ -194,8 +186,8 @@ impl EtcdStore {
             return Ok(false);
         }
         let request = RangeRequest::one(&item.key);
-        let reply: RangeResponse = self.client.call(RANGE, request, Effect::Reads, deadline).await?;
-        let own = reply.kvs.into_iter().next();
+        let reply = self.client.read(request, deadline).await?;
+        let own = reply.into_first();
         let own = own.filter(|own| own.create_revision == seen.create_revision);
         Ok(own.is_none_or(|own| claim_in(&own.value) != Some(item.held.id)))
     }
@@ -263,14 +255,14 @@ impl EtcdStore {
             success: vec![put.into()],
             failure: vec![RangeRequest::one(key).without_values().into()],
         };
-        let reply = self.client.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await;
+        let reply = self.client.write(request, deadline).await;
         match reply {
             Ok(reply) if reply.succeeded => {
                 self.record_move(entry, old, &lease);
                 Ok(Some(lease))
             }
             Ok(reply) => {
-                if item.granted_key(reply.into_reads().next().unwrap_or_default()).is_some() {
+                if item.granted_key(reply.into_reads().next().flatten()).is_some() {
                     let message = "the lock was put on another lease at the same time";
                     return Err(Error::new(ErrorKind::Unknown, message));
                 }
@@ -295,8 +287,8 @@ impl Item<'_> {
     }
 
     /// Returns the key if its create revision matches the grant.
-    fn granted_key(&self, kvs: Vec<KeyValue>) -> Option<KeyValue> {
+    fn granted_key(&self, kv: Option<KeyValue>) -> Option<KeyValue> {
         let created = self.held.token.or_else(|| self.entry.state().created.map(token));
-        kvs.into_iter().next().filter(|kv| created == Some(token(kv.create_revision)))
+        kv.filter(|kv| created == Some(token(kv.create_revision)))
     }
 }

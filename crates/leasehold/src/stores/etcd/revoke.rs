@@ -4,11 +4,10 @@
 use std::sync::Arc;
 
 use super::EtcdStore;
-use super::connection::Effect;
-use super::error::CallError;
+use super::error::{CallError, claim_withdrawn};
 use super::keys::{claim_in, revoker_value, token};
 use super::leases::{Lease, seconds};
-use super::messages::{Compare, KeyValue, PutRequest, TXN, TxnRequest, TxnResponse};
+use super::messages::{Compare, KeyValue, RequestOp, TxnRequest};
 use crate::clock::{self, Instant};
 use crate::types::{Claim, Error, ErrorKind, Held, Result, Revoked};
 
@@ -36,9 +35,7 @@ impl EtcdStore {
         let may_be_applied = matches!(written, Err(CallError::Full(_)));
         let rejection = match written {
             Ok(true) => return Ok(Revoked::Revoked(lease.remaining(clock::now()).min(by.ttl))),
-            Ok(false) => {
-                Error::new(ErrorKind::Rejected, "this claim was withdrawn before its request arrived")
-            }
+            Ok(false) => claim_withdrawn(),
             Err(CallError::Full(error)) => error,
             // The key may be attached to the lease, so let the lease expire.
             Err(CallError::Failed(error)) if error.kind() == ErrorKind::Unknown => return Err(error),
@@ -118,8 +115,7 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<bool, CallError> {
         let value = revoker_value(by.id, clock::wall().as_micros(), seconds(by.ttl), &by.record);
-        let put =
-            PutRequest { key: found.key.clone(), value: value.clone(), lease: lease.id, ignore_value: false };
+        let put = RequestOp::put(found.key.clone(), value.clone(), lease.id);
         let request = TxnRequest {
             // Compare the value, because the holder may move the key to another lease in the meantime. A late
             // request has no effect.
@@ -128,10 +124,10 @@ impl EtcdStore {
                 Compare::has_value(&found.key, &found.value),
                 Compare::created_at(&self.keyspace.tombstone(by.id), 0),
             ],
-            success: vec![put.into()],
+            success: vec![put],
             failure: Vec::new(),
         };
-        let reply: TxnResponse = self.client.call(TXN, request, Effect::Writes, deadline).await?;
+        let reply = self.client.write(request, deadline).await?;
         if reply.succeeded {
             let kv = KeyValue { value, lease: lease.id, ..found.clone() };
             self.adopt(&by.name, by.id, kv, lease);

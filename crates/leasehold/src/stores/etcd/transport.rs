@@ -86,7 +86,7 @@ impl Transport {
         connector: &Connector,
         member: &Uri,
         runtime: &Handle,
-    ) -> std::result::Result<Self, StdError> {
+    ) -> Result<Self, StdError> {
         let stream = connector.tcp.clone().call(member.clone()).await?.into_inner();
         match &connector.tls {
             Some(tls) => {
@@ -101,7 +101,7 @@ impl Transport {
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         member: &Uri,
         runtime: &Handle,
-    ) -> std::result::Result<Self, StdError> {
+    ) -> Result<Self, StdError> {
         let (calls, mut connection) = h2::client::Builder::new()
             .initial_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
@@ -132,7 +132,7 @@ impl Service<Request<tonic::body::Body>> for Transport {
     type Error = StdError;
     type Future = BoxFuture<Self::Response, Self::Error>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<std::result::Result<(), StdError>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StdError>> {
         self.calls.poll_ready(cx).map_err(|error| NotSent(error).into())
     }
 
@@ -187,7 +187,7 @@ impl Body for ResponseBody {
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<std::result::Result<Frame<Bytes>, h2::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
         let Some(part) = ready!(self.stream.poll_data(cx)) else {
             let trailers = ready!(self.stream.poll_trailers(cx));
             return Poll::Ready(trailers.map(|trailers| trailers.map(Frame::trailers)).transpose());
@@ -200,7 +200,7 @@ impl Body for ResponseBody {
 
 /// Drives a connection until it closes or a ping goes unanswered.
 async fn drive(
-    connection: impl Future<Output = std::result::Result<(), h2::Error>>,
+    connection: impl Future<Output = Result<(), h2::Error>>,
     pings: Option<PingPong>,
     open: Weak<()>,
 ) {

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use super::EtcdStore;
 use super::claims::Entry;
-use super::connection::Effect;
 use super::error::CallError;
 use super::keys::{Position, token};
-use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, TXN, TxnRequest, TxnResponse};
+use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest};
 use super::queue::Ahead;
 use super::watches::Watch;
 use crate::clock::{self, Instant};
@@ -34,7 +33,7 @@ struct Observation {
 impl EtcdStore {
     /// Waits until the claim's key heads the queue.
     pub(super) async fn wait(&self, ticket: &Ticket) -> Woken {
-        let Some(entry) = self.claims.get(ticket.id).filter(|entry| entry.name == ticket.name) else {
+        let Some(entry) = self.claims.get(&ticket.name, ticket.id) else {
             return Woken::Look;
         };
         // The lease is kept alive while this guard exists.
@@ -170,7 +169,7 @@ impl EtcdStore {
         });
         let reply = self.read_with_holder(reads, holder, deadline).await?;
         let revision = reply.revision();
-        let mut found = reply.into_reads().map(|kvs| kvs.into_iter().next());
+        let mut found = reply.into_reads();
         let own = found.next().flatten();
         let existing: Vec<Position> = known
             .into_iter()
@@ -197,21 +196,15 @@ impl EtcdStore {
             }
             state.has_holder_hint = true;
         }
-        let put = PutRequest {
-            key: self.keyspace.holder(&entry.name),
-            value: own.encode().into_bytes(),
-            lease,
-            ignore_value: false,
-        };
-        let request = TxnRequest {
-            compare: vec![Compare::created_at(&self.keyspace.key_at(&entry.name, own), own.created)],
-            success: vec![put.into()],
-            failure: Vec::new(),
-        };
+        let put = RequestOp::put(self.keyspace.holder(&entry.name), own.encode().into_bytes(), lease);
+        let request = TxnRequest::guarded(
+            Compare::created_at(&self.keyspace.key_at(&entry.name, own), own.created),
+            put,
+        );
         let (client, entry) = (self.client.clone(), entry.clone());
         self.client.runtime.spawn(async move {
             let deadline = client.deadline(None);
-            if let Err(error) = client.call::<_, TxnResponse>(TXN, request, Effect::Writes, deadline).await {
+            if let Err(error) = client.write(request, deadline).await {
                 if matches!(error, CallError::Denied(_)) {
                     // The hint was not written, and a release that tried to delete it would be denied too.
                     entry.state().has_holder_hint = false;
