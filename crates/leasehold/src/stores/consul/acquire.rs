@@ -32,15 +32,14 @@ impl ConsulStore {
         check_ttl(&self.guarantees, claim.ttl)?;
         if claim.record.len() > MAX_RECORD_BYTES {
             return Err(Error::invalid(format!(
-                "the record of the claim has {} bytes, at most {MAX_RECORD_BYTES} are allowed",
+                "the claim's record has {} bytes, at most {MAX_RECORD_BYTES} are allowed",
                 claim.record.len()
             )));
         }
         if claim.tokens > 1 {
-            let message = "Consul gives one token with a grant, and a block of them was asked for";
-            return Err(Error::new(ErrorKind::Unsupported, message).advise(
-                "use the default fairness: a lock is not passed on within a process over this store",
-            ));
+            let message = "Consul issues one fencing token per grant and cannot reserve a block of them";
+            return Err(Error::new(ErrorKind::Unsupported, message)
+                .advise("use the default fairness: this store does not support hand-offs within a process"));
         }
         Ok(whole_millis(claim.ttl))
     }
@@ -146,7 +145,7 @@ impl ConsulStore {
             unlocked = entry.map(|entry| entry.modify_index);
             if mentions(&errors, "invalid session") {
                 if std::mem::replace(&mut is_replaced, true) {
-                    let message = "Consul ends sessions as soon as they are made";
+                    let message = "Consul invalidates sessions as soon as they are created";
                     return Err(Error::new(ErrorKind::Unavailable, message));
                 }
                 attempt.replace(if session.is_shared {
@@ -206,14 +205,14 @@ impl ConsulStore {
 
 /// The placeholder reported as the holder during a lock-delay.
 fn lock_delay_holder() -> Holder {
-    let foreign = "nobody: Consul's lock-delay, after a holder that was lost";
+    let foreign = "nobody: Consul's lock-delay is in effect after a lost session";
     Holder { foreign: Some(foreign.into()), ..Holder::default() }
 }
 
 fn not_a_lock(entry: &Entry) -> Error {
     let message = match entry.flags {
-        SEMAPHORE_FLAGS => format!("the key {} is that of a Consul semaphore, not of a lock", entry.key),
-        flags => format!("the key {} is not a lock's: its flags are {flags:#x}", entry.key),
+        SEMAPHORE_FLAGS => format!("the key {} belongs to a Consul semaphore, not a lock", entry.key),
+        flags => format!("the key {} is not a lock: its flags are {flags:#x}", entry.key),
     };
     Error::new(ErrorKind::Rejected, message).advise("use another name or prefix, or remove the key")
 }

@@ -20,7 +20,8 @@ pub(super) async fn describe(client: &Client) -> Result<Option<Json>> {
     match client.get(&["agent", "self"], &[]).await {
         Ok(reply) if reply.status == StatusCode::OK => reply.json().map(Some),
         Ok(reply) => {
-            let message = format!("there is no Consul agent: {} {}", reply.status.as_u16(), reply.text());
+            let message =
+                format!("the server is not a Consul agent: {} {}", reply.status.as_u16(), reply.text());
             Err(Error::new(ErrorKind::Rejected, message).on_store(&client.location))
         }
         // Probably a missing permission. Any worse problem also fails the next request, which needs none.
@@ -97,7 +98,7 @@ mod tests {
             [1500, 10_000, 90_000, 3_600_000, 250, 0].map(Some)
         );
         assert_eq!(["s", "1", "1d", "-1s", "1e999s", "1..5s", ".s"].map(millis), [None; 7]);
-        assert_eq!(parse_duration(&"999999999999999h".repeat(6)), None, "more than a span can be");
+        assert_eq!(parse_duration(&"999999999999999h".repeat(6)), None, "overflow");
         let mut random = fastrand::Rng::with_seed(7);
         for _ in 0..20_000 {
             let parts = ["1", "9", ".", "h", "m", "s", "ms", "-", "é", " "];

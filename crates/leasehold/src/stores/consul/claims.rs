@@ -260,7 +260,7 @@ impl Tracked {
 
     fn begin(&mut self, claim: &Claim) -> Result<()> {
         if self.is_expired {
-            let message = "the time of the claim ran out, and what it has is being given back";
+            let message = "the claim has expired and is being released";
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
         let session = self.session.session();

@@ -21,7 +21,8 @@ pub const MOST_LOCK_DELAY: Duration = MAX_LOCK_DELAY;
 pub const TOKEN_VARIABLE: &str = "LEASEHOLD_CONSUL_TOKEN";
 
 const FORM: Form = Form {
-    example: "consul://[:token@]host[:port][/prefix][?dc=..&lock_delay=15s&timeout=5s], and for TLS consuls:// with ca=FILE or fingerprint=SHA256, cert=FILE&key=FILE",
+    example: "consul://[:token@]host[:port][/prefix][?dc=..&lock_delay=15s&timeout=5s], and for TLS \
+              consuls:// with ca=FILE or fingerprint=SHA256, cert=FILE&key=FILE",
     secret: "token",
 };
 const MAX_PREFIX_BYTES: usize = 512;
@@ -81,15 +82,14 @@ impl ConsulConfig {
 
     fn parse(text: &str) -> Result<Self> {
         // The parser's errors never quote the input, which may contain a token.
-        let url =
-            Url::parse(text).map_err(|error| FORM.bad(format!("the URL of the Consul agent: {error}")))?;
+        let url = Url::parse(text).map_err(|error| FORM.bad(format!("invalid Consul URL: {error}")))?;
         let is_tls = match url.scheme() {
             "consul" => false,
             "consuls" => true,
             other => return Err(FORM.bad(format!("unknown scheme {}", FORM.shown(other)))),
         };
         if !url.username().is_empty() {
-            return Err(FORM.bad("Consul knows no users: write the ACL token as consul://:TOKEN@host"));
+            return Err(FORM.bad("Consul has no users: write the ACL token as consul://:TOKEN@host"));
         }
         let (host, port) = FORM.host_of(&url, if is_tls { 8501 } else { 8500 })?;
         let token = url.password().map(|text| FORM.decoded(text, "token")).transpose()?;
@@ -106,7 +106,7 @@ impl ConsulConfig {
         };
         FORM.parameters(url.query().unwrap_or_default(), |key, value| config.take_parameter(key, value))?;
         if url.fragment().is_some() {
-            return Err(FORM.bad("a # ends the URL's text: write it as %23"));
+            return Err(FORM.bad("a # starts a URL fragment: write it as %23"));
         }
         config.check()
     }
@@ -117,7 +117,7 @@ impl ConsulConfig {
                 let name = FORM.decoded(value, "dc")?;
                 let fits = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
                 if name.is_empty() || !name.chars().all(fits) {
-                    return Err(FORM.bad("dc names no datacenter: letters, digits, - and _"));
+                    return Err(FORM.bad("dc is not a valid datacenter name: use letters, digits, - and _"));
                 }
                 self.datacenter = Some(name);
             }
@@ -126,7 +126,8 @@ impl ConsulConfig {
             _ if self.tls.take_parameter(FORM, key, value)? => {}
             _ => {
                 return Err(FORM.bad(format!(
-                    "unknown parameter {} (known: dc, lock_delay, timeout, and for TLS ca, fingerprint, cert, key)",
+                    "unknown parameter {} (known: dc, lock_delay, timeout, and for TLS ca, fingerprint, \
+                     cert, key)",
                     FORM.shown(key)
                 )));
             }
@@ -144,9 +145,7 @@ impl ConsulConfig {
         // The servers and `consul lock` normalise such paths, so two prefixes could refer to the same keys.
         let is_invalid = |part: &str| matches!(part, "" | "." | "..") || !part.chars().all(is_printable);
         if !self.prefix.is_empty() && self.prefix.split('/').any(is_invalid) {
-            return Err(
-                FORM.bad("the prefix has a part that is empty, . or .., or a character that is not printed")
-            );
+            return Err(FORM.bad("the prefix has an empty, . or .. segment, or an unprintable character"));
         }
         FORM.timeout(self.timeout)?;
         if let Some(delay) = self.lock_delay.configured().filter(|delay| *delay > MAX_LOCK_DELAY) {
@@ -207,7 +206,8 @@ mod tests {
 
     #[test]
     fn every_part_of_a_url_is_parsed() {
-        let url = "consuls://:t%2Fk+n@db.Example:7000/app%20x/locks/?dc=eu-1&ca=/ca%20x.pem&cert=/c&key=/k&lock_delay=0s&timeout=250ms";
+        let url = "consuls://:t%2Fk+n@db.Example:7000/app%20x/locks/\
+                   ?dc=eu-1&ca=/ca%20x.pem&cert=/c&key=/k&lock_delay=0s&timeout=250ms";
         let config = read(url);
         assert_eq!((&*config.host, config.port, config.is_tls), ("db.example", 7000, true));
         assert_eq!(config.token(|_| None).unwrap().expose(), "t/k+n");

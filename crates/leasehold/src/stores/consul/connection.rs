@@ -61,7 +61,7 @@ impl Reply {
     pub(super) fn json<T: DeserializeOwned>(&self) -> Result<T> {
         serde_json::from_slice(&self.body).map_err(|error| {
             let shown = Escaped(&self.body[..self.body.len().min(80)]).to_string();
-            let message = format!("the answer is none of Consul's: {shown}");
+            let message = format!("the reply is not from Consul: {shown}");
             Error::new(ErrorKind::Rejected, message).caused_by(error).advise("is this a Consul agent?")
         })
     }
@@ -95,7 +95,7 @@ impl Client {
         let mut headers = HeaderMap::new();
         if let Some(token) = config.token(login_variable) {
             let mut value = HeaderValue::from_str(token.expose())
-                .map_err(|_| Error::invalid("the ACL token has characters that no token has"))?;
+                .map_err(|_| Error::invalid("the ACL token contains invalid characters"))?;
             value.set_sensitive(true);
             headers.insert("x-consul-token", value);
         }
@@ -147,7 +147,7 @@ impl Client {
     }
 
     fn request(&self, method: Method, path: &[&str], query: &[(&str, &str)]) -> Result<Request> {
-        let invalid = |_| Error::invalid("the agent's address makes no URL");
+        let invalid = |_| Error::invalid("the agent's address is not a valid URL");
         let mut url = url::Url::parse(&self.base).map_err(invalid)?;
         if let Ok(mut segments) = url.path_segments_mut() {
             segments.pop_if_empty().extend(path);
@@ -186,7 +186,7 @@ impl Client {
     /// `Unavailable` if no other request gets a reply within that timeout.
     pub(super) async fn permit(&self, timeout: Duration) -> Result<OwnedSemaphorePermit> {
         let timed_out = || {
-            let message = "the requests that are under way are not answered, and no other can be sent";
+            let message = "too many requests are in flight, and none is getting a reply";
             Error::new(ErrorKind::Unavailable, message).on_store(&self.location)
         };
         self.limiter.permit(timeout).await.ok_or_else(timed_out)
@@ -254,20 +254,17 @@ impl Client {
             Effect::Writes => ErrorKind::Unknown,
         };
         let error = match reply {
-            None => Error::new(unanswered, "no answer came in time"),
-            Some(Err(task::Ended)) => {
-                Error::new(unanswered, "the runtime that kept the connection has ended")
-            }
+            None => Error::new(unanswered, "the request timed out"),
+            Some(Err(task::Ended)) => Error::new(unanswered, "the store's runtime has shut down"),
             Some(Ok(Err(error))) => transport_error(unanswered, error),
             Some(Ok(Ok(reply))) => match reply.status {
                 StatusCode::OK | StatusCode::CONFLICT => return Ok(reply),
                 _ if has_key_path && reply.is_path_rejected() => return Ok(reply),
                 StatusCode::NOT_FOUND if reply.is_from_consul() => return Ok(reply),
                 StatusCode::NOT_FOUND => {
-                    let message = format!("an answer came that is none of Consul's: 404 {}", reply.text());
-                    Error::new(unanswered, message).advise(
-                        "is this a Consul agent, or does what stands before it reach none at the moment?",
-                    )
+                    let message = format!("the reply is not from Consul: 404 {}", reply.text());
+                    Error::new(unanswered, message)
+                        .advise("is this a Consul agent, or a proxy that currently cannot reach one?")
                 }
                 status => status_error(status, &reply.text(), effect),
             },
@@ -288,7 +285,7 @@ async fn fetch(http: reqwest::Client, request: Request) -> Result<Reply, reqwest
     while let Some(chunk) = response.chunk().await? {
         if body.len() + chunk.len() > MAX_REPLY_BYTES {
             // Reported as an HTTP status, so that it is classified like any other.
-            let body = b"the answer is longer than 32 MiB".to_vec();
+            let body = b"the reply is longer than 32 MiB".to_vec();
             return Ok(Reply { status: StatusCode::PAYLOAD_TOO_LARGE, index, body });
         }
         body.extend_from_slice(&chunk);
@@ -317,7 +314,7 @@ impl Client {
         }
         let ops: Vec<_> = ops.iter().map(|op| BTreeMap::from([("KV", op)])).collect();
         let body = serde_json::to_string(&ops)
-            .map_err(|error| Error::invalid("the transaction cannot be written").caused_by(error))?;
+            .map_err(|error| Error::invalid("the transaction cannot be encoded").caused_by(error))?;
         // A consistent read makes the leader verify that it is still the leader.
         let consistent = [("consistent", "")];
         let query = if effect == Effect::Reads { &consistent[..] } else { &[] };
@@ -334,7 +331,7 @@ impl Client {
         }
         let errors = parsed.errors.unwrap_or_default();
         if reply.status != StatusCode::CONFLICT || errors.is_empty() {
-            let message = format!("Consul answered {}: {}", reply.status.as_u16(), reply.text());
+            let message = format!("Consul replied with {}: {}", reply.status.as_u16(), reply.text());
             return Err(effect.unparsable(Error::new(ErrorKind::Rejected, message)).on_store(&self.location));
         }
         if let Some(error) = errors.iter().find(|error| is_permission_error(&error.message)) {
@@ -372,7 +369,7 @@ impl Client {
                     let missing: Vec<usize> =
                         errors.iter().filter_map(|error| requested.get(error.op_index).copied()).collect();
                     if missing.is_empty() {
-                        let message = "a read was refused without a reason";
+                        let message = "Consul rejected a read without a reason";
                         return Err(Error::new(ErrorKind::Rejected, message).on_store(&self.location));
                     }
                     for at in missing {
@@ -390,14 +387,15 @@ impl Client {
             Txn::Done(entries) => Ok(entries.into_iter().map(|entry| entry.key).collect()),
             Txn::Conflict(errors) => {
                 let reasons = errors.into_iter().map(|error| error.message).collect::<Vec<_>>().join("; ");
-                Err(Error::new(ErrorKind::Rejected, format!("Consul lists no keys: {reasons}"))
+                Err(Error::new(ErrorKind::Rejected, format!("could not list keys: {reasons}"))
                     .on_store(&self.location))
             }
         }
     }
 
     fn unreadable(&self, key: &str) -> Error {
-        permission_denied(&format!("the key {key} is there and is not shown"), "key").on_store(&self.location)
+        permission_denied(&format!("the key {key} exists but is not readable"), "key")
+            .on_store(&self.location)
     }
 
     /// Reads one key from the leader.
@@ -446,7 +444,7 @@ impl Client {
         if parsed.iter().any(|session| session.id == id) {
             return Ok(true);
         }
-        let message = "Consul told of another session than was to be renewed";
+        let message = "Consul's reply to a renewal names a different session";
         Err(Error::new(ErrorKind::Unknown, message).on_store(&self.location))
     }
 

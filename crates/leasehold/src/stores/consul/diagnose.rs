@@ -12,14 +12,14 @@ use crate::clock;
 use crate::types::{Error, ErrorKind, Finding, Name, Persistence, Result, Severity};
 
 const SAMPLES: usize = 20;
-const CANNOT_ACQUIRE: &str = "no lock can be taken";
+const CANNOT_ACQUIRE: &str = "locks cannot be acquired";
 
 impl ConsulStore {
     pub(super) async fn findings(&self) -> Vec<Finding> {
         match self.run_checks().await {
             Ok(findings) => findings,
             Err(error) => {
-                let meaning = "no lock can be taken or kept";
+                let meaning = "locks cannot be acquired or renewed";
                 vec![Finding::new("reach", Severity::Failure, error.to_string(), meaning)]
             }
         }
@@ -28,7 +28,7 @@ impl ConsulStore {
     async fn run_checks(&self) -> Result<Vec<Finding>> {
         let agent = agent::describe(&self.client).await?;
         let mut findings =
-            vec![Finding::new("reach", Severity::Good, &*self.client.location, "the agent answers")];
+            vec![Finding::new("reach", Severity::Good, &*self.client.location, "the agent responds")];
         findings.push(self.role(agent.as_ref()));
         findings.extend(self.servers().await?);
         findings.push(self.persistence());
@@ -43,8 +43,8 @@ impl ConsulStore {
             return Finding::new(
                 "agent",
                 Severity::Note,
-                "the token may not read what the agent is",
-                "grant agent read to see version, datacenter and role; no lock needs it",
+                "the token may not read the agent's configuration",
+                "grant agent read to see version, datacenter and role; locks do not need it",
             );
         };
         let is_server = agent.pointer("/Config/Server").and_then(Json::as_bool);
@@ -56,8 +56,8 @@ impl ConsulStore {
             text("/Config/NodeName"),
             text("/Config/Datacenter")
         );
-        let meaning = "locks belong to sessions of this node: they end at once when it is taken out of the catalog, as by \
-                       consul leave";
+        let meaning = "locks belong to this node's sessions: they are lost as soon as the node is removed \
+                       from the catalog, for example by consul leave";
         Finding::new("agent", Severity::Note, found, meaning)
     }
 
@@ -68,16 +68,14 @@ impl ConsulStore {
         let leader = if leader.is_empty() {
             Finding::new("leader", Severity::Failure, "there is none", CANNOT_ACQUIRE)
         } else {
-            Finding::new("leader", Severity::Good, leader, "every lock is decided there")
+            Finding::new("leader", Severity::Good, leader, "this server decides every lock")
         };
         let (severity, meaning) = match peers.len() {
-            0..=2 => {
-                (Severity::Warning, "without one of them no lock can be taken or kept: run three or five")
-            }
+            0..=2 => (Severity::Warning, "losing one server stops all locking: run three or five"),
             count if count % 2 == 0 => {
-                (Severity::Note, "an even number outlives no more failures than one less")
+                (Severity::Note, "an even number of servers tolerates no more failures than one server fewer")
             }
-            _ => (Severity::Good, "locks outlive the failure of a minority of them"),
+            _ => (Severity::Good, "locks survive the failure of a minority of the servers"),
         };
         let found = format!("{}: {}", peers.len(), peers.join(", "));
         Ok(vec![leader, Finding::new("servers", severity, found, meaning)])
@@ -89,28 +87,30 @@ impl ConsulStore {
                 "persistence",
                 Severity::Warning,
                 "development mode: nothing is on disk",
-                "a restart forgets every lock, and tokens begin anew at small numbers: for tests only",
+                "a restart loses every lock and resets fencing tokens: use it for tests only",
             ),
             _ => Finding::new(
                 "persistence",
                 Severity::Good,
                 "Raft: a majority has every write on disk",
-                "locks outlive restarts; a snapshot that is restored takes locks and tokens back with it",
+                "locks survive restarts; restoring a snapshot rolls back locks and fencing tokens",
             ),
         }
     }
 
     fn delay(&self) -> Finding {
         let Some(delay) = self.sessions.lock_delay.configured() else {
-            let meaning = "nobody gets a lock for so long whose holder's session was ended; leases up to 60 s have one holder even \
-                           if the agent's node leaves the cluster, longer ones may have two: mind the token";
+            let meaning = "a lock is blocked for this long after its holder's session is invalidated; if \
+                           the agent's node leaves the cluster, leases up to 60 s still have one holder, \
+                           but longer ones may have two: check fencing tokens";
             return Finding::new("lock-delay", Severity::Good, "the TTL of each lock, 60 s at most", meaning);
         };
         let meaning = if delay.is_zero() {
-            "the next holder may begin while the last one, whose session was ended early, is still at work: mind its token"
+            "the next holder may start while one whose session was invalidated early is still working: \
+             check fencing tokens"
         } else {
-            "nobody gets a lock for so long whose holder's session was ended; leases up to that long have one holder even if the \
-             agent's node leaves the cluster"
+            "a lock is blocked for this long after its holder's session is invalidated; leases up to this \
+             long have one holder even if the agent's node leaves the cluster"
         };
         let severity = if delay.is_zero() { Severity::Note } else { Severity::Good };
         Finding::new("lock-delay", severity, format!("{delay:?}"), meaning)
@@ -131,9 +131,9 @@ impl ConsulStore {
         times.sort_unstable();
         let median = times[times.len() / 2];
         let (severity, meaning) = if median > Duration::from_millis(100) {
-            (Severity::Warning, "each lock and each unlock takes longer than that: keep TTLs far above it")
+            (Severity::Warning, "every acquire and release takes longer than this: keep TTLs far above it")
         } else {
-            (Severity::Good, "each lock and each unlock takes somewhat longer")
+            (Severity::Good, "every acquire and release takes slightly longer than this")
         };
         let found = format!("median of {SAMPLES} reads: {} us", median.as_micros());
         Ok(Some(Finding::new("round trip", severity, found, meaning)))
@@ -148,7 +148,7 @@ impl ConsulStore {
     /// Tests each permission that locks need, on a probe key.
     async fn permissions(&self) -> Vec<Finding> {
         let finding = |permission: &str, result: Result<()>, consequence: &str| match result {
-            Ok(()) => Finding::new(permission, Severity::Good, "granted", "a lock needs it"),
+            Ok(()) => Finding::new(permission, Severity::Good, "granted", "required for locking"),
             Err(error) => Finding::new(permission, Severity::Failure, error.to_string(), consequence),
         };
         let timeout = self.client.timeout;
@@ -161,7 +161,7 @@ impl ConsulStore {
         let read = self.client.get(&["kv", &key], &[]).await;
         // There is no way to test this if the agent rejects the prefix in a path.
         if !read.as_ref().is_ok_and(Reply::is_path_rejected) {
-            let consequence = "nobody can be told who has a lock, and nothing can be renewed";
+            let consequence = "locks cannot be inspected or renewed";
             findings.push(finding("key read", read.map(drop), consequence));
         }
         if let Ok(session) = &session {
@@ -171,7 +171,7 @@ impl ConsulStore {
         let keys = self.keyspace.key_prefix(b"");
         let (path, query) = (["kv", &keys], [("keys", ""), ("separator", "/")]);
         if let Err(error) = self.client.get(&path, &query).await {
-            let meaning = "locks work; a listing shows none";
+            let meaning = "locks work, but cannot be listed";
             findings.push(Finding::new("key list", Severity::Note, error.to_string(), meaning));
         }
         findings
@@ -187,7 +187,7 @@ impl ConsulStore {
             Txn::Done(_) => {}
             Txn::Conflict(errors) => {
                 let reasons = errors.into_iter().map(|error| error.message).collect::<Vec<_>>().join("; ");
-                return Err(Error::new(ErrorKind::Rejected, format!("a lock was refused: {reasons}")));
+                return Err(Error::new(ErrorKind::Rejected, format!("a test lock was rejected: {reasons}")));
             }
         }
         let ops = [Op::new("check-session", key).session(session), Op::new("delete", key)];

@@ -21,7 +21,7 @@ impl Effect {
         match self {
             Self::Reads => error,
             Self::Writes => {
-                let message = "the answer cannot be read, so that nobody knows what was done";
+                let message = "the reply cannot be parsed, so the outcome is unknown";
                 Error::new(ErrorKind::Unknown, message).caused_by(error)
             }
         }
@@ -47,13 +47,14 @@ pub(super) fn is_permission_error(text: &str) -> bool {
 /// The error for a missing ACL permission on the resource type `resource`.
 pub(super) fn permission_denied(text: &str, resource: &str) -> Error {
     let advice = if text.to_ascii_lowercase().contains("acl not found") {
-        "the ACL token is unknown there: see docs/stores/consul.md for the rights that one needs".to_owned()
+        "the ACL token is unknown: see docs/stores/consul.md for the required permissions".to_owned()
     } else {
         format!(
-            "the ACL token lacks a right on {resource}s: it needs session write on the agent's node, and key write under the prefix"
+            "the ACL token lacks {resource} permissions: it needs session write on the agent's node, and \
+             key write under the prefix"
         )
     };
-    Error::new(ErrorKind::Rejected, format!("Consul denies it: {text}")).advise(advice)
+    Error::new(ErrorKind::Rejected, format!("Consul denied access: {text}")).advise(advice)
 }
 
 /// Whether a rate limit rejected the request, which then had no effect.
@@ -69,15 +70,15 @@ pub(super) fn status_error(status: StatusCode, text: &str, effect: Effect) -> Er
         return permission_denied(text, "session and key");
     }
     if is_rate_limited(status, text) {
-        return Error::new(ErrorKind::Unavailable, format!("Consul turns requests away: {text}"))
-            .advise("it limits how many come at a time (limits in the agent's configuration)");
+        return Error::new(ErrorKind::Unavailable, format!("Consul is rate-limiting requests: {text}"))
+            .advise("see `limits` in the agent's configuration");
     }
     if lower.contains("client sent an http request to an https server") {
-        return Error::new(ErrorKind::Rejected, "the agent speaks HTTPS, and the URL says HTTP")
+        return Error::new(ErrorKind::Rejected, "the agent uses HTTPS, but the URL specifies HTTP")
             .advise("write consuls://");
     }
     if lower.contains("invalid session ttl") {
-        return Error::new(ErrorKind::Rejected, format!("Consul refuses the TTL: {text}"))
+        return Error::new(ErrorKind::Rejected, format!("Consul rejected the TTL: {text}"))
             .advise("use a ttl within these bounds (session_ttl_min in the servers' configuration)");
     }
     if status.is_server_error() {
@@ -89,7 +90,7 @@ pub(super) fn status_error(status: StatusCode, text: &str, effect: Effect) -> Er
     // These are returned before any change. Other statuses may come from a proxy, after the agent has acted.
     let is_rejection = matches!(status, StatusCode::BAD_REQUEST | StatusCode::METHOD_NOT_ALLOWED);
     let kind = if effect == Effect::Reads || is_rejection { ErrorKind::Rejected } else { ErrorKind::Unknown };
-    Error::new(kind, format!("Consul answered {}: {text}", status.as_u16()))
+    Error::new(kind, format!("Consul replied with {}: {text}", status.as_u16()))
 }
 
 /// The error for a request that got no reply. reqwest's messages may contain the URL, but never the token.
@@ -102,13 +103,14 @@ pub(super) fn transport_error(unanswered: ErrorKind, error: reqwest::Error) -> E
         return Error::new(ErrorKind::Unavailable, "could not connect to the Consul agent")
             .caused_by(ErrorChain::of(&error))
             .advise(
-                "is it running there, and does it speak what the URL says: consul: is HTTP, consuls: HTTPS?",
+                "is it running at this address, and is the scheme right (consul: for HTTP, consuls: for \
+                 HTTPS)?",
             );
     }
     let message = if error.is_timeout() {
-        "no answer came in time"
+        "the request timed out"
     } else {
-        "the connection broke before the answer came"
+        "the connection broke before the reply arrived"
     };
     Error::new(unanswered, message).caused_by(ErrorChain::of(&error.without_url()))
 }
@@ -142,7 +144,7 @@ pub(super) fn claim_withdrawn() -> Error {
 }
 
 pub(super) fn missing_entry() -> Error {
-    Error::new(ErrorKind::Unknown, "the answer of the transaction has no entry")
+    Error::new(ErrorKind::Unknown, "the transaction's reply has no entry")
 }
 
 #[cfg(test)]

@@ -372,9 +372,9 @@ impl Sessions {
             Some(Ok(Err(error))) if error.kind() == ErrorKind::Unknown => error,
             Some(Ok(result)) => return result,
             Some(Err(_)) => runtime_shut_down(),
-            None => Error::new(ErrorKind::Unknown, "no answer came in time"),
+            None => Error::new(ErrorKind::Unknown, "the request timed out"),
         };
-        Err(Error::new(ErrorKind::Unavailable, "no session could be made for the lock").caused_by(cause))
+        Err(Error::new(ErrorKind::Unavailable, "could not create a session for the lock").caused_by(cause))
     }
 
     /// Like [`Session::renew`], but also forgets a session that no longer exists.
@@ -415,7 +415,7 @@ impl Sessions {
         let client = self.client.clone();
         self.client.runtime().spawn(async move {
             if let Err(error) = client.destroy_session(&session.id, client.timeout).await {
-                tracing::debug!(%error, "a session is left to end by its TTL");
+                tracing::debug!(%error, "could not destroy a session, leaving it to expire");
             }
         });
     }
@@ -461,7 +461,7 @@ async fn maintain(sessions: Weak<Sessions>) {
 }
 
 fn timed_out() -> Error {
-    Error::new(ErrorKind::Unavailable, "no session could be had for the lock in time")
+    Error::new(ErrorKind::Unavailable, "timed out waiting for a session")
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ impl ConsulStore {
                 Ok(()) if !is_final => self.claims.revive(held, clock::now().plus(RECHECK_INTERVAL)),
                 Ok(()) => {}
                 Err(error) => {
-                    tracing::debug!(lock = %held.name, claim = %held.id, %error, "could not end a claim");
+                    tracing::debug!(lock = %held.name, claim = %held.id, %error, "could not reap a claim");
                     if !is_final {
                         self.claims.revive(held, clock::now());
                     }

@@ -79,7 +79,7 @@ impl ConsulStore {
             destroyed.map_err(|error| match reply {
                 // The lock is released, but late requests are not blocked yet.
                 Some(Released::Released) => {
-                    let message = "the lock was given back, and its session could not be ended";
+                    let message = "the lock was released, but its session could not be destroyed";
                     Error::new(ErrorKind::Unknown, message).caused_by(error)
                 }
                 _ => error,
@@ -87,7 +87,7 @@ impl ConsulStore {
         }
         // Keep tracking the claim on failure: a shared session may still hold the key, and only the key's
         // version identifies the claim if the value was overwritten.
-        let changing = "the key changed again and again while the lock was given back";
+        let changing = "the key kept changing while the lock was being released";
         let reply = reply.ok_or_else(|| Error::new(ErrorKind::Unavailable, changing))?;
         self.claims.forget(&held.name, held.id);
         Ok(reply)
@@ -145,7 +145,7 @@ impl ConsulStore {
                 Ok(())
             }
             Txn::Conflict(_) => {
-                let message = "the claim could not be barred from the session that others have too";
+                let message = "could not write the claim's tombstone on its shared session";
                 Err(Error::new(ErrorKind::Unavailable, message))
             }
         }

@@ -177,7 +177,7 @@ impl ConsulStore {
             Err(error) => {
                 self.sessions.recycle(new);
                 // The lock is unaffected.
-                let message = "no session could be had to which the lock would move";
+                let message = "could not get a session to move the lock to";
                 Err(Error::new(ErrorKind::Unavailable, message).caused_by(error))
             }
         }
@@ -222,7 +222,10 @@ impl ConsulStore {
             Ok(Txn::Conflict(_)) => {
                 self.claims.remove_session(held, &new);
                 self.sessions.destroy_in_background(new);
-                Err(Error::new(ErrorKind::Unavailable, "the key changed while its lease was made longer"))
+                Err(Error::new(
+                    ErrorKind::Unavailable,
+                    "the key changed while the lock was being moved to another session",
+                ))
             }
             Err(error) => {
                 if error.kind() == ErrorKind::Unknown {

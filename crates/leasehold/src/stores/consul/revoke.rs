@@ -66,7 +66,7 @@ impl ConsulStore {
                 return Ok(Revoked::Revoked(session.remaining(clock::now()).min(by.ttl)));
             }
         }
-        let message = "the key changed again and again while the lock was taken from its holder";
+        let message = "the key kept changing while the lock was being revoked";
         Err(Error::new(ErrorKind::Unavailable, message))
     }
 
@@ -75,7 +75,7 @@ impl ConsulStore {
         if self.client.renew_session(session, timeout).await? {
             return Ok(Revoked::Revoked(by.ttl));
         }
-        let message = "Consul is ending the session by which the lock was taken from its holder";
+        let message = "the session that revoked the lock is expiring";
         Err(Error::new(ErrorKind::Unavailable, message))
     }
 

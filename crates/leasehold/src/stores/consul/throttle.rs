@@ -54,7 +54,7 @@ mod tests {
         let length = || lock(&throttle.0).map(|pause| pause.length);
         throttle.record(true);
         throttle.record(true);
-        assert_eq!(length(), Some(MIN_PAUSE), "both were under way together");
+        assert_eq!(length(), Some(MIN_PAUSE), "both were in flight together");
         let started = clock::now();
         pollster::block_on(throttle.ready());
         assert!(clock::now().since(started) >= MIN_PAUSE / 2);

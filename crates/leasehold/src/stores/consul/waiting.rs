@@ -292,8 +292,9 @@ async fn read_now(
     path: &[&str],
     query: &[(&str, &str)],
 ) -> Result<Reply> {
-    let timed_out =
-        || Error::new(ErrorKind::Unavailable, "no look at a lock is answered").on_store(&client.location);
+    let timed_out = || {
+        Error::new(ErrorKind::Unavailable, "reads of locks are getting no reply").on_store(&client.location)
+    };
     let _permit = limiter.permit(client.timeout).await.ok_or_else(timed_out)?;
     let reply = client.query(path, query, client.timeout).await;
     if reply.is_ok() {
@@ -338,10 +339,11 @@ impl Watcher {
                         // A woken waiter may have taken and released the lock between two reads that show it
                         // free.
                         let has_changed = seen != previous || std::mem::take(&mut has_woken);
-                        reading = self.read(index, if has_changed { Duration::ZERO } else { NO_CHANGE_PAUSE });
+                        let pause = if has_changed { Duration::ZERO } else { NO_CHANGE_PAUSE };
+                        reading = self.read(index, pause);
                     }
                     Err(error) => {
-                        tracing::debug!(lock = %self.name, %error, "waiting without news from Consul");
+                        tracing::debug!(lock = %self.name, %error, "could not watch a lock in Consul");
                         (seen, wake_at, index, is_delayed) = (LockState::Unknown, Instant::FAR, 0, false);
                         errors += 1;
                         if errors >= OUTAGE_ERRORS {

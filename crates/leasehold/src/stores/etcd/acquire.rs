@@ -72,12 +72,12 @@ impl EtcdStore {
         check_ttl(&self.guarantees, claim.ttl)?;
         if claim.record.len() > MAX_RECORD_BYTES {
             return Err(Error::invalid(format!(
-                "the record of the claim has {} bytes, at most {MAX_RECORD_BYTES} are allowed",
+                "the claim's record has {} bytes, at most {MAX_RECORD_BYTES} are allowed",
                 claim.record.len()
             )));
         }
         if claim.tokens > 1 {
-            let message = "etcd's revisions are the tokens: a grant has one, and cannot take several";
+            let message = "etcd's fencing tokens are revisions, so a grant cannot reserve several";
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         Ok(())
@@ -191,7 +191,7 @@ impl EtcdStore {
                 }
             }
         }
-        let message = "keys of longer names come and go faster than the lock can be looked at";
+        let message = "the keys of nested names change too quickly to read the lock";
         Err(Error::new(ErrorKind::Unavailable, message).advise("do not nest the names of busy locks"))
     }
 
@@ -327,7 +327,7 @@ impl EtcdStore {
             Outcome::Busy(first) => Ok(Acquired::Busy(holder(&first))),
             Outcome::Withdrawn => Err(claim_withdrawn()),
             Outcome::KeyInUse | Outcome::Stale | Outcome::Obscured => {
-                Err(Error::new(ErrorKind::Unavailable, "the lock could not be looked at"))
+                Err(Error::new(ErrorKind::Unavailable, "the lock's state could not be determined"))
             }
         }
     }
@@ -354,7 +354,7 @@ impl EtcdStore {
         let waiters = waiters as u64;
         if claim.queue_limit.is_some_and(|limit| waiters >= u64::from(limit)) {
             self.withdraw(entry, deadline).await?;
-            let message = format!("{waiters} wait in line already, as many as this mutex allows");
+            let message = format!("the queue already has {waiters} waiters, the limit for this mutex");
             return Err(Error::new(ErrorKind::QueueFull, message));
         }
         let holder = placement.holder.as_ref().map(holder);
@@ -436,7 +436,7 @@ fn grant(entry: &Entry, lease: &Lease, created: i64, started: Instant) -> Result
 
 /// The error for a claim that is resubmitted while the store is reaping it.
 fn claim_expired() -> Error {
-    Error::new(ErrorKind::Unavailable, "the time of the claim ran out, and its key is being deleted")
+    Error::new(ErrorKind::Unavailable, "the claim has expired and its key is being deleted")
 }
 
 /// After a failed withdrawal the key may still exist, so the outcome of the acquire is unknown.
@@ -444,7 +444,7 @@ fn withdrawal_failed(error: CallError) -> Error {
     let error = Error::from(error);
     match error.kind() {
         ErrorKind::Unavailable => {
-            Error::new(ErrorKind::Unknown, "the claim may stand in line still").caused_by(error)
+            Error::new(ErrorKind::Unknown, "the claim may still be queued").caused_by(error)
         }
         _ => error,
     }

@@ -19,8 +19,9 @@ pub const PASSWORD_VARIABLE: &str = "LEASEHOLD_ETCD_PASSWORD";
 
 const DEFAULT_PORT: u16 = 2379;
 const FORM: Form = Form {
-    example: "etcd://[user[:password]@]host[:port][,host[:port]...][/prefix][?timeout=2s&password_file=FILE], \
-     and for TLS etcds:// with ca=FILE or fingerprint=SHA256, cert=FILE&key=FILE",
+    example: "etcd://[user[:password]@]host[:port][,host[:port]...][/prefix]\
+              [?timeout=2s&password_file=FILE], and for TLS etcds:// with ca=FILE or \
+              fingerprint=SHA256, cert=FILE&key=FILE",
     secret: "password",
 };
 
@@ -63,20 +64,19 @@ impl EtcdConfig {
     }
 
     fn parse(text: &str) -> Result<Self> {
-        let (scheme, rest) =
-            text.split_once("://").ok_or_else(|| FORM.bad("the URL of the etcd servers has no ://"))?;
+        let (scheme, rest) = text.split_once("://").ok_or_else(|| FORM.bad("the etcd URL has no ://"))?;
         let is_tls = match scheme.to_ascii_lowercase().as_str() {
             "etcd" => false,
             "etcds" => true,
             _ => return Err(FORM.bad(format!("unknown scheme {}", FORM.shown(scheme)))),
         };
         if rest.contains('#') {
-            return Err(FORM.bad("a # ends the URL's text: write it as %23"));
+            return Err(FORM.bad("a # starts a URL fragment: write it as %23"));
         }
         let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, path) = address.split_once('/').unwrap_or((address, ""));
         if path.contains('@') || query.contains('@') {
-            return Err(FORM.bad("an @ of the prefix is written as %40"));
+            return Err(FORM.bad("write an @ in the prefix as %40"));
         }
         let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (username, password) = login.split_once(':').unwrap_or((login, ""));
@@ -101,7 +101,8 @@ impl EtcdConfig {
             _ if self.tls.take_parameter(FORM, key, value)? => {}
             _ => {
                 return Err(FORM.bad(format!(
-                    "unknown parameter {} (known: timeout, password_file, and for TLS ca, fingerprint, cert, key)",
+                    "unknown parameter {} (known: timeout, password_file, and for TLS ca, fingerprint, \
+                     cert, key)",
                     FORM.shown(key)
                 )));
             }
@@ -111,7 +112,9 @@ impl EtcdConfig {
 
     fn validate(self) -> Result<Self> {
         if self.prefix.as_bytes().starts_with(RESERVED_PREFIX) {
-            return Err(FORM.bad("the prefix begins with leasehold:, which is kept for Leasehold's own keys"));
+            return Err(
+                FORM.bad("the prefix begins with leasehold:, which is reserved for Leasehold's own keys")
+            );
         }
         if self.prefix.len() > 512 {
             return Err(
@@ -153,8 +156,7 @@ impl EtcdConfig {
             (None, None) => environment(PASSWORD_VARIABLE).and_then(non_empty).map(Secret::new),
         };
         // Client certificates are no exception: they authenticate by common name and need no user.
-        let missing =
-            || FORM.bad("there is a user and no password").advise(format!("set {PASSWORD_VARIABLE}"));
+        let missing = || FORM.bad("the user has no password").advise(format!("set {PASSWORD_VARIABLE}"));
         password.map(|password| Some((username, password))).ok_or_else(missing)
     }
 }
@@ -170,13 +172,13 @@ pub(super) fn read(path: &PathBuf, parameter: &str) -> Result<String> {
 fn endpoint(text: &str) -> Result<String> {
     // The parser's errors never quote the input, which may contain part of a password.
     let url = Url::parse(&format!("etcd://{text}"))
-        .map_err(|error| FORM.bad(format!("a host of the URL: {error}")))?;
+        .map_err(|error| FORM.bad(format!("invalid host in the URL: {error}")))?;
     if text.contains('%') {
-        return Err(FORM.bad("a host of the URL has a percent sign"));
+        return Err(FORM.bad("a host in the URL contains a percent sign"));
     }
     let (host, port) = FORM.host_of(&url, DEFAULT_PORT)?;
     if !url.username().is_empty() || url.password().is_some() {
-        return Err(FORM.bad("the user stands once, before the first host"));
+        return Err(FORM.bad("specify the user only once, before the first host"));
     }
     Ok(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
 }
@@ -193,7 +195,8 @@ mod tests {
     #[test]
     fn every_part_of_a_url_is_parsed() {
         let config = parse(
-            "etcds://al%40ice:p%2Fw%25%2B+&=@A.example:7000,[::1],c/app/x?timeout=250ms&ca=/a%20b&cert=/c&key=/k",
+            "etcds://al%40ice:p%2Fw%25%2B+&=@A.example:7000,[::1],c/app/x\
+             ?timeout=250ms&ca=/a%20b&cert=/c&key=/k",
         );
         assert_eq!(config.endpoints, ["a.example:7000", "[::1]:2379", "c:2379"]);
         assert_eq!(config.username.as_deref(), Some("al@ice"));

@@ -145,10 +145,8 @@ impl Client {
             return Ok(connection);
         }
         let mut dialled = self.join_dial();
-        let timed_out = || {
-            Error::new(ErrorKind::Unavailable, "no member of etcd was reached in time")
-                .on_store(&self.location)
-        };
+        let timed_out =
+            || Error::new(ErrorKind::Unavailable, "timed out connecting to etcd").on_store(&self.location);
         let dialled = clock::timeout_at(deadline, dialled.wait_for(Option::is_some)).await;
         let dialled = dialled.and_then(|dialled| dialled.ok()?.clone());
         dialled.unwrap_or_else(|| Err(timed_out().advise("is it running, and is this its address?")))
@@ -201,8 +199,7 @@ impl Client {
             // Nothing else times out a server that freezes during the TLS handshake.
             let dialled =
                 clock::timeout_at(clock::now().plus(self.timeout * 2), self.dial(index, number)).await;
-            let timed_out =
-                || Err(Error::new(ErrorKind::Unavailable, "it did not take the connection in time"));
+            let timed_out = || Err(Error::new(ErrorKind::Unavailable, "timed out while connecting"));
             dialled.unwrap_or_else(timed_out).map_err(|error| (index, error))
         });
         let mut dials: FuturesUnordered<_> = dials.collect();
@@ -219,7 +216,7 @@ impl Client {
             failures.iter().map(|(index, error)| format!("{}: {error}", self.names[*index])).collect();
         let kind = failures.first().map_or(ErrorKind::Unavailable, |(_, error)| error.kind());
         let kind = if kind == ErrorKind::Unknown { ErrorKind::Unavailable } else { kind };
-        Err(Error::new(kind, format!("no member of etcd can be used ({})", reasons.join("; ")))
+        Err(Error::new(kind, format!("no etcd member is usable ({})", reasons.join("; ")))
             .on_store(&self.location))
     }
 
@@ -232,7 +229,7 @@ impl Client {
             })
         })?;
         let until = clock::now().plus(self.timeout);
-        let timed_out = || Error::new(ErrorKind::Unavailable, "it was connected and did not answer");
+        let timed_out = || Error::new(ErrorKind::Unavailable, "it accepted the connection but did not reply");
         let token = clock::timeout_at(until, self.log_in(&transport)).await.ok_or_else(timed_out)??;
         let status = unary::<_, StatusResponse>(&transport, token.as_ref(), STATUS, Empty {});
         let status = clock::timeout_at(until, status).await.ok_or_else(timed_out)?;
@@ -259,7 +256,7 @@ impl Client {
         let request = AuthenticateRequest { name: name.clone(), password: password.expose().to_owned() };
         match unary::<_, AuthenticateResponse>(transport, None, AUTHENTICATE, request).await {
             Ok(reply) => {
-                let unreadable = |_| Error::new(ErrorKind::Rejected, "etcd's login answers with no token");
+                let unreadable = |_| Error::new(ErrorKind::Rejected, "etcd returned an invalid auth token");
                 let mut token = MetadataValue::try_from(reply.token).map_err(unreadable)?;
                 token.set_sensitive(true);
                 Ok(Some(token))
@@ -357,7 +354,7 @@ impl Client {
             let failure = match clock::timeout_at(deadline, reply).await {
                 Some(Ok(reply)) => return Ok(reply),
                 Some(Err(status)) => classify(status, self.user()),
-                None => Failure::Unknown(Error::new(ErrorKind::Unknown, "etcd did not answer in time")),
+                None => Failure::Unknown(Error::new(ErrorKind::Unknown, "etcd did not reply in time")),
             };
             let may_retry = attempts <= 2 && clock::now() < deadline;
             let error = match failure {
@@ -387,7 +384,7 @@ impl Client {
                     }
                     match effect {
                         Effect::Reads if may_retry => continue,
-                        Effect::Reads => Error::new(ErrorKind::Unavailable, "etcd did not answer a question")
+                        Effect::Reads => Error::new(ErrorKind::Unavailable, "etcd did not reply to a read")
                             .caused_by(error),
                         Effect::Writes => error,
                     }
@@ -432,7 +429,7 @@ impl Client {
     }
 
     fn login_timed_out(&self) -> Error {
-        Error::new(ErrorKind::Unavailable, "etcd did not take the login in time").on_store(&self.location)
+        Error::new(ErrorKind::Unavailable, "timed out logging in to etcd").on_store(&self.location)
     }
 
     /// Joins the login in progress, or starts one. Returns `None` if the token has already been replaced. The
@@ -471,7 +468,7 @@ impl Client {
             () = connection.abandoned() => None,
         };
         let token = token.ok_or_else(|| self.login_timed_out())?.map_err(|error| match error.kind() {
-            ErrorKind::Unknown => Error::new(ErrorKind::Unavailable, "etcd did not answer the login")
+            ErrorKind::Unknown => Error::new(ErrorKind::Unavailable, "etcd did not reply to the login")
                 .caused_by(error)
                 .on_store(&self.location),
             _ => error.on_store(&self.location),

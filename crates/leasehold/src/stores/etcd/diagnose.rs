@@ -23,30 +23,30 @@ impl EtcdStore {
         match self.status().await {
             Ok(status) => findings.extend(self.read_status(&status)),
             Err(error) => {
-                let meaning = "no lock can be taken or kept";
+                let meaning = "locks cannot be acquired or renewed";
                 return vec![Finding::new("reach", Severity::Failure, error.to_string(), meaning)];
             }
         }
         findings.push(self.members().await.unwrap_or_else(|error| {
-            let meaning = "the members of the cluster are not known; locks do not need that";
+            let meaning = "the member list could not be read; locks do not need it";
             Finding::new("members", Severity::Note, error.to_string(), meaning)
         }));
         findings.push(self.alarms().await.unwrap_or_else(|error| {
-            let meaning = "whether there are alarms is not known";
+            let meaning = "the alarms could not be read";
             Finding::new("alarms", Severity::Note, error.to_string(), meaning)
         }));
         findings.push(self.round_trip().await.unwrap_or_else(|error| {
-            Finding::new("reading", Severity::Failure, error.to_string(), "locks cannot be looked at")
+            Finding::new("reading", Severity::Failure, error.to_string(), "locks cannot be inspected")
         }));
         findings.push(match self.check_permissions().await {
             Ok(()) => Finding::new(
                 "rights",
                 Severity::Good,
-                "a key was made on a lease, read and deleted below the prefix",
-                "locks can be taken and released",
+                "created, read and deleted a leased key under the prefix",
+                "locks can be acquired and released",
             ),
             Err(error) => {
-                Finding::new("rights", Severity::Failure, error.to_string(), "no lock can be taken")
+                Finding::new("rights", Severity::Failure, error.to_string(), "locks cannot be acquired")
             }
         });
         let min_ttl = self.guarantees.least_ttl;
@@ -54,7 +54,7 @@ impl EtcdStore {
             "least TTL",
             Severity::Note,
             format!("{} s", min_ttl.as_secs()),
-            "leases are counted in whole seconds and last one and a half election time-outs at least",
+            "leases are counted in whole seconds and last at least 1.5 election timeouts",
         ));
         findings
     }
@@ -68,11 +68,12 @@ impl EtcdStore {
             self.client.user().map_or_else(|| "without a user".to_owned(), |user| format!("as user {user}"));
         let reach = format!("{}, {user}", self.client.location);
         let mut findings = vec![
-            Finding::new("reach", Severity::Good, reach, "a member answers"),
+            Finding::new("reach", Severity::Good, reach, "a member responds"),
             Finding::new("version", version_severity(&status.version), &*status.version, VERSIONS),
         ];
         findings.push(if status.leader == 0 {
-            let meaning = "no lock can be taken or kept until a majority of the members is up and connected";
+            let meaning =
+                "locks cannot be acquired or renewed until a majority of the members is up and connected";
             Finding::new("leader", Severity::Failure, "this member has no leader", meaning)
         } else {
             Finding::new(
@@ -85,13 +86,15 @@ impl EtcdStore {
         let (size, used) = (status.db_size >> 20, status.db_size_in_use >> 20);
         let found = format!("{size} MiB on disk, {used} MiB in use");
         findings.push(if status.db_size > DEFAULT_QUOTA / 10 * 8 {
-            let meaning = "near the usual quota of 2 GiB, at which no lock can be taken: compact and defragment, or raise the quota";
+            let meaning = "near the default quota of 2 GiB, at which locking stops: compact and defragment, \
+                           or raise the quota";
             Finding::new("database", Severity::Warning, found, meaning)
         } else {
-            Finding::new("database", Severity::Good, found, "the usual quota is 2 GiB; at it no lock can be taken")
+            let meaning = "locking stops at the quota, which is 2 GiB by default";
+            Finding::new("database", Severity::Good, found, meaning)
         });
         findings.extend(status.errors.iter().map(|error| {
-            Finding::new("member", Severity::Warning, error.clone(), "the member complains of this")
+            Finding::new("member", Severity::Warning, error.clone(), "the member reports this error")
         }));
         findings
     }
@@ -102,17 +105,17 @@ impl EtcdStore {
         let voters = list.members.iter().filter(|member| !member.is_learner).count();
         let names: Vec<&str> = list.members.iter().map(|member| member.name.as_str()).collect();
         let found = format!(
-            "{voters} that vote ({}); the URL names {}",
+            "{voters} voting ({}); the URL names {}",
             names.join(", "),
             self.client.names().join(", ")
         );
         let (severity, meaning) = match voters {
-            0..=2 => (Severity::Warning, "the loss of one stops all locks: run three or five".to_owned()),
+            0..=2 => (Severity::Warning, "losing one member stops all locking: run three or five".to_owned()),
             _ if self.client.names().len() == 1 => (
                 Severity::Warning,
-                "the URL names one: while that is away, so are the locks. Name all of them".to_owned(),
+                "the URL names one member, so locking stops while it is down: list all of them".to_owned(),
             ),
-            _ => (Severity::Good, format!("locks go on while {} of them are up", voters / 2 + 1)),
+            _ => (Severity::Good, format!("locking works while {} members are up", voters / 2 + 1)),
         };
         Ok(Finding::new("members", severity, found, meaning))
     }
@@ -129,14 +132,9 @@ impl EtcdStore {
             })
             .collect();
         if alarms.is_empty() {
-            return Ok(Finding::new(
-                "alarms",
-                Severity::Good,
-                "none",
-                "nothing keeps locks from being taken",
-            ));
+            return Ok(Finding::new("alarms", Severity::Good, "none", "no alarm blocks locking"));
         }
-        let meaning = "no lock can be taken: mend the cause, then `etcdctl alarm disarm`";
+        let meaning = "locks cannot be acquired: fix the cause, then run `etcdctl alarm disarm`";
         Ok(Finding::new("alarms", Severity::Failure, alarms.join(", "), meaning))
     }
 
@@ -151,9 +149,9 @@ impl EtcdStore {
         times.sort_unstable();
         let median = times[times.len() / 2];
         let (severity, meaning) = if median > Duration::from_millis(100) {
-            (Severity::Warning, "each lock and each unlock takes longer than that: keep TTLs far above it")
+            (Severity::Warning, "every acquire and release takes longer than this: keep TTLs far above it")
         } else {
-            (Severity::Good, "each lock and each unlock takes that long, and what a write to the disks takes")
+            (Severity::Good, "every acquire and release takes this long, plus a disk write")
         };
         let found = format!("median of {SAMPLES} reads: {} us", median.as_micros());
         Ok(Finding::new("round trip", severity, found, meaning))
@@ -181,7 +179,8 @@ impl EtcdStore {
     }
 }
 
-const VERSIONS: &str = "3.4 at least is needed; before 3.4.26 and 3.5.9 a leader that was cut off could go on taking keep-alives for a moment";
+const VERSIONS: &str = "3.4 or later is required; before 3.4.26 and 3.5.9, a partitioned leader could \
+                        briefly keep accepting keep-alives";
 
 fn version_severity(version: &str) -> Severity {
     let mut parts = version.split('.').map(|part| part.parse::<u32>().unwrap_or(0));

@@ -29,9 +29,7 @@ impl From<Error> for CallError {
 impl From<CallError> for Error {
     fn from(error: CallError) -> Self {
         match error {
-            CallError::NoLease => {
-                Self::new(ErrorKind::Unavailable, "etcd ended the lease before it was used")
-            }
+            CallError::NoLease => Self::new(ErrorKind::Unavailable, "the lease expired before it was used"),
             CallError::Full(error) | CallError::Denied(error) | CallError::Failed(error) => error,
         }
     }
@@ -79,7 +77,7 @@ pub(super) fn classify(status: Status, user: Option<&str>) -> Failure {
         return Failure::Final(CallError::NoLease);
     }
     if has("invalid auth token") || has("auth store is old") {
-        let error = Error::new(ErrorKind::Rejected, "etcd does not take the login any more")
+        let error = Error::new(ErrorKind::Rejected, "etcd no longer accepts the auth token")
             .caused_by(Reason(status));
         return Failure::Unauthenticated(error);
     }
@@ -89,22 +87,22 @@ pub(super) fn classify(status: Status, user: Option<&str>) -> Failure {
     }
     if has("no leader") || has("not supported for learner") {
         let message =
-            if has("no leader") { "this member of etcd has no leader" } else { "could not reach etcd" };
+            if has("no leader") { "this etcd member has no leader" } else { "could not reach etcd" };
         let error = Error::new(ErrorKind::Unavailable, message).caused_by(Reason(status));
         return Failure::MemberUnavailable(error.advise(MAJORITY_ADVICE));
     }
     if status.source().is_some() {
         // A transport error, regardless of the status code.
-        let error = Error::new(ErrorKind::Unknown, "etcd did not answer the call");
+        let error = Error::new(ErrorKind::Unknown, "etcd did not reply to the request");
         return Failure::Unknown(error.caused_by(Reason(status)));
     }
     if has("has been compacted") {
-        let message = "etcd has thrown away the history that was to be read";
+        let message = "etcd has compacted the requested revision";
         return Failure::Final(Error::new(ErrorKind::Unavailable, message).caused_by(Reason(status)).into());
     }
     if has("too many requests") {
-        let error = Error::new(ErrorKind::Unavailable, "etcd has too much to do").caused_by(Reason(status));
-        let advice = "it writes more slowly than it is asked to: look at its disks";
+        let error = Error::new(ErrorKind::Unavailable, "etcd is overloaded").caused_by(Reason(status));
+        let advice = "it cannot keep up with writes: check its disks";
         return Failure::Final(error.advise(advice).into());
     }
     if let Some((message, advice)) = rejection(&status, user) {
@@ -116,7 +114,7 @@ pub(super) fn classify(status: Status, user: Option<&str>) -> Failure {
             _ => error.into(),
         });
     }
-    let error = Error::new(ErrorKind::Unknown, "etcd did not answer the call");
+    let error = Error::new(ErrorKind::Unknown, "etcd did not reply to the request");
     Failure::Unknown(error.caused_by(Reason(status)))
 }
 
@@ -129,27 +127,27 @@ fn rejection(status: &Status, user: Option<&str>) -> Option<(String, &'static st
             "compact and defragment it, then run `etcdctl alarm disarm`; or raise --quota-backend-bytes",
         ),
         Code::PermissionDenied => {
-            let user = user.map_or_else(|| "nobody".to_owned(), |user| format!("user {user}"));
+            let user = user.map_or_else(|| "an anonymous user".to_owned(), |user| format!("user {user}"));
             return Some((
-                format!("etcd does not let {user} do this"),
-                "grant a role with `readwrite` on the keys below the URL's prefix: `etcdctl role grant-permission --prefix`",
+                format!("etcd denied permission to {user}"),
+                "grant a role with `readwrite` on the keys below the URL's prefix: `etcdctl role \
+                 grant-permission --prefix`",
             ));
         }
         _ if has("user name is empty") || has("authentication failed") || has("user name not found") => {
-            ("etcd refuses the login", "give a user and its password in the URL or the environment")
+            ("etcd rejected the login", "give a user and its password in the URL or the environment")
         }
         _ if has("corrupt") => ("etcd's data is corrupt", "see `etcdctl alarm list`"),
-        Code::Unimplemented => (
-            "the server does not know the call",
-            "etcd of version 3.4 at least is needed, at its port for clients",
-        ),
+        Code::Unimplemented => {
+            ("the server does not implement this request", "use the client port of etcd 3.4 or later")
+        }
         Code::InvalidArgument
         | Code::FailedPrecondition
         | Code::OutOfRange
         | Code::Unauthenticated
         | Code::ResourceExhausted
         | Code::AlreadyExists
-        | Code::NotFound => ("etcd refuses the call", "its own words say why"),
+        | Code::NotFound => ("etcd rejected the request", "see etcd's message for the reason"),
         _ => return None,
     };
     Some((message.to_owned(), advice))

@@ -284,7 +284,7 @@ impl Leases {
                 }
             }
         }
-        let message = "etcd did not answer a keep-alive";
+        let message = "etcd did not reply to a keep-alive";
         Err(Error::new(ErrorKind::Unknown, message).on_store(&self.client.location))
     }
 
@@ -337,14 +337,17 @@ async fn grant(
         match error.kind() {
             // Even if the lease was granted, it has no keys, so the lock is unaffected.
             ErrorKind::Unknown => {
-                Error::new(ErrorKind::Unavailable, "etcd granted no lease in time").caused_by(error)
+                Error::new(ErrorKind::Unavailable, "etcd did not grant a lease in time").caused_by(error)
             }
             _ => error,
         }
     })?;
     let ttl = u64::try_from(granted.ttl).unwrap_or_default();
     if granted.id == 0 || ttl == 0 {
-        return Err(Error::new(ErrorKind::Rejected, format!("etcd grants no lease: {}", granted.error)));
+        return Err(Error::new(
+            ErrorKind::Rejected,
+            format!("etcd did not grant a lease: {}", granted.error),
+        ));
     }
     Ok(Lease::new(granted.id, Duration::from_secs(ttl), sent, is_shared))
 }

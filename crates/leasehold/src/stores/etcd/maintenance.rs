@@ -28,7 +28,7 @@ impl EtcdStore {
     async fn send_keep_alive(&self, lease: &Arc<Lease>) {
         let deadline = self.client.deadline(Some(lease.ttl()));
         if let Ok(false) = self.leases.keep_alive(lease, deadline).await {
-            tracing::warn!(lease = lease.id, store = %self.client.location, "etcd ended a lease before its time");
+            tracing::warn!(lease = lease.id, store = %self.client.location, "an etcd lease expired early");
             lease.mark_expired();
             self.client.request_revalidation();
         }
@@ -69,7 +69,7 @@ async fn reap(store: Weak<EtcdStore>) {
             let store = &store;
             async move {
                 if let Err(error) = store.release_claim(&entry.as_held()).await {
-                    tracing::debug!(lock = %entry.name, claim = %entry.id, %error, "could not end a claim");
+                    tracing::debug!(lock = %entry.name, claim = %entry.id, %error, "could not reap a claim");
                 }
             }
         });

@@ -34,7 +34,7 @@ impl EtcdStore {
             self.client.runtime.spawn(async move {
                 // This claim's next deadlock check retries.
                 if let Err(error) = announcement.await {
-                    tracing::debug!(%error, "could not say that an owner waits");
+                    tracing::debug!(%error, "could not record that an owner is waiting");
                 }
             });
         }

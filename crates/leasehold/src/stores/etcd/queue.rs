@@ -221,7 +221,7 @@ mod tests {
         // A claim that joined after the snapshot may have unknown keys directly ahead.
         assert_eq!(queue(1..=30, 30).ahead_of(35).direct(), None);
         assert!(queue(1..=30, 30).ahead_of(1).is_clear());
-        assert!(!queue([], 30).ahead_of(31).is_clear(), "who came since is not known");
+        assert!(!queue([], 30).ahead_of(31).is_clear(), "later arrivals are unknown");
     }
 
     #[test]

@@ -62,7 +62,7 @@ impl EtcdStore {
         revision: i64,
         deadline: Instant,
     ) -> Result<Arc<Queue>> {
-        let timed_out = || Error::new(ErrorKind::Unavailable, "the queue of the lock was not read in time");
+        let timed_out = || Error::new(ErrorKind::Unavailable, "timed out reading the lock's queue");
         let _reading = clock::timeout_at(deadline, cache.reading.lock()).await.ok_or_else(timed_out)?;
         if let Some(known) = cache.last().filter(|known| known.revision >= revision) {
             return Ok(known);

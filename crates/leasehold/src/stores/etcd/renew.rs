@@ -144,13 +144,12 @@ impl EtcdStore {
             Some(Err(error)) => return Err(error.clone()),
             // The server is about to delete the key.
             Some(Ok(false)) => {
-                let message = "etcd has ended the lease of the lock, and its key goes with it";
+                let message = "the lock's lease has expired, and etcd is about to delete its key";
                 return Err(Error::new(ErrorKind::Unknown, message));
             }
             // The next renewal will keep the new lease alive.
             None => {
-                let message =
-                    "another has put the lock on another lease, which is not kept alive from here yet";
+                let message = "another process moved the lock to a lease that this store has not renewed yet";
                 return Err(Error::new(ErrorKind::Unknown, message));
             }
         }
@@ -263,7 +262,7 @@ impl EtcdStore {
             }
             Ok(reply) => {
                 if item.granted_key(reply.into_reads().next().flatten()).is_some() {
-                    let message = "the lock was put on another lease at the same time";
+                    let message = "the lock was concurrently moved to another lease";
                     return Err(Error::new(ErrorKind::Unknown, message));
                 }
                 self.forget(entry);

@@ -48,8 +48,7 @@ impl EtcdStore {
             Ok(Some(revoked)) => Ok(revoked),
             Ok(None) => Err(rejection),
             Err(error) if may_be_applied => {
-                let message =
-                    "etcd's database is full, and whether the lock was taken all the same was not to be seen";
+                let message = "etcd's database is full, and it is unknown whether the lock was revoked";
                 Err(Error::new(ErrorKind::Unknown, message).caused_by(error))
             }
             Err(error) => Err(error),
@@ -101,7 +100,7 @@ impl EtcdStore {
         if self.leases.keep_alive(&lease, deadline).await? {
             return Ok(Revoked::Revoked(lease.remaining(clock::now()).min(by.ttl)));
         }
-        let message = "etcd is ending the lease by which the lock was taken from its holder";
+        let message = "the lease that revoked the lock is expiring";
         Err(Error::new(ErrorKind::Unavailable, message))
     }
 

@@ -70,7 +70,7 @@ pub(super) struct NotSent(pub(super) h2::Error);
 
 impl fmt::Display for NotSent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the connection had ended before")
+        f.write_str("the connection was already closed")
     }
 }
 
@@ -214,7 +214,7 @@ async fn drive(
         result = connection => if let Err(error) = result {
             tracing::debug!(%error, "a connection to etcd broke");
         },
-        () = unresponsive => tracing::debug!("a connection to etcd does not answer any more"),
+        () = unresponsive => tracing::debug!("a connection to etcd stopped responding"),
     }
 }
 

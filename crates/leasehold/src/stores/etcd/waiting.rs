@@ -209,7 +209,7 @@ impl EtcdStore {
                     // The hint was not written, and a release that tried to delete it would be denied too.
                     entry.state().has_holder_hint = false;
                 }
-                tracing::debug!(error = %Error::from(error), "could not say who holds a lock");
+                tracing::debug!(error = %Error::from(error), "could not write a lock's holder hint");
             }
         });
     }

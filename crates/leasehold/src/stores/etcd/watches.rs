@@ -86,7 +86,7 @@ impl Watch {
             state.signals.get(&self.id).filter(|_| state.unconfirmed.contains(&self.id))
         {
             let stream = *stream;
-            tracing::warn!(watch = self.id, "etcd does not answer a watch: the stream is made anew");
+            tracing::warn!(watch = self.id, "etcd did not confirm a watch, reopening the stream");
             state.close(stream);
         }
     }
