@@ -41,6 +41,7 @@ struct Tracked {
     others: Vec<SessionRef>,
     token: Option<FencingToken>,
     version: Option<Version>,
+    /// The number of attempts in progress.
     attempts: u32,
     /// Whether a request that could take the lock went unanswered.
     is_tainted: bool,

@@ -244,7 +244,8 @@ mod tests {
         assert_eq!(keys.key(&name("a/b c:é.x")), "p/q/a/b c:é.x/.lock");
         assert_eq!(Keyspace::new("").key(&name("a")), "a/.lock");
         assert_eq!(keys.key(&name("a\u{a0}b")), "p/q/a%C2%A0b/.lock");
-        assert_eq!(keys.key(&name("\u{1f469}\u{fe0f} – e\u{301}")), "p/q/\u{1f469}\u{fe0f} – e\u{301}/.lock");
+        let printable = "\u{1f469}\u{fe0f} – e\u{301}";
+        assert_eq!(keys.key(&name(printable)), format!("p/q/{printable}/.lock"));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 
 use super::ConsulStore;
 use super::claims::Overdue;
+use super::release::Scope;
 use crate::clock;
 
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,11 +24,10 @@ impl ConsulStore {
     async fn reap_once(&self) -> bool {
         let (overdue, any_shared) = self.claims.expire_overdue(clock::now());
         let releases = overdue.iter().map(|Overdue { held, state, is_final }| async move {
-            let (key, timeout) = (self.keyspace.key(&held.name), self.client.timeout);
             let reply = if *is_final {
-                self.release_any(&key, held, Some(state), true, timeout).await.map(drop)
+                self.release_any(held, Some(state), Scope::KnownSessions).await.map(drop)
             } else {
-                self.delete_key(&key, held, Some(state), true, timeout).await.map(drop)
+                self.delete_key(held, Some(state), Scope::KnownSessions).await.map(drop)
             };
             match reply {
                 Ok(()) if !is_final => self.claims.revive(held, clock::now().plus(RECHECK_INTERVAL)),

@@ -6,47 +6,44 @@ use std::time::Duration;
 use super::claims::ClaimState;
 use super::keys::Occupant;
 use super::leases::Session;
-use super::messages::{Entry, Op, Txn, Version, mentions};
+use super::messages::{Entry, Op, Txn, mentions};
 use super::{ConsulStore, MAX_ATTEMPTS};
 use crate::types::{ClaimId, Error, ErrorKind, Held, Released, Result};
+
+/// Which sessions a claim's key may be released from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    AnySession,
+    /// For reaping: if the key is on an unknown session, another process has taken over renewing it.
+    KnownSessions,
+}
 
 impl ConsulStore {
     pub(super) async fn release_claim(&self, held: &Held) -> Result<Released> {
         if held.suspect {
             self.claims.withdraw(held.id);
         }
-        let timeout = self.client.timeout;
-        let key = self.keyspace.key(&held.name);
         let state = self.claims.state(&held.name, held.id);
-        let clean =
-            state.as_ref().filter(|state| state.is_clean && !held.suspect && !state.session.is_foreign);
-        let reply = match clean.and_then(|state| Some((state, state.version?))) {
-            Some((state, version)) => self.release_clean(&key, held, state, version, timeout).await,
-            None => self.release_any(&key, held, state.as_ref(), false, timeout).await,
-        };
-        if reply.is_ok() {
-            self.waiting.forget(&held.name, held.id);
-        }
-        reply
-    }
-
-    /// The fast path: every request was answered and the session is not foreign. The key is deleted only if
-    /// it is unchanged, so a late or duplicate request cannot affect a later holder.
-    async fn release_clean(
-        &self,
-        key: &str,
-        held: &Held,
-        state: &ClaimState,
-        version: Version,
-        timeout: Duration,
-    ) -> Result<Released> {
-        let ops = [Op::new("check-index", key).at(version.index), Op::new("delete", key)];
-        if let Txn::Done(_) = self.release_client.write(&ops, timeout).await? {
+        // The fast path needs no read or tombstone: the key's version is known and no request is in flight.
+        let released = if let Some(state) = &state
+            && let Some(version) = state.version
+            && (state.is_clean && !held.suspect && !state.session.is_foreign)
+            && self.delete_if_unchanged(&self.keyspace.key(&held.name), version.index).await?
+        {
             self.claims.forget(&held.name, held.id);
             self.sessions.recycle(state.session.clone());
-            return Ok(Released::Released);
-        }
-        self.release_any(key, held, Some(state), false, timeout).await
+            Released::Released
+        } else {
+            self.release_any(held, state.as_ref(), Scope::AnySession).await?
+        };
+        self.waiting.forget(&held.name, held.id);
+        Ok(released)
+    }
+
+    /// The condition keeps a late or duplicate request from affecting a later holder.
+    async fn delete_if_unchanged(&self, key: &str, index: u64) -> Result<bool> {
+        let ops = [Op::new("check-index", key).at(index), Op::new("delete", key)];
+        Ok(matches!(self.release_client.write(&ops, self.client.timeout).await?, Txn::Done(_)))
     }
 
     /// Releases a claim in any state, and ensures that none of its late requests can take the lock.
@@ -56,27 +53,25 @@ impl ConsulStore {
     /// lock-delay.
     pub(super) async fn release_any(
         &self,
-        key: &str,
         held: &Held,
         state: Option<&ClaimState>,
-        is_reaped: bool,
-        timeout: Duration,
+        scope: Scope,
     ) -> Result<Released> {
         if let Some(state) = state
             && (held.suspect || !state.is_clean)
         {
             for session in state.sessions().filter(|session| session.is_shared && !session.is_foreign) {
-                self.write_tombstone(held.id, session, timeout).await?;
+                self.write_tombstone(held.id, session).await?;
             }
         }
-        let reply = self.delete_key(key, held, state, is_reaped, timeout).await?;
+        let released = self.delete_key(held, state, scope).await?;
         for session in state.into_iter().flat_map(ClaimState::sessions).filter(|session| !session.is_shared) {
             // If its creator already released the claim, the session may hold another lock by now.
-            if session.is_foreign && reply != Some(Released::Released) {
+            if session.is_foreign && released != Some(Released::Released) {
                 continue;
             }
-            let destroyed = self.release_client.destroy_session(&session.id, timeout).await;
-            destroyed.map_err(|error| match reply {
+            let destroyed = self.release_client.destroy_session(&session.id, self.client.timeout).await;
+            destroyed.map_err(|error| match released {
                 // The lock is released, but late requests are not blocked yet.
                 Some(Released::Released) => {
                     let message = "the lock was released, but its session could not be destroyed";
@@ -87,24 +82,22 @@ impl ConsulStore {
         }
         // Keep tracking the claim on failure: a shared session may still hold the key, and only the key's
         // version identifies the claim if the value was overwritten.
-        let changing = "the key kept changing while the lock was being released";
-        let reply = reply.ok_or_else(|| Error::new(ErrorKind::Unavailable, changing))?;
+        let message = "the key kept changing while the lock was being released";
+        let released = released.ok_or_else(|| Error::new(ErrorKind::Unavailable, message))?;
         self.claims.forget(&held.name, held.id);
-        Ok(reply)
+        Ok(released)
     }
 
-    /// Deletes the key if the claim holds it. Returns `None` if the key kept changing. With `is_reaped`, a
-    /// key on an unknown session is kept, because another process has taken over renewing it.
+    /// Deletes the key if the claim holds it. Returns `None` if the key kept changing.
     pub(super) async fn delete_key(
         &self,
-        key: &str,
         held: &Held,
         state: Option<&ClaimState>,
-        is_reaped: bool,
-        timeout: Duration,
+        scope: Scope,
     ) -> Result<Option<Released>> {
+        let key = &self.keyspace.key(&held.name);
         for _ in 0..MAX_ATTEMPTS {
-            let entry = self.release_client.entry(key, timeout).await?;
+            let entry = self.release_client.entry(key, self.client.timeout).await?;
             let (is_ours, is_shared) = match (&Occupant::of(entry.as_ref()), &entry) {
                 (Occupant::Claim { value, .. }, _) if value.id == held.id => (true, value.is_shared),
                 // The value was overwritten, but the session still identifies the holder.
@@ -112,13 +105,13 @@ impl ConsulStore {
                 (_, None) => (false, true),
             };
             let is_known = |session: &str| state.is_some_and(|state| state.session(session).is_some());
-            let is_ours =
-                is_ours && (!is_reaped || entry.as_ref().and_then(Entry::session).is_some_and(is_known));
+            let is_ours = is_ours
+                && (scope == Scope::AnySession
+                    || entry.as_ref().and_then(Entry::session).is_some_and(is_known));
             let Some(entry) = entry.as_ref().filter(|_| is_ours) else {
                 return Ok(Some(not_released(entry.as_ref())));
             };
-            let ops = [Op::new("check-index", key).at(entry.modify_index), Op::new("delete", key)];
-            if let Txn::Done(_) = self.release_client.write(&ops, timeout).await? {
+            if self.delete_if_unchanged(key, entry.modify_index).await? {
                 // Another process created the session for this claim alone, and will see the lock as lost.
                 if let (None, Some(session), false) = (state, entry.session(), is_shared) {
                     self.sessions.destroy_in_background(Session::foreign(session, Duration::ZERO, false));
@@ -131,10 +124,10 @@ impl ConsulStore {
 
     /// Prevents the claim's late requests from locking with this session. Each of them checks that the
     /// tombstone does not exist. Consul deletes it with the session.
-    async fn write_tombstone(&self, claim: ClaimId, session: &Arc<Session>, timeout: Duration) -> Result<()> {
+    async fn write_tombstone(&self, claim: ClaimId, session: &Arc<Session>) -> Result<()> {
         let key = self.keyspace.tombstone(claim, &session.id);
         let ops = [Op::new("lock", &key).session(&session.id).with("", 0)];
-        match self.release_client.write(&ops, timeout).await? {
+        match self.release_client.write(&ops, self.client.timeout).await? {
             Txn::Done(_) => {
                 session.record_tombstone();
                 Ok(())

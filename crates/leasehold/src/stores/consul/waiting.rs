@@ -285,7 +285,7 @@ impl LockState {
 /// A non-blocking read, subject to the limiter.
 ///
 /// # Errors
-/// See [`Client::wait`]. Also `Unavailable` if no read gets a reply within the timeout.
+/// See [`Client::query`]. Also `Unavailable` if no read gets a reply within the timeout.
 async fn read_now(
     limiter: &Limiter,
     client: &Client,

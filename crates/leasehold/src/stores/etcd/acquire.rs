@@ -354,7 +354,7 @@ impl EtcdStore {
         let waiters = waiters as u64;
         if claim.queue_limit.is_some_and(|limit| waiters >= u64::from(limit)) {
             self.withdraw(entry, deadline).await?;
-            let message = format!("the queue already has {waiters} waiters, the limit for this mutex");
+            let message = format!("the queue is full ({waiters} waiting)");
             return Err(Error::new(ErrorKind::QueueFull, message));
         }
         let holder = placement.holder.as_ref().map(holder);
@@ -426,11 +426,12 @@ fn grant(entry: &Entry, lease: &Lease, created: i64, started: Instant) -> Result
         return Err(claim_expired());
     }
     let full_ttl = lease.ttl();
-    let left = lease.remaining(started).min(full_ttl);
+    let remaining = lease.remaining(started).min(full_ttl);
     // Round down, so that locks acquired in quick succession get the same TTL and are renewed together.
     let step = u64::try_from((full_ttl / GRANT_STEPS).as_nanos()).unwrap_or(u64::MAX).max(1);
-    let excess = u64::try_from(left.as_nanos()).unwrap_or_default() % step;
-    let ttl = if lease.is_shared { left.saturating_sub(Duration::from_nanos(excess)) } else { left };
+    let excess = u64::try_from(remaining.as_nanos()).unwrap_or_default() % step;
+    let ttl =
+        if lease.is_shared { remaining.saturating_sub(Duration::from_nanos(excess)) } else { remaining };
     Ok(Grant { token: token(created), ttl, session: lease.id.cast_unsigned() })
 }
 

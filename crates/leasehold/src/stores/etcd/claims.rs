@@ -134,9 +134,7 @@ impl Entry {
         let naming_lease = state.naming_lease.clone();
         drop(state);
         // The name stays reserved on the lease that the key is named after.
-        for old in abandoned
-            .iter()
-            .filter(|old| naming_lease.as_ref().is_none_or(|naming_lease| naming_lease.id != old.id))
+        for old in abandoned.iter().filter(|old| naming_lease.as_ref().is_none_or(|named| named.id != old.id))
         {
             old.leave(&self.name);
         }

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
+use tokio::sync::Notify;
 
 use super::EtcdStore;
+use super::claims::Entry;
 use super::leases::Lease;
 use crate::clock::{self, Instant};
 
@@ -45,17 +47,16 @@ async fn keep_leases_alive(store: Weak<EtcdStore>) {
     }
 }
 
-async fn keep_alive_round(store: &Weak<EtcdStore>) -> Option<(Arc<tokio::sync::Notify>, Instant)> {
+async fn keep_alive_round(store: &Weak<EtcdStore>) -> Option<(Arc<Notify>, Instant)> {
     let store = store.upgrade()?;
     let now = clock::now();
     let mut leases: HashMap<i64, Arc<Lease>> = HashMap::new();
-    let waiting = store.claims.filter(super::claims::Entry::is_waiting);
+    let waiting = store.claims.filter(Entry::is_waiting);
     let warm = store.leases.sweep(now);
     let kept = waiting.iter().filter_map(|entry| entry.lease()).chain(warm);
     leases.extend(kept.map(|lease| (lease.id, lease)));
     let (due, later): (Vec<_>, Vec<_>) = leases.into_values().partition(|lease| lease.due() <= now);
-    let beats = join_all(due.iter().map(|lease| store.send_keep_alive(lease)));
-    beats.await;
+    join_all(due.iter().map(|lease| store.send_keep_alive(lease))).await;
     let next = later.iter().chain(&due).map(|lease| lease.due()).min().unwrap_or(Instant::FAR);
     Some((store.new_waiter.clone(), next.min(clock::now().plus(MAX_PAUSE))))
 }

@@ -86,7 +86,7 @@ pub(super) struct Ahead {
 }
 
 impl Ahead {
-    pub(super) fn clear() -> Self {
+    pub(super) fn empty() -> Self {
         Self { near: Vec::new(), first: None, is_direct: true, is_complete: true }
     }
 
@@ -105,7 +105,7 @@ impl Ahead {
     }
 
     /// Whether it is certain that no key is ahead.
-    pub(super) fn is_clear(&self) -> bool {
+    pub(super) fn is_known_empty(&self) -> bool {
         self.near.is_empty() && self.is_complete
     }
 
@@ -217,11 +217,11 @@ mod tests {
             [20, 19, 18, 17, 16, 15, 14, 13, 1]
         );
         assert_eq!(ahead.direct().map(|position| position.created), Some(20));
-        assert!(!ahead.is_complete() && !ahead.is_clear());
+        assert!(!ahead.is_complete() && !ahead.is_known_empty());
         // A claim that joined after the snapshot may have unknown keys directly ahead.
         assert_eq!(queue(1..=30, 30).ahead_of(35).direct(), None);
-        assert!(queue(1..=30, 30).ahead_of(1).is_clear());
-        assert!(!queue([], 30).ahead_of(31).is_clear(), "later arrivals are unknown");
+        assert!(queue(1..=30, 30).ahead_of(1).is_known_empty());
+        assert!(!queue([], 30).ahead_of(31).is_known_empty(), "later arrivals are unknown");
     }
 
     #[test]
@@ -243,11 +243,11 @@ mod tests {
                 for (own, ahead) in &mut waiting {
                     ahead.retain(|position| queued.contains(&position.created));
                     let is_first = queued[0] == *own;
-                    assert!(is_first || !ahead.is_clear(), "round {round}: {own} among {queued:?}");
-                    if ahead.next().is_none() && !ahead.is_clear() {
+                    assert!(is_first || !ahead.is_known_empty(), "round {round}: {own} among {queued:?}");
+                    if ahead.next().is_none() && !ahead.is_known_empty() {
                         *ahead = queue(queued.iter().copied(), count).ahead_of(*own);
                     }
-                    assert_eq!(ahead.is_clear(), is_first, "round {round}: {own} among {queued:?}");
+                    assert_eq!(ahead.is_known_empty(), is_first, "round {round}: {own} among {queued:?}");
                     assert!(ahead.next().is_none_or(|next| next.created < *own));
                 }
             }

@@ -34,36 +34,13 @@ impl EtcdStore {
         let longest = held.iter().filter_map(|held| held.extend).max();
         let deadline = self.renewal_deadline(longest);
         let items = join_all(held.iter().map(|held| self.prepare_renewal(held, deadline))).await;
-        let mut keep_alives: HashMap<i64, Arc<Lease>> = HashMap::new();
-        for item in items.iter().flatten().flatten().filter(|item| item.held.extend.is_some()) {
-            for lease in item.pending_moves.iter().chain([&item.lease]) {
-                keep_alives.insert(lease.id, lease.clone());
-            }
-        }
-        let keep_alives = join_all(
-            keep_alives
-                .into_values()
-                .map(|lease| async move { (lease.id, self.leases.keep_alive(&lease, deadline).await) }),
-        );
-        let keep_alives: HashMap<i64, Result<bool>> = keep_alives.await.into_iter().collect();
-        for item in items.iter().flatten().flatten() {
-            if let Some(Ok(false)) = keep_alives.get(&item.lease.id) {
-                self.lease_expired(&item.lease);
-            }
-            for lease in item
-                .pending_moves
-                .iter()
-                .filter(|lease| matches!(keep_alives.get(&lease.id), Some(Ok(false))))
-            {
-                item.entry.cancel_move(lease);
-            }
-        }
+        let live: Vec<&Item<'_>> = items.iter().flatten().flatten().collect();
+        let keep_alives = self.send_keep_alives(&live, deadline).await;
         // Read the keys after the keep-alives. A deposed leader may accept a keep-alive, but only the real
         // leader can serve the read.
-        let live: Vec<&Item<'_>> = items.iter().flatten().flatten().collect();
         let reads = join_all(live.chunks(MAX_BATCH).map(|batch| self.read_batch(batch, deadline))).await;
         let mut reads = reads.into_iter().flatten();
-        let missing = || Err(Error::new(ErrorKind::Unknown, "no answer"));
+        let missing = || Err(Error::new(ErrorKind::Unknown, "etcd's reply is incomplete"));
         let renewals = items.into_iter().map(|item| {
             let read = matches!(item, Ok(Some(_))).then(|| reads.next().unwrap_or_else(missing));
             let keep_alives = &keep_alives;
@@ -79,6 +56,30 @@ impl EtcdStore {
             }
         });
         join_all(renewals).await
+    }
+
+    /// Sends one keep-alive per lease of the locks being extended. Returns whether each lease still exists.
+    async fn send_keep_alives(&self, items: &[&Item<'_>], deadline: Instant) -> HashMap<i64, Result<bool>> {
+        let mut leases = HashMap::new();
+        for item in items.iter().filter(|item| item.held.extend.is_some()) {
+            leases.extend(
+                item.pending_moves.iter().chain([&item.lease]).map(|lease| (lease.id, lease.clone())),
+            );
+        }
+        let replies = leases
+            .into_values()
+            .map(|lease| async move { (lease.id, self.leases.keep_alive(&lease, deadline).await) });
+        let replies: HashMap<_, _> = join_all(replies).await.into_iter().collect();
+        let is_gone = |lease: &Lease| matches!(replies.get(&lease.id), Some(Ok(false)));
+        for item in items {
+            if is_gone(&item.lease) {
+                self.lease_expired(&item.lease);
+            }
+            for lease in item.pending_moves.iter().filter(|lease| is_gone(lease)) {
+                item.entry.cancel_move(lease);
+            }
+        }
+        replies
     }
 
     fn renewal_deadline(&self, ttl: Option<Duration>) -> Instant {
@@ -142,7 +143,6 @@ impl EtcdStore {
         match keep_alives.get(&lease.id) {
             Some(Ok(true)) => {}
             Some(Err(error)) => return Err(error.clone()),
-            // The server is about to delete the key.
             Some(Ok(false)) => {
                 let message = "the lock's lease has expired, and etcd is about to delete its key";
                 return Err(Error::new(ErrorKind::Unknown, message));
@@ -165,8 +165,8 @@ impl EtcdStore {
             // The new lease may be a shared one that has less than its full TTL left.
             let now = clock::now();
             let until = if lease.is_shared { now.plus(wanted) } else { Instant::FAR };
-            let left = lease.remaining(now).min(until.since(now));
-            return Ok(if entry.extend(until) { Renewal::Renewed(left) } else { Renewal::Lost });
+            let remaining = lease.remaining(now).min(until.since(now));
+            return Ok(if entry.extend(until) { Renewal::Renewed(remaining) } else { Renewal::Lost });
         }
         let now = clock::now();
         if !entry.extend(if lease.is_shared { now.plus(wanted) } else { Instant::FAR }) {
@@ -198,8 +198,8 @@ impl EtcdStore {
             // A foreign lease: only the server knows.
             return self.leases.time_to_live(lease.id, deadline).await.unwrap_or_default();
         }
-        let left = lease.remaining(now);
-        if lease.is_shared { left.min(entry.state().expires_at.since(now)) } else { left }
+        let remaining = lease.remaining(now);
+        if lease.is_shared { remaining.min(entry.state().expires_at.since(now)) } else { remaining }
     }
 
     /// Records that the key was seen on lease `id`, and returns that lease.

@@ -33,9 +33,7 @@ struct Observation {
 impl EtcdStore {
     /// Waits until the claim's key heads the queue.
     pub(super) async fn wait(&self, ticket: &Ticket) -> Woken {
-        let Some(entry) = self.claims.get(&ticket.name, ticket.id) else {
-            return Woken::Look;
-        };
+        let Some(entry) = self.claims.get(&ticket.name, ticket.id) else { return Woken::Look };
         // The lease is kept alive while this guard exists.
         let Some(_guard) = entry.start_waiting() else { return Woken::Look };
         self.new_waiter.notify_one();
@@ -77,7 +75,7 @@ impl EtcdStore {
             if seen.own.is_none_or(|own| own.create_revision != created || own.lease != lease.id) {
                 return Woken::Look;
             }
-            if seen.ahead.is_clear() {
+            if seen.ahead.is_known_empty() {
                 self.record_hand_off(&entry, own, lease.id);
                 let grant =
                     Grant { token: token(created), ttl: lease.ttl(), session: lease.id.cast_unsigned() };
@@ -180,7 +178,7 @@ impl EtcdStore {
         ahead.retain(|position| existing.contains(&position));
         let held = found.next().flatten().and_then(|kv| Position::decode(&kv.value));
         if departed.is_some_and(|(direct, _)| held == Some(direct) && !existing.contains(&direct)) {
-            ahead = Ahead::clear();
+            ahead = Ahead::empty();
         }
         Ok(Observation { own, ahead, revision })
     }
