@@ -135,7 +135,7 @@ fn ingress_404_does_not_make_a_lock_look_free() {
         ingress.set_unrouted(Some((unrouted, "404 Not Found")));
         let error: Error = list().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{unrouted}: {error}");
-        assert!(error.to_string().contains("none of Consul's: 404 no route"), "{error}");
+        assert!(error.to_string().contains("not from Consul: 404 no route"), "{error}");
     }
     let error = block_on(locks.mutex("b").try_lock()).unwrap_err();
     assert!(error.is_transient(), "{error}");
