@@ -485,7 +485,7 @@ impl WaiterTable {
                 .map(|waiter| waiter.ttl)
                 .min()
                 .unwrap_or(queue.ttl);
-            queue.due = now.plus(refresh_interval(queue.ttl));
+            queue.due = queue.next_refresh(sent);
             queue.in_flight = true;
             let window = alive_for(queue.ttl);
             let attempt = Attempt { number, window, ..Attempt::default() };

@@ -19,6 +19,9 @@ const EXPIRY_GRAIN: Duration = Duration::from_millis(1);
 const MIN_FOREIGN_WAIT: Duration = Duration::from_millis(10);
 const MAX_FOREIGN_WAIT: Duration = Duration::from_millis(500);
 
+/// Refreshes are aligned to this many ticks per interval: one every 50 ms at the usual three seconds.
+const TICKS_PER_INTERVAL: u32 = 60;
+
 /// The state of a lock according to a reply.
 #[derive(Debug)]
 pub(crate) struct LockState {
@@ -66,6 +69,15 @@ impl Queue {
         if self.sent.len() > MAX_ATTEMPTS {
             self.sent.pop_front();
         }
+    }
+
+    /// One interval after `sent`, rounded down to a tick of the wall clock.
+    ///
+    /// Processes thereby refresh in small groups. Waking the server costs more than a refresh itself.
+    pub(super) fn next_refresh(&self, sent: Now) -> Instant {
+        let interval = refresh_interval(self.ttl);
+        let past_tick = sent.wall.as_nanos() % (interval / TICKS_PER_INTERVAL).as_nanos();
+        sent.boot.plus(interval).minus(Duration::from_nanos(past_tick.try_into().unwrap_or(0)))
     }
 
     /// When to poll the lock, apart from regular refreshes. `ahead` is the position of the first local

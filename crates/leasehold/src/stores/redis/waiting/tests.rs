@@ -148,3 +148,12 @@ fn wait_for_clock_tick() {
         std::hint::spin_loop();
     }
 }
+
+#[test]
+fn refreshes_fall_on_ticks_and_are_never_late() {
+    let at = |ms| Instant::since_boot(Duration::from_millis(ms));
+    let queue = Queue::new(Duration::from_secs(30), at(0));
+    for (wall, due) in [(7_000, 3_000), (7_001, 2_999), (7_049, 2_951), (7_050, 3_000)] {
+        assert_eq!(queue.next_refresh(Now { boot: at(0), wall: Duration::from_millis(wall) }), at(due));
+    }
+}
