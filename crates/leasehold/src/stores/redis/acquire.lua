@@ -117,7 +117,7 @@ local function take(lock, fence, last, prefix, record, ttl, options)
     set = pcall('SET', fence, fence_text, 'KEEPTTL')
   else
     local fence_ttl = FENCE_TTL_MS
-    if #ttl > 7 and ttl * 2 > FENCE_TTL_MS then fence_ttl = string.format('%.0f', ttl * 2) end
+    if #ttl > 7 and ttl * 2 > tonumber(FENCE_TTL_MS) then fence_ttl = string.format('%.0f', ttl * 2) end
     -- A token that is ahead of the clock is kept until the clock has caught up.
     if stored > now then fence_ttl = string.format('%.0f', fence_ttl + (stored - now) / 1000) end
     if last_token then

@@ -1,13 +1,12 @@
--- KEYS: data, newest token. ARGV: token, value [, ttl ms].
--- Returns 1, or the newest token as a string if the given one is older.
+-- KEYS: data, newest token. ARGV: token, value [, ttl ms]. Answers: 1, or the newest token as text if ARGV's is older.
 local token = tonumber(ARGV[1])
 if not token or token < 0 or token > 9007199254740991 or token % 1 ~= 0 then
-  return redis.error_reply('ERR the fencing token is not a whole number below 2^53')
+  return redis.error_reply('ERR the fencing token is no whole number below 2^53')
 end
 local newest = redis.call('GET', KEYS[2])
 if newest then
   local number = tonumber(newest)
-  if not number then return redis.error_reply('ERR the key of the newest token does not hold a number') end
+  if not number then return redis.error_reply('ERR the key of the newest token holds no number') end
   if token < number then return newest end
 end
 local kind = redis.call('TYPE', KEYS[1]).ok

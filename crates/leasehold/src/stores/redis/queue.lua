@@ -8,8 +8,8 @@ local QUEUE_MARK, TOMBSTONE_MARK, FENCE_FORMAT = '!', '~', '^(%d+)(!?~?%d*)$'
 -- 2^53 - 1: Lua's numbers are exact up to here.
 local MAX_TOKEN = 9007199254740991
 local MAX_BALLOT_SKEW_US = 3600000000
--- 25 hours.
-local FENCE_TTL_MS = 90000000
+-- 25 hours. TTLs are strings because the server is slow to format a number as an argument.
+local FENCE_TTL_MS = '90000000'
 -- Values in replies are truncated to this length, which fits any of Leasehold's own.
 local MAX_VALUE_BYTES = 4300
 
@@ -18,7 +18,7 @@ local MAX_VALUE_BYTES = 4300
 local function period(token) return token - token % 1000000000 end
 
 -- How long the keys of a queue live without a refresh.
-local QUEUE_TTL_MS = 60000
+local QUEUE_TTL_MS = '60000'
 
 -- The queue of one lock; docs/protocol.md describes its keys and messages. Uncontended calls never get here.
 -- `now_text` is the time in us, if the caller already has it.
@@ -134,7 +134,7 @@ local function queue_of(lock, fence, now_text)
   end
 
   -- Moves the first claim of `order` into the list, ahead of release 1 claims that joined later, unless the
-  -- list already has a newer claim. Returns whether any newer claim is waiting.
+  -- list already has a `:2` claim. Returns whether any `:2` claim is waiting.
   local function fill_front(listed, claim)
     for i = 1, #listed do
       if is_v2(listed[i]) then return true end

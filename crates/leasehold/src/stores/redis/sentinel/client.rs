@@ -67,10 +67,10 @@ pub(super) async fn query(
                 "NOQUORUM" => None,
                 _ => Some("is it a sentinel?"),
             };
-            let connect_error = Error::new(ErrorKind::Rejected, "it rejected the query").caused_by(rejection);
+            let rejected = Error::new(ErrorKind::Rejected, "it rejected the query").caused_by(rejection);
             Err(match advice {
-                Some(advice) => connect_error.advise(advice),
-                None => connect_error,
+                Some(advice) => rejected.advise(advice),
+                None => rejected,
             })
         }
         Some(Ok(reply)) => Ok(reply),
