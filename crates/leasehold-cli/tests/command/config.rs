@@ -204,7 +204,7 @@ fn world_readable_password_causes_a_warning() {
 const INVALID_FILES: &[(&str, &str)] = &[
     (
         "\nstore = 'sqlite:jobs.db'",
-        ":2: store: the path jobs.db of the lock database begins at the current folder",
+        ":2: store: the path jobs.db of the lock database is relative",
     ),
     ("stroe = 'memory:'", ":1: there is no setting stroe; the settings are store, run.ttl"),
     ("\n[run]\n\nttl = '10s'\ntl = '10s'", ":5: there is no setting run.tl;"),

@@ -128,7 +128,7 @@ fn corrupted_handle_is_rejected_before_connecting() {
         let changed = format!("{}{other}{}", &handle[..at], &handle[at + 1..]);
         for verb in ["renew", "release"] {
             let refused = env.exits(64, [&nowhere[..], &[verb, &changed]].concat());
-            assert!(text(&refused.stderr).contains("not the handle of a hold"), "{refused:?}");
+            assert!(text(&refused.stderr).contains("not a lock handle"), "{refused:?}");
         }
     }
     env.exits(125, [&nowhere[..], &["renew", handle]].concat());

@@ -21,7 +21,7 @@ const CFG_HOMES: &[&str] = &[
     "leasehold/src/store/mod.rs",
     "leasehold/src/store/tls/",
     "leasehold/src/clock/",
-    "leasehold-cli/src/child.rs",
+    
     "leasehold-cli/src/child/",
 ];
 

@@ -3,7 +3,7 @@
 //! The future runs on the keeper's runtime, which another thread would have to wake to send a command. A lone
 //! caller therefore polls the future itself (a "step"), so that a call costs three thread switches instead of
 //! four. The caller is also woken when its reply arrives, before it is parsed. See
-//! `docs/adr/0014-a-step-on-the-callers-thread.md`.
+//! `docs/adr/0014-send-on-the-calling-thread.md`.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
