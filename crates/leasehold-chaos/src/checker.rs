@@ -33,7 +33,7 @@ pub fn first_overlap(holds: &mut [Hold]) -> Option<(Hold, Hold)> {
 }
 
 /// The first two consecutive holds whose tokens do not grow, if any. Sorts `holds` by start.
-pub fn first_token_step_back(holds: &mut [Hold]) -> Option<(Hold, Hold)> {
+pub fn first_token_regression(holds: &mut [Hold]) -> Option<(Hold, Hold)> {
     holds.sort_unstable();
     holds.windows(2).find(|pair| pair[0].token >= pair[1].token).map(|pair| (pair[0], pair[1]))
 }
@@ -124,9 +124,9 @@ mod tests {
 
     #[test]
     fn tokens_must_grow_with_time() {
-        assert_eq!(first_token_step_back(&mut [hold(5, 6, 9), hold(0, 1, 3)]), None);
+        assert_eq!(first_token_regression(&mut [hold(5, 6, 9), hold(0, 1, 3)]), None);
         let (early, late) = (hold(0, 1, 3), hold(5, 6, 3));
-        assert_eq!(first_token_step_back(&mut [late, early]), Some((early, late)));
+        assert_eq!(first_token_regression(&mut [late, early]), Some((early, late)));
     }
 
     #[test]

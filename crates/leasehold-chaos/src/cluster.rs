@@ -17,7 +17,7 @@ pub struct Cluster {
     /// The initial masters, followed by their replicas in the same order.
     pub nodes: Vec<RedisServer>,
     /// The proxy that each node announces to clients. Empty unless started behind proxies.
-    pub links: Vec<Proxy>,
+    pub proxies: Vec<Proxy>,
     ids: Vec<String>,
     replicas: bool,
     /// The server whose directory has the TLS certificates.
@@ -42,7 +42,7 @@ impl Cluster {
     /// Starts three masters that clients reach only through proxies.
     #[must_use]
     #[track_caller]
-    pub fn behind_links() -> Self {
+    pub fn behind_proxies() -> Self {
         Self::build(false, true, &[], None, false)
     }
 
@@ -94,9 +94,9 @@ impl Cluster {
                 ((if tls { builder.tls() } else { builder }).start(), bus)
             })
             .collect();
-        let links: Vec<_> =
+        let proxies: Vec<_> =
             nodes.iter().filter(|_| proxied).map(|(node, _)| Proxy::start(node.port())).collect();
-        for ((node, _), proxy) in nodes.iter().zip(&links) {
+        for ((node, _), proxy) in nodes.iter().zip(&proxies) {
             ok(node, &["CONFIG", "SET", "cluster-announce-port", &proxy.port().to_string()]);
         }
         for (number, (node, _)) in (0_u16..).zip(&nodes) {
@@ -108,7 +108,7 @@ impl Cluster {
         }
         let (nodes, buses): (Vec<_>, Vec<_>) = nodes.into_iter().unzip();
         let ids = nodes.iter().map(|node| node.cli(&["CLUSTER", "MYID"])).collect();
-        let cluster = Self { nodes, links, ids, replicas, authority: None };
+        let cluster = Self { nodes, proxies, ids, replicas, authority: None };
         cluster.settle(&buses);
         if !replicas {
             // Without replicas, marking a briefly stalled node as failed would take the cluster down.
@@ -181,7 +181,7 @@ impl Cluster {
         let ports = self.nodes[..usize::from(MASTERS)]
             .iter()
             .enumerate()
-            .map(|(number, node)| self.links.get(number).map_or(node.port(), Proxy::port));
+            .map(|(number, node)| self.proxies.get(number).map_or(node.port(), Proxy::port));
         let hosts: Vec<_> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
         format!("redis+cluster://{}", hosts.join(","))
     }
@@ -242,7 +242,7 @@ impl Cluster {
     }
 
     /// Migrates a slot with all its keys.
-    pub fn give(&self, slot: u16, from: usize, to: usize) {
+    pub fn migrate_slot(&self, slot: u16, from: usize, to: usize) {
         self.begin_move(slot, from, to);
         self.move_keys(slot, from, to, |_| true);
         self.end_move(slot, to);

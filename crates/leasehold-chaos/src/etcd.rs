@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::process::{self, Process, tool};
 use crate::servers::free_port;
-use crate::{PATIENCE, eventually, tls};
+use crate::{WAIT_TIMEOUT, eventually, tls};
 
 /// The etcd version to start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -201,7 +201,7 @@ impl EtcdServer {
 
     /// Waits until the member is healthy. Returns its log on failure.
     fn wait_until_ready(&self) -> Result<(), String> {
-        let deadline = Instant::now() + 2 * PATIENCE;
+        let deadline = Instant::now() + 2 * WAIT_TIMEOUT;
         while !self.is_healthy() {
             let printed = self.printed();
             if printed.contains("\"level\":\"fatal\"") || Instant::now() > deadline {
@@ -454,15 +454,15 @@ impl EtcdCluster {
     }
 
     /// Waits until exactly one running member claims to lead, and returns its index. If a member is paused,
-    /// use [`leader_but`](Self::leader_but).
+    /// use [`leader_excluding`](Self::leader_excluding).
     #[track_caller]
     pub fn leader(&self) -> usize {
-        self.leader_but(usize::MAX)
+        self.leader_excluding(usize::MAX)
     }
 
     /// Like [`leader`](Self::leader), but ignores the member `excluded`.
     #[track_caller]
-    pub fn leader_but(&self, excluded: usize) -> usize {
+    pub fn leader_excluding(&self, excluded: usize) -> usize {
         let mut leader = None;
         eventually("a member leads", || {
             let asked = (0..).zip(&self.members).filter(|(number, _)| *number != excluded);
@@ -536,7 +536,7 @@ mod tests {
         let cluster = EtcdCluster::start();
         let old = cluster.leader();
         cluster.members[old].pause();
-        assert_ne!(cluster.leader_but(old), old);
+        assert_ne!(cluster.leader_excluding(old), old);
         cluster.members[old].resume();
         cluster.wait_until_healthy();
     }

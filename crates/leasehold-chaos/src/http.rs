@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::PATIENCE;
+use crate::WAIT_TIMEOUT;
 
 /// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,7 +88,7 @@ pub fn request(
     headers: &[(&str, &str)],
     body: &str,
 ) -> io::Result<Response> {
-    request_within(PATIENCE, port, method, path, headers, body)
+    request_within(WAIT_TIMEOUT, port, method, path, headers, body)
 }
 
 /// Like [`request`], with a custom read timeout.

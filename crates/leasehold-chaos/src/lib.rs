@@ -11,7 +11,7 @@
 //! # Panics
 //! Functions that return no `Result` panic on failure. If a program is missing, the message says how to
 //! install it. If a server does not start, it includes the log. Waits panic after a timeout, which is
-//! [`PATIENCE`] except for start-up and elections.
+//! [`WAIT_TIMEOUT`] except for start-up and elections.
 #![allow(clippy::disallowed_methods, reason = "this crate is independent of the library's clock")]
 
 pub mod checker;
@@ -32,13 +32,13 @@ pub mod wall_clock;
 use std::time::{Duration, Instant};
 
 /// The default timeout for waits. It is generous, because only a failing test reaches it.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The exit code of a test that `scripts/test quick` skips.
 pub const SKIPPED: i32 = 77;
 
 /// Skips the current test under `scripts/test quick`. Called before any server is started.
-pub fn needs_a_server() {
+pub fn skip_if_quick() {
     if std::env::var_os("LEASEHOLD_TEST_QUICK").is_some() {
         eprintln!("skipped: this test needs a server");
         std::process::exit(SKIPPED);
@@ -48,10 +48,10 @@ pub fn needs_a_server() {
 /// Polls `done` until it returns true. For conditions without an event, such as a server's counters.
 ///
 /// # Panics
-/// After [`PATIENCE`], with `what` in the message.
+/// After [`WAIT_TIMEOUT`], with `what` in the message.
 #[track_caller]
 pub fn eventually(what: &str, done: impl FnMut() -> bool) {
-    within(PATIENCE, what, done);
+    within(WAIT_TIMEOUT, what, done);
 }
 
 /// Like [`eventually`], with a custom timeout.

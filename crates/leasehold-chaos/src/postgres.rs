@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 
-use crate::PATIENCE;
+use crate::WAIT_TIMEOUT;
 use crate::process::{self, Process};
 use crate::servers::free_port;
 
@@ -104,7 +104,7 @@ impl PostgresServer {
         let mut process = process.map_err(|error| error.to_string())?;
         let printed = || fs::read_to_string(self.path("log")).unwrap_or_default();
         let mut has_exited = false;
-        crate::within(PATIENCE, "postgres is ready or ends", || {
+        crate::within(WAIT_TIMEOUT, "postgres is ready or ends", || {
             has_exited = process.has_exited();
             has_exited || printed().contains("ready to accept connections")
         });

@@ -78,7 +78,7 @@ fn is_stopped(thread: &Path) -> bool {
 /// shared server must outlive a test's thread, so one long-lived thread spawns all servers.
 pub(crate) fn spawn(program: &str, configure: impl FnOnce(&mut Command)) -> io::Result<Child> {
     static SPAWNER: OnceLock<Mutex<Sender<Request>>> = OnceLock::new();
-    crate::needs_a_server();
+    crate::skip_if_quick();
     let spawner = SPAWNER.get_or_init(|| {
         let (sender, requests) = channel::<Request>();
         std::thread::Builder::new()

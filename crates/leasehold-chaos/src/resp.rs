@@ -127,12 +127,12 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects. Reads and writes time out after [`PATIENCE`](crate::PATIENCE).
+    /// Connects. Reads and writes time out after [`WAIT_TIMEOUT`](crate::WAIT_TIMEOUT).
     pub fn connect(address: impl ToSocketAddrs) -> io::Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(crate::PATIENCE))?;
-        stream.set_write_timeout(Some(crate::PATIENCE))?;
+        stream.set_read_timeout(Some(crate::WAIT_TIMEOUT))?;
+        stream.set_write_timeout(Some(crate::WAIT_TIMEOUT))?;
         Ok(Self { stream, buffer: Vec::new() })
     }
 
@@ -160,7 +160,7 @@ impl Client {
     /// Sends a command and reads its reply.
     pub fn call<A: AsRef<[u8]>>(&mut self, args: &[A]) -> io::Result<Reply> {
         self.send(args)?;
-        self.receive_within(crate::PATIENCE)
+        self.receive_within(crate::WAIT_TIMEOUT)
     }
 }
 

@@ -146,12 +146,12 @@ impl Deployment {
     /// The store URL with all sentinels.
     pub fn url(&self) -> String {
         let ports: Vec<_> = self.sentinels.iter().map(RedisServer::port).collect();
-        url_by(&ports)
+        url_via(&ports)
     }
 
     /// The index of the master according to this sentinel.
     #[track_caller]
-    pub fn master_by(&self, sentinel: usize) -> usize {
+    pub fn master_according_to(&self, sentinel: usize) -> usize {
         let reply = self.sentinels[sentinel].cli(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER]);
         let port = reply.lines().nth(1).unwrap_or_default().to_owned();
         let known = self.servers.iter().position(|server| server.port().to_string() == port);
@@ -161,7 +161,7 @@ impl Deployment {
     /// The index of the master according to the first sentinel.
     #[track_caller]
     pub fn master(&self) -> usize {
-        self.master_by(0)
+        self.master_according_to(0)
     }
 
     /// Waits until every sentinel knows the others and has seen each replica report its role, and all
@@ -186,7 +186,7 @@ impl Deployment {
                     && has("num-slaves", self.servers.len() - 1)
                     && all_report("flags", "slave")
                     && all_report("role-reported", "slave")
-                    && self.master_by(number) == self.master()
+                    && self.master_according_to(number) == self.master()
             });
         }
         let count = format!("connected_slaves:{}", self.servers.len() - 1);
@@ -206,7 +206,8 @@ impl Deployment {
         let running: Vec<_> =
             (0..self.sentinels.len()).filter(|number| self.sentinels[*number].is_running()).collect();
         within(SETTLE_TIMEOUT, "a sentinel names another master", || {
-            new = running.iter().map(|number| self.master_by(*number)).find(|master| *master != old);
+            new =
+                running.iter().map(|number| self.master_according_to(*number)).find(|master| *master != old);
             new.is_some()
         });
         (new.expect("the wait succeeded"), Instant::now())
@@ -225,7 +226,7 @@ impl Deployment {
                 // Fails harmlessly if a failover has just started.
                 self.sentinels[0].cli(&["SENTINEL", "FAILOVER", MASTER]);
             }
-            (0..self.sentinels.len()).any(|number| self.master_by(number) != old)
+            (0..self.sentinels.len()).any(|number| self.master_according_to(number) != old)
         });
         self.promoted(old).0
     }
@@ -257,7 +258,7 @@ impl Drop for Deployment {
 }
 
 /// The store URL for sentinels on these loopback ports.
-pub fn url_by(ports: &[u16]) -> String {
+pub fn url_via(ports: &[u16]) -> String {
     let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     format!("redis+sentinel://{}/{MASTER}", hosts.join(","))
 }

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::process::{self, Process};
 use crate::resp::{Client, Reply};
 use crate::wall_clock::WallClock;
-use crate::{PATIENCE, tls};
+use crate::{WAIT_TIMEOUT, tls};
 
 /// The servers that `scripts/install-test-tools` installs, as names for [`Builder::program`].
 pub const NEWER: [&str; 3] = ["valkey-8", "redis-8", "valkey-9"];
@@ -183,7 +183,7 @@ impl Output {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let (state, timeout) = self
             .changed
-            .wait_timeout_while(state, PATIENCE, |state| !state.ready && !state.ended)
+            .wait_timeout_while(state, WAIT_TIMEOUT, |state| !state.ready && !state.ended)
             .unwrap_or_else(PoisonError::into_inner);
         if state.ready && !state.ended && !timeout.timed_out() {
             return Ok(());
@@ -281,7 +281,7 @@ impl RedisServer {
         }
         command.args(&self.builder.args);
         if let Some(clock) = &self.wall_clock {
-            clock.give_to(command);
+            clock.apply_to(command);
         }
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     }
@@ -479,7 +479,7 @@ mod tests {
         client.send(&["PING"]).unwrap();
         assert!(client.receive_within(std::time::Duration::from_millis(50)).is_err());
         server.resume();
-        assert_eq!(client.receive_within(PATIENCE).unwrap(), Reply::Simple("PONG".into()));
+        assert_eq!(client.receive_within(WAIT_TIMEOUT).unwrap(), Reply::Simple("PONG".into()));
     }
 
     #[test]

@@ -29,7 +29,7 @@ impl WallClock {
     }
 
     /// Makes the command use this clock.
-    pub fn give_to(&self, command: &mut Command) {
+    pub fn apply_to(&self, command: &mut Command) {
         command.env("LD_PRELOAD", self.folder.join("wall_clock.so"));
         command.env("WALL_CLOCK_OFFSET", self.folder.join("wall_clock.offset"));
     }

@@ -35,7 +35,7 @@ enum Tls {
 /// Options for an agent. By default it keeps its data in memory and uses neither TLS nor ACLs.
 #[derive(Clone, Debug, Default)]
 pub struct Builder {
-    lasting: bool,
+    persistent: bool,
     pub(super) acl: bool,
     tls: Tls,
     session_ttl_min: Option<Duration>,
@@ -45,8 +45,8 @@ pub struct Builder {
 impl Builder {
     /// Stores data on disk, so that it survives a [`restart`](ConsulAgent::restart).
     #[must_use]
-    pub fn lasting(mut self) -> Self {
-        self.lasting = true;
+    pub fn persistent(mut self) -> Self {
+        self.persistent = true;
         self
     }
 
@@ -105,7 +105,7 @@ impl Builder {
         process::retry_port_conflicts("consul", || {
             let ports = [Ports::find(), Ports::find(), Ports::find()];
             let lan = ports.map(|ports| ports.serf_lan);
-            let agents = ports.map(|ports| ConsulAgent::new(self.clone().lasting(), ports, &lan));
+            let agents = ports.map(|ports| ConsulAgent::new(self.clone().persistent(), ports, &lan));
             let mut cluster = ConsulCluster { agents: agents.into() };
             cluster.agents.iter_mut().for_each(ConsulAgent::launch);
             cluster.agents.iter_mut().try_for_each(ConsulAgent::settle).map(|()| cluster)
@@ -173,7 +173,7 @@ impl ConsulAgent {
              \"serf_lan\": {serf_lan}, \"serf_wan\": -1, \"server\": {server}}}, \
              \"disable_update_check\": true, \"disable_host_node_id\": true"
         ));
-        if self.builder.lasting {
+        if self.builder.persistent {
             // The low multiplier replaces a silent leader after one second instead of five.
             settings.push(format!(
                 "\"server\": true, \"data_dir\": \"{}\", \"performance\": {{\"raft_multiplier\": 1}}, \
@@ -221,7 +221,7 @@ impl ConsulAgent {
         let log = fs::File::create(self.file("log")).expect("the temporary directory is writable");
         let errors = log.try_clone().expect("the log handle can be cloned");
         let conf = self.file("agent.json");
-        let dev = (!self.builder.lasting).then_some("-dev");
+        let dev = (!self.builder.persistent).then_some("-dev");
         let process = Process::start(&program().to_string_lossy(), |command: &mut Command| {
             command.arg("agent").args(dev).arg("-config-file").arg(conf);
             command.stdin(Stdio::null()).stdout(log).stderr(errors);
@@ -452,7 +452,7 @@ impl ConsulCluster {
     /// Waits until every server is a voter. A server that was down for long regains its vote about ten
     /// seconds after it returns. Until then the cluster tolerates no further failure.
     #[track_caller]
-    pub fn vote_together(&self) {
+    pub fn wait_for_all_voters(&self) {
         within(SETTLE_TIMEOUT, "every server has a vote", || {
             let asked = self.agents.iter().find(|agent| agent.is_running());
             let reply = asked.map(|agent| agent.call("GET", "/v1/operator/raft/configuration", ""));
@@ -491,7 +491,7 @@ mod tests {
 
     #[test]
     fn data_survives_a_restart_only_if_persistent() {
-        for (builder, kept) in [(ConsulAgent::builder(), 404), (ConsulAgent::builder().lasting(), 200)] {
+        for (builder, kept) in [(ConsulAgent::builder(), 404), (ConsulAgent::builder().persistent(), 200)] {
             let mut agent = builder.start();
             assert_eq!(agent.ask("PUT", "/v1/kv/a", "1").trim(), "true");
             agent.restart();

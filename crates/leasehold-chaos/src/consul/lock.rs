@@ -3,7 +3,7 @@
 use std::process::{Child, Command, Stdio};
 
 use super::agent::{ConsulAgent, MASTER_TOKEN, program};
-use crate::{PATIENCE, process, within};
+use crate::{WAIT_TIMEOUT, process, within};
 
 /// A `consul lock` process, killed on drop.
 #[derive(Debug)]
@@ -34,11 +34,11 @@ impl ConsulLock {
         self.0.try_wait().ok().flatten()
     }
 
-    /// Waits for the exit, for up to twice [`PATIENCE`].
+    /// Waits for the exit, for up to twice [`WAIT_TIMEOUT`].
     #[track_caller]
     pub fn end(mut self) -> std::process::ExitStatus {
         let mut status = None;
-        within(PATIENCE * 2, "consul lock ends", || {
+        within(WAIT_TIMEOUT * 2, "consul lock ends", || {
             status = self.ended();
             status.is_some()
         });

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::gate;
-use crate::PATIENCE;
+use crate::WAIT_TIMEOUT;
 
 /// A gRPC message in either direction.
 #[derive(Clone, Debug)]
@@ -113,17 +113,17 @@ impl Shared {
         }
     }
 
-    /// Blocks the test until `done`. Panics after [`PATIENCE`].
+    /// Blocks the test until `done`. Panics after [`WAIT_TIMEOUT`].
     #[track_caller]
     pub(super) fn wait_until(&self, what: &str, mut done: impl FnMut(&State) -> bool) {
         let (state, timeout) = self
             .changed
-            .wait_timeout_while(self.state(), PATIENCE, |state| !done(state))
+            .wait_timeout_while(self.state(), WAIT_TIMEOUT, |state| !done(state))
             .unwrap_or_else(PoisonError::into_inner);
         if timeout.timed_out() {
             let last: Vec<_> = state.log.iter().rev().take(10).map(|message| &message.method).collect();
             panic!(
-                "the proxy waited {PATIENCE:?} for {what}; of {} messages the last were {last:?}",
+                "the proxy waited {WAIT_TIMEOUT:?} for {what}; of {} messages the last were {last:?}",
                 state.log.len()
             );
         }

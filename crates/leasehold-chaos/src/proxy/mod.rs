@@ -248,7 +248,7 @@ impl Injected {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::PATIENCE;
+    use crate::WAIT_TIMEOUT;
     use crate::resp::{Client, Reply};
     use crate::servers::RedisServer;
 
@@ -282,7 +282,7 @@ mod tests {
         proxy.wait_for(5, |_| true);
         server.resume();
         for n in 1..=5 {
-            assert_eq!(client.receive_within(PATIENCE).unwrap(), Reply::Int(n));
+            assert_eq!(client.receive_within(WAIT_TIMEOUT).unwrap(), Reply::Int(n));
         }
         assert_eq!((proxy.count(|command| command.name() == "INCR"), proxy.commands().len()), (5, 5));
         assert_eq!(proxy.round_trips(), 1);
@@ -318,7 +318,7 @@ mod tests {
         assert_eq!(server.cli(&["GET", "a"]), "1");
         assert!(client.receive_within(Duration::from_millis(50)).is_err());
         held.release();
-        assert_eq!(client.receive_within(PATIENCE).unwrap(), ok());
+        assert_eq!(client.receive_within(WAIT_TIMEOUT).unwrap(), ok());
     }
 
     #[test]
@@ -328,7 +328,7 @@ mod tests {
         client.send(&["SET", "a", "late"]).unwrap();
         late.wait();
         late.cut_client();
-        assert!(client.receive_within(PATIENCE).is_err());
+        assert!(client.receive_within(WAIT_TIMEOUT).is_err());
         drop(client);
         assert_eq!(server.cli(&["SET", "a", "early"]), "OK");
         late.release();
@@ -348,7 +348,7 @@ mod tests {
         assert_eq!(server.cli(&["EXISTS", "n"]), "0");
         proxy.black_hole(false);
         for client in [&mut client, &mut second] {
-            assert!(matches!(client.receive_within(PATIENCE).unwrap(), Reply::Int(_)));
+            assert!(matches!(client.receive_within(WAIT_TIMEOUT).unwrap(), Reply::Int(_)));
         }
         assert_eq!(server.cli(&["GET", "n"]), "2");
     }
@@ -392,7 +392,7 @@ mod tests {
         for message in ["zero", "one", "two", "three"] {
             assert_eq!(server.cli(&["PUBLISH", "news", message]), "1");
         }
-        let mut next = || client.receive_within(PATIENCE).unwrap().to_string();
+        let mut next = || client.receive_within(WAIT_TIMEOUT).unwrap().to_string();
         assert_eq!((next(), next()), ("message\nnews\nzero".into(), "message\nnews\nthree".into()));
         assert!(dropped.happened() && held.happened());
         held.release();

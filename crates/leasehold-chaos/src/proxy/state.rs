@@ -6,7 +6,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::protocol::Protocol;
-use crate::PATIENCE;
+use crate::WAIT_TIMEOUT;
 
 /// A command as a client sent it.
 #[derive(Clone, PartialEq, Eq)]
@@ -147,18 +147,18 @@ impl Shared {
         );
     }
 
-    /// Blocks the test until `done`. Panics after [`PATIENCE`].
+    /// Blocks the test until `done`. Panics after [`WAIT_TIMEOUT`].
     #[track_caller]
     pub(super) fn wait_until(&self, what: &str, mut done: impl FnMut(&State) -> bool) {
         let state = self.state();
         let (state, timeout) = self
             .changed
-            .wait_timeout_while(state, PATIENCE, |state| !done(state))
+            .wait_timeout_while(state, WAIT_TIMEOUT, |state| !done(state))
             .unwrap_or_else(PoisonError::into_inner);
         if timeout.timed_out() {
             let last: Vec<_> = state.log.iter().rev().take(10).map(Command::name).collect();
             panic!(
-                "the proxy waited {PATIENCE:?} for {what}; of {} commands the last were {last:?}",
+                "the proxy waited {WAIT_TIMEOUT:?} for {what}; of {} commands the last were {last:?}",
                 state.log.len()
             );
         }

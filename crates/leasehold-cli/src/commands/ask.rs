@@ -43,7 +43,7 @@ A holder that listens (`run --on-ask`, `hold`, or a program that calls Guard::as
 tenth of its TTL, and decides what to do. The request lasts an hour.
 
 Exit codes:
-  0     the request was sent (with -w: the lock was released), or the lock is free
+  0     the request was sent (with -w: that holder no longer has the lock), or the lock is free
   64    invalid arguments
   124   the lock was not released in time (see -E)
   125   Leasehold failed, or another library holds the lock

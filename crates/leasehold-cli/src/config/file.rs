@@ -63,9 +63,9 @@ fn is_missing(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
-struct File<'type_name> {
-    path: &'type_name Path,
-    text: &'type_name str,
+struct File<'a> {
+    path: &'a Path,
+    text: &'a str,
 }
 
 impl File<'_> {

@@ -94,7 +94,7 @@ fn from_environment(setting: &'static Setting) -> Result<Option<Configured>, Str
 
 /// Reads and validates the environment and the files.
 fn read(matches: &ArgMatches, sources: &Sources) -> Result<Settings, String> {
-    // Validate overridden values too, so that a mistake shows up before the day it matters.
+    // Validate every file in full, so that a mistake shows up before the day it matters.
     let files =
         sources.files.iter().map(|path| file::read(path, sources.named)).collect::<Result<Vec<_>, _>>()?;
     let (mut found, mut flags) = (Vec::new(), Vec::new());

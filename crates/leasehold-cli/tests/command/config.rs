@@ -202,10 +202,7 @@ fn world_readable_password_causes_a_warning() {
 
 /// (file contents, expected error after the file name)
 const INVALID_FILES: &[(&str, &str)] = &[
-    (
-        "\nstore = 'sqlite:jobs.db'",
-        ":2: store: the path jobs.db of the lock database is relative",
-    ),
+    ("\nstore = 'sqlite:jobs.db'", ":2: store: the path jobs.db of the lock database is relative"),
     ("stroe = 'memory:'", ":1: there is no setting stroe; the settings are store, run.ttl"),
     ("\n[run]\n\nttl = '10s'\ntl = '10s'", ":5: there is no setting run.tl;"),
     ("run = 3", ":1: run must be a section"),

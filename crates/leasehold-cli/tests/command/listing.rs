@@ -62,7 +62,7 @@ fn ages_follow_the_servers_clock_and_killed_waiters_are_not_counted() {
         waiter.wait().unwrap();
         clock.set_offset(hours * 3_600_000_000);
         let mut ls = env.leasehold(["ls"]);
-        clock.give_to(&mut ls);
+        clock.apply_to(&mut ls);
         let listed = ls.output().unwrap().stdout;
         let cells: Vec<_> = text(&listed).split_whitespace().rev().collect();
         assert!(cells[2] == left.to_string() && cells[3].ends_with('s'), "{}", text(&listed));

@@ -197,7 +197,7 @@ fn job_in_progress_is_reported_as_busy() {
 fn at(env: &TestEnv, clock: &WallClock, micros: i64, flags: &[&str]) -> Output {
     clock.set_offset(micros);
     let mut command = env.leasehold([&["run", "--once-per", "1day"], flags, &["x", "-c", COUNT]].concat());
-    clock.give_to(&mut command);
+    clock.apply_to(&mut command);
     command.output().unwrap()
 }
 

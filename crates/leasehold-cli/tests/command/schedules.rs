@@ -32,7 +32,7 @@ fn no_night_is_skipped_or_repeated_when_daylight_saving_begins() {
         clock.set_offset(offset_to(moment));
         let mut command =
             env.leasehold([&["run", "--quiet", "--once-per", "1day"], flags, &["x", "--", "echo"]].concat());
-        clock.give_to(command.env("TZ", "Europe/Berlin"));
+        clock.apply_to(command.env("TZ", "Europe/Berlin"));
         let output = command.output().unwrap();
         assert_eq!(
             (output.status.code(), !output.stdout.is_empty(), text(&output.stderr)),

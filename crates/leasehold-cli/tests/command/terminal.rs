@@ -60,7 +60,7 @@ impl Terminal {
 
     /// Waits for `what` to appear. Consumes and returns the output up to and including it.
     fn wait_for(&mut self, what: &str) -> String {
-        let deadline = Instant::now() + leasehold_chaos::PATIENCE;
+        let deadline = Instant::now() + leasehold_chaos::WAIT_TIMEOUT;
         loop {
             if let Some(at) = self.seen.find(what) {
                 let rest = self.seen.split_off(at + what.len());

@@ -82,7 +82,7 @@ impl Retry {
         let Self { make, endless } = self;
         let make = move |clock: &Clock| -> Waits {
             let jitter_source = clock.clone();
-            Box::new(make(clock).map(move |wait| jitter_source.part_of(wait)))
+            Box::new(make(clock).map(move |wait| jitter_source.random_fraction(wait)))
         };
         Self { make: Arc::new(make), endless }
     }

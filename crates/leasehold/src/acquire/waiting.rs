@@ -84,7 +84,7 @@ impl Outage {
     /// overwhelm a server that has just restarted.
     fn pause(&self, clock: &Clock) -> Duration {
         let half = (clock.now().since(self.since) / 8).min(MAX_OUTAGE_PAUSE / 2);
-        half + clock.part_of(half)
+        half + clock.random_fraction(half)
     }
 
     /// The result of a timeout: busy, or the store's error if the caller was waiting for the store.
@@ -299,7 +299,7 @@ impl<'a> PendingClaim<'a> {
         let mut tries = 0;
         loop {
             tries += 1;
-            let sent = self.keeper.clock().look();
+            let sent = self.keeper.clock().read();
             self.in_flight = true;
             let reply = self.keeper.store().acquire(self.claim).await;
             match reply {

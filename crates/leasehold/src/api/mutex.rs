@@ -357,7 +357,7 @@ impl Mutex {
         let mut lock = lock.tracked(wait.attempt);
         if !renew && grant.ttl < claim.ttl && (was_hand_off || grant.ttl <= HAND_OFF_TTL) {
             // A hand-off has a short lease, and no renewal will extend it. If this fails, the keeper retries.
-            lock.held_lock().state().lease.owe_the_rest();
+            lock.held_lock().state().lease.request_top_up();
             let held = Held { extend: Some(claim.ttl), ..lock.held_lock().held.clone() };
             let _ = Box::pin(self.keeper.renew_now(lock.held_lock(), held)).await;
         }

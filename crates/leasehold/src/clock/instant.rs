@@ -49,7 +49,7 @@ impl Instant {
 /// A reading of both system clocks.
 ///
 /// ```
-/// let now = leasehold::clock::look();
+/// let now = leasehold::clock::read();
 /// println!("{:?} since boot, {:?} since 1970", now.boot.after_boot(), now.wall);
 /// ```
 #[derive(Clone, Copy, Debug)]

@@ -21,22 +21,24 @@ mod timer;
 pub use instant::{Instant, Now};
 pub use random::{claim_id, jitter};
 use simulated::SimulatedTimer;
-pub(crate) use simulated::{Moved, STUCK, Time, this_thread_is_a_keepers};
+pub(crate) use simulated::{STUCK_TIMEOUT, SimulatedClock, SimulatedTime, mark_keeper_thread};
 pub(crate) use system::process;
-pub use system::{look, now, wall};
+#[doc(hidden)]
+pub use system::read as look;
+pub use system::{now, read, wall};
 use timer::Timer;
 pub(crate) use timer::start;
 
 /// The clock of a `Locks`: the system's, or a simulated one that a test controls.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Clock(Option<Arc<Moved>>);
+pub(crate) struct Clock(Option<Arc<SimulatedClock>>);
 
 impl Clock {
-    pub(crate) fn moved(clock: Arc<Moved>) -> Self {
+    pub(crate) fn simulated(clock: Arc<SimulatedClock>) -> Self {
         Self(Some(clock))
     }
 
-    pub(crate) fn as_moved(&self) -> Option<&Arc<Moved>> {
+    pub(crate) fn as_simulated(&self) -> Option<&Arc<SimulatedClock>> {
         self.0.as_ref()
     }
 
@@ -48,10 +50,10 @@ impl Clock {
     }
 
     /// Reads both the boot-time clock and the wall clock.
-    pub(crate) fn look(&self) -> Now {
+    pub(crate) fn read(&self) -> Now {
         match &self.0 {
-            None => look(),
-            Some(simulated) => simulated.look(),
+            None => read(),
+            Some(simulated) => simulated.read(),
         }
     }
 
@@ -61,17 +63,17 @@ impl Clock {
     }
 
     /// A random fraction of `wait`. All of it in simulated time, to keep tests deterministic.
-    pub(crate) fn part_of(&self, wait: Duration) -> Duration {
+    pub(crate) fn random_fraction(&self, wait: Duration) -> Duration {
         if self.0.is_some() { wait } else { jitter(wait) }
     }
 
     /// Waits while a test has paused the simulated process.
     ///
     /// # Panics
-    /// See [`Moved::runs_again`].
-    pub(crate) async fn runs(&self) {
+    /// See [`SimulatedClock::until_running_or_stuck`].
+    pub(crate) async fn until_running(&self) {
         if let Some(simulated) = &self.0 {
-            simulated.runs_again().await;
+            simulated.until_running_or_stuck().await;
         }
     }
 

@@ -20,20 +20,20 @@ const BOOT: Duration = Duration::from_secs(12 * 24 * 3600);
 const WALL: Duration = Duration::from_secs(1_767_225_600);
 
 /// The real time without activity after which a simulation counts as stuck.
-pub(crate) const STUCK: Duration = Duration::from_secs(10);
+pub(crate) const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 thread_local! {
     static IS_KEEPER_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Marks the current thread as a keeper's. Its background work may wait indefinitely for a paused process.
-pub(crate) fn this_thread_is_a_keepers() {
+pub(crate) fn mark_keeper_thread() {
     IS_KEEPER_THREAD.set(true);
 }
 
 /// The time shared by all processes of a simulation.
 #[derive(Debug)]
-pub(crate) struct Time {
+pub(crate) struct SimulatedTime {
     state: Mutex<State>,
     /// Counts uses of the clock. The simulation is busy while it grows.
     activity: AtomicU64,
@@ -70,8 +70,8 @@ impl State {
     /// Removes the sleepers that are due and returns their wakers.
     fn due(&mut self) -> Vec<Waker> {
         let Self { sleepers, paused, now, .. } = self;
-        let runs = |sleeper: &Sleeper| !paused.contains(&sleeper.process);
-        let due = sleepers.range(..=(*now, u64::MAX)).filter(|(_, sleeper)| runs(sleeper));
+        let until_running = |sleeper: &Sleeper| !paused.contains(&sleeper.process);
+        let due = sleepers.range(..=(*now, u64::MAX)).filter(|(_, sleeper)| until_running(sleeper));
         let due: Vec<_> = due.map(|(key, _)| *key).collect();
         due.into_iter()
             .filter_map(|key| {
@@ -82,7 +82,7 @@ impl State {
     }
 }
 
-impl Time {
+impl SimulatedTime {
     pub(crate) fn new() -> Arc<Self> {
         let state = State {
             now: Instant::since_boot(BOOT),
@@ -98,8 +98,8 @@ impl Time {
     }
 
     /// Adds a process and returns its clock.
-    pub(crate) fn process(self: &Arc<Self>) -> Arc<Moved> {
-        Arc::new(Moved { time: self.clone(), process: self.state().next_id() })
+    pub(crate) fn process(self: &Arc<Self>) -> Arc<SimulatedClock> {
+        Arc::new(SimulatedClock { time: self.clone(), process: self.state().next_id() })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -111,23 +111,23 @@ impl Time {
         self.state().now
     }
 
-    pub(crate) fn looks(&self) -> u64 {
+    pub(crate) fn activity(&self) -> u64 {
         self.activity.load(Ordering::SeqCst)
     }
 
     /// Whether a woken sleeper has yet to be polled.
-    pub(crate) fn is_unheard(&self) -> bool {
+    pub(crate) fn has_unpolled(&self) -> bool {
         !self.state().unpolled.is_empty()
     }
 
     /// Whether, since the last call, a woken sleeper was polled on a thread other than a keeper's or the one
     /// that advances the time. There is no way to know when such a thread is idle again.
-    pub(crate) fn is_heard_elsewhere(&self) -> bool {
+    pub(crate) fn take_polled_elsewhere(&self) -> bool {
         std::mem::take(&mut self.state().polled_elsewhere)
     }
 
     /// Stops waiting for woken sleepers that are never polled.
-    pub(crate) fn forget_unheard(&self) {
+    pub(crate) fn forget_unpolled(&self) {
         self.state().unpolled.clear();
     }
 
@@ -153,12 +153,12 @@ impl Time {
 
 /// One process's view of simulated time.
 #[derive(Debug)]
-pub(crate) struct Moved {
-    time: Arc<Time>,
+pub(crate) struct SimulatedClock {
+    time: Arc<SimulatedTime>,
     process: u64,
 }
 
-impl Moved {
+impl SimulatedClock {
     fn touch(&self) -> MutexGuard<'_, State> {
         self.time.activity.fetch_add(1, Ordering::SeqCst);
         self.time.state()
@@ -168,23 +168,23 @@ impl Moved {
         self.touch().now
     }
 
-    pub(super) fn look(&self) -> Now {
+    pub(super) fn read(&self) -> Now {
         let boot = self.now();
         Now { boot, wall: WALL + boot.after_boot().saturating_sub(BOOT) }
     }
 
     /// A value that changes with any activity in the simulation.
     fn progress(&self) -> (Instant, u64) {
-        (self.time.now(), self.time.looks())
+        (self.time.now(), self.time.activity())
     }
 
     /// Pauses the process: none of its timers fire.
-    pub(crate) fn stop(&self) {
+    pub(crate) fn pause(&self) {
         self.touch().paused.insert(self.process);
     }
 
     /// Resumes the process and fires the timers that became due meanwhile.
-    pub(crate) fn go_on(&self) {
+    pub(crate) fn resume(&self) {
         let mut state = self.touch();
         state.paused.remove(&self.process);
         let mut due = state.due();
@@ -201,16 +201,16 @@ impl Moved {
     ///
     /// # Panics
     /// If the simulation is stuck, since nothing will resume the process then. Never on a keeper's thread.
-    pub(crate) async fn runs_again(&self) {
+    pub(crate) async fn until_running_or_stuck(&self) {
         if IS_KEEPER_THREAD.get() {
-            return self.runs().await;
+            return self.until_running().await;
         }
         loop {
             let before = self.progress();
-            let mut timer = Timer::new(super::now().plus(STUCK));
+            let mut timer = Timer::new(super::now().plus(STUCK_TIMEOUT));
             tokio::select! {
                 biased;
-                () = self.runs() => return,
+                () = self.until_running() => return,
                 () = poll_fn(|cx| timer.poll(cx)) => {}
             }
             assert!(
@@ -221,7 +221,7 @@ impl Moved {
     }
 
     /// Waits while the process is paused, without a time limit.
-    pub(crate) async fn runs(&self) {
+    pub(crate) async fn until_running(&self) {
         poll_fn(|cx| {
             let mut state = self.time.state();
             if !state.paused.contains(&self.process) {
@@ -240,13 +240,13 @@ impl Moved {
 /// A timer in simulated time.
 #[derive(Debug)]
 pub(super) struct SimulatedTimer {
-    clock: Arc<Moved>,
+    clock: Arc<SimulatedClock>,
     deadline: Instant,
     key: Option<u64>,
 }
 
 impl SimulatedTimer {
-    pub(super) fn new(clock: Arc<Moved>, deadline: Instant) -> Self {
+    pub(super) fn new(clock: Arc<SimulatedClock>, deadline: Instant) -> Self {
         Self { clock, deadline, key: None }
     }
 

@@ -15,7 +15,7 @@ pub fn now() -> Instant {
 }
 
 /// Reads both the boot-time clock and the wall clock.
-pub fn look() -> Now {
+pub fn read() -> Now {
     Now { boot: now(), wall: wall() }
 }
 

@@ -82,7 +82,7 @@ pub(crate) fn spawn_on<T: Send + 'static>(
 
 /// The task did not complete, normally because its runtime shut down.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ended;
+pub(crate) struct Cancelled;
 
 /// A task on another runtime. Dropping the handle cancels it.
 #[derive(Debug)]
@@ -90,10 +90,10 @@ pub(crate) struct Ended;
 pub(crate) struct RemoteTask<T>(JoinHandle<T>);
 
 impl<T> Future for RemoteTask<T> {
-    type Output = Result<T, Ended>;
+    type Output = Result<T, Cancelled>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T, Ended>> {
-        Pin::new(&mut self.0).poll(cx).map_err(|_| Ended)
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T, Cancelled>> {
+        Pin::new(&mut self.0).poll(cx).map_err(|_| Cancelled)
     }
 }
 

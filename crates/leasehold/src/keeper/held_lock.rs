@@ -105,9 +105,9 @@ impl HeldLock {
 
     /// Offers the lock to a local waiter under `token`, if enough of the lease is left.
     pub(crate) fn offer(&self, token: FencingToken) -> bool {
-        let now = self.clock.look();
+        let now = self.clock.read();
         let mut state = self.state();
-        if state.phase != Phase::Held || !state.lease.may_pass(now) {
+        if state.phase != Phase::Held || !state.lease.can_hand_off(now) {
             return false;
         }
         state.token = token;
@@ -117,9 +117,9 @@ impl HeldLock {
 
     /// Accepts an offer and restarts `max_hold`, if enough of the lease is still left.
     pub(crate) fn accept(&self, max_hold: Option<Duration>) -> bool {
-        let now = self.clock.look();
+        let now = self.clock.read();
         let mut state = self.state();
-        if !state.lease.may_pass(now) {
+        if !state.lease.can_hand_off(now) {
             return false;
         }
         state.offered = None;
@@ -128,7 +128,7 @@ impl HeldLock {
     }
 
     pub(crate) fn status(&self) -> Status {
-        self.state().lease.status(self.clock.look())
+        self.state().lease.status(self.clock.read())
     }
 
     pub(crate) fn remaining(&self) -> Duration {

@@ -23,7 +23,7 @@ use crate::keeper::worker::{PendingRelease, Worker};
 use crate::observe::{Keys, Observer};
 use crate::store::Store;
 use crate::store::lease::{Lease, Next, drift};
-use crate::types::{Claim, Error, ErrorKind, Grant, Held, LIMITS, Released, Result};
+use crate::types::{Claim, Error, ErrorKind, Grant, Held, Released, Result, ULIMIT_ADVICE};
 
 /// How long dropping the last handle waits for releases in flight.
 pub(crate) const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -52,11 +52,11 @@ impl PendingKeeper {
         let start_failed = |e| {
             Error::new(ErrorKind::Unavailable, "could not start the keeper's thread")
                 .caused_by(e)
-                .advise(LIMITS)
+                .advise(ULIMIT_ADVICE)
         };
         // Nothing is renewed without the clock, so start it here, where a failure can be reported.
         clock::start().map_err(|e| {
-            Error::new(ErrorKind::Unavailable, "could not start the clock").caused_by(e).advise(LIMITS)
+            Error::new(ErrorKind::Unavailable, "could not start the clock").caused_by(e).advise(ULIMIT_ADVICE)
         })?;
         // The runtime is built after its thread has started: dropping one here, in async code, would panic.
         let (give, take) = std::sync::mpsc::channel::<Runtime>();
@@ -64,7 +64,7 @@ impl PendingKeeper {
         std::thread::Builder::new()
             .name("leasehold-keeper".into())
             .spawn(move || {
-                clock::this_thread_is_a_keepers();
+                clock::mark_keeper_thread();
                 let Ok(runtime) = take.recv() else { return };
                 // On the heap, because a `Notify` points into the futures that wait for it, and a forked
                 // process reuses this stack.
@@ -225,7 +225,7 @@ impl Keeper {
         let (worker, runtime, lock) = (self.worker.clone(), self.runtime.clone(), lock.clone());
         let phase = lock.state().phase;
         async move {
-            worker.clock.runs().await;
+            worker.clock.until_running().await;
             let name = held.name.clone();
             let reply = spawn_on(&runtime, worker.renew_one(lock, held, phase)).await;
             reply.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unknown, THREAD_EXITED).for_name(&name)))

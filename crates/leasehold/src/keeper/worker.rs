@@ -247,7 +247,7 @@ impl Worker {
 
     async fn renew(self: Arc<Self>, batch: Vec<(RenewalPermit, Held)>) {
         let (permits, held): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        let mut renewing = RenewalInFlight { sent: self.clock.look(), worker: self, permits };
+        let mut renewing = RenewalInFlight { sent: self.clock.read(), worker: self, permits };
         let replies = renewing.worker.store.renew(&held).await;
         renewing.finish_renewal(replies);
     }
@@ -285,7 +285,7 @@ impl Worker {
                 break RenewalPermit::take(lock.clone(), &mut state);
             }
         };
-        let sent = self.clock.look();
+        let sent = self.clock.read();
         held.extend = held.extend.and_then(|wanted| lock.state().lease.bounded(sent.boot, wanted));
         let record_unconfirmed = |from: Instant| {
             let mut state = lock.state();
@@ -298,7 +298,7 @@ impl Worker {
             // The store may have applied it just now.
             record_unconfirmed(self.clock.now());
         }
-        self.finish_renewal(permit, sent, &reply, self.clock.look());
+        self.finish_renewal(permit, sent, &reply, self.clock.read());
         let _ = reply?;
         let mut state = lock.state();
         let now = self.clock.now();
@@ -340,7 +340,7 @@ struct RenewalInFlight {
 
 impl RenewalInFlight {
     fn finish_renewal(&mut self, replies: Vec<Result<Renewal>>) {
-        let now = self.worker.clock.look();
+        let now = self.worker.clock.read();
         let mut replies = replies.into_iter();
         for permit in std::mem::take(&mut self.permits) {
             let reply = replies

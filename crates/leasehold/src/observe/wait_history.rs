@@ -138,7 +138,7 @@ impl BusyReport {
         let query = Query::One(name.clone());
         let page = clock.timeout_at(clock.now().plus(INSPECT_TIMEOUT), store.inspect(&query)).await;
         let view = page.and_then(Result::ok).and_then(|page| page.items.into_iter().next());
-        view.map_or_else(|| self.to_string(), |view| self.with_view(&view, clock.look().wall))
+        view.map_or_else(|| self.to_string(), |view| self.with_view(&view, clock.read().wall))
     }
 
     /// `wall` is the current wall-clock time.

@@ -30,14 +30,14 @@ impl fmt::Debug for Secret {
 
 /// The URL syntax of one store.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Form {
+pub(crate) struct UrlSyntax {
     /// An example, given as advice with every error.
     pub(crate) example: &'static str,
     /// The store's word for its secret, such as "password".
     pub(crate) secret: &'static str,
 }
 
-impl Form {
+impl UrlSyntax {
     /// The error for a malformed URL.
     pub(crate) fn bad(self, what: impl Into<String>) -> Error {
         Error::invalid(what.into()).advise(self.example)
@@ -180,7 +180,7 @@ fn hex(digit: u8) -> Option<u8> {
 mod tests {
     use super::*;
 
-    const FORM: Form = Form { example: "x://host", secret: "password" };
+    const FORM: UrlSyntax = UrlSyntax { example: "x://host", secret: "password" };
 
     #[test]
     fn only_valid_percent_escapes_are_decoded() {

@@ -91,7 +91,7 @@ pub enum Loss {
 impl std::fmt::Display for Loss {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Expired => "its lease expired before a renewal was confirmed",
+            Self::Expired => "its lease ended before a renewal was confirmed",
             Self::Removed => "the store no longer has it under this claim",
             Self::MaxHold => "its maximum hold was reached",
         })
@@ -227,7 +227,7 @@ impl Lease {
     }
 
     /// Whether the lease is fit for a local hand-off.
-    pub(crate) fn may_pass(&mut self, now: Now) -> bool {
+    pub(crate) fn can_hand_off(&mut self, now: Now) -> bool {
         self.renewing
             && self.status(now) == Status::Held
             && self.remaining(now.boot) > self.effective_ttl / HAND_OFF_DIVISOR
@@ -248,7 +248,7 @@ impl Lease {
     }
 
     /// Requests one extension to the full TTL, retried until it succeeds, although renewal is off.
-    pub(crate) fn owe_the_rest(&mut self) {
+    pub(crate) fn request_top_up(&mut self) {
         self.needs_top_up = true;
     }
 
@@ -379,20 +379,20 @@ mod tests {
     #[test]
     fn local_hand_off_needs_a_confirmed_lease_with_a_third_left() {
         let mut lease = lease();
-        assert!(lease.may_pass(at(19_697)));
-        assert!(!lease.may_pass(at(19_698)));
+        assert!(lease.can_hand_off(at(19_697)));
+        assert!(!lease.can_hand_off(at(19_698)));
         lease.after_renewal(at(19_000), Outcome::Failed, at(19_100), Duration::ZERO);
-        assert!(!lease.may_pass(at(19_200)), "unsure");
+        assert!(!lease.can_hand_off(at(19_200)), "unsure");
         let renewed = Outcome::Answered(Renewal::Renewed(TTL));
         lease.after_renewal(at(19_300), renewed, at(19_400), Duration::ZERO);
-        assert!(lease.may_pass(at(19_500)));
-        assert!(!lease.may_pass(Now { wall: at(26_000).wall, ..at(19_500) }), "paused meanwhile");
-        assert!(!Lease::new(at(0), TTL, TTL, false, None).may_pass(at(1)), "not renewed");
+        assert!(lease.can_hand_off(at(19_500)));
+        assert!(!lease.can_hand_off(Now { wall: at(26_000).wall, ..at(19_500) }), "paused meanwhile");
+        assert!(!Lease::new(at(0), TTL, TTL, false, None).can_hand_off(at(1)), "not renewed");
         // The granted TTL counts if it is less than the requested one.
         let mut short = Lease::new(at(0), TTL, TTL / 10, true, None);
-        assert!(short.may_pass(at(1_900)) && !short.may_pass(at(2_000)));
+        assert!(short.can_hand_off(at(1_900)) && !short.can_hand_off(at(2_000)));
         lease.after_renewal(at(20_000), Outcome::Answered(Renewal::Lost), at(20_100), Duration::ZERO);
-        assert!(!lease.may_pass(at(20_200)), "lost");
+        assert!(!lease.can_hand_off(at(20_200)), "lost");
     }
 
     #[test]

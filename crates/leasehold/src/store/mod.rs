@@ -126,7 +126,7 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
     ///
     /// The store keeps the queue entry alive meanwhile, at no cost per waiter, and recovers from a lost
     /// message by returning [`Woken::Look`] after a while. A store without a queue may issue tickets too
-    /// ([`Ticket::without_queue`]), and then always returns `Look`.
+    /// ([`Ticket::without_queue`]), and then always returns `Look`. The default returns `Look` after 100 ms.
     ///
     /// # Cancel safety
     /// If cancelled, the claim stays queued, and the next call reports any grant made in between.
@@ -229,7 +229,7 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
     async fn diagnose(&self) -> Vec<Finding>;
 
     /// The file whose kernel lock proves that this process is alive, if the store uses one. While a child
-    /// that inherited it runs, the process's locks are not freed early.
+    /// that inherited it runs, the process's locks are not freed early. A wrapper must forward this.
     fn liveness_file(&self) -> Option<Arc<File>> {
         self.lifeline()
     }

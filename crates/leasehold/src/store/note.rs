@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::clock;
 use crate::store::Store;
 use crate::types::{
-    Acquired, Binding, Claim, Error, ErrorKind, Handle, Holder, LockView, MAX_RECORD_BYTES, NOTES, Name,
-    Note, Query, Record, Result,
+    Acquired, Binding, Claim, Error, ErrorKind, Handle, Holder, LockView, MAX_RECORD_BYTES, NOTE_PREFIX,
+    Name, Note, Query, Record, Result,
 };
 
 /// The kind of note that records a broken lock.
@@ -28,7 +28,8 @@ pub(crate) async fn read(store: &dyn Store, kind: &str, lock: &Name) -> Result<O
 pub(crate) async fn list(store: &dyn Store) -> Result<Vec<(Name, String, Note)>> {
     let (mut notes, mut after) = (Vec::new(), None);
     loop {
-        let page = store.inspect(&Query::Prefix { prefix: NOTES.to_vec(), after, limit: PAGE_SIZE }).await?;
+        let page =
+            store.inspect(&Query::Prefix { prefix: NOTE_PREFIX.to_vec(), after, limit: PAGE_SIZE }).await?;
         notes.extend(page.items.into_iter().filter_map(|view| {
             let (kind, lock) = view.name.note_parts()?;
             Some((lock, kind, from_view(view)?))

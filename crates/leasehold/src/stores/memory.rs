@@ -167,10 +167,10 @@ impl Default for MemoryStore {
 impl MemoryStore {
     /// An empty store.
     pub fn new() -> Self {
-        Self::by(Clock::default())
+        Self::with_clock(Clock::default())
     }
 
-    pub(crate) fn by(clock: Clock) -> Self {
+    pub(crate) fn with_clock(clock: Clock) -> Self {
         let state = State { clock: clock.clone(), ..State::default() };
         Self { state: Mutex::new(state), location: Arc::from("memory:"), clock }
     }
@@ -207,7 +207,7 @@ impl MemoryStore {
         forgotten.values().for_each(Entry::wake_all);
     }
 
-    pub(crate) fn without_faults(&self) {
+    pub(crate) fn clear_faults(&self) {
         self.state().faults.clear();
     }
 
@@ -282,7 +282,7 @@ impl State {
         name: &Name,
         decide: impl FnOnce(&engine::State<QueueView<'_>>) -> Result<Outcome<'c, T, Now>>,
     ) -> Result<T> {
-        let now = self.clock.look();
+        let now = self.clock.read();
         let mut new = Entry { last_token: self.floor, ..Entry::default() };
         let entry = self.locks.get_mut(name).unwrap_or(&mut new);
         let lock = engine::State {
@@ -299,7 +299,7 @@ impl State {
             entry.apply(change, now, &mut self.tombstones);
         }
         // On a test clock, waiters sleep until the expiry that they last saw.
-        if has_new_holder && self.clock.as_moved().is_some() {
+        if has_new_holder && self.clock.as_simulated().is_some() {
             entry.wake_all();
         }
         if new.lease.is_some() {
@@ -422,7 +422,7 @@ impl Store for MemoryStore {
             })
         };
         if let Some((wake, end)) = waiting {
-            let until = match self.clock.as_moved() {
+            let until = match self.clock.as_simulated() {
                 // The contract allows a wake-up at any time.
                 None => self.clock.now().plus(self.clock.jitter(Duration::from_millis(20))),
                 Some(_) => end,

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use async_trait::async_trait;
 use tokio::sync::watch;
 
-use crate::clock::Moved;
+use crate::clock::SimulatedClock;
 use crate::store::{Store, Woken};
 use crate::stores::memory::MemoryStore;
 use crate::types::{
@@ -17,7 +17,7 @@ use crate::types::{
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) store: Arc<MemoryStore>,
-    pub(super) clock: Arc<Moved>,
+    pub(super) clock: Arc<SimulatedClock>,
     pub(super) is_down: Arc<AtomicBool>,
     pub(super) is_cut_off: Arc<AtomicBool>,
     /// Closed when the world has ended.
@@ -31,7 +31,7 @@ impl Connection {
 
     /// Waits until the process is running, and fails if the connection is cut.
     async fn ready(&self) -> Result<()> {
-        self.clock.runs_again().await;
+        self.clock.until_running_or_stuck().await;
         if self.is_cut() {
             let what = "the store is unreachable (simulated)";
             return Err(Error::new(ErrorKind::Unavailable, what).on_store(&self.location()));
@@ -48,10 +48,10 @@ impl Store for Connection {
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        self.clock.runs().await;
+        self.clock.until_running().await;
         let woken = self.store.wait_for_grant(ticket).await;
         // A paused process reads the message when it resumes.
-        self.clock.runs().await;
+        self.clock.until_running().await;
         if self.is_cut() { Woken::Look } else { woken }
     }
 

@@ -51,7 +51,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
 use crate::api::locks::Locks;
-use crate::clock::{self, Clock, Instant, Moved, STUCK, Time};
+use crate::clock::{self, Clock, Instant, STUCK_TIMEOUT, SimulatedClock, SimulatedTime};
 use crate::keeper::held_lock::locked;
 use crate::keeper::{Keeper, PendingKeeper};
 use crate::types::Name;
@@ -101,7 +101,7 @@ pub struct World {
 }
 
 struct Shared {
-    time: Arc<Time>,
+    time: Arc<SimulatedTime>,
     store: Arc<MemoryStore>,
     is_down: Arc<AtomicBool>,
     processes: Mutex<Vec<Arc<Process>>>,
@@ -111,7 +111,7 @@ struct Shared {
 
 /// The world's view of one `Locks`.
 struct Process {
-    clock: Arc<Moved>,
+    clock: Arc<SimulatedClock>,
     is_cut_off: Arc<AtomicBool>,
     keeper: Weak<Keeper>,
     runtime: Handle,
@@ -141,8 +141,8 @@ impl World {
     /// Creates an empty world. Its clocks start at the beginning of 2026, so tokens are the same in every
     /// run.
     pub fn new() -> Self {
-        let time = Time::new();
-        let store = Arc::new(MemoryStore::by(Clock::moved(time.process())));
+        let time = SimulatedTime::new();
+        let store = Arc::new(MemoryStore::with_clock(Clock::simulated(time.process())));
         Self {
             shared: Arc::new(Shared {
                 time,
@@ -164,8 +164,8 @@ impl World {
         let counter = parks.clone();
         let mut builder = Builder::new_current_thread();
         let builder = builder.enable_all().on_thread_park(move || counter.increment());
-        let keeper =
-            PendingKeeper::start_with(Clock::moved(clock.clone()), builder).expect("a thread for the keeper");
+        let keeper = PendingKeeper::start_with(Clock::simulated(clock.clone()), builder)
+            .expect("a thread for the keeper");
         let runtime = keeper.runtime().clone();
         let is_cut_off = Arc::new(AtomicBool::new(false));
         let connection = Connection {
@@ -260,13 +260,16 @@ impl World {
             if let Some(out) = ended.await {
                 return out;
             }
-            let (wait, max_wait) =
-                if time.next().is_some() { (EXTERNAL_WAIT, MAX_EXTERNAL_WAIT) } else { (STUCK, STUCK) };
-            let (looks, latest) = (time.looks(), clock::now().plus(wait).min(moved_at.plus(max_wait)));
+            let (wait, max_wait) = if time.next().is_some() {
+                (EXTERNAL_WAIT, MAX_EXTERNAL_WAIT)
+            } else {
+                (STUCK_TIMEOUT, STUCK_TIMEOUT)
+            };
+            let (activity, latest) = (time.activity(), clock::now().plus(wait).min(moved_at.plus(max_wait)));
             match wait_for_progress(latest, work.as_mut()).await {
                 Progress::Finished(out) => return out,
                 Progress::Woken => continue,
-                Progress::Idle if time.looks() != looks => continue,
+                Progress::Idle if time.activity() != activity => continue,
                 Progress::Idle => {}
             }
             let next = time.next().expect("no timer is pending, and the work has not finished");
@@ -286,22 +289,22 @@ impl World {
         let (mut idle_rounds, mut busy_rounds, begin) = (0, 0, clock::now());
         let mut busy_until = begin;
         while idle_rounds < IDLE_ROUNDS {
-            let looks = time.looks();
+            let activity = time.activity();
             for _ in 0..YIELDS {
                 yield_now().await;
             }
             locked(&self.shared.processes).retain(|process| process.wait_until_idle());
             let now = clock::now();
-            if time.is_heard_elsewhere() {
+            if time.take_polled_elsewhere() {
                 busy_until = now.plus(OTHER_THREAD_GRACE);
             }
             if now.since(begin) > POLL_TIMEOUT {
-                time.forget_unheard();
+                time.forget_unpolled();
             }
-            if time.is_unheard() || now < busy_until {
+            if time.has_unpolled() || now < busy_until {
                 idle_rounds = 0;
                 std::thread::yield_now();
-            } else if time.looks() == looks {
+            } else if time.activity() == activity {
                 idle_rounds += 1;
             } else {
                 (idle_rounds, busy_rounds) = (0, busy_rounds + 1);
@@ -321,7 +324,7 @@ impl World {
     /// # Panics
     /// If `locks` belongs to another world.
     pub fn pause(&self, locks: &Locks) {
-        self.process(locks).clock.stop();
+        self.process(locks).clock.pause();
     }
 
     /// Resumes a paused process, which immediately does its overdue work.
@@ -329,7 +332,7 @@ impl World {
     /// # Panics
     /// If `locks` belongs to another world.
     pub fn resume(&self, locks: &Locks) {
-        self.process(locks).clock.go_on();
+        self.process(locks).clock.resume();
     }
 
     /// Disconnects or reconnects a process. While it is disconnected, its requests fail with
@@ -383,10 +386,10 @@ impl World {
 impl Drop for Shared {
     fn drop(&mut self) {
         self.is_down.store(false, Ordering::SeqCst);
-        self.store.without_faults();
+        self.store.clear_faults();
         for process in locked(&self.processes).iter() {
             process.is_cut_off.store(false, Ordering::SeqCst);
-            process.clock.go_on();
+            process.clock.resume();
         }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::types::{InvalidName, InvalidOwner, Name};
 
 /// The advice when the system refuses a thread or a descriptor.
-pub(crate) const LIMITS: &str = "check the limits on processes and open files: ulimit -u, ulimit -n";
+pub(crate) const ULIMIT_ADVICE: &str = "check the limits on processes and open files: ulimit -u, ulimit -n";
 
 /// `Result` with Leasehold's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -48,7 +48,7 @@ impl Handle {
     }
 
     /// Sets the token known to the store.
-    pub(crate) fn of_claim(self, claimed: FencingToken) -> Self {
+    pub(crate) fn with_claim_token(self, claimed: FencingToken) -> Self {
         Self { claimed, ..self }
     }
 
@@ -133,7 +133,7 @@ fn parse(text: &str) -> Option<Handle> {
         |text: &str| text.parse().ok().filter(|token| *token <= FencingToken::MAX).map(FencingToken::new);
     let name = Name::new(decoded(parts.next()?)?).ok()?;
     let handle = Handle::new(name, ClaimId::parse(id)?, number(token)?)
-        .of_claim(number(claimed)?)
+        .with_claim_token(number(claimed)?)
         .suspect(format == SUSPECT);
     // The encoding is canonical, so re-encoding verifies the checksum and everything else.
     (handle.to_string() == text).then_some(handle)
@@ -184,7 +184,7 @@ mod tests {
         for name in [&b"a"[..], b"a b/c.d", b"100%", b"\xff\0\n", "é{}".as_bytes(), &[b'x'; 512]] {
             let token = FencingToken::new(1_795_290_698_829_235);
             for claimed in [token, FencingToken::new(1_795_290_698_829_231)] {
-                let handle = Handle::new(Name::new(name).unwrap(), id, token).of_claim(claimed);
+                let handle = Handle::new(Name::new(name).unwrap(), id, token).with_claim_token(claimed);
                 assert_round_trip(handle.clone());
                 assert_round_trip(handle.suspect(true));
             }

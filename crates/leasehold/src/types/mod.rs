@@ -20,7 +20,7 @@ mod token;
 mod view;
 
 pub use claim::{BALLOT_AHEAD, Binding, Claim, ClaimId, Mode, ballot_over};
-pub(crate) use error::LIMITS;
+pub(crate) use error::ULIMIT_ADVICE;
 pub use error::{Error, ErrorKind, Result};
 pub use fairness::Fairness;
 pub use finding::{Finding, Severity};
@@ -29,7 +29,7 @@ pub use handle::Handle;
 pub(crate) use hash::stable_hash;
 pub use held::Held;
 pub use name::{Escaped, InvalidName, MAX_NAME_BYTES, Name, RESERVED_PREFIX};
-pub(crate) use note::NOTES;
+pub(crate) use note::NOTE_PREFIX;
 pub use note::{MAX_NOTE_KIND_BYTES, Note};
 pub use owner::{InvalidOwner, MAX_OWNER_BYTES, Owner};
 pub use record::{MAX_RECORD_BYTES, Record};

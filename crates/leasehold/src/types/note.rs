@@ -7,7 +7,7 @@ use super::{ClaimId, InvalidName, MAX_NAME_BYTES, Name, RESERVED_PREFIX, Record}
 /// The maximum length of a [`Note`]'s kind.
 pub const MAX_NOTE_KIND_BYTES: usize = 128;
 /// The prefix of all note names.
-pub(crate) const NOTES: &[u8] = b"leasehold:note:";
+pub(crate) const NOTE_PREFIX: &[u8] = b"leasehold:note:";
 
 /// A small, expiring record attached to a lock, saying for example that the lock was broken, that its holder
 /// should release it, or that a run has finished.
@@ -51,7 +51,8 @@ impl Name {
         }
         // The length prefix allows any character in the kind.
         let bytes =
-            [NOTES, kind.len().to_string().as_bytes(), b":", kind.as_bytes(), b":", lock.as_bytes()].concat();
+            [NOTE_PREFIX, kind.len().to_string().as_bytes(), b":", kind.as_bytes(), b":", lock.as_bytes()]
+                .concat();
         debug_assert!(bytes.starts_with(RESERVED_PREFIX) && lock.as_bytes().len() <= MAX_NAME_BYTES);
         Ok(Self(bytes.into()))
     }
@@ -65,7 +66,7 @@ impl Name {
 
     /// The kind and the lock, if it is the name of a note.
     pub(crate) fn note_parts(&self) -> Option<(String, Self)> {
-        let mut parts = self.0.strip_prefix(NOTES)?.splitn(2, |byte| *byte == b':');
+        let mut parts = self.0.strip_prefix(NOTE_PREFIX)?.splitn(2, |byte| *byte == b':');
         let length = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
         let (kind, rest) = parts.next()?.split_at_checked(length)?;
         Some((std::str::from_utf8(kind).ok()?.to_owned(), Self::new(rest.strip_prefix(b":")?).ok()?))
@@ -73,11 +74,11 @@ impl Name {
 
     /// Whether a listing of this prefix includes the name. Notes are listed under their own prefix only.
     pub(crate) fn is_listed_under(&self, prefix: &[u8]) -> bool {
-        self.0.starts_with(prefix) && self.is_of_note() == prefix.starts_with(NOTES)
+        self.0.starts_with(prefix) && self.is_note() == prefix.starts_with(NOTE_PREFIX)
     }
 
-    pub(crate) fn is_of_note(&self) -> bool {
-        self.0.starts_with(NOTES)
+    pub(crate) fn is_note(&self) -> bool {
+        self.0.starts_with(NOTE_PREFIX)
     }
 }
 
@@ -91,7 +92,7 @@ mod tests {
         assert_eq!(of("break", "a").as_bytes(), b"leasehold:note:5:break:a");
         assert_ne!(of("a:b", "c"), of("a", "b:c"));
         assert_ne!(of("a", "1:b"), of("a:1", "b"));
-        assert!(of("break", "a").is_of_note() && !Name::new("note:5:break:a").unwrap().is_of_note());
+        assert!(of("break", "a").is_note() && !Name::new("note:5:break:a").unwrap().is_note());
         assert!(Name::new(of("break", "a").as_bytes()).is_err(), "not valid as a lock name");
         assert_eq!(of("a:1:", "2:b").note_parts(), Some(("a:1:".into(), Name::new("2:b").unwrap())));
         for bad in ["", "9:a:b", "x:a:b", "1:ab", "1:a:"] {

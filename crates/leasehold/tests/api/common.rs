@@ -26,7 +26,7 @@ macro_rules! this_test {
 /// Runs the enclosing test in a separate process. For tests that change or measure process-wide state.
 macro_rules! isolate {
     () => {
-        if !crate::support::own_process::is_alone(crate::common::this_test!()) {
+        if !crate::support::own_process::is_isolated(crate::common::this_test!()) {
             return;
         }
     };

@@ -22,7 +22,7 @@ fn closing_static_locks_before_exit_releases_them() {
         std::process::exit(7);
     }
     let server = RedisServer::start();
-    let mut program = own_process::again(this_test!());
+    let mut program = own_process::rerun(this_test!());
     let status = program.env(URL, server.url()).stdout(Stdio::null()).status().unwrap();
     assert_eq!(status.code(), Some(7));
     let left: Vec<_> = (0..100).filter(|n| server.cli(&["EXISTS", &format!("a{n}")]) != "0").collect();

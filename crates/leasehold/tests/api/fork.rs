@@ -30,7 +30,7 @@ fn preload(dir: &Path) -> std::path::PathBuf {
 fn run_forking(test: &str, environment: &[(&str, &str)]) -> Vec<String> {
     let dir = tempfile::tempdir().unwrap();
     let output = dir.path().join("said");
-    let status = own_process::again(test)
+    let status = own_process::rerun(test)
         .env("LD_PRELOAD", preload(dir.path()))
         .env(OUTPUT, &output)
         .envs(environment.iter().copied())

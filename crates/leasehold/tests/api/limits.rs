@@ -47,7 +47,7 @@ fn connect_fails_without_enough_descriptors_to_renew() {
         std::process::exit(hold_with_descriptors(left.to_str().unwrap().parse().unwrap()));
     }
     let children = (0..MAX_DESCRIPTORS).map(|left| {
-        let mut command = own_process::again(this_test!());
+        let mut command = own_process::rerun(this_test!());
         command.env(LEFT, left.to_string());
         command.stdout(Stdio::null()).spawn().unwrap()
     });

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use leasehold::stores::consul::{ConsulConfig, ConsulStore};
 use leasehold::{Guard, Locks, Mutex, Result, clock};
-use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_step_back};
+use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
 use leasehold_chaos::consul::{ConsulAgent, ConsulCluster};
 use leasehold_chaos::proxy::{Command, Injected, Proxy};
 use leasehold_chaos::within;
 use pollster::block_on;
 
-use crate::support::bad_days::{connect, unlock};
+use crate::support::faults::{connect, unlock};
 
 /// Consul's minimum TTL.
 pub(crate) const TTL: Duration = Duration::from_secs(10);
@@ -140,7 +140,7 @@ impl Drop for Ledger {
         let holds = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
         assert!(!holds.is_empty(), "nothing was granted in this test");
         for (name, holds) in holds {
-            assert_eq!(first_token_step_back(holds), None, "of {name}: {holds:?}");
+            assert_eq!(first_token_regression(holds), None, "of {name}: {holds:?}");
             assert_eq!(first_overlap(holds), None, "of {name}: {holds:?}");
         }
     }
@@ -164,7 +164,7 @@ impl Waiter {
             let _ = sender.send(());
         });
         let thread = std::thread::spawn(move || block_on(mutex.lock()));
-        waiting.recv_timeout(leasehold_chaos::PATIENCE).expect("the thread starts waiting");
+        waiting.recv_timeout(leasehold_chaos::WAIT_TIMEOUT).expect("the thread starts waiting");
         Self(thread)
     }
 

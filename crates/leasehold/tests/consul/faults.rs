@@ -12,9 +12,9 @@ use pollster::block_on;
 use crate::common::{
     LONG, Ledger, TTL, Waiter, acquires, cluster, connect_to, key, proxied, releases, watches,
 };
-use crate::support::bad_days;
-use crate::support::bad_days::other::{Other, other_role, say};
-use crate::support::bad_days::{connect, lock, ms, unlock};
+use crate::support::faults;
+use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent};
+use crate::support::faults::{connect, lock, ms, unlock};
 use crate::support::own_process::test_path;
 
 #[test]
@@ -158,7 +158,7 @@ fn holder_and_waiter_survive_a_killed_leader() {
     ledger.unlock(waiter.guard(&ledger));
     cluster.agents[leader].restart();
     // Repeat with the restarted server as a voter. The holder uses the agent that is never killed.
-    cluster.vote_together();
+    cluster.wait_for_all_voters();
     let stays = connect_to(&cluster.agents[3 - leader - new]);
     let next = ledger.lock_with_retries(&stays.mutex("a").ttl(ms(60_000)));
     cluster.agents[new].kill9();
@@ -328,7 +328,7 @@ fn acquire_dropped_before_its_reply_leaves_nothing() {
     for _ in 0..3 {
         let held = proxy.inject(Fault::HoldReply, acquires("a"));
         let mutex = locks.mutex("a");
-        bad_days::abandon(mutex.lock(), || held.happened());
+        faults::abandon(mutex.lock(), || held.happened());
         held.release();
         eventually("the lock is free", || agent.session_of(&key("a")).is_none());
         // No lock-delay applies either.
@@ -449,7 +449,7 @@ fn contend(url: &str, dir: &str) {
     let mut history = History::append_to(&path).unwrap();
     let locks = connect(url);
     let mutex = locks.mutex("shared").ttl(ms(60_000));
-    say("ready");
+    send_to_parent("ready");
     let mut turns = 0;
     while !std::path::Path::new(dir).with_extension("stop").exists() {
         let guard = match block_on(mutex.lock_for(ms(1_000))) {
@@ -470,13 +470,13 @@ fn contend(url: &str, dir: &str) {
         turns += 1;
         let _ = block_on(guard.unlock());
     }
-    say(&turns.to_string());
+    send_to_parent(&turns.to_string());
 }
 
 #[test]
 fn contending_processes_never_overlap_while_leaders_fail() {
-    use leasehold_chaos::checker::{first_overlap, first_token_step_back, read_histories};
-    if let Some(url) = other_role() {
+    use leasehold_chaos::checker::{first_overlap, first_token_regression, read_histories};
+    if let Some(url) = child_url() {
         contend(&url, &std::env::var("LEASEHOLD_TEST_FOLDER").unwrap());
         return;
     }
@@ -488,13 +488,13 @@ fn contending_processes_never_overlap_while_leaders_fail() {
     let mut others: Vec<_> = (0..3)
         .map(|number| {
             let url = format!("{}?lock_delay=0s&timeout=2s", cluster.agents[number].url());
-            Other::start(test, &url, |command| {
+            ClientProcess::start(test, &url, |command| {
                 command.env("LEASEHOLD_TEST_FOLDER", &histories);
             })
         })
         .collect();
     for other in &mut others {
-        assert_eq!(other.hear(), "ready");
+        assert_eq!(other.receive(), "ready");
     }
     let turns = || read_histories(&histories).unwrap().len();
     let wait_for_turns = |more: usize| {
@@ -508,7 +508,7 @@ fn contending_processes_never_overlap_while_leaders_fail() {
     wait_for_turns(20);
     cluster.agents[first].resume();
     // Otherwise killing the second leader could leave only one of two voters.
-    cluster.vote_together();
+    cluster.wait_for_all_voters();
     cluster.agents[second].kill9();
     cluster.leader_after(second);
     wait_for_turns(20);
@@ -516,9 +516,9 @@ fn contending_processes_never_overlap_while_leaders_fail() {
     wait_for_turns(50);
     std::fs::write(histories.with_extension("stop"), "").unwrap();
     for other in &mut others {
-        println!("turns: {}", other.hear());
+        println!("turns: {}", other.receive());
     }
     let mut holds = read_histories(&histories).unwrap();
     assert_eq!(first_overlap(&mut holds), None);
-    assert_eq!(first_token_step_back(&mut holds), None);
+    assert_eq!(first_token_regression(&mut holds), None);
 }

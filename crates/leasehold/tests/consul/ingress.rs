@@ -13,7 +13,7 @@ use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::within;
 use pollster::block_on;
 
-use crate::support::bad_days::{lock, unlock};
+use crate::support::faults::{lock, unlock};
 
 const TTL: Duration = Duration::from_secs(20);
 const LONG: Duration = Duration::from_secs(60);

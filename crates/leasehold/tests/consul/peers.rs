@@ -9,9 +9,9 @@ use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
 use crate::common::{LONG, Ledger, TTL, Waiter, connect_to, key};
-use crate::support::bad_days;
-use crate::support::bad_days::other::{Other, other_role, say};
-use crate::support::bad_days::{connect, lock, ms};
+use crate::support::faults;
+use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent};
+use crate::support::faults::{connect, lock, ms};
 use crate::support::own_process::test_path;
 
 /// Contention lasts until the lock has changed sides `CHANGES` times and been held `TURNS` times.
@@ -44,7 +44,7 @@ fn inside(dir: &Path) {
 fn contend(url: &str, dir: &Path) {
     let locks = connect(url);
     let mutex = locks.mutex("shared");
-    say("ready");
+    send_to_parent("ready");
     while !dir.join("stop").exists() {
         let guard = lock(&mutex);
         inside(dir);
@@ -52,12 +52,12 @@ fn contend(url: &str, dir: &Path) {
         // Give `consul lock` a chance: it starts a process for every turn.
         block_on(clock::sleep(clock::jitter(ms(120))));
     }
-    say("done");
+    send_to_parent("done");
 }
 
 #[test]
 fn contention_with_consul_lock_never_overlaps() {
-    if let Some(url) = other_role() {
+    if let Some(url) = child_url() {
         contend(&url, Path::new(&std::env::var("LEASEHOLD_TEST_FOLDER").unwrap()));
         return;
     }
@@ -69,13 +69,13 @@ fn contention_with_consul_lock_never_overlaps() {
     let url = format!("{}?lock_delay=0s", agent.url());
     let mut ours: Vec<_> = (0..2)
         .map(|_| {
-            Other::start(test, &url, |command| {
+            ClientProcess::start(test, &url, |command| {
                 command.env("LEASEHOLD_TEST_FOLDER", dir.path());
             })
         })
         .collect();
     for other in &mut ours {
-        assert_eq!(other.hear(), "ready");
+        assert_eq!(other.receive(), "ready");
     }
     let stop = dir.path().join("stop");
     let work = work(dir.path());
@@ -96,7 +96,7 @@ fn contention_with_consul_lock_never_overlaps() {
         watched.unwrap();
     });
     for other in &mut ours {
-        assert_eq!(other.hear(), "done");
+        assert_eq!(other.receive(), "done");
     }
     let turns = fs::read(dir.path().join("turns")).unwrap();
     let count = |of: &str| String::from_utf8_lossy(&turns).matches(of).count();
@@ -197,17 +197,17 @@ fn waiter_gets_the_lock_after_consul_lock_is_killed() {
 
 #[test]
 fn consul_lock_gets_the_lock_after_the_holder_is_killed() {
-    if let Some(url) = other_role() {
+    if let Some(url) = child_url() {
         let guard = lock(&connect(&url).mutex("a").ttl(TTL));
-        say(&guard.fencing_token().to_string());
-        bad_days::other::wait_to_be_told();
+        send_to_parent(&guard.fencing_token().to_string());
+        faults::client_process::wait_for_parent();
         return;
     }
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
     let test = test_path!("consul_lock_gets_the_lock_after_the_holder_is_killed");
-    let mut ours = Other::start(test, &format!("{}?lock_delay=0s", agent.url()), |_| {});
-    ledger.record_token("a", ours.hear().parse().unwrap(), leasehold_chaos::checker::boot_nanos());
+    let mut ours = ClientProcess::start(test, &format!("{}?lock_delay=0s", agent.url()), |_| {});
+    ledger.record_token("a", ours.receive().parse().unwrap(), leasehold_chaos::checker::boot_nanos());
     let theirs = ConsulLock::start(&agent, &[], "a", "true");
     ours.kill9();
     assert!(theirs.end().success());

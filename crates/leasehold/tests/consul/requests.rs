@@ -19,7 +19,7 @@ use crate::common::{
     LONG, Ledger, TTL, Waiter, about, acquires, connect_to, creates_session, key, open_store, proxied,
     releases, renews, store_at, watches,
 };
-use crate::support::bad_days::{connect, lock, ms, unlock};
+use crate::support::faults::{connect, lock, ms, unlock};
 use crate::support::store_calls::{hold, release};
 
 /// The KV entry of a lock, if it exists.
@@ -398,8 +398,10 @@ fn bad_urls_fail_without_revealing_the_token() {
         ("consul://127.0.0.1:66000", ErrorKind::Invalid),
         ("consul://127.0.0.1?no-such-option=1", ErrorKind::Invalid),
         ("consul://127.0.0.1?lock_delay=soon", ErrorKind::Invalid),
-        // No test starts a server there.
-        ("consul://:hunter2@127.0.0.1:1", ErrorKind::Unavailable),
+        (
+            &format!("consul://:hunter2@127.0.0.1:{}", leasehold_chaos::servers::free_port()),
+            ErrorKind::Unavailable,
+        ),
     ] {
         let outcome = block_on(async { leasehold::connect(url).await?.mutex("b").lock().await.map(drop) });
         let error = outcome.expect_err(url);

@@ -15,7 +15,7 @@ use pollster::block_on;
 use crate::common::{
     LONG, Ledger, begin_and_drop, creates_session, open_store, proxied, renews, store_at, until,
 };
-use crate::support::bad_days::ms;
+use crate::support::faults::ms;
 use crate::support::store_calls::{granted, hold, queued, release, renew, view};
 
 const TTL: Duration = Duration::from_secs(30);

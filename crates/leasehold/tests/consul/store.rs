@@ -22,7 +22,7 @@ use crate::support::store_calls::{busy, granted, hold, queued, release, renew, v
 
 const TTL: Duration = Duration::from_secs(30);
 /// The timeout for quick operations, generous enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 
 fn claim(name: impl AsRef<[u8]>) -> Claim {
@@ -45,7 +45,7 @@ async fn setup() -> (ConsulAgent, Arc<ConsulStore>) {
 
 /// Waits and retries until the claim is granted.
 async fn acquire_waiting(store: &ConsulStore, claim: &Claim) -> Grant {
-    let deadline = clock::now().plus(PATIENCE);
+    let deadline = clock::now().plus(WAIT_TIMEOUT);
     loop {
         match store.acquire(claim).await.unwrap() {
             Acquired::Granted(grant) => return grant,
@@ -348,7 +348,7 @@ async fn cancelled_waiter_passes_its_turn_to_the_next() {
     let _ = waiting.await;
     assert!(is_waiting(&mut next), "both waiters were woken");
     assert_eq!(store.release(&Held::queued(&first, 0)).await.unwrap(), Released::NotHeld);
-    assert!(clock::timeout_at(clock::now().plus(PATIENCE), next).await.is_some());
+    assert!(clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), next).await.is_some());
     assert!(Some(granted(&store, &second).await.token) > held.token);
 }
 
@@ -548,7 +548,7 @@ async fn guard_is_renewed_until_its_session_is_destroyed() {
     clock::sleep(ttl * 2 + Duration::from_secs(2)).await;
     assert_eq!(guard.status(), Status::Held);
     agent.destroy_session(&agent.session_of("app/a/.lock").unwrap());
-    assert!(clock::timeout_at(clock::now().plus(PATIENCE), guard.lost()).await.is_some());
+    assert!(clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), guard.lost()).await.is_some());
     let next = others.mutex("a").ttl(ttl).lock().await.unwrap();
     assert!(next.fencing_token() > guard.fencing_token());
 }

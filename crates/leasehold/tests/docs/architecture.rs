@@ -21,7 +21,6 @@ const CFG_HOMES: &[&str] = &[
     "leasehold/src/store/mod.rs",
     "leasehold/src/store/tls/",
     "leasehold/src/clock/",
-    
     "leasehold-cli/src/child/",
 ];
 
@@ -115,6 +114,14 @@ fn imports_point_down() {
     let graph = imports::graph(&sources(&crates().join("leasehold/src")));
     assert!(graph["api/mutex.rs"].contains_key("types/error.rs"));
     assert_eq!(forbidden_imports(&graph), [""; 0]);
+}
+
+#[test]
+fn files_have_no_import_cycles() {
+    for name in ["leasehold", "leasehold-cli", "leasehold-chaos"] {
+        let cycles = imports::cycles(&imports::graph(&sources(&crates().join(name).join("src"))));
+        assert!(cycles.is_empty(), "{name}: {cycles:#?}");
+    }
 }
 
 #[test]

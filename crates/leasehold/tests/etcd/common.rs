@@ -1,12 +1,12 @@
 //! Shared helpers: connections through fault-injecting proxies, and direct access to the server's keys.
 
 use leasehold::{Guard, Locks, Status};
-use leasehold_chaos::checker::{Hold, boot_nanos, first_token_step_back};
+use leasehold_chaos::checker::{Hold, boot_nanos, first_token_regression};
 use leasehold_chaos::etcd::{EtcdCluster, EtcdServer};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{GrpcProxy, Message};
 
-use crate::support::bad_days::{connect, lock, ms};
+use crate::support::faults::{connect, lock, ms};
 
 /// One server and a client that connects through a proxy and already has a lease.
 pub(crate) struct ProxiedServer {
@@ -71,7 +71,7 @@ impl Tokens {
     pub(crate) fn record(&mut self, guard: &Guard) {
         let now = boot_nanos();
         self.0.push(Hold { start: now, end: now, token: guard.fencing_token().get() });
-        assert_eq!(first_token_step_back(&mut self.0), None, "the token did not grow");
+        assert_eq!(first_token_regression(&mut self.0), None, "the token did not grow");
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use leasehold::{ErrorKind, Guard, Locks, Loss, Released, Status, clock};
-use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_step_back};
+use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
 use leasehold_chaos::etcd::{EtcdCluster, EtcdServer, Version};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::Fault;
@@ -16,8 +16,8 @@ use crate::common::{
     ProxiedCluster, ProxiedServer, Tokens, acquires, compact, keeps_alive, keys, releases, scan,
     wait_for_renewal, wait_until_free,
 };
-use crate::support::bad_days::other::Other;
-use crate::support::bad_days::{Waiter, abandon, connect, lock, lock_soon, ms, unlock};
+use crate::support::faults::client_process::ClientProcess;
+use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, unlock};
 
 #[track_caller]
 fn wait_for_loss(guard: &Guard) -> Loss {
@@ -33,7 +33,7 @@ fn survives(fault: impl FnOnce(&mut EtcdCluster, usize)) {
     let waiter = Waiter::start(&env.locks.mutex("a").ttl(ms(20_000)));
     let old = env.cluster.leader();
     fault(&mut env.cluster, old);
-    let new = env.cluster.leader_but(old);
+    let new = env.cluster.leader_excluding(old);
     wait_for_renewal(&guard);
     assert!(!waiter.has_ended(), "the waiter must keep waiting");
     let started = clock::now();
@@ -84,7 +84,7 @@ fn lock_expires_without_a_majority() {
     env.tokens.record(&guard);
     let leader = env.cluster.leader();
     env.cluster.members[leader].kill9();
-    let second = env.cluster.leader_but(leader);
+    let second = env.cluster.leader_excluding(leader);
     env.cluster.members[second].kill9();
     let error = block_on(env.locks.mutex("b").lock()).unwrap_err();
     assert!(error.is_transient(), "{error:?}");
@@ -448,8 +448,8 @@ fn killed_waiters_delay_the_queue_by_at_most_one_lease() {
     let server = EtcdServer::start();
     let locks = connect(&server.url());
     let guard = lock(&locks.mutex("a"));
-    let mut other = Other::waiting(&server.url());
-    other.wait_in_line("a", 4_000, 20, "pass");
+    let mut other = ClientProcess::waiting(&server.url());
+    other.queue_waiters("a", 4_000, 20, "pass");
     let behind = Waiter::start(&locks.mutex("a"));
     other.kill9();
     let started = clock::now();
@@ -527,7 +527,7 @@ fn holds_never_overlap_and_tokens_grow_through_a_series_of_faults() {
             }
         }
         if fault < 3 {
-            env.cluster.leader_but(leader);
+            env.cluster.leader_excluding(leader);
             if fault == 2 {
                 env.cluster.members[leader].resume();
             } else {
@@ -544,5 +544,5 @@ fn holds_never_overlap_and_tokens_grow_through_a_series_of_faults() {
     println!("{} holds", holds.len());
     assert!(holds.len() > 100, "{} holds", holds.len());
     assert_eq!(first_overlap(&mut holds), None);
-    assert_eq!(first_token_step_back(&mut holds), None);
+    assert_eq!(first_token_regression(&mut holds), None);
 }

@@ -8,14 +8,14 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::thread;
 
 use leasehold::{Broken, FencingToken, Locks, Loss, Released, Status, clock};
-use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_step_back};
+use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
 use leasehold_chaos::etcd::{EtcdServer, Version};
 use leasehold_chaos::eventually;
 use pollster::block_on;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::{Tokens, keys, wait_until_free};
-use crate::support::bad_days::{Waiter, connect, lock, lock_soon, ms, unlock};
+use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, unlock};
 
 /// An `etcdctl lock` process, killed on drop.
 struct Etcdctl {
@@ -265,7 +265,7 @@ fn assert_mutual_exclusion(version: Version, peer: fn(&EtcdServer, &Path) -> Con
         .collect();
     let theirs: Vec<_> = (0..2).map(|_| peer(&server, dir.path())).collect();
     let turns = || fs::read(dir.path().join("turns")).unwrap();
-    leasehold_chaos::within(2 * leasehold_chaos::PATIENCE, "both sides have their turns", || {
+    leasehold_chaos::within(2 * leasehold_chaos::WAIT_TIMEOUT, "both sides have their turns", || {
         let turns = turns();
         turns.len() >= TURNS && turns.windows(2).filter(|pair| pair[0] != pair[1]).count() >= CHANGES
     });
@@ -280,7 +280,7 @@ fn assert_mutual_exclusion(version: Version, peer: fn(&EtcdServer, &Path) -> Con
     let counted = fs::read_to_string(dir.path().join("counter")).unwrap();
     assert_eq!(counted.trim(), turns.len().to_string(), "overlapping holders lost an update");
     assert_eq!(first_overlap(&mut holds), None);
-    assert_eq!(first_token_step_back(&mut holds), None);
+    assert_eq!(first_token_regression(&mut holds), None);
     wait_until_free(&server, "shared");
 }
 

@@ -7,7 +7,7 @@ use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
 use pollster::block_on;
 
 use crate::common::{Tokens, compact, keys, url_via, wait_for_renewal, wait_until_free, warm_up};
-use crate::support::bad_days::{abandon, connect, lock, lock_soon, ms, unlock};
+use crate::support::faults::{abandon, connect, lock, lock_soon, ms, unlock};
 use crate::waiting::{runtime, wait_in_order};
 
 /// Starts a server with authentication. Also returns the URL of the user who may access `locks/`.

@@ -9,7 +9,7 @@ use leasehold_chaos::grpc::GrpcProxy;
 use pollster::block_on;
 
 use crate::common::{ProxiedServer, Tokens, keeps_alive, keys, scan, url_via, wait_until_free, warm_up};
-use crate::support::bad_days::{Waiter, connect, lock, lock_soon, ms, unlock};
+use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, unlock};
 
 /// The methods called, except for the periodic keep-alives.
 fn calls(proxy: &GrpcProxy) -> Vec<String> {

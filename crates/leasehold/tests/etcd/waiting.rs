@@ -11,7 +11,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
 use crate::common::{ProxiedCluster, ProxiedServer, keys, scan, wait_until_free};
-use crate::support::bad_days::{Waiter, connect, lock, ms, unlock};
+use crate::support::faults::{Waiter, connect, lock, ms, unlock};
 
 pub(crate) fn runtime() -> Runtime {
     Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
@@ -126,7 +126,7 @@ fn waiter_survives_a_majority_outage_longer_than_its_lease() {
     let waiter = Waiter::start(&env.locks.mutex("a").ttl(ms(4_000)));
     let leader = env.cluster.leader();
     env.cluster.members[leader].kill9();
-    let second = env.cluster.leader_but(leader);
+    let second = env.cluster.leader_excluding(leader);
     env.cluster.members[second].kill9();
     block_on(held.lost());
     block_on(clock::sleep(ms(6_000)));
@@ -147,7 +147,7 @@ fn waiters_survive_repeated_elections() {
     for _ in 0..3 {
         let leader = env.cluster.leader();
         env.cluster.members[leader].pause();
-        env.cluster.leader_but(leader);
+        env.cluster.leader_excluding(leader);
         env.cluster.members[leader].resume();
         env.cluster.wait_until_healthy();
         assert!(waiters.iter().all(|waiter| !waiter.has_ended()));

@@ -15,7 +15,7 @@ use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::support::bad_days::{Waiter, connect, linked, lock, lock_soon, ms, releases};
+use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, proxied, releases};
 
 const TTL: Duration = Duration::from_secs(8);
 const DELAY: Duration = Duration::from_secs(3);
@@ -259,7 +259,7 @@ fn revokes(command: &Command) -> bool {
 
 #[test]
 fn lost_guard_stops_polling_for_release_requests() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let operator = connect(&server.url());
     let guard = lock(&locks.mutex("a").ttl(ms(2_500)));
     let asked = guard.asked();
@@ -277,7 +277,7 @@ fn lost_guard_stops_polling_for_release_requests() {
 
 #[test]
 fn break_with_a_lost_reply_is_retried_and_applied_once() {
-    let (server, proxy, operator) = linked();
+    let (server, proxy, operator) = proxied();
     let holders = connect(&server.url());
     let guard = lock(&holders.mutex("a").ttl(TTL));
     let lost = guard.lost();
@@ -297,7 +297,7 @@ fn break_with_a_lost_reply_is_retried_and_applied_once() {
 
 #[test]
 fn unanswered_break_keeps_the_lock_for_the_delay_and_reports_that() {
-    let (server, proxy, operator) = linked();
+    let (server, proxy, operator) = proxied();
     let holders = connect(&server.url());
     let guard = lock(&holders.mutex("a").ttl(TTL));
     let (token, lost) = (guard.fencing_token(), guard.lost());

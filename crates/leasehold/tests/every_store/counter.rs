@@ -11,7 +11,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use leasehold::{Retry, clock};
-use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_step_back};
+use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
 use leasehold_chaos::servers::RedisServer;
 
 use crate::support::own_process::{self, test_path};
@@ -86,7 +86,7 @@ impl Drop for Workers {
 }
 
 fn start(url: &str, dir: &Path, span: Duration) -> Child {
-    own_process::again(test_path!("worker"))
+    own_process::rerun(test_path!("worker"))
         .env(WORKER, format!("{url}|{}|{}", dir.display(), span.as_millis()))
         .stdout(Stdio::null())
         .spawn()
@@ -146,7 +146,7 @@ fn check_history(dir: &Path, kills: u64) {
     assert!(written <= total && total <= written + kills, "{written} recorded, {total} counted");
     assert!(written > 100, "only {written} increments");
     assert_eq!(first_overlap(&mut holds), None);
-    assert_eq!(first_token_step_back(&mut holds), None);
+    assert_eq!(first_token_regression(&mut holds), None);
     println!("{written} increments, {kills} holders killed");
 }
 

@@ -14,7 +14,7 @@ use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::servers::RedisServer;
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::support::bad_days::ms;
+use crate::support::faults::ms;
 use crate::support::hooked::{Hooked, Hooks};
 
 /// Runs every case on one store. `$make` yields the server and two `Locks`, standing for two processes.

@@ -3,12 +3,12 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod bad_days;
 mod breaking;
 mod conformance;
 mod counter;
 mod deadlock;
-mod revoking;
-mod revoking_strict;
+mod faults;
+mod revoke_etcd_consul;
+mod revoke_redis;
 mod tls;
 mod traces;

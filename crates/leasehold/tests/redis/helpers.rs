@@ -10,7 +10,7 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::support::bad_days::Waiter;
+use crate::support::faults::Waiter;
 
 pub(crate) fn current_thread() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()

@@ -7,43 +7,43 @@ use leasehold_chaos::{eventually, wall_clock::WallClock};
 use pollster::block_on;
 
 use crate::helpers::{current_thread, unlock};
-use crate::support::bad_days::other::{Other, other_role, say, wait_to_be_told};
-use crate::support::bad_days::{connect, linked, lock, ms, releases, renews};
+use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent, wait_for_parent};
+use crate::support::faults::{connect, lock, ms, proxied, releases, renews};
 use crate::support::own_process::test_path;
 
 #[test]
 fn guard_dropped_just_before_exit_is_released() {
-    if let Some(url) = other_role() {
+    if let Some(url) = child_url() {
         // Long enough for a slow server.
         let connector = leasehold::Connector::new(url).close_timeout(ms(20_000));
         let guard = lock(&block_on(connector.connect()).unwrap().mutex("a"));
-        say("locked");
-        wait_to_be_told();
+        send_to_parent("locked");
+        wait_for_parent();
         drop(guard);
         std::process::exit(0);
     }
     let server = RedisServer::start();
     let test = test_path!("guard_dropped_just_before_exit_is_released");
-    let mut other = Other::start(test, &server.url(), |_| {});
-    assert_eq!((other.hear(), server.cli(&["EXISTS", "a"])), ("locked".to_owned(), "1".to_owned()));
-    other.tell();
+    let mut other = ClientProcess::start(test, &server.url(), |_| {});
+    assert_eq!((other.receive(), server.cli(&["EXISTS", "a"])), ("locked".to_owned(), "1".to_owned()));
+    other.send_line();
     assert!(other.process.wait().unwrap().success());
     assert_eq!(server.cli(&["EXISTS", "a"]), "0");
 }
 
 #[test]
 fn wrong_client_wall_clock_does_not_affect_locking() {
-    if let Some(url) = other_role() {
+    if let Some(url) = child_url() {
         let guard = lock(&connect(&url).mutex("a").ttl(ms(20_000)));
         let is_plausible = |remaining| (ms(10_000)..ms(20_000)).contains(&remaining);
-        say(&format!("{:?} {}", guard.status(), is_plausible(guard.remaining())));
-        wait_to_be_told();
-        say(&format!("{:?} {}", guard.status(), is_plausible(guard.remaining())));
+        send_to_parent(&format!("{:?} {}", guard.status(), is_plausible(guard.remaining())));
+        wait_for_parent();
+        send_to_parent(&format!("{:?} {}", guard.status(), is_plausible(guard.remaining())));
         eventually("confirmed", || guard.status() == Status::Held);
-        say(&format!("{} {:?}", is_plausible(guard.remaining()), block_on(guard.unlock())));
+        send_to_parent(&format!("{} {:?}", is_plausible(guard.remaining()), block_on(guard.unlock())));
         return;
     }
-    let (_server, proxy, _locks) = linked();
+    let (_server, proxy, _locks) = proxied();
     let url = format!("{}?timeout=20s", proxy.url());
     let folder = tempfile::tempdir().unwrap();
     let clock = WallClock::new(folder.path());
@@ -56,20 +56,20 @@ fn wrong_client_wall_clock_does_not_affect_locking() {
         // A renewal between the clock step and the status check would confirm the lock.
         let renewal = proxy.inject(Fault::HoldRequest, renews("a"));
         let test = test_path!("wrong_client_wall_clock_does_not_affect_locking");
-        let mut other = Other::start(test, &url, |command| clock.give_to(command));
-        assert_eq!(other.hear(), "Held true");
+        let mut other = ClientProcess::start(test, &url, |command| clock.apply_to(command));
+        assert_eq!(other.receive(), "Held true");
         renewal.wait();
         clock.set_offset(then);
-        other.tell();
-        assert_eq!(other.hear(), seen);
+        other.send_line();
+        assert_eq!(other.receive(), seen);
         renewal.release();
-        assert_eq!(other.hear(), "true Ok(Released)");
+        assert_eq!(other.receive(), "true Ok(Released)");
     }
 }
 
 #[test]
 fn guards_outlive_the_runtime_that_created_them() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let guards = ["a", "b"].map(|name| {
         let mutex = locks.mutex(name).ttl(ms(5_000));
@@ -98,7 +98,7 @@ fn ten_thousand_held_locks_take_less_than_two_kib_each() {
     const LOCKS: usize = 10_000;
     // Progress is reported in parts, or the parent would time out on a busy machine.
     const PARTS: usize = 5;
-    if let Some(url) = other_role() {
+    if let Some(url) = child_url() {
         let locks = connect(&url);
         let take = |from, to| -> Vec<_> {
             (from..to).map(|n| lock(&locks.mutex(format!("lock-{n}")).ttl(ms(20_000)))).collect()
@@ -111,27 +111,27 @@ fn ten_thousand_held_locks_take_less_than_two_kib_each() {
         let mut many = Vec::with_capacity(LOCKS);
         for part in 0..PARTS {
             many.extend(take(100 + part * LOCKS / PARTS, 100 + (part + 1) * LOCKS / PARTS));
-            say("a part is locked");
+            send_to_parent("a part is locked");
         }
         (0..3).for_each(|_| renewed(many.last().unwrap()));
-        say(&(resident().saturating_sub(before) / LOCKS).to_string());
+        send_to_parent(&(resident().saturating_sub(before) / LOCKS).to_string());
         std::process::exit(0);
     }
     let server = RedisServer::start();
-    let mut other = Other::start(
+    let mut other = ClientProcess::start(
         test_path!("ten_thousand_held_locks_take_less_than_two_kib_each"),
         &server.url(),
         |_| {},
     );
-    (0..PARTS).for_each(|_| assert_eq!(other.hear(), "a part is locked"));
-    let bytes: usize = other.hear().parse().unwrap();
+    (0..PARTS).for_each(|_| assert_eq!(other.receive(), "a part is locked"));
+    let bytes: usize = other.receive().parse().unwrap();
     assert!((100..2_048).contains(&bytes), "{bytes} bytes for each lock");
     println!("{bytes} bytes for each lock");
 }
 
 #[test]
 fn blocked_executor_does_not_lose_the_lock() {
-    let (_server, proxy, locks) = linked();
+    let (_server, proxy, locks) = proxied();
     let runtime = current_thread();
     runtime.block_on(async {
         let guard = locks.mutex("a").ttl(ms(3_000)).lock().await.unwrap();

@@ -10,15 +10,15 @@ use leasehold_chaos::{eventually, servers::RedisServer};
 use pollster::block_on;
 
 use crate::helpers::{multi_thread, unlock};
-use crate::support::bad_days::other::{Other, other_role, say};
-use crate::support::bad_days::{
-    abandon, about, acquires, connect, linked, linked_to, lock, lock_soon, ms, releases, renews,
+use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent};
+use crate::support::faults::{
+    abandon, about, acquires, connect, lock, lock_soon, ms, proxied, proxied_to, releases, renews,
 };
 use crate::support::own_process::test_path;
 
 #[test]
 fn lock_and_unlock_take_two_commands_and_two_round_trips() {
-    let (_server, proxy, locks) = linked();
+    let (_server, proxy, locks) = proxied();
     // Renewals would add to the count.
     let mutex = locks.mutex("a").ttl(ms(10_000)).renew(false);
     for round in 1..=20 {
@@ -39,7 +39,7 @@ fn lock_and_unlock_take_two_commands_and_two_round_trips() {
 #[test]
 fn uncontended_lock_and_unlock_make_six_calls_inside_scripts() {
     const ROUNDS: usize = 20;
-    let (server, _proxy, locks) = linked();
+    let (server, _proxy, locks) = proxied();
     let mutex = locks.mutex("a").ttl(ms(10_000)).renew(false);
     let cycle = || unlock(lock(&mutex));
     cycle();
@@ -58,7 +58,7 @@ fn uncontended_lock_and_unlock_make_six_calls_inside_scripts() {
 
 #[test]
 fn acquire_with_a_lost_reply_is_resent_and_granted_once() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let cut = proxy.inject(Fault::CutBeforeReply, acquires("a"));
     let guard = lock(&locks.mutex("a"));
     cut.wait();
@@ -72,7 +72,7 @@ fn acquire_with_a_lost_reply_is_resent_and_granted_once() {
 
 #[test]
 fn unanswered_acquire_fails_as_unknown_and_is_released() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let cuts: Vec<_> = (0..3).map(|_| proxy.inject(Fault::CutBeforeReply, acquires("a"))).collect();
     let error = block_on(locks.mutex("a").lock()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
@@ -84,7 +84,7 @@ fn unanswered_acquire_fails_as_unknown_and_is_released() {
 
 #[test]
 fn lost_acquire_request_is_resent() {
-    let (_server, proxy, locks) = linked();
+    let (_server, proxy, locks) = proxied();
     let cut = proxy.inject(Fault::CutBeforeRequest, acquires("a"));
     unlock(lock(&locks.mutex("a")));
     assert!(cut.happened());
@@ -92,7 +92,7 @@ fn lost_acquire_request_is_resent() {
 
 #[test]
 fn release_with_a_lost_reply_frees_the_lock_and_fails_as_unknown() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let guard = lock(&locks.mutex("a"));
     let cut = proxy.inject(Fault::CutBeforeReply, releases("a"));
     // The retry finds the lock free and cannot tell whether the first request released it.
@@ -106,7 +106,7 @@ fn release_with_a_lost_reply_frees_the_lock_and_fails_as_unknown() {
 
 #[test]
 fn lost_release_request_is_resent_on_a_new_connection() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let guard = lock(&locks.mutex("a"));
     let cut = proxy.inject(Fault::CutBeforeRequest, releases("a"));
     unlock(guard);
@@ -116,7 +116,7 @@ fn lost_release_request_is_resent_on_a_new_connection() {
 
 #[test]
 fn late_acquire_has_no_effect_after_cancellation() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let late = proxy.inject(Fault::HoldRequest, acquires("a"));
     let mutex = locks.mutex("a");
     abandon(mutex.lock(), || late.happened());
@@ -131,7 +131,7 @@ fn late_acquire_has_no_effect_after_cancellation() {
 
 #[test]
 fn late_acquire_has_no_effect_after_unlock() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let late = proxy.inject(Fault::HoldRequest, acquires("a"));
     let mutex = locks.mutex("a");
     let waiter = thread::spawn(move || lock(&mutex));
@@ -146,7 +146,7 @@ fn late_acquire_has_no_effect_after_unlock() {
 
 #[test]
 fn late_acquire_has_no_effect_after_a_lost_guard_is_dropped() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let late = proxy.inject(Fault::HoldRequest, acquires("a"));
     let mutex = locks.mutex("a").ttl(ms(2_000));
     let waiter = thread::spawn(move || lock(&mutex));
@@ -163,7 +163,7 @@ fn late_acquire_has_no_effect_after_a_lost_guard_is_dropped() {
 
 #[test]
 fn late_renewal_does_not_recreate_the_lock() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let guard = lock(&locks.mutex("a").ttl(ms(6_000)));
     let late = proxy.inject(Fault::HoldRequest, renews("a"));
     late.wait();
@@ -177,7 +177,7 @@ fn late_renewal_does_not_recreate_the_lock() {
 
 #[test]
 fn acquire_cancelled_before_its_reply_leaves_nothing() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let held = proxy.inject(Fault::HoldReply, acquires("a"));
     abandon(locks.mutex("a").lock(), || held.happened() && server.cli(&["EXISTS", "a"]) == "1");
     held.release();
@@ -187,7 +187,7 @@ fn acquire_cancelled_before_its_reply_leaves_nothing() {
 
 #[test]
 fn unlock_cancelled_before_its_reply_still_releases() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let guard = lock(&locks.mutex("a"));
     let held = proxy.inject(Fault::HoldReply, releases("a"));
     abandon(guard.unlock(), || held.happened());
@@ -198,7 +198,7 @@ fn unlock_cancelled_before_its_reply_still_releases() {
 
 #[test]
 fn unanswered_renewal_makes_the_guard_unsure_until_the_next_reply() {
-    let (_server, proxy, locks) = linked();
+    let (_server, proxy, locks) = proxied();
     let guard = lock(&locks.mutex("a").ttl(ms(3_000)));
     let cut = proxy.inject(Fault::CutBeforeReply, renews("a"));
     // Hold back the following renewal to observe the status in between.
@@ -216,7 +216,7 @@ fn unanswered_renewal_makes_the_guard_unsure_until_the_next_reply() {
 
 #[test]
 fn black_hole_reports_the_loss_before_the_next_grant() {
-    let (server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=1s");
+    let (server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=1s");
     let guard = lock(&locks.mutex("a").ttl(ms(3_000)));
     let other = connect(&server.url()).mutex("a");
     proxy.black_hole(true);
@@ -240,7 +240,7 @@ fn black_hole_reports_the_loss_before_the_next_grant() {
 
 #[test]
 fn short_black_hole_does_not_lose_the_lock() {
-    let (_server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=1s");
+    let (_server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=1s");
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
     // Two renewals in a row time out, then one succeeds on a new connection.
     proxy.black_hole(true);
@@ -255,7 +255,7 @@ fn short_black_hole_does_not_lose_the_lock() {
 
 #[test]
 fn refused_connection_fails_new_claims_but_not_waiters() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let holder = lock(&connect(&server.url()).mutex("a"));
     let mutex = locks.mutex("a").ttl(ms(10_000)).retry(Retry::constant(ms(20)));
     let waiter = thread::spawn({
@@ -277,7 +277,7 @@ fn refused_connection_fails_new_claims_but_not_waiters() {
 
 #[test]
 fn nothing_is_sent_for_a_lock_after_its_release() {
-    let (_server, proxy, locks) = linked();
+    let (_server, proxy, locks) = proxied();
     for forget in [false, true] {
         // The hard case is a renewal still in flight at the unlock.
         let guard = lock(&locks.mutex("a").ttl(ms(3_000)));
@@ -304,7 +304,7 @@ fn repeated_connection_faults_keep_exclusion_and_leave_nothing() {
     const NAMES: usize = 4;
     const TASKS: usize = 64;
     const FAULTS: usize = 60;
-    let (server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=400ms");
+    let (server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=400ms");
     let stop = Arc::new(AtomicBool::new(false));
     let inside: Arc<[AtomicU64; NAMES]> = Arc::default();
     let runtime = multi_thread(2);
@@ -350,7 +350,7 @@ fn repeated_connection_faults_keep_exclusion_and_leave_nothing() {
     }
     stop.store(true, Ordering::Relaxed);
     // Far less than the TTL, so an orphaned lock causes a timeout.
-    let deadline = clock::now().plus(leasehold_chaos::PATIENCE);
+    let deadline = clock::now().plus(leasehold_chaos::WAIT_TIMEOUT);
     let mut granted = 0;
     for task in tasks {
         let ended = runtime.block_on(clock::timeout_at(deadline, task));
@@ -366,7 +366,7 @@ fn repeated_connection_faults_keep_exclusion_and_leave_nothing() {
 #[test]
 fn ten_thousand_locks_are_renewed_in_batches_of_a_hundred() {
     const LOCKS: usize = 10_000;
-    let (_server, proxy, locks) = linked();
+    let (_server, proxy, locks) = proxied();
     let guards: Vec<_> =
         (0..LOCKS).map(|n| lock(&locks.mutex(format!("lock-{n}")).ttl(ms(20_000)))).collect();
     let is_renewal = |command: &Command| {
@@ -396,7 +396,7 @@ fn ten_thousand_locks_are_renewed_in_batches_of_a_hundred() {
 
 #[test]
 fn lease_counts_from_before_the_request_was_sent() {
-    let (_server, proxy, locks) = linked();
+    let (_server, proxy, locks) = proxied();
     let late = ms(600);
     proxy.delay_replies(late);
     let mutex = locks.mutex("a").ttl(ms(30_000));
@@ -421,15 +421,15 @@ fn lease_counts_from_before_the_request_was_sent() {
 
 #[test]
 fn password_from_the_environment_may_end_with_a_newline() {
-    if let Some(url) = other_role() {
-        say(&format!("{:?}", block_on(lock(&connect(&url).mutex("a")).unlock())));
+    if let Some(url) = child_url() {
+        send_to_parent(&format!("{:?}", block_on(lock(&connect(&url).mutex("a")).unlock())));
         return;
     }
     let server = RedisServer::builder().requirepass("s3cret").start();
     let test = test_path!("password_from_the_environment_may_end_with_a_newline");
     let url = format!("redis://127.0.0.1:{}", server.port());
-    let mut other = Other::start(test, &url, |command| {
+    let mut other = ClientProcess::start(test, &url, |command| {
         command.env("LEASEHOLD_REDIS_PASSWORD", "s3cret\r\n");
     });
-    assert_eq!(other.hear(), "Ok(Released)");
+    assert_eq!(other.receive(), "Ok(Released)");
 }

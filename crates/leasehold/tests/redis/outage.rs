@@ -9,8 +9,8 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use crate::helpers::unlock;
-use crate::support::bad_days::{
-    Waiter, acquires, connect, linked, linked_to, lock, lock_soon, ms, renews, warm_up,
+use crate::support::faults::{
+    Waiter, acquires, connect, lock, lock_soon, ms, proxied, proxied_to, renews, warm_up,
 };
 
 fn durable_server() -> RedisServer {
@@ -32,7 +32,7 @@ fn restart_without_persistence_loses_the_lock_and_tokens_still_grow() {
 
 #[test]
 fn reconnect_revalidates_locks_immediately() {
-    let (mut server, proxy, locks) = linked();
+    let (mut server, proxy, locks) = proxied();
     // After the first renewal, the next is due in six minutes.
     let guard = lock(&locks.mutex("a").ttl(ms(3_600_000)));
     proxy.wait_for(1, renews("a"));
@@ -45,7 +45,7 @@ fn reconnect_revalidates_locks_immediately() {
 
 #[test]
 fn server_crash_during_acquire_fails_as_unknown_and_is_cleaned_up() {
-    let (mut server, proxy, locks) = linked_to(durable_server(), "");
+    let (mut server, proxy, locks) = proxied_to(durable_server(), "");
     let held = proxy.inject(Fault::HoldReply, acquires("a"));
     let mutex = locks.mutex("a");
     let acquiring = thread::spawn(move || block_on(mutex.lock()));
@@ -63,7 +63,7 @@ fn server_crash_during_acquire_fails_as_unknown_and_is_cleaned_up() {
 
 #[test]
 fn scripts_are_reloaded_after_a_flush() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let guard = lock(&locks.mutex("a").ttl(ms(5_000)));
     server.cli(&["SCRIPT", "FLUSH"]);
     proxy.forget();
@@ -77,7 +77,7 @@ fn scripts_are_reloaded_after_a_flush() {
 
 #[test]
 fn flushall_is_reported_within_one_renewal_and_tokens_still_grow() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let mutex = locks.mutex("a").ttl(ms(20_000));
     let renewal = proxy.inject(Fault::HoldRequest, renews("a"));
     let guard = lock(&mutex);
@@ -194,7 +194,7 @@ fn demoted_master_rejects_claims_and_the_guard_is_lost() {
 #[test]
 fn demoted_master_triggers_rate_limited_reconnects() {
     let next = RedisServer::start();
-    let (old, proxy, locks) = linked();
+    let (old, proxy, locks) = proxied();
     old.cli(&["REPLICAOF", "127.0.0.1", &next.port().to_string()]);
     let (before, started) = (proxy.accepted(), clock::now());
     for _ in 0..100 {
@@ -292,7 +292,7 @@ fn renewal_and_unlock_leave_an_overwritten_key_alone() {
 
 #[test]
 fn invalid_names_and_ttls_are_rejected_before_anything_is_sent() {
-    let (_server, proxy, locks) = linked();
+    let (_server, proxy, locks) = proxied();
     let long = vec![b'x'; 10 << 20];
     for name in [&b""[..], b"leasehold:{a}:fence:a", &long] {
         let error = block_on(locks.mutex(name).lock()).unwrap_err();
@@ -383,7 +383,7 @@ fn invalid_and_unreachable_urls_give_clear_errors() {
 
 #[test]
 fn waiter_survives_the_server_reaching_maxclients() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let holder = lock(&connect(&server.url()).mutex("a").ttl(ms(60_000)));
     let mutex = locks.mutex("a").ttl(ms(20_000)).retry(Retry::constant(ms(20)));
     let waiter = thread::spawn(move || lock_soon(&mutex));
@@ -405,7 +405,8 @@ fn waiter_survives_temporarily_rejected_writes() {
         server.cli(&["CONFIG", "SET", "min-replicas-to-write", if lacks { "1" } else { "0" }]);
     }
     fn is_replica(server: &RedisServer, is_one: bool) {
-        server.cli(&if is_one { ["REPLICAOF", "127.0.0.1", "1"] } else { ["REPLICAOF", "NO", "ONE"] });
+        let port = leasehold_chaos::servers::free_port().to_string();
+        server.cli(&if is_one { ["REPLICAOF", "127.0.0.1", &port] } else { ["REPLICAOF", "NO", "ONE"] });
     }
     type Refuse = fn(&RedisServer, bool);
     for (what, refuse) in [("NOREPLICAS", lacks_replicas as Refuse), ("READONLY", is_replica)] {

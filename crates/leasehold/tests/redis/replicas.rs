@@ -11,7 +11,7 @@ use leasehold_chaos::servers::{NEWER, RedisServer, default_program};
 use pollster::block_on;
 
 use crate::helpers::{has_key, unlock};
-use crate::support::bad_days::{Waiter, abandon, connect, linked, linked_to, lock, lock_soon, ms, renews};
+use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, proxied, proxied_to, renews};
 
 /// Starts a master with two online replicas and connects to the master.
 fn replicated_master() -> (RedisServer, [RedisServer; 2], Locks) {
@@ -114,7 +114,7 @@ fn replica_wait_is_limited_to_a_third_of_the_ttl() {
 
 #[test]
 fn hanging_connect_does_not_outlast_the_lease() {
-    let (_server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=20s");
+    let (_server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=20s");
     let held = proxy.inject(Fault::HoldRequest, |command: &Command| command.name() == "HELLO");
     let started = clock::now();
     let guard = lock(&locks.mutex("a").ttl(ms(6_000)).renew(false).replicas(1, ms(100)));
@@ -127,7 +127,7 @@ fn hanging_connect_does_not_outlast_the_lease() {
 
 #[test]
 fn closed_replica_wait_connection_triggers_no_revalidation() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let guard = lock(&locks.mutex("a").ttl(ms(3_600_000)));
     // After the first renewal, the next is due in six minutes.
     block_on(guard.changed());
@@ -162,7 +162,7 @@ fn cancelled_replica_wait_leaves_nothing() {
 
 #[test]
 fn lock_deleted_before_the_replica_wait_is_lost() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let mutex = locks.mutex("a").replicas(1, ms(2_000));
     let script = include_bytes!("../../src/stores/redis/replicate.lua");
     let held = proxy.inject(Fault::HoldRequest, move |command: &Command| {
@@ -179,7 +179,7 @@ fn lock_deleted_before_the_replica_wait_is_lost() {
 
 #[test]
 fn replication_costs_nothing_unless_requested() {
-    let (_server, proxy, locks) = linked();
+    let (_server, proxy, locks) = proxied();
     for _ in 0..3 {
         unlock(lock(&locks.mutex("a")));
     }
@@ -193,7 +193,7 @@ fn replication_costs_nothing_unless_requested() {
 
 #[test]
 fn concurrent_replica_waits_share_a_few_connections() {
-    let (_server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=20s");
+    let (_server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=20s");
     let waiting: Vec<_> = (0..40)
         .map(|n| {
             let mutex = locks.mutex(format!("n{n}")).ttl(ms(60_000)).replicas(1, ms(200));

@@ -28,21 +28,21 @@ fn quorum_survives_repeated_restarts_of_durable_nodes() {
     let mut servers: Vec<_> = (0..5).map(|_| RedisServer::builder().args(durable).start()).collect();
     let urls: Vec<_> = servers.iter().map(RedisServer::url).collect();
     let contest = Contest::start(&vec![url_of(&urls); CLIENTS], NAME, TTL);
-    contest.goes_on(HOLDS);
+    contest.wait_for_grants(HOLDS);
     for round in 0..rounds() {
         // Every third round kills the largest possible minority.
         let dead = if round % 3 == 2 { vec![round % 5, (round + 2) % 5] } else { vec![round % 5] };
         for number in &dead {
             servers[*number].kill9();
         }
-        contest.goes_on(HOLDS);
+        contest.wait_for_grants(HOLDS);
         for number in dead {
             servers[number].restart();
             eventually("the node is used again", || call_count(&servers[number], "set") > 4 * CLIENTS as u64);
         }
-        contest.goes_on(HOLDS);
+        contest.wait_for_grants(HOLDS);
     }
-    println!("{} holds over {} restarts", contest.judge(), rounds());
+    println!("{} holds over {} restarts", contest.stop_and_check(), rounds());
 }
 
 /// Whether `by` sees `node` as a master with slots or, if `as_master` is false, as a replica.
@@ -61,7 +61,7 @@ fn cluster_survives_repeated_manual_failovers() {
     let pair = [&cluster.nodes[home], &cluster.nodes[home + 3]];
     let witness = &cluster.nodes[(home + 1) % 3];
     let contest = Contest::start(&vec![cluster.url(); CLIENTS], NAME, TTL);
-    contest.goes_on(HOLDS);
+    contest.wait_for_grants(HOLDS);
     for round in 0..rounds() {
         let (old, next) = (pair[round % 2], pair[(round + 1) % 2]);
         // A failover fails if the other nodes have just voted or have not yet seen the previous one.
@@ -79,7 +79,7 @@ fn cluster_survives_repeated_manual_failovers() {
             is_seen(witness, next, true)
         });
         asked.expect("the replica takes over");
-        contest.goes_on(HOLDS);
+        contest.wait_for_grants(HOLDS);
     }
-    println!("{} holds over {} failovers", contest.judge(), rounds());
+    println!("{} holds over {} failovers", contest.stop_and_check(), rounds());
 }

@@ -9,7 +9,7 @@ use leasehold::stores::sqlite::{Options, SqliteStore};
 use pollster::block_on;
 use tempfile::TempDir;
 
-use crate::support::processes::PATIENCE;
+use crate::support::processes::WAIT_TIMEOUT;
 
 pub(crate) const LONG: Duration = Duration::from_secs(3600);
 
@@ -27,7 +27,7 @@ pub(crate) fn open(path: &Path) -> SqliteStore {
 pub(crate) fn until(mut done: impl FnMut() -> bool) {
     let start = clock::now();
     while !done() {
-        assert!(clock::now().since(start) < PATIENCE, "timed out");
+        assert!(clock::now().since(start) < WAIT_TIMEOUT, "timed out");
         block_on(clock::sleep(Duration::from_millis(5)));
     }
 }

@@ -214,7 +214,7 @@ fn holds_of_release_1_are_respected_across_containers() {
     let again = "in a container, again";
     assert_eq!(block_on(store.release(&take(&store, &claim(again)))).unwrap(), Released::Released);
     execute(&path, "UPDATE locks SET began = began - 86400000000");
-    let now = clock::look();
+    let now = clock::read();
     let micros = |span: Duration| i64::try_from(span.as_micros()).unwrap();
     let expires = micros(now.boot.after_boot()) + 60_000_000;
     let mut grant_at = |name: &str, granted: i64| {

@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 use crate::common::{LONG, open, temp_path};
 use crate::support::own_process::test_path;
-use crate::support::processes::{PATIENCE, Process, say};
+use crate::support::processes::{Process, WAIT_TIMEOUT, send_to_parent};
 
 fn claim(name: &str, ttl: Duration) -> Claim {
     Claim::new(Name::new(name).unwrap(), clock::claim_id(), ttl)
@@ -39,7 +39,7 @@ fn attempt(store: &SqliteStore) -> Option<Grant> {
 fn attempt_until_granted(store: &SqliteStore) -> Grant {
     let start = clock::now();
     loop {
-        assert!(clock::now().since(start) < PATIENCE, "it is never granted");
+        assert!(clock::now().since(start) < WAIT_TIMEOUT, "it is never granted");
         match attempt(store) {
             Some(grant) => return grant,
             None => block_on(clock::sleep(Duration::from_millis(5))),
@@ -63,7 +63,7 @@ fn another_process() {
         "fill and diagnose" => fill_and_diagnose(&path),
         "leave" => leave(&path, ttl),
         "open" => match SqliteStore::open(&path, &Options::default()) {
-            Ok(_) => say("opened"),
+            Ok(_) => send_to_parent("opened"),
             Err(error) => say_error(&error),
         },
         other => panic!("{other}"),
@@ -71,21 +71,21 @@ fn another_process() {
 }
 
 fn say_error(error: &Error) {
-    say(&format!("{:?}: {error}", error.kind()));
+    send_to_parent(&format!("{:?}: {error}", error.kind()));
 }
 
 fn hold(path: &Path, ttl: Duration, with_child: bool) {
     let store = open(path);
     match block_on(store.acquire(&claim("a", ttl))).unwrap() {
-        Acquired::Granted(grant) => say(&format!("held {}", grant.token)),
-        other => return say(&format!("{other:?}")),
+        Acquired::Granted(grant) => send_to_parent(&format!("held {}", grant.token)),
+        other => return send_to_parent(&format!("{other:?}")),
     }
     if with_child {
         let liveness_file = store.liveness_file().unwrap().try_clone().unwrap();
         #[expect(clippy::zombie_processes, reason = "the test kills it after this process is dead")]
         let child =
             Command::new("sleep").arg("1000").stdin(liveness_file).stderr(Stdio::null()).spawn().unwrap();
-        say(&child.id().to_string());
+        send_to_parent(&child.id().to_string());
     }
     let _ = std::io::stdin().read_line(&mut String::new());
 }
@@ -107,7 +107,7 @@ fn count(path: &Path) {
         fs::write(&file, (number + 1).to_string()).unwrap();
         assert_eq!(block_on(store.release(&Held::new(&claim, &grant))).unwrap(), Released::Released);
     }
-    say("counted");
+    send_to_parent("counted");
 }
 
 /// Takes locks until the disk is full, then reports whether the first is still held.
@@ -122,7 +122,7 @@ fn fill(path: &Path) {
         }
     }
     let view = block_on(store.inspect(&Query::One(Name::new("0").unwrap()))).unwrap();
-    say(if view.items[0].holder.is_some() { "still held" } else { "lost" });
+    send_to_parent(if view.items[0].holder.is_some() { "still held" } else { "lost" });
 }
 
 /// Fills the disk, then prints the failed checks and the error of a claim.
@@ -131,7 +131,9 @@ fn fill_and_diagnose(path: &Path) {
     let mut rest = fs::File::create(path.with_extension("rest")).unwrap();
     while rest.write(&[0; 4096]).is_ok() {}
     let failed = block_on(store.diagnose()).into_iter().filter(|found| found.severity == Severity::Failure);
-    say(&failed.map(|found| format!("{}: {}", found.check, found.found)).collect::<Vec<_>>().join("; "));
+    send_to_parent(
+        &failed.map(|found| format!("{}: {}", found.check, found.found)).collect::<Vec<_>>().join("; "),
+    );
     say_error(&block_on(store.acquire(&claim("a", LONG))).unwrap_err());
 }
 
@@ -139,8 +141,8 @@ fn fill_and_diagnose(path: &Path) {
 fn leave(path: &Path, ttl: Duration) {
     let unbound = claim("a", ttl).with_binding(Binding::Expiry);
     match block_on(open(path).acquire(&unbound)).unwrap() {
-        Acquired::Granted(grant) => say(&format!("held {}", grant.token)),
-        other => say(&format!("{other:?}")),
+        Acquired::Granted(grant) => send_to_parent(&format!("held {}", grant.token)),
+        other => send_to_parent(&format!("{other:?}")),
     }
 }
 
@@ -213,7 +215,7 @@ fn processes_exclude_each_other_after_the_gate_is_deleted() {
         let gate = path.with_file_name("locks.db-gate");
         let start = clock::now();
         while fs::remove_file(&gate).is_err() {
-            assert!(clock::now().since(start) < PATIENCE, "no gate was made");
+            assert!(clock::now().since(start) < WAIT_TIMEOUT, "no gate was made");
             block_on(clock::sleep(Duration::from_millis(1)));
         }
     });

@@ -17,7 +17,7 @@ use rustix::process::Signal;
 
 use crate::common::{LONG, open, temp_path, until};
 use crate::support::own_process::test_path;
-use crate::support::processes::{PATIENCE, Process, say};
+use crate::support::processes::{Process, WAIT_TIMEOUT, send_to_parent};
 
 /// Outlasts a new waiter's first poll. Later hand-offs are found only by the pipe or by a refresh.
 const SETTLED: Duration = Duration::from_millis(300);
@@ -95,7 +95,7 @@ async fn wait(store: &SqliteStore, claim: &Claim) -> Grant {
 
 #[track_caller]
 fn wait_for(store: &SqliteStore, claim: &Claim) -> Grant {
-    let bounded = clock::timeout_at(clock::now().plus(PATIENCE), wait(store, claim));
+    let bounded = clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), wait(store, claim));
     block_on(bounded).expect("it is never granted")
 }
 
@@ -130,15 +130,15 @@ fn another_process() {
             let store = open(&path);
             let claim = claim(ttl);
             let Acquired::Granted(grant) = block_on(store.acquire(&claim)).unwrap() else { panic!("busy") };
-            say(&format!("held {}", grant.token));
+            send_to_parent(&format!("held {}", grant.token));
             let _ = std::io::stdin().read_line(&mut String::new());
         }
         "wait" => {
             let store = open(&path);
             let claim = claim(ttl);
-            say(&format!("ahead {}", enqueue(&store, &claim)));
+            send_to_parent(&format!("ahead {}", enqueue(&store, &claim)));
             let grant = wait_for(&store, &claim);
-            say(&format!("held {}", grant.token));
+            send_to_parent(&format!("held {}", grant.token));
             release(&store, &Held::new(&claim, &grant));
         }
         "guard" => guard(&path, ttl),
@@ -150,11 +150,11 @@ fn another_process() {
 /// Takes the lock, then prints the guard's status for each line of input.
 fn guard(path: &Path, ttl: Duration) {
     let locks = Locks::over(Arc::new(open(path))).unwrap();
-    say("ready");
+    send_to_parent("ready");
     let guard = block_on(locks.mutex("a").ttl(ttl).lock()).unwrap();
-    say(&format!("held {}", guard.fencing_token()));
+    send_to_parent(&format!("held {}", guard.fencing_token()));
     while std::io::stdin().read_line(&mut String::new()).unwrap() > 0 {
-        say(&format!("{:?}", guard.status()));
+        send_to_parent(&format!("{:?}", guard.status()));
     }
 }
 
@@ -172,12 +172,12 @@ fn hundred(path: &Path, ttl: Duration) {
                 let store = store.clone();
                 tokio::spawn(async move {
                     let grant = wait_on(&store, &claim, ticket).await;
-                    say(&format!("held {}", grant.token));
+                    send_to_parent(&format!("held {}", grant.token));
                     // Left to expire.
                 })
             })
             .collect();
-        say("queued");
+        send_to_parent("queued");
         for waiter in waiters {
             waiter.await.unwrap();
         }
@@ -244,7 +244,7 @@ fn waiter_gets_the_lock_after_holder_is_killed() {
     pause(SETTLED);
     holder.kill();
     let before = clock::now();
-    let bounded = clock::timeout_at(clock::now().plus(PATIENCE), store.wait_for_grant(&ticket));
+    let bounded = clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), store.wait_for_grant(&ticket));
     match block_on(bounded) {
         Some(Woken::Granted { grant, .. }) => assert!(grant.token > token),
         other => panic!("{other:?}"),
@@ -350,7 +350,7 @@ fn guard_stopped_past_its_lease_reports_lost() {
     let grant = wait_for(&store, &mine);
     assert!(grant.token > token);
     guard.signal(Signal::CONT);
-    guard.tell("status");
+    guard.send_line("status");
     assert_eq!(guard.line(), format!("{:?}", Status::Lost));
     assert_eq!(show(&store).holder.unwrap().token, Some(grant.token));
 }
@@ -370,7 +370,7 @@ async fn a_thousand_waiters_cancelled_at_once_leave_nothing() {
     let until = async |sql: &str, wanted: i64| {
         let start = clock::now();
         while count(&path, sql) != wanted {
-            assert!(clock::now().since(start) < PATIENCE, "{} and not {wanted}", count(&path, sql));
+            assert!(clock::now().since(start) < WAIT_TIMEOUT, "{} and not {wanted}", count(&path, sql));
             clock::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -545,7 +545,7 @@ fn queue_survives_when_schema_version_1_deletes_its_lock() {
     rusqlite::Connection::open(&path).unwrap().execute("DELETE FROM locks", []).unwrap();
     let mut last = held.token;
     for (claim, ticket) in [first, second].iter().zip(tickets) {
-        let bounded = clock::timeout_at(clock::now().plus(PATIENCE), wait_on(&other, claim, ticket));
+        let bounded = clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), wait_on(&other, claim, ticket));
         let grant = block_on(bounded).expect("it is never granted");
         assert!(Some(grant.token) > last);
         last = Some(grant.token);

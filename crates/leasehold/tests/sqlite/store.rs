@@ -19,7 +19,7 @@ use leasehold::{
 use pollster::block_on;
 
 use crate::common::{LONG, execute, open, temp_path, until};
-use crate::support::processes::PATIENCE;
+use crate::support::processes::WAIT_TIMEOUT;
 
 fn claim(text: impl AsRef<[u8]>, ttl: Duration) -> Claim {
     Claim::new(Name::new(text).unwrap(), clock::claim_id(), ttl)
@@ -365,7 +365,7 @@ fn note_survives_a_reboot_and_expires_by_the_wall_clock() {
     assert_eq!(text("done").as_deref(), Some("on Monday"));
     let left = read("done").unwrap().remaining.unwrap();
     assert!(left <= LONG && left > LONG / 2, "{left:?}");
-    let deadline = clock::now().plus(PATIENCE);
+    let deadline = clock::now().plus(WAIT_TIMEOUT);
     while read("over").is_some() {
         assert!(clock::now() < deadline, "it does not end");
         block_on(clock::sleep(Duration::from_millis(20)));

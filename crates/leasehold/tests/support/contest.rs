@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use leasehold::{Status, clock};
-use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_step_back};
+use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
 use leasehold_chaos::eventually;
 use pollster::block_on;
 
@@ -59,19 +59,19 @@ impl Contest {
 
     /// Waits for `more` additional grants.
     #[track_caller]
-    pub fn goes_on(&self, more: usize) {
+    pub fn wait_for_grants(&self, more: usize) {
         let from = self.wins.load(Ordering::Acquire);
         eventually("the clients make progress", || self.wins.load(Ordering::Acquire) >= from + more);
     }
 
     /// Stops the clients, asserts `one_holder` and `token_order`, and returns the number of holds.
     #[track_caller]
-    pub fn judge(self) -> usize {
+    pub fn stop_and_check(self) -> usize {
         self.over.store(true, Ordering::Release);
         self.clients.into_iter().for_each(|client| client.join().unwrap());
         let mut held = std::mem::take(&mut *self.held.lock().unwrap());
         assert_eq!(first_overlap(&mut held), None, "two holders at one time");
-        assert_eq!(first_token_step_back(&mut held), None, "the token did not grow");
+        assert_eq!(first_token_regression(&mut held), None, "the token did not grow");
         held.len()
     }
 }

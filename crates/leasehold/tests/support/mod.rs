@@ -8,8 +8,8 @@
     reason = "each test binary uses only some helpers, and tests fail by panicking"
 )]
 
-pub(crate) mod bad_days;
 pub(crate) mod contest;
+pub(crate) mod faults;
 pub(crate) mod hooked;
 pub(crate) mod own_process;
 pub(crate) mod processes;

@@ -19,7 +19,7 @@ pub(crate) fn arguments(test: &str) -> [&str; 4] {
 }
 
 /// A command that runs only this test in a new process.
-pub(crate) fn again(test: &str) -> Command {
+pub(crate) fn rerun(test: &str) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("the path of this program"));
     command.args(arguments(test));
     command
@@ -27,11 +27,11 @@ pub(crate) fn again(test: &str) -> Command {
 
 /// Isolates a test that changes process-wide state, such as the global subscriber. Returns `true` in the
 /// isolated process. Otherwise runs that process, asserts that it passed, and returns `false`.
-pub(crate) fn is_alone(test: &str) -> bool {
+pub(crate) fn is_isolated(test: &str) -> bool {
     if std::env::var_os(ALONE).is_some() {
         return true;
     }
-    let output = again(test).env(ALONE, "1").stdin(Stdio::null()).output().expect("this program runs again");
+    let output = rerun(test).env(ALONE, "1").stdin(Stdio::null()).output().expect("this program runs again");
     if output.status.code() == Some(leasehold_chaos::SKIPPED) {
         std::process::exit(leasehold_chaos::SKIPPED);
     }

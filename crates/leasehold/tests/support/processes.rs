@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::own_process;
 
 /// A timeout that is generous for slow machines but keeps a failing test from hanging.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const MARK: &str = "@@ ";
 
 /// A child process that reports its progress line by line. Killed on drop.
@@ -22,7 +22,7 @@ pub struct Process {
 
 impl Process {
     pub fn start(test: &str, task: &str, path: &Path, ttl: Duration) -> Self {
-        Self::start_by(&mut own_process::again(test), task, path, ttl)
+        Self::start_by(&mut own_process::rerun(test), task, path, ttl)
     }
 
     /// Starts the child through a wrapper command, such as `unshare`.
@@ -63,7 +63,7 @@ impl Process {
     }
 
     /// Writes a line to the child's stdin.
-    pub fn tell(&mut self, what: &str) {
+    pub fn send_line(&mut self, what: &str) {
         let input = self.child.stdin.as_mut().unwrap();
         input.write_all(format!("{what}\n").as_bytes()).unwrap();
     }
@@ -91,7 +91,7 @@ impl Drop for Process {
 }
 
 /// Sends a line from the child to its parent.
-pub fn say(text: &str) {
+pub fn send_to_parent(text: &str) {
     // A single write cannot be interleaved with other output.
     std::io::stderr().write_all(format!("{MARK}{text}\n").as_bytes()).unwrap();
 }

@@ -88,7 +88,7 @@ impl Drop for Server {
 
 /// Returns `None` if the server exits before it logs `marker`.
 fn start(port: u16, folder: &Path, arguments: &[&str], marker: &str) -> Option<Child> {
-    leasehold_chaos::needs_a_server();
+    leasehold_chaos::skip_if_quick();
     let mut child = Command::new(default_program())
         .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--dir"])
         .arg(folder)

@@ -35,6 +35,7 @@ pub(crate) fn pair() -> rustix::io::Result<(OwnedFd, OwnedFd)> {
 
 /// Sends without blocking. The message is lost if the buffer is full or the reader is dead. That is safe: a
 /// later deadline or the end of file supersedes it, and a missed deadline only stops the command sooner.
+/// A lost hook is not run.
 pub(crate) fn send(socket: impl AsFd, message: &Message) {
     if let Ok(bytes) = serde_json::to_vec(message) {
         let _ = rustix::net::send(socket, &bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);

@@ -135,7 +135,7 @@ impl App {
 
     /// Returns the time of drawing.
     fn show(&mut self) -> io::Result<Now> {
-        let now = clock::look();
+        let now = clock::read();
         let Self { top, palette, screen, .. } = self;
         screen.draw(|frame| {
             top.fit(frame.area());
@@ -150,7 +150,7 @@ impl App {
         let mut input = first.ok_or_else(gone)??;
         let mut wants_poll = false;
         loop {
-            match self.top.handle_input(&input, clock::look()) {
+            match self.top.handle_input(&input, clock::read()) {
                 Action::Nothing => {}
                 Action::Poll => wants_poll = true,
                 action @ (Action::Suspend | Action::Quit(_)) => return Ok(action),

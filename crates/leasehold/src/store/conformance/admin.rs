@@ -100,7 +100,7 @@ pub async fn notes_are_not_locks(store: &dyn Store) {
     assert!(matches!(renew(store, &held).await, Renewal::Renewed(_)));
     for prefix in [&b""[..], b"leasehold:", lock.as_bytes()] {
         let names = listed(store, prefix).await;
-        assert!(names.iter().all(|name| !name.is_of_note()), "{names:?}");
+        assert!(names.iter().all(|name| !name.is_note()), "{names:?}");
         assert_eq!(names.contains(&lock), lock.as_bytes().starts_with(prefix), "{names:?}");
     }
     unlock(store, &held).await;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::store::address::Form;
+use crate::store::address::UrlSyntax;
 use crate::types::{Error, ErrorKind, Result};
 
 /// The SHA-256 digest of a certificate.
@@ -21,7 +21,7 @@ pub(crate) struct Options {
 
 impl Options {
     /// Applies a URL parameter. Returns `false` if it is not a TLS parameter.
-    pub(crate) fn take_parameter(&mut self, form: Form, key: &str, value: &str) -> Result<bool> {
+    pub(crate) fn take_parameter(&mut self, form: UrlSyntax, key: &str, value: &str) -> Result<bool> {
         match key {
             "ca" => self.ca = Some(form.file(value, key)?),
             "cert" => self.cert = Some(form.file(value, key)?),
@@ -42,7 +42,7 @@ impl Options {
     ///
     /// # Errors
     /// `Invalid` if they are not; `Unsupported` if this build has no TLS.
-    pub(crate) fn check(&self, form: Form, is_tls: bool, scheme: &str) -> Result<()> {
+    pub(crate) fn check(&self, form: UrlSyntax, is_tls: bool, scheme: &str) -> Result<()> {
         if is_tls && !cfg!(feature = "tls") {
             return Err(unsupported());
         }

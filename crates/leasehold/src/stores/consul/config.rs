@@ -6,7 +6,7 @@ use std::time::Duration;
 use url::Url;
 
 use super::keys::is_printable;
-use crate::store::address::{Form, Secret, non_empty};
+use crate::store::address::{Secret, UrlSyntax, non_empty};
 use crate::store::tls;
 use crate::types::Result;
 
@@ -20,7 +20,7 @@ pub const MOST_LOCK_DELAY: Duration = MAX_LOCK_DELAY;
 /// The environment variable that supplies the ACL token if the URL has none.
 pub const TOKEN_VARIABLE: &str = "LEASEHOLD_CONSUL_TOKEN";
 
-const FORM: Form = Form {
+const FORM: UrlSyntax = UrlSyntax {
     example: "consul://[:token@]host[:port][/prefix][?dc=..&lock_delay=15s&timeout=5s], and for TLS \
               consuls:// with ca=FILE or fingerprint=SHA256, cert=FILE&key=FILE",
     secret: "token",

@@ -225,7 +225,7 @@ impl Client {
                 self.throttle.record(is_rate_limited(reply.status, &reply.text()));
             }
         }
-        self.classify(has_key_path, effect, reply.map(|reply| reply.map_err(|_| task::Ended)))
+        self.classify(has_key_path, effect, reply.map(|reply| reply.map_err(|_| task::Cancelled)))
     }
 
     /// Sends a read, usually a blocking query. Unlike [`call`](Self::call), it needs no permit and is
@@ -247,7 +247,7 @@ impl Client {
         &self,
         has_key_path: bool,
         effect: Effect,
-        reply: Option<Result<Result<Reply, reqwest::Error>, task::Ended>>,
+        reply: Option<Result<Result<Reply, reqwest::Error>, task::Cancelled>>,
     ) -> Result<Reply> {
         let unanswered = match effect {
             Effect::Reads => ErrorKind::Unavailable,
@@ -255,7 +255,7 @@ impl Client {
         };
         let error = match reply {
             None => Error::new(unanswered, "the request timed out"),
-            Some(Err(task::Ended)) => Error::new(unanswered, "the store's runtime has shut down"),
+            Some(Err(task::Cancelled)) => Error::new(unanswered, "the store's runtime has shut down"),
             Some(Ok(Err(error))) => transport_error(unanswered, error),
             Some(Ok(Ok(reply))) => match reply.status {
                 StatusCode::OK | StatusCode::CONFLICT => return Ok(reply),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use url::Url;
 
-use crate::store::address::{Form, Secret, non_empty};
+use crate::store::address::{Secret, UrlSyntax, non_empty};
 use crate::store::tls;
 use crate::types::{Error, Escaped, RESERVED_PREFIX, Result};
 
@@ -18,7 +18,7 @@ pub const USERNAME_VARIABLE: &str = "LEASEHOLD_ETCD_USERNAME";
 pub const PASSWORD_VARIABLE: &str = "LEASEHOLD_ETCD_PASSWORD";
 
 const DEFAULT_PORT: u16 = 2379;
-const FORM: Form = Form {
+const FORM: UrlSyntax = UrlSyntax {
     example: "etcd://[user[:password]@]host[:port][,host[:port]...][/prefix]\
               [?timeout=2s&password_file=FILE], and for TLS etcds:// with ca=FILE or \
               fingerprint=SHA256, cert=FILE&key=FILE",

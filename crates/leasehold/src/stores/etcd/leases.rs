@@ -61,7 +61,7 @@ impl Lease {
 
     /// A lease known only by the ID on a key.
     pub(super) fn foreign(id: i64) -> Arc<Self> {
-        let state = State::new(Duration::ZERO, clock::look());
+        let state = State::new(Duration::ZERO, clock::read());
         Arc::new(Self { id, is_shared: false, is_foreign: true, state: Mutex::new(state) })
     }
 
@@ -266,7 +266,7 @@ impl Leases {
     /// `Unknown` if there is no reply.
     pub(super) async fn keep_alive(&self, lease: &Lease, deadline: Instant) -> Result<bool> {
         for _ in 0..MAX_KEEP_ALIVE_ATTEMPTS {
-            let (sent, number) = (clock::look(), self.client.number());
+            let (sent, number) = (clock::read(), self.client.number());
             match clock::timeout_at(deadline, self.send_keep_alive(lease.id)).await {
                 Some(Ok(ttl)) if ttl > 0 => {
                     lease.confirm(sent, Duration::from_secs(ttl.unsigned_abs()));
@@ -329,7 +329,7 @@ async fn grant(
     is_shared: bool,
     deadline: Instant,
 ) -> Result<Arc<Lease>> {
-    let sent = clock::look();
+    let sent = clock::read();
     let request = LeaseGrantRequest { ttl: seconds(ttl) };
     let reply = client.call::<_, LeaseGrantResponse>(GRANT, request, Effect::Writes, deadline).await;
     let granted = reply.map_err(|error| {

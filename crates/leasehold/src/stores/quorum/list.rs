@@ -100,7 +100,7 @@ impl Quorum {
         }
         let (nodes, majority) = (self.nodes.len(), self.majority);
         let views = by_name.into_iter().map(|(name, mut views)| {
-            if !name.is_of_note() {
+            if !name.is_note() {
                 return merge(name, &views, nodes, majority);
             }
             // Notes are never topped up, so use the newest one that a majority may have.

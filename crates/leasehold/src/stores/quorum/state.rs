@@ -135,7 +135,7 @@ impl Quorum {
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        task::spawn_on(&self.runtime, work(self.clone())).await.unwrap_or_else(|task::Ended| {
+        task::spawn_on(&self.runtime, work(self.clone())).await.unwrap_or_else(|task::Cancelled| {
             let message = "the connections' runtime has shut down";
             Err(Error::new(ErrorKind::Unknown, message))
         })

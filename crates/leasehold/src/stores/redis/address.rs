@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use url::Url;
 
-use crate::store::address::{Form, Secret, non_empty};
+use crate::store::address::{Secret, UrlSyntax, non_empty};
 use crate::types::Result;
 
 /// The environment variable read if the URL has no user for the sentinels.
@@ -13,7 +13,7 @@ pub const SENTINEL_USERNAME_VARIABLE: &str = "LEASEHOLD_SENTINEL_USERNAME";
 /// The environment variable read if the URL has no password for the sentinels.
 pub const SENTINEL_PASSWORD_VARIABLE: &str = "LEASEHOLD_SENTINEL_PASSWORD";
 
-pub(super) const FORM: Form = Form {
+pub(super) const FORM: UrlSyntax = UrlSyntax {
     example: "redis://[user[:password]@]host[:port][/database][?prefix=..&timeout=2s&password_file=FILE&line=no], and for TLS rediss:// with ca=FILE or fingerprint=SHA256",
     secret: "password",
 };

@@ -56,7 +56,7 @@ impl Keyspace {
         let keys = Keys { prefix: &self.prefix, name: name.as_bytes(), tag: Tag::Whole };
         let is_reserved =
             || self.prefix.len() < RESERVED_PREFIX.len() && keys.lock_starts_with(RESERVED_PREFIX);
-        if !name.is_of_note() && is_reserved() {
+        if !name.is_note() && is_reserved() {
             return Err(Error::invalid(format!(
                 "the prefix {} and the name together begin with leasehold:, which is reserved",
                 Escaped(&self.prefix)

@@ -11,7 +11,7 @@ use super::script::{self, ScriptRef};
 use super::store::RedisStore;
 use super::{error, reply};
 use crate::types::{
-    ClaimId, FencingToken, Holder, LockView, NOTES, Name, Page, Query, Result, Ticket, Waiter,
+    ClaimId, FencingToken, Holder, LockView, NOTE_PREFIX, Name, Page, Query, Result, Ticket, Waiter,
 };
 
 /// Locks per page. Each page reads the whole index, so large pages are cheaper.
@@ -84,7 +84,7 @@ impl RedisStore {
         after: Option<&Name>,
         limit: usize,
     ) -> Result<BTreeSet<Name>> {
-        let found = if prefix.starts_with(NOTES) {
+        let found = if prefix.starts_with(NOTE_PREFIX) {
             self.scan_notes().await?
         } else {
             let call = |by| {
@@ -113,7 +113,7 @@ impl RedisStore {
         let connection = self.connector.connection(self.deadline(None)).await?;
         let prefix = self.keyspace.prefix();
         let escaped: Vec<u8> = prefix.iter().flat_map(|byte| [b'\\', *byte]).collect();
-        let pattern = [&escaped, NOTES, b"*"].concat();
+        let pattern = [&escaped, NOTE_PREFIX, b"*"].concat();
         let (mut names, mut cursor) = (Vec::new(), 0);
         loop {
             let mut scan = redis::cmd("SCAN");

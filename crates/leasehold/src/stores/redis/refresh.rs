@@ -110,7 +110,7 @@ impl RedisStore {
             while is_unfinished {
                 // A deadline per command; otherwise thousands of waiters on a slow network would always time
                 // out.
-                let (sent, deadline) = (clock::look(), self.deadline(Some(due.ttl)));
+                let (sent, deadline) = (clock::read(), self.deadline(Some(due.ttl)));
                 let mut reply = self.send_refresh(&due.name, &due.attempt, claims, deadline).await?;
                 is_unfinished = reply.is_unfinished;
                 if !is_unfinished {

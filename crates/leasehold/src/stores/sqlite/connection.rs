@@ -335,19 +335,19 @@ mod tests {
             Claim::new(name, clock::claim_id(), Duration::from_secs(30)).with_queue(true)
         };
         let (first, next) = (claim(), claim());
-        let Acquired::Granted(grant) = database.acquire(&first, clock::look()).unwrap() else {
+        let Acquired::Granted(grant) = database.acquire(&first, clock::read()).unwrap() else {
             panic!("busy")
         };
-        assert!(matches!(database.acquire(&next, clock::look()).unwrap(), Acquired::Queued(_)));
+        assert!(matches!(database.acquire(&next, clock::read()).unwrap(), Acquired::Queued(_)));
         assert_eq!(database.release(&Held::new(&first, &grant)).unwrap(), Released::Released);
         database.commit().unwrap();
         let is_registered = |database: &Database| database.waiters.find(&next.name, next.id).is_some();
         limit_pages(&database, 1);
-        assert!(matches!(database.acquire(&next, clock::look()).unwrap(), Acquired::Granted(_)));
+        assert!(matches!(database.acquire(&next, clock::read()).unwrap(), Acquired::Granted(_)));
         assert!(write(&mut database, "b", 100_000).is_err());
         assert!(database.commit().is_err());
         assert!(is_registered(&database), "the grant was never reported");
-        assert!(matches!(database.acquire(&next, clock::look()).unwrap(), Acquired::Granted(_)));
+        assert!(matches!(database.acquire(&next, clock::read()).unwrap(), Acquired::Granted(_)));
         database.commit().unwrap();
         assert!(!is_registered(&database));
     }

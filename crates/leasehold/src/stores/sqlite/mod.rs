@@ -165,7 +165,7 @@ fn guarantees() -> Guarantees {
 impl Store for SqliteStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.check(claim)?;
-        let (asked, sent) = (claim.clone(), clock::look());
+        let (asked, sent) = (claim.clone(), clock::read());
         self.worker.transact(move |database| database.acquire(&asked, sent)).await
     }
 

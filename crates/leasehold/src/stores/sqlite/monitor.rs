@@ -262,7 +262,7 @@ impl Database {
     /// Reads these locks, updates our waiters, and hands off the free ones. Takes the gate only to write.
     fn poll(&mut self, names: &[Name], report_position: bool) -> Result<()> {
         self.verify()?;
-        let before = clock::look();
+        let before = clock::read();
         let snapshots = self.snapshots(names)?;
         let mut abandoned = Vec::new();
         for (name, snapshot) in names.iter().zip(&snapshots) {
@@ -408,17 +408,17 @@ mod tests {
                 claim.with_queue(true)
             };
             let (first, late, next) = (claim(30), claim(2), claim(30));
-            let Acquired::Granted(grant) = database.acquire(&first, clock::look()).unwrap() else {
+            let Acquired::Granted(grant) = database.acquire(&first, clock::read()).unwrap() else {
                 panic!("busy")
             };
-            assert!(matches!(database.acquire(&late, clock::look()).unwrap(), Acquired::Queued(_)));
+            assert!(matches!(database.acquire(&late, clock::read()).unwrap(), Acquired::Queued(_)));
             assert_eq!(database.release(&Held::new(&first, &grant)).unwrap(), Released::Released);
             if has_several {
                 database.commit().unwrap();
             }
             pollster::block_on(clock::sleep(late.ttl));
-            assert!(matches!(database.acquire(&next, clock::look()).unwrap(), Acquired::Granted(_)));
-            let Acquired::Queued(ticket) = database.acquire(&late, clock::look()).unwrap() else {
+            assert!(matches!(database.acquire(&next, clock::read()).unwrap(), Acquired::Granted(_)));
+            let Acquired::Queued(ticket) = database.acquire(&late, clock::read()).unwrap() else {
                 panic!("two hold it")
             };
             database.commit().unwrap();
@@ -439,10 +439,10 @@ mod tests {
             claim.with_queue(true)
         };
         let (first, late) = (claim(), claim());
-        let Acquired::Granted(grant) = database.acquire(&first, clock::look()).unwrap() else {
+        let Acquired::Granted(grant) = database.acquire(&first, clock::read()).unwrap() else {
             panic!("busy")
         };
-        let Acquired::Queued(ticket) = database.acquire(&late, clock::look()).unwrap() else {
+        let Acquired::Queued(ticket) = database.acquire(&late, clock::read()).unwrap() else {
             panic!("two hold it")
         };
         assert_eq!(database.release(&Held::new(&first, &grant)).unwrap(), Released::Released);
@@ -464,7 +464,7 @@ mod tests {
         );
         assert!(matches!(again, Poll::Ready(Woken::Look)), "{again:?}");
         let next = claim();
-        assert!(matches!(database.acquire(&next, clock::look()).unwrap(), Acquired::Granted(_)));
-        assert!(matches!(database.acquire(&late, clock::look()).unwrap(), Acquired::Queued(_)));
+        assert!(matches!(database.acquire(&next, clock::read()).unwrap(), Acquired::Granted(_)));
+        assert!(matches!(database.acquire(&late, clock::read()).unwrap(), Acquired::Queued(_)));
     }
 }

@@ -241,7 +241,7 @@ impl Lock<'_> {
 
     fn write_hold(&mut self, hold: &Hold, last_token: u64, process: Option<LivenessId>) -> Result<()> {
         let Transaction { boot, now, .. } = *self.transaction;
-        let (boot, now, began) = if self.name.is_of_note() && process.is_none() {
+        let (boot, now, began) = if self.name.is_note() && process.is_none() {
             (&BY_WALL_CLOCK, micros(hold.since), None)
         } else {
             (boot.id(), now, Some(boot.began()))

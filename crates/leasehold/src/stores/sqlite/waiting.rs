@@ -259,7 +259,7 @@ mod tests {
     fn registered(waiters: &Waiters, ttl: Duration) -> (Claim, Ticket) {
         let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), ttl);
         let ticket = Ticket::new(&claim).with_ahead(0);
-        waiters.register(&claim, &ticket, clock::look(), Instant::FAR);
+        waiters.register(&claim, &ticket, clock::read(), Instant::FAR);
         (claim, ticket)
     }
 
@@ -311,7 +311,7 @@ mod tests {
         assert!(matches!(pollster::block_on(waiters.wait_for_grant(&ticket)), Woken::Look));
         assert!(waiting.withdraw_if_abandoned(clock::now()), "the release may have failed");
         // Submitted again, and handed the lock again.
-        waiters.register(&claim, &ticket, clock::look(), Instant::FAR);
+        waiters.register(&claim, &ticket, clock::read(), Instant::FAR);
         waiting.grant(grant(claim.ttl));
         assert!(!waiting.withdraw_if_abandoned(clock::now()));
         assert!(matches!(pollster::block_on(waiters.wait_for_grant(&ticket)), Woken::Granted { .. }));
@@ -322,11 +322,11 @@ mod tests {
         let waiters = Waiters::default();
         let (claim, ticket) = registered(&waiters, Duration::from_secs(30));
         let waiting = waiters.find(&claim.name, claim.id).unwrap();
-        waiting.set_position(Ticket::new(&claim).with_ahead(0), clock::look(), true);
-        waiting.set_position(Ticket::new(&claim).with_ahead(2), clock::look(), false);
+        waiting.set_position(Ticket::new(&claim).with_ahead(0), clock::read(), true);
+        waiting.set_position(Ticket::new(&claim).with_ahead(2), clock::read(), false);
         let mut woken = Box::pin(waiters.wait_for_grant(&ticket));
         assert!(woken.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-        waiting.set_position(Ticket::new(&claim).with_ahead(3), clock::look(), true);
+        waiting.set_position(Ticket::new(&claim).with_ahead(3), clock::read(), true);
         match pollster::block_on(woken) {
             Woken::Waiting(now) => assert_eq!(now.ahead(), Some(3)),
             other => panic!("{other:?}"),

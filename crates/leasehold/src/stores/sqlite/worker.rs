@@ -13,7 +13,7 @@ use super::schedule::Events;
 use super::{Options, open};
 use crate::clock;
 use crate::clock::task::catch_panic;
-use crate::types::{Error, ErrorKind, LIMITS, Result};
+use crate::types::{Error, ErrorKind, Result, ULIMIT_ADVICE};
 
 /// Requests per turn at the gate, which bounds how long other processes wait.
 const MAX_BATCH: usize = 32;
@@ -108,7 +108,7 @@ impl Worker {
         std::thread::Builder::new().name("leasehold-sqlite".into()).spawn(work).map_err(|e| {
             Error::new(ErrorKind::Unavailable, "the thread of the lock database could not be started")
                 .caused_by(e)
-                .advise(LIMITS)
+                .advise(ULIMIT_ADVICE)
         })?;
         let answer = clock::timeout_at(clock::now().plus(TIMEOUT), answer).await;
         let answer = answer.ok_or_else(|| timed_out(ErrorKind::Unavailable, "opening", &location))?;

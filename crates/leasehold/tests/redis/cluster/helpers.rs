@@ -6,7 +6,7 @@ use leasehold::stores::redis::{ClusterConfig, ClusterStore};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 
-use crate::support::bad_days::ms;
+use crate::support::faults::ms;
 
 pub(super) async fn store(cluster: &Cluster) -> Arc<ClusterStore> {
     let config = ClusterConfig::from_url(&cluster.url()).unwrap().with_timeout(ms(2_000)).unwrap();

@@ -8,12 +8,12 @@ use leasehold::{Locks, Severity, Status, clock};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::proxy::{Command, PushFault};
 use leasehold_chaos::resp::Client;
-use leasehold_chaos::{PATIENCE, eventually};
+use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 use pollster::block_on;
 
 use super::helpers::{assert_no_subscribers, documented_acl, on_all_nodes};
 use crate::helpers::{next_guard, serve_in_order, unlock};
-use crate::support::bad_days::{Waiter, connect, entries, in_line, lock, ms};
+use crate::support::faults::{Waiter, connect, entries, lock, ms, queue_len};
 
 const TTL: Duration = Duration::from_secs(30);
 /// The first master's last slot, which holds the channels of its waiters.
@@ -69,7 +69,7 @@ fn hand_off_message_stays_within_the_shard() {
 
 #[test]
 fn contended_lock_in_a_cluster_costs_two_commands() {
-    let cluster = Cluster::behind_links();
+    let cluster = Cluster::behind_proxies();
     let name = cluster.name_at(0, "counted-");
     let locks = [connect(&cluster.url()), connect(&cluster.url())];
     let mut holder = lock(&locks[0].mutex(&name).ttl(TTL).renew(false));
@@ -80,7 +80,7 @@ fn contended_lock_in_a_cluster_costs_two_commands() {
         holder = waiter.guard();
         waiter = Waiter::start(&locks.mutex(&name).ttl(TTL).renew(false));
     }
-    let proxy = &cluster.links[0];
+    let proxy = &cluster.proxies[0];
     proxy.forget();
     for number in 0..20 {
         block_on(holder.unlock()).unwrap();
@@ -106,7 +106,7 @@ fn waiters_resubscribe_when_their_channel_slot_moves() {
     eventually("the waiters are subscribed", || all_subscribed(&cluster, 0, &name, 3));
     let before = channels(&cluster, 0);
     assert!(before.iter().all(|channel| cluster.slot(channel.as_bytes()) == CHANNEL_SLOT), "{before:?}");
-    cluster.give(CHANNEL_SLOT, 0, 1);
+    cluster.migrate_slot(CHANNEL_SLOT, 0, 1);
     // The end of the subscription alone triggers this.
     eventually("the waiters subscribe in another slot", || all_subscribed(&cluster, 0, &name, 3));
     let after = channels(&cluster, 0);
@@ -128,7 +128,7 @@ fn waiting_works_when_channel_slots_moved_beforehand() {
     let holder = lock(&one.mutex(&name).ttl(TTL));
     // Without the slot map, the client must discover each moved slot separately.
     on_all_nodes(&cluster, "ACL SETUSER mapless -cluster|slots");
-    (CHANNEL_SLOT + 1 - GONE..=CHANNEL_SLOT).for_each(|slot| cluster.give(slot, 0, 1));
+    (CHANNEL_SLOT + 1 - GONE..=CHANNEL_SLOT).for_each(|slot| cluster.migrate_slot(slot, 0, 1));
     let waiter = Waiter::start(&two.mutex(&name).ttl(TTL));
     eventually("the waiter is subscribed", || channels(&cluster, 0).len() == 1);
     let channels = channels(&cluster, 0);
@@ -169,7 +169,7 @@ fn waiters_follow_the_only_slot_of_a_node() {
         assert_eq!(cluster.nodes[node].cli(&["CLUSTER", "SETSLOT", &slot.to_string(), "NODE", &id]), "OK");
     }
     eventually("the waiters subscribe at the new node", || all_subscribed(&cluster, 1, &name, 3));
-    assert_eq!(in_line(&cluster.nodes[1], &name), 3, "no waiter is queued twice");
+    assert_eq!(queue_len(&cluster.nodes[1], &name), 3, "no waiter is queued twice");
     serve_in_order(holder, waiters);
     assert_no_subscribers(&cluster);
 }
@@ -208,24 +208,24 @@ fn broken_message_connection_is_replaced_without_losing_waiters() {
 
 #[test]
 fn late_hand_off_message_does_not_release_the_grant() {
-    let cluster = Cluster::behind_links();
+    let cluster = Cluster::behind_proxies();
     let name = cluster.name_at(0, "late-");
     let new = || connect(&cluster.url()).mutex(&name).ttl(ms(3_000));
     let holder = lock(&new());
     let waiter = Waiter::start(&new());
-    let held = cluster.links[0].inject_push(PushFault::Hold, |_| true);
+    let held = cluster.proxies[0].inject_push(PushFault::Hold, |_| true);
     unlock(holder);
     held.wait();
     // The next refresh, within a second, reports the grant before the message arrives.
     let guard = waiter.guard();
     let value = cluster.nodes[0].cli(&["GET", &name]);
     held.release();
-    eventually("the message is delivered", || cluster.links[0].messages().len() == 1);
+    eventually("the message is delivered", || cluster.proxies[0].messages().len() == 1);
     // Three renewals later it is still held by the same grant.
-    cluster.links[0].forget();
+    cluster.proxies[0].forget();
     let renews =
         |command: &Command| command.is_script() && command.args.iter().any(|arg| arg.starts_with(b"lh1:"));
-    cluster.links[0].wait_for(3, renews);
+    cluster.proxies[0].wait_for(3, renews);
     assert_eq!(guard.status(), Status::Held);
     assert_eq!(cluster.nodes[0].cli(&["GET", &name]), value);
     unlock(guard);
@@ -267,7 +267,7 @@ fn contend_during(cluster: &Cluster, name: &str, mut inject_fault: impl FnMut() 
         }
         // Stops the workers even after a panic.
         let _stop = StopOnDrop(&stop);
-        let (started, mut limit) = (clock::now(), PATIENCE);
+        let (started, mut limit) = (clock::now(), WAIT_TIMEOUT);
         while clock::now().since(started) < limit {
             let before = done.load(Ordering::Relaxed);
             if inject_fault() {
@@ -290,7 +290,7 @@ fn repeatedly_moving_channel_slots_delays_waiters_by_at_most_two_refreshes() {
         // Move whichever slot currently holds a channel.
         let slot = channels(&cluster, 0).first().map(|channel| cluster.slot(channel.as_bytes()));
         if let Some(slot) = slot.filter(|slot| !gone.contains(slot)) {
-            cluster.give(slot, 0, 1);
+            cluster.migrate_slot(slot, 0, 1);
             gone.push(slot);
         }
         gone.len() > 3
@@ -392,7 +392,7 @@ fn sharded_and_plain_subscribers_share_one_queue() {
     let holder = lock(&new(true));
     let waiters: Vec<_> =
         [false, true, false, true].into_iter().map(|is_old| Waiter::start(&new(is_old))).collect();
-    assert_eq!(in_line(&cluster.nodes[2], &name), 4);
+    assert_eq!(queue_len(&cluster.nodes[2], &name), 4);
     eventually("the waiters are subscribed", || channels(&cluster, 2).len() == 2);
     let (plain, sharded) = (cluster.calls(2, "publish"), cluster.calls(2, "spublish"));
     serve_in_order(holder, waiters);

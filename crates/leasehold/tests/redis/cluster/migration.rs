@@ -11,7 +11,7 @@ use pollster::block_on;
 
 use super::helpers::{assert_no_subscribers, store};
 use crate::helpers::{acquire_free, call_count, serve_in_any_order, serve_in_order, side_key, unlock};
-use crate::support::bad_days::{Waiter, connect, entries, in_line, lock, lock_soon, ms};
+use crate::support::faults::{Waiter, connect, entries, lock, lock_soon, ms, queue_len};
 use crate::support::redis_server::claim;
 
 const TTL: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ fn moved_slots_are_found_with_one_slot_map_refresh() {
     let guards: Vec<_> =
         names.iter().map(|name| lock(&locks.mutex(name).ttl(ms(10_000)).renew(false))).collect();
     for name in &names {
-        cluster.give(cluster.slot(name.as_bytes()), 0, 1);
+        cluster.migrate_slot(cluster.slot(name.as_bytes()), 0, 1);
     }
     let map_requests = || cluster.nodes.iter().map(|node| call_count(node, "cluster|slots")).sum::<u64>();
     let before = map_requests();
@@ -102,8 +102,8 @@ fn waiters_keep_their_positions_when_the_slot_moves() {
     let new = || connect(&cluster.url()).mutex(&name).ttl(ms(6_000));
     let holder = lock(&new());
     let waiters: Vec<_> = (0..3).map(|_| Waiter::start(&new())).collect();
-    cluster.give(slot, 0, 1);
-    assert_eq!(in_line(&cluster.nodes[1], &name), 3);
+    cluster.migrate_slot(slot, 0, 1);
+    assert_eq!(queue_len(&cluster.nodes[1], &name), 3);
     // The waiters discover the move unprompted.
     eventually("the waiters subscribe at the new node", || {
         let channels = cluster.nodes[1].cli(&["PUBSUB", "SHARDCHANNELS", "leasehold:shard:*"]);
@@ -114,7 +114,7 @@ fn waiters_keep_their_positions_when_the_slot_moves() {
         let channels = cluster.nodes[1].cli(&["PUBSUB", "SHARDCHANNELS"]);
         channels.lines().all(|channel| line.contains(channel))
     });
-    assert_eq!(in_line(&cluster.nodes[1], &name), 3, "no waiter is queued twice");
+    assert_eq!(queue_len(&cluster.nodes[1], &name), 3, "no waiter is queued twice");
     let started = clock::now();
     serve_in_order(holder, waiters);
     // Hand-offs arrive by push message. A refresh would take two seconds.
@@ -194,11 +194,11 @@ async fn cancelled_and_migrated_waits_leave_no_state() {
         let Acquired::Queued(ticket) = store.acquire(waiter).await.unwrap() else { panic!("not queued") };
         assert_eq!(ticket.ahead(), Some(position as u64), "the position is unchanged");
     }
-    assert_eq!(in_line(&cluster.nodes[1], &name), 20);
+    assert_eq!(queue_len(&cluster.nodes[1], &name), 20);
     for waiter in &waiters {
         assert_eq!(store.release(&Held::queued(waiter, 0)).await.unwrap(), Released::HeldByOther);
     }
-    assert_eq!(in_line(&cluster.nodes[1], &name), 0);
+    assert_eq!(queue_len(&cluster.nodes[1], &name), 0);
     assert_eq!(store.release(&held).await.unwrap(), Released::Released);
     tokio::task::block_in_place(|| {
         eventually("no state is left", || store.remembered() == 0);

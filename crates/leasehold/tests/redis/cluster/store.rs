@@ -14,7 +14,7 @@ use pollster::block_on;
 
 use super::helpers::{assert_no_subscribers, documented_acl, on_all_nodes, store};
 use crate::helpers::{acquire_free, serve_in_order, unlock};
-use crate::support::bad_days::{Waiter, acquires, connect, in_line, lock, lock_soon, ms};
+use crate::support::faults::{Waiter, acquires, connect, lock, lock_soon, ms, queue_len};
 use crate::support::redis_server::claim;
 
 const TTL: Duration = Duration::from_secs(30);
@@ -30,20 +30,20 @@ fn warm_up(locks: &Locks, cluster: &Cluster) {
 
 #[test]
 fn lock_costs_two_commands_at_the_right_node() {
-    let cluster = Cluster::behind_links();
+    let cluster = Cluster::behind_proxies();
     let locks = connect(&cluster.url());
     warm_up(&locks, &cluster);
-    cluster.links.iter().for_each(leasehold_chaos::proxy::Proxy::forget);
+    cluster.proxies.iter().for_each(leasehold_chaos::proxy::Proxy::forget);
     for number in 0..30 {
         // Renewals would add to the count.
         let mutex = locks.mutex(format!("steady-{number}")).ttl(ms(10_000)).renew(false);
         block_on(lock(&mutex).unlock()).unwrap();
     }
-    let counts: Vec<_> = cluster.links.iter().map(|proxy| proxy.count(Command::is_script)).collect();
+    let counts: Vec<_> = cluster.proxies.iter().map(|proxy| proxy.count(Command::is_script)).collect();
     assert_eq!(counts.iter().sum::<usize>(), 60, "{counts:?}");
     assert!(counts.iter().all(|count| *count > 0), "every node is used: {counts:?}");
     assert_eq!(
-        cluster.links.iter().map(|proxy| proxy.count(|_| true)).sum::<usize>(),
+        cluster.proxies.iter().map(|proxy| proxy.count(|_| true)).sum::<usize>(),
         60,
         "only scripts are sent"
     );
@@ -54,14 +54,14 @@ fn lock_costs_two_commands_at_the_right_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewals_for_one_node_are_pipelined() {
-    let cluster = Cluster::behind_links();
+    let cluster = Cluster::behind_proxies();
     let store = store(&cluster).await;
     let mut held = Vec::new();
     for number in 0..300 {
         held.push(acquire_free(&*store, &claim(cluster.name_at(0, &format!("many-{number}-")))).await);
     }
     let _ = store.renew(&held[..1]).await;
-    let proxy = &cluster.links[0];
+    let proxy = &cluster.proxies[0];
     // Excludes the script that writes the index, which carries no claim.
     let renews =
         |command: &Command| command.is_script() && command.args.iter().any(|arg| arg.starts_with(b"lh1:"));
@@ -85,7 +85,7 @@ async fn renewals_for_one_node_are_pipelined() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_claims_are_batched_only_within_a_slot() {
-    let cluster = Cluster::behind_links();
+    let cluster = Cluster::behind_proxies();
     let store = store(&cluster).await;
     let of = |prefix: &str| {
         let names: Vec<_> = (0..200).map(|number| format!("{prefix}{number}")).collect();
@@ -107,7 +107,7 @@ async fn concurrent_claims_are_batched_only_within_a_slot() {
     let is_same_slot = |command: &Command| {
         command.is_script() && command.args.iter().any(|arg| arg.starts_with(b"{together}"))
     };
-    let sent: usize = cluster.links.iter().map(|proxy| proxy.count(is_same_slot)).sum();
+    let sent: usize = cluster.proxies.iter().map(|proxy| proxy.count(is_same_slot)).sum();
     assert!(sent < 300, "400 claims and releases of one slot took {sent} commands");
     assert_eq!(cluster.errors("CROSSSLOT"), 0);
 }
@@ -189,7 +189,7 @@ fn waiters_keep_their_order_after_failover() {
     eventually("the waiters subscribe at the new master", || {
         cluster.nodes[4].cli(&["PUBSUB", "SHARDCHANNELS", "leasehold:shard:*"]).lines().count() == 3
     });
-    assert_eq!(in_line(&cluster.nodes[4], &name), 3, "no waiter is queued twice");
+    assert_eq!(queue_len(&cluster.nodes[4], &name), 3, "no waiter is queued twice");
     eventually("the holder's lock is confirmed", || holder.status() == Status::Held);
     serve_in_order(holder, waiters);
     assert_no_subscribers(&cluster);
@@ -209,7 +209,7 @@ fn manual_failover_keeps_the_lock_and_the_queue() {
         cluster.nodes[5].cli(&["PUBSUB", "SHARDCHANNELS", "leasehold:shard:*"]).lines().count() == 2
     });
     block_on(holder.extend(ms(6_000))).unwrap();
-    assert_eq!(in_line(&cluster.nodes[5], &name), 2);
+    assert_eq!(queue_len(&cluster.nodes[5], &name), 2);
     serve_in_order(holder, waiters);
     assert_no_subscribers(&cluster);
 }
@@ -313,7 +313,7 @@ async fn listing_covers_all_nodes_even_after_slots_move() {
         }
     };
     let listed = async || {
-        let deadline = clock::now().plus(leasehold_chaos::PATIENCE);
+        let deadline = clock::now().plus(leasehold_chaos::WAIT_TIMEOUT);
         // The index is written shortly after the renewal returns.
         loop {
             let _ = store.renew(&held).await;
@@ -330,8 +330,8 @@ async fn listing_covers_all_nodes_even_after_slots_move() {
     assert_eq!((&page[..], next.as_deref()), (&sorted[..2], Some(&*sorted[1])));
     assert_eq!(list(2, Some(&sorted[1])).await, (sorted[2..].to_vec(), None));
     // A node's index lives in its first slot, so this moves the index too.
-    cluster.give(0, 0, 1);
-    cluster.give(cluster.slot(names[0].as_bytes()), 0, 2);
+    cluster.migrate_slot(0, 0, 1);
+    cluster.migrate_slot(cluster.slot(names[0].as_bytes()), 0, 2);
     // Listing works despite the stale map. A node whose first slot changed starts a new index.
     assert_eq!(list(10, None).await.0, names[..1]);
     assert_eq!(listed().await, sorted);
@@ -411,14 +411,14 @@ fn documented_cluster_permissions_are_sufficient_and_necessary() {
 
 #[test]
 fn cluster_acquire_with_a_lost_reply_is_resent_and_granted_once() {
-    let cluster = Cluster::behind_links();
+    let cluster = Cluster::behind_proxies();
     let locks = connect(&cluster.url());
     warm_up(&locks, &cluster);
     let name: &'static str = cluster.name_at(1, "cut-").leak();
-    let cut = cluster.links[1].inject(Fault::CutBeforeReply, acquires(name));
+    let cut = cluster.proxies[1].inject(Fault::CutBeforeReply, acquires(name));
     let guard = lock(&locks.mutex(name));
     cut.wait();
-    assert_eq!(cluster.links[1].count(acquires(name)), 2, "the claim is resent once");
+    assert_eq!(cluster.proxies[1].count(acquires(name)), 2, "the claim is resent once");
     assert_eq!(guard.status(), Status::Held);
     unlock(guard);
     assert_eq!(cluster.nodes[1].cli(&["EXISTS", name]), "0");

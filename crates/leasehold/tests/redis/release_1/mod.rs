@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use leasehold::{Locks, Released, clock};
-use leasehold_chaos::PATIENCE;
+use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 use redis::{Connection, Script, Value};
 
 use crate::helpers::{next_guard, unlock};
-use crate::support::bad_days::{Waiter, assert_no_line, connect, in_line, lock, ms};
+use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len};
 
 const ACQUIRE: &str =
     concat!(include_str!("acquire_plain.lua"), include_str!("line.lua"), include_str!("acquire.lua"));
@@ -33,7 +33,7 @@ impl OldProcess {
         let connect = || redis::Client::open(server.url()).unwrap().get_connection().unwrap();
         let channel = format!("leasehold:push:{number:032x}");
         let (commands, mut messages) = (connect(), connect());
-        messages.set_read_timeout(Some(PATIENCE)).unwrap();
+        messages.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         redis::cmd("SUBSCRIBE").arg(&channel).exec(&mut messages).unwrap();
         Self { commands, messages, channel, claim: String::new() }
     }
@@ -114,7 +114,7 @@ fn waiters_of_both_releases_get_the_lock_in_arrival_order() {
     let (first, second) = (waiter(&server), waiter(&server));
     old[2].enqueue();
     let third = waiter(&server);
-    assert_eq!(in_line(&server, "a"), 5);
+    assert_eq!(queue_len(&server, "a"), 5);
     assert!(old[1].refresh() && old[2].refresh());
     soon("all are served", || {
         old[0].release();
@@ -130,7 +130,7 @@ fn waiters_of_both_releases_get_the_lock_in_arrival_order() {
         old[2].release();
         unlock(third.guard());
     });
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn hand_offs_continue_after_one_by_release_1() {
             unlock(waiter.guard());
         }
     });
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn try_lock_of_release_1_does_not_overtake_waiters() {
         assert!(!newcomer.try_lock());
         unlock(guard);
     }
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
     assert!(newcomer.try_lock());
 }
 
@@ -216,7 +216,7 @@ fn rejoining_processes_of_release_1_do_not_starve_waiters() {
         assert!(turns <= 8, "{} still wait", waiters.len());
     }
     old[0].release();
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 fn served(server: &RedisServer, old: &OldProcess) -> bool {
@@ -232,7 +232,7 @@ fn dead_waiters_of_release_1_are_skipped() {
         OldProcess::new(&server, number).enqueue();
     }
     let waiter = waiter(&server);
-    assert_eq!(in_line(&server, "a"), 11);
+    assert_eq!(queue_len(&server, "a"), 11);
     // Disconnected waiters are skipped but keep their positions, since they may reconnect.
     soon("the live waiter is served", || {
         holder.release();

@@ -12,7 +12,7 @@ use leasehold_chaos::sentinel::Deployment;
 use pollster::block_on;
 
 use crate::helpers::assert_all_keys_expire;
-use crate::support::bad_days::{connect, ms};
+use crate::support::faults::{connect, ms};
 
 const WORKERS: usize = 4;
 const NAME: &str = "churn";

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use leasehold::{Error, ErrorKind, Guard, Locks, Status, clock};
-use leasehold_chaos::sentinel::{Deployment, Layout, url_by};
+use leasehold_chaos::sentinel::{Deployment, Layout, url_via};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
 use crate::helpers::has_key;
-use crate::support::bad_days::{connect, lock, ms};
+use crate::support::faults::{connect, lock, ms};
 
 /// Longer than a majority must persist to be followed, including query time.
 const SETTLED_WITHIN: Duration = Duration::from_secs(30);
@@ -68,7 +68,7 @@ fn majority_eventually_overrides_a_leftover_higher_epoch() {
     eventually("the first sentinel sees the failover", || former.master() != 0);
     let mut ports = vec![former.sentinels[0].port()];
     ports.extend(current.sentinels.iter().map(RedisServer::port));
-    let locks = connect(&url_by(&ports));
+    let locks = connect(&url_via(&ports));
     // Connecting uses the first master that replies, possibly before the first sentinel has.
     let later = &former.servers[former.master()];
     eventually("the higher epoch wins at first", || locks_at(&locks, later));
@@ -100,7 +100,7 @@ fn clients_leave_the_minority_side_of_a_partition() {
     ports.extend(larger.sentinels.iter().map(RedisServer::port));
     // Only the lone sentinel replies at first, so the client subscribes to it.
     larger.sentinels.iter().for_each(RedisServer::pause);
-    let locks = connect(&url_by(&ports));
+    let locks = connect(&url_via(&ports));
     let guard = long_hold(&locks, "a");
     assert!(has_key(&smaller, "a"));
     larger.sentinels.iter().for_each(RedisServer::resume);
@@ -117,7 +117,7 @@ fn holder_is_notified_when_another_request_finds_the_master_demoted() {
     let (master, other) = (RedisServer::start(), RedisServer::start());
     // With no replica to promote, this sentinel never starts a failover.
     let lone = Layout::default().sentinels(1).watching(master.port());
-    let locks = connect(&url_by(&[lone.port()]));
+    let locks = connect(&url_via(&[lone.port()]));
     let guard = long_hold(&locks, "a");
     assert_eq!(master.cli(&["REPLICAOF", "127.0.0.1", &other.port().to_string()]), "OK");
     assert_eq!(guard.status(), Status::Held, "no request has been sent since");

@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use leasehold::{Error, ErrorKind, Guard, Locks, Loss, Released, Severity, Status, clock};
 use leasehold_chaos::eventually;
-use leasehold_chaos::sentinel::{Deployment, Layout, MASTER, url_by};
+use leasehold_chaos::sentinel::{Deployment, Layout, MASTER, url_via};
 use leasehold_chaos::servers::{RedisServer, free_port};
 use pollster::block_on;
 
 use super::helpers::{edit_replicas, now, wait_for_replicas};
 use crate::helpers::{serve_in_any_order, side_key, unlock};
-use crate::support::bad_days::{Waiter, assert_no_line, connect, lock, lock_soon, ms};
+use crate::support::faults::{Waiter, assert_no_queue, connect, lock, lock_soon, ms};
 
 /// The maximum time from a promotion until a holder knows its status.
 const MAX_NOTIFY_DELAY: Duration = Duration::from_secs(2);
@@ -40,7 +40,7 @@ fn wait_until_confirmed(guard: &Guard, before: clock::Instant, since: Instant) -
 
 /// Locks and unlocks, retrying transient errors. Returns the token and the time of the grant.
 fn cycle(locks: &Locks, name: &str) -> (u64, Instant) {
-    let deadline = now() + leasehold_chaos::PATIENCE;
+    let deadline = now() + leasehold_chaos::WAIT_TIMEOUT;
     loop {
         match block_on(locks.mutex(name).lock_for(ms(5_000))) {
             Ok(Some(guard)) => {
@@ -135,7 +135,7 @@ fn waiters_get_the_lock_from_the_new_master() {
         let released = block_on(guard.unlock()).unwrap();
         assert_eq!(released == Released::Released, !behind, "{released:?}");
         serve_in_any_order(token, waiters);
-        assert_no_line(&deployment.servers[new], "a");
+        assert_no_queue(&deployment.servers[new], "a");
     }
 }
 
@@ -227,7 +227,7 @@ fn unresponsive_sentinel_causes_no_delay() {
     let ports: Vec<_> = deployment.sentinels.iter().map(RedisServer::port).collect();
     // The first sentinel is frozen and the second does not exist, so only the third replies.
     deployment.sentinels[0].pause();
-    let url = url_by(&[ports[0], free_port(), ports[2]]);
+    let url = url_via(&[ports[0], free_port(), ports[2]]);
     let started = now();
     let locks = connect(&url);
     let took = now() - started;
@@ -235,11 +235,11 @@ fn unresponsive_sentinel_causes_no_delay() {
     assert!(took < ms(1_000), "{took:?}");
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
     wait_for_replicas(&deployment, "a");
-    let old = deployment.master_by(2);
+    let old = deployment.master_according_to(2);
     deployment.servers[old].kill9();
     let before = guard.valid_until();
     let promoted = {
-        eventually("a sentinel names another master", || deployment.master_by(2) != old);
+        eventually("a sentinel names another master", || deployment.master_according_to(2) != old);
         now()
     };
     let waited = wait_until_confirmed(&guard, before, promoted);
@@ -276,7 +276,7 @@ fn wrong_login_or_master_name_gives_an_actionable_error() {
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert!(error.to_string().contains("no master named theirmaster"), "{error}");
     // This port belongs to a server, not a sentinel.
-    let error = connect_error(&url_by(&[deployment.servers[0].port()]));
+    let error = connect_error(&url_via(&[deployment.servers[0].port()]));
     assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert!(error.to_string().contains("is it a sentinel?"), "{error}");
 }
@@ -288,11 +288,11 @@ fn replica_reported_as_master_is_not_used() {
     let port = deployment.servers[replica].port();
     // A misconfigured sentinel with no peers to correct it.
     let lone = Layout::default().sentinels(1).watching(port);
-    let error = connect_error(&url_by(&[lone.port()]));
+    let error = connect_error(&url_via(&[lone.port()]));
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("its role is slave"), "{error}");
     // One correct sentinel is enough.
-    let locks = connect(&url_by(&[lone.port(), deployment.sentinels[0].port()]));
+    let locks = connect(&url_via(&[lone.port(), deployment.sentinels[0].port()]));
     let guard = lock_soon(&locks.mutex("a"));
     assert_eq!(deployment.servers[deployment.master()].cli(&["EXISTS", "a"]), "1");
     // The connection may be replaced at this point, as the sentinels discover each other's epochs.

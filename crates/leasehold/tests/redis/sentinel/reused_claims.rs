@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 
 use super::helpers::edit_replicas;
 use crate::helpers::acquire_free;
-use crate::support::bad_days::{Waiter, ms};
+use crate::support::faults::{Waiter, ms};
 
 /// Longer than any timeout in these tests.
 const TTL: Duration = Duration::from_secs(60);

@@ -10,7 +10,7 @@ use pollster::block_on;
 
 use super::helpers::{edit_replicas, now, wait_for_replicas};
 use crate::helpers::{serve_in_any_order, unlock};
-use crate::support::bad_days::{Waiter, assert_no_line, connect, in_line, lock, ms};
+use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len};
 
 /// Longer than any timeout in these tests, so that expiry cannot hide an orphaned lock.
 const TTL: u64 = 60_000;
@@ -100,7 +100,7 @@ fn release_that_found_nothing_is_repeated_on_the_new_master() {
     snapshot.restore_on_replicas(&deployment, "a");
     let (new, since) = promoted(&mut deployment);
     unlock(served_soon(&others, "a", since));
-    assert_no_line(&deployment.servers[new], "a");
+    assert_no_queue(&deployment.servers[new], "a");
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn release_is_repeated_after_every_failover() {
         let old = deployment.master();
         let (new, since) = promoted(&mut deployment);
         unlock(served_soon(&others, "a", since));
-        assert_no_line(&deployment.servers[new], "a");
+        assert_no_queue(&deployment.servers[new], "a");
         deployment.revive(old);
         deployment.settle();
     }
@@ -141,7 +141,7 @@ fn refresh_finds_a_grant_to_a_released_claim() {
     assert!(now() - since < MAX_GRANT_DELAY, "{:?}", now() - since);
     unlock(guard);
     assert_ne!(block_on(holder.unlock()).unwrap(), Released::Released);
-    assert_no_line(master, "a");
+    assert_no_queue(master, "a");
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn stale_queue_of_released_claims_does_not_block_waiters() {
     let first = take(0);
     let waiters: Vec<_> = (1..4).map(wait).collect();
     let snapshot = Snapshot::take(&deployment.servers[deployment.master()], "a");
-    assert_eq!(in_line(&deployment.servers[deployment.master()], "a"), 3);
+    assert_eq!(queue_len(&deployment.servers[deployment.master()], "a"), 3);
     unlock(first);
     for waiter in waiters {
         unlock(waiter.guard());
@@ -167,5 +167,5 @@ fn stale_queue_of_released_claims_does_not_block_waiters() {
     eventually("the holder is notified", || holder.status() == Status::Lost);
     serve_in_any_order(holder.fencing_token(), waiters);
     assert!(now() - since < MAX_GRANT_DELAY, "{:?}", now() - since);
-    assert_no_line(&deployment.servers[new], "a");
+    assert_no_queue(&deployment.servers[new], "a");
 }

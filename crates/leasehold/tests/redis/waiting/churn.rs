@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use leasehold::{Guard, Locks, Mutex, clock};
 use leasehold_chaos::checker::{
-    History, Hold, boot_nanos, first_overlap, first_token_step_back, read_histories,
+    History, Hold, boot_nanos, first_overlap, first_token_regression, read_histories,
 };
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 
 use crate::helpers::{assert_all_keys_expire, multi_thread};
-use crate::support::bad_days::ms;
+use crate::support::faults::ms;
 use crate::support::own_process::{self, test_path};
 
 const PROCESSES: usize = 6;
@@ -104,7 +104,7 @@ impl Drop for Workers {
 }
 
 fn start(url: &str, folder: &Path, until: u64) -> Child {
-    own_process::again(test_path!("worker"))
+    own_process::rerun(test_path!("worker"))
         .env(WORKER, format!("{url}|{}|{until}", folder.display()))
         .stdout(Stdio::null())
         .spawn()
@@ -140,7 +140,7 @@ fn check_history(holds: &mut [Hold], span: Duration) {
     println!("{} holds", holds.len());
     assert!(holds.len() as u64 > 5 * span.as_secs(), "only {} holds, too few to be conclusive", holds.len());
     assert_eq!(first_overlap(holds), None);
-    assert_eq!(first_token_step_back(holds), None);
+    assert_eq!(first_token_regression(holds), None);
 }
 
 fn span() -> Duration {

@@ -10,31 +10,31 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use crate::helpers::{multi_thread, store_on, unlock};
-use crate::support::bad_days::other::Other;
-use crate::support::bad_days::{
-    Waiter, about, acquires, assert_no_line, connect, in_line, linked, lock, ms, refreshes, releases,
+use crate::support::faults::client_process::ClientProcess;
+use crate::support::faults::{
+    Waiter, about, acquires, assert_no_queue, connect, lock, ms, proxied, queue_len, refreshes, releases,
 };
 
 /// Starts a proxy and ten processes behind it, each with `each` waiters for the lock `a`.
-fn ten_waiting_processes(server: &RedisServer, each: usize) -> (Proxy, Vec<Other>) {
+fn ten_waiting_processes(server: &RedisServer, each: usize) -> (Proxy, Vec<ClientProcess>) {
     let proxy = Proxy::start(server.port());
-    let mut others: Vec<_> = (0..10).map(|_| Other::waiting(&proxy.url())).collect();
+    let mut others: Vec<_> = (0..10).map(|_| ClientProcess::waiting(&proxy.url())).collect();
     for other in &mut others {
-        other.wait_in_line("a", 30_000, each, "pass");
+        other.queue_waiters("a", 30_000, each, "pass");
     }
-    assert_eq!(in_line(server, "a"), 10 * each);
+    assert_eq!(queue_len(server, "a"), 10 * each);
     proxy.forget();
     (proxy, others)
 }
 
 #[test]
 fn lock_costs_two_commands_again_after_its_queue_empties() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let holder = lock(&locks.mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a"));
     unlock(holder);
     unlock(waiter.guard());
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
     // Keep the UNSUBSCRIBE, which follows a second later, and renewals out of the count.
     eventually("no subscribers are left", || server.cli(&["PUBSUB", "CHANNELS"]).is_empty());
     proxy.forget();
@@ -54,12 +54,12 @@ fn hand_off_takes_one_command_and_wakes_one_waiter() {
     unlock(holder);
     for other in &mut others {
         for _ in 0..10 {
-            other.hear_hold();
+            other.receive_grant();
         }
     }
     let took = clock::now().since(released);
     proxy.wait_for(100, releases("a"));
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
     let (all, messages) = (proxy.count(about("a")), proxy.messages().len());
     println!("100 hand-offs in {took:?}: {all} commands, {messages} messages");
     assert_eq!(messages, 100, "one message per grant");
@@ -70,7 +70,7 @@ fn hand_off_takes_one_command_and_wakes_one_waiter() {
 
 #[test]
 fn consecutive_waiters_of_one_process_need_no_refresh() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let mut holder = lock(&connect(&server.url()).mutex("a"));
     let waiters: Vec<_> = (0..10).map(|_| Waiter::start(&locks.mutex("a"))).collect();
     proxy.forget();
@@ -98,14 +98,14 @@ fn thousand_waiters_cost_under_one_command_per_second_per_process() {
     assert!(all as u64 >= seconds, "the waiters are refreshed: {all}");
     assert!((all as u64) < 10 * seconds, "{all} commands in {seconds} s of 10 processes");
     assert_eq!((proxy.count(refreshes("a")), messages), (all, 0), "only refreshes are sent");
-    assert_eq!(in_line(&server, "a"), 1_000);
+    assert_eq!(queue_len(&server, "a"), 1_000);
     drop(holder);
 }
 
 #[test]
 fn first_of_a_thousand_waiters_gets_the_lock_when_a_killed_holder_expires() {
     let server = RedisServer::start();
-    let mut holder = Other::waiting(&server.url());
+    let mut holder = ClientProcess::waiting(&server.url());
     holder.hold("a", ms(3_000));
     let (proxy, mut others) = ten_waiting_processes(&server, 100);
     holder.kill9();
@@ -114,7 +114,7 @@ fn first_of_a_thousand_waiters_gets_the_lock_when_a_killed_holder_expires() {
     // Start counting just before the expiry.
     block_on(clock::sleep_until(clock::now().plus(ms(left - 10))));
     proxy.forget();
-    let (_, since) = others[0].hear_hold();
+    let (_, since) = others[0].receive_grant();
     let commands = proxy.commands();
     let granted = clock::Instant::since_boot(std::time::Duration::from_nanos(since));
     let late = granted.since(expiry);
@@ -129,10 +129,10 @@ fn first_of_a_thousand_waiters_gets_the_lock_when_a_killed_holder_expires() {
     );
     for (index, other) in others.iter_mut().enumerate() {
         for _ in usize::from(index == 0)..100 {
-            other.hear_hold();
+            other.receive_grant();
         }
     }
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -157,12 +157,12 @@ fn cancelling_a_thousand_waits_leaves_nothing() {
         })
         .collect();
     eventually("all waiters have joined", || joined.load(Ordering::SeqCst) >= WAITERS);
-    assert_eq!(in_line(&server, "a"), WAITERS);
+    assert_eq!(queue_len(&server, "a"), WAITERS);
     assert!(store.remembered() >= WAITERS);
     assert_eq!(server.cli(&["PUBSUB", "CHANNELS"]).lines().count(), 1);
     proxy.forget();
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
-    eventually("the queue is empty", || in_line(&server, "a") == 0);
+    eventually("the queue is empty", || queue_len(&server, "a") == 0);
     drop((mutex, tasks));
     eventually("no state is left", || store.remembered() == 0);
     eventually("no subscribers are left", || server.cli(&["PUBSUB", "CHANNELS"]).is_empty());
@@ -170,7 +170,7 @@ fn cancelling_a_thousand_waits_leaves_nothing() {
     println!("{WAITERS} waits given up: {all} commands");
     assert!(all <= 150, "{all} commands");
     unlock(holder);
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
     let gone = server.cli(&["KEYS", "*:gone:*"]).lines().count();
     assert_eq!(gone, 0, "answered claims need no tombstones");
 }

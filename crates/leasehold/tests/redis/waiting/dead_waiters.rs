@@ -10,7 +10,7 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use crate::helpers::{current_thread, unlock};
-use crate::support::bad_days::{Waiter, assert_no_line, connect, in_line, lock, ms};
+use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len};
 
 /// More than two script calls can remove.
 const DEAD: usize = 1_200;
@@ -39,7 +39,7 @@ fn live_waiters_behind_many_dead_ones_are_served_promptly_in_order() {
     // The second waiter is in the holder's process.
     let waiters =
         [Waiter::start(&there.mutex("a")), Waiter::start(&here.mutex("a")), Waiter::start(&there.mutex("a"))];
-    assert_eq!(in_line(&server, "a"), DEAD + waiters.len());
+    assert_eq!(queue_len(&server, "a"), DEAD + waiters.len());
     let started = clock::now();
     unlock(holder);
     // The releasing process may exit at this point.
@@ -54,5 +54,5 @@ fn live_waiters_behind_many_dead_ones_are_served_promptly_in_order() {
         unlock(guard);
     }
     assert!(clock::now().since(started) < ms(1_000), "{:?}", clock::now().since(started));
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }

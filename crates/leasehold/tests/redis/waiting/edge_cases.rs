@@ -10,8 +10,9 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use crate::helpers::{call_count, current_thread, multi_thread, store_on, unlock};
-use crate::support::bad_days::{
-    Waiter, acquires, assert_no_line, connect, in_line, linked, linked_to, lock, lock_soon, ms, subscribes,
+use crate::support::faults::{
+    Waiter, acquires, assert_no_queue, connect, lock, lock_soon, ms, proxied, proxied_to, queue_len,
+    subscribes,
 };
 
 const QUEUE: &str = "leasehold:{a}:queue:a";
@@ -79,7 +80,7 @@ fn claim_that_triggers_a_hand_off_is_queued_once() {
     enqueue_other(&server, true);
     let _late = Waiter::start(&locks.mutex("a"));
     assert_eq!(holder(&server), OTHER_CLAIM);
-    assert_eq!(in_line(&server, "a"), 1, "{}", server.cli(&["LRANGE", QUEUE, "0", "-1"]));
+    assert_eq!(queue_len(&server, "a"), 1, "{}", server.cli(&["LRANGE", QUEUE, "0", "-1"]));
 }
 
 #[test]
@@ -138,7 +139,7 @@ fn batched_duplicate_releases_hand_off_once() {
     let (released, mut last) = release_concurrently(&server, || {
         waiters.extend(processes.iter().map(|locks| Waiter::start(&locks.mutex("a"))));
     });
-    assert_eq!((released, in_line(&server, "a")), (1, 3), "more than one hand-off");
+    assert_eq!((released, queue_len(&server, "a")), (1, 3), "more than one hand-off");
     for waiter in waiters {
         let guard = waiter.guard();
         assert!(guard.fencing_token() > last);
@@ -175,7 +176,7 @@ fn dead_waiters_do_not_count_towards_the_queue_limit() {
     enqueue_other(&server, false);
     let mutex = locks.mutex("a").max_queue(1);
     let next = Waiter::start(&mutex);
-    assert_eq!(in_line(&server, "a"), 1);
+    assert_eq!(queue_len(&server, "a"), 1);
     let error = block_on(mutex.lock()).unwrap_err();
     assert_eq!(error.kind(), leasehold::ErrorKind::QueueFull, "live waiters count: {error}");
     unlock(held);
@@ -200,7 +201,7 @@ fn full_queue_is_not_scanned_for_every_rejected_claim() {
 
 #[test]
 fn late_request_to_join_has_no_effect_after_unlock() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let held = lock(&connect(&server.url()).mutex("a"));
     // The first request finds the lock busy, and the second joins the queue.
     let late = proxy.inject_nth(2, Fault::HoldRequest, acquires("a"));
@@ -208,7 +209,7 @@ fn late_request_to_join_has_no_effect_after_unlock() {
     let waiter = std::thread::spawn(move || lock(&mutex));
     late.wait();
     late.cut_client();
-    eventually("the waiter joins on a new connection", || in_line(&server, "a") == 1);
+    eventually("the waiter joins on a new connection", || queue_len(&server, "a") == 1);
     unlock(held);
     let guard = waiter.join().unwrap();
     unlock(guard);
@@ -217,7 +218,7 @@ fn late_request_to_join_has_no_effect_after_unlock() {
     late.release();
     eventually("the server has run the late request", || calls() != before);
     assert_eq!(server.cli(&["EXISTS", "a"]), "0", "the late request left an orphaned lock");
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -227,7 +228,7 @@ fn skipped_waiter_gets_the_lock_once_it_subscribes() {
     let held = lock(&locks.mutex("a"));
     enqueue_other(&server, true);
     unlock(held);
-    assert_eq!((server.cli(&["EXISTS", "a"]), in_line(&server, "a")), ("0".to_owned(), 1));
+    assert_eq!((server.cli(&["EXISTS", "a"]), queue_len(&server, "a")), ("0".to_owned(), 1));
     let mut subscriber = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
     let mut subscriber = subscriber.as_pubsub();
     subscriber.subscribe(OTHER_CHANNEL).unwrap();
@@ -259,7 +260,7 @@ fn busy_queue_forgets_processes_that_left() {
         let last = Waiter::start(&connect(&server.url()).mutex("a"));
         unlock(held);
         (held, next) = (next.guard(), last);
-        assert_eq!((server.cli(&["HLEN", ALIVE]), in_line(&server, "a")), ("1".to_owned(), 1));
+        assert_eq!((server.cli(&["HLEN", ALIVE]), queue_len(&server, "a")), ("1".to_owned(), 1));
         let left: u64 = server.cli(&["PTTL", ALIVE]).parse().unwrap();
         assert!(left > 30_000, "{left}");
     }
@@ -268,7 +269,7 @@ fn busy_queue_forgets_processes_that_left() {
 
 #[test]
 fn waiter_resubscribes_immediately_after_a_silent_connection_is_replaced() {
-    let (server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=1s");
+    let (server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=1s");
     let held = lock(&connect(&server.url()).mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a"));
     proxy.forget();
@@ -301,7 +302,7 @@ fn claims_rejected_by_a_busy_server_leave_no_state() {
         let _ = sender.send(());
     });
     let waits = runtime.spawn(async move { mutex.lock().await });
-    joined.recv_timeout(leasehold_chaos::PATIENCE).unwrap();
+    joined.recv_timeout(leasehold_chaos::WAIT_TIMEOUT).unwrap();
     let before = store.remembered();
     let url = server.url();
     let script = std::thread::spawn(move || {

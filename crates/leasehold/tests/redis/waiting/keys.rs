@@ -7,8 +7,8 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use crate::helpers::{serve_in_any_order, unlock};
-use crate::support::bad_days::{
-    Waiter, about, assert_no_line, connect, in_line, linked, linked_to, lock, ms, refreshes,
+use crate::support::faults::{
+    Waiter, about, assert_no_queue, connect, lock, ms, proxied, proxied_to, queue_len, refreshes,
 };
 
 const QUEUE: &str = "leasehold:{a}:queue:a";
@@ -47,7 +47,7 @@ fn manually_deleted_lock_goes_to_the_first_waiter() {
     assert!(waited < ms(4_500), "a third of the TTL of 9 s: {waited:?}");
     assert_eq!(block_on(holder.lost()), Loss::Removed);
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::NotHeld);
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn lock_released_by_another_library_goes_to_the_first_waiter() {
     assert_eq!(server.cli(&["EVAL", compare_and_delete, "1", "a", &value]), "1");
     let waited = both_in_turn(first, second);
     assert!(waited < ms(4_500), "{waited:?}");
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn waiter_entry_is_extended_while_it_waits() {
     eventually("the entry is extended", || left() > 55_000);
     unlock(holder);
     both_in_turn(first, second);
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -88,12 +88,12 @@ fn waiters_rejoin_after_flushall() {
     serve_in_any_order(token, vec![first, second]);
     let waited = clock::now().since(flushed);
     assert!(waited < ms(9_000), "no lease had to expire: {waited:?}");
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
 fn foreign_lock_is_polled_with_backoff_and_passed_on_in_order() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     assert_eq!(server.cli(&["SET", "a", "somebody", "NX", "PX", "600000"]), "OK");
     let mutex = |locks: &Locks| locks.mutex("a").ttl(ms(30_000)).max_queue(2);
     let first = Waiter::start(&mutex(&locks));
@@ -115,12 +115,12 @@ fn foreign_lock_is_polled_with_backoff_and_passed_on_in_order() {
     server.cli(&["DEL", "a"]);
     let waited = both_in_turn(first, second);
     assert!(waited < ms(1_000), "{waited:?}");
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
 fn expired_foreign_lock_is_passed_on_in_order() {
-    let (server, _proxy, locks) = linked();
+    let (server, _proxy, locks) = proxied();
     let taken = clock::now();
     assert_eq!(server.cli(&["SET", "a", "somebody", "NX", "PX", "1500"]), "OK");
     let first = Waiter::start(&locks.mutex("a"));
@@ -129,26 +129,26 @@ fn expired_foreign_lock_is_passed_on_in_order() {
     let waited = clock::now().since(taken);
     // A waiter that relied on regular refreshes would take three seconds.
     assert!((ms(1_500)..ms(2_900)).contains(&waited), "{waited:?}");
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
 fn queue_survives_a_restart_with_persistence() {
     let server = RedisServer::builder().args(["--appendonly", "yes", "--appendfsync", "always"]).start();
-    let (mut server, proxy, locks) = linked_to(server, "");
+    let (mut server, proxy, locks) = proxied_to(server, "");
     let direct = connect(&server.url());
     let holder = lock(&direct.mutex("a"));
     let first = Waiter::start(&locks.mutex("a"));
     let second = Waiter::start(&direct.mutex("a"));
     server.restart();
     eventually("both waiters resubscribe", || {
-        server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 2 && in_line(&server, "a") == 2
+        server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 2 && queue_len(&server, "a") == 2
     });
     assert!(proxy.count(about("a")) > 0);
     assert_ne!(holder.status(), Status::Lost);
     unlock(holder);
     both_in_turn(first, second);
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn waiters_rejoin_after_a_restart_without_persistence() {
     server.restart();
     assert_eq!(block_on(holder.lost()), Loss::Removed);
     serve_in_any_order(token, vec![first, second]);
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn malformed_messages_are_ignored() {
     // A well-formed message about a request that was never sent is at most a hint.
     let forged = format!("1 {claim} 9000000000000000 3000 999999 a");
     assert_eq!(server.cli(&["PUBLISH", entry.split(' ').nth(2).unwrap(), &forged]), "1");
-    assert_eq!(in_line(&server, "a"), 2);
+    assert_eq!(queue_len(&server, "a"), 2);
     // Replies to the next refreshes arrive after those messages.
     let liveness = server.cli(&["HVALS", ALIVE]);
     eventually("both waiters refresh", || {
@@ -208,7 +208,7 @@ fn malformed_messages_are_ignored() {
     assert!(!first.has_ended() && !second.has_ended() && holder.status() == Status::Held);
     unlock(holder);
     both_in_turn(first, second);
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn side_key_of_another_type_rejects_claims_but_allows_release() {
             let _ = sender.send(());
         });
         let waiter = std::thread::spawn(move || block_on(mutex.lock_for(ms(10_000))));
-        joined.recv_timeout(leasehold_chaos::PATIENCE).unwrap();
+        joined.recv_timeout(leasehold_chaos::WAIT_TIMEOUT).unwrap();
         server.cli(&["DEL", key]);
         server.cli(&["SADD", key, "x"]);
         // New claims fail immediately, and waiters at their next refresh.
@@ -240,13 +240,13 @@ fn side_key_of_another_type_rejects_claims_but_allows_release() {
         // Delete all queue keys, as the error advises. The others would otherwise linger for a minute.
         server.cli(&["DEL", key, QUEUE, ALIVE, ORDER]);
         assert_eq!(block_on(lock(&waiting).unlock()).unwrap(), Released::Released, "{key}");
-        assert_no_line(&server, "a");
+        assert_no_queue(&server, "a");
     }
 }
 
 #[test]
 fn full_server_hands_off_but_rejects_new_claims() {
-    let (server, _proxy, locks) = linked();
+    let (server, _proxy, locks) = proxied();
     let holder = lock(&connect(&server.url()).mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(3_000)));
     server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
@@ -260,5 +260,5 @@ fn full_server_hands_off_but_rejects_new_claims() {
     unlock(guard);
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
     unlock(lock(&locks.mutex("a")));
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }

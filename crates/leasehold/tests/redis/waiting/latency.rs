@@ -10,7 +10,7 @@ use pollster::block_on;
 use tokio::runtime::Runtime;
 
 use crate::helpers::current_thread;
-use crate::support::bad_days::{Waiter, about, acquires, in_line, linked, linked_to, lock, ms, refreshes};
+use crate::support::faults::{Waiter, about, acquires, lock, ms, proxied, proxied_to, queue_len, refreshes};
 
 /// Spawns a waiter that increments `asked` when it starts.
 fn wait_for(runtime: &Runtime, mutex: &Mutex, asked: &Arc<AtomicUsize>) {
@@ -23,7 +23,7 @@ fn wait_for(runtime: &Runtime, mutex: &Mutex, asked: &Arc<AtomicUsize>) {
 
 #[test]
 fn refresh_may_span_several_commands_that_together_exceed_the_timeout() {
-    let (server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=200ms");
+    let (server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=200ms");
     let _holder = lock(&locks.mutex("a"));
     let _waiter = Waiter::start(&locks.mutex("a"));
     // The first refresh loads the script.
@@ -32,7 +32,7 @@ fn refresh_may_span_several_commands_that_together_exceed_the_timeout() {
     for count in (101..=501).step_by(100) {
         (0..100).for_each(|_| wait_for(&runtime, &locks.mutex("a"), &Arc::default()));
         runtime.block_on(async {
-            while in_line(&server, "a") < count {
+            while queue_len(&server, "a") < count {
                 clock::sleep(ms(10)).await;
             }
         });
@@ -50,7 +50,7 @@ fn refresh_may_span_several_commands_that_together_exceed_the_timeout() {
 
 #[test]
 fn burst_of_waiters_does_not_delay_other_locks() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let _holder = lock(&locks.mutex("a"));
     let _waiters: Vec<_> = (0..20).map(|_| Waiter::start(&locks.mutex("a"))).collect();
     let runtime = current_thread();
@@ -70,7 +70,7 @@ fn burst_of_waiters_does_not_delay_other_locks() {
     assert!(waited < 40, "the lock waited behind {waited} commands");
     eventually("all waiters are queued", || {
         runtime.block_on(clock::sleep(ms(10)));
-        in_line(&server, "a") == 1_020
+        queue_len(&server, "a") == 1_020
     });
     assert!(proxy.count(about("a")) >= 100);
     block_on(guard.unlock()).unwrap();

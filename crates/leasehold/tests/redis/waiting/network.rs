@@ -12,20 +12,20 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use crate::helpers::{current_thread, multi_thread, serve_in_order, store_on, unlock};
-use crate::support::bad_days::other::Other;
-use crate::support::bad_days::{
-    Waiter, acquires, assert_no_line, connect, in_line, linked, linked_to, lock, lock_soon, ms, refreshes,
-    subscribes,
+use crate::support::faults::client_process::ClientProcess;
+use crate::support::faults::{
+    Waiter, acquires, assert_no_queue, connect, lock, lock_soon, ms, proxied, proxied_to, queue_len,
+    refreshes, subscribes,
 };
 
 #[test]
 fn waiters_keep_their_order_after_a_reconnect() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let (direct, second_process) = (connect(&server.url()), connect(&server.url()));
     let holder = lock(&direct.mutex("a"));
     let waiters =
         [&locks, &second_process, &locks].map(|locks| Waiter::start(&locks.mutex("a").ttl(ms(30_000))));
-    assert_eq!(in_line(&server, "a"), 3);
+    assert_eq!(queue_len(&server, "a"), 3);
     proxy.forget();
     let cut = clock::now();
     proxy.cut_all();
@@ -34,14 +34,14 @@ fn waiters_keep_their_order_after_a_reconnect() {
     let took = clock::now().since(cut);
     assert!(took < ms(1_500), "reconnecting waited for a refresh: {took:?}");
     eventually("both processes are subscribed", || server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 2);
-    assert_eq!((in_line(&server, "a"), proxy.count(acquires("a"))), (3, 0), "no waiter had to rejoin");
+    assert_eq!((queue_len(&server, "a"), proxy.count(acquires("a"))), (3, 0), "no waiter had to rejoin");
     serve_in_order(holder, waiters);
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
 fn stalled_future_does_not_keep_other_waiters_from_joining() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let others = connect(&server.url());
     let _held = lock(&others.mutex("a"));
     let holder = lock(&others.mutex("b"));
@@ -77,7 +77,7 @@ fn joining_times_out_when_the_connections_runtime_is_stalled() {
 
 #[test]
 fn refresh_recovers_from_a_lost_message() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let holder = lock(&connect(&server.url()).mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(6_000)));
     let lost = proxy.inject_push(PushFault::Drop, |_| true);
@@ -95,12 +95,12 @@ fn refresh_recovers_from_a_lost_message() {
     assert!(guard.fencing_token() > token);
     assert_eq!((guard.status(), proxy.messages().len()), (Status::Held, 1));
     unlock(guard);
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
 fn late_message_does_not_release_a_grant_found_by_refresh() {
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let holder = lock(&connect(&server.url()).mutex("a"));
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(6_000)));
     let late = proxy.inject_push(PushFault::Hold, |_| true);
@@ -122,7 +122,7 @@ fn late_message_does_not_release_a_grant_found_by_refresh() {
 #[test]
 fn message_for_an_expired_grant_is_ignored() {
     // The long timeout keeps the connection open until the message arrives.
-    let (server, proxy, locks) = linked_to(RedisServer::start(), "?timeout=20s");
+    let (server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=20s");
     let direct = connect(&server.url());
     let holder = lock(&direct.mutex("a"));
     let first = Waiter::start(&locks.mutex("a").ttl(ms(6_000)));
@@ -136,14 +136,14 @@ fn message_for_an_expired_grant_is_ignored() {
     assert!(waited < ms(6_000 + 2_800), "one lease in total: {waited:?}");
     // Deliver the message for the expired grant.
     proxy.black_hole(false);
-    eventually("the first waiter rejoins", || in_line(&server, "a") == 1);
+    eventually("the first waiter rejoins", || queue_len(&server, "a") == 1);
     assert!(!first.has_ended() && guard.status() == Status::Held);
     let token = guard.fencing_token();
     unlock(guard);
     let guard = first.guard();
     assert!(guard.fencing_token() > token);
     unlock(guard);
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -153,11 +153,11 @@ fn silent_host_with_a_hundred_waiters_costs_one_lease_in_total() {
     let proxy = Proxy::start(server.port());
     // The long timeout keeps the connection open until the messages arrive.
     let silent_url = format!("{}?timeout=20s", proxy.url());
-    let (direct, mut silent) = (connect(&server.url()), Other::waiting(&silent_url));
+    let (direct, mut silent) = (connect(&server.url()), ClientProcess::waiting(&silent_url));
     let holder = lock(&direct.mutex("a"));
-    silent.wait_in_line("a", TTL, 100, "pass");
+    silent.queue_waiters("a", TTL, 100, "pass");
     let waiter = Waiter::start(&direct.mutex("a").ttl(ms(TTL)));
-    assert_eq!(in_line(&server, "a"), 101);
+    assert_eq!(queue_len(&server, "a"), 101);
     proxy.black_hole(true);
     unlock(holder);
     let released = clock::now();
@@ -167,13 +167,13 @@ fn silent_host_with_a_hundred_waiters_costs_one_lease_in_total() {
     assert!(waited < ms(TTL + TTL / 2), "{waited:?}");
     let start = boot_nanos();
     proxy.black_hole(false);
-    eventually("the silent waiters rejoin", || in_line(&server, "a") > 0);
+    eventually("the silent waiters rejoin", || queue_len(&server, "a") > 0);
     let end = boot_nanos();
     assert_eq!(guard.status(), Status::Held);
     unlock(guard);
     // Every wait finishes, and none acts on the expired grant.
     for _ in 0..100 {
-        let said = silent.hear();
+        let said = silent.receive();
         if let Some(held) = said.strip_prefix("held ") {
             let since: u64 = held.split(' ').nth(1).unwrap().parse().unwrap();
             assert!(!(start..end).contains(&since), "{said}: two holders");
@@ -181,17 +181,17 @@ fn silent_host_with_a_hundred_waiters_costs_one_lease_in_total() {
             assert!(said.starts_with("failed"), "{said}");
         }
     }
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
 fn wait_cancelled_during_the_hand_off_leaks_nothing() {
     const RACES: usize = 25;
-    let (server, proxy, locks) = linked();
+    let (server, proxy, locks) = proxied();
     let (holders, nexts) = (connect(&server.url()), connect(&server.url()));
     let runtime = multi_thread(2);
     let (mut raced, mut plain, mut rounds) = (0, 0, 0);
-    let deadline = clock::now().plus(leasehold_chaos::PATIENCE);
+    let deadline = clock::now().plus(leasehold_chaos::WAIT_TIMEOUT);
     while raced < RACES || plain < RACES {
         assert!(clock::now() < deadline, "{rounds} rounds, {raced} raced, {plain} did not");
         rounds += 1;
@@ -201,7 +201,7 @@ fn wait_cancelled_during_the_hand_off_leaks_nothing() {
             let _ = sender.send(());
         });
         let waiter = runtime.spawn(async move { mutex.lock().await });
-        joined.recv_timeout(leasehold_chaos::PATIENCE).unwrap();
+        joined.recv_timeout(leasehold_chaos::WAIT_TIMEOUT).unwrap();
         let next = (rounds % 2 == 0).then(|| Waiter::start(&nexts.mutex("a")));
         proxy.forget();
         let unlocking = if rounds % 3 == 0 {
@@ -233,5 +233,5 @@ fn wait_cancelled_during_the_hand_off_leaks_nothing() {
         }
     }
     println!("{rounds} rounds: {raced} cancelled after the hand-off, {plain} before it");
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }

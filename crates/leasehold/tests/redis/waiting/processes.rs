@@ -8,16 +8,16 @@ use pollster::block_on;
 use rustix::process::Signal;
 
 use crate::helpers::unlock;
-use crate::support::bad_days::other::{self, Other};
-use crate::support::bad_days::{Waiter, assert_no_line, connect, in_line, lock, ms};
+use crate::support::faults::client_process::{self, ClientProcess};
+use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len};
 
 #[test]
 fn killed_waiter_is_skipped_immediately() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
     let holder = lock(&locks.mutex("a"));
-    let mut first = Other::waiting(&server.url());
-    first.wait_in_line("a", 30_000, 3, "hold");
+    let mut first = ClientProcess::waiting(&server.url());
+    first.queue_waiters("a", 30_000, 3, "hold");
     let next = Waiter::start(&locks.mutex("a"));
     first.kill9();
     eventually("the server notices the disconnect", || {
@@ -32,10 +32,10 @@ fn killed_waiter_is_skipped_immediately() {
     unlock(guard);
     // Dead waiters keep their positions until their process's liveness entry expires.
     eventually("the queue is empty", || {
-        block_on(locks.mutex("a").try_lock()).unwrap().is_some() && in_line(&server, "a") == 0
+        block_on(locks.mutex("a").try_lock()).unwrap().is_some() && queue_len(&server, "a") == 0
     });
     block_on(locks.close());
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -44,21 +44,21 @@ fn waiter_killed_during_the_hand_off_costs_one_lease() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
     let holder = lock(&locks.mutex("a"));
-    let mut first = Other::waiting(&server.url());
-    first.wait_in_line("a", TTL, 3, "hold");
+    let mut first = ClientProcess::waiting(&server.url());
+    first.queue_waiters("a", TTL, 3, "hold");
     let next = Waiter::start(&locks.mutex("a").ttl(ms(TTL)));
     // A stopped process stays subscribed but does not read the message.
     first.signal(Signal::STOP);
     let released = clock::now();
     unlock(holder);
-    assert_eq!(in_line(&server, "a"), 3, "the first was handed the lock");
+    assert_eq!(queue_len(&server, "a"), 3, "the first was handed the lock");
     first.kill9();
     let guard = next.guard();
     let waited = clock::now().since(released);
     println!("behind a waiter killed with the grant, TTL {TTL} ms: {waited:?}");
     assert!((ms(TTL - 100)..ms(TTL + TTL / 3 + 200)).contains(&waited), "{waited:?}");
     unlock(guard);
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -67,22 +67,22 @@ fn resumed_waiter_ignores_its_expired_grant() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
     let holder = lock(&locks.mutex("a"));
-    let mut first = Other::waiting(&server.url());
-    first.wait_in_line("a", TTL, 1, "hold");
+    let mut first = ClientProcess::waiting(&server.url());
+    first.queue_waiters("a", TTL, 1, "hold");
     let next = Waiter::start(&locks.mutex("a").ttl(ms(TTL)));
     first.signal(Signal::STOP);
     unlock(holder);
     let guard = next.guard();
     // On resuming, the process first reads the message for its expired grant.
     first.signal(Signal::CONT);
-    eventually("the waiter rejoins", || in_line(&server, "a") == 1);
-    assert_eq!((first.heard_meanwhile(), guard.status()), (Vec::<String>::new(), Status::Held));
+    eventually("the waiter rejoins", || queue_len(&server, "a") == 1);
+    assert_eq!((first.pending_messages(), guard.status()), (Vec::<String>::new(), Status::Held));
     let token = guard.fencing_token().get();
     unlock(guard);
-    assert!(first.hear_hold().0 > token);
+    assert!(first.receive_grant().0 > token);
     first.order("unlock");
-    assert_eq!(first.hear(), "Held Ok(Released)");
-    assert_no_line(&server, "a");
+    assert_eq!(first.receive(), "Held Ok(Released)");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -91,19 +91,19 @@ fn waiter_stopped_after_the_hand_off_sees_the_loss_on_resuming() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
     let holder = lock(&locks.mutex("a"));
-    let mut first = Other::waiting(&server.url());
-    first.wait_in_line("a", TTL, 1, "hold");
+    let mut first = ClientProcess::waiting(&server.url());
+    first.queue_waiters("a", TTL, 1, "hold");
     let next = Waiter::start(&locks.mutex("a").ttl(ms(TTL)));
     unlock(holder);
-    let (token, _) = first.hear_hold();
+    let (token, _) = first.receive_grant();
     first.signal(Signal::STOP);
     let guard = next.guard();
     assert!(guard.fencing_token().get() > token);
     first.order("unlock");
     first.signal(Signal::CONT);
-    assert_eq!(first.hear(), "Lost Ok(HeldByOther)");
+    assert_eq!(first.receive(), "Lost Ok(HeldByOther)");
     unlock(guard);
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -116,25 +116,27 @@ fn wrong_wall_clock_does_not_affect_waiting() {
     for (initial_offset, then) in [(-HOUR, 0), (HOUR, 0), (0, HOUR), (0, -HOUR), (HOUR, HOUR)] {
         wall_clock.set_offset(initial_offset);
         let holder = lock(&locks.mutex("a"));
-        let mut other = Other::start(other::SERVE, &server.url(), |command| wall_clock.give_to(command));
-        assert_eq!(other.hear(), "ready");
-        other.wait_in_line("a", 20_000, 1, "hold");
+        let mut other = ClientProcess::start(client_process::SERVE, &server.url(), |command| {
+            wall_clock.apply_to(command);
+        });
+        assert_eq!(other.receive(), "ready");
+        other.queue_waiters("a", 20_000, 1, "hold");
         wall_clock.set_offset(then);
         let token = holder.fencing_token().get();
         let released = clock::now();
         unlock(holder);
-        assert!(other.hear_hold().0 > token);
+        assert!(other.receive_grant().0 > token);
         let waited = clock::now().since(released);
         assert!(waited < ms(3_000), "the grant arrives by push message: {waited:?}");
         other.order("confirm");
-        let said = other.hear();
+        let said = other.receive();
         // A forward step looks like a suspended machine and needs revalidation.
         let expected = if then > initial_offset { "Unsure Held" } else { "Held Held" };
         assert!(said == expected || said == "Held Held", "{initial_offset} {then}: {said}");
         other.order("unlock");
-        assert_eq!(other.hear(), "Held Ok(Released)");
+        assert_eq!(other.receive(), "Held Ok(Released)");
     }
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -142,17 +144,17 @@ fn fifty_waiters_in_five_processes_are_served_in_arrival_order() {
     let server = RedisServer::start();
     let locks = connect(&server.url());
     let holder = lock(&locks.mutex("a"));
-    let mut others: Vec<_> = (0..5).map(|_| Other::waiting(&server.url())).collect();
+    let mut others: Vec<_> = (0..5).map(|_| ClientProcess::waiting(&server.url())).collect();
     for round in 0..10 {
         for other in 0..5 {
             // Vary the order between rounds.
-            others[(other * 2 + round) % 5].wait_in_line("a", 30_000, 1, "pass");
+            others[(other * 2 + round) % 5].queue_waiters("a", 30_000, 1, "pass");
         }
     }
-    assert_eq!(in_line(&server, "a"), 50);
+    assert_eq!(queue_len(&server, "a"), 50);
     unlock(holder);
     let mut holds: Vec<Vec<_>> =
-        others.iter_mut().map(|other| (0..10).map(|_| other.hear_hold()).collect()).collect();
+        others.iter_mut().map(|other| (0..10).map(|_| other.receive_grant()).collect()).collect();
     let mut last = (0, 0);
     for round in 0..10 {
         for other in 0..5 {
@@ -162,5 +164,5 @@ fn fifty_waiters_in_five_processes_are_served_in_arrival_order() {
             last = hold;
         }
     }
-    assert_no_line(&server, "a");
+    assert_no_queue(&server, "a");
 }

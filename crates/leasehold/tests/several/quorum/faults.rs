@@ -17,8 +17,8 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use super::helpers::{Nodes, is_acquire, is_release};
-use crate::support::bad_days::{connect, lock, ms};
 use crate::support::contest::{Contest, url_of};
+use crate::support::faults::{connect, lock, ms};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -26,12 +26,12 @@ const TTL: Duration = Duration::from_secs(3);
 fn contend_during_fault(inject: impl FnOnce(&mut Nodes), recover: impl FnOnce(&mut Nodes)) {
     let mut nodes = Nodes::start(5);
     let contest = Contest::start(&vec![nodes.url(); 3], "a", TTL);
-    contest.goes_on(20);
+    contest.wait_for_grants(20);
     inject(&mut nodes);
-    contest.goes_on(60);
+    contest.wait_for_grants(60);
     recover(&mut nodes);
-    contest.goes_on(20);
-    contest.judge();
+    contest.wait_for_grants(20);
+    contest.stop_and_check();
     // `no_orphan`: anything left on a failed node expires within one TTL of its recovery.
     nodes.wait_for_holders("a", 0);
 }
@@ -104,11 +104,11 @@ fn one_node_replies_with_garbage() {
     let mut urls: Vec<_> = nodes.proxies.iter().map(Proxy::url).collect();
     urls[0] = format!("redis://127.0.0.1:{port}");
     let contest = Contest::start(&[nodes.url(), url_of(&urls)], "a", TTL);
-    contest.goes_on(20);
+    contest.wait_for_grants(20);
     nodes.proxies[0].set_upstream(port);
     nodes.proxies[0].cut_all();
-    contest.goes_on(40);
-    contest.judge();
+    contest.wait_for_grants(40);
+    contest.stop_and_check();
     eventually("nothing is left", || nodes.holders("a").iter().all(|(node, _)| *node == 0));
 }
 
@@ -271,11 +271,11 @@ fn short_renewal_does_not_time_out_the_rest_of_its_batch() {
         let Ok(Acquired::Granted(grant)) = block_on(store.acquire(&claim)) else { panic!("not granted") };
         Held::new(&claim, &grant)
     };
-    let (lasting, mut ending) = (take("a"), take("b"));
+    let (persistent, mut ending) = (take("a"), take("b"));
     // The keeper requests this little shortly before the maximum hold time.
     ending.extend = Some(ms(60));
     nodes.proxies.iter().for_each(|proxy| proxy.delay_replies(ms(50)));
-    let replies = block_on(store.renew(&[lasting, ending]));
+    let replies = block_on(store.renew(&[persistent, ending]));
     assert!(matches!(replies[0], Ok(Renewal::Renewed(_))), "{replies:?}");
 }
 

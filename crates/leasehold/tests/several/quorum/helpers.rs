@@ -11,7 +11,7 @@ use leasehold_chaos::proxy::{Command, Proxy};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::support::bad_days::{connect, lock};
+use crate::support::faults::{connect, lock};
 use crate::support::redis_server::runtime;
 
 /// Independent servers, each behind a fault-injecting proxy.

@@ -13,8 +13,8 @@ use leasehold_chaos::servers::{RedisServer, free_port};
 use pollster::block_on;
 
 use super::helpers::{Nodes, is_release};
-use crate::support::bad_days::{connect, lock, ms};
 use crate::support::contest::{Contest, url_of};
+use crate::support::faults::{connect, lock, ms};
 use crate::support::redis_server::runtime;
 
 #[test]
@@ -161,8 +161,8 @@ fn released_claims_leave_no_state() {
 fn sixteen_clients_make_progress_without_overlap() {
     let nodes = Nodes::start(5);
     let contest = Contest::start(&vec![nodes.url(); 16], "a", ms(10_000));
-    contest.goes_on(100);
-    assert!(contest.judge() >= 100);
+    contest.wait_for_grants(100);
+    assert!(contest.stop_and_check() >= 100);
     nodes.wait_for_holders("a", 0);
 }
 
@@ -170,8 +170,8 @@ fn sixteen_clients_make_progress_without_overlap() {
 fn tie_among_an_even_number_of_nodes_is_resolved() {
     let nodes = Nodes::start(4);
     let contest = Contest::start(&vec![nodes.url(); 4], "a", ms(10_000));
-    contest.goes_on(100);
-    contest.judge();
+    contest.wait_for_grants(100);
+    contest.stop_and_check();
     nodes.wait_for_holders("a", 0);
     // Two claims hold half of the nodes each, so the lock is busy but has no holder.
     let locks = nodes.connect();

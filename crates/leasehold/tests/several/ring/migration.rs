@@ -12,7 +12,7 @@ use leasehold::{
 use leasehold_chaos::servers::RedisServer;
 
 use super::helpers::{migrating_names, names_at, phases};
-use crate::support::bad_days::ms;
+use crate::support::faults::ms;
 use crate::support::yielding::{Yielding, drop_after};
 
 async fn is_held(locks: &Locks, name: &str) -> bool {

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use leasehold::{Released, Status, clock, connect};
 use leasehold_chaos::checker::{
-    History, Hold, boot_nanos, first_overlap, first_token_step_back, read_histories,
+    History, Hold, boot_nanos, first_overlap, first_token_regression, read_histories,
 };
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use super::helpers;
 use crate::support::own_process::{self, test_path};
-use crate::support::processes::{Process, say};
+use crate::support::processes::{Process, send_to_parent};
 
 const NAMES: usize = 3;
 const ROUNDS: usize = 80;
@@ -32,7 +32,7 @@ fn another_process() {
         let path = folder.join(name).join(std::process::id().to_string());
         histories.insert(name, History::append_to(&path).unwrap());
     }
-    say("ready");
+    send_to_parent("ready");
     let mut order = String::new();
     while std::io::stdin().read_line(&mut order).unwrap() > 0 {
         for _ in 0..ROUNDS {
@@ -47,13 +47,13 @@ fn another_process() {
             histories.get_mut(name.as_str()).unwrap().record(hold).unwrap();
             assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
         }
-        say("done");
+        send_to_parent("done");
     }
 }
 
 fn start(url: &str, folder: &Path, count: usize) -> Vec<Process> {
     let one = |_| {
-        Process::start_by(&mut own_process::again(test_path!("another_process")), url, folder, Duration::ZERO)
+        Process::start_by(&mut own_process::rerun(test_path!("another_process")), url, folder, Duration::ZERO)
     };
     let mut all: Vec<_> = (0..count).map(one).collect();
     for process in &mut all {
@@ -65,7 +65,7 @@ fn start(url: &str, folder: &Path, count: usize) -> Vec<Process> {
 /// Has all processes run one batch of locks concurrently.
 fn contend(groups: &mut [&mut Vec<Process>]) {
     for process in groups.iter_mut().flat_map(|group| group.iter_mut()) {
-        process.tell("go");
+        process.send_line("go");
     }
     for process in groups.iter_mut().flat_map(|group| group.iter_mut()) {
         assert_eq!(process.line(), "done");
@@ -108,7 +108,7 @@ fn adding_and_removing_a_node_under_contention_keeps_exclusion() {
         let mut holds = read_histories(&folder.path().join(name)).unwrap();
         count += holds.len();
         assert_eq!(first_overlap(&mut holds), None, "{name}");
-        assert_eq!(first_token_step_back(&mut holds), None, "{name}");
+        assert_eq!(first_token_regression(&mut holds), None, "{name}");
     }
     assert_eq!(count, 4 * 4 * ROUNDS);
 }

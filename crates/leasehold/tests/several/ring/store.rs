@@ -8,7 +8,7 @@ use leasehold::{ErrorKind, Locks, Loss, Name, Owner, Query, Released, Status, cl
 use leasehold_chaos::servers::RedisServer;
 
 use super::helpers::{Silent, names_at, url};
-use crate::support::bad_days::ms;
+use crate::support::faults::ms;
 use crate::support::hooked::Hooked;
 
 #[tokio::test]

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::store::address::Form;
+use crate::store::address::UrlSyntax;
 use crate::stores::redis::address::{Address, Endpoint};
 use crate::stores::redis::config::RedisConfig;
 use crate::types::Result;
 
-const FORM: Form = Form {
+const FORM: UrlSyntax = UrlSyntax {
     example: "redis+cluster://[user[:password]@]host[:port][,host[:port]...][?prefix=..&timeout=2s&password_file=FILE], and for TLS rediss+cluster:// with ca=FILE or fingerprint=SHA256",
     secret: "password",
 };

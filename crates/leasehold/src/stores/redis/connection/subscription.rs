@@ -98,7 +98,7 @@ impl Connector {
         // Spawned, because a caller that is no longer polled would hold the mutex and block all others.
         let (this, owned) = (self.clone(), connection.clone());
         let work = async move { this.subscribe_locked(&owned, deadline).await };
-        let ended = |task::Ended| self.context.unavailable("the connection's runtime has shut down");
+        let ended = |task::Cancelled| self.context.unavailable("the connection's runtime has shut down");
         // The deadline also applies here, because that runtime may be blocked.
         let reply = clock::timeout_at(deadline, task::spawn_on(&self.context.runtime, work)).await;
         reply.ok_or_else(|| connection.unanswered(None))?.map_err(ended)?

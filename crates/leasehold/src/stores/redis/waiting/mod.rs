@@ -179,7 +179,7 @@ impl WaiterTable {
     /// Registers a claim that is about to be submitted and may queue. Returns `None` while an orphaned grant
     /// to it is being released.
     pub(super) fn register(&self, claim: &Claim, resubmitted: bool) -> Option<Attempt> {
-        let sent = clock::look();
+        let sent = clock::read();
         let mut table = self.table();
         let (number, sent) = table.attempt(sent, ATTEMPT_GRAIN);
         if table.orphans.contains_key(&claim.id) {
@@ -448,7 +448,7 @@ impl WaiterTable {
 
     /// Collects the work that is due. The refresh task calls this until it is idle.
     pub(super) fn collect(&self) -> Work {
-        let sent = clock::look();
+        let sent = clock::read();
         let now = sent.boot;
         let mut guard = self.table();
         let table = &mut *guard;

@@ -1,6 +1,6 @@
 //! Helpers for fault tests: blocking lock calls, waiter threads, and a proxied Redis with command matchers.
 
-pub mod other;
+pub mod client_process;
 
 use std::future::Future;
 use std::pin::pin;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use leasehold::{Guard, Locks, Mutex, Released, clock};
 use leasehold_chaos::proxy::{Command, Proxy};
 use leasehold_chaos::servers::RedisServer;
-use leasehold_chaos::{PATIENCE, eventually, within};
+use leasehold_chaos::{WAIT_TIMEOUT, eventually, within};
 use pollster::block_on;
 
 pub fn ms(millis: u64) -> Duration {
@@ -21,12 +21,12 @@ pub fn ms(millis: u64) -> Duration {
 }
 
 /// A server, a proxy, and a client that connects through the proxy. The scripts are already loaded.
-pub fn linked() -> (RedisServer, Proxy, Locks) {
-    linked_to(RedisServer::start(), "")
+pub fn proxied() -> (RedisServer, Proxy, Locks) {
+    proxied_to(RedisServer::start(), "")
 }
 
-/// Like [`linked`], with a given server and URL parameters.
-pub fn linked_to(server: RedisServer, parameters: &str) -> (RedisServer, Proxy, Locks) {
+/// Like [`proxied`], with a given server and URL parameters.
+pub fn proxied_to(server: RedisServer, parameters: &str) -> (RedisServer, Proxy, Locks) {
     let proxy = Proxy::start(server.port());
     let locks = connect(&format!("{}{parameters}", proxy.url()));
     warm_up(&locks);
@@ -69,14 +69,14 @@ impl Waiter {
             let _ = sender.send(ticket.ahead());
         });
         let waiter = Self { thread: std::thread::spawn(move || lock(&mutex)), positions };
-        waiter.joins_line();
+        waiter.wait_until_queued();
         waiter
     }
 
     /// Waits for the next report of the waiter's position.
     #[track_caller]
-    pub fn joins_line(&self) {
-        self.positions.recv_timeout(PATIENCE).expect("the waiter joins the queue");
+    pub fn wait_until_queued(&self) {
+        self.positions.recv_timeout(WAIT_TIMEOUT).expect("the waiter joins the queue");
     }
 
     pub fn has_ended(&self) -> bool {
@@ -86,7 +86,7 @@ impl Waiter {
     /// Waits for the grant.
     #[track_caller]
     pub fn guard(self) -> Guard {
-        self.guard_within(PATIENCE)
+        self.guard_within(WAIT_TIMEOUT)
     }
 
     /// Waits for the grant, with a custom timeout.
@@ -98,7 +98,7 @@ impl Waiter {
 }
 
 /// The number of queued claims.
-pub fn in_line(server: &RedisServer, name: &str) -> usize {
+pub fn queue_len(server: &RedisServer, name: &str) -> usize {
     let side = |kind: &str| format!("leasehold:{{{name}}}:{kind}:{name}");
     let count = |command: &str, kind: &str| server.cli(&[command, &side(kind)]).parse::<usize>().unwrap();
     count("LLEN", "queue") + count("ZCARD", "order")
@@ -115,7 +115,7 @@ pub fn entries(server: &RedisServer, name: &str) -> Vec<String> {
 
 /// Waits until the lock is free and its queue keys are gone.
 #[track_caller]
-pub fn assert_no_line(server: &RedisServer, name: &str) {
+pub fn assert_no_queue(server: &RedisServer, name: &str) {
     let side = |kind: &str| format!("leasehold:{{{name}}}:{kind}:{name}");
     eventually("the lock is free and its queue is gone", || {
         server.cli(&["EXISTS", name, &side("queue"), &side("alive"), &side("order")]) == "0"
@@ -173,7 +173,7 @@ pub fn abandon<T>(work: impl Future<Output = T>, mut stop: impl FnMut() -> bool)
     }
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     let mut work = pin!(work);
-    let deadline = clock::now().plus(leasehold_chaos::PATIENCE);
+    let deadline = clock::now().plus(leasehold_chaos::WAIT_TIMEOUT);
     loop {
         assert!(
             work.as_mut().poll(&mut Context::from_waker(&waker)).is_pending(),

@@ -179,7 +179,7 @@ async fn waiter_gets_the_lock_if_the_revoker_disappears() {
         while !matches!(reply, Woken::Granted { .. }) {
             assert!(clock::now().since(start) < Duration::from_secs(20), "{reply:?}");
             if let Ok(Acquired::Granted(grant)) = others.acquire(&waiter).await {
-                reply = Woken::Granted { grant, sent: clock::look() };
+                reply = Woken::Granted { grant, sent: clock::read() };
             } else {
                 reply = others.wait_for_grant(&ticket).await;
             }
@@ -352,7 +352,7 @@ async fn revocation_follows_a_migrating_slot() {
     }
     let slots: Vec<u16> = names.iter().map(|name| cluster.slot(name.as_bytes())).collect();
     // One slot has moved, one is migrating with its keys moved, and one with its keys still in place.
-    cluster.give(slots[0], 0, 1);
+    cluster.migrate_slot(slots[0], 0, 1);
     cluster.begin_move(slots[1], 0, 1);
     cluster.move_keys(slots[1], 0, 1, |_| true);
     cluster.begin_move(slots[2], 0, 1);

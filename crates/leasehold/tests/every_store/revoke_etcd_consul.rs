@@ -18,12 +18,12 @@ use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::grpc::{Fault as GrpcFault, GrpcProxy};
 use leasehold_chaos::proxy::{Fault, Proxy};
-use leasehold_chaos::{PATIENCE, within};
+use leasehold_chaos::{WAIT_TIMEOUT, within};
 use pollster::block_on;
 use tokio::runtime::Handle;
 
-use crate::revoking::{by_id, holder};
-use crate::support::bad_days::{Waiter, connect};
+use crate::revoke_redis::{by_id, holder};
+use crate::support::faults::{Waiter, connect};
 
 const REASON: &str = "hangs since noon";
 const TTL: Duration = Duration::from_secs(30);
@@ -60,7 +60,7 @@ async fn renew(store: &dyn Store, held: &Held) -> Result<Renewal> {
 
 #[track_caller]
 fn wait_for_loss(guard: &Guard) -> Loss {
-    within(PATIENCE, "the loss is reported", || guard.status() == Status::Lost);
+    within(WAIT_TIMEOUT, "the loss is reported", || guard.status() == Status::Lost);
     block_on(guard.lost())
 }
 
@@ -144,7 +144,7 @@ async fn race_renewals(holders: &dyn Store, revokers: &dyn Store, rounds: u32) {
                         Ok(Renewal::Lost) => return (latest, count),
                         Err(error) => assert!(error.is_transient(), "{error}"),
                     }
-                    assert!(sent.since(started) < PATIENCE, "the loss was never reported");
+                    assert!(sent.since(started) < WAIT_TIMEOUT, "the loss was never reported");
                 }
             }
         };

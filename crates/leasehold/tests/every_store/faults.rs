@@ -8,12 +8,12 @@ use leasehold::{ErrorKind, Guard, Locks, Loss, Mutex, Released, Status, clock};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::servers::RedisServer;
-use leasehold_chaos::{PATIENCE, within};
+use leasehold_chaos::{WAIT_TIMEOUT, within};
 use pollster::block_on;
 use rustix::process::Signal;
 
-use crate::support::bad_days::other::Other;
-use crate::support::bad_days::{Waiter, connect, lock, ms};
+use crate::support::faults::client_process::ClientProcess;
+use crate::support::faults::{Waiter, connect, lock, ms};
 
 /// A server that keeps its data when it is killed.
 trait Server {
@@ -79,11 +79,11 @@ suite!(
     ms(1_000)
 );
 suite!(etcd, EtcdServer::start(), ms(4_000));
-suite!(consul, ConsulAgent::builder().lasting().start(), ms(10_000));
+suite!(consul, ConsulAgent::builder().persistent().start(), ms(10_000));
 
 /// The time until an unrenewed lock is free, plus an allowance for a busy machine.
 fn time_to_expire(locks: &Locks, ttl: Duration) -> Duration {
-    locks.guarantees().free_after(ttl) + PATIENCE
+    locks.guarantees().free_after(ttl) + WAIT_TIMEOUT
 }
 
 /// Acquires the lock, retrying after transient errors.
@@ -145,7 +145,7 @@ fn guard_is_lost_before_a_frozen_server_can_grant_again(server: &mut impl Server
 }
 
 fn killed_holders_lock_is_free_within_the_guaranteed_time(server: &mut impl Server, ttl: Duration) {
-    let mut other = Other::waiting(&server.url());
+    let mut other = ClientProcess::waiting(&server.url());
     let token = other.hold("a", ttl);
     let locks = connect(&server.url());
     let waiter = Waiter::start(&locks.mutex("a"));
@@ -157,7 +157,7 @@ fn killed_holders_lock_is_free_within_the_guaranteed_time(server: &mut impl Serv
 }
 
 fn holder_paused_past_its_lease_sees_the_loss_immediately(server: &mut impl Server, ttl: Duration) {
-    let mut other = Other::waiting(&server.url());
+    let mut other = ClientProcess::waiting(&server.url());
     let token = other.hold("a", ttl);
     let locks = connect(&server.url());
     other.signal(Signal::STOP);
@@ -166,6 +166,6 @@ fn holder_paused_past_its_lease_sees_the_loss_immediately(server: &mut impl Serv
     // Sent during the pause, so checking the guard is the first thing that the process does.
     other.order("unlock");
     other.signal(Signal::CONT);
-    assert_eq!(other.hear(), "Lost Ok(HeldByOther)");
+    assert_eq!(other.receive(), "Lost Ok(HeldByOther)");
     assert_eq!(next.status(), Status::Held);
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leasehold::{Guard, Locks, Status};
 use leasehold_chaos::checker::boot_nanos;
-use leasehold_chaos::{PATIENCE, eventually};
+use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 use pollster::block_on;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinHandle;
@@ -17,20 +17,20 @@ use super::{connect, ms};
 use crate::support::own_process::{self, test_path};
 
 const URL: &str = "LEASEHOLD_TEST_URL";
-/// The test that [`Other::waiting`] runs in the child.
+/// The test that [`ClientProcess::waiting`] runs in the child.
 pub const SERVE: &str = test_path!("serve");
 
 /// A child process, killed on drop.
-pub struct Other {
+pub struct ClientProcess {
     pub process: Child,
     input: ChildStdin,
     output: Receiver<String>,
 }
 
-impl Other {
+impl ClientProcess {
     /// Runs `test` in a child process.
     pub fn start(test: &str, url: &str, adjust: impl FnOnce(&mut Command)) -> Self {
-        let mut command = own_process::again(test);
+        let mut command = own_process::rerun(test);
         command.env(URL, url);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         adjust(&mut command);
@@ -50,22 +50,22 @@ impl Other {
     /// Starts a child that locks on request. See [`serve`].
     pub fn waiting(url: &str) -> Self {
         let mut other = Self::start(SERVE, url, |_| {});
-        assert_eq!(other.hear(), "ready");
+        assert_eq!(other.receive(), "ready");
         other
     }
 
     /// Waits for the child's next message.
     #[track_caller]
-    pub fn hear(&mut self) -> String {
-        self.output.recv_timeout(PATIENCE).expect("the child replies in time")
+    pub fn receive(&mut self) -> String {
+        self.output.recv_timeout(WAIT_TIMEOUT).expect("the child replies in time")
     }
 
     /// Takes all pending messages without waiting.
-    pub fn heard_meanwhile(&self) -> Vec<String> {
+    pub fn pending_messages(&self) -> Vec<String> {
         self.output.try_iter().collect()
     }
 
-    pub fn tell(&mut self) {
+    pub fn send_line(&mut self) {
         self.order("go on");
     }
 
@@ -76,16 +76,16 @@ impl Other {
 
     /// Starts `count` waiters in order. Returns when each is queued or holds the lock.
     #[track_caller]
-    pub fn wait_in_line(&mut self, name: &str, ttl: u64, count: usize, mode: &str) {
+    pub fn queue_waiters(&mut self, name: &str, ttl: u64, count: usize, mode: &str) {
         self.order(&format!("wait {name} {ttl} {count} {mode}"));
-        assert_eq!(self.hear(), "in line");
+        assert_eq!(self.receive(), "in line");
     }
 
     /// Makes the child acquire and keep a free lock. Returns the token.
     #[track_caller]
     pub fn hold(&mut self, name: &str, ttl: Duration) -> u64 {
         self.order(&format!("wait {name} {} 1 hold", ttl.as_millis()));
-        let mut output = [self.hear(), self.hear()];
+        let mut output = [self.receive(), self.receive()];
         output.sort();
         assert_eq!(output[1], "in line", "{output:?}");
         token_and_time(&output[0]).0
@@ -93,8 +93,8 @@ impl Other {
 
     /// Waits for the child's next grant. Returns its token and its time in boot-time nanoseconds.
     #[track_caller]
-    pub fn hear_hold(&mut self) -> (u64, u64) {
-        token_and_time(&self.hear())
+    pub fn receive_grant(&mut self) -> (u64, u64) {
+        token_and_time(&self.receive())
     }
 
     pub fn signal(&self, signal: Signal) {
@@ -117,7 +117,7 @@ fn token_and_time(output: &str) -> (u64, u64) {
     (number(), number())
 }
 
-impl Drop for Other {
+impl Drop for ClientProcess {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -125,12 +125,12 @@ impl Drop for Other {
 }
 
 /// The server's URL in the child, or `None` in the parent.
-pub fn other_role() -> Option<String> {
+pub fn child_url() -> Option<String> {
     std::env::var(URL).ok()
 }
 
 /// Sends a message from the child to its parent.
-pub fn say(text: &str) {
+pub fn send_to_parent(text: &str) {
     // The test harness has already printed the test's name on the current line.
     println!("\nsaid: {text}");
 }
@@ -145,7 +145,7 @@ fn next_command() -> String {
 }
 
 /// Blocks the child until the parent sends a line. Exits if the parent is gone.
-pub fn wait_to_be_told() {
+pub fn wait_for_parent() {
     next_command();
 }
 
@@ -160,11 +160,11 @@ type Guards = Arc<Mutex<Vec<Guard>>>;
 /// - `cancel` drops all waiters, and replies `cancelled` once they have left the queue.
 #[test]
 fn serve() {
-    let Some(url) = other_role() else { return };
+    let Some(url) = child_url() else { return };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let locks = connect(&url);
     let (guards, mut tasks) = (Guards::default(), Vec::new());
-    say("ready");
+    send_to_parent("ready");
     loop {
         let order = next_command();
         let words: Vec<_> = order.split(' ').collect();
@@ -180,24 +180,24 @@ fn serve() {
                         &guards,
                     )));
                 }
-                say("in line");
+                send_to_parent("in line");
             }
             ["confirm"] => {
                 let guard = oldest();
                 let before = guard.status();
                 eventually("confirmed", || guard.status() == Status::Held);
-                say(&format!("{before:?} {:?}", guard.status()));
+                send_to_parent(&format!("{before:?} {:?}", guard.status()));
                 guards.lock().unwrap_or_else(PoisonError::into_inner).insert(0, guard);
             }
             ["unlock"] => {
                 let guard = oldest();
-                say(&format!("{:?} {:?}", guard.status(), block_on(guard.unlock())));
+                send_to_parent(&format!("{:?} {:?}", guard.status(), block_on(guard.unlock())));
             }
             ["cancel"] => {
                 tasks.iter().for_each(JoinHandle::abort);
                 tasks.drain(..).for_each(|task| drop(runtime.block_on(task)));
                 block_on(locks.clone().close());
-                say("cancelled");
+                send_to_parent("cancelled");
             }
             _ => panic!("unknown command: {order}"),
         }
@@ -218,13 +218,13 @@ async fn spawn_waiter(locks: &Locks, name: &str, ttl: u64, mode: &str, guards: &
                 let held = format!("held {} {}", guard.fencing_token(), boot_nanos());
                 if holds {
                     guards.lock().unwrap_or_else(PoisonError::into_inner).push(guard);
-                    say(&held);
+                    send_to_parent(&held);
                 } else {
-                    say(&held);
+                    send_to_parent(&held);
                     let _ = guard.unlock().await;
                 }
             }
-            Err(error) => say(&format!("failed {error}")),
+            Err(error) => send_to_parent(&format!("failed {error}")),
         }
         drop(sender);
     });
