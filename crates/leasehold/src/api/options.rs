@@ -77,7 +77,7 @@ macro_rules! option_methods {
         /// locking, before any I/O.
         ///
         /// # Default
-        /// 30 s, renewed every 3 s: the lock is lost after ten failed renewals.
+        /// 30 s, renewed every 3 s. Failed renewals are retried until the lease expires.
         #[must_use = "this returns the changed value"]
         pub fn ttl(self, ttl: Duration) -> Self {
             self.configure(|options| options.ttl = ttl)

@@ -276,7 +276,7 @@ async fn overlapping_sets_neither_deadlock_nor_starve() {
         }
     };
     let done = clock::timeout_at(clock::now().plus(secs(120)), all).await;
-    assert!(done.is_some(), "somebody waits for ever: {}", server.cli(&["KEYS", "a worker is stuck: {}"]));
+    assert!(done.is_some(), "a worker is stuck: {}", server.cli(&["KEYS", "*"]));
 }
 
 #[tokio::test]

@@ -40,7 +40,7 @@ const ON_SYSTEM_CLOCK: &[&str] = &["api/url", "api/blocking/"];
 const SYSTEM_CLOCK: &[&str] =
     &["now", "look", "read", "wall", "sleep", "sleep_until", "timeout_at", "jitter"];
 
-const MOST_LINES: usize = 700;
+const MAX_LINES: usize = 700;
 
 fn crates() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
@@ -161,9 +161,9 @@ fn no_file_is_too_long() {
     let long: Vec<_> = sources(&crates())
         .into_iter()
         .map(|(file, text)| (file, length(&text)))
-        .filter(|(_, lines)| *lines > MOST_LINES)
+        .filter(|(_, lines)| *lines > MAX_LINES)
         .collect();
-    assert!(long.is_empty(), "more than {MOST_LINES} lines: {long:?}");
+    assert!(long.is_empty(), "more than {MAX_LINES} lines: {long:?}");
 }
 
 #[test]

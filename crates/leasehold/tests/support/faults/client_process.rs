@@ -78,7 +78,7 @@ impl ClientProcess {
     #[track_caller]
     pub fn queue_waiters(&mut self, name: &str, ttl: u64, count: usize, mode: &str) {
         self.order(&format!("wait {name} {ttl} {count} {mode}"));
-        assert_eq!(self.receive(), "in line");
+        assert_eq!(self.receive(), "queued");
     }
 
     /// Makes the child acquire and keep a free lock. Returns the token.
@@ -87,7 +87,7 @@ impl ClientProcess {
         self.order(&format!("wait {name} {} 1 hold", ttl.as_millis()));
         let mut output = [self.receive(), self.receive()];
         output.sort();
-        assert_eq!(output[1], "in line", "{output:?}");
+        assert_eq!(output[1], "queued", "{output:?}");
         token_and_time(&output[0]).0
     }
 
@@ -153,7 +153,7 @@ type Guards = Arc<Mutex<Vec<Guard>>>;
 
 /// The child's entry point, not a real test. Executes commands from stdin:
 ///
-/// - `wait NAME TTL COUNT MODE` queues tasks in order, then replies `in line`. Each task reports `held TOKEN
+/// - `wait NAME TTL COUNT MODE` queues tasks in order, then replies `queued`. Each task reports `held TOKEN
 ///   NANOS` or `failed ERROR`. Mode `pass` unlocks at once and `hold` keeps the lock.
 /// - `confirm` waits until the oldest guard is confirmed, and replies with its status before and after.
 /// - `unlock` unlocks the oldest guard, and replies with its status and the result.
@@ -180,7 +180,7 @@ fn serve() {
                         &guards,
                     )));
                 }
-                send_to_parent("in line");
+                send_to_parent("queued");
             }
             ["confirm"] => {
                 let guard = oldest();
