@@ -101,16 +101,22 @@ fn claims() {
             }
             let log: Vec<(i64, i64, u64, Vec<String>, String, String)> =
                 redis::cmd("SLOWLOG").arg("GET").arg(-1).query(&mut raw).unwrap();
-            let times = |letter: &str| -> f64 {
+            let times = |is_release: bool| -> f64 {
                 let is_wanted = |words: &[String]| {
-                    words.iter().any(|word| ids.iter().any(|id| *word == format!("lh1:{id}:{letter}")))
+                    // A release appends its options to the claim's value prefix.
+                    let mut claims =
+                        words.iter().filter_map(|word| word.strip_prefix("lh1:")?.split_once(':'));
+                    claims.any(|(id, options)| {
+                        options.is_empty() != is_release
+                            && ClaimId::parse(id).is_some_and(|id| ids.contains(&id))
+                    })
                 };
                 #[expect(clippy::cast_precision_loss, reason = "microseconds")]
                 let mut found: Vec<f64> =
                     log.iter().filter(|entry| is_wanted(&entry.3)).map(|entry| entry.2 as f64).collect();
                 median(&mut found)
             };
-            println!("{waiting:>10} {:>8.0} {:>8.0}", times(""), times("w"));
+            println!("{waiting:>10} {:>8.0} {:>8.0}", times(false), times(true));
         });
     }
 }

@@ -272,7 +272,7 @@ fn invalid_variable_is_reported_by_name() {
         ("LEASEHOLD_STORE=redis://:hunter2@db:port", "LEASEHOLD_STORE: "),
         (
             "LEASEHOLD_STORE=sqlite:jobs.db",
-            "LEASEHOLD_STORE: the path jobs.db of the lock database begins at the",
+            "LEASEHOLD_STORE: the path jobs.db of the lock database is relative",
         ),
         ("LEASEHOLD_STORE=ring:?node=sqlite:jobs.db", "LEASEHOLD_STORE: the path jobs.db"),
         ("LEASEHOLD_STORE=sqlite:$HOME/jobs.db", "LEASEHOLD_STORE: there is a $ in the path"),

@@ -238,7 +238,7 @@ fn require_on_a_lazy_connection_fails_until_first_use() {
     let error = locks.require(Fencing::Strict).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     let text = error.to_string();
-    assert!(text.contains("use Connector::require") && !text.contains("gives Process"), "{text}");
+    assert!(text.contains("use Connector::require") && !text.contains("provides Process"), "{text}");
     unlock(lock(&locks.mutex("a")));
     locks.require(Fencing::Strict).unwrap();
 }

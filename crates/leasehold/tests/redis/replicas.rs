@@ -79,7 +79,7 @@ fn too_few_replicas_are_reported_or_rejected_without_blocking_other_locks() {
 
     let error = lock_error(&locks.mutex("refused").require_replicas(2, ms(1_500)));
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(error.to_string().contains("1 of the 2 replicas"), "{error}");
+    assert!(error.to_string().contains("1 of 2 required replicas"), "{error}");
     assert!(!has_key(&master, "refused"), "the lock is released");
 
     // WAIT blocks its connection, so it must not run on the shared one.
