@@ -39,11 +39,11 @@ impl StopPolicy {
     /// How often to repeat the kill while processes remain.
     pub(crate) const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
-    /// Fits the policy to the TTL. At least 40% of it is reserved for renewals, which occur every 10%, so
-    /// that a few slow replies do not stop the command.
+    /// Fits the policy to the TTL. Four renewal intervals are reserved, so that a few slow replies do not
+    /// stop the command.
     pub(crate) fn fit(on_lost: OnLost, kill_after: Option<Duration>, ttl: Duration) -> Result<Self, String> {
         let margin = (ttl / 10).clamp(Duration::from_millis(20), Duration::from_secs(1));
-        let max = (ttl * 6 / 10).saturating_sub(margin);
+        let max = ttl.saturating_sub(ttl * 4 / leasehold::admin::RENEWALS_PER_TTL + margin);
         if max.is_zero() {
             return Err(format!(
                 "--ttl {} is too short to run a command; use at least 1s",

@@ -16,9 +16,10 @@ use tracing::Span;
 
 use crate::acquire::retry::Retry;
 use crate::acquire::waiting::{POLICY_STEP, policy_until};
+use crate::clock::task::locked;
 use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;
-use crate::keeper::held_lock::{HeldLock, locked};
+use crate::keeper::held_lock::HeldLock;
 use crate::observe::{Attempt, HoldTracker};
 use crate::types::{Error, FencingToken, Name, Released, Replication, Result};
 

@@ -137,7 +137,7 @@ impl Guard {
     /// Safe: it only reads, and the next call returns the same request.
     ///
     /// # Round trips
-    /// One immediately, then one every tenth of the TTL (at least 250 ms apart). Polling continues after
+    /// One immediately, then one per renewal interval (at least 250 ms apart). Polling continues after
     /// errors.
     pub fn asked(&self) -> impl Future<Output = Ask> + Send + 'static + use<> {
         let (lock, store, token) =

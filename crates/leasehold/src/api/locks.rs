@@ -202,7 +202,7 @@ impl Locks {
     }
 
     /// Asks the holder of the lock `name` to release it. A holder that listens
-    /// ([`Guard::asked`](crate::Guard::asked)) sees the request within a tenth of its TTL, and may ignore it.
+    /// ([`Guard::asked`](crate::Guard::asked)) sees the request within a renewal interval, and may ignore it.
     ///
     /// # Errors
     /// `Invalid` for an invalid name or an overlong text, `Unsupported` if another library holds the lock, or

@@ -3,12 +3,18 @@
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
 use pin_project_lite::pin_project;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+
+/// Locks a mutex, ignoring poisoning. The protected states are always consistent, and one panic must not
+/// stop the renewal of other locks.
+pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Runs user code (a subscriber, waker or destructor) and returns `None` if it panics. Such a panic must not
 /// disrupt unrelated work, like the renewal of other locks.

@@ -1,22 +1,16 @@
 //! The state of one held lock, shared by the keeper and the guard.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 use tracing::Span;
 
-use crate::clock::task::catch_panic;
+use crate::clock::task::{catch_panic, locked};
 use crate::clock::{Clock, Instant, Now};
 use crate::observe::{HoldReporter, HoldTelemetry, Keys, Observer};
 use crate::store::lease::{Lease, Loss, Margin, Next, Outcome, Status};
 use crate::types::{FencingToken, Held, Renewal, Result};
-
-/// Locks a mutex, ignoring poisoning.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic must not stop the renewal of other locks, and the protected states are always consistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A granted claim and its lease.
 #[derive(Debug)]

@@ -16,9 +16,9 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
-use crate::clock::task::{catch_panic, spawn_on};
+use crate::clock::task::{catch_panic, locked, spawn_on};
 use crate::clock::{self, Clock, Instant, Now};
-use crate::keeper::held_lock::{HeldLock, locked};
+use crate::keeper::held_lock::HeldLock;
 use crate::keeper::worker::{PendingRelease, Worker};
 use crate::observe::{Keys, Observer};
 use crate::store::Store;

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::clock::task::catch_panic;
+use crate::clock::task::{catch_panic, locked};
 use crate::clock::{Clock, Instant, Now};
-use crate::keeper::held_lock::{HeldLock, Phase, RenewalPermit, locked};
+use crate::keeper::held_lock::{HeldLock, Phase, RenewalPermit};
 use crate::observe::{Keys, Observer};
 use crate::store::Store;
 use crate::store::lease::{Loss, Next};

@@ -12,10 +12,10 @@ use tracing::span::Entered;
 
 use super::catalog::{Outcome, RESULTS, TARGET};
 use super::keys::{Keys, add, count, has_recorder, measure};
-use super::observer::{Observer, locked, millis};
+use super::observer::{Observer, millis};
 use super::wait_history::{BusyReport, WaitHistory};
 use crate::clock::Instant;
-use crate::clock::task::catch_panic;
+use crate::clock::task::{catch_panic, locked};
 use crate::types::{Claim, Error, ErrorKind, FencingToken, Grant, Holder, Name};
 
 impl Observer {
@@ -191,7 +191,8 @@ impl Attempt<'_> {
     pub(crate) fn granted(&self, claim: &Claim, grant: &Grant, was_hand_off: bool) {
         catch_panic(|| {
             if let Some(keys) = self.keys.as_ref().filter(|_| was_hand_off) {
-                count(&keys.hand_offs[0]);
+                let [by_store, _] = &keys.hand_offs;
+                count(by_store);
             }
             tracing::debug!(
                 target: TARGET, lock = %claim.name, claim = %claim.id, token = %grant.token,
@@ -204,7 +205,8 @@ impl Attempt<'_> {
     pub(crate) fn passed(&self, name: &Name, token: FencingToken) {
         catch_panic(|| {
             if let Some(keys) = &self.keys {
-                count(&keys.hand_offs[1]);
+                let [_, by_process] = &keys.hand_offs;
+                count(by_process);
             }
             tracing::debug!(target: TARGET, lock = %name, %token, "passed on within the process");
         });

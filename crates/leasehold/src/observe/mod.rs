@@ -18,7 +18,7 @@
 //! | `gave up waiting` | info | `lock`, `waited_ms`, `why` |
 //! | `released` | debug | `lock`, `claim`, `token`, `answer` |
 //! | `withdrawn`: cancelled before any grant was seen | debug | `lock`, `claim`, `answer` |
-//! | `could not release; it outcomes by its TTL` | warn | `lock`, `claim` |
+//! | `could not release; it ends by its TTL` | warn | `lock`, `claim` |
 //! | `renewed late`: less than half of the previous lease (`ttl_ms`) was left, unless the maximum hold caps it | warn | `lock`, `token`, `margin_ms`, `ttl_ms` |
 //! | `renewal failed, trying again` | warn | `lock`, `token`, `margin_ms`, `error` |
 //! | `lock lost` | warn | `lock`, `token`, `loss` |
@@ -36,10 +36,7 @@ mod observer;
 mod wait_history;
 
 pub(crate) use self::attempt::Attempt;
-pub use self::catalog::{
-    ACQUIRE_SPAN, ACQUISITIONS, BUCKETS, HAND_OFFS, HELD, HOLD, HOLD_SPAN, Kind, LOCK_LABEL, LOST, METRICS,
-    Metric, OTHER_LOCKS, RELEASES, RENEWAL_MARGIN, RENEWALS, STORE_LABEL, TARGET, WAIT, WAITERS,
-};
+pub use self::catalog::*;
 pub(crate) use self::hold::{HoldReporter, HoldTelemetry, HoldTracker};
 pub(crate) use self::keys::Keys;
 pub(crate) use self::observer::Observer;

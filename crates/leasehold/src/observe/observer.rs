@@ -11,7 +11,7 @@ use tracing::Span;
 use super::catalog::{LOCK_LABEL, OTHER_LOCKS, TARGET};
 use super::keys::{Keys, count, describe, has_recorder};
 use crate::clock::Clock;
-use crate::clock::task::catch_panic;
+use crate::clock::task::{catch_panic, locked};
 use crate::types::{ClaimId, Error, Escaped, FencingToken, Held, Name, Released, stable_hash};
 
 /// The maximum length of a store or lock label.
@@ -196,7 +196,7 @@ impl Observer {
             }
             (token, None) => {
                 if token.is_some() {
-                    self.with_keys(keys, |keys| count(&keys.releases[3]));
+                    self.with_keys(keys, |Keys { releases: [.., failed], .. }| count(failed));
                 }
                 catch_panic(|| {
                     tracing::warn!(
@@ -211,11 +211,6 @@ impl Observer {
 
 pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Locks a mutex, ignoring poisoning: the protected states are always consistent.
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 fn scheme(location: &str) -> &str {

@@ -221,7 +221,7 @@ impl<Q: Queue> State<Q> {
                 }
             }
             if is_full(ahead) {
-                return Err(Error::new(ErrorKind::QueueFull, format!("the queue is full ({ahead} waiting)")));
+                return Err(Error::queue_full(ahead));
             }
         }
         changes.push(Change::Enqueue(claim));

@@ -4,12 +4,13 @@ use std::fmt;
 use std::fs::File;
 use std::future::Future;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use async_trait::async_trait;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 
+use crate::clock::task::locked;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Fencing, Finding, Guarantees, Held, LockView, Name, Page,
@@ -70,7 +71,7 @@ impl LazyStore {
 
     /// Returns the current attempt or starts a new one. It runs even if its callers are not polled.
     fn attempt(&self) -> Attempt {
-        let mut last = self.attempt.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = locked(&self.attempt);
         let has_failed = |attempt: &Attempt| match &*attempt.borrow() {
             Some(outcome) => outcome.is_err(),
             None => attempt.has_changed().is_err(),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use super::lock;
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Name, Result};
 
@@ -87,7 +87,7 @@ impl<L: SharedLease> LeasePool<L> {
     {
         let pending = {
             let now = clock::now();
-            let mut state = lock(&self.0);
+            let mut state = locked(&self.0);
             if let Some(lease) = state.leases.iter().find(|lease| lease.accepts(name, ttl, now)) {
                 lease.admit(name, now);
                 return Ok(lease.clone());
@@ -112,11 +112,11 @@ impl<L: SharedLease> LeasePool<L> {
     /// Gives exclusive access to the leases. No claim is admitted until `access` returns, so it is safe to
     /// remove and destroy a lease that it finds unused.
     pub(super) fn with_leases<T>(&self, access: impl FnOnce(&mut Vec<Arc<L>>) -> T) -> T {
-        access(&mut lock(&self.0).leases)
+        access(&mut locked(&self.0).leases)
     }
 
     pub(super) fn count(&self) -> usize {
-        lock(&self.0).leases.len()
+        locked(&self.0).leases.len()
     }
 }
 
@@ -131,7 +131,7 @@ impl<L: SharedLease> Pending<L> {
         if self.ttl != ttl {
             return false;
         }
-        let mut reserved = lock(&self.reserved);
+        let mut reserved = locked(&self.reserved);
         let claims = reserved.claims.entry(name.clone()).or_default();
         if L::ONE_CLAIM_PER_NAME && *claims > 0 {
             return false;
@@ -157,12 +157,12 @@ impl<L: SharedLease> Completion<L> {
 
     fn complete(&self, result: Result<Arc<L>>) {
         let now = clock::now();
-        let mut state = lock(&self.pool);
+        let mut state = locked(&self.pool);
         let Some(index) = state.pending.iter().position(|other| Arc::ptr_eq(other, &self.pending)) else {
             return;
         };
         state.pending.remove(index);
-        let mut reserved = lock(&self.pending.reserved);
+        let mut reserved = locked(&self.pending.reserved);
         if let Ok(lease) = &result {
             for (name, claims) in reserved.claims.drain() {
                 (0..claims).for_each(|_| lease.admit(&name, now));
@@ -205,7 +205,7 @@ impl<L: SharedLease> Drop for Reservation<'_, L> {
         if self.is_redeemed {
             return;
         }
-        let mut reserved = lock(&self.pending.reserved);
+        let mut reserved = locked(&self.pending.reserved);
         if let Some(lease) = &reserved.admitted_to {
             lease.leave(self.name);
         } else if let Some(claims) = reserved.claims.get_mut(self.name) {
@@ -237,15 +237,15 @@ mod tests {
         const ONE_CLAIM_PER_NAME: bool = EXCLUSIVE;
 
         fn accepts(&self, name: &Name, ttl: Duration, _: Instant) -> bool {
-            self.ttl == ttl && !(EXCLUSIVE && lock(&self.claims).contains(name))
+            self.ttl == ttl && !(EXCLUSIVE && locked(&self.claims).contains(name))
         }
 
         fn admit(&self, name: &Name, _: Instant) {
-            lock(&self.claims).push(name.clone());
+            locked(&self.claims).push(name.clone());
         }
 
         fn leave(&self, name: &Name) {
-            let mut claims = lock(&self.claims);
+            let mut claims = locked(&self.claims);
             let index = claims.iter().position(|other| other == name).unwrap();
             claims.remove(index);
         }
@@ -277,7 +277,7 @@ mod tests {
         }
 
         fn claims_per_lease(&self) -> Vec<usize> {
-            self.pool.with_leases(|leases| leases.iter().map(|lease| lock(&lease.claims).len()).collect())
+            self.pool.with_leases(|leases| leases.iter().map(|lease| locked(&lease.claims).len()).collect())
         }
     }
 
@@ -342,7 +342,7 @@ mod tests {
         }
         impl Drop for Guard {
             fn drop(&mut self) {
-                self.1.send(lock(&self.0.claims).len()).unwrap();
+                self.1.send(locked(&self.0.claims).len()).unwrap();
             }
         }
         let pool = LeasePool::default();

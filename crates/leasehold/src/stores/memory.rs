@@ -1,13 +1,14 @@
 //! The in-memory store: the engine within one process, with fault injection.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::sync::Notify;
 
 use super::engine::{self, Change, Hold, Outcome, Position, TOMBSTONE_TTL};
+use crate::clock::task::locked;
 use crate::clock::{Clock, Instant, Now};
 use crate::store::{Store, Woken, alive_for, check_ttl};
 use crate::types::{
@@ -228,7 +229,7 @@ impl MemoryStore {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     fn unknown(&self, name: &Name) -> Error {

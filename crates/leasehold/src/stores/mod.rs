@@ -18,9 +18,3 @@ pub mod redis;
 pub mod ring;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
-
-/// Locks a mutex, ignoring poisoning.
-#[cfg(any(feature = "consul", feature = "etcd-plain"))]
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}

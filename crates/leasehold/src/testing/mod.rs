@@ -51,8 +51,8 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
 use crate::api::locks::Locks;
+use crate::clock::task::locked;
 use crate::clock::{self, Clock, Instant, STUCK_TIMEOUT, SimulatedClock, SimulatedTime};
-use crate::keeper::held_lock::locked;
 use crate::keeper::{Keeper, PendingKeeper};
 use crate::types::Name;
 

@@ -97,6 +97,10 @@ impl Error {
         Self::new(ErrorKind::Invalid, what)
     }
 
+    pub(crate) fn queue_full(waiters: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::QueueFull, format!("the queue is full ({waiters} waiting)"))
+    }
+
     /// Adds the store's URL, which must not contain secrets.
     #[must_use]
     pub fn on_store(mut self, store: &Arc<str>) -> Self {

@@ -1,7 +1,7 @@
 //! The guards of a `KeyedLocks`, and the thread that removes expired ones.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread;
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use pollster::block_on;
 use tokio::sync::Notify;
 
 use crate::api::guard::Guard;
-use crate::clock::task::catch_panic;
+use crate::clock::task::{catch_panic, locked};
 use crate::clock::{Clock, Instant};
 use crate::store::lease::Status;
 use crate::types::{FencingToken, Name};
@@ -95,7 +95,7 @@ impl Table {
     }
 
     pub(super) fn keys(&self) -> MutexGuard<'_, Keys> {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.keys)
     }
 
     pub(super) fn len(&self) -> usize {

@@ -205,7 +205,7 @@ impl ConsulStore {
 
 /// The placeholder reported as the holder during a lock-delay.
 fn lock_delay_holder() -> Holder {
-    let foreign = "nobody: Consul's lock-delay is in effect after a lost session";
+    let foreign = "nobody: Consul's lock-delay, after a holder that was lost";
     Holder { foreign: Some(foreign.into()), ..Holder::default() }
 }
 

@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn go_durations_are_parsed() {
-        let millis = |text| parse_duration(text).map(|parse_duration| parse_duration.as_millis());
+        let millis = |text| parse_duration(text).map(|duration| duration.as_millis());
         assert_eq!(
             ["1.5s", "10s", "1m30s", "1h0m0s", "250ms", "0s"].map(millis),
             [1500, 10_000, 90_000, 3_600_000, 250, 0].map(Some)

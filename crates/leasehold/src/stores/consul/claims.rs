@@ -10,8 +10,8 @@ use super::connection::Client;
 use super::error::claim_withdrawn;
 use super::leases::{Session, SessionRef};
 use super::messages::{Entry, Op, Txn, Version};
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
-use crate::stores::lock;
 use crate::types::{Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Held, Name, Result};
 
 /// How long a withdrawn claim is rejected.
@@ -97,7 +97,7 @@ impl Claims {
     /// # Errors
     /// `Rejected` if the claim was withdrawn, `Unavailable` while it is being reaped.
     pub(super) fn resume(&self, claim: &Claim) -> Result<Option<Attempt<'_>>> {
-        let mut table = lock(&self.table);
+        let mut table = locked(&self.table);
         table.reject_if_withdrawn(claim)?;
         let Some(tracked) = table.tracked.get_mut(&(claim.name.clone(), claim.id)) else { return Ok(None) };
         tracked.begin(claim)?;
@@ -109,7 +109,7 @@ impl Claims {
     /// # Errors
     /// See [`resume`](Self::resume). The caller must then recycle the session.
     pub(super) fn begin(&self, claim: &Claim, session_ref: SessionRef) -> Result<Attempt<'_>> {
-        let mut table = lock(&self.table);
+        let mut table = locked(&self.table);
         table.reject_if_withdrawn(claim)?;
         table.sweep();
         if session_ref.session().is_shared {
@@ -122,13 +122,13 @@ impl Claims {
     }
 
     pub(super) fn state(&self, name: &Name, id: ClaimId) -> Option<ClaimState> {
-        lock(&self.table).tracked.get(&(name.clone(), id)).map(Tracked::state)
+        locked(&self.table).tracked.get(&(name.clone(), id)).map(Tracked::state)
     }
 
     /// The claim's remaining time. Returns `None` unless only this process renews it.
     pub(super) fn remaining(&self, name: &Name, id: ClaimId) -> Option<Duration> {
         let now = clock::now();
-        let table = lock(&self.table);
+        let table = locked(&self.table);
         let tracked = table.tracked.get(&(name.clone(), id))?;
         let session = tracked.session.session();
         let remaining = session.remaining(now).min(tracked.expires_at.since(now));
@@ -138,19 +138,19 @@ impl Claims {
 
     /// Rejects further attempts with this claim.
     pub(super) fn withdraw(&self, id: ClaimId) {
-        let mut table = lock(&self.table);
+        let mut table = locked(&self.table);
         table.withdrawn.insert(id, clock::now().plus(TOMBSTONE_TTL));
         table.sweep();
     }
 
     /// Forgets a claim that was released or lost.
     pub(super) fn forget(&self, name: &Name, id: ClaimId) {
-        lock(&self.table).tracked.remove(&(name.clone(), id));
+        locked(&self.table).tracked.remove(&(name.clone(), id));
     }
 
     /// Records that a request of the claim went unanswered.
     pub(super) fn taint(&self, name: &Name, id: ClaimId) {
-        if let Some(tracked) = lock(&self.table).tracked.get_mut(&(name.clone(), id)) {
+        if let Some(tracked) = locked(&self.table).tracked.get_mut(&(name.clone(), id)) {
             tracked.is_tainted = true;
         }
     }
@@ -163,7 +163,7 @@ impl Claims {
         version: Version,
         session: &Arc<Session>,
     ) -> ClaimState {
-        let mut table = lock(&self.table);
+        let mut table = locked(&self.table);
         table.sweep();
         let fresh = || Tracked::new(SessionRef::new(session.clone()));
         let tracked = table.tracked.entry((held.name.clone(), held.id)).or_insert_with(fresh);
@@ -182,7 +182,7 @@ impl Claims {
 
     /// Records that `session` may come to hold the lock for the claim.
     pub(super) fn add_session(&self, held: &Held, session: &Arc<Session>) {
-        if let Some(tracked) = lock(&self.table).tracked.get_mut(&(held.name.clone(), held.id))
+        if let Some(tracked) = locked(&self.table).tracked.get_mut(&(held.name.clone(), held.id))
             && !tracked.others.iter().any(|other| Arc::ptr_eq(other.session(), session))
         {
             tracked.others.push(SessionRef::new(session.clone()));
@@ -191,14 +191,14 @@ impl Claims {
 
     /// Undoes [`add_session`](Self::add_session).
     pub(super) fn remove_session(&self, held: &Held, session: &Arc<Session>) {
-        if let Some(tracked) = lock(&self.table).tracked.get_mut(&(held.name.clone(), held.id)) {
+        if let Some(tracked) = locked(&self.table).tracked.get_mut(&(held.name.clone(), held.id)) {
             tracked.others.retain(|other| !Arc::ptr_eq(other.session(), session));
         }
     }
 
     /// Extends a claim to at least `expires_at`. Returns its new expiry, or `None` if it has already expired.
     pub(super) fn extend(&self, held: &Held, expires_at: Instant) -> Option<Instant> {
-        let mut table = lock(&self.table);
+        let mut table = locked(&self.table);
         let tracked =
             table.tracked.get_mut(&(held.name.clone(), held.id)).filter(|tracked| !tracked.is_expired)?;
         tracked.expires_at = tracked.expires_at.max(expires_at);
@@ -208,7 +208,7 @@ impl Claims {
     /// Marks the overdue claims on shared sessions as expired, so that they cannot be granted or renewed, and
     /// returns them. Also returns whether any claim is on a shared session.
     pub(super) fn expire_overdue(&self, now: Instant) -> (Vec<Overdue>, bool) {
-        let mut table = lock(&self.table);
+        let mut table = locked(&self.table);
         let Table { tracked, withdrawn, .. } = &mut *table;
         let mut overdue = Vec::new();
         for ((name, id), tracked) in tracked.iter_mut() {
@@ -234,13 +234,13 @@ impl Claims {
 
     /// Makes an expired claim usable again, because a waiter may still submit it.
     pub(super) fn revive(&self, held: &Held, expires_at: Instant) {
-        if let Some(tracked) = lock(&self.table).tracked.get_mut(&(held.name.clone(), held.id)) {
+        if let Some(tracked) = locked(&self.table).tracked.get_mut(&(held.name.clone(), held.id)) {
             (tracked.is_expired, tracked.expires_at) = (false, expires_at);
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        lock(&self.table).tracked.len()
+        locked(&self.table).tracked.len()
     }
 }
 
@@ -339,14 +339,14 @@ impl<'a> Attempt<'a> {
     /// Replaces a session that can no longer be used.
     pub(super) fn replace(&mut self, session_ref: SessionRef) {
         self.session = session_ref.session().clone();
-        if let Some(tracked) = lock(&self.claims.table).tracked.get_mut(&self.key) {
+        if let Some(tracked) = locked(&self.claims.table).tracked.get_mut(&self.key) {
             tracked.session = session_ref;
         }
     }
 
     /// Switches to `session`, and keeps tracking the previous one.
     pub(super) fn switch_to(&mut self, session: Arc<Session>) {
-        if let Some(tracked) = lock(&self.claims.table).tracked.get_mut(&self.key) {
+        if let Some(tracked) = locked(&self.claims.table).tracked.get_mut(&self.key) {
             // The release must also block late requests on the previous session.
             let other = std::mem::replace(&mut tracked.session, SessionRef::new(session.clone()));
             tracked.others.push(other);
@@ -357,14 +357,14 @@ impl<'a> Attempt<'a> {
     }
 
     pub(super) fn granted(self, token: FencingToken, version: Version) {
-        if let Some(tracked) = lock(&self.claims.table).tracked.get_mut(&self.key) {
+        if let Some(tracked) = locked(&self.claims.table).tracked.get_mut(&self.key) {
             (tracked.token, tracked.version) = (Some(token), Some(version));
         }
     }
 
     /// Ends an attempt that was not granted. Returns the session for reuse if no request is in flight.
     pub(super) fn not_granted(self) -> Option<Arc<Session>> {
-        let mut table = lock(&self.claims.table);
+        let mut table = locked(&self.claims.table);
         let tracked = table.tracked.get(&self.key)?;
         let is_free = tracked.attempts == 1 && !tracked.is_tainted && !self.is_unanswered;
         let is_free = is_free && tracked.token.is_none() && tracked.others.is_empty();
@@ -376,7 +376,7 @@ impl<'a> Attempt<'a> {
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
-        if let Some(tracked) = lock(&self.claims.table).tracked.get_mut(&self.key) {
+        if let Some(tracked) = locked(&self.claims.table).tracked.get_mut(&self.key) {
             tracked.attempts = tracked.attempts.saturating_sub(1);
             tracked.is_tainted |= self.is_unanswered;
         }

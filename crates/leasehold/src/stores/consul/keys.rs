@@ -210,7 +210,7 @@ fn foreign(entry: &Entry, session: Option<&str>) -> String {
         LOCK_FLAGS => "consul lock",
         SEMAPHORE_FLAGS => "a Consul semaphore",
         _ if session.is_some() => "a locked key",
-        _ => "a key that is not a lock",
+        _ => "a key that is no lock's",
     };
     let session = session.map_or(String::new(), |session| {
         format!(", session {}", session.chars().take(8).collect::<String>())

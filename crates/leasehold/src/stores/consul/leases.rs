@@ -14,9 +14,9 @@ use tokio::sync::{Notify, oneshot};
 
 use super::config::{DEFAULT_TIMEOUT, LockDelay};
 use super::connection::Client;
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::stores::lease_pool::{LeasePool, SharedLease, runtime_shut_down};
-use crate::stores::lock;
 use crate::types::{Binding, Claim, Error, ErrorKind, Name, Result};
 
 /// The limit on idle dedicated sessions per TTL.
@@ -90,13 +90,13 @@ impl Session {
 
     /// Records that a renewal sent at `sent` succeeded.
     fn record_renewal(&self, sent: Instant) {
-        let mut renewed = lock(&self.renewed);
+        let mut renewed = locked(&self.renewed);
         *renewed = (*renewed).max(Some(sent));
     }
 
     /// The time since the last renewal, or `Duration::MAX` if unknown.
     pub(super) fn age(&self, now: Instant) -> Duration {
-        lock(&self.renewed).map_or(Duration::MAX, |renewed| now.since(renewed))
+        locked(&self.renewed).map_or(Duration::MAX, |renewed| now.since(renewed))
     }
 
     /// A lower bound on the remaining time.
@@ -129,11 +129,11 @@ impl Session {
     }
 
     fn touch(&self, now: Instant) {
-        *lock(&self.last_used) = now;
+        *locked(&self.last_used) = now;
     }
 
     fn is_recently_used(&self, now: Instant) -> bool {
-        now.since(*lock(&self.last_used)) < IDLE_TIMEOUT
+        now.since(*locked(&self.last_used)) < IDLE_TIMEOUT
     }
 
     /// Whether a shared session has no claims and is not expected to get any.
@@ -210,7 +210,7 @@ impl Pool {
     /// Takes the most recently used idle session that is fresh.
     fn take_idle(&self, ttl: Duration) -> Option<Arc<Session>> {
         let now = clock::now();
-        let mut idle = lock(&self.idle);
+        let mut idle = locked(&self.idle);
         let sessions = idle.get_mut(&ttl)?;
         let index = sessions.iter().rposition(|session| session.is_fresh(now))?;
         Some(sessions.remove(index))
@@ -227,7 +227,7 @@ impl Pool {
                 shared.push(session);
             });
         } else {
-            lock(&self.idle).entry(session.ttl).or_default().push(session);
+            locked(&self.idle).entry(session.ttl).or_default().push(session);
         }
     }
 
@@ -235,7 +235,7 @@ impl Pool {
     fn remove(&self, session: &Arc<Session>) -> bool {
         // A renewal that is just completing could put it back, but it then accepts no new claims.
         session.close();
-        if let Some(idle) = lock(&self.idle).get_mut(&session.ttl) {
+        if let Some(idle) = locked(&self.idle).get_mut(&session.ttl) {
             idle.retain(|other| !Arc::ptr_eq(other, session));
         }
         self.shared
@@ -243,7 +243,7 @@ impl Pool {
     }
 
     fn count(&self) -> usize {
-        let idle: usize = lock(&self.idle).values().map(Vec::len).sum();
+        let idle: usize = locked(&self.idle).values().map(Vec::len).sum();
         idle + self.shared.count()
     }
 
@@ -252,7 +252,7 @@ impl Pool {
         let (mut destroy, mut kept): (Vec<_>, Vec<_>) = self.shared.with_leases(|shared| {
             (shared.extract_if(.., |session| session.is_obsolete(now)).collect(), shared.clone())
         });
-        lock(&self.idle).retain(|_, sessions| {
+        locked(&self.idle).retain(|_, sessions| {
             let mut more_recent = sessions.len();
             destroy.extend(sessions.extract_if(.., |session| {
                 more_recent -= 1;
@@ -428,7 +428,7 @@ impl Sessions {
     fn keep(self: &Arc<Self>, session: Arc<Session>) {
         // Insert first: the task exits only if it finds the pool empty while holding `is_maintained`.
         self.pool.insert(session);
-        if !std::mem::replace(&mut *lock(&self.is_maintained), true) {
+        if !std::mem::replace(&mut *locked(&self.is_maintained), true) {
             self.client.runtime().spawn(maintain(Arc::downgrade(self)));
         }
     }
@@ -452,7 +452,7 @@ async fn maintain(sessions: Weak<Sessions>) {
             let _ = client.destroy_session(&session.id, client.timeout).await;
         }
         next = sweep.next;
-        let mut is_maintained = lock(&sessions.is_maintained);
+        let mut is_maintained = locked(&sessions.is_maintained);
         if sessions.pool.count() == 0 && next.is_none() {
             *is_maintained = false;
             return;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
-use crate::stores::lock;
 
 /// Time spent queued here does not mean that Consul is slow, so waits time out only when replies stop.
 #[derive(Clone, Debug)]
@@ -22,7 +22,7 @@ impl Limiter {
     }
 
     pub(super) fn record_reply(&self) {
-        *lock(&self.last_reply) = clock::now();
+        *locked(&self.last_reply) = clock::now();
     }
 
     /// Waits for a permit. Returns `None` if no request gets a reply for `timeout`.
@@ -39,7 +39,7 @@ impl Limiter {
         let mut work = pin!(work);
         loop {
             let output = clock::timeout_at(clock::now().plus(timeout), work.as_mut()).await;
-            if output.is_some() || clock::now().since(*lock(&self.last_reply)) >= timeout {
+            if output.is_some() || clock::now().since(*locked(&self.last_reply)) >= timeout {
                 return output;
             }
         }

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
-use crate::stores::lock;
 
 /// The first pause. It doubles each time a write is rejected after a pause.
 const MIN_PAUSE: Duration = Duration::from_millis(250);
@@ -23,7 +23,7 @@ struct Pause {
 impl Throttle {
     /// Records whether a write was rate-limited.
     pub(super) fn record(&self, is_rate_limited: bool) {
-        let (mut pause, now) = (lock(&self.0), clock::now());
+        let (mut pause, now) = (locked(&self.0), clock::now());
         match *pause {
             _ if !is_rate_limited => *pause = None,
             // The write was sent before the pause began.
@@ -37,7 +37,7 @@ impl Throttle {
 
     /// Waits until a write may be sent, with jitter to spread the delayed writes.
     pub(super) async fn ready(&self) {
-        let pause = *lock(&self.0);
+        let pause = *locked(&self.0);
         if let Some(Pause { until, length }) = pause.filter(|pause| clock::now() < pause.until) {
             clock::sleep_until(until.plus(clock::jitter(length))).await;
         }
@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn pause_doubles_on_consecutive_rejections_and_resets_on_success() {
         let throttle = Throttle::default();
-        let length = || lock(&throttle.0).map(|pause| pause.length);
+        let length = || locked(&throttle.0).map(|pause| pause.length);
         throttle.record(true);
         throttle.record(true);
         assert_eq!(length(), Some(MIN_PAUSE), "both were in flight together");

@@ -15,8 +15,8 @@ use tokio::sync::{Notify, Semaphore};
 use super::connection::{Client, Reply};
 use super::limiter::Limiter;
 use super::messages::Entry;
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
-use crate::stores::lock;
 use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 
 /// How long a blocking query may block. A lost reply goes unnoticed for this long.
@@ -97,12 +97,12 @@ impl Waiting {
     }
 
     pub(super) fn len(&self) -> usize {
-        lock(&self.watches).values().map(|watch| watch.waiters.len()).sum()
+        locked(&self.watches).values().map(|watch| watch.waiters.len()).sum()
     }
 
     /// Records that a waiter found the lock held at `index`.
     pub(super) fn busy(&self, name: &Name, id: ClaimId, index: u64) {
-        let mut watches = lock(&self.watches);
+        let mut watches = locked(&self.watches);
         let watch = watches.entry(name.clone()).or_default();
         watch.seen = watch.seen.max(index);
         let was_woken = watch.waiter(id).finish_attempt();
@@ -113,7 +113,7 @@ impl Waiting {
 
     /// Records that a waiter hit a lock-delay, estimated to last for `delay`.
     pub(super) fn delayed(&self, name: &Name, id: ClaimId, delay: Duration) {
-        let mut watches = lock(&self.watches);
+        let mut watches = locked(&self.watches);
         let watch = watches.entry(name.clone()).or_default();
         watch.waiter(id).finish_attempt();
         watch.delayed = Some(delay);
@@ -122,7 +122,7 @@ impl Waiting {
 
     /// Records that a claim took the lock at `index`.
     pub(super) fn granted(&self, name: &Name, id: ClaimId, index: u64) {
-        let mut watches = lock(&self.watches);
+        let mut watches = locked(&self.watches);
         if let Some(watch) = watches.get_mut(name) {
             watch.lost_races = 0;
             watch.seen = watch.seen.max(index);
@@ -131,7 +131,7 @@ impl Waiting {
     }
 
     pub(super) fn forget(&self, name: &Name, id: ClaimId) {
-        let mut watches = lock(&self.watches);
+        let mut watches = locked(&self.watches);
         let Some(watch) = watches.get_mut(name) else { return };
         watch.leave(id);
         if watch.waiters.is_empty() && !watch.has_watcher {
@@ -142,7 +142,7 @@ impl Waiting {
     /// Waits until the claim should try again.
     pub(super) async fn wait_for_grant(self: &Arc<Self>, name: &Name, id: ClaimId, key: String) {
         let listening = {
-            let mut watches = lock(&self.watches);
+            let mut watches = locked(&self.watches);
             let watch = watches.entry(name.clone()).or_default();
             let waiter = watch.waiter(id);
             waiter.listeners += 1;
@@ -159,7 +159,7 @@ impl Waiting {
 
     /// Wakes the oldest waiter that has not been woken yet.
     fn wake_next(&self, name: &Name) {
-        let mut watches = lock(&self.watches);
+        let mut watches = locked(&self.watches);
         let Some(watch) = watches.get_mut(name) else { return };
         let mut waiters = watch.waiters.iter_mut().filter(|waiter| waiter.listeners > 0);
         if let Some(waiter) = waiters.find(|waiter| !waiter.is_woken) {
@@ -175,7 +175,7 @@ impl Waiting {
 
     /// Wakes every waiter during an outage, so that each can apply its own retry policy.
     fn wake_all(&self, name: &Name) {
-        if let Some(watch) = lock(&self.watches).get_mut(name) {
+        if let Some(watch) = locked(&self.watches).get_mut(name) {
             for waiter in &mut watch.waiters {
                 waiter.notify.notify_one();
             }
@@ -184,7 +184,7 @@ impl Waiting {
 
     /// `index` is that of the caller's latest read.
     fn status(&self, name: &Name, index: u64) -> Status {
-        let mut watches = lock(&self.watches);
+        let mut watches = locked(&self.watches);
         let Some(watch) = watches.get_mut(name) else { return Status::NoWaiters };
         let now = clock::now();
         watch.waiters.retain(|waiter| waiter.listeners > 0 || now.since(waiter.last_active) < WAITER_TIMEOUT);
@@ -204,7 +204,7 @@ impl Waiting {
 
     /// How long this process waits before trying a lock that has just become free.
     fn race_back_off(&self, name: &Name) -> Duration {
-        let lost_races = lock(&self.watches).get(name).map_or(0, |watch| watch.lost_races);
+        let lost_races = locked(&self.watches).get(name).map_or(0, |watch| watch.lost_races);
         if lost_races == 0 { Duration::ZERO } else { clock::jitter(RACE_BACK_OFF * lost_races) }
     }
 }
@@ -252,7 +252,7 @@ struct Listening<'a> {
 
 impl Drop for Listening<'_> {
     fn drop(&mut self) {
-        let mut watches = lock(&self.waiting.watches);
+        let mut watches = locked(&self.waiting.watches);
         let Some(watch) = watches.get_mut(self.name) else { return };
         if let Some(waiter) = watch.waiters.iter_mut().find(|waiter| waiter.id == self.id) {
             waiter.listeners = waiter.listeners.saturating_sub(1);

@@ -354,8 +354,7 @@ impl EtcdStore {
         let waiters = waiters as u64;
         if claim.queue_limit.is_some_and(|limit| waiters >= u64::from(limit)) {
             self.withdraw(entry, deadline).await?;
-            let message = format!("the queue is full ({waiters} waiting)");
-            return Err(Error::new(ErrorKind::QueueFull, message));
+            return Err(Error::queue_full(waiters));
         }
         let holder = placement.holder.as_ref().map(holder);
         if !claim.queue {

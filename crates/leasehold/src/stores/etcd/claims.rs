@@ -9,9 +9,9 @@ use super::keys::{self, Keyspace};
 use super::leases::{Lease, seconds};
 use super::queue::{Ahead, QueueCache, Queues};
 use super::watches::Watch;
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::stores::lease_pool::SharedLease as _;
-use crate::stores::lock;
 use crate::types::{Binding, Claim, ClaimId, Held, Name};
 
 /// A claim tracked by this store.
@@ -96,7 +96,7 @@ impl Entry {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        locked(&self.state)
     }
 
     /// The claim's key, once it has one.
@@ -263,7 +263,7 @@ impl Claims {
             let value = keys::value(claim.id, clock::wall().as_micros(), seconds(claim.ttl), &claim.record);
             Entry::new(&claim.name, claim.id, value, State::new(clock::now().plus(claim.ttl)))
         };
-        lock(&self.0).entry(claim.id).or_insert_with(new).clone()
+        locked(&self.0).entry(claim.id).or_insert_with(new).clone()
     }
 
     /// Starts tracking a claim whose key was found on the server.
@@ -278,17 +278,17 @@ impl Claims {
         let mut state = State::new(Instant::FAR);
         (state.lease, state.created) = (Some(lease.clone()), Some(created));
         let entry = Entry::new(name, id, value, state);
-        lock(&self.0).entry(id).or_insert(entry).clone()
+        locked(&self.0).entry(id).or_insert(entry).clone()
     }
 
     pub(super) fn get(&self, name: &Name, id: ClaimId) -> Option<Arc<Entry>> {
-        lock(&self.0).get(&id).filter(|entry| entry.name == *name).cloned()
+        locked(&self.0).get(&id).filter(|entry| entry.name == *name).cloned()
     }
 
     /// Forgets a claim whose key is gone. Returns the dedicated leases that are now unused.
     pub(super) fn forget(&self, entry: &Arc<Entry>) -> Vec<Arc<Lease>> {
         {
-            let mut table = lock(&self.0);
+            let mut table = locked(&self.0);
             if table.get(&entry.id).is_some_and(|known| Arc::ptr_eq(known, entry)) {
                 table.remove(&entry.id);
             }
@@ -307,10 +307,10 @@ impl Claims {
     }
 
     pub(super) fn filter(&self, mut wanted: impl FnMut(&Entry) -> bool) -> Vec<Arc<Entry>> {
-        lock(&self.0).values().filter(|entry| wanted(entry)).cloned().collect()
+        locked(&self.0).values().filter(|entry| wanted(entry)).cloned().collect()
     }
 
     pub(super) fn count(&self) -> usize {
-        lock(&self.0).len()
+        locked(&self.0).len()
     }
 }

@@ -23,10 +23,10 @@ use super::messages::{
     TxnRequest, TxnResponse,
 };
 use super::transport::{Connector, Transport};
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::address::{Secret, login_variable};
 use crate::store::tls;
-use crate::stores::lock;
 use crate::types::{Error, ErrorKind, Result};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -141,7 +141,7 @@ impl Client {
 
     /// Returns the current connection, dialling if there is none.
     pub(super) async fn connection(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Connection>> {
-        if let Some(connection) = lock(&self.current).clone() {
+        if let Some(connection) = locked(&self.current).clone() {
             return Ok(connection);
         }
         let mut dialled = self.join_dial();
@@ -154,7 +154,7 @@ impl Client {
 
     /// Joins the dial in progress, or starts one on the store's runtime.
     fn join_dial(self: &Arc<Self>) -> watch::Receiver<DialResult> {
-        let mut dial = lock(&self.dial);
+        let mut dial = locked(&self.dial);
         if let Some(dialled) = dial.as_ref() {
             return dialled.clone();
         }
@@ -169,19 +169,19 @@ impl Client {
                 // During the pause, callers get the same error without any traffic.
                 clock::sleep(REDIAL_PAUSE + clock::jitter(REDIAL_PAUSE * 3)).await;
             }
-            *lock(&client.dial) = None;
+            *locked(&client.dial) = None;
         });
         dialled
     }
 
     async fn dial_once(&self) -> Result<Arc<Connection>> {
-        if let Some(connection) = lock(&self.current).clone() {
+        if let Some(connection) = locked(&self.current).clone() {
             return Ok(connection);
         }
         let number = self.dials.fetch_add(1, Ordering::Relaxed);
         let connection = self.dial_all(number).await?;
         self.first.store(connection.index, Ordering::Relaxed);
-        *lock(&self.current) = Some(connection.clone());
+        *locked(&self.current) = Some(connection.clone());
         if number > 0 {
             self.request_revalidation();
         }
@@ -268,7 +268,7 @@ impl Client {
 
     /// Abandons an unresponsive connection. The next dial starts with another member.
     pub(super) fn abandon(&self, connection: &Connection) {
-        let mut current = lock(&self.current);
+        let mut current = locked(&self.current);
         if current.as_ref().is_some_and(|current| current.number == connection.number) {
             *current = None;
             self.first.store((connection.index + 1) % self.endpoints.len(), Ordering::Relaxed);
@@ -280,12 +280,12 @@ impl Client {
 
     /// The number of the current connection.
     pub(super) fn number(&self) -> Option<u64> {
-        lock(&self.current).as_ref().map(|connection| connection.number)
+        locked(&self.current).as_ref().map(|connection| connection.number)
     }
 
     /// Abandons the connection with this number if it is still the current one.
     pub(super) fn abandon_by_number(&self, number: u64) {
-        let current = lock(&self.current).clone();
+        let current = locked(&self.current).clone();
         if let Some(connection) = current.filter(|connection| connection.number == number) {
             self.abandon(&connection);
         }
@@ -439,7 +439,7 @@ impl Client {
         connection: &Arc<Connection>,
         old: Option<&MetadataValue<Ascii>>,
     ) -> Option<watch::Receiver<LoginResult>> {
-        let mut login = lock(&connection.login);
+        let mut login = locked(&connection.login);
         if connection.token().as_ref() != old {
             return None;
         }
@@ -455,7 +455,7 @@ impl Client {
                 client.abandon(&connection);
             }
             // The new token is already stored, so another login starts only if that is rejected too.
-            *lock(&connection.login) = None;
+            *locked(&connection.login) = None;
             let _ = sender.send_replace(Some(result));
         });
         Some(logged_in)
@@ -473,14 +473,14 @@ impl Client {
                 .on_store(&self.location),
             _ => error.on_store(&self.location),
         })?;
-        *lock(&connection.token) = token;
+        *locked(&connection.token) = token;
         Ok(())
     }
 }
 
 impl Connection {
     fn token(&self) -> Option<MetadataValue<Ascii>> {
-        lock(&self.token).clone()
+        locked(&self.token).clone()
     }
 
     /// Resolves when the connection is abandoned.

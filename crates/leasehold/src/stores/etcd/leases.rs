@@ -11,9 +11,9 @@ use super::connection::{Client, Effect};
 use super::error::CallError;
 use super::messages::{LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseRevokeResponse, LeaseTtl};
 use super::stream::{Outbox, Protocol};
+use crate::clock::task::locked;
 use crate::clock::{self, Instant, Now};
 use crate::stores::lease_pool::{LeasePool, SharedLease, runtime_shut_down};
-use crate::stores::lock;
 use crate::types::{Error, ErrorKind, Name, Result};
 
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
@@ -66,7 +66,7 @@ impl Lease {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        locked(&self.state)
     }
 
     pub(super) fn ttl(&self) -> Duration {
@@ -232,7 +232,7 @@ impl Leases {
     /// Returns the ID of a lease for tombstones.
     pub(super) async fn tombstone_lease(&self, deadline: Instant) -> Result<i64> {
         let now = clock::now();
-        let known = lock(&self.tombstone_lease).clone();
+        let known = locked(&self.tombstone_lease).clone();
         if let Some(lease) =
             known.filter(|lease| lease.remaining(now).saturating_add(TOMBSTONE_WINDOW) > TOMBSTONE_TTL)
         {
@@ -240,13 +240,13 @@ impl Leases {
         }
         let lease = self.grant(TOMBSTONE_TTL, deadline).await?;
         let id = lease.id;
-        *lock(&self.tombstone_lease) = Some(lease);
+        *locked(&self.tombstone_lease) = Some(lease);
         Ok(id)
     }
 
     /// Called when the tombstone lease turns out to have been revoked.
     pub(super) fn forget_tombstone_lease(&self) {
-        *lock(&self.tombstone_lease) = None;
+        *locked(&self.tombstone_lease) = None;
     }
 
     /// Revokes a lease that has no keys left, in the background. If that fails, the lease expires. Foreign
@@ -291,7 +291,7 @@ impl Leases {
     /// The reply is the lease's TTL.
     fn send_keep_alive(&self, id: i64) -> oneshot::Receiver<i64> {
         let (sender, reply) = oneshot::channel();
-        let mut keep_alives = lock(&self.keep_alives);
+        let mut keep_alives = locked(&self.keep_alives);
         let stream = keep_alives.outbox.send(LeaseId { id }, &self.client, &self.keep_alives);
         // Registered under the lock, so the reply cannot arrive first.
         keep_alives.waiting.entry(id).or_default().push_back((stream, sender));

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use super::connection::{Client, MAX_BATCH};
 use super::messages::{KeyValue, RangeRequest};
 use crate::clock;
-use crate::stores::lock;
+use crate::clock::task::locked;
 
 /// How long a batch collects keys before it is sent.
 const BATCH_WINDOW: Duration = Duration::from_millis(100);
@@ -24,7 +24,7 @@ impl Poller {
     pub(super) fn read(&self, client: &Arc<Client>, key: Vec<u8>) -> oneshot::Receiver<Option<KeyValue>> {
         let (sender, receiver) = oneshot::channel();
         let is_first = {
-            let mut due = lock(&self.0);
+            let mut due = locked(&self.0);
             due.push((key, sender));
             due.len() == 1
         };
@@ -32,7 +32,7 @@ impl Poller {
             let (due, client) = (self.0.clone(), client.clone());
             client.runtime.clone().spawn(async move {
                 clock::sleep(BATCH_WINDOW).await;
-                let mut due = std::mem::take(&mut *lock(&due));
+                let mut due = std::mem::take(&mut *locked(&due));
                 while !due.is_empty() {
                     let rest = due.split_off(due.len().min(MAX_BATCH));
                     read(&client, due).await;

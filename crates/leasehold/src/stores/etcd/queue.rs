@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use super::keys::{Keyspace, Position};
 use super::messages::KeyValue;
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
-use crate::stores::lock;
 use crate::types::Name;
 
 /// How many of the keys directly ahead a waiter tracks.
@@ -137,7 +137,7 @@ pub(super) struct QueueCache {
 
 impl Queues {
     pub(super) fn of(&self, name: &Name) -> Arc<QueueCache> {
-        let mut queues = lock(&self.0);
+        let mut queues = locked(&self.0);
         if let Some(known) = queues.get(name).and_then(Weak::upgrade) {
             return known;
         }
@@ -152,14 +152,14 @@ impl Queues {
     }
 
     pub(super) fn count(&self) -> usize {
-        lock(&self.0).len()
+        locked(&self.0).len()
     }
 }
 
 impl Drop for QueueCache {
     fn drop(&mut self) {
         let Some(queues) = self.queues.upgrade() else { return };
-        let mut queues = lock(&queues);
+        let mut queues = locked(&queues);
         // A new cache may have replaced this one.
         if queues.get(&self.name).is_some_and(|known| known.strong_count() == 0) {
             queues.remove(&self.name);
@@ -169,23 +169,23 @@ impl Drop for QueueCache {
 
 impl QueueCache {
     pub(super) fn last(&self) -> Option<Arc<Queue>> {
-        lock(&self.last).as_ref().map(|(queue, _)| queue.clone())
+        locked(&self.last).as_ref().map(|(queue, _)| queue.clone())
     }
 
     pub(super) fn update(&self, queue: Arc<Queue>) {
-        *lock(&self.last) = Some((queue, clock::now()));
+        *locked(&self.last) = Some((queue, clock::now()));
     }
 
     /// The holder, if it was confirmed within [`HOLDER_CACHE_TTL`].
     pub(super) fn recent_holder(&self) -> Option<KeyValue> {
-        let last = lock(&self.last);
+        let last = locked(&self.last);
         let (queue, seen) = last.as_ref()?;
         queue.holder.clone().filter(|_| clock::now().since(*seen) < HOLDER_CACHE_TTL)
     }
 
     /// Records that `holder` holds the lock now.
     pub(super) fn confirm_holder(&self, holder: &KeyValue) {
-        if let Some((queue, seen)) = &mut *lock(&self.last)
+        if let Some((queue, seen)) = &mut *locked(&self.last)
             && queue.holder.as_ref().is_some_and(|known| known.create_revision == holder.create_revision)
         {
             *seen = clock::now();

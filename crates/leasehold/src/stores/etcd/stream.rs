@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::connection::Client;
-use crate::stores::lock;
+use crate::clock::task::locked;
 use crate::types::Result;
 
 /// The state that a stream's callers share with the task that reads its replies.
@@ -84,7 +84,7 @@ async fn run<P: Protocol>(
             let mut replies = connection.stream::<P::Request, P::Reply>(P::PATH, requests).await?;
             while let Some(reply) = replies.message().await? {
                 let Some(state) = state.upgrade() else { break };
-                lock(&state).receive(stream, &reply)?;
+                locked(&state).receive(stream, &reply)?;
             }
             Ok(())
         };
@@ -98,7 +98,7 @@ async fn run<P: Protocol>(
         }
     }
     if let Some(state) = state.upgrade() {
-        lock(&state).close(stream);
+        locked(&state).close(stream);
     }
 }
 

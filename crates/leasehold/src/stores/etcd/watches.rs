@@ -12,7 +12,7 @@ use super::messages::{
     DELETED, WITHOUT_WRITES, WatchCancel, WatchCreate, WatchOp, WatchRequest, WatchResponse,
 };
 use super::stream::{Outbox, Protocol};
-use crate::stores::lock;
+use crate::clock::task::locked;
 use crate::types::Result;
 
 #[derive(Debug)]
@@ -56,7 +56,7 @@ impl Watches {
     /// an earlier deletion. Starting from a past revision instead would be slower: the server catches such
     /// watches up only ten times a second.
     pub(super) fn watch(&self, key: &[u8]) -> Watch {
-        let mut state = lock(&self.state);
+        let mut state = locked(&self.state);
         state.last_id += 1;
         let (id, signal) = (state.last_id, Arc::new(Signal::default()));
         let create = WatchCreate { key: key.into(), filters: vec![WITHOUT_WRITES], watch_id: id };
@@ -69,19 +69,19 @@ impl Watches {
     }
 
     pub(super) fn count(&self) -> usize {
-        lock(&self.state).signals.len()
+        locked(&self.state).signals.len()
     }
 }
 
 impl Watch {
     /// Whether the watch is established or pending.
     pub(super) fn is_active(&self) -> bool {
-        lock(&self.state).signals.contains_key(&self.id)
+        locked(&self.state).signals.contains_key(&self.id)
     }
 
     /// Closes the stream if the server still has not confirmed this watch.
     pub(super) fn close_if_unconfirmed(&self) {
-        let mut state = lock(&self.state);
+        let mut state = locked(&self.state);
         if let Some((stream, _)) =
             state.signals.get(&self.id).filter(|_| state.unconfirmed.contains(&self.id))
         {
@@ -104,7 +104,7 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        let mut state = lock(&self.state);
+        let mut state = locked(&self.state);
         state.unconfirmed.remove(&self.id);
         // A watch that the server cancelled has already been removed.
         if let Some((stream, _)) = state.signals.remove(&self.id) {

@@ -5,12 +5,13 @@
 //! number.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use super::node::Node;
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Held, Released, Result};
 
@@ -82,7 +83,7 @@ impl Attempt {
     }
 
     fn states(&self) -> MutexGuard<'_, Vec<NodeState>> {
-        self.states.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.states)
     }
 
     /// The nodes that may have a grant or queue entry for this attempt, now or once a request arrives.

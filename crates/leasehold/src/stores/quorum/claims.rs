@@ -1,10 +1,11 @@
 //! The table of claims: which attempt is current for each, and in which phase.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use super::attempt::Attempt;
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::types::{Claim, ClaimId, FencingToken, Grant, Ticket};
 
@@ -76,7 +77,7 @@ impl Entries {
 
 impl ClaimTable {
     fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     pub(super) fn len(&self) -> usize {

@@ -1,7 +1,7 @@
 //! The nodes and state that all operations of a quorum share.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -11,6 +11,7 @@ use super::claims::ClaimTable;
 use super::guarantees::weakest;
 use super::node::{Node, NodeSource};
 use super::race::{Call, Race};
+use crate::clock::task::locked;
 use crate::clock::{self, task};
 use crate::types::{BALLOT_AHEAD, Error, ErrorKind, FencingToken, Guarantees, Result};
 
@@ -159,7 +160,7 @@ impl Quorum {
 
     pub(super) fn guarantees(&self) -> Guarantees {
         let opened = self.nodes.iter().filter(|node| node.opened().is_some()).count();
-        let mut cached = self.guarantees.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = locked(&self.guarantees);
         if cached.0 != opened {
             let all: Vec<Guarantees> =
                 self.nodes.iter().filter_map(|node| node.opened()).map(|store| store.guarantees()).collect();

@@ -68,10 +68,7 @@ impl Rejection {
         let error = match self.code.as_str() {
             "WITHDRAWN" => return rejected("this claim was withdrawn"),
             "QUEUEFULL" => {
-                return Error::new(
-                    ErrorKind::QueueFull,
-                    format!("the queue is full ({} waiting)", Escaped(self.detail.as_bytes())),
-                );
+                return Error::queue_full(Escaped(self.detail.as_bytes()));
             }
             "BADQUEUE" => {
                 return rejected("a key of the lock's queue holds unexpected data")

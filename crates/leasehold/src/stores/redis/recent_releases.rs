@@ -1,9 +1,10 @@
 //! Remembers recently released claims, so that they can be released again after a failover.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Held, Name};
 
@@ -45,7 +46,7 @@ impl Entries {
 
 impl RecentReleases {
     fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     /// Records the start of a release. The claim does not count as released until [`end`](Self::end);

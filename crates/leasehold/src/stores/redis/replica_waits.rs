@@ -1,10 +1,11 @@
 //! Dedicated connections for `WAIT`, which blocks the connection it runs on.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::Semaphore;
 
 use super::connection::Connection;
+use crate::clock::task::locked;
 
 /// Limits concurrent waits, and thus connections, so that a burst cannot exhaust the server's `maxclients`.
 pub(super) const MAX_WAITS: usize = 16;
@@ -24,7 +25,7 @@ impl Default for ReplicaWaits {
 
 impl ReplicaWaits {
     pub(super) fn take(&self, generation: u64) -> Option<Arc<Connection>> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = locked(&self.idle);
         if idle.0 != generation {
             *idle = (generation, Vec::new());
         }
@@ -33,7 +34,7 @@ impl ReplicaWaits {
     }
 
     pub(super) fn put(&self, generation: u64, connection: Arc<Connection>) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = locked(&self.idle);
         if idle.0 == generation {
             idle.1.push(connection);
         }

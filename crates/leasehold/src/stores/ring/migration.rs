@@ -8,9 +8,10 @@
 //! node, and the next holder gets a larger one even if it uses only one of them.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::{Store, Woken, refresh_interval};
 use crate::types::{
@@ -181,7 +182,7 @@ pub(super) async fn view(pair: Pair<'_>, query: &Query) -> Result<Page<LockView>
 
 impl Migrations {
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     /// Runs `work` on the claim's entry, if there is one.

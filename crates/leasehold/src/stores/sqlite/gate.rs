@@ -7,13 +7,14 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::ops::Deref;
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use pollster::block_on;
 
 use super::error::unusable_file;
 use crate::clock;
+use crate::clock::task::locked;
 use crate::types::{Error, ErrorKind, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -111,13 +112,13 @@ impl BlockingPermit {
     fn take(gate: &File) -> Result<Option<Self>> {
         let found = gate.metadata().map_err(unusable_file)?;
         let id = (std::process::id(), found.dev(), found.ino());
-        let mut permits = PERMITS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut permits = locked(&PERMITS);
         Ok(permits.insert(id).then(|| Self(id)))
     }
 }
 
 impl Drop for BlockingPermit {
     fn drop(&mut self) {
-        PERMITS.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
+        locked(&PERMITS).remove(&self.0);
     }
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rusqlite::{Connection, OpenFlags};
@@ -15,6 +15,7 @@ use super::gate::{Gate, take_for_opening};
 use super::liveness::Processes;
 use super::schema::{check_identity, prepare};
 use super::{Options, files};
+use crate::clock::task::locked;
 use crate::types::{Error, ErrorKind, Result};
 
 /// How long to wait for a program that locks the database without the gate, such as the `sqlite3` shell.
@@ -63,7 +64,7 @@ pub(super) fn open(path: &Path, options: &Options, is_wanted: &dyn Fn() -> bool)
 /// thread had opened it meanwhile.
 fn resolve(path: &Path, options: &Options) -> Result<PathBuf> {
     static RESOLVING: Mutex<()> = Mutex::new(());
-    let _one_at_a_time = RESOLVING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _one_at_a_time = locked(&RESOLVING);
     files::resolve(path, options.create)
 }
 

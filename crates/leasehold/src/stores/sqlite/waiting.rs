@@ -1,12 +1,13 @@
 //! This store's queued claims, shared between the monitor and the tasks that wait.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use super::liveness::LivenessId;
+use crate::clock::task::locked;
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, alive_for};
 use crate::types::{Claim, ClaimId, Grant, Name, Ticket};
@@ -58,14 +59,10 @@ impl WaiterState {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Waiters {
     /// Never hold this during database access or while waking a task, which may call back into it.
     pub(super) fn by_lock(&self) -> MutexGuard<'_, HashMap<Name, LockWaiters>> {
-        lock(&self.by_lock)
+        locked(&self.by_lock)
     }
 
     /// Records that the claim, submitted at `sent`, is queued.
@@ -78,7 +75,7 @@ impl Waiters {
         });
         group.poll_at = group.poll_at.min(poll_at);
         if let Some(known) = group.waiting.get(&claim.id) {
-            let mut state = lock(&known.state);
+            let mut state = locked(&known.state);
             (state.seen, state.touched) = (sent, clock::now());
             (state.moved, state.granted, state.must_retry, state.is_withdrawn) = (false, None, false, false);
             state.reported = ticket.ahead();
@@ -162,7 +159,7 @@ impl Waiters {
 impl LocalWaiter {
     /// The pending update, and how long to wait if there is none.
     fn take(&self) -> (Option<Woken>, Instant) {
-        let mut state = lock(&self.state);
+        let mut state = locked(&self.state);
         let update = if let Some(grant) = state.granted {
             Some(Woken::Granted { grant, sent: state.seen })
         } else if std::mem::take(&mut state.must_retry) || state.is_withdrawn {
@@ -176,18 +173,18 @@ impl LocalWaiter {
     }
 
     fn stale_at(&self) -> Instant {
-        lock(&self.state).seen.boot.plus(alive_for(self.claim.ttl))
+        locked(&self.state).seen.boot.plus(alive_for(self.claim.ttl))
     }
 
     /// Whether the claim has been neither awaited nor submitted for too long.
     fn is_abandoned(&self, now: Instant) -> bool {
-        lock(&self.state).is_abandoned(now, self.claim.ttl)
+        locked(&self.state).is_abandoned(now, self.claim.ttl)
     }
 
     /// Returns whether the claim is abandoned and must be released. From then on it gets no grant until it is
     /// submitted again, because its task may resume while the release waits for the gate.
     pub(super) fn withdraw_if_abandoned(&self, now: Instant) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = locked(&self.state);
         if state.is_abandoned(now, self.claim.ttl) {
             (state.is_withdrawn, state.granted) = (true, None);
         }
@@ -195,7 +192,7 @@ impl LocalWaiter {
     }
 
     pub(super) fn grant(&self, grant: Grant) {
-        let mut state = lock(&self.state);
+        let mut state = locked(&self.state);
         if !state.is_withdrawn {
             state.granted = Some(grant);
         }
@@ -205,7 +202,7 @@ impl LocalWaiter {
 
     /// Records that a read begun after `seen` found the claim queued.
     pub(super) fn set_position(&self, ticket: Ticket, seen: Now, report_position: bool) {
-        let mut state = lock(&self.state);
+        let mut state = locked(&self.state);
         state.seen = seen;
         let moved = report_position && state.reported != ticket.ahead();
         if moved {
@@ -221,7 +218,7 @@ impl LocalWaiter {
 
     /// For a claim that is neither queued nor holding, or whose state is unknown.
     pub(super) fn request_retry(&self) {
-        lock(&self.state).must_retry = true;
+        locked(&self.state).must_retry = true;
         self.wake.notify_one();
     }
 }
@@ -231,7 +228,7 @@ struct AwaitGuard<'a>(&'a LocalWaiter);
 
 impl<'a> AwaitGuard<'a> {
     fn new(waiting: &'a LocalWaiter) -> Self {
-        let mut state = lock(&waiting.state);
+        let mut state = locked(&waiting.state);
         state.futures += 1;
         state.touched = clock::now();
         drop(state);
@@ -241,7 +238,7 @@ impl<'a> AwaitGuard<'a> {
 
 impl Drop for AwaitGuard<'_> {
     fn drop(&mut self) {
-        let mut state = lock(&self.0.state);
+        let mut state = locked(&self.0.state);
         state.futures -= 1;
         state.touched = clock::now();
     }

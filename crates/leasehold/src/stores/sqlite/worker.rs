@@ -12,7 +12,7 @@ use super::connection::Database;
 use super::schedule::Events;
 use super::{Options, open};
 use crate::clock;
-use crate::clock::task::catch_panic;
+use crate::clock::task::{catch_panic, locked};
 use crate::types::{Error, ErrorKind, Result, ULIMIT_ADVICE};
 
 /// Requests per turn at the gate, which bounds how long other processes wait.
@@ -35,7 +35,7 @@ struct Open {
 }
 
 fn update_counts(update: impl FnOnce(&mut Open)) {
-    update(&mut OPEN.lock().unwrap_or_else(PoisonError::into_inner));
+    update(&mut locked(&OPEN));
     CLOSED.notify_all();
 }
 
@@ -43,7 +43,7 @@ fn update_counts(update: impl FnOnce(&mut Open)) {
 /// exiting, which would kill their threads.
 #[doc(hidden)]
 pub fn wait_until_closed() {
-    let open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+    let open = locked(&OPEN);
     let waited = CLOSED.wait_timeout_while(open, DROP_TIMEOUT, |open| open.closing < open.all);
     let (open, timed_out) = waited.unwrap_or_else(PoisonError::into_inner);
     if !timed_out.timed_out() {

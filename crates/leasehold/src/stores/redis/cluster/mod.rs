@@ -11,7 +11,7 @@ mod nodes;
 mod renew;
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -22,6 +22,7 @@ use super::acquire::Routing;
 use super::keys::{self, Keyspace};
 use super::server_info;
 use super::store::RedisStore;
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::{Store, Woken};
 use crate::types::{
@@ -88,7 +89,7 @@ impl ClusterStore {
     }
 
     fn queued(&self) -> MutexGuard<'_, HashSet<ClaimId>> {
-        self.queued.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.queued)
     }
 
     fn deadline(&self, ttl: Option<Duration>) -> Instant {

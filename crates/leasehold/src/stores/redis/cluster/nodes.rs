@@ -1,7 +1,7 @@
 //! The nodes of a cluster, connected on first use, and the task that keeps the slot map current.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use redis::Value;
@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 use super::config::ClusterConfig;
 use super::map::SlotMap;
 use crate::clock;
+use crate::clock::task::locked;
 use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::keys::SLOTS;
 use crate::stores::redis::shared::SharedState;
@@ -58,7 +59,7 @@ impl Nodes {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     pub(super) fn shared(&self) -> &Arc<SharedState> {

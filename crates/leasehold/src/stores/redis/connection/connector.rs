@@ -1,12 +1,13 @@
 //! Keeps one command connection per server, and replaces it when it breaks or the master changes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::watch;
 
 use super::Connection;
 use super::context::ServerContext;
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::stores::redis::address::Address;
 use crate::stores::redis::sentinel::discover::discover;
@@ -80,7 +81,7 @@ impl Connector {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     /// Returns the open connection, or makes one attempt to connect. Concurrent calls share the attempt.

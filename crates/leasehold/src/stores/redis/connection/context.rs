@@ -1,12 +1,13 @@
 //! What the connections to one server have in common.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use redis::{ProtocolVersion, RedisConnectionInfo};
 use tokio::runtime::Handle;
 
 use super::dial::Server;
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::address::{Secret, login_variable};
 use crate::store::tls;
@@ -66,7 +67,7 @@ impl ServerContext {
     }
 
     pub(crate) fn tracker(&self) -> MutexGuard<'_, MasterTracker> {
-        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.tracker)
     }
 
     pub(crate) fn latest_master(&self) -> Option<Master> {

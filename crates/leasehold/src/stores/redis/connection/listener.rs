@@ -2,12 +2,13 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use redis::{Pipeline, PushKind, Value};
 
 use super::dial::OwnedConnection;
 use crate::clock::Instant;
+use crate::clock::task::locked;
 use crate::stores::redis::error::Rejection;
 use crate::types::{Error, ErrorKind, Result};
 
@@ -103,7 +104,7 @@ impl Listener {
     }
 
     pub(super) fn checked_at(&self) -> MutexGuard<'_, Instant> {
-        self.checked_at.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.checked_at)
     }
 
     /// Subscribes. Repeating it confirms the subscription, or reveals that the slot has moved.

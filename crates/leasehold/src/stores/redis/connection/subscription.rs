@@ -6,7 +6,7 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use redis::aio::SendError;
@@ -15,6 +15,7 @@ use redis::{ProtocolVersion, PushInfo, PushKind, Value};
 use super::connector::{Connector, State};
 use super::listener::{ListenError, Listener, ListenerState};
 use super::{Connection, options};
+use crate::clock::task::locked;
 use crate::clock::{self, Instant, task};
 use crate::stores::redis::keys::slot_tag;
 use crate::types::Result;
@@ -40,7 +41,7 @@ pub(crate) enum PushSupport {
 
 impl Connection {
     fn listener_slot(&self) -> MutexGuard<'_, Option<Arc<Listener>>> {
-        self.listener.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.listener)
     }
 
     /// The listener, unless it is known to be broken.
@@ -49,7 +50,7 @@ impl Connection {
     }
 
     fn sharded_failed_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.sharded_failed_at.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.sharded_failed_at)
     }
 
     /// Whether a sharded subscription failed so recently that retrying would only delay waiters.
@@ -75,12 +76,12 @@ impl Connection {
 
 impl Connector {
     pub(crate) fn channel_slot(&self) -> Option<u16> {
-        *self.channel_slot.lock().unwrap_or_else(PoisonError::into_inner)
+        *locked(&self.channel_slot)
     }
 
     /// Sets the slot to use for the next sharded subscription.
     pub(crate) fn set_channel_slot(&self, slot: Option<u16>) {
-        *self.channel_slot.lock().unwrap_or_else(PoisonError::into_inner) = slot;
+        *locked(&self.channel_slot) = slot;
     }
 
     /// Subscribes to this process's channel. Returns false if push messages are disabled or unavailable.

@@ -7,13 +7,14 @@ mod waiter;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use super::format::GrantMessage;
 use super::keys::slot_tag;
+use crate::clock::task::locked;
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, alive_for, refresh_interval};
 use crate::types::{Claim, ClaimId, Grant, Name, Ticket};
@@ -139,7 +140,7 @@ impl WaiterTable {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.table)
     }
 
     /// The sharded channel in `slot`, which reaches only that slot's master and its replicas.
