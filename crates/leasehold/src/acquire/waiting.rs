@@ -41,7 +41,7 @@ pub(crate) struct WaitCallback(pub(crate) Arc<dyn Fn(&Ticket) + Send + Sync>);
 
 impl fmt::Debug for WaitCallback {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Watcher")
+        f.write_str("WaitCallback")
     }
 }
 

@@ -314,6 +314,18 @@ pub fn check_ttl(guarantees: &Guarantees, ttl: Duration) -> Result<()> {
     Err(Error::invalid(format!("a TTL of {ttl:?} is outside this store's range of {min:?} to {max:?}")))
 }
 
+#[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain", feature = "sqlite"))]
+pub(crate) fn check_record(claim: &Claim) -> Result<()> {
+    use crate::types::MAX_RECORD_BYTES;
+    if claim.record.len() <= MAX_RECORD_BYTES {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "the claim's record has {} bytes, at most {MAX_RECORD_BYTES} are allowed",
+        claim.record.len()
+    )))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,10 +10,8 @@ use super::leases::{Session, SessionRef, whole_millis};
 use super::messages::{Entry, Op, Txn, Version, mentions};
 use super::{ConsulStore, MAX_ATTEMPTS};
 use crate::clock::{self, Instant};
-use crate::store::check_ttl;
-use crate::types::{
-    Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Holder, MAX_RECORD_BYTES, Result, Ticket,
-};
+use crate::store::{check_record, check_ttl};
+use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Holder, Result, Ticket};
 
 /// The index of the tombstone check in an acquire transaction.
 const TOMBSTONE_CHECK: usize = 2;
@@ -30,12 +28,7 @@ impl ConsulStore {
     /// Validates a claim without any I/O, and returns its session TTL.
     pub(super) fn validate(&self, claim: &Claim) -> Result<Duration> {
         check_ttl(&self.guarantees, claim.ttl)?;
-        if claim.record.len() > MAX_RECORD_BYTES {
-            return Err(Error::invalid(format!(
-                "the claim's record has {} bytes, at most {MAX_RECORD_BYTES} are allowed",
-                claim.record.len()
-            )));
-        }
+        check_record(claim)?;
         if claim.tokens > 1 {
             let message = "Consul issues one fencing token per grant and cannot reserve a block of them";
             return Err(Error::new(ErrorKind::Unsupported, message)

@@ -11,8 +11,8 @@ use super::leases::Lease;
 use super::messages::{Compare, KeyValue, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse};
 use super::queue::{Ahead, MAX_TRACKED, Queue};
 use crate::clock::{self, Instant};
-use crate::store::{HAND_OFF_TTL, check_ttl};
-use crate::types::{Acquired, Claim, Error, ErrorKind, Grant, MAX_RECORD_BYTES, Result, Ticket};
+use crate::store::{HAND_OFF_TTL, check_record, check_ttl};
+use crate::types::{Acquired, Claim, Error, ErrorKind, Grant, Result, Ticket};
 
 /// An attempt is repeated if its lease expired or the keys of nested names interfered.
 const MAX_ATTEMPTS: usize = 8;
@@ -70,12 +70,7 @@ impl EtcdStore {
     /// Validates a claim without any I/O.
     pub(super) fn validate(&self, claim: &Claim) -> Result<()> {
         check_ttl(&self.guarantees, claim.ttl)?;
-        if claim.record.len() > MAX_RECORD_BYTES {
-            return Err(Error::invalid(format!(
-                "the claim's record has {} bytes, at most {MAX_RECORD_BYTES} are allowed",
-                claim.record.len()
-            )));
-        }
+        check_record(claim)?;
         if claim.tokens > 1 {
             let message = "etcd's fencing tokens are revisions, so a grant cannot reserve several";
             return Err(Error::new(ErrorKind::Unsupported, message));

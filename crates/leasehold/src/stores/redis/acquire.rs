@@ -10,12 +10,13 @@ use super::batch::{Job, Operation, SendOptions};
 use super::connection::Connection;
 use super::format::{LockValue, parse_token};
 use super::keys::{Keys, value_prefix};
-use super::limits::{MAX_TTL, checked_record, checked_ttl};
+use super::limits::{MAX_TTL, checked_ttl};
 use super::store::RedisStore;
 use super::waiting::queue::LockState;
 use super::waiting::{Attempt, HANDED_OFF};
 use super::{error, reply};
 use crate::clock::Instant;
+use crate::store::check_record;
 use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Result};
 
 /// How a claim reached a cluster node. A single server uses the default.
@@ -40,7 +41,7 @@ struct Request<'a> {
 impl RedisStore {
     pub(super) async fn acquire_once(&self, claim: &Claim, routing: Routing) -> Result<Acquired> {
         let ttl_ms = checked_ttl(claim.ttl)?;
-        checked_record(claim)?;
+        check_record(claim)?;
         let keys = self.keyspace.keys(&claim.name)?;
         if self.context.sentinels().is_some() {
             self.recent_releases.forget(claim.id);

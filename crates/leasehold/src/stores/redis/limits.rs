@@ -1,8 +1,8 @@
-//! The limits on TTLs and records.
+//! The limits on TTLs.
 
 use std::time::Duration;
 
-use crate::types::{Claim, Error, MAX_RECORD_BYTES, Result};
+use crate::types::{Error, Result};
 
 pub(super) const MIN_TTL: Duration = Duration::from_millis(10);
 
@@ -13,14 +13,4 @@ pub(super) fn checked_ttl(ttl: Duration) -> Result<u64> {
         return Err(Error::invalid(format!("a TTL of {ttl:?} is out of range: 10 ms to 366 days on Redis")));
     }
     Ok(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
-}
-
-pub(super) fn checked_record(claim: &Claim) -> Result<()> {
-    if claim.record.len() <= MAX_RECORD_BYTES {
-        return Ok(());
-    }
-    Err(Error::invalid(format!(
-        "the claim's record has {} bytes, at most {MAX_RECORD_BYTES} are allowed",
-        claim.record.len()
-    )))
 }

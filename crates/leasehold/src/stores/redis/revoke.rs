@@ -6,9 +6,10 @@ use redis::{Cmd, RedisWrite, Value};
 
 use super::error;
 use super::keys::{Keys, add_holder, value_prefix};
-use super::limits::{checked_record, checked_ttl};
+use super::limits::checked_ttl;
 use super::script::{self, ScriptRef};
 use super::store::RedisStore;
+use crate::store::check_record;
 use crate::types::{Claim, Held, Result, Revoked};
 
 // The replies of `revoke.lua`, other than the remaining time.
@@ -18,7 +19,7 @@ const HELD_BY_OTHER: i64 = -1;
 impl RedisStore {
     pub(super) async fn revoke_once(&self, held: &Held, by: &Claim, asking: bool) -> Result<Revoked> {
         let ttl = checked_ttl(by.ttl)?;
-        checked_record(by)?;
+        check_record(by)?;
         let keys = self.keyspace.keys(&held.name)?;
         if self.context.sentinels().is_some() {
             self.recent_releases.forget(by.id);

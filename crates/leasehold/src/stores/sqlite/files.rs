@@ -246,29 +246,17 @@ fn create_database(path: &Path) -> Result<PathBuf> {
 
 /// Opens or creates a file that only the database's users can access.
 pub(super) fn open_private(path: &Path, database: &Metadata) -> Result<File> {
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(PRIVATE_FILE)
-        .custom_flags(no_follow())
-        .open(path)
-        .map_err(|e| unusable(path, e))?;
-    match_database(&file, database);
-    Ok(file)
+    open_with(OpenOptions::new().create(true).truncate(false), path, database)
 }
 
 /// Like `open_private`, but fails if the file exists.
 pub(super) fn create_private(path: &Path, database: &Metadata) -> Result<File> {
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .mode(PRIVATE_FILE)
-        .custom_flags(no_follow())
-        .open(path)
-        .map_err(|e| unusable(path, e))?;
+    open_with(OpenOptions::new().create_new(true), path, database)
+}
+
+fn open_with(options: &mut OpenOptions, path: &Path, database: &Metadata) -> Result<File> {
+    options.read(true).write(true).mode(PRIVATE_FILE).custom_flags(no_follow());
+    let file = options.open(path).map_err(|e| unusable(path, e))?;
     match_database(&file, database);
     Ok(file)
 }

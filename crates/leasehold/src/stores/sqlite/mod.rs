@@ -31,10 +31,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::clock;
-use crate::store::{Store, Woken};
+use crate::store::{Store, Woken, check_record};
 use crate::types::{
-    Acquired, Claim, Error, ErrorKind, Fencing, Finding, Guarantees, Held, LockView, MAX_RECORD_BYTES, Page,
-    Persistence, Query, Released, Renewal, Result, Revoked, Ticket,
+    Acquired, Claim, Error, ErrorKind, Fencing, Finding, Guarantees, Held, LockView, Page, Persistence,
+    Query, Released, Renewal, Result, Revoked, Ticket,
 };
 pub(crate) use config::home;
 pub use config::{Options, default_path};
@@ -104,13 +104,7 @@ impl SqliteStore {
 
     fn check(&self, claim: &Claim) -> Result<()> {
         self.check_ttl(claim.ttl).map_err(|e| e.for_name(&claim.name))?;
-        let length = claim.record.len();
-        if length <= MAX_RECORD_BYTES {
-            return Ok(());
-        }
-        let what =
-            format!("the record of the claim has {length} bytes, at most {MAX_RECORD_BYTES} are allowed");
-        Err(Error::invalid(what).on_store(&self.location).for_name(&claim.name))
+        check_record(claim).map_err(|e| e.on_store(&self.location).for_name(&claim.name))
     }
 
     fn check_ttl(&self, ttl: Duration) -> Result<()> {
