@@ -97,7 +97,8 @@ fn thousand_waiters_cost_under_one_command_per_second_per_process() {
     println!("1,000 waiters in 10 processes, {seconds} s: {all} commands, {messages} messages");
     assert!(all as u64 >= seconds, "the waiters are refreshed: {all}");
     assert!((all as u64) < 10 * seconds, "{all} commands in {seconds} s of 10 processes");
-    assert_eq!((proxy.count(refreshes("a")), messages), (all, 0), "only refreshes are sent");
+    let others = proxy.count(|command| !refreshes("a")(command));
+    assert_eq!((others, messages), (0, 0), "only refreshes are sent");
     assert_eq!(queue_len(&server, "a"), 1_000);
     drop(holder);
 }
