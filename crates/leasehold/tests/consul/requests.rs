@@ -264,7 +264,7 @@ fn semaphore_or_foreign_data_at_the_key_is_rejected() {
     assert!(block_on(locks.mutex("config").try_lock()).is_err());
     assert_eq!(agent.ask("GET", "/v1/kv/config/.lock?raw", ""), "precious");
     let shown = block_on(locks.show("config")).unwrap().holder.expect("the lock has a holder");
-    assert!(shown.foreign.is_some_and(|foreign| foreign.contains("not a lock")));
+    assert!(shown.foreign.is_some_and(|foreign| foreign.contains("no lock's")));
 }
 
 #[test]
