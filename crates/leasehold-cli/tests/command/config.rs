@@ -276,7 +276,7 @@ fn invalid_variable_is_reported_by_name() {
         ),
         ("LEASEHOLD_STORE=ring:?node=sqlite:jobs.db", "LEASEHOLD_STORE: the path jobs.db"),
         ("LEASEHOLD_STORE=sqlite:$HOME/jobs.db", "LEASEHOLD_STORE: there is a $ in the path"),
-        ("LEASEHOLD_STORE=sqlite:~me/jobs.db", "LEASEHOLD_STORE: the path of a sqlite: URL begins with ~"),
+        ("LEASEHOLD_STORE=sqlite:~me/jobs.db", "LEASEHOLD_STORE: the path of a sqlite: URL starts with ~"),
         ("LEASEHOLD_CONFIG=", "LEASEHOLD_CONFIG is empty"),
         ("LEASEHOLD_CONFIG=/no/such/file", "/no/such/file: No such file"),
         ("LEASEHOLD_CONFIG=/", "/: Is a directory"),
