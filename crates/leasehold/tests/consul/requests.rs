@@ -545,6 +545,8 @@ async fn reconnecting_waiters_open_a_bounded_number_of_connections() {
     proxy.wait_for(32, |command| command.contains("index="));
     proxy.delay_replies(ms(200));
     proxy.forget();
+    // The proxy counts a cut connection until its thread has finished delaying a reply.
+    let closing = proxy.open_connections();
     proxy.cut_all();
     // Wait until every waiter has read its key again.
     let deadline = clock::now().plus(LONG);
@@ -556,7 +558,7 @@ async fn reconnecting_waiters_open_a_bounded_number_of_connections() {
         clock::sleep(ms(10)).await;
     }
     println!("{max} connections at most");
-    assert!(max <= 80, "{max} connections");
+    assert!(max <= closing + 80, "{max} connections, including up to {closing} that were cut");
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
