@@ -93,6 +93,11 @@ impl Proxy {
         self.shared.state().connections.len()
     }
 
+    /// How many connections are open, ignoring the first `accepted` ones.
+    pub fn open_connections_after(&self, accepted: u64) -> usize {
+        self.shared.state().connections.keys().filter(|id| **id > accepted).count()
+    }
+
     /// Clears the recorded commands, round trips and push messages.
     pub fn forget(&self) {
         let mut state = self.shared.state();

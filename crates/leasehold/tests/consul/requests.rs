@@ -546,19 +546,19 @@ async fn reconnecting_waiters_open_a_bounded_number_of_connections() {
     proxy.delay_replies(ms(200));
     proxy.forget();
     // The proxy counts a cut connection until its thread has finished delaying a reply.
-    let closing = proxy.open_connections();
+    let cut = proxy.accepted();
     proxy.cut_all();
     // Wait until every waiter has read its key again.
     let deadline = clock::now().plus(LONG);
     let (mut max, mut reads) = (0, 0);
     while reads < NAMES {
         assert!(clock::now() < deadline, "only {reads} reads");
-        max = max.max(proxy.open_connections());
+        max = max.max(proxy.open_connections_after(cut));
         reads = proxy.count(|command| command.contains("GET") && command.contains("/v1/kv/"));
         clock::sleep(ms(10)).await;
     }
     println!("{max} connections at most");
-    assert!(max <= closing + 80, "{max} connections, including up to {closing} that were cut");
+    assert!(max <= 80, "{max} connections");
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
