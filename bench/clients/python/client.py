@@ -1,0 +1,101 @@
+"""The Python client of bench/compare. bench/README.md describes its arguments and requests."""
+
+import json
+import sys
+import threading
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+import redis
+import redis_lock
+
+# Keeps the reply to `release` from competing with the hand-off for a processor.
+REPLY_DELAY = 0.002
+MAX_WORKERS = 2000
+
+Waits = list[tuple[float, float]]
+
+
+class Session:
+    """Has one method for each request. A worker is a thread."""
+
+    def __init__(self, library: str, ttl: str, url: str) -> None:
+        self.library, self.ttl = library, int(ttl)
+        self.redis = redis.Redis.from_url(url, max_connections=MAX_WORKERS, socket_timeout=None)
+        self.pool = ThreadPoolExecutor(MAX_WORKERS)
+        self.held: list[Any] = []
+        self.contenders: list[Future[Waits]] = []
+        self.stopped = False
+
+    def _acquire(self, name: str, renew: bool = False) -> Any:
+        if self.library == "redis-py":
+            lock = self.redis.lock(name, timeout=self.ttl)
+        else:
+            lock = redis_lock.Lock(self.redis, name, expire=self.ttl, auto_renewal=renew)
+        if not lock.acquire():
+            raise RuntimeError(f"{name} was not acquired")
+        return lock
+
+    def cycle(self, prefix: str, workers: str, span: str) -> dict[str, float]:
+        times: list[float] = []
+        start: list[float] = []
+        # Starting the threads is not timed.
+        ready = threading.Barrier(int(workers), lambda: start.append(time.monotonic()))
+
+        def work(name: str) -> None:
+            ready.wait()
+            ended, end = start[0], start[0] + float(span)
+            while ended < end:
+                began = time.monotonic()
+                self._acquire(name).release()
+                ended = time.monotonic()
+                times.append(ended - began)
+
+        list(self.pool.map(work, [f"{prefix}/{worker}" for worker in range(int(workers))]))
+        seconds, count = time.monotonic() - start[0], len(times)
+        times.sort()
+        return {
+            "cycles": count,
+            "seconds": seconds,
+            "p50": times[count // 2],
+            "p99": times[count * 99 // 100],
+        }
+
+    def lock(self, name: str) -> float:
+        self.held.append(self._acquire(name))
+        return time.monotonic()
+
+    def release(self, delay: str) -> float:
+        time.sleep(float(delay))
+        called = time.monotonic()
+        self.held.pop().release()
+        time.sleep(REPLY_DELAY)
+        return called
+
+    def contend(self, name: str, workers: str) -> None:
+        def work() -> Waits:
+            waits = []
+            while not self.stopped:
+                called = time.monotonic()
+                lock = self._acquire(name)
+                waits.append((called, time.monotonic()))
+                lock.release()
+            return waits
+
+        self.stopped = False
+        self.contenders = [self.pool.submit(work) for _ in range(int(workers))]
+
+    def stop(self) -> list[Waits]:
+        self.stopped = True
+        return [contender.result() for contender in self.contenders]
+
+    def keep(self, prefix: str, count: str) -> None:
+        self.held += [self._acquire(f"{prefix}/{number}", renew=True) for number in range(int(count))]
+
+
+if __name__ == "__main__":
+    session = Session(*sys.argv[1:])
+    for line in sys.stdin:
+        verb, *words = line.split()
+        print(json.dumps(getattr(session, verb)(*words)), flush=True)

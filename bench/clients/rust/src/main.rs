@@ -1,0 +1,54 @@
+//! The Rust client of `bench/compare`. bench/README.md describes its arguments and requests.
+#![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
+#![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
+
+mod blocking;
+mod cycles;
+mod libraries;
+mod raw;
+mod session;
+
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::runtime::Builder;
+
+use crate::libraries::{Leasehold, Rslock};
+use crate::raw::{Raw, RawPush, RawQuorum};
+
+fn main() {
+    // A panic in any task ends the process, so that a failed run yields no figures.
+    std::panic::set_hook(Box::new(|panic| {
+        eprintln!("{panic}");
+        std::process::exit(1);
+    }));
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    assert!(arguments.len() >= 3, "usage: leasehold-bench-client LIBRARY[:MODE] TTL_SECONDS URL...");
+    let (library, mode) = arguments[0].split_once(':').unwrap_or((&arguments[0], ""));
+    let (ttl, urls) = (seconds(&arguments[1]), &arguments[2..]);
+    let runtime = match mode {
+        "blocking" => return blocking::serve(library, &urls[0], ttl),
+        "current-thread" => Builder::new_current_thread().enable_all().build().unwrap(),
+        "" => Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap(),
+        _ => panic!("unknown mode {mode}"),
+    };
+    match (library, urls) {
+        ("leasehold", [url]) => session::serve(&runtime, Leasehold::connect(url, ttl)),
+        ("rslock", _) => session::serve(&runtime, async { Rslock::new(urls, ttl) }),
+        ("raw", [url]) => session::serve(&runtime, Raw::connect(url, ttl)),
+        ("raw", _) => session::serve(&runtime, RawQuorum::connect(urls, ttl)),
+        ("raw-push", [url]) => session::serve(&runtime, RawPush::connect(url, ttl)),
+        _ => panic!("no library {library} for {} URLs", urls.len()),
+    }
+}
+
+fn seconds(text: &str) -> Duration {
+    Duration::from_secs_f64(text.parse().unwrap())
+}
+
+/// Prints one reply for each line of input.
+fn reply_to_requests(mut reply: impl FnMut(&[&str]) -> Value) {
+    for line in std::io::stdin().lines() {
+        println!("{}", reply(&line.unwrap().split_whitespace().collect::<Vec<_>>()));
+    }
+}

@@ -1,0 +1,113 @@
+//! Serves the requests. Every call to a library runs in a spawned task, as in a service.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use rustix::time::{ClockId, clock_gettime};
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::cycles::Round;
+use crate::libraries::Library;
+
+/// Keeps the reply to `release` from competing with the hand-off for a processor.
+const REPLY_DELAY: Duration = Duration::from_millis(2);
+
+pub(crate) fn serve<L: Library>(runtime: &Runtime, connect: impl Future<Output = L>) {
+    let library = runtime.block_on(connect);
+    let mut session = Session { library, held: None, contenders: JoinSet::new(), stop: Arc::default() };
+    crate::reply_to_requests(|request| runtime.block_on(session.reply(request)));
+}
+
+/// Seconds on the clock that all clients share.
+fn now() -> f64 {
+    Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap().as_secs_f64()
+}
+
+struct Session<L: Library> {
+    library: L,
+    held: Option<(String, L::Guard)>,
+    contenders: JoinSet<Vec<[f64; 2]>>,
+    stop: Arc<AtomicBool>,
+}
+
+impl<L: Library> Session<L> {
+    async fn reply(&mut self, request: &[&str]) -> Value {
+        let range = |count: &str| 0..count.parse::<usize>().unwrap();
+        let mut library = self.library.clone();
+        match *request {
+            ["cycle", name, workers, ref bounds @ ..] => {
+                let round = Round::start(bounds);
+                let worker = |number| cycle(library.clone(), format!("{name}/{number}"), round);
+                let workers: JoinSet<_> = range(workers).map(worker).collect();
+                round.summary(workers.join_all().await.concat())
+            }
+            ["lock", name] => {
+                let name = name.to_owned();
+                let task = tokio::spawn(async move { (library.lock(&name).await, now(), name) });
+                let (guard, granted, name) = task.await.unwrap();
+                self.held = Some((name, guard));
+                json!(granted)
+            }
+            ["release", delay] => {
+                let (name, guard) = self.held.take().unwrap();
+                json!(tokio::spawn(release(library, name, guard, crate::seconds(delay))).await.unwrap())
+            }
+            ["contend", name, workers] => {
+                self.stop.store(false, Ordering::Relaxed);
+                let worker = |_| contend(library.clone(), name.to_owned(), self.stop.clone());
+                self.contenders = range(workers).map(worker).collect();
+                Value::Null
+            }
+            ["stop"] => {
+                self.stop.store(true, Ordering::Relaxed);
+                json!(std::mem::take(&mut self.contenders).join_all().await)
+            }
+            ["keep", name, count] => {
+                let (name, numbers) = (name.to_owned(), range(count));
+                let task = tokio::spawn(async move {
+                    for number in numbers {
+                        library.keep(format!("{name}/{number}")).await;
+                    }
+                });
+                task.await.unwrap();
+                Value::Null
+            }
+            _ => panic!("unknown request {request:?}"),
+        }
+    }
+}
+
+async fn cycle(mut library: impl Library, name: String, round: Round) -> Vec<Duration> {
+    let mut times = Vec::new();
+    loop {
+        let began = Instant::now();
+        let guard = library.lock(&name).await;
+        library.unlock(&name, guard).await;
+        if round.record(&mut times, began) {
+            return times;
+        }
+    }
+}
+
+async fn release<L: Library>(mut library: L, name: String, guard: L::Guard, delay: Duration) -> f64 {
+    sleep(delay).await;
+    let called = now();
+    library.unlock(&name, guard).await;
+    sleep(REPLY_DELAY).await;
+    called
+}
+
+async fn contend(mut library: impl Library, name: String, stop: Arc<AtomicBool>) -> Vec<[f64; 2]> {
+    let mut waits = Vec::new();
+    while !stop.load(Ordering::Relaxed) {
+        let called = now();
+        let guard = library.lock(&name).await;
+        waits.push([called, now()]);
+        library.unlock(&name, guard).await;
+    }
+    waits
+}

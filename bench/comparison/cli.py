@@ -1,0 +1,135 @@
+"""Measures Leasehold beside raw redis-rs and other lock libraries. See bench/README.md."""
+
+import argparse
+import math
+import os
+import platform
+import re
+import resource
+import shlex
+import signal
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from subprocess import SubprocessError
+
+from . import install, plots, tables
+from .clients import LIBRARIES
+from .processes import BenchError, output
+from .results import Results
+from .run import Run
+from .scenarios import ALL, COMMANDS, SCENARIOS
+
+CLIENTS = list(dict.fromkeys(ALL + COMMANDS))
+FAILURES = (BenchError, SubprocessError, OSError)
+
+# The clients of each chosen scenario.
+Plan = dict[str, list[str]]
+
+
+def parse() -> tuple[argparse.Namespace, Plan]:
+    parser = argparse.ArgumentParser(description=__doc__)
+    add = parser.add_argument
+    add("scenarios", nargs="*", metavar="SCENARIO", help=f"{', '.join(SCENARIOS)} (default: all)")
+    add("--only", metavar="CLIENT,...", default=",".join(CLIENTS), help=", ".join(CLIENTS))
+    add("--rounds", type=int, metavar="N", help="the default depends on the scenario")
+    add("--seconds", type=float, metavar="S", help="per client and round; the TTL in held and recovery")
+    add("--url-options", default="", metavar="A=B", help="appended to Leasehold's Redis URLs")
+    add("--leasehold", type=Path, metavar="PATH", help="use this command instead of building it")
+    add("--save", type=Path, metavar="FILE", default=install.HOME / "results.json", help="raw results (JSON)")
+    add("--load", type=Path, metavar="FILE", help="report saved results instead of measuring")
+    add("--plots", type=Path, metavar="FOLDER", help="draw SVG plots there")
+    options = parser.parse_args()
+    only = options.only.split(",")
+    for given, known in ((options.scenarios, list(SCENARIOS)), (only, CLIENTS)):
+        if unknown := [name for name in given if name not in known]:
+            parser.error(f"{unknown[0]!r} is not one of {', '.join(known)}")
+    if any(value is not None and not 0 < value < math.inf for value in (options.rounds, options.seconds)):
+        parser.error("--rounds and --seconds must be positive")
+    if options.leasehold and not options.leasehold.is_file():
+        parser.error(f"{options.leasehold} is not a file")
+    plan = {}
+    for name in options.scenarios or SCENARIOS:
+        if clients := [client for client in SCENARIOS[name].clients if client in only]:
+            plan[name] = clients
+        elif options.scenarios:
+            parser.error(f"{name} needs one of {', '.join(SCENARIOS[name].clients)}")
+    return options, plan
+
+
+def prepare(plan: Plan, build_command: bool) -> install.Versions:
+    versions = {}
+    if set(plan) != {"sqlite"}:
+        versions["Redis"] = re.findall(r"v=(\S+)", output("redis-server", "--version"))[0]
+    needed = {LIBRARIES[client].language for name in plan if name != "command" for client in plan[name]}
+    needed.update(plan.get("command", []))
+    install.HOME.mkdir(parents=True, exist_ok=True)
+    if "rust" in needed:
+        versions |= install.rust(with_sqlite="sqlite" in plan)
+    if "leasehold" in needed and build_command:
+        install.cargo_build("--release", "-p", "leasehold-cli")
+    steps = {
+        "go": install.go,
+        "node": install.node,
+        "python": install.python,
+        "consul": install.consul,
+        "etcdctl": install.etcd,
+    }
+    for name, step in steps.items():
+        if name in needed:
+            versions |= step()
+    return versions
+
+
+def describe(versions: install.Versions) -> dict[str, str]:
+    models = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text()) or [platform.machine()]
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+    cores = len(os.sched_getaffinity(0))
+    return {
+        "Command": f"`{shlex.join(['bench/compare', *sys.argv[1:]])}`",
+        "Commit": output("git", "-C", install.ROOT, "describe", "--always", "--dirty", "--exclude=*"),
+        "Hardware": f"{cores} cores of {models[0]}, {memory:.0f} GiB, Linux {platform.release().split('-')[0]}",
+        "Versions": ", ".join(f"{name} {version}" for name, version in versions.items()),
+    }
+
+
+def run_all(options: argparse.Namespace, plan: Plan) -> Results:
+    results = Results(describe(prepare(plan, build_command=not options.leasehold)))
+    leasehold = (options.leasehold or install.TARGET / "release/leasehold").resolve()
+    for name, clients in plan.items():
+        scenario, start = SCENARIOS[name], time.monotonic()
+        rounds, seconds = options.rounds or scenario.rounds, options.seconds or scenario.seconds
+        print(f"{name}: {rounds} x {seconds} s", end="", file=sys.stderr, flush=True)
+        try:
+            with tempfile.TemporaryDirectory(dir=install.HOME) as folder, ExitStack() as stack:
+                run = Run(clients, rounds, seconds, options.url_options, leasehold, Path(folder), stack)
+                scenario.run(run)
+            results.scenarios[name] = run.cases
+            print(f", took {time.monotonic() - start:.1f} s", file=sys.stderr)
+        except FAILURES as error:
+            print(f", failed: {error}", file=sys.stderr)
+            results.about["Failed"] = f"{results.about.get('Failed', '')} {name}".strip()
+        results.save(options.save)
+    return results
+
+
+def main() -> int:
+    options, plan = parse()
+    # An exception unwinds the `with` blocks, which stop all children.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    # Python clients open a connection for each thread.
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
+    try:
+        results = Results.load(options.load) if options.load else run_all(options, plan)
+        print(tables.report(results))
+        if options.plots:
+            plots.draw(results, options.plots)
+    except FAILURES as error:
+        sys.exit(f"bench/compare: {error}")
+    except KeyboardInterrupt:
+        return 130
+    return 1 if "Failed" in results.about else 0

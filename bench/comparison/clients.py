@@ -1,0 +1,67 @@
+"""The libraries, and the protocol of the programs in bench/clients."""
+
+import json
+import select
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from .install import HOME, SOURCES, TARGET
+from .processes import ENVIRONMENT, TIMEOUT, Command, Process
+
+
+@dataclass(frozen=True)
+class Library:
+    language: str
+    polls: bool = False
+    key_prefix: str = ""
+
+
+LIBRARIES = {
+    "leasehold": Library("rust"),
+    "raw": Library("rust"),
+    "rslock": Library("rust", polls=True),
+    "redislock": Library("go", polls=True),
+    "redsync": Library("go", polls=True),
+    "rueidislock": Library("go", key_prefix="rueidislock:0:"),
+    "node-redlock": Library("node", polls=True),
+    "redis-py": Library("python", polls=True),
+    "python-redis-lock": Library("python", key_prefix="lock:"),
+}
+PROGRAMS: dict[str, Command] = {
+    "rust": [TARGET / "release/leasehold-bench-client"],
+    "go": [HOME / "go-client"],
+    "node": ["node", SOURCES / "node/client.js"],
+    "python": [HOME / "python/bin/python", SOURCES / "python/client.py"],
+}
+
+
+class Client(Process):
+    """One process that uses one library. It serves one request at a time."""
+
+    def __init__(self, name: str, urls: list[str], ttl: int = 30, variant: str = "") -> None:
+        self.library = LIBRARIES[name]
+        env = ENVIRONMENT | {"NODE_PATH": str(HOME / "node/node_modules"), "GOMAXPROCS": "2"}
+        super().__init__(
+            [*PROGRAMS[self.library.language], name + variant, str(ttl), *urls], piped=True, env=env
+        )
+
+    def send(self, *words: str | float) -> None:
+        assert self.child.stdin
+        line = " ".join(f"{word:f}" if isinstance(word, float) else str(word) for word in words)
+        # `receive` reports an exit.
+        with suppress(BrokenPipeError):
+            self.child.stdin.write(f"{line}\n".encode())
+            self.child.stdin.flush()
+
+    def receive(self, expected_seconds: float = 0) -> Any:
+        assert self.child.stdout
+        if not select.select([self.child.stdout], [], [], TIMEOUT + expected_seconds)[0]:
+            raise self.error("did not reply")
+        if not (line := self.child.stdout.readline()):
+            raise self.error("exited")
+        return json.loads(line)
+
+    def ask(self, *words: str | float) -> Any:
+        self.send(*words)
+        return self.receive()

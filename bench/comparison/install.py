@@ -1,0 +1,91 @@
+"""Builds and installs clients and servers under target/. Each function returns the versions that it set up."""
+
+import json
+import os
+import platform
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from .processes import Command, output
+
+ROOT = Path(__file__).resolve().parents[2]
+SOURCES = ROOT / "bench/clients"
+TARGET = ROOT / "target"
+HOME = TARGET / "compare"
+
+Versions = dict[str, str]
+
+
+def run(*command: str | Path, cwd: Path = ROOT) -> None:
+    subprocess.run(command, cwd=cwd, stdout=sys.stderr, env=os.environ | {"CGO_ENABLED": "0"}, check=True)
+
+
+def cargo_build(*options: str) -> None:
+    run("cargo", "build", "--locked", "--target-dir", TARGET, *options)
+
+
+def install_once(manifest: Path, folder: Path, *commands: Command) -> None:
+    """Runs the commands beside a copy of the manifest, unless they have succeeded for the same manifest."""
+    stamp = folder / "installed"
+    if stamp.exists() and stamp.read_text() == manifest.read_text():
+        return
+    folder.mkdir(parents=True, exist_ok=True)
+    shutil.copy(manifest, folder)
+    for command in commands:
+        run(*command, cwd=folder)
+    shutil.copy(manifest, stamp)
+
+
+def rust(with_sqlite: bool) -> Versions:
+    features = "sqlite" if with_sqlite else ""
+    cargo_build("--profile", "bench", "-p", "leasehold-bench-client", "--features", features)
+    locked = dict(re.findall(r'name = "(.*)"\nversion = "(.*)"', (ROOT / "Cargo.lock").read_text()))
+    compiler = subprocess.check_output(["rustc", "--version"], cwd=ROOT, text=True).split()[1]
+    return {
+        "Rust": compiler,
+        "tokio": locked["tokio"],
+        "redis-rs": locked["redis"],
+        "rslock": locked["rslock"],
+    }
+
+
+def go() -> Versions:
+    run("go", "build", "-o", HOME / "go-client", ".", cwd=SOURCES / "go")
+    built = output("go", "version", "-m", HOME / "go-client")
+    modules = re.findall(r"/(redislock|redsync|go-redis|rueidis)(?:/v\d+)?\tv(\S+)", built)
+    return {"Go": built.splitlines()[0].rpartition(" go")[2], **dict(modules)}
+
+
+def node() -> Versions:
+    manifest = SOURCES / "node/package.json"
+    install_once(manifest, HOME / "node", ["npm", "install", "--no-package-lock", "--no-audit", "--no-fund"])
+    return {"Node.js": output("node", "--version")[1:], **json.loads(manifest.read_text())["dependencies"]}
+
+
+def python() -> Versions:
+    manifest = SOURCES / "python/requirements.txt"
+    pip = ["bin/pip", "install", "--quiet", "--disable-pip-version-check", "-r", manifest.name]
+    install_once(manifest, HOME / "python", [sys.executable, "-m", "venv", "."], pip)
+    pinned = dict(line.split("==") for line in manifest.read_text().split())
+    return {"Python": platform.python_version(), "redis-py": pinned.pop("redis"), **pinned}
+
+
+def fetched(name: str) -> list[str]:
+    """The command in a wrapper from scripts/fetch-server. Using it directly saves the start of a shell."""
+    return shlex.split((TARGET / "test-tools/servers" / name).read_text(), comments=True)[1:-1]
+
+
+def consul() -> Versions:
+    run("scripts/fetch-server", "bullseye", "consul=consul")
+    return {"Consul": output(*fetched("consul"), "version").split()[1].removeprefix("v")}
+
+
+def etcd() -> Versions:
+    # A fetch replaces the whole suite, so this list equals the one in scripts/install-test-tools.
+    programs = "redis-8=redis-server etcd-3.5=etcd-server/etcd etcdctl=etcd-client/etcdctl mdbook=mdbook"
+    run("scripts/fetch-server", "trixie", *programs.split())
+    return {"etcd": output(*fetched("etcdctl"), "version").split()[2]}

@@ -1,0 +1,118 @@
+"""Results as SVG plots. Each has its own background, so it is readable on light and dark pages."""
+
+import math
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from .clients import LIBRARIES
+from .results import CPU, CYCLES, P50, PER_HAND_OFF, Case, Results, by_size, median
+from .tables import number
+
+WIDTH = 760
+GRID = "#d8dee4"
+PALETTE = ("#cf222e", "#57606a", "#0969da", "#9a6700", "#8250df", "#1a7f37", "#bf3989", "#1b7c83", "#bc4c00")
+COLORS = dict(zip(LIBRARIES, PALETTE, strict=True))
+ROW = 22
+PANEL = 290
+
+
+class LogScale:
+    """Maps whole decades to a range of pixels."""
+
+    def __init__(self, values: list[float], start: float, end: float) -> None:
+        self.low = math.floor(math.log10(min(values)))
+        self.high = max(math.ceil(math.log10(max(values))), self.low + 1)
+        self.start, self.end = start, end
+        self.ticks = [10.0**power for power in range(self.low, self.high + 1)]
+
+    def __call__(self, value: float) -> int:
+        share = (math.log10(value) - self.low) / (self.high - self.low)
+        return round(self.start + share * (self.end - self.start))
+
+
+def text(x: float, y: float, content: str, anchor: str = "start", color: str = "") -> str:
+    fill = f' fill="{color}"' if color else ""
+    return f'<text x="{x:.0f}" y="{y + 4:.0f}" text-anchor="{anchor}"{fill}>{content}</text>'
+
+
+def line(points: list[tuple[int, int]], color: str, width: float = 1) -> str:
+    path = " ".join(f"{x},{y}" for x, y in points)
+    return f'<path d="M{path}" fill="none" stroke="{color}" stroke-width="{width}"/>'
+
+
+def dot(x: int, y: int, color: str, radius: int) -> str:
+    return f'<circle cx="{x}" cy="{y}" r="{radius}" fill="{color}"/>'
+
+
+def free(cases: dict[str, Case]) -> Iterator[str]:
+    """One bar chart for each number of workers."""
+    yield text(16, 20, "Free locks: lock and unlock cycles per second (more is better)")
+    for column, (workers, case) in enumerate(cases.items()):
+        left = 140 + 205 * column
+        values = {client: median(rounds, CYCLES) for client, rounds in case.items()}
+        yield text(left, 48, "1 worker" if workers == "1" else f"{workers} workers")
+        for row, (client, value) in enumerate(values.items()):
+            y, right = 72 + ROW * row, left + round(135 * value / max(values.values()))
+            if column == 0:
+                yield text(left - 10, y, client, "end")
+            yield line([(left, y), (right, y)], COLORS[client] if client == "leasehold" else "#8c959f", 14)
+            yield text(right + 5, y, number(value))
+
+
+def hand_off(case: Case) -> Iterator[str]:
+    yield text(16, 20, "Hand-off: milliseconds from unlock to the waiter's grant (log scale, less is better)")
+    ranked = sorted((median(rounds, P50), client) for client, rounds in case.items())
+    x = LogScale([value for value, _ in ranked], 140, WIDTH - 60)
+    for tick in x.ticks:
+        yield text(x(tick), 48, number(tick), "middle")
+        yield line([(x(tick), 60), (x(tick), 60 + ROW * len(ranked))], GRID)
+    for row, (value, client) in enumerate(ranked):
+        y = 72 + ROW * row
+        yield text(130, y, client, "end")
+        yield line([(140, y), (x(value), y)], GRID)
+        yield dot(x(value), y, COLORS[client] if client == "leasehold" else "#8c959f", 6)
+        yield text(x(value) + 10, y, number(value))
+
+
+def growth(cases: dict[str, Case], metric: str, unit: str, top: int) -> Iterator[str]:
+    yield text(16, top + 20, f"Cost by {unit}: {metric} (log scales, less is better)")
+    curves = {
+        client: [(size, median(rounds, metric)) for size, rounds in sizes.items()]
+        for client, sizes in by_size(cases).items()
+    }
+    left, right, bottom = 70, WIDTH - 170, top + PANEL - 40
+    x = LogScale([float(size) for size in cases], left, right)
+    y = LogScale([value for curve in curves.values() for _, value in curve], bottom, top + 48)
+    for tick in y.ticks:
+        yield text(left - 10, y(tick), number(tick), "end")
+        yield line([(left, y(tick)), (right, y(tick))], GRID)
+    yield from (text(x(tick), bottom + 18, number(tick), "middle") for tick in x.ticks)
+    for row, (client, curve) in enumerate(sorted(curves.items(), key=lambda item: -item[1][-1][1])):
+        points = [(x(size), y(value)) for size, value in curve]
+        yield line(points, COLORS[client], 3 if client == "leasehold" else 1.5)
+        yield from (dot(*point, COLORS[client], 3) for point in points)
+        yield text(right + 24, top + 56 + ROW * row, f"&#9679; {client}", color=COLORS[client])
+
+
+def write(path: Path, height: int, elements: Iterable[str]) -> None:
+    head = (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" viewBox="0 0 {WIDTH} {height}" '
+        'font-family="sans-serif" font-size="13" fill="#24292f">'
+    )
+    background = f'<rect width="{WIDTH}" height="{height}" rx="6" fill="#fff"/>'
+    path.write_text("\n".join([head, background, *elements, "</svg>\n"]))
+
+
+def draw(results: Results, folder: Path) -> None:
+    """Draws the plots whose scenarios were run."""
+    folder.mkdir(parents=True, exist_ok=True)
+    if cases := results.scenarios.get("free"):
+        write(folder / "performance-free.svg", 76 + ROW * len(cases["1"]), free(cases))
+    if cases := results.scenarios.get("handoff"):
+        write(folder / "performance-handoff.svg", 76 + ROW * len(cases["1"]), hand_off(cases["1"]))
+    panels: list[str] = []
+    for scenario, metric, unit in (("waiters", PER_HAND_OFF, "waiters"), ("held", CPU, "held locks")):
+        if cases := results.scenarios.get(scenario):
+            panels.append("\n".join(growth(cases, metric, unit, PANEL * len(panels))))
+    if panels:
+        write(folder / "performance-growth.svg", PANEL * len(panels), panels)

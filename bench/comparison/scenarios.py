@@ -1,0 +1,167 @@
+"""The scenarios: which servers and clients each one starts, and what it measures."""
+
+import math
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+
+from . import measure
+from .clients import LIBRARIES, Client
+from .processes import wait_until_idle
+from .run import WARM_UP_SECONDS, Measurement, Run
+from .servers import Consul, Etcd, Redis
+
+# Python needs a thread for each waiter and for each renewed lock.
+MAX_THREADS = 1000
+
+
+def sizes(name: str, *wanted: int) -> list[int]:
+    return [size for size in wanted if size <= MAX_THREADS or LIBRARIES[name].language != "python"]
+
+
+def free(run: Run, workers: tuple[int, ...] = (1,), variant: str = "", nodes: int = 1) -> None:
+    servers = run.redis(nodes)
+    clients = {name: run.clients(name, servers, variant=variant) for name in run.names}
+    for count in workers:
+        run.interleave(count, {name: partial(measure.free, clients[name], count) for name in run.names})
+
+
+def frozen(run: Run) -> None:
+    servers = run.redis(5)
+    for name in run.turns(run.names):
+        # A new process for each turn, or its backlog for the frozen node would slow the next client.
+        with Client(name, run.urls(name, servers)) as client:
+            measure.free([client], 1, WARM_UP_SECONDS / 3)
+            with servers[0].frozen():
+                measure.free([client], 1, 2 * WARM_UP_SECONDS)
+                run.record(1, name, measure.free([client], 1, run.seconds))
+        wait_until_idle(servers[0])
+
+
+def hand_off(run: Run) -> None:
+    servers = run.redis()
+    pairs = {name: run.clients(name, servers, 2, "-push" if name == "raw" else "") for name in run.names}
+    for pair in pairs.values():
+        # Hand-offs alone are too few to warm up a JIT compiler.
+        measure.free(pair, 1, WARM_UP_SECONDS / 3)
+    run.interleave(1, {name: partial(measure.hand_off, one, other) for name, (one, other) in pairs.items()})
+
+
+def contention(run: Run) -> None:
+    servers = run.redis()
+    groups = {name: run.clients(name, servers, 8) for name in run.names}
+    for group in groups.values():
+        measure.free(group, 16, WARM_UP_SECONDS)
+    for name in run.turns(run.names):
+        run.record("8 x 16", name, measure.contention(groups[name], 16, run.seconds))
+
+
+def waiters(run: Run) -> None:
+    servers = run.redis()
+    pairs = {name: run.clients(name, servers, 2) for name in run.names}
+    for holder, client in pairs.values():
+        measure.waiters(servers[0], holder, client, 10, WARM_UP_SECONDS)
+    for name in run.turns(run.names):
+        holder, client = pairs[name]
+        for count in sizes(name, 10, 100, 1000, 10_000):
+            run.record(count, name, measure.waiters(servers[0], holder, client, count, run.seconds))
+
+
+def held(run: Run) -> None:
+    ttl = math.ceil(run.seconds)
+    for name in run.turns(run.names):
+        with ExitStack() as stack:
+            pairs = {}
+            for count in sizes(name, 100, 1000, 10_000):
+                server = stack.enter_context(Redis(run.folder))
+                pairs[count] = server, stack.enter_context(Client(name, run.urls(name, [server]), ttl))
+            for count, metrics in measure.held(pairs, ttl).items():
+                run.record(count, name, metrics)
+
+
+def recovery(run: Run) -> None:
+    servers, ttl = run.redis(), math.ceil(run.seconds)
+    for name in run.turns(run.names):
+        urls = run.urls(name, servers)
+        with Client(name, urls, ttl) as holder, Client(name, urls, ttl) as waiter:
+            run.record(f"{ttl} s", name, measure.recovery(holder, waiter))
+
+
+def command(run: Run) -> None:
+    def compare(case: str, store: str, peer: str, words: list[str]) -> None:
+        ours = [str(run.leasehold), "--store", store, "run", "ours", "--", "true"]
+        run.interleave(
+            case, {"leasehold": partial(measure.command, ours), peer: partial(measure.command, words)}
+        )
+
+    flock, servers = ["flock", str(run.folder / "file"), "true"], run.redis(5)
+    [single], [quorum] = run.urls("leasehold", servers[:1]), run.urls("leasehold", servers)
+    compare("SQLite", f"sqlite:{run.folder / 'locks.db'}", "flock", flock)
+    compare("Redis", single, "flock", flock)
+    compare("quorum of 5", quorum, "flock", flock)
+    with servers[0].frozen():
+        compare("quorum of 5, one frozen", quorum, "flock", flock)
+    if "consul" in run.names:
+        with Consul(run.folder) as consul:
+            compare("Consul", consul.url, "consul", [*consul.lock_command, "theirs", "true"])
+    if "etcdctl" in run.names:
+        with Etcd(run.folder) as etcd:
+            compare("etcd", etcd.url, "etcdctl", [*etcd.lock_command, "theirs", "true"])
+
+
+def sqlite(run: Run) -> None:
+    urls = [f"sqlite:{run.folder / 'locks.db'}"]
+    clients = [run.stack.enter_context(Client("leasehold", urls)) for _ in range(8)]
+
+    def recover(_: float) -> dict[str, float]:
+        with Client("leasehold", urls) as holder:
+            return measure.recovery(holder, clients[0])
+
+    cases: dict[str, Measurement] = {
+        f"free, {processes} x {workers}": partial(measure.free, clients[:processes], workers)
+        for processes in (1, 8)
+        for workers in (1, 16)
+    }
+    cases["hand-off"] = partial(measure.hand_off, clients[0], clients[1])
+    cases["contention, 8 x 16"] = partial(measure.contention, clients, 16)
+    cases["recovery"] = recover
+    for case, measurement in cases.items():
+        run.interleave(case, {"leasehold": measurement})
+
+
+@dataclass(frozen=True)
+class Scenario:
+    title: str
+    case_heading: str
+    run: Callable[[Run], None]
+    clients: tuple[str, ...]
+    rounds: int
+    seconds: float
+
+
+ALL = tuple(LIBRARIES)
+WAITING = tuple(name for name in ALL if name != "raw")
+NOTIFIED = tuple(name for name in WAITING if not LIBRARIES[name].polls)
+RENEWING = (*NOTIFIED, "rslock", "node-redlock")
+BLOCKING = ("leasehold", "raw")
+RUST = (*BLOCKING, "rslock")
+QUORUM = (*RUST, "redsync", "node-redlock")
+COMMANDS = ("leasehold", "flock", "consul", "etcdctl")
+
+SCENARIOS = {
+    "free": Scenario("Free locks", "workers", partial(free, workers=(1, 64, 512)), ALL, 17, 0.15),
+    "current-thread": Scenario(
+        "Current-thread runtime", "workers", partial(free, variant=":current-thread"), RUST, 21, 0.1
+    ),
+    "blocking": Scenario("Blocking API", "threads", partial(free, variant=":blocking"), BLOCKING, 21, 0.1),
+    "handoff": Scenario("Hand-off between two processes", "waiters", hand_off, ALL, 15, 0.12),
+    "contention": Scenario("One contended lock", "processes x workers", contention, WAITING, 3, 1.2),
+    "quorum": Scenario("Quorum of 5", "workers", partial(free, nodes=5), QUORUM, 21, 0.1),
+    "frozen": Scenario("Quorum of 5, one node frozen", "workers", frozen, QUORUM, 5, 0.3),
+    "held": Scenario("Held locks", "locks", held, RENEWING, 2, 4),
+    "waiters": Scenario("Waiters for one lock", "waiters", waiters, NOTIFIED, 3, 0.4),
+    "recovery": Scenario("Recovery after a killed holder", "TTL", recovery, WAITING, 3, 1),
+    "command": Scenario("Running `true` under a lock", "Leasehold's store", command, COMMANDS, 15, 0.02),
+    "sqlite": Scenario("SQLite", "case", sqlite, ("leasehold",), 5, 0.25),
+}

@@ -1,0 +1,91 @@
+"""Servers on free loopback ports."""
+
+import json
+import re
+import socket
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Self
+
+from .install import fetched
+from .processes import TIMEOUT, BenchError, Process, output
+
+HOST = "127.0.0.1"
+
+
+def free_ports(count: int) -> list[int]:
+    with ExitStack() as stack:
+        return [stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1] for _ in range(count)]
+
+
+class Server(Process):
+    """Is ready when its `with` block begins."""
+
+    url: str
+
+    def probe(self) -> None:
+        raise NotImplementedError
+
+    def __enter__(self) -> Self:
+        deadline = time.monotonic() + TIMEOUT
+        try:
+            while self.child.poll() is None and time.monotonic() < deadline:
+                time.sleep(0.02)
+                with suppress(BenchError):
+                    self.probe()
+                    return self
+            raise self.error("did not start")
+        except BaseException:
+            self.__exit__()
+            raise
+
+
+class Redis(Server):
+    def __init__(self, folder: Path) -> None:
+        self.port = str(free_ports(1)[0])
+        self.url = f"redis://{HOST}:{self.port}"
+        super().__init__(["redis-server", "--bind", HOST, "--port", self.port, "--save", "", "--dir", folder])
+
+    def call(self, *words: str) -> str:
+        return output("redis-cli", "-e", "-h", HOST, "-p", self.port, *words)
+
+    def probe(self) -> None:
+        self.call("PING")
+
+    def script_calls(self) -> int:
+        return sum(map(int, re.findall(r"cmdstat_eval\w*:calls=(\d+)", self.call("INFO", "commandstats"))))
+
+
+class Consul(Server):
+    def __init__(self, folder: Path) -> None:
+        http, serf, server = free_ports(3)
+        ports = {"http": http, "serf_lan": serf, "server": server, "dns": -1, "grpc": -1, "serf_wan": -1}
+        settings = {"bind_addr": HOST, "client_addr": HOST, "ports": ports, "disable_update_check": True}
+        config = folder / "consul.json"
+        config.write_text(json.dumps(settings))
+        self.url = f"consul://{HOST}:{http}"
+        self.lock_command = [*fetched("consul"), "lock", f"-http-addr={HOST}:{http}", "-shell=false"]
+        super().__init__([*fetched("consul"), "agent", "-dev", "-log-level=warn", "-config-file", config])
+
+    def probe(self) -> None:
+        output(*self.lock_command, "probe", "true")
+
+
+class Etcd(Server):
+    def __init__(self, folder: Path) -> None:
+        client, peer = (f"http://{HOST}:{port}" for port in free_ports(2))
+        self.url = client.replace("http", "etcd")
+        self.lock_command = [*fetched("etcdctl"), f"--endpoints={client}", "lock"]
+        options = [
+            f"--data-dir={folder / 'etcd'}",
+            f"--listen-client-urls={client}",
+            f"--advertise-client-urls={client}",
+            f"--listen-peer-urls={peer}",
+            f"--initial-advertise-peer-urls={peer}",
+            f"--initial-cluster=default={peer}",
+        ]
+        super().__init__([*fetched("etcd-3.5"), *options])
+
+    def probe(self) -> None:
+        output(*self.lock_command, "probe", "true")

@@ -1,0 +1,108 @@
+"""Results as Markdown."""
+
+import statistics
+from collections.abc import Iterator
+from itertools import groupby
+
+from .results import (
+    CHANGES,
+    CPU,
+    CYCLES,
+    P50,
+    PER_HAND_OFF,
+    RECOVERY,
+    SERVER_PER_HAND_OFF,
+    Case,
+    Results,
+    by_size,
+    exponents,
+    median,
+    ratios,
+)
+from .scenarios import SCENARIOS
+
+COMPARED = (P50, CYCLES, CHANGES, PER_HAND_OFF, CPU, RECOVERY)
+FITTED = {"waiters": (PER_HAND_OFF, SERVER_PER_HAND_OFF), "held": (CPU,)}
+# Label, scenario, case and metric.
+SUMMARY = (
+    ("free lock, 1 worker: time", "free", "1", P50),
+    ("64 workers: throughput", "free", "64", CYCLES),
+    ("512 workers: throughput", "free", "512", CYCLES),
+    ("current-thread runtime: time", "current-thread", "1", P50),
+    ("blocking API: time", "blocking", "1", P50),
+    ("hand-off: time", "handoff", "1", P50),
+    ("contention: changes of holder", "contention", "8 x 16", CHANGES),
+    ("quorum of 5: time", "quorum", "1", P50),
+    ("quorum of 5, one node frozen: time", "frozen", "1", P50),
+)
+
+Row = dict[str, str]
+
+
+def number(value: float) -> str:
+    return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
+
+
+def spread(values: list[float]) -> str:
+    """The median, with the quartiles in parentheses."""
+    if len(values) < 2:
+        return "".join(map(number, values))
+    low, middle, high = map(number, statistics.quantiles(values, method="inclusive"))
+    return f"{middle} ({low} to {high})"
+
+
+def tables(rows: Iterator[Row]) -> Iterator[str]:
+    """One table for each sequence of rows with equal headings, without its empty columns."""
+    for headings, group in groupby(rows, key=lambda row: tuple(row)):
+        body = list(group)
+        used = [heading for heading in headings if any(row[heading] for row in body)]
+        lines = [used, ["---"] * len(used), *([row[heading] for heading in used] for row in body)]
+        yield "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def median_rows(heading: str, cases: dict[str, Case]) -> Iterator[Row]:
+    for label, case in cases.items():
+        for client, rounds in case.items():
+            row = {heading: label, "client": client}
+            row |= {metric: number(median(rounds, metric)) for metric in rounds[0]}
+            for metric in filter(rounds[0].__contains__, COMPARED):
+                values = [] if client == "leasehold" else ratios(case, client, metric)
+                row[f"Leasehold / client: {metric.removesuffix(' ms')}"] = spread(values)
+            yield row
+
+
+def exponent_rows(heading: str, cases: dict[str, Case], metrics: tuple[str, ...]) -> Iterator[Row]:
+    for client, sizes in by_size(cases).items():
+        fitted = {f"exponent of {metric}": spread(exponents(sizes, metric)) for metric in metrics}
+        yield {"client": client, heading: f"{min(sizes):,} to {max(sizes):,}", **fitted}
+
+
+def summary_rows(results: Results) -> Iterator[Row]:
+    for label, scenario, size, metric in SUMMARY:
+        case = results.scenarios.get(scenario, {}).get(size, {})
+        if "leasehold" not in case or len(case) == 1:
+            continue
+        peers = [name for name in case if name not in ("leasehold", "raw")]
+        ranked = sorted(((median(case[name], metric), name) for name in peers), reverse=metric != P50)
+        best = ranked[0][1] if ranked else ""
+        yield {
+            "scenario": label,
+            "Leasehold / raw": spread(ratios(case, "raw", metric)),
+            "Leasehold / best peer": spread(ratios(case, best, metric)),
+            "best peer": best,
+        }
+
+
+def report(results: Results) -> str:
+    blocks = [
+        "\n".join(f"- {key}: {value}" for key, value in results.about.items()),
+        "Figures are medians over rounds. Ratios and exponents are taken per round; quartiles are in parentheses.",
+    ]
+    for name, cases in results.scenarios.items():
+        scenario = SCENARIOS[name]
+        blocks += [f"## {scenario.title}", *tables(median_rows(scenario.case_heading, cases))]
+        if name in FITTED:
+            blocks += tables(exponent_rows(scenario.case_heading, cases, FITTED[name]))
+    if summary := list(tables(summary_rows(results))):
+        blocks += ["## Summary", *summary]
+    return "\n\n".join(blocks)
