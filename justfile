@@ -28,14 +28,9 @@ conformance STORE="":
 book:
     scripts/build-book
 
-# The benchmarks.
-bench:
-    cargo run --profile bench -p leasehold-bench --bin redis
-    cargo run --profile bench -p leasehold-bench --bin sqlite
-    cargo run --profile bench -p leasehold-bench --bin several
-    cargo run --profile bench -p leasehold-bench --bin etcd
-    cargo build --release -p leasehold-cli
-    cargo run --profile bench -p leasehold-bench --bin command
+# Leasehold beside its peers, in all scenarios or some: `just bench free --only raw,leasehold`.
+bench *ARGUMENTS:
+    bench/compare {{ARGUMENTS}}
 
 # Everything, after installing what it needs.
 verify:

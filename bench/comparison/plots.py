@@ -94,25 +94,29 @@ def growth(cases: dict[str, Case], metric: str, unit: str, top: int) -> Iterator
         yield text(right + 24, top + 56 + ROW * row, f"&#9679; {client}", color=COLORS[client])
 
 
-def write(path: Path, height: int, elements: Iterable[str]) -> None:
+def write(path: Path, title: str, height: int, elements: Iterable[str]) -> None:
     head = (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" viewBox="0 0 {WIDTH} {height}" '
         'font-family="sans-serif" font-size="13" fill="#24292f">'
     )
     background = f'<rect width="{WIDTH}" height="{height}" rx="6" fill="#fff"/>'
-    path.write_text("\n".join([head, background, *elements, "</svg>\n"]))
+    path.write_text("\n".join([head, f"<title>{title}</title>", background, *elements, "</svg>\n"]))
 
 
 def draw(results: Results, folder: Path) -> None:
     """Draws the plots whose scenarios were run."""
     folder.mkdir(parents=True, exist_ok=True)
     if cases := results.scenarios.get("free"):
-        write(folder / "performance-free.svg", 76 + ROW * len(cases["1"]), free(cases))
+        write(folder / "performance-free.svg", "Free locks", 76 + ROW * len(cases["1"]), free(cases))
     if cases := results.scenarios.get("handoff"):
-        write(folder / "performance-handoff.svg", 76 + ROW * len(cases["1"]), hand_off(cases["1"]))
+        write(
+            folder / "performance-handoff.svg", "Hand-off", 76 + ROW * len(cases["1"]), hand_off(cases["1"])
+        )
     panels: list[str] = []
     for scenario, metric, unit in (("waiters", PER_HAND_OFF, "waiters"), ("held", CPU, "held locks")):
         if cases := results.scenarios.get(scenario):
             panels.append("\n".join(growth(cases, metric, unit, PANEL * len(panels))))
     if panels:
-        write(folder / "performance-growth.svg", PANEL * len(panels), panels)
+        write(
+            folder / "performance-growth.svg", "Cost by waiters and held locks", PANEL * len(panels), panels
+        )

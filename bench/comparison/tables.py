@@ -53,7 +53,7 @@ def spread(values: list[float]) -> str:
 
 def tables(rows: Iterator[Row]) -> Iterator[str]:
     """One table for each sequence of rows with equal headings, without its empty columns."""
-    for headings, group in groupby(rows, key=lambda row: tuple(row)):
+    for headings, group in groupby(rows, key=lambda row: row.keys()):
         body = list(group)
         used = [heading for heading in headings if any(row[heading] for row in body)]
         lines = [used, ["---"] * len(used), *([row[heading] for heading in used] for row in body)]

@@ -7,8 +7,6 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use leasehold::{Locks, Mutex};
-use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, IntoConnectionInfo};
 use tokio::runtime::{Builder, Runtime};
 
 /// Sorts `values` and returns the middle one.
@@ -32,12 +30,11 @@ pub fn runtime(workers: usize) -> Runtime {
 }
 
 /// Runs `workers` tasks for `span`, each repeating the cycle that `make` returns. Returns cycles per second.
-pub fn measure<C, F>(workers: usize, span: Duration, make: impl Fn(usize) -> C) -> f64
+pub fn measure<C, F>(runtime: &Runtime, workers: usize, span: Duration, make: impl Fn(usize) -> C) -> f64
 where
     C: FnMut() -> F + Send + 'static,
     F: Future<Output = ()> + Send,
 {
-    let runtime = runtime(workers);
     let count = Arc::new(AtomicU64::new(0));
     let start = Instant::now();
     runtime.block_on(async {
@@ -67,49 +64,64 @@ where
 }
 
 /// Lock and unlock cycles per second, with a separate lock for each worker.
-pub fn lock_and_unlock(locks: &Locks, workers: usize, span: Duration) -> f64 {
-    measure(workers, span, |worker| {
+pub fn lock_and_unlock(runtime: &Runtime, locks: &Locks, workers: usize, span: Duration) -> f64 {
+    measure(runtime, workers, span, |worker| {
         let mutex = locks.mutex(format!("ours/{worker}"));
         move || {
             let mutex = mutex.clone();
             async move {
-                let guard = mutex.try_lock().await.unwrap().unwrap();
+                let guard = mutex.lock().await.unwrap();
                 let _ = guard.unlock().await.unwrap();
             }
         }
     })
 }
 
-/// Times `count` sequential lock and unlock cycles.
-pub fn cycles(runtime: &Runtime, locks: &Locks, count: usize) -> Vec<Duration> {
-    let mutex = locks.mutex("bench");
-    let cycle = || _ = runtime.block_on(async { mutex.lock().await.unwrap().unlock().await.unwrap() });
-    (0..count).map(|_| timed(cycle)).collect()
+/// A label, and a function that measures one round in cycles per second.
+pub type Variant<'a> = (&'a str, &'a dyn Fn() -> f64);
+
+/// Runs the variants in rotating order after a warm-up. Prints the median throughput of each, and its time
+/// relative to the first variant in the same round.
+pub fn compare(title: &str, rounds: usize, variants: &[Variant<'_>]) {
+    for (_, warm_up) in variants {
+        warm_up();
+    }
+    let mut rates = vec![Vec::new(); variants.len()];
+    for round in 0..rounds {
+        for at in (0..variants.len()).cycle().skip(round).take(variants.len()) {
+            rates[at].push(variants[at].1());
+        }
+    }
+    println!("\n{title}: lock + unlock, medians of {rounds} interleaved rounds");
+    println!("{:>32} {:>10}  relative time (quartiles)", "", "cycles/s");
+    let baseline = rates[0].clone();
+    for ((label, _), mut rates) in variants.iter().zip(rates) {
+        let mut ratios: Vec<_> = baseline.iter().zip(&rates).map(|(first, rate)| first / rate).collect();
+        let [low, middle, high] = [25, 50, 75].map(|percent| percentile(&mut ratios, percent));
+        println!("{label:>32} {:>10.0}  {middle:.2} ({low:.2} to {high:.2})", median(&mut rates));
+    }
 }
 
-/// The time that `work` takes.
-pub fn timed(work: impl FnOnce()) -> Duration {
-    let start = Instant::now();
-    work();
-    start.elapsed()
+/// The times from calling `unlock` to the grant of a waiter with separate connections.
+pub fn hand_offs(runtime: &Runtime, holder: &Locks, waiter: &Locks, count: usize) -> Vec<Duration> {
+    let hand_off = |_| {
+        let guard = runtime.block_on(holder.mutex("handoff").lock()).unwrap();
+        let (mutex, queued) = notify_on_wait(waiter.mutex("handoff"));
+        let waiting = runtime.spawn(async move { (mutex.lock().await.unwrap(), Instant::now()) });
+        queued.recv().unwrap();
+        // Let the waiter's watch reach the server.
+        std::thread::sleep(Duration::from_millis(5));
+        let releasing = runtime.spawn(async move { (Instant::now(), guard.unlock().await.unwrap()) });
+        let (next, granted) = runtime.block_on(waiting).unwrap();
+        let (called, _) = runtime.block_on(releasing).unwrap();
+        let _ = runtime.block_on(next.unlock()).unwrap();
+        granted - called
+    };
+    (0..count).map(hand_off).collect()
 }
 
 /// Adds a channel that receives a message when a caller starts waiting for `mutex`.
 pub fn notify_on_wait(mutex: Mutex) -> (Mutex, mpsc::Receiver<()>) {
     let (sender, queued) = mpsc::channel();
     (mutex.on_wait(move |_| _ = sender.send(())), queued)
-}
-
-/// A runtime that drives a baseline's connections on a separate thread, as Leasehold does.
-pub fn driver() -> Runtime {
-    Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
-}
-
-/// A plain redis-rs connection that runs on `driver`.
-pub fn connect_redis(driver: &Runtime, url: &str) -> MultiplexedConnection {
-    let info = url.into_connection_info().unwrap();
-    let info = info.clone().set_tcp_settings(info.tcp_settings().clone().set_nodelay(true));
-    let config = AsyncConnectionConfig::new().set_response_timeout(None);
-    let client = redis::Client::open(info).unwrap();
-    driver.block_on(client.get_multiplexed_async_connection_with_config(&config)).unwrap()
 }

@@ -1,45 +1,62 @@
 //! Lock and unlock on Consul, compared with the two requests that they need at minimum, sent by the same HTTP
-//! client. Also measures the hand-off to another process.
+//! client on the same runtime. Also measures hand-offs.
 //!
 //! The agent is local and keeps its data in memory. A network and disks would add the same time to both
 //! sides.
 //!
 //! `cargo run --profile bench -p leasehold-bench --bin consul`
-#![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
 #![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
-use leasehold_bench::{cycles, driver, median, notify_on_wait, percentile, timed};
+use leasehold::Locks;
+use leasehold::stores::consul::{ConsulConfig, ConsulStore};
+use leasehold_bench::{compare, hand_offs, lock_and_unlock, measure, median, percentile, runtime};
 use leasehold_chaos::consul::ConsulAgent;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-const ROUNDS: usize = 7;
-const CYCLES: usize = 300;
+const ROUNDS: usize = 15;
+const SPAN: Duration = Duration::from_millis(300);
 const HAND_OFFS: usize = 200;
 
 fn main() {
     let agent = ConsulAgent::start();
-    let runtime = driver();
-    let locks = runtime.block_on(leasehold::connect(&agent.url())).unwrap();
-    let raw = Raw::new(&agent);
-    let (mut raws, mut ours) = (Vec::new(), Vec::new());
-    runtime.block_on(raw.cycle());
-    cycles(&runtime, &locks, 20);
-    for _ in 0..ROUNDS {
-        let mut round: Vec<_> = (0..CYCLES).map(|_| timed(|| runtime.block_on(raw.cycle()))).collect();
-        raws.push(median(&mut round));
-        ours.push(median(&mut cycles(&runtime, &locks, CYCLES)));
+    let runtime = runtime(2);
+    let on_keeper = || runtime.block_on(leasehold::connect(&agent.url())).unwrap();
+    let on_caller = || {
+        let config = ConsulConfig::from_url(&agent.url()).unwrap();
+        let store = runtime.block_on(ConsulStore::connect(config, runtime.handle().clone())).unwrap();
+        Locks::over(store).unwrap()
+    };
+    let (usual, direct) = (on_keeper(), on_caller());
+    let raw = Arc::new(Raw::new(&agent));
+    for workers in [1, 16] {
+        compare(
+            &format!("Consul, {workers} workers"),
+            ROUNDS,
+            &[
+                ("two transactions", &|| raw_cycles(&runtime, &raw, workers)),
+                ("leasehold::connect", &|| lock_and_unlock(&runtime, &usual, workers, SPAN)),
+                ("store on the caller's runtime", &|| lock_and_unlock(&runtime, &direct, workers, SPAN)),
+            ],
+        );
     }
-    let (raw, ours) = (median(&mut raws), median(&mut ours));
-    println!("lock + unlock, one client: medians of {ROUNDS} interleaved rounds of {CYCLES}");
-    println!("{:>28} {raw:>10.2?}", "two transactions");
-    println!("{:>28} {ours:>10.2?}  {:.2} of it", "Leasehold", ours.as_secs_f64() / raw.as_secs_f64());
-    let mut times = hand_offs(&runtime, &agent);
-    let mut at = |percent| percentile(&mut times, percent);
-    println!("\nfrom the call of unlock to the waiter's grant, {HAND_OFFS} hand-offs between two stores");
-    println!("{:>28} {:>10.2?}\n{:>28} {:>10.2?}", "median", at(50), "p99", at(99));
+    println!("\nhand-off, from unlock to grant: median and p99 of {HAND_OFFS}");
+    for (label, holder, waiter) in
+        [("leasehold::connect", usual, on_keeper()), ("store on the caller's runtime", direct, on_caller())]
+    {
+        let mut times = hand_offs(&runtime, &holder, &waiter, HAND_OFFS);
+        println!("{label:>32} {:>10.2?} {:>10.2?}", median(&mut times), percentile(&mut times, 99));
+    }
+}
+
+fn raw_cycles(runtime: &Runtime, raw: &Arc<Raw>, workers: usize) -> f64 {
+    measure(runtime, workers, SPAN, |worker| {
+        let raw = raw.clone();
+        move || raw.clone().cycle(worker)
+    })
 }
 
 /// The baseline: one transaction each for lock and unlock, on an existing session.
@@ -63,41 +80,16 @@ impl Raw {
         serde_json::from_slice(&reply.bytes().await.unwrap()).unwrap()
     }
 
-    async fn cycle(&self) {
+    async fn cycle(self: Arc<Self>, worker: usize) {
+        let key = format!("raw/{worker}/.lock");
         let lock = format!(
-            r#"[{{"KV": {{"Verb": "lock", "Key": "raw/.lock", "Value": "eA==", "Session": "{}"}}}}]"#,
+            r#"[{{"KV": {{"Verb": "lock", "Key": "{key}", "Value": "eA==", "Session": "{}"}}}}]"#,
             self.session
         );
         let locked = self.txn(lock).await;
         let index = &locked["Results"][0]["KV"]["ModifyIndex"];
         let delete =
-            format!("[{{\"KV\": {{\"Verb\": \"delete-cas\", \"Key\": \"raw/.lock\", \"Index\": {index}}}}}]");
+            format!("[{{\"KV\": {{\"Verb\": \"delete-cas\", \"Key\": \"{key}\", \"Index\": {index}}}}}]");
         self.txn(delete).await;
     }
-}
-
-/// The time from calling `unlock` to the grant of a waiter with separate connections.
-fn hand_offs(runtime: &Runtime, agent: &ConsulAgent) -> Vec<Duration> {
-    let connect = || runtime.block_on(leasehold::connect(&agent.url())).unwrap();
-    let (holding, waiting) = (connect(), connect());
-    let mut times = Vec::new();
-    for _ in 0..HAND_OFFS {
-        let guard = runtime.block_on(holding.mutex("passed").lock()).unwrap();
-        let (mutex, queued) = notify_on_wait(waiting.mutex("passed"));
-        let waiter = runtime.spawn(async move {
-            let guard = mutex.lock().await.unwrap();
-            (Instant::now(), guard)
-        });
-        queued.recv().unwrap();
-        // Let the waiter's blocking query reach the agent.
-        std::thread::sleep(Duration::from_millis(10));
-        let start = Instant::now();
-        let (granted, next) = runtime.block_on(async {
-            let _ = guard.unlock().await.unwrap();
-            waiter.await.unwrap()
-        });
-        times.push(granted - start);
-        let _ = runtime.block_on(next.unlock()).unwrap();
-    }
-    times
 }

@@ -2,23 +2,24 @@
 //! of etcd's Go client (`clientv3/concurrency`). Also measures hand-offs.
 //!
 //! `cargo run --profile bench -p leasehold-bench --bin etcd [3.4]`, after `scripts/install-test-tools`.
-#![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
 #![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use leasehold::Locks;
-use leasehold_bench::{driver, lock_and_unlock, measure, median, runtime};
+use leasehold::stores::etcd::{EtcdConfig, EtcdStore};
+use leasehold_bench::{compare, hand_offs, lock_and_unlock, measure, median, percentile, runtime};
 use leasehold_chaos::etcd::{EtcdServer, Version};
+use tokio::runtime::Runtime;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
-const ROUNDS: usize = 5;
-const SPAN: Duration = Duration::from_millis(1_500);
+const ROUNDS: usize = 15;
+const SPAN: Duration = Duration::from_millis(300);
 const HAND_OFFS: usize = 200;
 
 fn main() {
@@ -27,36 +28,39 @@ fn main() {
         _ => Version::V3_5,
     };
     let server = EtcdServer::builder().version(version).start();
-    println!("etcd {version:?}: lock + unlock cycles/s, medians of {ROUNDS} interleaved rounds of {SPAN:?}");
-    println!("{:>8} {:>12} {:>12} {:>12}", "workers", "raw", "leasehold", "concurrency");
+    let runtime = runtime(2);
+    let on_keeper = || runtime.block_on(leasehold::connect(&server.url())).unwrap();
+    let on_caller = || {
+        let config = EtcdConfig::from_url(&server.url()).unwrap();
+        let store = runtime.block_on(EtcdStore::connect(config, runtime.handle().clone())).unwrap();
+        Locks::over(store).unwrap()
+    };
+    let (usual, direct) = (on_keeper(), on_caller());
+    let raw = runtime.block_on(Raw::connect(&server));
     for workers in [1, 64] {
-        let (mut raws, mut ours, mut theirs) = (Vec::new(), Vec::new(), Vec::new());
-        for _ in 0..ROUNDS {
-            raws.push(raw(&server, workers));
-            ours.push(leasehold(&server, workers));
-            theirs.push(peer(&server, &["cycles", &workers.to_string(), &SPAN.as_millis().to_string()])[0]);
-        }
-        let (raw, our, their) = (median(&mut raws), median(&mut ours), median(&mut theirs));
-        println!(
-            "{workers:>8} {raw:>12.0} {our:>12.0} {their:>12.0}   {:.2} of raw's time, {:.2} x concurrency",
-            raw / our,
-            our / their
+        let concurrency =
+            || peer(&server, &["cycles", &workers.to_string(), &SPAN.as_millis().to_string()])[0];
+        compare(
+            &format!("etcd {version:?}, {workers} workers"),
+            ROUNDS,
+            &[
+                ("two transactions", &|| raw_cycles(&runtime, &raw, workers)),
+                ("leasehold::connect", &|| lock_and_unlock(&runtime, &usual, workers, SPAN)),
+                ("store on the caller's runtime", &|| lock_and_unlock(&runtime, &direct, workers, SPAN)),
+                ("concurrency", &concurrency),
+            ],
         );
     }
-    println!("hand-off to one waiter, from unlock to grant: us, median and p99 of {HAND_OFFS}");
-    for round in 1..=3 {
-        let round_trip = raw_round_trip(&server);
-        let (ours, p99) = hand_off(&server);
-        let theirs = peer(&server, &["handoff", &HAND_OFFS.to_string()]);
-        println!(
-            "round {round}: raw transaction {round_trip:.0}; \
-             leasehold {ours:.0}, {p99:.0} ({:.2} transactions); \
-             concurrency {:.0}, {:.0}",
-            ours / round_trip,
-            theirs[0],
-            theirs[1]
-        );
+    println!("\nhand-off, from unlock to grant: median and p99 of {HAND_OFFS}");
+    for (label, holder, waiter) in
+        [("leasehold::connect", usual, on_keeper()), ("store on the caller's runtime", direct, on_caller())]
+    {
+        let mut times = hand_offs(&runtime, &holder, &waiter, HAND_OFFS);
+        println!("{label:>32} {:>10.2?} {:>10.2?}", median(&mut times), percentile(&mut times, 99));
     }
+    let micros = peer(&server, &["handoff", &HAND_OFFS.to_string()]);
+    let [p50, p99] = [0, 1].map(|at| Duration::from_secs_f64(micros[at] / 1e6));
+    println!("{:>32} {p50:>10.2?} {p99:>10.2?}", "concurrency");
 }
 
 /// Runs the Go program and parses the numbers that it prints.
@@ -75,51 +79,8 @@ fn peer(server: &EtcdServer, arguments: &[&str]) -> Vec<f64> {
     text.split_whitespace().map(|number| number.parse().unwrap()).collect()
 }
 
-fn leasehold(server: &EtcdServer, workers: usize) -> f64 {
-    lock_and_unlock(&connect(server), workers, SPAN)
-}
-
-/// Connects, and locks once so that the lease exists.
-fn connect(server: &EtcdServer) -> Locks {
-    runtime(1).block_on(async {
-        let locks = leasehold::connect(&server.url()).await.unwrap();
-        let _ = locks.mutex("warm-up").lock().await.unwrap().unlock().await.unwrap();
-        locks
-    })
-}
-
-/// Median and 99th percentile in microseconds.
-fn hand_off(server: &EtcdServer) -> (f64, f64) {
-    let (mut holder, mut waiter) = (connect(server), connect(server));
-    let runtime = runtime(2);
-    let mut times = Vec::new();
-    let mut guard = runtime.block_on(holder.mutex("handoff").lock()).unwrap();
-    for _ in 0..HAND_OFFS {
-        let mutex = waiter.mutex("handoff");
-        let waiting = runtime.spawn(async move { (mutex.lock().await.unwrap(), Instant::now()) });
-        runtime.block_on(async { tokio::time::sleep(Duration::from_millis(5)).await });
-        let start = Instant::now();
-        let _ = runtime.block_on(guard.unlock()).unwrap();
-        let (next, got) = runtime.block_on(waiting).unwrap();
-        times.push((got - start).as_secs_f64() * 1e6);
-        guard = next;
-        std::mem::swap(&mut holder, &mut waiter);
-    }
-    (median(&mut times), times[times.len() * 99 / 100])
-}
-
-fn connect_raw(server: &EtcdServer) -> (tokio::runtime::Runtime, Raw) {
-    let driver = driver();
-    let endpoint = Endpoint::from_shared(server.endpoint()).unwrap().tcp_nodelay(true);
-    let channel = driver.block_on(driver.spawn(async move { endpoint.connect().await.unwrap() })).unwrap();
-    let mut raw = Raw { channel, lease: 0 };
-    raw.lease = driver.block_on(async { raw.clone().grant().await });
-    (driver, raw)
-}
-
-fn raw(server: &EtcdServer, workers: usize) -> f64 {
-    let (driver, raw) = connect_raw(server);
-    let cycles = measure(workers, SPAN, |worker| {
+fn raw_cycles(runtime: &Runtime, raw: &Raw, workers: usize) -> f64 {
+    measure(runtime, workers, SPAN, |worker| {
         let raw = raw.clone();
         let key = format!("raw/{worker}/{:x}", raw.lease).into_bytes();
         move || {
@@ -129,18 +90,10 @@ fn raw(server: &EtcdServer, workers: usize) -> f64 {
                 raw.delete(key).await;
             }
         }
-    });
-    drop(raw);
-    driver.shutdown_background();
-    cycles
+    })
 }
 
-/// The time of one raw transaction, in microseconds.
-fn raw_round_trip(server: &EtcdServer) -> f64 {
-    5e5 / raw(server, 1)
-}
-
-/// The baseline: minimal gRPC calls.
+/// The baseline: minimal gRPC calls on the caller's runtime.
 #[derive(Clone)]
 struct Raw {
     channel: Channel,
@@ -148,6 +101,13 @@ struct Raw {
 }
 
 impl Raw {
+    async fn connect(server: &EtcdServer) -> Self {
+        let endpoint = Endpoint::from_shared(server.endpoint()).unwrap().tcp_nodelay(true);
+        let mut raw = Self { channel: endpoint.connect().await.unwrap(), lease: 0 };
+        raw.lease = raw.grant().await;
+        raw
+    }
+
     async fn call<Q, A>(&mut self, path: &'static str, request: Q) -> A
     where
         Q: prost::Message + Send + Sync + 'static,
