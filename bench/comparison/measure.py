@@ -43,6 +43,11 @@ def free(clients: list[Client], workers: int, seconds: float) -> Metrics:
     }
 
 
+def warm_up(clients: list[Client], workers: int = 1) -> None:
+    """Opens connections, loads scripts, and gives a JIT compiler time to finish."""
+    free(clients, workers, 1.5 if clients[0].library.language == "node" else 0.1)
+
+
 def hand_off(holder: Client, waiter: Client, seconds: float) -> Metrics:
     name, end = next(NAMES), time.monotonic() + seconds
     times: list[float] = []

@@ -23,6 +23,8 @@ def sizes(name: str, *wanted: int) -> list[int]:
 def free(run: Run, workers: tuple[int, ...] = (1,), variant: str = "", nodes: int = 1) -> None:
     servers = run.redis(nodes)
     clients = {name: run.clients(name, servers, variant=variant) for name in run.names}
+    for group in clients.values():
+        measure.warm_up(group)
     for count in workers:
         run.interleave(count, {name: partial(measure.free, clients[name], count) for name in run.names})
 
@@ -32,7 +34,7 @@ def frozen(run: Run) -> None:
     for name in run.turns(run.names):
         # A new process for each turn, or its backlog for the frozen node would slow the next client.
         with Client(name, run.urls(name, servers)) as client:
-            measure.free([client], 1, WARM_UP_SECONDS / 3)
+            measure.warm_up([client])
             with servers[0].frozen():
                 measure.free([client], 1, 2 * WARM_UP_SECONDS)
                 run.record(1, name, measure.free([client], 1, run.seconds))
@@ -43,8 +45,7 @@ def hand_off(run: Run) -> None:
     servers = run.redis()
     pairs = {name: run.clients(name, servers, 2, "-push" if name == "raw" else "") for name in run.names}
     for pair in pairs.values():
-        # Hand-offs alone are too few to warm up a JIT compiler.
-        measure.free(pair, 1, WARM_UP_SECONDS / 3)
+        measure.warm_up(pair)
     run.interleave(1, {name: partial(measure.hand_off, one, other) for name, (one, other) in pairs.items()})
 
 
@@ -52,7 +53,7 @@ def contention(run: Run) -> None:
     servers = run.redis()
     groups = {name: run.clients(name, servers, 8) for name in run.names}
     for group in groups.values():
-        measure.free(group, 16, WARM_UP_SECONDS)
+        measure.warm_up(group, 16)
     for name in run.turns(run.names):
         run.record("8 x 16", name, measure.contention(groups[name], 16, run.seconds))
 

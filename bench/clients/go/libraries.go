@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"log"
 	"math"
 	"strconv"
@@ -72,9 +73,45 @@ func newRueidislock(urls []string, ttl time.Duration) locker {
 		// Also the timeout of a request. The default of 20 ms expires under load.
 		TryNextAfter: 2 * time.Second,
 	}))
+	watchdog := startWatchdog()
 	return func(name string) func() {
-		_, unlock, err := client.WithContext(context.Background(), name)
-		check(err)
-		return unlock
+		watchdog.calls.Add(1)
+		defer watchdog.grants.Add(1)
+		for {
+			_, unlock, err := client.WithContext(*watchdog.context.Load(), name)
+			if !errors.Is(err, context.Canceled) {
+				check(err)
+				return unlock
+			}
+		}
 	}
+}
+
+// A watchdog cancels and replaces its context when callers have waited for a second without any grant.
+// With a single key, rueidislock's waiters can miss a release and then wait forever.
+type watchdog struct {
+	context       atomic.Pointer[context.Context]
+	calls, grants atomic.Int64
+}
+
+func startWatchdog() *watchdog {
+	w := &watchdog{}
+	replace := func() context.CancelFunc {
+		ctx, cancel := context.WithCancel(context.Background())
+		w.context.Store(&ctx)
+		return cancel
+	}
+	cancel := replace()
+	go func() {
+		for {
+			calls, grants := w.calls.Load(), w.grants.Load()
+			time.Sleep(time.Second)
+			if calls > grants && w.grants.Load() == grants {
+				next := replace()
+				cancel()
+				cancel = next
+			}
+		}
+	}()
+	return w
 }

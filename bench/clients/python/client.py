@@ -37,7 +37,14 @@ class Session:
             raise RuntimeError(f"{name} was not acquired")
         return lock
 
+    def _connect(self, count: int) -> None:
+        """Fills the pool in advance, because connecting is slow."""
+        pool = self.redis.connection_pool
+        for connection in [pool.get_connection() for _ in range(count)]:
+            pool.release(connection)
+
     def cycle(self, prefix: str, workers: str, span: str) -> dict[str, float]:
+        self._connect(int(workers))
         times: list[float] = []
         start: list[float] = []
         # Starting the threads is not timed.
@@ -91,6 +98,7 @@ class Session:
         return [contender.result() for contender in self.contenders]
 
     def keep(self, prefix: str, count: str) -> None:
+        self._connect(int(count))
         self.held += [self._acquire(f"{prefix}/{number}", renew=True) for number in range(int(count))]
 
 
