@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use rustix::io::Errno;
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitOptions, WaitStatus, getpid, kill_process, pidfd_open, pidfd_send_signal,
@@ -26,7 +27,9 @@ impl ProcessTree {
     /// program.
     pub(crate) fn track() -> Self {
         let _ = rustix::process::set_child_subreaper(Some(getpid()));
-        Self { excluded: children_of(own_pid()).into_iter().collect() }
+        // On some kernels, listing children means reading every process in /proc.
+        let inherited = if may_have_children() { children_of(own_pid()) } else { Vec::new() };
+        Self { excluded: inherited.into_iter().collect() }
     }
 
     /// The live members, parents before children.
@@ -117,6 +120,12 @@ impl ProcessTree {
 #[derive(Debug)]
 pub(crate) struct NoChildren;
 
+/// False if the kernel confirms that this process has no children, not even zombies. Reaps nothing.
+fn may_have_children() -> bool {
+    let peek = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT | WaitPidFlag::__WALL;
+    waitid(Id::All, peek) != Err(nix::Error::ECHILD)
+}
+
 /// Signals a process after checking its identity, because pids are reused.
 fn signal_if(pid: i32, signal: Signal, is_target: impl Fn(&Stat) -> bool) {
     let Some(number) = Pid::from_raw(pid) else { return };
@@ -139,5 +148,21 @@ pub(crate) fn exit_status(status: WaitStatus) -> ExitStatus {
         (Some(code), _) => ExitStatus::Code(u8::try_from(code).unwrap_or(u8::MAX)),
         (None, Some(number)) => ExitStatus::Signal(u8::try_from(number).unwrap_or(9)),
         (None, None) => ExitStatus::Signal(9),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checking_for_children_finds_zombies_and_does_not_reap_them() {
+        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        assert!(may_have_children());
+        child.kill().unwrap();
+        let pid = nix::unistd::Pid::from_raw(i32::try_from(child.id()).unwrap());
+        waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT).unwrap();
+        assert!(may_have_children());
+        assert!(child.wait().is_ok());
     }
 }
