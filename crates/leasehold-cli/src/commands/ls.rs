@@ -55,7 +55,9 @@ pub(crate) async fn run(store: &str, args: &LsArgs) -> Result<(String, u8)> {
     let is_terminal = stdout().is_terminal();
     let mut rows: Vec<_> = found.iter().map(|view| row(view, knows_waiters, args.long)).collect();
     if !args.long {
-        let size = is_terminal.then(ratatui::crossterm::terminal::window_size).and_then(std::io::Result::ok);
+        let size = is_terminal
+            .then(ratatui_crossterm::crossterm::terminal::window_size)
+            .and_then(std::io::Result::ok);
         fit(
             &mut rows,
             size.map(|size| size.columns.into()).filter(|&columns| columns > 0).unwrap_or(DEFAULT_WIDTH),

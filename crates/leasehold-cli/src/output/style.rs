@@ -46,7 +46,7 @@ pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
 
 /// The width in terminal cells, ignoring ANSI codes.
 pub(crate) fn width(text: &str) -> usize {
-    ratatui::text::Span::raw(anstream::adapter::strip_str(text).to_string()).width()
+    ratatui_core::text::Span::raw(anstream::adapter::strip_str(text).to_string()).width()
 }
 
 #[cfg(test)]

@@ -4,8 +4,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use backon::{BackoffBuilder, ConstantBuilder, ExponentialBuilder};
-
 use crate::clock::Clock;
 
 /// The delays of one acquisition. The acquisition gives up when they run out.
@@ -52,8 +50,7 @@ impl Retry {
 
     /// The same delay every time, forever.
     pub fn constant(wait: Duration) -> Self {
-        Self::from_fn(move || ConstantBuilder::default().with_delay(wait).without_max_times().build())
-            .endless()
+        Self::from_fn(move || std::iter::repeat(wait)).endless()
     }
 
     /// Delays of `step`, twice `step`, and so on up to `max`, forever.
@@ -64,12 +61,7 @@ impl Retry {
     /// Delays that start at `min` and double up to `max`, forever.
     pub fn exponential(min: Duration, max: Duration) -> Self {
         Self::from_fn(move || {
-            ExponentialBuilder::default()
-                .with_min_delay(min)
-                .with_max_delay(max)
-                .with_factor(2.0)
-                .without_max_times()
-                .build()
+            std::iter::successors(Some(min), move |wait| Some(wait.saturating_mul(2).min(max)))
         })
         .endless()
     }
@@ -136,6 +128,8 @@ mod tests {
         assert_eq!(millis(&Retry::constant(ms(7))), [7; 5]);
         assert_eq!(millis(&Retry::linear(ms(10), ms(35))), [10, 20, 30, 35, 35]);
         assert_eq!(millis(&Retry::exponential(ms(4), ms(20))), [4, 8, 16, 20, 20]);
+        assert_eq!(millis(&Retry::exponential(ms(9), ms(5))), [9, 5, 5, 5, 5]);
+        assert_eq!(Retry::exponential(ms(1), Duration::MAX).waits().nth(200), Some(Duration::MAX));
         assert_eq!(millis(&Retry::constant(ms(7)).at_most(2)), [7, 7]);
         assert_eq!(millis(&Retry::never()), [0; 0]);
         assert!(Retry::default().is_endless() && Retry::constant(ms(1)).is_endless());

@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 
 use leasehold::clock::Now;
 use leasehold::{LockView, Waiter};
-use ratatui::buffer::Buffer;
-use ratatui::layout::Rect;
-use ratatui::style::{Color, Style};
-use ratatui::text::Span;
+use ratatui_core::buffer::Buffer;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::{Color, Style};
+use ratatui_core::text::Span;
 
 use super::state::{Detail, Top};
 use super::widgets::{FAINT, Palette, STRONG, age, bar, lease_colour, line, short_duration};

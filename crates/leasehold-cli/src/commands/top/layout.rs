@@ -1,6 +1,6 @@
 //! Divides the screen into regions.
 
-use ratatui::layout::Rect;
+use ratatui_core::layout::Rect;
 
 /// The regions of the screen. Those that do not fit are empty. The order of priority is rows, title, footer,
 /// heading, counts.

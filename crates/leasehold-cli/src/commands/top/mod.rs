@@ -15,7 +15,7 @@ use std::time::Duration;
 use clap::Args;
 use leasehold::clock::{self, Instant, Now};
 use leasehold::{LockView, Locks, Name, Result};
-use ratatui::crossterm::event::{self, Event as InputEvent};
+use ratatui_crossterm::crossterm::event::{self, Event as InputEvent};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use self::draw::draw;

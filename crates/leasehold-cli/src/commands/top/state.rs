@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use leasehold::clock::{Instant, Now};
 use leasehold::{LockView, Name};
-use ratatui::crossterm::event::{Event as InputEvent, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
-use ratatui::layout::Rect;
+use ratatui_core::layout::Rect;
+use ratatui_crossterm::crossterm::event::{
+    Event as InputEvent, KeyCode, KeyEvent, KeyEventKind, KeyModifiers,
+};
 
 use super::layout::Layout;
 use crate::exit;

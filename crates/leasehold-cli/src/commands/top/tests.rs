@@ -2,10 +2,10 @@
 
 use leasehold::clock::Now;
 use leasehold::{ClaimId, Error, ErrorKind, Record, Waiter};
-use ratatui::Terminal;
-use ratatui::backend::TestBackend;
-use ratatui::crossterm::event::KeyCode;
-use ratatui::style::{Color, Modifier};
+use ratatui_core::backend::TestBackend;
+use ratatui_core::style::{Color, Modifier};
+use ratatui_core::terminal::Terminal;
+use ratatui_crossterm::crossterm::event::KeyCode;
 
 use super::draw::draw;
 use super::state::Top;
@@ -28,8 +28,10 @@ fn screen(top: &mut Top, width: u16, height: u16, palette: Palette, now: Now) ->
 fn lines(top: &mut Top, width: u16, height: u16) -> Vec<String> {
     let backend = screen(top, width, height, Palette::Coloured, now(1000));
     let rows = backend.buffer().content().chunks(usize::from(width.max(1)));
-    rows.map(|row| row.iter().map(ratatui::buffer::Cell::symbol).collect::<String>().trim_end().to_owned())
-        .collect()
+    rows.map(|row| {
+        row.iter().map(ratatui_core::buffer::Cell::symbol).collect::<String>().trim_end().to_owned()
+    })
+    .collect()
 }
 
 fn of_three() -> Top {
@@ -127,7 +129,7 @@ fn untrusted_text_is_escaped_and_wide_characters_stay_aligned() {
     let mut top = top();
     top.update(snapshot(0, [held("a\n\u{1b}[2J\u{202e}b", 2, 10_000, 0), wide]), None, at(10));
     let backend = screen(&mut top, 80, 24, Palette::Coloured, now(0));
-    let all: String = backend.buffer().content().iter().map(ratatui::buffer::Cell::symbol).collect();
+    let all: String = backend.buffer().content().iter().map(ratatui_core::buffer::Cell::symbol).collect();
     assert!(!all.contains(['\u{1b}', '\n', '\u{202e}', '\u{7}']), "{all}");
     assert!(all.contains("a\\u{a}\\u{1b}[2J\\u{202e}b"), "{all}");
     assert!(all.contains("h\\u{7}:1"), "{all}");
