@@ -17,6 +17,7 @@ static MEMORY: PeakAlloc = PeakAlloc;
 /// pending at once, so one large round would measure how far the keeper fell behind.
 const KEYS: usize = 4_000;
 const ROUNDS: usize = 20;
+const BURST: usize = 100_000;
 
 #[tokio::test]
 async fn abandoned_keys_leak_no_memory() {
@@ -37,4 +38,7 @@ async fn abandoned_keys_leak_no_memory() {
         // The keeper may not have dropped the last keys yet.
         eventually("less than one byte per key remains", || MEMORY.current_usage() < before + ROUNDS * KEYS);
     }
+    abandon(0..BURST).await;
+    let run_queue = 8 * BURST.next_power_of_two();
+    eventually("the tables shrink after a burst", || MEMORY.current_usage() < before + BURST + run_queue);
 }

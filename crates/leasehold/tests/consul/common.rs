@@ -201,9 +201,10 @@ pub(crate) async fn begin_and_drop(work: impl Future, held: &Injected) {
 }
 
 pub(crate) async fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let latest = clock::now().plus(LONG);
+    let timeout = Duration::from_secs(20);
+    let latest = clock::now().plus(timeout);
     while !done() {
-        assert!(clock::now() < latest, "waited {LONG:?} for {what}");
+        assert!(clock::now() < latest, "waited {timeout:?} for {what}");
         clock::sleep(Duration::from_millis(20)).await;
     }
 }
