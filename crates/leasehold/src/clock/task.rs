@@ -78,6 +78,15 @@ impl Drop for Shield {
     }
 }
 
+/// Spawns a background task. Boxed, because tokio compiles about a hundred functions for each type of future.
+pub(crate) fn spawn_boxed(
+    runtime: &Handle,
+    work: impl Future<Output = ()> + Send + 'static,
+) -> JoinHandle<()> {
+    let work: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(work);
+    runtime.spawn(work)
+}
+
 /// Spawns `work` on the runtime that owns its connections, so that only the result crosses threads.
 pub(crate) fn spawn_on<T: Send + 'static>(
     runtime: &Handle,

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Fencing, Finding, Guarantees, Held, LockView, Name, Page,
@@ -81,7 +81,7 @@ impl LazyStore {
             _ => {
                 let (sender, attempt) = watch::channel(None);
                 let opening = (self.open)();
-                self.runtime.spawn(async move { drop(sender.send_replace(Some(opening.await))) });
+                spawn_boxed(&self.runtime, async move { drop(sender.send_replace(Some(opening.await))) });
                 last.insert(attempt).clone()
             }
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Name, Result};
 
@@ -102,7 +102,10 @@ impl<L: SharedLease> LeasePool<L> {
                 state.pending.push(pending.clone());
                 // A runtime that has shut down drops the task immediately, which locks the pool.
                 drop(state);
-                runtime.spawn(Completion { pool: self.0.clone(), pending: pending.clone() }.run(request));
+                spawn_boxed(
+                    runtime,
+                    Completion { pool: self.0.clone(), pending: pending.clone() }.run(request),
+                );
                 pending
             }
         };

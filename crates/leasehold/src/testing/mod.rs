@@ -51,7 +51,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
 use crate::api::locks::Locks;
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Clock, Instant, STUCK_TIMEOUT, SimulatedClock, SimulatedTime};
 use crate::keeper::{Keeper, PendingKeeper};
 use crate::types::Name;
@@ -399,7 +399,7 @@ impl Process {
     fn wait_until_idle(&self) -> bool {
         let seen = *locked(&self.parks.count);
         // An empty task makes the thread wake and park once.
-        drop(self.runtime.spawn(async {}));
+        drop(spawn_boxed(&self.runtime, async {}));
         let begin = clock::now();
         let mut count = locked(&self.parks.count);
         while *count == seen {

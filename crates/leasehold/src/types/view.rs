@@ -101,6 +101,11 @@ impl LockView {
     pub fn free(name: Name) -> Self {
         Self { name, holder: None, last_token: None, waiters: 0, queue: Vec::new(), now_unix_micros: None }
     }
+
+    /// Sorts by name. Views of the same lock keep their order.
+    pub(crate) fn sort_by_name(views: &mut [Self]) {
+        views.sort_by(|one, other| one.name.cmp(&other.name));
+    }
 }
 
 /// The holder of a lock, as reported by the store.

@@ -58,11 +58,13 @@ impl Guard {
     }
 
     /// Blocks until the lock is lost, and returns the reason. Call it from a second thread.
+    #[inline]
     pub fn lost(&self) -> Loss {
         block_on(self.0.lost())
     }
 
     /// Waits up to `timeout` for a request to release the lock; see [`Guard::asked`](crate::Guard::asked).
+    #[inline]
     pub fn asked(&self, timeout: Duration) -> Option<Ask> {
         let asked = self.0.asked();
         let clock = self.0.clock();
@@ -73,6 +75,7 @@ impl Guard {
     ///
     /// # Errors
     /// As [`Guard::extend`](crate::Guard::extend).
+    #[inline]
     pub fn extend(&self, ttl: Duration) -> Result<Duration> {
         block_on(self.0.extend(ttl))
     }
@@ -81,6 +84,7 @@ impl Guard {
     ///
     /// # Errors
     /// As [`Guard::ttl`](crate::Guard::ttl).
+    #[inline]
     pub fn ttl(&self) -> Result<Duration> {
         block_on(self.0.ttl())
     }
@@ -89,6 +93,7 @@ impl Guard {
     ///
     /// # Errors
     /// As [`Guard::unlock`](crate::Guard::unlock).
+    #[inline]
     pub fn unlock(self) -> Result<Released> {
         block_on(self.0.unlock())
     }
@@ -97,6 +102,7 @@ impl Guard {
     ///
     /// # Errors
     /// As [`Guard::leak`](crate::Guard::leak).
+    #[inline]
     pub fn leak(self) -> Result<FencingToken> {
         block_on(self.0.leak())
     }
@@ -105,6 +111,7 @@ impl Guard {
     ///
     /// # Errors
     /// As [`Guard::hand_over`](crate::Guard::hand_over).
+    #[inline]
     pub fn hand_over(self) -> Result<Handle> {
         block_on(self.0.hand_over())
     }

@@ -14,6 +14,7 @@ use crate::types::{
 ///
 /// # Errors
 /// As [`leasehold::connect`](crate::connect).
+#[inline]
 pub fn connect(url: &str) -> Result<Locks> {
     block_on(crate::connect(url)).map(Locks)
 }
@@ -73,6 +74,7 @@ impl Locks {
     ///
     /// # Errors
     /// As [`Locks::inspect`](crate::Locks::inspect).
+    #[inline]
     pub fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
         block_on(self.0.inspect(query))
     }
@@ -125,6 +127,7 @@ impl Locks {
     ///
     /// # Errors
     /// As [`Locks::notes`](crate::Locks::notes).
+    #[inline]
     pub fn notes(&self) -> Result<Vec<(Name, String, Note)>> {
         block_on(self.0.notes())
     }
@@ -141,6 +144,7 @@ impl Locks {
     ///
     /// # Errors
     /// As [`Locks::renew`](crate::Locks::renew).
+    #[inline]
     pub fn renew(&self, handle: &Handle, ttl: Duration) -> Result<Renewal> {
         block_on(self.0.renew(handle, ttl))
     }
@@ -149,6 +153,7 @@ impl Locks {
     ///
     /// # Errors
     /// As [`Locks::release`](crate::Locks::release).
+    #[inline]
     pub fn release(&self, handle: &Handle) -> Result<Released> {
         block_on(self.0.release(handle))
     }
@@ -159,12 +164,14 @@ impl Locks {
     }
 
     /// Checks the store's health and configuration.
+    #[inline]
     pub fn diagnose(&self) -> Vec<Finding> {
         block_on(self.0.diagnose())
     }
 
     /// Waits for all releases in flight. Needed for locks in a `static` and before `std::process::exit`; see
     /// [`Locks::close`](crate::Locks::close).
+    #[inline]
     pub fn close(self) {
         block_on(self.0.close());
     }

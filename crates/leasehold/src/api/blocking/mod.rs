@@ -12,6 +12,8 @@
 //! # Ok::<(), leasehold::Error>(())
 //! ```
 
+// The functions that block are `#[inline]`, so that only programs that call them compile their futures.
+
 mod executor;
 mod guard;
 mod locks;

@@ -30,6 +30,7 @@ impl Mutex {
     ///
     /// # Errors
     /// As [`Mutex::lock`](crate::Mutex::lock).
+    #[inline]
     pub fn lock(&self) -> Result<Guard> {
         block_on(self.0.lock()).map(Guard)
     }
@@ -38,6 +39,7 @@ impl Mutex {
     ///
     /// # Errors
     /// As [`Mutex::try_lock`](crate::Mutex::try_lock).
+    #[inline]
     pub fn try_lock(&self) -> Result<Option<Guard>> {
         Ok(block_on(self.0.try_lock())?.map(Guard))
     }
@@ -46,6 +48,7 @@ impl Mutex {
     ///
     /// # Errors
     /// As [`Mutex::lock_for`](crate::Mutex::lock_for).
+    #[inline]
     pub fn lock_for(&self, timeout: Duration) -> Result<Option<Guard>> {
         Ok(block_on(self.0.lock_for(timeout))?.map(Guard))
     }

@@ -32,6 +32,7 @@ impl MutexSet {
     ///
     /// # Errors
     /// As [`MutexSet::lock`](crate::MutexSet::lock).
+    #[inline]
     pub fn lock(&self) -> Result<GuardSet> {
         block_on(self.0.lock()).map(GuardSet)
     }
@@ -40,6 +41,7 @@ impl MutexSet {
     ///
     /// # Errors
     /// As [`MutexSet::try_lock`](crate::MutexSet::try_lock).
+    #[inline]
     pub fn try_lock(&self) -> Result<Option<GuardSet>> {
         Ok(block_on(self.0.try_lock())?.map(GuardSet))
     }
@@ -48,6 +50,7 @@ impl MutexSet {
     ///
     /// # Errors
     /// As [`MutexSet::lock_for`](crate::MutexSet::lock_for).
+    #[inline]
     pub fn lock_for(&self, timeout: Duration) -> Result<Option<GuardSet>> {
         Ok(block_on(self.0.lock_for(timeout))?.map(GuardSet))
     }
@@ -107,6 +110,7 @@ impl GuardSet {
     }
 
     /// Blocks until any lock is lost, and returns its name and the reason.
+    #[inline]
     pub fn lost(&self) -> (Name, Loss) {
         block_on(self.0.lost())
     }
@@ -115,11 +119,13 @@ impl GuardSet {
     ///
     /// # Errors
     /// As [`GuardSet::extend`](crate::GuardSet::extend).
+    #[inline]
     pub fn extend(&self, ttl: Duration) -> Result<Duration> {
         block_on(self.0.extend(ttl))
     }
 
     /// Releases all the locks concurrently, and reports for each whether it was still held.
+    #[inline]
     pub fn unlock(self) -> Vec<(Name, Result<Released>)> {
         block_on(self.0.unlock())
     }

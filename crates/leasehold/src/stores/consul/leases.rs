@@ -14,7 +14,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::config::{DEFAULT_TIMEOUT, LockDelay};
 use super::connection::Client;
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::stores::lease_pool::{LeasePool, SharedLease, runtime_shut_down};
 use crate::types::{Binding, Claim, Error, ErrorKind, Name, Result};
@@ -360,7 +360,7 @@ impl Sessions {
         let permit = client.permit(timeout).await?;
         let (sender, receiver) = oneshot::channel();
         let (client, sessions, lock_delay) = (client.clone(), self.clone(), self.lock_delay.for_ttl(ttl));
-        self.client.runtime().spawn(async move {
+        spawn_boxed(self.client.runtime(), async move {
             let sent = clock::now();
             let id = client.create_session_with(permit, ttl, lock_delay, timeout + DEFAULT_TIMEOUT).await;
             if let Err(Ok(unwanted)) = sender.send(id.map(|id| Session::new(id, ttl, is_shared, sent))) {
@@ -413,7 +413,7 @@ impl Sessions {
     /// If this fails, the session expires.
     pub(super) fn destroy_in_background(&self, session: Arc<Session>) {
         let client = self.client.clone();
-        self.client.runtime().spawn(async move {
+        spawn_boxed(self.client.runtime(), async move {
             if let Err(error) = client.destroy_session(&session.id, client.timeout).await {
                 tracing::debug!(%error, "could not destroy a session, leaving it to expire");
             }
@@ -429,7 +429,7 @@ impl Sessions {
         // Insert first: the task exits only if it finds the pool empty while holding `is_maintained`.
         self.pool.insert(session);
         if !std::mem::replace(&mut *locked(&self.is_maintained), true) {
-            self.client.runtime().spawn(maintain(Arc::downgrade(self)));
+            spawn_boxed(self.client.runtime(), maintain(Arc::downgrade(self)));
         }
     }
 }

@@ -10,6 +10,7 @@ use super::ConsulStore;
 use super::claims::Overdue;
 use super::release::Scope;
 use crate::clock;
+use crate::clock::task::spawn_boxed;
 
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
 /// When to check again on an overdue claim that may still be waiting.
@@ -17,7 +18,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 impl ConsulStore {
     pub(super) fn start_maintenance(self: &Arc<Self>) {
-        self.client.runtime().spawn(reap(Arc::downgrade(self), self.claims.new_shared_claim.clone()));
+        spawn_boxed(self.client.runtime(), reap(Arc::downgrade(self), self.claims.new_shared_claim.clone()));
     }
 
     /// Releases the overdue claims. Returns whether any claim is on a shared session.

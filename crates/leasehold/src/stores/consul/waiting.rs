@@ -15,7 +15,7 @@ use tokio::sync::{Notify, Semaphore};
 use super::connection::{Client, Reply};
 use super::limiter::Limiter;
 use super::messages::Entry;
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 
@@ -149,7 +149,7 @@ impl Waiting {
             let notify = waiter.notify.clone();
             if !std::mem::replace(&mut watch.has_watcher, true) {
                 let watcher = Watcher { waiting: self.clone(), name: name.clone(), key, seen: watch.seen };
-                self.client.runtime().spawn(watcher.run(watch.notify.clone()));
+                spawn_boxed(self.client.runtime(), watcher.run(watch.notify.clone()));
             }
             watch.notify.notify_one();
             Listening { waiting: self, name, id, notify }

@@ -23,7 +23,7 @@ use super::messages::{
     TxnRequest, TxnResponse,
 };
 use super::transport::{Connector, Transport};
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::address::{Secret, login_variable};
 use crate::store::tls;
@@ -161,7 +161,7 @@ impl Client {
         let (sender, dialled) = watch::channel(None);
         *dial = Some(dialled.clone());
         let client = self.clone();
-        self.runtime.spawn(async move {
+        spawn_boxed(&self.runtime, async move {
             let connection = client.dial_once().await;
             let failed = connection.is_err();
             let _ = sender.send_replace(Some(connection));
@@ -449,7 +449,7 @@ impl Client {
         let (sender, logged_in) = watch::channel(None);
         *login = Some(logged_in.clone());
         let (client, connection) = (self.clone(), connection.clone());
-        self.runtime.spawn(async move {
+        spawn_boxed(&self.runtime, async move {
             let result = client.log_in_once(&connection).await;
             if result.as_ref().is_err_and(Error::is_transient) {
                 client.abandon(&connection);

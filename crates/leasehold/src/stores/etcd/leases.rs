@@ -11,7 +11,7 @@ use super::connection::{Client, Effect};
 use super::error::CallError;
 use super::messages::{LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseRevokeResponse, LeaseTtl};
 use super::stream::{Outbox, Protocol};
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant, Now};
 use crate::stores::lease_pool::{LeasePool, SharedLease, runtime_shut_down};
 use crate::types::{Error, ErrorKind, Name, Result};
@@ -220,7 +220,7 @@ impl Leases {
         let (sender, reply) = oneshot::channel();
         let client = self.client.clone();
         // Spawned so that the lease is revoked, not leaked, if the caller is cancelled.
-        self.client.runtime.spawn(async move {
+        spawn_boxed(&self.client.runtime, async move {
             let granted = grant(&client, ttl, false, deadline).await;
             if let Err(Ok(lease)) = sender.send(granted) {
                 let _ = revoke(&client, lease.id).await;
@@ -257,7 +257,7 @@ impl Leases {
         }
         lease.mark_expired();
         let (client, id) = (self.client.clone(), lease.id);
-        self.client.runtime.spawn(async move { revoke(&client, id).await });
+        spawn_boxed(&self.client.runtime, async move { drop(revoke(&client, id).await) });
     }
 
     /// Sends a keep-alive. Returns false if the lease no longer exists.

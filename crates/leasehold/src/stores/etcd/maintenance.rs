@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use super::EtcdStore;
 use super::claims::Entry;
 use super::leases::Lease;
+use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 
 /// Bounds on the pause between keep-alive rounds.
@@ -23,8 +24,8 @@ const RETENTION: Duration = Duration::from_secs(60);
 
 impl EtcdStore {
     pub(super) fn start_maintenance(self: &Arc<Self>) {
-        self.client.runtime.spawn(keep_leases_alive(Arc::downgrade(self)));
-        self.client.runtime.spawn(reap(Arc::downgrade(self)));
+        spawn_boxed(&self.client.runtime, keep_leases_alive(Arc::downgrade(self)));
+        spawn_boxed(&self.client.runtime, reap(Arc::downgrade(self)));
     }
 
     async fn send_keep_alive(&self, lease: &Arc<Lease>) {

@@ -10,6 +10,7 @@ use super::error::CallError;
 use super::keys::{Position, Value, Wait, holder, token, waiter};
 use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest};
 use crate::clock::Instant;
+use crate::clock::task::spawn_boxed;
 use crate::types::{LockView, Name, Record, Result, Ticket};
 
 /// How many waits of one owner are read; it normally has one. Must fit in a transaction (128 operations).
@@ -31,7 +32,7 @@ impl EtcdStore {
             Value::read(&entry.value)
             && let Some(announcement) = self.announcement(entry, &owner)
         {
-            self.client.runtime.spawn(async move {
+            spawn_boxed(&self.client.runtime, async move {
                 // This claim's next deadlock check retries.
                 if let Err(error) = announcement.await {
                     tracing::debug!(%error, "could not record that an owner is waiting");

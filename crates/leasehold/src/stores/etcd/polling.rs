@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use super::connection::{Client, MAX_BATCH};
 use super::messages::{KeyValue, RangeRequest};
 use crate::clock;
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 
 /// How long a batch collects keys before it is sent.
 const BATCH_WINDOW: Duration = Duration::from_millis(100);
@@ -30,7 +30,7 @@ impl Poller {
         };
         if is_first {
             let (due, client) = (self.0.clone(), client.clone());
-            client.runtime.clone().spawn(async move {
+            spawn_boxed(&client.runtime.clone(), async move {
                 clock::sleep(BATCH_WINDOW).await;
                 let mut due = std::mem::take(&mut *locked(&due));
                 while !due.is_empty() {

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::connection::Client;
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::types::Result;
 
 /// The state that a stream's callers share with the task that reads its replies.
@@ -57,7 +57,7 @@ impl<R> Outbox<R> {
             let (sender, requests) = mpsc::unbounded_channel();
             let _ = sender.send(request);
             *self = Self { stream: self.stream + 1, sender: Some(sender) };
-            client.runtime.spawn(run(client.clone(), Arc::downgrade(state), self.stream, requests));
+            spawn_boxed(&client.runtime, run(client.clone(), Arc::downgrade(state), self.stream, requests));
         }
         self.stream
     }

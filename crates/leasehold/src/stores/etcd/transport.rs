@@ -22,6 +22,7 @@ use tonic::codegen::{BoxFuture, Bytes, Service, StdError};
 
 use super::config::EtcdConfig;
 use crate::clock;
+use crate::clock::task::spawn_boxed;
 use crate::store::tls;
 use crate::types::Result;
 
@@ -111,7 +112,7 @@ impl Transport {
             .await?;
         let open = Arc::new(());
         let pings = connection.ping_pong();
-        runtime.spawn(drive(connection, pings, Arc::downgrade(&open)));
+        spawn_boxed(runtime, drive(connection, pings, Arc::downgrade(&open)));
         Ok(Self { calls, member: member.clone(), runtime: runtime.clone(), open })
     }
 
@@ -122,7 +123,7 @@ impl Transport {
     /// Writes the available part of a request body, and spawns a task for the rest.
     fn send_body(&self, mut body: tonic::body::Body, mut stream: SendStream<Bytes>) {
         if write(&mut body, &mut stream, &mut Context::from_waker(Waker::noop())).is_pending() {
-            self.runtime.spawn(poll_fn(move |cx| write(&mut body, &mut stream, cx)));
+            spawn_boxed(&self.runtime, poll_fn(move |cx| write(&mut body, &mut stream, cx)));
         }
     }
 }

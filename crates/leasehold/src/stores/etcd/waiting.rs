@@ -10,6 +10,7 @@ use super::keys::{Position, token};
 use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest};
 use super::queue::Ahead;
 use super::watches::Watch;
+use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 use crate::store::Woken;
 use crate::types::{Error, Grant, Result, Ticket};
@@ -200,7 +201,7 @@ impl EtcdStore {
             put,
         );
         let (client, entry) = (self.client.clone(), entry.clone());
-        self.client.runtime.spawn(async move {
+        spawn_boxed(&self.client.runtime, async move {
             let deadline = client.deadline(None);
             if let Err(error) = client.write(request, deadline).await {
                 if matches!(error, CallError::Denied(_)) {

@@ -1,6 +1,5 @@
 //! The checks of `doctor` for a quorum.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,14 +19,14 @@ impl Quorum {
             .map(|node| Call::with(node, |node| async move { Ok(node.store().await?.diagnose().await) }));
         let mut race = Race::new(calls.collect(), &self.runtime, clock::now().plus(DIAGNOSE_TIMEOUT));
         let deadline = clock::now().plus(DIAGNOSE_TIMEOUT);
-        let mut by_node: BTreeMap<usize, Result<Vec<Finding>>> = BTreeMap::new();
+        let mut by_node: Vec<Option<Result<Vec<Finding>>>> = vec![None; self.nodes.len()];
         while let Some((index, findings)) = race.next_before(deadline).await {
-            by_node.insert(index, findings);
+            by_node[index] = Some(findings);
         }
         let mut findings = self.quorum_findings();
         for node in &self.nodes {
             let location = node.location();
-            let (severity, found) = match by_node.get(&node.index) {
+            let (severity, found) = match &by_node[node.index] {
                 _ if !node.is_in_service() => (Severity::Warning, format!("set aside: {}", node.reason())),
                 Some(Ok(_)) => (Severity::Good, "in service".to_owned()),
                 Some(Err(error)) => (Severity::Warning, error.to_string()),
@@ -39,7 +38,7 @@ impl Quorum {
                 "requests skip the node; it is probed about once a second and rejoins automatically"
             };
             findings.push(Finding::new(format!("node {location}"), severity, found, meaning));
-            for mut finding in by_node.remove(&node.index).and_then(Result::ok).unwrap_or_default() {
+            for mut finding in by_node[node.index].take().and_then(Result::ok).unwrap_or_default() {
                 finding.check = format!("{location}: {}", finding.check);
                 findings.push(finding);
             }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::Store;
 use crate::types::{
@@ -181,7 +181,7 @@ impl Node {
     /// Forwards the store's revalidation signals until the store or the quorum is dropped.
     fn forward_revalidations(self: &Arc<Self>, store: &Arc<dyn Store>) {
         let (store, revalidate) = (Arc::downgrade(store), Arc::downgrade(&self.revalidate));
-        self.runtime.spawn(async move {
+        spawn_boxed(&self.runtime, async move {
             loop {
                 let Some(strong) = store.upgrade() else { return };
                 // The timeout drops the strong reference regularly, so this task cannot keep the store alive.
@@ -253,7 +253,7 @@ impl Node {
 
     fn start_probing(self: &Arc<Self>) {
         if !std::mem::replace(&mut self.state().probing, true) {
-            self.runtime.spawn(probe_until_back(Arc::downgrade(self)));
+            spawn_boxed(&self.runtime, probe_until_back(Arc::downgrade(self)));
         }
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use super::node::Node;
+use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 
 /// The timeout for calls that finish in the background, in case their store has none.
@@ -82,7 +83,7 @@ impl<T: Send + 'static> Drop for Race<T> {
             return;
         }
         let (mut calls, slow_at) = (std::mem::take(&mut self.calls), self.slow_at);
-        self.runtime.spawn(async move {
+        spawn_boxed(&self.runtime, async move {
             if clock::timeout_at(slow_at, finish(&mut calls)).await.is_none() {
                 for call in &calls {
                     call.node.set_aside("timed out");

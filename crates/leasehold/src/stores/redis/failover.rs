@@ -7,9 +7,12 @@ use std::time::Duration;
 
 use redis::Value;
 
+use tokio::runtime::Handle;
+
 use super::format::LockValue;
 use super::store::RedisStore;
 use crate::clock;
+use crate::clock::task::spawn_boxed;
 use crate::types::{ClaimId, Name, Result};
 
 /// Locks read per pipeline.
@@ -23,10 +26,10 @@ pub(super) fn spawn_cleanup(store: &Arc<RedisStore>) {
     let mut masters = store.connector.address_changes();
     masters.mark_unchanged();
     let (weak, runtime) = (Arc::downgrade(store), &store.context.runtime);
-    runtime.spawn(async move {
+    spawn_boxed(runtime, async move {
         while masters.changed().await.is_ok() {
             let Some(store) = Weak::upgrade(&weak) else { return };
-            tokio::spawn(clean_up(store));
+            spawn_boxed(&Handle::current(), clean_up(store));
         }
     });
 }

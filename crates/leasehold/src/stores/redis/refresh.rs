@@ -7,12 +7,15 @@ use std::time::Duration;
 
 use redis::{RedisWrite, Value};
 
+use tokio::runtime::Handle;
+
 use super::format::LockValue;
 use super::limits::{MAX_TTL, MIN_TTL};
 use super::store::RedisStore;
 use super::waiting::queue::LockState;
 use super::waiting::{Attempt, DueRefresh, HANDED_OFF, WaiterTable, Work};
 use super::{error, reply, script};
+use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant, Now};
 use crate::types::{Claim, ClaimId, Error, ErrorKind, Grant, Held, Name, Result};
 
@@ -28,7 +31,7 @@ pub(super) fn install(store: &Arc<RedisStore>) {
     let waiting = Arc::downgrade(&store.waiting);
     store.waiting.starter.set(move || {
         if let Some(waiting) = waiting.upgrade() {
-            drop(runtime.spawn(serve(weak.clone(), waiting)));
+            drop(spawn_boxed(&runtime, serve(weak.clone(), waiting)));
         }
     });
 }
@@ -41,10 +44,10 @@ async fn serve(store: Weak<RedisStore>, waiting: Arc<WaiterTable>) {
             strong.connector.check_listener();
         }
         for due in due {
-            tokio::spawn(refresh_lock(strong.clone(), due));
+            spawn_boxed(&Handle::current(), refresh_lock(strong.clone(), due));
         }
         for (name, id) in orphans {
-            tokio::spawn(release_orphan(strong.clone(), name, id));
+            spawn_boxed(&Handle::current(), release_orphan(strong.clone(), name, id));
         }
         drop(strong);
         if !is_idle {

@@ -44,7 +44,7 @@ pub(super) fn pages(pages: Vec<Page<LockView>>, limit: usize) -> Page<LockView> 
     let end = pages.iter().filter_map(|page| page.next.clone()).min();
     let mut items: Vec<LockView> = pages.into_iter().flat_map(|page| page.items).collect();
     items.retain(|view| end.as_ref().is_none_or(|end| view.name <= *end));
-    items.sort_by(|one, other| one.name.cmp(&other.name));
+    LockView::sort_by_name(&mut items);
     items = dedup(items);
     let next = if items.len() > limit {
         items.truncate(limit);

@@ -223,7 +223,7 @@ impl RingStore {
         match failed {
             Some(error) if items.is_empty() => Err(error),
             _ => {
-                items.sort_by(|one, other| one.name.cmp(&other.name));
+                LockView::sort_by_name(&mut items);
                 let mut items = merge::dedup(items);
                 for view in &mut items {
                     if let (Placement::Migrating(from, to), Some(holder)) =

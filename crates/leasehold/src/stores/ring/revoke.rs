@@ -52,7 +52,9 @@ pub(super) async fn revoke(pair: Pair<'_>, held: &Held, by: &Claim) -> Result<Re
     let wall = u64::try_from(clock::wall().as_micros()).unwrap_or(0);
     let by = by.clone().with_queue(false).with_ballot(FencingToken::new((last + 1).max(wall)));
     let mut nodes = [(pair.old, seen[0]), (pair.new, seen[1])];
-    nodes.sort_by_key(|(_, seen)| *seen == Seen::Free);
+    if seen[0] == Seen::Free && seen[1] != Seen::Free {
+        nodes.swap(0, 1);
+    }
     let mut left: Option<Duration> = None;
     for (node, seen) in nodes {
         match (revoke_at(node, seen, held, &by).await, left) {

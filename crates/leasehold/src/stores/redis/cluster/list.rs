@@ -86,7 +86,7 @@ impl ClusterStore {
                 }
             }
         }
-        views.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        LockView::sort_by_name(&mut views);
         Ok(views)
     }
 }

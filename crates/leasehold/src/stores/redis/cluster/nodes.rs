@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use super::config::ClusterConfig;
 use super::map::SlotMap;
 use crate::clock;
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::keys::SLOTS;
 use crate::stores::redis::shared::SharedState;
@@ -233,7 +233,7 @@ impl Nodes {
 pub(super) fn spawn_map_refresh(nodes: &Arc<Nodes>) {
     // Weak, or the task would keep the nodes alive.
     let (shared, weak) = (nodes.shared.clone(), Arc::downgrade(nodes));
-    drop(nodes.runtime.spawn(async move {
+    drop(spawn_boxed(&nodes.runtime, async move {
         loop {
             shared.map_stale.notified().await;
             let mut pause = MIN_PAUSE;

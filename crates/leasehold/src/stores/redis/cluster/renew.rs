@@ -9,6 +9,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use super::map::{Redirect, not_routed};
 use super::{ClusterStore, MAX_PAUSE, MIN_PAUSE};
 use crate::clock;
+use crate::clock::task::spawn_boxed;
 use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::error::no_reply;
 use crate::stores::redis::renew::RENEW_BATCH;
@@ -106,9 +107,9 @@ impl ClusterStore {
         let mut update_index = |endpoint: &Endpoint, renewed: Vec<(Duration, Name)>| {
             if let (Some(first), false) = (first_slots.get(endpoint), renewed.is_empty()) {
                 let (store, first) = (self.nodes.at(endpoint).store, *first);
-                index_updates.push(
-                    self.nodes.runtime().spawn(async move { store.update_index(first, &renewed).await }),
-                );
+                index_updates.push(spawn_boxed(self.nodes.runtime(), async move {
+                    store.update_index(first, &renewed).await;
+                }));
             }
         };
         let mut calls = JoinSet::new();

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use super::Connection;
 use super::context::ServerContext;
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::stores::redis::address::Address;
 use crate::stores::redis::sentinel::discover::discover;
@@ -123,7 +123,7 @@ impl Connector {
     fn start_dialling(self: &Arc<Self>) -> watch::Receiver<DialOutcome> {
         let (sender, receiver) = watch::channel(None);
         let this = self.clone();
-        self.context.runtime.spawn(async move {
+        spawn_boxed(&self.context.runtime, async move {
             let deadline = this.context.deadline();
             let outcome = match clock::timeout_at(deadline, this.dial()).await {
                 Some(outcome) => outcome,
@@ -195,7 +195,7 @@ impl Connector {
         }
         if stale.is_some() || has_changed {
             let this = self.clone();
-            self.context.runtime.spawn(async move {
+            spawn_boxed(&self.context.runtime, async move {
                 if let Err(error) = this.connection(this.context.deadline()).await {
                     tracing::debug!(%error, "the new master cannot be reached yet");
                 }

@@ -22,6 +22,7 @@ use super::batch::{CommandBatcher, Job, NoReply, SendOptions, command, single_re
 use super::error::{self, Rejection};
 use super::script::ScriptRef;
 use super::sentinel::tracker::Master;
+use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Result};
 use context::ServerContext;
@@ -337,7 +338,7 @@ impl Connection {
             return;
         }
         let (connection, timeout) = (self.clone(), self.context.timeout());
-        self.context.runtime.spawn(async move {
+        spawn_boxed(&self.context.runtime, async move {
             let mut inner = connection.inner.clone();
             let ping = redis::cmd("PING");
             let reply = clock::timeout_at(clock::now().plus(timeout), inner.send_packed_command(&ping)).await;

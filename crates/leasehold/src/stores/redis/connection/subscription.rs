@@ -15,7 +15,7 @@ use redis::{ProtocolVersion, PushInfo, PushKind, Value};
 use super::connector::{Connector, State};
 use super::listener::{ListenError, Listener, ListenerState};
 use super::{Connection, options};
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant, task};
 use crate::stores::redis::keys::slot_tag;
 use crate::types::Result;
@@ -282,7 +282,7 @@ impl Connector {
         }
         *listener.checked_at() = now;
         let this = self.clone();
-        self.context.runtime.spawn(async move {
+        spawn_boxed(&self.context.runtime, async move {
             let _guard = connection.subscribing.lock().await;
             if !connection.receives_on(&listener) {
                 return;
@@ -313,7 +313,7 @@ impl Connector {
         // Assume failure for now, so that only one attempt runs at a time.
         *connection.sharded_failed_at() = Some(clock::now());
         let this = self.clone();
-        self.context.runtime.spawn(async move {
+        spawn_boxed(&self.context.runtime, async move {
             let _guard = connection.subscribing.lock().await;
             if connection.listening.load(Ordering::Acquire) == connection.generation {
                 // The plain subscription stays, for claims that are queued with its channel.

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use redis::{ProtocolVersion, Value};
-use tokio::task::JoinSet;
 
 use super::client::{connect_error, open, query, timed_out};
 use crate::clock;
@@ -42,16 +42,10 @@ pub(crate) async fn check_sentinels(
 /// A finding for each sentinel, and the replicas that one of them reports.
 async fn sentinels(context: &Arc<ServerContext>) -> (Vec<Finding>, Vec<HashMap<String, String>>) {
     let hosts = context.sentinels().map_or(&[][..], |sentinels| &sentinels.hosts);
-    let mut queries = JoinSet::new();
-    for number in 0..hosts.len() {
-        let context = context.clone();
-        queries.spawn(async move { (number, query_sentinel(&context, number).await) });
-    }
-    let mut replies = queries.join_all().await;
-    replies.sort_by_key(|(number, _)| *number);
+    let replies = join_all((0..hosts.len()).map(|number| query_sentinel(context, number))).await;
     let (mut findings, mut replicas) = (Vec::new(), Vec::new());
-    for (number, reply) in replies {
-        let check = format!("sentinel {}", hosts[number]);
+    for (host, reply) in hosts.iter().zip(replies) {
+        let check = format!("sentinel {host}");
         match reply {
             Ok(report) => {
                 findings.push(assess(check, &report));
@@ -151,18 +145,17 @@ async fn clocks(
     replicas: Vec<HashMap<String, String>>,
 ) -> Vec<Finding> {
     let Ok(master) = ahead_by(context, connection).await else { return Vec::new() };
-    let mut queries = JoinSet::new();
+    let mut queries = Vec::new();
     for replica in replicas {
-        let context = context.clone();
         let name = replica.get("ip").cloned().unwrap_or_default();
         let port = replica.get("port").and_then(|port| port.parse().ok()).unwrap_or_default();
-        queries.spawn(async move {
+        queries.push(async move {
             let host = Endpoint { host: name, port };
-            let ahead = replica_ahead_by(&context, &host).await;
+            let ahead = replica_ahead_by(context, &host).await;
             clock_finding(&host, ahead.map(|ahead| ahead - master))
         });
     }
-    let mut findings = queries.join_all().await;
+    let mut findings = join_all(queries).await;
     findings.sort_by(|one, other| one.check.cmp(&other.check));
     findings
 }

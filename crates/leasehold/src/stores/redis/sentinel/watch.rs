@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use super::client::{open, query_master};
 use super::tracker::Master;
 use crate::clock;
+use crate::clock::task::spawn_boxed;
 use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::connection::connector::Connector;
 use crate::stores::redis::connection::dial::OwnedConnection;
@@ -27,8 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Starts the tasks that watch for failovers until the connector is dropped.
 pub(crate) fn spawn_watchers(connector: &Arc<Connector>) {
-    connector.context.runtime.spawn(listen(Arc::downgrade(connector)));
-    connector.context.runtime.spawn(poll_all(Arc::downgrade(connector)));
+    spawn_boxed(&connector.context.runtime, listen(Arc::downgrade(connector)));
+    spawn_boxed(&connector.context.runtime, poll_all(Arc::downgrade(connector)));
 }
 
 /// Follows one sentinel at a time, moving to the next when it fails.
