@@ -28,6 +28,7 @@ const MAX_ROUNDS: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a lock that was neither released nor lost is tracked after its lease expires.
 const RETENTION: Duration = Duration::from_secs(60);
+const BACK_OUT_FAILED: &str = "could not release the migrating lock on one of its two nodes";
 
 /// The two nodes of a migrating name.
 #[derive(Clone, Copy, Debug)]
@@ -74,6 +75,10 @@ struct Entry {
     token: Option<FencingToken>,
     /// When this entry expires, or `None` while the claim is waiting.
     until: Option<Instant>,
+    /// Whether the caller has begun to release the claim.
+    is_releasing: bool,
+    /// Whether a back-out is in flight or went unanswered.
+    is_backing_out: bool,
 }
 
 /// A claim's state on one of the two nodes.
@@ -205,6 +210,8 @@ impl Migrations {
             renew_at: Instant::FAR,
             token: None,
             until: None,
+            is_releasing: false,
+            is_backing_out: false,
         });
     }
 
@@ -222,6 +229,12 @@ impl Migrations {
     /// Submits a claim to both nodes, the old one first, until both grant it with the same token.
     pub(super) async fn acquire(&self, pair: Pair<'_>, claim: &Claim) -> Result<Acquired> {
         self.track(claim);
+        if self.with(claim.id, |entry| entry.is_backing_out) == Some(true) {
+            // That release could arrive after a new grant and undo it, so only a new claim can succeed. A
+            // waiter would keep resubmitting this one after a transient error.
+            let kind = if claim.queue { ErrorKind::Rejected } else { ErrorKind::Unknown };
+            return Err(Error::new(kind, BACK_OUT_FAILED).for_name(&claim.name).advise("try again"));
+        }
         let mut proposal = claim.clone();
         let mut tokens = (FencingToken::new(0), FencingToken::new(0));
         for round in 0..MAX_ROUNDS {
@@ -335,12 +348,12 @@ impl Migrations {
         let Some(held) = self.with(claim.id, |entry| entry.leg(side).held(&base, claim.queue)) else {
             return Ok(());
         };
+        self.with(claim.id, |entry| entry.is_backing_out = true);
         pair.at(side).release(&held).await.map_err(|error| {
-            Error::new(ErrorKind::Unknown, "could not release the migrating lock on one of its two nodes")
-                .for_name(&claim.name)
-                .caused_by(error)
+            self.with(claim.id, |entry| entry.is_backing_out = error.kind() == ErrorKind::Unknown);
+            Error::new(ErrorKind::Unknown, BACK_OUT_FAILED).for_name(&claim.name).caused_by(error)
         })?;
-        self.with(claim.id, |entry| *entry.leg(side) = Leg::default());
+        self.with(claim.id, |entry| (*entry.leg(side), entry.is_backing_out) = (Leg::default(), false));
         self.forget_if_clean(claim.id);
         Ok(())
     }
@@ -409,7 +422,7 @@ impl Migrations {
             if let (Ok(Renewal::Renewed(left)), true) = (reply, entry.until.is_some()) {
                 entry.until = Some(clock::now().plus(*left).plus(RETENTION));
             }
-            entry.token.is_some() && entry.token == held.token
+            entry.token.is_some() && entry.token == held.token && !entry.is_releasing
         });
         is_known == Some(true) && matches!(reply, Ok(Renewal::Lost))
     }
@@ -420,6 +433,7 @@ impl Migrations {
         for side in [Side::New, Side::Old] {
             let leg = self.with(held.id, |entry| {
                 let queues = entry.claim.queue;
+                entry.is_releasing = true;
                 entry.until = Some(clock::now().plus(entry.claim.ttl).plus(RETENTION));
                 let leg = entry.leg(side);
                 (leg.is_sent, leg.released, leg.held(held, queues))

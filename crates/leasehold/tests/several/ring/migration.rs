@@ -288,6 +288,25 @@ async fn failure_in_the_second_round_releases_both_nodes() {
 }
 
 #[tokio::test]
+async fn claim_is_not_granted_while_its_back_out_may_still_arrive() {
+    let stores = [(); 2].map(|()| Arc::new(MemoryStore::new()));
+    let [old, new] = [0, 1].map(|at: usize| Node::new(stores[at].clone()).named(["old", "new"][at]));
+    let ring = RingStore::new(vec![old.removing(), new.adding()]).unwrap();
+    let claim = |id: u8| Claim::new(Name::new("a").unwrap(), ClaimId::from_bytes([id; 16]), ms(60_000));
+    // The new node is busy, and the release of the old one is delayed.
+    assert!(matches!(stores[1].acquire(&claim(1)).await, Ok(Acquired::Granted(_))));
+    stores[0].inject(Verb::Release, [Fault::Late]);
+    assert_eq!(ring.acquire(&claim(2)).await.unwrap_err().kind(), ErrorKind::Unknown);
+    stores[1].release(&Held::unanswered(&claim(1))).await.unwrap();
+
+    assert_eq!(ring.acquire(&claim(2)).await.unwrap_err().kind(), ErrorKind::Unknown);
+    ring.release(&Held::unanswered(&claim(2))).await.unwrap();
+    assert!(matches!(ring.acquire(&claim(3)).await, Ok(Acquired::Granted(_))));
+    stores[0].deliver_late();
+    assert!(matches!(stores[0].acquire(&claim(4)).await, Ok(Acquired::Busy(_))));
+}
+
+#[tokio::test]
 async fn excessive_clock_skew_is_an_error_and_leaves_nothing() {
     let clocked = || RedisServer::builder().own_clock().start();
     let migration = Migration::over([clocked(), clocked(), clocked()]).await;
