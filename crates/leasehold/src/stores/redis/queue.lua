@@ -55,7 +55,8 @@ local function queue_of(lock, fence, now_text)
   local reachable = {}
   local queue = {}
 
-  local function integer(number) return string.format('%.0f', number) end
+  -- Formatting is slow, and most tokens equal the time.
+  local function integer(number) return number == now and now_text or string.format('%.0f', number) end
   local function waiter_key(claim) return key('waiter') .. ':' .. claim end
   local function heartbeat_key(process) return key('heard') .. ':' .. process end
   -- Translates WRONGTYPE on one of the queue's keys.
@@ -82,7 +83,7 @@ local function queue_of(lock, fence, now_text)
   -- Marks the fence and the lock's value, so that a release or a claim of the lock checks the queue.
   local function mark(value)
     if value and sub(value, 1, 4) == 'lh1:' and sub(value, 37, 37) == ':' then
-      call('SETRANGE', lock, 36, QUEUE_MARK)
+      call('SETRANGE', lock, '36', QUEUE_MARK)
     end
     local last, marks, is_corrupt = queue.last_token()
     if is_corrupt or sub(marks, 1, 1) == QUEUE_MARK then return end
@@ -119,7 +120,7 @@ local function queue_of(lock, fence, now_text)
   local function next_in_order(claim)
     while dequeued < MAX_DEQUEUED do
       -- An error has no first element either. A key of the wrong type is reported when a claim joins.
-      local first = pcall('ZRANGEBYSCORE', order, '-inf', '+inf', 'LIMIT', 0, 1)[1]
+      local first = pcall('ZRANGEBYSCORE', order, '-inf', '+inf', 'LIMIT', '0', '1')[1]
       if not first then return end
       local entry = call('GET', waiter_key(first))
       -- Without its mode, the entry has the format of the list.
@@ -218,7 +219,7 @@ local function queue_of(lock, fence, now_text)
     local tokens, wait = options.tokens, options.wait
     local process, window, limit, since = wait.process, wait.window, wait.limit, wait.since
     local heartbeat = now_text .. ' ' .. window .. ' ' .. wait.attempt
-    local listed, known = pcall('LRANGE', front, 0, -1), pcall('HGET', alive, PROCESS_FIELD .. process)
+    local listed, known = pcall('LRANGE', front, '0', '-1'), pcall('HGET', alive, PROCESS_FIELD .. process)
     if listed.err then return bad_queue(listed) end
     if type(known) == 'table' then return bad_queue(known) end
     local set = pcall('SET', heartbeat_key(process), heartbeat, 'PX', window)
@@ -293,7 +294,7 @@ local function queue_of(lock, fence, now_text)
       if entry and not has_v2 and not is_v2(entry) then
         -- Release 1 scripts never refill the list, so a claim in `order` may be older than this one.
         call('LPUSH', front, entry)
-        fill_front(call('LRANGE', front, 0, -1), claim)
+        fill_front(call('LRANGE', front, '0', '-1'), claim)
         has_v2, entry = true, call('LPOP', front)
       end
       if entry then
@@ -316,8 +317,8 @@ local function queue_of(lock, fence, now_text)
         local token = math.max(now, (last or 0) + 1)
         local same_period = last and period(last) == period(now)
         last = token + tokens - 1
-        fill_front(call('LRANGE', front, 0, -1), claim)
-        local more = kept[1] ~= nil or queue.exists()
+        local listed = queue.exists() and call('LRANGE', front, '0', '-1')
+        local more = listed and (fill_front(listed, claim) or listed[1]) or kept[1]
         local fence_text = integer(last) .. queue.marks_of(marks, more)
         local set
         -- Fence first: if memory runs out before the lock is written, only a token is wasted.
@@ -372,7 +373,7 @@ local function queue_of(lock, fence, now_text)
   -- Returns the queue length, the entries of the first `limit` claims and of `claim`, and the number of
   -- entries read. Among the first `checked`, claims of disconnected processes are omitted.
   function queue.view(limit, claim, checked)
-    local listed = pcall('LRANGE', front, 0, -1)
+    local listed = pcall('LRANGE', front, '0', '-1')
     if listed.err then return 0, {}, 0 end
     local count, wanted = length(listed, 10000), math.max(limit, checked)
     if math.min(count, wanted) > #listed then
@@ -399,7 +400,7 @@ local function queue_of(lock, fence, now_text)
   function queue.leave(claim)
     call('DEL', waiter_key(claim))
     pcall('ZREM', order, claim)
-    local listed, left = pcall('LRANGE', front, 0, -1), {}
+    local listed, left = pcall('LRANGE', front, '0', '-1'), {}
     for i = 1, #listed do
       if sub(listed[i], 3, 34) == claim then
         call('LREM', front, 1, listed[i])
@@ -436,7 +437,7 @@ local function queue_of(lock, fence, now_text)
     if not queue.exists() then return ranks, more end
     local heartbeat = now_text .. ' ' .. window .. ' ' .. attempt
     if claims[1] then call('SET', heartbeat_key(process), heartbeat, 'PX', window) end
-    local listed = pcall('LRANGE', front, 0, -1)
+    local listed = pcall('LRANGE', front, '0', '-1')
     if listed.err then return bad_queue(listed) end
     for i = 1, claims[1] and #listed or 0 do
       if process_of(listed[i]) == process then
@@ -449,7 +450,7 @@ local function queue_of(lock, fence, now_text)
       if select(3, queue.last_token()) then return redis.error_reply('BADFENCE token') end
       local _, left = queue.hand_off()
       more = left
-      listed = call('LRANGE', front, 0, -1)
+      listed = call('LRANGE', front, '0', '-1')
     end
     fill_front(listed)
     local positions = {}
