@@ -416,9 +416,11 @@ impl Mutex {
         };
         // Local hand-offs need renewals (or each holder inherits less lease), a queue in the store (to be
         // fair to other processes), and a token per holder. Deadlocks are found only in the store's queue.
+        if passes == 0 || !self.options.renew || self.options.owner.is_some() {
+            return Ok(None);
+        }
         let guarantees = self.keeper.store().guarantees();
-        let is_fifo = passes == 0 || !self.options.renew || self.options.owner.is_some();
-        if is_fifo || !guarantees.fifo || !guarantees.takes_ballots {
+        if !guarantees.fifo || !guarantees.takes_ballots {
             return Ok(None);
         }
         let key = QueueKey {
@@ -435,6 +437,16 @@ impl Mutex {
     }
 
     fn record(&self) -> Result<Arc<str>> {
+        // Most mutexes are created for one lock call and have this record, which is slow to encode.
+        static PLAIN: OnceLock<(u32, Arc<str>)> = OnceLock::new();
+        let LockOptions { owner, label, metadata, .. } = &*self.options;
+        if owner.is_none() && label.is_none() && metadata.is_empty() {
+            let (process, record) =
+                PLAIN.get_or_init(|| (clock::process(), Record::of_this_process().encode().into()));
+            if *process == clock::process() {
+                return Ok(record.clone());
+            }
+        }
         self.record.get_or_init(|| self.encode_record()).clone()
     }
 
