@@ -54,8 +54,9 @@
 //!
 //! # Runtimes
 //!
-//! The futures of this crate work on any executor: connections and renewals run on a background thread, and
-//! timers on another. [`blocking`] offers the same API without async.
+//! The futures of this crate work on any executor: renewals and the main connection run on a background
+//! thread, and timers on another. [`blocking`] offers the same API without async. On a multi-threaded tokio
+//! runtime without I/O, add `direct=no` to a Redis URL.
 
 /// Runs the code in the README and in `docs/` as doctests.
 #[cfg(doctest)]

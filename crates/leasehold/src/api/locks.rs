@@ -20,9 +20,9 @@ use crate::types::{
     Query, Record, Released, Renewal, Result,
 };
 
-/// The locks of one store, served by one connection and one keeper thread.
+/// The locks of one store, served by one keeper thread.
 ///
-/// Create one per store and process; clones share the connection and the thread. Dropping the last handle
+/// Create one per store and process; clones share the connections and the thread. Dropping the last handle
 /// (`Locks`, [`Mutex`] or [`Guard`](crate::Guard)) waits for releases in flight, by default for up to 500 ms.
 /// A `static` is never dropped: see [`close`](Self::close).
 ///

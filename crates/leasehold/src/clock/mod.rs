@@ -12,7 +12,10 @@ use std::time::Duration;
 use pin_project_lite::pin_project;
 
 mod instant;
+pub(crate) mod poller;
 mod random;
+#[cfg(feature = "redis-plain")]
+pub(crate) mod readiness;
 mod simulated;
 mod system;
 pub(crate) mod task;

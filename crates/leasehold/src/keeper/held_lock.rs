@@ -314,6 +314,10 @@ impl RenewalPermit {
         Self(Some(lock))
     }
 
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.0.as_ref().is_some_and(|lock| lock.state().phase == Phase::Stopped)
+    }
+
     /// Consumes the permit without freeing it, which `apply_renewal` does instead.
     pub(crate) fn into_lock(mut self) -> Option<Arc<HeldLock>> {
         self.0.take()

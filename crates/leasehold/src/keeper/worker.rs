@@ -346,7 +346,10 @@ impl RenewalInFlight {
             let reply = replies
                 .next()
                 .unwrap_or_else(|| Err(Error::new(ErrorKind::Unknown, "the store did not reply")));
-            self.worker.finish_renewal(permit, self.sent, &reply, now);
+            // A release that overtakes the renewal on another connection is no loss.
+            if !(matches!(reply, Ok(Renewal::Lost)) && permit.is_stopped()) {
+                self.worker.finish_renewal(permit, self.sent, &reply, now);
+            }
         }
     }
 }

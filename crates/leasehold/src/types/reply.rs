@@ -51,7 +51,7 @@ pub struct Grant {
     pub token: FencingToken,
     /// The lease, counted from the store's reply. May differ from the requested TTL.
     pub ttl: Duration,
-    /// Identifies the connection that carried the claim; 0 if the store does not need it.
+    /// Identifies the store's connection at the time; 0 if the store does not need it.
     pub session: u64,
 }
 

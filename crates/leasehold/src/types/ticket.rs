@@ -21,7 +21,7 @@ pub struct Ticket {
     pub name: Name,
     /// The waiting claim.
     pub id: ClaimId,
-    /// Identifies the connection that carried the claim; 0 if the store does not need it.
+    /// Identifies the store's connection at the time; 0 if the store does not need it.
     pub session: u64,
     ahead: Option<u64>,
     holder: Option<Holder>,

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use futures_util::FutureExt as _;
 use leasehold::store::Store;
 use leasehold::stores::redis::{RedisConfig, RedisStore};
 use leasehold::stores::sqlite::{Options, SqliteStore};
@@ -11,7 +12,8 @@ use leasehold::{Claim, Name, clock};
 use pollster::block_on;
 
 use crate::common::{ms, this_test};
-use crate::support::own_process::{self};
+use crate::support::own_process;
+use crate::support::redis_server::{claim, cmd, store};
 
 const OUTPUT: &str = "LEASEHOLD_TEST_FORK";
 
@@ -160,6 +162,47 @@ fn dropping_a_store_in_a_forked_child_keeps_the_parents_connection() {
     let server = leasehold_chaos::servers::RedisServer::start();
     let url = format!("redis://127.0.0.1:{}?timeout=500ms", server.port());
     assert_eq!(run_forking(this_test!(), &[(SERVER, &url)]), ["child: dropped", "parent: Ok(\"answered\")"]);
+}
+
+#[test]
+fn forked_child_neither_uses_nor_deregisters_a_direct_socket() {
+    const SERVER: &str = "LEASEHOLD_TEST_FORK_DIRECT";
+    if let Some(output) = output_file() {
+        let store = block_on(store(&std::env::var(SERVER).unwrap())).unwrap();
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_io().build().unwrap();
+        let mut raw = redis::Client::open(std::env::var(SERVER).unwrap()).unwrap().get_connection().unwrap();
+        leasehold_chaos::eventually("a direct socket is used", || {
+            let _ = runtime.block_on(store.acquire(&claim("parent")));
+            let clients: String = cmd(&mut raw, &[b"CLIENT", b"LIST"]);
+            clients.lines().any(|client| client.contains("resp=2") && client.contains("cmd=evalsha"))
+        });
+        let parent = std::process::id();
+        fork();
+        if std::process::id() == parent {
+            wait_for_child(&output);
+            report(&output, "parent");
+        } else {
+            let before = epoll_registrations();
+            let outcome = runtime.block_on(async { store.acquire(&claim("child")).now_or_never() });
+            drop(store);
+            report(&output, &format!("{outcome:?}, {} removed", before - epoll_registrations()));
+        }
+        exit_together(&output);
+    }
+    let server = leasehold_chaos::servers::RedisServer::start();
+    let proxy = leasehold_chaos::proxy::Proxy::start(server.port());
+    let output = run_forking(this_test!(), &[(SERVER, &proxy.url())]);
+    assert_eq!(output, ["None, 0 removed", "parent"]);
+    leasehold_chaos::eventually("the proxy has read everything", || proxy.open_connections() == 0);
+    assert_eq!(proxy.count(|command| command.mentions("child")), 0);
+}
+
+/// The number of descriptors that this process's epoll instances watch.
+fn epoll_registrations() -> usize {
+    let descriptors = std::fs::read_dir("/proc/self/fdinfo").unwrap().flatten();
+    let infos = descriptors.filter_map(|descriptor| std::fs::read_to_string(descriptor.path()).ok());
+    infos.map(|info| info.matches("tfd:").count()).sum()
 }
 
 #[test]

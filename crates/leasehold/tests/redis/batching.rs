@@ -9,27 +9,16 @@ use futures_util::future::join_all;
 use leasehold::store::Store;
 use leasehold::stores::redis::RedisStore;
 use leasehold::{Acquired, Claim, ErrorKind, Held, Released, Renewal};
-use leasehold_chaos::proxy::{Command, Proxy};
 use pollster::block_on;
 
 use crate::helpers::{current_thread, store_on};
 use crate::support::redis_server::{Server, calls, claim, cmd, fresh, hold, store};
 
 #[test]
-fn single_command_is_sent_on_the_calling_thread() {
+fn shutting_down_the_stores_runtime_fails_its_requests() {
     let server = Server::start(&[]);
-    let proxy = Proxy::start(server.port);
     let runtime = current_thread();
-    let store = store_on(&runtime, &proxy.url());
-    let held = runtime.block_on(hold(&store, &claim("a")));
-    proxy.forget();
-    // From here on, the connection's runtime is idle.
-    let mut releasing = Box::pin(store.release(&held));
-    assert!(releasing.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-    proxy.wait_for(1, Command::is_script);
-    // Reading the reply needs the runtime.
-    assert_eq!(runtime.block_on(releasing).unwrap(), Released::Released);
-    // Shutting the runtime down fails the pending request.
+    let store = store_on(&runtime, &server.url());
     let mine = claim("b");
     let mut acquiring = Box::pin(store.acquire(&mine));
     assert!(acquiring.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());

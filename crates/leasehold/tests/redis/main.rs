@@ -7,6 +7,7 @@ mod support;
 mod batching;
 mod capabilities;
 mod cluster;
+mod direct;
 mod errors;
 mod helpers;
 mod holder;

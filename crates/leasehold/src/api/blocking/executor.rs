@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::Semaphore;
 
-use crate::clock;
+use crate::clock::{self, poller};
 
 /// Stable, because users filter their logs by it.
 const LOG_TARGET: &str = "leasehold::blocking";
@@ -24,9 +24,7 @@ pub(super) fn block_on<F: Future>(work: F) -> F::Output {
     let mut work = pin!(tokio::task::unconstrained(work));
     if Runtime::try_current().is_ok() {
         let soon = clock::now().plus(WARN_AFTER);
-        if let Some(done) =
-            pollster::block_on(tokio::task::unconstrained(clock::timeout_at(soon, work.as_mut())))
-        {
+        if let Some(done) = poller::block_on(pin!(clock::timeout_at(soon, work.as_mut()))) {
             return done;
         }
         if is_in_task() {
@@ -37,7 +35,7 @@ pub(super) fn block_on<F: Future>(work: F) -> F::Output {
             );
         }
     }
-    pollster::block_on(work)
+    poller::block_on(work)
 }
 
 /// Whether this thread is running a tokio task. Only tasks have a budget, which this exhausts; code that may

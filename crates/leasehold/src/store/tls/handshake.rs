@@ -58,6 +58,17 @@ impl Client {
             })
         })
     }
+
+    /// Like [`connect`](Self::connect), but returns a non-blocking stream that belongs to no runtime.
+    #[cfg(feature = "redis-plain")]
+    pub(crate) async fn connect_detached(
+        &self,
+        host: &str,
+        stream: TcpStream,
+    ) -> io::Result<rustls::StreamOwned<rustls::ClientConnection, std::net::TcpStream>> {
+        let (stream, session) = self.connect(host, stream).await.map_err(io::Error::other)?.into_inner();
+        Ok(rustls::StreamOwned::new(session, stream.into_std()?))
+    }
 }
 
 impl fmt::Debug for Client {

@@ -17,6 +17,16 @@ impl Client {
     pub(crate) async fn connect(&self, _: &str, _: TcpStream) -> Result<TcpStream> {
         match *self {}
     }
+
+    #[cfg(feature = "redis-plain")]
+    #[expect(clippy::unused_async, reason = "as in a build that has TLS")]
+    pub(crate) async fn connect_detached(
+        &self,
+        _: &str,
+        _: TcpStream,
+    ) -> std::io::Result<std::net::TcpStream> {
+        match *self {}
+    }
 }
 
 pub(crate) fn failed(_: &(dyn std::error::Error + 'static)) -> Option<Error> {

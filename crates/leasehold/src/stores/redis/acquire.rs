@@ -109,7 +109,9 @@ impl RedisStore {
     async fn submit(&self, request: &Request<'_>, attempt: Option<&Attempt>) -> Result<Acquired> {
         let Request { claim, connection, .. } = *request;
         let is_short = claim.ttl / 3 < self.context.timeout();
-        let options = SendOptions { deadline: request.deadline, is_short, asking: request.routing.asking };
+        let is_ordered = attempt.is_some_and(|attempt| attempt.resubmitted);
+        let options =
+            SendOptions { deadline: request.deadline, is_short, is_ordered, asking: request.routing.asking };
         let job = Box::new(self.acquire_job(request, attempt));
         let reply = self.check_reply(connection.submit(job, options).await?)?;
         let granted = |token, ttl, session| Acquired::Granted(Grant { token, ttl, session });
@@ -158,7 +160,7 @@ impl RedisStore {
 }
 
 /// Writes the JSON options of `acquire.lua`, or nothing for a plain claim. Large numbers are
-/// strings, because Lua formats only 14 digits. `acquire_plain.lua` matches the form without `wait`.
+/// strings, because Lua formats only 14 digits. `acquire_plain.lua` depends on the order of the fields.
 fn write_options(
     out: &mut Vec<u8>,
     claim: &Claim,

@@ -1,24 +1,26 @@
 //! Batches concurrent claims and releases into one command.
 //!
 //! The overhead of a script call exceeds the work for one lock, on both server and client. Jobs that are
-//! ready together are therefore sent together. A lone job is sent immediately: nothing waits for a batch to
-//! fill.
+//! ready together are therefore sent together. Only under high load does a batch wait for more jobs.
 #![expect(clippy::vec_box, reason = "jobs are moved often, and a pointer is cheaper to move")]
 
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::{Cmd, RedisError, RedisWrite, Value};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use super::connection::driver::Driver;
 use super::error::Rejection;
 use super::keys::in_memory;
 use super::script::{self, ScriptRef};
+use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 use crate::types::Result;
 
@@ -91,11 +93,13 @@ impl Job {
     }
 }
 
-/// Batching starts once this many jobs are in flight.
-const MIN_JOBS_TO_BATCH: usize = 2;
 /// With this many commands in flight, new jobs wait for the next reply. That is about an eighth of a round
 /// trip away, which bounds the latency that batching adds.
 const MAX_COMMANDS_IN_FLIGHT: usize = 8;
+/// From this many concurrent jobs on, the server's time per command matters more than latency.
+const HIGH_LOAD: usize = 32;
+/// Bounds the wait for a larger batch, because a distant server is idle for most of a round trip.
+const MAX_LINGER: Duration = Duration::from_millis(1);
 
 /// How to send a job.
 #[derive(Clone, Copy, Debug)]
@@ -105,13 +109,16 @@ pub(super) struct SendOptions {
     pub(super) is_short: bool,
     /// The slot is migrating to this node, so the command needs `ASKING`.
     pub(super) asking: bool,
+    /// The claim may be queued already, so the reply must keep its order relative to push messages.
+    pub(super) is_ordered: bool,
 }
 
 /// Sends the jobs of one connection.
 #[derive(Debug)]
 pub(super) struct CommandBatcher {
     jobs: mpsc::UnboundedSender<Box<Job>>,
-    in_flight: AtomicUsize,
+    /// The number of jobs that await a reply, batched or not.
+    pub(super) load: Arc<AtomicUsize>,
 }
 
 /// Why a job got no reply. Except after `NotSent`, it may have been executed.
@@ -125,41 +132,23 @@ pub(super) enum NoReply {
     Ended,
 }
 
-struct InFlight<'a>(&'a AtomicUsize);
-
-impl Drop for InFlight<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 impl CommandBatcher {
     /// Spawns the batching task, which lives as long as the batcher. Must be called on the connection's
     /// runtime.
     pub(super) fn open(connection: MultiplexedConnection, closed: Arc<AtomicBool>) -> Self {
         let (jobs, receiver) = mpsc::unbounded_channel();
-        tokio::spawn(serve(receiver, connection, closed));
-        Self { jobs, in_flight: AtomicUsize::new(0) }
+        let load = Arc::new(AtomicUsize::new(0));
+        spawn_boxed(&Handle::current(), serve(receiver, connection, closed, load.clone()));
+        Self { jobs, load }
     }
 
-    pub(super) async fn submit(
-        &self,
-        (connection, driver): (&MultiplexedConnection, &Driver),
-        mut job: Box<Job>,
-        options: SendOptions,
-    ) -> Result<Value, NoReply> {
-        let others = self.in_flight.fetch_add(1, Ordering::Relaxed);
-        let _in_flight = InFlight(&self.in_flight);
+    /// False once the connection's runtime has shut down.
+    pub(super) fn is_running(&self) -> bool {
+        !self.jobs.is_closed()
+    }
+
+    pub(super) async fn submit(&self, mut job: Box<Job>, options: SendOptions) -> Result<Value, NoReply> {
         job.deadline = options.deadline;
-        if others < MIN_JOBS_TO_BATCH {
-            // With nothing to batch, the task would only add latency.
-            let batch = std::slice::from_ref(&job);
-            // Boxed to keep the future of batched jobs small.
-            let reply = Box::pin(call_unbatched(connection, (driver, others == 0), batch));
-            return clock::timeout_at(job.deadline, reply)
-                .await
-                .map_or(Err(NoReply::TimedOut), |reply| reply.map(single_reply).map_err(NoReply::Broken));
-        }
         let (sender, receiver) = oneshot::channel();
         job.reply_to = Some(sender);
         self.jobs.send(job).map_err(|_| NoReply::NotSent)?;
@@ -186,8 +175,8 @@ async fn serve(
     mut jobs: mpsc::UnboundedReceiver<Box<Job>>,
     connection: MultiplexedConnection,
     closed: Arc<AtomicBool>,
+    load: Arc<AtomicUsize>,
 ) {
-    let mut ready = Vec::with_capacity(MAX_BATCH);
     // Claims that will join a queue are rationed, so that a burst of them cannot delay other jobs.
     let mut joining = VecDeque::new();
     // Aborted with the batcher, so that a call that never returns cannot keep the connection open.
@@ -196,32 +185,34 @@ async fn serve(
         while calls.try_join_next().is_some() {}
         if calls.len() >= MAX_COMMANDS_IN_FLIGHT {
             calls.join_next().await;
+        } else if calls.len() >= 2 && jobs.len() < 2 * MAX_BATCH && load.load(Ordering::Relaxed) >= HIGH_LOAD
+        {
+            // The server has one command to run and another waiting, so let this batch grow.
+            clock::timeout_at(clock::now().plus(MAX_LINGER), calls.join_next()).await;
         }
+        let mut first = None;
         if joining.is_empty() {
-            if jobs.recv_many(&mut ready, MAX_BATCH).await == 0 {
-                return;
-            }
-        } else {
-            ready.extend(std::iter::from_fn(|| jobs.try_recv().ok()).take(MAX_BATCH));
+            let Some(job) = jobs.recv().await else { return };
+            first = Some(job);
         }
+        let ready = first.into_iter().chain(std::iter::from_fn(|| jobs.try_recv().ok()));
         let (mut acquires, mut releases) = (Vec::new(), Vec::new());
-        for job in ready.drain(..).filter(|job| job.is_wanted()) {
+        for job in ready.take(2 * MAX_BATCH).filter(|job| job.is_wanted()) {
             match job.operation {
                 Operation::Acquire if job.joins => joining.push_back(job),
                 Operation::Acquire => acquires.push(job),
                 Operation::Release => releases.push(job),
             }
+            if acquires.len().max(releases.len()) == MAX_BATCH {
+                break;
+            }
         }
         let joins = joining.drain(..MAX_JOINING.min(joining.len())).filter(|job| job.is_wanted()).collect();
         for batch in [releases, acquires, joins] {
-            if batch.is_empty() {
-                continue;
-            }
-            let mut parts = by_slot(batch);
-            if let [_] = parts[..] {
-                calls.spawn(run(parts.swap_remove(0), connection.clone(), closed.clone()));
-            } else {
-                calls.spawn(run_all(parts, connection.clone(), closed.clone()));
+            if !batch.is_empty() {
+                // The commands of several slots share one write and count as one command in flight.
+                let parts = by_slot(batch).into_iter();
+                calls.spawn(join_all(parts.map(|part| run(part, connection.clone(), closed.clone()))));
             }
         }
     }
@@ -242,15 +233,6 @@ fn by_slot(mut batch: Vec<Box<Job>>) -> Vec<Vec<Box<Job>>> {
         }
     }
     parts
-}
-
-/// Runs the commands of several slots. They share one write and count as one command in flight.
-async fn run_all(parts: Vec<Vec<Box<Job>>>, connection: MultiplexedConnection, closed: Arc<AtomicBool>) {
-    let mut calls = JoinSet::new();
-    for part in parts {
-        calls.spawn(run(part, connection.clone(), closed.clone()));
-    }
-    while calls.join_next().await.is_some() {}
 }
 
 async fn run(mut batch: Vec<Box<Job>>, connection: MultiplexedConnection, closed: Arc<AtomicBool>) {
@@ -300,22 +282,6 @@ async fn call(
             within_deadlines(batch, send(connection, &second)).await
         }
         _ => Some(reply),
-    }
-}
-
-/// Sends without the batching task. The caller enforces the deadline.
-async fn call_unbatched(
-    connection: &MultiplexedConnection,
-    (driver, is_alone): (&Driver, bool),
-    batch: &[Box<Job>],
-) -> Result<Value, RedisError> {
-    let command = command(batch, ScriptRef::Digest);
-    let reply = driver.call(is_alone, send(connection, &command)).await?;
-    match &reply {
-        Value::ServerError(error) if Rejection::of(error).is_unknown_script() => {
-            send(connection, &self::command(batch, ScriptRef::Text)).await
-        }
-        _ => Ok(reply),
     }
 }
 

@@ -40,6 +40,8 @@ pub struct RedisConfig {
     pub(super) timeout: Duration,
     /// Whether waiters queue instead of polling.
     pub(super) queue: bool,
+    /// Whether callers use direct sockets. By default, this depends on their runtime.
+    pub(super) direct: Option<bool>,
 }
 
 impl RedisConfig {
@@ -48,9 +50,9 @@ impl RedisConfig {
     /// Schemes: `redis`, `valkey` (TCP), `rediss`, `valkeys` (TLS), `redis+unix`, `valkey+unix`, `unix` (a
     /// socket path). The default port is 6379.
     ///
-    /// Parameters: `prefix`, `timeout` (default `2s`), `password_file` and `line` (default `yes`; `no` is
-    /// [`without_queue`](Self::without_queue)); for TLS `ca`, `fingerprint`, `cert` and `key` (see
-    /// `docs/tls.md`); for a socket `db` and `user`.
+    /// Parameters: `prefix`, `timeout` (default `2s`), `password_file`, `line` (default `yes`; `no` is
+    /// [`without_queue`](Self::without_queue)) and `direct` (see `docs/stores/redis.md`); for TLS `ca`,
+    /// `fingerprint`, `cert` and `key` (see `docs/tls.md`); for a socket `db` and `user`.
     ///
     /// A scheme ending in `+sentinel` takes a list of sentinels (default port 26379) and the master's name:
     /// `redis+sentinel://host,host2/master/database`. It adds the parameters `sentinel_user`,
@@ -95,6 +97,7 @@ impl RedisConfig {
             prefix: Vec::new(),
             timeout: DEFAULT_TIMEOUT,
             queue: true,
+            direct: None,
         };
         if !matches!(config.address, Address::Unix(_)) {
             config.database = database(url.path().trim_start_matches('/'))?;
@@ -116,14 +119,15 @@ impl RedisConfig {
         match key {
             "prefix" => self.prefix = percent_decoded(value),
             "timeout" => self.timeout = FORM.timeout(FORM.duration(value, "timeout")?)?,
-            "line" => self.queue = yes_or_no(value)?,
+            "line" => self.queue = yes_or_no(key, value)?,
+            "direct" => self.direct = Some(yes_or_no(key, value)?),
             "password_file" => self.password_file = Some(FORM.file(value, "password_file")?),
             "db" if is_socket => self.database = database(value)?,
             "user" if is_socket => self.username = non_empty(FORM.decoded(value, "user")?),
             _ if self.tls.take_parameter(FORM, key, value)? => {}
             _ => {
                 return Err(FORM.bad(format!(
-                    "unknown parameter {} (known: prefix, timeout, password_file, line; for TLS ca, fingerprint, cert, key; \
+                    "unknown parameter {} (known: prefix, timeout, password_file, line, direct; for TLS ca, fingerprint, cert, key; \
                      for a socket db and user)",
                     FORM.shown(key)
                 )));
@@ -288,11 +292,11 @@ fn database(text: &str) -> Result<u32> {
     text.parse().map_err(|_| FORM.bad(format!("the database {} is not a number", FORM.shown(text))))
 }
 
-fn yes_or_no(text: &str) -> Result<bool> {
+fn yes_or_no(key: &str, text: &str) -> Result<bool> {
     match text {
         "yes" => Ok(true),
         "no" => Ok(false),
-        _ => Err(FORM.bad(format!("line must be yes or no, not {}", FORM.shown(text)))),
+        _ => Err(FORM.bad(format!("{key} must be yes or no, not {}", FORM.shown(text)))),
     }
 }
 

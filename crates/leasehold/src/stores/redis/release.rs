@@ -52,7 +52,7 @@ impl RedisStore {
         // A request that got a reply cannot arrive late, on any connection.
         let tombstone = may_tombstone && held.suspect;
         let job = Box::new(release_job(&keys, self.keyspace.slot_of(&keys), held, tombstone));
-        let options = SendOptions { deadline, is_short: false, asking };
+        let options = SendOptions { deadline, is_short: false, asking, is_ordered: held.waiting };
         match self.check_reply(connection.submit(job, options).await?)? {
             Value::Int(RELEASED) => Ok(Released::Released),
             Value::Int(HAND_OFF_UNFINISHED) => {

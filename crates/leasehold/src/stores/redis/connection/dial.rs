@@ -3,18 +3,22 @@
 use std::io;
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_ok;
 use redis::aio::MultiplexedConnection;
 use redis::io::tcp::socket2::{SockRef, TcpKeepalive};
-use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisError, RedisResult};
+use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisResult};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream, lookup_host};
+use tokio::runtime::Handle;
+use tokio::task::AbortHandle;
 
-use super::driver::Driver;
+use super::socket::Socket;
 use crate::clock;
+use crate::clock::task::spawn_boxed;
 use crate::store::tls;
 use crate::stores::redis::address::Address;
 use crate::types::{Error, Result};
@@ -32,7 +36,25 @@ pub(crate) struct Server {
 #[derive(Clone)]
 pub(crate) struct OwnedConnection {
     connection: MultiplexedConnection,
+    /// The server's address, unless this is a Unix socket.
+    pub(super) peer: Option<SocketAddr>,
     _driver: Arc<Driver>,
+}
+
+/// The task that writes a connection's commands and dispatches its replies.
+struct Driver {
+    task: AbortHandle,
+    process: u32,
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        // A forked child must not touch its parent's runtime. Query the OS for the pid: a fork handler can get
+        // here before the clock has noticed the fork.
+        if std::process::id() == self.process {
+            self.task.abort();
+        }
+    }
 }
 
 impl Deref for OwnedConnection {
@@ -55,15 +77,15 @@ impl Server {
     ///
     /// # Errors
     /// If the TLS handshake fails.
-    pub(super) async fn connect(
+    pub(crate) async fn connect(
         &self,
         options: AsyncConnectionConfig,
-    ) -> Result<RedisResult<(MultiplexedConnection, Driver)>> {
+    ) -> Result<RedisResult<OwnedConnection>> {
         let (host, port) = match &self.address {
             Address::Tcp { host, port, .. } => (host.as_str(), *port),
             Address::Unix(path) => {
                 return Ok(match UnixStream::connect(path).await {
-                    Ok(stream) => self.log_in(stream, options).await,
+                    Ok(stream) => self.log_in(stream, None, options).await,
                     Err(error) => Err(error.into()),
                 });
             }
@@ -75,28 +97,44 @@ impl Server {
             Ok(stream) => stream,
             Err(error) => return Ok(Err(error.into())),
         };
+        let peer = stream.peer_addr().ok();
         Ok(match &self.tls {
-            Some(tls) => self.log_in(tls.connect(host, stream).await?, options).await,
-            None => self.log_in(stream, options).await,
+            Some(tls) => self.log_in(tls.connect(host, stream).await?, peer, options).await,
+            None => self.log_in(stream, peer, options).await,
         })
     }
 
-    /// Like [`connect`](Self::connect), for callers that do not need the driver.
-    pub(crate) async fn session(
-        &self,
-        options: AsyncConnectionConfig,
-    ) -> Result<Result<OwnedConnection, RedisError>> {
-        let connected = self.connect(options).await?;
-        Ok(connected.map(|(connection, driver)| OwnedConnection { connection, _driver: Arc::new(driver) }))
+    /// Opens a direct socket. Over TCP it goes to `peer`.
+    pub(super) async fn direct(&self, peer: Option<SocketAddr>) -> RedisResult<Socket> {
+        let mut socket = match (&self.address, peer) {
+            (Address::Tcp { host, .. }, Some(peer)) => {
+                let stream = dial_one(peer, self.user_timeout).await?;
+                let descriptor = stream.as_fd().try_clone_to_owned()?;
+                match &self.tls {
+                    Some(tls) => Socket::new(tls.connect_detached(host, stream).await?, descriptor),
+                    None => Socket::new(stream.into_std()?, descriptor),
+                }
+            }
+            (Address::Unix(path), _) => {
+                let stream = UnixStream::connect(path).await?.into_std()?;
+                Socket::new(stream.try_clone()?, stream.into())
+            }
+            _ => return Err(io::Error::from(io::ErrorKind::NotConnected).into()),
+        };
+        socket.log_in(&self.login).await?;
+        Ok(socket)
     }
 
     async fn log_in(
         &self,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        peer: Option<SocketAddr>,
         options: AsyncConnectionConfig,
-    ) -> RedisResult<(MultiplexedConnection, Driver)> {
+    ) -> RedisResult<OwnedConnection> {
         let (connection, work) = MultiplexedConnection::new_with_config(&self.login, stream, options).await?;
-        Ok((connection, Driver::start(work)))
+        let driver =
+            Driver { task: spawn_boxed(&Handle::current(), work).abort_handle(), process: clock::process() };
+        Ok(OwnedConnection { connection, peer, _driver: Arc::new(driver) })
     }
 }
 

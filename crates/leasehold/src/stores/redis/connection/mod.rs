@@ -3,17 +3,17 @@
 pub(super) mod connector;
 pub(super) mod context;
 pub(super) mod dial;
-pub(super) mod driver;
+mod direct;
 mod listener;
+mod socket;
 pub(super) mod subscription;
 
 use std::fmt;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, ProtocolVersion, PushInfo, PushKind, RedisError, Value};
 use tokio::sync::Notify;
 
@@ -26,19 +26,21 @@ use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Result};
 use context::ServerContext;
-use driver::Driver;
+use dial::OwnedConnection;
+use direct::DirectSockets;
 use listener::Listener;
 
 /// Commands buffered for the driver before callers get backpressure.
 const MAX_BUFFERED_COMMANDS: usize = 1024;
 /// The minimum age at which a connection to a demoted master is replaced: DNS may still point to it.
 const MIN_AGE_TO_REPLACE: Duration = Duration::from_secs(1);
+const MAX_YIELD: Duration = Duration::from_millis(10);
 
 /// A connection that is open, or was until recently.
 pub(super) struct Connection {
     context: Arc<ServerContext>,
-    inner: MultiplexedConnection,
-    driver: Driver,
+    inner: OwnedConnection,
+    direct: DirectSockets,
     batcher: CommandBatcher,
     /// The sequence number among the store's connections, from 1.
     pub(super) generation: u64,
@@ -126,12 +128,12 @@ impl Connection {
             });
         }
         let dialled = server.connect(options).await?;
-        Ok(dialled.map(|(inner, driver)| {
-            let batcher = CommandBatcher::open(inner.clone(), closed.clone());
+        Ok(dialled.map(|inner| {
+            let batcher = CommandBatcher::open((*inner).clone(), closed.clone());
             Arc::new(Self {
                 context: context.clone(),
+                direct: DirectSockets::new(context.clone(), server, inner.clone()),
                 inner,
-                driver,
                 batcher,
                 generation,
                 opened_at: clock::now(),
@@ -188,12 +190,13 @@ impl Connection {
             self.closed.store(true, Ordering::Release);
             Err(Error::new(kind, "the connection's runtime has shut down").on_store(&self.context.location))
         };
-        if options.asking {
-            // Boxed to keep the common future small.
-            let call = |by| command(std::slice::from_ref(&job), by);
-            return Box::pin(self.eval(true, options.deadline, call)).await.map(single_reply);
+        let others = self.batcher.load.fetch_add(1, Ordering::Relaxed);
+        let _in_flight = InFlight(&self.batcher.load);
+        if options.asking || others < direct::MAX_SOCKETS {
+            // Boxed to keep the future of batched jobs small.
+            return Box::pin(self.submit_alone(job, options)).await.map(single_reply);
         }
-        let reply = pin!(self.batcher.submit((&self.inner, &self.driver), job, options));
+        let reply = pin!(self.batcher.submit(job, options));
         match self.unless_abandoned(reply).await.ok_or_else(|| self.abandoned_error())? {
             Ok(value) => Ok(self.check_demotion(value)),
             Err(NoReply::Broken(error)) => Err(self.unanswered(Some(error))),
@@ -201,6 +204,33 @@ impl Connection {
             Err(NoReply::NotSent) => gone(ErrorKind::Unavailable),
             Err(NoReply::Ended) => gone(ErrorKind::Unknown),
         }
+    }
+
+    /// Sends a job as a command of its own, on a direct socket if possible.
+    async fn submit_alone(self: &Arc<Self>, job: Box<Job>, options: SendOptions) -> Result<Value> {
+        let call = |by| command(std::slice::from_ref(&job), by);
+        if !options.asking
+            && !options.is_ordered
+            && self.batcher.is_running()
+            && let Some(socket) = self.direct.borrow()
+        {
+            // If replies arrive before the first read, the task might otherwise never yield. A nested executor
+            // cannot yield, hence the timeout.
+            clock::timeout_at(clock::now().plus(MAX_YIELD), tokio::task::coop::consume_budget()).await;
+            let command = call(ScriptRef::Digest);
+            let reply = pin!(socket.call(&command, options.deadline));
+            match self.unless_abandoned(reply).await.ok_or_else(|| self.abandoned_error())? {
+                Some(Ok(reply)) if Rejection::matches(&reply, Rejection::is_unknown_script) => {}
+                Some(Ok(reply)) => return Ok(self.check_demotion(reply)),
+                failed => {
+                    // The command connection and its subscription may be intact. Find out before the retry.
+                    self.direct.close();
+                    let _ = Box::pin(self.send(&redis::cmd("PING"), options.deadline)).await;
+                    return Err(self.no_reply(failed.and_then(Result::err)));
+                }
+            }
+        }
+        Box::pin(self.eval(options.asking, options.deadline, call)).await
     }
 
     /// Sends one command. Error replies are returned as values.
@@ -318,16 +348,23 @@ impl Connection {
             .on_store(&self.context.location)
     }
 
-    /// The error for a command that may or may not have been executed.
+    /// Closes a connection that broke, or probes one that timed out.
     fn unanswered(self: &Arc<Self>, error: Option<RedisError>) -> Error {
-        let unknown =
-            |what: &'static str| Error::new(ErrorKind::Unknown, what).on_store(&self.context.location);
-        if let Some(error) = error {
+        if error.is_some() {
             self.closed.store(true, Ordering::Release);
-            unknown("the connection broke before the reply arrived").caused_by(error)
         } else {
             self.probe();
-            unknown("timed out waiting for a reply")
+        }
+        self.no_reply(error)
+    }
+
+    /// The error for a command that may or may not have been executed.
+    fn no_reply(&self, error: Option<RedisError>) -> Error {
+        let unknown =
+            |what: &'static str| Error::new(ErrorKind::Unknown, what).on_store(&self.context.location);
+        match error {
+            Some(error) => unknown("the connection broke before the reply arrived").caused_by(error),
+            None => unknown("timed out waiting for a reply"),
         }
     }
 
@@ -347,6 +384,14 @@ impl Connection {
             }
             connection.probing.store(false, Ordering::Release);
         });
+    }
+}
+
+struct InFlight<'a>(&'a AtomicUsize);
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -255,7 +255,7 @@ impl Connector {
         });
         // Connect on the store's runtime, whatever executor the caller uses.
         let deadline = self.context.deadline();
-        let dial = async move { server.session(options).await };
+        let dial = async move { server.connect(options).await };
         let dialled = self.context.runtime.spawn(clock::timeout_at(deadline, dial)).await;
         let connection = match dialled.map_err(|error| broken(&error))? {
             Some(connected) => connected.map_err(|error| broken(&error))?.map_err(|error| broken(&error))?,

@@ -33,7 +33,7 @@ pub(super) async fn open(
     if let Some(events) = events {
         options = options.set_push_sender(events);
     }
-    clock::timeout_at(deadline, server.session(options)).await.ok_or_else(timed_out)?
+    clock::timeout_at(deadline, server.connect(options)).await.ok_or_else(timed_out)?
 }
 
 pub(super) fn timed_out() -> Error {

@@ -32,8 +32,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
 const ATTEMPT_GRAIN: Duration = Duration::from_millis(1);
 /// With more local waiters than this for a lock, the next claim is expected to queue.
 const CROWD: usize = 10;
-/// How long a grant's message is still expected after a reply has reported the grant. On a single connection
-/// it follows immediately: newer servers send a script's messages after its reply.
+/// How long a grant's message is still expected after a reply has reported the grant. It normally follows
+/// immediately: newer servers send a script's messages after its reply.
 const MAX_MESSAGE_DELAY: Duration = Duration::from_secs(60);
 
 /// All waiters of one store.
@@ -186,8 +186,8 @@ impl WaiterTable {
         if table.orphans.contains_key(&claim.id) {
             return None;
         }
-        // Future messages are no longer duplicates.
-        table.granted_by_reply.remove(&claim.id);
+        // Future messages are no longer duplicates. One may be in flight, so the claim counts as resubmitted.
+        let resubmitted = table.granted_by_reply.remove(&claim.id).is_some() || resubmitted;
         let queue =
             table.queues.entry(claim.name.clone()).or_insert_with(|| Queue::new(claim.ttl, sent.boot));
         queue.claims.insert(claim.id);

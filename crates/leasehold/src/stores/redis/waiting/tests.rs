@@ -36,6 +36,20 @@ fn grant_on_a_new_connection_is_not_a_duplicate() {
 }
 
 #[test]
+fn late_message_does_not_release_a_grant_that_was_confirmed_by_resubmitting() {
+    let waiting = WaiterTable::new("push");
+    waiting.connected(1);
+    let claim = registered_claim(&waiting);
+    let grant = Grant { token: crate::types::FencingToken::new(7), ttl: claim.ttl, session: 1 };
+    waiting.holds(claim.id, grant, clock::read());
+    assert!(matches!(waiting.take_event(claim.id), Some(Woken::Granted { .. })));
+    waiting.register(&claim, false).unwrap();
+    waiting.granted(claim.id);
+    push_grant(&waiting, 1, &claim);
+    assert_eq!(waiting.collect().orphans, []);
+}
+
+#[test]
 fn waiter_queued_with_an_old_channel_resubmits() {
     let waiting = WaiterTable::new("node");
     waiting.connected(1);

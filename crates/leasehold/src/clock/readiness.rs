@@ -1,0 +1,158 @@
+//! Wakes a caller when a socket is readable, through the caller's own runtime or thread.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::runtime::{Handle, Id, RuntimeFlavor};
+
+use super::poller;
+use super::task::catch_panic;
+
+/// Set once a runtime without I/O has been found. Tokio reveals that only by a panic, which is not repeated.
+static FOUND_RUNTIME_WITHOUT_IO: AtomicBool = AtomicBool::new(false);
+
+/// What can wake the current caller.
+#[derive(Debug)]
+pub(crate) enum Reactor {
+    /// Its thread, which is blocked in [`poller::block_on`].
+    Thread,
+    Runtime(Handle),
+}
+
+impl Reactor {
+    /// Unless `has_io` vouches for it, a runtime counts only if it is multi-threaded, which nearly always
+    /// implies I/O, and if the process would survive the panic.
+    pub(crate) fn current(has_io: bool) -> Option<Self> {
+        if poller::is_polling() {
+            return Some(Self::Thread);
+        }
+        let runtime = Handle::try_current().ok()?;
+        let is_likely = cfg!(panic = "unwind") && runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
+        let is_usable = (has_io || is_likely) && !FOUND_RUNTIME_WITHOUT_IO.load(Ordering::Relaxed);
+        is_usable.then_some(Self::Runtime(runtime))
+    }
+}
+
+/// The readiness of one socket. It is only a hint: a runtime that is blocked or has shut down reports nothing.
+#[derive(Debug)]
+pub(crate) struct Readiness {
+    socket: Arc<OwnedFd>,
+    registration: Option<(Id, AsyncFd<Arc<OwnedFd>>)>,
+    process: u32,
+}
+
+impl Readiness {
+    pub(crate) fn new(socket: OwnedFd) -> Self {
+        Self { socket: Arc::new(socket), registration: None, process: super::process() }
+    }
+
+    /// Moves the socket to `reactor`. Returns false if that cannot serve it.
+    pub(crate) fn attach(&mut self, reactor: &Reactor) -> bool {
+        let Reactor::Runtime(runtime) = reactor else {
+            self.registration = None;
+            return true;
+        };
+        if self.registration.as_ref().is_none_or(|(id, _)| *id != runtime.id()) {
+            let _entered = runtime.enter();
+            #[allow(deprecated, reason = "its successor is unsafe; an `OwnedFd` meets the condition")]
+            let registered = catch_panic(|| AsyncFd::with_interest(self.socket.clone(), Interest::READABLE));
+            FOUND_RUNTIME_WITHOUT_IO.fetch_or(registered.is_none(), Ordering::Relaxed);
+            self.registration = registered.and_then(Result::ok).map(|socket| (runtime.id(), socket));
+        }
+        self.registration.is_some()
+    }
+
+    /// Calls `read` until it has a result, and also returns whether the reactor reported that one.
+    /// `fallback` takes over if the future has left the blocked thread on which it began.
+    pub(crate) fn poll_read<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        fallback: &Handle,
+        mut read: impl FnMut() -> Option<T>,
+    ) -> Poll<(T, bool)> {
+        if poller::is_polling() {
+            let Some(result) = read() else {
+                poller::watch(&self.socket, cx.waker());
+                return Poll::Pending;
+            };
+            return Poll::Ready((result, true));
+        }
+        loop {
+            let has_event = self.poll_event(cx, fallback).is_ready();
+            match read() {
+                Some(result) => return Poll::Ready((result, has_event)),
+                None if has_event => {}
+                None => return Poll::Pending,
+            }
+        }
+    }
+
+    /// Consumes an event, or arranges a wake-up for the next one.
+    fn poll_event(&mut self, cx: &mut Context<'_>, fallback: &Handle) -> Poll<()> {
+        if self.registration.is_none() {
+            self.attach(&Reactor::Runtime(fallback.clone()));
+        }
+        match self.registration.as_ref().map(|(_, socket)| socket.poll_read_ready(cx)) {
+            Some(Poll::Ready(Ok(mut event))) => {
+                event.clear_ready();
+                Poll::Ready(())
+            }
+            _ => Poll::Pending,
+        }
+    }
+}
+
+impl Drop for Readiness {
+    fn drop(&mut self) {
+        // A forked child shares the epoll instance, so it would deregister its parent's socket.
+        if std::process::id() != self.process {
+            std::mem::forget(self.registration.take());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::io::Write as _;
+    use std::os::unix::net::UnixStream;
+    use std::pin::pin;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::clock;
+
+    /// Reads with `read`, then waits for something else. Returns how often the future was polled.
+    fn polls(mut read: impl FnMut(&mut UnixStream) -> Option<()>) -> usize {
+        let (client, mut server) = UnixStream::pair().unwrap();
+        let (mut readiness, mut polls) = (Readiness::new(client.into()), 0);
+        let mut work = pin!(async {
+            let reading = poll_fn(|cx| readiness.poll_read(cx, &Handle::current(), || read(&mut server)));
+            tokio::select! {
+                biased;
+                () = clock::sleep(Duration::from_secs(30)) => panic!("the reader was not woken"),
+                _ = reading => clock::sleep(Duration::from_millis(500)).await,
+            }
+        });
+        poller::block_on(pin!(poll_fn(|cx| {
+            polls += 1;
+            work.as_mut().poll(cx)
+        })));
+        polls
+    }
+
+    #[tokio::test]
+    async fn blocked_thread_watches_a_socket_only_until_it_has_been_read() {
+        assert_eq!(polls(|_| Some(())), 2);
+        let mut result = None;
+        let polls = polls(|server| {
+            server.write_all(b"x").unwrap();
+            result.replace(())
+        });
+        assert_eq!(polls, 3);
+    }
+}

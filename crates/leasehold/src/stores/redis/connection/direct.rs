@@ -1,0 +1,176 @@
+//! Direct sockets, which spare a lone claim or release the detour through the store's runtime.
+//!
+//! They belong to one command connection, go to the same server, and are replaced with it. They are opened in
+//! the background, so a caller never waits for one. See `docs/adr/0014-direct-sockets.md`.
+
+use std::io;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use redis::{Cmd, RedisResult, Value};
+use tokio::sync::OnceCell;
+
+use super::context::ServerContext;
+use super::dial::{OwnedConnection, Server};
+use super::socket::Socket;
+use crate::clock::readiness::Reactor;
+use crate::clock::task::{locked, spawn_boxed};
+use crate::clock::{self, Instant};
+use crate::stores::redis::reply;
+
+/// More concurrent calls than this are batched on the command connection.
+pub(super) const MAX_SOCKETS: usize = 2;
+/// A socket is opened after this many calls lacked one, so that a short-lived process opens none.
+const MISSES_TO_OPEN: u32 = 16;
+/// A socket is closed once it has not been used between two checks.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The direct sockets of one command connection.
+pub(super) struct DirectSockets {
+    context: Arc<ServerContext>,
+    dialler: Arc<Dialler>,
+    slots: [Arc<Mutex<Slot>>; MAX_SOCKETS],
+    misses: AtomicU32,
+    process: u32,
+}
+
+#[derive(Default)]
+struct Slot {
+    /// Whether [`maintain`] is running. It ends only at a check, which limits the rate of new connections.
+    is_maintained: bool,
+    is_borrowed: bool,
+    was_used: bool,
+    socket: Option<Box<Socket>>,
+}
+
+impl DirectSockets {
+    pub(super) fn new(context: Arc<ServerContext>, server: Server, connection: OwnedConnection) -> Self {
+        let dialler = Arc::new(Dialler { server, connection, run_id: OnceCell::new() });
+        let slots = Default::default();
+        Self { context, dialler, slots, misses: AtomicU32::new(0), process: clock::process() }
+    }
+
+    /// Borrows an idle socket, if there is one and the caller can wait for it.
+    pub(super) fn borrow(&self) -> Option<Borrowed<'_>> {
+        let reactor = self.reactor()?;
+        let Some(mut borrowed) = self.slots.iter().find_map(|slot| Borrowed::from(slot)) else {
+            if self.misses.fetch_add(1, Ordering::Relaxed) % MISSES_TO_OPEN == MISSES_TO_OPEN - 1 {
+                self.open();
+            }
+            return None;
+        };
+        (borrowed.socket.is_quiet() && borrowed.socket.readiness.attach(&reactor)).then_some(borrowed)
+    }
+
+    fn reactor(&self) -> Option<Reactor> {
+        let option = self.context.config.direct;
+        // A forked child must not use its parent's sockets.
+        if option == Some(false) || clock::process() != self.process {
+            return None;
+        }
+        match Reactor::current(option == Some(true))? {
+            // The command connection is already on this runtime.
+            Reactor::Runtime(runtime) if runtime.id() == self.context.runtime.id() => None,
+            reactor => Some(reactor),
+        }
+    }
+
+    fn open(&self) {
+        let claim = |slot: &&Arc<Mutex<Slot>>| !std::mem::replace(&mut locked(slot).is_maintained, true);
+        let Some(slot) = self.slots.iter().find(claim) else { return };
+        let dial = clock::timeout_at(self.context.deadline(), self.dialler.clone().dial());
+        spawn_boxed(&self.context.runtime, maintain(Arc::downgrade(slot), Box::pin(dial)));
+    }
+
+    /// Closes the idle sockets. After a failed call, they are probably broken too.
+    pub(super) fn close(&self) {
+        for slot in &self.slots {
+            let socket = locked(slot).socket.take();
+            // Outside the lock: this drops the last caller's waker.
+            drop(socket);
+        }
+    }
+}
+
+struct Dialler {
+    server: Server,
+    connection: OwnedConnection,
+    /// Identifies the server of the command connection, if the user may ask.
+    run_id: OnceCell<Option<String>>,
+}
+
+impl Dialler {
+    /// Connects, and verifies the server: behind a load balancer, one address can lead to several.
+    async fn dial(self: Arc<Self>) -> RedisResult<Socket> {
+        let info = redis::cmd("INFO").arg("server").to_owned();
+        let ask =
+            || async { self.connection.clone().send_packed_command(&info).await.map(|info| run_id(&info)) };
+        let expected = self.run_id.get_or_try_init(ask).await?;
+        if expected.is_none() {
+            return Err(io::Error::other("the server does not report its run_id").into());
+        }
+        let mut socket = self.server.direct(self.connection.peer).await?;
+        if run_id(&socket.request(&info).await?.extract_error()?) != *expected {
+            return Err(io::Error::other("the address now leads to another server").into());
+        }
+        Ok(socket)
+    }
+}
+
+fn run_id(info: &Value) -> Option<String> {
+    reply::text(info)?.lines().find_map(|line| line.strip_prefix("run_id:")).map(str::to_owned)
+}
+
+/// Fills a slot, and frees it once its socket is idle or gone.
+async fn maintain(slot: Weak<Mutex<Slot>>, dial: impl Future<Output = Option<RedisResult<Socket>>>) {
+    let timed_out = || Err(io::Error::from(io::ErrorKind::TimedOut).into());
+    match (dial.await.unwrap_or_else(timed_out), slot.upgrade()) {
+        (Ok(socket), Some(slot)) => locked(&slot).socket = Some(Box::new(socket)),
+        (Ok(_), None) => return,
+        (Err(error), _) => tracing::debug!(%error, "could not open a direct socket"),
+    }
+    loop {
+        clock::sleep(IDLE_CHECK_INTERVAL).await;
+        let Some(slot) = slot.upgrade() else { return };
+        let mut slot = locked(&slot);
+        let is_active = std::mem::take(&mut slot.was_used) && slot.socket.is_some();
+        if !is_active && !slot.is_borrowed {
+            let _closed = std::mem::take(&mut *slot);
+            return drop(slot);
+        }
+    }
+}
+
+/// A socket for one call. It returns to its slot only after a reply; otherwise it is closed.
+pub(super) struct Borrowed<'a> {
+    socket: Box<Socket>,
+    loan: Loan<'a>,
+}
+
+struct Loan<'a>(&'a Mutex<Slot>, Option<Box<Socket>>);
+
+impl Drop for Loan<'_> {
+    fn drop(&mut self) {
+        let mut slot = locked(self.0);
+        (slot.is_borrowed, slot.socket) = (false, self.1.take());
+    }
+}
+
+impl<'a> Borrowed<'a> {
+    fn from(slot: &'a Mutex<Slot>) -> Option<Self> {
+        let mut state = locked(slot);
+        let socket = state.socket.take()?;
+        (state.is_borrowed, state.was_used) = (true, true);
+        Some(Self { socket, loan: Loan(slot, None) })
+    }
+
+    /// Returns the reply, or `None` at the deadline.
+    pub(super) async fn call(mut self, command: &Cmd, deadline: Instant) -> Option<RedisResult<Value>> {
+        let reply = self.socket.call(command, deadline).await;
+        if matches!(reply, Some(Ok(_))) && !self.socket.is_neglected() {
+            self.loan.1 = Some(self.socket);
+        }
+        reply
+    }
+}

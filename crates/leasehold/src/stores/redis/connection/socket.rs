@@ -1,0 +1,137 @@
+//! A socket that carries one command at a time. Its caller writes the command and reads the reply.
+
+use std::future::poll_fn;
+use std::io::{self, BufRead as _, BufReader, Read, Write};
+use std::os::fd::OwnedFd;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use redis::{Cmd, Parser, RedisConnectionInfo, RedisResult, Value};
+use tokio::runtime::Handle;
+
+use crate::clock::readiness::Readiness;
+use crate::clock::{self, Instant};
+
+/// How often the socket is read without an event, in case the caller's runtime is blocked or has shut down.
+const READ_INTERVAL: Duration = Duration::from_millis(10);
+/// A busy runtime misses an event now and then, but not this many in a row.
+const MAX_MISSED_EVENTS: u32 = 8;
+
+trait Stream: Read + Write + Send {}
+
+impl<T: Read + Write + Send> Stream for T {}
+
+/// Discard it after a call that got no reply, or the next call would get that reply.
+pub(super) struct Socket {
+    reader: Reader,
+    pub(super) readiness: Readiness,
+    /// The store's runtime.
+    runtime: Handle,
+    /// How many replies in a row were found by the timer instead of being reported.
+    missed_events: u32,
+}
+
+impl Socket {
+    /// `stream` must be non-blocking, and `descriptor` must refer to its socket.
+    pub(super) fn new(stream: impl Read + Write + Send + 'static, descriptor: OwnedFd) -> Self {
+        Self {
+            reader: Reader { stream: BufReader::new(Box::new(stream)), parser: Parser::new() },
+            readiness: Readiness::new(descriptor),
+            runtime: Handle::current(),
+            missed_events: 0,
+        }
+    }
+
+    pub(super) async fn log_in(&mut self, login: &RedisConnectionInfo) -> RedisResult<()> {
+        if let Some(password) = login.password() {
+            self.request(redis::cmd("AUTH").arg(login.username()).arg(password)).await?.extract_error()?;
+        }
+        if login.db() != 0 {
+            self.request(redis::cmd("SELECT").arg(login.db())).await?.extract_error()?;
+        }
+        Ok(())
+    }
+
+    /// Like [`call`](Self::call), without a deadline.
+    pub(super) async fn request(&mut self, command: &Cmd) -> RedisResult<Value> {
+        self.call(command, Instant::FAR).await.unwrap_or(Ok(Value::Nil))
+    }
+
+    /// Whether the server has neither closed the idle socket nor sent anything on it.
+    pub(super) fn is_quiet(&mut self) -> bool {
+        self.reader.is_quiet()
+    }
+
+    /// Whether the callers' runtime seems blocked, so that the command connection would be faster.
+    pub(super) fn is_neglected(&self) -> bool {
+        self.missed_events >= MAX_MISSED_EVENTS
+    }
+
+    /// Returns the reply, or `None` at the deadline. The command must fit into the empty send buffer.
+    pub(super) async fn call(&mut self, command: &Cmd, deadline: Instant) -> Option<RedisResult<Value>> {
+        let stream = self.reader.stream.get_mut();
+        if let Err(error) = stream.write_all(&command.get_packed_command()).and_then(|()| stream.flush()) {
+            return Some(Err(error.into()));
+        }
+        loop {
+            let until = deadline.min(clock::now().plus(READ_INTERVAL));
+            let reply = clock::timeout_at(until, poll_fn(|cx| self.poll_reply(cx, until))).await;
+            if reply.is_some() || until == deadline {
+                return reply;
+            }
+        }
+    }
+
+    fn poll_reply(&mut self, cx: &mut Context<'_>, timer: Instant) -> Poll<RedisResult<Value>> {
+        let (reply, was_reported) =
+            ready!(self.readiness.poll_read(cx, &self.runtime, || self.reader.read()));
+        self.missed_events = if was_reported || clock::now() < timer { 0 } else { self.missed_events + 1 };
+        Poll::Ready(reply)
+    }
+}
+
+struct Reader {
+    stream: BufReader<Box<dyn Stream>>,
+    parser: Parser,
+}
+
+impl Reader {
+    fn is_quiet(&mut self) -> bool {
+        self.stream.fill_buf().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    }
+
+    /// Returns `None` until the reply is complete. The parser keeps the part that has arrived.
+    fn read(&mut self) -> Option<RedisResult<Value>> {
+        if self.is_quiet() {
+            return None;
+        }
+        // redis-rs reports `WouldBlock` as a timeout. After a real one, the next read finds the socket closed.
+        Some(self.parser.parse_value(&mut self.stream))
+            .filter(|reply| !reply.as_ref().is_err_and(redis::RedisError::is_timeout))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn reply_is_read_wherever_it_is_split() {
+        let (client, mut server) = UnixStream::pair().unwrap();
+        client.set_nonblocking(true).unwrap();
+        let mut socket = Socket::new(client.try_clone().unwrap(), client.into());
+        for reply in [&b"*3\r\n$7\r\nlh1\r\n:a\r\n:-2\r\n$-1\r\n"[..], b"-MOVED 1 a:1\r\n", b":17\r\n"] {
+            for (start, rest) in (0..reply.len()).map(|at| reply.split_at(at)) {
+                server.write_all(start).unwrap();
+                assert!(socket.reader.read().is_none() && socket.reader.read().is_none());
+                server.write_all(rest).unwrap();
+                assert_eq!(socket.reader.read(), Some(redis::parse_redis_value(reply)));
+            }
+        }
+        server.write_all(b"$7\r\nlh").unwrap();
+        server.shutdown(std::net::Shutdown::Both).unwrap();
+        assert!(socket.reader.read().unwrap().is_err());
+    }
+}
