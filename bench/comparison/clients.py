@@ -41,7 +41,7 @@ class Client(Process):
 
     def __init__(self, name: str, urls: list[str], ttl: int = 30, variant: str = "") -> None:
         self.library = LIBRARIES[name]
-        env = ENVIRONMENT | {"NODE_PATH": str(HOME / "node/node_modules"), "GOMAXPROCS": "2"}
+        env = ENVIRONMENT | {"NODE_PATH": str(HOME / "node/node_modules")}
         super().__init__(
             [*PROGRAMS[self.library.language], name + variant, str(ttl), *urls], piped=True, env=env
         )

@@ -1,6 +1,7 @@
 """Single measurements: each function takes running clients and returns the metrics of one round."""
 
 import itertools
+import math
 import os
 import random
 import select
@@ -15,6 +16,7 @@ from .results import (
     CHANGES,
     CPU,
     CYCLES,
+    GRANTS,
     P50,
     PER_HAND_OFF,
     RECOVERY,
@@ -32,9 +34,9 @@ POLL_JITTER = 0.2
 NAMES = (f"bench-{number}" for number in itertools.count())
 
 
-def free(clients: list[Client], workers: int, seconds: float) -> Metrics:
+def free(clients: list[Client], workers: int, seconds: float, fresh: bool = False) -> Metrics:
     for client in clients:
-        client.send("cycle", f"free-{client.child.pid}", workers, seconds)
+        client.send("cycle", "*" if fresh else f"free-{client.child.pid}", workers, seconds)
     replies = [client.receive(seconds) for client in clients]
     return {
         P50: statistics.median(reply["p50"] for reply in replies) * 1e3,
@@ -49,12 +51,13 @@ def warm_up(clients: list[Client], workers: int = 1) -> None:
 
 
 def hand_off(holder: Client, waiter: Client, seconds: float) -> Metrics:
-    name, end = next(NAMES), time.monotonic() + seconds
+    name, jitter = next(NAMES), POLL_JITTER if waiter.library.polls else 0
     times: list[float] = []
     holder.ask("lock", name)
-    while not times or time.monotonic() < end:
+    # A fixed count: stopping by the clock would give slow hand-offs more weight.
+    for _ in range(math.ceil(seconds / (2 * SETTLE + jitter))):
         waiter.send("lock", name)
-        holder.send("release", SETTLE + (random.uniform(0, POLL_JITTER) if waiter.library.polls else 0))
+        holder.send("release", SETTLE + random.uniform(0, jitter))
         times.append((waiter.receive() - holder.receive()) * 1e3)
         holder, waiter = waiter, holder
     holder.ask("release", 0)
@@ -74,7 +77,7 @@ def stop(clients: list[Client], start: float, end: float) -> tuple[list[int], li
 
 
 def changes(holders: list[int]) -> int:
-    return sum(1 for _ in itertools.groupby(holders))
+    return sum(one != other for one, other in itertools.pairwise(holders))
 
 
 def contention(clients: list[Client], workers: int, seconds: float) -> Metrics:
@@ -88,7 +91,7 @@ def contention(clients: list[Client], workers: int, seconds: float) -> Metrics:
     squares = sum(count**2 for count in Counter(holders).values())
     return {
         CHANGES: changes(holders) / seconds,
-        "grants/s": len(holders) / seconds,
+        GRANTS: len(holders) / seconds,
         "wait p99 ms": percentile(waits, 99) * 1e3,
         "Jain": len(holders) ** 2 / (len(clients) * workers * squares),
     }
@@ -104,7 +107,8 @@ def waiters(server: Redis, holder: Client, client: Client, count: int, seconds: 
     time.sleep(seconds)
     end, server_after, client_after = time.monotonic(), server.cpu_seconds(), client.cpu_seconds()
     holders, _ = stop([client], start, end)
-    hand_offs = changes(holders)
+    # The first one came from `holder`.
+    hand_offs = changes(holders) + 1
     return {
         PER_HAND_OFF: (end - start) * 1e3 / hand_offs,
         SERVER_PER_HAND_OFF: (server_after - server_before) * 1e3 / hand_offs,

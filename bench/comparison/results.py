@@ -11,6 +11,7 @@ from typing import Self
 P50 = "p50 ms"
 CYCLES = "cycles/s"
 CHANGES = "changes of holder/s"
+GRANTS = "grants/s"
 PER_HAND_OFF = "ms per hand-off"
 SERVER_PER_HAND_OFF = "server CPU ms per hand-off"
 CPU = "client and server CPU ms/s"

@@ -20,13 +20,17 @@ def sizes(name: str, *wanted: int) -> list[int]:
     return [size for size in wanted if size <= MAX_THREADS or LIBRARIES[name].language != "python"]
 
 
-def free(run: Run, workers: tuple[int, ...] = (1,), variant: str = "", nodes: int = 1) -> None:
+def free(
+    run: Run, workers: tuple[int, ...] = (1,), variant: str = "", nodes: int = 1, fresh: bool = False
+) -> None:
     servers = run.redis(nodes)
     clients = {name: run.clients(name, servers, variant=variant) for name in run.names}
     for group in clients.values():
         measure.warm_up(group)
     for count in workers:
-        run.interleave(count, {name: partial(measure.free, clients[name], count) for name in run.names})
+        run.interleave(
+            count, {name: partial(measure.free, clients[name], count, fresh=fresh) for name in run.names}
+        )
 
 
 def frozen(run: Run) -> None:
@@ -152,6 +156,7 @@ COMMANDS = ("leasehold", "flock", "consul", "etcdctl")
 
 SCENARIOS = {
     "free": Scenario("Free locks", "workers", partial(free, workers=(1, 64, 512)), ALL, 17, 0.15),
+    "fresh": Scenario("New names", "workers", partial(free, workers=(1, 64), fresh=True), RUST, 17, 0.1),
     "current-thread": Scenario(
         "Current-thread runtime", "workers", partial(free, variant=":current-thread"), RUST, 21, 0.1
     ),
@@ -161,7 +166,8 @@ SCENARIOS = {
     "quorum": Scenario("Quorum of 5", "workers", partial(free, nodes=5), QUORUM, 21, 0.1),
     "frozen": Scenario("Quorum of 5, one node frozen", "workers", frozen, QUORUM, 5, 0.3),
     "held": Scenario("Held locks", "locks", held, RENEWING, 2, 4),
-    "waiters": Scenario("Waiters for one lock", "waiters", waiters, NOTIFIED, 3, 0.4),
+    # A round covers one interval in which Leasehold refreshes all its waiters.
+    "waiters": Scenario("Waiters for one lock", "waiters", waiters, NOTIFIED, 2, 3),
     "recovery": Scenario("Recovery after a killed holder", "TTL", recovery, WAITING, 3, 1),
     "command": Scenario("Running `true` under a lock", "Leasehold's store", command, COMMANDS, 15, 0.02),
     "sqlite": Scenario("SQLite", "case", sqlite, ("leasehold",), 5, 0.25),

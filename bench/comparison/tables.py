@@ -8,6 +8,7 @@ from .results import (
     CHANGES,
     CPU,
     CYCLES,
+    GRANTS,
     P50,
     PER_HAND_OFF,
     RECOVERY,
@@ -21,17 +22,20 @@ from .results import (
 )
 from .scenarios import SCENARIOS
 
-COMPARED = (P50, CYCLES, CHANGES, PER_HAND_OFF, CPU, RECOVERY)
+COMPARED = (P50, CYCLES, CHANGES, GRANTS, PER_HAND_OFF, CPU, RECOVERY)
 FITTED = {"waiters": (PER_HAND_OFF, SERVER_PER_HAND_OFF), "held": (CPU,)}
 # Label, scenario, case and metric.
 SUMMARY = (
     ("free lock, 1 worker: time", "free", "1", P50),
     ("64 workers: throughput", "free", "64", CYCLES),
     ("512 workers: throughput", "free", "512", CYCLES),
+    ("new names, 1 worker: time", "fresh", "1", P50),
+    ("new names, 64 workers: throughput", "fresh", "64", CYCLES),
     ("current-thread runtime: time", "current-thread", "1", P50),
     ("blocking API: time", "blocking", "1", P50),
     ("hand-off: time", "handoff", "1", P50),
     ("contention: changes of holder", "contention", "8 x 16", CHANGES),
+    ("contention: grants", "contention", "8 x 16", GRANTS),
     ("quorum of 5: time", "quorum", "1", P50),
     ("quorum of 5, one node frozen: time", "frozen", "1", P50),
 )

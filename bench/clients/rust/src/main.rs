@@ -29,7 +29,7 @@ fn main() {
     let runtime = match mode {
         "blocking" => return blocking::serve(library, &urls[0], ttl),
         "current-thread" => Builder::new_current_thread().enable_all().build().unwrap(),
-        "" => Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap(),
+        "" => Builder::new_multi_thread().enable_all().build().unwrap(),
         _ => panic!("unknown mode {mode}"),
     };
     match (library, urls) {

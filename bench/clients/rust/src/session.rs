@@ -84,9 +84,11 @@ impl<L: Library> Session<L> {
 async fn cycle(mut library: impl Library, name: String, round: Round) -> Vec<Duration> {
     let mut times = Vec::new();
     loop {
+        let fresh = name.starts_with('*').then(|| format!("order:{}", fastrand::u64(..)));
+        let name = fresh.as_ref().unwrap_or(&name);
         let began = Instant::now();
-        let guard = library.lock(&name).await;
-        library.unlock(&name, guard).await;
+        let guard = library.lock(name).await;
+        library.unlock(name, guard).await;
         if round.record(&mut times, began) {
             return times;
         }
