@@ -38,6 +38,12 @@ local function raise(lock, fence, value, ballot, text, tokens)
   return head .. text .. record
 end
 
+-- Whether a name has no fence, no queue and no tombstone for this claim. Many names are locked only once.
+local function is_unused(fence, prefix)
+  local key = side_keys(fence)
+  return call('EXISTS', fence, key('queue'), key('order'), key('gone') .. ':' .. sub(prefix, 5, 36)) == 0
+end
+
 local function take(lock, fence, last, prefix, record, ttl, options)
   local token, text, tail = now, now_text, ''
   local last_token = type(last) == 'string' and tonumber(last)
@@ -47,7 +53,7 @@ local function take(lock, fence, last, prefix, record, ttl, options)
   if ballot and not (ballot <= now + MAX_BALLOT_SKEW_US and ballot + tokens - 1 <= MAX_TOKEN) then
     ballot = nil
   end
-  if not last_token then
+  if not last_token and (last or not is_unused(fence, prefix)) then
     claim, value = sub(prefix, 5, 36), pcall('GET', lock)
     -- Skip this in the usual contended case: the lock is held, and the fence rules out tombstones.
     if not (value and type(last) == 'string' and string.find(last, '^%d+!$')) then

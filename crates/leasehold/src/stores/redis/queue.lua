@@ -20,13 +20,18 @@ local function period(token) return token - token % 1000000000 end
 -- How long the keys of a queue live without a refresh.
 local QUEUE_TTL_MS = '60000'
 
+-- Returns a function that names a lock's other keys, given its fence.
+local function side_keys(fence)
+  local at = string.find(fence, '}:fence:', 1, true)
+  local before, after = string.sub(fence, 1, at), string.sub(fence, at + 8)
+  return function(kind) return before .. ':' .. kind .. ':' .. after end
+end
+
 -- The queue of one lock; docs/protocol.md describes its keys and messages. Uncontended calls never get here.
 -- `now_text` is the time in us, if the caller already has it.
 local function queue_of(lock, fence, now_text)
   local call, pcall, match, sub = redis.call, redis.pcall, string.match, string.sub
-  local at = string.find(fence, '}:fence:', 1, true)
-  local before, after = sub(fence, 1, at), sub(fence, at + 8)
-  local function key(kind) return before .. ':' .. kind .. ':' .. after end
+  local key = side_keys(fence)
   -- The first claim is in the list `front`, the others in the sorted set `order`. Release 1 of the protocol
   -- knows only the list and keeps all its claims there. The hash `alive` has the heartbeat of each process
   -- with a claim in the list.
