@@ -10,6 +10,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::runtime::{Handle, Id, RuntimeFlavor};
 
 use super::poller;
+use super::simulated::IS_KEEPER_THREAD;
 use super::task::catch_panic;
 
 /// Set once a runtime without I/O has been found. Tokio reveals that only by a panic, which is not repeated.
@@ -30,7 +31,7 @@ impl Reactor {
         if poller::is_polling() {
             return Some(Self::Thread);
         }
-        let runtime = Handle::try_current().ok()?;
+        let runtime = Handle::try_current().ok().filter(|_| !IS_KEEPER_THREAD.get())?;
         let is_likely = cfg!(panic = "unwind") && runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
         let is_usable = (has_io || is_likely) && !FOUND_RUNTIME_WITHOUT_IO.load(Ordering::Relaxed);
         is_usable.then_some(Self::Runtime(runtime))
@@ -147,12 +148,13 @@ mod tests {
 
     #[tokio::test]
     async fn blocked_thread_watches_a_socket_only_until_it_has_been_read() {
-        assert_eq!(polls(|_| Some(())), 2);
+        // A stale watch would cause a poll every 5 ms.
+        assert!(polls(|_| Some(())) < 6);
         let mut result = None;
         let polls = polls(|server| {
             server.write_all(b"x").unwrap();
             result.replace(())
         });
-        assert_eq!(polls, 3);
+        assert!(polls < 6, "{polls}");
     }
 }

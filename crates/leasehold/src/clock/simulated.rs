@@ -23,7 +23,7 @@ const WALL: Duration = Duration::from_secs(1_767_225_600);
 pub(crate) const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 thread_local! {
-    static IS_KEEPER_THREAD: Cell<bool> = const { Cell::new(false) };
+    pub(super) static IS_KEEPER_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Marks the current thread as a keeper's. Its background work may wait indefinitely for a paused process.

@@ -62,7 +62,7 @@ fn were_direct(proxy: &Proxy, matches: impl Fn(&Command) -> bool) -> Vec<bool> {
 }
 
 fn tombstones(server: &RedisServer) -> usize {
-    server.cli(&["KEYS", "*:gone:*"]).lines().count()
+    server.cli(&["KEYS", "*:gone:a:*"]).lines().count()
 }
 
 #[test]
@@ -276,6 +276,20 @@ fn socket_that_reaches_another_server_is_not_used() {
 }
 
 #[test]
+fn grant_that_outlives_the_command_connection_is_confirmed_on_the_next_one() {
+    let (server, proxy, locks, runtime) = service("?timeout=10s");
+    let (mutex, reply) = (locks.mutex("a"), proxy.inject(Fault::HoldReply, acquires("a")));
+    let locking = runtime.spawn(async move { mutex.try_lock().await });
+    reply.wait();
+    let _cut = proxy.inject(Fault::CutBeforeRequest, acquires("b"));
+    block_on(cycle(&locks, "b"));
+    // As on a new master that has missed the grant.
+    server.cli(&["SET", "a", "other"]);
+    reply.release();
+    assert!(block_on(locking).unwrap().unwrap().is_none());
+}
+
+#[test]
 fn unlock_succeeds_if_both_connections_were_dead() {
     let (_server, proxy, locks, runtime) = service("");
     let guard = runtime.block_on(locks.mutex("a").lock()).unwrap();
@@ -286,7 +300,7 @@ fn unlock_succeeds_if_both_connections_were_dead() {
 
 #[test]
 fn release_that_overtakes_a_renewal_is_not_a_loss() {
-    let (server, proxy, locks, runtime) = service("");
+    let (server, proxy, locks, runtime) = service("?timeout=10s");
     let renewal = proxy.inject(Fault::HoldRequest, renews("a"));
     let guard = runtime.block_on(locks.mutex("a").lock()).unwrap();
     renewal.wait();

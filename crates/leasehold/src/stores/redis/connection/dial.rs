@@ -105,7 +105,11 @@ impl Server {
     }
 
     /// Opens a direct socket. Over TCP it goes to `peer`.
-    pub(super) async fn direct(&self, peer: Option<SocketAddr>) -> RedisResult<Socket> {
+    pub(super) async fn direct(
+        &self,
+        peer: Option<SocketAddr>,
+        login: &RedisConnectionInfo,
+    ) -> RedisResult<Socket> {
         let mut socket = match (&self.address, peer) {
             (Address::Tcp { host, .. }, Some(peer)) => {
                 let stream = dial_one(peer, self.user_timeout).await?;
@@ -121,7 +125,7 @@ impl Server {
             }
             _ => return Err(io::Error::from(io::ErrorKind::NotConnected).into()),
         };
-        socket.log_in(&self.login).await?;
+        socket.log_in(login).await?;
         Ok(socket)
     }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use redis::{Cmd, RedisResult, Value};
+use redis::{Cmd, ProtocolVersion, RedisResult, Value};
 use tokio::sync::OnceCell;
 
 use super::context::ServerContext;
@@ -17,6 +17,7 @@ use super::socket::Socket;
 use crate::clock::readiness::Reactor;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
+use crate::stores::redis::error::Rejection;
 use crate::stores::redis::reply;
 
 /// More concurrent calls than this are batched on the command connection.
@@ -79,7 +80,8 @@ impl DirectSockets {
     fn open(&self) {
         let claim = |slot: &&Arc<Mutex<Slot>>| !std::mem::replace(&mut locked(slot).is_maintained, true);
         let Some(slot) = self.slots.iter().find(claim) else { return };
-        let dial = clock::timeout_at(self.context.deadline(), self.dialler.clone().dial());
+        let dial =
+            clock::timeout_at(self.context.deadline(), self.dialler.clone().dial(self.context.clone()));
         spawn_boxed(&self.context.runtime, maintain(Arc::downgrade(slot), Box::pin(dial)));
     }
 
@@ -102,19 +104,27 @@ struct Dialler {
 
 impl Dialler {
     /// Connects, and verifies the server: behind a load balancer, one address can lead to several.
-    async fn dial(self: Arc<Self>) -> RedisResult<Socket> {
+    async fn dial(self: Arc<Self>, context: Arc<ServerContext>) -> RedisResult<Socket> {
         let info = redis::cmd("INFO").arg("server").to_owned();
-        let ask =
-            || async { self.connection.clone().send_packed_command(&info).await.map(|info| run_id(&info)) };
-        let expected = self.run_id.get_or_try_init(ask).await?;
+        let expected = self.run_id.get_or_try_init(|| self.ask_run_id(&info)).await?;
         if expected.is_none() {
             return Err(io::Error::other("the server does not report its run_id").into());
         }
-        let mut socket = self.server.direct(self.connection.peer).await?;
+        // The password may have been rotated.
+        let login = context.login(ProtocolVersion::RESP2).map_err(io::Error::other)?;
+        let mut socket = self.server.direct(self.connection.peer, &login).await?;
         if run_id(&socket.request(&info).await?.extract_error()?) != *expected {
             return Err(io::Error::other("the address now leads to another server").into());
         }
         Ok(socket)
+    }
+
+    async fn ask_run_id(&self, info: &Cmd) -> RedisResult<Option<String>> {
+        let reply = self.connection.clone().send_packed_command(info).await?;
+        if Rejection::matches(&reply, |error| error.is_missing_permission() || error.is_unknown_command()) {
+            return Ok(None);
+        }
+        Ok(run_id(&reply.extract_error()?))
     }
 }
 

@@ -8,11 +8,11 @@ mod listener;
 mod socket;
 pub(super) mod subscription;
 
-use std::fmt;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{fmt, io};
 
 use redis::{AsyncConnectionConfig, Cmd, ProtocolVersion, PushInfo, PushKind, RedisError, Value};
 use tokio::sync::Notify;
@@ -220,6 +220,10 @@ impl Connection {
             let command = call(ScriptRef::Digest);
             let reply = pin!(socket.call(&command, options.deadline));
             match self.unless_abandoned(reply).await.ok_or_else(|| self.abandoned_error())? {
+                // The next connection may lead to another master, and has not revalidated this grant.
+                Some(Ok(_)) if !self.is_open() => {
+                    return Err(self.no_reply(Some(io::Error::from(io::ErrorKind::ConnectionAborted).into())));
+                }
                 Some(Ok(reply)) if Rejection::matches(&reply, Rejection::is_unknown_script) => {}
                 Some(Ok(reply)) => return Ok(self.check_demotion(reply)),
                 failed => {
