@@ -49,6 +49,7 @@ use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 use crate::api::locks::Locks;
 use crate::clock::task::{locked, spawn_boxed};
@@ -115,6 +116,8 @@ struct Process {
     is_cut_off: Arc<AtomicBool>,
     keeper: Weak<Keeper>,
     runtime: Handle,
+    /// A task that ends only with the keeper's runtime.
+    lifetime: JoinHandle<()>,
     parks: Arc<ParkCounter>,
 }
 
@@ -179,7 +182,9 @@ impl World {
         let locks = Locks::with_keeper(keeper, Arc::new(connection), Duration::ZERO)
             .expect("a keeper that was just started");
         let keeper = Arc::downgrade(locks.keeper());
-        locked(&self.shared.processes).push(Arc::new(Process { clock, is_cut_off, keeper, runtime, parks }));
+        let lifetime = spawn_boxed(&runtime, std::future::pending());
+        let process = Process { clock, is_cut_off, keeper, runtime, lifetime, parks };
+        locked(&self.shared.processes).push(Arc::new(process));
         locks
     }
 
@@ -407,7 +412,7 @@ impl Process {
             let waited = self.parks.changed.wait_timeout_while(count, wait, |count| *count == seen);
             let (now, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
             count = now;
-            if timeout.timed_out() && self.keeper.strong_count() == 0 {
+            if timeout.timed_out() && self.lifetime.is_finished() {
                 return false;
             }
             assert!(clock::now().since(begin) < IDLE_TIMEOUT, "the keeper thread does not become idle");
