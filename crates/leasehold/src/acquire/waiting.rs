@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::acquire::deadlock::DeadlockDetector;
 use crate::acquire::retry::{Retry, Waits};
-use crate::clock::{Clock, Instant, Now};
+use crate::clock::{self, Clock, Instant, Now};
 use crate::keeper::{Keeper, ReceivedGrant};
 use crate::observe::Attempt;
 use crate::store::Woken;
@@ -100,12 +100,13 @@ impl Outage {
     }
 }
 
-/// Submits `claim` until it is granted, the deadline passes, or the policy runs out.
+/// Submits `claim` until it is granted, the deadline passes, or the policy runs out. Its id is replaced if
+/// the store requires that.
 ///
 /// Cancel-safe: the keeper releases anything that may have been granted.
 pub(crate) async fn acquire(
     keeper: &Keeper,
-    claim: &Claim,
+    claim: &mut Claim,
     options: &WaitOptions<'_>,
 ) -> Result<Outcome<ReceivedGrant>> {
     let WaitOptions { retry, deadline, .. } = *options;
@@ -139,7 +140,8 @@ pub(crate) async fn acquire(
             // outage.
             Some(Err(error)) => {
                 let since = outage.take().map_or_else(|| clock.now(), |outage| outage.since);
-                let gives_up = waits.is_none() || clock.now().since(since) > tolerated_outage(claim.ttl);
+                let gives_up =
+                    waits.is_none() || clock.now().since(since) > tolerated_outage(pending.claim.ttl);
                 if retry.is_none() || !error.is_transient() || gives_up && !options.wait_for_store {
                     return Err(error);
                 }
@@ -163,7 +165,7 @@ pub(crate) async fn acquire(
         let until_end = remaining.map_or(Duration::MAX, |left| left.saturating_add(MIN_DELAY));
         let again = clock.now().plus(wait.min(until_end).max(MIN_DELAY));
         clock.sleep_until(again.min(deadline)).await;
-        options.attempt.log_if_slow(&claim.name);
+        options.attempt.log_if_slow(&pending.claim.name);
         if clock.now() >= deadline {
             return Outage::end(outage, options, holder);
         }
@@ -188,7 +190,7 @@ fn policy_span(waits: &mut Waits, step: Duration) -> Option<Duration> {
 /// A claim that may exist in the store. Dropping it releases the claim there.
 struct PendingClaim<'a> {
     keeper: &'a Keeper,
-    claim: &'a Claim,
+    claim: &'a mut Claim,
     /// Whether a request went unanswered, and may still arrive.
     suspect: bool,
     /// Whether a reply is outstanding.
@@ -204,7 +206,7 @@ struct PendingClaim<'a> {
 }
 
 impl<'a> PendingClaim<'a> {
-    fn new(keeper: &'a Keeper, claim: &'a Claim) -> Self {
+    fn new(keeper: &'a Keeper, claim: &'a mut Claim) -> Self {
         Self {
             keeper,
             claim,
@@ -325,6 +327,12 @@ impl<'a> PendingClaim<'a> {
                     self.queued = Some(ticket.session);
                     return Ok((Acquired::Queued(ticket), sent));
                 }
+                // A claim that does not wait would find the lock busy with its predecessor.
+                Err(error) if error.needs_new_claim() && self.claim.queue && tries < MAX_SUBMISSIONS => {
+                    self.suspect = true;
+                    self.release();
+                    (self.claim.id, self.detector) = (clock::claim_id(), None);
+                }
                 Err(error) if error.kind() == ErrorKind::Unknown => {
                     self.suspect = true;
                     if tries >= MAX_SUBMISSIONS {
@@ -381,10 +389,9 @@ impl<'a> PendingClaim<'a> {
         self.in_flight = false;
         self.queued = None;
     }
-}
 
-impl Drop for PendingClaim<'_> {
-    fn drop(&mut self) {
+    /// Leaves whatever the store may have of the claim to the keeper.
+    fn release(&mut self) {
         let held = match self.queued {
             _ if self.suspect || self.in_flight => Held::unanswered(self.claim),
             Some(session) => Held::queued(self.claim, session),
@@ -392,5 +399,12 @@ impl Drop for PendingClaim<'_> {
         };
         let until = self.keeper.clock().now().plus(self.claim.ttl).plus(Duration::from_secs(1));
         self.keeper.post_release(held, until, None);
+        self.disarm();
+    }
+}
+
+impl Drop for PendingClaim<'_> {
+    fn drop(&mut self) {
+        self.release();
     }
 }

@@ -337,7 +337,7 @@ impl Mutex {
             // A stuck holder never releases, so the lock must expire in the store.
             claim.ttl = ttl.min(limit.max(guarantees.least_ttl));
         }
-        let received = match waiting::acquire(&self.keeper, &claim, wait).await {
+        let received = match waiting::acquire(&self.keeper, &mut claim, wait).await {
             Ok(Outcome::Granted(received)) => received,
             Ok(Outcome::Busy(holder)) => return Ok(Outcome::Busy(holder)),
             // A lazy store has just connected, and its minimum TTL is higher than assumed.

@@ -84,12 +84,21 @@ struct Inner {
     name: Option<Name>,
     advice: Option<Cow<'static, str>>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
+    needs_new_claim: bool,
 }
 
 impl Error {
     /// Creates an error with the message `what`.
     pub fn new(kind: ErrorKind, what: impl Into<Cow<'static, str>>) -> Self {
-        Self(Box::new(Inner { kind, what: what.into(), store: None, name: None, advice: None, source: None }))
+        Self(Box::new(Inner {
+            kind,
+            what: what.into(),
+            store: None,
+            name: None,
+            advice: None,
+            source: None,
+            needs_new_claim: false,
+        }))
     }
 
     /// Creates an [`Invalid`](ErrorKind::Invalid) error.
@@ -99,6 +108,17 @@ impl Error {
 
     pub(crate) fn queue_full(waiters: impl fmt::Display) -> Self {
         Self::new(ErrorKind::QueueFull, format!("the queue is full ({waiters} waiting)"))
+    }
+
+    /// The error for a claim that must never be granted again, because a late release could undo the grant.
+    pub(crate) fn spent_claim() -> Self {
+        let mut error = Self::new(ErrorKind::Unknown, "an earlier release of this claim went unanswered");
+        error.0.needs_new_claim = true;
+        error.advise("try again with a new claim")
+    }
+
+    pub(crate) fn needs_new_claim(&self) -> bool {
+        self.0.needs_new_claim
     }
 
     /// Adds the store's URL, which must not contain secrets.

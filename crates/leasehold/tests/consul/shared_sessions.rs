@@ -531,3 +531,24 @@ async fn claim_resubmitted_by_another_process_does_not_rely_on_the_original_sess
     assert_ne!(session_of(&agent, "b"), session_of(&agent, "kept"));
     assert!(is_held(&first, &kept).await);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_delete_by_the_reaper_does_not_undo_a_grant() {
+    let (_agent, proxy, store) = setup().await;
+    let mine = claim("a", SHORT);
+    let _cut = proxy.inject(Fault::CutBeforeReply, locks("a"));
+    assert_eq!(store.acquire(&mine).await.unwrap_err().kind(), ErrorKind::Unknown);
+    let late =
+        proxy.inject(Fault::HoldRequest, |command| command.contains("/txn") && command.contains("delete"));
+    late.wait();
+    late.cut_client();
+    let mut held = None;
+    eventually("the claim is granted", || {
+        if let Ok(Acquired::Granted(grant)) = block_on(tokio::task::unconstrained(store.acquire(&mine))) {
+            held = Some(Held::new(&mine, &grant));
+        }
+        held.is_some()
+    });
+    late.release();
+    assert!(!is_free(&store, "a").await && is_held(&store, &held.unwrap()).await);
+}

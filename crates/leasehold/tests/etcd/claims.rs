@@ -508,3 +508,23 @@ async fn revocation_on_a_full_server_is_unknown_if_it_cannot_be_verified() {
     assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
     assert!(error.to_string().contains("full"), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn claim_is_not_granted_while_its_withdrawal_may_still_arrive() {
+    let server = EtcdServer::start();
+    let proxy = GrpcProxy::start(server.port());
+    let (store, other) =
+        (open_store(&format!("etcd://127.0.0.1:{}", proxy.port())).await, store_for(&server).await);
+    let holder = hold(&other, &claim("full", TTL)).await;
+    // The claim joins, finds the queue full, and withdraws. Both requests carry its id.
+    let mine = claim("full", TTL).with_queue(true).with_queue_limit(0);
+    let (id, seen) = (mine.id.to_string(), AtomicUsize::new(0));
+    let late = proxy.inject(Fault::HoldRequest, move |message: &Message| {
+        message.method == "Txn" && message.has(&id) && seen.fetch_add(1, Ordering::Relaxed) == 1
+    });
+    assert_eq!(store.acquire(&mine).await.unwrap_err().kind(), ErrorKind::Unknown);
+    release(&other, &holder).await;
+    assert_eq!(store.acquire(&mine).await.unwrap_err().kind(), ErrorKind::Unknown);
+    late.release();
+    assert_eq!(server.etcdctl(&["get", "--prefix", "--keys-only", "full/"]).trim(), "");
+}

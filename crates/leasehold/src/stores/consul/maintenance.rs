@@ -33,11 +33,9 @@ impl ConsulStore {
             match reply {
                 Ok(()) if !is_final => self.claims.revive(held, clock::now().plus(RECHECK_INTERVAL)),
                 Ok(()) => {}
+                // The claim stays expired: the delete could still arrive and undo a grant.
                 Err(error) => {
                     tracing::debug!(lock = %held.name, claim = %held.id, %error, "could not reap a claim");
-                    if !is_final {
-                        self.claims.revive(held, clock::now());
-                    }
                 }
             }
         });

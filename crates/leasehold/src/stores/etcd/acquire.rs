@@ -84,6 +84,9 @@ impl EtcdStore {
         let ttl = if claim.queue { claim.ttl.min(HAND_OFF_TTL) } else { claim.ttl };
         let deadline = self.client.deadline(Some(ttl));
         let entry = self.claims.get_or_insert(claim);
+        if entry.state().is_spent {
+            return Err(Error::spent_claim());
+        }
         if !entry.extend(started.plus(ttl)) {
             return Err(claim_expired());
         }
@@ -403,8 +406,9 @@ impl EtcdStore {
         let Some(key) = entry.key(&self.keyspace) else { return Ok(()) };
         let request = TxnRequest::guarded(Compare::has_value(&key, &entry.value), RequestOp::delete(&key));
         entry.state().is_in_doubt = true;
-
+        let was_spent = std::mem::replace(&mut entry.state().is_spent, true);
         self.client.write(request, deadline).await.map_err(withdrawal_failed)?;
+        entry.state().is_spent = was_spent;
         entry.state().is_in_doubt = false;
         Ok(())
     }

@@ -52,6 +52,8 @@ pub(super) struct State {
     pub(super) announced: Option<(Vec<u8>, i64)>,
     /// Whether a request went unanswered, so the key may exist or appear later.
     pub(super) is_in_doubt: bool,
+    /// Whether a withdrawal is in flight or went unanswered. It would delete the key of a later grant too.
+    pub(super) is_spent: bool,
     /// When the claim expires, even if other claims keep its lease alive.
     pub(super) expires_at: Instant,
     /// The claim has expired and its key is being deleted. It must not be granted or renewed.
@@ -83,6 +85,7 @@ impl State {
             has_holder_hint: false,
             announced: None,
             is_in_doubt: false,
+            is_spent: false,
             expires_at,
             is_expired: false,
         }

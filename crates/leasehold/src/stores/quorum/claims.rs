@@ -28,7 +28,7 @@ enum Phase {
     HandedOff(usize),
     /// Failed and being released. The claim may be resubmitted.
     Abandoned,
-    /// Being released by the caller. The claim will not be resubmitted.
+    /// Being released by the caller.
     Released,
 }
 
@@ -235,7 +235,8 @@ impl ClaimTable {
         let mut entries = self.entries();
         let Some(entry) = entries.entry(id, attempt) else { return };
         let is_done = match entry.phase {
-            Phase::Released => true,
+            // A ring resubmits a claim after backing out.
+            Phase::Released => !attempt.has_tombstone(),
             Phase::Abandoned => attempt.number == 0 && !attempt.has_tombstone(),
             _ => false,
         };

@@ -36,6 +36,8 @@ struct Request<'a> {
     connection: &'a Arc<Connection>,
     routing: Routing,
     deadline: Instant,
+    /// Whether the claim was a waiter before this request.
+    is_registered: bool,
 }
 
 impl RedisStore {
@@ -45,36 +47,53 @@ impl RedisStore {
         let keys = self.keyspace.keys(&claim.name)?;
         if self.context.sentinels().is_some() {
             self.recent_releases.forget(claim.id);
-            // An earlier grant to this claim is being released.
-            if self.waiting.is_orphan(claim.id) {
-                return Err(releasing_orphan());
-            }
         }
+        self.waiting.check_usable(claim.id)?;
+        let is_registered = self.waiting.is_registered(claim.id);
         let deadline = self.deadline(Some(claim.ttl));
         let connection = self.connector.connection(deadline).await?;
-        let request = Request { claim, keys: &keys, ttl_ms, connection: &connection, routing, deadline };
+        let request =
+            Request { claim, keys: &keys, ttl_ms, connection: &connection, routing, deadline, is_registered };
+        if !claim.queue && is_registered {
+            return Box::pin(self.retry_queued(&request)).await;
+        }
         if !claim.queue {
             return self.submit(&request, None).await;
         }
         // Subscribe before queueing, or the hand-off message is lost. To avoid subscribing for a free lock,
         // the first attempt on a connection does not queue.
-        let busy =
-            if connection.is_subscribed() || routing.resubmitted || self.waiting.is_registered(claim.id) {
-                None
-            } else {
-                match self.submit(&request, None).await? {
-                    busy @ Acquired::Busy(_) => Some(busy),
-                    reply => return Ok(reply),
-                }
-            };
+        let busy = if connection.is_subscribed() || routing.resubmitted || is_registered {
+            None
+        } else {
+            match self.submit(&request, None).await? {
+                busy @ Acquired::Busy(_) => Some(busy),
+                reply => return Ok(reply),
+            }
+        };
         // Boxed to keep the common future small.
         Box::pin(self.join(&request, busy)).await
+    }
+
+    /// Submits a waiter's claim without queueing, as a quorum does. It may find that it was handed the lock.
+    async fn retry_queued(&self, request: &Request<'_>) -> Result<Acquired> {
+        self.waiting.register(request.claim, true)?;
+        let reply = self.submit(request, None).await?;
+        if matches!(reply, Acquired::Granted(_)) {
+            self.accept_grant(request.claim)?;
+        }
+        Ok(reply)
+    }
+
+    /// Takes over a waiter's grant, which would otherwise be released as an orphan.
+    fn accept_grant(&self, claim: &Claim) -> Result<()> {
+        let too_late = || Error::new(ErrorKind::Unknown, "the grant was not accepted in time");
+        self.waiting.granted(claim.id).then_some(()).ok_or_else(too_late)
     }
 
     /// Submits a claim that queues if the lock is busy. `busy` is the result of a preceding attempt, if any.
     async fn join(&self, request: &Request<'_>, busy: Option<Acquired>) -> Result<Acquired> {
         let Request { claim, connection, routing, deadline, .. } = *request;
-        let attempt = self.waiting.register(claim, routing.resubmitted).ok_or_else(releasing_orphan)?;
+        let attempt = self.waiting.register(claim, routing.resubmitted)?;
         // Register first: the subscription is not dropped while a claim is registered.
         let reply = match (self.connector.subscribe(connection, deadline).await, busy) {
             (Ok(true), busy) => {
@@ -96,7 +115,7 @@ impl RedisStore {
         };
         match &reply {
             Ok(Acquired::Queued(_)) => {}
-            Ok(Acquired::Granted(_)) => self.waiting.granted(claim.id),
+            Ok(Acquired::Granted(_)) => self.accept_grant(claim)?,
             // The claim may be queued anyway, unless its first attempt definitely failed.
             Err(error)
                 if error.is_transient() && (attempt.resubmitted || error.kind() == ErrorKind::Unknown) => {}
@@ -109,7 +128,7 @@ impl RedisStore {
     async fn submit(&self, request: &Request<'_>, attempt: Option<&Attempt>) -> Result<Acquired> {
         let Request { claim, connection, .. } = *request;
         let is_short = claim.ttl / 3 < self.context.timeout();
-        let is_ordered = attempt.is_some_and(|attempt| attempt.resubmitted);
+        let is_ordered = request.is_registered || attempt.is_some_and(|attempt| attempt.resubmitted);
         let options =
             SendOptions { deadline: request.deadline, is_short, is_ordered, asking: request.routing.asking };
         let job = Box::new(self.acquire_job(request, attempt));
@@ -193,10 +212,6 @@ fn newer_protocol(shown: &str) -> Error {
         format!("the lock is held by a version of Leasehold with an unknown protocol ({shown})"),
     )
     .advise("use the same version everywhere")
-}
-
-fn releasing_orphan() -> Error {
-    Error::new(ErrorKind::Unavailable, "an abandoned grant of this claim is still being released")
 }
 
 /// The token of a new grant. The fast path returns it as a string, which saves the server parsing it.

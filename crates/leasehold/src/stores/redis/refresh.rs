@@ -77,14 +77,18 @@ async fn refresh_lock(store: Arc<RedisStore>, due: DueRefresh) {
 /// Releases a lock that was handed to an abandoned claim.
 async fn release_orphan(store: Arc<RedisStore>, name: Name, id: ClaimId) {
     let held = Held::queued(&Claim::new(name, id, MIN_TTL), 0);
+    let mut may_arrive_late = false;
     for _ in 0..3 {
         // No tombstone: if the caller returns, the claim may queue again.
         match store.send_release(&held, false, false).await {
-            Err(error) if error.is_transient() => clock::sleep(Duration::from_millis(20)).await,
+            Err(error) if error.is_transient() => {
+                may_arrive_late |= error.kind() == ErrorKind::Unknown;
+                clock::sleep(Duration::from_millis(20)).await;
+            }
             _ => break,
         }
     }
-    store.waiting.orphan_released(id);
+    store.waiting.orphan_released(id, may_arrive_late);
 }
 
 /// The reply of `refresh.lua`.

@@ -28,7 +28,6 @@ const MAX_ROUNDS: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a lock that was neither released nor lost is tracked after its lease expires.
 const RETENTION: Duration = Duration::from_secs(60);
-const BACK_OUT_FAILED: &str = "could not release the migrating lock on one of its two nodes";
 
 /// The two nodes of a migrating name.
 #[derive(Clone, Copy, Debug)]
@@ -230,10 +229,7 @@ impl Migrations {
     pub(super) async fn acquire(&self, pair: Pair<'_>, claim: &Claim) -> Result<Acquired> {
         self.track(claim);
         if self.with(claim.id, |entry| entry.is_backing_out) == Some(true) {
-            // That release could arrive after a new grant and undo it, so only a new claim can succeed. A
-            // waiter would keep resubmitting this one after a transient error.
-            let kind = if claim.queue { ErrorKind::Rejected } else { ErrorKind::Unknown };
-            return Err(Error::new(kind, BACK_OUT_FAILED).for_name(&claim.name).advise("try again"));
+            return Err(Error::spent_claim().for_name(&claim.name));
         }
         let mut proposal = claim.clone();
         let mut tokens = (FencingToken::new(0), FencingToken::new(0));
@@ -351,7 +347,9 @@ impl Migrations {
         self.with(claim.id, |entry| entry.is_backing_out = true);
         pair.at(side).release(&held).await.map_err(|error| {
             self.with(claim.id, |entry| entry.is_backing_out = error.kind() == ErrorKind::Unknown);
-            Error::new(ErrorKind::Unknown, BACK_OUT_FAILED).for_name(&claim.name).caused_by(error)
+            Error::new(ErrorKind::Unknown, "could not release the migrating lock on one of its two nodes")
+                .for_name(&claim.name)
+                .caused_by(error)
         })?;
         self.with(claim.id, |entry| (*entry.leg(side), entry.is_backing_out) = (Leg::default(), false));
         self.forget_if_clean(claim.id);

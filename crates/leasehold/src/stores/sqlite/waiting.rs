@@ -136,13 +136,12 @@ impl Waiters {
     /// Waits for an update. Returns `Look` immediately for an unknown claim.
     pub(super) async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         let Some(waiting) = self.find(&ticket.name, ticket.id) else { return Woken::Look };
-        let guard = AwaitGuard::new(&waiting);
+        let _guard = AwaitGuard::new(&waiting);
         loop {
             let (update, until) = waiting.take();
             if let Some(update) = update {
                 if matches!(update, Woken::Granted { .. }) {
-                    drop(guard);
-                    // The caller now owns the grant.
+                    // The caller now owns the grant. Until this is done, it must not appear abandoned.
                     self.leave(&ticket.name, ticket.id);
                 }
                 return update;

@@ -8,3 +8,4 @@ mod keys;
 mod latency;
 mod network;
 mod processes;
+mod stalled;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use leasehold::store::Store;
-use leasehold::stores::memory::MemoryStore;
+use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::sqlite::{Options, SqliteStore};
 use leasehold::{ErrorKind, Fencing, Query, Released, Severity, Status, clock};
@@ -15,7 +15,8 @@ use pollster::block_on;
 use super::helpers::{Nodes, is_release};
 use crate::support::contest::{Contest, url_of};
 use crate::support::faults::{connect, lock, ms};
-use crate::support::redis_server::runtime;
+use crate::support::redis_server::{claim, runtime};
+use crate::support::store_calls::hold;
 
 #[test]
 fn lock_and_unlock_on_five_nodes_take_one_round_trip_each() {
@@ -372,4 +373,17 @@ fn store_with_a_liveness_file_cannot_be_a_node() {
     eventually("doctor says why", || block_on(locks.diagnose()).iter().any(gives_reason));
     block_on(guard.unlock()).unwrap();
     assert_eq!(tries.load(Ordering::SeqCst), 2, "the node is not reopened");
+}
+
+#[test]
+fn claim_gets_a_new_id_on_the_nodes_while_a_release_may_still_arrive() {
+    let stores = [(); 3].map(|()| Arc::new(MemoryStore::new()));
+    let nodes = stores.iter().zip(["a", "b", "c"]).map(|(store, name)| NodeSource::over(name, store.clone()));
+    block_on(async {
+        let (quorum, mine) = (QuorumStore::connect(nodes.collect(), runtime()).await.unwrap(), claim("a"));
+        let first = hold(&quorum, &mine).await;
+        stores[0].inject(Verb::Release, [Fault::Late]);
+        quorum.release(&first).await.unwrap();
+        assert_ne!(quorum.shown_id(&hold(&quorum, &mine).await), quorum.shown_id(&first));
+    });
 }

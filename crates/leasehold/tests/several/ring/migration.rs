@@ -307,6 +307,18 @@ async fn claim_is_not_granted_while_its_back_out_may_still_arrive() {
 }
 
 #[tokio::test]
+async fn waiter_continues_with_a_new_claim_after_an_unanswered_back_out() {
+    let stores = [(); 2].map(|()| Arc::new(MemoryStore::new()));
+    let [old, new] = [0, 1].map(|at: usize| Node::new(stores[at].clone()).named(["old", "new"][at]));
+    let locks = Locks::over(Arc::new(RingStore::new(vec![old.removing(), new.adding()]).unwrap())).unwrap();
+    stores[1].inject(Verb::Acquire, [Fault::Refuse]);
+    stores[0].inject(Verb::Release, [Fault::Late]);
+    let guard = locks.mutex("a").lock_for(ms(20_000)).await.unwrap().unwrap();
+    stores[0].deliver_late();
+    assert_eq!(guard.unlock().await.unwrap(), Released::Released);
+}
+
+#[tokio::test]
 async fn excessive_clock_skew_is_an_error_and_leaves_nothing() {
     let clocked = || RedisServer::builder().own_clock().start();
     let migration = Migration::over([clocked(), clocked(), clocked()]).await;

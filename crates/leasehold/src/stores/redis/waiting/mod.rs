@@ -12,12 +12,14 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::error::releasing_orphan;
 use super::format::GrantMessage;
 use super::keys::slot_tag;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, alive_for, refresh_interval};
-use crate::types::{Claim, ClaimId, Grant, Name, Ticket};
+use crate::stores::engine::TOMBSTONE_TTL;
+use crate::types::{Claim, ClaimId, Error, Grant, Name, Result, Ticket};
 use queue::{LockState, Queue};
 use waiter::{Event, LocalWaiter};
 
@@ -75,6 +77,8 @@ struct Table {
     orphans: HashMap<ClaimId, Name>,
     /// Orphans whose release has not started.
     new_orphans: Vec<ClaimId>,
+    /// Orphans whose release went unanswered, and when.
+    spent: HashMap<ClaimId, Instant>,
     /// Claims whose grant came in a reply, and when. A later message for that grant is a duplicate.
     granted_by_reply: HashMap<ClaimId, Instant>,
     /// The generation of the newest connection. Late messages on older ones are only hints.
@@ -177,15 +181,12 @@ impl WaiterTable {
         }
     }
 
-    /// Registers a claim that is about to be submitted and may queue. Returns `None` while an orphaned grant
-    /// to it is being released.
-    pub(super) fn register(&self, claim: &Claim, resubmitted: bool) -> Option<Attempt> {
+    /// Registers a claim that is about to be submitted and may queue.
+    pub(super) fn register(&self, claim: &Claim, resubmitted: bool) -> Result<Attempt> {
         let sent = clock::read();
         let mut table = self.table();
         let (number, sent) = table.attempt(sent, ATTEMPT_GRAIN);
-        if table.orphans.contains_key(&claim.id) {
-            return None;
-        }
+        table.check_usable(claim.id)?;
         // Future messages are no longer duplicates. One may be in flight, so the claim counts as resubmitted.
         let resubmitted = table.granted_by_reply.remove(&claim.id).is_some() || resubmitted;
         let queue =
@@ -199,13 +200,15 @@ impl WaiterTable {
         let window = alive_for(queue.ttl);
         let resubmitted = resubmitted || table.waiters.contains_key(&claim.id);
         let waiter = table.waiters.entry(claim.id).or_insert_with(|| LocalWaiter::new(claim, sent.boot));
-        waiter.dormant = false;
+        if std::mem::take(&mut waiter.dormant) {
+            (waiter.event, waiter.revived_at) = (None, Some(clock::now()));
+        }
         waiter.last_active = sent.boot;
         waiter.resubmitted = resubmitted;
         if !matches!(waiter.event, Some(Event::Granted(..))) {
             waiter.event = None;
         }
-        Some(Attempt { number, window, resubmitted, since: waiter.since, is_crowded })
+        Ok(Attempt { number, window, resubmitted, since: waiter.since, is_crowded })
     }
 
     /// Records that a submitted claim is queued.
@@ -247,6 +250,11 @@ impl WaiterTable {
         self.table().waiters.contains_key(&id)
     }
 
+    /// Fails while the release of an orphaned grant to the claim may be in flight.
+    pub(super) fn check_usable(&self, id: ClaimId) -> Result<()> {
+        self.table().check_usable(id)
+    }
+
     /// Starts the refresh task unless it is running.
     fn start(&self, table: &mut Table) {
         if table.planned.is_none() {
@@ -282,13 +290,18 @@ impl WaiterTable {
             + table.granted_by_reply.len()
     }
 
-    /// Records a grant that came in the reply to a submission, so that its message is ignored.
-    pub(super) fn granted(&self, id: ClaimId) {
+    /// Records a grant that came in the reply to a submission, so that its message is ignored. Returns
+    /// false if the caller was away so long that the grant may have been released as an orphan.
+    pub(super) fn granted(&self, id: ClaimId) -> bool {
         let mut table = self.table();
+        if table.waiters.get(&id).is_some_and(|waiter| waiter.dormant) {
+            return false;
+        }
         // Only a claim that may have been queued can get a message.
         if table.remove(id).is_some_and(|waiter| waiter.resubmitted) {
             table.granted_by_reply.insert(id, clock::now());
         }
+        true
     }
 
     /// Switches to a new connection and refreshes all waiters. The old one may have broken unnoticed.
@@ -366,11 +379,6 @@ impl WaiterTable {
             let grant = Grant { token: push.token, ttl: push.ttl, session };
             waiter.notify(Event::Granted(grant, sent));
         }
-    }
-
-    /// Whether an orphaned grant to this claim is being released.
-    pub(super) fn is_orphan(&self, id: ClaimId) -> bool {
-        self.table().orphans.contains_key(&id)
     }
 
     /// Records that an abandoned claim holds the lock.
@@ -517,8 +525,14 @@ impl WaiterTable {
     }
 
     /// Records that the release of an orphan has finished, successfully or not.
-    pub(super) fn orphan_released(&self, id: ClaimId) {
-        self.table().orphans.remove(&id);
+    pub(super) fn orphan_released(&self, id: ClaimId, may_arrive_late: bool) {
+        let mut table = self.table();
+        table.orphans.remove(&id);
+        if may_arrive_late {
+            let now = clock::now();
+            table.spent.retain(|_, since| now.since(*since) < TOMBSTONE_TTL);
+            table.spent.insert(id, now);
+        }
         self.wake.notify_one();
     }
 
@@ -538,6 +552,7 @@ impl WaiterTable {
         let table = &mut *guard;
         if let Some(waiter) = table.waiters.get_mut(&id)
             && !matches!(waiter.event, Some(Event::Granted(..)))
+            && waiter.revived_at.is_none_or(|revived_at| revived_at <= sent.boot)
         {
             table.granted_by_reply.insert(id, clock::now());
             waiter.notify(Event::Granted(grant, sent));
@@ -602,6 +617,13 @@ impl WaiterTable {
 }
 
 impl Table {
+    fn check_usable(&self, id: ClaimId) -> Result<()> {
+        if self.orphans.contains_key(&id) {
+            return Err(releasing_orphan());
+        }
+        if self.spent.contains_key(&id) { Err(Error::spent_claim()) } else { Ok(()) }
+    }
+
     fn is_listener(&self, session: u64) -> bool {
         self.listener.is_some_and(|(listener, _)| listener == session)
     }

@@ -50,6 +50,22 @@ fn late_message_does_not_release_a_grant_that_was_confirmed_by_resubmitting() {
 }
 
 #[test]
+fn returning_waiter_ignores_a_grant_that_was_released_as_an_orphan() {
+    let waiting = WaiterTable::new("push");
+    let claim = registered_claim(&waiting);
+    let grant = Grant { token: crate::types::FencingToken::new(7), ttl: claim.ttl, session: 1 };
+    let sent = Now { boot: clock::now().minus(ATTEMPT_GRAIN), ..clock::read() };
+    waiting.table().waiters.get_mut(&claim.id).unwrap().dormant = true;
+    waiting.orphaned(&claim.name, claim.id);
+    // Another waiter's refresh still saw the grant. Its reply comes before or after the caller returns.
+    waiting.holds(claim.id, grant, sent);
+    waiting.orphan_released(claim.id, false);
+    waiting.register(&claim, false).unwrap();
+    waiting.holds(claim.id, grant, sent);
+    assert!(waiting.take_event(claim.id).is_none());
+}
+
+#[test]
 fn waiter_queued_with_an_old_channel_resubmits() {
     let waiting = WaiterTable::new("node");
     waiting.connected(1);

@@ -27,6 +27,8 @@ pub(super) struct LocalWaiter {
     pub(super) resubmitted: bool,
     /// Whether it seems abandoned. It may still be queued, so it must not join twice if its caller returns.
     pub(super) dormant: bool,
+    /// When its caller last returned after it was dormant. Earlier grants may have been released.
+    pub(super) revived_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -49,6 +51,7 @@ impl LocalWaiter {
             channel: None,
             resubmitted: false,
             dormant: false,
+            revived_at: None,
         }
     }
 
