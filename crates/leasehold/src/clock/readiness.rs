@@ -148,13 +148,13 @@ mod tests {
 
     #[tokio::test]
     async fn blocked_thread_watches_a_socket_only_until_it_has_been_read() {
-        // A stale watch would cause a poll every 5 ms.
-        assert!(polls(|_| Some(())) < 6);
+        // A stale watch would cause one more poll.
+        assert_eq!(polls(|_| Some(())), 2);
         let mut result = None;
         let polls = polls(|server| {
             server.write_all(b"x").unwrap();
             result.replace(())
         });
-        assert!(polls < 6, "{polls}");
+        assert_eq!(polls, 3);
     }
 }
