@@ -150,7 +150,7 @@ def recovery(holder: Client, waiter: Client) -> Metrics:
     acquired = holder.ask("lock", name)
     time.sleep(random.uniform(0, POLL_JITTER))
     waiter.send("lock", name)
-    # Before any library's first renewal, so that all leases have the same time left.
+    # At the same age for all. Only Leasehold has renewed by then, so its lease lasts longer.
     time.sleep(max(0, acquired + POLL_JITTER + 5 * SETTLE - time.monotonic()))
     killed = time.monotonic()
     holder.child.kill()
