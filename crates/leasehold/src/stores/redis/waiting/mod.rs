@@ -199,9 +199,10 @@ impl WaiterTable {
         queue.remember(number, sent);
         let window = alive_for(queue.ttl);
         let resubmitted = resubmitted || table.waiters.contains_key(&claim.id);
-        let waiter = table.waiters.entry(claim.id).or_insert_with(|| LocalWaiter::new(claim, sent.boot));
+        let waiter =
+            table.waiters.entry(claim.id).or_insert_with(|| LocalWaiter::new(claim, number, sent.boot));
         if std::mem::take(&mut waiter.dormant) {
-            (waiter.event, waiter.revived_at) = (None, Some(clock::now()));
+            (waiter.event, waiter.revived_at, waiter.acknowledged) = (None, Some(clock::now()), number);
         }
         waiter.last_active = sent.boot;
         waiter.resubmitted = resubmitted;
@@ -226,9 +227,9 @@ impl WaiterTable {
         if let Some(waiter) = table.waiters.get_mut(&claim.id) {
             waiter.ticket = ticket.clone();
             waiter.since = since;
+            waiter.acknowledged = waiter.acknowledged.max(attempt.number);
         }
         if let Some(queue) = table.queues.get_mut(&claim.name) {
-            queue.acknowledged = queue.acknowledged.max(attempt.number);
             let next_poll = queue.next_poll(now, ahead, state);
             queue.due = queue.due.min(next_poll);
         }
@@ -365,11 +366,12 @@ impl WaiterTable {
             }
             return self.add_orphan(&mut table, &push.name, push.id);
         }
+        let is_current =
+            table.waiters.get(&push.id).is_some_and(|waiter| push.attempt >= waiter.acknowledged);
         let Some(queue) = table.queues.get_mut(&push.name) else { return };
-        let sent = queue.sent.iter().rev().find(|(number, _)| *number == push.attempt).map(|(_, sent)| *sent);
         // If the attempt is outdated or under half the lease is left, refresh to get a lease of known age.
         let sent =
-            sent.filter(|sent| push.attempt >= queue.acknowledged && now.since(sent.boot) < push.ttl / 2);
+            queue.sent_at(push.attempt).filter(|sent| is_current && now.since(sent.boot) < push.ttl / 2);
         let Some(sent) = sent else {
             queue.due = now;
             return self.plan(&mut table, &push.name);
@@ -498,7 +500,8 @@ impl WaiterTable {
             queue.in_flight = true;
             let window = alive_for(queue.ttl);
             let attempt = Attempt { number, window, ..Attempt::default() };
-            queue.remember(attempt.number, sent);
+            queue.remember(number, sent);
+            queue.refresh = Some((number, sent));
             let claims = queue.claims.iter().copied().collect();
             due.push(DueRefresh { name: name.clone(), attempt, sent, claims, ttl: queue.ttl });
         }
@@ -567,6 +570,7 @@ impl WaiterTable {
         let mut first = u64::MAX;
         for (id, rank) in due.claims.iter().zip(ranks) {
             let Some(waiter) = table.waiters.get_mut(id) else { continue };
+            waiter.acknowledged = waiter.acknowledged.max(due.attempt.number);
             match u64::try_from(*rank) {
                 Ok(ahead) => {
                     first = first.min(ahead);
@@ -588,7 +592,6 @@ impl WaiterTable {
         if let Some(queue) = table.queues.get_mut(&due.name) {
             queue.in_flight = false;
             queue.failing = None;
-            queue.acknowledged = queue.acknowledged.max(due.attempt.number);
             queue.due = queue.due.min(queue.next_poll(now, first, state));
         }
         self.plan(table, &due.name);

@@ -36,9 +36,9 @@ pub(super) struct Queue {
     pub(super) claims: HashSet<ClaimId>,
     /// The shortest TTL among them.
     pub(super) ttl: Duration,
-    pub(super) sent: VecDeque<(u64, Now)>,
-    /// The latest attempt that got a reply.
-    pub(super) acknowledged: u64,
+    sent: VecDeque<(u64, Now)>,
+    /// The latest refresh. For a long queue it takes many commands, and outlasts its entry in `sent`.
+    pub(super) refresh: Option<(u64, Now)>,
     pub(super) due: Instant,
     pub(super) in_flight: bool,
     /// Since when refreshes have been failing.
@@ -52,7 +52,7 @@ impl Queue {
             claims: HashSet::new(),
             ttl,
             sent: VecDeque::new(),
-            acknowledged: 0,
+            refresh: None,
             due: sent.plus(refresh_interval(ttl)),
             in_flight: false,
             failing: None,
@@ -69,6 +69,15 @@ impl Queue {
         if self.sent.len() > MAX_ATTEMPTS {
             self.sent.pop_front();
         }
+    }
+
+    pub(super) fn sent_at(&self, attempt: u64) -> Option<Now> {
+        self.sent
+            .iter()
+            .rev()
+            .chain(&self.refresh)
+            .find(|(number, _)| *number == attempt)
+            .map(|(_, sent)| *sent)
     }
 
     /// One interval after `sent`, rounded down to a tick of the wall clock.

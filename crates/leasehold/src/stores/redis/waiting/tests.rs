@@ -66,6 +66,21 @@ fn returning_waiter_ignores_a_grant_that_was_released_as_an_orphan() {
 }
 
 #[test]
+fn hand_off_during_a_long_refresh_does_not_cause_another() {
+    let waiting = WaiterTable::new("push");
+    let first = registered_claim(&waiting);
+    waiting.refresh_all();
+    let refresh = waiting.collect().due.remove(0).attempt.number;
+    for _ in 0..100 {
+        waiting.table().attempt(clock::read(), Duration::ZERO);
+        let later = Claim::new(first.name.clone(), clock::claim_id(), first.ttl);
+        waiting.queued(&later, &waiting.register(&later, false).unwrap(), (1, 0), &nothing_held());
+    }
+    waiting.pushed(b"", 0, format!("1 {} 7 30000 {refresh} a", first.id).as_bytes());
+    assert!(matches!(waiting.take_event(first.id), Some(Woken::Granted { .. })));
+}
+
+#[test]
 fn waiter_queued_with_an_old_channel_resubmits() {
     let waiting = WaiterTable::new("node");
     waiting.connected(1);

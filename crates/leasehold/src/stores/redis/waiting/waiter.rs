@@ -18,6 +18,8 @@ pub(super) struct LocalWaiter {
     /// When its caller last submitted or awaited it.
     pub(super) last_active: Instant,
     pub(super) event: Option<Event>,
+    /// Its first attempt, or the latest that got a reply. A message that echoes an earlier one may be stale.
+    pub(super) acknowledged: u64,
     /// Its join time in microseconds on the server's clock, or 0 if unknown. Restores its position if the
     /// server loses the entry.
     pub(super) since: u64,
@@ -39,7 +41,7 @@ pub(super) enum Event {
 }
 
 impl LocalWaiter {
-    pub(super) fn new(claim: &Claim, now: Instant) -> Self {
+    pub(super) fn new(claim: &Claim, attempt: u64, now: Instant) -> Self {
         Self {
             ticket: Ticket::new(claim),
             ttl: claim.ttl,
@@ -47,6 +49,7 @@ impl LocalWaiter {
             awaiting_tasks: 0,
             last_active: now,
             event: None,
+            acknowledged: attempt,
             since: 0,
             channel: None,
             resubmitted: false,
