@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Read};
 use std::net::{TcpListener, TcpStream};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -431,7 +433,7 @@ fn write_conf(folder: &Path, conf: &str) -> PathBuf {
     path
 }
 
-/// A loopback port that was free a moment ago.
+/// A loopback port that was free a moment ago. No other test gets it until this process exits.
 pub fn free_port() -> u16 {
     // Stay below the ephemeral range, where an outgoing connection could take the port first. Each process
     // starts at a different offset and tries each port once.
@@ -443,12 +445,23 @@ pub fn free_port() -> u16 {
         let next = begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % COUNT;
         u16::try_from(FIRST + next).expect("the range fits in u16")
     });
-    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a free port")
+    ports.find(|port| reserve(*port) && TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a free port")
+}
+
+/// Takes the port's name among the abstract sockets, so that a stopped server can restart on its port.
+fn reserve(port: u16) -> bool {
+    let name = SocketAddr::from_abstract_name(format!("leasehold-test-port-{port}"));
+    name.and_then(|name| UnixDatagram::bind_addr(&name)).map(std::mem::forget).is_ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unused_port_stays_reserved() {
+        assert!(!reserve(free_port()));
+    }
 
     #[test]
     fn restart_keeps_the_port_and_loses_the_data_by_default() {
