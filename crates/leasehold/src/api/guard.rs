@@ -265,6 +265,7 @@ impl Guard {
         // The store knows the lock by the claim's token. After local hand-offs the guard's token is larger.
         let (token, claimed) = (self.fencing_token(), held.token.unwrap_or_else(|| self.fencing_token()));
         Ok(Handle::new(held.name.clone(), self.keeper().store().shown_id(held), token)
+            .with_mode(held.mode)
             .with_claim_token(claimed)
             .suspect(held.suspect))
     }

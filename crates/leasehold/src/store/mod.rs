@@ -2,7 +2,7 @@
 //!
 //! Each clause has a check with the same number in [`conformance`]:
 //!
-//! 1. No other claim is granted a lock before its lease expires.
+//! 1. No other claim is granted an exclusive lock before its lease expires.
 //! 2. Resending a claim yields the same grant and token.
 //! 3. A release by a non-holder changes nothing, and reports whether the lock is held.
 //! 4. Releasing twice, or after expiry, is not an error.
@@ -24,6 +24,19 @@
 //!     lock for its own TTL.
 //! 15. A claim id and a token are enough to renew and release a lock, from any process.
 //! 16. A [`Note`](crate::Note) is a claim on a reserved name, which listings of locks omit.
+//!
+//! The remaining clauses concern readers and permits. A store without [`Guarantees::all_modes`] is never sent
+//! such claims by [`Locks`](crate::Locks), and passes their checks.
+//!
+//! 17. Readers hold a lock together, and exclude every other [`Mode`].
+//! 18. Permit holders exclude every other mode. A claim is granted only if all permits taken, including its
+//!     own, are within its own limit. A store may reject a limit that differs from that of the holders.
+//! 19. Each holder has its own token, and is renewed, released, listed and revoked on its own. A revoker states
+//!     the mode of the revoked grant, and takes its place.
+//! 20. Each holder has its own lease. Its expiry frees only its own share.
+//! 21. A FIFO store grants no claim while an earlier one waits, whatever their modes. When a holder or waiter
+//!     leaves, it admits waiters up to the first that is incompatible.
+//! 22. Readers that arrive after a waiting writer do not delay it.
 
 #[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain"))]
 pub(crate) mod address;
@@ -47,8 +60,8 @@ use async_trait::async_trait;
 use crate::clock::Now;
 pub use crate::types::{
     Acquired, BALLOT_AHEAD, Binding, Claim, ClaimId, Escaped, Fencing, Grant, Guarantees, Held, InvalidName,
-    InvalidOwner, MAX_NAME_BYTES, MAX_OWNER_BYTES, Mode, Name, Persistence, RESERVED_PREFIX, Renewal,
-    Replication, Revoked, Ticket, ballot_over,
+    InvalidOwner, MAX_NAME_BYTES, MAX_OWNER_BYTES, MAX_PERMITS, Mode, Name, Persistence, RESERVED_PREFIX,
+    Renewal, Replication, Revoked, Ticket, ballot_over,
 };
 use crate::types::{Error, ErrorKind, Finding, LockView, Page, Query, Released, Result};
 
@@ -312,6 +325,22 @@ pub fn check_ttl(guarantees: &Guarantees, ttl: Duration) -> Result<()> {
         return Ok(());
     }
     Err(Error::invalid(format!("a TTL of {ttl:?} is outside this store's range of {min:?} to {max:?}")))
+}
+
+/// Checks that a claim of this mode can ever be granted. No I/O.
+///
+/// # Errors
+/// `Invalid` unless `1 <= count <= of <= MAX_PERMITS`.
+pub fn check_mode(mode: Mode) -> Result<()> {
+    match mode {
+        Mode::Permit { of, .. } if !(1..=MAX_PERMITS).contains(&of) => {
+            Err(Error::invalid(format!("a semaphore has 1 to {MAX_PERMITS} permits, not {of}")))
+        }
+        Mode::Permit { count, of } if !(1..=of).contains(&count) => {
+            Err(Error::invalid(format!("a claim takes 1 to {of} permits of this semaphore, not {count}")))
+        }
+        _ => Ok(()),
+    }
 }
 
 #[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain", feature = "sqlite"))]

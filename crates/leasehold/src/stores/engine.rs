@@ -276,6 +276,7 @@ impl Hold {
 
     pub(crate) fn view(&self) -> Holder {
         Holder {
+            mode: crate::types::Mode::Exclusive,
             id: Some(self.claim),
             token: Some(self.token),
             remaining: Some(self.remaining),

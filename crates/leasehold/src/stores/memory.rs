@@ -385,6 +385,7 @@ impl Entry {
     /// Omits the queue, whose records would all have to be parsed.
     fn view(&self, name: &Name, now: Instant) -> LockView {
         LockView {
+            other_holders: Vec::new(),
             now_unix_micros: None,
             name: name.clone(),
             holder: self.hold(now).map(|hold| hold.view()),

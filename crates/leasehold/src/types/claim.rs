@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
-use super::{FencingToken, Name};
+use super::{FencingToken, Mode, Name};
 
 /// The identity of a claim: 128 random bits. Anyone who knows it can act for the claim.
 ///
@@ -53,22 +53,6 @@ impl fmt::Debug for ClaimId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ClaimId({self})")
     }
-}
-
-/// The kind of access that a claim requests.
-///
-/// ```
-/// # use leasehold::{Claim, Mode, Name};
-/// let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), leasehold::DEFAULT_TTL);
-/// assert_eq!(claim.mode, Mode::Exclusive);
-/// # Ok::<(), leasehold::Error>(())
-/// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Mode {
-    /// One holder at a time.
-    #[default]
-    Exclusive,
 }
 
 /// What a claim's lifetime is tied to.
@@ -141,6 +125,13 @@ impl Claim {
             renewed: false,
             record: Arc::from("{}"),
         }
+    }
+
+    /// Sets [`mode`](Self::mode).
+    #[must_use]
+    pub fn with_mode(mut self, mode: Mode) -> Self {
+        self.mode = mode;
+        self
     }
 
     /// Sets [`record`](Self::record).

@@ -70,6 +70,8 @@ pub struct Guarantees {
     pub persistence: Persistence,
     /// Whether waiters are served in the order of arrival.
     pub fifo: bool,
+    /// Whether the store has readers and permits: every [`Mode`](crate::Mode), not only the exclusive one.
+    pub all_modes: bool,
     /// Whether the locks of a killed process are freed before they expire.
     pub frees_at_process_death: bool,
     /// How long after its TTL an unrenewed lock may stay held.
@@ -105,6 +107,7 @@ impl Guarantees {
             fencing: Fencing::Strict,
             persistence: Persistence::Durable,
             fifo: false,
+            all_modes: false,
             frees_at_process_death: false,
             slack: Duration::ZERO,
             slack_ttls: 0,

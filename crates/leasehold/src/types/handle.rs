@@ -3,7 +3,7 @@
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
-use super::{Binding, ClaimId, FencingToken, Held, Name, stable_hash};
+use super::{Binding, ClaimId, FencingToken, Held, Mode, Name, stable_hash};
 use crate::types::InvalidName;
 
 /// The basic format, with one token.
@@ -35,6 +35,7 @@ const SUSPECT: &str = "lh3";
 pub struct Handle {
     name: Name,
     id: ClaimId,
+    mode: Mode,
     token: FencingToken,
     /// The token known to the store. Less than `token` after a local hand-off.
     claimed: FencingToken,
@@ -44,12 +45,16 @@ pub struct Handle {
 
 impl Handle {
     pub(crate) fn new(name: Name, id: ClaimId, token: FencingToken) -> Self {
-        Self { name, id, token, claimed: token, is_suspect: false }
+        Self { name, id, mode: Mode::Exclusive, token, claimed: token, is_suspect: false }
     }
 
     /// Sets the token known to the store.
     pub(crate) fn with_claim_token(self, claimed: FencingToken) -> Self {
         Self { claimed, ..self }
+    }
+
+    pub(crate) fn with_mode(self, mode: Mode) -> Self {
+        Self { mode, ..self }
     }
 
     pub(crate) fn suspect(self, is_suspect: bool) -> Self {
@@ -86,6 +91,9 @@ impl Handle {
                 let _ = write!(text, "%{byte:02X}");
             }
         }
+        if !self.mode.is_exclusive() {
+            let _ = write!(text, ".{}", self.mode.encode());
+        }
         text
     }
 
@@ -93,6 +101,7 @@ impl Handle {
         Held {
             name: self.name.clone(),
             id: self.id,
+            mode: self.mode,
             token: Some(self.claimed),
             extend: None,
             binding: Binding::Expiry,
@@ -132,7 +141,10 @@ fn parse(text: &str) -> Option<Handle> {
     let number =
         |text: &str| text.parse().ok().filter(|token| *token <= FencingToken::MAX).map(FencingToken::new);
     let name = Name::new(decoded(parts.next()?)?).ok()?;
+    // An exclusive lock has no mode before its checksum.
+    let mode = Mode::decode(parts.next()?).unwrap_or_default();
     let handle = Handle::new(name, ClaimId::parse(id)?, number(token)?)
+        .with_mode(mode)
         .with_claim_token(number(claimed)?)
         .suspect(format == SUSPECT);
     // The encoding is canonical, so re-encoding verifies the checksum and everything else.
@@ -186,6 +198,8 @@ mod tests {
             for claimed in [token, FencingToken::new(1_795_290_698_829_231)] {
                 let handle = Handle::new(Name::new(name).unwrap(), id, token).with_claim_token(claimed);
                 assert_round_trip(handle.clone());
+                assert_round_trip(handle.clone().with_mode(Mode::Shared));
+                assert_round_trip(handle.clone().with_mode(Mode::Permit { count: 2, of: 10 }));
                 assert_round_trip(handle.suspect(true));
             }
         }

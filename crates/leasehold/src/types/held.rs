@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Binding, Claim, ClaimId, FencingToken, Grant, Name};
+use super::{Binding, Claim, ClaimId, FencingToken, Grant, Mode, Name};
 
 /// Everything a store needs to renew or release a claim.
 ///
@@ -25,6 +25,8 @@ pub struct Held {
     pub name: Name,
     /// The claim.
     pub id: ClaimId,
+    /// The claim's mode.
+    pub mode: Mode,
     /// The token of the grant, or `None` if no grant was received.
     pub token: Option<FencingToken>,
     /// For a renewal: the minimum lease from now on, or `None` to only confirm the lock.
@@ -56,6 +58,7 @@ impl Held {
         Self {
             name: claim.name.clone(),
             id: claim.id,
+            mode: claim.mode,
             token: None,
             extend: Some(claim.ttl),
             binding: claim.binding,

@@ -28,7 +28,7 @@ pub enum Acquired {
     Granted(Grant),
     /// The claim is queued.
     Queued(Ticket),
-    /// Another claim holds the lock, and this one was not stored.
+    /// The claim would have to wait, and was not stored. Reports one of the holders.
     Busy(Holder),
 }
 

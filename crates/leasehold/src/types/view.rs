@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
-use super::{ClaimId, Escaped, FencingToken, Name, Record};
+use super::{ClaimId, Escaped, FencingToken, Mode, Name, Record};
 
 /// Selects the locks to inspect.
 ///
@@ -81,8 +81,11 @@ pub struct Page<T> {
 pub struct LockView {
     /// The lock.
     pub name: Name,
-    /// The current holder, if any.
+    /// The current holder, if any. Of several, the one with the smallest token.
     pub holder: Option<Holder>,
+    /// The other readers or permit holders, by token. [`holders`](Self::holders) returns all of them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub other_holders: Vec<Holder>,
     /// The last token granted, if the store still knows.
     pub last_token: Option<FencingToken>,
     /// The length of the queue.
@@ -99,7 +102,29 @@ pub struct LockView {
 impl LockView {
     /// A free lock with no known token.
     pub fn free(name: Name) -> Self {
-        Self { name, holder: None, last_token: None, waiters: 0, queue: Vec::new(), now_unix_micros: None }
+        Self {
+            name,
+            holder: None,
+            other_holders: Vec::new(),
+            last_token: None,
+            waiters: 0,
+            queue: Vec::new(),
+            now_unix_micros: None,
+        }
+    }
+
+    /// All holders, by token.
+    pub fn holders(&self) -> impl Iterator<Item = &Holder> {
+        self.holder.iter().chain(&self.other_holders)
+    }
+
+    /// Replaces the holders, which may be in any order.
+    #[must_use]
+    pub fn with_holders(mut self, mut holders: Vec<Holder>) -> Self {
+        holders.sort_by_key(|holder| holder.token);
+        self.holder = (!holders.is_empty()).then(|| holders.remove(0));
+        self.other_holders = holders;
+        self
     }
 
     /// Sorts by name. Views of the same lock keep their order.
@@ -124,6 +149,9 @@ impl LockView {
 pub struct Holder {
     /// The holder's claim; `None` for a foreign holder.
     pub id: Option<ClaimId>,
+    /// The kind of access. Omitted from JSON if it is exclusive.
+    #[serde(skip_serializing_if = "Mode::is_exclusive")]
+    pub mode: Mode,
     /// The token of the grant; `None` for a foreign holder.
     pub token: Option<FencingToken>,
     /// The time until expiry; `None` if it is unknown or the lock never expires.
@@ -157,6 +185,9 @@ impl fmt::Display for Holder {
             }
             (None, None) => f.write_str("another claim")?,
         }
+        if !self.mode.is_exclusive() {
+            write!(f, ", {}", self.mode)?;
+        }
         if let Some(token) = self.token {
             write!(f, ", token {token}")?;
         }
@@ -183,6 +214,9 @@ impl fmt::Display for Holder {
 pub struct Waiter {
     /// The waiting claim.
     pub id: ClaimId,
+    /// The kind of access. Omitted from JSON if it is exclusive.
+    #[serde(skip_serializing_if = "Mode::is_exclusive")]
+    pub mode: Mode,
     /// When it joined the queue, in microseconds since the Unix epoch, if known. Uses the store's wall clock,
     /// or the waiter's if the store has none.
     pub since_unix_micros: Option<u64>,
@@ -193,9 +227,16 @@ pub struct Waiter {
 }
 
 impl Waiter {
-    /// Creates an entry without a sequence number.
+    /// Creates an exclusive entry without a sequence number.
     pub fn new(id: ClaimId, since_unix_micros: Option<u64>, record: Option<Record>) -> Self {
-        Self { id, since_unix_micros, order: None, record }
+        Self { id, mode: Mode::Exclusive, since_unix_micros, order: None, record }
+    }
+
+    /// Sets [`mode`](Self::mode).
+    #[must_use]
+    pub fn with_mode(mut self, mode: Mode) -> Self {
+        self.mode = mode;
+        self
     }
 
     /// Sets [`order`](Self::order).

@@ -216,6 +216,7 @@ impl Claims {
                 tracked.is_expired = true;
                 let is_final = tracked.token.is_some() || withdrawn.contains_key(id);
                 let held = Held {
+                    mode: crate::types::Mode::Exclusive,
                     name: name.clone(),
                     id: *id,
                     token: tracked.token,

@@ -214,6 +214,7 @@ impl Entry {
     pub(super) fn as_held(&self) -> Held {
         let state = self.state();
         Held {
+            mode: crate::types::Mode::Exclusive,
             name: self.name.clone(),
             id: self.id,
             token: state.created.map(keys::token),
