@@ -37,6 +37,8 @@ macro_rules! suite {
                 a_cancelled_acquire_leaves_nothing a_late_request_creates_nothing names_never_collide
                 leases_are_bounded_and_counted_from_before a_dead_waiter_delays_nobody_for_long
                 a_lock_is_revoked_from_one_grant_only a_hold_is_known_by_its_claim notes_are_not_locks
+                modes_let_readers_share modes_count_permits modes_keep_holders_apart
+                modes_expire_holders_separately modes_share_one_queue modes_do_not_starve_writers
             }
         }
     };
@@ -181,7 +183,7 @@ fn every_clause_of_the_contract_has_a_check() {
         .collect();
     let checked: Vec<u8> = CLAUSES.iter().map(|clause| clause.number).collect();
     assert_eq!(written, checked);
-    assert_eq!(checked, (1..=16).collect::<Vec<u8>>());
+    assert_eq!(checked, (1..=22).collect::<Vec<u8>>());
 }
 
 #[test]

@@ -3,11 +3,11 @@
 //! The memory store stands in for the engine. Tokens depend on the store, so only their order is compared.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use leasehold::admin::Query;
-use leasehold::store::{Acquired, Claim, ClaimId, Held, Name, Renewal, Revoked, Store};
+use leasehold::store::{Acquired, Claim, ClaimId, Held, Mode, Name, Renewal, Revoked, Store};
 use leasehold::stores::consul::{ConsulConfig, ConsulStore};
 use leasehold::stores::etcd::{EtcdConfig, EtcdStore};
 use leasehold::stores::memory::MemoryStore;
@@ -19,7 +19,8 @@ use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::servers::RedisServer;
 use tokio::runtime::Handle;
 
-const SEEDS: u64 = 12;
+/// The number of traces with only exclusive claims, and of those with several modes.
+const SEEDS: usize = 12;
 const STEPS: usize = 50;
 const TTL: Duration = Duration::from_secs(600);
 
@@ -62,7 +63,14 @@ impl<'a> Client<'a> {
                     self.held.insert(claim.id, Held::queued(claim, ticket.session));
                     format!("queued behind {:?}", ticket.ahead())
                 }
-                Acquired::Busy(holder) => format!("busy with {:?}", holder.id),
+                Acquired::Busy(holder) => {
+                    if holder.mode.is_exclusive() {
+                        format!("busy with {:?}", holder.id)
+                    } else {
+                        // A store may report any of several holders.
+                        "busy with a group".to_owned()
+                    }
+                }
             },
             Request::Renew(claim) => match self.store.renew(&[self.held(claim)]).await.remove(0)? {
                 Renewal::Renewed(_) => "renewed".to_owned(),
@@ -76,8 +84,10 @@ impl<'a> Client<'a> {
             },
             Request::Inspect(name) => {
                 let view = self.store.inspect(&Query::One(name.clone())).await?.items.remove(0);
-                let queue: Vec<_> = view.queue.iter().map(|waiter| waiter.id).collect();
-                format!("holder {:?}, queue {queue:?}", view.holder.map(|holder| holder.id))
+                let queue: Vec<_> = view.queue.iter().map(|waiter| (waiter.id, waiter.mode)).collect();
+                let holders: BTreeMap<_, _> = view.holders().map(|holder| (holder.id, holder.mode)).collect();
+                let outcome = if holders.len() > 1 { "group" } else { "holder" };
+                format!("{outcome} {holders:?}, queue {queue:?}")
             }
         })
     }
@@ -92,6 +102,8 @@ struct Trace<'a> {
     store: Client<'a>,
     /// The claims that were ever granted or queued.
     claims: Vec<Claim>,
+    /// The modes that new claims choose from.
+    modes: &'a [Mode],
     log: Vec<String>,
     outcomes: &'a mut BTreeSet<String>,
 }
@@ -115,7 +127,8 @@ impl Trace<'_> {
     async fn step(&mut self, name: &Name, random: &mut fastrand::Rng) {
         let guarantees = self.store.store.guarantees();
         let view = self.engine.store.inspect(&Query::One(name.clone())).await.unwrap().items.remove(0);
-        let holder = view.holder.map(|holder| self.claim(holder.id.unwrap()));
+        let holder =
+            random.choice(view.holders().collect::<Vec<_>>()).map(|holder| self.claim(holder.id.unwrap()));
         let mut waiters: Vec<_> = view.queue.iter().map(|waiter| self.claim(waiter.id)).collect();
         let mut new = Claim::new(name.clone(), ClaimId::from_bytes(random.u128(..).to_be_bytes()), TTL);
         let any = random.choice(self.claims.iter().rev().take(5)).cloned();
@@ -132,6 +145,7 @@ impl Trace<'_> {
                 // Where leases can be short, some are left to expire.
                 let wait = guarantees.free_after(guarantees.least_ttl);
                 let is_short = random.bool() && wait < Duration::from_millis(200);
+                new.mode = from.mode;
                 new.ttl = if is_short { guarantees.least_ttl } else { TTL };
                 if self.send(Request::Revoke { from, by: &new }).await == "revoked" {
                     self.claims.push(new);
@@ -148,7 +162,8 @@ impl Trace<'_> {
             }
             _ => {
                 new.queue = random.u8(..4) > 0 && guarantees.fifo;
-                new.queue_limit = random.bool().then(|| random.u32(1..3));
+                new.queue_limit = random.bool().then(|| random.u32(1..4));
+                new.mode = *random.choice(self.modes).unwrap();
                 new.renewed = random.bool();
                 if matches!(&*self.send(Request::Acquire(&new)).await, "granted" | "queued") {
                     self.claims.push(new);
@@ -169,13 +184,22 @@ impl Trace<'_> {
 
 async fn compare(store: &dyn Store) {
     let mut outcomes = BTreeSet::new();
-    for seed in 0..SEEDS {
+    let permits = |count, of| Mode::Permit { count, of };
+    let other_limit = if store.location().starts_with("consul") { 3 } else { 4 };
+    let mixes: [&[Mode]; 3] = [
+        &[Mode::Shared, Mode::Shared, Mode::Shared, Mode::Exclusive],
+        &[permits(1, 3), permits(1, 3), permits(2, 3), permits(1, other_limit)],
+        &[permits(1, 3), permits(2, 3), Mode::Shared, Mode::Shared, Mode::Exclusive],
+    ];
+    let exclusive = std::iter::repeat_n(&[Mode::Exclusive][..], SEEDS);
+    for (seed, modes) in (0..).zip(exclusive.chain(mixes.into_iter().cycle().take(SEEDS))) {
         let (engine, name) = (MemoryStore::new(), Name::new(format!("seed-{seed}")).unwrap());
         let mut random = fastrand::Rng::with_seed(seed);
         let mut trace = Trace {
             engine: Client::new(&engine),
             store: Client::new(store),
             claims: Vec::new(),
+            modes,
             log: Vec::new(),
             outcomes: &mut outcomes,
         };
@@ -183,8 +207,18 @@ async fn compare(store: &dyn Store) {
             trace.step(&name, &mut random).await;
         }
     }
-    let always =
-        ["granted", "busy", "renewed", "lost", "Released", "NotHeld", "HeldByOther", "revoked", "unrevoked"];
+    let always = [
+        "group",
+        "granted",
+        "busy",
+        "renewed",
+        "lost",
+        "Released",
+        "NotHeld",
+        "HeldByOther",
+        "revoked",
+        "unrevoked",
+    ];
     let with_queue: &[&str] = if store.guarantees().fifo { &["queued", "QueueFull"] } else { &[] };
     for outcome in always.iter().chain(with_queue) {
         assert!(outcomes.contains(*outcome), "no trace reached {outcome}");

@@ -20,6 +20,7 @@ use crate::store::Store;
 mod admin;
 mod helpers;
 mod holding;
+mod modes;
 mod tokens;
 mod waiting;
 
@@ -28,6 +29,10 @@ pub use holding::{
     an_unrenewed_claim_becomes_free, leases_are_bounded_and_counted_from_before, names_never_collide,
     one_holder, release_by_a_stranger_changes_nothing, releasing_again_is_not_an_error,
     renewing_after_a_loss_says_lost, same_claim_same_grant,
+};
+pub use modes::{
+    modes_count_permits, modes_do_not_starve_writers, modes_expire_holders_separately,
+    modes_keep_holders_apart, modes_let_readers_share, modes_share_one_queue,
 };
 pub use tokens::tokens_grow;
 pub use waiting::{
@@ -85,4 +90,10 @@ clauses! {
     14 a_lock_is_revoked_from_one_grant_only,
     15 a_hold_is_known_by_its_claim,
     16 notes_are_no_locks,
+    17 modes_let_readers_share,
+    18 modes_count_permits,
+    19 modes_keep_holders_apart,
+    20 modes_expire_holders_separately,
+    21 modes_share_one_queue,
+    22 modes_do_not_starve_writers,
 }
