@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use common::{Outcome, Parent, Role, Worker};
-use leasehold::{ErrorKind, Guard, clock};
+use leasehold::{Guard, clock};
 
 const CANDIDATES: u32 = 3;
 const KILLS: usize = 2;
@@ -26,17 +26,12 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Waits to become the leader, and works while it leads.
 async fn campaign(candidate: &Worker) -> Outcome {
     let lease = LEASE.max(candidate.locks.guarantees().least_ttl);
-    let mutex = candidate.locks.mutex("example:leader").ttl(lease);
+    let election = candidate.locks.election("example:leader").ttl(lease);
     if !candidate.with_lock {
         return work(candidate, None).await;
     }
-    loop {
-        // `run` cancels the work before the lease can expire.
-        match mutex.run(async |held| work(candidate, Some(held)).await).await {
-            Err(error) if error.kind() == ErrorKind::Lost => println!("{error}; campaigning again"),
-            outcome => return outcome?,
-        }
-    }
+    // `run` cancels the work before the lease can expire, and then campaigns again.
+    election.run(async |term| work(candidate, Some(term)).await).await?
 }
 
 async fn work(candidate: &Worker, held: Option<&Guard>) -> Outcome {

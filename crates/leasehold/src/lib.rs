@@ -27,6 +27,9 @@
 //! `let Some(guard) = .. else`, as above: `let guard = ..` also compiles, and then continues without the
 //! lock.
 //!
+//! [`Semaphore`] admits a limited number of holders, [`RwLock`] many readers or one writer, and [`Election`]
+//! keeps one instance in the lead. All use the same [`Guard`].
+//!
 //! # Which store?
 //!
 //! | you have | use | guarantee |
@@ -77,6 +80,12 @@ mod pages {
     mod observability {}
     #[doc = include_str!("../../../docs/several.md")]
     mod several {}
+    #[doc = include_str!("../../../docs/elections.md")]
+    mod elections {}
+    #[doc = include_str!("../../../docs/read-write-locks.md")]
+    mod read_write_locks {}
+    #[doc = include_str!("../../../docs/semaphores.md")]
+    mod semaphores {}
     #[doc = include_str!("../../../docs/start.md")]
     mod start {}
     #[doc = include_str!("../../../docs/stores/sentinel.md")]
@@ -129,10 +138,13 @@ mod types;
 
 pub use acquire::retry::Retry;
 pub use api::connect::{Connector, connect};
+pub use api::election::{Election, LeaderWatch};
 pub use api::guard::Guard;
 pub use api::locks::Locks;
 pub use api::mutex::Mutex;
 pub use api::options::LockOptions;
+pub use api::rw_lock::RwLock;
+pub use api::semaphore::Semaphore;
 pub use api::set::{GuardSet, MutexSet};
 pub use api::{blocking, keyed};
 #[cfg(feature = "conformance")]

@@ -15,9 +15,12 @@
 //! Lease expiry is ignored. A dead holder looks alive until its lease expires; if such a cycle is reported,
 //! the victim restarts slightly earlier than necessary and no lock is lost.
 //!
+//! With several holders there is an edge to each owner that must release before the claim can be granted. A
+//! claim for permits usually needs any one of several holders to leave, and then has no edge.
+//!
 //! An owner should not wait for several locks at once, but that is tolerated: each wait is a separate edge.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -28,7 +31,8 @@ use std::time::Duration;
 use crate::clock::{self, Clock, Instant};
 use crate::store::Store;
 use crate::types::{
-    ClaimId, Error, ErrorKind, Escaped, FencingToken, LockView, Name, Owner, Query, Record, Result, Ticket,
+    ClaimId, Error, ErrorKind, Escaped, FencingToken, Holder, LockView, Mode, Name, Owner, Query, Record,
+    Result, Ticket, Waiter,
 };
 
 /// Stable, because users filter their logs by it.
@@ -97,31 +101,33 @@ impl Edge {
 async fn waits_of(store: &dyn Store, owner: &str) -> Result<Vec<Edge>> {
     let query = Query::Waits { owner: owner.to_owned() };
     let views = store.inspect(&query).await?.items;
-    Ok(views.into_iter().flat_map(|view| edges(view, owner)).collect())
+    Ok(views.iter().flat_map(|view| edges(view, owner)).collect())
 }
 
-fn edges(view: LockView, owner: &str) -> Vec<Edge> {
-    let LockView { name, holder, queue, .. } = view;
-    let Some(holder) = holder else { return Vec::new() };
-    let (Some(id), Some(token), Some(record)) = (holder.id, holder.token, holder.record) else {
-        return Vec::new();
-    };
-    if record.owner.is_none() {
-        return Vec::new();
+fn edges(view: &LockView, owner: &str) -> Vec<Edge> {
+    let mut by_owner: BTreeMap<&str, Vec<&Holder>> = BTreeMap::new();
+    for holder in view.holders() {
+        if let Some(owner) = holder.record.as_ref().and_then(|record| record.owner.as_deref()) {
+            by_owner.entry(owner).or_default().push(holder);
+        }
     }
-    let own = queue.into_iter().filter_map(|waiter| {
-        let waiter_record = waiter.record.filter(|record| record.owner.as_deref() == Some(owner))?;
+    let edge = |waiter: &Waiter, holds: &[&Holder]| {
+        let record = waiter.record.as_ref().filter(|record| record.owner.as_deref() == Some(owner))?;
+        // A reader that is queued while others read is behind a claim that waits for all of them.
+        if waiter.mode != Mode::Shared && waiter.mode.can_join(holds.iter().map(|holder| holder.mode)) {
+            return None;
+        }
         Some(Edge {
             owner: owner.to_owned(),
             claim: waiter.id,
             since: waiter.order.or(waiter.since_unix_micros).unwrap_or_default(),
-            waiter: waiter_record,
-            name: name.clone(),
-            hold: (id, token),
-            holder: record.clone(),
+            waiter: record.clone(),
+            name: view.name.clone(),
+            hold: (holds[0].id?, holds[0].token?),
+            holder: holds[0].record.clone()?,
         })
-    });
-    own.collect()
+    };
+    view.queue.iter().flat_map(|waiter| by_owner.values().filter_map(|holds| edge(waiter, holds))).collect()
 }
 
 /// Owners that wait for each other, starting with the victim. Each waits for the next, and the last for the

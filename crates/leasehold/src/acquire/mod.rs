@@ -3,4 +3,5 @@
 mod deadlock;
 pub(crate) mod local_queue;
 pub(crate) mod retry;
+pub(crate) mod self_wait;
 pub(crate) mod waiting;

@@ -62,6 +62,7 @@ pub(crate) struct WaitOptions<'a> {
 
 /// How an acquisition ended without an error.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "returned once per acquisition and never stored")]
 pub(crate) enum Outcome<T> {
     Granted(T),
     /// The deadline passed or the policy ran out.

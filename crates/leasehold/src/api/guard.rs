@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::acquire::local_queue::LockRef;
+use crate::acquire::self_wait::Holding;
 use crate::clock::task::shielded;
 use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;
@@ -13,7 +14,9 @@ use crate::keeper::held_lock::HeldLock;
 use crate::store::breaking::{self, Ask};
 use crate::store::check_ttl;
 use crate::store::lease::{Loss, Status};
-use crate::types::{Binding, ClaimId, FencingToken, Handle, Held, Name, Query, Released, Result};
+use crate::types::{
+    Binding, ClaimId, FencingToken, Handle, Held, LockView, Mode, Name, Query, Released, Result,
+};
 
 /// The shortest interval at which `asked` polls the store.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -49,11 +52,17 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct Guard {
     lock: LockRef,
+    /// For a read-write lock: records the caller while the guard lives.
+    _holding: Option<Arc<Holding>>,
 }
 
 impl Guard {
     pub(crate) fn new(lock: LockRef) -> Self {
-        Self { lock }
+        Self { lock, _holding: None }
+    }
+
+    pub(super) fn with_holding(self, holding: Arc<Holding>) -> Self {
+        Self { lock: self.lock, _holding: Some(holding) }
     }
 
     fn held_lock(&self) -> &Arc<HeldLock> {
@@ -71,6 +80,11 @@ impl Guard {
     /// The name of the lock.
     pub fn name(&self) -> &Name {
         &self.held_lock().held.name
+    }
+
+    /// The kind of access that this guard has.
+    pub fn mode(&self) -> Mode {
+        self.held_lock().held.mode
     }
 
     /// The ID of this claim in the store. Guards that hand the lock to each other within a process
@@ -96,7 +110,7 @@ impl Guard {
         self.held_lock().status()
     }
 
-    /// The confirmed time during which no other claim can get the lock. Zero once lost. No I/O.
+    /// The confirmed time during which no incompatible claim can get the lock. Zero once lost. No I/O.
     pub fn remaining(&self) -> Duration {
         self.held_lock().remaining()
     }
@@ -207,9 +221,8 @@ impl Guard {
     /// One.
     pub async fn ttl(&self) -> Result<Duration> {
         let page = shielded(self.keeper().store().inspect(&Query::One(self.name().clone()))).await?;
-        let holder = page.items.into_iter().next().and_then(|view| view.holder);
         let own = self.keeper().store().shown_id(&self.held_lock().held);
-        let mine = holder.filter(|holder| holder.id == Some(own));
+        let mine = page.items.iter().flat_map(LockView::holders).find(|holder| holder.id == Some(own));
         Ok(mine.and_then(|holder| holder.remaining).unwrap_or_default())
     }
 

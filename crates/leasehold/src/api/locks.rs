@@ -6,7 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::acquire::local_queue::LocalQueues;
+use crate::acquire::self_wait::Holdings;
+use crate::api::election::Election;
 use crate::api::mutex::Mutex;
+use crate::api::rw_lock::RwLock;
+use crate::api::semaphore::Semaphore;
 use crate::api::set::MutexSet;
 use crate::api::striped::Striped;
 use crate::clock::Clock;
@@ -39,6 +43,7 @@ use crate::types::{
 pub struct Locks {
     keeper: Arc<Keeper>,
     queues: Arc<LocalQueues>,
+    holdings: Arc<Holdings>,
 }
 
 impl Locks {
@@ -55,7 +60,11 @@ impl Locks {
         store: Arc<dyn Store>,
         close_timeout: Duration,
     ) -> Result<Self> {
-        Ok(Self { keeper: keeper.attach(store, close_timeout)?, queues: Arc::default() })
+        Ok(Self {
+            keeper: keeper.attach(store, close_timeout)?,
+            queues: Arc::default(),
+            holdings: Arc::default(),
+        })
     }
 
     pub(crate) fn clock(&self) -> &Clock {
@@ -70,6 +79,22 @@ impl Locks {
     /// I/O; an invalid name is reported on first use.
     pub fn mutex(&self, name: impl AsRef<[u8]>) -> Mutex {
         Mutex::new(self.keeper.clone(), self.queues.clone(), Name::new(name))
+    }
+
+    /// Returns a handle to the semaphore `name`, with 1 to 1,000,000 `permits`. No I/O; an invalid name or
+    /// number is reported on first use.
+    pub fn semaphore(&self, name: impl AsRef<[u8]>, permits: u32) -> Semaphore {
+        Semaphore::new(self.mutex(name), permits)
+    }
+
+    /// Returns a handle to the read-write lock `name`. No I/O; an invalid name is reported on first use.
+    pub fn rw_lock(&self, name: impl AsRef<[u8]>) -> RwLock {
+        RwLock::new(self.mutex(name), self.holdings.clone())
+    }
+
+    /// Returns a handle to the election `name`. No I/O; an invalid name is reported on first use.
+    pub fn election(&self, name: impl AsRef<[u8]>) -> Election {
+        Election::new(self.mutex(name))
     }
 
     /// Returns a handle to several locks that are acquired together; see [`MutexSet`]. Duplicate names count
@@ -124,7 +149,7 @@ impl Locks {
         self
     }
 
-    /// Reads the state of one lock: its holder, token and time of acquisition.
+    /// Reads the state of one lock: its holders and waiters.
     ///
     /// # Errors
     /// `Invalid` for an invalid name, or any store error.
@@ -135,9 +160,7 @@ impl Locks {
     /// # Round trips
     /// One.
     pub async fn show(&self, name: impl AsRef<[u8]>) -> Result<LockView> {
-        let name = Name::new(name)?;
-        let page = self.inspect(&Query::One(name.clone())).await?;
-        Ok(page.items.into_iter().next().unwrap_or_else(|| LockView::free(name)))
+        self.mutex(name).show().await
     }
 
     /// Lists locks, one page at a time.
@@ -152,7 +175,7 @@ impl Locks {
     }
 
     /// Revokes the lock `name` if it is held with the token `expected`. Meant for operators when a holder is
-    /// stuck.
+    /// stuck. Of several readers or permit holders, only the one with that token is affected.
     ///
     /// No other claim gets the lock until `delay` has passed, regardless of the remaining lease. The holder
     /// learns of the loss at its next renewal, within 11 % of its TTL: renewals are batched at every tenth of
@@ -201,7 +224,7 @@ impl Locks {
         shielded(breaking).await
     }
 
-    /// Asks the holder of the lock `name` to release it. A holder that listens
+    /// Asks the current holders of the lock `name` to release it. A holder that listens
     /// ([`Guard::asked`](crate::Guard::asked)) sees the request within a renewal interval, and may ignore it.
     ///
     /// # Errors

@@ -2,11 +2,14 @@
 
 pub mod blocking;
 pub(crate) mod connect;
+pub(crate) mod election;
 pub(crate) mod guard;
 pub mod keyed;
 pub(crate) mod locks;
 pub(crate) mod mutex;
 pub(crate) mod options;
+pub(crate) mod rw_lock;
+pub(crate) mod semaphore;
 pub(crate) mod set;
 mod striped;
 mod url;

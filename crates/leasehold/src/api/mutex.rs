@@ -14,10 +14,10 @@ use crate::clock::{self, Clock, Instant};
 use crate::keeper::{Keeper, ReceivedGrant};
 use crate::observe::BusyReport;
 use crate::store::lease::Status;
-use crate::store::{HAND_OFF_TTL, check_ttl};
+use crate::store::{HAND_OFF_TTL, check_mode, check_ttl};
 use crate::types::{
-    Claim, Error, ErrorKind, Fairness, Held, InvalidName, MAX_RECORD_BYTES, Name, Owner, Query, Record,
-    Released, Replication, Result,
+    Claim, Error, ErrorKind, Fairness, Held, InvalidName, LockView, MAX_RECORD_BYTES, Mode, Name, Owner,
+    Query, Record, Released, Replication, Result,
 };
 
 /// Stable, because users filter their logs by it.
@@ -46,6 +46,7 @@ pub struct Mutex {
     keeper: Arc<Keeper>,
     name: std::result::Result<Name, InvalidName>,
     pub(super) options: Arc<LockOptions>,
+    mode: Mode,
     /// The encoded record, cached until the options change.
     record: Arc<OnceLock<Result<Arc<str>>>>,
     queues: Arc<LocalQueues>,
@@ -60,7 +61,15 @@ impl Mutex {
         name: std::result::Result<Name, InvalidName>,
     ) -> Self {
         let options = Arc::default();
-        Self { keeper, name, options, record: Arc::default(), queues, queue: OnceLock::new() }
+        Self {
+            keeper,
+            name,
+            options,
+            mode: Mode::Exclusive,
+            record: Arc::default(),
+            queues,
+            queue: OnceLock::new(),
+        }
     }
 
     /// Returns a mutex with the same options and another name.
@@ -85,6 +94,23 @@ impl Mutex {
 
     option_methods!(common, fairness, options);
 
+    /// Sets the kind of access, for code that chooses it at run time. Otherwise prefer
+    /// [`RwLock`](crate::RwLock) and [`Semaphore`](crate::Semaphore). Only exclusive locks are handed off
+    /// [within the process](Fairness::LocalFirst).
+    ///
+    /// # Default
+    /// Exclusive.
+    #[must_use = "this returns the changed value"]
+    pub fn mode(self, mode: Mode) -> Self {
+        Self { mode, queue: OnceLock::new(), ..self }
+    }
+
+    pub(super) async fn show(&self) -> Result<LockView> {
+        let name = self.name.clone()?;
+        let page = shielded(self.keeper.store().inspect(&Query::One(name.clone()))).await?;
+        Ok(page.items.into_iter().next().unwrap_or_else(|| LockView::free(name)))
+    }
+
     /// The name of the lock.
     ///
     /// # Errors
@@ -100,6 +126,7 @@ impl Mutex {
     /// - `Unknown` if its replies were lost.
     /// - `Busy` if the maximum wait or the retry policy ran out.
     /// - `QueueFull`, `Deadlock` (only with an [`owner`](Self::owner)), `Rejected`, `Invalid`.
+    /// - `Unsupported` for a read lock or permit on a store without them, such as a quorum.
     ///
     /// # Cancel safety
     /// Safe: dropping the future at any point leaves neither a lock nor a queue entry behind. Any necessary
@@ -186,8 +213,15 @@ impl Mutex {
     /// # Round trips
     /// Two if the lock is free.
     pub async fn run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
-        let guard = self.lock().await?;
-        let outcome = unless_lost(guard.lost(), work(&guard)).await;
+        self.run_holding(self.lock().await?, work).await
+    }
+
+    pub(super) async fn run_holding<T>(
+        &self,
+        guard: Guard,
+        work: impl AsyncFnOnce(&Guard) -> T,
+    ) -> Result<T> {
+        let outcome = unless(guard.lost(), work(&guard)).await;
         let unlocked = self.unlock_after_work(guard).await;
         let output = outcome.map_err(|loss| {
             self.error(ErrorKind::Lost, format!("the work was cancelled because the lock was lost: {loss}"))
@@ -321,6 +355,7 @@ impl Mutex {
         let LockOptions { ttl, renew, max_hold, max_queue, replicas, .. } = *self.options;
         let mut claim = Claim::new(self.name.clone()?, clock::claim_id(), ttl)
             .with_record(self.record()?)
+            .with_mode(self.mode)
             .with_tokens(tokens)
             .with_renewals(renew);
         claim.queue = wait.retry.is_some();
@@ -333,6 +368,10 @@ impl Mutex {
         }
         let guarantees = self.keeper.store().guarantees();
         check_ttl(&guarantees, ttl).map_err(|error| self.with_context(error))?;
+        check_mode(self.mode).map_err(|error| self.with_context(error))?;
+        if !self.mode.is_exclusive() && !self.may_have_modes() {
+            return Err(self.with_context(Error::only_exclusive()));
+        }
         if let Some(limit) = max_hold {
             // A stuck holder never releases, so the lock must expire in the store.
             claim.ttl = ttl.min(limit.max(guarantees.least_ttl));
@@ -366,6 +405,11 @@ impl Mutex {
             lock = Box::pin(self.wait_for_replicas(lock, replication, is_required, lease)).await?;
         }
         Ok(Outcome::Granted(lock))
+    }
+
+    /// A lazy store does not know until it is connected, and then rejects the claim itself.
+    fn may_have_modes(&self) -> bool {
+        !self.keeper.store().is_connected() || self.keeper.store().guarantees().all_modes
     }
 
     /// Waits for replicas to acknowledge the lock, and releases it on failure.
@@ -416,7 +460,7 @@ impl Mutex {
         };
         // Local hand-offs need renewals (or each holder inherits less lease), a queue in the store (to be
         // fair to other processes), and a token per holder. Deadlocks are found only in the store's queue.
-        if passes == 0 || !self.options.renew || self.options.owner.is_some() {
+        if passes == 0 || !self.mode.is_exclusive() || !self.options.renew || self.options.owner.is_some() {
             return Ok(None);
         }
         let guarantees = self.keeper.store().guarantees();
@@ -467,7 +511,7 @@ impl Mutex {
         Ok(text.into())
     }
 
-    fn error(&self, kind: ErrorKind, message: String) -> Error {
+    pub(super) fn error(&self, kind: ErrorKind, message: String) -> Error {
         self.with_context(Error::new(kind, message))
     }
 
@@ -481,16 +525,16 @@ impl Mutex {
     }
 }
 
-/// Runs `work`, and drops it if `lost` resolves first.
-pub(crate) async fn unless_lost<T, L>(
-    lost: impl Future<Output = L>,
+/// Runs `work`, and drops it if `stop` resolves first.
+pub(crate) async fn unless<T, S>(
+    stop: impl Future<Output = S>,
     work: impl Future<Output = T>,
-) -> std::result::Result<T, L> {
-    let (mut lost, mut work) = (pin!(lost), pin!(work));
+) -> std::result::Result<T, S> {
+    let (mut stop, mut work) = (pin!(stop), pin!(work));
     std::future::poll_fn(|cx| {
-        // Poll the loss first: work that is ready at the same time may not have been protected.
-        if let std::task::Poll::Ready(loss) = lost.as_mut().poll(cx) {
-            return std::task::Poll::Ready(Err(loss));
+        // Poll `stop` first: work that is ready at the same time as a loss may not have been protected.
+        if let std::task::Poll::Ready(reason) = stop.as_mut().poll(cx) {
+            return std::task::Poll::Ready(Err(reason));
         }
         work.as_mut().poll(cx).map(Ok)
     })

@@ -17,12 +17,12 @@ use tokio::task::unconstrained;
 use crate::acquire::retry::Retry;
 use crate::acquire::waiting::{OUTAGE_RETRY_DELAY, tolerated_outage};
 use crate::api::guard::Guard;
-use crate::api::mutex::{Mutex, unless_lost};
+use crate::api::mutex::{Mutex, unless};
 use crate::api::options::{LockOptions, option_methods};
 use crate::clock::Instant;
 use crate::observe::BusyReport;
 use crate::store::lease::{Loss, Status};
-use crate::types::{Error, ErrorKind, Fairness, FencingToken, InvalidName, Name, Released, Result};
+use crate::types::{Error, ErrorKind, Fairness, FencingToken, InvalidName, Mode, Name, Released, Result};
 
 const MAX_NAMES: usize = 65_536;
 /// How long to wait for surplus locks to be released before leaving that to the keeper.
@@ -73,6 +73,11 @@ impl MutexSet {
 
     pub(super) fn configure(self, change: impl FnOnce(&mut LockOptions)) -> Self {
         Self { template: self.template.configure(change).fairness(Fairness::Fifo), ..self }
+    }
+
+    /// Sets the kind of access to each of the locks; see [`Mutex::mode`].
+    pub fn mode(self, mode: Mode) -> Self {
+        Self { template: self.template.mode(mode), ..self }
     }
 
     /// The names, without duplicates, in the order given.
@@ -153,7 +158,7 @@ impl MutexSet {
     /// Two if all are free.
     pub async fn run<T>(&self, work: impl AsyncFnOnce(&GuardSet) -> T) -> Result<T> {
         let guards = self.lock().await?;
-        let outcome = unless_lost(guards.lost(), work(&guards)).await;
+        let outcome = unless(guards.lost(), work(&guards)).await;
         let unlocked = self.unlock_after_work(guards).await;
         let output = outcome.map_err(|(name, loss)| {
             let message = format!("the work was cancelled because a lock was lost: {loss}");

@@ -152,6 +152,9 @@ impl BusyReport {
             let held = wall.saturating_sub(Duration::from_micros(since));
             parts.push(format!("held for about {held:.1?}"));
         }
+        if !view.other_holders.is_empty() {
+            parts.push(format!("{} holders in all", view.holders().count()));
+        }
         if view.waiters > 0 {
             parts.push(format!("{} waiting", view.waiters));
         }

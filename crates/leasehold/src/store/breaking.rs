@@ -8,8 +8,8 @@ use crate::clock::{self, Clock, Instant};
 use crate::store::Store;
 use crate::store::note;
 use crate::types::{
-    Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Handle, Held, Holder, Name, Note, Query, Record,
-    Released, Result, Revoked,
+    Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Handle, Held, Holder, LockView, Name, Note,
+    Query, Record, Released, Result, Revoked,
 };
 
 /// How long the note about a broken lock is kept, if the store allows that TTL.
@@ -20,6 +20,11 @@ const MAX_HOLDER_CHARS: usize = 300;
 const HAND_OFF_MARGIN: Duration = Duration::from_secs(2);
 /// How long a release request is kept.
 const ASK_NOTE_TTL: Duration = Duration::from_secs(3600);
+
+/// In the metadata of a breaker: the revoked token.
+const BROKEN_TOKEN: &str = "broken-token";
+/// In the metadata of a request to several holders: the largest of their tokens.
+const UP_TO_TOKEN: &str = "up-to-token";
 
 /// The outcome of [`Locks::break_lock`](crate::Locks::break_lock).
 ///
@@ -112,8 +117,9 @@ impl Break {
 /// ```
 #[derive(Debug)]
 #[must_use]
+#[expect(clippy::large_enum_variant, reason = "boxing would break the public API")]
 pub enum Asked {
-    /// The request was stored. The holder is free to ignore it.
+    /// The request was stored for this holder and any others. They are free to ignore it.
     Asked(Holder),
     /// The lock is free.
     NotHeld,
@@ -158,9 +164,11 @@ pub(crate) async fn break_lock(
     delay: Duration,
 ) -> Result<Broken> {
     let mut record = Record { label: Some(reason.to_owned()), ..Record::of_this_process() };
-    record.metadata.insert("broken-token".into(), expected.to_string());
+    record.metadata.insert(BROKEN_TOKEN.into(), expected.to_string());
     note::encoded(&record, &name)?;
-    let Some(holder) = holder_of(&*store, &name).await? else { return Ok(Broken::NotHeld) };
+    let holders = holders_of(&*store, &name).await?;
+    let wanted = holders.iter().find(|holder| holder.token == Some(expected));
+    let Some(holder) = wanted.or(holders.first()).cloned() else { return Ok(Broken::NotHeld) };
     let (Some(id), Some(_)) = (holder.id, holder.token.filter(|token| *token == expected)) else {
         return Ok(Broken::HolderChanged(holder));
     };
@@ -171,14 +179,15 @@ pub(crate) async fn break_lock(
     let guarantees = store.guarantees();
     let ttl = delay.saturating_add(HAND_OFF_MARGIN).clamp(guarantees.least_ttl, guarantees.most_ttl);
     let by = Claim::new(name.clone(), clock::claim_id(), ttl)
+        .with_mode(holder.mode)
         .with_binding(Binding::Expiry)
         .with_record(record.encode().into());
-    let held = Handle::new(name.clone(), id, expected).held();
+    let held = Handle::new(name.clone(), id, expected).with_mode(holder.mode).held();
     let remaining = match revoke(&*store, &held, &by).await? {
         Revoked::Revoked(remaining) => remaining,
         Revoked::NotHeld => return Ok(Broken::NotHeld),
         Revoked::HeldByOther => {
-            let now = holder_of(&*store, &name).await?;
+            let now = holders_of(&*store, &name).await?.into_iter().next();
             return Ok(now.map_or(Broken::NotHeld, Broken::HolderChanged));
         }
     };
@@ -211,12 +220,17 @@ pub(crate) async fn ask(store: &dyn Store, name: &Name, why: &str) -> Result<Ask
     // A placeholder of the real length, so that an oversized reason is rejected even if the lock is free.
     record.metadata.insert("claim".into(), ClaimId::from_bytes([0; 16]).to_string());
     note::encoded(&record, name)?;
-    let Some(holder) = holder_of(store, name).await? else { return Ok(Asked::NotHeld) };
+    let holders = holders_of(store, name).await?;
+    let ours = holders.iter().find(|holder| holder.id.is_some());
+    let Some(holder) = ours.or(holders.first()).cloned() else { return Ok(Asked::NotHeld) };
     let Some(id) = holder.id else {
         let what = format!("it is held by {holder}, which cannot be asked");
         return Err(Error::new(ErrorKind::Unsupported, what).on_store(&store.location()).for_name(name));
     };
     record.metadata.insert("claim".into(), id.to_string());
+    if let [_, .., Holder { token: Some(last), .. }] = holders[..] {
+        record.metadata.insert(UP_TO_TOKEN.into(), last.to_string());
+    }
     note::write(store, note::ASK, name, &record, ASK_NOTE_TTL).await?;
     Ok(Asked::Asked(holder))
 }
@@ -225,11 +239,20 @@ pub(crate) async fn ask(store: &dyn Store, name: &Name, why: &str) -> Result<Ask
 pub(crate) async fn asked(store: &dyn Store, held: &Held) -> Result<Option<Ask>> {
     let note = note::read(store, note::ASK, &held.name).await?;
     let mine = store.shown_id(held).to_string();
-    let is_mine = |note: &Note| note.record.metadata.get("claim") == Some(&mine);
+    let is_mine = |note: &Note| {
+        let up_to = note.record.metadata.get(UP_TO_TOKEN).and_then(|token| token.parse().ok());
+        note.record.metadata.get("claim") == Some(&mine)
+            || held.token.zip(up_to).is_some_and(|(token, up_to)| token.get() <= up_to)
+    };
     Ok(note.filter(is_mine).map(|note| Ask { by: note.record, note: note.id }))
 }
 
-async fn holder_of(store: &dyn Store, name: &Name) -> Result<Option<Holder>> {
+/// Whether this holder only keeps others out during the delay after a break.
+pub(crate) fn is_breaker(holder: &Holder) -> bool {
+    holder.record.as_ref().is_some_and(|record| record.metadata.contains_key(BROKEN_TOKEN))
+}
+
+async fn holders_of(store: &dyn Store, name: &Name) -> Result<Vec<Holder>> {
     let page = store.inspect(&Query::One(name.clone())).await?;
-    Ok(page.items.into_iter().find_map(|view| view.holder))
+    Ok(page.items.iter().flat_map(LockView::holders).cloned().collect())
 }

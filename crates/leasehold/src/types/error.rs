@@ -110,6 +110,14 @@ impl Error {
         Self::new(ErrorKind::QueueFull, format!("the queue is full ({waiters} waiting)"))
     }
 
+    pub(crate) fn only_exclusive() -> Self {
+        Self::new(ErrorKind::Unsupported, "this store has only exclusive locks, no read locks or permits")
+            .advise(
+                "the nodes of a quorum cannot count holders or order waiters together: \
+             use etcd, Consul, SQLite, or Redis without a quorum",
+            )
+    }
+
     /// The error for a claim that must never be granted again, because a late release could undo the grant.
     pub(crate) fn spent_claim() -> Self {
         let mut error = Self::new(ErrorKind::Unknown, "an earlier release of this claim went unanswered");

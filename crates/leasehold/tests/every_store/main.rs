@@ -8,6 +8,7 @@ mod conformance;
 mod counter;
 mod deadlock;
 mod faults;
+mod modes;
 mod revoke_etcd_consul;
 mod revoke_redis;
 mod tls;

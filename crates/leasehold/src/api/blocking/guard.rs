@@ -6,7 +6,7 @@ use super::executor::block_on;
 use crate::clock::Instant;
 use crate::store::breaking::Ask;
 use crate::store::lease::{Loss, Status};
-use crate::types::{ClaimId, FencingToken, Handle, Name, Released, Result};
+use crate::types::{ClaimId, FencingToken, Handle, Mode, Name, Released, Result};
 
 /// A held lock; see [`leasehold::Guard`](crate::Guard).
 ///
@@ -25,6 +25,11 @@ impl Guard {
     /// The name of the lock.
     pub fn name(&self) -> &Name {
         self.0.name()
+    }
+
+    /// The kind of access that this guard has.
+    pub fn mode(&self) -> Mode {
+        self.0.mode()
     }
 
     /// The ID of this claim.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::executor::block_on;
-use super::{Mutex, MutexSet, Striped};
+use super::{Election, Mutex, MutexSet, RwLock, Semaphore, Striped};
 use crate::store::breaking::{Asked, Broken};
 use crate::types::{
     FencingToken, Finding, Guarantees, Handle, LockView, Name, Note, Page, Query, Record, Released, Renewal,
@@ -40,6 +40,21 @@ impl Locks {
     /// Returns a handle to the lock `name`.
     pub fn mutex(&self, name: impl AsRef<[u8]>) -> Mutex {
         Mutex(self.0.mutex(name))
+    }
+
+    /// Returns a handle to the semaphore `name`; see [`Locks::semaphore`](crate::Locks::semaphore).
+    pub fn semaphore(&self, name: impl AsRef<[u8]>, permits: u32) -> Semaphore {
+        Semaphore(self.0.semaphore(name, permits))
+    }
+
+    /// Returns a handle to the read-write lock `name`.
+    pub fn rw_lock(&self, name: impl AsRef<[u8]>) -> RwLock {
+        RwLock(self.0.rw_lock(name).blocking())
+    }
+
+    /// Returns a handle to the election `name`.
+    pub fn election(&self, name: impl AsRef<[u8]>) -> Election {
+        Election(self.0.election(name))
     }
 
     /// Returns a handle to several locks; see [`Locks::all`](crate::Locks::all).

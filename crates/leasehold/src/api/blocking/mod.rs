@@ -14,15 +14,21 @@
 
 // The functions that block are `#[inline]`, so that only programs that call them compile their futures.
 
+mod election;
 mod executor;
 mod guard;
 mod locks;
 mod mutex;
+mod rw_lock;
+mod semaphore;
 mod set;
 mod striped;
 
+pub use election::{Election, LeaderWatch};
 pub use guard::Guard;
 pub use locks::{Locks, connect};
 pub use mutex::Mutex;
+pub use rw_lock::RwLock;
+pub use semaphore::Semaphore;
 pub use set::{GuardSet, MutexSet};
 pub use striped::Striped;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Guard;
 use super::executor::block_on;
 use crate::api::options::{LockOptions, option_methods};
-use crate::types::Result;
+use crate::types::{Mode, Result};
 
 /// A handle to a named lock; see [`leasehold::Mutex`](crate::Mutex).
 ///
@@ -21,6 +21,12 @@ pub struct Mutex(pub(super) crate::Mutex);
 
 impl Mutex {
     option_methods!(common, fairness, options);
+
+    /// Sets the kind of access; see [`Mutex::mode`](crate::Mutex::mode).
+    #[must_use = "this returns the changed value"]
+    pub fn mode(self, mode: Mode) -> Self {
+        Self(self.0.mode(mode))
+    }
 
     fn configure(self, change: impl FnOnce(&mut LockOptions)) -> Self {
         Self(self.0.configure(change))
@@ -59,8 +65,16 @@ impl Mutex {
     /// # Errors
     /// As [`Mutex::run`](crate::Mutex::run).
     pub fn run<T>(&self, work: impl FnOnce(&Guard) -> T) -> Result<T> {
-        let guard = self.lock()?;
-        let out = work(&guard);
-        block_on(self.0.unlock_after_work(guard.0)).map(|()| out)
+        run_holding(&self.0, self.lock()?, work)
     }
+}
+
+/// Runs `work` and releases the guard. Fails only if the lock was lost.
+pub(super) fn run_holding<T>(
+    mutex: &crate::Mutex,
+    guard: Guard,
+    work: impl FnOnce(&Guard) -> T,
+) -> Result<T> {
+    let output = work(&guard);
+    block_on(mutex.unlock_after_work(guard.0)).map(|()| output)
 }

@@ -7,7 +7,7 @@ use super::executor::block_on;
 use crate::api::options::{LockOptions, option_methods};
 use crate::clock::Instant;
 use crate::store::lease::{Loss, Status};
-use crate::types::{FencingToken, Name, Released, Result};
+use crate::types::{FencingToken, Mode, Name, Released, Result};
 
 /// A handle to several locks that are acquired together; see [`leasehold::MutexSet`](crate::MutexSet).
 ///
@@ -23,6 +23,12 @@ pub struct MutexSet(pub(super) crate::MutexSet);
 
 impl MutexSet {
     option_methods!(common, options);
+
+    /// Sets the kind of access; see [`Mutex::mode`](crate::Mutex::mode).
+    #[must_use = "this returns the changed value"]
+    pub fn mode(self, mode: Mode) -> Self {
+        Self(self.0.mode(mode))
+    }
 
     fn configure(self, change: impl FnOnce(&mut LockOptions)) -> Self {
         Self(self.0.configure(change))

@@ -1,0 +1,98 @@
+//! Notices a caller that waits for one side of a read-write lock while it holds the other.
+//!
+//! Unlike `deadlock`, this needs neither an owner nor a queue in the store, and sees only one `Locks`.
+
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Poll, Waker};
+use std::thread::ThreadId;
+
+use crate::clock::task::locked;
+use crate::types::{Mode, Name, Owner};
+
+/// A unit of work that does one thing at a time.
+#[derive(Debug)]
+pub(crate) enum Caller {
+    Owner(Owner),
+    /// Identifies a task on any executor. Keeping the waker prevents another task from reusing its address.
+    Task(Waker),
+    Thread(ThreadId),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum CallerId {
+    Owner(Owner),
+    Task(usize),
+    Thread(ThreadId),
+}
+
+impl Caller {
+    pub(crate) async fn this_task() -> Self {
+        poll_fn(|cx| Poll::Ready(Self::Task(cx.waker().clone()))).await
+    }
+
+    fn id(&self) -> CallerId {
+        match self {
+            Self::Owner(owner) => CallerId::Owner(owner.clone()),
+            Self::Task(waker) => CallerId::Task(waker.data().addr()),
+            Self::Thread(thread) => CallerId::Thread(*thread),
+        }
+    }
+}
+
+type Key = (Name, Mode, CallerId);
+
+/// The read and write guards of one `Locks`, by caller.
+#[derive(Debug, Default)]
+pub(crate) struct Holdings(Mutex<HashMap<Key, Weak<Holding>>>);
+
+/// Shared by a caller's guards of one name and mode, and dropped with the last of them.
+#[derive(Debug)]
+pub(crate) struct Holding {
+    key: Key,
+    holdings: Arc<Holdings>,
+    _caller: Caller,
+}
+
+impl Holdings {
+    pub(crate) fn add(self: &Arc<Self>, name: &Name, mode: Mode, caller: Caller) -> Arc<Holding> {
+        let key = (name.clone(), mode, caller.id());
+        let mut table = locked(&self.0);
+        table.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let holding = Arc::new(Holding { key: key.clone(), holdings: self.clone(), _caller: caller });
+            table.insert(key, Arc::downgrade(&holding));
+            holding
+        })
+    }
+
+    pub(crate) fn find(&self, name: &Name, mode: Mode, caller: &Caller) -> Option<Weak<Holding>> {
+        locked(&self.0).get(&(name.clone(), mode, caller.id())).cloned()
+    }
+}
+
+impl Drop for Holding {
+    fn drop(&mut self) {
+        let mut table = locked(&self.holdings.0);
+        // A new holding with the same key may already have replaced this one.
+        if table.get(&self.key).is_some_and(|holding| holding.strong_count() == 0) {
+            table.remove(&self.key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_is_removed_with_the_last_guard() {
+        let (holdings, name) = (Arc::<Holdings>::default(), Name::new("a").unwrap());
+        let caller = || Caller::Thread(std::thread::current().id());
+        let [first, second] = [(); 2].map(|()| holdings.add(&name, Mode::Shared, caller()));
+        drop(first);
+        assert!(holdings.find(&name, Mode::Shared, &caller()).is_some());
+        drop(second);
+        assert!(locked(&holdings.0).is_empty());
+    }
+}

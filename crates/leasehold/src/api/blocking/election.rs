@@ -1,0 +1,113 @@
+//! The blocking versions of `Election` and `LeaderWatch`.
+
+use std::time::Duration;
+
+use super::Guard;
+use super::executor::block_on;
+use super::mutex::run_holding;
+use crate::api::options::{LockOptions, option_methods};
+use crate::types::{Holder, Result};
+
+/// A handle to a named election; see [`leasehold::Election`](crate::Election).
+///
+/// ```
+/// # let locks = leasehold::blocking::connect("memory:")?;
+/// let election = locks.election("scheduler");
+/// let _term = election.campaign()?;
+/// assert!(election.try_campaign()?.is_none());
+/// # Ok::<(), leasehold::Error>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct Election(pub(super) crate::Election);
+
+impl Election {
+    option_methods!(common, options);
+
+    fn configure(self, change: impl FnOnce(&mut LockOptions)) -> Self {
+        Self(self.0.configure(change))
+    }
+
+    /// Waits to become the leader, for one term. Unlocking or dropping the guard resigns.
+    ///
+    /// # Errors
+    /// As [`Election::campaign`](crate::Election::campaign).
+    #[inline]
+    pub fn campaign(&self) -> Result<Guard> {
+        block_on(self.0.campaign()).map(Guard)
+    }
+
+    /// Becomes the leader if there is none, and returns `None` otherwise.
+    ///
+    /// # Errors
+    /// As [`Election::try_campaign`](crate::Election::try_campaign).
+    #[inline]
+    pub fn try_campaign(&self) -> Result<Option<Guard>> {
+        Ok(block_on(self.0.try_campaign())?.map(Guard))
+    }
+
+    /// Waits up to `timeout` to become the leader, and then returns `None`.
+    ///
+    /// # Errors
+    /// As [`Election::campaign_for`](crate::Election::campaign_for).
+    #[inline]
+    pub fn campaign_for(&self, timeout: Duration) -> Result<Option<Guard>> {
+        Ok(block_on(self.0.campaign_for(timeout))?.map(Guard))
+    }
+
+    /// Runs `work` whenever this candidate leads. Once it finishes within a term, resigns and returns its
+    /// result.
+    ///
+    /// A thread cannot be cancelled, so `work` must check [`Guard::status`] between steps and return after a
+    /// loss. That result is discarded, and the candidate campaigns again.
+    ///
+    /// # Errors
+    /// As [`Election::run`](crate::Election::run).
+    pub fn run<T>(&self, mut work: impl FnMut(&Guard) -> T) -> Result<T> {
+        loop {
+            if let Ok(output) = run_holding(&self.0.mutex, self.campaign()?, &mut work) {
+                return Ok(output);
+            }
+        }
+    }
+
+    /// Reads the current leader.
+    ///
+    /// # Errors
+    /// As [`Election::leader`](crate::Election::leader).
+    #[inline]
+    pub fn leader(&self) -> Result<Option<Holder>> {
+        block_on(self.0.leader())
+    }
+
+    /// Follows the leader without campaigning. No I/O.
+    pub fn observe(&self) -> LeaderWatch {
+        LeaderWatch(self.0.observe())
+    }
+}
+
+/// Reports the changes of a leader; see [`leasehold::LeaderWatch`](crate::LeaderWatch).
+///
+/// ```
+/// # let locks = leasehold::blocking::connect("memory:")?;
+/// assert!(locks.election("scheduler").observe().changed()?.is_none());
+/// # Ok::<(), leasehold::Error>(())
+/// ```
+#[derive(Debug)]
+#[must_use]
+pub struct LeaderWatch(crate::LeaderWatch);
+
+impl LeaderWatch {
+    /// Sets the time between two requests, by default 1 s.
+    pub fn interval(self, interval: Duration) -> Self {
+        Self(self.0.interval(interval))
+    }
+
+    /// The first call returns the current leader. Each later one waits for a new term or a vacancy (`None`).
+    ///
+    /// # Errors
+    /// As [`LeaderWatch::changed`](crate::LeaderWatch::changed).
+    #[inline]
+    pub fn changed(&mut self) -> Result<Option<Holder>> {
+        block_on(self.0.changed())
+    }
+}

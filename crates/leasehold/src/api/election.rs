@@ -1,0 +1,189 @@
+//! Leader election: a mutex that is acquired again after each loss, and whose holder can be observed.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use crate::api::guard::Guard;
+use crate::api::mutex::{Mutex, unless};
+use crate::api::options::{LockOptions, option_methods};
+use crate::clock::Instant;
+use crate::store::breaking::is_breaker;
+use crate::types::{Holder, Result};
+
+const DEFAULT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A handle to a named election. Created by [`Locks::election`](crate::Locks::election), without I/O.
+///
+/// The leader is the holder of the [`Mutex`] of the same name, and its fencing token numbers the term. Observers
+/// see its [`label`](Self::label) and [`metadata`](Self::metadata). Options, cancel safety and round trips are
+/// those of a mutex, except that [`wait_for_store`](Self::wait_for_store) starts out as true.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> leasehold::Result<()> {
+/// # let locks = leasehold::connect("memory:").await?;
+/// let election = locks.election("scheduler").label("10.0.0.7:8080");
+/// let term = election.campaign().await?;
+/// assert_eq!(election.leader().await?.unwrap().token, Some(term.fencing_token()));
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Election {
+    pub(super) mutex: Mutex,
+}
+
+impl Election {
+    pub(super) fn new(mutex: Mutex) -> Self {
+        Self { mutex: mutex.wait_for_store(true) }
+    }
+
+    option_methods!(common, options);
+
+    pub(super) fn configure(self, change: impl FnOnce(&mut LockOptions)) -> Self {
+        Self { mutex: self.mutex.configure(change) }
+    }
+
+    /// Waits to become the leader, for one term. Unlocking or dropping the guard resigns.
+    ///
+    /// # Errors
+    /// As [`Mutex::lock`].
+    pub async fn campaign(&self) -> Result<Guard> {
+        self.mutex.lock().await
+    }
+
+    /// Becomes the leader if there is none, and returns `None` otherwise.
+    ///
+    /// # Errors
+    /// As [`Mutex::try_lock`].
+    pub async fn try_campaign(&self) -> Result<Option<Guard>> {
+        self.mutex.try_lock().await
+    }
+
+    /// Waits up to `timeout` to become the leader, and then returns `None`.
+    ///
+    /// # Errors
+    /// As [`Mutex::lock_for`].
+    pub async fn campaign_for(&self, timeout: Duration) -> Result<Option<Guard>> {
+        self.mutex.lock_for(timeout).await
+    }
+
+    /// Runs `work` whenever this candidate leads. Once it finishes within a term, resigns and returns its
+    /// result.
+    ///
+    /// After a loss, `work` is dropped at its next await, as by [`Mutex::run`]. The candidate then campaigns
+    /// again, behind the others, and calls a new clone of `work`. (With `AsyncFnMut`, the compiler would
+    /// not let this future be spawned.)
+    ///
+    /// # Errors
+    /// As [`campaign`](Self::campaign). A loss is not an error.
+    pub async fn run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T + Clone) -> Result<T> {
+        loop {
+            let term = self.campaign().await?;
+            let outcome = unless(term.lost(), work.clone()(&term)).await;
+            if let (Ok(output), Ok(())) = (outcome, self.mutex.unlock_after_work(term).await) {
+                return Ok(output);
+            }
+        }
+    }
+
+    /// Like [`run`](Self::run), but returns `None` when `shutdown` resolves. A leader first drops `work` and
+    /// hands over to the next candidate, so the process can exit at once.
+    ///
+    /// # Errors
+    /// As [`campaign`](Self::campaign). If the hand-over fails, it is retried in the background.
+    pub async fn run_until<T>(
+        &self,
+        shutdown: impl Future,
+        work: impl AsyncFnOnce(&Guard) -> T + Clone,
+    ) -> Result<Option<T>> {
+        let mut shutdown = pin!(async { drop(shutdown.await) });
+        loop {
+            let Ok(term) = unless(&mut shutdown, Box::pin(self.campaign())).await else { return Ok(None) };
+            let term = term?;
+            let outcome = unless(&mut shutdown, unless(term.lost(), work.clone()(&term))).await;
+            match (outcome, self.mutex.unlock_after_work(term).await) {
+                (Err(()), _) => return Ok(None),
+                (Ok(Ok(output)), Ok(())) => return Ok(Some(output)),
+                _lost => {}
+            }
+        }
+    }
+
+    /// Reads the current leader, in one round trip. A crashed leader is reported until its lease expires.
+    ///
+    /// # Errors
+    /// `Invalid` for an invalid name, or any store error.
+    pub async fn leader(&self) -> Result<Option<Holder>> {
+        let holder = self.mutex.show().await?.holder;
+        Ok(holder.filter(|holder| holder.mode.is_exclusive() && !is_breaker(holder)))
+    }
+
+    /// Follows the leader without campaigning. No I/O.
+    pub fn observe(&self) -> LeaderWatch {
+        let due = self.mutex.clock().now();
+        LeaderWatch {
+            election: self.clone(),
+            interval: DEFAULT_POLL_INTERVAL,
+            due,
+            last: None,
+            is_first: true,
+        }
+    }
+}
+
+/// Reports the changes of an [`Election`]'s leader. It polls, so it can miss a term shorter than its interval.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> leasehold::Result<()> {
+/// # let locks = leasehold::connect("memory:").await?;
+/// let election = locks.election("scheduler");
+/// let mut leaders = election.observe().interval(std::time::Duration::from_millis(50));
+/// assert!(leaders.changed().await?.is_none());
+/// let _term = election.campaign().await?;
+/// assert!(leaders.changed().await?.is_some());
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+#[must_use]
+pub struct LeaderWatch {
+    election: Election,
+    interval: Duration,
+    /// The earliest time for the next request.
+    due: Instant,
+    last: Option<Holder>,
+    is_first: bool,
+}
+
+impl LeaderWatch {
+    /// Sets the time between two requests, to at least 10 ms.
+    ///
+    /// # Default
+    /// 1 s.
+    pub fn interval(self, interval: Duration) -> Self {
+        Self { interval: interval.max(MIN_POLL_INTERVAL), ..self }
+    }
+
+    /// The first call returns the current leader. Each later one waits for a new term or a vacancy (`None`).
+    ///
+    /// # Errors
+    /// As [`Election::leader`]. The watch stays usable, and its next request comes after the usual interval.
+    ///
+    /// # Cancel safety
+    /// Safe: the next call reports the change.
+    pub async fn changed(&mut self) -> Result<Option<Holder>> {
+        let clock = self.election.mutex.clock();
+        let term = |leader: &Holder| (leader.id, leader.token, leader.foreign.clone());
+        loop {
+            clock.sleep_until(self.due).await;
+            self.due = clock.now().plus(self.interval);
+            let leader = self.election.leader().await?;
+            if std::mem::take(&mut self.is_first) || leader.as_ref().map(term) != self.last.as_ref().map(term)
+            {
+                self.last.clone_from(&leader);
+                return Ok(leader);
+            }
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! A named read-write lock.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::acquire::self_wait::{Caller, Holdings};
+use crate::api::guard::Guard;
+use crate::api::mutex::{Mutex, unless};
+use crate::api::options::{LockOptions, option_methods};
+use crate::types::{Error, ErrorKind, Mode, Result};
+
+/// A handle to a named lock for many readers or one writer. Created by
+/// [`Locks::rw_lock`](crate::Locks::rw_lock), without I/O.
+///
+/// Each reader has its own [`Guard`], lease and fencing token, and the write lock is the [`Mutex`] of the same
+/// name. Options, cancel safety and round trips are those of a mutex. A waiting writer keeps later readers out.
+///
+/// **It is not reentrant, and has no upgrade.** A caller that waits for one side while it holds the other gets
+/// [`ErrorKind::Deadlock`] after [`deadlock_after`](Self::deadlock_after). The caller is the
+/// [`owner`](Self::owner), or else the task that acquired the guard. So use separate owners if one task reads
+/// and writes concurrently, or passes its guards to other tasks.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> leasehold::Result<()> {
+/// # let locks = leasehold::connect("memory:").await?;
+/// let prices = locks.rw_lock("prices");
+/// let _readers = [prices.read().await?, prices.read().await?];
+/// assert!(prices.try_write().await?.is_none());
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct RwLock {
+    pub(super) mutex: Mutex,
+    holdings: Arc<Holdings>,
+    /// Whether callers are threads instead of tasks.
+    is_blocking: bool,
+}
+
+impl RwLock {
+    pub(super) fn new(mutex: Mutex, holdings: Arc<Holdings>) -> Self {
+        Self { mutex, holdings, is_blocking: false }
+    }
+
+    pub(super) fn blocking(self) -> Self {
+        Self { is_blocking: true, ..self }
+    }
+
+    option_methods!(common, options);
+
+    pub(super) fn configure(self, change: impl FnOnce(&mut LockOptions)) -> Self {
+        Self { mutex: self.mutex.configure(change), ..self }
+    }
+
+    /// Waits for a read lock.
+    ///
+    /// # Errors
+    /// As [`Mutex::lock`]; `Deadlock` if the caller holds the write lock.
+    pub async fn read(&self) -> Result<Guard> {
+        self.lock(Mode::Shared).await
+    }
+
+    /// Acquires a read lock, or returns `None` if it would have to wait.
+    ///
+    /// # Errors
+    /// As [`Mutex::try_lock`].
+    pub async fn try_read(&self) -> Result<Option<Guard>> {
+        self.lock_for(Mode::Shared, Duration::ZERO).await
+    }
+
+    /// Waits up to `timeout` for a read lock, and then returns `None`.
+    ///
+    /// # Errors
+    /// As [`Mutex::lock_for`]; `Deadlock` if the caller holds the write lock.
+    pub async fn read_for(&self, timeout: Duration) -> Result<Option<Guard>> {
+        self.lock_for(Mode::Shared, timeout).await
+    }
+
+    /// Waits for a read lock, runs `work`, and releases the lock. A loss cancels `work`.
+    ///
+    /// # Errors
+    /// As [`Mutex::run`]; `Deadlock` if the caller holds the write lock.
+    pub async fn run_read<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
+        self.mutex.run_holding(self.read().await?, work).await
+    }
+
+    /// Waits for the write lock.
+    ///
+    /// # Errors
+    /// As [`Mutex::lock`]; `Deadlock` if the caller holds a read lock.
+    pub async fn write(&self) -> Result<Guard> {
+        self.lock(Mode::Exclusive).await
+    }
+
+    /// Acquires the write lock, or returns `None` if it would have to wait.
+    ///
+    /// # Errors
+    /// As [`Mutex::try_lock`].
+    pub async fn try_write(&self) -> Result<Option<Guard>> {
+        self.lock_for(Mode::Exclusive, Duration::ZERO).await
+    }
+
+    /// Waits up to `timeout` for the write lock, and then returns `None`.
+    ///
+    /// # Errors
+    /// As [`Mutex::lock_for`]; `Deadlock` if the caller holds a read lock.
+    pub async fn write_for(&self, timeout: Duration) -> Result<Option<Guard>> {
+        self.lock_for(Mode::Exclusive, timeout).await
+    }
+
+    /// Waits for the write lock, runs `work`, and releases the lock. A loss cancels `work`.
+    ///
+    /// # Errors
+    /// As [`Mutex::run`]; `Deadlock` if the caller holds a read lock.
+    pub async fn run_write<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
+        self.mutex.run_holding(self.write().await?, work).await
+    }
+
+    async fn lock(&self, mode: Mode) -> Result<Guard> {
+        let (mutex, caller) = (self.mutex.clone().mode(mode), self.caller().await);
+        let guard = unless(self.self_wait(mode, &caller), Box::pin(mutex.lock())).await??;
+        Ok(self.register(guard, caller))
+    }
+
+    async fn lock_for(&self, mode: Mode, timeout: Duration) -> Result<Option<Guard>> {
+        let (mutex, caller) = (self.mutex.clone().mode(mode), self.caller().await);
+        let locking = Box::pin(mutex.lock_for(timeout));
+        let guard = if timeout <= mutex.options.deadlock_after {
+            locking.await?
+        } else {
+            unless(self.self_wait(mode, &caller), locking).await??
+        };
+        Ok(guard.map(|guard| self.register(guard, caller)))
+    }
+
+    async fn caller(&self) -> Caller {
+        match &self.mutex.options.owner {
+            Some(owner) => Caller::Owner(owner.clone()),
+            None if self.is_blocking => Caller::Thread(std::thread::current().id()),
+            None => Caller::this_task().await,
+        }
+    }
+
+    fn register(&self, guard: Guard, caller: Caller) -> Guard {
+        let holding = self.holdings.add(guard.name(), guard.mode(), caller);
+        guard.with_holding(holding)
+    }
+
+    /// Resolves if `caller` holds the other side now, and still does after `deadlock_after`.
+    async fn self_wait(&self, wanted: Mode, caller: &Caller) -> Error {
+        let (held, message) = if wanted.is_exclusive() {
+            (Mode::Shared, "deadlock: the caller holds a read lock and waits for the write lock")
+        } else {
+            (Mode::Exclusive, "deadlock: the caller holds the write lock and waits for a read lock")
+        };
+        if let Some(holding) = self.mutex.name().ok().and_then(|name| self.holdings.find(name, held, caller))
+        {
+            self.mutex.clock().sleep(self.mutex.options.deadlock_after).await;
+            if holding.strong_count() > 0 {
+                let error = self.mutex.error(ErrorKind::Deadlock, message.to_owned());
+                return error.advise("release it first; if the two are independent, give each its own owner");
+            }
+        }
+        std::future::pending().await
+    }
+}

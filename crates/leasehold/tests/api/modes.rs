@@ -1,0 +1,137 @@
+//! Semaphores and read-write locks, in simulated time.
+
+use leasehold::testing::{Fault, Verb, World};
+use leasehold::{DEFAULT_TTL, ErrorKind, Fairness, LockOptions, Owner, Status, blocking};
+
+use crate::common::{ms, secs};
+
+#[tokio::test]
+async fn paused_holder_loses_only_its_permits_and_only_after_its_lease() {
+    let world = World::new();
+    let (here, there) = (world.locks(), world.locks().semaphore("resize", 3));
+    let (paused, stays) =
+        (here.semaphore("resize", 3).acquire_many(2).await.unwrap(), there.acquire().await.unwrap());
+    let start = world.now();
+    world.pause(&here);
+    let next = world.until(there.acquire_many(2)).await.unwrap();
+    assert!((DEFAULT_TTL..DEFAULT_TTL + secs(1)).contains(&world.now().since(start)));
+    world.resume(&here);
+    assert_eq!((paused.status(), stays.status()), (Status::Lost, Status::Held));
+    assert!(!next.ttl().await.unwrap().is_zero(), "a holder other than the first finds its lease");
+    assert!(world.until(there.acquire_for(secs(60))).await.unwrap().is_none());
+    let error = world.until(there.max_wait(secs(1)).acquire()).await.unwrap_err().to_string();
+    assert!(error.contains("1 of 3 permits") && error.contains("2 holders in all"), "{error}");
+}
+
+#[tokio::test]
+async fn lost_replies_take_and_free_a_permit_once() {
+    let world = World::new();
+    let resizing = world.locks().semaphore("resize", 2);
+    world.store().inject(Verb::Acquire, [Fault::LoseReply]);
+    let (first, _second) =
+        (resizing.acquire().await.unwrap(), resizing.try_acquire().await.unwrap().unwrap());
+    world.store().inject(Verb::Release, [Fault::LoseReply]);
+    assert_eq!(first.unlock().await.unwrap_err().kind(), ErrorKind::Unknown);
+    let _third = resizing.try_acquire().await.unwrap().unwrap();
+    assert!(resizing.try_acquire().await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn impossible_counts_are_rejected_before_any_request() {
+    let world = World::new();
+    for (count, limit, text) in [(1, 0, "not 0"), (0, 2, "not 0"), (3, 2, "1 to 2"), (1, u32::MAX, "1000000")]
+    {
+        let error = world.locks().semaphore("a", limit).acquire_many(count).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains(text), "{error}");
+    }
+    assert_eq!(world.store().calls(Verb::Acquire), 0);
+}
+
+#[tokio::test]
+async fn local_first_does_not_make_readers_take_turns() {
+    let world = World::new();
+    let prices =
+        world.locks().rw_lock("prices").options(LockOptions::new().fairness(Fairness::LocalFirst { max: 8 }));
+    let _first = prices.read().await.unwrap();
+    assert!(world.until(prices.read_for(secs(1))).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn caller_that_waits_for_itself_gets_an_error_after_a_second() {
+    let world = World::new();
+    let locks = world.locks();
+    let prices = locks.rw_lock("prices");
+    let check = async {
+        let (reader, start) = (prices.read().await.unwrap(), world.now());
+        let error = locks.rw_lock("prices").write().await.unwrap_err();
+        assert!(
+            error.kind() == ErrorKind::Deadlock && error.to_string().contains("holds a read lock"),
+            "{error}"
+        );
+        assert_eq!(world.now().since(start), secs(1));
+        // The writer has left the queue.
+        drop((prices.read().await.unwrap(), reader));
+        let _writer = prices.write().await.unwrap();
+        assert_eq!(prices.read_for(secs(60)).await.unwrap_err().kind(), ErrorKind::Deadlock);
+        assert!(prices.read_for(secs(1)).await.unwrap().is_none());
+    };
+    world.until(Box::pin(check)).await;
+}
+
+#[tokio::test]
+async fn other_tasks_and_owners_wait_for_a_reader() {
+    let world = World::new();
+    let prices = world.locks().rw_lock("prices");
+    let reader = prices.read().await.unwrap();
+    let independent = prices.clone().owner(&Owner::new("import"));
+    assert!(world.until(independent.write_for(secs(10))).await.unwrap().is_none());
+    let writer = tokio::spawn(async move { prices.run_write(async |_| ()).await });
+    world.advance(secs(10)).await;
+    assert!(!writer.is_finished());
+    drop(reader);
+    world.until(writer).await.unwrap().unwrap();
+}
+
+/// `holder` waits for a mutex of `waiter`, which then waits for `count` of two permits.
+#[tokio::test]
+async fn wait_for_permits_is_a_deadlock_only_if_no_other_holder_can_end_it() {
+    for count in [1, 2] {
+        let world = World::new();
+        let (locks, holder, waiter) = (world.locks(), Owner::new("holder"), Owner::new("waiter"));
+        let resizing = locks.semaphore("resize", 2);
+        let _bystander = resizing.acquire().await.unwrap();
+        let _permit = resizing.clone().owner(&holder).acquire().await.unwrap();
+        let _log = locks.mutex("log").owner(&waiter).lock().await.unwrap();
+        let _blocked = crate::common::spawn_lock(locks.mutex("log").owner(&holder));
+        world.advance(secs(1)).await;
+        match world.until(resizing.owner(&waiter).acquire_many_for(count, secs(20))).await {
+            Ok(None) => assert_eq!(count, 1),
+            other => assert_eq!((count, other.unwrap_err().kind()), (2, ErrorKind::Deadlock)),
+        }
+    }
+}
+
+#[tokio::test]
+async fn owner_that_reads_again_behind_a_writer_is_a_deadlock() {
+    let world = World::new();
+    let locks = world.locks();
+    let prices = locks.rw_lock("prices").owner(&Owner::new("report"));
+    let _readers = (locks.rw_lock("prices").read().await.unwrap(), prices.read().await.unwrap());
+    let _writer = crate::common::spawn_lock(locks.mutex("prices"));
+    world.advance(secs(1)).await;
+    assert_eq!(world.until(prices.read_for(secs(20))).await.unwrap_err().kind(), ErrorKind::Deadlock);
+}
+
+#[test]
+fn blocking_versions_count_permits_and_tell_threads_apart() {
+    let locks = blocking::connect("memory:").unwrap();
+    let resizing = locks.semaphore("resize", 3);
+    let inside =
+        |_: &_| (resizing.try_acquire_many(2).unwrap().is_some(), resizing.try_acquire().unwrap().is_some());
+    assert_eq!(resizing.run_many(2, inside).unwrap(), (false, true));
+
+    let prices = locks.rw_lock("prices").deadlock_after(ms(10));
+    let _reader = prices.read().unwrap();
+    assert_eq!(prices.write_for(secs(30)).unwrap_err().kind(), ErrorKind::Deadlock);
+    assert!(std::thread::spawn(move || prices.write_for(ms(200))).join().unwrap().unwrap().is_none());
+}
