@@ -1,5 +1,7 @@
 //! The lock as pure functions: the state of one lock and a request yield a reply and a list of changes.
 //!
+//! A claim is granted if it is compatible with all holders and no earlier claim waits.
+//!
 //! The memory and SQLite stores load a [`State`], call one of its methods and apply the changes atomically.
 //! The other stores implement the same rules on their servers, and seeded traces compare them with these.
 
@@ -8,29 +10,29 @@ use std::time::Duration;
 
 use crate::store::HAND_OFF_TTL;
 use crate::types::{
-    Acquired, Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Held, Holder, Record, Released,
-    Renewal, Result, Revoked, Ticket, ballot_over,
+    Acquired, Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Held, Holder, Mode, Record,
+    Released, Renewal, Result, Revoked, Ticket, ballot_over,
 };
 
 /// How long a withdrawn claim is remembered, so that a request still in flight creates nothing.
 pub(crate) const TOMBSTONE_TTL: Duration = Duration::from_secs(3600);
 
 /// One lock at one moment.
-pub(crate) struct State<Q> {
+pub(crate) struct State<H, Q> {
     /// The time since the Unix epoch.
     pub(crate) wall: Duration,
     /// Caps every grant and renewal.
     pub(crate) max_ttl: Duration,
     /// The largest token issued so far, or 0 if none is known.
     pub(crate) last_token: u64,
-    /// `None` if the hold has expired or its process is dead.
-    pub(crate) hold: Option<Hold>,
+    pub(crate) holders: H,
     pub(crate) queue: Q,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Hold {
     pub(crate) claim: ClaimId,
+    pub(crate) mode: Mode,
     pub(crate) token: FencingToken,
     pub(crate) remaining: Duration,
     /// The time of the grant, since the Unix epoch.
@@ -38,7 +40,16 @@ pub(crate) struct Hold {
     pub(crate) record: Arc<str>,
 }
 
-/// The waiting and withdrawn claims. They are read on demand, because there can be many.
+/// The holds that have not expired and whose process is not dead. They are read on demand, because there can
+/// be many, and must not change during a request.
+pub(crate) trait Holders {
+    fn find(&self, claim: ClaimId) -> Result<Option<Hold>>;
+    fn any_except(&self, claim: Option<ClaimId>) -> Result<Option<Hold>>;
+    /// Whether they have at most `limit` permits in total.
+    fn permits_are_within(&self, limit: u32) -> Result<bool>;
+}
+
+/// The waiting and withdrawn claims. They are also read on demand.
 pub(crate) trait Queue {
     /// The store's own data about a waiter, which it gets back in [`Change::HandOff`].
     type Entry;
@@ -51,6 +62,7 @@ pub(crate) trait Queue {
 
 pub(crate) struct Waiter<E> {
     pub(crate) claim: ClaimId,
+    pub(crate) mode: Mode,
     pub(crate) ttl: Duration,
     pub(crate) tokens: u32,
     pub(crate) record: Arc<str>,
@@ -65,28 +77,32 @@ pub(crate) struct Position {
 }
 
 pub(crate) enum Change<'a, E> {
-    /// Replace the hold with the caller's.
+    /// Add the caller's hold.
     Grant {
         hold: Hold,
         last_token: u64,
         binding: Binding,
     },
-    /// Replace the hold with a waiter's, and wake that waiter. Always follows its `Dequeue`.
+    /// Add a waiter's hold, and wake that waiter. Always follows its `Dequeue`.
     HandOff {
         hold: Hold,
         last_token: u64,
         entry: E,
     },
     RaiseToken {
+        claim: ClaimId,
         token: FencingToken,
         last_token: u64,
     },
     /// `extend_to` is longer than the remaining lease.
     Renew {
+        claim: ClaimId,
         extend_to: Option<Duration>,
         binding: Binding,
     },
-    /// Remove the hold, if any. The queue is empty.
+    /// Remove a hold. If it was the last one, a `Grant`, `HandOff` or `Clear` follows.
+    Remove(ClaimId),
+    /// The lock has no holder, and the queue is empty.
     Clear,
     /// Append the claim to the queue unless it is in it, and mark it as alive.
     Enqueue(&'a Claim),
@@ -97,89 +113,81 @@ pub(crate) enum Change<'a, E> {
 /// The reply, and the changes to apply in order.
 pub(crate) type Outcome<'a, T, E> = (T, Vec<Change<'a, E>>);
 
-impl<Q: Queue> State<Q> {
-    /// Grants the lock, queues the claim, or reports the holder. A free lock goes to its waiters first.
+impl<H: Holders, Q: Queue> State<H, Q> {
+    /// Grants the lock, queues the claim, or reports a holder. Earlier waiters are admitted first.
     pub(crate) fn acquire<'a>(&self, claim: &'a Claim) -> Result<Outcome<'a, Acquired, Q::Entry>> {
         self.reject_withdrawn(claim)?;
-        let mut changes = Vec::new();
-        let mut hold = match &self.hold {
-            Some(hold) => hold.clone(),
-            None => match self.next_or_clear(|it| it.is_alive || it.claim == claim.id, &mut changes)? {
-                Some(waiter) if waiter.claim != claim.id => self.hand_off(waiter, &mut changes)?,
-                _ => return Ok((self.grant(claim, &mut changes)?.granted(), changes)),
-            },
+        let mut draft = Draft::new(self, None)?;
+        let hold = match self.holders.find(claim.id)? {
+            Some(hold) => Some(draft.raise_token(hold, claim)?),
+            None => draft.admit(Some(claim))?,
         };
-        let reply = if hold.claim == claim.id {
-            if let Some(ballot) = ballot_over(claim, self.last_token, self.wall) {
-                let (token, last_token) = self.tokens(Some(ballot), claim.tokens)?;
-                changes.push(Change::RaiseToken { token, last_token });
-                hold.token = token;
+        let reply = match hold {
+            Some(hold) => Acquired::Granted(Grant { token: hold.token, ttl: hold.remaining, session: 0 }),
+            None if claim.queue => {
+                let ticket = Ticket::new(claim).with_ahead(draft.enqueue(claim)? as u64);
+                Acquired::Queued(ticket.with_holder(draft.holder.as_ref().map(Hold::view)))
             }
-            hold.granted()
-        } else if claim.queue {
-            let ahead = self.enqueue(claim, &mut changes)?;
-            Acquired::Queued(Ticket::new(claim).with_ahead(ahead as u64).with_holder(Some(hold.view())))
-        } else {
-            Acquired::Busy(hold.view())
+            None => Acquired::Busy(draft.holder.as_ref().map(Hold::view).unwrap_or_default()),
         };
-        Ok((reply, changes))
+        Ok((reply, draft.changes))
     }
 
     /// Extends or confirms a hold. Never shortens or recreates it.
-    pub(crate) fn renew(&self, held: &Held) -> Outcome<'static, Renewal, Q::Entry> {
-        let Some(hold) = self.hold.as_ref().filter(|hold| hold.is(held)) else {
-            return (Renewal::Lost, Vec::new());
-        };
+    pub(crate) fn renew(&self, held: &Held) -> Result<Outcome<'static, Renewal, Q::Entry>> {
+        let Some(hold) = self.find_grant(held)? else { return Ok((Renewal::Lost, Vec::new())) };
         let extend_to = held.extend.map(|ttl| ttl.min(self.max_ttl)).filter(|ttl| *ttl > hold.remaining);
-        let change = Change::Renew { extend_to, binding: held.binding };
-        (Renewal::Renewed(extend_to.unwrap_or(hold.remaining)), vec![change])
+        let change = Change::Renew { claim: hold.claim, extend_to, binding: held.binding };
+        Ok((Renewal::Renewed(extend_to.unwrap_or(hold.remaining)), vec![change]))
     }
 
-    /// Transfers the lock from one particular grant to `by`.
+    /// Replaces one particular grant with a grant of the same mode to `by`.
     pub(crate) fn revoke(&self, held: &Held, by: &Claim) -> Result<Outcome<'static, Revoked, Q::Entry>> {
         self.reject_withdrawn(by)?;
-        let mut changes = Vec::new();
-        let reply = match &self.hold {
+        // A retry after a lost reply.
+        if let Some(hold) = self.holders.find(by.id)? {
+            return Ok((Revoked::Revoked(hold.remaining), Vec::new()));
+        }
+        let hold = self.find_grant(held)?;
+        let mut draft = Draft::new(self, hold.as_ref())?;
+        let reply = match hold {
+            Some(hold) => Revoked::Revoked(draft.grant(by, hold.mode)?.remaining),
+            None if draft.holder.is_some() => Revoked::HeldByOther,
             None => Revoked::NotHeld,
-            // A retry after a lost reply.
-            Some(hold) if hold.claim == by.id => Revoked::Revoked(hold.remaining),
-            Some(hold) if hold.is(held) => Revoked::Revoked(self.grant(by, &mut changes)?.remaining),
-            Some(_) => Revoked::HeldByOther,
         };
-        Ok((reply, changes))
+        Ok((reply, draft.changes))
     }
 
-    /// Ends the claim's hold or wait. If the lock is then free, the next waiter gets it.
+    /// Ends the claim's hold or wait, and admits the waiters that it blocked.
     pub(crate) fn release(&self, held: &Held) -> Result<Outcome<'static, Released, Q::Entry>> {
-        let mut changes = Vec::new();
+        let hold = self.holders.find(held.id)?;
+        let mut draft = Draft::new(self, hold.as_ref())?;
+        let reply = match hold {
+            Some(_) => Released::Released,
+            None if draft.holder.is_some() => Released::HeldByOther,
+            None => Released::NotHeld,
+        };
         if held.suspect {
-            changes.push(Change::Tombstone(held.id));
+            draft.changes.push(Change::Tombstone(held.id));
         }
         if held.waiting {
-            changes.push(Change::Dequeue(held.id));
+            draft.changes.push(Change::Dequeue(held.id));
+            draft.leaving = Some(held.id);
         }
-        let reply = match &self.hold {
-            None => Released::NotHeld,
-            Some(hold) if hold.claim == held.id => Released::Released,
-            Some(_) => return Ok((Released::HeldByOther, changes)),
-        };
-        if let Some(waiter) =
-            self.next_or_clear(|it| it.is_alive && !(held.waiting && it.claim == held.id), &mut changes)?
-        {
-            self.hand_off(waiter, &mut changes)?;
-        }
-        Ok((reply, changes))
+        draft.admit(None)?;
+        Ok((reply, draft.changes))
     }
 
-    /// Hands a free lock to the next waiter, for example after its holder expired.
+    /// Admits the waiters that are no longer blocked, for example because a holder expired or a waiter died.
     pub(crate) fn advance(&self) -> Result<Outcome<'static, (), Q::Entry>> {
-        let mut changes = Vec::new();
-        if self.hold.is_none()
-            && let Some(waiter) = self.next_or_clear(|it| it.is_alive, &mut changes)?
-        {
-            self.hand_off(waiter, &mut changes)?;
-        }
-        Ok(((), changes))
+        let mut draft = Draft::new(self, None)?;
+        draft.admit(None)?;
+        Ok(((), draft.changes))
+    }
+
+    /// The hold that `held` refers to, and not a later grant to the same claim.
+    fn find_grant(&self, held: &Held) -> Result<Option<Hold>> {
+        Ok(self.holders.find(held.id)?.filter(|hold| held.token.is_none_or(|token| token == hold.token)))
     }
 
     fn reject_withdrawn(&self, claim: &Claim) -> Result<()> {
@@ -188,32 +196,88 @@ impl<Q: Queue> State<Q> {
         }
         Err(Error::new(ErrorKind::Rejected, "this claim was withdrawn").advise("use a new claim"))
     }
+}
 
-    /// Dequeues waiters up to and including the first eligible one. Clears the lock if there is none.
-    fn next_or_clear(
-        &self,
-        is_eligible: impl Fn(&Waiter<Q::Entry>) -> bool,
-        changes: &mut Vec<Change<'_, Q::Entry>>,
-    ) -> Result<Option<Waiter<Q::Entry>>> {
-        for waiter in self.queue.waiters() {
-            let waiter = waiter?;
-            changes.push(Change::Dequeue(waiter.claim));
-            if is_eligible(&waiter) {
-                return Ok(Some(waiter));
+/// The changes of one request so far, and the lock as it will be after them.
+struct Draft<'s, 'a, H, Q: Queue> {
+    state: &'s State<H, Q>,
+    changes: Vec<Change<'a, Q::Entry>>,
+    last_token: u64,
+    /// Any one holder. The others have the same kind of mode.
+    holder: Option<Hold>,
+    permits_freed: u32,
+    permits_granted: u32,
+    /// A waiter that is leaving the queue.
+    leaving: Option<ClaimId>,
+}
+
+impl<'s, 'a, H: Holders, Q: Queue> Draft<'s, 'a, H, Q> {
+    /// Starts with the removal of one hold, or with no change.
+    fn new(state: &'s State<H, Q>, removed: Option<&Hold>) -> Result<Self> {
+        let claim = removed.map(|hold| hold.claim);
+        Ok(Self {
+            state,
+            changes: claim.into_iter().map(Change::Remove).collect(),
+            last_token: state.last_token,
+            holder: state.holders.any_except(claim)?,
+            permits_freed: removed.map_or(0, |hold| hold.mode.permits()),
+            permits_granted: 0,
+            leaving: None,
+        })
+    }
+
+    /// Admits waiters in order, up to the first live one that is incompatible with the holders.
+    ///
+    /// A caller that is not queued comes after all of them. Returns its hold if it was admitted.
+    fn admit(&mut self, mut caller: Option<&Claim>) -> Result<Option<Hold>> {
+        let (mut waiters, mut granted) = (self.state.queue.waiters(), None);
+        loop {
+            // Saves reading the queue.
+            if self.holder.as_ref().is_some_and(|holder| holder.mode.is_exclusive()) {
+                return Ok(granted);
+            }
+            let Some(waiter) = waiters.next().transpose()? else { break };
+            let resent = caller.take_if(|claim| claim.id == waiter.claim);
+            let is_waiting = resent.is_some() || (waiter.is_alive && self.leaving != Some(waiter.claim));
+            if is_waiting && !self.is_compatible(waiter.mode)? {
+                return Ok(granted);
+            }
+            self.changes.push(Change::Dequeue(waiter.claim));
+            match resent {
+                Some(claim) => granted = Some(self.grant(claim, waiter.mode)?),
+                None if is_waiting => self.hand_off(waiter)?,
+                None => {}
             }
         }
-        changes.push(Change::Clear);
-        Ok(None)
+        if self.holder.is_none() {
+            self.changes.push(Change::Clear);
+        }
+        match caller {
+            Some(claim) if self.is_compatible(claim.mode)? => self.grant(claim, claim.mode).map(Some),
+            _ => Ok(granted),
+        }
+    }
+
+    /// [`Mode::can_join`], without reading every holder.
+    fn is_compatible(&self, mode: Mode) -> Result<bool> {
+        match (mode, self.holder.as_ref().map(|holder| holder.mode)) {
+            (Mode::Permit { count, of }, Some(Mode::Permit { .. })) => {
+                let room = (of + self.permits_freed).checked_sub(count + self.permits_granted);
+                room.map_or(Ok(false), |room| self.state.holders.permits_are_within(room))
+            }
+            (_, holder) => Ok(mode.can_join(holder)),
+        }
     }
 
     /// Returns the number of waiters ahead. Dead waiters do not count towards the claim's limit.
-    fn enqueue<'a>(&self, claim: &'a Claim, changes: &mut Vec<Change<'a, Q::Entry>>) -> Result<usize> {
+    fn enqueue(&mut self, claim: &'a Claim) -> Result<usize> {
+        let (queue, changes) = (&self.state.queue, &mut self.changes);
         let popped = changes.iter().filter(|change| matches!(change, Change::Dequeue(_))).count();
-        let position = self.queue.position(claim.id)?;
+        let position = queue.position(claim.id)?;
         let mut ahead = position.ahead - popped;
         let is_full = |ahead| claim.queue_limit.is_some_and(|limit| ahead >= limit as usize);
         if !position.is_queued && is_full(ahead) {
-            for waiter in self.queue.waiters().skip(popped) {
+            for waiter in queue.waiters().skip(popped) {
                 let waiter = waiter?;
                 if !waiter.is_alive {
                     changes.push(Change::Dequeue(waiter.claim));
@@ -228,56 +292,72 @@ impl<Q: Queue> State<Q> {
         Ok(ahead)
     }
 
-    fn grant(&self, claim: &Claim, changes: &mut Vec<Change<'_, Q::Entry>>) -> Result<Hold> {
-        let (token, last_token) =
-            self.tokens(ballot_over(claim, self.last_token, self.wall), claim.tokens)?;
-        let hold = self.new_hold(claim.id, token, claim.ttl, claim.record.clone());
-        changes.push(Change::Grant { hold: hold.clone(), last_token, binding: claim.binding });
+    fn grant(&mut self, claim: &Claim, mode: Mode) -> Result<Hold> {
+        let token = self.issue_tokens(self.ballot(claim), claim.tokens)?;
+        let hold = self.add_hold(claim.id, mode, token, claim.ttl, claim.record.clone());
+        let last_token = self.last_token;
+        self.changes.push(Change::Grant { hold: hold.clone(), last_token, binding: claim.binding });
         Ok(hold)
     }
 
     /// The first lease is short, because the waiter may have just died.
-    fn hand_off(&self, waiter: Waiter<Q::Entry>, changes: &mut Vec<Change<'_, Q::Entry>>) -> Result<Hold> {
-        let (token, last_token) = self.tokens(None, waiter.tokens)?;
-        let hold = self.new_hold(waiter.claim, token, waiter.ttl.min(HAND_OFF_TTL), waiter.record);
-        changes.push(Change::HandOff { hold: hold.clone(), last_token, entry: waiter.entry });
-        Ok(hold)
+    fn hand_off(&mut self, waiter: Waiter<Q::Entry>) -> Result<()> {
+        let Waiter { claim, mode, ttl, tokens, record, entry, .. } = waiter;
+        let token = self.issue_tokens(None, tokens)?;
+        let hold = self.add_hold(claim, mode, token, ttl.min(HAND_OFF_TTL), record);
+        self.changes.push(Change::HandOff { hold, last_token: self.last_token, entry });
+        Ok(())
     }
 
-    fn new_hold(&self, claim: ClaimId, token: FencingToken, ttl: Duration, record: Arc<str>) -> Hold {
-        Hold { claim, token, remaining: ttl.min(self.max_ttl), since: self.wall, record }
+    fn add_hold(
+        &mut self,
+        claim: ClaimId,
+        mode: Mode,
+        token: FencingToken,
+        ttl: Duration,
+        record: Arc<str>,
+    ) -> Hold {
+        let State { wall, max_ttl, .. } = *self.state;
+        let hold = Hold { claim, mode, token, remaining: ttl.min(max_ttl), since: wall, record };
+        self.permits_granted += mode.permits();
+        self.holder.get_or_insert_with(|| hold.clone());
+        hold
     }
 
-    /// The first and the last of `count` new tokens.
+    /// Gives a resent claim the token that it proposes, if that is acceptable.
+    fn raise_token(&mut self, hold: Hold, claim: &Claim) -> Result<Hold> {
+        let Some(ballot) = self.ballot(claim) else { return Ok(hold) };
+        let token = self.issue_tokens(Some(ballot), claim.tokens)?;
+        self.changes.push(Change::RaiseToken { claim: claim.id, token, last_token: self.last_token });
+        Ok(Hold { token, ..hold })
+    }
+
+    fn ballot(&self, claim: &Claim) -> Option<FencingToken> {
+        ballot_over(claim, self.last_token, self.state.wall)
+    }
+
+    /// Reserves `count` new tokens, and returns the first.
     ///
     /// Without a ballot they start no lower than the wall clock in microseconds, so they keep growing
     /// after the counter is lost or restored from a backup.
-    fn tokens(&self, ballot: Option<FencingToken>, count: u32) -> Result<(FencingToken, u64)> {
-        let wall = u64::try_from(self.wall.as_micros()).unwrap_or(u64::MAX);
+    fn issue_tokens(&mut self, ballot: Option<FencingToken>, count: u32) -> Result<FencingToken> {
+        let wall = u64::try_from(self.state.wall.as_micros()).unwrap_or(u64::MAX);
         let first = ballot.map_or(self.last_token.saturating_add(1).max(wall), FencingToken::get);
         let last = first.saturating_add(count.saturating_sub(1).into());
         if last > FencingToken::MAX {
             return Err(Error::new(ErrorKind::Rejected, "the fencing tokens of this lock are used up")
                 .advise("the system clock is centuries ahead: correct it, and use another name"));
         }
-        Ok((FencingToken::new(first), last))
+        self.last_token = last;
+        Ok(FencingToken::new(first))
     }
 }
 
 impl Hold {
-    /// Whether this is the grant that `held` refers to.
-    fn is(&self, held: &Held) -> bool {
-        self.claim == held.id && held.token.is_none_or(|token| token == self.token)
-    }
-
-    fn granted(&self) -> Acquired {
-        Acquired::Granted(Grant { token: self.token, ttl: self.remaining, session: 0 })
-    }
-
     pub(crate) fn view(&self) -> Holder {
         Holder {
-            mode: crate::types::Mode::Exclusive,
             id: Some(self.claim),
+            mode: self.mode,
             token: Some(self.token),
             remaining: Some(self.remaining),
             since_unix_micros: u64::try_from(self.since.as_micros()).ok(),
@@ -294,15 +374,30 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
+    impl Holders for Vec<Hold> {
+        fn find(&self, claim: ClaimId) -> Result<Option<Hold>> {
+            Ok(self.iter().find(|hold| hold.claim == claim).cloned())
+        }
+
+        fn any_except(&self, claim: Option<ClaimId>) -> Result<Option<Hold>> {
+            Ok(self.iter().find(|hold| Some(hold.claim) != claim).cloned())
+        }
+
+        fn permits_are_within(&self, limit: u32) -> Result<bool> {
+            Ok(self.iter().map(|hold| hold.mode.permits()).sum::<u32>() <= limit)
+        }
+    }
+
     /// One letter per waiter; capitals are alive.
     impl Queue for &str {
         type Entry = ();
 
         fn waiters(&self) -> impl Iterator<Item = Result<Waiter<()>>> {
             self.bytes().map(|letter| {
-                let Claim { id, ttl, tokens, record, .. } = claim(letter);
+                let Claim { id, mode, ttl, tokens, record, .. } = claim(letter);
                 Ok(Waiter {
                     claim: id,
+                    mode,
                     ttl,
                     tokens,
                     record,
@@ -330,8 +425,8 @@ mod tests {
         claim.as_bytes()[0].into()
     }
 
-    fn expired(queue: &str) -> State<&str> {
-        State { wall: HOUR, max_ttl: Duration::MAX, last_token: 0, hold: None, queue }
+    fn expired(queue: &str) -> State<Vec<Hold>, &str> {
+        State { wall: HOUR, max_ttl: Duration::MAX, last_token: 0, holders: Vec::new(), queue }
     }
 
     fn summary(changes: &[Change<'_, ()>]) -> String {
@@ -389,7 +484,9 @@ mod tests {
             (0, u64::MAX, 1, None),
         ] {
             let state = State { last_token, wall: Duration::from_micros(wall), ..expired("") };
-            assert_eq!(state.tokens(None, count).ok().map(|(first, last)| (first.get(), last)), expected);
+            let mut draft = Draft::new(&state, None).unwrap();
+            let first = draft.issue_tokens(None, count).ok();
+            assert_eq!(first.map(|first| (first.get(), draft.last_token)), expected);
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The in-memory store: the engine within one process, with fault injection.
 
+mod leases;
+
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -10,12 +12,13 @@ use tokio::sync::Notify;
 use super::engine::{self, Change, Hold, Outcome, Position, TOMBSTONE_TTL};
 use crate::clock::task::locked;
 use crate::clock::{Clock, Instant, Now};
-use crate::store::{Store, Woken, alive_for, check_ttl};
+use crate::store::{Store, Woken, alive_for, check_mode, check_ttl, refresh_interval};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Fencing, FencingToken, Finding, Grant, Guarantees, Held,
     LockView, Name, Page, Persistence, Query, Record, Released, Renewal, Result, Revoked, Severity, Ticket,
     Waiter,
 };
+use leases::{HoldersView, Lease, Leases};
 
 /// The operation that a fault applies to.
 ///
@@ -103,17 +106,8 @@ enum Late {
 #[derive(Debug, Default)]
 struct Entry {
     last_token: u64,
-    lease: Option<Lease>,
+    leases: Leases,
     queue: VecDeque<Queued>,
-}
-
-#[derive(Debug)]
-struct Lease {
-    /// As of the grant.
-    hold: Hold,
-    expires: Instant,
-    /// The last submission of the claim before the grant.
-    sent: Now,
 }
 
 #[derive(Debug)]
@@ -140,6 +134,7 @@ impl engine::Queue for QueueView<'_> {
         self.queue.iter().map(|Queued { claim, sent, wake, .. }| {
             Ok(engine::Waiter {
                 claim: claim.id,
+                mode: claim.mode,
                 ttl: claim.ttl,
                 tokens: claim.tokens,
                 record: claim.record.clone(),
@@ -212,12 +207,12 @@ impl MemoryStore {
         self.state().faults.clear();
     }
 
-    /// Passes a lock to the next waiter without notifying its holder, as if its key were deleted. Returns
-    /// false if it was not held.
+    /// Takes a lock from all its holders without notifying them, as if its key were deleted, and admits the
+    /// next waiters. Returns false if it was not held.
     pub fn lose(&self, name: &Name) -> bool {
         let mut state = self.state();
-        let lease = state.locks.get_mut(name).and_then(|entry| entry.lease.take());
-        let was_held = lease.is_some_and(|lease| lease.expires > self.clock.now());
+        let leases = state.locks.get_mut(name).map(|entry| std::mem::take(&mut entry.leases));
+        let was_held = leases.is_some_and(|leases| leases.live(self.clock.now()).next().is_some());
         #[expect(clippy::redundant_closure_for_method_calls, reason = "generic over a lifetime")]
         let _ = state.step(name, |lock| lock.advance());
         was_held
@@ -270,7 +265,7 @@ impl State {
     }
 
     fn renew(&mut self, held: &Held) -> Result<Renewal> {
-        self.step(&held.name, |lock| Ok(lock.renew(held)))
+        self.step(&held.name, |lock| lock.renew(held))
     }
 
     fn release(&mut self, held: &Held) -> Result<Released> {
@@ -281,16 +276,17 @@ impl State {
     fn step<'c, T>(
         &mut self,
         name: &Name,
-        decide: impl FnOnce(&engine::State<QueueView<'_>>) -> Result<Outcome<'c, T, Now>>,
+        decide: impl FnOnce(&engine::State<HoldersView<'_>, QueueView<'_>>) -> Result<Outcome<'c, T, Now>>,
     ) -> Result<T> {
         let now = self.clock.read();
         let mut new = Entry { last_token: self.floor, ..Entry::default() };
         let entry = self.locks.get_mut(name).unwrap_or(&mut new);
+        let has_expired = entry.leases.remove_expired(now.boot);
         let lock = engine::State {
             wall: now.wall,
             max_ttl: self.grant_at_most.unwrap_or(Duration::MAX),
             last_token: entry.last_token,
-            hold: entry.hold(now.boot),
+            holders: HoldersView { leases: &entry.leases, now: now.boot },
             queue: QueueView { queue: &entry.queue, tombstones: &self.tombstones, now: now.boot },
         };
         let (reply, changes) = decide(&lock).map_err(|error| error.for_name(name))?;
@@ -300,10 +296,10 @@ impl State {
             entry.apply(change, now, &mut self.tombstones);
         }
         // On a test clock, waiters sleep until the expiry that they last saw.
-        if has_new_holder && self.clock.as_simulated().is_some() {
+        if (has_new_holder || has_expired) && self.clock.as_simulated().is_some() {
             entry.wake_all();
         }
-        if new.lease.is_some() {
+        if new.leases.iter().next().is_some() {
             self.sweep(now.boot);
             self.locks.insert(name.clone(), new);
         }
@@ -316,7 +312,7 @@ impl State {
             return;
         }
         self.locks.retain(|_, entry| {
-            let is_used = !entry.queue.is_empty() || entry.live(now).is_some();
+            let is_used = !entry.queue.is_empty() || entry.leases.live(now).next().is_some();
             if !is_used {
                 self.floor = self.floor.max(entry.last_token);
             }
@@ -327,35 +323,38 @@ impl State {
 }
 
 impl Entry {
-    fn live(&self, now: Instant) -> Option<&Lease> {
-        self.lease.as_ref().filter(|lease| lease.expires > now)
-    }
-
-    fn hold(&self, now: Instant) -> Option<Hold> {
-        self.live(now).map(|lease| Hold { remaining: lease.expires.since(now), ..lease.hold.clone() })
+    /// When a waiter may become admissible without any request: a holder expires, or a waiter ahead dies.
+    fn next_poll(&self, waiter: &Claim, now: Instant) -> Instant {
+        match self.leases.iter().next() {
+            None => Instant::since_boot(Duration::ZERO),
+            Some(lease) if lease.hold.mode.is_exclusive() || waiter.mode.is_exclusive() => lease.expires,
+            Some(lease) => lease.expires.min(now.plus(refresh_interval(waiter.ttl))),
+        }
     }
 
     fn apply(&mut self, change: Change<'_, Now>, now: Now, tombstones: &mut HashMap<ClaimId, Instant>) {
-        let lease = |hold: Hold, sent| Some(Lease { expires: now.boot.plus(hold.remaining), hold, sent });
+        let lease = |hold: Hold, sent| Lease { expires: now.boot.plus(hold.remaining), hold, sent };
         match change {
             Change::Grant { hold, last_token, .. } => {
-                (self.lease, self.last_token) = (lease(hold, now), last_token);
+                self.leases.insert(lease(hold, now));
+                self.last_token = last_token;
             }
             // The waiter was woken when it was dequeued, and sees this once the store is unlocked.
             Change::HandOff { hold, last_token, entry: sent } => {
-                (self.lease, self.last_token) = (lease(hold, sent), last_token);
+                self.leases.insert(lease(hold, sent));
+                self.last_token = last_token;
             }
-            Change::RaiseToken { token, last_token } => {
-                if let Some(lease) = &mut self.lease {
-                    (lease.hold.token, self.last_token) = (token, last_token);
+            Change::RaiseToken { claim, token, last_token } => {
+                self.leases.update(claim, |lease| lease.hold.token = token);
+                self.last_token = last_token;
+            }
+            Change::Renew { claim, extend_to, .. } => {
+                if let Some(ttl) = extend_to {
+                    self.leases.update(claim, |lease| lease.expires = now.boot.plus(ttl));
                 }
             }
-            Change::Renew { extend_to, .. } => {
-                if let (Some(lease), Some(ttl)) = (&mut self.lease, extend_to) {
-                    lease.expires = now.boot.plus(ttl);
-                }
-            }
-            Change::Clear => self.lease = None,
+            Change::Remove(claim) => drop(self.leases.remove(claim)),
+            Change::Clear => self.leases = Leases::default(),
             Change::Enqueue(claim) => match self.queue.iter_mut().find(|it| it.claim.id == claim.id) {
                 Some(queued) => queued.sent = now,
                 None => self.queue.push_back(Queued {
@@ -384,14 +383,11 @@ impl Entry {
 
     /// Omits the queue, whose records would all have to be parsed.
     fn view(&self, name: &Name, now: Instant) -> LockView {
+        let holders = self.leases.live(now).map(|lease| lease.hold_at(now).view()).collect();
         LockView {
-            other_holders: Vec::new(),
-            now_unix_micros: None,
-            name: name.clone(),
-            holder: self.hold(now).map(|hold| hold.view()),
             last_token: Some(FencingToken::new(self.last_token)),
             waiters: self.queue.len() as u64,
-            queue: Vec::new(),
+            ..LockView::free(name.clone()).with_holders(holders)
         }
     }
 }
@@ -400,6 +396,7 @@ impl Queued {
     fn view(&self) -> Waiter {
         let since = u64::try_from(self.since.as_micros()).ok();
         Waiter::new(self.claim.id, since, Record::decode(self.claim.record.as_bytes()))
+            .with_mode(self.claim.mode)
     }
 
     fn belongs_to(&self, owner: &str) -> bool {
@@ -411,16 +408,16 @@ impl Queued {
 impl Store for MemoryStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         check_ttl(&self.guarantees(), claim.ttl).map_err(|error| error.on_store(&self.location))?;
+        check_mode(claim.mode).map_err(|error| error.on_store(&self.location))?;
         self.call(Verb::Acquire, &claim.name, || Late::Acquire(claim.clone()), |state| state.acquire(claim))
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         let waiting = {
             let state = self.state();
-            state.locks.get(&ticket.name).and_then(|Entry { queue, lease, .. }| {
-                let queued = queue.iter().find(|queued| queued.claim.id == ticket.id)?;
-                let end = lease.as_ref().map_or(Instant::since_boot(Duration::ZERO), |it| it.expires);
-                Some((queued.wake.clone(), end))
+            state.locks.get(&ticket.name).and_then(|entry| {
+                let queued = entry.queue.iter().find(|queued| queued.claim.id == ticket.id)?;
+                Some((queued.wake.clone(), entry.next_poll(&queued.claim, self.clock.now())))
             })
         };
         if let Some((wake, end)) = waiting {
@@ -432,8 +429,8 @@ impl Store for MemoryStore {
             let _ = self.clock.timeout_at(until, wake.notified()).await;
         }
         let state = self.state();
-        let lease = state.locks.get(&ticket.name).and_then(|entry| entry.live(self.clock.now()));
-        match lease.filter(|lease| lease.hold.claim == ticket.id) {
+        let lease = state.locks.get(&ticket.name).and_then(|entry| entry.leases.get(ticket.id));
+        match lease.filter(|lease| lease.expires > self.clock.now()) {
             Some(Lease { hold, sent, .. }) => {
                 let grant = Grant { token: hold.token, ttl: hold.remaining, session: 0 };
                 Woken::Granted { grant, sent: *sent }
@@ -475,15 +472,12 @@ impl Store for MemoryStore {
                 });
             }
             Query::Waits { owner } => {
-                let own = |entry: &Entry| {
-                    entry.queue.iter().filter(|queued| queued.belongs_to(owner)).map(Queued::view).collect()
-                };
-                let views = state
-                    .locks
-                    .iter()
-                    .map(|(name, entry)| LockView { queue: own(entry), ..entry.view(name, now) });
-                let items = views.filter(|view| !view.queue.is_empty()).collect();
-                return Ok(Page { items, next: None });
+                let views = state.locks.iter().filter_map(|(name, entry)| {
+                    let own = entry.queue.iter().filter(|queued| queued.belongs_to(owner));
+                    let queue: Vec<_> = own.map(Queued::view).collect();
+                    (!queue.is_empty()).then(|| LockView { queue, ..entry.view(name, now) })
+                });
+                return Ok(Page { items: views.collect(), next: None });
             }
             Query::Prefix { prefix, after, limit } => (prefix, after, (*limit).max(1)),
         };
@@ -508,6 +502,7 @@ impl Store for MemoryStore {
         guarantees.fencing = Fencing::Process;
         guarantees.persistence = Persistence::None;
         guarantees.fifo = true;
+        guarantees.all_modes = true;
         guarantees
     }
 

@@ -1,11 +1,12 @@
-//! Deletes old tokens, expired tombstones and the rows of dead processes, a few at a time.
+//! Deletes old tokens, expired tombstones and members, and the rows of dead processes, a few at a time.
 
 use rusqlite::OptionalExtension;
 
 use super::boot::micros;
 use super::error::failure;
+use super::group::delete_members;
 use super::liveness::LivenessId;
-use super::rows::BY_WALL_CLOCK;
+use super::rows::{BY_WALL_CLOCK, GROUP, LockRow, query_one};
 use super::transaction::Transaction;
 use crate::clock;
 use crate::stores::engine::TOMBSTONE_TTL;
@@ -28,7 +29,27 @@ impl Transaction<'_> {
         for name in waited_for.iter().filter_map(|name| Name::new(name).ok()) {
             self.advance(&name)?;
         }
+        self.clean_members(after, &last, dead)?;
         Ok(last)
+    }
+
+    /// Cleans the members of the names after `after`, up to `last` unless that is empty.
+    fn clean_members(&mut self, after: &[u8], last: &[u8], dead: &[LivenessId]) -> Result<()> {
+        let sql = "SELECT name FROM members WHERE name > ?1 ORDER BY name LIMIT 1";
+        let mut after = after.to_vec();
+        while let Some(next) = query_one(self.connection, sql, [&after], |row| row.get::<_, Vec<u8>>(0))?
+            && (last.is_empty() || next.as_slice() <= last)
+        {
+            match Name::stored(&next) {
+                Some(name) if LockRow::find(self.connection, &name)?.is_some_and(|it| it.has_group()) => {
+                    self.clean_group(&name, dead)?;
+                }
+                // Release 1 has replaced or deleted the group's row.
+                _ => delete_members(self.connection, &next)?,
+            }
+            after = next;
+        }
+        Ok(())
     }
 
     /// Cleans the locks without waiters. Returns the last name, and the locks that have waiters.
@@ -64,6 +85,7 @@ impl Transaction<'_> {
             self.connection
                 .prepare_cached(
                     "DELETE FROM locks WHERE name > ?1 AND name <= ?2 AND token < ?3 AND line = 0 \
+                     AND (claim IS NOT ?9 OR NOT EXISTS (SELECT 1 FROM members WHERE name = locks.name)) \
                      AND (claim IS NULL OR CASE boot WHEN ?4 THEN expires <= ?5 WHEN ?6 THEN expires <= ?7 \
                      ELSE expires <= ?7 - ifnull(began, ?8) AND (lifeline IS NULL OR expires <= ?5) END)",
                 )?
@@ -76,6 +98,7 @@ impl Transaction<'_> {
                     &BY_WALL_CLOCK,
                     micros(clock::wall()),
                     self.boot.began(),
+                    GROUP.as_bytes(),
                 ))?;
         }
         // Containers with their own boot id share our clock. A tombstone that outlasts the maximum is

@@ -12,7 +12,8 @@ use super::boot::{Boot, micros};
 use super::error::{failure, with_cause};
 use super::files::Identity;
 use super::gate::Gate;
-use super::liveness::{LivenessId, Processes};
+use super::group::Context;
+use super::liveness::{LivenessCache, LivenessId, Processes};
 use super::schedule::Schedule;
 use super::transaction::{HandOff, Transaction};
 use super::waiting::Waiters;
@@ -95,6 +96,18 @@ impl Database {
     /// Fails if the files are no longer those that were opened.
     pub(super) fn verify(&self) -> Result<()> {
         self.identity.verify().map_err(|e| e.on_store(&self.location))
+    }
+
+    /// Runs `read` on one version of the database, without the gate. No transaction may be open.
+    pub(super) fn read_atomically<T>(&self, read: impl FnOnce() -> Result<T>) -> Result<T> {
+        execute(&self.connection, "BEGIN")?;
+        let found = read();
+        execute(&self.connection, "COMMIT")?;
+        found
+    }
+
+    pub(super) fn context<'a>(&'a self, name: &'a Name, liveness: &'a LivenessCache<'a>) -> Context<'a> {
+        Context { connection: &self.connection, boot: &self.boot, liveness, name, now: self.boot.now() }
     }
 
     /// Takes the gate, unless this process already has it.
@@ -271,7 +284,7 @@ impl Database {
     }
 }
 
-pub(super) fn execute(connection: &Connection, sql: &str) -> Result<()> {
+fn execute(connection: &Connection, sql: &str) -> Result<()> {
     connection
         .prepare_cached(sql)
         .and_then(|mut statement| statement.execute([]))

@@ -1,21 +1,20 @@
 //! Lists holders and waiters. Reads bypass the gate, so they block no other process.
 
-use std::collections::HashMap;
-
 use rusqlite::{Params, Row};
 
 use super::connection::Database;
 use super::error::with_cause;
-use super::liveness::{Liveness, LivenessId};
+use super::holders::Holders;
+use super::liveness::LivenessCache;
 use super::rows::{LOCK_COLUMNS, LockRow, QueueRow, query_all, query_one};
-use crate::types::{Holder, LockView, Name, Page, Query, Result, Waiter};
+use crate::types::{LockView, Name, Page, Query, Result, Waiter};
 
 /// Rows per query. Many of them may have expired.
 const CHUNK: usize = 256;
 
 pub(super) fn inspect(database: &Database, query: &Query) -> Result<Page<LockView>> {
     database.verify()?;
-    let mut reader = Reader { database, seen: HashMap::new() };
+    let reader = Reader { database, liveness: LivenessCache::new(&database.processes) };
     match query {
         Query::One(name) => Ok(Page { items: vec![reader.one(name)?], next: None }),
         Query::Waits { owner } => reader.waits(owner),
@@ -26,12 +25,11 @@ pub(super) fn inspect(database: &Database, query: &Query) -> Result<Page<LockVie
 
 struct Reader<'a> {
     database: &'a Database,
-    /// Checks each process once, however many locks it holds.
-    seen: HashMap<LivenessId, Liveness>,
+    liveness: LivenessCache<'a>,
 }
 
 impl Reader<'_> {
-    fn one(&mut self, name: &Name) -> Result<LockView> {
+    fn one(&self, name: &Name) -> Result<LockView> {
         let mut view = self.view(name)?;
         if view.waiters > 0 {
             view.queue = self.queue(name)?;
@@ -41,23 +39,18 @@ impl Reader<'_> {
     }
 
     /// A lock without its queue. The waiter count includes dead waiters.
-    fn view(&mut self, name: &Name) -> Result<LockView> {
+    fn view(&self, name: &Name) -> Result<LockView> {
         let sql = format!(
             "SELECT {LOCK_COLUMNS}, (SELECT count(*) FROM queue WHERE queue.name = ?1) FROM locks WHERE name = ?1"
         );
-        let read = |row: &Row<'_>| Ok((LockRow::read(row)?, row.get::<_, i64>(11)?));
+        let read = |row: &Row<'_>| Ok((LockRow::read(row)?, row.get::<_, i64>(12)?));
         let lock = query_one(&self.database.connection, &sql, [name.as_bytes()], read)?;
-        let mut view = LockView::free(name.clone());
-        if let Some((lock, waiters)) = lock {
-            view.holder = self.holder(&lock);
-            view.last_token = Some(lock.last_token);
-            view.waiters = waiters.cast_unsigned();
-        }
-        Ok(view)
+        let Some((lock, waiters)) = lock else { return Ok(LockView::free(name.clone())) };
+        Ok(LockView { waiters: waiters.cast_unsigned(), ..self.with_holders(name, &lock)? })
     }
 
     /// The live waiters, in order.
-    fn queue(&mut self, name: &Name) -> Result<Vec<Waiter>> {
+    fn queue(&self, name: &Name) -> Result<Vec<Waiter>> {
         let entries = QueueRow::all(&self.database.connection, name)?;
         Ok(entries.iter().filter(|entry| self.is_alive(entry)).map(QueueRow::view).collect())
     }
@@ -66,7 +59,7 @@ impl Reader<'_> {
     ///
     /// Every waiter with an owner calls this regularly, so SQL filters the records by text and only the
     /// matches are parsed.
-    fn waits(&mut self, owner: &str) -> Result<Page<LockView>> {
+    fn waits(&self, owner: &str) -> Result<Page<LockView>> {
         let as_written = format!("\"owner\":{}", serde_json::Value::from(owner));
         let rows = QueueRow::containing(&self.database.connection, &as_written)?;
         let is_owners = |waiter: &Waiter| {
@@ -86,13 +79,12 @@ impl Reader<'_> {
         Ok(Page { items, next: None })
     }
 
-    fn is_alive(&mut self, entry: &QueueRow) -> bool {
-        let Database { boot, processes, .. } = self.database;
-        let liveness = *self.seen.entry(entry.process).or_insert_with(|| processes.liveness(entry.process));
-        entry.is_alive(boot, boot.now(), liveness)
+    fn is_alive(&self, entry: &QueueRow) -> bool {
+        let boot = &self.database.boot;
+        entry.is_alive(boot, boot.now(), self.liveness.of(entry.process))
     }
 
-    fn list(&mut self, prefix: &[u8], after: Option<&Name>, limit: usize) -> Result<Page<LockView>> {
+    fn list(&self, prefix: &[u8], after: Option<&Name>, limit: usize) -> Result<Page<LockView>> {
         let mut after = after.map(|name| name.as_bytes().to_vec()).unwrap_or_default();
         let limit = limit.max(1);
         let mut items: Vec<LockView> = Vec::new();
@@ -103,17 +95,19 @@ impl Reader<'_> {
                 after.clone_from(&last.name);
             }
             for lock in rows {
-                let Some(holder) = self.holder(&lock) else { continue };
+                // Leasehold never writes an invalid name.
+                let Some(name) = Name::stored(&lock.name) else { continue };
+                let mut view = self.with_holders(&name, &lock)?;
+                if view.holder.is_none() {
+                    continue;
+                }
                 if items.len() >= limit {
                     let next = items.last().map(|view| view.name.clone());
                     return Ok(Page { items, next });
                 }
-                // Leasehold never writes an invalid name.
-                let Some(name) = Name::stored(&lock.name).filter(|name| name.is_listed_under(prefix)) else {
+                if !name.is_listed_under(prefix) {
                     continue;
-                };
-                let mut view = LockView::free(name);
-                (view.holder, view.last_token) = (Some(holder), Some(lock.last_token));
+                }
                 if lock.may_have_waiters {
                     view.waiters = self.queue(&view.name)?.len() as u64;
                 }
@@ -141,11 +135,18 @@ impl Reader<'_> {
         query_all(&self.database.connection, &sql, values, LockRow::read)
     }
 
-    fn holder(&mut self, lock: &LockRow) -> Option<Holder> {
-        let Database { boot, processes, .. } = self.database;
-        let now = boot.now();
-        let hold = lock.live(boot, now, |id| *self.seen.entry(id).or_insert_with(|| processes.liveness(id)));
-        hold.map(|hold| hold.to_hold(boot, now).view())
+    /// A view of the holders and the last token.
+    fn with_holders(&self, name: &Name, lock: &LockRow) -> Result<LockView> {
+        let view = |lock: Option<&LockRow>| {
+            let holders = Holders::load(self.database.context(name, &self.liveness), lock)?.all()?;
+            let view = LockView { last_token: lock.map(|it| it.last_token), ..LockView::free(name.clone()) };
+            Ok(view.with_holders(holders.iter().map(|live| live.hold.view()).collect()))
+        };
+        if !lock.has_group() {
+            return view(Some(lock));
+        }
+        // A writer may have replaced the group since its row was read.
+        self.database.read_atomically(|| view(LockRow::find(&self.database.connection, name)?.as_ref()))
     }
 }
 

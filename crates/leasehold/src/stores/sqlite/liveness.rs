@@ -3,6 +3,8 @@
 //! Children that inherit the descriptor share the lock, and the kernel releases it when the last of them
 //! exits. Process ids would not work: containers share directories but not pids.
 
+use std::cell::RefCell;
+use std::collections::HashMap;
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -135,6 +137,34 @@ impl Processes {
             Some(LivenessId::new(random, entry.metadata().ok()?.ino()))
         };
         entries.flatten().filter_map(known).filter(|id| self.is_dead(*id)).take(MAX_DEAD_PER_PASS).collect()
+    }
+}
+
+/// Checks each process at most once, so that all answers within a request agree.
+pub(super) struct LivenessCache<'a> {
+    processes: &'a Processes,
+    seen: RefCell<HashMap<LivenessId, Liveness>>,
+}
+
+impl<'a> LivenessCache<'a> {
+    pub(super) fn new(processes: &'a Processes) -> Self {
+        Self { processes, seen: RefCell::default() }
+    }
+
+    pub(super) fn of(&self, id: LivenessId) -> Liveness {
+        if id == self.processes.id {
+            return Liveness::Alive;
+        }
+        *self.seen.borrow_mut().entry(id).or_insert_with(|| self.processes.liveness(id))
+    }
+
+    pub(super) fn mark_dead(&self, dead: &[LivenessId]) {
+        self.seen.borrow_mut().extend(dead.iter().map(|id| (*id, Liveness::Dead)));
+    }
+
+    /// The processes found dead so far.
+    pub(super) fn dead(&self) -> Vec<LivenessId> {
+        self.seen.borrow().iter().filter(|(_, it)| **it == Liveness::Dead).map(|(id, _)| *id).collect()
     }
 }
 

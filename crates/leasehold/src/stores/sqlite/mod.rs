@@ -10,6 +10,8 @@ mod diagnose;
 mod error;
 mod files;
 mod gate;
+mod group;
+mod holders;
 mod list;
 mod liveness;
 mod monitor;
@@ -31,7 +33,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::clock;
-use crate::store::{Store, Woken, check_record};
+use crate::store::{Store, Woken, check_mode, check_record};
 use crate::types::{
     Acquired, Claim, Error, ErrorKind, Fencing, Finding, Guarantees, Held, LockView, Page, Persistence,
     Query, Released, Renewal, Result, Revoked, Ticket,
@@ -104,7 +106,9 @@ impl SqliteStore {
 
     fn check(&self, claim: &Claim) -> Result<()> {
         self.check_ttl(claim.ttl).map_err(|e| e.for_name(&claim.name))?;
-        check_record(claim).map_err(|e| e.on_store(&self.location).for_name(&claim.name))
+        check_mode(claim.mode)
+            .and_then(|()| check_record(claim))
+            .map_err(|e| e.on_store(&self.location).for_name(&claim.name))
     }
 
     fn check_ttl(&self, ttl: Duration) -> Result<()> {
@@ -146,6 +150,7 @@ fn guarantees() -> Guarantees {
     let mut guarantees = Guarantees::strict(format!("SQLite {}", rusqlite::version()));
     guarantees.fencing = Fencing::TimeFloor;
     guarantees.fifo = true;
+    guarantees.all_modes = true;
     // With synchronous=NORMAL, only a power cut can lose the latest commits.
     guarantees.persistence = Persistence::Log;
     guarantees.frees_at_process_death = true;

@@ -1,5 +1,5 @@
-//! Background work for this store's waiters: refreshes them, detects hand-offs, and advances a queue whose
-//! holder died or expired.
+//! Background work for this store's waiters: refreshes them, detects hand-offs, and advances a queue when a
+//! holder expires, or a holder or waiter dies.
 //!
 //! It runs on the worker thread, and only while there are waiters. Together they cost one write every three
 //! seconds, and ten checks per second of a few liveness files.
@@ -9,9 +9,10 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::connection::{Database, execute};
-use super::liveness::{Liveness, LivenessId};
-use super::rows::{HoldRow, LockRow, query_all};
+use super::connection::Database;
+use super::holders::Holders;
+use super::liveness::{LivenessCache, LivenessId};
+use super::rows::{LiveHold, LockRow, QueueRow, query_all};
 use super::schedule::Event;
 use super::transaction::HandOff;
 use super::waiting::{LocalWaiter, LockWaiters};
@@ -19,6 +20,7 @@ use super::wake_pipe::{self, WakePipe};
 use crate::clock::task::catch_panic;
 use crate::clock::{self, Instant, Now};
 use crate::store::{HAND_OFF_TTL, refresh_interval};
+use crate::stores::engine::Hold;
 use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Name, Released, Result, Ticket};
 
 /// The delay before a new waiter's lock is first polled. Most waits are over by then.
@@ -27,6 +29,8 @@ const FIRST_POLL: Duration = Duration::from_millis(50);
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// This many waiters at the head watch those ahead, in case the first ones are dead or stopped.
 const WATCHERS: usize = 8;
+/// How many of the holders' processes are watched. The death of another is noticed at the next refresh.
+const WATCHED_HOLDERS: usize = 64;
 /// Each position checks for the holder's expiry this much later than the one ahead.
 const STAGGER: Duration = Duration::from_millis(20);
 /// How long the wake pipe outlives the last waiter.
@@ -42,10 +46,17 @@ fn log(event: impl FnOnce()) {
 
 /// The state of one lock.
 struct Snapshot {
-    hold: Option<HoldRow>,
+    taken_at: Instant,
+    /// The holder that expires first.
+    hold: Option<Hold>,
+    /// The holders' processes, if we are among the watchers.
+    holder_processes: Vec<LivenessId>,
     /// Each waiting claim and its process.
     queue: Vec<(ClaimId, LivenessId)>,
-    /// Whether the lock has waiters but no holder.
+    positions: HashMap<ClaimId, usize>,
+    /// Our waiters that now hold the lock.
+    granted: HashMap<ClaimId, LiveHold>,
+    /// Whether the engine may admit a waiter.
     needs_hand_off: bool,
 }
 
@@ -145,9 +156,10 @@ impl Database {
             claims.iter().filter_map(find).map(|(name, waiting)| (name.clone(), waiting.clone())).collect()
         };
         for (name, waiting) in notified {
-            match self.hold(&name, &mut HashMap::new()) {
-                Ok(Some(hold)) if hold.claim == waiting.claim.id => self.accept(&name, &hold, &waiting),
-                Ok(_) => {}
+            let liveness = LivenessCache::new(&self.processes);
+            match self.holders(&name, &liveness).and_then(|holders| holders.get(waiting.claim.id)) {
+                Ok(Some(live)) => self.accept(&name, &live, &waiting),
+                Ok(None) => {}
                 Err(error) => {
                     log(|| tracing::debug!(%error, "cannot check a hand-off"));
                 }
@@ -156,12 +168,12 @@ impl Database {
     }
 
     /// Accepts a hand-off to one of our waiters.
-    fn accept(&mut self, name: &Name, hold: &HoldRow, waiting: &LocalWaiter) {
-        if hold.process == Some(self.processes.id()) {
+    fn accept(&mut self, name: &Name, live: &LiveHold, waiting: &LocalWaiter) {
+        if live.process == Some(self.processes.id()) {
             self.bound.insert(name.clone());
         }
         let ttl = waiting.claim.ttl.min(HAND_OFF_TTL);
-        waiting.grant(Grant { token: hold.token, ttl, session: 0 });
+        waiting.grant(Grant { token: live.hold.token, ttl, session: 0 });
     }
 
     /// Does what is due and schedules the next tick.
@@ -259,7 +271,7 @@ impl Database {
         self.schedule.watch_at = if watched { now.plus(WATCH_INTERVAL) } else { Instant::FAR };
     }
 
-    /// Reads these locks, updates our waiters, and hands off the free ones. Takes the gate only to write.
+    /// Reads these locks, updates our waiters, and advances the queues. Only that takes the gate.
     fn poll(&mut self, names: &[Name], report_position: bool) -> Result<()> {
         self.verify()?;
         let before = clock::read();
@@ -282,29 +294,46 @@ impl Database {
 
     /// Reads these locks in one transaction.
     fn snapshots(&self, names: &[Name]) -> Result<Vec<Snapshot>> {
-        let mut checked = HashMap::new();
-        execute(&self.connection, "BEGIN")?;
-        let snapshots = names.iter().map(|name| self.snapshot(name, &mut checked)).collect();
-        execute(&self.connection, "COMMIT")?;
-        snapshots
+        let liveness = LivenessCache::new(&self.processes);
+        self.read_atomically(|| names.iter().map(|name| self.snapshot(name, &liveness)).collect())
     }
 
-    fn snapshot(&self, name: &Name, checked: &mut HashMap<LivenessId, Liveness>) -> Result<Snapshot> {
-        let hold = self.hold(name, checked)?;
+    fn snapshot(&self, name: &Name, liveness: &LivenessCache<'_>) -> Result<Snapshot> {
+        let (holders, taken_at) = (self.holders(name, liveness)?, clock::now());
+        let hold = holders.next_to_expire(None)?.map(|live| live.hold);
         let sql = "SELECT claim, lifeline FROM queue WHERE name = ?1 ORDER BY seq";
         let rows = query_all(&self.connection, sql, [name.as_bytes()], |row| {
             let claim = ClaimId::from_bytes(row.get(0)?);
             Ok(LivenessId::from_bytes(row.get_ref(1)?.as_blob()?).map(|process| (claim, process)))
         })?;
         let queue: Vec<_> = rows.into_iter().flatten().collect();
-        let needs_hand_off = hold.is_none() && !queue.is_empty();
-        Ok(Snapshot { hold, queue, needs_hand_off })
+        let positions: HashMap<ClaimId, usize> =
+            queue.iter().enumerate().map(|(position, (claim, _))| (*claim, position)).collect();
+        let (mut granted, mut is_watcher) = (HashMap::new(), false);
+        for claim in self.waiters.waiting_for(name).iter().map(|waiting| waiting.claim.id) {
+            match positions.get(&claim) {
+                Some(position) => is_watcher |= *position < WATCHERS,
+                None => granted.extend(holders.get(claim)?.map(|live| (claim, live))),
+            }
+        }
+        let holder_processes = if is_watcher { holders.processes(WATCHED_HOLDERS)? } else { Vec::new() };
+        let needs_hand_off = match &hold {
+            None => !queue.is_empty(),
+            Some(hold) if hold.mode.is_exclusive() => false,
+            // A live waiter at the head checks for room itself.
+            Some(_) => is_watcher || self.has_dead_head(name, liveness)?,
+        };
+        Ok(Snapshot { taken_at, hold, holder_processes, queue, positions, granted, needs_hand_off })
     }
 
-    fn hold(&self, name: &Name, checked: &mut HashMap<LivenessId, Liveness>) -> Result<Option<HoldRow>> {
+    fn holders<'a>(&'a self, name: &'a Name, liveness: &'a LivenessCache<'a>) -> Result<Holders<'a>> {
         let lock = LockRow::find(&self.connection, name)?;
-        let liveness = |id| *checked.entry(id).or_insert_with(|| self.processes.liveness(id));
-        Ok(lock.and_then(|lock| lock.hold).filter(|hold| hold.is_live(&self.boot, self.boot.now(), liveness)))
+        Holders::load(self.context(name, liveness), lock.as_ref())
+    }
+
+    fn has_dead_head(&self, name: &Name, liveness: &LivenessCache<'_>) -> Result<bool> {
+        let head = QueueRow::stream(&self.connection, name).next().transpose()?;
+        Ok(head.is_some_and(|head| !head.is_alive(&self.boot, self.boot.now(), liveness.of(head.process))))
     }
 
     /// Updates our waiters for one lock. Adds to `abandoned` an abandoned claim that was handed the lock.
@@ -316,21 +345,18 @@ impl Database {
         report_position: bool,
         abandoned: &mut Vec<Claim>,
     ) {
-        let now = self.boot.now();
-        let positions: HashMap<ClaimId, usize> =
-            snapshot.queue.iter().enumerate().map(|(position, (claim, _))| (*claim, position)).collect();
         let mut first = usize::MAX;
         for waiting in self.waiters.waiting_for(name) {
             let id = waiting.claim.id;
-            if let Some(hold) = snapshot.hold.as_ref().filter(|hold| hold.claim == id) {
+            if let Some(live) = snapshot.granted.get(&id) {
                 if waiting.withdraw_if_abandoned(before.boot) {
                     abandoned.push(waiting.claim.clone());
                 } else {
-                    self.accept(name, hold, &waiting);
+                    self.accept(name, live, &waiting);
                 }
-            } else if let Some(position) = positions.get(&id) {
+            } else if let Some(position) = snapshot.positions.get(&id) {
                 first = first.min(*position);
-                let holder = snapshot.hold.as_ref().map(|hold| hold.to_hold(&self.boot, now).view());
+                let holder = snapshot.hold.as_ref().map(Hold::view);
                 let ticket = Ticket::new(&waiting.claim).with_ahead(*position as u64).with_holder(holder);
                 waiting.set_position(ticket, before, report_position);
             } else {
@@ -349,7 +375,7 @@ impl Database {
         group.poll_at = match &snapshot.hold {
             Some(hold) if first != usize::MAX => {
                 let later = STAGGER.saturating_mul(u32::try_from(first).unwrap_or(u32::MAX));
-                now.plus(hold.remaining(&self.boot, self.boot.now())).plus(MIN_GAP).plus(later)
+                snapshot.taken_at.plus(hold.remaining).plus(MIN_GAP).plus(later)
             }
             // A hand-off is imminent, or none of our claims is queued any more.
             _ => now.plus(FIRST_POLL),
@@ -359,9 +385,9 @@ impl Database {
             return;
         }
         let own = self.processes.id();
-        let holder = snapshot.hold.as_ref().and_then(|hold| hold.process);
+        let holders = snapshot.holder_processes.iter().copied();
         let before_us = snapshot.queue[..first].iter().map(|(_, process)| *process);
-        let others: HashSet<LivenessId> = before_us.chain(holder).filter(|id| *id != own).collect();
+        let others: HashSet<LivenessId> = before_us.chain(holders).filter(|id| *id != own).collect();
         // Waiters that are already dead are skipped at the hand-off.
         group.watched.extend(others.into_iter().filter(|id| !self.processes.is_dead(*id)));
         if !group.watched.is_empty() {

@@ -11,21 +11,24 @@ use super::liveness::{Liveness, LivenessId};
 use crate::clock;
 use crate::store::alive_for;
 use crate::stores::engine::Hold;
-use crate::types::{ClaimId, FencingToken, Name, Record, Result, Waiter};
+use crate::types::{ClaimId, FencingToken, Mode, Name, Record, Result, Waiter};
 
 /// The boot id of a note, which expires by the wall clock so that it survives a reboot.
 pub(super) const BY_WALL_CLOCK: [u8; 16] = [0; 16];
 
+/// The claim of a row of `locks` that stands for a group of readers or permit holders.
+pub(super) const GROUP: ClaimId = ClaimId::from_bytes(*b"leasehold:group1");
+
 /// The columns that [`LockRow::read`] expects.
 pub(super) const LOCK_COLUMNS: &str =
-    "name, token, claim, boot, expires, lifeline, granted, record, line, spare, began";
+    "name, token, claim, boot, expires, lifeline, granted, record, line, spare, began, permits";
 
 /// A query for [`QueueRow::read`].
 macro_rules! select_waiters {
     ($condition:literal) => {
         concat!(
             "SELECT q.seq, q.claim, q.lifeline, q.bound, q.ttl, q.tokens, q.since, q.record, w.boot, \
-             w.heard, q.name FROM queue q LEFT JOIN waiting w ON w.lifeline = q.lifeline WHERE ",
+             w.heard, q.name, q.mode FROM queue q LEFT JOIN waiting w ON w.lifeline = q.lifeline WHERE ",
             $condition
         )
     };
@@ -51,6 +54,24 @@ pub(super) fn query_all<T>(
     statement.and_then(|mut it| it.query_map(values, read)?.collect()).map_err(|e| failure("read", e))
 }
 
+/// Returns the number of rows changed.
+pub(super) fn write(connection: &Connection, sql: &str, values: impl Params) -> Result<usize> {
+    let statement = connection.prepare_cached(sql);
+    statement.and_then(|mut it| it.execute(values)).map_err(|e| failure("write to", e))
+}
+
+/// A missing or unknown mode is exclusive.
+pub(super) fn read_mode(row: &Row<'_>, column: usize) -> rusqlite::Result<Mode> {
+    Ok(row.get_ref(column)?.as_str_or_null()?.and_then(Mode::decode).unwrap_or_default())
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct LiveHold {
+    pub(super) hold: Hold,
+    /// The process that it is bound to.
+    pub(super) process: Option<LivenessId>,
+}
+
 #[derive(Debug)]
 pub(super) struct LockRow {
     pub(super) name: Vec<u8>,
@@ -71,7 +92,9 @@ pub(super) struct HoldRow {
     /// Release 1 does not write this, so it can be missing or left over from an earlier grant.
     pub(super) began: Option<i64>,
     pub(super) process: Option<LivenessId>,
-    granted: i64,
+    pub(super) granted: i64,
+    /// Valid only for a group.
+    pub(super) permits: u32,
     record: Arc<str>,
 }
 
@@ -94,6 +117,7 @@ impl LockRow {
                 began: row.get(10)?,
                 process: row.get::<_, Option<Vec<u8>>>(5)?.as_deref().and_then(LivenessId::from_bytes),
                 granted: row.get(6)?,
+                permits: row.get(11)?,
                 record: row.get(7)?,
             }),
         };
@@ -105,17 +129,16 @@ impl LockRow {
         })
     }
 
-    pub(super) fn live(
-        &self,
-        boot: &Boot,
-        now: i64,
-        liveness: impl FnOnce(LivenessId) -> Liveness,
-    ) -> Option<&HoldRow> {
-        self.hold.as_ref().filter(|hold| hold.is_live(boot, now, liveness))
+    pub(super) fn has_group(&self) -> bool {
+        self.hold.as_ref().is_some_and(HoldRow::is_group)
     }
 }
 
 impl HoldRow {
+    pub(super) fn is_group(&self) -> bool {
+        self.claim == GROUP
+    }
+
     /// Whether the hold has not expired and its process is not known to be dead.
     ///
     /// LXC and systemd-nspawn give each container its own boot id, so a running process shares our clock
@@ -151,7 +174,7 @@ impl HoldRow {
         began.map_or(i64::MAX, |began| wall.saturating_sub(began))
     }
 
-    pub(super) fn remaining(&self, boot: &Boot, now: i64) -> Duration {
+    fn remaining(&self, boot: &Boot, now: i64) -> Duration {
         let left = self.expires.saturating_sub(self.own_time(boot, now));
         Duration::from_micros(u64::try_from(left).unwrap_or(0))
     }
@@ -159,6 +182,7 @@ impl HoldRow {
     pub(super) fn to_hold(&self, boot: &Boot, now: i64) -> Hold {
         Hold {
             claim: self.claim,
+            mode: Mode::Exclusive,
             token: self.token,
             remaining: self.remaining(boot, now),
             since: Duration::from_micros(u64::try_from(self.granted).unwrap_or(0)),
@@ -171,6 +195,7 @@ impl HoldRow {
 pub(super) struct QueueRow {
     pub(super) seq: i64,
     pub(super) claim: ClaimId,
+    pub(super) mode: Mode,
     pub(super) process: LivenessId,
     pub(super) bound: bool,
     pub(super) ttl: Duration,
@@ -216,6 +241,7 @@ impl QueueRow {
         Ok(Self {
             seq: row.get(0)?,
             claim: ClaimId::from_bytes(row.get(1)?),
+            mode: read_mode(row, 11)?,
             process: LivenessId::from_bytes(&process).ok_or_else(broken)?,
             bound: row.get(3)?,
             ttl: Duration::from_micros(u64::try_from(row.get::<_, i64>(4)?).unwrap_or(0)),
@@ -236,5 +262,6 @@ impl QueueRow {
 
     pub(super) fn view(&self) -> Waiter {
         Waiter::new(self.claim, u64::try_from(self.since).ok(), Record::decode(self.record.as_bytes()))
+            .with_mode(self.mode)
     }
 }

@@ -72,6 +72,30 @@ const ADD_QUEUE: &str = "
 /// older programs work without it.
 const ADD_BEGAN: &str = "ALTER TABLE locks ADD COLUMN began INTEGER";
 
+/// Adds readers and permits, again without a new version.
+///
+/// - `members`: one row per reader or permit holder. `expires` is on the clock of the lock's row in `locks`.
+/// - `locks.permits`: the sum of `members.permits`, if the row stands for a group.
+/// - `queue.mode`: null for an exclusive claim.
+const ADD_MODES: &str = "
+    ALTER TABLE locks ADD COLUMN permits INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE queue ADD COLUMN mode TEXT;
+    CREATE TABLE members (
+        name BLOB NOT NULL,
+        claim BLOB NOT NULL,
+        mode TEXT NOT NULL,
+        permits INTEGER NOT NULL,
+        token INTEGER NOT NULL,
+        expires INTEGER NOT NULL,
+        lifeline BLOB,
+        granted INTEGER NOT NULL,
+        record TEXT NOT NULL
+    ) STRICT;
+    CREATE UNIQUE INDEX members_claim ON members (name, claim);
+    CREATE INDEX members_expiry ON members (name, expires);
+    CREATE INDEX members_lifeline ON members (name, lifeline);
+";
+
 /// Databases up to this size (1 MiB) are checked on opening, which takes about a millisecond.
 const CHECKED_PAGES: i64 = 256;
 /// The size in bytes to which the write-ahead log is truncated after a burst.
@@ -147,7 +171,7 @@ pub(super) fn prepare(connection: &Connection) -> Result<()> {
     connection.pragma_update(None, "journal_size_limit", LOG_LIMIT).map_err(failed)?;
     connection.execute_batch("BEGIN IMMEDIATE").map_err(failed)?;
     let ready = recognise(connection).and_then(|found| match found {
-        Found::Current => check(connection).and_then(|()| add_began(connection)),
+        Found::Current => check(connection).and_then(|()| extend(connection)),
         Found::Version1 => check(connection).and_then(|()| migrate(connection)),
         Found::Empty => create(connection),
     });
@@ -168,15 +192,18 @@ fn migrate(connection: &Connection) -> Result<()> {
     let failed = |e| failure("migrate", e);
     connection.execute_batch(ADD_QUEUE).map_err(failed)?;
     connection.pragma_update(None, "user_version", SCHEMA_VERSION).map_err(failed)?;
-    add_began(connection)
+    extend(connection)
 }
 
-fn add_began(connection: &Connection) -> Result<()> {
+/// Makes the additions to version 2 that the file lacks.
+fn extend(connection: &Connection) -> Result<()> {
     let failed = |e| failure("migrate", e);
-    if connection.column_exists(None, "locks", "began").map_err(failed)? {
-        return Ok(());
+    for (column, addition) in [("began", ADD_BEGAN), ("permits", ADD_MODES)] {
+        if !connection.column_exists(None, "locks", column).map_err(failed)? {
+            connection.execute_batch(addition).map_err(failed)?;
+        }
     }
-    connection.execute_batch(ADD_BEGAN).map_err(failed)
+    Ok(())
 }
 
 fn check(connection: &Connection) -> Result<()> {

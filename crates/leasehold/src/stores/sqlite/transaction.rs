@@ -1,14 +1,15 @@
 //! Runs the engine within a transaction: loads a lock, and writes the changes that the engine returns.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::Duration;
 
 use rusqlite::{Connection, Params};
 
 use super::boot::{Boot, micros};
-use super::error::failure;
-use super::liveness::{LivenessId, Processes};
-use super::rows::{BY_WALL_CLOCK, HoldRow, LockRow, QueueRow, query_one};
+use super::group::{Context, Group};
+use super::holders::Holders;
+use super::liveness::{LivenessCache, LivenessId, Processes};
+use super::rows::{BY_WALL_CLOCK, HoldRow, LockRow, QueueRow, query_one, write};
 use super::waiting::Waiters;
 use crate::clock;
 use crate::stores::engine::{Change, Hold, Outcome, Position, Queue, State, TOMBSTONE_TTL, Waiter};
@@ -42,11 +43,13 @@ pub(super) struct HandOff {
 /// One lock during a request.
 struct Lock<'a> {
     transaction: &'a Transaction<'a>,
-    name: &'a Name,
+    context: Context<'a>,
     /// The hold as loaded, live or not.
     stored: Option<HoldRow>,
     may_have_waiters: bool,
-    /// The process that the live hold is bound to.
+    /// The group that changes are applied to, if the lock has one.
+    group: Option<Group<'a>>,
+    /// The process of the exclusive holder, or of the member written last.
     bound_to: Option<LivenessId>,
 }
 
@@ -56,7 +59,7 @@ impl Transaction<'_> {
     }
 
     pub(super) fn renew(&mut self, held: &Held) -> Result<Renewal> {
-        self.step(&held.name, |state| Ok(state.renew(held)))
+        self.step(&held.name, |state| state.renew(held))
     }
 
     pub(super) fn revoke(&mut self, held: &Held, by: &Claim) -> Result<Revoked> {
@@ -67,11 +70,19 @@ impl Transaction<'_> {
         self.step(&held.name, |state| state.release(held))
     }
 
-    /// Hands a free lock to its next waiter.
+    /// Admits the waiters that are no longer blocked.
     pub(super) fn advance(&mut self, name: &Name) -> Result<()> {
         self.step(name, |state| {
             // A program of schema version 1 deletes old rows of `locks` even if they have waiters.
             state.queue.may_have_waiters = true;
+            state.advance()
+        })
+    }
+
+    /// Removes a group's expired members and those of the `dead` processes, and admits waiters.
+    pub(super) fn clean_group(&mut self, name: &Name, dead: &[LivenessId]) -> Result<()> {
+        self.step(name, |state| {
+            state.queue.context.liveness.mark_dead(dead);
             state.advance()
         })
     }
@@ -84,15 +95,14 @@ impl Transaction<'_> {
     fn step<'c, T>(
         &mut self,
         name: &Name,
-        decide: impl FnOnce(&mut State<Lock<'_>>) -> Result<Outcome<'c, T, QueueRow>>,
+        decide: impl FnOnce(&mut State<Holders<'_>, Lock<'_>>) -> Result<Outcome<'c, T, QueueRow>>,
     ) -> Result<T> {
-        let mut state = self.load(name)?;
+        let liveness = LivenessCache::new(self.processes);
+        let mut state = self.load(name, &liveness)?;
         let (reply, changes) = decide(&mut state).map_err(|error| error.for_name(name))?;
         let mut hand_offs = Vec::new();
-        for change in changes {
-            state.queue.apply(change, &mut hand_offs)?;
-        }
-        if state.queue.bound_to == Some(self.processes.id()) {
+        let is_bound = state.queue.apply_all(state.holders, changes, &mut hand_offs)?;
+        if is_bound {
             self.bound.insert(name.clone());
         } else {
             self.bound.remove(name);
@@ -101,19 +111,23 @@ impl Transaction<'_> {
         Ok(reply)
     }
 
-    fn load<'a>(&'a self, name: &'a Name) -> Result<State<Lock<'a>>> {
+    fn load<'a>(
+        &'a self,
+        name: &'a Name,
+        liveness: &'a LivenessCache<'a>,
+    ) -> Result<State<Holders<'a>, Lock<'a>>> {
+        let context = Context { connection: self.connection, boot: self.boot, liveness, name, now: self.now };
         let row = LockRow::find(self.connection, name)?;
-        let live =
-            row.as_ref().and_then(|row| row.live(self.boot, self.now, |id| self.processes.liveness(id)));
         Ok(State {
             wall: clock::wall(),
             max_ttl: Duration::MAX,
             last_token: row.as_ref().map_or(0, |row| row.last_token.get()),
-            hold: live.map(|hold| hold.to_hold(self.boot, self.now)),
+            holders: Holders::load(context, row.as_ref())?,
             queue: Lock {
                 transaction: self,
-                name,
-                bound_to: live.and_then(|hold| hold.process),
+                context,
+                group: None,
+                bound_to: None,
                 may_have_waiters: row.as_ref().is_some_and(|row| row.may_have_waiters),
                 stored: row.and_then(|row| row.hold),
             },
@@ -147,8 +161,7 @@ impl Transaction<'_> {
     }
 
     pub(super) fn write(&self, sql: &str, values: impl Params) -> Result<()> {
-        let statement = self.connection.prepare_cached(sql);
-        statement.and_then(|mut it| it.execute(values)).map(drop).map_err(|e| failure("write to", e))
+        write(self.connection, sql, values).map(drop)
     }
 
     fn process_for(&self, binding: Binding) -> Option<LivenessId> {
@@ -161,19 +174,17 @@ impl Queue for Lock<'_> {
 
     fn waiters(&self) -> impl Iterator<Item = Result<Waiter<QueueRow>>> {
         let Transaction { connection, boot, processes, now, waiters, .. } = *self.transaction;
-        let rows = self.may_have_waiters.then(|| QueueRow::stream(connection, self.name));
-        let mut checked = HashMap::new();
+        let rows = self.may_have_waiters.then(|| QueueRow::stream(connection, self.context.name));
         rows.into_iter().flatten().map(move |row| {
             row.map(|row| {
                 let is_alive = if row.process == processes.id() {
-                    waiters.is_awaited(self.name, row.claim, clock::now())
+                    waiters.is_awaited(self.context.name, row.claim, clock::now())
                 } else {
-                    let liveness =
-                        checked.entry(row.process).or_insert_with(|| processes.liveness(row.process));
-                    row.is_alive(boot, now, *liveness)
+                    row.is_alive(boot, now, self.context.liveness.of(row.process))
                 };
                 Waiter {
                     claim: row.claim,
+                    mode: row.mode,
                     ttl: row.ttl,
                     tokens: row.tokens,
                     record: row.record.clone(),
@@ -185,7 +196,7 @@ impl Queue for Lock<'_> {
     }
 
     fn position(&self, claim: ClaimId) -> Result<Position> {
-        let (connection, name) = (self.transaction.connection, self.name.as_bytes());
+        let (connection, name) = (self.transaction.connection, self.context.name.as_bytes());
         let sql = "SELECT seq FROM queue WHERE name = ?1 AND claim = ?2";
         let seq: Option<i64> = query_one(connection, sql, (name, claim.as_bytes()), |row| row.get(0))?;
         let sql = "SELECT count(*) FROM queue WHERE name = ?1 AND seq < ?2";
@@ -201,32 +212,70 @@ impl Queue for Lock<'_> {
     }
 }
 
-impl Lock<'_> {
+impl<'a> Lock<'a> {
+    /// Returns whether a hold is bound to this process afterwards.
+    fn apply_all(
+        mut self,
+        holders: Holders<'a>,
+        changes: Vec<Change<'_, QueueRow>>,
+        hand_offs: &mut Vec<HandOff>,
+    ) -> Result<bool> {
+        match holders {
+            Holders::Exclusive(live) => self.bound_to = live.and_then(|live| live.process),
+            Holders::Group(group) if matches!(changes[..], [Change::Renew { .. }]) => {
+                self.group = Some(group);
+            }
+            // The engine may have given away the share of a stale member, which must then never count again.
+            Holders::Group(group) => self.group.insert(group).remove_stale()?,
+        }
+        for change in changes {
+            self.apply(change, hand_offs)?;
+        }
+        let own = self.transaction.processes.id();
+        let mut is_bound = self.bound_to == Some(own);
+        if let Some(group) = self.group {
+            is_bound = is_bound || group.has_process(own)?;
+            group.save(self.may_have_waiters)?;
+        }
+        Ok(is_bound)
+    }
+
     fn apply(&mut self, change: Change<'_, QueueRow>, hand_offs: &mut Vec<HandOff>) -> Result<()> {
-        let (transaction, name) = (self.transaction, self.name.as_bytes());
+        let (transaction, name) = (self.transaction, self.context.name.as_bytes());
         match change {
             Change::Grant { hold, last_token, binding } => {
-                self.write_hold(&hold, last_token, transaction.process_for(binding))
+                self.add_hold(&hold, last_token, transaction.process_for(binding))
             }
             Change::HandOff { hold, last_token, entry } => {
                 let Hold { claim, token, remaining: ttl, .. } = hold;
                 hand_offs.push(HandOff {
-                    name: self.name.clone(),
+                    name: self.context.name.clone(),
                     claim,
                     process: entry.process,
                     token,
                     ttl,
                 });
-                self.write_hold(&hold, last_token, entry.bound.then_some(entry.process))
+                self.add_hold(&hold, last_token, entry.bound.then_some(entry.process))
             }
-            Change::RaiseToken { token, last_token } => transaction.write(
-                "UPDATE locks SET token = ?2, spare = ?3 WHERE name = ?1",
-                (name, last_token.cast_signed(), (last_token - token.get()).cast_signed()),
-            ),
-            Change::Renew { extend_to, binding } => self.renew(extend_to, transaction.process_for(binding)),
+            Change::RaiseToken { claim, token, last_token } => match &mut self.group {
+                Some(group) => group.raise_token(claim, token, last_token),
+                None => transaction.write(
+                    "UPDATE locks SET token = ?2, spare = ?3 WHERE name = ?1",
+                    (name, last_token.cast_signed(), (last_token - token.get()).cast_signed()),
+                ),
+            },
+            Change::Renew { claim, extend_to, binding } => {
+                self.bound_to = transaction.process_for(binding);
+                match &mut self.group {
+                    Some(group) => group.renew(claim, extend_to, self.bound_to),
+                    None => self.renew_exclusive(extend_to, self.bound_to),
+                }
+            }
+            // An exclusive hold is overwritten by a later change.
+            Change::Remove(claim) => self.group.as_mut().map_or(Ok(()), |group| group.remove(claim)),
             Change::Clear if self.stored.is_none() && !self.may_have_waiters => Ok(()),
             Change::Clear => {
-                (self.bound_to, self.may_have_waiters) = (None, false);
+                (self.group, self.bound_to, self.may_have_waiters) = (None, None, false);
                 transaction.write(
                     "UPDATE locks SET claim = NULL, lifeline = NULL, record = NULL, line = 0 WHERE name = ?1",
                     [name],
@@ -239,14 +288,22 @@ impl Lock<'_> {
         }
     }
 
-    fn write_hold(&mut self, hold: &Hold, last_token: u64, process: Option<LivenessId>) -> Result<()> {
+    fn add_hold(&mut self, hold: &Hold, last_token: u64, process: Option<LivenessId>) -> Result<()> {
+        self.bound_to = process;
+        match self.group.take() {
+            _ if hold.mode.is_exclusive() => self.write_exclusive(hold, last_token, process),
+            Some(group) => self.group.insert(group).add(hold, last_token, process),
+            None => self.group.insert(Group::create(self.context)?).add(hold, last_token, process),
+        }
+    }
+
+    fn write_exclusive(&self, hold: &Hold, last_token: u64, process: Option<LivenessId>) -> Result<()> {
         let Transaction { boot, now, .. } = *self.transaction;
-        let (boot, now, began) = if self.name.is_note() && process.is_none() {
+        let (boot, now, began) = if self.context.name.is_note() && process.is_none() {
             (&BY_WALL_CLOCK, micros(hold.since), None)
         } else {
             (boot.id(), now, Some(boot.began()))
         };
-        self.bound_to = process;
         self.transaction.write(
             "INSERT INTO locks \
              (name, token, claim, boot, expires, lifeline, granted, record, line, spare, began) \
@@ -254,7 +311,7 @@ impl Lock<'_> {
              ON CONFLICT (name) DO UPDATE SET token = ?2, claim = ?3, boot = ?4, expires = ?5, \
              lifeline = ?6, granted = ?7, record = ?8, line = ?9, spare = ?10, began = ?11",
             (
-                self.name.as_bytes(),
+                self.context.name.as_bytes(),
                 last_token.cast_signed(),
                 hold.claim.as_bytes(),
                 boot,
@@ -269,7 +326,7 @@ impl Lock<'_> {
         )
     }
 
-    fn renew(&mut self, extend_to: Option<Duration>, process: Option<LivenessId>) -> Result<()> {
+    fn renew_exclusive(&self, extend_to: Option<Duration>, process: Option<LivenessId>) -> Result<()> {
         let Transaction { boot, now, .. } = *self.transaction;
         let Some(row) = self.stored.as_ref().filter(|row| extend_to.is_some() || row.process != process)
         else {
@@ -279,18 +336,17 @@ impl Lock<'_> {
             extend_to.map_or(row.expires, |ttl| row.own_time(boot, now).saturating_add(micros(ttl)));
         // The wall clock may have been set since the grant.
         let began = if row.boot == boot.id() { Some(boot.began()) } else { row.began };
-        self.bound_to = process;
         self.transaction.write(
             "UPDATE locks SET expires = max(expires, ?2), lifeline = ?3, began = ?4 WHERE name = ?1",
-            (self.name.as_bytes(), expires, process.as_ref().map(LivenessId::as_bytes), began),
+            (self.context.name.as_bytes(), expires, process.as_ref().map(LivenessId::as_bytes), began),
         )
     }
 
     fn enqueue(&self, claim: &Claim) -> Result<()> {
-        let (transaction, name) = (self.transaction, self.name.as_bytes());
+        let (transaction, name) = (self.transaction, self.context.name.as_bytes());
         transaction.write(
-            "INSERT INTO queue (name, claim, lifeline, bound, ttl, tokens, since, record) \
-             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8) \
+            "INSERT INTO queue (name, claim, lifeline, bound, ttl, tokens, since, record, mode) \
+             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9) \
              ON CONFLICT (name, claim) DO UPDATE SET lifeline = ?3 WHERE lifeline <> ?3",
             (
                 name,
@@ -301,6 +357,7 @@ impl Lock<'_> {
                 claim.tokens.max(1),
                 micros(clock::wall()),
                 &*claim.record,
+                (!claim.mode.is_exclusive()).then(|| claim.mode.encode()),
             ),
         )?;
         if !self.may_have_waiters {

@@ -23,7 +23,7 @@ pub(super) struct Waiters {
 pub(super) struct LockWaiters {
     pub(super) waiting: HashMap<ClaimId, Arc<LocalWaiter>>,
     pub(super) poll_at: Instant,
-    /// The holder and the waiters ahead of us, whose death can free the lock.
+    /// The holders and the waiters ahead of us, whose death can free the lock.
     pub(super) watched: Vec<LivenessId>,
 }
 

@@ -1,0 +1,72 @@
+//! The live holders of one lock, whichever table they are in.
+
+use super::group::{Context, Group};
+use super::liveness::LivenessId;
+use super::rows::{LiveHold, LockRow};
+use crate::stores::engine::{self, Hold};
+use crate::types::{ClaimId, Result};
+
+pub(super) enum Holders<'a> {
+    /// The holder in `locks`. Release 1 puts any waiter there, which then holds exclusively.
+    Exclusive(Option<LiveHold>),
+    Group(Group<'a>),
+}
+
+impl<'a> Holders<'a> {
+    pub(super) fn load(context: Context<'a>, lock: Option<&LockRow>) -> Result<Self> {
+        let Context { boot, liveness, now, .. } = context;
+        Ok(match lock.and_then(|lock| lock.hold.as_ref()) {
+            Some(row) if row.is_group() => Self::Group(Group::load(context, row)?),
+            Some(row) if row.is_live(boot, now, |id| liveness.of(id)) => {
+                Self::Exclusive(Some(LiveHold { hold: row.to_hold(boot, now), process: row.process }))
+            }
+            _ => Self::Exclusive(None),
+        })
+    }
+
+    pub(super) fn get(&self, claim: ClaimId) -> Result<Option<LiveHold>> {
+        match self {
+            Self::Exclusive(live) => Ok(live.clone().filter(|live| live.hold.claim == claim)),
+            Self::Group(group) => group.find(claim),
+        }
+    }
+
+    pub(super) fn next_to_expire(&self, except: Option<ClaimId>) -> Result<Option<LiveHold>> {
+        match self {
+            Self::Exclusive(live) => Ok(live.clone().filter(|live| Some(live.hold.claim) != except)),
+            Self::Group(group) => group.next_to_expire(except),
+        }
+    }
+
+    pub(super) fn all(self) -> Result<Vec<LiveHold>> {
+        match self {
+            Self::Exclusive(live) => Ok(live.into_iter().collect()),
+            Self::Group(group) => group.all(),
+        }
+    }
+
+    /// At most `limit` of the processes that holders are bound to.
+    pub(super) fn processes(&self, limit: usize) -> Result<Vec<LivenessId>> {
+        match self {
+            Self::Exclusive(live) => Ok(live.iter().filter_map(|live| live.process).take(limit).collect()),
+            Self::Group(group) => group.processes(limit),
+        }
+    }
+}
+
+impl engine::Holders for Holders<'_> {
+    fn find(&self, claim: ClaimId) -> Result<Option<Hold>> {
+        Ok(self.get(claim)?.map(|live| live.hold))
+    }
+
+    fn any_except(&self, claim: Option<ClaimId>) -> Result<Option<Hold>> {
+        Ok(self.next_to_expire(claim)?.map(|live| live.hold))
+    }
+
+    fn permits_are_within(&self, limit: u32) -> Result<bool> {
+        match self {
+            Self::Exclusive(_) => Ok(true),
+            Self::Group(group) => group.permits_are_within(limit),
+        }
+    }
+}
