@@ -19,6 +19,8 @@ const PIPELINE: usize = 100;
 /// The script that Leasehold sends.
 const RELEASE: &str = concat!(
     include_str!("../../../crates/leasehold/src/stores/redis/release_plain.lua"),
+    include_str!("../../../crates/leasehold/src/stores/redis/format.lua"),
+    include_str!("../../../crates/leasehold/src/stores/redis/group.lua"),
     include_str!("../../../crates/leasehold/src/stores/redis/queue.lua"),
     include_str!("../../../crates/leasehold/src/stores/redis/release.lua"),
 );

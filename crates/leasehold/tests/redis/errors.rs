@@ -251,7 +251,7 @@ fn store_reports_that_its_runtime_has_shut_down() {
 }
 
 /// The ACL command recommended in docs/stores/redis.md.
-fn documented_acl() -> String {
+pub(crate) fn documented_acl() -> String {
     let page = include_str!("../../../../docs/stores/redis.md");
     let line = page.lines().find(|line| line.starts_with("ACL SETUSER ")).expect("the page has the line");
     line.to_owned()

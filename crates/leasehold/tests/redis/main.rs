@@ -11,6 +11,7 @@ mod direct;
 mod errors;
 mod helpers;
 mod holder;
+mod modes;
 mod network;
 mod outage;
 mod peers;

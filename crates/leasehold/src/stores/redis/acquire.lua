@@ -5,6 +5,7 @@
 -- are equal for all claims, they are sent once. A single claim omits empty options.
 -- Options are empty (one token, no waiting) or a JSON object:
 -- - tokens: how many tokens to reserve.
+-- - mode: present for a reader or a permit.
 -- - ballot: the proposed token. It is accepted if it exceeds the last token and is at most an hour ahead of
 --   the clock; if the last token is unknown, also at most an hour behind.
 -- - wait: present if the claim queues for a busy lock; see `queue.join`.
@@ -12,6 +13,8 @@
 -- Returns, for each claim: the token of a new grant; {value, remaining ms} if the lock is already held;
 -- {value, remaining ms, position, join time in us} if the claim is queued; or an error. The outer list is
 -- omitted for a single claim, or if all claims get the same token: it adds 10 % to the cost of a call.
+-- Of several holders, the value is the claim's own or else the one that expires first. A further element
+-- means that more waiters can be admitted, which the client must continue.
 local call, pcall, sub = redis.call, redis.pcall, string.sub
 local count = #KEYS / 2
 local time = call('TIME')
@@ -20,9 +23,9 @@ local now, now_text = time[1] * 1000000 + time[2], time[1] .. sub('00000' .. tim
 local PLAIN = {tokens = 1}
 local function decode(options) return options == '' and PLAIN or cjson.decode(options) end
 
--- Raises the holder's token to its ballot. Returns the lock's value, or an error. The fence is written first,
+-- Raises the holder's token to its ballot. Returns its value, or an error. The fence is written first,
 -- so it covers every token in use; a later failure only wastes a token.
-local function raise(lock, fence, value, ballot, text, tokens)
+local function raise(lock, fence, value, ballot, text, tokens, group)
   local last = pcall('GET', fence)
   local digits, marks = string.match(type(last) == 'string' and last or '', FENCE_FORMAT)
   local head, old, record = string.match(value, '^(lh1:%x+[:!])(%d+)(:.*)$')
@@ -33,9 +36,9 @@ local function raise(lock, fence, value, ballot, text, tokens)
   fence_ttl = string.format('%.0f', math.max(fence_ttl, call('PTTL', fence)))
   local set = pcall('SET', fence, string.format('%.0f', stored) .. (marks or ''), 'PX', fence_ttl)
   if set.err then return set end
-  set = pcall('SET', lock, head .. text .. record, 'KEEPTTL')
-  if set.err then return set end
-  return head .. text .. record
+  value = head .. text .. record
+  if group then group.update(value) else set = pcall('SET', lock, value, 'KEEPTTL') end
+  return set.err and set or value
 end
 
 -- Whether a name has no fence, no queue and no tombstone for this claim. Many names are locked only once.
@@ -44,7 +47,42 @@ local function is_unused(fence, prefix)
   return call('EXISTS', fence, key('queue'), key('order'), key('gone') .. ':' .. sub(prefix, 5, 36)) == 0
 end
 
+-- Whether the user could renew and release a member of a group. Servers before version 7 do not say.
+local function may_share(key)
+  local may = redis.acl_check_cmd
+  return not may or may('HDEL', key, '') and may('ZSCORE', key, '') and may('ZRANGE', key, '0', '0')
+end
+
+-- Continues `take` for a lock that readers or permit holders have.
+local function take_shared(lock, fence, value, claim, record, ttl, options, ballot)
+  local queue, group = queue_of(lock, fence, now_text), group_of(lock, fence, value, now)
+  local has_waiters, is_unfinished = queue.admit(group, claim)
+  local own, left = group.find(claim)
+  local reply
+  if own then
+    if ballot then own = raise(lock, fence, own, ballot, options.ballot, options.tokens, group) end
+    if type(own) == 'table' then return own end
+    reply = {own, left}
+  elseif not has_waiters and group.has_room(options.mode) then
+    local token = queue.reserve(options.tokens, ttl, ballot)
+    if type(token) == 'number' then group.add(string.format('lh1:%s:%.0f:', claim, token) .. record, ttl) end
+    return token
+  else
+    reply = {group.earliest()}
+    if options.wait then
+      reply[3], reply[4] = queue.join(claim, value, options, ttl, record)
+      if type(reply[3]) == 'table' then return reply[3] end
+    end
+  end
+  if is_unfinished then reply[#reply + 1] = 1 end
+  return reply
+end
+
 local function take(lock, fence, last, prefix, record, ttl, options)
+  if options.mode then
+    if not may_share(fence) then return redis.error_reply('NOSHARE permissions') end
+    record = with_mode(record, options.mode)
+  end
   local token, text, tail = now, now_text, ''
   local last_token = type(last) == 'string' and tonumber(last)
   local value, claim
@@ -103,6 +141,9 @@ local function take(lock, fence, last, prefix, record, ttl, options)
     -- The lock is held.
     value = value or pcall('GET', lock)
     if type(value) ~= 'string' then return redis.error_reply('WRONGTYPE lock') end
+    if mode_of(value) then
+      return take_shared(lock, fence, value, claim_of(prefix), record, ttl, options, ballot)
+    end
     if ballot and sub(value, 1, 36) == sub(prefix, 1, 36) then
       -- This claim is the holder: its ballot becomes the token if it exceeds the last one.
       value = raise(lock, fence, value, ballot, ballot_text, tokens)

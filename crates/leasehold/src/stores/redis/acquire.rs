@@ -16,7 +16,7 @@ use super::waiting::queue::LockState;
 use super::waiting::{Attempt, HANDED_OFF};
 use super::{error, reply};
 use crate::clock::Instant;
-use crate::store::check_record;
+use crate::store::{check_mode, check_record};
 use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Result};
 
 /// How a claim reached a cluster node. A single server uses the default.
@@ -44,6 +44,7 @@ impl RedisStore {
     pub(super) async fn acquire_once(&self, claim: &Claim, routing: Routing) -> Result<Acquired> {
         let ttl_ms = checked_ttl(claim.ttl)?;
         check_record(claim)?;
+        check_mode(claim.mode)?;
         let keys = self.keyspace.keys(&claim.name)?;
         if self.context.sentinels().is_some() {
             self.recent_releases.forget(claim.id);
@@ -137,7 +138,13 @@ impl RedisStore {
         if let Some(token) = granted_token(&reply) {
             return Ok(granted(token, Duration::from_millis(request.ttl_ms), connection.generation));
         }
-        let (value, left, ahead) = match (reply.as_sequence().unwrap_or_default(), attempt) {
+        let mut parts = reply.as_sequence().unwrap_or_default();
+        if let 3 | 5 = parts.len() {
+            // The extra element says that more waiters can be admitted.
+            parts = &parts[..parts.len() - 1];
+            Box::pin(self.finish_hand_off(&claim.name)).await;
+        }
+        let (value, left, ahead) = match (parts, attempt) {
             ([Value::BulkString(value), Value::Int(left)], _) => (value, *left, None),
             ([Value::BulkString(value), Value::Int(left), Value::Int(ahead), since], Some(attempt)) => {
                 let since = reply::text(since).and_then(|text| text.parse().ok()).unwrap_or(0);
@@ -185,10 +192,13 @@ fn write_options(
     claim: &Claim,
     wait: Option<(Arc<str>, &Attempt)>,
 ) -> std::io::Result<()> {
-    if claim.tokens <= 1 && claim.ballot.is_none() && wait.is_none() {
+    if claim.tokens <= 1 && claim.ballot.is_none() && wait.is_none() && claim.mode.is_exclusive() {
         return Ok(());
     }
     write!(out, r#"{{"tokens":{}"#, claim.tokens.max(1))?;
+    if !claim.mode.is_exclusive() {
+        write!(out, r#","mode":"{}""#, claim.mode.encode())?;
+    }
     if let Some(ballot) = claim.ballot {
         write!(out, r#","ballot":"{ballot}""#)?;
     }

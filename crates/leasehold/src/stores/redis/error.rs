@@ -74,6 +74,10 @@ impl Rejection {
                 return rejected("a key of the lock's queue holds unexpected data")
                     .advise("delete this lock's leasehold:{..}:queue:.. and leasehold:{..}:alive:.. if they were written by mistake");
             }
+            "NOSHARE" => {
+                return rejected("the user lacks a permission that readers and permits need")
+                    .advise(format!("run ACL SETUSER {} +hdel +zscore +zrange", shown_user(user)));
+            }
             "BADFENCE" => {
                 return rejected("the key of the lock's last token holds unexpected data")
                     .advise("inspect it with `leasehold show`, and delete it if it was written by mistake: tokens resume from the server's time");

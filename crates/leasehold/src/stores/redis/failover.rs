@@ -59,8 +59,14 @@ impl RedisStore {
         let replies = connection.send_all(&reads, deadline).await?;
         for (name, reply) in names.iter().zip(replies) {
             let Value::BulkString(value) = reply else { continue };
-            if let LockValue::Claim { id, .. } = LockValue::parse(&value) {
-                self.release_if_leftover(name, id);
+            match LockValue::parse(&value) {
+                LockValue::Claim { id, .. } => self.release_if_leftover(name, id),
+                LockValue::Group => {
+                    for id in self.members(name, false).await?.iter().filter_map(|member| member.id) {
+                        self.release_if_leftover(name, id);
+                    }
+                }
+                LockValue::Newer(_) | LockValue::Foreign(_) => {}
             }
         }
         Ok(())

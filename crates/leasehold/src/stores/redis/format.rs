@@ -8,7 +8,7 @@ use redis::Value;
 
 use super::keys::{VALUE_PREFIX_BYTES, value_prefix};
 use super::reply::remaining;
-use crate::types::{ClaimId, Escaped, FencingToken, Holder, Name, Record, Waiter};
+use crate::types::{ClaimId, Escaped, FencingToken, Holder, Mode, Name, Record, Waiter};
 
 /// The first field of queue entries and grant messages.
 const VERSION: &str = "1";
@@ -18,6 +18,10 @@ const QUEUE_MARK: u8 = b'!';
 const NO_MARK: u8 = b':';
 /// In a fence, before the time until which there may be tombstones.
 const TOMBSTONE_MARK: u8 = b'~';
+/// Starts the record of a reader, a permit holder or a group.
+const MODE_FIELD: &[u8] = br#"{"lh-mode":""#;
+/// Follows it in the record of a group.
+const GROUP: &[u8] = b"group\"";
 /// How much of a foreign value is shown.
 const SHOWN_BYTES: usize = 64;
 
@@ -25,7 +29,9 @@ const SHOWN_BYTES: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum LockValue {
     /// `lh1:<claim><mark><token>:<record>`.
-    Claim { id: ClaimId, token: FencingToken, record: Option<Record> },
+    Claim { id: ClaimId, token: FencingToken, mode: Mode, record: Option<Record> },
+    /// The same format, for several holders. Scripts reply with a member instead, unless the members are lost.
+    Group,
     /// A value from an unknown version of the protocol.
     Newer(String),
     /// Another library's value.
@@ -53,21 +59,47 @@ impl LockValue {
         }
         let end = rest.iter().position(|byte| *byte == b':')?;
         let token = parse_token(&rest[..end])?;
-        Some(Self::Claim { id, token, record: Record::decode(&rest[end + 1..]) })
+        let record = &rest[end + 1..];
+        if record.strip_prefix(MODE_FIELD).is_some_and(|mode| mode.starts_with(GROUP)) {
+            return Some(Self::Group);
+        }
+        let (mode, record) = parse_record(record);
+        Some(Self::Claim { id, token, mode, record })
     }
 
     pub(super) fn into_holder(self, remaining_ms: i64) -> Holder {
         let mut holder = Holder { remaining: remaining(remaining_ms), ..Holder::default() };
         match self {
-            Self::Claim { id, token, record } => {
+            Self::Claim { id, token, mode, record } => {
+                holder.mode = mode;
                 holder.id = Some(id);
                 holder.token = Some(token);
                 holder.record = record;
             }
+            Self::Group => holder.foreign = Some("a group whose list of members is lost".into()),
             Self::Newer(shown) | Self::Foreign(shown) => holder.foreign = Some(shown),
         }
         holder
     }
+}
+
+/// Separates the mode from a stored record: the inverse of `with_mode` in `format.lua`.
+fn parse_record(stored: &[u8]) -> (Mode, Option<Record>) {
+    let with_mode = || {
+        let mut parts = stored.strip_prefix(MODE_FIELD)?.splitn(2, |byte| *byte == b'"');
+        let mode = Mode::decode(std::str::from_utf8(parts.next()?).ok()?)?;
+        Some(match parts.next()?.split_first()? {
+            (b',', fields) => (mode, Record::decode(&[b"{", fields].concat())),
+            (_, record) => (mode, Record::decode(record)),
+        })
+    };
+    with_mode().unwrap_or_else(|| (Mode::Exclusive, Record::decode(stored)))
+}
+
+/// Parses a member of a group in a reply: its value and remaining milliseconds.
+pub(super) fn parse_member(reply: &Value) -> Option<Holder> {
+    let [Value::BulkString(value), Value::Int(left)] = reply.as_sequence()? else { return None };
+    Some(LockValue::parse(value).into_holder(*left))
 }
 
 /// Matches `lh<digits>:`, except `lh1:`.
@@ -97,7 +129,8 @@ pub(super) fn parse_waiter(entry: &Value) -> Option<Waiter> {
         return None;
     }
     let (id, since) = (ClaimId::parse(text(0)?)?, text(3)?.parse().ok());
-    Some(Waiter::new(id, since, parts.next().and_then(Record::decode)))
+    let (mode, record) = parts.next().map(parse_record).unwrap_or_default();
+    Some(Waiter::new(id, since, record).with_mode(mode))
 }
 
 /// The push message of a hand-off: `1 <claim> <token> <ttl ms> <attempt> <lock>`.
@@ -175,7 +208,10 @@ mod tests {
             let record = Record { label: Some(text(random)), host: text(random), ..Record::default() };
             let mark = random.choice([':', '!']).unwrap();
             let value = format!("lh1:{id}{mark}{token}:{}", record.encode()).into_bytes();
-            assert_eq!(LockValue::parse(&value), LockValue::Claim { id, token, record: Some(record) });
+            assert_eq!(
+                LockValue::parse(&value),
+                LockValue::Claim { id, token, mode: Mode::Exclusive, record: Some(record) }
+            );
             if let LockValue::Newer(shown) | LockValue::Foreign(shown) =
                 LockValue::parse(&corrupted(random, &value))
             {
@@ -234,7 +270,7 @@ mod tests {
     fn lock_values_are_classified_as_claim_newer_or_foreign() {
         let id = ClaimId::from_bytes([7; 16]);
         let ours = format!("lh1:{id}:42:{{\"host\":\"h\"}}");
-        let LockValue::Claim { id: read, token, record } = LockValue::parse(ours.as_bytes()) else {
+        let LockValue::Claim { id: read, token, record, .. } = LockValue::parse(ours.as_bytes()) else {
             panic!()
         };
         assert_eq!((read, token.get(), record.unwrap().host.as_str()), (id, 42, "h"));

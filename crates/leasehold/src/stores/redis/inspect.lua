@@ -3,6 +3,10 @@
 -- KEYS: lock and fence of each lock.
 -- ARGV: the maximum number of waiters to list; optionally, for each lock, a claim to list at any position.
 -- Returns the time in us, then for each lock: value, remaining ms, fence, queue length, listed entries.
+-- A group's value is replaced by {value, remaining ms} for each member, or by TOO_MANY.
+local TOO_MANY = 0
+-- How many more members may be listed.
+local members_left = 500
 local limit = tonumber(ARGV[1])
 local time = redis.call('TIME')
 local text = time[1] .. string.sub('00000' .. time[2], -6)
@@ -14,6 +18,10 @@ for i = 1, #KEYS, 2 do
   local value = redis.pcall('GET', KEYS[i])
   if type(value) == 'table' then value = {redis.call('TYPE', KEYS[i]).ok} end
   if type(value) == 'string' then value = string.sub(value, 1, MAX_VALUE_BYTES) end
+  if type(value) == 'string' and mode_of(value) == GROUP then
+    local members = group_of(KEYS[i], KEYS[i + 1], value, out[1]).view(members_left)
+    value, members_left = members or TOO_MANY, members and math.max(0, members_left - #members) or 0
+  end
   local fence = redis.pcall('GET', KEYS[i + 1])
   if type(fence) == 'table' then fence = false end
   out[#out + 1] = value

@@ -194,6 +194,16 @@ impl Keys<'_> {
         self.side(FENCE)
     }
 
+    /// The hash of the values of a group's members.
+    pub(super) fn members(&self) -> Vec<u8> {
+        self.side(b"}:members:")
+    }
+
+    /// The sorted set of their expiry times.
+    pub(super) fn leases(&self) -> Vec<u8> {
+        self.side(b"}:leases:")
+    }
+
     fn side(&self, kind: &[u8]) -> Vec<u8> {
         let mut key = Vec::with_capacity(self.max_len());
         in_memory(self.write_side(kind, &mut key));

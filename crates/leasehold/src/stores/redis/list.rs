@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redis::{Cmd, RedisWrite, Value};
 
-use super::format::{LockValue, parse_token, parse_waiter};
+use super::format::{LockValue, parse_member, parse_token, parse_waiter};
 use super::keys::{Keys, batches_by_slot};
 use super::script::{self, ScriptRef};
 use super::store::RedisStore;
@@ -22,6 +22,11 @@ const INSPECT_BATCH: usize = 625;
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(30);
 /// Waiters listed per lock. All are counted.
 pub(super) const MAX_WAITERS: usize = 1_000;
+/// The reply of `inspect.lua` for a group whose members it does not list.
+const TOO_MANY: i64 = 0;
+
+/// A lock without its holders, and the holders if the script listed them.
+type ParsedView = (LockView, Option<Vec<Holder>>);
 
 /// Which waiters of a lock are listed.
 #[derive(Debug, Default)]
@@ -174,7 +179,8 @@ impl RedisStore {
         Ok((names, WaiterFilter { first, claims }))
     }
 
-    /// Inspects locks in one round trip. The result is ordered by slot, then by input order.
+    /// Inspects locks in one round trip, plus a few per large group. The result is ordered by slot, then by
+    /// input order.
     pub(super) async fn views(
         &self,
         names: &[Name],
@@ -198,7 +204,13 @@ impl RedisStore {
         let mut views = Vec::with_capacity(names.len());
         for (batch, reply) in batches.iter().zip(replies) {
             let reply = self.check_reply(reply)?;
-            views.extend(parse_views(batch, &reply).ok_or_else(|| error::unexpected(&reply))?);
+            for (view, holders) in parse_views(batch, &reply).ok_or_else(|| error::unexpected(&reply))? {
+                let holders = match holders {
+                    Some(holders) => holders,
+                    None => self.members(&view.name, asking).await?,
+                };
+                views.push(with_dated_holders(view, holders));
+            }
         }
         Ok(views)
     }
@@ -237,7 +249,7 @@ fn inspect_call(batch: &[Inspected<'_>], filter: &WaiterFilter, by: ScriptRef) -
     call
 }
 
-fn parse_views(batch: &[Inspected<'_>], reply: &Value) -> Option<Vec<LockView>> {
+fn parse_views(batch: &[Inspected<'_>], reply: &Value) -> Option<Vec<ParsedView>> {
     let Value::Array(parts) = reply else { return None };
     let (Value::Int(now), rest) = parts.split_first()? else { return None };
     if rest.len() != 5 * batch.len() {
@@ -246,7 +258,7 @@ fn parse_views(batch: &[Inspected<'_>], reply: &Value) -> Option<Vec<LockView>> 
     batch.iter().zip(rest.chunks_exact(5)).map(|(lock, parts)| parse_view(lock.name, parts, *now)).collect()
 }
 
-fn parse_view(name: &Name, parts: &[Value], now: i64) -> Option<LockView> {
+fn parse_view(name: &Name, parts: &[Value], now: i64) -> Option<ParsedView> {
     let [value, Value::Int(left), fence, Value::Int(waiters), Value::Array(queue)] = parts else {
         return None;
     };
@@ -257,24 +269,28 @@ fn parse_view(name: &Name, parts: &[Value], now: i64) -> Option<LockView> {
     }
     view.waiters = u64::try_from(*waiters).unwrap_or(0);
     view.queue = queue.iter().filter_map(parse_waiter).collect();
-    view.holder = match value {
-        Value::Nil => None,
-        Value::BulkString(value) => Some(LockValue::parse(value).into_holder(*left)),
-        // For a key of another type, the script returns the type's name in a list.
-        Value::Array(kind) => {
-            let kind = kind.first().and_then(reply::text).unwrap_or_default();
-            let mut holder = Holder { remaining: reply::remaining(*left), ..Holder::default() };
-            holder.foreign = Some(format!("a key of type {kind}"));
-            Some(holder)
-        }
+    let holders = match value {
+        Value::Nil => Vec::new(),
+        Value::Int(TOO_MANY) => return Some((view, None)),
+        Value::BulkString(value) => vec![LockValue::parse(value).into_holder(*left)],
+        Value::Array(items) => match items.first().and_then(reply::text) {
+            // For a key of another type, the script returns the type's name in a list.
+            Some(kind) => {
+                let foreign = Some(format!("a key of type {kind}"));
+                vec![Holder { remaining: reply::remaining(*left), foreign, ..Holder::default() }]
+            }
+            None => items.iter().map(parse_member).collect::<Option<_>>()?,
+        },
         _ => return None,
     };
-    if let Some(holder) = &mut view.holder {
+    Some((view, Some(holders)))
+}
+
+fn with_dated_holders(view: LockView, mut holders: Vec<Holder>) -> LockView {
+    for holder in &mut holders {
         // A token is the server's time of the grant, unless that clock had stepped back.
-        holder.since_unix_micros = holder
-            .token
-            .map(FencingToken::get)
-            .filter(|micros| i64::try_from(*micros).is_ok_and(|at| at <= now));
+        holder.since_unix_micros =
+            holder.token.map(FencingToken::get).filter(|micros| Some(*micros) <= view.now_unix_micros);
     }
-    Some(view)
+    view.with_holders(holders)
 }

@@ -17,6 +17,7 @@ mod format;
 mod keys;
 mod limits;
 mod list;
+mod members;
 mod recent_releases;
 mod refresh;
 mod release;

@@ -1,31 +1,6 @@
--- Constants and the queue, prepended to the scripts that need them. The stored formats are shared with older
--- releases and must not change.
-
--- A lock's value is `lh1:<claim><mark><token>:<record>`: the claim is in bytes 5 to 36, and byte 37 is
--- QUEUE_MARK if there may be a queue, otherwise `:`. A fence is the last token, then QUEUE_MARK in the same
--- case, then TOMBSTONE_MARK and a time in seconds if there may be tombstones until then.
-local QUEUE_MARK, TOMBSTONE_MARK, FENCE_FORMAT = '!', '~', '^(%d+)(!?~?%d*)$'
--- 2^53 - 1: Lua's numbers are exact up to here.
-local MAX_TOKEN = 9007199254740991
-local MAX_BALLOT_SKEW_US = 3600000000
--- 25 hours. TTLs are strings because the server is slow to format a number as an argument.
-local FENCE_TTL_MS = '90000000'
--- Values in replies are truncated to this length, which fits any of Leasehold's own.
-local MAX_VALUE_BYTES = 4300
-
--- The start of a token's period: about a quarter of an hour in which tokens share their first seven digits.
--- The first grant of a period sets the fence's expiry; later ones keep it, which is cheaper.
-local function period(token) return token - token % 1000000000 end
-
--- How long the keys of a queue live without a refresh.
-local QUEUE_TTL_MS = '60000'
-
--- Returns a function that names a lock's other keys, given its fence.
-local function side_keys(fence)
-  local at = string.find(fence, '}:fence:', 1, true)
-  local before, after = string.sub(fence, 1, at), string.sub(fence, at + 8)
-  return function(kind) return before .. ':' .. kind .. ':' .. after end
-end
+-- How many more waiters this call may admit beside other holders. With the one that a hand-off admits first,
+-- that makes 100.
+local admissions_left = 99
 
 -- The queue of one lock; docs/protocol.md describes its keys and messages. Uncontended calls never get here.
 -- `now_text` is the time in us, if the caller already has it.
@@ -43,8 +18,8 @@ local function queue_of(lock, fence, now_text)
   local now = tonumber(now_text)
   -- Starts every entry and grant message.
   local VERSION = '1 '
-  -- The lock mode, stored before an entry of `order`. Scripts grant an unknown mode as exclusive.
-  local EXCLUSIVE = 'x '
+  -- Precedes an entry of `order`.
+  local WAITER_TAG = 'x '
   -- Precedes a process's name in the fields of `alive`.
   local PROCESS_FIELD = 'p'
   local TOMBSTONE_TTL_MS, NOT_QUEUED = 3600000, -1
@@ -52,6 +27,8 @@ local function queue_of(lock, fence, now_text)
   local MAX_DEQUEUED = 500
   -- Captures an entry's join time in us. Numbers of equal length compare like their strings.
   local JOINED = '^1 %x+ %S+ %d+ %d+ (%d+)'
+  -- Captures an entry's claim, process, TTL, number of tokens and record.
+  local ENTRY = '^1 (%x+) (%S+) (%d+) (%d+) %d+ (.*)$'
   -- The number of claims dequeued so far, and the entries to push back onto the list.
   local dequeued, kept = 0, {}
   -- Cached positions of the first claims in `order`, for users without permission for ZRANK.
@@ -128,7 +105,7 @@ local function queue_of(lock, fence, now_text)
       local first = pcall('ZRANGEBYSCORE', order, '-inf', '+inf', 'LIMIT', '0', '1')[1]
       if not first then return end
       local entry = call('GET', waiter_key(first))
-      -- Without its mode, the entry has the format of the list.
+      -- Without its tag, the entry has the format of the list.
       entry = entry and sub(entry, 3)
       local process = entry and process_of(entry)
       local heartbeat = process and call('GET', heartbeat_key(process))
@@ -270,7 +247,7 @@ local function queue_of(lock, fence, now_text)
       mark(value)
       return length - 1, since
     end
-    set = pcall('SET', waiter_key(claim), EXCLUSIVE .. entry, 'PX', QUEUE_TTL_MS)
+    set = pcall('SET', waiter_key(claim), WAITER_TAG .. entry, 'PX', QUEUE_TTL_MS)
     if set.err then return set end
     local added = pcall('ZADD', order, since, claim)
     if type(added) == 'table' then
@@ -283,10 +260,25 @@ local function queue_of(lock, fence, now_text)
     return #listed + rank(claim), since
   end
 
+  -- Returns whether the process is alive, and its latest attempt.
+  local function read_heartbeat(heartbeat)
+    local since, window, attempt =
+      match(type(heartbeat) == 'string' and heartbeat or '', '^(%d+) (%d+) (%d+)$')
+    return since and math.abs(now - since) < window * 1000, attempt
+  end
+
+  -- Publishes a grant, and returns whether the process received it.
+  local function notify(process, claim, token, lease, attempt)
+    local grant = VERSION .. claim .. ' ' .. integer(token) .. ' ' .. lease .. ' ' .. attempt .. ' ' .. lock
+    local receivers = pcall(is_sharded(process) and 'SPUBLISH' or 'PUBLISH', process, grant)
+    reachable[process] = type(receivers) == 'number' and receivers > 0
+    return reachable[process]
+  end
+
   -- Hands the lock to the first claim of a reachable process. The lock's key must be free or the caller's to
   -- overwrite. `claim`, if given, is being submitted in this call and needs no message.
-  -- Returns the new holder, or nil if the key is unchanged or deleted; and whether the call ran out of budget
-  -- while skipping dead claims.
+  -- Returns the lock's new value, or nil if the key is unchanged or deleted; and whether the call ran out of
+  -- budget while skipping dead claims. If the value has a mode, the caller continues with `admit`.
   function queue.hand_off(claim)
     local last, marks, is_corrupt = queue.last_token()
     if is_corrupt then return end
@@ -310,10 +302,8 @@ local function queue_of(lock, fence, now_text)
         entry, heartbeat = next_in_order(claim)
         if not entry then break end
       end
-      local first, process, lease, tokens, record = match(entry, '^1 (%x+) (%S+) (%d+) (%d+) %d+ (.*)$')
-      local since, window, attempt =
-        match(type(heartbeat) == 'string' and heartbeat or '', '^(%d+) (%d+) (%d+)$')
-      local is_alive = since and math.abs(now - since) < window * 1000
+      local first, process, lease, tokens, record = match(entry, ENTRY)
+      local is_alive, attempt = read_heartbeat(heartbeat)
       if type(heartbeat) == 'table' or not process then
         -- The hash has the wrong type, which joining reports; or the entry is left for another version.
         kept[#kept + 1] = entry
@@ -334,25 +324,15 @@ local function queue_of(lock, fence, now_text)
         else
           set = pcall('SET', fence, fence_text, 'PX', integer(FENCE_TTL_MS + (last - now) / 1000))
         end
-        if not set.err then
-          local prefix = 'lh1:' .. first .. (more and QUEUE_MARK or ':')
-          set = pcall('SET', lock, prefix .. integer(token) .. ':' .. record, 'PX', lease)
-        end
+        local value = 'lh1:' .. first .. (more and QUEUE_MARK or ':') .. integer(token) .. ':' .. record
+        if not set.err then set = pcall('SET', lock, value, 'PX', lease) end
         if set.err then
           kept[#kept + 1] = entry
           break
         end
-        local reached = first == claim
-        if not reached then
-          local grant =
-            VERSION .. first .. ' ' .. integer(token) .. ' ' .. lease .. ' ' .. attempt .. ' ' .. lock
-          local receivers = pcall(is_sharded(process) and 'SPUBLISH' or 'PUBLISH', process, grant)
-          reached = type(receivers) == 'number' and receivers > 0
-        end
-        if reached then
-          winner = first
+        if first == claim or notify(process, first, token, lease, attempt) then
+          winner = value
         else
-          reachable[process] = false
           call('DEL', lock)
           if not is_v2(entry) then kept[#kept + 1] = entry end
         end
@@ -373,6 +353,69 @@ local function queue_of(lock, fence, now_text)
       call('DEL', alive)
     end
     return winner, is_unfinished and queue.exists()
+  end
+
+  -- Takes tokens for a claim that joins other holders. Returns the first, or an error.
+  function queue.reserve(tokens, ttl, ballot)
+    local last, marks, is_corrupt = queue.last_token()
+    local token = math.max(now, (last or 0) + 1)
+    if ballot and ballot > (last and last > 0 and last or now - MAX_BALLOT_SKEW_US) then token = ballot end
+    local stored = token + tokens - 1
+    if is_corrupt or stored > MAX_TOKEN then return redis.error_reply('BADFENCE token') end
+    local fence_ttl = math.max(FENCE_TTL_MS, ttl * 2) + math.max(0, (stored - now) / 1000)
+    fence_ttl = integer(math.max(fence_ttl, call('PTTL', fence)))
+    local set = pcall('SET', fence, integer(stored) .. queue.marks_of(marks, queue.exists()), 'PX', fence_ttl)
+    return set.err and set or token
+  end
+
+  -- Returns the entry and attempt of the claim that `hand_off` would serve, and leaves it in the list.
+  local function peek(claim)
+    repeat
+      local listed, before = pcall('LRANGE', front, '0', '-1'), dequeued
+      if listed.err then return end
+      fill_front(listed, claim)
+      for _, entry in ipairs(listed) do
+        local first, process = match(entry, ENTRY)
+        if process then
+          local is_alive, attempt = read_heartbeat(pcall('HGET', alive, PROCESS_FIELD .. process))
+          if first == claim or is_alive and is_reachable(process) then return entry, attempt end
+          if is_v2(entry) or not is_alive then
+            call('LREM', front, 1, entry)
+            dequeued = dequeued + 1
+            -- The next claim of `order` may precede the rest of the list.
+            if is_v2(entry) or dequeued >= MAX_DEQUEUED then break end
+          end
+        end
+      end
+    until dequeued == before or dequeued >= MAX_DEQUEUED
+  end
+
+  -- Adds waiters to the holders, up to the first that is incompatible. `claim` is as for `hand_off`. Returns
+  -- whether any claim still waits, and whether the call ran out of budget.
+  function queue.admit(group, claim)
+    if not queue.exists() then return false, false end
+    local entry, attempt = peek(claim)
+    local is_unfinished = false
+    while entry do
+      local first, process, lease, tokens, record = match(entry, ENTRY)
+      local prefix = 'lh1:' .. first .. ':'
+      if not group.has_room(mode_of(prefix .. '0:' .. record)) then break end
+      is_unfinished = admissions_left == 0
+      if is_unfinished then break end
+      admissions_left = admissions_left - 1
+      -- Dequeue first: a full server then allows the other writes.
+      call('LREM', front, 1, entry)
+      local token = queue.reserve(tokens, lease)
+      -- The claim gets this error when it rejoins.
+      if type(token) == 'table' then break end
+      local undo = group.add(prefix .. integer(token) .. ':' .. record, lease)
+      if first ~= claim and not notify(process, first, token, lease, attempt) then undo() end
+      entry, attempt = peek(claim)
+    end
+    is_unfinished = is_unfinished or not entry and dequeued >= MAX_DEQUEUED
+    -- A hand-off by release 1 may have cleared the marks.
+    if entry or is_unfinished then mark(call('GET', lock)) end
+    return entry ~= nil or is_unfinished, is_unfinished
   end
 
   -- Returns the queue length, the entries of the first `limit` claims and of `claim`, and the number of
@@ -434,8 +477,8 @@ local function queue_of(lock, fence, now_text)
 
   function queue.has_tombstone(claim) return call('EXISTS', key('gone') .. ':' .. claim) == 1 end
 
-  -- Records the heartbeat of a process that has claims, and hands off a free lock. Returns the position of
-  -- each claim (or NOT_QUEUED) and whether the hand-off is unfinished; or an error.
+  -- Records the heartbeat of a process that has claims, and admits those that can enter. Returns the position
+  -- of each claim (or NOT_QUEUED) and whether the hand-off is unfinished; or an error.
   function queue.refresh(value, process, window, attempt, claims)
     local ranks, more = {}, false
     for i = 1, #claims do ranks[i] = NOT_QUEUED end
@@ -451,12 +494,14 @@ local function queue_of(lock, fence, now_text)
         break
       end
     end
+    local held = value
     if not value then
       if select(3, queue.last_token()) then return redis.error_reply('BADFENCE token') end
-      local _, left = queue.hand_off()
-      more = left
-      listed = call('LRANGE', front, '0', '-1')
+      held, more = queue.hand_off()
     end
+    local is_shared = held and mode_of(held)
+    if is_shared then more = select(2, queue.admit(group_of(lock, fence, held, now))) end
+    if is_shared or not value then listed = call('LRANGE', front, '0', '-1') end
     fill_front(listed)
     local positions = {}
     for i = 1, #listed do positions[sub(listed[i], 3, 34)] = i - 1 end

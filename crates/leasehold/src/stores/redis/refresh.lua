@@ -2,14 +2,15 @@
 --
 -- KEYS: lock, fence. ARGV: process, window and attempt (see `queue.join`), then the waiting claims.
 -- Returns the lock's value and remaining ms, whether a hand-off is unfinished (1 or 0), then the position of
--- each claim or NOT_QUEUED; or an error.
+-- each claim or NOT_QUEUED; or an error. For a group, the value is that of the member that expires first, and
+-- a claim that is a member has {value, remaining ms} instead of a position.
 local call, pcall = redis.call, redis.pcall
 local value = pcall('GET', KEYS[1])
 if type(value) == 'table' then return redis.error_reply('WRONGTYPE lock') end
 -- Fast path: thousands of processes refresh every three seconds, and usually nothing has changed. Returns nil
 -- if something may have.
 local function unchanged()
-  if not value or string.sub(value, 37, 37) ~= QUEUE_MARK or not ARGV[4] then return end
+  if not value or string.sub(value, 37, 37) ~= QUEUE_MARK or not ARGV[4] or mode_of(value) then return end
   local at = string.find(KEYS[2], '}:fence:', 1, true)
   local before, after = string.sub(KEYS[2], 1, at), string.sub(KEYS[2], at + 8)
   local front, order = before .. ':queue:' .. after, before .. ':order:' .. after
@@ -43,6 +44,17 @@ local claims = {}
 for i = 4, #ARGV do claims[i - 3] = ARGV[i] end
 local ranks, is_unfinished = queue_of(KEYS[1], KEYS[2]).refresh(value, ARGV[1], ARGV[2], ARGV[3], claims)
 if ranks.err then return ranks end
-value = value or pcall('GET', KEYS[1])
+if not value or mode_of(value) then value = pcall('GET', KEYS[1]) end
+if value and mode_of(value) == GROUP then
+  local group = group_of(KEYS[1], KEYS[2], value)
+  for i = 1, #claims do
+    if ranks[i] < 0 then
+      local member, left = group.find(claims[i])
+      if member then ranks[i] = {member, left} end
+    end
+  end
+  local earliest, left = group.earliest()
+  return {earliest, left, is_unfinished and 1 or 0, unpack(ranks)}
+end
 value = value and string.sub(value, 1, MAX_VALUE_BYTES) or ''
 return {value, call('PTTL', KEYS[1]), is_unfinished and 1 or 0, unpack(ranks)}

@@ -9,7 +9,7 @@ use redis::{RedisWrite, Value};
 
 use tokio::runtime::Handle;
 
-use super::format::LockValue;
+use super::format::{LockValue, parse_member};
 use super::limits::{MAX_TTL, MIN_TTL};
 use super::store::RedisStore;
 use super::waiting::queue::LockState;
@@ -18,12 +18,14 @@ use super::waiting::{Attempt, HANDED_OFF, WaiterTable};
 use super::{error, reply, script};
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant, Now};
-use crate::types::{Claim, ClaimId, Error, ErrorKind, Grant, Held, Name, Result};
+use crate::types::{Claim, ClaimId, Error, ErrorKind, Grant, Held, Holder, Name, Result};
 
 /// How long the subscription outlives the last waiter, since another often follows immediately.
 const LINGER: Duration = Duration::from_secs(1);
 /// Claims per command, so that it blocks the server for a millisecond or two at most.
 const MAX_CLAIMS: usize = 100;
+/// The position of a claim that is not in the queue.
+const NOT_QUEUED: i64 = -1;
 
 /// Arranges for the refresh task to run whenever `store` has waiters.
 pub(super) fn install(store: &Arc<RedisStore>) {
@@ -96,10 +98,12 @@ async fn release_orphan(store: Arc<RedisStore>, name: Name, id: ClaimId) {
 struct RefreshReply {
     lock_value: Option<LockValue>,
     left: i64,
-    /// Whether the lock is free and the hand-off stopped before the end of the queue.
+    /// Whether more waiters may be able to enter.
     is_unfinished: bool,
     /// The position of each claim; negative if it is not queued.
     ranks: Vec<i64>,
+    /// The claims that turned out to be members of a group.
+    members: Vec<Holder>,
     session: u64,
 }
 
@@ -131,24 +135,25 @@ impl RedisStore {
         Ok((ranks, state))
     }
 
-    /// Notifies the holder if it is a local waiter whose message was lost or is still in flight.
+    /// Notifies each holder that is a local waiter whose message was lost or is still in flight.
     fn apply_refresh(&self, name: &Name, reply: RefreshReply, sent: Now) -> LockState {
-        let RefreshReply { lock_value, left, session, .. } = reply;
-        if let Some(LockValue::Claim { id, token, .. }) = &lock_value {
-            // The message of a claim that was released meanwhile may have been lost, too.
-            self.release_if_leftover(name, *id);
-            let ttl = reply::remaining(left).unwrap_or(MAX_TTL);
-            self.waiting.holds(*id, Grant { token: *token, ttl, session: session | HANDED_OFF }, sent);
-        }
+        let RefreshReply { lock_value, left, members, session, .. } = reply;
         let holder = lock_value.map(|lock_value| lock_value.into_holder(left));
+        for holder in holder.iter().chain(&members) {
+            let (Some(id), Some(token)) = (holder.id, holder.token) else { continue };
+            // The message of a claim that was released meanwhile may have been lost, too.
+            self.release_if_leftover(name, id);
+            let ttl = holder.remaining.unwrap_or(MAX_TTL);
+            self.waiting.holds(id, Grant { token, ttl, session: session | HANDED_OFF }, sent);
+        }
         LockState { holder, left: reply::remaining(left), session }
     }
 
-    /// Continues a hand-off that found more dead waiters than one command may skip.
+    /// Continues a hand-off that found more waiters than one command may skip or admit.
     pub(super) async fn finish_hand_off(&self, name: &Name) {
         let attempt = Attempt::default();
         let deadline = self.deadline(None);
-        // If this fails, the next refresh of any waiter finds the lock free.
+        // If this fails, the next refresh of any waiter continues it.
         while let Ok(RefreshReply { is_unfinished: true, .. }) =
             self.send_refresh(name, &attempt, &[], deadline).await
         {}
@@ -188,12 +193,17 @@ fn parse_reply(reply: &Value, session: u64) -> Option<RefreshReply> {
     else {
         return None;
     };
-    let rank = |rank: &Value| if let Value::Int(rank) = rank { Some(*rank) } else { None };
+    let rank = |rank: &Value| match rank {
+        Value::Int(rank) => Some(*rank),
+        Value::Array(_) => Some(NOT_QUEUED),
+        _ => None,
+    };
     Some(RefreshReply {
         lock_value: (*left != reply::NO_KEY).then(|| LockValue::parse(value)),
         left: *left,
         is_unfinished: *unfinished == 1,
         ranks: ranks.iter().map(rank).collect::<Option<_>>()?,
+        members: ranks.iter().filter_map(parse_member).collect(),
         session,
     })
 }

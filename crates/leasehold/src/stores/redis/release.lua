@@ -9,22 +9,51 @@
 -- Returns, for each claim, one of the codes below or an error. The list is omitted for a single claim without
 -- options, or if all locks were released and had no queue.
 local NOT_HELD, RELEASED, HELD_BY_OTHER = 0, 1, 2
--- Released, but the hand-off ran out of budget while skipping dead claims. The client must continue it.
-local HAND_OFF_UNFINISHED = 3
+-- Like RELEASED and HELD_BY_OTHER, but more waiters may be able to enter. The client must continue.
+local HAND_OFF_UNFINISHED, LEFT_UNFINISHED = 3, 4
 
+local try = pcall
 local call, pcall, sub = redis.call, redis.pcall, string.sub
 local count = #ARGV
 -- The keys to delete at the end.
 local to_delete, delete_count = {}, 0
+-- By lock: whether it is among those, and whether this call may have changed its value.
 local is_deleted, handed = {}, {}
 -- Fences are omitted if no key contains a brace, because they can then be derived.
-local function fence_of(i) return KEYS[count + i] or 'leasehold:{' .. KEYS[i] .. '}:fence:' .. KEYS[i] end
+local function fence_of(i) return KEYS[count + i] or plain_fence(KEYS[i]) end
+
+-- Admits waiters beside the holders in `value`, or to a free lock. Returns whether that is unfinished. The
+-- release has already happened, so it must not fail here, as it would in a migrating slot.
+local function admit(lock, fence, value)
+  local is_ok, is_unfinished = try(function()
+    local queue, is_unfinished = queue_of(lock, fence), false
+    if not value then value, is_unfinished = queue.hand_off() end
+    if not (value and mode_of(value)) then return is_unfinished end
+    return select(2, queue.admit(group_of(lock, fence, value)))
+  end)
+  return not is_ok or is_unfinished
+end
+
+-- Releases a member of a group, or a claim that may have kept others from joining the holders.
+local function release_shared(lock, fence, claim, value, check_queue)
+  handed[lock] = true
+  local group = group_of(lock, fence, value)
+  if not group.find(claim) then
+    return check_queue and admit(lock, fence, value) and LEFT_UNFINISHED or HELD_BY_OTHER
+  end
+  local has_queue, is_held = check_queue or sub(value, 37, 37) == QUEUE_MARK, group.remove(claim)
+  return has_queue and admit(lock, fence, is_held and value) and HAND_OFF_UNFINISHED or RELEASED
+end
 
 -- `check_queue` ignores the queue mark, which release 1 scripts omit when they hand off a lock.
 local function release(lock, fence, prefix, value, check_queue)
   if not value then return NOT_HELD end
   if type(value) == 'table' then return sub(value.err, 1, 9) == 'WRONGTYPE' and HELD_BY_OTHER or value end
-  if sub(value, 1, 36) ~= sub(prefix, 1, 36) then return HELD_BY_OTHER end
+  if sub(value, 1, 36) ~= sub(prefix, 1, 36) then
+    -- Nobody may join a holder whose key this call will delete.
+    if is_deleted[lock] or not mode_of(value) then return HELD_BY_OTHER end
+    return release_shared(lock, fence, claim_of(prefix), value, check_queue)
+  end
   -- This call already released the lock and will delete its key, so it must not be handed off.
   if is_deleted[lock] then return NOT_HELD end
   local winner, is_unfinished
@@ -33,7 +62,7 @@ local function release(lock, fence, prefix, value, check_queue)
   end
   if winner then
     handed[lock] = true
-    return RELEASED
+    return mode_of(winner) and admit(lock, fence, winner) and HAND_OFF_UNFINISHED or RELEASED
   end
   delete_count = delete_count + 1
   to_delete[delete_count], is_deleted[lock] = lock, true

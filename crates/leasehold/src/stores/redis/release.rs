@@ -16,6 +16,7 @@ const NOT_HELD: i64 = 0;
 const RELEASED: i64 = 1;
 const HELD_BY_OTHER: i64 = 2;
 const HAND_OFF_UNFINISHED: i64 = 3;
+const LEFT_UNFINISHED: i64 = 4;
 
 impl RedisStore {
     pub(super) async fn release_once(&self, held: &Held, asking: bool) -> Result<Released> {
@@ -55,10 +56,10 @@ impl RedisStore {
         let options = SendOptions { deadline, is_short: false, asking, is_ordered: held.waiting };
         match self.check_reply(connection.submit(job, options).await?)? {
             Value::Int(RELEASED) => Ok(Released::Released),
-            Value::Int(HAND_OFF_UNFINISHED) => {
+            Value::Int(code @ (HAND_OFF_UNFINISHED | LEFT_UNFINISHED)) => {
                 // Finish before returning, because the process may be about to exit.
                 Box::pin(self.finish_hand_off(&held.name)).await;
-                Ok(Released::Released)
+                Ok(if code == LEFT_UNFINISHED { Released::HeldByOther } else { Released::Released })
             }
             Value::Int(NOT_HELD) => Ok(Released::NotHeld),
             Value::Int(HELD_BY_OTHER) => Ok(Released::HeldByOther),

@@ -2,32 +2,58 @@
 --
 -- KEYS: the locks, then the index (omitted in a cluster).
 -- ARGV: the length of the key prefix, then for each lock its value prefix (with the token, if known) and the
--- TTL in ms (0 only confirms).
--- Returns, for each lock: its PTTL, LOST, or an error.
+-- TTL in ms (0 only confirms). For a reader or permit holder whose key has braces, a space and the fence
+-- follow the TTL.
+-- Returns, for each lock: its remaining ms, LOST, or an error.
 local LOST = -2
 local call, pcall, sub = redis.call, redis.pcall, string.sub
 local replies, held, longest = {}, {}, 0
 local count, name_start = (#ARGV - 1) / 2, ARGV[1] + 1
+-- The groups found so far, by lock.
+local groups = {}
+
+local function add_to_index(lock, left)
+  if left <= 0 then return end
+  held[#held + 1] = left
+  held[#held + 1] = sub(lock, name_start)
+  if left > longest then longest = left end
+end
+
 for i = 1, count do
-  local lock, value, prefix = KEYS[i], pcall('GET', KEYS[i]), ARGV[2 * i]
-  local reply = LOST
-  -- Byte 37 is the queue mark, which may differ.
-  if type(value) == 'string' and (sub(value, 1, #prefix) == prefix
-    or sub(value, 1, 36) == sub(prefix, 1, 36) and sub(value, 38, #prefix) == sub(prefix, 38)) then
-    local ttl = tonumber(ARGV[2 * i + 1])
-    reply = call('PTTL', lock)
-    if ttl > 0 and reply < ttl then
-      local done = pcall('PEXPIRE', lock, ARGV[2 * i + 1])
-      if type(done) == 'table' and done.err then reply = done else reply = ttl end
+  local lock, prefix, ttl_text = KEYS[i], ARGV[2 * i], ARGV[2 * i + 1]
+  local reply, ttl, fence = LOST, tonumber(ttl_text), nil
+  if not ttl then
+    ttl_text, fence = string.match(ttl_text, '^(%d+) (.*)$')
+    ttl = tonumber(ttl_text)
+  end
+  local value = not groups[lock] and pcall('GET', lock)
+  if type(value) == 'string' then
+    if is_grant(value, prefix) then
+      reply = call('PTTL', lock)
+      if ttl > 0 and reply < ttl then
+        local done = pcall('PEXPIRE', lock, ttl_text)
+        if type(done) == 'table' and done.err then reply = done else reply = ttl end
+      end
+      if type(reply) == 'number' then add_to_index(lock, reply) end
+    elseif mode_of(value) == GROUP and (fence or not string.find(lock, '[{}]')) then
+      groups[lock] = group_of(lock, fence or plain_fence(lock), value)
     end
-    if type(reply) == 'number' and reply > 0 then
-      held[#held + 1] = reply
-      held[#held + 1] = sub(lock, name_start)
-      if reply > longest then longest = reply end
+  end
+  local group = groups[lock]
+  if group then
+    local claim = claim_of(prefix)
+    local member, left = group.find(claim)
+    if member and is_grant(member, prefix) then
+      reply = left
+      if left < ttl then
+        group.extend(claim, ttl)
+        reply = ttl
+      end
     end
   end
   replies[i] = reply
 end
+for lock, group in pairs(groups) do add_to_index(lock, group.save_extensions()) end
 if #held > 0 and KEYS[count + 1] then
   -- The index only serves listings, so its errors must not fail a renewal.
   local index = KEYS[count + 1]

@@ -117,7 +117,11 @@ fn renew_call(keyspace: &Keyspace, batch: &[Renewable<'_>], by: ScriptRef) -> Cm
     call.write_arg_fmt(keyspace.prefix().len());
     for item in batch {
         add_holder(&mut call, item.held);
-        call.write_arg_fmt(item.ttl);
+        if item.held.mode.is_exclusive() || item.keys.is_plain() {
+            call.write_arg_fmt(item.ttl);
+        } else {
+            call.write_arg(&[format!("{} ", item.ttl).into_bytes(), item.keys.fence()].concat());
+        }
     }
     call
 }

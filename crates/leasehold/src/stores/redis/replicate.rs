@@ -63,11 +63,16 @@ impl RedisStore {
 
     fn replicate_calls(&self, held: &Held, replication: &Replication) -> Result<Vec<Cmd>> {
         let keys = self.keyspace.keys(&held.name)?;
+        let is_exclusive = held.mode.is_exclusive();
+        let script = if is_exclusive { &script::REPLICATE } else { &script::REPLICATE_MEMBER };
         // Always send the source: after NOSCRIPT, the pipelined wait would be wasted.
-        let mut write = script::REPLICATE.call(ScriptRef::Text, 1, 2, keys.max_len() + 96);
+        let mut write = script.call(ScriptRef::Text, 1, 3, keys.max_len() + 96);
         keys.add_lock(&mut write);
         add_holder(&mut write, held);
         write.write_arg_fmt(held.extend.unwrap_or(MIN_TTL).as_millis().max(1));
+        if !is_exclusive {
+            write.write_arg(&keys.fence());
+        }
         let timeout = u64::try_from(replication.timeout.as_millis()).unwrap_or(u64::MAX);
         let mut wait = Cmd::new();
         if replication.on_disk {

@@ -1,13 +1,10 @@
--- Transfers a lock from its holder to the revoker's claim.
+-- Transfers a lock from one holder to the revoker's claim, which takes over its mode.
 --
 -- KEYS: lock, fence.
 -- ARGV: the holder's value prefix (with the token, if known); then the revoker's value prefix, record, TTL in
 -- ms, number of tokens and optional ballot.
 -- Returns the remaining ms of the revoker's lease, NOT_HELD, HELD_BY_OTHER, or an error.
 local NOT_HELD, HELD_BY_OTHER = 0, -1
--- As in queue.lua.
-local QUEUE_MARK, TOMBSTONE_MARK, FENCE_FORMAT = '!', '~', '^(%d+)(!?~?%d*)$'
-local MAX_TOKEN, MAX_BALLOT_SKEW_US, FENCE_TTL_MS = 9007199254740991, 3600000000, 90000000
 
 local call, pcall, match, sub = redis.call, redis.pcall, string.match, string.sub
 local lock, fence, prefix, by, ttl = KEYS[1], KEYS[2], ARGV[1], ARGV[2], tonumber(ARGV[4])
@@ -19,25 +16,28 @@ if sub(value, 1, 36) == sub(by, 1, 36) then
   local left = call('PTTL', lock)
   return left < 0 and ttl or math.max(left, 1)
 end
--- Byte 37 is the queue mark, which may differ.
-if sub(value, 1, 36) ~= sub(prefix, 1, 36) or sub(value, 38, #prefix) ~= sub(prefix, 38) then
-  return HELD_BY_OTHER
+local group = mode_of(value) == GROUP and group_of(lock, fence, value)
+local holder = value
+if group then
+  local is_retry, left = group.find(claim_of(by))
+  if is_retry then return math.max(left, 1) end
+  holder = group.find(claim_of(prefix))
 end
+if not (holder and is_grant(holder, prefix)) then return HELD_BY_OTHER end
 local last = pcall('GET', fence)
 if type(last) == 'table' and sub(last.err, 1, 9) ~= 'WRONGTYPE' then return last end
 local digits, marks = match(type(last) == 'string' and last or '', FENCE_FORMAT)
 if last and not digits then return redis.error_reply('BADFENCE token') end
 if not digits or string.find(marks, TOMBSTONE_MARK, 1, true) then
   -- Reject a late request whose claim was already released.
-  local at = string.find(fence, '}:fence:', 1, true)
-  local tombstone = sub(fence, 1, at) .. ':gone:' .. sub(fence, at + 8) .. ':' .. sub(by, 5, 36)
+  local tombstone = side_keys(fence)('gone') .. ':' .. claim_of(by)
   if call('EXISTS', tombstone) == 1 then return redis.error_reply('WITHDRAWN claim') end
 end
 local time = call('TIME')
 local now = time[1] * 1000000 + time[2]
 local tokens, ballot = ARGV[5], ARGV[6] and tonumber(ARGV[6])
 -- The revoked token counts too: a long-held lock outlives its fence.
-local last_token = math.max(tonumber(digits or 0), tonumber(match(value, '^lh1:%x+[:!](%d+):') or 0))
+local last_token = math.max(tonumber(digits or 0), tonumber(match(holder, '^lh1:%x+[:!](%d+):') or 0))
 local token = math.max(now, last_token + 1)
 if ballot and ballot > last_token and ballot <= now + MAX_BALLOT_SKEW_US then token = ballot end
 local stored = token + tokens - 1
@@ -51,7 +51,13 @@ fence_ttl = string.format('%.0f', math.max(fence_ttl, call('PTTL', fence)))
 local set = pcall('SET', fence, string.format('%.0f', stored) .. marks, 'PX', fence_ttl)
 if set.err then return set end
 local text = string.format('%.0f', token)
+local record = mode_of(holder) and with_mode(ARGV[3], mode_of(holder)) or ARGV[3]
+if group then
+  group.add(by .. text .. ':' .. record, ttl)
+  group.remove(claim_of(holder))
+  return ttl
+end
 local mark = has_queue and QUEUE_MARK or ':'
-set = pcall('SET', lock, sub(by, 1, 36) .. mark .. text .. ':' .. ARGV[3], 'PX', ARGV[4])
+set = pcall('SET', lock, sub(by, 1, 36) .. mark .. text .. ':' .. record, 'PX', ARGV[4])
 if set.err then return set end
 return ttl

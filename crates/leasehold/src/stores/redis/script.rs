@@ -20,15 +20,16 @@ macro_rules! script {
     };
 }
 
-script!(ACQUIRE, "acquire_plain.lua", "queue.lua", "acquire.lua");
-script!(RENEW, "renew.lua");
+script!(ACQUIRE, "acquire_plain.lua", "format.lua", "group.lua", "queue.lua", "acquire.lua");
+script!(RENEW, "format.lua", "group.lua", "renew.lua");
 script!(INDEX, "index.lua");
-script!(RELEASE, "release_plain.lua", "queue.lua", "release.lua");
-script!(REFRESH, "queue.lua", "refresh.lua");
-script!(INSPECT, "queue.lua", "inspect.lua");
+script!(RELEASE, "release_plain.lua", "format.lua", "group.lua", "queue.lua", "release.lua");
+script!(REFRESH, "format.lua", "group.lua", "queue.lua", "refresh.lua");
+script!(INSPECT, "format.lua", "group.lua", "queue.lua", "inspect.lua");
 script!(LIST, "list.lua");
-script!(REVOKE, "revoke.lua");
+script!(REVOKE, "format.lua", "group.lua", "revoke.lua");
 script!(REPLICATE, "replicate.lua");
+script!(REPLICATE_MEMBER, "format.lua", "group.lua", "replicate_member.lua", "replicate.lua");
 script!(FENCED_SET, "fenced_set.lua");
 
 /// The reply of [`RENEW`] and [`REPLICATE`] if the claim no longer holds the lock.

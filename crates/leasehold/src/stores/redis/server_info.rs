@@ -119,6 +119,7 @@ pub(super) async fn guarantees(connector: &Arc<Connector>) -> Result<Guarantees>
     guarantees.slack = Duration::from_millis(50);
     guarantees.least_ttl = MIN_TTL;
     guarantees.most_ttl = MAX_TTL;
+    guarantees.all_modes = true;
     guarantees.lists_at_once = false;
     guarantees.may_evict = info.may_evict();
     guarantees.lost_at_failover =

@@ -3,4 +3,5 @@
 mod helpers;
 mod messages;
 mod migration;
+mod modes;
 mod store;

@@ -4,13 +4,15 @@
 
 use std::time::Duration;
 
-use leasehold::{Locks, Released, clock};
+use leasehold::store::Mode;
+use leasehold::{Locks, Record, Released, clock};
 use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 use redis::{Connection, Script, Value};
 
 use crate::helpers::{next_guard, unlock};
+use crate::modes::helpers::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
 use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len};
 
 const ACQUIRE: &str =
@@ -18,6 +20,13 @@ const ACQUIRE: &str =
 const RELEASE: &str =
     concat!(include_str!("release_plain.lua"), include_str!("line.lua"), include_str!("release.lua"));
 const REFRESH: &str = concat!(include_str!("line.lua"), include_str!("refresh.lua"));
+const CURRENT_RELEASE: &str = concat!(
+    include_str!("../../../src/stores/redis/release_plain.lua"),
+    include_str!("../../../src/stores/redis/format.lua"),
+    include_str!("../../../src/stores/redis/group.lua"),
+    include_str!("../../../src/stores/redis/queue.lua"),
+    include_str!("../../../src/stores/redis/release.lua")
+);
 const FENCE: &str = "leasehold:{a}:fence:a";
 
 /// A process of release 1, with one claim at a time for the lock `a`.
@@ -150,11 +159,6 @@ fn hand_offs_continue_after_one_by_release_1() {
 
 #[test]
 fn duplicate_release_in_one_command_does_not_affect_the_next_holder() {
-    const RELEASE: &str = concat!(
-        include_str!("../../../src/stores/redis/release_plain.lua"),
-        include_str!("../../../src/stores/redis/queue.lua"),
-        include_str!("../../../src/stores/redis/release.lua")
-    );
     let (handed, waiting) = (r#"{"handed_off":true}"#, r#"{"waiting":true}"#);
     for pair in [["", handed], [handed, ""], [handed, handed], [waiting, handed]] {
         let server = RedisServer::start();
@@ -164,7 +168,7 @@ fn duplicate_release_in_one_command_does_not_affect_the_next_holder() {
         old.release();
         let guard = first.guard();
         let owner = server.cli(&["GET", "a"])[..36].to_owned();
-        let script = Script::new(RELEASE);
+        let script = Script::new(CURRENT_RELEASE);
         let mut call = script.key("a");
         call.key("a");
         for options in pair {
@@ -176,6 +180,22 @@ fn duplicate_release_in_one_command_does_not_affect_the_next_holder() {
         assert!(!old.try_lock(), "{pair:?}: the lock is still held");
         unlock(next);
     }
+}
+
+#[test]
+fn nobody_joins_a_reader_that_the_same_command_releases() {
+    let server = RedisServer::start();
+    let (mut old, client) = (OldProcess::new(&server, 1), Client::new(&server.url()));
+    old.take();
+    let [first, writer, last] =
+        [Mode::Shared, Mode::Exclusive, Mode::Shared].map(|mode| client.enqueue(mode));
+    // Without the queue mark, the first reader's release deletes the key.
+    old.release();
+    let script = Script::new(CURRENT_RELEASE);
+    let mut call = script.key("a");
+    call.key("a").arg(format!("lh1:{}:", first.id)).arg(format!(r#"lh1:{}:{{"waiting":true}}"#, writer.id));
+    call.invoke::<Value>(&mut old.commands).unwrap();
+    assert!(client.renews(&client.admitted(&last)));
 }
 
 #[test]
@@ -240,4 +260,59 @@ fn dead_waiters_of_release_1_are_skipped() {
     });
     let mutex = connect(&server.url()).mutex("a").ttl(ms(10_000));
     unlock(lock(&mutex));
+}
+
+#[test]
+fn groups_and_release_1_take_turns() {
+    for mode in [Mode::Shared, ONE_OF_TWO] {
+        let server = RedisServer::start();
+        let (mut old, client) = (OldProcess::new(&server, 1), Client::new(&server.url()));
+        let held = [mode; 2].map(|mode| client.hold(mode, LONG));
+        assert!(!old.try_lock());
+        old.enqueue();
+        let waiters = [mode; 2].map(|mode| client.enqueue(mode));
+        client.release(&held[0]);
+        assert!(old.refresh());
+        assert_eq!(client.holder_count(), 1, "later claims do not overtake");
+        client.release(&held[1]);
+        old.wait_for_grant();
+        assert!(client.is_busy(mode));
+        // The old script admits only the first. The second joins it at the next refresh.
+        old.release();
+        for held in waiters.map(|claim| client.admitted(&claim)) {
+            assert!(client.renews(&held) && !old.try_lock());
+            client.release(&held);
+        }
+        assert_nothing_left(&server);
+    }
+}
+
+#[test]
+fn reader_does_not_overtake_a_writer_after_release_1_cleared_the_marks() {
+    let server = RedisServer::start();
+    let (mut old, client) = (OldProcess::new(&server, 1), Client::new(&server.url()));
+    old.take();
+    let [reader, writer] = [Mode::Shared, Mode::Exclusive].map(|mode| client.enqueue(mode));
+    old.release();
+    assert!(client.is_busy(Mode::Shared));
+    client.release(&client.admitted(&reader));
+    client.release(&client.admitted(&writer));
+}
+
+#[test]
+fn release_1_breaks_a_whole_group() {
+    let server = RedisServer::start();
+    let (mut old, client) = (OldProcess::new(&server, 1), Client::new(&server.url()));
+    let held = [Mode::Shared; 2].map(|mode| client.hold(mode, LONG));
+    let value = server.cli(&["GET", "a"]);
+    let (group, record) = value.split_at(value.find('{').unwrap());
+    assert_eq!(Record::decode(record.as_bytes()).unwrap().label.unwrap(), "readers");
+    old.claim = clock::claim_id().to_string();
+    let script = Script::new(include_str!("revoke.lua"));
+    let mut call = script.key("a");
+    call.key(FENCE).arg(group).arg(format!("lh1:{}:", old.claim)).arg("{}").arg(LONG).arg(1);
+    assert_eq!(call.invoke::<u64>(&mut old.commands).unwrap(), LONG);
+    assert!(!held.iter().any(|held| client.renews(held)) && client.is_busy(Mode::Shared));
+    old.release();
+    assert!(client.hold(Mode::Shared, LONG).token > held[1].token);
 }

@@ -9,7 +9,8 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use super::helpers::{edit_replicas, now, wait_for_replicas};
-use crate::helpers::{serve_in_any_order, unlock};
+use crate::helpers::{serve_in_any_order, side_key, unlock};
+use crate::modes::helpers::{LONG, ONE_OF_TWO};
 use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len};
 
 /// Longer than any timeout in these tests, so that expiry cannot hide an orphaned lock.
@@ -168,4 +169,21 @@ fn stale_queue_of_released_claims_does_not_block_waiters() {
     serve_in_any_order(holder.fencing_token(), waiters);
     assert!(now() - since < MAX_GRANT_DELAY, "{:?}", now() - since);
     assert_no_queue(&deployment.servers[new], "a");
+}
+
+#[test]
+fn stale_group_keeps_replicated_permits_and_drops_released_ones() {
+    let mut deployment = Deployment::start();
+    let permit = connect(&deployment.url()).mutex("a").mode(ONE_OF_TWO).ttl(ms(LONG));
+    let (kept, released) = (lock(&permit), lock(&permit));
+    let snapshot = Snapshot::take(&deployment.servers[deployment.master()], "a");
+    unlock(released);
+    let unreplicated = lock(&permit);
+    wait_for_replicas(&deployment, &side_key("a", "fence"));
+    snapshot.restore_on_replicas(&deployment, "a");
+    promoted(&mut deployment);
+    eventually("the unreplicated holder is notified", || unreplicated.status() == Status::Lost);
+    let next = Waiter::start(&connect(&deployment.url()).mutex("a"));
+    unlock(kept);
+    assert!(next.guard().fencing_token() > unreplicated.fencing_token());
 }

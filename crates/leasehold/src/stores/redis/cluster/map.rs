@@ -154,6 +154,7 @@ impl Redirect {
             "CLUSTERDOWN" | "READONLY" | "MASTERDOWN" => Some(Self::Down),
             // The same two cases inside a script, before it has written anything significant.
             _ if detail.contains("attempted to access a non local key") => Some(Self::TryAgain),
+            _ if detail.contains("during rehashing of the slot") => Some(Self::TryAgain),
             _ if detail.contains("while the cluster is down") => Some(Self::Down),
             _ => None,
         }

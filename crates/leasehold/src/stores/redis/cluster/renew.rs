@@ -27,6 +27,34 @@ struct Pending {
     at: Option<Endpoint>,
 }
 
+/// A renewed lock, for a node's index.
+#[derive(Debug)]
+struct IndexEntry {
+    name: Name,
+    left: Duration,
+    /// Whether other holders may have longer leases.
+    is_shared: bool,
+}
+
+/// Merges the readers or permit holders of each lock into one entry.
+fn index_entries<'a>(renewed: impl Iterator<Item = (Duration, &'a Held)>) -> Vec<IndexEntry> {
+    let (mut entries, mut shared) = (Vec::new(), HashMap::new());
+    for (left, held) in renewed {
+        if held.mode.is_exclusive() {
+            entries.push(IndexEntry { name: held.name.clone(), left, is_shared: false });
+        } else {
+            let longest = shared.entry(&held.name).or_insert(left);
+            *longest = left.max(*longest);
+        }
+    }
+    entries.extend(shared.into_iter().map(|(name, left)| IndexEntry {
+        name: name.clone(),
+        left,
+        is_shared: true,
+    }));
+    entries
+}
+
 impl ClusterStore {
     pub(super) async fn renew_routed(&self, held: &[Held]) -> Vec<Result<Renewal>> {
         let mut replies: Vec<Option<Result<Renewal>>> = vec![None; held.len()];
@@ -104,7 +132,7 @@ impl ClusterStore {
         }
         let first_slots: HashMap<_, _> =
             self.nodes.masters().into_iter().map(|(node, first)| (node.endpoint, first)).collect();
-        let mut update_index = |endpoint: &Endpoint, renewed: Vec<(Duration, Name)>| {
+        let mut update_index = |endpoint: &Endpoint, renewed: Vec<IndexEntry>| {
             if let (Some(first), false) = (first_slots.get(endpoint), renewed.is_empty()) {
                 let (store, first) = (self.nodes.at(endpoint).store, *first);
                 index_updates.push(spawn_boxed(self.nodes.runtime(), async move {
@@ -116,10 +144,7 @@ impl ClusterStore {
         for ((endpoint, asking), numbers) in by_node {
             // Index optimistically with the requested TTL; listings verify each entry.
             let asked = numbers.iter().map(|number| &held[*number]);
-            update_index(
-                &endpoint,
-                asked.filter_map(|held| Some((held.extend?, held.name.clone()))).collect(),
-            );
+            update_index(&endpoint, index_entries(asked.filter_map(|held| Some((held.extend?, held)))));
             let node = self.nodes.at(&endpoint);
             let batch: Vec<_> = numbers.iter().map(|number| held[*number].clone()).collect();
             let call = async move {
@@ -138,8 +163,8 @@ impl ClusterStore {
             // For confirmations, only the reply has the remaining time.
             let confirmed = numbers.iter().map(|number| &held[*number]).zip(&replies);
             let confirmed = confirmed.filter(|(held, _)| held.extend.is_none());
-            let confirmed = confirmed.filter_map(|(held, reply)| Some((left(reply)?, held.name.clone())));
-            update_index(&endpoint, confirmed.collect());
+            let confirmed = confirmed.filter_map(|(held, reply)| Some((left(reply)?, held)));
+            update_index(&endpoint, index_entries(confirmed));
             let results = numbers.into_iter().zip(replies);
             done.extend(results.map(|(number, reply)| (number, Some(endpoint.clone()), reply)));
         }
@@ -149,16 +174,17 @@ impl ClusterStore {
 
 impl RedisStore {
     /// Adds renewed locks to this node's index. It only serves listings, so errors do not fail the renewal.
-    async fn update_index(&self, first: u16, renewed: &[(Duration, Name)]) {
+    async fn update_index(&self, first: u16, renewed: &[IndexEntry]) {
         let index = self.keyspace.index_in(first);
         for renewed in renewed.chunks(RENEW_BATCH) {
             let bytes =
-                renewed.iter().map(|(_, name)| name.as_bytes().len() + 24).sum::<usize>() + index.len();
+                renewed.iter().map(|entry| entry.name.as_bytes().len() + 24).sum::<usize>() + index.len();
             let call = |by: ScriptRef| {
                 let mut call = script::INDEX.call(by, 1, 2 * renewed.len(), bytes);
                 call.write_arg(&index);
-                for (left, name) in renewed {
-                    call.write_arg_fmt(left.as_millis());
+                for IndexEntry { name, left, is_shared } in renewed {
+                    let sign = if *is_shared { "+" } else { "" };
+                    call.write_arg_fmt(format_args!("{sign}{}", left.as_millis()));
                     call.write_arg(name.as_bytes());
                 }
                 call

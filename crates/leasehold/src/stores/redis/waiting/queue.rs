@@ -15,6 +15,8 @@ const STAGGER: Duration = Duration::from_millis(100);
 const MAX_STAGGER: Duration = Duration::from_millis(400);
 /// How late the server may expire a key.
 const EXPIRY_GRAIN: Duration = Duration::from_millis(1);
+/// The shortest wait for a reader or permit holder to expire, since thousands may expire one after another.
+const MIN_MEMBER_WAIT: Duration = Duration::from_millis(40);
 /// The first waiter's backoff when no message will come: the lock is free, or held by another library.
 const MIN_FOREIGN_WAIT: Duration = Duration::from_millis(10);
 const MAX_FOREIGN_WAIT: Duration = Duration::from_millis(500);
@@ -105,10 +107,11 @@ impl Queue {
         if later >= MAX_STAGGER {
             later = MAX_STAGGER + clock::jitter(MAX_STAGGER);
         }
-        if state.holder.is_none() {
+        let Some(holder) = &state.holder else {
             // The lock is free, and a waiter ahead may be about to take it.
             return now.plus(later);
-        }
-        state.left.map_or(Instant::FAR, |left| now.plus(left + EXPIRY_GRAIN + later))
+        };
+        let min = if holder.mode.is_exclusive() { Duration::ZERO } else { MIN_MEMBER_WAIT };
+        state.left.map_or(Instant::FAR, |left| now.plus(left.max(min) + EXPIRY_GRAIN + later))
     }
 }
