@@ -153,7 +153,7 @@ pub use store::conformance;
 #[doc(inline)]
 pub use store::fence;
 pub use store::lease::{Loss, Status};
-pub use types::{Error, ErrorKind, Fairness, FencingToken, Owner, Released, Result};
+pub use types::{Error, ErrorKind, Fairness, FencingToken, Mode, Owner, Released, Result};
 
 /// Administration: inspecting holders, waiters and notes, breaking a stuck holder's lock, and handing a lock
 /// to another process.
@@ -197,6 +197,6 @@ pub use keyed::{
 #[doc(hidden)]
 pub use store::{
     Acquired, BALLOT_AHEAD, Binding, Claim, ClaimId, Escaped, Fencing, Grant, Guarantees, Held, InvalidName,
-    InvalidOwner, MAX_NAME_BYTES, MAX_OWNER_BYTES, Mode, Name, Persistence, RESERVED_PREFIX, Renewal,
-    Replication, Revoked, Ticket, Woken, ballot_over,
+    InvalidOwner, MAX_NAME_BYTES, MAX_OWNER_BYTES, Name, Persistence, RESERVED_PREFIX, Renewal, Replication,
+    Revoked, Ticket, Woken, ballot_over,
 };

@@ -31,8 +31,8 @@ use std::time::Duration;
 use crate::clock::{self, Clock, Instant};
 use crate::store::Store;
 use crate::types::{
-    ClaimId, Error, ErrorKind, Escaped, FencingToken, Holder, LockView, Mode, Name, Owner, Query, Record,
-    Result, Ticket, Waiter,
+    ClaimId, Error, ErrorKind, Escaped, FencingToken, Holder, LockView, Name, Owner, Query, Record, Result,
+    Ticket, Waiter,
 };
 
 /// Stable, because users filter their logs by it.
@@ -100,11 +100,22 @@ impl Edge {
 /// The waits of `owner` for locks whose holder has an owner (possibly the same one).
 async fn waits_of(store: &dyn Store, owner: &str) -> Result<Vec<Edge>> {
     let query = Query::Waits { owner: owner.to_owned() };
-    let views = store.inspect(&query).await?.items;
-    Ok(views.iter().flat_map(|view| edges(view, owner)).collect())
+    let mut found = Vec::new();
+    for view in store.inspect(&query).await?.items {
+        // A claim that is compatible with the holders may be stuck behind one that is not.
+        let queue = if view.queue.iter().all(|waiter| waiter.mode.is_exclusive()) {
+            Vec::new()
+        } else {
+            let whole = store.inspect(&Query::One(view.name.clone())).await?.items.pop();
+            whole.map(|whole| whole.queue).unwrap_or_default()
+        };
+        found.extend(edges(&view, &queue, owner));
+    }
+    Ok(found)
 }
 
-fn edges(view: &LockView, owner: &str) -> Vec<Edge> {
+/// The edges of `owner`'s claims in `view`. `queue` has the claims ahead of them, where those matter.
+fn edges(view: &LockView, queue: &[Waiter], owner: &str) -> Vec<Edge> {
     let mut by_owner: BTreeMap<&str, Vec<&Holder>> = BTreeMap::new();
     for holder in view.holders() {
         if let Some(owner) = holder.record.as_ref().and_then(|record| record.owner.as_deref()) {
@@ -113,8 +124,8 @@ fn edges(view: &LockView, owner: &str) -> Vec<Edge> {
     }
     let edge = |waiter: &Waiter, holds: &[&Holder]| {
         let record = waiter.record.as_ref().filter(|record| record.owner.as_deref() == Some(owner))?;
-        // A reader that is queued while others read is behind a claim that waits for all of them.
-        if waiter.mode != Mode::Shared && waiter.mode.can_join(holds.iter().map(|holder| holder.mode)) {
+        let ahead = queue.iter().take_while(|other| other.id != waiter.id);
+        if ahead.chain([waiter]).all(|claim| claim.mode.can_join(holds.iter().map(|holder| holder.mode))) {
             return None;
         }
         Some(Edge {
@@ -195,41 +206,30 @@ async fn check(store: &dyn Store, clock: &Clock, ticket: &Ticket, owner: &Owner)
 /// Searches breadth-first over claims older than `ticket`, reading each owner once.
 async fn search(store: &dyn Store, ticket: &Ticket, owner: &str) -> Result<Option<Cycle>> {
     let own = waits_of(store, owner).await?;
-    let Some(first) = own.into_iter().find(|edge| edge.claim == ticket.id && edge.name == ticket.name) else {
-        return Ok(None);
-    };
-    let rank = first.rank();
+    let first = own.into_iter().filter(|edge| edge.claim == ticket.id && edge.name == ticket.name);
     // Each edge with the index of its predecessor.
-    let mut trail: Vec<(Edge, usize)> = vec![(first, 0)];
+    let mut trail: Vec<(Edge, Option<usize>)> = first.map(|edge| (edge, None)).collect();
+    let Some(rank) = trail.first().map(|(edge, _)| edge.rank()) else { return Ok(None) };
     let mut visited: HashSet<String> = HashSet::new();
     let mut at = 0;
     while at < trail.len() {
         let next = trail[at].0.held_by().to_owned();
         if next == owner {
-            return Ok(Some(cycle(trail, at)));
+            return Ok(Some(cycle(&trail, at)));
         }
         if visited.len() < MAX_OWNERS && visited.insert(next.clone()) {
             let older = waits_of(store, &next).await?.into_iter().filter(|edge| edge.rank() < rank);
-            trail.extend(older.map(|edge| (edge, at)));
+            trail.extend(older.map(|edge| (edge, Some(at))));
         }
         at += 1;
     }
     Ok(None)
 }
 
-/// The path from the first edge to the one at `last`.
-fn cycle(mut trail: Vec<(Edge, usize)>, last: usize) -> Cycle {
-    let mut at = last;
-    let mut path = Vec::new();
-    loop {
-        path.push(at);
-        if at == 0 {
-            break;
-        }
-        at = trail[at].1;
-    }
-    // Remove from the back, so that no edge that is still needed moves.
-    let mut edges: Vec<Edge> = path.into_iter().map(|at| trail.swap_remove(at).0).collect();
+/// The path from the victim's edge to the one at `last`.
+fn cycle(trail: &[(Edge, Option<usize>)], last: usize) -> Cycle {
+    let path = std::iter::successors(Some(last), |at| trail[*at].1);
+    let mut edges: Vec<Edge> = path.map(|at| trail[at].0.clone()).collect();
     edges.reverse();
     Cycle(edges)
 }

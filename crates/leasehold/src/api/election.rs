@@ -10,6 +10,8 @@ use crate::clock::Instant;
 use crate::store::breaking::is_breaker;
 use crate::types::{Holder, Result};
 
+/// The pause after a lost term or a failed campaign.
+pub(super) const PAUSE: Duration = Duration::from_millis(100);
 const DEFAULT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -38,7 +40,13 @@ impl Election {
         Self { mutex: mutex.wait_for_store(true) }
     }
 
-    option_methods!(common, options);
+    option_methods!(common);
+
+    /// Replaces all options, and then turns [`wait_for_store`](Self::wait_for_store) on.
+    #[must_use = "this returns the changed value"]
+    pub fn options(self, options: LockOptions) -> Self {
+        Self::new(self.mutex.options(options))
+    }
 
     pub(super) fn configure(self, change: impl FnOnce(&mut LockOptions)) -> Self {
         Self { mutex: self.mutex.configure(change) }
@@ -78,8 +86,10 @@ impl Election {
     /// # Errors
     /// As [`campaign`](Self::campaign). A loss is not an error.
     pub async fn run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T + Clone) -> Result<T> {
+        let mut pause = Duration::ZERO;
         loop {
-            let term = self.campaign().await?;
+            let term = self.next_term(pause).await?;
+            pause = PAUSE;
             let outcome = unless(term.lost(), work.clone()(&term)).await;
             if let (Ok(output), Ok(())) = (outcome, self.mutex.unlock_after_work(term).await) {
                 return Ok(output);
@@ -98,14 +108,34 @@ impl Election {
         work: impl AsyncFnOnce(&Guard) -> T + Clone,
     ) -> Result<Option<T>> {
         let mut shutdown = pin!(async { drop(shutdown.await) });
+        let mut pause = Duration::ZERO;
         loop {
-            let Ok(term) = unless(&mut shutdown, Box::pin(self.campaign())).await else { return Ok(None) };
+            let Ok(term) = unless(&mut shutdown, Box::pin(self.next_term(pause))).await else {
+                // The claim must be out of the queue before the process exits, or it could still be elected.
+                self.mutex.finish_releases().await;
+                return Ok(None);
+            };
+            pause = PAUSE;
             let term = term?;
             let outcome = unless(&mut shutdown, unless(term.lost(), work.clone()(&term))).await;
             match (outcome, self.mutex.unlock_after_work(term).await) {
                 (Err(()), _) => return Ok(None),
                 (Ok(Ok(output)), Ok(())) => return Ok(Some(output)),
                 _lost => {}
+            }
+        }
+    }
+
+    /// Campaigns after `pause`. A candidate without a time limit also outlasts errors that follow the grant,
+    /// such as a shortage of replicas.
+    pub(super) async fn next_term(&self, mut pause: Duration) -> Result<Guard> {
+        let options = &self.mutex.options;
+        let is_endless = options.wait_for_store && options.max_wait.is_none() && options.retry.is_endless();
+        loop {
+            self.mutex.clock().sleep(pause).await;
+            match self.campaign().await {
+                Err(error) if error.is_transient() && is_endless => pause = PAUSE,
+                outcome => return outcome,
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::api::guard::Guard;
 use crate::api::options::{LockOptions, option_methods};
 use crate::clock::task::shielded;
 use crate::clock::{self, Clock, Instant};
-use crate::keeper::{Keeper, ReceivedGrant};
+use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, Keeper, ReceivedGrant};
 use crate::observe::BusyReport;
 use crate::store::lease::Status;
 use crate::store::{HAND_OFF_TTL, check_mode, check_ttl};
@@ -103,6 +103,12 @@ impl Mutex {
     #[must_use = "this returns the changed value"]
     pub fn mode(self, mode: Mode) -> Self {
         Self { mode, queue: OnceLock::new(), ..self }
+    }
+
+    /// Waits briefly for the releases that run in the background.
+    pub(super) async fn finish_releases(&self) {
+        let until = self.clock().now().plus(DEFAULT_CLOSE_TIMEOUT);
+        shielded(self.clock().timeout_at(until, self.keeper.releases_finished())).await;
     }
 
     pub(super) async fn show(&self) -> Result<LockView> {

@@ -151,6 +151,7 @@ macro_rules! option_methods {
         /// # Default
         /// False: locking fails immediately with [`Unavailable`](crate::ErrorKind::Unavailable). A waiter
         /// that has found the lock busy tolerates an outage of 30 s or one TTL, whichever is longer.
+        /// True for an [`Election`](crate::Election).
         #[must_use = "this returns the changed value"]
         pub fn wait_for_store(self, wait: bool) -> Self {
             self.configure(|options| options.wait_for_store = wait)

@@ -190,9 +190,7 @@ mod tests {
             id: Some(ClaimId::from_bytes([id; 16])),
             token: Some(FencingToken::new(u64::from(id))),
             remaining: Some(Duration::from_secs(left)),
-            since_unix_micros: None,
-            record: None,
-            foreign: None,
+            ..Holder::default()
         }
     }
 

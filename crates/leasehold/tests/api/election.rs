@@ -4,10 +4,10 @@ use std::sync::{Arc, Mutex};
 
 use leasehold::admin::Broken;
 use leasehold::testing::World;
-use leasehold::{DEFAULT_TTL, Guard, Locks, blocking};
+use leasehold::{DEFAULT_TTL, Guard, LockOptions, Locks, Name, blocking};
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::common::secs;
+use crate::common::{memory, secs};
 
 /// Work that panics if two leaders do it at once.
 #[derive(Clone)]
@@ -24,7 +24,7 @@ impl Office {
     /// Campaigns until the result is dropped.
     fn candidate(&self, locks: &Locks, name: &'static str) -> oneshot::Sender<()> {
         let (office, election, (stop, stopped)) =
-            (self.clone(), locks.election("leader"), oneshot::channel());
+            (self.clone(), locks.election("leader").options(LockOptions::new()), oneshot::channel());
         let work = async move |_: &Guard| {
             let _seat = office.seat.try_acquire().expect("two leaders at once");
             office.terms.lock().unwrap().push(name);
@@ -71,14 +71,13 @@ async fn candidate_that_shuts_down_leaves_the_queue() {
 
 #[tokio::test]
 async fn result_of_a_lost_term_is_discarded() {
-    let world = World::new();
-    let locks = world.locks();
+    let (store, locks) = memory();
     let count = std::cell::Cell::new(0);
     let work = || {
         let terms = count.get() + 1;
         count.set(terms);
         if terms % 2 == 1 {
-            world.lose("leader");
+            store.lose(&Name::new("leader").unwrap());
         }
         terms
     };
@@ -104,4 +103,13 @@ async fn observer_sees_terms_and_survives_an_outage_but_ignores_renewals_and_bre
     let broken = locks.break_lock("leader", term.fencing_token(), "stuck", secs(60)).await.unwrap();
     assert!(matches!(broken, Broken::Broken(_)));
     assert_eq!(world.until(next).await.unwrap().unwrap(), None);
+}
+
+#[tokio::test]
+async fn candidate_that_loses_every_term_at_once_does_not_spin() {
+    let world = World::new();
+    let election = world.locks().election("leader").max_hold(secs(0));
+    let _candidate = tokio::spawn(async move { election.run(async |_| ()).await });
+    world.advance(secs(1)).await;
+    assert!((2..=11).contains(&world.store().calls(leasehold::testing::Verb::Acquire)));
 }

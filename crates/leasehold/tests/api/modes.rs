@@ -1,9 +1,9 @@
 //! Semaphores and read-write locks, in simulated time.
 
 use leasehold::testing::{Fault, Verb, World};
-use leasehold::{DEFAULT_TTL, ErrorKind, Fairness, LockOptions, Owner, Status, blocking};
+use leasehold::{DEFAULT_TTL, ErrorKind, Fairness, LockOptions, Mode, Owner, Status, blocking};
 
-use crate::common::{ms, secs};
+use crate::common::{ms, secs, spawn_lock};
 
 #[tokio::test]
 async fn paused_holder_loses_only_its_permits_and_only_after_its_lease() {
@@ -102,7 +102,7 @@ async fn wait_for_permits_is_a_deadlock_only_if_no_other_holder_can_end_it() {
         let _bystander = resizing.acquire().await.unwrap();
         let _permit = resizing.clone().owner(&holder).acquire().await.unwrap();
         let _log = locks.mutex("log").owner(&waiter).lock().await.unwrap();
-        let _blocked = crate::common::spawn_lock(locks.mutex("log").owner(&holder));
+        let _blocked = spawn_lock(locks.mutex("log").owner(&holder));
         world.advance(secs(1)).await;
         match world.until(resizing.owner(&waiter).acquire_many_for(count, secs(20))).await {
             Ok(None) => assert_eq!(count, 1),
@@ -112,14 +112,17 @@ async fn wait_for_permits_is_a_deadlock_only_if_no_other_holder_can_end_it() {
 }
 
 #[tokio::test]
-async fn owner_that_reads_again_behind_a_writer_is_a_deadlock() {
-    let world = World::new();
-    let locks = world.locks();
-    let prices = locks.rw_lock("prices").owner(&Owner::new("report"));
-    let _readers = (locks.rw_lock("prices").read().await.unwrap(), prices.read().await.unwrap());
-    let _writer = crate::common::spawn_lock(locks.mutex("prices"));
-    world.advance(secs(1)).await;
-    assert_eq!(world.until(prices.read_for(secs(20))).await.unwrap_err().kind(), ErrorKind::Deadlock);
+async fn owner_that_claims_again_behind_a_writer_is_a_deadlock() {
+    for mode in [Mode::Shared, Mode::Permit { count: 1, of: 4 }] {
+        let world = World::new();
+        let locks = world.locks();
+        let [audit, report] =
+            ["audit", "report"].map(|who| locks.mutex("prices").mode(mode).owner(&Owner::new(who)));
+        let _holders = (audit.lock().await.unwrap(), report.lock().await.unwrap());
+        let _writer = spawn_lock(locks.mutex("prices"));
+        world.advance(secs(1)).await;
+        assert_eq!(world.until(report.lock_for(secs(20))).await.unwrap_err().kind(), ErrorKind::Deadlock);
+    }
 }
 
 #[test]

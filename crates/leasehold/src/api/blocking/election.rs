@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::Guard;
 use super::executor::block_on;
 use super::mutex::run_holding;
+use crate::api::election::PAUSE;
 use crate::api::options::{LockOptions, option_methods};
 use crate::types::{Holder, Result};
 
@@ -21,7 +22,13 @@ use crate::types::{Holder, Result};
 pub struct Election(pub(super) crate::Election);
 
 impl Election {
-    option_methods!(common, options);
+    option_methods!(common);
+
+    /// Replaces all options, and then turns [`wait_for_store`](Self::wait_for_store) on.
+    #[must_use = "this returns the changed value"]
+    pub fn options(self, options: LockOptions) -> Self {
+        Self(self.0.options(options))
+    }
 
     fn configure(self, change: impl FnOnce(&mut LockOptions)) -> Self {
         Self(self.0.configure(change))
@@ -63,8 +70,11 @@ impl Election {
     /// # Errors
     /// As [`Election::run`](crate::Election::run).
     pub fn run<T>(&self, mut work: impl FnMut(&Guard) -> T) -> Result<T> {
+        let mut pause = Duration::ZERO;
         loop {
-            if let Ok(output) = run_holding(&self.0.mutex, self.campaign()?, &mut work) {
+            let term = Guard(block_on(self.0.next_term(pause))?);
+            pause = PAUSE;
+            if let Ok(output) = run_holding(&self.0.mutex, term, &mut work) {
                 return Ok(output);
             }
         }
