@@ -73,6 +73,7 @@ Environment:
 Examples:
   leasehold run nightly-backup -- ./backup.sh       one at a time on this machine
   leasehold run -n nightly-backup -- ./backup.sh    exit 124 if it is already running
+  leasehold run --permits 4 resize -- ./resize.sh   at most four at a time
   leasehold --store redis://db:6379 run deploy -- make deploy
   leasehold ls                                      who holds what
   leasehold doctor                                  check the store";
@@ -95,7 +96,7 @@ pub(crate) enum Command {
     Break(BreakArgs),
     /// Lists the locks that are held
     Ls(LsArgs),
-    /// Shows a lock's holder, token and queue, or the wait-for graph
+    /// Shows a lock's holders, tokens and queue, or the wait-for graph
     Show(ShowArgs),
     /// Waits until a lock is free, has a given holder, or has a newer token, without acquiring it
     Wait(WaitArgs),

@@ -104,7 +104,7 @@ fn print_handles(handles: &[Handle], lock: &LockRequest, json: bool) -> std::io:
             object["token"] = json!(handle.fencing_token());
             object["handle"] = handle.to_string().into();
             object["ttl_ms"] = millis(lock.ttl).into();
-            return json::line(&object);
+            return json::line(&json::with_mode(object, lock.mode));
         }
         format!("{}\t{}\t{handle}\n", handle.name(), handle.fencing_token())
     });

@@ -1,15 +1,15 @@
-//! `leasehold ask`: asks the holder of a lock to release it.
+//! `leasehold ask`: asks the holders of a lock to release it.
 
 use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use leasehold::clock::{self, Instant};
+use leasehold::clock;
 use leasehold::{Asked, Connector, Holder, LockView, Locks, Name, Result};
 
 use crate::inspect::pattern;
 use crate::inspect::poll::poll_until;
-use crate::inspect::tracker::is_same_grant;
+use crate::inspect::tracker::GrantKey;
 use crate::lock::connect::connect;
 use crate::lock::process_info::ProcessInfo;
 use crate::output::{json, log, text};
@@ -33,17 +33,18 @@ pub(crate) struct AskArgs {
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = exit::BUSY)]
     pub(crate) conflict_exit_code: u8,
 
-    /// Print the holder that was asked as a JSON object
+    /// Print each holder that was asked as a JSON object
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 const ASK_HELP: &str = "\
 A holder that listens (`run --on-ask`, `hold`, or a program that calls Guard::asked) is notified within a \
-tenth of its TTL, and decides what to do. The request lasts an hour.
+tenth of its TTL, and decides what to do. The request lasts an hour. It goes to all current readers or \
+permit holders, and not to later ones.
 
 Exit codes:
-  0     the request was sent (with -w: that holder no longer has the lock), or the lock is free
+  0     the request was sent (with -w: those asked no longer have the lock), or the lock is free
   64    invalid arguments
   124   the lock was not released in time (see -E)
   125   Leasehold failed, or another library holds the lock
@@ -57,30 +58,44 @@ pub(crate) async fn run(store: &str, args: &AskArgs) -> Result<(String, u8)> {
     let locks = connect(Connector::new(store), deadline, log).await?;
     let (mut output, mut asked, mut code) = (String::new(), Vec::new(), 0);
     for name in pattern::expand(&locks, name).await? {
-        match locks.ask(name.as_bytes(), &args.why).await? {
-            Asked::Asked(holder) => asked.push((name, holder)),
-            Asked::NotHeld => {
-                let text = format!("{name} is free in {}: there is nobody to ask", text::store(&locks));
-                output += &render(args, &name, None, false, text);
-            }
+        let holders = ask(&locks, &name, &args.why).await?;
+        if holders.is_empty() {
+            let text = format!("{name} is free in {}: there is nobody to ask", text::store(&locks));
+            output += &render(args, &name, None, false, text);
+        } else {
+            asked.push((name, holders));
         }
     }
-    for (name, holder) in asked {
+    for (name, holders) in asked {
         let Some(deadline) = deadline else {
-            output += &render(args, &name, Some(&holder), false, describe_request(&name, &holder));
+            for holder in &holders {
+                output += &render(args, &name, Some(holder), false, describe_request(&name, holder));
+            }
             continue;
         };
-        log(&format!("{}; waiting for the release", describe_request(&name, &holder)));
-        let released = wait_for_release(&locks, &name, &holder, deadline).await?;
-        let text = format!(
-            "{} {} {name}",
-            text::holder_with_token(&holder),
-            if released { "no longer holds" } else { "still holds" }
-        );
-        output += &render(args, &name, Some(&holder), released, text);
-        code = if released { code } else { args.conflict_exit_code };
+        for holder in &holders {
+            log(&format!("{}; waiting for the release", describe_request(&name, holder)));
+        }
+        let all_released = |view: &LockView| !holders.iter().any(|holder| still_holds(holder, view));
+        let (view, _) = poll_until(&locks, &name, deadline, all_released).await?;
+        for holder in &holders {
+            let released = !still_holds(holder, &view);
+            let verb = if released { "no longer holds" } else { "still holds" };
+            let text = format!("{} {verb} {name}", text::holder_with_token(holder));
+            output += &render(args, &name, Some(holder), released, text);
+            code = if released { code } else { args.conflict_exit_code };
+        }
     }
     Ok((output, code))
+}
+
+/// Sends the request, and returns the holders that it is addressed to.
+async fn ask(locks: &Locks, name: &Name, why: &str) -> Result<Vec<Holder>> {
+    // Read first: a later view could include holders that joined after the request.
+    let view = locks.show(name.as_bytes()).await?;
+    let Asked::Asked(asked) = locks.ask(name.as_bytes(), why).await? else { return Ok(Vec::new()) };
+    let is_known_group = !asked.mode.is_exclusive() && still_holds(&asked, &view);
+    Ok(if is_known_group { view.holders().cloned().collect() } else { vec![asked] })
 }
 
 /// Describes the request, including whether the holder will notice it.
@@ -93,14 +108,8 @@ fn describe_request(name: &Name, holder: &Holder) -> String {
     }
 }
 
-/// Waits for that holder's grant to end. Returns false on timeout.
-async fn wait_for_release(locks: &Locks, name: &Name, asked: &Holder, deadline: Instant) -> Result<bool> {
-    let (_, released) = poll_until(locks, name, deadline, |view| !still_holds(asked, view)).await?;
-    Ok(released)
-}
-
 fn still_holds(asked: &Holder, view: &LockView) -> bool {
-    view.holder.as_ref().is_some_and(|holder| is_same_grant(asked, holder))
+    view.holders().any(|holder| GrantKey::of(asked) == GrantKey::of(holder))
 }
 
 fn render(args: &AskArgs, name: &Name, holder: Option<&Holder>, gave_up: bool, text: String) -> String {

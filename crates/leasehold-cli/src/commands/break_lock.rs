@@ -8,7 +8,7 @@ use leasehold::{Broken, FencingToken, Holder, Name, Result};
 use serde_json::{Value, json};
 
 use crate::output::json::{self, millis};
-use crate::output::{log, print, text};
+use crate::output::{group, log, print, text};
 use crate::{exit, parse};
 
 #[derive(Args, Debug)]
@@ -47,9 +47,11 @@ the lock passes on two seconds after the delay (later on Consul).
 A holder that is frozen or cut off stops only when its lease expires. If that is more than a minute away, \
 pass it as --delay.
 
+Of several readers or permit holders, only the expected one loses the lock.
+
 Exit codes:
   0     the lock was taken from that holder
-  1     nothing was done: the lock is free or has a different holder
+  1     nothing was done: the lock is free, has a different holder, or several of that owner
   64    invalid arguments
   125   Leasehold failed
 
@@ -68,10 +70,18 @@ const STOP_TIME: Duration = Duration::from_secs(7);
 pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Result<()>, u8)> {
     let name = Name::new(args.name.as_encoded_bytes())?;
     let locks = leasehold::connect(store).await?;
-    let holder = locks.show(name.as_bytes()).await?.holder;
+    let view = locks.show(name.as_bytes()).await?;
+    let matches: Vec<_> = view.holders().filter(|holder| is_expected(args, holder)).collect();
+    if matches.len() > 1 {
+        return Ok((print_ambiguity(args, &name, &matches), exit::MISMATCH));
+    }
+    let expected = matches.first().copied();
+    // The store compares the token again, so a lock that changes hands in between is left alone.
+    let token = args.expect_token.map(FencingToken::new).or_else(|| expected?.token);
+    let holder = expected.or(view.holder.as_ref()).cloned();
     let remaining = holder.as_ref().and_then(|holder| holder.remaining);
     let delay = args.delay.unwrap_or_else(|| safe_delay(remaining).max(MIN_DELAY));
-    let reply = match (expected_token(args, holder.as_ref()), holder) {
+    let reply = match (token, holder) {
         (Some(token), _) => locks.break_lock(name.as_bytes(), token, &args.reason, delay).await?,
         (None, Some(other)) => Broken::HolderChanged(other),
         (None, None) => Broken::NotHeld,
@@ -83,7 +93,9 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
             return Ok((print_result(args, &name, None, &text, json!({})), exit::MISMATCH));
         }
         Broken::HolderChanged(holder) => {
-            let text = format!("nothing was done: {name} is held by {}", text::holder_with_token(&holder));
+            let is_other_group = expected.is_none() && group::holds(&view);
+            let who = if is_other_group { group::describe(&view) } else { text::holder_with_token(&holder) };
+            let text = format!("nothing was done: {name} is held by {who}");
             return Ok((print_result(args, &name, Some(&holder), &text, json!({})), exit::MISMATCH));
         }
     };
@@ -104,7 +116,8 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
     }
     if !free_in.is_zero() {
         let left = text::duration(free_in);
-        log(&format!("nobody gets {name} for {left}, so that the holder can stop; ^C is safe"));
+        let share = if broken.holder.mode.is_exclusive() { "" } else { "its share of " };
+        log(&format!("nobody gets {share}{name} for {left}, so that the holder can stop; ^C is safe"));
     }
     // Finish the break even if the result could not be printed.
     if let Err(error) = broken.pass_on().await {
@@ -113,12 +126,22 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
     Ok((written, 0))
 }
 
-/// The token of the grant to break. The store compares it again, so a lock that changes hands in between is
-/// left alone.
-fn expected_token(args: &BreakArgs, holder: Option<&Holder>) -> Option<FencingToken> {
-    let Some(owner) = &args.expect_owner else { return args.expect_token.map(FencingToken::new) };
-    let holder = holder?;
-    holder.token.filter(|_| holder.record.as_ref().is_some_and(|record| record.owner.as_ref() == Some(owner)))
+fn is_expected(args: &BreakArgs, holder: &Holder) -> bool {
+    match args.expect_token {
+        Some(token) => holder.token == Some(FencingToken::new(token)),
+        None => holder.record.as_ref().is_some_and(|record| record.owner == args.expect_owner),
+    }
+}
+
+fn print_ambiguity(args: &BreakArgs, name: &Name, matches: &[&Holder]) -> std::io::Result<()> {
+    const SHOWN: usize = 5;
+    let tokens: Vec<_> = matches.iter().filter_map(|holder| holder.token).collect();
+    let text = format!(
+        "nothing was done: {} holders of {name} have that owner; choose one with --expect-token: {}",
+        matches.len(),
+        text::list(tokens.iter().map(ToString::to_string), SHOWN)
+    );
+    print_result(args, name, matches.first().copied(), &text, json!({ "tokens": tokens }))
 }
 
 /// How long a holder with `remaining` left on its lease (`None` if unknown) may need to notice a break and

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::exit;
 use crate::inspect::notes::{BreakNote, find_break};
-use crate::output::{json, text};
+use crate::output::{group, json, text};
 
 #[derive(Args, Debug)]
 #[command(after_help = CHECK_HELP)]
@@ -29,7 +29,7 @@ const CHECK_HELP: &str = "\
 The token can become stale right after the check. A resource that compares tokens itself is safer.
 
 Exit codes:
-  0     no newer token was granted
+  0     no newer token was granted, or a current reader or permit holder has this one
   1     the token is stale, was broken (`leasehold break`), or cannot be verified
   64    invalid arguments
   125   Leasehold failed
@@ -42,9 +42,10 @@ pub(crate) async fn run(store: &str, args: &CheckArgs) -> Result<(String, u8)> {
     let locks = leasehold::connect(store).await?;
     let view = locks.show(name.as_bytes()).await?;
     let token = FencingToken::new(args.token);
-    let broken = find_break(&locks, &name, token, view.holder.as_ref()).await?;
+    let broken = find_break(&locks, &view, token).await?;
     let (is_newest, why) = match &broken {
         Some(note) => (false, format!("token {token} of {name} was broken {}", note.describe(&view))),
+        None if group::holds(&view) => evaluate_in_group(&view, token),
         None => evaluate(&view, token),
     };
     let text = if args.json {
@@ -57,6 +58,19 @@ pub(crate) async fn run(store: &str, args: &CheckArgs) -> Result<(String, u8)> {
         format!("{why}\n")
     };
     Ok((text, if is_newest { 0 } else { exit::MISMATCH }))
+}
+
+/// Whether a member of the group has the token, and an explanation. Later members do not make it stale.
+fn evaluate_in_group(view: &LockView, token: FencingToken) -> (bool, String) {
+    let name = &view.name;
+    match view.holders().find(|holder| holder.token == Some(token)) {
+        Some(holder) => {
+            (true, format!("{} holds {name} with token {token}, {}", text::holder_name(holder), holder.mode))
+        }
+        None => {
+            (false, format!("no holder of {name} has token {token}: it is held by {}", group::describe(view)))
+        }
+    }
 }
 
 /// Whether the token is provably the newest, and an explanation.

@@ -63,6 +63,7 @@ Exit codes:
 
 Examples:
   leasehold hold deploy --label 'freeze for the release'
+  leasehold hold catalog --shared
   leasehold hold deploy --parent $$ --detach || exit";
 
 /// With `--detach`, `starter` is the foreground process that waits for the grant.

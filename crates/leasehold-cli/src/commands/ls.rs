@@ -4,13 +4,13 @@ use std::ffi::OsString;
 use std::io::{IsTerminal as _, stdout};
 
 use clap::Args;
-use leasehold::{LockView, Result};
+use leasehold::{Holder, LockView, Result};
 
 use crate::inspect::pattern::Pattern;
 use crate::lock::process_info::ProcessInfo;
-use crate::output::json;
 use crate::output::style::{DIM, WARN, styled, table, width};
 use crate::output::text::{self, escaped};
+use crate::output::{group, json};
 
 #[derive(Args, Debug)]
 #[command(after_help = LS_HELP)]
@@ -19,7 +19,7 @@ pub(crate) struct LsArgs {
     #[arg(default_value = "")]
     pub(crate) pattern: OsString,
 
-    /// Also show tokens and the time left, and do not truncate
+    /// Also show tokens and the time left, list every holder, and do not truncate
     #[arg(short, long)]
     pub(crate) long: bool,
 
@@ -37,6 +37,8 @@ Examples:
 /// The table width when the output is not a terminal.
 const DEFAULT_WIDTH: usize = 80;
 const MIN_COLUMN_WIDTH: usize = 8;
+/// How many holders of one lock are listed without `--long`.
+const MAX_HOLDERS: usize = 10;
 const SHORT: [&str; 6] = ["NAME", "HOLDER", "USER", "HELD", "WAITING", "COMMAND"];
 const LONG: [&str; 9] =
     ["NAME", "HOLDER", "TOKEN", "HELD FOR", "LEFT", "WAITING", "USER", "COMMAND", "LABEL"];
@@ -53,7 +55,7 @@ pub(crate) async fn run(store: &str, args: &LsArgs) -> Result<(String, u8)> {
         return Ok((styled(DIM, format_args!("no Leasehold locks found in {store}")) + "\n", 0));
     }
     let is_terminal = stdout().is_terminal();
-    let mut rows: Vec<_> = found.iter().map(|view| row(view, knows_waiters, args.long)).collect();
+    let mut rows: Vec<_> = found.iter().flat_map(|view| lock_rows(view, knows_waiters, args.long)).collect();
     if !args.long {
         let size = is_terminal
             .then(ratatui_crossterm::crossterm::terminal::window_size)
@@ -71,13 +73,29 @@ pub(crate) async fn run(store: &str, args: &LsArgs) -> Result<(String, u8)> {
     Ok((table(if args.long { &LONG } else { &SHORT }, &rows) + &footer, 0))
 }
 
-fn row(view: &LockView, knows_waiters: bool, is_long: bool) -> Vec<String> {
-    let holder = view.holder.clone().unwrap_or_default();
-    let ProcessInfo { user, command, .. } = ProcessInfo::holder(&holder);
-    let (name, who) = (Some(view.name.to_string()), Some(text::holder_name(&holder)));
+/// One row for an exclusive lock. A group has a summary, followed by its members.
+fn lock_rows(view: &LockView, knows_waiters: bool, is_long: bool) -> Vec<Vec<String>> {
+    let (nobody, waiters) = (Holder::default(), knows_waiters.then_some(view.waiters));
+    if !group::holds(view) {
+        let holder = view.holder.as_ref().unwrap_or(&nobody);
+        return vec![row(view, holder, text::holder_name(holder), waiters, is_long)];
+    }
+    let mut rows = vec![row(view, &nobody, group::summary(view.holders()), waiters, is_long)];
+    let mut holders = view.holders();
+    for holder in holders.by_ref().take(if is_long { usize::MAX } else { MAX_HOLDERS }) {
+        rows.push(row(view, holder, format!("  {}", text::holder_name(holder)), None, is_long));
+    }
+    let more = holders.count();
+    rows.extend((more > 0).then(|| row(view, &nobody, format!("  {more} more (-l)"), None, is_long)));
+    rows
+}
+
+fn row(view: &LockView, holder: &Holder, who: String, waiters: Option<u64>, is_long: bool) -> Vec<String> {
+    let ProcessInfo { user, command, .. } = ProcessInfo::holder(holder);
+    let (name, who) = (Some(view.name.to_string()), Some(who));
     let age = text::age(holder.since_unix_micros, view);
-    let waiters = knows_waiters.then(|| view.waiters.to_string());
-    let label = holder.record.and_then(|record| record.label);
+    let waiters = waiters.map(|waiters| waiters.to_string());
+    let label = holder.record.as_ref().and_then(|record| record.label.clone());
     let [user, command, label] = [user, command, label].map(|text| text.as_deref().map(escaped));
     let cells = if is_long {
         let token = holder.token.map(|token| token.to_string());

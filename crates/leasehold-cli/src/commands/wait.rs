@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::inspect::poll::poll_until;
 use crate::lock::connect::connect;
-use crate::output::{json, log, text};
+use crate::output::{group, json, log, text};
 use crate::{exit, parse};
 
 #[derive(Args, Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct WaitArgs {
     /// The lock
     pub(crate) name: OsString,
 
-    /// Until it is free
+    /// Until nobody holds it
     #[arg(long)]
     pub(crate) free: bool,
 
@@ -77,10 +77,14 @@ fn is_met(args: &WaitArgs, view: &LockView) -> bool {
         return holder.is_none();
     }
     if let Some(who) = &args.held_by {
-        return holder.is_some_and(|holder| is_held_by(holder, who));
+        return view.holders().any(|holder| is_held_by(holder, who));
     }
-    // Prefer the holder's token: later ones may only be reserved for hand-offs within its process.
-    let newest = holder.and_then(|holder| holder.token).or(view.last_token);
+    let newest = if group::holds(view) {
+        view.holders().filter_map(|holder| holder.token).max().max(view.last_token)
+    } else {
+        // Prefer the holder's token: later ones may only be reserved for hand-offs within its process.
+        holder.and_then(|holder| holder.token).or(view.last_token)
+    };
     newest.map(leasehold::FencingToken::get) > args.token_above
 }
 
@@ -101,6 +105,7 @@ fn render(args: &WaitArgs, view: &LockView, knows_waiters: bool, is_met: bool) -
     }
     match &view.holder {
         None => format!("{} is free\n", view.name),
+        Some(_) if group::holds(view) => format!("{} is held by {}\n", view.name, group::describe(view)),
         Some(holder) => {
             let token = holder.token.map_or_else(String::new, |token| format!(" with token {token}"));
             format!("{} is held by {}{token}\n", view.name, text::holder_name(holder))

@@ -49,7 +49,8 @@ pub(crate) struct WatchArgs {
 const WATCH_HELP: &str = "\
 Each poll costs as much as `leasehold ls`, and locks held only between two polls are missed. Polling cannot \
 show whether a lock was released, so one that becomes free is reported as `ended`. If its lease was seen \
-running out, it is reported as `expired` or `taken over`.
+running out, it is reported as `expired` or `taken over`. Readers and permit holders that come and go while \
+others hold the lock are reported as `joined`, and `left` or `lapsed`.
 
 Exit codes:
   0     the --for or --count limit was reached
@@ -125,10 +126,10 @@ impl Printer {
             return json::line(&event::json(event, self.knows_waiters));
         }
         let style = match event.kind {
-            EventKind::Acquired => GOOD,
+            EventKind::Acquired | EventKind::Joined => GOOD,
             EventKind::PassedOn => WARN,
-            EventKind::TakenOver | EventKind::Expired => BAD,
-            EventKind::Held | EventKind::Ended | EventKind::Waiters => Style::new(),
+            EventKind::TakenOver | EventKind::Expired | EventKind::Lapsed => BAD,
+            EventKind::Held | EventKind::Ended | EventKind::Left | EventKind::Waiters => Style::new(),
         };
         text_line(
             event.wall,

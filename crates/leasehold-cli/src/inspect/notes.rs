@@ -12,6 +12,8 @@ const ASK_KIND: &str = "ask";
 
 /// The metadata key for the claim that a request is addressed to.
 const CLAIM_KEY: &str = "claim";
+/// The metadata key for the largest token among several addressees.
+const UP_TO_TOKEN_KEY: &str = "up-to-token";
 
 /// The kind of note that records a break.
 const BREAK_KIND: &str = "break";
@@ -79,22 +81,20 @@ pub(crate) async fn last_break(locks: &Locks, name: &Name) -> Result<Option<Brea
     Ok(locks.note(name.as_bytes(), BREAK_KIND).await?.map(BreakNote::from))
 }
 
-/// The break that ended the grant with this token, if any. `holder` is the current holder. At most one round
-/// trip.
+/// The break that ended the grant with this token, if any. At most one round trip.
 pub(crate) async fn find_break(
     locks: &Locks,
-    name: &Name,
+    view: &LockView,
     token: FencingToken,
-    holder: Option<&Holder>,
 ) -> Result<Option<BreakNote>> {
-    // During the delay the breaker appears as the holder, and its note may not have been written yet.
-    let breaker = holder.and_then(|holder| {
+    // During the delay the breaker appears as a holder, and its note may not have been written yet.
+    let breaker = view.holders().find_map(|holder| {
         let (record, since_unix_micros) = (holder.record.clone()?, holder.since_unix_micros);
         Some(BreakNote { record, since_unix_micros }).filter(|note| note.has_token(token))
     });
     match breaker {
         Some(note) => Ok(Some(note)),
-        None => Ok(last_break(locks, name).await?.filter(|note| note.has_token(token))),
+        None => Ok(last_break(locks, &view.name).await?.filter(|note| note.has_token(token))),
     }
 }
 
@@ -102,18 +102,27 @@ pub(crate) async fn find_break(
 pub(crate) async fn find_breaker(locks: Locks, name: Name, token: FencingToken) -> Option<(Name, BreakNote)> {
     let lookup = async {
         let view = locks.show(name.as_bytes()).await?;
-        find_break(&locks, &name, token, view.holder.as_ref()).await
+        find_break(&locks, &view, token).await
     };
     let deadline = leasehold::clock::now().plus(LOOKUP_TIMEOUT);
     let note = leasehold::clock::timeout_at(deadline, lookup).await?.ok()??;
     Some((name, note))
 }
 
-/// The pending release request for this holder, if any. One round trip.
-pub(crate) async fn pending_ask(locks: &Locks, name: &Name, holder: &Holder) -> Result<Option<Note>> {
-    let Some(id) = holder.id else { return Ok(None) };
-    let note = locks.note(name.as_bytes(), ASK_KIND).await?;
-    Ok(note.filter(|note| note.record.metadata.get(CLAIM_KEY) == Some(&id.to_string())))
+/// The pending release request for any of the holders. At most one round trip.
+pub(crate) async fn pending_ask(locks: &Locks, view: &LockView) -> Result<Option<Note>> {
+    if view.holders().all(|holder| holder.id.is_none()) {
+        return Ok(None);
+    }
+    let note = locks.note(view.name.as_bytes(), ASK_KIND).await?;
+    Ok(note.filter(|note| view.holders().any(|holder| is_addressed_to(note, holder))))
+}
+
+fn is_addressed_to(note: &Note, holder: &Holder) -> bool {
+    let metadata = &note.record.metadata;
+    let up_to = metadata.get(UP_TO_TOKEN_KEY).and_then(|token| token.parse().ok());
+    holder.id.is_some_and(|id| metadata.get(CLAIM_KEY) == Some(&id.to_string()))
+        || holder.token.zip(up_to).is_some_and(|(token, up_to)| token.get() <= up_to)
 }
 
 /// The requester and the reason, safe to print.

@@ -25,8 +25,8 @@ pub(crate) async fn poll_until(
         if clock::now() >= deadline {
             return Ok((view, false));
         }
-        // Poll no later than when the lease would expire.
-        let ends = view.holder.as_ref().and_then(|holder| holder.remaining).unwrap_or(MAX_INTERVAL);
+        // Poll no later than when a lease would expire.
+        let ends = view.holders().filter_map(|holder| holder.remaining).min().unwrap_or(MAX_INTERVAL);
         let again = clock::now().plus((pause / 2 + clock::jitter(pause / 2)).min(ends.max(MIN_INTERVAL)));
         clock::sleep_until(again.min(deadline)).await;
         pause = (pause * 2).min(MAX_INTERVAL);

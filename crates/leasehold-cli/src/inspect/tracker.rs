@@ -1,10 +1,10 @@
 //! Infers events from successive snapshots of the held locks, for `watch` and `top`. Does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use leasehold::clock::Instant;
-use leasehold::{Holder, LockView, Name};
+use leasehold::{ClaimId, FencingToken, Holder, LockView, Name};
 
 /// The result of one poll.
 #[derive(Debug)]
@@ -21,18 +21,56 @@ pub(crate) struct Snapshot {
 #[derive(Clone, Debug)]
 pub(crate) struct TrackedLock {
     pub(crate) name: Name,
-    pub(crate) holder: Holder,
+    /// By token, and never empty.
+    pub(crate) members: Vec<TrackedHolder>,
     pub(crate) waiters: u64,
+}
+
+impl TrackedLock {
+    /// `old` is the same lock in the previous snapshot.
+    fn new(view: LockView, at: Instant, old: Option<&Self>) -> Self {
+        let known: HashMap<_, _> =
+            members(old).iter().map(|seen| (GrantKey::of(&seen.holder), seen.longest)).collect();
+        let members = view.holder.into_iter().chain(view.other_holders).map(|holder| {
+            let longest =
+                holder.remaining.max(known.get(&GrantKey::of(&holder)).copied()).unwrap_or_default();
+            TrackedHolder { holder, at, longest }
+        });
+        Self { name: view.name, members: members.collect(), waiters: view.waiters }
+    }
+
+    pub(crate) fn holders(&self) -> impl Iterator<Item = &Holder> {
+        self.members.iter().map(|seen| &seen.holder)
+    }
+
+    pub(crate) fn oldest(&self) -> &Holder {
+        &self.members[0].holder
+    }
+
+    pub(crate) fn next_to_expire(&self) -> &TrackedHolder {
+        self.members.iter().min_by_key(|seen| seen.expiry()).unwrap_or(&self.members[0])
+    }
+}
+
+/// The last known state of a grant.
+#[derive(Clone, Debug)]
+pub(crate) struct TrackedHolder {
+    pub(crate) holder: Holder,
     /// The time just before the request. Counting from here never overestimates the remaining lease.
     pub(crate) at: Instant,
     /// The longest remaining lease seen for this grant, which approximates its TTL.
     pub(crate) longest: Duration,
 }
 
-impl TrackedLock {
+impl TrackedHolder {
     /// The remaining lease, assuming no renewal since the snapshot.
     pub(crate) fn left(&self, now: Instant) -> Option<Duration> {
         Some(self.holder.remaining?.saturating_sub(now.since(self.at)))
+    }
+
+    /// When the lease expires, assuming no renewal since the snapshot.
+    pub(crate) fn expiry(&self) -> Instant {
+        self.holder.remaining.map_or(Instant::FAR, |left| self.at.plus(left))
     }
 
     /// Whether the lease was seen running down and was due to expire by `by`. A lease that is being renewed
@@ -57,6 +95,12 @@ pub(crate) enum EventKind {
     Ended,
     /// No longer held, because the lease expired.
     Expired,
+    /// A reader or permit holder was added to others.
+    Joined,
+    /// A reader or permit holder other than the last is gone.
+    Left,
+    /// Like `Left`, because its lease expired.
+    Lapsed,
     /// Only the number of waiters changed.
     Waiters,
 }
@@ -97,47 +141,35 @@ impl Tracker {
         let Snapshot { ended, wall, found } = snapshot;
         let mut before = std::mem::take(&mut self.locks);
         let mut events = Vec::new();
-        let mut emit = |name: &Name, kind, old: Option<&TrackedLock>, new: Option<&TrackedLock>| {
-            events.push(Event {
+        let is_first = !self.has_snapshot;
+        let mut compare = |name: &Name, old: Option<&TrackedLock>, new: Option<&TrackedLock>| {
+            let [waiters_before, waiters] = [old, new].map(|lock| lock.map_or(0, |lock| lock.waiters));
+            let (old, new) = (members(old), members(new));
+            let mut changes = holder_changes(old, new, ended);
+            if changes.is_empty() && waiters != waiters_before {
+                changes.push((EventKind::Waiters, old.first(), new.first()));
+            }
+            events.extend(changes.into_iter().map(|(kind, old, new)| Event {
                 wall,
                 name: name.clone(),
-                kind,
+                kind: if is_first { EventKind::Held } else { kind },
                 before: old.map(|seen| seen.holder.clone()),
                 holder: new.map(|seen| seen.holder.clone()),
-                waiters_before: old.map_or(0, |seen| seen.waiters),
-                waiters: new.map_or(0, |seen| seen.waiters),
-            });
+                waiters_before,
+                waiters,
+            }));
         };
         for (at, view) in found {
-            let Some(holder) = view.holder else { continue };
-            let longest = holder.remaining.unwrap_or_default();
-            let mut new = TrackedLock { name: view.name, holder, waiters: view.waiters, at, longest };
-            match before.remove(&new.name) {
-                None if self.locks.contains_key(&new.name) => continue,
-                None => {
-                    let kind = if self.has_snapshot { EventKind::Acquired } else { EventKind::Held };
-                    emit(&new.name, kind, None, Some(&new));
-                }
-                Some(old) if is_same_grant(&old.holder, &new.holder) => {
-                    new.longest = new.longest.max(old.longest);
-                    if new.waiters != old.waiters {
-                        emit(&new.name, EventKind::Waiters, Some(&old), Some(&new));
-                    }
-                }
-                Some(old) => {
-                    let kind = if old.expired(ended) { EventKind::TakenOver } else { EventKind::PassedOn };
-                    emit(&new.name, kind, Some(&old), Some(&new));
-                }
+            if view.holder.is_none() || self.locks.contains_key(&view.name) {
+                continue;
             }
+            let old = before.remove(&view.name);
+            let new = TrackedLock::new(view, at, old.as_ref());
+            compare(&new.name, old.as_ref(), Some(&new));
             self.locks.insert(new.name.clone(), new);
         }
         for (name, old) in &before {
-            emit(
-                name,
-                if old.expired(ended) { EventKind::Expired } else { EventKind::Ended },
-                Some(old),
-                None,
-            );
+            compare(name, Some(old), None);
         }
         self.has_snapshot = true;
         events.sort_by(|one, other| one.name.cmp(&other.name));
@@ -158,18 +190,67 @@ impl Tracker {
     }
 }
 
-/// Whether both describe the same grant. Locks of other libraries have no claim id and are compared by token
-/// and value.
-pub(crate) fn is_same_grant(one: &Holder, other: &Holder) -> bool {
-    match (one.id, other.id) {
-        (None, None) => (one.token, &one.foreign) == (other.token, &other.foreign),
-        (one, other) => one == other,
+fn members(lock: Option<&TrackedLock>) -> &[TrackedHolder] {
+    lock.map_or(&[], |lock| &lock.members)
+}
+
+/// An event with its previous and its new holder.
+type Change<'a> = (EventKind, Option<&'a TrackedHolder>, Option<&'a TrackedHolder>);
+
+/// Departures, then hand-offs, then arrivals. Each holder that came or went appears once.
+fn holder_changes<'a>(old: &'a [TrackedHolder], new: &'a [TrackedHolder], now: Instant) -> Vec<Change<'a>> {
+    let (gone, added) = (difference(old, new), difference(new, old));
+    // Permits pass on one by one. Otherwise the lock changes hands only if no holder stays.
+    let is_semaphore = old.iter().chain(new).all(|seen| seen.holder.mode.permits() > 0);
+    let max_hand_offs = if is_semaphore { usize::MAX } else { usize::from(gone.len() == old.len()) };
+    let hand_offs = max_hand_offs.min(gone.len()).min(added.len());
+    let (departed, from) = gone.split_at(gone.len() - hand_offs);
+    let (to, arrived) = added.split_at(hand_offs);
+    let mut changes = Vec::new();
+    for (index, &seen) in departed.iter().enumerate() {
+        let frees_lock = new.is_empty() && index + 1 == departed.len();
+        let kind = match (frees_lock, seen.expired(now)) {
+            (true, true) => EventKind::Expired,
+            (true, false) => EventKind::Ended,
+            (false, true) => EventKind::Lapsed,
+            (false, false) => EventKind::Left,
+        };
+        changes.push((kind, Some(seen), None));
+    }
+    for (&from, &to) in from.iter().zip(to) {
+        let kind = if from.expired(now) { EventKind::TakenOver } else { EventKind::PassedOn };
+        changes.push((kind, Some(from), Some(to)));
+    }
+    for (index, &seen) in arrived.iter().enumerate() {
+        let kind = if old.is_empty() && index == 0 { EventKind::Acquired } else { EventKind::Joined };
+        changes.push((kind, None, Some(seen)));
+    }
+    changes
+}
+
+/// The grants in `all` that are not in `except`.
+fn difference<'a>(all: &'a [TrackedHolder], except: &[TrackedHolder]) -> Vec<&'a TrackedHolder> {
+    let except: HashSet<_> = except.iter().map(|seen| GrantKey::of(&seen.holder)).collect();
+    all.iter().filter(|seen| !except.contains(&GrantKey::of(&seen.holder))).collect()
+}
+
+/// Identifies a grant across snapshots.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(crate) enum GrantKey<'a> {
+    Claim(ClaimId),
+    /// Locks of other libraries have no claim id, and are compared by token and value.
+    Foreign(Option<FencingToken>, Option<&'a str>),
+}
+
+impl<'a> GrantKey<'a> {
+    pub(crate) fn of(holder: &'a Holder) -> Self {
+        holder.id.map_or(Self::Foreign(holder.token, holder.foreign.as_deref()), Self::Claim)
     }
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use leasehold::{ClaimId, FencingToken, Record};
+    use leasehold::{Mode, Record};
 
     use super::*;
 
@@ -316,7 +397,7 @@ pub(crate) mod tests {
     fn lease_without_expiry_never_expires() {
         let mut tracker = Tracker::default();
         tracker.update(snapshot(0, [held("a", 1, None, 0)]));
-        assert_eq!(tracker.get(&Name::new("a").unwrap()).unwrap().left(at(99)), None);
+        assert_eq!(tracker.get(&Name::new("a").unwrap()).unwrap().next_to_expire().left(at(99)), None);
         assert_eq!(summaries(&tracker.update(snapshot(900_000, []))), ["Ended a 1>0 0>0"]);
     }
 
@@ -375,10 +456,50 @@ pub(crate) mod tests {
     fn remaining_lease_counts_from_before_the_request() {
         let mut tracker = Tracker::default();
         tracker.update(snapshot(0, [held("a", 1, 3000, 0)]));
-        let seen = tracker.held().next().unwrap();
+        let seen = tracker.held().next().unwrap().next_to_expire();
         assert_eq!(seen.left(at(0)), Some(Duration::from_secs(3)));
         assert_eq!(seen.left(at(1000)), Some(Duration::from_secs(2)));
         assert_eq!(seen.left(at(90_000)), Some(Duration::ZERO));
         assert_eq!(seen.longest, Duration::from_secs(3));
+    }
+
+    /// The lock `a`, with the number and remaining lease of each holder.
+    fn group(mode: Mode, members: impl IntoIterator<Item = (u8, u64)>) -> LockView {
+        let holders = members.into_iter().map(|(who, left_ms)| {
+            let mut holder = held("a", who, left_ms, 0).holder.unwrap();
+            holder.mode = mode;
+            holder
+        });
+        LockView::free(Name::new("a").unwrap()).with_holders(holders.collect())
+    }
+
+    #[test]
+    fn each_member_of_a_group_is_reported_once() {
+        let permit = Mode::Permit { count: 1, of: 3 };
+        let mut tracker = Tracker::default();
+        for (mode, holders, expected) in [
+            (Mode::Shared, &[1, 2][..], "Held a 0>1, Held a 0>2"),
+            (Mode::Shared, &[1, 2], ""),
+            (Mode::Shared, &[2, 3], "Left a 1>0, Joined a 0>3"),
+            (Mode::Exclusive, &[4], "Left a 2>0, PassedOn a 3>4"),
+            (permit, &[5, 6], "PassedOn a 4>5, Joined a 0>6"),
+            (permit, &[5, 7], "PassedOn a 6>7"),
+            (permit, &[], "Left a 5>0, Ended a 7>0"),
+            (permit, &[8, 9], "Acquired a 0>8, Joined a 0>9"),
+        ] {
+            let view = group(mode, holders.iter().map(|&who| (who, 30_000)));
+            let events = tracker.update(snapshot(0, [view]));
+            assert_eq!(summaries(&events).join(", ").replace(" 0>0", ""), expected);
+        }
+    }
+
+    #[test]
+    fn each_member_of_a_group_has_its_own_lease() {
+        let mut tracker = Tracker::default();
+        tracker.update(snapshot(0, [group(Mode::Shared, [(1, 30_000), (2, 3000), (3, 900)])]));
+        tracker.update(snapshot(2500, [group(Mode::Shared, [(1, 30_000), (2, 500), (3, 900)])]));
+        assert_eq!(tracker.held().next().unwrap().next_to_expire().expiry(), at(3000));
+        let events = tracker.update(snapshot(5000, [group(Mode::Shared, [(1, 30_000)])]));
+        assert_eq!(summaries(&events), ["Lapsed a 2>0 0>0", "Left a 3>0 0>0"]);
     }
 }

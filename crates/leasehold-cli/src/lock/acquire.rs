@@ -1,11 +1,12 @@
 //! Acquires locks on behalf of `run`, `hold` and `acquire`.
 
+use std::mem::discriminant;
 use std::os::fd::OwnedFd;
 use std::pin::pin;
 use std::time::Duration;
 
 use leasehold::clock::{self, Instant};
-use leasehold::{Connector, Error, ErrorKind, GuardSet, Holder, Locks, MutexSet, Name};
+use leasehold::{Connector, Error, ErrorKind, GuardSet, Holder, LockView, Locks, Mode, MutexSet, Name};
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::connect::connect;
@@ -14,7 +15,7 @@ use super::reporter::Reporter;
 use super::request::{LockRequest, WaitLimit};
 use crate::child::{self, SignalEvent, Signals};
 use crate::exit::{self, ExitStatus};
-use crate::output::text;
+use crate::output::{group, text};
 use crate::telemetry::prometheus::{MAX_LABELS, lock_label};
 
 const FIND_HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -99,7 +100,8 @@ async fn connect_and_lock(
         );
         return Err(Error::invalid(message).on_store(&locks.location()));
     }
-    let mutex = locks.all(lock.names.iter().map(Name::as_bytes)).options(lock.options.clone());
+    let mutex =
+        locks.all(lock.names.iter().map(Name::as_bytes)).options(lock.options.clone()).mode(lock.mode);
     let was_busy = match mutex.try_lock().await {
         Ok(Some(guard)) => return Ok((locks, Some(guard))),
         Ok(None) => true,
@@ -107,7 +109,7 @@ async fn connect_and_lock(
         Err(error) => return Err(error),
     };
     if lock.wait_limit != WaitLimit::None {
-        enclosing.check_deadlock(&locks, &lock.names).await?;
+        enclosing.check_deadlock(&locks, lock).await?;
         let deadline = lock.deadline(started);
         match Box::pin(wait(&locks, mutex, lock, deadline, reporter)).await {
             Ok(Some(guard)) => return Ok((locks, Some(guard))),
@@ -137,7 +139,7 @@ async fn wait(
 ) -> Result<Option<GuardSet>, Error> {
     let (name, holder, description) = find_holder(locks, lock).await;
     reporter.waiting(holder.as_ref(), format!("waiting for {name}, held by {description}"));
-    let mut reported = holder.and_then(|holder| holder.id);
+    let mut reported = holder.unwrap_or_default();
     let (sender, mut tickets) = unbounded_channel();
     let mutex = mutex.on_wait(move |ticket| drop(sender.send(ticket.clone())));
     let mut granted = pin!(async {
@@ -152,14 +154,19 @@ async fn wait(
             granted = &mut granted => return granted,
             Some(ticket) = tickets.recv() => ticket,
         };
-        if let Some(holder) = ticket.holder().filter(|holder| holder.id.is_some() && holder.id != reported) {
-            reported = holder.id;
-            reporter.waiting(
-                Some(holder),
-                format!("waiting for {}, now held by {}", ticket.name, text::holder_with_label(holder)),
-            );
+        if let Some(holder) = ticket.holder().filter(|holder| is_change(&reported, holder)) {
+            reported.clone_from(holder);
+            let who = text::holder_with_label(holder) + &text::mode_suffix(holder.mode);
+            reporter.waiting(Some(holder), format!("waiting for {}, now held by {who}", ticket.name));
         }
     }
+}
+
+/// A ticket names any one member of a group, so another member does not imply a change.
+fn is_change(reported: &Holder, holder: &Holder) -> bool {
+    let is_same_group =
+        !holder.mode.is_exclusive() && discriminant(&holder.mode) == discriminant(&reported.mode);
+    holder.id.is_some() && holder.id != reported.id && !is_same_group
 }
 
 /// Makes the locks visible to `ls` on stores that list them only after a renewal. A failure merely delays
@@ -176,12 +183,23 @@ async fn find_holder(locks: &Locks, lock: &LockRequest) -> (String, Option<Holde
     let (until, store) = (clock::now().plus(FIND_HOLDER_TIMEOUT), text::store(locks));
     for name in &lock.names {
         let Some(Ok(view)) = clock::timeout_at(until, locks.show(name.as_bytes())).await else { break };
-        if let Some(holder) = &view.holder {
-            let age = text::age(holder.since_unix_micros, &view);
-            let age = age.map_or_else(String::new, |age| format!(" for {}", text::brief(age)));
-            let description = format!("{}{age} ({store})", text::holder_with_label(holder));
-            return (name.to_string(), view.holder, description);
+        if let Some(obstacle) = describe_obstacle(&view, lock.mode) {
+            return (name.to_string(), view.holder, format!("{obstacle} ({store})"));
         }
     }
     (text::names(&lock.names), None, format!("another process ({store})"))
+}
+
+/// Describes the holders, if a claim of this mode has to wait.
+fn describe_obstacle(view: &LockView, mode: Mode) -> Option<String> {
+    let holder = view.holder.as_ref()?;
+    if !group::holds(view) {
+        let age = text::age(holder.since_unix_micros, view);
+        let age = age.map_or_else(String::new, |age| format!(" for {}", text::brief(age)));
+        Some(text::holder_with_label(holder) + &age)
+    } else if mode.can_join(view.holders().map(|holder| holder.mode)) {
+        (view.waiters > 0).then(|| format!("{}, with {} in the queue", group::describe(view), view.waiters))
+    } else {
+        Some(group::describe(view))
+    }
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 use leasehold::clock::Instant;
-use leasehold::{LockOptions, MAX_RECORD_BYTES, Name, Owner, Record};
+use leasehold::store::MAX_PERMITS;
+use leasehold::{LockOptions, MAX_RECORD_BYTES, Mode, Name, Owner, Record};
 
 use super::process_info::ProcessInfo;
 use crate::{exit, parse};
@@ -17,6 +18,9 @@ pub(crate) struct LockArgs {
     /// The lock name: 1 to 512 bytes, compared exactly. Several locks are acquired together or not at all
     #[arg(required = true, value_name = "NAME")]
     pub(crate) names: Vec<OsString>,
+
+    #[command(flatten)]
+    mode: ModeArgs,
 
     /// Give up immediately if the lock is held
     #[arg(short, long, conflicts_with = "wait")]
@@ -58,6 +62,32 @@ pub(crate) struct LockArgs {
     pub(crate) meta: Vec<(String, String)>,
 }
 
+#[derive(Args, Debug)]
+struct ModeArgs {
+    /// Hold the lock as a reader: together with others that use --shared, and with nobody else
+    #[arg(long, conflicts_with = "permits")]
+    shared: bool,
+
+    /// Take one of N permits, so that at most N hold the lock at a time. Use the same N everywhere
+    #[arg(long, value_name = "N", value_parser = permits, allow_negative_numbers = true)]
+    permits: Option<u32>,
+}
+
+impl ModeArgs {
+    fn mode(&self) -> Mode {
+        match self.permits {
+            Some(of) => Mode::Permit { count: 1, of },
+            None if self.shared => Mode::Shared,
+            None => Mode::Exclusive,
+        }
+    }
+}
+
+fn permits(text: &str) -> Result<u32, String> {
+    let limit = text.parse().ok().filter(|limit| (1..=MAX_PERMITS).contains(limit));
+    limit.ok_or_else(|| format!("expected the number of holders to allow at a time, from 1 to {MAX_PERMITS}"))
+}
+
 /// How long to wait for the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitLimit {
@@ -83,6 +113,7 @@ pub(crate) const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
 pub(crate) struct LockRequest {
     /// Without duplicates, in the order given.
     pub(crate) names: Vec<Name>,
+    pub(crate) mode: Mode,
     pub(crate) wait_limit: WaitLimit,
     /// Whether to wait for an unreachable store too.
     pub(crate) waits_for_store: bool,
@@ -122,6 +153,7 @@ impl LockRequest {
         let waits_for_store = wait_limit != WaitLimit::None && args.wait.is_some();
         Ok(Self {
             names,
+            mode: args.mode.mode(),
             wait_limit,
             waits_for_store,
             busy_code: if args.quiet_if_busy { 0 } else { args.conflict_exit_code },

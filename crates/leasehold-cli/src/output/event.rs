@@ -21,6 +21,9 @@ pub(crate) fn word(kind: EventKind) -> &'static str {
         EventKind::TakenOver => "taken over",
         EventKind::Ended => "ended",
         EventKind::Expired => "expired",
+        EventKind::Joined => "joined",
+        EventKind::Left => "left",
+        EventKind::Lapsed => "lapsed",
         EventKind::Waiters => "waiting",
     }
 }
@@ -29,9 +32,11 @@ pub(crate) fn details(event: &Event) -> String {
     let before = event.before.as_ref().map(describe_holder).unwrap_or_default();
     let holder = event.holder.as_ref().map(describe_holder).unwrap_or_default();
     let mut text = match event.kind {
-        EventKind::Held | EventKind::Acquired => format!("by {holder}"),
+        EventKind::Held | EventKind::Acquired | EventKind::Joined => format!("by {holder}"),
         EventKind::PassedOn | EventKind::TakenOver => format!("from {before} to {holder}"),
-        EventKind::Ended | EventKind::Expired => format!("was held by {before}"),
+        EventKind::Ended | EventKind::Expired | EventKind::Left | EventKind::Lapsed => {
+            format!("was held by {before}")
+        }
         EventKind::Waiters => return format!("{}, {} before", event.waiters, event.waiters_before),
     };
     if matches!(event.kind, EventKind::PassedOn | EventKind::TakenOver) && !event.is_direct() {
@@ -43,11 +48,11 @@ pub(crate) fn details(event: &Event) -> String {
     text
 }
 
-/// The holder with its label and token.
+/// The holder with its label, token and mode.
 fn describe_holder(holder: &Holder) -> String {
     let mut text = text::holder_with_label(holder);
     if let Some(token) = holder.token {
-        let _ = write!(text, " (token {token})");
+        let _ = write!(text, " (token {token}{})", text::mode_suffix(holder.mode));
     }
     text
 }
@@ -61,6 +66,9 @@ pub(crate) fn json(event: &Event, knows_waiters: bool) -> Value {
         EventKind::TakenOver => "taken_over",
         EventKind::Ended => "ended",
         EventKind::Expired => "expired",
+        EventKind::Joined => "joined",
+        EventKind::Left => "left",
+        EventKind::Lapsed => "lapsed",
         EventKind::Waiters => "waiters",
     };
     let mut object = json::merged(base_json(name, event.wall), json::named(&event.name, "name"));

@@ -3,9 +3,10 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use leasehold::{Holder, LockView, Name, Record, Waiter};
+use leasehold::{Holder, LockView, Mode, Name, Record, Waiter};
 use serde_json::{Value, json};
 
+use super::group;
 use super::text::{self, escaped};
 use crate::lock::process_info::{ProcessInfo, user_metadata};
 
@@ -14,6 +15,9 @@ pub(crate) fn lock(view: &LockView, knows_waiters: bool) -> Value {
     let mut object = named(&view.name, "name");
     object["held"] = view.holder.is_some().into();
     object["holder"] = view.holder.as_ref().map(holder).into();
+    if group::holds(view) {
+        object["holders"] = view.holders().map(holder).collect();
+    }
     object["last_token"] = json!(view.last_token);
     object["waiters"] = knows_waiters.then_some(view.waiters).into();
     object
@@ -49,6 +53,14 @@ pub(crate) fn merged(mut object: Value, more: Value) -> Value {
     object
 }
 
+/// Adds the field `mode`, unless it is exclusive.
+pub(crate) fn with_mode(mut object: Value, mode: Mode) -> Value {
+    if !mode.is_exclusive() {
+        object["mode"] = json!(mode);
+    }
+    object
+}
+
 pub(crate) fn lines(objects: impl IntoIterator<Item = Value>) -> String {
     objects.into_iter().fold(String::new(), |text, object| text + &line(&object))
 }
@@ -78,7 +90,7 @@ pub(crate) fn holder(holder: &Holder) -> Value {
         "claim": holder.id.map(|id| id.to_string()),
         "foreign": holder.foreign,
     });
-    merged(record_fields(holder.record.as_ref()), fields)
+    merged(record_fields(holder.record.as_ref()), with_mode(fields, holder.mode))
 }
 
 fn waiter(waiter: &Waiter, position: u64, view: &LockView) -> Value {
@@ -88,7 +100,7 @@ fn waiter(waiter: &Waiter, position: u64, view: &LockView) -> Value {
         "waiting_ms": text::age(waiter.since_unix_micros, view).map(millis),
         "claim": waiter.id.to_string(),
     });
-    merged(record_fields(waiter.record.as_ref()), fields)
+    merged(record_fields(waiter.record.as_ref()), with_mode(fields, waiter.mode))
 }
 
 /// The fields that holders and waiters have in common.

@@ -1,6 +1,7 @@
 //! Formatting and printing.
 
 pub(crate) mod event;
+pub(crate) mod group;
 pub(crate) mod json;
 pub(crate) mod style;
 pub(crate) mod text;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leasehold::{Escaped, Holder, LockView, Locks, Name, Record, Waiter};
+use leasehold::{Escaped, Holder, LockView, Locks, Mode, Name, Record, Waiter};
 
 use crate::lock::process_info::ProcessInfo;
 
@@ -78,8 +78,21 @@ pub(crate) fn rough(span: Duration) -> String {
 /// Lists names for a message.
 pub(crate) fn names(names: &[Name]) -> String {
     const SHOWN: usize = 20;
-    let shown = names.iter().take(SHOWN).map(Name::to_string).collect::<Vec<_>>().join(", ");
-    if names.len() > SHOWN { format!("{shown} and {} more", names.len() - SHOWN) } else { shown }
+    list(names.iter().map(Name::to_string), SHOWN)
+}
+
+/// Lists at most `max` items, and counts the rest.
+pub(crate) fn list(mut items: impl Iterator<Item = String>, max: usize) -> String {
+    let shown = items.by_ref().take(max).collect::<Vec<_>>().join(", ");
+    match items.count() {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+/// A comma and the mode, unless it is exclusive.
+pub(crate) fn mode_suffix(mode: Mode) -> String {
+    if mode.is_exclusive() { String::new() } else { format!(", {mode}") }
 }
 
 /// Formats a duration to the millisecond, or to the second from one minute up.

@@ -8,7 +8,8 @@ use crate::common::{LEASEHOLD, TestEnv, text};
 #[test]
 fn help_completions_and_manual_list_every_run_option() {
     let options = "--nonblock --wait --conflict-exit-code --ttl --kill-after --hold-at-least --on-lost \
-                   --label --owner --meta --quiet-if-busy --status-fd --json --store -n -w -E -k -c";
+                   --label --owner --meta --quiet-if-busy --status-fd --json --store -n -w -E -k -c \
+                   --shared --permits";
     let stdout_of = |arguments: &[&str]| {
         let output = Command::new(LEASEHOLD).args(arguments).output().unwrap();
         assert_eq!(output.status.code(), Some(0), "{output:?}");
@@ -22,6 +23,7 @@ fn help_completions_and_manual_list_every_run_option() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = stdout_of(&["completions", shell]);
         assert!(script.contains("hold-at-least") && script.contains("doctor"), "{shell}");
+        assert!(script.contains("shared") && script.contains("permits"), "{shell}");
     }
     assert!(stdout_of(&["man"]).contains(".TH leasehold 1"));
     let dir = tempfile::tempdir().unwrap();
@@ -59,7 +61,7 @@ fn help_lists_every_option_and_exit_code() {
         ("break", &["--expect-token", "--reason", "--delay", "--json", "Exit codes"]),
         ("ask", &["--why", "--wait", "-w", "--conflict-exit-code", "--json", "124"]),
         ("run", &["--once-per", "--slot", "--retry-failed", "--on-ask", "LEASEHOLD_ASK_WHY"]),
-        ("hold", &["--on-ask"]),
+        ("hold", &["--on-ask", "--shared", "--permits"]),
     ] {
         let output = Command::new(LEASEHOLD).args([verb, "--help"]).output().unwrap();
         let help = text(&output.stdout);

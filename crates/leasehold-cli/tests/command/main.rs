@@ -20,6 +20,7 @@ mod large_listings;
 mod limits;
 mod listing;
 mod metrics;
+mod modes;
 mod names;
 mod nested;
 mod once;

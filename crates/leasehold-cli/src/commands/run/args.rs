@@ -36,8 +36,8 @@ pub(crate) struct RunArgs {
     #[arg(short = 'o', long)]
     pub(crate) leave_running: bool,
 
-    /// If enclosing runs already hold all the locks, run the command under them. They must use this version
-    /// of Leasehold, without --leave-running
+    /// If enclosing runs already hold all the locks, exclusively or in the same mode, run the command under
+    /// them. They must use this version of Leasehold, without --leave-running
     #[arg(long, conflicts_with_all = ["once_per", "max_time"])]
     pub(crate) reentrant: bool,
 
@@ -110,6 +110,8 @@ Examples:
   leasehold run nightly-backup -- ./backup.sh
   leasehold run -w 10s --ttl 1m deploy -- make deploy
   leasehold run account:3 account:17 -- ./transfer.sh
+  leasehold run --permits 4 resize -- ./resize.sh
+  leasehold run --shared catalog -- ./export.sh
   leasehold run --explain --ttl 10s deploy -- make deploy
   leasehold run -q --once-per 1day --time-zone local nightly-backup -- ./backup.sh
   leasehold run -n --quiet-if-busy report -c 'make-report > report.tmp && mv report.tmp report'";

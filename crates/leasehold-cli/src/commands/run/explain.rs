@@ -36,6 +36,7 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
         ("on loss", on_loss(policy)),
         ("crash", format!("others wait up to {}, plus the store's own delay", text::duration(lock.ttl))),
     ];
+    rows.extend((!lock.mode.is_exclusive()).then(|| ("mode", lock.mode.to_string())));
     if let Some(span) = args.hold_at_least.filter(|span| !span.is_zero()) {
         rows.push(("hold", format!("{} at least, even if the command ends sooner", text::duration(span))));
     }
@@ -84,7 +85,7 @@ fn on_loss(policy: &StopPolicy) -> String {
 
 fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
     let RunPlan { args, lock, policy, .. } = plan;
-    json::line(&json!({
+    let object = json!({
         "store": store,
         "names": lock.names.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "wait_ms": match lock.wait_limit {
@@ -110,7 +111,8 @@ fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
         "metrics_listen": args.metrics.metrics_listen.map(|address| address.to_string()),
         "metrics_file": args.metrics.metrics_file.as_ref().map(|path| path.to_string_lossy()),
         "command": command,
-    }))
+    });
+    json::line(&json::with_mode(object, lock.mode))
 }
 
 fn on_ask_name(on_ask: &OnAsk) -> String {

@@ -31,7 +31,7 @@ impl RunPlan {
         // An inner run could outlive such a hold, so it must not re-enter it.
         info.process.take_if(|_| args.leave_running);
         let mut lock = LockRequest::check(&args.lock, info)?;
-        let once = once(&args.once, lock.names.len())?;
+        let once = once(&args.once, &lock)?;
         lock.note_retention = once.as_ref().map_or(Duration::ZERO, |once| once.per);
         let policy = StopPolicy::fit(args.on_lost, args.kill_after, lock.ttl)?;
         let command = match &args.shell_command {
@@ -42,9 +42,16 @@ impl RunPlan {
     }
 }
 
-fn once(args: &OnceArgs, locks: usize) -> Result<Option<Once>, String> {
+fn once(args: &OnceArgs, lock: &LockRequest) -> Result<Option<Once>, String> {
     let Some(per) = args.once_per else { return Ok(None) };
-    if locks > 1 {
+    if !lock.mode.is_exclusive() {
+        return Err(
+            "--once-per needs an exclusive lock: with --shared or --permits, several runs could start \
+                    at once"
+                .into(),
+        );
+    }
+    if lock.names.len() > 1 {
         return Err("--once-per takes exactly one lock".into());
     }
     if per > MAX_TTL {

@@ -23,7 +23,7 @@ use crate::lock::environment::{self, Variables};
 use crate::lock::held::{BreakLookup, break_lookup, describe_release, release_locks, renewal_change};
 use crate::lock::reporter::Reporter;
 use crate::once::{self, PastRun, RecordOutcome, SlotState};
-use crate::output::json::millis;
+use crate::output::json::{millis, with_mode};
 use crate::output::text;
 use crate::runtime::complete;
 use crate::telemetry::instrumented;
@@ -489,7 +489,7 @@ impl Run<'_> {
             let (token, owner) = (guard.fencing_token().get(), guard.claim_id().to_string());
             let details =
                 self.details(guard.name(), json!({ "token": token, "owner": owner, "ttl_ms": ttl }));
-            self.reporter.event("acquired", details, None);
+            self.reporter.event("acquired", with_mode(details, self.plan.lock.mode), None);
         }
     }
 

@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
 
-use leasehold::{FencingToken, Holder, LockView, Name, Record, Waiter};
+use leasehold::{FencingToken, Holder, LockView, Mode, Name, Record, Waiter};
 use serde_json::{Value, json};
 
 use crate::output::json;
@@ -28,21 +28,36 @@ struct Node {
     id: String,
     who: String,
     record: Record,
-    /// The contended locks that it holds.
-    holds: Vec<usize>,
-    /// Locks that it waits for.
-    waits: Vec<usize>,
+    /// The contended locks that it holds, each with its index among the holders.
+    holds: Vec<(usize, usize)>,
+    /// The locks that it waits for, each with its index in the queue.
+    waits: Vec<(usize, usize)>,
     in_cycle: bool,
 }
 
 #[derive(Debug)]
 struct Lock {
     name: Name,
-    holder: usize,
-    /// The holder's record.
-    record: Record,
-    token: Option<FencingToken>,
+    /// Never empty: a free lock has a placeholder.
+    holders: Vec<Hold>,
     queue: Vec<Edge>,
+    /// Waiters from this index on can never be granted the lock.
+    first_blocked: usize,
+}
+
+#[derive(Debug)]
+struct Hold {
+    node: usize,
+    record: Record,
+    mode: Mode,
+    token: Option<FencingToken>,
+}
+
+impl Hold {
+    fn describe(&self) -> String {
+        let token = self.token.map_or_else(String::new, |token| format!(", token {token}"));
+        format!("{}{}{token}", detail(&self.record), text::mode_suffix(self.mode))
+    }
 }
 
 #[derive(Debug)]
@@ -59,8 +74,15 @@ impl Graph {
         let mut graph = Self::default();
         let mut known = HashMap::new();
         for view in views.iter().filter(|view| !view.queue.is_empty()) {
-            let (id, who, record) = holder_node(view);
-            let holder = graph.node(&mut known, id, who, record.clone());
+            let at = graph.locks.len();
+            let mut holders = Vec::new();
+            for holder in [view.holder.as_ref()].into_iter().chain(view.other_holders.iter().map(Some)) {
+                let (id, who, record) = holder_node(&view.name, holder, holders.len());
+                let node = graph.node(&mut known, id, who, record.clone());
+                graph.nodes[node].holds.push((at, holders.len()));
+                let (mode, token) = holder.map(|holder| (holder.mode, holder.token)).unwrap_or_default();
+                holders.push(Hold { node, record, mode, token });
+            }
             let queue = view.queue.iter().map(|waiter| {
                 let record = waiter.record.clone().unwrap_or_default();
                 let id = node_id(&record, || format!("claim:{}", waiter.id));
@@ -72,14 +94,12 @@ impl Graph {
                 }
             });
             let queue: Vec<_> = queue.collect();
-            let at = graph.locks.len();
-            for wait in &queue {
-                graph.nodes[wait.node].waits.push(at);
+            for (index, wait) in queue.iter().enumerate() {
+                graph.nodes[wait.node].waits.push((at, index));
             }
-            graph.nodes[holder].holds.push(at);
-            let token = view.holder.as_ref().and_then(|holder| holder.token);
-            graph.locks.push(Lock { name: view.name.clone(), holder, record, token, queue });
+            graph.locks.push(Lock { name: view.name.clone(), holders, queue, first_blocked: 0 });
         }
+        graph.find_blocked();
         graph.mark_cycles();
         graph
     }
@@ -91,11 +111,33 @@ impl Graph {
         })
     }
 
-    /// A wait is part of a cycle if the holder transitively waits for the waiter.
+    /// Starts with every wait blocked, and clears those that fit once all unblocked holders have released. A
+    /// cycle alone proves nothing for a semaphore, because any other holder can free a permit.
+    fn find_blocked(&mut self) {
+        let mut has_changed = true;
+        while std::mem::take(&mut has_changed) {
+            for at in 0..self.locks.len() {
+                let Lock { holders, queue, .. } = &self.locks[at];
+                let stuck = holders.iter().filter(|hold| self.blocked_on(hold.node).next().is_some());
+                let stuck: Vec<_> = stuck.map(|hold| hold.mode).collect();
+                let served =
+                    queue.iter().take_while(|wait| wait.waiter.mode.can_join(stuck.iter().copied())).count();
+                has_changed |= std::mem::replace(&mut self.locks[at].first_blocked, served) != served;
+            }
+        }
+    }
+
+    /// The locks that `node` waits for in vain.
+    fn blocked_on(&self, node: usize) -> impl Iterator<Item = usize> {
+        let waits = self.nodes[node].waits.iter();
+        waits.filter(|(lock, index)| *index >= self.locks[*lock].first_blocked).map(|(lock, _)| *lock)
+    }
+
+    /// A blocked wait is part of a cycle if a holder transitively waits for the waiter.
     fn mark_cycles(&mut self) {
         for lock in 0..self.locks.len() {
-            let reached = self.waited_for_by(self.locks[lock].holder);
-            for wait in 0..self.locks[lock].queue.len() {
+            let reached = self.blockers_of(lock);
+            for wait in self.locks[lock].first_blocked..self.locks[lock].queue.len() {
                 let node = self.locks[lock].queue[wait].node;
                 if reached.contains(&node) {
                     self.locks[lock].queue[wait].in_cycle = true;
@@ -105,13 +147,14 @@ impl Graph {
         }
     }
 
-    /// The nodes that `node` transitively waits for, including itself.
-    fn waited_for_by(&self, node: usize) -> HashSet<usize> {
-        let mut reached = HashSet::from([node]);
-        let mut open = vec![node];
+    /// The holders of `lock`, and the nodes that transitively block them.
+    fn blockers_of(&self, lock: usize) -> HashSet<usize> {
+        let (mut reached, mut visited) = (HashSet::new(), HashSet::from([lock]));
+        let mut open = vec![lock];
         while let Some(at) = open.pop() {
-            let next = self.nodes[at].waits.iter().map(|lock| self.locks[*lock].holder);
-            open.extend(next.filter(|node| reached.insert(*node)));
+            for hold in self.locks[at].holders.iter().filter(|hold| reached.insert(hold.node)) {
+                open.extend(self.blocked_on(hold.node).filter(|lock| visited.insert(*lock)));
+            }
         }
         reached
     }
@@ -138,29 +181,47 @@ impl Graph {
             .map(|(lock, (wait, position))| {
                 let mut edge = json::named(&lock.name, "lock");
                 edge["waiter"] = self.nodes[wait.node].id.clone().into();
-                edge["holder"] = self.nodes[lock.holder].id.clone().into();
+                edge["holder"] = self.nodes[lock.holders[0].node].id.clone().into();
                 edge["position"] = json!(position);
-                edge["token"] = json!(lock.token);
+                edge["token"] = json!(lock.holders[0].token);
                 edge["since_unix_ms"] = json!(wait.waiter.since_unix_micros.map(|micros| micros / 1000));
                 edge["in_circle"] = wait.in_cycle.into();
-                edge
+                json::with_mode(edge, wait.waiter.mode)
             })
             .collect();
-        json!({ "nodes": nodes, "edges": edges })
+        let mut object = json!({ "nodes": nodes, "edges": edges });
+        let groups = self.locks.iter().filter(|lock| !lock.holders[0].mode.is_exclusive());
+        let groups: Vec<_> = groups.map(|lock| self.group_json(lock)).collect();
+        if !groups.is_empty() {
+            object["groups"] = groups.into();
+        }
+        object
     }
 
-    /// Draws trees: under each holder its locks, under each lock its queue, and under each waiter the locks
-    /// that it holds.
+    /// Lists a lock's holders once. An edge from each waiter to each holder would be quadratic.
+    fn group_json(&self, lock: &Lock) -> Value {
+        let member =
+            |hold: &Hold| json!({ "id": self.nodes[hold.node].id, "mode": hold.mode, "token": hold.token });
+        let mut group = json::named(&lock.name, "lock");
+        group["holders"] = lock.holders.iter().map(member).collect();
+        group
+    }
+
+    /// Draws trees: under each holder its locks, under each lock its other holders and its queue, and under
+    /// each waiter the locks that it holds.
     pub(crate) fn text(&self) -> String {
         if self.locks.is_empty() {
             return format!("{}\n", styled(DIM, "no waiters"));
         }
-        let mut drawing = Drawing { graph: self, text: String::new(), drawn: HashSet::new() };
+        let mut drawing =
+            Drawing { graph: self, text: String::new(), drawn: HashSet::new(), drawn_locks: HashSet::new() };
         // Start with holders that are not waiting, then one member of each cycle.
-        let holders = self.locks.iter().map(|lock| lock.holder);
+        let holders = self.locks.iter().flat_map(|lock| &lock.holders).map(|hold| hold.node);
         let roots = holders.clone().filter(|node| self.nodes[*node].waits.is_empty());
         for node in roots.chain(holders) {
-            if !drawing.drawn.contains(&node) {
+            if !drawing.drawn.contains(&node)
+                && self.nodes[node].holds.iter().any(|(lock, _)| !drawing.drawn_locks.contains(lock))
+            {
                 let _ = writeln!(drawing.text, "{}", self.title(node));
                 drawing.subtree(node, "", 0);
             }
@@ -186,14 +247,18 @@ fn node_id(record: &Record, otherwise: impl FnOnce() -> String) -> String {
     record.owner.as_ref().map_or_else(otherwise, |owner| format!("owner:{owner}"))
 }
 
-/// The id, title and record of the lock's holder.
-fn holder_node(view: &LockView) -> (String, String, Record) {
-    let Some(holder) = &view.holder else {
-        return (format!("free:{}", view.name), "nobody".into(), Record::default());
+/// The id, title and record of the lock's holder with this index.
+fn holder_node(name: &Name, holder: Option<&Holder>, index: usize) -> (String, String, Record) {
+    let Some(holder) = holder else {
+        return (format!("free:{name}"), "nobody".into(), Record::default());
     };
     let Holder { id, record, .. } = holder;
     let record = record.clone().unwrap_or_default();
-    let otherwise = || id.map_or_else(|| format!("foreign:{}", view.name), |id| format!("claim:{id}"));
+    let otherwise = || match (id, index) {
+        (Some(id), _) => format!("claim:{id}"),
+        (None, 0) => format!("foreign:{name}"),
+        (None, _) => format!("foreign-{index}:{name}"),
+    };
     (node_id(&record, otherwise), text::holder_name(holder), record)
 }
 
@@ -201,6 +266,7 @@ struct Drawing<'a> {
     graph: &'a Graph,
     text: String,
     drawn: HashSet<usize>,
+    drawn_locks: HashSet<usize>,
 }
 
 impl Drawing<'_> {
@@ -212,11 +278,19 @@ impl Drawing<'_> {
             let _ = writeln!(self.text, "{margin}{}", styled(DIM, "and more"));
             return;
         }
-        for (lock, left) in holds.iter().zip((0..holds.len()).rev()) {
+        for (&(at, own), left) in holds.iter().zip((0..holds.len()).rev()) {
             let (branch, inner) = branches(margin, left);
-            let lock = &self.graph.locks[*lock];
-            let token = lock.token.map_or_else(String::new, |token| format!(", token {token}"));
-            let _ = writeln!(self.text, "{branch}holds {}{}{token}", lock.name, detail(&lock.record));
+            let lock = &self.graph.locks[at];
+            let line = format!("{branch}holds {}{}", lock.name, lock.holders[own].describe());
+            if !self.drawn_locks.insert(at) {
+                let _ = writeln!(self.text, "{line}{}", styled(DIM, " see above"));
+                continue;
+            }
+            let _ = writeln!(self.text, "{line}");
+            for hold in lock.holders[..own].iter().chain(&lock.holders[own + 1..]) {
+                let _ =
+                    writeln!(self.text, "{inner}├─ with {}{}", self.graph.title(hold.node), hold.describe());
+            }
             for (wait, position) in lock.queue.iter().zip(1..) {
                 let (branch, inner) = branches(&inner, lock.queue.len() - position);
                 let since =
@@ -230,7 +304,8 @@ impl Drawing<'_> {
                 };
                 let title = self.graph.title(wait.node);
                 let detail = wait.waiter.record.as_ref().map(detail).unwrap_or_default();
-                let _ = writeln!(self.text, "{branch}{position}. {title}{detail}{since}{remark}");
+                let mode = text::mode_suffix(wait.waiter.mode);
+                let _ = writeln!(self.text, "{branch}{position}. {title}{detail}{mode}{since}{remark}");
                 if !seen {
                     self.subtree(wait.node, &inner, depth + 1);
                 }
@@ -368,5 +443,40 @@ mod tests {
         let none = Graph::new(&[LockView::free(Name::new("x").unwrap())]);
         assert_eq!(drawn(&none), ["no waiters"]);
         assert_eq!(none.json(), json!({ "nodes": [], "edges": [] }));
+    }
+
+    /// A lock whose holders and waiters are owners with one-letter names.
+    fn view(name: &str, mode: Mode, holders: &str, waiters: &[(char, Mode)]) -> LockView {
+        let record = |owner: char| Some(Record { owner: Some(owner.into()), ..Record::default() });
+        let holders = holders.chars().map(|owner| {
+            let mut holder = Holder::default();
+            (holder.mode, holder.record) = (mode, record(owner));
+            holder
+        });
+        let mut view = LockView::free(Name::new(name).unwrap()).with_holders(holders.collect());
+        for &(owner, mode) in waiters {
+            view.queue.push(Waiter::new(leasehold::clock::claim_id(), None, record(owner)).with_mode(mode));
+        }
+        view
+    }
+
+    #[test]
+    fn cycle_through_a_group_is_marked_only_if_no_release_resolves_it() {
+        let (writer, reader, permit) = (Mode::Exclusive, Mode::Shared, Mode::Permit { count: 1, of: 2 });
+        // `a` and `b` hold x, and `c` holds y.
+        for (mode, for_x, for_y, expected) in [
+            (reader, &[('c', writer)][..], &[('b', writer)][..], "bc"),
+            (reader, &[('d', writer), ('c', reader)], &[('b', writer)], "bc"),
+            (reader, &[('b', writer)], &[], "b"),
+            (permit, &[('c', permit)], &[('b', writer)], ""),
+            (permit, &[('c', writer)], &[('b', writer)], "bc"),
+            (permit, &[('c', permit)], &[('a', writer), ('b', writer)], "abc"),
+        ] {
+            let graph = Graph::new(&[view("x", mode, "ab", for_x), view("y", writer, "c", for_y)]);
+            let marked: String =
+                graph.nodes.iter().filter(|node| node.in_cycle).map(|node| &*node.who).collect();
+            assert_eq!(marked, expected, "{}", graph.text());
+            assert_eq!(graph.text().matches("├─ with ").count(), 1, "{}", graph.text());
+        }
     }
 }

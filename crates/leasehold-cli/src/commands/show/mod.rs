@@ -13,9 +13,9 @@ use self::graph::Graph;
 use crate::inspect::notes::{BreakNote, ask_json, describe_ask, last_break, pending_ask};
 use crate::inspect::pattern::{self, Pattern};
 use crate::lock::process_info::{ProcessInfo, user_metadata};
-use crate::output::json;
 use crate::output::style::{DIM, GOOD, HEADING, WARN, styled, table};
 use crate::output::text::{self, escaped};
+use crate::output::{group, json};
 
 #[derive(Args, Debug)]
 #[command(after_help = SHOW_HELP)]
@@ -77,17 +77,14 @@ pub(crate) async fn run(store: &str, args: &ShowArgs) -> Result<(String, u8)> {
 #[derive(Debug, Default)]
 struct Notes {
     broken: Option<BreakNote>,
-    /// A release request for the current holder.
+    /// A release request for a current holder.
     asked: Option<Note>,
 }
 
 impl Notes {
     async fn of(locks: &Locks, view: &LockView) -> Result<Self> {
         let broken = last_break(locks, &view.name).await?;
-        let asked = match &view.holder {
-            Some(holder) => pending_ask(locks, &view.name, holder).await?,
-            None => None,
-        };
+        let asked = pending_ask(locks, view).await?;
         Ok(Self { broken, asked })
     }
 }
@@ -111,13 +108,11 @@ async fn reachable(locks: &Locks, names: Vec<Name>) -> Result<Vec<LockView>> {
             continue;
         }
         let view = locks.show(name.as_bytes()).await?;
-        let record = view.holder.as_ref().and_then(|holder| holder.record.as_ref());
-        if let Some(owner) = record.and_then(|record| record.owner.clone())
-            && owners.len() < MAX_OWNERS
-            && owners.insert(owner.clone())
-        {
-            let waits = locks.inspect(&Query::Waits { owner }).await?;
-            open.extend(waits.items.into_iter().map(|view| view.name));
+        for owner in view.holders().filter_map(|holder| holder.record.as_ref()?.owner.clone()) {
+            if owners.len() < MAX_OWNERS && owners.insert(owner.clone()) {
+                let waits = locks.inspect(&Query::Waits { owner }).await?;
+                open.extend(waits.items.into_iter().map(|view| view.name));
+            }
         }
         views.insert(name, view);
     }
@@ -130,6 +125,10 @@ fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) ->
         None => {
             lines.push(("state", styled(GOOD, "free")));
             lines.extend(view.last_token.map(|token| ("last token", token.to_string())));
+        }
+        Some(_) if group::holds(view) => {
+            lines.push(("state", styled(WARN, "held")));
+            lines.push(("holders", group::summary(view.holders())));
         }
         Some(holder) => {
             lines.push(("state", styled(WARN, "held")));
@@ -162,6 +161,10 @@ fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) ->
         let padding = 10 - key.len();
         let _ = writeln!(text, "{}{:padding$}  {value}", styled(HEADING, key), "");
     }
+    if group::holds(view) {
+        text.push('\n');
+        text += &holder_table(view);
+    }
     if !view.queue.is_empty() {
         text.push('\n');
         text += &queue_table(view);
@@ -169,20 +172,50 @@ fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) ->
     text
 }
 
+fn holder_table(view: &LockView) -> String {
+    let rows = view.holders().map(|holder| {
+        let record = holder.record.clone().unwrap_or_default();
+        let ProcessInfo { user, command, .. } = ProcessInfo::of(&record);
+        let process = record.owner.as_ref().map(|_| format!(" ({})", text::holding_process(&record)));
+        let metadata = user_metadata(&record).into_iter().map(|(key, value)| format!("{key}={value}"));
+        let cells = [
+            Some(text::holder_name(holder) + &process.unwrap_or_default()),
+            Some(holder.mode.to_string()),
+            holder.token.map(|token| token.to_string()),
+            text::age(holder.since_unix_micros, view).map(text::brief),
+            holder.remaining.map(text::rough),
+        ];
+        let untrusted = [user, command, record.label.clone(), metadata.reduce(|all, next| all + " " + &next)];
+        let cells = cells.into_iter().chain(untrusted.map(|text| text.as_deref().map(escaped)));
+        cells.map(|cell| cell.unwrap_or_else(|| styled(DIM, "-"))).collect()
+    });
+    let headings = ["HOLDER", "MODE", "TOKEN", "HELD", "LEFT", "USER", "COMMAND", "LABEL", "META"];
+    table(&headings, &rows.collect::<Vec<_>>())
+}
+
 fn queue_table(view: &LockView) -> String {
+    let has_modes = group::has_modes(view);
     let none = || styled(DIM, "-");
     let rows = view.queue.iter().zip(1_u32..).map(|(waiter, position)| {
         let record = waiter.record.as_ref();
         let label = record.and_then(|record| record.label.as_deref());
-        vec![
+        let mut cells = vec![
             position.to_string(),
             text::waiter(waiter),
             record.map_or_else(none, text::process),
             text::age(waiter.since_unix_micros, view).map_or_else(none, text::rough),
             label.map_or_else(none, escaped),
-        ]
+        ];
+        if has_modes {
+            cells.insert(2, waiter.mode.to_string());
+        }
+        cells
     });
-    table(&["#", "WAITER", "PROCESS", "WAITING", "LABEL"], &rows.collect::<Vec<_>>())
+    let mut headings = vec!["#", "WAITER", "PROCESS", "WAITING", "LABEL"];
+    if has_modes {
+        headings.insert(2, "MODE");
+    }
+    table(&headings, &rows.collect::<Vec<_>>())
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
-//! The detail view: one lock's holder, queue and history.
+//! The detail view: one lock's holders, queue and history.
 
 use std::fmt::Write as _;
 
 use leasehold::clock::Now;
-use leasehold::{LockView, Waiter};
+use leasehold::{LockView, Record, Waiter};
 use ratatui_core::buffer::Buffer;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Color, Style};
@@ -11,15 +11,16 @@ use ratatui_core::text::Span;
 
 use super::state::{Detail, Top};
 use super::widgets::{FAINT, Palette, STRONG, age, bar, lease_colour, line, short_duration};
-use crate::inspect::tracker::Event;
+use crate::inspect::tracker::{Event, TrackedHolder, TrackedLock};
 use crate::lock::process_info::{ProcessInfo, user_metadata};
-use crate::output::event;
 use crate::output::text::{self, escaped};
+use crate::output::{event, group};
 
 /// One line of the view.
 type Spans = Vec<Span<'static>>;
 
 const MAX_BAR_WIDTH: u16 = 40;
+const MEMBER_BAR_WIDTH: u16 = 6;
 
 pub(super) fn render(buffer: &mut Buffer, area: Rect, top: &Top, open: &Detail, palette: Palette, now: Now) {
     let view = &open.view;
@@ -28,12 +29,21 @@ pub(super) fn render(buffer: &mut Buffer, area: Rect, top: &Top, open: &Detail, 
         let lines: Vec<Spans> = vec![Vec::new(), vec![Span::styled(text, STRONG)]];
         lines.into_iter().filter(move |_| exists)
     };
-    let waiting = view.queue.iter().zip(1_u32..).map(|(waiter, position)| waiter_line(waiter, position, now));
+    let group = top.tracker.get(&view.name).filter(|_| group::holds(view));
+    let members = group.iter().flat_map(|seen| &seen.members).map(|seen| member_line(seen, palette, now));
+    let has_modes = group::has_modes(view);
+    let waiting = view
+        .queue
+        .iter()
+        .zip(1_u32..)
+        .map(|(waiter, position)| waiter_line(waiter, position, has_modes, now));
     let history = top.history_of(&view.name).map(event_line);
     let lines = holder
         .into_iter()
         .chain(heading("  #  WAITING  WHO", !view.queue.is_empty()))
         .chain(waiting)
+        .chain(heading("   HELD     LEFT          HOLDER", group.is_some()))
+        .chain(members)
         .chain(heading("HISTORY", true))
         .chain(history);
     for (spans, row) in lines.skip(open.scroll).zip(area.rows()) {
@@ -47,7 +57,9 @@ fn holder_lines(top: &Top, view: &LockView, width: u16, palette: Palette, now: N
     };
     let plain = |key, value| fact(key, value, Style::new());
     let mut lines = vec![plain("name", view.name.to_string())];
-    if let Some(holder) = &view.holder {
+    if group::holds(view) {
+        lines.push(fact("holders", group::summary(view.holders()), palette.colour(Color::Yellow)));
+    } else if let Some(holder) = &view.holder {
         let record = holder.record.clone().unwrap_or_default();
         lines.push(fact("holder", text::holder_name(holder), palette.colour(Color::Yellow)));
         if record.owner.is_some() {
@@ -59,7 +71,7 @@ fn holder_lines(top: &Top, view: &LockView, width: u16, palette: Palette, now: N
         lines.extend(record.label.as_ref().map(|label| plain("label", escaped(label))));
         lines.extend(holder.token.map(|token| plain("token", token.to_string())));
         lines.extend(age(holder.since_unix_micros, now).map(|span| plain("held for", short_duration(span))));
-        let seen = top.tracker.get(&view.name);
+        let seen = top.tracker.get(&view.name).map(TrackedLock::next_to_expire);
         let left = seen.and_then(|seen| seen.left(now.boot));
         let endless = if top.knows_waiters { "no expiry" } else { "unknown" };
         let mut spans = plain(
@@ -86,18 +98,38 @@ fn holder_lines(top: &Top, view: &LockView, width: u16, palette: Palette, now: N
     lines
 }
 
-fn waiter_line(waiter: &Waiter, position: u32, now: Now) -> Spans {
+fn member_line(seen: &TrackedHolder, palette: Palette, now: Now) -> Spans {
+    let (holder, left) = (&seen.holder, seen.left(now.boot));
+    let [held, expires] = [age(holder.since_unix_micros, now), left]
+        .map(|span| span.map_or_else(|| "-".to_owned(), short_duration));
+    let bar = format!("{:1$}", bar(left, seen.longest, MEMBER_BAR_WIDTH), usize::from(MEMBER_BAR_WIDTH));
+    let who = with_details(text::holder_name(holder), holder.record.as_ref(), text::holding_process);
+    let token = holder.token.map_or_else(String::new, |token| format!(", token {token}"));
+    vec![
+        Span::raw(format!("{held:>7}  {expires:>7}  ")),
+        Span::styled(bar, palette.colour(lease_colour(left, seen.longest))),
+        Span::raw(format!("  {who}, {}{token}", holder.mode)),
+    ]
+}
+
+fn waiter_line(waiter: &Waiter, position: u32, shows_mode: bool, now: Now) -> Spans {
     let since = age(waiter.since_unix_micros, now).map_or_else(|| "-".to_owned(), short_duration);
-    let mut text = format!("{position:>3}  {since:>7}  {}", text::waiter(waiter));
-    if let Some(record) = &waiter.record {
+    let who = with_details(text::waiter(waiter), waiter.record.as_ref(), text::process);
+    let mode = if shows_mode { format!(", {}", waiter.mode) } else { String::new() };
+    vec![Span::raw(format!("{position:>3}  {since:>7}  {who}{mode}"))]
+}
+
+/// Appends an owner's process, and the label.
+fn with_details(mut text: String, record: Option<&Record>, process: fn(&Record) -> String) -> String {
+    if let Some(record) = record {
         if record.owner.is_some() {
-            let _ = write!(text, " ({})", text::process(record));
+            let _ = write!(text, " ({})", process(record));
         }
         if let Some(label) = &record.label {
             let _ = write!(text, " \"{}\"", escaped(label));
         }
     }
-    vec![Span::raw(text)]
+    text
 }
 
 fn event_line(event: &Event) -> Spans {

@@ -14,6 +14,7 @@ use super::layout::Layout;
 use super::state::Top;
 use super::widgets::{FAINT, Palette, STRONG, age, bar, cut, lease_colour, line, short_duration};
 use crate::inspect::tracker::TrackedLock;
+use crate::output::group;
 use crate::output::text::{self, escaped};
 
 const SELECTED: Style = Style::new().add_modifier(Modifier::REVERSED);
@@ -224,17 +225,21 @@ fn cell(
     now: Now,
 ) -> (String, Style) {
     let none = || "-".to_owned();
-    let holder = &seen.holder;
-    let left = seen.left(now.boot);
+    let (holder, lease) = (seen.oldest(), seen.next_to_expire());
+    let left = lease.left(now.boot);
     let text = match column {
         Column::Name => return (cut(&seen.name.to_string(), wide), Style::new()),
+        Column::Holder if !holder.mode.is_exclusive() => {
+            return (cut(&group::summary(seen.holders()), wide), palette.colour(Color::Yellow));
+        }
+        Column::Token | Column::Label if seen.members.len() > 1 => none(),
         Column::Holder => return (cut(&text::holder_name(holder), wide), palette.colour(Color::Yellow)),
         Column::HeldFor => {
             format!("{:>7}", age(holder.since_unix_micros, now).map_or_else(none, short_duration))
         }
         Column::Left => format!("{:>7}", left.map_or_else(none, short_duration)),
         Column::Bar => {
-            return (bar(left, seen.longest, wide), palette.colour(lease_colour(left, seen.longest)));
+            return (bar(left, lease.longest, wide), palette.colour(lease_colour(left, lease.longest)));
         }
         Column::Waiters => {
             format!("{:>4}", if top.knows_waiters { seen.waiters.to_string() } else { none() })

@@ -194,7 +194,8 @@ fn to_local_clock(view: &mut LockView) {
     let Some(theirs) = view.now_unix_micros.take() else { return };
     let ours = u64::try_from(leasehold::clock::wall().as_micros()).unwrap_or(theirs);
     let waiters = view.queue.iter_mut().map(|waiter| &mut waiter.since_unix_micros);
-    for since in waiters.chain(view.holder.as_mut().map(|holder| &mut holder.since_unix_micros)).flatten() {
+    let holders = view.holder.iter_mut().chain(&mut view.other_holders);
+    for since in waiters.chain(holders.map(|holder| &mut holder.since_unix_micros)).flatten() {
         *since = since.saturating_add(ours).saturating_sub(theirs);
     }
 }

@@ -158,7 +158,12 @@ impl Top {
         for event in self.tracker.update(snapshot) {
             let counts = &mut self.counts;
             match event.kind {
-                EventKind::Held | EventKind::Acquired | EventKind::Waiters => {}
+                EventKind::Held
+                | EventKind::Acquired
+                | EventKind::Joined
+                | EventKind::Left
+                | EventKind::Waiters => {}
+                EventKind::Lapsed => counts.expired += 1,
                 EventKind::PassedOn => hand_offs += 1,
                 EventKind::TakenOver => (hand_offs, counts.expired) = (hand_offs + 1, counts.expired + 1),
                 EventKind::Ended => counts.ended += 1,
@@ -217,12 +222,8 @@ impl Top {
         // The sorts are stable, so ties stay in name order.
         match self.sort {
             Sort::Name => {}
-            Sort::Left => {
-                seen.sort_by_key(|seen| {
-                    seen.holder.remaining.map_or(Instant::FAR, |left| seen.at.plus(left))
-                });
-            }
-            Sort::HeldFor => seen.sort_by_key(|seen| seen.holder.since_unix_micros.unwrap_or(u64::MAX)),
+            Sort::Left => seen.sort_by_cached_key(|seen| seen.next_to_expire().expiry()),
+            Sort::HeldFor => seen.sort_by_key(|seen| seen.oldest().since_unix_micros.unwrap_or(u64::MAX)),
             Sort::Waiters => seen.sort_by_key(|seen| Reverse(seen.waiters)),
         }
         if self.is_reversed {
@@ -341,8 +342,8 @@ impl Top {
         let Some(seen) = self.rows.get(self.selected).and_then(|name| self.tracker.get(name)) else {
             return Action::Nothing;
         };
-        let mut view = LockView::free(seen.name.clone());
-        (view.holder, view.waiters) = (Some(seen.holder.clone()), seen.waiters);
+        let mut view = LockView::free(seen.name.clone()).with_holders(seen.holders().cloned().collect());
+        view.waiters = seen.waiters;
         self.open = Some(Detail { view, scroll: 0 });
         Action::Poll
     }
@@ -374,24 +375,26 @@ fn moved(position: usize, code: KeyCode, page: usize, last: usize) -> usize {
     position.min(last)
 }
 
-/// Whether the displayed name, holder or label contains the filter, ignoring case.
+/// Whether the displayed name, or any holder or label, contains the filter, ignoring case.
 fn matches_filter(seen: &TrackedLock, filter: &str) -> bool {
     if filter.is_empty() {
         return true;
     }
     let filter = filter.to_lowercase();
     let has = |text: &str| text.to_lowercase().contains(&filter);
-    let label = || seen.holder.record.as_ref().and_then(|record| record.label.as_deref());
     has(&seen.name.to_string())
-        || has(&text::holder_name(&seen.holder))
-        || label().is_some_and(|label| has(&escaped(label)))
+        || seen.holders().any(|holder| {
+            let label = holder.record.as_ref().and_then(|record| record.label.as_deref());
+            has(&text::holder_name(holder)) || label.is_some_and(|label| has(&escaped(label)))
+        })
 }
 
 /// An upper bound on the number of lines in the detail view.
 fn detail_height<'a>(history: impl Iterator<Item = &'a Event>, open: &Detail) -> usize {
     let record = open.view.holder.as_ref().and_then(|holder| holder.record.as_ref());
     let metadata = record.map_or(0, |record| record.metadata.len());
-    14 + metadata + open.view.queue.len() + history.filter(|event| event.name == open.view.name).count()
+    let claims = open.view.other_holders.len() + open.view.queue.len();
+    14 + metadata + claims + history.filter(|event| event.name == open.view.name).count()
 }
 
 #[cfg(test)]

@@ -1,0 +1,40 @@
+//! Describes a group: the readers or permit holders of one lock.
+
+use leasehold::{Holder, LockView, Mode};
+
+use super::text;
+
+/// How many holders a message names.
+const MAX_NAMED: usize = 3;
+
+/// Whether the lock is held by readers or permit holders, even if there is only one.
+pub(crate) fn holds(view: &LockView) -> bool {
+    view.holders().any(|holder| !holder.mode.is_exclusive())
+}
+
+/// Whether any holder or waiter is not exclusive.
+pub(crate) fn has_modes(view: &LockView) -> bool {
+    holds(view) || view.queue.iter().any(|waiter| !waiter.mode.is_exclusive())
+}
+
+/// `3 readers` or `2 of 5 permits`. Of different limits, the largest is shown.
+pub(crate) fn summary<'a>(holders: impl Iterator<Item = &'a Holder>) -> String {
+    let (mut readers, mut taken, mut limit) = (0_usize, 0_u32, 0);
+    for holder in holders {
+        match holder.mode {
+            Mode::Permit { count, of } => (taken, limit) = (taken.saturating_add(count), limit.max(of)),
+            _ => readers += 1,
+        }
+    }
+    match (taken, readers) {
+        (0, 1) => "1 reader".into(),
+        (0, _) => format!("{readers} readers"),
+        _ => Mode::Permit { count: taken, of: limit }.to_string(),
+    }
+}
+
+/// The first few holders and the summary, for a message.
+pub(crate) fn describe(view: &LockView) -> String {
+    let names = text::list(view.holders().map(text::holder_with_label), MAX_NAMED);
+    format!("{names} ({})", summary(view.holders()))
+}
