@@ -25,7 +25,7 @@ async fn store_for(server: &EtcdServer) -> Arc<EtcdStore> {
     open_store(&server.url()).await
 }
 
-async fn open_store(url: &str) -> Arc<EtcdStore> {
+pub(crate) async fn open_store(url: &str) -> Arc<EtcdStore> {
     let config = EtcdConfig::from_url(url).unwrap();
     EtcdStore::connect(config, tokio::runtime::Handle::current()).await.unwrap()
 }

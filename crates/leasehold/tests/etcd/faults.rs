@@ -20,7 +20,7 @@ use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, unlock};
 
 #[track_caller]
-fn wait_for_loss(guard: &Guard) -> Loss {
+pub(crate) fn wait_for_loss(guard: &Guard) -> Loss {
     eventually("the loss is reported", || guard.status() == Status::Lost);
     block_on(guard.lost())
 }

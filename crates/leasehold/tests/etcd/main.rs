@@ -7,6 +7,7 @@ mod support;
 mod claims;
 mod common;
 mod faults;
+mod modes;
 mod peers;
 mod rejections;
 mod store;

@@ -18,7 +18,7 @@ use crate::common::{Tokens, keys, wait_until_free};
 use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, unlock};
 
 /// An `etcdctl lock` process, killed on drop.
-struct Etcdctl {
+pub(crate) struct Etcdctl {
     process: Child,
     /// Kept open because `etcdctl` exits silently if it cannot print.
     printed: BufReader<ChildStdout>,
@@ -26,7 +26,7 @@ struct Etcdctl {
 
 impl Etcdctl {
     /// Starts a process that acquires the lock and holds it until interrupted.
-    fn lock(server: &EtcdServer, name: &str, ttl: u32) -> Self {
+    pub(crate) fn lock(server: &EtcdServer, name: &str, ttl: u32) -> Self {
         let mut command = server.etcdctl_command();
         command.args(["lock", name, "--ttl", &ttl.to_string()]).stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();
@@ -36,14 +36,14 @@ impl Etcdctl {
 
     /// Waits until the process holds the lock, and returns its key.
     #[track_caller]
-    fn held(&mut self) -> String {
+    pub(crate) fn held(&mut self) -> String {
         let mut line = String::new();
         self.printed.read_line(&mut line).unwrap();
         line.trim_end().to_owned()
     }
 
     /// Sends SIGINT, which makes the process release the lock and exit.
-    fn end(mut self) {
+    pub(crate) fn end(mut self) {
         kill_process(Pid::from_child(&self.process), Signal::INT).unwrap();
         self.process.wait().unwrap();
     }
@@ -67,7 +67,7 @@ fn created(server: &EtcdServer, name: &str, key: &str) -> u64 {
 }
 
 #[track_caller]
-fn wait_for_keys(server: &EtcdServer, name: &str, count: usize) {
+pub(crate) fn wait_for_keys(server: &EtcdServer, name: &str, count: usize) {
     eventually("all claims are queued", || keys(server, name).len() == count);
 }
 

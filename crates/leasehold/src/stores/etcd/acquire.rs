@@ -6,12 +6,12 @@ use std::time::Duration;
 use super::EtcdStore;
 use super::claims::Entry;
 use super::error::{CallError, claim_withdrawn};
-use super::keys::{claim_in, holder, token};
+use super::keys::{Position, claim_in, holder, token};
 use super::leases::Lease;
 use super::messages::{Compare, KeyValue, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse};
 use super::queue::{Ahead, MAX_TRACKED, Queue};
 use crate::clock::{self, Instant};
-use crate::store::{HAND_OFF_TTL, check_record, check_ttl};
+use crate::store::{HAND_OFF_TTL, check_mode, check_record, check_ttl};
 use crate::types::{Acquired, Claim, Error, ErrorKind, Grant, Result, Ticket};
 
 /// An attempt is repeated if its lease expired or the keys of nested names interfered.
@@ -25,15 +25,15 @@ const GRANT_STEPS: u32 = 20;
 
 /// The outcome of one acquire transaction.
 #[derive(Debug)]
-enum Outcome {
-    /// The key, created at this revision, heads the queue.
-    First(i64),
-    /// The key, created at this revision, is behind others.
+pub(super) enum Outcome {
+    /// The key, created at this revision, holds the lock.
+    Holds(i64),
+    /// The key, created at this revision, is behind others. A member may still be able to join them.
     Queued(i64, QueueInfo),
     /// Another key holds the lock, and none was created.
     Busy(KeyValue),
     Withdrawn,
-    /// Another claim owns the key, so this lease cannot be used for this name.
+    /// Another claim owns the key, so this one needs a different lease or slot.
     KeyInUse,
     /// An earlier, unanswered request created the key on an abandoned lease.
     Stale,
@@ -43,26 +43,29 @@ enum Outcome {
 
 /// What the acquire transaction saw of the queue.
 #[derive(Debug)]
-struct QueueInfo {
-    revision: i64,
-    /// The number of keys under the name.
-    count: i64,
+pub(super) struct QueueInfo {
+    pub(super) revision: i64,
+    /// The number of keys under the name. A reader's transaction does not count them.
+    pub(super) count: Option<i64>,
     /// The whole queue, if it is short.
-    queue: Option<Arc<Queue>>,
+    pub(super) queue: Option<Arc<Queue>>,
 }
 
 /// Where a claim is in the queue.
-struct Placement {
-    /// The number of claims ahead, including the holder.
+pub(super) struct Placement {
+    /// The number of claims ahead, including the holders.
     before: usize,
+    /// The number of waiters ahead, or `None` if the claim holds the lock.
+    waiters: Option<usize>,
     holder: Option<KeyValue>,
     ahead: Ahead,
 }
 
 impl Placement {
-    fn in_queue(queue: &Queue, created: i64) -> Self {
-        let (before, ahead) = (queue.count_before(created), queue.ahead_of(created));
-        Self { before, holder: queue.holder.clone(), ahead }
+    pub(super) fn in_queue(queue: &Queue, own: Position) -> Self {
+        let (before, ahead) = (queue.count_before(own.created), queue.ahead_of(own.created));
+        let waiters = (!queue.holds(own)).then(|| before.saturating_sub(queue.holders().len()));
+        Self { before, waiters, holder: queue.holder.clone(), ahead }
     }
 }
 
@@ -71,6 +74,7 @@ impl EtcdStore {
     pub(super) fn validate(&self, claim: &Claim) -> Result<()> {
         check_ttl(&self.guarantees, claim.ttl)?;
         check_record(claim)?;
+        check_mode(claim.mode)?;
         if claim.tokens > 1 {
             let message = "etcd's fencing tokens are revisions, so a grant cannot reserve several";
             return Err(Error::new(ErrorKind::Unsupported, message));
@@ -114,6 +118,35 @@ impl EtcdStore {
         }
     }
 
+    /// Returns the claim's lease, after taking a new one if it has none or that has expired.
+    async fn live_lease(
+        &self,
+        claim: &Claim,
+        entry: &Entry,
+        ttl: Duration,
+        deadline: Instant,
+    ) -> Result<Arc<Lease>> {
+        if let Some(lease) = entry.lease().filter(|lease| !lease.remaining(clock::now()).is_zero()) {
+            return Ok(lease);
+        }
+        let may_have_key = {
+            let state = entry.state();
+            state.is_in_doubt || state.created.is_some()
+        };
+        if may_have_key {
+            // The server may still have the lease and the key, and the claim would wait behind itself.
+            self.withdraw_if(entry, Vec::new(), deadline).await?;
+        }
+        let lease = self.leases.take(&entry.reservation, ttl, claim.renewed, deadline).await?;
+        if may_have_key {
+            // Reuse the key, so that a request still in flight cannot create a second one.
+            entry.reuse_key(&lease);
+        } else {
+            entry.use_new_key(&lease);
+        }
+        Ok(lease)
+    }
+
     /// Submits the claim on a live lease, retrying until the outcome is definite.
     async fn submit(
         &self,
@@ -123,37 +156,25 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<(Outcome, Arc<Lease>)> {
         for _ in 0..MAX_ATTEMPTS {
-            let live = entry.lease().filter(|lease| !lease.remaining(clock::now()).is_zero());
-            let lease = if let Some(lease) = live {
-                lease
-            } else {
-                let (is_in_doubt, may_have_key) = {
-                    let state = entry.state();
-                    (state.is_in_doubt, state.is_in_doubt || state.created.is_some())
-                };
-                if may_have_key {
-                    // The server may still have the lease and the key, and the claim would wait behind
-                    // itself.
-                    self.withdraw(entry, deadline).await?;
-                    entry.state().is_in_doubt = is_in_doubt;
-                }
-                let lease = self.leases.take(&claim.name, ttl, claim.renewed, deadline).await?;
-                if may_have_key {
-                    // Reuse the key, so that a request still in flight cannot create a second one.
-                    entry.reuse_key(&lease);
-                } else {
-                    entry.use_new_key(&lease);
-                }
-                lease
-            };
+            let lease = self.live_lease(claim, entry, ttl, deadline).await?;
             // If this future is dropped before the reply, the key may or may not exist.
             let was_in_doubt = std::mem::replace(&mut entry.state().is_in_doubt, true);
-            let outcome = if claim.queue {
+            let outcome = if !entry.mode.is_exclusive() {
+                Box::pin(self.join(entry, claim.queue, self.client.deadline(Some(ttl)))).await
+            } else if claim.queue {
                 self.enqueue(entry).await
             } else {
                 self.acquire_if_free(entry, deadline).await
             };
             match outcome {
+                Ok(Outcome::KeyInUse) if !entry.mode.is_exclusive() => {
+                    if was_in_doubt {
+                        // A request still in flight could take the old slot later, as a second key.
+                        return Err(Error::spent_claim());
+                    }
+                    entry.state().is_in_doubt = false;
+                    entry.use_other_slot();
+                }
                 Ok(Outcome::KeyInUse) => {
                     entry.state().is_in_doubt = was_in_doubt;
                     // The name stays reserved on the old lease, because its key exists.
@@ -194,13 +215,10 @@ impl EtcdStore {
     }
 
     /// Returns the claim's key, the operation that creates it, and its lease's TTL.
-    fn put_key(&self, entry: &Entry) -> (Vec<u8>, RequestOp, Duration) {
+    pub(super) fn put_key(&self, entry: &Entry) -> (Vec<u8>, RequestOp, Duration) {
         let state = entry.state();
-        let (naming_lease, lease) = (state.naming_lease.as_ref(), state.lease.as_ref());
-        let id = naming_lease.map_or(0, |lease| lease.id);
-        let ttl = lease.map_or(Duration::ZERO, |lease| lease.ttl());
-        let key = self.keyspace.key(&entry.name, id);
-        let lease = lease.map_or(0, |lease| lease.id);
+        let key = self.keyspace.key(&entry.name, state.suffix().unwrap_or_default());
+        let (lease, ttl) = state.lease.as_ref().map(|lease| (lease.id, lease.ttl())).unwrap_or_default();
         drop(state);
         let put = RequestOp::put(key.clone(), entry.value.clone(), lease);
         (key, put, ttl)
@@ -240,9 +258,12 @@ impl EtcdStore {
         let preview = reads.next().unwrap_or_default();
         let queue = (!preview.more).then(|| Queue::new(&self.keyspace, &entry.name, &preview.kvs, revision));
         if queue.as_ref().is_some_and(|queue| queue.count_before(created) == 0) {
-            return Ok(Outcome::First(created));
+            return Ok(Outcome::Holds(created));
         }
-        Ok(Outcome::Queued(created, QueueInfo { revision, count: preview.count, queue: queue.map(Arc::new) }))
+        Ok(Outcome::Queued(
+            created,
+            QueueInfo { revision, count: Some(preview.count), queue: queue.map(Arc::new) },
+        ))
     }
 
     /// Creates the key only if the lock has no other.
@@ -268,7 +289,7 @@ impl EtcdStore {
             };
             let reply = self.client.write(request, deadline).await?;
             if reply.succeeded {
-                return Ok(Outcome::First(reply.revision()));
+                return Ok(Outcome::Holds(reply.revision()));
             }
             match self.conflict_outcome(entry, &key, reply) {
                 Outcome::Obscured if newer_than == 0 => {
@@ -296,9 +317,9 @@ impl EtcdStore {
             (Some(_), ..) => Outcome::Withdrawn,
             (None, Some(own), _) if claim_in(&own.value) != Some(entry.id) => Outcome::KeyInUse,
             (None, Some(own), _) if entry.is_stale(own.lease) => Outcome::Stale,
-            (None, Some(own), Some(first)) if first.key == key => Outcome::First(own.create_revision),
+            (None, Some(own), Some(first)) if first.key == key => Outcome::Holds(own.create_revision),
             (None, Some(own), _) => {
-                Outcome::Queued(own.create_revision, QueueInfo { revision, count: 0, queue: None })
+                Outcome::Queued(own.create_revision, QueueInfo { revision, count: Some(0), queue: None })
             }
             (None, None, Some(first)) => Outcome::Busy(first),
             (None, None, None) => Outcome::Obscured,
@@ -316,7 +337,7 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<Acquired> {
         match outcome {
-            Outcome::First(created) => grant(entry, lease, created, started).map(Acquired::Granted),
+            Outcome::Holds(created) => grant(entry, lease, created, started).map(Acquired::Granted),
             Outcome::Queued(created, info) => {
                 entry.state().created = Some(created);
                 // Boxed to keep the common future small.
@@ -340,26 +361,37 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<Acquired> {
         let ticket = Ticket::new(claim).with_session(lease.id.cast_unsigned());
-        let placement = match self.placement(claim, entry, created, info, deadline).await {
+        let own = entry.state().position().ok_or_else(claim_expired)?;
+        let is_member_try = !claim.queue && !entry.mode.is_exclusive();
+        let placement = if is_member_try {
+            self.hold_or_withdraw(entry, own, info, deadline).await
+        } else {
+            self.placement(claim, entry, own, info, deadline).await
+        };
+        let placement = match placement {
+            Ok(placement) => placement,
             // The claim is queued even though its position is unknown.
             Err(error) if error.is_transient() && claim.queue => return Ok(Acquired::Queued(ticket)),
-            placement => placement?,
+            // The key must not stay behind on a lease that other claims keep alive.
+            Err(error) => return self.withdraw_if(entry, Vec::new(), deadline).await.and(Err(error)),
         };
-        let Some(waiters) = placement.before.checked_sub(1) else {
-            // The claims ahead have left in the meantime.
+        let Some(waiters) = placement.waiters else {
+            // The claims ahead are compatible, or have left in the meantime.
             return grant(entry, lease, created, started).map(Acquired::Granted);
         };
-        let waiters = waiters as u64;
+        let (waiters, holder) = (waiters as u64, placement.holder.as_ref().map(holder));
+        if is_member_try {
+            return Ok(Acquired::Busy(holder.unwrap_or_default()));
+        }
         if claim.queue_limit.is_some_and(|limit| waiters >= u64::from(limit)) {
             self.withdraw(entry, deadline).await?;
             return Err(Error::queue_full(waiters));
         }
-        let holder = placement.holder.as_ref().map(holder);
         if !claim.queue {
             self.withdraw(entry, deadline).await?;
             return Ok(Acquired::Busy(holder.unwrap_or_default()));
         }
-        {
+        if entry.mode.is_exclusive() {
             let mut state = entry.state();
             state.joined_long_queue = placement.before >= MAX_TRACKED;
             state.ahead = Some(placement.ahead);
@@ -373,52 +405,88 @@ impl EtcdStore {
         &self,
         claim: &Claim,
         entry: &Entry,
-        created: i64,
+        own: Position,
         info: QueueInfo,
         deadline: Instant,
     ) -> Result<Placement> {
         if let Some(queue) = info.queue {
-            return Ok(Placement::in_queue(&queue, created));
+            return Ok(Placement::in_queue(&queue, own));
         }
-        let cache = entry.queue(&self.queues);
-        let known = cache.last().filter(|known| created == info.revision && known.is_long());
-        if let Some(known) = known {
-            let holder = match cache.recent_holder() {
-                None => self.known_holder(&entry.name, known.first(), deadline).await?.0,
-                recent => recent,
-            };
-            let before = known.claims_among(info.count).saturating_sub(1);
-            // The count may include keys of nested names, so read the queue before rejecting a claim.
-            let is_full = claim.queue_limit.is_some_and(|limit| before > limit as usize);
-            if let Some(holder) = &holder {
-                cache.confirm_holder(holder);
+        let count = if let Some(count) = info.count {
+            count
+        } else {
+            let preview = RangeRequest::all(self.keyspace.span(&entry.name)).at_most(PREVIEW_KEYS);
+            let preview = self.client.read(preview.at_revision(info.revision), deadline).await?;
+            if !preview.more {
+                let queue = Queue::new(&self.keyspace, &entry.name, &preview.kvs, info.revision);
+                return Ok(Placement::in_queue(&queue, own));
             }
-            if holder.is_some() && before > 1 && !is_full {
-                return Ok(Placement { before, holder, ahead: known.ahead_of(created) });
+            preview.count
+        };
+        let cache = entry.queue(&self.queues);
+        let known = cache
+            .last()
+            .filter(|known| own.created == info.revision && known.is_long() && known.has_waiters());
+        if let Some(known) = known {
+            let mut holder = cache.recent_holder();
+            // One key cannot confirm the size of a group, so a snapshot that involves members just expires.
+            if known.first().into_iter().chain([own]).all(|key| key.mode().is_exclusive()) {
+                if holder.is_none() {
+                    holder = self.known_holder(&entry.name, known.first(), deadline).await?.0;
+                }
+                if let Some(holder) = &holder {
+                    cache.confirm_holder(holder);
+                }
+            }
+            let before = known.claims_among(count).saturating_sub(1);
+            let waiters = before.saturating_sub(known.holders().len());
+            // The count includes holders and may include nested names, so read the queue before rejecting.
+            let is_full = claim.queue_limit.is_some_and(|limit| before > limit as usize);
+            if holder.is_some() && waiters > 0 && !is_full {
+                return Ok(Placement {
+                    before,
+                    waiters: Some(waiters),
+                    holder,
+                    ahead: known.ahead_of(own.created),
+                });
             }
         }
         let queue = self.queue_at(&cache, info.revision, deadline).await?;
-        Ok(Placement::in_queue(&queue, created))
+        Ok(Placement::in_queue(&queue, own))
     }
 
     /// Deletes a claim's key without writing a tombstone.
     pub(super) async fn withdraw(&self, entry: &Entry, deadline: Instant) -> Result<()> {
-        let Some(key) = entry.key(&self.keyspace) else { return Ok(()) };
-        let request = TxnRequest::guarded(Compare::has_value(&key, &entry.value), RequestOp::delete(&key));
-        entry.state().is_in_doubt = true;
-        let was_spent = std::mem::replace(&mut entry.state().is_spent, true);
-        self.client.write(request, deadline).await.map_err(withdrawal_failed)?;
-        entry.state().is_spent = was_spent;
+        self.withdraw_if(entry, Vec::new(), deadline).await?;
         entry.state().is_in_doubt = false;
         Ok(())
     }
+
+    /// Like [`withdraw`](Self::withdraw), but only if `compare` holds. A claim that was in doubt remains so.
+    pub(super) async fn withdraw_if(
+        &self,
+        entry: &Entry,
+        mut compare: Vec<Compare>,
+        deadline: Instant,
+    ) -> Result<TxnResponse> {
+        let Some(key) = entry.key(&self.keyspace) else { return Ok(TxnResponse::default()) };
+        compare.push(Compare::has_value(&key, &entry.value));
+        let request = TxnRequest { compare, success: vec![RequestOp::delete(&key)], failure: Vec::new() };
+        let was_in_doubt = std::mem::replace(&mut entry.state().is_in_doubt, true);
+        let was_spent = std::mem::replace(&mut entry.state().is_spent, true);
+        let reply = self.client.write(request, deadline).await.map_err(withdrawal_failed)?;
+        let mut state = entry.state();
+        (state.is_in_doubt, state.is_spent) = (was_in_doubt, was_spent);
+        Ok(reply)
+    }
 }
 
-/// Builds the grant for the claim at the head of the queue. Resubmitting a claim does not extend its lease.
+/// Builds the grant for a claim that holds the lock. Resubmitting a claim does not extend its lease.
 fn grant(entry: &Entry, lease: &Lease, created: i64, started: Instant) -> Result<Grant> {
     {
         let mut state = entry.state();
         (state.created, state.granted, state.ahead) = (Some(created), Some(created), None);
+        state.subscription = None;
     }
     if !entry.extend(lease.sent().boot.plus(lease.ttl())) {
         return Err(claim_expired());

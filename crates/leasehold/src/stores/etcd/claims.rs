@@ -5,20 +5,25 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use super::keys::{self, Keyspace};
+use super::keys::{self, Keyspace, Position};
 use super::leases::{Lease, seconds};
-use super::queue::{Ahead, QueueCache, Queues};
+use super::queue::{Ahead, QueueCache, Queues, Subscription};
+use super::suffix;
 use super::watches::Watch;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::stores::lease_pool::SharedLease as _;
-use crate::types::{Binding, Claim, ClaimId, Held, Name};
+use crate::types::{Binding, Claim, ClaimId, Held, Mode, Name};
 
 /// A claim tracked by this store.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) name: Name,
     pub(super) id: ClaimId,
+    pub(super) mode: Mode,
+    /// What the claim reserves on a shared lease. An exclusive claim reserves the lock's name, because its key
+    /// is named after the lease. A member reserves its own ID, so any number of them share a lease.
+    pub(super) reservation: Name,
     /// The value of the claim's key.
     pub(super) value: Vec<u8>,
     state: Mutex<State>,
@@ -31,18 +36,22 @@ pub(super) struct Entry {
 pub(super) struct State {
     /// The lease that the key is named after.
     pub(super) naming_lease: Option<Arc<Lease>>,
+    /// For a member, the suffix that its key has in place of the ID of `naming_lease`.
+    member_suffix: Option<i64>,
     /// The lease that the key is attached to. Differs from `naming_lease` once the key has moved.
     pub(super) lease: Option<Arc<Lease>>,
     /// The targets of unanswered moves. The key may be attached to any of them instead.
     pub(super) pending_moves: Vec<Arc<Lease>>,
     /// The key's create revision, once known.
     pub(super) created: Option<i64>,
-    /// The create revision of the key that was seen at the head of the queue.
+    /// The create revision of the key that was seen holding the lock.
     pub(super) granted: Option<i64>,
-    /// The keys known to be ahead, while the claim waits.
+    /// The keys known to be ahead, while an exclusive claim waits.
     pub(super) ahead: Option<Ahead>,
     /// The watch on the preceding key, and when to poll next. It survives cancellation of the wait.
     pub(super) watching: Option<(Arc<Watch>, Instant)>,
+    /// Set while a member waits. It survives cancellation of the wait.
+    pub(super) subscription: Option<Subscription>,
     /// Whether the claim joined behind more keys than [`Ahead`] tracks.
     pub(super) joined_long_queue: bool,
     pub(super) queue: Option<Arc<QueueCache>>,
@@ -64,22 +73,33 @@ impl State {
     /// Prepares to create the key again, at the back of the queue.
     fn reset_position(&mut self) {
         (self.created, self.granted, self.ahead, self.watching) = (None, None, None, None);
+        self.subscription = None;
     }
 
-    /// Whether the key was seen at the head of the queue. It stays there until it is deleted.
-    pub(super) fn is_first(&self) -> bool {
+    pub(super) fn suffix(&self) -> Option<i64> {
+        self.naming_lease.as_ref().map(|lease| self.member_suffix.unwrap_or(lease.id))
+    }
+
+    pub(super) fn position(&self) -> Option<Position> {
+        Some(Position { created: self.created?, suffix: self.suffix()? })
+    }
+
+    /// Whether the key was seen holding the lock. It does so until it is deleted.
+    pub(super) fn is_holder(&self) -> bool {
         self.created.is_some() && self.granted == self.created
     }
 
     fn new(expires_at: Instant) -> Self {
         Self {
             naming_lease: None,
+            member_suffix: None,
             lease: None,
             pending_moves: Vec::new(),
             created: None,
             granted: None,
             ahead: None,
             watching: None,
+            subscription: None,
             joined_long_queue: false,
             queue: None,
             has_holder_hint: false,
@@ -93,9 +113,11 @@ impl State {
 }
 
 impl Entry {
-    fn new(name: &Name, id: ClaimId, value: Vec<u8>, state: State) -> Arc<Self> {
+    fn new(name: &Name, id: ClaimId, mode: Mode, value: Vec<u8>, state: State) -> Arc<Self> {
+        let own = if mode.is_exclusive() { None } else { Name::new(id.to_string()).ok() };
+        let reservation = own.unwrap_or_else(|| name.clone());
         let (name, state) = (name.clone(), Mutex::new(state));
-        Arc::new(Self { name, id, value, state, waiters: AtomicUsize::new(0) })
+        Arc::new(Self { name, id, mode, reservation, value, state, waiters: AtomicUsize::new(0) })
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
@@ -104,8 +126,8 @@ impl Entry {
 
     /// The claim's key, once it has one.
     pub(super) fn key(&self, keyspace: &Keyspace) -> Option<Vec<u8>> {
-        let naming_lease = self.state().naming_lease.as_ref().map(|lease| lease.id);
-        naming_lease.map(|lease| keyspace.key(&self.name, lease))
+        let suffix = self.state().suffix()?;
+        Some(keyspace.key(&self.name, suffix))
     }
 
     pub(super) fn queue(&self, queues: &Queues) -> Arc<QueueCache> {
@@ -116,16 +138,24 @@ impl Entry {
         self.state().lease.clone()
     }
 
-    /// Starts over with a new key, named after `lease` and attached to it.
+    /// Starts over with a new key that is attached to `lease`.
     pub(super) fn use_new_key(&self, lease: &Arc<Lease>) {
         let mut state = self.state();
         let old = state.naming_lease.replace(lease.clone());
         state.lease = Some(lease.clone());
+        state.member_suffix = suffix::for_member(self.mode, self.id);
         state.reset_position();
         drop(state);
         if let Some(old) = old {
-            old.leave(&self.name);
+            old.leave(&self.reservation);
         }
+    }
+
+    /// Starts over with a random slot, because a member's key belongs to another claim.
+    pub(super) fn use_other_slot(&self) {
+        let mut state = self.state();
+        state.member_suffix = suffix::for_member(self.mode, clock::claim_id());
+        state.reset_position();
     }
 
     /// Starts over on `lease` with the same key, which has been deleted or was never created.
@@ -139,7 +169,7 @@ impl Entry {
         // The name stays reserved on the lease that the key is named after.
         for old in abandoned.iter().filter(|old| naming_lease.as_ref().is_none_or(|named| named.id != old.id))
         {
-            old.leave(&self.name);
+            old.leave(&self.reservation);
         }
     }
 
@@ -165,12 +195,12 @@ impl Entry {
         let is_named = state.naming_lease.as_ref().is_some_and(|naming_lease| Arc::ptr_eq(naming_lease, old));
         drop(state);
         if is_named {
-            old.detach(&self.name);
+            old.detach(&self.reservation);
         } else {
-            old.leave(&self.name);
+            old.leave(&self.reservation);
         }
         for lease in &unused {
-            lease.leave(&self.name);
+            lease.leave(&self.reservation);
         }
         unused.push(old.clone());
         unused.retain(|lease| !lease.is_shared);
@@ -180,7 +210,7 @@ impl Entry {
     /// Records that the key can no longer move to `lease`.
     pub(super) fn cancel_move(&self, lease: &Lease) {
         self.state().pending_moves.retain(|other| other.id != lease.id);
-        lease.leave(&self.name);
+        lease.leave(&self.reservation);
     }
 
     pub(super) fn is_waiting(&self) -> bool {
@@ -214,7 +244,7 @@ impl Entry {
     pub(super) fn as_held(&self) -> Held {
         let state = self.state();
         Held {
-            mode: crate::types::Mode::Exclusive,
+            mode: self.mode,
             name: self.name.clone(),
             id: self.id,
             token: state.created.map(keys::token),
@@ -265,7 +295,7 @@ impl Claims {
     pub(super) fn get_or_insert(&self, claim: &Claim) -> Arc<Entry> {
         let new = || {
             let value = keys::value(claim.id, clock::wall().as_micros(), seconds(claim.ttl), &claim.record);
-            Entry::new(&claim.name, claim.id, value, State::new(clock::now().plus(claim.ttl)))
+            Entry::new(&claim.name, claim.id, claim.mode, value, State::new(clock::now().plus(claim.ttl)))
         };
         locked(&self.0).entry(claim.id).or_insert_with(new).clone()
     }
@@ -275,13 +305,14 @@ impl Claims {
         &self,
         name: &Name,
         id: ClaimId,
+        mode: Mode,
         value: Vec<u8>,
         lease: &Arc<Lease>,
         created: i64,
     ) -> Arc<Entry> {
         let mut state = State::new(Instant::FAR);
         (state.lease, state.created) = (Some(lease.clone()), Some(created));
-        let entry = Entry::new(name, id, value, state);
+        let entry = Entry::new(name, id, mode, value, state);
         locked(&self.0).entry(id).or_insert(entry).clone()
     }
 
@@ -301,10 +332,10 @@ impl Claims {
         let naming_lease = state.naming_lease.take();
         let mut leases = std::mem::take(&mut state.pending_moves);
         leases.extend(state.lease.take());
-        let _watch = state.watching.take();
+        let _watches = (state.watching.take(), state.subscription.take());
         drop(state);
         for lease in naming_lease.iter().chain(&leases) {
-            lease.leave(&entry.name);
+            lease.leave(&entry.reservation);
         }
         leases.retain(|lease| !lease.is_shared);
         leases

@@ -3,8 +3,9 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::messages::KeyValue;
-use crate::types::{ClaimId, Escaped, FencingToken, Holder, Name, RESERVED_PREFIX, Record, Waiter};
+use super::messages::{Compare, KeyValue};
+use super::suffix;
+use crate::types::{ClaimId, Escaped, FencingToken, Holder, Mode, Name, RESERVED_PREFIX, Record, Waiter};
 
 /// How much of a foreign value is displayed.
 const MAX_SHOWN_BYTES: usize = 64;
@@ -29,7 +30,7 @@ pub(super) type Span = (Vec<u8>, Vec<u8>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
     pub(super) created: i64,
-    /// The last segment of the key: the ID of the claim's original lease.
+    /// The last segment of the key. See [`suffix`].
     pub(super) suffix: i64,
 }
 
@@ -52,6 +53,18 @@ impl Keyspace {
     /// The range of the keys of `name`. It includes those of nested names (`name/...`).
     pub(super) fn span(&self, name: &Name) -> Span {
         prefix_span([&*self.prefix, name.as_bytes(), b"/"].concat())
+    }
+
+    /// Splits [`span`](Self::span) into the range of a member's `mode`, and the ranges before and after it.
+    pub(super) fn partition(&self, name: &Name, mode: Mode) -> (Span, [Span; 2]) {
+        let ((start, end), (first, last)) = (self.span(name), suffix::bounds(mode));
+        let (from, to) = (self.key(name, first), [&*self.key(name, last), b"\0"].concat());
+        ((from.clone(), to.clone()), [(start, from), (to, end)])
+    }
+
+    /// The condition that none of these keys has been deleted.
+    pub(super) fn all_exist(&self, name: &Name, keys: &[Position]) -> Vec<Compare> {
+        keys.iter().map(|key| Compare::created_at(&self.key_at(name, *key), key.created)).collect()
     }
 
     /// The range of the keys of all names that start with `names`.
@@ -99,8 +112,7 @@ impl Keyspace {
         if !self.is_of(name, &kv.key) {
             return None;
         }
-        let slash = kv.key.iter().rposition(|byte| *byte == b'/')?;
-        Some(Position { created: kv.create_revision, suffix: parse_lease_id(&kv.key[slash + 1..])? })
+        Some(Position { created: kv.create_revision, suffix: suffix_of(&kv.key)? })
     }
 
     pub(super) fn key_at(&self, name: &Name, position: Position) -> Vec<u8> {
@@ -128,7 +140,20 @@ fn parse_lease_id(digits: &[u8]) -> Option<i64> {
     u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok().map(u64::cast_signed)
 }
 
+pub(super) fn suffix_of(key: &[u8]) -> Option<i64> {
+    parse_lease_id(key.rsplit(|byte| *byte == b'/').next()?)
+}
+
+/// The mode of a claim's key.
+pub(super) fn mode_of(key: &[u8]) -> Mode {
+    suffix_of(key).map_or(Mode::Exclusive, suffix::mode)
+}
+
 impl Position {
+    pub(super) fn mode(self) -> Mode {
+        suffix::mode(self.suffix)
+    }
+
     pub(super) fn encode(self) -> String {
         format!("{}/{:x}", self.created, self.suffix)
     }
@@ -238,7 +263,8 @@ pub(super) fn token(create_revision: i64) -> FencingToken {
 
 /// Describes the holder of a key. `remaining` is the full TTL, an upper bound: only the lease knows more.
 pub(super) fn holder(kv: &KeyValue) -> Holder {
-    let mut holder = Holder { token: Some(token(kv.create_revision)), ..Holder::default() };
+    let mut holder =
+        Holder { mode: mode_of(&kv.key), token: Some(token(kv.create_revision)), ..Holder::default() };
     match Value::read(&kv.value) {
         Value::Claim { id, ttl, is_revoker, record, .. } => {
             (holder.id, holder.remaining, holder.record) = (Some(id), ttl, record);
@@ -256,7 +282,7 @@ pub(super) fn waiter(kv: &KeyValue) -> Waiter {
         Value::Claim { id, since, record, .. } => Waiter::new(id, since, record),
         Value::Foreign(_) => Waiter::new(foreign_claim_id(kv), None, None),
     };
-    waiter.with_order(order)
+    waiter.with_order(order).with_mode(mode_of(&kv.key))
 }
 
 fn foreign_claim_id(kv: &KeyValue) -> ClaimId {

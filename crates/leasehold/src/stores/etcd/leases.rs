@@ -45,7 +45,7 @@ struct State {
     ttl: Duration,
     sent: Now,
     is_expired: bool,
-    /// The locks with a claim on this lease. Keys are named after the lease, so each has at most one.
+    /// The `Entry::reservation` of each claim on this lease.
     names: HashSet<Name>,
     /// The subset of `names` whose keys have moved to another lease.
     moved: HashSet<Name>,
@@ -130,7 +130,7 @@ impl Lease {
 }
 
 impl SharedLease for Lease {
-    // Both claims would have the same key.
+    // Two exclusive claims would have the same key.
     const ONE_CLAIM_PER_NAME: bool = true;
 
     fn accepts(&self, name: &Name, ttl: Duration, now: Instant) -> bool {

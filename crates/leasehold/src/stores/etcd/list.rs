@@ -7,10 +7,11 @@ use futures_util::stream::{self, StreamExt as _};
 
 use super::EtcdStore;
 use super::connection::MAX_BATCH;
+use super::holders::holders_in;
 use super::keys::{holder, token, waiter};
 use super::messages::{KeyValue, RangeRequest};
 use crate::clock::Instant;
-use crate::types::{LockView, Name, Page, Query, Result};
+use crate::types::{Holder, LockView, Name, Page, Query, Result};
 
 /// Keys per page of a scan. Values are skipped, because those of other programs may be large.
 const PAGE_SIZE: i64 = 1000;
@@ -20,16 +21,17 @@ const MAX_CONCURRENT_LEASE_READS: usize = 32;
 /// The keys of each lock, oldest first.
 type Locks = BTreeMap<Name, Vec<KeyValue>>;
 
+/// The remaining time of each lease, if known.
+type Remaining = BTreeMap<i64, Option<Duration>>;
+
 impl EtcdStore {
     pub(super) async fn query(&self, query: &Query) -> Result<Page<LockView>> {
         match query {
             Query::One(name) => {
                 let deadline = self.client.deadline(None);
                 let (keys, _) = self.read_keys(name, deadline).await?;
-                let mut view = view(name.clone(), &keys, true);
-                if let (Some(holder), Some(first)) = (&mut view.holder, keys.first()) {
-                    holder.remaining = self.remaining_on(first.lease, deadline).await;
-                }
+                let leases = holders_in(&keys).iter().map(|kv| kv.lease).collect();
+                let view = view(name.clone(), &keys, &self.remaining_of(leases, deadline).await, true);
                 Ok(Page { items: vec![view], next: None })
             }
             Query::Waits { owner } => Ok(Page { items: self.waits_of(owner).await?, next: None }),
@@ -42,23 +44,17 @@ impl EtcdStore {
                 }
                 let next = locks.keys().next_back().filter(|_| more).cloned();
                 let locks = self.with_values(locks).await?;
-                let leases: BTreeSet<i64> =
-                    locks.values().filter_map(|keys| keys.first()).map(|kv| kv.lease).collect();
-                let deadline = self.client.deadline(None);
-                let reads =
-                    leases.into_iter().map(|id| async move { (id, self.remaining_on(id, deadline).await) });
-                let remaining: BTreeMap<i64, Option<Duration>> =
-                    stream::iter(reads).buffer_unordered(MAX_CONCURRENT_LEASE_READS).collect().await;
-                let items = locks.into_iter().map(|(name, keys)| {
-                    let mut view = view(name, &keys, false);
-                    if let (Some(holder), Some(first)) = (&mut view.holder, keys.first()) {
-                        holder.remaining = remaining.get(&first.lease).copied().flatten();
-                    }
-                    view
-                });
+                let leases = locks.values().flat_map(|keys| holders_in(keys)).map(|kv| kv.lease).collect();
+                let remaining = self.remaining_of(leases, self.client.deadline(None)).await;
+                let items = locks.into_iter().map(|(name, keys)| view(name, &keys, &remaining, false));
                 Ok(Page { items: items.collect(), next })
             }
         }
+    }
+
+    async fn remaining_of(&self, leases: BTreeSet<i64>, deadline: Instant) -> Remaining {
+        let reads = leases.into_iter().map(|id| async move { (id, self.remaining_on(id, deadline).await) });
+        stream::iter(reads).buffer_unordered(MAX_CONCURRENT_LEASE_READS).collect().await
     }
 
     /// The remaining time of a key's lease. ID 0 means that the key has none.
@@ -100,7 +96,11 @@ impl EtcdStore {
 
     /// Reads the value of each holder's key.
     async fn with_values(&self, mut locks: Locks) -> Result<Locks> {
-        let mut wanted: Vec<&mut KeyValue> = locks.values_mut().filter_map(|keys| keys.first_mut()).collect();
+        let mut wanted: Vec<&mut KeyValue> = Vec::new();
+        for keys in locks.values_mut() {
+            let holders = holders_in(keys).len();
+            wanted.extend(&mut keys[..holders]);
+        }
         for batch in wanted.chunks_mut(MAX_BATCH) {
             let reads = batch.iter().map(|kv| RangeRequest::one(&kv.key).into()).collect();
             let deadline = self.client.deadline(None);
@@ -114,8 +114,8 @@ impl EtcdStore {
             }
         }
         for (name, keys) in &mut locks {
-            if keys.len() > 1 && keys[0].key.is_empty() {
-                // The next waiter holds the lock now, and its value has not been read.
+            if keys.len() > 1 && keys.iter().any(|kv| kv.key.is_empty()) {
+                // The next waiter may hold the lock now, and its value has not been read.
                 (*keys, _) = self.read_keys(name, self.client.deadline(None)).await?;
             }
             keys.retain(|kv| !kv.key.is_empty());
@@ -125,15 +125,15 @@ impl EtcdStore {
     }
 }
 
-fn view(name: Name, keys: &[KeyValue], with_waiters: bool) -> LockView {
-    let mut view = LockView::free(name);
-    if let Some((first, waiters)) = keys.split_first() {
-        view.last_token = Some(token(first.create_revision));
-        view.holder = Some(holder(first));
-        view.waiters = waiters.len() as u64;
-        if with_waiters {
-            view.queue = waiters.iter().map(waiter).collect();
-        }
+fn view(name: Name, keys: &[KeyValue], remaining: &Remaining, with_waiters: bool) -> LockView {
+    let (holders, waiters) = keys.split_at(holders_in(keys).len());
+    let describe =
+        |kv: &KeyValue| Holder { remaining: remaining.get(&kv.lease).copied().flatten(), ..holder(kv) };
+    let mut view = LockView::free(name).with_holders(holders.iter().map(describe).collect());
+    view.last_token = holders.last().map(|kv| token(kv.create_revision));
+    view.waiters = waiters.len() as u64;
+    if with_waiters {
+        view.queue = waiters.iter().map(waiter).collect();
     }
     view
 }

@@ -1,14 +1,17 @@
 //! The etcd store. It follows etcd's lock recipe, so it and `etcdctl lock` exclude each other.
 //!
-//! A claim is a key under the lock's name, named after its lease. The oldest key holds the lock, and the
-//! others wait in order of creation. See `docs/stores/etcd.md`.
+//! A claim is a key under the lock's name. The oldest key holds the lock, together with the readers or permit
+//! claims (*members*) that can join it. The others wait in order of creation. See `docs/stores/etcd.md`.
 
 mod acquire;
+mod admission;
 mod claims;
 mod config;
 mod connection;
 mod diagnose;
 mod error;
+mod holders;
+mod join;
 mod keys;
 mod leases;
 mod list;
@@ -22,11 +25,12 @@ mod release;
 mod renew;
 mod revoke;
 mod stream;
+mod suffix;
 mod transport;
 mod waiting;
 mod watches;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -63,6 +67,8 @@ const SLACK: Duration = Duration::from_secs(2);
 /// ```
 #[derive(Debug)]
 pub struct EtcdStore {
+    /// For background tasks, which must not keep the store alive.
+    this: Weak<Self>,
     client: Arc<Client>,
     keyspace: Keyspace,
     leases: Leases,
@@ -97,11 +103,13 @@ impl EtcdStore {
         let probe = leases.grant(Duration::from_secs(1), deadline).await.map_err(with_location)?;
         let mut guarantees = Guarantees::strict(format!("etcd {}", connection.status.version));
         guarantees.fifo = true;
+        guarantees.all_modes = true;
         guarantees.takes_ballots = false;
         guarantees.least_ttl = probe.ttl();
         guarantees.slack = SLACK;
         leases.revoke(&probe);
-        let store = Arc::new(Self {
+        let store = Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             keyspace: Keyspace::new(&config.prefix),
             watches: Watches::new(client.clone()),
             leases,

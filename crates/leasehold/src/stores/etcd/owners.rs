@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use super::EtcdStore;
 use super::claims::Entry;
+use super::connection::MAX_BATCH;
 use super::error::CallError;
-use super::keys::{Position, Value, Wait, holder, token, waiter};
+use super::keys::{Position, Value, Wait, holder, mode_of, token, waiter};
 use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest};
 use crate::clock::Instant;
 use crate::clock::task::spawn_boxed;
@@ -51,7 +52,7 @@ impl EtcdStore {
         let key = self.keyspace.wait(owner, entry.id);
         let (position, lease) = {
             let mut state = entry.state();
-            let position = Position { created: state.created?, suffix: state.naming_lease.as_ref()?.id };
+            let position = state.position()?;
             let announced = Some((key.clone(), position.created));
             if state.is_expired || state.announced == announced {
                 return None;
@@ -84,7 +85,7 @@ impl EtcdStore {
         })
     }
 
-    /// The locks that `owner` waits for, each with its holder and the owner's waiting claims.
+    /// The locks that `owner` waits for, each with its holders and the owner's waiting claims.
     pub(super) async fn waits_of(&self, owner: &str) -> Result<Vec<LockView>> {
         let deadline = self.client.deadline(None);
         let request = RangeRequest::all(self.keyspace.waits(owner)).at_most(MAX_WAITS);
@@ -108,16 +109,15 @@ impl EtcdStore {
             let view = match views.entry(wait.name.clone()) {
                 btree_map::Entry::Occupied(view) => view.into_mut(),
                 btree_map::Entry::Vacant(slot) => {
-                    let mut view = LockView::free(wait.name.clone());
-                    if let Some(first) = self.holder_of(&wait.name, wait.holder, deadline).await? {
-                        view.last_token = Some(token(first.create_revision));
-                        view.holder = Some(holder(&first));
-                    }
+                    let holders = self.holders_of(&wait.name, wait.holder, deadline).await?;
+                    let mut view =
+                        LockView::free(wait.name.clone()).with_holders(holders.iter().map(holder).collect());
+                    view.last_token = holders.last().map(|kv| token(kv.create_revision));
                     slot.insert(view)
                 }
             };
             // The claim may have been granted in the meantime.
-            if view.last_token != Some(token(own.create_revision)) {
+            if view.last_token < Some(token(own.create_revision)) {
                 view.queue.push(waiter(&own));
                 view.waiters += 1;
             }
@@ -125,18 +125,26 @@ impl EtcdStore {
         Ok(views.into_values().filter(|view| !view.queue.is_empty()).collect())
     }
 
-    /// The key that holds a lock. `held` is an earlier holder, which is tried first.
-    async fn holder_of(
+    /// The keys that hold a lock, oldest first. `held` is an earlier head of the queue, which is tried first.
+    async fn holders_of(
         &self,
         name: &Name,
         held: Option<Position>,
         deadline: Instant,
-    ) -> Result<Option<KeyValue>> {
+    ) -> Result<Vec<KeyValue>> {
         let cache = self.queues.of(name);
         let last = cache.last().and_then(|queue| queue.first());
-        match self.known_holder(name, last.max(held), deadline).await? {
-            (None, revision) => Ok(self.queue_at(&cache, revision, deadline).await?.holder.clone()),
-            (found, _) => Ok(found),
+        let queue = match self.known_holder(name, last.max(held), deadline).await? {
+            (Some(first), _) if mode_of(&first.key).is_exclusive() => return Ok(vec![first]),
+            (_, revision) => self.queue_at(&cache, revision, deadline).await?,
+        };
+        let mut holders = Vec::from_iter(queue.holder.clone());
+        for batch in queue.holders().get(1..).unwrap_or_default().chunks(MAX_BATCH) {
+            let reads =
+                batch.iter().map(|key| RangeRequest::one(&self.keyspace.key_at(name, *key)).into()).collect();
+            let found = self.client.read_all(reads, deadline).await?.into_reads().zip(batch);
+            holders.extend(found.filter_map(|(kv, key)| kv.filter(|kv| kv.create_revision == key.created)));
         }
+        Ok(holders)
     }
 }

@@ -8,6 +8,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use tokio::sync::{mpsc, watch};
+
+use super::holders::{LiveQueue, blockers, count_holders, queue_blockers};
 use super::keys::{Keyspace, Position};
 use super::messages::KeyValue;
 use crate::clock::task::locked;
@@ -25,6 +28,8 @@ pub(super) struct Queue {
     pub(super) revision: i64,
     /// Sorted.
     positions: Vec<Position>,
+    /// How many of `positions` hold the lock.
+    holders: usize,
     /// The number of keys in the range that belong to nested names or other programs.
     strays: usize,
     /// The first key, unless it was deleted before its value was read.
@@ -38,7 +43,31 @@ impl Queue {
         positions.sort_unstable();
         let holder = positions.first().map(|first| keyspace.key_at(name, *first));
         let holder = holder.and_then(|key| kvs.iter().find(|kv| kv.key == key).cloned());
-        Self { revision, strays: kvs.len() - positions.len(), positions, holder }
+        let holders = count_holders(positions.iter().map(|position| position.mode()));
+        Self { revision, strays: kvs.len() - positions.len(), positions, holders, holder }
+    }
+
+    pub(super) fn holders(&self) -> &[Position] {
+        &self.positions[..self.holders]
+    }
+
+    pub(super) fn holds(&self, position: Position) -> bool {
+        self.holders().binary_search(&position).is_ok()
+    }
+
+    pub(super) fn has_waiters(&self) -> bool {
+        self.positions.len() > self.holders
+    }
+
+    /// Keys ahead of `own` that block it while they all exist, if there are few enough for a transaction.
+    pub(super) fn blockers(&self, own: Position) -> Option<Vec<Position>> {
+        let ahead = &self.positions[..self.count_before(own.created)];
+        let (holders, waiters) = ahead.split_at(self.holders.min(ahead.len()));
+        blockers(own.mode(), holders).or_else(|| queue_blockers(*waiters.first()?, holders))
+    }
+
+    pub(super) fn to_live(&self) -> LiveQueue {
+        LiveQueue::new(&self.positions, self.revision)
     }
 
     pub(super) fn count_before(&self, created: i64) -> usize {
@@ -119,6 +148,20 @@ impl Ahead {
     }
 }
 
+/// A waiting member, and where to report its admission. Dropping the sender makes it resubmit its claim.
+pub(super) type Subscriber = (Position, watch::Sender<bool>);
+
+/// A member's registration with the task that watches its queue.
+#[derive(Clone, Debug)]
+pub(super) struct Subscription {
+    pub(super) position: Position,
+    pub(super) is_admitted: watch::Receiver<bool>,
+    /// When to check that the member's key still exists.
+    pub(super) poll_at: Instant,
+    /// Keeps the task running.
+    pub(super) _watcher: mpsc::UnboundedSender<Subscriber>,
+}
+
 type Table = Mutex<HashMap<Name, Weak<QueueCache>>>;
 
 /// One cache per queue, kept for as long as a claim uses it.
@@ -133,6 +176,8 @@ pub(super) struct QueueCache {
     last: Mutex<Option<(Arc<Queue>, Instant)>>,
     /// Held while the queue is being read.
     pub(super) reading: tokio::sync::Mutex<()>,
+    /// The inbox of the task that watches the queue while members wait.
+    pub(super) watcher: Mutex<Option<mpsc::WeakUnboundedSender<Subscriber>>>,
 }
 
 impl Queues {
@@ -146,6 +191,7 @@ impl Queues {
             queues: Arc::downgrade(&self.0),
             last: Mutex::default(),
             reading: tokio::sync::Mutex::default(),
+            watcher: Mutex::default(),
         });
         queues.insert(name.clone(), Arc::downgrade(&new));
         new

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::EtcdStore;
 use super::claims::Entry;
 use super::error::CallError;
-use super::keys::{Position, claim_in};
+use super::keys::{Position, claim_in, mode_of, suffix_of};
 use super::leases::Lease;
 use super::messages::{KeyValue, RangeRequest, RequestOp, TxnResponse};
 use super::queue::{Queue, QueueCache};
@@ -45,11 +45,10 @@ impl EtcdStore {
 
     /// Starts tracking a claim whose key was created by another store or taken over by a revocation.
     pub(super) fn adopt(&self, name: &Name, id: ClaimId, found: KeyValue, lease: &Arc<Lease>) -> Arc<Entry> {
-        let entry = self.claims.adopt(name, id, found.value, lease, found.create_revision);
+        let entry =
+            self.claims.adopt(name, id, mode_of(&found.key), found.value, lease, found.create_revision);
         // The key may be named after a different lease from the one it is attached to.
-        let hex = found.key.iter().rposition(|byte| *byte == b'/').map(|slash| &found.key[slash + 1..]);
-        let naming_lease = hex.and_then(|hex| i64::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok());
-        if let Some(naming_lease) = naming_lease {
+        if let Some(naming_lease) = suffix_of(&found.key) {
             entry.state().naming_lease = Some(Lease::foreign(naming_lease));
         }
         entry
@@ -118,7 +117,8 @@ impl EtcdStore {
         Ok(self.client.read_all(reads, deadline).await?)
     }
 
-    async fn read_queue(&self, name: &Name, deadline: Instant) -> Result<Queue> {
+    /// Reads a snapshot without values, not even the holder's.
+    pub(super) async fn read_positions(&self, name: &Name, deadline: Instant) -> Result<Queue> {
         let (mut from, end) = self.keyspace.span(name);
         let (mut kvs, mut revision) = (Vec::new(), 0);
         loop {
@@ -138,7 +138,11 @@ impl EtcdStore {
                 None => break,
             }
         }
-        let mut queue = Queue::new(&self.keyspace, name, &kvs, revision);
+        Ok(Queue::new(&self.keyspace, name, &kvs, revision))
+    }
+
+    async fn read_queue(&self, name: &Name, deadline: Instant) -> Result<Queue> {
+        let mut queue = self.read_positions(name, deadline).await?;
         if let Some(first) = queue.holder.take() {
             let reply = self.client.read(RangeRequest::one(&first.key), deadline).await?;
             let is_same = |kv: &KeyValue| kv.create_revision == first.create_revision;

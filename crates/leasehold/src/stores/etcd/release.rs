@@ -5,7 +5,9 @@ use std::sync::Arc;
 use super::EtcdStore;
 use super::claims::Entry;
 use super::error::CallError;
+use super::keys::suffix_of;
 use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest, TxnResponse};
+use super::queue::Queue;
 use crate::clock::Instant;
 use crate::types::{ClaimId, Held, Released, Result};
 
@@ -16,6 +18,8 @@ enum Reads {
     /// The head of the queue before the deletion. This is the final attempt, so a required tombstone is
     /// written even if the comparison fails.
     First,
+    /// Like `First`, but the whole queue, which shows whether a member held the lock.
+    Queue,
 }
 
 impl EtcdStore {
@@ -85,11 +89,15 @@ impl EtcdStore {
         // The value contains the claim ID, so it never matches another claim's key.
         let is_own = Compare::has_value(key, &entry.value);
         // Avoid reading the queue if it is already known whether the claim holds the lock.
-        if let Some((known, released)) = self.expected_result(entry, key) {
-            let (compare, reads) = (vec![is_own.clone(), known], Reads::None);
+        if let Some((known, released)) = self.expected_result(entry) {
+            let (compare, reads) = ([is_own.clone()].into_iter().chain(known).collect(), Reads::None);
             if self.delete_if(entry, key, compare, reads, is_suspect, deadline).await?.succeeded {
                 return Ok(released);
             }
+        }
+        if !entry.mode.is_exclusive() {
+            let reply = self.delete_if(entry, key, vec![is_own], Reads::Queue, is_suspect, deadline).await?;
+            return Ok(self.member_result(entry, key, reply));
         }
         let reply = self.delete_if(entry, key, vec![is_own], Reads::First, is_suspect, deadline).await?;
         let was_deleted = reply.succeeded;
@@ -98,15 +106,31 @@ impl EtcdStore {
     }
 
     /// Predicts the result of a release, with the condition that proves it: either the claim's key still
-    /// heads the queue, or a key ahead of it still exists.
-    fn expected_result(&self, entry: &Entry, key: &[u8]) -> Option<(Compare, Released)> {
+    /// holds the lock, or the keys that block it still exist.
+    fn expected_result(&self, entry: &Entry) -> Option<(Vec<Compare>, Released)> {
         let state = entry.state();
-        if state.is_first() {
-            return Some((Compare::created_at(key, state.created?), Released::Released));
+        let all_exist = |keys: &[_]| self.keyspace.all_exist(&entry.name, keys);
+        if state.is_holder() {
+            return Some((all_exist(&[state.position()?]), Released::Released));
         }
-        let before = state.ahead.as_ref()?.next()?;
-        let key = self.keyspace.key_at(&entry.name, before);
-        Some((Compare::created_at(&key, before.created), Released::HeldByOther))
+        let blockers = if entry.mode.is_exclusive() {
+            vec![state.ahead.as_ref()?.next()?]
+        } else {
+            state.queue.as_ref()?.last()?.blockers(state.position()?)?
+        };
+        Some((all_exist(&blockers), Released::HeldByOther))
+    }
+
+    /// Derives the result of a member's release from the queue before it.
+    fn member_result(&self, entry: &Entry, key: &[u8], reply: TxnResponse) -> Released {
+        let (was_deleted, revision) = (reply.succeeded, reply.revision());
+        let kvs = reply.into_ranges().next().unwrap_or_default().kvs;
+        let suffix = suffix_of(key).filter(|_| was_deleted);
+        match Queue::new(&self.keyspace, &entry.name, &kvs, revision).holders() {
+            [] => Released::NotHeld,
+            holders if holders.iter().any(|holder| Some(holder.suffix) == suffix) => Released::Released,
+            _ => Released::HeldByOther,
+        }
     }
 
     /// Deletes the key and its hint keys if `compare` holds.
@@ -120,9 +144,10 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<TxnResponse> {
         loop {
-            let first = RangeRequest::oldest_first(self.keyspace.span(&entry.name)).at_most(1);
+            let span = || self.keyspace.span(&entry.name);
             let mut failure: Vec<RequestOp> = match reads {
-                Reads::First => vec![first.into()],
+                Reads::First => vec![RangeRequest::oldest_first(span()).at_most(1).into()],
+                Reads::Queue => vec![RangeRequest::all(span()).without_values().into()],
                 Reads::None => Vec::new(),
             };
             let mut success = failure.clone();
@@ -141,7 +166,7 @@ impl EtcdStore {
                     Err(error) => return self.withdraw(entry, deadline).await.and(Err(error)),
                 };
                 success.push(put.clone());
-                if matches!(reads, Reads::First) {
+                if !matches!(reads, Reads::None) {
                     failure.push(put);
                 }
             }

@@ -230,7 +230,7 @@ impl EtcdStore {
         is_shared: bool,
         deadline: Instant,
     ) -> Result<Option<Arc<Lease>>> {
-        let Item { held, entry, key, .. } = item;
+        let Item { entry, key, .. } = item;
         let is_shared = is_shared && old.is_shared;
         let fits = |lease: &&Arc<Lease>| {
             let is_live = !lease.remaining(clock::now()).is_zero();
@@ -240,7 +240,7 @@ impl EtcdStore {
         let lease = if let Some(lease) = pending {
             lease
         } else {
-            let lease = self.leases.take(&held.name, ttl, is_shared, deadline).await?;
+            let lease = self.leases.take(&entry.reservation, ttl, is_shared, deadline).await?;
             // Recorded before sending: if the reply is lost, both leases are kept alive until the key is
             // read.
             entry.state().pending_moves.push(lease.clone());

@@ -1,10 +1,11 @@
-//! Revoking a lock. The holder's key gets a new value and lease but is not recreated, so it stays at the head
-//! of the queue and the next waiter keeps watching it.
+//! Revoking a lock. The holder's key gets a new value and lease but is not recreated, so it keeps its position
+//! and its mode, and the next waiter keeps watching it.
 
 use std::sync::Arc;
 
 use super::EtcdStore;
 use super::error::{CallError, claim_withdrawn};
+use super::holders::holders_in;
 use super::keys::{claim_in, revoker_value, token};
 use super::leases::{Lease, seconds};
 use super::messages::{Compare, KeyValue, RequestOp, TxnRequest};
@@ -75,13 +76,14 @@ impl EtcdStore {
 
     async fn lock_state(&self, held: &Held, by: &Claim, deadline: Instant) -> Result<LockState> {
         let (keys, _) = self.read_keys(&held.name, deadline).await?;
-        let Some(first) = keys.into_iter().next() else { return Ok(LockState::Free) };
-        let token_matches = held.token.is_none_or(|held| held == token(first.create_revision));
-        Ok(match claim_in(&first.value) {
-            Some(id) if id == held.id && token_matches => LockState::Held(first),
-            Some(id) if id == by.id && token_matches => LockState::HeldByRevoker(first),
-            _ => LockState::HeldByOther,
-        })
+        let token_matches = |kv: &&KeyValue| held.token.is_none_or(|held| held == token(kv.create_revision));
+        let found =
+            holders_in(&keys).iter().filter(token_matches).find_map(|kv| match claim_in(&kv.value)? {
+                id if id == held.id => Some(LockState::Held(kv.clone())),
+                id if id == by.id => Some(LockState::HeldByRevoker(kv.clone())),
+                _ => None,
+            });
+        Ok(found.unwrap_or(if keys.is_empty() { LockState::Free } else { LockState::HeldByOther }))
     }
 
     /// The result for a lock that needs no write.

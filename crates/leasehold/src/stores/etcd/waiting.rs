@@ -20,7 +20,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// The pause after a failed read.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-fn next_poll() -> Instant {
+pub(super) async fn pause_before_retry() {
+    clock::sleep(RETRY_PAUSE + clock::jitter(RETRY_PAUSE)).await;
+}
+
+pub(super) fn next_poll() -> Instant {
     clock::now().plus(POLL_INTERVAL + clock::jitter(POLL_INTERVAL))
 }
 
@@ -32,13 +36,18 @@ struct Observation {
 }
 
 impl EtcdStore {
-    /// Waits until the claim's key heads the queue.
+    /// Waits until the claim holds the lock.
     pub(super) async fn wait(&self, ticket: &Ticket) -> Woken {
         let Some(entry) = self.claims.get(&ticket.name, ticket.id) else { return Woken::Look };
         // The lease is kept alive while this guard exists.
         let Some(_guard) = entry.start_waiting() else { return Woken::Look };
         self.new_waiter.notify_one();
         self.announce_owner(&entry);
+        if !entry.mode.is_exclusive() {
+            let woken = self.wait_for_admission(&entry).await;
+            entry.state().subscription = None;
+            return woken.unwrap_or(Woken::Look);
+        }
         // The minimum revision of the next snapshot.
         let mut read_from = 0;
         loop {
@@ -65,8 +74,7 @@ impl EtcdStore {
             let seen = match seen.await {
                 Ok(seen) => seen,
                 Err(error) if error.is_transient() => {
-                    let pause = RETRY_PAUSE + clock::jitter(RETRY_PAUSE);
-                    clock::sleep(pause).await;
+                    pause_before_retry().await;
                     continue;
                 }
                 // Resubmitting the claim reports the error.

@@ -8,8 +8,9 @@ use tokio::sync::Notify;
 use tonic::Status;
 
 use super::connection::Client;
+use super::keys::Span;
 use super::messages::{
-    DELETED, WITHOUT_WRITES, WatchCancel, WatchCreate, WatchOp, WatchRequest, WatchResponse,
+    DELETED, KeyValue, WITHOUT_WRITES, WatchCancel, WatchCreate, WatchOp, WatchRequest, WatchResponse,
 };
 use super::stream::{Outbox, Protocol};
 use crate::clock::task::locked;
@@ -36,9 +37,11 @@ struct Signal {
     notify: Notify,
     /// The revision at which the key was deleted, or 0 before any delete event.
     deleted: AtomicI64,
+    /// For a watch on a range: the delete events that have not been taken yet.
+    deletions: Option<Mutex<Vec<KeyValue>>>,
 }
 
-/// A watch on one key, cancelled on drop.
+/// A watch on a key or a range, cancelled on drop.
 #[derive(Debug)]
 pub(super) struct Watch {
     pub(super) key: Vec<u8>,
@@ -56,10 +59,19 @@ impl Watches {
     /// an earlier deletion. Starting from a past revision instead would be slower: the server catches such
     /// watches up only ten times a second.
     pub(super) fn watch(&self, key: &[u8]) -> Watch {
+        self.create(key, Vec::new(), Signal::default())
+    }
+
+    /// Like [`watch`](Self::watch), for a range. See [`Watch::take_deletions`].
+    pub(super) fn watch_span(&self, (start, end): Span) -> Watch {
+        self.create(&start, end, Signal { deletions: Some(Mutex::default()), ..Signal::default() })
+    }
+
+    fn create(&self, key: &[u8], range_end: Vec<u8>, signal: Signal) -> Watch {
         let mut state = locked(&self.state);
         state.last_id += 1;
-        let (id, signal) = (state.last_id, Arc::new(Signal::default()));
-        let create = WatchCreate { key: key.into(), filters: vec![WITHOUT_WRITES], watch_id: id };
+        let (id, signal) = (state.last_id, Arc::new(signal));
+        let create = WatchCreate { key: key.into(), range_end, filters: vec![WITHOUT_WRITES], watch_id: id };
         let request = WatchRequest { request: Some(WatchOp::Create(create)) };
         let stream = state.outbox.send(request, &self.client, &self.state);
         state.signals.insert(id, (stream, signal.clone()));
@@ -94,6 +106,11 @@ impl Watch {
     /// Resolves when the watch is established, and whenever the key may have been deleted.
     pub(super) async fn fired(&self) {
         self.signal.notify.notified().await;
+    }
+
+    /// The keys in the range that were deleted since the last call.
+    pub(super) fn take_deletions(&self) -> Vec<KeyValue> {
+        self.signal.deletions.as_ref().map(|keys| std::mem::take(&mut *locked(keys))).unwrap_or_default()
     }
 
     /// The revision of the delete event, if one has arrived.
@@ -139,6 +156,10 @@ impl Protocol for State {
         {
             let deleted = deletion.and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
             signal.deleted.fetch_max(deleted, Ordering::AcqRel);
+            if let Some(deletions) = &signal.deletions {
+                let events = reply.events.iter().filter(|event| event.kind == DELETED);
+                locked(deletions).extend(events.filter_map(|event| event.kv.clone()));
+            }
             signal.notify.notify_one();
         }
         Ok(())
@@ -157,7 +178,7 @@ mod tests {
     use futures_util::FutureExt as _;
     use prost::Message as _;
 
-    use super::super::messages::{Event, KeyValue};
+    use super::super::messages::Event;
     use super::*;
 
     /// Creates a watch on each of these streams, with IDs from 1.

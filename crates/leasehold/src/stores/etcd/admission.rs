@@ -1,0 +1,178 @@
+//! Waiting for a read lock or permits. Any holder may leave first, so one task per lock watches all of its
+//! keys, and wakes only the waiters that a deletion admits.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use tokio::sync::{mpsc, watch};
+
+use super::EtcdStore;
+use super::claims::Entry;
+use super::holders::LiveQueue;
+use super::keys::{Position, token};
+use super::messages::{KeyValue, RangeRequest};
+use super::queue::{Subscriber, Subscription};
+use super::waiting::{next_poll, pause_before_retry};
+use crate::clock;
+use crate::clock::task::{locked, spawn_boxed};
+use crate::store::Woken;
+use crate::stores::lease_pool::runtime_shut_down;
+use crate::types::{Error, Grant, Name, Result};
+
+impl EtcdStore {
+    /// Waits until a member holds the lock. Returns `None` if its claim must be resubmitted.
+    pub(super) async fn wait_for_admission(&self, entry: &Entry) -> Option<Woken> {
+        let own = entry.state().position()?;
+        let lease = entry.lease()?;
+        let key = self.keyspace.key_at(&entry.name, own);
+        // A different lease means that the grant has already been revoked.
+        let is_own = |kv: KeyValue| kv.create_revision == own.created && kv.lease == lease.id;
+        let known = entry.state().subscription.clone().filter(|known| known.position == own);
+        let mut subscription = known.unwrap_or_else(|| self.subscribe(entry, own));
+        entry.state().subscription = Some(subscription.clone());
+        loop {
+            let admitted = subscription.is_admitted.wait_for(|is_admitted| *is_admitted);
+            match clock::timeout_at(subscription.poll_at, admitted).await.map(|result| result.is_ok()) {
+                Some(true) => break,
+                Some(false) => return None,
+                None => subscription.poll_at = next_poll(),
+            }
+            entry.state().subscription = Some(subscription.clone());
+            if self.poller.read(&self.client, key.clone()).await.is_ok_and(|kv| !kv.is_some_and(is_own)) {
+                return None;
+            }
+        }
+        // Events can be late, so confirm that the key still exists.
+        let found = loop {
+            let request = RangeRequest::one(&key).without_values();
+            match self
+                .client
+                .read(request, self.client.deadline(Some(lease.ttl())))
+                .await
+                .map_err(Error::from)
+            {
+                Err(error) if error.is_transient() => pause_before_retry().await,
+                reply => break reply.ok()?.into_first(),
+            }
+        };
+        if !found.is_some_and(is_own) {
+            return None;
+        }
+        entry.state().granted = Some(own.created);
+        let grant = Grant { token: token(own.created), ttl: lease.ttl(), session: lease.id.cast_unsigned() };
+        Some(Woken::Granted { grant, sent: lease.sent() })
+    }
+
+    /// Registers a waiter with the lock's task, starting that if necessary.
+    fn subscribe(&self, entry: &Entry, position: Position) -> Subscription {
+        let cache = entry.queue(&self.queues);
+        let mut known = locked(&cache.watcher);
+        let running = known.as_ref().and_then(mpsc::WeakUnboundedSender::upgrade);
+        let watcher = running.filter(|watcher| !watcher.is_closed()).unwrap_or_else(|| {
+            let (sender, inbox) = mpsc::unbounded_channel();
+            let (store, name) = (self.this.clone(), entry.name.clone());
+            spawn_boxed(
+                &self.client.runtime,
+                QueueWatcher { store, name, inbox, waiters: BTreeMap::new() }.run(),
+            );
+            *known = Some(sender.downgrade());
+            sender
+        });
+        let (admit, is_admitted) = watch::channel(false);
+        let _ = watcher.send((position, admit));
+        Subscription { position, is_admitted, poll_at: next_poll(), _watcher: watcher }
+    }
+}
+
+/// The task that serves this store's waiting members of one lock. It ends with their last subscription.
+struct QueueWatcher {
+    store: Weak<EtcdStore>,
+    name: Name,
+    inbox: mpsc::UnboundedReceiver<Subscriber>,
+    waiters: BTreeMap<Position, watch::Sender<bool>>,
+}
+
+impl QueueWatcher {
+    async fn run(mut self) {
+        while !self.inbox.is_closed() && self.store.strong_count() > 0 {
+            match self.follow().await {
+                // The waiters resubmit their claims, which reports the error.
+                Err(error) if !error.is_transient() => return,
+                _ => pause_before_retry().await,
+            }
+        }
+    }
+
+    fn store(&self) -> Result<Arc<EtcdStore>> {
+        self.store.upgrade().ok_or_else(runtime_shut_down)
+    }
+
+    /// Admits waiters for as long as one watch lasts. It needs no history, so compaction cannot affect it.
+    async fn follow(&mut self) -> Result<()> {
+        let watch = self.store().map(|store| store.watches.watch_span(store.keyspace.span(&self.name)))?;
+        // Read after the watch is established, or a deletion in between is missed.
+        clock::timeout_at(next_poll(), watch.fired()).await;
+        watch.close_if_unconfirmed();
+        let (mut queue, mut poll_at) = (self.reload().await?, next_poll());
+        while watch.is_active() {
+            tokio::select! {
+                subscriber = self.inbox.recv() => match subscriber {
+                    Some((position, admit)) => drop(self.waiters.insert(position, admit)),
+                    None => break,
+                },
+                _ = clock::timeout_at(poll_at, watch.fired()) => {}
+            }
+            let store = self.store()?;
+            for kv in watch.take_deletions() {
+                if let Some(position) = store.keyspace.position(&self.name, &kv) {
+                    queue.remove(position.suffix, kv.mod_revision);
+                }
+            }
+            let mut is_stale = !self.wake_holders(&queue);
+            if clock::now() >= poll_at {
+                poll_at = next_poll();
+                self.waiters.retain(|_, admit| !admit.is_closed());
+                is_stale = is_stale || !(self.waiters.is_empty() || self.is_still_blocked(&queue).await?);
+            }
+            if is_stale {
+                queue = self.reload().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Wakes the waiters that hold the lock. Returns whether all others are known to be blocked.
+    fn wake_holders(&mut self, queue: &LiveQueue) -> bool {
+        while let Some(next) = self.waiters.first_entry().filter(|next| !queue.blocks(*next.key())) {
+            if !queue.covers(*next.key()) {
+                return false;
+            }
+            // If the key has been deleted, the waiter sees only that the sender is dropped.
+            let (position, admit) = next.remove_entry();
+            admit.send_replace(queue.holds(position));
+        }
+        true
+    }
+
+    /// Reads the queue and wakes the waiters that are no longer blocked.
+    async fn reload(&mut self) -> Result<LiveQueue> {
+        self.waiters.extend(std::iter::from_fn(|| self.inbox.try_recv().ok()));
+        let store = self.store()?;
+        let queue = store.read_positions(&self.name, store.client.deadline(None)).await?.to_live();
+        self.wake_holders(&queue);
+        Ok(queue)
+    }
+
+    /// Checks that no lost event keeps the queue waiting.
+    async fn is_still_blocked(&self, queue: &LiveQueue) -> Result<bool> {
+        let Some(blockers) = queue.blockers() else { return Ok(false) };
+        let store = self.store()?;
+        let read = |key: &Position| {
+            RangeRequest::one(&store.keyspace.key_at(&self.name, *key)).without_values().into()
+        };
+        let reply =
+            store.client.read_all(blockers.iter().map(read).collect(), store.client.deadline(None)).await?;
+        let found = reply.into_reads().flatten().map(|kv| kv.create_revision);
+        Ok(found.eq(blockers.iter().map(|key| key.created)))
+    }
+}

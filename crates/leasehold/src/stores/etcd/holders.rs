@@ -1,0 +1,182 @@
+//! Which keys hold a lock: the longest prefix of the queue in which each key can join those before it.
+//!
+//! Keys join only at the back, and deleting one never blocks another. So a holder remains one until its key is
+//! deleted, and a view that misses deletions never admits a claim too early.
+
+use std::collections::{BTreeSet, HashMap};
+
+use super::connection::MAX_BATCH;
+use super::keys::{Position, mode_of};
+use super::messages::KeyValue;
+use crate::types::Mode;
+
+/// The holders of a lock, summarized so that a claim is judged in constant time.
+#[derive(Clone, Copy, Debug, Default)]
+struct Group {
+    /// The mode of any holder.
+    mode: Option<Mode>,
+    permits: u32,
+}
+
+impl Group {
+    fn accepts(self, mode: Mode) -> bool {
+        mode.can_join(self.mode.map(|held| match held {
+            Mode::Permit { of, .. } => Mode::Permit { count: self.permits, of },
+            other => other,
+        }))
+    }
+
+    fn try_add(&mut self, mode: Mode) -> bool {
+        let is_accepted = self.accepts(mode);
+        if is_accepted {
+            *self = Self { mode: Some(mode), permits: self.permits + mode.permits() };
+        }
+        is_accepted
+    }
+}
+
+/// The number of holders in a queue with these modes.
+pub(super) fn count_holders(queue: impl IntoIterator<Item = Mode>) -> usize {
+    let mut group = Group::default();
+    queue.into_iter().take_while(|mode| group.try_add(*mode)).count()
+}
+
+/// The holders among a lock's keys, which are sorted oldest first.
+pub(super) fn holders_in(keys: &[KeyValue]) -> &[KeyValue] {
+    &keys[..count_holders(keys.iter().map(|kv| mode_of(&kv.key)))]
+}
+
+/// The oldest holders that suffice to block `mode`. `None` if it can join, or they do not fit in a transaction.
+pub(super) fn blockers<'a>(
+    mode: Mode,
+    holders: impl IntoIterator<Item = &'a Position>,
+) -> Option<Vec<Position>> {
+    let (mut group, mut blockers) = (Group::default(), Vec::new());
+    for holder in holders.into_iter().take(MAX_BATCH) {
+        group.try_add(holder.mode());
+        blockers.push(*holder);
+        if !group.accepts(mode) {
+            return Some(blockers);
+        }
+    }
+    None
+}
+
+/// Keys that, while they all exist, block `waiter` and every claim behind it. They include `waiter`.
+pub(super) fn queue_blockers<'a>(
+    waiter: Position,
+    holders: impl IntoIterator<Item = &'a Position>,
+) -> Option<Vec<Position>> {
+    let mut keys = blockers(waiter.mode(), holders)?;
+    keys.push(waiter);
+    Some(keys)
+}
+
+/// A snapshot of a queue, minus the keys that have been deleted since.
+#[derive(Debug, Default)]
+pub(super) struct LiveQueue {
+    /// The revision of the snapshot.
+    revision: i64,
+    by_suffix: HashMap<i64, Position>,
+    holders: BTreeSet<Position>,
+    waiters: BTreeSet<Position>,
+    group: Group,
+}
+
+impl LiveQueue {
+    pub(super) fn new(positions: &[Position], revision: i64) -> Self {
+        let by_suffix = positions.iter().map(|position| (position.suffix, *position)).collect();
+        let waiters = positions.iter().copied().collect();
+        let mut queue = Self { revision, by_suffix, waiters, ..Self::default() };
+        queue.admit();
+        queue
+    }
+
+    /// Applies the deletion of a key at `revision`.
+    pub(super) fn remove(&mut self, suffix: i64, revision: i64) {
+        if revision <= self.revision {
+            // If the snapshot has this key, it was created again.
+            return;
+        }
+        let Some(position) = self.by_suffix.remove(&suffix) else { return };
+        self.waiters.remove(&position);
+        if self.holders.remove(&position) {
+            self.group.mode = self.holders.first().map(|holder| holder.mode());
+            self.group.permits -= position.mode().permits();
+        }
+        self.admit();
+    }
+
+    fn admit(&mut self) {
+        while self.waiters.first().is_some_and(|next| self.group.try_add(next.mode())) {
+            self.holders.extend(self.waiters.pop_first());
+        }
+    }
+
+    /// Whether the key was created before the snapshot was taken.
+    pub(super) fn covers(&self, position: Position) -> bool {
+        position.created <= self.revision
+    }
+
+    pub(super) fn holds(&self, position: Position) -> bool {
+        self.holders.contains(&position)
+    }
+
+    /// Whether the key is a waiter or behind one. This also applies to keys newer than the snapshot.
+    pub(super) fn blocks(&self, position: Position) -> bool {
+        self.waiters.first().is_some_and(|first| *first <= position)
+    }
+
+    /// See [`queue_blockers`].
+    pub(super) fn blockers(&self) -> Option<Vec<Position>> {
+        queue_blockers(*self.waiters.first()?, &self.holders)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::suffix;
+    use super::*;
+    use crate::types::ClaimId;
+
+    fn random_key(random: &mut fastrand::Rng, created: u8) -> Position {
+        let mode = match random.u8(..8) {
+            0 => Mode::Exclusive,
+            1 | 2 => Mode::Shared,
+            _ => Mode::Permit { count: random.u32(1..=3), of: random.u32(3..=8) },
+        };
+        let suffix = suffix::for_member(mode, ClaimId::from_bytes([created; 16])).unwrap_or(created.into());
+        assert_eq!(suffix::mode(suffix), mode);
+        Position { created: created.into(), suffix }
+    }
+
+    fn modes(keys: &[Position]) -> impl Iterator<Item = Mode> {
+        keys.iter().map(|key| key.mode())
+    }
+
+    #[test]
+    fn live_queue_follows_the_rule_whichever_key_leaves() {
+        let mut random = fastrand::Rng::with_seed(5);
+        for _ in 0..300 {
+            let mut keys: Vec<_> = (1..=20).map(|created| random_key(&mut random, created)).collect();
+            let mut queue = LiveQueue::new(&keys, 20);
+            // An event from before the snapshot changes nothing.
+            queue.remove(keys[0].suffix, 20);
+            while !keys.is_empty() {
+                let holders =
+                    (0..keys.len()).take_while(|at| keys[*at].mode().can_join(modes(&keys[..*at]))).count();
+                assert_eq!(count_holders(modes(&keys)), holders, "{keys:x?}");
+                for (at, key) in keys.iter().enumerate() {
+                    assert_eq!(
+                        (queue.holds(*key), queue.blocks(*key)),
+                        (at < holders, at >= holders),
+                        "{keys:x?}"
+                    );
+                }
+                let blocked = queue.blockers().map(|blockers| blockers[count_holders(modes(&blockers))]);
+                assert_eq!(blocked, keys.get(holders).copied(), "{keys:x?}");
+                queue.remove(keys.remove(random.usize(..keys.len())).suffix, 21);
+            }
+        }
+    }
+}
