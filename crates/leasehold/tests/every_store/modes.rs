@@ -39,6 +39,8 @@ stores! {
     sentinel: deployment = Deployment::start() => deployment.url();
     cluster: cluster = Cluster::without_replicas(&[]) => cluster.url();
     ring: nodes = [(); 2].map(|()| RedisServer::start()) => url_of("ring", &nodes);
+    ring_that_changes: nodes = [(); 2].map(|()| RedisServer::start())
+        => format!("ring:?removing={}&adding={}", nodes[0].url(), nodes[1].url());
     etcd: server = EtcdServer::start() => format!("{}?timeout=30s", server.url());
     consul: agent = ConsulAgent::start() => format!("{}?lock_delay=0s&timeout=30s", agent.url());
 }

@@ -1,6 +1,8 @@
 //! Merges the guarantees, listings and views of several nodes.
 
-use crate::types::{Guarantees, LockView, Page, Persistence};
+use std::collections::HashMap;
+
+use crate::types::{Guarantees, Holder, LockView, Page, Persistence};
 
 /// The guarantees that hold on every node. `nodes` must not be empty.
 pub(super) fn weakest(server: std::sync::Arc<str>, nodes: impl Iterator<Item = Guarantees>) -> Guarantees {
@@ -12,6 +14,7 @@ pub(super) fn weakest(server: std::sync::Arc<str>, nodes: impl Iterator<Item = G
             weakest.persistence = node.persistence;
         }
         weakest.fifo &= node.fifo;
+        weakest.all_modes &= node.all_modes;
         weakest.frees_at_process_death &= node.frees_at_process_death;
         weakest.slack = weakest.slack.max(node.slack);
         weakest.least_ttl = weakest.least_ttl.max(node.least_ttl);
@@ -68,18 +71,38 @@ pub(super) fn dedup(items: Vec<LockView>) -> Vec<LockView> {
 }
 
 /// Adds the view from a migrating lock's other node.
-pub(super) fn add(view: &mut LockView, other: LockView) {
-    match (&mut view.holder, other.holder) {
-        (None, theirs) => view.holder = theirs,
-        (Some(ours), Some(theirs)) if ours.id == theirs.id => {
-            ours.token = ours.token.max(theirs.token);
-            ours.remaining = ours.remaining.min(theirs.remaining);
-        }
-        _ => {}
-    }
+pub(super) fn add(view: &mut LockView, mut other: LockView) {
     view.last_token = view.last_token.max(other.last_token);
     view.waiters += other.waiters;
-    view.queue.extend(other.queue);
+    view.queue.append(&mut other.queue);
+    if view.holders().chain(other.holders()).any(|holder| !holder.mode.is_exclusive()) {
+        let merged = LockView::free(view.name.clone()).with_holders(members(view, &other));
+        (view.holder, view.other_holders) = (merged.holder, merged.other_holders);
+        return;
+    }
+    match (&mut view.holder, other.holder) {
+        (None, theirs) => view.holder = theirs,
+        (Some(ours), Some(theirs)) if ours.id == theirs.id => combine(ours, &theirs),
+        _ => {}
+    }
+}
+
+/// Each holder of either node once, except claims that hold one node and are in the queue of `view`.
+fn members(view: &LockView, other: &LockView) -> Vec<Holder> {
+    let mut by_id = HashMap::new();
+    for holder in view.holders().chain(other.holders()) {
+        by_id.entry(holder.id).and_modify(|ours| combine(ours, holder)).or_insert_with(|| holder.clone());
+    }
+    for waiter in &view.queue {
+        by_id.remove(&Some(waiter.id));
+    }
+    by_id.into_values().collect()
+}
+
+/// Combines two views of one holder.
+fn combine(ours: &mut Holder, theirs: &Holder) {
+    ours.token = ours.token.max(theirs.token);
+    ours.remaining = ours.remaining.min(theirs.remaining);
 }
 
 #[cfg(test)]

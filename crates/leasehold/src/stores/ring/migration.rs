@@ -19,11 +19,14 @@ use crate::types::{
     Query, Released, Renewal, Result, Ticket,
 };
 
+use super::ballots::Proposers;
 use super::merge;
 
 /// The maximum number of rounds for agreeing on a token. One suffices if the old node's token exceeds the new
 /// node's last, and two otherwise. The third covers a lease that expired and was granted again in between.
 const MAX_ROUNDS: u32 = 3;
+/// The same for a reader or permit holder, whose ballots other members can outbid.
+const MAX_GROUP_ROUNDS: u32 = 32;
 /// The delay before retrying a failed renewal on the old node.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a lock that was neither released nor lost is tracked after its lease expires.
@@ -51,6 +54,16 @@ enum Side {
     New,
 }
 
+/// A claim's tokens on the old and the new node.
+type Tokens = (FencingToken, FencingToken);
+
+#[expect(clippy::large_enum_variant, reason = "only returned, never stored")]
+enum Round {
+    Decided(Acquired),
+    /// Both nodes granted the claim, with different tokens.
+    Split(Tokens),
+}
+
 /// This process's claims on migrating names.
 #[derive(Debug, Default)]
 pub(super) struct Migrations(Mutex<Table>);
@@ -60,6 +73,7 @@ struct Table {
     claims: HashMap<ClaimId, Entry>,
     /// The size at which expired entries are next removed.
     sweep_at: usize,
+    proposers: Proposers,
 }
 
 #[derive(Debug)]
@@ -231,30 +245,68 @@ impl Migrations {
         if self.with(claim.id, |entry| entry.is_backing_out) == Some(true) {
             return Err(Error::spent_claim().for_name(&claim.name));
         }
-        let mut proposal = claim.clone();
+        let mut ballot = None;
         let mut tokens = (FencingToken::new(0), FencingToken::new(0));
-        for round in 0..MAX_ROUNDS {
-            let first = match self.submit(pair, Side::Old, &proposal).await {
-                Ok(Acquired::Granted(grant)) => grant,
-                Err(error) if round > 0 => return Err(self.withdraw(pair, claim, error).await?),
-                other => return self.old_not_granted(pair, claim, other).await,
+        for _ in 0..MAX_ROUNDS {
+            tokens = match self.round(pair, claim, ballot).await? {
+                Round::Decided(reply) => return Ok(reply),
+                Round::Split(tokens) => tokens,
             };
-            let was_queued = self.with(claim.id, |entry| entry.new.is_waiting).unwrap_or_default();
-            let agreeing = claim.clone().with_ballot(first.token);
-            let second = match self.submit(pair, Side::New, &agreeing).await {
-                Ok(Acquired::Granted(grant)) => grant,
-                Err(error) if round > 0 => return Err(self.withdraw(pair, claim, error).await?),
-                other => return self.new_not_granted(pair, claim, other, was_queued).await,
-            };
-            if first.token == second.token {
-                return Ok(self.combine_grants(claim, first, second));
+            if !claim.mode.is_exclusive() {
+                // Boxed to keep the common future small.
+                return Box::pin(self.agree_in_group(pair, claim, tokens)).await;
             }
-            tokens = (first.token, second.token);
-            // Exceed every token that either node has reserved for this claim.
-            let next = first.token.max(second.token).get().saturating_add(u64::from(claim.tokens.max(1)));
-            proposal = claim.clone().with_ballot(FencingToken::new(next));
+            ballot = Some(ballot_above(claim, tokens));
         }
         Err(self.withdraw(pair, claim, clock_skew_error(pair, claim, tokens)).await?)
+    }
+
+    /// Raises the differing tokens of a reader or permit holder, in competition with the other members.
+    async fn agree_in_group(&self, pair: Pair<'_>, claim: &Claim, mut tokens: Tokens) -> Result<Acquired> {
+        let proposer = self.table().proposers.get(&claim.name);
+        let _turn = proposer.wait_for_turn(claim).await;
+        for defeats in 0..MAX_GROUP_ROUNDS {
+            let ballot = proposer.ballot(claim, ballot_above(claim, tokens));
+            tokens = match self.round(pair, claim, Some(ballot)).await? {
+                Round::Decided(reply) => return Ok(reply),
+                Round::Split(tokens) => tokens,
+            };
+            proposer.back_off(defeats).await;
+            let reason = match proposer.refresh([pair.old, pair.new], &claim.name).await {
+                Ok(true) => continue,
+                Ok(false) => clock_skew_error(pair, claim, tokens),
+                Err(error) => error,
+            };
+            return Err(self.withdraw(pair, claim, reason).await?);
+        }
+        let reason =
+            Error::new(ErrorKind::Unavailable, "too many claims compete for tokens of a migrating lock")
+                .for_name(&claim.name)
+                .advise("try again, and complete the change of the ring");
+        Err(self.withdraw(pair, claim, reason).await?)
+    }
+
+    /// Submits a claim to the old node, and proposes its token to the new one. `raise_to` is the ballot for a
+    /// claim that already holds both.
+    async fn round(&self, pair: Pair<'_>, claim: &Claim, raise_to: Option<FencingToken>) -> Result<Round> {
+        let mut proposal = Claim { ballot: raise_to.or(claim.ballot), ..claim.clone() };
+        let first = match self.submit(pair, Side::Old, &proposal).await {
+            Ok(Acquired::Granted(grant)) => grant,
+            Err(error) if raise_to.is_some() => return Err(self.withdraw(pair, claim, error).await?),
+            other => return self.old_not_granted(pair, claim, other).await.map(Round::Decided),
+        };
+        let was_queued = self.with(claim.id, |entry| entry.new.is_waiting).unwrap_or_default();
+        proposal.ballot = Some(first.token);
+        let second = match self.submit(pair, Side::New, &proposal).await {
+            Ok(Acquired::Granted(grant)) => grant,
+            Err(error) if raise_to.is_some() => return Err(self.withdraw(pair, claim, error).await?),
+            other => return self.new_not_granted(pair, claim, other, was_queued).await.map(Round::Decided),
+        };
+        Ok(if first.token == second.token {
+            Round::Decided(self.combine_grants(claim, first, second))
+        } else {
+            Round::Split((first.token, second.token))
+        })
     }
 
     /// Handles a claim that the old node granted but the new one did not.
@@ -460,8 +512,12 @@ impl Migrations {
     }
 }
 
-/// Raises the holder's token to its largest on any of `nodes`, which may not have agreed yet.
+/// Raises an exclusive holder's token to its largest on any of `nodes`, which may not have agreed yet.
 pub(super) async fn correct_token(nodes: &[&dyn Store], name: &Name, holder: &mut Holder) {
+    if !holder.mode.is_exclusive() {
+        // Reading a whole group would make each `Busy` cost time in proportion to its size.
+        return;
+    }
     for node in nodes {
         let seen = node.inspect(&Query::One(name.clone())).await;
         let other = seen.ok().and_then(|page| page.items.into_iter().next()?.holder);
@@ -471,7 +527,12 @@ pub(super) async fn correct_token(nodes: &[&dyn Store], name: &Name, holder: &mu
     }
 }
 
-fn clock_skew_error(pair: Pair<'_>, claim: &Claim, tokens: (FencingToken, FencingToken)) -> Error {
+/// The smallest ballot that exceeds every token that either node has reserved for the claim.
+fn ballot_above(claim: &Claim, tokens: Tokens) -> FencingToken {
+    FencingToken::new(tokens.0.max(tokens.1).get().saturating_add(u64::from(claim.tokens.max(1))))
+}
+
+fn clock_skew_error(pair: Pair<'_>, claim: &Claim, tokens: Tokens) -> Error {
     let (old, new) = (pair.old.location(), pair.new.location());
     let message = format!(
         "{old} and {new} cannot agree on a token ({} and {}) for a lock that is migrating between them",

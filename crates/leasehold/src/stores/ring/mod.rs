@@ -4,6 +4,7 @@
 //! nodes, in any order, therefore agree, and adding a node never moves names between existing ones.
 //! `docs/stores/ring.md` lists the guarantees and explains how to add and remove nodes while locks are held.
 
+mod ballots;
 mod merge;
 mod migration;
 mod revoke;
@@ -184,6 +185,12 @@ impl RingStore {
         self.nodes.iter().any(|node| node.membership != Membership::Permanent)
     }
 
+    /// Checks every node, so that the result does not depend on where a name is placed.
+    fn require_all_modes(&self, name: &Name) -> Result<()> {
+        let lacking = self.nodes.iter().find(|node| !node.store.guarantees().all_modes);
+        lacking.map_or(Ok(()), |node| Err(Error::only_exclusive().for_name(name).on_store(&node.identity)))
+    }
+
     /// Releases migrating locks that were lost on one node but may still be held on the other.
     async fn release_lost(&self, lost: Vec<Held>) {
         let releases = lost.iter().filter_map(|held| match self.placement(&held.name) {
@@ -264,6 +271,9 @@ fn location(nodes: &[Node]) -> String {
 #[async_trait]
 impl Store for RingStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
+        if !claim.mode.is_exclusive() {
+            self.require_all_modes(&claim.name)?;
+        }
         match self.placement(&claim.name) {
             Placement::At(node) => self.nodes[node].store.acquire(claim).await,
             Placement::Migrating(from, to) => self.migrations.acquire(self.pair(from, to), claim).await,

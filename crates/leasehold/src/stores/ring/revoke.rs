@@ -23,16 +23,20 @@ enum Seen {
     /// The revoker's claim with its remaining lease, from an earlier call whose reply was lost.
     Mine(Duration),
     Other,
+    /// Other holders, who leave room for the revoker.
+    Joinable,
     Free,
 }
 
 impl Seen {
     fn of(view: Option<&LockView>, held: &Held, by: &Claim) -> Self {
-        match view.and_then(|view| view.holder.as_ref()) {
-            None => Self::Free,
-            Some(holder) if holder.id == Some(by.id) => Self::Mine(holder.remaining.unwrap_or(by.ttl)),
-            Some(holder) if holder.id == Some(held.id) => Self::Theirs(holder.token),
-            Some(_) => Self::Other,
+        let Some(view) = view.filter(|view| view.holder.is_some()) else { return Self::Free };
+        let find = |id| view.holders().find(|holder| holder.id == Some(id));
+        match (find(by.id), find(held.id)) {
+            (Some(mine), _) => Self::Mine(mine.remaining.unwrap_or(by.ttl)),
+            (None, Some(theirs)) => Self::Theirs(theirs.token),
+            _ if by.mode.can_join(view.holders().map(|holder| holder.mode)) => Self::Joinable,
+            _ => Self::Other,
         }
     }
 }
@@ -52,7 +56,7 @@ pub(super) async fn revoke(pair: Pair<'_>, held: &Held, by: &Claim) -> Result<Re
     let wall = u64::try_from(clock::wall().as_micros()).unwrap_or(0);
     let by = by.clone().with_queue(false).with_ballot(FencingToken::new((last + 1).max(wall)));
     let mut nodes = [(pair.old, seen[0]), (pair.new, seen[1])];
-    if seen[0] == Seen::Free && seen[1] != Seen::Free {
+    if matches!(seen[0], Seen::Free | Seen::Joinable) {
         nodes.swap(0, 1);
     }
     let mut left: Option<Duration> = None;
@@ -85,7 +89,7 @@ fn early_result(seen: [Seen; 2], expected: Option<FencingToken>) -> Option<Revok
         // If the tokens differ, `inspect` reports the larger one.
         Some(token) if expected.is_some() && token != expected => Some(Revoked::HeldByOther),
         Some(_) => None,
-        None if seen.contains(&Seen::Other) => Some(Revoked::HeldByOther),
+        None if seen != [Seen::Free; 2] => Some(Revoked::HeldByOther),
         None => Some(Revoked::NotHeld),
     }
 }
@@ -99,7 +103,7 @@ async fn revoke_at(node: &dyn Store, seen: Seen, held: &Held, by: &Claim) -> Res
             node.revoke(&target, by).await.map(Some)
         }
         Seen::Mine(left) => Ok(Some(Revoked::Revoked(left))),
-        Seen::Free => match node.acquire(by).await? {
+        Seen::Free | Seen::Joinable => match node.acquire(by).await? {
             Acquired::Granted(grant) => Ok(Some(Revoked::Revoked(grant.ttl))),
             Acquired::Busy(_) | Acquired::Queued(_) => Ok(None),
         },

@@ -2,5 +2,6 @@
 
 mod helpers;
 mod migration;
+mod modes;
 mod processes;
 mod store;
