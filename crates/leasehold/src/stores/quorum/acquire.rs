@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::attempt::{Attempt, EXPIRY_MARGIN, Request};
+use super::guarantees::require_exclusive;
 use super::node::Node;
 use super::race::{Call, Race};
 use super::release::STRAGGLER_GRACE;
@@ -35,6 +36,7 @@ struct Acquisition<'a> {
 
 impl Quorum {
     pub(super) async fn acquire(self: &Arc<Self>, claim: &Claim) -> Result<Acquired> {
+        require_exclusive(claim)?;
         check_ttl(&self.guarantees(), claim.ttl)?;
         let started = clock::now();
         let start = self.claims.begin(claim, self.nodes.len(), started);
@@ -69,7 +71,7 @@ impl Quorum {
         let until = clock::now().plus(claim.ttl).plus(EXPIRY_MARGIN);
         let calls = self.release_calls(claim.id, attempt, &attempt.involved(), until);
         if calls.is_empty() {
-            self.claims.forget(claim.id, attempt);
+            self.claims.forget(claim.id);
         }
         self.race(calls)
     }

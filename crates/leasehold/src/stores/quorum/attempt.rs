@@ -36,6 +36,8 @@ struct NodeState {
     kept_until: Option<Instant>,
     /// The number of acquire requests in flight.
     in_flight: u32,
+    /// The number of releases that were started and have not completed.
+    releasing: u32,
     /// The number of acquire requests started. Only the reply to the latest can show that a grant is gone.
     sent: u32,
     /// Whether an acquire request went unanswered.
@@ -105,6 +107,12 @@ impl Attempt {
         self.tombstone.load(Ordering::Acquire)
     }
 
+    /// Whether nothing with this attempt's id is on a node or on its way there.
+    pub(super) fn is_id_reusable(&self) -> bool {
+        // In this order, because a release marks its tombstone before it completes.
+        self.states().iter().all(|state| state.is_clear() && state.releasing == 0) && !self.has_tombstone()
+    }
+
     /// The complement of [`involved`](Self::involved).
     pub(super) fn lacking(&self) -> Vec<usize> {
         self.nodes_where(NodeState::is_clear)
@@ -135,12 +143,14 @@ impl Attempt {
         Some(Held { id: self.claim.id, token: Some(token), session, ..held.clone() })
     }
 
-    /// The release to send to a node, if it is involved.
-    fn releasable(&self, index: usize) -> Option<Held> {
-        let state = self.states()[index];
+    /// The release to send to a node, if it is involved. Counts it as started.
+    fn begin_release(&self, index: usize) -> Option<Held> {
+        let mut states = self.states();
+        let state = &mut states[index];
         if state.is_clear() {
             return None;
         }
+        state.releasing += 1;
         let mut held = Held::unanswered(&self.claim);
         held.token = state.hold.map(|(token, _)| token);
         held.session = state.hold.map(|(_, session)| session).or(state.queue_session).unwrap_or(0);
@@ -211,7 +221,7 @@ impl Attempt {
         let (attempt, node) = (self.clone(), node.clone());
         async move {
             attempt.wait_until_settled(node.index).await;
-            let Some(mut held) = attempt.releasable(node.index) else {
+            let Some(mut held) = attempt.begin_release(node.index) else {
                 let by_other = attempt.states()[node.index].by_other;
                 return Ok(if by_other { Released::HeldByOther } else { Released::NotHeld });
             };
@@ -229,6 +239,7 @@ impl Attempt {
                 node.defer_release(held, kept_until.map_or(until, |end| until.max(end.plus(EXPIRY_MARGIN))));
             }
             attempt.clear(node.index, None);
+            attempt.states()[node.index].releasing -= 1;
             reply
         }
     }

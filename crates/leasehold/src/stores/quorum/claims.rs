@@ -35,6 +35,8 @@ enum Phase {
 #[derive(Debug)]
 struct Entry {
     attempt: Arc<Attempt>,
+    /// Replaced attempts whose ids may still be in use.
+    earlier: Vec<Arc<Attempt>>,
     phase: Phase,
     expires: Instant,
 }
@@ -68,6 +70,20 @@ impl Entries {
             self.by_claim.retain(|_, entry| entry.expires > now);
             self.sweep_at = self.by_claim.len() * 2;
         }
+    }
+
+    /// Makes `attempt` the claim's current one.
+    fn open(&mut self, id: ClaimId, attempt: Arc<Attempt>, expires: Instant) {
+        let mut earlier = Vec::new();
+        if let Some(entry) = self.by_claim.remove(&id) {
+            earlier = entry.earlier;
+            // One tombstone already keeps the entry until it expires.
+            if !Arc::ptr_eq(&entry.attempt, &attempt) && !earlier.iter().any(|old| old.has_tombstone()) {
+                earlier.push(entry.attempt);
+            }
+            earlier.retain(|old| !old.is_id_reusable());
+        }
+        self.by_claim.insert(id, Entry { attempt, earlier, phase: Phase::Open, expires });
     }
 
     fn entry(&mut self, id: ClaimId, attempt: &Arc<Attempt>) -> Option<&mut Entry> {
@@ -122,8 +138,7 @@ impl ClaimTable {
                 start.replaced = Some(entry.attempt.clone());
             }
         }
-        let entry = Entry { attempt: start.attempt.clone(), phase: Phase::Open, expires };
-        entries.by_claim.insert(claim.id, entry);
+        entries.open(claim.id, start.attempt.clone(), expires);
         start
     }
 
@@ -131,8 +146,7 @@ impl ClaimTable {
     pub(super) fn begin_again(&self, claim: &Claim, attempt: &Attempt, nodes: usize) -> Arc<Attempt> {
         let next = Attempt::new(claim, attempt.number + 1, nodes);
         let expires = clock::now().plus(claim.ttl).plus(RETENTION);
-        let entry = Entry { attempt: next.clone(), phase: Phase::Open, expires };
-        self.entries().by_claim.insert(claim.id, entry);
+        self.entries().open(claim.id, next.clone(), expires);
         next
     }
 
@@ -229,18 +243,17 @@ impl ClaimTable {
         Some(entry.attempt.clone())
     }
 
-    /// Removes a finished claim once no node is involved. A claim that may be resubmitted is kept if its
-    /// original id is no longer usable.
-    pub(super) fn forget(&self, id: ClaimId, attempt: &Arc<Attempt>) {
+    /// Removes a finished claim once the ids of all its attempts can be used again. A ring resubmits a claim
+    /// after releasing it, and an unknown claim starts at attempt 0.
+    pub(super) fn forget(&self, id: ClaimId) {
         let mut entries = self.entries();
-        let Some(entry) = entries.entry(id, attempt) else { return };
+        let Some(entry) = entries.by_claim.get(&id) else { return };
         let is_done = match entry.phase {
-            // A ring resubmits a claim after backing out.
-            Phase::Released => !attempt.has_tombstone(),
-            Phase::Abandoned => attempt.number == 0 && !attempt.has_tombstone(),
+            Phase::Released => true,
+            Phase::Abandoned => entry.attempt.number == 0,
             _ => false,
         };
-        if is_done && attempt.involved().is_empty() {
+        if is_done && entry.earlier.iter().chain([&entry.attempt]).all(|attempt| attempt.is_id_reusable()) {
             entries.by_claim.remove(&id);
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::store::drift;
-use crate::types::{Fencing, Guarantees, Persistence};
+use crate::types::{Claim, Error, Fencing, Guarantees, Persistence, Result};
 
 /// The TTL whose drift allowance is included in the reported slack.
 const TYPICAL_TTL: Duration = Duration::from_secs(30);
@@ -21,6 +21,7 @@ pub(super) fn weakest(nodes: &[Guarantees]) -> Guarantees {
         .min_by_key(|kept| rank(*kept))
         .unwrap_or(Persistence::Unknown);
     all.fifo = false;
+    all.all_modes = false;
     all.frees_at_process_death = !nodes.is_empty() && nodes.iter().all(|node| node.frees_at_process_death);
     all.slack = nodes.iter().map(|node| node.slack).max().unwrap_or_default() + drift(TYPICAL_TTL);
     all.least_ttl = nodes.iter().map(|node| node.least_ttl).max().unwrap_or_default().max(MIN_TTL);
@@ -30,6 +31,11 @@ pub(super) fn weakest(nodes: &[Guarantees]) -> Guarantees {
     all.lists_at_once = nodes.iter().all(|node| node.lists_at_once);
     all.slack_ttls = nodes.iter().map(|node| node.slack_ttls).max().unwrap_or_default();
     all
+}
+
+/// Rejects readers and permits.
+pub(super) fn require_exclusive(claim: &Claim) -> Result<()> {
+    if claim.mode.is_exclusive() { Ok(()) } else { Err(Error::only_exclusive()) }
 }
 
 const fn rank(persistence: Persistence) -> u8 {

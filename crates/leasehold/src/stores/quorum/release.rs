@@ -36,6 +36,9 @@ impl Quorum {
                     // Another process may have renewed by handle and topped up other nodes.
                     let others = self.nodes.iter().filter(|node| !involved.contains(&node.index));
                     calls.extend(others.map(by_handle));
+                    if involved.len() < nodes {
+                        attempt.mark_tombstone();
+                    }
                     wait_for = nodes;
                 } else {
                     by_other = attempt.busy_count(&involved);
@@ -71,7 +74,7 @@ impl Quorum {
         let attempt = self.claims.mark_released(id)?;
         let involved = attempt.involved();
         if involved.is_empty() {
-            self.claims.forget(id, &attempt);
+            self.claims.forget(id);
             return None;
         }
         Some((attempt, involved))
@@ -88,11 +91,10 @@ impl Quorum {
         let all_needed = self.targets().len() == self.nodes.len();
         let call = |index: &usize| {
             let node = &self.nodes[*index];
-            let (work, quorum, attempt) =
-                (attempt.release(node, until, all_needed), self.clone(), attempt.clone());
+            let (work, quorum) = (attempt.release(node, until, all_needed), self.clone());
             Call::new(node, async move {
                 let reply = work.await;
-                quorum.claims.forget(id, &attempt);
+                quorum.claims.forget(id);
                 reply
             })
         };

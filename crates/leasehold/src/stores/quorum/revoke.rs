@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::attempt::attempt_id;
+use super::guarantees::require_exclusive;
 use super::node::Node;
 use super::race::{Call, Race};
 use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
@@ -120,6 +121,7 @@ impl RevokeTally {
 
 impl Quorum {
     pub(super) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
+        require_exclusive(by)?;
         check_ttl(&self.guarantees(), by.ttl)?;
         let id = attempt_id(held.id, held.session);
         let replies = self.gather(self.inspect_calls(&Query::One(held.name.clone())), clock::now()).await;

@@ -106,6 +106,13 @@ impl Nodes {
     }
 }
 
+/// A quorum of three open stores.
+pub(super) async fn quorum_over(nodes: &[Arc<impl Store>; 3]) -> Arc<QuorumStore> {
+    let sources =
+        ["a", "b", "c"].into_iter().zip(nodes).map(|(name, node)| NodeSource::over(name, node.clone()));
+    QuorumStore::connect(sources.collect(), tokio::runtime::Handle::current()).await.unwrap()
+}
+
 /// The token in a lock's value.
 fn token_of(value: &str) -> u64 {
     value[37..].split(':').next().unwrap().parse().unwrap()

@@ -2,4 +2,6 @@
 
 mod faults;
 mod helpers;
+mod modes;
+mod reused_claims;
 mod store;
