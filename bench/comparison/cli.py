@@ -20,9 +20,9 @@ from .clients import LIBRARIES
 from .processes import BenchError, output
 from .results import Results
 from .run import Run
-from .scenarios import ALL, COMMANDS, SCENARIOS
+from .scenarios import COMMANDS, SCENARIOS
 
-CLIENTS = list(dict.fromkeys(ALL + COMMANDS))
+CLIENTS = list(dict.fromkeys([*LIBRARIES, *COMMANDS]))
 FAILURES = (BenchError, SubprocessError, OSError)
 
 # The clients of each chosen scenario.
@@ -35,7 +35,7 @@ def parse() -> tuple[argparse.Namespace, Plan]:
     add("scenarios", nargs="*", metavar="SCENARIO", help=f"{', '.join(SCENARIOS)} (default: all)")
     add("--only", metavar="CLIENT,...", default=",".join(CLIENTS), help=", ".join(CLIENTS))
     add("--rounds", type=int, metavar="N", help="the default depends on the scenario")
-    add("--seconds", type=float, metavar="S", help="per client and round; the TTL in held and recovery")
+    add("--seconds", type=float, metavar="S", help="per client and round; the TTL in held, holders, recovery")
     add("--url-options", default="", metavar="A=B", help="appended to Leasehold's Redis URLs")
     add("--leasehold", type=Path, metavar="PATH", help="use this command instead of building it")
     add("--save", type=Path, metavar="FILE", default=install.HOME / "results.json", help="raw results (JSON)")
@@ -72,6 +72,7 @@ def prepare(plan: Plan, build_command: bool) -> install.Versions:
         install.cargo_build("--release", "-p", "leasehold-cli")
     steps = {
         "go": install.go,
+        "java": install.java,
         "node": install.node,
         "python": install.python,
         "consul": install.consul,

@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from .install import HOME, SOURCES, TARGET
+from .install import HOME, JAVA_CLASSES, SOURCES, TARGET
 from .processes import ENVIRONMENT, TIMEOUT, Command, Process
 
 
@@ -27,10 +27,12 @@ LIBRARIES = {
     "node-redlock": Library("node", polls=True),
     "redis-py": Library("python", polls=True),
     "python-redis-lock": Library("python", key_prefix="lock:"),
+    "redisson": Library("java"),
 }
 PROGRAMS: dict[str, Command] = {
     "rust": [TARGET / "release/leasehold-bench-client"],
     "go": [HOME / "go-client"],
+    "java": ["java", "-cp", JAVA_CLASSES, "Client"],
     "node": ["node", SOURCES / "node/client.js"],
     "python": [HOME / "python/bin/python", SOURCES / "python/client.py"],
 }

@@ -16,6 +16,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SOURCES = ROOT / "bench/clients"
 TARGET = ROOT / "target"
 HOME = TARGET / "compare"
+JAVA_CLASSES = f"{HOME}/java:{HOME}/java/target/dependency/*"
 
 Versions = dict[str, str]
 
@@ -58,6 +59,15 @@ def go() -> Versions:
     built = output("go", "version", "-m", HOME / "go-client")
     modules = re.findall(r"/(redislock|redsync|go-redis|rueidis)(?:/v\d+)?\tv(\S+)", built)
     return {"Go": built.splitlines()[0].rpartition(" go")[2], **dict(modules)}
+
+
+def java() -> Versions:
+    manifest = SOURCES / "java/pom.xml"
+    copy = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
+    install_once(manifest, HOME / "java", ["rm", "-rf", "target"], ["mvn", "--batch-mode", "--quiet", copy])
+    run("javac", "-proc:none", "-cp", JAVA_CLASSES, "-d", HOME / "java", SOURCES / "java/Client.java")
+    redisson = re.findall(r"redisson</artifactId>\s*<version>(.*)<", manifest.read_text())[0]
+    return {"Java": output("java", "--version").split()[1], "Redisson": redisson}
 
 
 def node() -> Versions:

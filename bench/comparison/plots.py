@@ -4,14 +4,14 @@ import math
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from .clients import LIBRARIES
 from .results import CPU, CYCLES, P50, PER_HAND_OFF, Case, Results, by_size, median
+from .scenarios import ALL
 from .tables import number
 
 WIDTH = 760
 GRID = "#d8dee4"
 PALETTE = ("#cf222e", "#57606a", "#0969da", "#9a6700", "#8250df", "#1a7f37", "#bf3989", "#1b7c83", "#bc4c00")
-COLORS = dict(zip(LIBRARIES, PALETTE, strict=True))
+COLORS = dict(zip(ALL, PALETTE, strict=True))
 ROW = 22
 PANEL = 290
 

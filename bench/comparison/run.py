@@ -51,8 +51,8 @@ class Run:
         self.cases.setdefault(str(case), {}).setdefault(name, []).append(metrics)
 
     def interleave(self, case: str | int, measurements: Mapping[str, Measurement]) -> None:
-        """Runs a warm-up round, then records the others."""
-        names = [name for name in measurements if name in self.names]
+        """Runs a warm-up round, then records the others. A name is `CLIENT` or `CLIENT, REMARK`."""
+        names = [name for name in measurements if name.partition(",")[0] in self.names]
         for name in names:
             measurements[name](min(self.seconds, WARM_UP_SECONDS))
         for name in self.turns(names):

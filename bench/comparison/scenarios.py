@@ -6,7 +6,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
-from . import measure
+from . import measure, modes
 from .clients import LIBRARIES, Client
 from .processes import wait_until_idle
 from .run import WARM_UP_SECONDS, Measurement, Run
@@ -145,7 +145,9 @@ class Scenario:
     seconds: float
 
 
-ALL = tuple(LIBRARIES)
+MODES = ("leasehold", "redisson")
+# Redisson only takes part in the scenarios for modes, because a JVM needs a long warm-up.
+ALL = tuple(name for name in LIBRARIES if name != "redisson")
 WAITING = tuple(name for name in ALL if name != "raw")
 NOTIFIED = tuple(name for name in WAITING if not LIBRARIES[name].polls)
 RENEWING = (*NOTIFIED, "rslock", "node-redlock")
@@ -169,6 +171,8 @@ SCENARIOS = {
     # A round covers one interval in which Leasehold refreshes all its waiters.
     "waiters": Scenario("Waiters for one lock", "waiters", waiters, NOTIFIED, 2, 3),
     "recovery": Scenario("Recovery after a killed holder", "TTL", recovery, WAITING, 3, 1),
+    "modes": Scenario("Semaphores and read locks", "case, workers", modes.throughput, MODES, 9, 0.2),
+    "holders": Scenario("Renewing many holders", f"{modes.HOLDERS:,}", modes.holders, MODES, 2, 4),
     "command": Scenario("Running `true` under a lock", "Leasehold's store", command, COMMANDS, 15, 0.02),
     "sqlite": Scenario("SQLite", "case", sqlite, ("leasehold",), 5, 0.25),
 }

@@ -1,8 +1,9 @@
 //! The lock libraries behind one trait.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leasehold::{Locks, Released};
+use leasehold::{Locks, Mode, Released, Status};
 use rslock::LockManager;
 use tokio::sync::oneshot;
 
@@ -18,17 +19,33 @@ pub(crate) trait Library: Clone + Send + 'static {
     fn keep(&mut self, name: String) -> impl Future<Output = ()> + Send {
         async move { panic!("this library cannot renew {name}") }
     }
+
+    /// How many of the kept locks are still held.
+    fn kept(&self) -> usize {
+        panic!("this library does not count its locks")
+    }
+
+    fn set_mode(&mut self, mode: Mode) {
+        panic!("this library has no mode {mode}")
+    }
 }
 
 #[derive(Clone)]
 pub(crate) struct Leasehold {
     locks: Locks,
     ttl: Duration,
+    mode: Mode,
+    kept: Arc<Mutex<Vec<leasehold::Guard>>>,
 }
 
 impl Leasehold {
     pub(crate) async fn connect(url: &str, ttl: Duration) -> Self {
-        Self { locks: leasehold::connect(url).await.unwrap(), ttl }
+        Self {
+            locks: leasehold::connect(url).await.unwrap(),
+            ttl,
+            mode: Mode::Exclusive,
+            kept: Arc::default(),
+        }
     }
 }
 
@@ -36,7 +53,7 @@ impl Library for Leasehold {
     type Guard = leasehold::Guard;
 
     async fn lock(&mut self, name: &str) -> Self::Guard {
-        self.locks.mutex(name).ttl(self.ttl).lock().await.unwrap()
+        self.locks.mutex(name).mode(self.mode).ttl(self.ttl).lock().await.unwrap()
     }
 
     async fn unlock(&mut self, _: &str, guard: Self::Guard) {
@@ -44,7 +61,16 @@ impl Library for Leasehold {
     }
 
     async fn keep(&mut self, name: String) {
-        Box::leak(Box::new(self.lock(&name).await));
+        let guard = self.lock(&name).await;
+        self.kept.lock().unwrap().push(guard);
+    }
+
+    fn kept(&self) -> usize {
+        self.kept.lock().unwrap().iter().filter(|guard| guard.status() != Status::Lost).count()
+    }
+
+    fn set_mode(&mut self, mode: Mode) {
+        self.mode = mode;
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use leasehold::Mode;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -18,7 +19,13 @@ const REPLY_DELAY: Duration = Duration::from_millis(2);
 
 pub(crate) fn serve<L: Library>(runtime: &Runtime, connect: impl Future<Output = L>) {
     let library = runtime.block_on(connect);
-    let mut session = Session { library, held: None, contenders: JoinSet::new(), stop: Arc::default() };
+    let mut session = Session {
+        library,
+        mode: Mode::Exclusive,
+        held: None,
+        contenders: JoinSet::new(),
+        stop: Arc::default(),
+    };
     crate::reply_to_requests(|request| runtime.block_on(session.reply(request)));
 }
 
@@ -29,6 +36,7 @@ fn now() -> f64 {
 
 struct Session<L: Library> {
     library: L,
+    mode: Mode,
     held: Option<(String, L::Guard)>,
     contenders: JoinSet<Vec<[f64; 2]>>,
     stop: Arc<AtomicBool>,
@@ -67,17 +75,28 @@ impl<L: Library> Session<L> {
                 json!(std::mem::take(&mut self.contenders).join_all().await)
             }
             ["keep", name, count] => {
-                let (name, numbers) = (name.to_owned(), range(count));
+                let (name, numbers, is_exclusive) = (name.to_owned(), range(count), self.mode.is_exclusive());
                 let task = tokio::spawn(async move {
                     for number in numbers {
-                        library.keep(format!("{name}/{number}")).await;
+                        let name = if is_exclusive { format!("{name}/{number}") } else { name.clone() };
+                        library.keep(name).await;
                     }
                 });
                 task.await.unwrap();
                 Value::Null
             }
+            ["kept"] => json!(library.kept()),
+            ["mode", "exclusive"] => self.set_mode(Mode::Exclusive),
+            ["mode", "shared"] => self.set_mode(Mode::Shared),
+            ["mode", "permits", of] => self.set_mode(Mode::Permit { count: 1, of: of.parse().unwrap() }),
             _ => panic!("unknown request {request:?}"),
         }
+    }
+
+    fn set_mode(&mut self, mode: Mode) -> Value {
+        self.mode = mode;
+        self.library.set_mode(mode);
+        Value::Null
     }
 }
 
