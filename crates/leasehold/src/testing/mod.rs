@@ -354,8 +354,8 @@ impl World {
         self.shared.is_down.store(is_down, Ordering::SeqCst);
     }
 
-    /// Removes a lock as if its key had been deleted, and grants it to the next waiter. Returns false if it
-    /// was not held. All processes then revalidate their locks, as after a reconnect.
+    /// Takes a lock from all its holders as if its key had been deleted, and admits the next waiters. Returns
+    /// false if it was not held. All processes then revalidate their locks, as after a reconnect.
     ///
     /// # Panics
     /// If `name` is invalid.

@@ -6,6 +6,7 @@ mod support;
 mod common;
 mod files;
 mod gate;
+mod modes;
 mod processes;
 mod queue;
 mod store;

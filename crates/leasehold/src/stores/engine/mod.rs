@@ -368,6 +368,9 @@ impl Hold {
 }
 
 #[cfg(test)]
+mod property_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::types::Name;

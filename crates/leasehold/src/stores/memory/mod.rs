@@ -524,10 +524,13 @@ impl Store for MemoryStore {
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Context, Waker};
+
     use pollster::block_on;
 
     use super::*;
-    use crate::clock;
+    use crate::clock::{self, SimulatedTime};
+    use crate::types::Mode;
 
     const LONG: Duration = Duration::from_secs(3600);
 
@@ -537,6 +540,75 @@ mod tests {
             Acquired::Granted(grant) => (claim, grant),
             other => panic!("{other:?}"),
         }
+    }
+
+    const PERMIT: Mode = Mode::Permit { count: 1, of: 2 };
+
+    fn simulated() -> (Arc<SimulatedTime>, MemoryStore) {
+        let time = SimulatedTime::new();
+        (time.clone(), MemoryStore::with_clock(Clock::simulated(time.process())))
+    }
+
+    fn submit(store: &MemoryStore, mode: Mode, ttl: Duration) -> Claim {
+        let claim =
+            Claim::new(Name::new("a").unwrap(), clock::claim_id(), ttl).with_mode(mode).with_queue(true);
+        let _ = block_on(store.acquire(&claim)).unwrap();
+        claim
+    }
+
+    fn holders(store: &MemoryStore) -> Vec<ClaimId> {
+        let page = block_on(store.inspect(&Query::One(Name::new("a").unwrap()))).unwrap();
+        page.items[0].holders().map(|holder| holder.id.unwrap()).collect()
+    }
+
+    /// Moves the clock from timer to timer until the waiter holds the lock, and returns the time taken.
+    fn wait(time: &SimulatedTime, store: &MemoryStore, claim: &Claim) -> Duration {
+        let start = time.now();
+        while let Acquired::Queued(ticket) = block_on(store.acquire(claim)).unwrap() {
+            let mut woken = store.wait_for_grant(&ticket);
+            while woken.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+                time.move_to(time.next().unwrap());
+            }
+        }
+        time.now().since(start)
+    }
+
+    #[test]
+    fn resent_release_frees_no_second_permit() {
+        let (_, store) = simulated();
+        let [first, second, third, _] = [(); 4].map(|()| submit(&store, PERMIT, LONG));
+        store.inject(Verb::Release, [Fault::LoseReply]);
+        let release = || block_on(store.release(&Held::unanswered(&first)));
+        assert_eq!(release().unwrap_err().kind(), ErrorKind::Unknown);
+        assert_eq!(release().unwrap(), Released::HeldByOther);
+        assert_eq!(holders(&store), [second.id, third.id]);
+    }
+
+    #[test]
+    fn lost_lock_passes_from_all_holders_to_the_next_waiters() {
+        let (_, store) = simulated();
+        let [first, _, third, fourth, _] = [(); 5].map(|()| submit(&store, PERMIT, LONG));
+        assert!(store.lose(&first.name));
+        assert_eq!(holders(&store), [third.id, fourth.id]);
+    }
+
+    #[test]
+    fn simulated_waiter_wakes_when_the_shortest_lease_expires() {
+        let (time, store) = simulated();
+        let [long, short, waiter] =
+            [LONG, Duration::from_secs(10), LONG].map(|ttl| submit(&store, PERMIT, ttl));
+        assert_eq!(wait(&time, &store, &waiter), short.ttl);
+        assert_eq!(holders(&store), [long.id, waiter.id]);
+    }
+
+    #[test]
+    fn simulated_reader_passes_a_dead_writer() {
+        let (time, store) = simulated();
+        let [first, _, second] =
+            [Mode::Shared, Mode::Exclusive, Mode::Shared].map(|it| submit(&store, it, LONG));
+        let dead_after = alive_for(LONG);
+        assert!((dead_after..=dead_after + refresh_interval(LONG)).contains(&wait(&time, &store, &second)));
+        assert_eq!(holders(&store), [first.id, second.id]);
     }
 
     #[test]
