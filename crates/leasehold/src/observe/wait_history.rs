@@ -187,6 +187,7 @@ mod tests {
 
     fn holder(id: u8, left: u64) -> Holder {
         Holder {
+            mode: crate::types::Mode::Exclusive,
             id: Some(ClaimId::from_bytes([id; 16])),
             token: Some(FencingToken::new(u64::from(id))),
             remaining: Some(Duration::from_secs(left)),
