@@ -115,10 +115,11 @@ fn killed_holder_frees_only_its_own_permit() {
     assert!(is_busy(&store, PERMIT));
     third.1.kill();
     let own = take(&store, &claim(PERMIT)).token.unwrap();
-    let [next, _last] = [(); 2].map(|()| enqueue(&store, &claim(PERMIT)));
+    let next = enqueue(&store, &claim(PERMIT));
     second.1.kill();
     let next = admitted(&store, &next);
     assert_eq!(tokens(&store), [first.0, own, next]);
+    assert!(is_busy(&store, PERMIT));
 }
 
 #[test]
@@ -126,13 +127,14 @@ fn expired_permit_goes_to_the_next_waiter() {
     let (_directory, path) = temp_path();
     let store = open(&path);
     let [first, second, third] = [(); 3].map(|()| take(&store, &claim(PERMIT)));
-    let [next, _last] = [(); 2].map(|()| enqueue(&store, &claim(PERMIT)));
-    // Starts a short lease only now that the waiters are queued.
+    let next = enqueue(&store, &claim(PERMIT));
+    // Starts a short lease only now that the waiter is queued.
     let (before, short) = (clock::now(), claim_for(PERMIT, Duration::from_millis(300)));
     let _ = block_on(store.revoke(&third, &short)).unwrap();
     let next = admitted(&store, &next);
     assert!(clock::now().since(before) >= short.ttl);
     assert_eq!(tokens(&store), [first.token.unwrap(), second.token.unwrap(), next]);
+    assert!(is_busy(&store, PERMIT));
 }
 
 #[test]
