@@ -179,6 +179,24 @@ fn dropped_store_frees_its_permits_except_unbound_ones() {
 }
 
 #[test]
+fn members_renewed_together_keep_their_own_outcomes() {
+    let (_directory, path) = temp_path();
+    let store = open(&path);
+    let [first, lost, last] = [(); 3].map(|()| take(&store, &claim(PERMIT)));
+    release(&store, &lost);
+    let batch = [(&first, 4), (&lost, 5), (&last, 2), (&first, 3)].map(|(held, hours)| {
+        let mut held = held.clone();
+        held.extend = Some(hours * LONG);
+        held
+    });
+    let replies = block_on(store.renew(&batch)).into_iter().map(|reply| reply.unwrap() == Renewal::Lost);
+    assert_eq!(replies.collect::<Vec<_>>(), [false, true, false, false]);
+    let page = block_on(store.inspect(&Query::One(first.name))).unwrap();
+    let hours = page.items[0].holders().map(|holder| holder.remaining.unwrap().as_secs().div_ceil(3600));
+    assert_eq!(hours.collect::<Vec<_>>(), [4, 2]);
+}
+
+#[test]
 fn ballot_raises_only_its_own_token() {
     let (_directory, path) = temp_path();
     let store = open(&path);

@@ -83,7 +83,7 @@ impl Model {
                 Change::Renew { claim, .. } => assert!(self.hold(claim).is_some()),
                 Change::Remove(claim) => self.state.holders.retain(|it| it.claim != claim),
                 Change::Clear => {
-                    assert!(self.state.holders.is_empty() && self.state.queue.waiting.is_empty())
+                    assert!(self.state.holders.is_empty() && self.state.queue.waiting.is_empty());
                 }
                 Change::Enqueue(claim) if self.state.queue.position(claim.id).unwrap().is_queued => {}
                 Change::Enqueue(claim) => self.state.queue.waiting.push(claim.clone()),

@@ -17,7 +17,7 @@ use crate::stores::engine::Hold;
 use crate::types::{ClaimId, FencingToken, Name, Result};
 
 /// What release 1 shows as the holder.
-const RECORD: &str = r#"{"label":"readers or permit holders"}"#;
+const RECORD: &str = r#"{"host":"group","label":"readers or permit holders"}"#;
 
 /// A query for [`Group::read`], over the members of the lock `?1` that expire after `?2`.
 macro_rules! select_members {
@@ -208,13 +208,18 @@ impl<'a> Group<'a> {
         extend_to: Option<Duration>,
         process: Option<LivenessId>,
     ) -> Result<()> {
-        if let Some(ttl) = extend_to {
-            let sql = "UPDATE members SET expires = ?3 WHERE name = ?1 AND claim = ?2";
-            self.write(sql, (self.name(), claim.as_bytes(), self.now.saturating_add(micros(ttl))))?;
+        // Assigning even the same `lifeline` would rewrite its index entry.
+        const EXTEND: &str = "UPDATE members SET expires = max(expires, ?3) \
+             WHERE name = ?1 AND claim = ?2 AND lifeline IS ?4";
+        const REBIND: &str = "UPDATE members SET expires = max(expires, ?3), lifeline = ?4 \
+             WHERE name = ?1 AND claim = ?2 AND lifeline IS NOT ?4";
+        let expires = self.now.saturating_add(extend_to.map_or(0, micros));
+        let values = (self.name(), claim.as_bytes(), expires, process.as_ref().map(LivenessId::as_bytes));
+        if extend_to.is_some() && write(self.context.connection, EXTEND, values)? > 0 {
+            self.is_changed = true;
+            return Ok(());
         }
-        // A separate statement, because assigning even the same value rewrites the index entry.
-        let sql = "UPDATE members SET lifeline = ?3 WHERE name = ?1 AND claim = ?2 AND lifeline IS NOT ?3";
-        self.write(sql, (self.name(), claim.as_bytes(), process.as_ref().map(LivenessId::as_bytes)))
+        self.write(REBIND, values)
     }
 
     pub(super) fn remove(&mut self, claim: ClaimId) -> Result<()> {

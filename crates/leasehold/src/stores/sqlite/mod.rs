@@ -126,9 +126,8 @@ impl SqliteStore {
 
     async fn renew_batch(&self, held: Vec<Held>) -> Vec<Result<Renewal>> {
         let count = held.len();
-        let done = self.worker.transact(move |database| {
-            database.request(|transaction| held.iter().map(|held| transaction.renew(held)).collect())
-        });
+        let done =
+            self.worker.transact(move |database| database.request(|transaction| transaction.renew(&held)));
         let renewals: Result<Vec<Renewal>> = done.await;
         match renewals {
             Ok(renewals) => renewals.into_iter().map(Ok).collect(),

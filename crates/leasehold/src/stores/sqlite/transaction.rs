@@ -58,8 +58,21 @@ impl Transaction<'_> {
         self.step(&claim.name, |state| state.acquire(claim))
     }
 
-    pub(super) fn renew(&mut self, held: &Held) -> Result<Renewal> {
-        self.step(&held.name, |state| state.renew(held))
+    /// Consecutive members of a group share one read and one write of its row.
+    pub(super) fn renew(&mut self, held: &[Held]) -> Result<Vec<Renewal>> {
+        let mut replies = Vec::with_capacity(held.len());
+        for members in held.chunk_by(|a, b| !a.mode.is_exclusive() && a.name == b.name) {
+            self.step(&members[0].name, |state| {
+                let mut all_changes = Vec::new();
+                for member in members {
+                    let (reply, changes) = state.renew(member)?;
+                    replies.push(reply);
+                    all_changes.extend(changes);
+                }
+                Ok(((), all_changes))
+            })?;
+        }
+        Ok(replies)
     }
 
     pub(super) fn revoke(&mut self, held: &Held, by: &Claim) -> Result<Revoked> {
@@ -222,7 +235,7 @@ impl<'a> Lock<'a> {
     ) -> Result<bool> {
         match holders {
             Holders::Exclusive(live) => self.bound_to = live.and_then(|live| live.process),
-            Holders::Group(group) if matches!(changes[..], [Change::Renew { .. }]) => {
+            Holders::Group(group) if matches!(changes[..], [Change::Renew { .. }, ..]) => {
                 self.group = Some(group);
             }
             // The engine may have given away the share of a stale member, which must then never count again.
