@@ -8,6 +8,8 @@ mod common;
 mod faults;
 mod ingress;
 mod lazy;
+mod modes;
+mod modes_faults;
 mod newer_versions;
 mod peers;
 mod requests;

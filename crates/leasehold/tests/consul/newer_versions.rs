@@ -9,8 +9,9 @@ use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::within;
 use pollster::block_on;
 
+use crate::common::connect_to;
 use crate::ingress::behind_ingress;
-use crate::support::faults::{lock, unlock};
+use crate::support::faults::{Waiter, lock, unlock};
 
 const TTL: Duration = Duration::from_secs(20);
 const LONG: Duration = Duration::from_secs(60);
@@ -60,6 +61,18 @@ fn names_rejected_in_paths_can_be_listed_and_waited_for() {
         let failed: Vec<_> = findings.iter().filter(|found| found.severity == Severity::Failure).collect();
         assert!(failed.is_empty(), "{failed:?}");
     }
+}
+
+#[test]
+fn queue_of_a_name_rejected_in_paths_is_polled() {
+    let agent = ConsulAgent::start();
+    let (ingress, locks) = behind_ingress(&agent, "");
+    ingress.set_filter(Some(strict));
+    let reader = block_on(connect_to(&agent).rw_lock("job:1").read()).unwrap();
+    let writer = Waiter::start(&locks.mutex("job:1"));
+    within(LONG, "a query is rejected", || ingress.intercepted() > 0);
+    unlock(reader);
+    unlock(writer.guard_within(LONG));
 }
 
 #[test]

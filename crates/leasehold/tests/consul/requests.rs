@@ -245,7 +245,7 @@ fn nested_and_unusual_names_are_distinct_locks() {
 }
 
 #[test]
-fn semaphore_or_foreign_data_at_the_key_is_rejected() {
+fn semaphore_at_the_key_is_busy_and_foreign_data_is_rejected() {
     let agent = ConsulAgent::start();
     let locks = connect_to(&agent);
     let _semaphore = ConsulLock::start(&agent, &["-n", "2"], "sem", "sleep 60");
@@ -253,9 +253,7 @@ fn semaphore_or_foreign_data_at_the_key_is_rejected() {
     let before = entry(&agent, "sem").unwrap();
     let shown = block_on(locks.show("sem")).unwrap().holder.expect("the lock has a holder");
     assert!(shown.foreign.as_ref().is_some_and(|foreign| foreign.contains("a Consul semaphore")), "{shown}");
-    let error = block_on(locks.mutex("sem").lock()).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
-    assert!(error.to_string().contains("semaphore"), "{error}");
+    assert!(block_on(locks.mutex("sem").try_lock()).unwrap().is_none());
     assert_eq!(entry(&agent, "sem").unwrap(), before);
     // Unrelated data at the key must not be overwritten either.
     agent.ask("PUT", "/v1/kv/config/.lock?flags=7", "precious");

@@ -3,25 +3,32 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::change::MAX_PERMITS_PER_CLAIM;
 use super::claims::Attempt;
-use super::error::{claim_withdrawn, missing_entry};
-use super::keys::{LOCK_FLAGS, Occupant, SEMAPHORE_FLAGS, encode_value};
+use super::error::{claim_withdrawn, missing_entry, not_a_lock};
+use super::extra_sessions::renew_extra;
+use super::keys::{
+    LOCK_FLAGS, Occupant, SEMAPHORE_FLAGS, encode_value, has_queue, holder_value, is_member,
+    lock_delay_holder, version_of,
+};
 use super::leases::{Session, SessionRef, whole_millis};
 use super::messages::{Entry, Op, Txn, Version, mentions};
 use super::{ConsulStore, MAX_ATTEMPTS};
 use crate::clock::{self, Instant};
-use crate::store::{check_record, check_ttl};
+use crate::store::{check_mode, check_record, check_ttl};
 use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Holder, Result, Ticket};
 
 /// The index of the tombstone check in an acquire transaction.
 const TOMBSTONE_CHECK: usize = 2;
 
 /// The outcome of submitting a claim.
-enum Outcome {
+pub(super) enum Outcome {
     Granted(FencingToken, Version, Duration),
     Busy(Holder, u64),
     /// The lock is free, but its lock-delay has not elapsed.
     Delayed,
+    /// The lock has a group or a queue.
+    Group,
 }
 
 impl ConsulStore {
@@ -29,6 +36,13 @@ impl ConsulStore {
     pub(super) fn validate(&self, claim: &Claim) -> Result<Duration> {
         check_ttl(&self.guarantees, claim.ttl)?;
         check_record(claim)?;
+        check_mode(claim.mode)?;
+        if claim.mode.permits() as usize > MAX_PERMITS_PER_CLAIM {
+            let message = format!("on Consul a claim takes at most {MAX_PERMITS_PER_CLAIM} permits at once");
+            return Err(
+                Error::new(ErrorKind::Unsupported, message).advise("let a permit stand for a larger unit")
+            );
+        }
         if claim.tokens > 1 {
             let message = "Consul issues one fencing token per grant and cannot reserve a block of them";
             return Err(Error::new(ErrorKind::Unsupported, message)
@@ -39,32 +53,25 @@ impl ConsulStore {
 
     pub(super) async fn acquire_claim(&self, claim: &Claim) -> Result<Acquired> {
         let ttl = self.validate(claim)?;
+        if is_member(claim.mode)
+            || self.groups.find(&claim.name).is_some_and(|it| it.touch(claim.id).is_some())
+        {
+            // Boxed to keep the common future small.
+            return Box::pin(self.join(claim)).await;
+        }
         let started = clock::now();
         let timeout = self.client.timeout_for(ttl);
         let key = self.keyspace.key(&claim.name);
-        let mut attempt = if let Some(attempt) = self.claims.resume(claim)? {
-            attempt
-        } else {
-            let session_ref = self.sessions.for_claim(claim, timeout).await?;
-            let offered = session_ref.session().clone();
-            let attempt = self.claims.begin(claim, session_ref);
-            // The claim was rejected, or got another session in the meantime.
-            if attempt.as_ref().ok().is_none_or(|attempt| !Arc::ptr_eq(&attempt.session, &offered)) {
-                self.sessions.recycle(offered);
-            }
-            attempt?
-        };
+        let mut attempt = self.begin_attempt(claim, timeout).await?;
         let outcome = self.lock_key(&key, claim, &mut attempt, started, timeout).await;
         if let Ok(Outcome::Granted(token, version, ttl)) = outcome {
             attempt.granted(token, version);
             self.waiting.granted(&claim.name, claim.id, token.get());
             return Ok(Acquired::Granted(Grant { token, ttl: ttl.min(claim.ttl), session: 0 }));
         }
-        // A foreign session that holds nothing for this claim is left to its creator.
-        if let Some(session) = attempt.not_granted().filter(|session| !session.is_foreign) {
-            self.sessions.recycle(session);
-        }
+        self.end_attempt(attempt);
         match outcome? {
+            Outcome::Group => Box::pin(self.join(claim)).await,
             Outcome::Busy(holder, index) if claim.queue => {
                 self.waiting.busy(&claim.name, claim.id, index);
                 Ok(Acquired::Queued(Ticket::without_queue(claim).with_holder(Some(holder))))
@@ -76,6 +83,45 @@ impl ConsulStore {
             Outcome::Busy(holder, _) => Ok(Acquired::Busy(holder)),
             Outcome::Delayed | Outcome::Granted(..) => Ok(Acquired::Busy(lock_delay_holder())),
         }
+    }
+
+    pub(super) async fn begin_attempt(&self, claim: &Claim, timeout: Duration) -> Result<Attempt<'_>> {
+        if let Some(attempt) = self.claims.resume(claim)? {
+            return Ok(attempt);
+        }
+        let session_ref = self.sessions.for_claim(claim, timeout).await?;
+        let offered = session_ref.session().clone();
+        let attempt = self.claims.begin(claim, session_ref);
+        // The claim was rejected, or got another session in the meantime.
+        if attempt.as_ref().ok().is_none_or(|attempt| !Arc::ptr_eq(&attempt.session, &offered)) {
+            self.sessions.recycle(offered);
+        }
+        attempt
+    }
+
+    /// Ends an attempt that was not granted.
+    pub(super) fn end_attempt(&self, attempt: Attempt<'_>) {
+        // A foreign session that holds nothing for this claim is left to its creator.
+        if let Some(session) = attempt.not_granted().filter(|session| !session.is_foreign) {
+            self.sessions.recycle(session);
+        }
+    }
+
+    /// Replaces a session that Consul has invalidated.
+    pub(super) async fn replace_session(
+        &self,
+        attempt: &mut Attempt<'_>,
+        claim: &Claim,
+        timeout: Duration,
+    ) -> Result<()> {
+        let session = attempt.session.clone();
+        attempt.replace(if session.is_shared {
+            self.sessions.forget(&session);
+            self.sessions.shared(&claim.name, session.ttl, timeout).await?
+        } else {
+            SessionRef::new(self.sessions.create(&self.client, session.ttl, false, timeout).await?)
+        });
+        Ok(())
     }
 
     /// Tries to lock the key. Each request is conditional on the state last seen, so a late or duplicate
@@ -103,6 +149,7 @@ impl ConsulStore {
             }
             let session = attempt.session.clone();
             let value = encode_value(claim.id, session.ttl, session.is_shared, None, &claim.record);
+            let value = holder_value(claim.mode, &[], value);
             let unchanged = match unlocked {
                 None => Op::new("check-not-exists", key),
                 Some(index) => Op::new("check-index", key).at(index),
@@ -141,12 +188,7 @@ impl ConsulStore {
                     let message = "Consul invalidates sessions as soon as they are created";
                     return Err(Error::new(ErrorKind::Unavailable, message));
                 }
-                attempt.replace(if session.is_shared {
-                    self.sessions.forget(&session);
-                    self.sessions.shared(&claim.name, session.ttl, timeout).await?
-                } else {
-                    SessionRef::new(self.sessions.create(&self.client, session.ttl, false, timeout).await?)
-                });
+                self.replace_session(attempt, claim, timeout).await?;
             }
         }
         // On every attempt the lock was held, but released before its holder could be read.
@@ -154,7 +196,7 @@ impl ConsulStore {
     }
 
     /// Interprets a key that could not be locked. Returns `None` if the lock is free.
-    async fn conflict_outcome(
+    pub(super) async fn conflict_outcome(
         &self,
         entry: Option<&Entry>,
         claim: &Claim,
@@ -163,6 +205,9 @@ impl ConsulStore {
         timeout: Duration,
     ) -> Result<Option<Outcome>> {
         let Some(entry) = entry else { return Ok(None) };
+        if entry.flags == SEMAPHORE_FLAGS {
+            return Ok(Some(Outcome::Group));
+        }
         if entry.flags != LOCK_FLAGS {
             return Err(not_a_lock(entry));
         }
@@ -175,15 +220,19 @@ impl ConsulStore {
                 let session = attempt.session.clone();
                 if session.is_foreign && session.is_shared {
                     // Its creator will expire the claim at an unknown time. The next renewal moves the lock.
-                    return Ok(Some(Outcome::Granted(token, entry.version(), Duration::ZERO)));
+                    return Ok(Some(Outcome::Granted(token, version_of(entry), Duration::ZERO)));
                 }
                 if session.remaining(started) < session.ttl / 2
                     && !session.renew(&self.client, timeout).await?
                 {
                     return Ok(None);
                 }
-                Ok(Some(Outcome::Granted(token, entry.version(), session.remaining(started))))
+                // A claim that has lost one of its permits has no lease.
+                let is_whole = renew_extra(&self.client, &value.extra_sessions, timeout).await?;
+                let remaining = if is_whole { session.remaining(started) } else { Duration::ZERO };
+                Ok(Some(Outcome::Granted(token, version_of(entry), remaining)))
             }
+            _ if claim.queue && has_queue(entry) => Ok(Some(Outcome::Group)),
             occupant => {
                 let remaining = match &occupant {
                     Occupant::Claim { value, .. } => self.claims.remaining(&claim.name, value.id),
@@ -194,18 +243,4 @@ impl ConsulStore {
             }
         }
     }
-}
-
-/// The placeholder reported as the holder during a lock-delay.
-fn lock_delay_holder() -> Holder {
-    let foreign = "nobody: Consul's lock-delay, after a holder that was lost";
-    Holder { foreign: Some(foreign.into()), ..Holder::default() }
-}
-
-fn not_a_lock(entry: &Entry) -> Error {
-    let message = match entry.flags {
-        SEMAPHORE_FLAGS => format!("the key {} belongs to a Consul semaphore, not a lock", entry.key),
-        flags => format!("the key {} is not a lock: its flags are {flags:#x}", entry.key),
-    };
-    Error::new(ErrorKind::Rejected, message).advise("use another name or prefix, or remove the key")
 }

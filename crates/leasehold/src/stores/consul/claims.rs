@@ -12,7 +12,7 @@ use super::leases::{Session, SessionRef};
 use super::messages::{Entry, Op, Txn, Version};
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
-use crate::types::{Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Held, Name, Result};
+use crate::types::{Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Held, Mode, Name, Result};
 
 /// How long a withdrawn claim is rejected.
 const TOMBSTONE_TTL: Duration = Duration::from_secs(3600);
@@ -36,6 +36,7 @@ struct Table {
 
 #[derive(Debug)]
 struct Tracked {
+    mode: Mode,
     session: SessionRef,
     /// Other sessions that hold the lock or may yet do so, because a move or acquire request went unanswered.
     others: Vec<SessionRef>,
@@ -115,8 +116,10 @@ impl Claims {
         if session_ref.session().is_shared {
             self.new_shared_claim.notify_one();
         }
-        let tracked =
-            table.tracked.entry((claim.name.clone(), claim.id)).or_insert_with(|| Tracked::new(session_ref));
+        let tracked = table
+            .tracked
+            .entry((claim.name.clone(), claim.id))
+            .or_insert_with(|| Tracked::new(claim.mode, session_ref));
         tracked.begin(claim)?;
         Ok(Attempt::new(self, claim, tracked.session.session().clone()))
     }
@@ -165,7 +168,7 @@ impl Claims {
     ) -> ClaimState {
         let mut table = locked(&self.table);
         table.sweep();
-        let fresh = || Tracked::new(SessionRef::new(session.clone()));
+        let fresh = || Tracked::new(held.mode, SessionRef::new(session.clone()));
         let tracked = table.tracked.entry((held.name.clone(), held.id)).or_insert_with(fresh);
         (tracked.token, tracked.version) = (Some(token), Some(version));
         tracked.is_detached |= held.binding == Binding::Expiry;
@@ -216,7 +219,7 @@ impl Claims {
                 tracked.is_expired = true;
                 let is_final = tracked.token.is_some() || withdrawn.contains_key(id);
                 let held = Held {
-                    mode: crate::types::Mode::Exclusive,
+                    mode: tracked.mode,
                     name: name.clone(),
                     id: *id,
                     token: tracked.token,
@@ -246,8 +249,9 @@ impl Claims {
 }
 
 impl Tracked {
-    fn new(session: SessionRef) -> Self {
+    fn new(mode: Mode, session: SessionRef) -> Self {
         Self {
+            mode,
             session,
             others: Vec::new(),
             token: None,
@@ -327,8 +331,13 @@ impl<'a> Attempt<'a> {
 
     /// Sends a transaction that could take the lock.
     pub(super) async fn write(&mut self, client: &Client, ops: &[Op<'_>], timeout: Duration) -> Result<Txn> {
+        self.track(client.write(ops, timeout)).await
+    }
+
+    /// Awaits a transaction that could take the lock.
+    pub(super) async fn track(&mut self, txn: impl Future<Output = Result<Txn>>) -> Result<Txn> {
         self.is_unanswered = true;
-        let reply = client.write(ops, timeout).await;
+        let reply = txn.await;
         self.is_unanswered = match &reply {
             Ok(Txn::Done(entries)) => entries.is_empty(),
             Ok(Txn::Conflict(_)) => false,

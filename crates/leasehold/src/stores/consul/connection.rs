@@ -383,8 +383,13 @@ impl Client {
 
     /// Lists the keys that start with `key_prefix` through a transaction, which also transfers their values.
     pub(super) async fn list_keys(&self, key_prefix: &str, timeout: Duration) -> Result<Vec<String>> {
+        Ok(self.tree(key_prefix, timeout).await?.into_iter().map(|entry| entry.key).collect())
+    }
+
+    /// Reads the keys that start with `key_prefix` from the leader.
+    pub(super) async fn tree(&self, key_prefix: &str, timeout: Duration) -> Result<Vec<Entry>> {
         match self.txn(&[Op::new("get-tree", key_prefix)], Effect::Reads, timeout).await? {
-            Txn::Done(entries) => Ok(entries.into_iter().map(|entry| entry.key).collect()),
+            Txn::Done(entries) => Ok(entries),
             Txn::Conflict(errors) => {
                 let reasons = errors.into_iter().map(|error| error.message).collect::<Vec<_>>().join("; ");
                 Err(Error::new(ErrorKind::Rejected, format!("could not list keys: {reasons}"))

@@ -5,6 +5,8 @@ use std::fmt;
 
 use reqwest::StatusCode;
 
+use super::keys::SEMAPHORE_FLAGS;
+use super::messages::Entry;
 use crate::store::tls;
 use crate::types::{Error, ErrorKind};
 
@@ -141,6 +143,16 @@ impl ErrorChain {
 
 pub(super) fn claim_withdrawn() -> Error {
     Error::new(ErrorKind::Rejected, "this claim was withdrawn before its request arrived")
+}
+
+pub(super) fn not_a_lock(entry: &Entry) -> Error {
+    let message = match entry.flags {
+        SEMAPHORE_FLAGS => {
+            format!("the key {} belongs to a Consul semaphore in an unknown format", entry.key)
+        }
+        flags => format!("the key {} is not a lock: its flags are {flags:#x}", entry.key),
+    };
+    Error::new(ErrorKind::Rejected, message).advise("use another name or prefix, or remove the key")
 }
 
 pub(super) fn missing_entry() -> Error {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::messages::{Entry, Op};
-use crate::types::{ClaimId, Escaped, FencingToken, Holder, Name, Record};
+use super::messages::{Entry, Op, Version};
+use crate::types::{ClaimId, Escaped, FencingToken, Holder, Mode, Name, Record};
 
 /// The suffix that `consul lock` uses.
 const SUFFIX: &str = "/.lock";
@@ -13,6 +13,29 @@ const TOMBSTONES: &str = ".gone/";
 pub(super) const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 /// The flags of Consul's semaphores, which use the same key.
 pub(super) const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
+
+/// A lock's other keys consist of its key, one of these, and an ID. One prefix then covers them all, but not
+/// the locks with nested names.
+pub(super) const MEMBER: &str = "-member-";
+pub(super) const SESSION: &str = "-session-";
+pub(super) const WAITER: &str = "-waiter-";
+/// As with `consul lock -n 1`, a semaphore with one permit is the exclusive lock.
+const SOLE_PERMIT: Mode = Mode::Permit { count: 1, of: 1 };
+
+/// Whether a claim holds a member key instead of the lock's key.
+pub(super) fn is_member(mode: Mode) -> bool {
+    !mode.is_exclusive() && mode != SOLE_PERMIT
+}
+
+/// The key that shows `consul lock -n` that a listed session is alive, and carries its lock-delay.
+pub(super) fn session_key(lock_key: &str, session: &str) -> String {
+    format!("{lock_key}{SESSION}{session}")
+}
+
+/// The key that `consul lock -n` holds with its session.
+pub(super) fn contender_key(lock_key: &str, session: &str) -> String {
+    format!("{}/{session}", lock_key.strip_suffix(SUFFIX).unwrap_or(lock_key))
+}
 
 /// The keys of the locks under one prefix.
 #[derive(Clone, Debug)]
@@ -33,8 +56,13 @@ impl Keyspace {
         key + SUFFIX
     }
 
-    /// The key of a claim's tombstone on a shared session. It lacks the suffix, so it cannot collide with a
-    /// lock.
+    /// The key that a granted claim holds.
+    pub(super) fn holder_key(&self, name: &Name, claim: ClaimId, mode: Mode) -> String {
+        let key = self.key(name);
+        if is_member(mode) { format!("{key}{MEMBER}{claim}") } else { key }
+    }
+
+    /// The key of a claim's tombstone on a session. It lacks the suffix, so it cannot collide with a lock.
     pub(super) fn tombstone(&self, claim: ClaimId, session: &str) -> String {
         format!("{}{TOMBSTONES}{session}/{claim}", self.prefix)
     }
@@ -130,13 +158,20 @@ fn unescape(text: &str) -> Option<Vec<u8>> {
 /// The value of a held key: `lh1:<claim>:<ttl ms>:<token>:<record>`.
 ///
 /// A `+` after the TTL marks a shared session. Token 0 stands for the key's modify index; a lock that has
-/// moved to another session stores its original token.
+/// moved to another session stores its original token. Two marks are invisible to releases without modes, which
+/// parse them as part of a number: `+` before the TTL for a sole permit, and before the token for a queue.
+///
+/// Members prepend `lhm1:<mode>:<extra sessions>:`, and waiters `lhw1:<mode>:<early or late>:`.
 #[derive(Debug)]
 pub(super) struct Value {
     pub(super) id: ClaimId,
     pub(super) ttl: Duration,
     pub(super) is_shared: bool,
     token: u64,
+    pub(super) mode: Mode,
+    pub(super) extra_sessions: Vec<String>,
+    /// Whether a waiter was already waiting when the queue formed.
+    pub(super) is_early: bool,
     pub(super) record: Option<Record>,
 }
 
@@ -152,16 +187,72 @@ pub(super) fn encode_value(
     format!("lh1:{claim}:{millis}{mark}:{}:{record}", token.map_or(0, FencingToken::get))
 }
 
+/// Adds a holder's mode to an encoded value.
+pub(super) fn holder_value(mode: Mode, extra_sessions: &[&str], mut value: String) -> String {
+    if is_member(mode) {
+        return format!("lhm1:{}:{}:{value}", mode.encode(), extra_sessions.join(","));
+    }
+    if mode == SOLE_PERMIT {
+        let ttl_at = value.split_inclusive(':').take(2).map(str::len).sum();
+        value.insert(ttl_at, '+');
+    }
+    value
+}
+
+/// Adds a waiter's mode to an encoded value.
+pub(super) fn waiter_value(mode: Mode, is_early: bool, value: &str) -> String {
+    format!("lhw1:{}:{}:{value}", mode.encode(), if is_early { "early" } else { "late" })
+}
+
+/// Marks the value of a lock's key as having a queue, and stores `token` in it.
+pub(super) fn mark_queue(value: &[u8], token: u64) -> Option<String> {
+    let parts: Vec<_> = std::str::from_utf8(value).ok()?.splitn(5, ':').collect();
+    let ["lh1", claim, ttl, _, record] = parts[..] else { return None };
+    Some(format!("lh1:{claim}:{ttl}:+{token}:{record}"))
+}
+
+pub(super) fn has_queue(entry: &Entry) -> bool {
+    let token = entry.value.strip_prefix(b"lh1:").and_then(|rest| rest.split(|byte| *byte == b':').nth(2));
+    token.is_some_and(|token| token.starts_with(b"+"))
+}
+
+pub(super) fn version_of(entry: &Entry) -> Version {
+    entry.version().with_queue(has_queue(entry))
+}
+
 impl Value {
+    /// The value of a key that a session holds.
+    pub(super) fn of(entry: &Entry) -> Option<Self> {
+        entry.session().and_then(|_| Self::read(&entry.value))
+    }
+
+    pub(super) fn token(&self, entry: &Entry) -> FencingToken {
+        FencingToken::new(if self.token == 0 { entry.modify_index } else { self.token })
+    }
+
     fn read(bytes: &[u8]) -> Option<Self> {
-        let text = std::str::from_utf8(bytes).ok()?.strip_prefix("lh1:")?;
+        let text = std::str::from_utf8(bytes).ok()?;
         let mut parts = text.splitn(4, ':');
+        let kind @ ("lhm1" | "lhw1") = parts.next()? else { return Self::read_plain(text) };
+        let (mode, detail) = (Mode::decode(parts.next()?)?, parts.next()?);
+        let value = Self { mode, ..Self::read_plain(parts.next()?)? };
+        Some(if kind == "lhm1" {
+            Self { extra_sessions: detail.split_terminator(',').map(str::to_owned).collect(), ..value }
+        } else {
+            Self { is_early: detail == "early", ..value }
+        })
+    }
+
+    fn read_plain(text: &str) -> Option<Self> {
+        let mut parts = text.strip_prefix("lh1:")?.splitn(4, ':');
         let id = ClaimId::parse(parts.next()?)?;
         let ttl = parts.next()?;
+        let mode = if ttl.starts_with('+') { SOLE_PERMIT } else { Mode::Exclusive };
         let (ttl, is_shared) = ttl.strip_suffix('+').map_or((ttl, false), |ttl| (ttl, true));
         let ttl = Duration::from_millis(ttl.parse().ok()?);
         let token = parts.next()?.parse().ok()?;
-        Some(Self { id, ttl, is_shared, token, record: Record::decode(parts.next()?.as_bytes()) })
+        let record = Record::decode(parts.next()?.as_bytes());
+        Some(Self { id, ttl, is_shared, token, mode, extra_sessions: Vec::new(), is_early: false, record })
     }
 }
 
@@ -180,10 +271,7 @@ impl Occupant {
     pub(super) fn of(entry: Option<&Entry>) -> Self {
         let Some(entry) = entry else { return Self::Free };
         match (entry.session(), Value::read(&entry.value)) {
-            (Some(_), Some(value)) => {
-                let token = if value.token == 0 { entry.modify_index } else { value.token };
-                Self::Claim { value, token: FencingToken::new(token) }
-            }
+            (Some(_), Some(value)) => Self::Claim { token: value.token(entry), value },
             // A key without the lock flags blocks every claim, even if no session holds it.
             (None, _) if entry.flags == LOCK_FLAGS => Self::Free,
             (session, _) => Self::Foreign(foreign(entry, session)),
@@ -195,6 +283,7 @@ impl Occupant {
             Self::Free => None,
             Self::Claim { value, token } => Some(Holder {
                 id: Some(value.id),
+                mode: value.mode,
                 token: Some(token),
                 remaining,
                 record: value.record,
@@ -203,6 +292,15 @@ impl Occupant {
             Self::Foreign(foreign) => Some(Holder { foreign: Some(foreign), ..Holder::default() }),
         }
     }
+}
+
+/// A holder that is not a claim.
+pub(super) fn placeholder(description: &str) -> Holder {
+    Holder { foreign: Some(description.into()), ..Holder::default() }
+}
+
+pub(super) fn lock_delay_holder() -> Holder {
+    placeholder("nobody: Consul's lock-delay, after a holder that was lost")
 }
 
 fn foreign(entry: &Entry, session: Option<&str>) -> String {

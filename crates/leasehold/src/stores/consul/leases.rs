@@ -1,7 +1,7 @@
 //! Sessions, which are Consul's leases.
 //!
-//! Renewed claims with the same TTL share one session. Every other claim gets a dedicated session, which is
-//! kept for reuse afterwards.
+//! Renewed claims with the same TTL share one session, except for permits. Every other claim gets a dedicated
+//! session, which is kept for reuse afterwards.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -17,7 +17,7 @@ use super::connection::Client;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::stores::lease_pool::{LeasePool, SharedLease, runtime_shut_down};
-use crate::types::{Binding, Claim, Error, ErrorKind, Name, Result};
+use crate::types::{Binding, Claim, Error, ErrorKind, Mode, Name, Result};
 
 /// The limit on idle dedicated sessions per TTL.
 const MAX_IDLE: usize = 64;
@@ -291,7 +291,9 @@ impl Sessions {
     pub(super) async fn for_claim(self: &Arc<Self>, claim: &Claim, timeout: Duration) -> Result<SessionRef> {
         let ttl = whole_millis(claim.ttl);
         // Any other claim must expire on the server, independently of the rest.
-        if claim.renewed && claim.binding == Binding::Process {
+        let is_renewed = claim.renewed && claim.binding == Binding::Process;
+        // A semaphore counts sessions.
+        if is_renewed && !matches!(claim.mode, Mode::Permit { of: 2.., .. }) {
             return self.shared(&claim.name, ttl, timeout).await;
         }
         Ok(SessionRef::new(self.dedicated(&self.client, ttl, timeout).await?))

@@ -1,12 +1,15 @@
 //! Inspecting and listing locks.
 
+use futures_util::future::join_all;
 use reqwest::StatusCode;
 
 use super::ConsulStore;
 use super::connection::MAX_TXN_OPS;
-use super::keys::{LOCK_FLAGS, Occupant};
+use super::editor::read_snapshot;
+use super::keys::{LOCK_FLAGS, Occupant, has_queue};
 use super::messages::Entry;
-use crate::types::{FencingToken, LockView, Name, Page, Query, Result};
+use super::snapshot::Document;
+use crate::types::{FencingToken, Holder, LockView, Name, Page, Query, Result, Waiter};
 
 impl ConsulStore {
     pub(super) async fn query(&self, query: &Query) -> Result<Page<LockView>> {
@@ -14,15 +17,37 @@ impl ConsulStore {
             Query::One(name) => {
                 let key = self.keyspace.key(name);
                 let entry = self.client.entry(&key, self.client.timeout).await?;
-                Ok(Page { items: vec![self.view(name, entry.as_ref())], next: None })
+                Ok(Page { items: vec![self.view(name, entry).await?], next: None })
             }
-            // Waiters are not recorded in Consul.
+            // Not all waiters are recorded in Consul.
             Query::Waits { .. } => Ok(Page { items: Vec::new(), next: None }),
             Query::Prefix { prefix, after, limit } => self.list(prefix, after.as_ref(), *limit).await,
         }
     }
 
-    fn view(&self, name: &Name, entry: Option<&Entry>) -> LockView {
+    /// Adds the remaining time, if this process knows it.
+    pub(super) fn with_remaining(&self, name: &Name, holder: Holder) -> Holder {
+        Holder { remaining: holder.id.and_then(|id| self.claims.remaining(name, id)), ..holder }
+    }
+
+    /// Reads the lock's other keys if `entry` shows a group or a queue.
+    async fn view(&self, name: &Name, entry: Option<Entry>) -> Result<LockView> {
+        let Some(entry) = entry.as_ref().filter(|entry| has_queue(entry) || Document::of(entry).is_some())
+        else {
+            return Ok(self.view_of_key(name, entry.as_ref()));
+        };
+        let snapshot = read_snapshot(&self.client, &entry.key, self.client.timeout).await?;
+        let holders: Vec<_> = snapshot.holders().map(|holder| self.with_remaining(name, holder)).collect();
+        let waiters = snapshot.queue().map(|waiter| &waiter.value);
+        let queue: Vec<_> =
+            waiters.map(|it| Waiter::new(it.id, None, it.record.clone()).with_mode(it.mode)).collect();
+        let last_token = holders.iter().filter_map(|holder| holder.token).max();
+        let view =
+            LockView { last_token, waiters: queue.len() as u64, queue, ..LockView::free(name.clone()) };
+        Ok(view.with_holders(holders))
+    }
+
+    fn view_of_key(&self, name: &Name, entry: Option<&Entry>) -> LockView {
         let occupant = Occupant::of(entry);
         let (token, remaining) = match &occupant {
             Occupant::Claim { value, token } => (Some(*token), self.claims.remaining(name, value.id)),
@@ -57,10 +82,16 @@ impl ConsulStore {
             let keys: Vec<String> = names.iter().map(|name| self.keyspace.key(name)).collect();
             let entries = self.client.entries(&keys, self.client.timeout).await?;
             // Skip keys that are unreadable or not held.
-            let held = |entry: &Entry| entry.session().is_some();
+            let held = |entry: &Entry| entry.session().is_some() || Document::of(entry).is_some();
             let entries = entries.into_iter().map(|entry| entry.ok().flatten().filter(held));
-            let views = names.iter().zip(entries).map(|(name, entry)| self.view(name, entry.as_ref()));
-            items.extend(views.filter(|view| view.holder.is_some()));
+            let views: Vec<_> =
+                names.iter().zip(entries).map(|(name, entry)| self.view(name, entry)).collect();
+            for view in join_all(views).await {
+                let view = LockView { queue: Vec::new(), ..view? };
+                if view.holder.is_some() {
+                    items.push(view);
+                }
+            }
             if items.len() > limit {
                 break;
             }

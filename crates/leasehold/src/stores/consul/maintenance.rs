@@ -1,4 +1,4 @@
-//! Expires abandoned claims on shared sessions, which Consul cannot expire individually.
+//! Expires abandoned claims and waiters on shared sessions, which Consul cannot expire individually.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,6 +19,10 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 impl ConsulStore {
     pub(super) fn start_maintenance(self: &Arc<Self>) {
         spawn_boxed(self.client.runtime(), reap(Arc::downgrade(self), self.claims.new_shared_claim.clone()));
+        spawn_boxed(
+            self.client.runtime(),
+            reap_groups(Arc::downgrade(self), self.groups.needs_maintenance.clone()),
+        );
     }
 
     /// Releases the overdue claims. Returns whether any claim is on a shared session.
@@ -41,6 +45,26 @@ impl ConsulStore {
         });
         join_all(releases).await;
         any_shared
+    }
+}
+
+/// Runs until the store is dropped.
+async fn reap_groups(store: Weak<ConsulStore>, needs_maintenance: Arc<Notify>) {
+    loop {
+        let Some(store) = store.upgrade() else { return };
+        join_all(store.groups.take_lost().into_iter().map(|held| store.reap_member(held))).await;
+        let groups = store.groups.sweep();
+        for reply in join_all(groups.iter().map(|group| store.reap_waiters(group))).await {
+            if let Err(error) = reply {
+                tracing::debug!(%error, "could not reap a waiter");
+            }
+        }
+        let is_idle = groups.is_empty();
+        drop((groups, store));
+        if is_idle {
+            needs_maintenance.notified().await;
+        }
+        clock::sleep(REAP_INTERVAL).await;
     }
 }
 

@@ -17,14 +17,14 @@ pub(super) struct Entry {
     pub(super) value: Vec<u8>,
     pub(super) modify_index: u64,
     #[serde(default)]
-    create_index: u64,
+    pub(super) create_index: u64,
     #[serde(default)]
     session: Option<String>,
 }
 
 impl Entry {
     pub(super) fn version(&self) -> Version {
-        Version { index: self.modify_index, created: self.create_index }
+        Version { index: self.modify_index, created: self.create_index, has_queue: false }
     }
 
     /// The session that holds the key.
@@ -45,9 +45,15 @@ pub(super) struct Version {
     pub(super) index: u64,
     /// The create index. A release deletes the key and so changes this; overwriting the value does not.
     created: u64,
+    /// Whether the release must keep the lock for queued waiters.
+    pub(super) has_queue: bool,
 }
 
 impl Version {
+    pub(super) fn with_queue(self, has_queue: bool) -> Self {
+        Self { has_queue, ..self }
+    }
+
     /// Whether the key has not been released since this version.
     pub(super) fn matches(&self, entry: &Entry) -> bool {
         self.created == entry.create_index

@@ -1,24 +1,34 @@
 //! The Consul store.
 //!
 //! A lock is the key `NAME/.lock`, held by a session and flagged like Consul's own locks, so Leasehold and
-//! `consul lock NAME` exclude each other. See `docs/stores/consul.md`.
+//! `consul lock NAME` exclude each other. Readers and permit holders are the *members* of a *group*: each has a
+//! key of its own, and `NAME/.lock` is the *document* of `consul lock -n`, which lists their sessions. See
+//! `docs/stores/consul.md`.
 
 mod acquire;
 mod agent;
+mod change;
 mod claims;
 mod config;
 mod connection;
 mod diagnose;
+mod editor;
 mod error;
+mod extra_sessions;
+mod groups;
+mod join;
 mod keys;
 mod leases;
 mod limiter;
 mod list;
 mod maintenance;
+mod members;
 mod messages;
+mod queue;
 mod release;
 mod renew;
 mod revoke;
+mod snapshot;
 mod throttle;
 mod waiting;
 
@@ -34,6 +44,7 @@ use crate::types::{
 };
 use claims::Claims;
 use connection::Client;
+use groups::Groups;
 use keys::Keyspace;
 use leases::Sessions;
 use waiting::Waiting;
@@ -63,6 +74,7 @@ pub struct ConsulStore {
     sessions: Arc<Sessions>,
     claims: Claims,
     waiting: Arc<Waiting>,
+    groups: Groups,
     guarantees: Guarantees,
 }
 
@@ -87,6 +99,7 @@ impl ConsulStore {
             sessions: Sessions::new(client.clone(), renew_client.clone(), config.lock_delay),
             claims: Claims::default(),
             waiting: Arc::new(Waiting::new(client.clone())),
+            groups: Groups::default(),
             guarantees,
             renew_client,
             release_client: client.with_limit(connection::MAX_CONCURRENT_RELEASES),
@@ -96,16 +109,17 @@ impl ConsulStore {
         Ok(store)
     }
 
-    /// Returns the numbers of tracked claims, waiters and pooled sessions, for leak tests.
+    /// Returns the numbers of tracked claims, waiters or groups, and pooled sessions, for leak tests.
     #[doc(hidden)]
     pub fn remembered(&self) -> (usize, usize, usize) {
-        (self.claims.len(), self.waiting.len(), self.sessions.count())
+        (self.claims.len(), self.waiting.len() + self.groups.len(), self.sessions.count())
     }
 }
 
 impl Drop for ConsulStore {
     fn drop(&mut self) {
-        // Wake the reaper so that it exits.
+        // Wake the reapers so that they exit.
+        self.groups.needs_maintenance.notify_one();
         self.claims.new_shared_claim.notify_one();
     }
 }
@@ -119,7 +133,12 @@ impl Store for ConsulStore {
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        self.waiting.wait_for_grant(&ticket.name, ticket.id, self.keyspace.key(&ticket.name)).await;
+        match self.groups.find(&ticket.name).filter(|_| !self.waiting.contains(&ticket.name, ticket.id)) {
+            Some(group) => group.wait(ticket.id, &self.client, &self.waiting).await,
+            None => {
+                self.waiting.wait_for_grant(&ticket.name, ticket.id, self.keyspace.key(&ticket.name)).await;
+            }
+        }
         Woken::Look
     }
 

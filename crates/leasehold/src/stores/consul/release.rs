@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::claims::ClaimState;
-use super::keys::Occupant;
+use super::keys::{Occupant, SEMAPHORE_FLAGS, Value, is_member, version_of};
 use super::leases::Session;
-use super::messages::{Entry, Op, Txn, mentions};
+use super::messages::{Entry, Op, Txn, Version, mentions};
 use super::{ConsulStore, MAX_ATTEMPTS};
 use crate::types::{ClaimId, Error, ErrorKind, Held, Released, Result};
 
@@ -23,12 +23,15 @@ impl ConsulStore {
         if held.suspect {
             self.claims.withdraw(held.id);
         }
+        if let Some(group) = self.groups.find(&held.name) {
+            Box::pin(self.leave_queue(&group, held.id)).await?;
+        }
         let state = self.claims.state(&held.name, held.id);
         // The fast path needs no read or tombstone: the key's version is known and no request is in flight.
         let released = if let Some(state) = &state
             && let Some(version) = state.version
             && (state.is_clean && !held.suspect && !state.session.is_foreign)
-            && self.delete_if_unchanged(&self.keyspace.key(&held.name), version.index).await?
+            && self.delete_if_unchanged(held, version).await?
         {
             self.claims.forget(&held.name, held.id);
             self.sessions.recycle(state.session.clone());
@@ -41,8 +44,14 @@ impl ConsulStore {
     }
 
     /// The condition keeps a late or duplicate request from affecting a later holder.
-    async fn delete_if_unchanged(&self, key: &str, index: u64) -> Result<bool> {
-        let ops = [Op::new("check-index", key).at(index), Op::new("delete", key)];
+    async fn delete_if_unchanged(&self, held: &Held, version: Version) -> Result<bool> {
+        if is_member(held.mode) || version.has_queue {
+            let is_unchanged = |entry: &Entry| entry.modify_index == version.index;
+            // Boxed to keep the common future small.
+            return Ok(Box::pin(self.remove_holder(held, &is_unchanged)).await?.0 == Released::Released);
+        }
+        let key = &self.keyspace.key(&held.name);
+        let ops = [Op::new("check-index", key).at(version.index), Op::new("delete", key)];
         Ok(matches!(self.release_client.write(&ops, self.client.timeout).await?, Txn::Done(_)))
     }
 
@@ -60,7 +69,9 @@ impl ConsulStore {
         if let Some(state) = state
             && (held.suspect || !state.is_clean)
         {
-            for session in state.sessions().filter(|session| session.is_shared && !session.is_foreign) {
+            // A member that slipped in would leave its document behind.
+            let is_member = is_member(held.mode);
+            for session in state.sessions().filter(|it| (it.is_shared || is_member) && !it.is_foreign) {
                 self.write_tombstone(held.id, session).await?;
             }
         }
@@ -95,26 +106,36 @@ impl ConsulStore {
         state: Option<&ClaimState>,
         scope: Scope,
     ) -> Result<Option<Released>> {
+        let is_known = |session: &str| state.is_some_and(|state| state.session(session).is_some());
+        let is_in_scope = |entry: &Entry| scope == Scope::AnySession || entry.session().is_some_and(is_known);
+        if is_member(held.mode) {
+            let (released, deleted) = Box::pin(self.remove_holder(held, &is_in_scope)).await?;
+            if let Some(entry) = deleted.filter(|_| state.is_none()) {
+                self.destroy_dedicated_session(&entry);
+            }
+            return Ok(Some(released));
+        }
         let key = &self.keyspace.key(&held.name);
         for _ in 0..MAX_ATTEMPTS {
             let entry = self.release_client.entry(key, self.client.timeout).await?;
-            let (is_ours, is_shared) = match (&Occupant::of(entry.as_ref()), &entry) {
-                (Occupant::Claim { value, .. }, _) if value.id == held.id => (true, value.is_shared),
+            let Some(entry) = entry else { return Ok(Some(Released::NotHeld)) };
+            let is_ours = match Occupant::of(Some(&entry)) {
+                Occupant::Claim { value, .. } if value.id == held.id => true,
                 // The value was overwritten, but the session still identifies the holder.
-                (_, Some(entry)) => (state.is_some_and(|state| state.session_of(entry).is_some()), true),
-                (_, None) => (false, true),
+                _ => state.is_some_and(|state| state.session_of(&entry).is_some()),
             };
-            let is_known = |session: &str| state.is_some_and(|state| state.session(session).is_some());
-            let is_ours = is_ours
-                && (scope == Scope::AnySession
-                    || entry.as_ref().and_then(Entry::session).is_some_and(is_known));
-            let Some(entry) = entry.as_ref().filter(|_| is_ours) else {
-                return Ok(Some(not_released(entry.as_ref())));
-            };
-            if self.delete_if_unchanged(key, entry.modify_index).await? {
-                // Another process created the session for this claim alone, and will see the lock as lost.
-                if let (None, Some(session), false) = (state, entry.session(), is_shared) {
-                    self.sessions.destroy_in_background(Session::foreign(session, Duration::ZERO, false));
+            if !is_ours || !is_in_scope(&entry) {
+                return Ok(Some(match entry.session() {
+                    Some(_) => Released::HeldByOther,
+                    None if entry.flags == SEMAPHORE_FLAGS => {
+                        Box::pin(self.remove_holder(held, &|_| false)).await?.0
+                    }
+                    None => Released::NotHeld,
+                }));
+            }
+            if self.delete_if_unchanged(held, version_of(&entry)).await? {
+                if state.is_none() {
+                    self.destroy_dedicated_session(&entry);
                 }
                 return Ok(Some(Released::Released));
             }
@@ -122,9 +143,17 @@ impl ConsulStore {
         Ok(None)
     }
 
+    /// Destroys the session of a deleted key if another process created it for that claim alone. That process
+    /// will see the lock as lost.
+    fn destroy_dedicated_session(&self, entry: &Entry) {
+        if let (Some(session), Some(Value { is_shared: false, .. })) = (entry.session(), Value::of(entry)) {
+            self.sessions.destroy_in_background(Session::foreign(session, Duration::ZERO, false));
+        }
+    }
+
     /// Prevents the claim's late requests from locking with this session. Each of them checks that the
     /// tombstone does not exist. Consul deletes it with the session.
-    async fn write_tombstone(&self, claim: ClaimId, session: &Arc<Session>) -> Result<()> {
+    pub(super) async fn write_tombstone(&self, claim: ClaimId, session: &Arc<Session>) -> Result<()> {
         let key = self.keyspace.tombstone(claim, &session.id);
         let ops = [Op::new("lock", &key).session(&session.id).with("", 0)];
         match self.release_client.write(&ops, self.client.timeout).await? {
@@ -138,17 +167,9 @@ impl ConsulStore {
                 Ok(())
             }
             Txn::Conflict(_) => {
-                let message = "could not write the claim's tombstone on its shared session";
+                let message = "could not write the claim's tombstone on its session";
                 Err(Error::new(ErrorKind::Unavailable, message))
             }
         }
-    }
-}
-
-/// The result of releasing a lock that the claim does not hold.
-fn not_released(entry: Option<&Entry>) -> Released {
-    match entry.and_then(Entry::session) {
-        None => Released::NotHeld,
-        Some(_) => Released::HeldByOther,
     }
 }

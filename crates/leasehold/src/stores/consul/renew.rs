@@ -10,12 +10,14 @@ use futures_util::future::join_all;
 use super::ConsulStore;
 use super::claims::ClaimState;
 use super::connection::MAX_TXN_OPS;
-use super::keys::{Occupant, encode_value, transfer};
+use super::extra_sessions::renew_extra;
+use super::keys::{Occupant, Value, encode_value, has_queue, holder_value, is_member, transfer, version_of};
 use super::leases::{Session, whole_millis};
+use super::members::Documents;
 use super::messages::{Entry, Txn};
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
-use crate::types::{Binding, Error, ErrorKind, FencingToken, Held, Renewal, Result};
+use crate::types::{Binding, Claim, Error, ErrorKind, FencingToken, Held, Renewal, Result};
 
 /// A held lock that the leader has confirmed.
 struct Confirmed {
@@ -44,7 +46,8 @@ impl ConsulStore {
         let longest = held.iter().filter_map(|held| held.extend).max();
         let timeout =
             self.client.timeout_for(longest.unwrap_or(Duration::MAX).max(self.guarantees.least_ttl));
-        let reads = held.chunks(MAX_TXN_OPS).map(|batch| self.confirm_batch(batch, timeout));
+        let documents = self.read_documents(held, timeout).await;
+        let reads = held.chunks(MAX_TXN_OPS).map(|batch| self.confirm_batch(batch, &documents, timeout));
         let reads: Vec<_> = join_all(reads).await.into_iter().flatten().collect();
         let renewed = self.renew_sessions(held, &reads, started, timeout).await;
         let renewed = &renewed;
@@ -58,13 +61,29 @@ impl ConsulStore {
     }
 
     /// Reads each lock's key. `None` means that the lock is lost.
-    async fn confirm_batch(&self, held: &[Held], timeout: Duration) -> Vec<Result<Option<Confirmed>>> {
-        let keys: Vec<String> = held.iter().map(|held| self.keyspace.key(&held.name)).collect();
-        let entries = match self.renew_client.entries(&keys, timeout).await {
-            Ok(entries) => entries,
-            Err(error) => return held.iter().map(|_| Err(error.clone())).collect(),
-        };
-        held.iter().zip(entries).map(|(held, entry)| Ok(self.confirm(held, entry?))).collect()
+    async fn confirm_batch(
+        &self,
+        held: &[Held],
+        documents: &Documents,
+        timeout: Duration,
+    ) -> Vec<Result<Option<Confirmed>>> {
+        let keys: Vec<_> = held.iter().map(|it| self.keyspace.holder_key(&it.name, it.id, it.mode)).collect();
+        let entries = self.read_batch(&keys, timeout).await;
+        let mut confirmed = Vec::with_capacity(held.len());
+        for (held, entry) in held.iter().zip(entries) {
+            let entry = match entry {
+                Ok(Some(entry)) if is_member(held.mode) => {
+                    self.if_listed(held, entry, documents, timeout).await
+                }
+                entry => entry,
+            };
+            confirmed.push(entry.map(|entry| self.confirm(held, entry)));
+        }
+        confirmed
+    }
+
+    pub(super) async fn read_batch(&self, keys: &[String], timeout: Duration) -> Vec<Result<Option<Entry>>> {
+        self.renew_client.entries(keys, timeout).await.unwrap_or_else(|error| vec![Err(error); keys.len()])
     }
 
     /// Returns `None` if `entry` shows that the lock is lost.
@@ -92,7 +111,7 @@ impl ConsulStore {
         let session = known.as_ref().and_then(|state| state.session(id).cloned());
         // An unknown session belongs to the process that handed the claim over.
         let session = session.unwrap_or_else(|| Session::foreign(id, ttl, is_shared));
-        let state = self.claims.adopt(held, token, entry.version(), &session);
+        let state = self.claims.adopt(held, token, version_of(&entry), &session);
         Some(Confirmed { entry, token, state, record })
     }
 
@@ -100,6 +119,9 @@ impl ConsulStore {
     /// to expire: if it did still hold the lock, destroying it would free the lock before the holder is
     /// notified.
     fn forget_lost(&self, held: &Held, known: Option<&ClaimState>) {
+        if is_member(held.mode) {
+            self.groups.record_lost(held.clone());
+        }
         let Some(state) = known.filter(|state| state.is_clean) else { return };
         if state.token.is_some() && (held.token.is_none() || state.token == held.token) {
             self.claims.forget(&held.name, held.id);
@@ -137,13 +159,20 @@ impl ConsulStore {
     ) -> Result<Renewal> {
         let session = &confirmed.state.session;
         match (action(held, session, started), renewed.get(&session.id)) {
-            (Action::Move(ttl), _) => return self.move_key(held, confirmed, ttl, timeout).await,
+            (Action::Move(ttl), _) => return Box::pin(self.move_key(held, confirmed, ttl, timeout)).await,
             (Action::Renew, Some(Err(error))) => return Err(error.clone()),
             (Action::Renew, Some(Ok(false))) => {
                 self.forget_lost(held, Some(&confirmed.state));
                 return Ok(Renewal::Lost);
             }
             _ => {}
+        }
+        if held.mode.permits() > 1
+            && let Some(value) = Value::of(&confirmed.entry)
+            && !renew_extra(&self.renew_client, &value.extra_sessions, timeout).await?
+        {
+            self.forget_lost(held, Some(&confirmed.state));
+            return Ok(Renewal::Lost);
         }
         let remaining = session.remaining(started);
         if !session.is_shared {
@@ -183,6 +212,34 @@ impl ConsulStore {
         }
     }
 
+    async fn write_move(
+        &self,
+        held: &Held,
+        confirmed: &Confirmed,
+        new: &Session,
+        timeout: Duration,
+    ) -> Result<Txn> {
+        let Confirmed { entry, token, state, record } = confirmed;
+        if is_member(held.mode) {
+            let claim = Claim::new(held.name.clone(), held.id, new.ttl).with_mode(held.mode);
+            return self
+                .replace_member(entry, &claim.with_record(record.as_str().into()), Some(*token), new)
+                .await;
+        }
+        let value = holder_value(held.mode, &[], encode_value(held.id, new.ttl, false, Some(*token), record));
+        let (client, old) = (&self.renew_client, &state.session.id);
+        let reply = client.write(&transfer(entry, old, &new.id, &value), timeout).await?;
+        // A waiter may have marked the key since it was read.
+        if matches!(reply, Txn::Conflict(_))
+            && let Some(marked) = client.entry(&entry.key, timeout).await?
+            && has_queue(&marked)
+            && entry.version().matches(&marked)
+        {
+            return client.write(&transfer(&marked, old, &new.id, &value), timeout).await;
+        }
+        Ok(reply)
+    }
+
     /// Moves a lock to a dedicated session in one transaction, preserving its fencing token in the value.
     /// Needed for a longer TTL, because a session's TTL is fixed, and for leaving a shared session.
     async fn move_key(
@@ -195,15 +252,13 @@ impl ConsulStore {
         check_ttl(&self.guarantees, ttl)?;
         let old = &confirmed.state.session;
         let new = self.session_outlasting(old, ttl, timeout).await?;
-        let value = encode_value(held.id, ttl, false, Some(confirmed.token), &confirmed.record);
-        let ops = transfer(&confirmed.entry, &old.id, &new.id, &value);
         // Extend the claim first, or the reaper could release it during the move.
         if self.claims.extend(held, clock::now().plus(ttl)).is_none() {
             self.sessions.recycle(new);
             return Ok(Renewal::Lost);
         }
         self.claims.add_session(held, &new);
-        match self.renew_client.write(&ops, timeout).await {
+        match self.write_move(held, confirmed, &new, timeout).await {
             Ok(Txn::Done(entries)) => {
                 if self.claims.extend(held, clock::now().plus(ttl)).is_none() {
                     return Ok(Renewal::Lost);

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::claims::Attempt;
+use super::editor::read_snapshot;
 use super::error::missing_entry;
-use super::keys::{Occupant, encode_value, transfer};
+use super::extra_sessions::renew_extra;
+use super::keys::{Occupant, SEMAPHORE_FLAGS, Value, encode_value, holder_value, is_member, transfer};
 use super::leases::SessionRef;
 use super::messages::{Entry, Txn};
 use super::{ConsulStore, MAX_ATTEMPTS};
@@ -16,6 +18,9 @@ use crate::types::{Claim, Error, ErrorKind, FencingToken, Held, Result, Revoked}
 impl ConsulStore {
     pub(super) async fn revoke_claim(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         let ttl = self.validate(by)?;
+        if by.mode != held.mode {
+            return Err(Error::invalid("a revoker must state the mode of the revoked grant"));
+        }
         let timeout = self.client.timeout_for(ttl);
         let key = self.keyspace.key(&held.name);
         let mut attempt: Option<Attempt<'_>> = None;
@@ -37,17 +42,18 @@ impl ConsulStore {
         attempt: &mut Option<Attempt<'a>>,
     ) -> Result<Revoked> {
         for _ in 0..MAX_ATTEMPTS {
-            let entry = self.client.entry(key, timeout).await?;
+            let (entry, is_held) = self.read_target(key, held, by, timeout).await?;
             let Some((entry, old)) = entry.as_ref().and_then(|entry| Some((entry, entry.session()?))) else {
-                return Ok(Revoked::NotHeld);
+                return Ok(if is_held { Revoked::HeldByOther } else { Revoked::NotHeld });
             };
             match Occupant::of(Some(entry)) {
                 // An earlier request succeeded, but its reply was lost.
                 Occupant::Claim { value, .. } if value.id == by.id => {
-                    return self.renew_revoked(old, by, timeout).await;
+                    return self.renew_revoked(old, &value, by, timeout).await;
                 }
                 Occupant::Claim { value, token }
-                    if value.id == held.id && held.token.is_none_or(|held| held == token) => {}
+                    if (value.id, value.mode) == (held.id, held.mode)
+                        && held.token.is_none_or(|held| held == token) => {}
                 _ => return Ok(Revoked::HeldByOther),
             }
             let current = match attempt {
@@ -55,10 +61,14 @@ impl ConsulStore {
                 None => attempt.insert(self.begin_revocation(by, ttl, timeout).await?),
             };
             let session = current.session.clone();
-            let value = encode_value(by.id, ttl, false, None, &by.record);
             // Conditional on the holder's write, so a late request has no effect.
-            let ops = transfer(entry, old, &session.id, &value);
-            if let Txn::Done(entries) = current.write(&self.client, &ops, timeout).await? {
+            let reply = if is_member(by.mode) {
+                current.track(Box::pin(self.replace_member(entry, by, None, &session))).await?
+            } else {
+                let value = holder_value(by.mode, &[], encode_value(by.id, ttl, false, None, &by.record));
+                current.write(&self.client, &transfer(entry, old, &session.id, &value), timeout).await?
+            };
+            if let Txn::Done(entries) = reply {
                 let version = entries.last().map(Entry::version).ok_or_else(missing_entry)?;
                 if let Some(attempt) = attempt.take() {
                     attempt.granted(FencingToken::new(version.index), version);
@@ -70,9 +80,37 @@ impl ConsulStore {
         Err(Error::new(ErrorKind::Unavailable, message))
     }
 
+    /// Reads the key that the revoker or else the holder has, and whether any claim holds the lock.
+    async fn read_target(
+        &self,
+        key: &str,
+        held: &Held,
+        by: &Claim,
+        timeout: Duration,
+    ) -> Result<(Option<Entry>, bool)> {
+        if !is_member(held.mode) {
+            let entry = self.client.entry(key, timeout).await?;
+            if entry.as_ref().is_none_or(|entry| entry.flags != SEMAPHORE_FLAGS) {
+                let is_held = entry.as_ref().and_then(Entry::session).is_some();
+                return Ok((entry, is_held));
+            }
+        }
+        let snapshot = read_snapshot(&self.client, key, timeout).await?;
+        let holding = |id| snapshot.holding(&self.keyspace.holder_key(&held.name, id, held.mode));
+        Ok((holding(by.id).or_else(|| holding(held.id)).cloned(), snapshot.is_held()))
+    }
+
     /// Restores the full TTL of a lock that the revoker already holds.
-    async fn renew_revoked(&self, session: &str, by: &Claim, timeout: Duration) -> Result<Revoked> {
-        if self.client.renew_session(session, timeout).await? {
+    async fn renew_revoked(
+        &self,
+        session: &str,
+        value: &Value,
+        by: &Claim,
+        timeout: Duration,
+    ) -> Result<Revoked> {
+        if self.client.renew_session(session, timeout).await?
+            && renew_extra(&self.client, &value.extra_sessions, timeout).await?
+        {
             return Ok(Revoked::Revoked(by.ttl));
         }
         let message = "the session that revoked the lock is expiring";

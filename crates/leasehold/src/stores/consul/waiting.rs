@@ -2,7 +2,7 @@
 //! one waiter is woken to try it.
 //!
 //! There is no queue across processes: their first waiters race. A process that loses a race backs off
-//! slightly longer before the next.
+//! slightly longer before the next. Waiters that meet a group or its queue move to `groups`.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -13,6 +13,7 @@ use reqwest::StatusCode;
 use tokio::sync::{Notify, Semaphore};
 
 use super::connection::{Client, Reply};
+use super::keys::has_queue;
 use super::limiter::Limiter;
 use super::messages::Entry;
 use crate::clock::task::{locked, spawn_boxed};
@@ -44,8 +45,8 @@ const MAX_DOUBLINGS: u32 = 3;
 const WAITER_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this many consecutive errors, all waiters are woken instead of one.
 const OUTAGE_ERRORS: u32 = 4;
-const MIN_BACK_OFF: Duration = Duration::from_millis(100);
-const MAX_BACK_OFF: Duration = Duration::from_secs(2);
+pub(super) const MIN_BACK_OFF: Duration = Duration::from_millis(100);
+pub(super) const MAX_BACK_OFF: Duration = Duration::from_secs(2);
 
 /// All waiters of one store.
 #[derive(Debug)]
@@ -98,6 +99,30 @@ impl Waiting {
 
     pub(super) fn len(&self) -> usize {
         locked(&self.watches).values().map(|watch| watch.waiters.len()).sum()
+    }
+
+    pub(super) fn contains(&self, name: &Name, id: ClaimId) -> bool {
+        locked(&self.watches)
+            .get(name)
+            .is_some_and(|watch| watch.waiters.iter().any(|waiter| waiter.id == id))
+    }
+
+    /// Waits until a key that starts with `key` may have changed since `index`, and returns the next index.
+    pub(super) async fn prefix_changed(&self, key: &str, index: u64, max_wait: Duration) -> Result<u64> {
+        if let Ok(_permit) = self.queries.try_acquire() {
+            let wait = max_wait.min(QUERY_WAIT + clock::jitter(QUERY_JITTER));
+            let (index, millis) = (index.to_string(), format!("{}ms", wait.as_millis()));
+            // The separator folds all members and waiters into one name.
+            let query = [("keys", ""), ("separator", "-"), ("index", &*index), ("wait", &*millis)];
+            let reply =
+                self.client.query(&["kv", key], &query, wait + wait / 8 + self.client.timeout).await?;
+            // An agent that rejects the path sends no index.
+            if reply.index > 0 {
+                return Ok(reply.index);
+            }
+        }
+        clock::sleep(POLL_INTERVAL + clock::jitter(POLL_INTERVAL)).await;
+        Ok(0)
     }
 
     /// Records that a waiter found the lock held at `index`.
@@ -327,7 +352,8 @@ impl Watcher {
                 reply = &mut reading => match reply {
                     Ok((entry, new_index)) => {
                         let previous = seen;
-                        seen = seen.updated(entry.is_some_and(|entry| entry.session().is_some()));
+                        // If there is a queue, the waiters must wake to join it.
+                        seen = seen.updated(entry.is_some_and(|it| it.session().is_some() && !has_queue(&it)));
                         if seen == LockState::Held {
                             (wake_at, is_delayed, doublings) = (Instant::FAR, false, 0);
                         } else if seen != previous && !is_delayed {

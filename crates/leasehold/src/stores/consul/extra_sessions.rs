@@ -1,0 +1,62 @@
+//! Consul's semaphores count sessions, so a claim needs an extra one for each permit after its first.
+//!
+//! They are created after the claim's own session and renewed at every renewal, so they last as long as the
+//! reported lease. The member key lists them, which lets any process renew and destroy them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::connection::Client;
+use super::leases::{Session, Sessions};
+use crate::types::{Mode, Result};
+
+/// New sessions for one claim, destroyed on drop unless they may hold permits.
+#[derive(Debug)]
+pub(super) struct ExtraSessions<'a> {
+    pool: &'a Arc<Sessions>,
+    sessions: Vec<Arc<Session>>,
+    pub(super) may_hold: bool,
+}
+
+impl<'a> ExtraSessions<'a> {
+    pub(super) fn new(pool: &'a Arc<Sessions>) -> Self {
+        Self { pool, sessions: Vec::new(), may_hold: false }
+    }
+
+    /// Creates the missing sessions concurrently.
+    pub(super) async fn fill(&mut self, client: &Client, mode: Mode, ttl: Duration) -> Result<()> {
+        let (pool, missing) = (self.pool, self.sessions.len() + 1..mode.permits() as usize);
+        for session in
+            join_all(missing.map(|_| pool.create(client, ttl, false, client.timeout_for(ttl)))).await
+        {
+            self.sessions.push(session?);
+        }
+        Ok(())
+    }
+
+    pub(super) fn ids(&self) -> Vec<&str> {
+        self.sessions.iter().map(|session| &*session.id).collect()
+    }
+}
+
+impl Drop for ExtraSessions<'_> {
+    fn drop(&mut self) {
+        if !self.may_hold {
+            self.sessions.drain(..).for_each(|session| self.pool.destroy_in_background(session));
+        }
+    }
+}
+
+/// Returns false if one of the sessions no longer exists.
+pub(super) async fn renew_extra(client: &Client, ids: &[String], timeout: Duration) -> Result<bool> {
+    let replies = join_all(ids.iter().map(|id| client.renew_session(id, timeout))).await;
+    replies.into_iter().try_fold(true, |all, exists| Ok(exists? && all))
+}
+
+pub(super) fn destroy_extra(pool: &Sessions, ids: &[String]) {
+    for id in ids {
+        pool.destroy_in_background(Session::foreign(id, Duration::ZERO, false));
+    }
+}

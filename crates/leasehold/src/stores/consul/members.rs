@@ -1,0 +1,169 @@
+//! Confirming, replacing and removing the holders of a lock that has a group or a queue.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::ConsulStore;
+use super::change::{Change, Edit, NewHolder};
+use super::connection::MAX_TXN_OPS;
+use super::error::missing_entry;
+use super::extra_sessions::{ExtraSessions, destroy_extra};
+use super::keys::{Value, encode_value, holder_value, is_member};
+use super::leases::Session;
+use super::messages::{Entry, Txn, mentions};
+use super::snapshot::Snapshot;
+use crate::types::{Claim, FencingToken, Held, Released, Result};
+
+/// Snapshots that contain only the lock's key, by that key.
+pub(super) type Documents = HashMap<String, Result<Snapshot>>;
+
+impl ConsulStore {
+    pub(super) fn new_holder<'a>(
+        &self,
+        key: &'a str,
+        claim: &Claim,
+        token: Option<FencingToken>,
+        session: &'a Session,
+        extra: &'a ExtraSessions<'_>,
+    ) -> NewHolder<'a> {
+        let value = encode_value(claim.id, session.ttl, session.is_shared, token, &claim.record);
+        let (mode, extra_sessions) = (claim.mode, extra.ids());
+        let value = holder_value(mode, &extra_sessions, value);
+        let tombstone = self.keyspace.tombstone(claim.id, &session.id);
+        NewHolder { key, mode, value, session: &session.id, extra_sessions, tombstone }
+    }
+
+    /// Reads the document of each member's lock once.
+    pub(super) async fn read_documents(&self, held: &[Held], timeout: Duration) -> Documents {
+        let names: BTreeSet<_> = held.iter().filter(|held| is_member(held.mode)).map(|it| &it.name).collect();
+        let keys: Vec<_> = names.into_iter().map(|name| self.keyspace.key(name)).collect();
+        let reads = keys.chunks(MAX_TXN_OPS).map(|keys| self.read_batch(keys, timeout));
+        let entries = join_all(reads).await.into_iter().flatten();
+        let documents = keys.iter().zip(entries);
+        documents.map(|(key, entry)| (key.clone(), entry.map(|entry| Snapshot::new(key, entry)))).collect()
+    }
+
+    /// Returns a member's entry if the document counts all its sessions.
+    pub(super) async fn if_listed(
+        &self,
+        held: &Held,
+        entry: Entry,
+        documents: &Documents,
+        timeout: Duration,
+    ) -> Result<Option<Entry>> {
+        let is_listed = |snapshot: &Snapshot, entry: &Entry| {
+            snapshot.listed_sessions(entry).is_some_and(|ids| ids.iter().all(|id| snapshot.lists(id)))
+        };
+        // This keeps the snapshot for the release.
+        let group = self.groups.get(&self.keyspace, &held.name, held.extend.unwrap_or_default());
+        match documents.get(&group.cache.key) {
+            Some(Ok(snapshot)) if is_listed(snapshot, &entry) => return Ok(Some(entry)),
+            Some(Err(error)) => return Err(error.clone()),
+            _ => {}
+        }
+        // The member may have moved between the two reads, so only an atomic one proves a loss.
+        let keys = [group.cache.key.clone(), entry.key];
+        let entries: Vec<_> = self.read_batch(&keys, timeout).await.into_iter().collect::<Result<_>>()?;
+        let snapshot = Snapshot::new(&keys[0], entries.into_iter().flatten());
+        Ok(snapshot.entry(&keys[1]).filter(|entry| is_listed(&snapshot, entry)).cloned())
+    }
+
+    /// Replaces the member `old` by `claim` in one transaction, and returns the new member's entry. It is a
+    /// conflict if `old` has changed. Without a `token`, the member gets a new one.
+    pub(super) async fn replace_member(
+        &self,
+        old: &Entry,
+        claim: &Claim,
+        token: Option<FencingToken>,
+        session: &Session,
+    ) -> Result<Txn> {
+        let mut extra = ExtraSessions::new(&self.sessions);
+        extra.fill(&self.renew_client, claim.mode, session.ttl).await?;
+        let group = self.groups.get(&self.keyspace, &claim.name, session.ttl);
+        let mut editor = group.cache.edit(&self.renew_client, self.client.timeout_for(session.ttl)).await?;
+        let key = self.keyspace.holder_key(&claim.name, claim.id, claim.mode);
+        loop {
+            let snapshot = &editor.snapshot;
+            // A permit that was pruned may belong to another holder by now.
+            let is_whole =
+                snapshot.listed_sessions(old).is_some_and(|ids| ids.iter().all(|id| snapshot.lists(id)));
+            if !is_whole || snapshot.holding(&old.key).map(Entry::version) != Some(old.version()) {
+                if editor.is_fresh() {
+                    return Ok(Txn::Conflict(Vec::new()));
+                }
+                editor.refresh().await?;
+                continue;
+            }
+            extra.may_hold = true;
+            let new = self.new_holder(&key, claim, token, session, &extra);
+            let change =
+                Change::of(snapshot, Edit { add: Some(&new), remove: Some(&old.key), ..Edit::default() });
+            let errors = editor.send(&change).await?;
+            if errors.is_empty() {
+                destroy_extra(
+                    &self.sessions,
+                    &Value::of(old).map(|it| it.extra_sessions).unwrap_or_default(),
+                );
+                return Ok(Txn::Done(vec![editor.snapshot.entry(&key).ok_or_else(missing_entry)?.clone()]));
+            }
+            extra.may_hold = false;
+            if mentions(&errors, "invalid session") {
+                return Ok(Txn::Conflict(errors));
+            }
+            editor.after_conflict().await?;
+        }
+    }
+
+    /// Deletes the claim's key if `is_ours` accepts it, and keeps the lock for the waiters. Also returns the
+    /// deleted entry.
+    pub(super) async fn remove_holder(
+        &self,
+        held: &Held,
+        is_ours: &(dyn Fn(&Entry) -> bool + Sync),
+    ) -> Result<(Released, Option<Entry>)> {
+        let key = self.keyspace.holder_key(&held.name, held.id, held.mode);
+        let group = self.groups.get(&self.keyspace, &held.name, held.extend.unwrap_or_default());
+        let mut editor = group.cache.edit(&self.release_client, self.client.timeout).await?;
+        loop {
+            let snapshot = &editor.snapshot;
+            let entry = snapshot.entry(&key).filter(|entry| is_ours(entry)).cloned();
+            let released = match (&entry, snapshot.holding(&key)) {
+                (Some(_), Some(_)) => Released::Released,
+                _ if snapshot.is_held() => Released::HeldByOther,
+                _ => Released::NotHeld,
+            };
+            let has_waiters = snapshot.queue().next().is_some();
+            // No condition detects a further waiter, or the end of a lock-delay.
+            let is_uncertain = (snapshot.is_marked() && !has_waiters) || !snapshot.delayed.is_empty();
+            if !editor.is_fresh() && (released != Released::Released || is_uncertain) {
+                editor.refresh().await?;
+                continue;
+            }
+            let is_abandoned =
+                snapshot.document.is_some() && snapshot.occupied().next().is_none() && !has_waiters;
+            if entry.is_none() && !is_abandoned {
+                return Ok((released, None));
+            }
+            let remove = entry.as_ref().map(|entry| &*entry.key);
+            let change =
+                Change::of(snapshot, Edit { remove, is_contended: editor.is_contended(), ..Edit::default() });
+            if editor.commit(&change).await? {
+                group.wake_admitted(&editor.snapshot);
+                if let Some(value) = entry.as_ref().and_then(Value::of) {
+                    destroy_extra(&self.sessions, &value.extra_sessions);
+                }
+                return Ok((released, entry));
+            }
+        }
+    }
+
+    /// Deletes what is left of a lost member, which its session could keep indefinitely.
+    pub(super) async fn reap_member(&self, held: Held) {
+        let is_ours = |entry: &Entry| Value::of(entry).is_some_and(|it| Some(it.token(entry)) == held.token);
+        if self.remove_holder(&held, &is_ours).await.is_err_and(|error| error.is_transient()) {
+            self.groups.record_lost(held);
+        }
+    }
+}
