@@ -36,9 +36,9 @@ local function raise(lock, fence, value, ballot, text, tokens, group)
   fence_ttl = string.format('%.0f', math.max(fence_ttl, call('PTTL', fence)))
   local set = pcall('SET', fence, string.format('%.0f', stored) .. (marks or ''), 'PX', fence_ttl)
   if set.err then return set end
-  value = head .. text .. record
-  if group then group.update(value) else set = pcall('SET', lock, value, 'KEEPTTL') end
-  return set.err and set or value
+  local raised = head .. text .. record
+  if group then group.update(value, raised) else set = pcall('SET', lock, raised, 'KEEPTTL') end
+  return set.err and set or raised
 end
 
 -- Whether a name has no fence, no queue and no tombstone for this claim. Many names are locked only once.

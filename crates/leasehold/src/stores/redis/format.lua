@@ -35,8 +35,7 @@ local function claim_of(value) return string.sub(value, 5, 36) end
 -- Whether a value starts with `prefix`, apart from the queue mark.
 local function is_grant(value, prefix)
   local sub = string.sub
-  return sub(value, 1, #prefix) == prefix
-    or sub(value, 1, 36) == sub(prefix, 1, 36) and sub(value, 38, #prefix) == sub(prefix, 38)
+  return sub(value, 1, 36) == sub(prefix, 1, 36) and sub(value, 38, #prefix) == sub(prefix, 38)
 end
 
 -- A mode is SHARED, `p<count>-<of>`, GROUP for the value of a group, or nil for an exclusive claim. It is

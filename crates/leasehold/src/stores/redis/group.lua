@@ -5,12 +5,12 @@
 -- The first holder has the lock's key to itself, like an exclusive one. When a second joins, the key passes
 -- to a group, and expires with the longest lease. A member's value has the format of a lock's value.
 --
--- Calls for exclusive claims admit members too, so only `find` and `remove` of an actual member may depend on
--- the permissions that exclusive locks do not need.
+-- Calls for exclusive claims admit members too, so only what a member does for itself may depend on the
+-- permissions that exclusive locks do not need.
 local function group_of(lock, fence, value, now_us)
   local call, pcall, match, sub = redis.call, redis.pcall, string.match, string.sub
   local key = side_keys(fence)
-  -- By claim: a hash of the members' values, and a sorted set of their expiry times in ms.
+  -- A hash of the members' values by claim, and a sorted set of their grants by expiry time in ms.
   local members, leases = key('members'), key('leases')
   -- The field of `members` that holds `<group id> <permits taken>`.
   local SUMMARY = 'group'
@@ -23,6 +23,8 @@ local function group_of(lock, fence, value, now_us)
     local time = call('TIME')
     return time[1] * 1000 + math.floor(time[2] / 1000)
   end
+  -- `lh1:<claim>:<token>:`, which is what a renewal sends.
+  local function grant_of(holder) return sub(holder, 1, 36) .. ':' .. match(holder, '^%d+:', 38) end
   local function permits(holder) return tonumber(match(mode_of(holder) or '', '^p(%d+)')) or 0 end
 
   local now = now_us and math.floor(now_us / 1000) or read_clock()
@@ -31,7 +33,7 @@ local function group_of(lock, fence, value, now_us)
   -- The permits taken: 0 for readers. It is nil if one of the group's keys was evicted or overwritten. All
   -- members are then lost, and nobody enters until the lock's key expires.
   local taken
-  -- The TTLs that `save_extensions` will write, by claim.
+  -- The TTLs that `save_extensions` will write, by grant.
   local extensions = {}
   local group = {}
 
@@ -46,7 +48,7 @@ local function group_of(lock, fence, value, now_us)
     taken = permits(value)
   end
 
-  -- Claims and expiry times of the unexpired members, earliest first.
+  -- Grants and expiry times of the unexpired members, earliest first.
   local function live(limit)
     return call('ZRANGEBYSCORE', leases, now_text, '+inf', 'WITHSCORES', 'LIMIT', '0', limit)
   end
@@ -68,9 +70,10 @@ local function group_of(lock, fence, value, now_us)
     return left >= 0 and left or call('PTTL', leases)
   end
 
-  -- Frees the share of a claim, if it has one. Another member must remain.
-  local function drop(claim)
-    if call('ZREM', leases, claim) == 0 then return end
+  -- Frees the share of a grant, if it has one. Another member must remain.
+  local function drop(grant)
+    if call('ZREM', leases, grant) == 0 then return end
+    local claim = claim_of(grant)
     taken = taken - permits(call('HGET', members, claim) or '')
     save_summary()
     -- A value without a lease counts for nothing.
@@ -93,7 +96,7 @@ local function group_of(lock, fence, value, now_us)
     -- An earlier group may have lost the lock.
     call('DEL', members, leases)
     -- `now` precedes the PTTL, and would shorten the lease.
-    call('ZADD', leases, integer(read_clock() + left), claim_of(holder))
+    call('ZADD', leases, integer(read_clock() + left), grant_of(holder))
     call('HSET', members, claim_of(holder), holder)
     save_summary()
     call('SET', lock, value, 'KEEPTTL')
@@ -118,14 +121,14 @@ local function group_of(lock, fence, value, now_us)
     if not is_formed then form() end
     local claim, left = claim_of(member), longest()
     expire_in(math.max(left, ttl))
-    -- The claim may have an expired grant.
-    drop(claim)
+    local expired = call('HGET', members, claim)
+    if expired then drop(grant_of(expired)) end
     taken = taken + permits(member)
     save_summary()
     call('HSET', members, claim, member)
-    call('ZADD', leases, integer(now + ttl), claim)
+    call('ZADD', leases, integer(now + ttl), grant_of(member))
     return function()
-      drop(claim)
+      drop(grant_of(member))
       expire_in(left)
     end
   end
@@ -137,41 +140,58 @@ local function group_of(lock, fence, value, now_us)
       return nil
     end
     local member = taken and call('HGET', members, claim)
-    local left = member and (call('ZSCORE', leases, claim) or 0) - now
+    local left = member and (call('ZSCORE', leases, grant_of(member)) or 0) - now
     if left and left >= 0 then return member, left end
     return nil
   end
 
-  -- Overwrites the value of a holder, keeping its lease.
-  function group.update(holder)
-    if is_formed then call('HSET', members, claim_of(holder), holder) else call('SET', lock, holder, 'KEEPTTL') end
+  -- Gives a holder a value with another token, keeping its lease.
+  function group.update(old, new)
+    if not is_formed then return call('SET', lock, new, 'KEEPTTL') end
+    call('ZADD', leases, call('ZSCORE', leases, grant_of(old)), grant_of(new))
+    call('ZREM', leases, grant_of(old))
+    call('HSET', members, claim_of(new), new)
   end
 
   -- Removes a member. Returns whether the lock is still held.
-  function group.remove(claim)
-    local last = call('ZRANGE', leases, '-2', '-1', 'WITHSCORES')
-    local expires = last[#last - 1] == claim and (last[#last - 2] or 0) or last[#last]
+  function group.remove(member)
+    local grant, last = grant_of(member), call('ZRANGE', leases, '-2', '-1', 'WITHSCORES')
+    local expires = last[#last - 1] == grant and (last[#last - 2] or 0) or last[#last]
     if expires - now < 0 then
       call('DEL', lock, members, leases)
       return false
     end
-    drop(claim)
+    drop(grant)
     expire_in(expires - now)
     return true
   end
 
-  -- Extends a member's lease at the next `save_extensions`.
-  function group.extend(claim, ttl)
-    if ttl > (extensions[claim] or 0) then extensions[claim] = ttl end
+  -- Returns the remaining ms of a grant, nil if it is lost, or an error. The token may be omitted. A lease of
+  -- at most `ttl` is extended at the next `save_extensions`.
+  function group.extend(grant, ttl)
+    if not taken then return nil end
+    if #grant == 37 then
+      local member = group.find(claim_of(grant))
+      if not member then return nil end
+      grant = grant_of(member)
+    end
+    local expires = pcall('ZSCORE', leases, grant)
+    -- A lost exclusive holder may lack the permission, and must still learn of its loss.
+    if type(expires) == 'table' then return call('HGET', members, claim_of(grant)) and expires or nil end
+    local left = (expires or 0) - now
+    if left < 0 then return nil end
+    if left > ttl then return left end
+    if ttl > (extensions[grant] or -1) then extensions[grant] = ttl end
+    return ttl
   end
 
   -- Returns the longest remaining lease.
   function group.save_extensions()
     local left, scores, arguments, count = longest(), {}, {}, 0
-    for claim, ttl in pairs(extensions) do
+    for grant, ttl in pairs(extensions) do
       -- Formatting is slow, and most members have the same TTL.
       if not scores[ttl] then scores[ttl], left = integer(now + ttl), math.max(left, ttl) end
-      arguments[count + 1], arguments[count + 2], count = scores[ttl], claim, count + 2
+      arguments[count + 1], arguments[count + 2], count = scores[ttl], grant, count + 2
     end
     if count > 0 then
       expire_in(left)
@@ -184,8 +204,8 @@ local function group_of(lock, fence, value, now_us)
   function group.earliest()
     if not is_formed or not taken then return sub(value, 1, MAX_VALUE_BYTES), call('PTTL', lock) end
     local first = live('1')
-    local claim = first[1] or call('ZRANGEBYSCORE', leases, '-inf', '+inf', 'LIMIT', '0', '1')[1]
-    return call('HGET', members, claim) or value, (first[2] or now) - now
+    local grant = first[1] or call('ZRANGEBYSCORE', leases, '-inf', '+inf', 'LIMIT', '0', '1')[1]
+    return call('HGET', members, claim_of(grant)) or value, (first[2] or now) - now
   end
 
   -- Returns {value, remaining ms} for each member, or nil if there are more than `limit`.
@@ -193,7 +213,9 @@ local function group_of(lock, fence, value, now_us)
     if not taken then return {{group.earliest()}} end
     local found, view = live(limit + 1), {}
     if #found > 2 * limit then return nil end
-    for i = 1, #found, 2 do view[#view + 1] = {call('HGET', members, found[i]) or value, found[i + 1] - now} end
+    for i = 1, #found, 2 do
+      view[#view + 1] = {call('HGET', members, claim_of(found[i])) or value, found[i + 1] - now}
+    end
     return view
   end
 

@@ -47,5 +47,5 @@ fn parse_leases(replies: &[Value]) -> Option<Vec<(String, i64)>> {
     let now = i64::try_from(reply::server_time(time)?.as_millis()).ok()?;
     let leases: Vec<(String, i64)> = redis::from_redis_value_ref(leases).ok()?;
     let unexpired = leases.into_iter().filter(|(_, expires)| *expires >= now);
-    Some(unexpired.map(|(claim, expires)| (claim, expires - now)).collect())
+    unexpired.map(|(grant, expires)| Some((grant.split(':').nth(1)?.to_owned(), expires - now))).collect()
 }

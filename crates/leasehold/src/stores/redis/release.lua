@@ -38,10 +38,11 @@ end
 local function release_shared(lock, fence, claim, value, check_queue)
   handed[lock] = true
   local group = group_of(lock, fence, value)
-  if not group.find(claim) then
+  local member = group.find(claim)
+  if not member then
     return check_queue and admit(lock, fence, value) and LEFT_UNFINISHED or HELD_BY_OTHER
   end
-  local has_queue, is_held = check_queue or sub(value, 37, 37) == QUEUE_MARK, group.remove(claim)
+  local has_queue, is_held = check_queue or sub(value, 37, 37) == QUEUE_MARK, group.remove(member)
   return has_queue and admit(lock, fence, is_held and value) and HAND_OFF_UNFINISHED or RELEASED
 end
 

@@ -6,7 +6,7 @@
 -- follow the TTL.
 -- Returns, for each lock: its remaining ms, LOST, or an error.
 local LOST = -2
-local call, pcall, sub = redis.call, redis.pcall, string.sub
+local call, pcall, find, sub = redis.call, redis.pcall, string.find, string.sub
 local replies, held, longest = {}, {}, 0
 local count, name_start = (#ARGV - 1) / 2, ARGV[1] + 1
 -- The groups found so far, by lock.
@@ -14,8 +14,8 @@ local groups = {}
 
 local function add_to_index(lock, left)
   if left <= 0 then return end
-  held[#held + 1] = left
-  held[#held + 1] = sub(lock, name_start)
+  local length = #held
+  held[length + 1], held[length + 2] = left, sub(lock, name_start)
   if left > longest then longest = left end
 end
 
@@ -28,30 +28,19 @@ for i = 1, count do
   end
   local value = not groups[lock] and pcall('GET', lock)
   if type(value) == 'string' then
-    if is_grant(value, prefix) then
+    -- The first test is cheaper, and suffices unless there is a queue.
+    if find(value, prefix, 1, true) == 1 or is_grant(value, prefix) then
       reply = call('PTTL', lock)
       if ttl > 0 and reply < ttl then
         local done = pcall('PEXPIRE', lock, ttl_text)
         if type(done) == 'table' and done.err then reply = done else reply = ttl end
       end
       if type(reply) == 'number' then add_to_index(lock, reply) end
-    elseif mode_of(value) == GROUP and (fence or not string.find(lock, '[{}]')) then
+    elseif mode_of(value) == GROUP and (fence or not find(lock, '[{}]')) then
       groups[lock] = group_of(lock, fence or plain_fence(lock), value)
     end
   end
-  local group = groups[lock]
-  if group then
-    local claim = claim_of(prefix)
-    local member, left = group.find(claim)
-    if member and is_grant(member, prefix) then
-      reply = left
-      if left < ttl then
-        group.extend(claim, ttl)
-        reply = ttl
-      end
-    end
-  end
-  replies[i] = reply
+  replies[i] = groups[lock] and groups[lock].extend(prefix, ttl) or reply
 end
 for lock, group in pairs(groups) do add_to_index(lock, group.save_extensions()) end
 if #held > 0 and KEYS[count + 1] then

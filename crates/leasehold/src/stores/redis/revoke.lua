@@ -54,7 +54,7 @@ local text = string.format('%.0f', token)
 local record = mode_of(holder) and with_mode(ARGV[3], mode_of(holder)) or ARGV[3]
 if group then
   group.add(by .. text .. ':' .. record, ttl)
-  group.remove(claim_of(holder))
+  group.remove(holder)
   return ttl
 end
 local mark = has_queue and QUEUE_MARK or ':'

@@ -106,6 +106,23 @@ fn large_claim_reuses_the_permits_of_many_expired_holders() {
 }
 
 #[test]
+fn expired_member_that_rejoins_is_counted_once() {
+    let (_server, client) = start();
+    client.hold(ONE_OF_TWO, LONG);
+    let mut claim = client.claim(ONE_OF_TWO, 2_000);
+    let expired = block_on(acquire_free(&*client.store, &claim));
+    eventually("the short lease expires", || client.holder_count() == 1);
+    assert!(!client.renews(&expired));
+    claim.ttl = ms(LONG);
+    let held = block_on(acquire_free(&*client.store, &claim));
+    assert!(
+        !client.renews(&expired) && client.renews(&Held::unanswered(&claim)) && client.is_busy(ONE_OF_TWO)
+    );
+    client.release(&held);
+    client.hold(ONE_OF_TWO, LONG);
+}
+
+#[test]
 fn ballot_sets_and_raises_a_holders_token() {
     let (_server, client) = start();
     let first = client.hold(Mode::Shared, LONG);
