@@ -153,7 +153,7 @@ impl Redirect {
             "TRYAGAIN" => Some(Self::TryAgain),
             "CLUSTERDOWN" | "READONLY" | "MASTERDOWN" => Some(Self::Down),
             // The same two cases inside a script, before it has written anything significant.
-            _ if detail.contains("attempted to access a non local key") => Some(Self::TryAgain),
+            _ if detail.contains("to access a non local key") => Some(Self::TryAgain),
             _ if detail.contains("during rehashing of the slot") => Some(Self::TryAgain),
             _ if detail.contains("while the cluster is down") => Some(Self::Down),
             _ => None,
