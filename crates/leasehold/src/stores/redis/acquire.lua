@@ -47,12 +47,6 @@ local function is_unused(fence, prefix)
   return call('EXISTS', fence, key('queue'), key('order'), key('gone') .. ':' .. sub(prefix, 5, 36)) == 0
 end
 
--- Whether the user could renew and release a member of a group. Servers before version 7 do not say.
-local function may_share(key)
-  local may = redis.acl_check_cmd
-  return not may or may('HDEL', key, '') and may('ZSCORE', key, '') and may('ZRANGE', key, '0', '0')
-end
-
 -- Continues `take` for a lock that readers or permit holders have.
 local function take_shared(lock, fence, value, claim, record, ttl, options, ballot)
   local queue, group = queue_of(lock, fence, now_text), group_of(lock, fence, value, now)
@@ -80,7 +74,11 @@ end
 
 local function take(lock, fence, last, prefix, record, ttl, options)
   if options.mode then
-    if not may_share(fence) then return redis.error_reply('NOSHARE permissions') end
+    -- Reject a user who could not renew or release a member of a group. Servers before version 7 do not say.
+    local may = redis.acl_check_cmd
+    if may and not (may('HDEL', lock, '') and may('ZSCORE', lock, '') and may('ZRANGE', lock, '0', '0')) then
+      return redis.error_reply('NOSHARE permissions')
+    end
     record = with_mode(record, options.mode)
   end
   local token, text, tail = now, now_text, ''
@@ -151,7 +149,7 @@ local function take(lock, fence, last, prefix, record, ttl, options)
     end
     local reply = {sub(value, 1, MAX_VALUE_BYTES), call('PTTL', lock)}
     if sub(value, 1, 36) ~= sub(prefix, 1, 36) and options.wait then
-      local queue = queue_of(lock, fence, now_text)
+      local queue = queue_of(lock, fence, now_text, true)
       local ahead, since = queue.join(sub(prefix, 5, 36), value, options, ttl, record)
       if type(ahead) == 'table' then return ahead end
       reply[3], reply[4] = ahead, since

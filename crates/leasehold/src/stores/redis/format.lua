@@ -1,5 +1,5 @@
 -- The stored formats, prepended to the scripts that need them. They are shared with older releases and must
--- not change.
+-- not change. Each function here is created in every call, which costs about 1 % of a claim.
 
 -- A lock's value is `lh1:<claim><mark><token>:<record>`: the claim is in bytes 5 to 36, and byte 37 is
 -- QUEUE_MARK if there may be a queue, otherwise `:`. A fence is the last token, then QUEUE_MARK in the same
@@ -27,16 +27,7 @@ local function side_keys(fence)
   return function(kind) return before .. ':' .. kind .. ':' .. after end
 end
 
--- The fence of a lock whose key has no braces.
-local function plain_fence(lock) return 'leasehold:{' .. lock .. '}:fence:' .. lock end
-
 local function claim_of(value) return string.sub(value, 5, 36) end
-
--- Whether a value starts with `prefix`, apart from the queue mark.
-local function is_grant(value, prefix)
-  local sub = string.sub
-  return sub(value, 1, 36) == sub(prefix, 1, 36) and sub(value, 38, #prefix) == sub(prefix, 38)
-end
 
 -- A mode is SHARED, `p<count>-<of>`, GROUP for the value of a group, or nil for an exclusive claim. It is
 -- stored as the first field of the record, which release 1 copies and ignores.

@@ -3,8 +3,9 @@
 local admissions_left = 99
 
 -- The queue of one lock; docs/protocol.md describes its keys and messages. Uncontended calls never get here.
--- `now_text` is the time in us, if the caller already has it.
-local function queue_of(lock, fence, now_text)
+-- `now_text` is the time in us, if the caller already has it. `is_basic` omits the operations after
+-- `hand_off`: creating them would add a tenth to the cost of waiting for a mutex.
+local function queue_of(lock, fence, now_text, is_basic)
   local call, pcall, match, sub = redis.call, redis.pcall, string.match, string.sub
   local key = side_keys(fence)
   -- The first claim is in the list `front`, the others in the sorted set `order`. Release 1 of the protocol
@@ -354,6 +355,8 @@ local function queue_of(lock, fence, now_text)
     end
     return winner, is_unfinished and queue.exists()
   end
+
+  if is_basic then return queue end
 
   -- Takes tokens for a claim that joins other holders. Returns the first, or an error.
   function queue.reserve(tokens, ttl, ballot)

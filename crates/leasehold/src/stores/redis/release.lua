@@ -20,7 +20,7 @@ local to_delete, delete_count = {}, 0
 -- By lock: whether it is among those, and whether this call may have changed its value.
 local is_deleted, handed = {}, {}
 -- Fences are omitted if no key contains a brace, because they can then be derived.
-local function fence_of(i) return KEYS[count + i] or plain_fence(KEYS[i]) end
+local function fence_of(i) return KEYS[count + i] or 'leasehold:{' .. KEYS[i] .. '}:fence:' .. KEYS[i] end
 
 -- Admits waiters beside the holders in `value`, or to a free lock. Returns whether that is unfinished. The
 -- release has already happened, so it must not fail here, as it would in a migrating slot.
@@ -59,7 +59,7 @@ local function release(lock, fence, prefix, value, check_queue)
   if is_deleted[lock] then return NOT_HELD end
   local winner, is_unfinished
   if check_queue or sub(value, 37, 37) == QUEUE_MARK then
-    winner, is_unfinished = queue_of(lock, fence).hand_off()
+    winner, is_unfinished = queue_of(lock, fence, nil, true).hand_off()
   end
   if winner then
     handed[lock] = true

@@ -28,8 +28,9 @@ for i = 1, count do
   end
   local value = not groups[lock] and pcall('GET', lock)
   if type(value) == 'string' then
-    -- The first test is cheaper, and suffices unless there is a queue.
-    if find(value, prefix, 1, true) == 1 or is_grant(value, prefix) then
+    -- Byte 37 is the queue mark, which may differ.
+    if find(value, prefix, 1, true) == 1
+      or sub(value, 1, 36) == sub(prefix, 1, 36) and sub(value, 38, #prefix) == sub(prefix, 38) then
       reply = call('PTTL', lock)
       if ttl > 0 and reply < ttl then
         local done = pcall('PEXPIRE', lock, ttl_text)
@@ -37,7 +38,7 @@ for i = 1, count do
       end
       if type(reply) == 'number' then add_to_index(lock, reply) end
     elseif mode_of(value) == GROUP and (fence or not find(lock, '[{}]')) then
-      groups[lock] = group_of(lock, fence or plain_fence(lock), value)
+      groups[lock] = group_of(lock, fence or 'leasehold:{' .. lock .. '}:fence:' .. lock, value)
     end
   end
   replies[i] = groups[lock] and groups[lock].extend(prefix, ttl) or reply

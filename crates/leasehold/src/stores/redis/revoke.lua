@@ -23,7 +23,10 @@ if group then
   if is_retry then return math.max(left, 1) end
   holder = group.find(claim_of(prefix))
 end
-if not (holder and is_grant(holder, prefix)) then return HELD_BY_OTHER end
+-- Byte 37 is the queue mark, which may differ.
+if not holder or sub(holder, 1, 36) ~= sub(prefix, 1, 36) or sub(holder, 38, #prefix) ~= sub(prefix, 38) then
+  return HELD_BY_OTHER
+end
 local last = pcall('GET', fence)
 if type(last) == 'table' and sub(last.err, 1, 9) ~= 'WRONGTYPE' then return last end
 local digits, marks = match(type(last) == 'string' and last or '', FENCE_FORMAT)
