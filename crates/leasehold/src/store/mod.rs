@@ -36,7 +36,7 @@
 //! 20. Each holder has its own lease. Its expiry frees only its own share.
 //! 21. A FIFO store grants no claim while an earlier one waits, whatever their modes. When a holder or waiter
 //!     leaves, it admits waiters up to the first that is incompatible.
-//! 22. Readers that arrive after a waiting writer do not delay it.
+//! 22. Even without a FIFO queue, a writer that waits for readers is not delayed by later ones.
 
 #[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain"))]
 pub(crate) mod address;

@@ -80,6 +80,10 @@ fn documented_limits_match_each_store() {
     ];
     let expected: Vec<_> = stores.iter().map(|(store, url)| row(store, &guarantees_of(url))).collect();
     assert_eq!(rows(HEADING), expected, "the rows should be:\n{}", expected.join("\n"));
+    for (store, url) in &stores {
+        let start = format!("| {store} | {} |", if guarantees_of(url).all_modes { "yes" } else { "no" });
+        assert!(rows("## Modes by store").iter().any(|row| row.starts_with(&start)), "no row {start}");
+    }
 }
 
 #[test]
