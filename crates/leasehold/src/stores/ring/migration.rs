@@ -191,7 +191,12 @@ pub(super) async fn view(pair: Pair<'_>, query: &Query) -> Result<Page<LockView>
     let mut page = pair.old.inspect(query).await?;
     for other in pair.new.inspect(query).await?.items {
         match page.items.iter_mut().find(|view| view.name == other.name) {
-            Some(view) => merge::add(view, other),
+            Some(view) => {
+                let at_new = other.queue.len();
+                merge::add(view, other);
+                // Waiters at the old node have yet to queue at the new one.
+                view.queue.rotate_right(at_new);
+            }
             None => page.items.push(other),
         }
     }

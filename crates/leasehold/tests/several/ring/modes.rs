@@ -66,6 +66,22 @@ async fn adjacent_stages_share_a_limit_and_each_holder_is_listed_once() {
     }
 }
 
+/// Deadlock detection would otherwise take the permit claim to be stuck behind the writer.
+#[tokio::test]
+async fn waiter_at_the_new_node_is_listed_ahead_of_those_at_the_old_one() {
+    let nodes: [Arc<MemoryStore>; 2] = Default::default();
+    let ring = changing(&nodes);
+    hold(&ring, &claim(PERMIT)).await;
+    let rest = hold(&nodes[1], &claim(Mode::Permit { count: 2, of: 3 })).await;
+    let [permit, writer] = [PERMIT, Mode::Exclusive].map(|mode| claim(mode).with_queue(true));
+    queued(&ring, &permit).await;
+    queued(&ring, &writer).await;
+    let queue = view(&ring, &name()).await.queue;
+    assert_eq!(queue.iter().map(|waiter| waiter.id).collect::<Vec<_>>(), [permit.id, writer.id]);
+    release(&nodes[1], &rest).await;
+    hold(&ring, &permit).await;
+}
+
 #[tokio::test]
 async fn permit_lost_on_one_node_is_released_on_the_other_and_the_rest_live() {
     for side in [0, 1] {
