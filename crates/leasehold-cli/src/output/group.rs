@@ -19,18 +19,17 @@ pub(crate) fn has_modes(view: &LockView) -> bool {
 
 /// `3 readers` or `2 of 5 permits`. Of different limits, the largest is shown.
 pub(crate) fn summary<'a>(holders: impl Iterator<Item = &'a Holder>) -> String {
-    let (mut readers, mut taken, mut limit) = (0_usize, 0_u32, 0);
-    for holder in holders {
-        match holder.mode {
-            Mode::Permit { count, of } => (taken, limit) = (taken.saturating_add(count), limit.max(of)),
-            _ => readers += 1,
-        }
+    let modes: Vec<Mode> = holders.map(|holder| holder.mode).collect();
+    if modes.iter().all(|mode| *mode == Mode::Shared) {
+        return if modes.len() == 1 { "1 reader".into() } else { format!("{} readers", modes.len()) };
     }
-    match (taken, readers) {
-        (0, 1) => "1 reader".into(),
-        (0, _) => format!("{readers} readers"),
-        _ => Mode::Permit { count: taken, of: limit }.to_string(),
+    let (mut taken, mut limit) = (0_u32, 0);
+    for &mode in &modes {
+        // A changing ring also lists a claim that holds one node and waits at the other.
+        let Mode::Permit { count, of } = mode else { return format!("{} claims", modes.len()) };
+        (taken, limit) = (taken.saturating_add(count), limit.max(of));
     }
+    Mode::Permit { count: taken, of: limit }.to_string()
 }
 
 /// The first few holders and the summary, for a message.

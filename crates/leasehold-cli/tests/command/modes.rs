@@ -174,6 +174,17 @@ fn every_mode_works_on_a_ring() {
 }
 
 #[test]
+fn writer_on_a_changing_ring_is_not_listed_as_a_reader() {
+    let servers = [RedisServer::start(), RedisServer::start()];
+    let [old, new] = servers.each_ref().map(RedisServer::url);
+    // The holds that exist while a reader waits at the new node.
+    output(&TestEnv::with_store(new.clone()), 0, "acquire x --ttl 5m");
+    output(&TestEnv::with_store(old.clone()), 0, "acquire x --ttl 5m --shared");
+    let ring = TestEnv::with_store(format!("ring:?removing={old}&adding={new}"));
+    assert_shows(&output(&ring, 0, "ls"), &["x 2 claims"]);
+}
+
+#[test]
 fn every_mode_works_on_etcd() {
     let server = EtcdServer::start();
     every_mode(&TestEnv::with_store(server.url()));
