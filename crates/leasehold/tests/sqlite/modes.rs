@@ -122,6 +122,24 @@ fn killed_holder_frees_only_its_own_permit() {
     assert!(is_busy(&store, PERMIT));
 }
 
+/// One fast round is enough, so load on the machine cannot fail this.
+#[test]
+fn waiter_notices_a_killed_permit_holder_before_its_next_refresh() {
+    let is_fast = |_| {
+        let (_directory, path) = temp_path();
+        let store = open(&path);
+        let [_first, _second, last] = [(); 3].map(|()| holder("permit", &path));
+        let (start, next) = (clock::now(), enqueue(&store, &claim(PERMIT)));
+        // Outlasts the first poll, which would also notice the death.
+        let early = clock::timeout_at(start.plus(Duration::from_millis(300)), store.wait_for_grant(&next));
+        assert!(!matches!(block_on(early), Some(Woken::Granted { .. })));
+        last.1.kill();
+        admitted(&store, &next);
+        clock::now().since(start) < Duration::from_secs(3)
+    };
+    assert!((0..5).any(is_fast));
+}
+
 #[test]
 fn expired_permit_goes_to_the_next_waiter() {
     let (_directory, path) = temp_path();
@@ -327,6 +345,16 @@ fn file_of_release_1_is_extended_and_shows_that_release_the_longest_lease() {
     assert_eq!(hours(), 2);
     release(&store, &short);
     assert_eq!(hours(), 0);
+}
+
+#[test]
+fn processes_can_extend_a_file_of_release_1_concurrently() {
+    let (_directory, path) = temp_path();
+    execute(&path, include_str!("release_1.sql"));
+    let mut readers = [(); 8].map(|()| start("read", &path));
+    let mut granted = readers.each_mut().map(Process::token);
+    granted.sort_unstable();
+    assert_eq!(tokens(&open(&path)), granted);
 }
 
 #[test]
