@@ -8,7 +8,9 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use leasehold::store::Mode::{self, Exclusive, Shared};
 use leasehold::store::{ClaimId, Store, Woken};
 use leasehold::stores::etcd::EtcdStore;
-use leasehold::{Claim, ErrorKind, Guard, Held, Locks, Loss, Query, Released, Renewal, Ticket, clock};
+use leasehold::{
+    Acquired, Claim, ErrorKind, Guard, Held, Locks, Loss, Query, Released, Renewal, Ticket, clock,
+};
 use leasehold_chaos::etcd::{EtcdServer, Version};
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
@@ -109,6 +111,12 @@ impl Counted {
             Some(Woken::Granted { grant, .. }) => Held::new(claim, &grant),
             other => panic!("not admitted: {other:?}"),
         }
+    }
+
+    /// Submits a claim, and fails all three attempts to read the queue.
+    async fn acquire_without_queue(&self, claim: &Claim) -> leasehold::Result<Acquired> {
+        let _cuts = [Fault::CutBeforeRequest; 3].map(|fault| self.proxy.inject(fault, reads_queue));
+        self.store.acquire(claim).await
     }
 
     fn assert_nothing_left(&self) {
@@ -422,4 +430,77 @@ async fn waiter_with_a_smaller_limit_is_not_overtaken_and_sees_all_holders() {
     assert!(waits().await.is_empty());
     join_all([&holders[1], &holders[2], &admitted, &later].map(|held| release(&env.store, held))).await;
     env.assert_nothing_left();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn claim_whose_key_is_deleted_before_it_reads_the_queue_is_not_granted() {
+    let env = Counted::start(Version::V3_5).await;
+    let other = open_store(&format!("{}?timeout=30s", env.server.url())).await;
+    for mode in [Exclusive, ONE_OF_TWO] {
+        // Too many keys for the transaction to read.
+        env.hold_all((0..33).map(|_| claim(Shared))).await;
+        let read = env.proxy.inject(Fault::HoldRequest, reads_queue);
+        let (store, late) = (env.store.clone(), claim(mode).with_queue(true));
+        let joining = tokio::spawn(async move { queued(&store, &late).await });
+        read.wait();
+        env.server.etcdctl(&["del", "--prefix", "jobs/"]);
+        let holder = hold(&other, &claim(Exclusive)).await;
+        read.release();
+        let ticket = joining.await.unwrap();
+        let woken =
+            clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), env.store.wait_for_grant(&ticket)).await;
+        assert!(matches!(woken, Some(Woken::Look)), "{mode}: {woken:?}");
+        release(&other, &holder).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn attempt_that_cannot_read_the_queue_leaves_no_key() {
+    let env = Counted::start(Version::V3_5).await;
+    env.hold_all((0..33).map(|_| claim(one_of(33)))).await;
+    let holders = keys(&env.server, NAME);
+    for mode in [one_of(33), Exclusive] {
+        let claim = claim(mode);
+        if mode == Exclusive {
+            // It reads the queue only if it already has a key, and the queue has changed since.
+            queued(&env.store, &claim.clone().with_queue(true)).await;
+            env.server.etcdctl(&["put", "other", "1"]);
+        }
+        assert_eq!(env.acquire_without_queue(&claim).await.unwrap_err().kind(), ErrorKind::Unavailable);
+        assert_eq!(keys(&env.server, NAME), holders, "{mode}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn resent_holder_keeps_its_key_if_the_queue_cannot_be_read() {
+    let env = Counted::start(Version::V3_5).await;
+    let reader = claim(Shared);
+    let held = hold(&env.store, &reader).await;
+    queued(&env.store, &claim(Exclusive).with_queue(true)).await;
+    let before = keys(&env.server, NAME);
+    let reply = env.acquire_without_queue(&reader).await;
+    assert_eq!(keys(&env.server, NAME), before, "the writer was let in");
+    assert!(matches!(reply, Ok(Acquired::Granted(grant)) if Some(grant.token) == held.token));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn claim_resent_during_an_outage_keeps_its_only_key() {
+    let env = Counted::start(Version::V3_5).await;
+    for mode in [ONE_OF_TWO, Shared, Exclusive] {
+        let holder = hold(&env.store, &claim(Exclusive)).await;
+        let waiter = claim(mode).with_queue(true);
+        queued(&env.store, &waiter).await;
+        let before = keys(&env.server, NAME);
+        env.proxy.refuse(true);
+        env.proxy.cut_all();
+        // The store notices the closed connection, so the claim is certain not to be sent.
+        env.store.inspect(&Query::One(waiter.name.clone())).await.unwrap_err();
+        assert_eq!(env.store.acquire(&waiter).await.unwrap_err().kind(), ErrorKind::Unavailable);
+        env.proxy.refuse(false);
+        eventually("the store reconnects", || block_on(env.store.acquire(&waiter)).is_ok());
+        assert_eq!(keys(&env.server, NAME), before, "{mode}");
+        release(&env.store, &holder).await;
+        release(&env.store, &hold(&env.store, &waiter).await).await;
+        env.assert_nothing_left();
+    }
 }

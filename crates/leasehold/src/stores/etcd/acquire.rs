@@ -104,7 +104,8 @@ impl EtcdStore {
                 reply
             }
             Err(error) => {
-                if error.kind() != ErrorKind::Unknown {
+                // A resubmitted claim still has its key, which nothing would delete if it were forgotten.
+                if error.kind() != ErrorKind::Unknown && entry.state().created.is_none() {
                     self.forget_unless_in_doubt(&entry);
                 }
                 Err(error)
@@ -338,6 +339,10 @@ impl EtcdStore {
     ) -> Result<Acquired> {
         match outcome {
             Outcome::Holds(created) => grant(entry, lease, created, started).map(Acquired::Granted),
+            // A holder remains one, and must not be withdrawn because the queue cannot be read.
+            Outcome::Queued(created, _) if entry.state().granted == Some(created) => {
+                grant(entry, lease, created, started).map(Acquired::Granted)
+            }
             Outcome::Queued(created, info) => {
                 entry.state().created = Some(created);
                 // Boxed to keep the common future small.

@@ -2,7 +2,8 @@
 //!
 //! An exclusive claim uses its lease ID, as `etcdctl lock` does. A *member* (a reader or a permit claim) uses
 //! 16 hex digits: `e`, then five each for its count, its limit and a slot. Readers have count and limit 0.
-//! etcd assigns only positive lease IDs, so it never assigns one of these.
+//! etcd assigns only positive lease IDs, so it never assigns one of these. A shorter ID sorts among the keys of
+//! a mode only if it starts with the same 11 digits, of which etcd takes most from its clock.
 //!
 //! The keys of one mode are therefore adjacent, and the server can skip or count them without reading them.
 
