@@ -9,6 +9,7 @@ mod faults;
 mod ingress;
 mod lazy;
 mod modes;
+mod modes_acl;
 mod modes_faults;
 mod newer_versions;
 mod peers;

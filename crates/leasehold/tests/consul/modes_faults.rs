@@ -2,7 +2,7 @@
 
 use leasehold::store::Mode::{Exclusive, Shared};
 use leasehold::store::Store;
-use leasehold::{ErrorKind, Held, Released, Renewal, Status, clock};
+use leasehold::{Acquired, ErrorKind, Held, Released, Renewal, Status, clock};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::within;
@@ -192,4 +192,36 @@ fn permits_and_their_queue_survive_a_killed_leader() {
     assert!(next.fencing_token() > token);
     [one, next].into_iter().for_each(unlock);
     assert_no_keys(&cluster.agents[mine]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiter_behind_many_readers_notices_an_outage() {
+    let mut agent = ConsulAgent::start();
+    let store = store_at(agent.port()).await;
+    for _ in 0..100 {
+        hold(&store, &claim(Shared)).await;
+    }
+    let writer = claim(Exclusive).with_queue(true);
+    let ticket = queued(&store, &writer).await;
+    agent.kill9();
+    clock::timeout_at(clock::now().plus(LONG), store.wait_for_grant(&ticket)).await.expect("woken");
+    assert_eq!(store.acquire(&writer).await.unwrap_err().kind(), ErrorKind::Unavailable);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn permit_that_waited_after_a_lost_reply_gets_a_fresh_lease() {
+    let agent = ConsulAgent::start();
+    let proxy = Proxy::start_http(agent.port());
+    let (store, other) = (store_at(proxy.port()).await, store_at(agent.port()).await);
+    let all = hold(&other, &claim(permits(2, 2))).await;
+    let mut mine = claim(permits(1, 2)).with_queue(true);
+    mine.ttl = TTL;
+    let _cut = proxy.inject(Fault::CutBeforeReply, acquires("a"));
+    assert_eq!(store.acquire(&mine).await.unwrap_err().kind(), ErrorKind::Unknown);
+    queued(&store, &mine).await;
+    // Let the session of the unanswered request age.
+    clock::sleep(TTL / 2).await;
+    release(&other, &all).await;
+    let reply = store.acquire(&mine).await.unwrap();
+    assert!(matches!(&reply, Acquired::Granted(grant) if grant.ttl > TTL / 2), "{reply:?}");
 }

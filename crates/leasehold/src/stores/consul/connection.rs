@@ -386,7 +386,12 @@ impl Client {
         Ok(self.tree(key_prefix, timeout).await?.into_iter().map(|entry| entry.key).collect())
     }
 
-    /// Reads the keys that start with `key_prefix` from the leader.
+    /// Fails if the key exists but the token may not read it, which [`tree`](Self::tree) cannot tell.
+    pub(super) async fn check_readable(&self, key: &str, timeout: Duration) -> Result<()> {
+        self.entry(key, timeout).await.map(drop)
+    }
+
+    /// Reads the keys that start with `key_prefix` from the leader. Consul silently omits unreadable ones.
     pub(super) async fn tree(&self, key_prefix: &str, timeout: Duration) -> Result<Vec<Entry>> {
         match self.txn(&[Op::new("get-tree", key_prefix)], Effect::Reads, timeout).await? {
             Txn::Done(entries) => Ok(entries),

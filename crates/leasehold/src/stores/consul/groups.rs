@@ -101,6 +101,8 @@ struct Waiters {
     /// The places whose keys must be deleted, by their own ID.
     retired: HashMap<ClaimId, Arc<Place>>,
     is_watched: bool,
+    /// Whether the watcher's latest read failed.
+    is_watch_failing: bool,
 }
 
 impl Group {
@@ -109,8 +111,10 @@ impl Group {
         waiters.active.len() + waiters.retired.len()
     }
 
+    /// Whether a watcher keeps the snapshot up to date.
     pub(super) fn is_watched(&self) -> bool {
-        locked(&self.waiters).is_watched
+        let waiters = locked(&self.waiters);
+        waiters.is_watched && !waiters.is_watch_failing
     }
 
     /// Returns a claim's place, and postpones its expiry.
@@ -200,7 +204,9 @@ impl Group {
                 changed = waiting.prefix_changed(&self.cache.key, index, max_wait) => changed,
                 () = self.emptied.notified() => continue,
             };
-            match async { Result::<_>::Ok((changed?, self.check(&client).await?)) }.await {
+            let checked = async { Result::<_>::Ok((changed?, self.check(&client).await?)) }.await;
+            locked(&self.waiters).is_watch_failing = checked.is_err();
+            match checked {
                 Ok((new_index, wait)) => (index, max_wait, back_off) = (new_index, wait, MIN_BACK_OFF),
                 Err(error) => {
                     tracing::debug!(key = self.cache.key, %error, "could not watch a queue in Consul");

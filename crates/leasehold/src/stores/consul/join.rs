@@ -141,6 +141,10 @@ impl Join<'_> {
             attempt.replace(store.sessions.for_claim(claim, editor.timeout).await?);
         }
         let session = attempt.session.clone();
+        if session.remaining(editor.started) < session.ttl / 2 {
+            // The claim has kept it since an unanswered request. If it has expired, the transaction says so.
+            session.renew(editor.client, editor.timeout).await?;
+        }
         self.extra.fill(editor.client, claim.mode, session.ttl).await?;
         self.extra.may_hold = true;
         let new = store.new_holder(&self.key, claim, None, &session, &self.extra);

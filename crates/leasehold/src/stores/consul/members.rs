@@ -144,6 +144,9 @@ impl ConsulStore {
             let is_abandoned =
                 snapshot.document.is_some() && snapshot.occupied().next().is_none() && !has_waiters;
             if entry.is_none() && !is_abandoned {
+                if snapshot.is_empty() {
+                    editor.client.check_readable(&key, editor.timeout).await?;
+                }
                 return Ok((released, None));
             }
             let remove = entry.as_ref().map(|entry| &*entry.key);

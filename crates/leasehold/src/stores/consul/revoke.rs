@@ -96,8 +96,12 @@ impl ConsulStore {
             }
         }
         let snapshot = read_snapshot(&self.client, key, timeout).await?;
-        let holding = |id| snapshot.holding(&self.keyspace.holder_key(&held.name, id, held.mode));
-        Ok((holding(by.id).or_else(|| holding(held.id)).cloned(), snapshot.is_held()))
+        let [revoker, holder] =
+            [by.id, held.id].map(|id| self.keyspace.holder_key(&held.name, id, held.mode));
+        if !snapshot.is_held() {
+            self.client.check_readable(&holder, timeout).await?;
+        }
+        Ok((snapshot.holding(&revoker).or_else(|| snapshot.holding(&holder)).cloned(), snapshot.is_held()))
     }
 
     /// Restores the full TTL of a lock that the revoker already holds.
