@@ -43,8 +43,11 @@ end
 
 -- Whether a name has no fence, no queue and no tombstone for this claim. Many names are locked only once.
 local function is_unused(fence, prefix)
-  local key = side_keys(fence)
-  return call('EXISTS', fence, key('queue'), key('order'), key('gone') .. ':' .. sub(prefix, 5, 36)) == 0
+  -- Cheaper than `side_keys`, which creates a function.
+  local at = string.find(fence, '}:fence:', 1, true)
+  local before, after = sub(fence, 1, at), sub(fence, at + 8)
+  local tombstone = before .. ':gone:' .. after .. ':' .. sub(prefix, 5, 36)
+  return call('EXISTS', fence, before .. ':queue:' .. after, before .. ':order:' .. after, tombstone) == 0
 end
 
 -- Continues `take` for a lock that readers or permit holders have.
@@ -180,10 +183,8 @@ local function take(lock, fence, last, prefix, record, ttl, options)
 end
 
 if count == 1 then
-  -- GET is cheaper than MGET. It fails if the key has another type or a permission is missing.
-  local last = pcall('GET', KEYS[2])
-  if type(last) == 'table' and sub(last.err, 1, 9) ~= 'WRONGTYPE' then return last end
-  return take(KEYS[1], KEYS[2], last, ARGV[1], ARGV[2], ARGV[3], decode(ARGV[4] or ''))
+  if type(single_fence) == 'table' and sub(single_fence.err, 1, 9) ~= 'WRONGTYPE' then return single_fence end
+  return take(KEYS[1], KEYS[2], single_fence, ARGV[1], ARGV[2], ARGV[3], decode(ARGV[4] or ''))
 end
 local seen, replies = call('MGET', unpack(KEYS, count + 1)), {}
 local is_uniform = #ARGV == count + 3
