@@ -10,13 +10,13 @@ use super::batch::{Job, Operation, SendOptions};
 use super::connection::Connection;
 use super::format::{LockValue, parse_token};
 use super::keys::{Keys, value_prefix};
-use super::limits::{MAX_TTL, checked_ttl};
+use super::limits::{MAX_TTL, check_record, checked_ttl};
 use super::store::RedisStore;
 use super::waiting::queue::LockState;
 use super::waiting::{Attempt, HANDED_OFF};
 use super::{error, reply};
 use crate::clock::Instant;
-use crate::store::{check_mode, check_record};
+use crate::store::check_mode;
 use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Result};
 
 /// How a claim reached a cluster node. A single server uses the default.

@@ -235,8 +235,11 @@ fn known(reply: &Value) -> Vec<&'static str> {
     supported.map(|(command, _)| command).collect()
 }
 
-/// Permissions that the scripts can do without, and the consequence.
-const OPTIONAL_PERMISSIONS: [(&str, &str); 3] = [
+/// Permissions that exclusive locks can do without, and the consequence.
+const OPTIONAL_PERMISSIONS: [(&str, &str); 6] = [
+    ("HDEL", "only exclusive locks work: readers and permits need it"),
+    ("ZSCORE", "only exclusive locks work: readers and permits need it"),
+    ("ZRANGE", "only exclusive locks work: readers and permits need it"),
     ("ZRANK", "queue positions are known up to 1,000"),
     ("ZCARD", "the length of a queue is known up to 10,000"),
     ("PUBSUB NUMSUB", "a waiter that just died is skipped slightly later"),
@@ -268,6 +271,8 @@ fn probes(lock: &[u8], side: &[u8], index: &[u8]) -> Vec<(&'static str, Cmd)> {
         ("ZRANGEBYSCORE", call(&[b"ZRANGEBYSCORE", index, b"-inf", b"+inf", b"LIMIT", b"0", b"1"])),
         ("ZREM", call(&[b"ZREM", index, b"probe"])),
         ("ZRANK", call(&[b"ZRANK", index, b"probe"])),
+        ("ZSCORE", call(&[b"ZSCORE", index, b"probe"])),
+        ("ZRANGE", call(&[b"ZRANGE", index, b"0", b"0"])),
         ("ZCARD", call(&[b"ZCARD", index])),
         ("PUBSUB NUMSUB", call(&[b"PUBSUB", b"NUMSUB", b"leasehold:push:probe"])),
         ("SETRANGE", call(&[b"SETRANGE", side, b"0", b"0"])),
@@ -275,6 +280,7 @@ fn probes(lock: &[u8], side: &[u8], index: &[u8]) -> Vec<(&'static str, Cmd)> {
         ("HSET", call(&[b"HSET", side, b"n", b"1"])),
         ("HGET", call(&[b"HGET", side, b"n"])),
         ("HKEYS", call(&[b"HKEYS", side])),
+        ("HDEL", call(&[b"HDEL", side, b"n"])),
         ("DEL", call(&[b"DEL", side])),
         ("RPUSH", call(&[b"RPUSH", side, b"0", b"1"])),
         ("LPUSH", call(&[b"LPUSH", side, b"2", b"3"])),

@@ -19,7 +19,7 @@ const NO_MARK: u8 = b':';
 /// In a fence, before the time until which there may be tombstones.
 const TOMBSTONE_MARK: u8 = b'~';
 /// Starts the record of a reader, a permit holder or a group.
-const MODE_FIELD: &[u8] = br#"{"lh-mode":""#;
+pub(super) const MODE_FIELD: &[u8] = br#"{"lh-mode":""#;
 /// Follows it in the record of a group.
 const GROUP: &[u8] = b"group\"";
 /// How much of a foreign value is shown.

@@ -1,8 +1,9 @@
-//! The limits on TTLs.
+//! The limits on TTLs and records.
 
 use std::time::Duration;
 
-use crate::types::{Error, Result};
+use super::format::MODE_FIELD;
+use crate::types::{Claim, Error, Result};
 
 pub(super) const MIN_TTL: Duration = Duration::from_millis(10);
 
@@ -13,4 +14,12 @@ pub(super) fn checked_ttl(ttl: Duration) -> Result<u64> {
         return Err(Error::invalid(format!("a TTL of {ttl:?} is out of range: 10 ms to 366 days on Redis")));
     }
     Ok(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// Rejects a record that is too large, or that the scripts would read as a mode.
+pub(super) fn check_record(claim: &Claim) -> Result<()> {
+    if claim.record.as_bytes().starts_with(MODE_FIELD) {
+        return Err(Error::invalid("the claim's record starts with the reserved field lh-mode"));
+    }
+    crate::store::check_record(claim)
 }

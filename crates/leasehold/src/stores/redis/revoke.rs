@@ -6,10 +6,9 @@ use redis::{Cmd, RedisWrite, Value};
 
 use super::error;
 use super::keys::{Keys, add_holder, value_prefix};
-use super::limits::checked_ttl;
+use super::limits::{check_record, checked_ttl};
 use super::script::{self, ScriptRef};
 use super::store::RedisStore;
-use crate::store::check_record;
 use crate::types::{Claim, Held, Result, Revoked};
 
 // The replies of `revoke.lua`, other than the remaining time.

@@ -1,7 +1,7 @@
 //! A group's keys: their expiry, their loss, and the memory and permissions they need.
 
 use leasehold::store::Mode;
-use leasehold::{ErrorKind, FencingToken, Held, Released};
+use leasehold::{ErrorKind, FencingToken, Held, Released, Severity};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
@@ -171,6 +171,11 @@ fn only_readers_and_permits_need_the_extra_permissions() {
     let error = block_on(limited.store.acquire(&limited.claim(Mode::Shared, LONG))).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected);
     assert!(error.to_string().contains("limited +hdel +zscore +zrange"), "{error}");
+    let findings = block_on(limited.store.diagnose());
+    for command in ["HDEL", "ZSCORE", "ZRANGE"] {
+        let finding = findings.iter().find(|it| it.found == format!("missing permission: {command}"));
+        assert_eq!(finding.map(|it| it.severity), Some(Severity::Note), "{command}");
+    }
     let writer = limited.hold(Mode::Exclusive, LONG);
     let readers = [Mode::Shared; 2].map(|mode| full.enqueue(mode));
     limited.release(&writer);
@@ -184,4 +189,16 @@ fn only_readers_and_permits_need_the_extra_permissions() {
     }
     limited.release(&limited.admitted(&writer));
     assert_nothing_left(&server);
+}
+
+#[test]
+fn record_cannot_pose_as_a_mode() {
+    let (_server, client) = start();
+    let writer = |record: &str| client.claim(Mode::Exclusive, LONG).with_record(record.into());
+    let posing = writer(r#"{"lh-mode":"s"}"#);
+    let reply = block_on(client.store.acquire(&posing));
+    assert!(reply.is_err() || client.is_busy(Mode::Shared), "a reader joined a writer");
+    let held = block_on(acquire_free(&*client.store, &writer(r#"{"meta":{"lh-mode":"s"}}"#)));
+    block_on(client.store.revoke(&held, &posing)).unwrap_err();
+    assert!(client.is_busy(Mode::Shared) && client.renews(&held));
 }
