@@ -1,8 +1,8 @@
 //! Real servers, fault-injecting proxies and history checkers for Leasehold's tests.
 //!
 //! - Redis: [`servers`], [`sentinel`] and [`cluster`].
-//! - Other servers: [`etcd`], [`consul`], and [`postgres`] as a target for fenced writes.
-//! - Faults: [`proxy`] for Redis and HTTP, [`grpc`] for etcd, and [`wall_clock`] for clock steps.
+//! - Other servers: [`etcd`], [`consul`] and [`postgres`].
+//! - Faults: [`proxy`] for Redis, PostgreSQL and HTTP, [`grpc`] for etcd, and [`wall_clock`] for clock steps.
 //! - [`checker`] finds overlapping holds and tokens that do not grow.
 //! - [`resp`] and [`http`] are minimal protocol implementations.
 //!
@@ -20,6 +20,7 @@ pub mod consul;
 pub mod etcd;
 pub mod grpc;
 pub mod http;
+mod pgwire;
 pub mod postgres;
 mod process;
 pub mod proxy;
@@ -34,7 +35,7 @@ use std::time::{Duration, Instant};
 /// The default timeout for waits. It is generous, because only a failing test reaches it.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The exit code of a test that `scripts/test quick` skips.
+/// The exit code of a skipped test.
 pub const SKIPPED: i32 = 77;
 
 /// Skips the current test under `scripts/test quick`. Called before any server is started.

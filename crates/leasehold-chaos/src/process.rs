@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStderr, ChildStdout, Command};
+use std::process::{Child, ChildStderr, ChildStdout, Command, Stdio};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
@@ -19,6 +19,25 @@ impl Process {
     /// Starts `program` so that the kernel kills it when this process exits.
     pub(crate) fn start(program: &str, configure: impl FnOnce(&mut Command)) -> io::Result<Self> {
         spawn(program, configure).map(Self)
+    }
+
+    /// Starts `program` with its errors in `log`, and waits for `ready` there. Returns the log if it exits.
+    pub(crate) fn start_logged(
+        program: &str,
+        configure: impl FnOnce(&mut Command),
+        log: &Path,
+        ready: &str,
+    ) -> Result<Self, String> {
+        let file = std::fs::File::create(log).map_err(|error| error.to_string())?;
+        let process = Self::start(program, |command| {
+            configure(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file));
+        });
+        let mut process = process.map_err(|error| error.to_string())?;
+        let printed = || std::fs::read_to_string(log).unwrap_or_default();
+        crate::eventually("the server is ready or exits", || {
+            process.has_exited() || printed().contains(ready)
+        });
+        if process.has_exited() { Err(printed()) } else { Ok(process) }
     }
 
     pub(crate) fn stdout(&mut self) -> Option<ChildStdout> {
@@ -55,6 +74,27 @@ impl Process {
         self.signal(Signal::CONT);
     }
 
+    /// Signals the children, and waits for the effect of SIGSTOP or SIGKILL. This process must be paused, so
+    /// that it neither forks nor frees a child's ID for reuse.
+    pub(crate) fn signal_children(&self, signal: Signal) {
+        let entries = std::fs::read_dir("/proc").expect("/proc is mounted").flatten();
+        let children: Vec<Pid> = entries
+            .filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
+            .filter(|pid| state_and_parent(*pid).is_some_and(|(_, parent)| parent == self.pid()))
+            .collect();
+        for child in &children {
+            kill_process(*child, signal).expect("the child can be signalled");
+        }
+        let states = match signal {
+            Signal::STOP => "TZ",
+            Signal::KILL => "Z",
+            _ => return,
+        };
+        crate::eventually("the signal has taken effect", || {
+            children.iter().filter_map(|pid| state_and_parent(*pid)).all(|(state, _)| states.contains(state))
+        });
+    }
+
     /// Sends `signal` and waits for the exit.
     pub(crate) fn stop_with(mut self, signal: Signal) {
         self.signal(signal);
@@ -66,6 +106,12 @@ impl Process {
         self.0.kill().expect("the child can be killed");
         self.0.wait().expect("the child can be reaped");
     }
+}
+
+fn state_and_parent(pid: Pid) -> Option<(char, u32)> {
+    let info = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
+    let mut fields = info.rsplit_once(')')?.1.split_whitespace();
+    Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
 }
 
 /// Whether the thread with this `/proc` directory is stopped or gone.

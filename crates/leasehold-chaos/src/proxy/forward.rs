@@ -5,8 +5,8 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use super::protocol::Incoming;
 use super::state::{Command, Connection, Fault, PushFault, Shared};
-use crate::resp::Reply;
 
 pub(super) fn accept(shared: &Arc<Shared>, client: TcpStream) {
     let (refusing, upstream) = {
@@ -62,7 +62,7 @@ fn forward_requests(shared: &Shared, id: u64, mut client: TcpStream, server: &Tc
                 }
                 _ => {}
             }
-            shared.block_while(|state| state.frozen);
+            shared.block_while(|state| state.frozen || id <= state.silenced);
             if { server }.write_all(&request).is_err() {
                 return;
             }
@@ -124,10 +124,10 @@ fn forward_replies(shared: &Arc<Shared>, id: u64, mut server: &TcpStream, client
             Ok(0) | Err(_) => return,
             Ok(read) => buffer.extend_from_slice(&chunk[..read]),
         }
-        while let Some((parsed, length)) = protocol.parse_reply(&buffer) {
-            let reply: Vec<u8> = buffer.drain(..length).collect();
-            let is_push = reply[0] == b'>';
-            match if is_push { record_message(shared, id, &parsed) } else { None } {
+        while let Some((incoming, range)) = protocol.parse_reply(&buffer) {
+            let reply: Vec<u8> = buffer.drain(range).collect();
+            let is_push = matches!(incoming, Incoming::Push(_));
+            match record_message(shared, id, &incoming) {
                 Some((_, PushFault::Drop)) => continue,
                 Some((rule, PushFault::Hold)) => {
                     client.write_later(Arc::clone(shared), rule, reply);
@@ -145,7 +145,7 @@ fn forward_replies(shared: &Arc<Shared>, id: u64, mut server: &TcpStream, client
             if !delay.is_zero() {
                 std::thread::sleep(delay);
             }
-            shared.block_while(|state| state.frozen);
+            shared.block_while(|state| state.frozen || id <= state.silenced);
             let written = if client_gone { Ok(()) } else { client.write(&reply) };
             if let Some((rule, Fault::HoldReply)) = hit {
                 shared.change(|state| state.progress.entry(rule).or_default().forwarded = true);
@@ -175,12 +175,8 @@ fn record_reply(shared: &Shared, id: u64) -> Option<(u64, Fault)> {
 }
 
 /// Records a push message and returns the fault to apply.
-fn record_message(shared: &Shared, connection: u64, push: &Reply) -> Option<(u64, PushFault)> {
-    let Reply::Array(Some(parts)) = push else { return None };
-    let [Reply::Bulk(Some(kind)), _, Reply::Bulk(Some(message))] = parts.as_slice() else { return None };
-    if kind != b"message" && kind != b"smessage" {
-        return None;
-    }
+fn record_message(shared: &Shared, connection: u64, incoming: &Incoming) -> Option<(u64, PushFault)> {
+    let Incoming::Push(Some(message)) = incoming else { return None };
     shared.change(|state| {
         let hit = state.push_rules.iter().position(|rule| (rule.matches)(message));
         let hit = hit.map(|index| state.push_rules.remove(index)).map(|rule| (rule.id, rule.fault));

@@ -1,4 +1,4 @@
-//! A Redis or HTTP proxy that records traffic and injects faults.
+//! A Redis, PostgreSQL or HTTP proxy that records traffic and injects faults.
 //!
 //! It parses both directions, so a fault can target a single command, and a test can wait for the fault to
 //! happen instead of sleeping.
@@ -41,6 +41,12 @@ impl Proxy {
         Self::start_with(upstream, Protocol::Http)
     }
 
+    /// Like [`start`](Self::start), for a PostgreSQL server without TLS. Notifications are push messages.
+    #[must_use]
+    pub fn start_postgres(upstream: u16) -> Self {
+        Self::start_with(upstream, Protocol::Postgres)
+    }
+
     fn start_with(upstream: u16, protocol: Protocol) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = listener.local_addr().expect("a bound socket has an address").port();
@@ -63,8 +69,11 @@ impl Proxy {
         self.port
     }
 
-    /// The Redis URL of the proxy.
+    /// The Redis or PostgreSQL URL of the proxy.
     pub fn url(&self) -> String {
+        if self.shared.state().protocol == Protocol::Postgres {
+            return format!("postgres://tester@127.0.0.1:{}/postgres", self.port);
+        }
         format!("redis://127.0.0.1:{}", self.port)
     }
 
@@ -166,6 +175,11 @@ impl Proxy {
     /// delivered when the partition ends.
     pub fn black_hole(&self, on: bool) {
         self.shared.change(|state| state.frozen = on);
+    }
+
+    /// Stops all data on the open connections for good, like a firewall that forgot them. New ones work.
+    pub fn silence_open_connections(&self) {
+        self.shared.change(|state| state.silenced = state.accepted);
     }
 
     /// Sets whether new connections are closed immediately. Open ones are not affected.

@@ -14,6 +14,7 @@ pub struct Command {
     /// The connection's number, starting at 1.
     pub connection: u64,
     /// The command name and its arguments. For HTTP: the method, the path with its query, and the body.
+    /// For PostgreSQL: the SQL and its parameters, or `STARTUP`.
     pub args: Vec<Vec<u8>>,
 }
 
@@ -108,6 +109,8 @@ pub(super) struct State {
     pub(super) closed: bool,
     pub(super) refusing: bool,
     pub(super) frozen: bool,
+    /// Connections up to this number forward nothing.
+    pub(super) silenced: u64,
     pub(super) delay: Duration,
     pub(super) log: Vec<Command>,
     pub(super) round_trips: u64,

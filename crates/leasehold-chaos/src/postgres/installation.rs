@@ -1,0 +1,134 @@
+//! Finds PostgreSQL's programs, runs them as an ordinary user, and creates data directories.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::process::geteuid;
+use tempfile::TempDir;
+
+use crate::process;
+
+/// The user `nobody`. Tests may run as root, which PostgreSQL refuses to do.
+const ORDINARY_USER: &str = "65534";
+
+/// Which installation of PostgreSQL to run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Version {
+    /// The system's, which is 15 on Debian 12.
+    #[default]
+    System,
+    /// The one that `scripts/install-test-tools` installs with micromamba. If it is missing, the test process
+    /// exits as skipped, or panics if `CI` is set.
+    V18,
+}
+
+impl Version {
+    /// The directory of the programs. They are copied into `folder` if the ordinary user cannot reach them.
+    #[track_caller]
+    pub(super) fn bin_dir(self, folder: &Path) -> PathBuf {
+        if self == Self::System {
+            let path = std::env::var_os("PATH").unwrap_or_default();
+            return find_bin_dir(Path::new("/usr/lib/postgresql"), &path);
+        }
+        reachable_tool("postgres-18", folder).join("bin")
+    }
+
+    pub(super) fn skip_if_missing(self) {
+        let is_ci = std::env::var_os("CI").is_some_and(|value| !value.is_empty());
+        if self == Self::V18 && !is_ci && !tools().join("servers/postgres-18").exists() {
+            // Unlike `eprintln`, this is not captured by the test harness.
+            let why = "PostgreSQL 18 is missing: install micromamba and run scripts/install-test-tools";
+            let _ = std::io::stderr().write_all(format!("skipped: {why}\n").as_bytes());
+            std::process::exit(crate::SKIPPED);
+        }
+    }
+}
+
+/// The path of a test tool, or of a copy in `folder` if the repository is in a private directory of root.
+#[track_caller]
+pub(super) fn reachable_tool(name: &str, folder: &Path) -> PathBuf {
+    let tool = process::tool(name).canonicalize().expect("the tool exists");
+    let is_public = |path: &Path| path.metadata().is_ok_and(|it| it.permissions().mode() & 1 == 1);
+    if !geteuid().is_root() || tool.ancestors().all(is_public) {
+        return tool;
+    }
+    copy(&tool, &folder.join(name));
+    folder.join(name)
+}
+
+fn tools() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/test-tools")
+}
+
+/// Finds PostgreSQL's binaries on `path`, or in Debian's per-version directories under `versions`.
+#[track_caller]
+fn find_bin_dir(versions: &Path, path: &OsStr) -> PathBuf {
+    let entries = fs::read_dir(versions).into_iter().flatten().flatten();
+    let mut folders: Vec<_> = entries.map(|entry| entry.path().join("bin")).collect();
+    folders.sort_unstable();
+    folders.extend(std::env::split_paths(path));
+    let found = folders.into_iter().rev().find(|folder| folder.join("initdb").exists());
+    found.unwrap_or_else(|| panic!("PostgreSQL is not installed: apt-get install -y postgresql"))
+}
+
+/// Adds the arguments that make `setpriv` run `program` as an ordinary user.
+pub(super) fn as_ordinary_user<'a>(setpriv: &'a mut Command, program: &Path) -> &'a mut Command {
+    if geteuid().is_root() {
+        setpriv.args(["--reuid", ORDINARY_USER, "--regid", ORDINARY_USER, "--clear-groups"]);
+    }
+    // Changing the user clears the parent-death signal, so set it again.
+    setpriv.args(["--pdeathsig", "KILL", "--"]).arg(program)
+}
+
+pub(super) fn give_to_ordinary_user(folder: &Path) {
+    if geteuid().is_root() {
+        run(Command::new("chown").args(["-R", ORDINARY_USER]).arg(folder));
+    }
+}
+
+/// Creates `data` in `folder`. The result of `initdb` is cached per version, because a copy is much cheaper.
+pub(super) fn create_data_dir(bin: &Path, folder: &Path) {
+    let version = run(Command::new(bin.join("initdb")).arg("--version"));
+    let (cache, data) = (tools().join("initdb"), folder.join("data"));
+    let cached = cache.join(version.trim().replace(|it: char| !it.is_ascii_alphanumeric(), "-"));
+    if cached.exists() {
+        return copy(&cached, &data);
+    }
+    give_to_ordinary_user(folder);
+    run(as_ordinary_user(&mut Command::new("setpriv"), &bin.join("initdb"))
+        .args(["--auth=trust", "--username=tester", "--encoding=UTF8", "--no-locale", "--no-sync"])
+        .args(["--wal-segsize=1", "data"])
+        .current_dir(folder));
+    let staging = fs::create_dir_all(&cache).and_then(|()| TempDir::new_in(&cache));
+    let staging = staging.expect("the target directory is writable");
+    copy(&data, &staging.path().join("data"));
+    // Fails if another test was faster.
+    let _ = fs::rename(staging.path().join("data"), cached);
+}
+
+fn copy(from: &Path, to: &Path) {
+    run(Command::new("cp").arg("-RP").args([from, to]));
+}
+
+/// Returns the output of a command that must succeed.
+#[track_caller]
+pub(super) fn run(command: &mut Command) -> String {
+    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "apt-get install -y postgresql")]
+    fn missing_server_has_an_install_hint() {
+        let _ = find_bin_dir(Path::new("/no/such/folder"), OsStr::new("/nor/this"));
+    }
+}

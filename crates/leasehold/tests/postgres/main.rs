@@ -1,0 +1,5 @@
+//! Integration tests of the PostgreSQL store.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+#[path = "../support/mod.rs"]
+mod support;
