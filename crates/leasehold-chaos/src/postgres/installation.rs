@@ -50,7 +50,7 @@ impl Version {
 
 /// The path of a test tool, or of a copy in `folder` if the repository is in a private directory of root.
 #[track_caller]
-pub(super) fn reachable_tool(name: &str, folder: &Path) -> PathBuf {
+fn reachable_tool(name: &str, folder: &Path) -> PathBuf {
     let tool = process::tool(name).canonicalize().expect("the tool exists");
     let is_public = |path: &Path| path.metadata().is_ok_and(|it| it.permissions().mode() & 1 == 1);
     if !geteuid().is_root() || tool.ancestors().all(is_public) {
