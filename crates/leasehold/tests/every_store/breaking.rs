@@ -11,6 +11,7 @@ use leasehold::stores::memory::MemoryStore;
 use leasehold::{Asked, Broken, ErrorKind, FencingToken, Handle, Locks, Loss, Released, Renewal, clock};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
+use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
@@ -55,6 +56,12 @@ fn sqlite() -> Deployment {
 fn redis() -> Deployment {
     let server = RedisServer::start();
     let url = server.url();
+    Deployment::at(server, url)
+}
+
+fn postgres() -> Deployment {
+    let server = PostgresServer::start();
+    let url = format!("{}?timeout=30s", server.url());
     Deployment::at(server, url)
 }
 
@@ -106,7 +113,7 @@ macro_rules! on_each {
     };
 }
 
-on_each! { memory sqlite redis cluster ring ring_that_changes quorum }
+on_each! { memory sqlite redis postgres cluster ring ring_that_changes quorum }
 
 fn break_lock(operator: &Locks, name: &str, token: FencingToken, delay: Duration) -> Broken {
     block_on(operator.break_lock(name, token, REASON, delay)).unwrap()

@@ -11,6 +11,7 @@ use leasehold::store::conformance::CLAUSES;
 use leasehold::stores::consul::{ConsulConfig, ConsulStore};
 use leasehold::stores::etcd::{EtcdConfig, EtcdStore};
 use leasehold::stores::memory::MemoryStore;
+use leasehold::stores::postgres::{PostgresConfig, PostgresStore};
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::redis::{ClusterConfig, ClusterStore, RedisConfig, RedisStore};
 use leasehold::stores::ring::{Node, RingStore};
@@ -19,6 +20,7 @@ use leasehold::{Acquired, Claim, Result};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::{EtcdCluster, EtcdServer, Version};
+use leasehold_chaos::postgres::{PgBouncer, PostgresServer, Version as PostgresVersion};
 use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::{RedisServer, default_program};
 use tokio::runtime::Handle;
@@ -62,6 +64,9 @@ suite!(valkey_9, redis("valkey-9"));
 suite!(redis_sentinel, redis_sentinel());
 suite!(redis_cluster, redis_cluster(shared("cluster", Cluster::start)));
 suite!(redis_cluster_plain, redis_cluster(shared("plain cluster", without_sharded_pubsub)));
+suite!(postgres, postgres(shared("postgres", PostgresServer::start), PostgresServer::url));
+suite!(postgres_18, postgres(shared("postgres 18", start_postgres_18), PostgresServer::url));
+suite!(postgres_behind_pgbouncer, postgres(shared("pgbouncer", start_pgbouncer), |(pooler, _)| pooler.url()));
 suite!(etcd, etcd(shared("etcd", EtcdServer::start), EtcdServer::url));
 suite!(etcd_3_4, etcd(shared("etcd 3.4", start_etcd_3_4), |server| format!("{}/locks", server.url())));
 suite!(etcd_of_three, etcd(shared("etcd cluster", EtcdCluster::start), EtcdCluster::url));
@@ -114,6 +119,20 @@ async fn redis_cluster(cluster: Arc<Cluster>) -> (Arc<Cluster>, Arc<dyn Store>) 
 /// Behaves like a Redis 6 cluster.
 fn without_sharded_pubsub() -> Cluster {
     Cluster::without_replicas(&["--rename-command", "SSUBSCRIBE", ""])
+}
+
+async fn postgres<T>(servers: Arc<T>, url: fn(&T) -> String) -> (Arc<T>, Arc<dyn Store>) {
+    let config = PostgresConfig::from_url(&format!("{}?timeout=30s", url(&servers))).unwrap();
+    (servers, PostgresStore::connect(config, Handle::current()).await.unwrap())
+}
+
+fn start_postgres_18() -> PostgresServer {
+    PostgresServer::builder().version(PostgresVersion::V18).start()
+}
+
+fn start_pgbouncer() -> (PgBouncer, PostgresServer) {
+    let server = PostgresServer::start();
+    (PgBouncer::start(&server), server)
 }
 
 async fn etcd<T>(servers: Arc<T>, url: fn(&T) -> String) -> (Arc<T>, Arc<dyn Store>) {

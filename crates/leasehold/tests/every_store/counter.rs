@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use leasehold::{Retry, clock};
 use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
+use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 
 use crate::support::own_process::{self, test_path};
@@ -178,4 +179,10 @@ fn nothing_is_lost_on_sqlite_with_a_holder_killed_every_second() {
 fn nothing_is_lost_on_redis_with_a_holder_killed_every_second() {
     let server = RedisServer::start();
     count(&server.url(), Duration::from_secs(4), 3);
+}
+
+#[test]
+fn nothing_is_lost_on_postgres_with_a_holder_killed_every_second() {
+    let server = PostgresServer::start();
+    count(&format!("{}?timeout=30s", server.url()), Duration::from_secs(4), 3);
 }

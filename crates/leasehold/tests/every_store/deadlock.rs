@@ -11,6 +11,7 @@ use leasehold::store::Store;
 use leasehold::stores::memory::MemoryStore;
 use leasehold::{Error, ErrorKind, Guard, Held, LockView, Locks, Owner, Page, Query, Released, clock};
 use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -49,6 +50,7 @@ macro_rules! suite {
 suite!(memory, async { ((), memory()) });
 suite!(redis, redis());
 suite!(sqlite, sqlite());
+suite!(postgres, postgres());
 suite!(etcd, etcd());
 
 async fn redis() -> (RedisServer, [Locks; 2]) {
@@ -61,6 +63,13 @@ async fn sqlite() -> (tempfile::TempDir, [Locks; 2]) {
     let dir = tempfile::tempdir().unwrap();
     let locks = connect_twice(&format!("sqlite:{}", dir.path().join("locks.db").display())).await;
     (dir, locks)
+}
+
+/// The cases share a server, and each has its own schema.
+async fn postgres() -> (Arc<PostgresServer>, [Locks; 2]) {
+    let server = crate::conformance::shared("postgres", PostgresServer::start);
+    let url = format!("{}?timeout=30s&lock_schema=case_{}", server.url(), clock::claim_id());
+    (server, connect_twice(&url).await)
 }
 
 async fn etcd() -> (EtcdServer, [Locks; 2]) {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use leasehold::{ErrorKind, Guard, Locks, Loss, Mutex, Released, Status, clock};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{WAIT_TIMEOUT, within};
 use pollster::block_on;
@@ -47,6 +48,7 @@ macro_rules! server {
 }
 
 server!(RedisServer, "");
+server!(PostgresServer, "");
 server!(EtcdServer, "");
 server!(ConsulAgent, "?lock_delay=0s&timeout=3s");
 
@@ -78,6 +80,7 @@ suite!(
     RedisServer::builder().args(["--appendonly", "yes", "--appendfsync", "always"]).start(),
     ms(1_000)
 );
+suite!(postgres, PostgresServer::start(), ms(2_000));
 suite!(etcd, EtcdServer::start(), ms(4_000));
 suite!(consul, ConsulAgent::builder().persistent().start(), ms(10_000));
 

@@ -12,6 +12,7 @@ use leasehold::{ErrorKind, FencingToken, Guard, Locks, Released, Status, clock};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
 
@@ -41,6 +42,7 @@ stores! {
     ring: nodes = [(); 2].map(|()| RedisServer::start()) => url_of("ring", &nodes);
     ring_that_changes: nodes = [(); 2].map(|()| RedisServer::start())
         => format!("ring:?removing={}&adding={}", nodes[0].url(), nodes[1].url());
+    postgres: server = PostgresServer::start() => format!("{}?timeout=30s", server.url());
     etcd: server = EtcdServer::start() => format!("{}?timeout=30s", server.url());
     consul: agent = ConsulAgent::start() => format!("{}?lock_delay=0s&timeout=30s", agent.url());
 }

@@ -11,11 +11,13 @@ use leasehold::store::{Acquired, Claim, ClaimId, Held, Mode, Name, Renewal, Revo
 use leasehold::stores::consul::{ConsulConfig, ConsulStore};
 use leasehold::stores::etcd::{EtcdConfig, EtcdStore};
 use leasehold::stores::memory::MemoryStore;
+use leasehold::stores::postgres::{PostgresConfig, PostgresStore};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
 use leasehold::stores::sqlite::{Options, SqliteStore};
 use leasehold::{FencingToken, Result, clock};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 use tokio::runtime::Handle;
 
@@ -236,6 +238,15 @@ async fn redis_agrees_with_the_engine() {
     let server = RedisServer::start();
     let config = RedisConfig::from_url(&format!("{}?timeout=30s", server.url())).unwrap();
     compare(&*RedisStore::connect(config, Handle::current()).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn postgres_agrees_with_the_engine() {
+    let server = PostgresServer::start();
+    let config = PostgresConfig::from_url(&format!("{}?timeout=30s", server.url())).unwrap();
+    let store = PostgresStore::connect(config, Handle::current()).await.unwrap();
+    assert!(store.guarantees().fifo, "the traces would leave out the queue");
+    compare(&*store).await;
 }
 
 #[tokio::test]
