@@ -1,0 +1,93 @@
+//! Sends concurrent requests in one statement, so that they share a commit.
+//!
+//! One batch is in flight at a time. Renewals and heartbeats bypass this queue, so they wait for at most one.
+
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio_postgres::types::Type;
+
+use super::request::Request;
+use super::rows::{Reply, by_item, malformed};
+use super::session::Session;
+use crate::clock::task::{shielded, spawn_boxed};
+use crate::clock::{self, Instant};
+use crate::types::{Error, ErrorKind, Result};
+
+/// Bounds how long a batch occupies the connection and its rows.
+const MAX_BATCH: usize = 64;
+
+/// Dropping it ends the task after the current batch.
+#[derive(Debug)]
+pub(super) struct Batcher(mpsc::UnboundedSender<Pending>);
+
+struct Pending {
+    request: Request,
+    queued_at: Instant,
+    caller: oneshot::Sender<Result<Reply>>,
+}
+
+impl Batcher {
+    pub(super) fn start(session: &Arc<Session>) -> Self {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        spawn_boxed(&session.connector.runtime, run(session.clone(), receiver));
+        Self(sender)
+    }
+
+    pub(super) async fn submit(&self, request: Request) -> Result<Reply> {
+        let stopped = |kind| Error::new(kind, "the store's runtime has shut down");
+        let (caller, reply) = oneshot::channel();
+        let pending = Pending { request, queued_at: clock::now(), caller };
+        self.0.send(pending).map_err(|_| stopped(ErrorKind::Unavailable))?;
+        shielded(reply).await.map_err(|_| stopped(ErrorKind::Unknown))?
+    }
+}
+
+async fn run(session: Arc<Session>, mut queue: mpsc::UnboundedReceiver<Pending>) {
+    let (mut batch, mut outage) = (Vec::new(), None::<Error>);
+    while queue.recv_many(&mut batch, MAX_BATCH).await > 0 {
+        batch.retain(|pending| !pending.caller.is_closed());
+        // A backlog is served as long as the server replies. In an outage, its timeouts must not add up.
+        if let Some(cause) = &outage {
+            let overdue = clock::now().minus(session.connector.config.timeout / 2);
+            for pending in batch.extract_if(.., |pending| pending.queued_at < overdue) {
+                let error = Error::new(ErrorKind::Unavailable, "not sent, because an earlier request failed");
+                let _ = pending.caller.send(Err(error.caused_by(cause.clone())));
+            }
+        }
+        if batch.is_empty() {
+            continue;
+        }
+        let result = send(&session, &mut batch).await;
+        if let Err(error) = &result {
+            for pending in batch.drain(..) {
+                let _ = pending.caller.send(Err(error.clone()));
+            }
+        }
+        outage = result.err().filter(Error::is_transient);
+    }
+}
+
+/// On success, replies to the callers and empties `batch`.
+async fn send(session: &Session, batch: &mut Vec<Pending>) -> Result<()> {
+    batch.iter_mut().enumerate().for_each(|(item, pending)| pending.request.item = item);
+    let requests: Vec<_> = batch.iter().map(|pending| &pending.request).collect();
+    let requests = serde_json::to_string(&requests).map_err(|error| Error::invalid(error.to_string()))?;
+    let shedlock = &session.connector.config.shedlock;
+    let call = "submit($1::json, $2::regclass)";
+    let rows = session.call(call, &[(&requests, Type::TEXT), (shedlock, Type::TEXT)]).await?;
+    let replies = by_item(&rows, batch.len(), Reply::decode)?;
+    // Any caller without a grant may exit as soon as it has its reply, so the hand-offs go out first.
+    let mut deferred = Vec::new();
+    for (Pending { caller, .. }, reply) in batch.drain(..).zip(replies) {
+        match reply {
+            Some(grant @ Reply::Granted(_)) => drop(caller.send(Ok(grant))),
+            reply => deferred.push((caller, reply)),
+        }
+    }
+    session.announce_hand_offs(&rows).await;
+    for (caller, reply) in deferred {
+        let _ = caller.send(reply.ok_or_else(malformed));
+    }
+    Ok(())
+}

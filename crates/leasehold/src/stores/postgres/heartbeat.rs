@@ -1,0 +1,50 @@
+//! Keeps this process's waiters queued, and finds the grants that no message announced.
+
+use std::sync::Arc;
+
+use tokio_postgres::types::Type;
+
+use super::rows::{Reply, attempt, by_item, micros};
+use super::session::Session;
+use super::waiting::Due;
+use crate::clock::{self, Now};
+use crate::store::alive_for;
+use crate::types::Result;
+
+pub(super) async fn run(session: Arc<Session>) {
+    let waiters = &session.waiters;
+    loop {
+        clock::timeout_at(waiters.next_heartbeat(), waiters.rescheduled.notified()).await;
+        let sent = clock::read();
+        let due = waiters.due(sent.boot);
+        if due.is_empty() {
+            continue;
+        }
+        match send(&session, &due, sent).await {
+            Ok(()) if waiters.has_push() => {}
+            Ok(()) => session.push_needed.notify_one(),
+            // The callers resend their claims, which reports a lasting error to them.
+            Err(_) => due.iter().for_each(|claim| waiters.refreshed(claim.id, sent, None)),
+        }
+    }
+}
+
+async fn send(session: &Session, due: &[Due], sent: Now) -> Result<()> {
+    let names: Vec<_> = due.iter().map(|claim| claim.name.as_bytes()).collect();
+    let claims: Vec<_> = due.iter().map(|claim| &claim.id.as_bytes()[..]).collect();
+    let alive_fors: Vec<_> = due.iter().map(|claim| micros(alive_for(claim.ttl))).collect();
+    let attempt = attempt(sent.boot);
+    let params = [
+        (&names as _, Type::BYTEA_ARRAY),
+        (&claims as _, Type::BYTEA_ARRAY),
+        (&alive_fors as _, Type::INT8_ARRAY),
+        (&session.channel as _, Type::TEXT),
+        (&attempt as _, Type::INT8),
+    ];
+    let rows = session.call("heartbeat($1, $2, $3, $4, $5)", &params).await?;
+    for (claim, reply) in due.iter().zip(by_item(&rows, due.len(), Reply::decode)?) {
+        session.waiters.refreshed(claim.id, sent, reply);
+    }
+    session.announce_hand_offs(&rows).await;
+    Ok(())
+}

@@ -1,0 +1,81 @@
+//! Lists holders and waiters.
+
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::rows::{column, holder, malformed, number};
+use super::session::Session;
+use crate::types::{FencingToken, Holder, LockView, Name, Page, Query, Result, Waiter};
+
+/// One round trip.
+pub(super) async fn inspect(session: &Session, query: &Query) -> Result<Page<LockView>> {
+    match query {
+        Query::One(name) => {
+            let rows = session.call("list_one($1, '')", &[(&name.as_bytes(), Type::BYTEA)]).await?;
+            Ok(Page { items: views(&rows)?, next: None })
+        }
+        Query::Prefix { prefix, after, limit } => held(session, prefix, after.as_ref(), *limit.max(&1)).await,
+        Query::Waits { owner } => Ok(Page { items: waits(session, owner).await?, next: None }),
+    }
+}
+
+async fn held(
+    session: &Session,
+    prefix: &[u8],
+    after: Option<&Name>,
+    limit: usize,
+) -> Result<Page<LockView>> {
+    let after = after.map(Name::as_bytes).unwrap_or_default();
+    // One more shows whether another page follows.
+    let count = i64::try_from(limit.saturating_add(1)).unwrap_or(i64::MAX);
+    let params = [(&prefix as _, Type::BYTEA), (&after as _, Type::BYTEA), (&count as _, Type::INT8)];
+    let mut items = views(&session.call("list_held($1, $2, $3)", &params).await?)?;
+    let next = (items.len() > limit).then(|| items[limit - 1].name.clone());
+    items.truncate(limit);
+    Ok(Page { items, next })
+}
+
+/// The server compares text, so it also returns waiters that have the owner in their metadata.
+async fn waits(session: &Session, owner: &str) -> Result<Vec<LockView>> {
+    let pattern = format!("\"owner\":{}", serde_json::Value::from(owner));
+    let mut views = views(&session.call("list_waits($1)", &[(&pattern.as_bytes(), Type::BYTEA)]).await?)?;
+    views.retain_mut(|view| {
+        view.queue.retain(|waiter| waiter.record.as_ref().and_then(|it| it.owner.as_deref()) == Some(owner));
+        !view.queue.is_empty()
+    });
+    Ok(views)
+}
+
+/// Decodes rows of the SQL type `entry`.
+fn views(rows: &[Row]) -> Result<Vec<LockView>> {
+    let mut locks: Vec<(LockView, Vec<Holder>)> = Vec::new();
+    for row in rows {
+        match (column(row, "kind")?, locks.last_mut()) {
+            ("lock", _) => locks.push((lock(row)?, Vec::new())),
+            ("holder", Some((_, holders))) => holders.push(holder(row)?),
+            ("waiter", Some((view, _))) => view.queue.push(waiter(row)?),
+            _ => return Err(malformed()),
+        }
+    }
+    Ok(locks.into_iter().map(|(view, holders)| view.with_holders(holders)).collect())
+}
+
+fn lock(row: &Row) -> Result<LockView> {
+    Ok(LockView {
+        last_token: number(row, "token")?.map(FencingToken::new),
+        waiters: number(row, "waiters")?.unwrap_or(0),
+        now_unix_micros: number(row, "now")?,
+        ..LockView::free(Name::stored(column::<&[u8]>(row, "name")?).ok_or_else(malformed)?)
+    })
+}
+
+fn waiter(row: &Row) -> Result<Waiter> {
+    let Holder { id, mode, since_unix_micros, record, .. } = holder(row)?;
+    Ok(Waiter {
+        id: id.ok_or_else(malformed)?,
+        mode,
+        since_unix_micros,
+        order: number(row, "place")?,
+        record,
+    })
+}

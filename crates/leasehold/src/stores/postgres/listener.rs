@@ -1,0 +1,130 @@
+//! Receives notifications, and tests whether they arrive at all.
+//!
+//! Behind a pooler in transaction mode `LISTEN` succeeds, but a notification reaches only the client that is
+//! using the listening backend at that moment. So the test comes from a second connection, while the first
+//! one is idle.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio_postgres::types::Type;
+
+use super::connection::{Connection, Event};
+use super::rows::{column, malformed};
+use super::session::Session;
+use crate::clock;
+use crate::types::Result;
+
+const PROBE: &str = "probe";
+/// How long the listening connection stays idle after the test notification.
+const PROBE_WAIT: Duration = Duration::from_millis(200);
+/// The pause after a test that could not be completed, for example for lack of a free connection.
+const PROBE_RETRY_DELAY: Duration = Duration::from_secs(3);
+
+pub(super) struct Listener {
+    session: Arc<Session>,
+    events: UnboundedReceiver<Event>,
+    has_probe_arrived: bool,
+    /// Whether the current connection has been tested.
+    is_tested: bool,
+    /// Whether the first test found a pooler. That is final: a connection in use can pass by chance.
+    is_pooled: bool,
+}
+
+impl Listener {
+    /// Tests the connection, which must not be in use yet.
+    pub(super) async fn start(session: Arc<Session>) -> Self {
+        let events = session.connector.take_events();
+        let mut listener =
+            Self { session, events, has_probe_arrived: false, is_tested: false, is_pooled: false };
+        listener.is_pooled =
+            listener.probe().await.is_ok() && listener.is_tested && !listener.has_probe_arrived;
+        listener
+    }
+
+    /// Dispatches events, and tests each new connection once there are waiters.
+    pub(super) async fn run(mut self) {
+        let session = self.session.clone();
+        loop {
+            self.dispatch_during(session.push_needed.notified()).await;
+            if !self.is_tested
+                && !self.is_pooled
+                && let Err(error) = self.probe().await
+            {
+                tracing::debug!(%error, "could not test notifications; waiters poll");
+                self.dispatch_during(clock::sleep(PROBE_RETRY_DELAY)).await;
+            }
+        }
+    }
+
+    async fn probe(&mut self) -> Result<()> {
+        let session = self.session.clone();
+        self.has_probe_arrived = false;
+        let (connection, is_backend_shared) = self.dispatch_during(Box::pin(send_probe(&session))).await?;
+        if !is_backend_shared {
+            self.wait_for_probe().await;
+        }
+        if !self.has_probe_arrived {
+            // However slow a backend is, it delivers pending notifications before it ends a statement.
+            self.dispatch_during(connection.batch("SELECT", session.deadline())).await?;
+        }
+        self.has_probe_arrived &= !is_backend_shared;
+        self.is_tested = !connection.is_closed();
+        if !self.has_probe_arrived {
+            let unlisten = format!("UNLISTEN {}", session.channel);
+            self.dispatch_during(connection.batch(&unlisten, session.deadline())).await?;
+        } else if self.is_tested {
+            session.waiters.enable_push();
+        }
+        Ok(())
+    }
+
+    async fn wait_for_probe(&mut self) {
+        let deadline = clock::now().plus(PROBE_WAIT);
+        while !self.has_probe_arrived
+            && let Some(Some(event)) = clock::timeout_at(deadline, self.events.recv()).await
+        {
+            self.dispatch(event);
+        }
+    }
+
+    /// Awaits `work`, and dispatches all events that precede its completion.
+    async fn dispatch_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        let output = loop {
+            tokio::select! {
+                output = &mut work => break output,
+                Some(event) = self.events.recv() => self.dispatch(event),
+            }
+        };
+        while let Ok(event) = self.events.try_recv() {
+            self.dispatch(event);
+        }
+        output
+    }
+
+    fn dispatch(&mut self, event: Event) {
+        match event {
+            Event::Notification { payload } if payload == PROBE => self.has_probe_arrived = true,
+            Event::Notification { payload } => self.session.waiters.handed_off(&payload),
+            Event::Disconnected => {
+                self.is_tested = false;
+                self.session.waiters.disconnected();
+                self.session.revalidation_needed.notify_one();
+            }
+        }
+    }
+}
+
+/// Returns the listening connection, and whether the sender was given the same backend.
+async fn send_probe(session: &Session) -> Result<(Arc<Connection>, bool)> {
+    let (connector, channel) = (&session.connector, &session.channel);
+    let sender = connector.dedicated(session.deadline()).await?;
+    let listener = connector.connection(session.deadline()).await?;
+    listener.batch(&format!("LISTEN {channel}"), session.deadline()).await?;
+    let sql = "SELECT pg_notify($1, $2)::text, $1 IN (SELECT pg_listening_channels()) AS is_listening";
+    let rows = sender.query(sql, &[(channel, Type::TEXT), (&PROBE, Type::TEXT)], session.deadline()).await?;
+    Ok((listener, column(rows.first().ok_or_else(malformed)?, "is_listening")?))
+}

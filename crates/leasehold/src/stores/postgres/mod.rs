@@ -1,0 +1,168 @@
+//! The store over PostgreSQL.
+//!
+//! The rules of the lock are functions in a schema of their own, which is created on first use or with
+//! [`schema_sql`]. Each request is one statement, so no transaction ever waits for a client.
+
+mod batch;
+mod config;
+mod connection;
+mod diagnose;
+mod error;
+pub mod fence;
+mod guarantees;
+mod heartbeat;
+mod list;
+mod listener;
+mod renew;
+mod request;
+mod rows;
+mod schema;
+mod session;
+mod waiting;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tokio::runtime::Handle;
+
+use crate::clock;
+use crate::clock::task::{RemoteTask, spawn_on};
+use crate::store::{Store, Woken, check_mode, check_record, check_ttl};
+use crate::types::{
+    Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal, Result,
+    Revoked, Ticket,
+};
+use batch::Batcher;
+pub use config::PostgresConfig;
+use connection::Connector;
+use listener::Listener;
+use request::Request;
+use rows::Reply;
+pub use schema::schema_sql;
+use session::Session;
+
+/// Locks in a PostgreSQL database, over one connection.
+///
+/// ```no_run
+/// # async fn example() -> leasehold::Result<()> {
+/// use leasehold::stores::postgres::{PostgresConfig, PostgresStore};
+/// let config = PostgresConfig::from_url("postgres://app@localhost/shop")?;
+/// let store = PostgresStore::connect(config, tokio::runtime::Handle::current()).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct PostgresStore {
+    session: Arc<Session>,
+    batcher: Batcher,
+    guarantees: Guarantees,
+    _tasks: [RemoteTask<()>; 2],
+}
+
+impl PostgresStore {
+    /// Connects to the primary, and creates or upgrades the schema. All I/O runs on `runtime`.
+    ///
+    /// # Errors
+    /// `Unavailable` if no primary can be reached. `Rejected` if the login fails, a right is missing, or the
+    /// schema is from a newer release.
+    pub async fn connect(config: PostgresConfig, runtime: Handle) -> Result<Arc<Self>> {
+        let connector = Connector::new(config, runtime)?;
+        let location = connector.location();
+        Box::pin(Self::open(connector)).await.map(Arc::new).map_err(|error| error.on_store(&location))
+    }
+
+    async fn open(connector: Arc<Connector>) -> Result<Self> {
+        let session = Arc::new(Session::open(connector).await?);
+        let listener = Listener::start(session.clone()).await;
+        let guarantees = guarantees::read(&session).await?;
+        let runtime = &session.connector.runtime;
+        let tasks = [spawn_on(runtime, listener.run()), spawn_on(runtime, heartbeat::run(session.clone()))];
+        Ok(Self { batcher: Batcher::start(&session), session, guarantees, _tasks: tasks })
+    }
+
+    fn check(&self, claim: &Claim) -> Result<()> {
+        check_ttl(&self.guarantees, claim.ttl)
+            .and_then(|()| check_mode(claim.mode))
+            .and_then(|()| check_record(claim))
+            .map_err(|error| self.with_context(error, &claim.name))
+    }
+
+    fn failure(&self, reply: Result<Reply>, name: &Name) -> Error {
+        self.with_context(reply.map_or_else(|error| error, Reply::into_error), name)
+    }
+
+    fn with_context(&self, error: Error, name: &Name) -> Error {
+        error.on_store(&self.location()).for_name(name)
+    }
+}
+
+#[async_trait]
+impl Store for PostgresStore {
+    async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
+        self.check(claim)?;
+        let (waiters, sent) = (&self.session.waiters, clock::read());
+        let _active = claim.queue.then(|| waiters.register(claim, sent));
+        let result = match self.batcher.submit(Request::acquire(claim, &self.session.channel, sent.boot)).await {
+            Ok(Reply::Granted(grant)) => Ok(Acquired::Granted(grant)),
+            Ok(Reply::Busy(holder)) => Ok(Acquired::Busy(holder)),
+            Ok(Reply::Queued { ahead, holder }) => {
+                Ok(Acquired::Queued(Ticket::new(claim).with_ahead(ahead).with_holder(Some(holder))))
+            }
+            other => Err(self.failure(other, &claim.name)),
+        };
+        match &result {
+            Ok(Acquired::Queued(ticket)) => waiters.queued(ticket),
+            _ => waiters.forget(claim.id),
+        }
+        result
+    }
+
+    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
+        self.session.waiters.wait_for_grant(ticket.id).await
+    }
+
+    async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
+        renew::renew(&self.session, &self.guarantees, held).await
+    }
+
+    async fn release(&self, held: &Held) -> Result<Released> {
+        self.session.waiters.forget(held.id);
+        match self.batcher.submit(Request::release(held)).await {
+            Ok(Reply::Released) => Ok(Released::Released),
+            Ok(Reply::NotHeld) => Ok(Released::NotHeld),
+            Ok(Reply::HeldByOther) => Ok(Released::HeldByOther),
+            other => Err(self.failure(other, &held.name)),
+        }
+    }
+
+    async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
+        self.check(by)?;
+        match self.batcher.submit(Request::revoke(held, by)).await {
+            Ok(Reply::Granted(grant)) => Ok(Revoked::Revoked(grant.ttl)),
+            Ok(Reply::NotHeld) => Ok(Revoked::NotHeld),
+            Ok(Reply::HeldByOther) => Ok(Revoked::HeldByOther),
+            other => Err(self.failure(other, &held.name)),
+        }
+    }
+
+    async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
+        list::inspect(&self.session, query).await.map_err(|error| error.on_store(&self.location()))
+    }
+
+    async fn revalidation_needed(&self) {
+        self.session.revalidation_needed.notified().await;
+    }
+
+    fn guarantees(&self) -> Guarantees {
+        self.guarantees.clone()
+    }
+
+    fn location(&self) -> Arc<str> {
+        self.session.connector.location()
+    }
+
+    async fn diagnose(&self) -> Vec<Finding> {
+        diagnose::diagnose(&self.session.connector, &self.guarantees).await
+    }
+
+    crate::store::former_names!(wait_for_grant, revalidation_needed);
+}

@@ -1,0 +1,47 @@
+//! Renews locks.
+
+use std::time::Duration;
+
+use tokio_postgres::types::Type;
+
+use super::rows::{by_item, malformed, micros, number};
+use super::session::Session;
+use crate::store::check_ttl;
+use crate::types::{Guarantees, Held, Renewal, Result};
+
+/// One round trip. An item with an invalid TTL fails on its own.
+pub(super) async fn renew(session: &Session, guarantees: &Guarantees, held: &[Held]) -> Vec<Result<Renewal>> {
+    let check = |held: &Held| held.extend.map_or(Ok(()), |ttl| check_ttl(guarantees, ttl));
+    let valid: Vec<_> = held.iter().filter(|held| check(held).is_ok()).collect();
+    let mut leases = extend(session, &valid).await.map(Vec::into_iter);
+    let mut next_result = |held| -> Result<Renewal> {
+        check(held)?;
+        let lease = leases.as_mut().map_err(|error| error.clone())?.next().flatten();
+        Ok(lease.map_or(Renewal::Lost, Renewal::Renewed))
+    };
+    let location = session.connector.location();
+    held.iter()
+        .map(|held| next_result(held).map_err(|error| error.on_store(&location).for_name(&held.name)))
+        .collect()
+}
+
+/// Returns the lease of each lock that is still held.
+async fn extend(session: &Session, held: &[&Held]) -> Result<Vec<Option<Duration>>> {
+    if held.is_empty() {
+        return Ok(Vec::new());
+    }
+    let names: Vec<_> = held.iter().map(|held| held.name.as_bytes()).collect();
+    let claims: Vec<_> = held.iter().map(|held| &held.id.as_bytes()[..]).collect();
+    let tokens: Vec<_> = held.iter().map(|held| held.token.map(i64::from)).collect();
+    let ttls: Vec<_> = held.iter().map(|held| held.extend.map_or(0, micros)).collect();
+    let params = [
+        (&names as _, Type::BYTEA_ARRAY),
+        (&claims as _, Type::BYTEA_ARRAY),
+        (&tokens as _, Type::INT8_ARRAY),
+        (&ttls as _, Type::INT8_ARRAY),
+    ];
+    let rows = session.call("renew($1, $2, $3, $4)", &params).await?;
+    by_item(&rows, held.len(), |row| {
+        number(row, "remaining")?.map(Duration::from_micros).ok_or_else(malformed)
+    })
+}

@@ -1,0 +1,126 @@
+//! Decodes the rows that the SQL functions return.
+
+use std::time::Duration;
+
+use tokio_postgres::Row;
+use tokio_postgres::types::FromSql;
+
+use crate::clock::Instant;
+use crate::types::{ClaimId, Error, ErrorKind, Escaped, FencingToken, Grant, Holder, Mode, Record, Result};
+
+/// The SQL type `reply`, for one request.
+#[derive(Debug)]
+pub(super) enum Reply {
+    Granted(Grant),
+    Queued { ahead: u64, holder: Holder },
+    Busy(Holder),
+    QueueFull(u64),
+    Withdrawn,
+    Released,
+    NotHeld,
+    HeldByOther,
+}
+
+impl Reply {
+    pub(super) fn decode(row: &Row) -> Result<Self> {
+        let required = |name| number(row, name)?.ok_or_else(malformed);
+        Ok(match column(row, "outcome")? {
+            "granted" => Self::Granted(grant(required("token")?, required("remaining")?)),
+            "queued" => Self::Queued { ahead: required("ahead")?, holder: holder(row)? },
+            "busy" => Self::Busy(holder(row)?),
+            "queue full" => Self::QueueFull(required("ahead")?),
+            "withdrawn" => Self::Withdrawn,
+            "released" => Self::Released,
+            "not held" => Self::NotHeld,
+            "held by other" => Self::HeldByOther,
+            _ => return Err(malformed()),
+        })
+    }
+
+    /// The error for a reply that is not a result of the operation.
+    pub(super) fn into_error(self) -> Error {
+        match self {
+            Self::QueueFull(waiters) => Error::queue_full(waiters),
+            Self::Withdrawn => {
+                Error::new(ErrorKind::Rejected, "this claim was withdrawn").advise("use a new claim")
+            }
+            _ => malformed(),
+        }
+    }
+}
+
+/// The message that announces a hand-off.
+#[derive(Debug)]
+pub(super) struct HandOff {
+    pub(super) claim: ClaimId,
+    pub(super) grant: Grant,
+    /// The waiter's last request before the grant.
+    pub(super) attempt: i64,
+}
+
+impl HandOff {
+    pub(super) fn parse(message: &str) -> Option<Self> {
+        let mut words = message.split(' ');
+        Some(Self {
+            claim: ClaimId::parse(words.next()?)?,
+            grant: grant(words.next()?.parse().ok()?, words.next()?.parse().ok()?),
+            attempt: words.next()?.parse().ok()?,
+        })
+    }
+}
+
+/// Identifies a request by the time just before it was sent.
+pub(super) fn attempt(sent: Instant) -> i64 {
+    i64::try_from(sent.after_boot().as_nanos()).unwrap_or(i64::MAX)
+}
+
+pub(super) fn micros(span: Duration) -> i64 {
+    i64::try_from(span.as_micros()).unwrap_or(i64::MAX)
+}
+
+fn grant(token: u64, micros: u64) -> Grant {
+    Grant { token: FencingToken::new(token), ttl: Duration::from_micros(micros), session: 0 }
+}
+
+/// Decodes the rows that have an `item`, each into that one of `count` slots.
+pub(super) fn by_item<T>(
+    rows: &[Row],
+    count: usize,
+    decode: fn(&Row) -> Result<T>,
+) -> Result<Vec<Option<T>>> {
+    let mut items: Vec<_> = (0..count).map(|_| None).collect();
+    for row in rows {
+        let Some(item) = column::<Option<i32>>(row, "item")? else { continue };
+        let slot = usize::try_from(item).ok().and_then(|item| items.get_mut(item));
+        *slot.ok_or_else(malformed)? = Some(decode(row)?);
+    }
+    Ok(items)
+}
+
+pub(super) fn holder(row: &Row) -> Result<Holder> {
+    let record: &[u8] = column(row, "record")?;
+    let id = column::<&[u8]>(row, "claim")?.try_into().ok().map(ClaimId::from_bytes);
+    Ok(Holder {
+        id,
+        mode: Mode::decode(column(row, "mode")?).ok_or_else(malformed)?,
+        token: number(row, "token")?.map(FencingToken::new),
+        remaining: number(row, "remaining")?.map(Duration::from_micros),
+        since_unix_micros: number(row, "since")?,
+        record: id.and_then(|_| Record::decode(record)),
+        foreign: id.is_none().then(|| format!("ShedLock: {}", Escaped(record))),
+    })
+}
+
+pub(super) fn number(row: &Row, name: &str) -> Result<Option<u64>> {
+    column::<Option<i64>>(row, name)?.map(|number| u64::try_from(number).map_err(|_| malformed())).transpose()
+}
+
+pub(super) fn column<'a, T: FromSql<'a>>(row: &'a Row, name: &str) -> Result<T> {
+    row.try_get(name).map_err(|error| malformed().caused_by(error))
+}
+
+/// `Unknown`, because the statement has committed.
+pub(super) fn malformed() -> Error {
+    Error::new(ErrorKind::Unknown, "the server's reply has an unexpected form")
+        .advise("check whether the store's schema was modified")
+}

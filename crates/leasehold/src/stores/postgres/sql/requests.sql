@@ -1,0 +1,119 @@
+-- The writing functions that clients call. Each call must be a transaction of its own, at READ COMMITTED.
+
+-- Locks the name's row, creating it if necessary. If the result has a `shedlock`, the caller must export it.
+CREATE FUNCTION open_lock(lock_name bytea, mirror regclass = NULL) RETURNS lock LANGUAGE plpgsql AS $$
+DECLARE
+  l lock;
+BEGIN
+  LOOP
+    SELECT * INTO l FROM lock WHERE name = lock_name FOR UPDATE;
+    EXIT WHEN FOUND;
+    INSERT INTO lock (name) VALUES (lock_name) ON CONFLICT DO NOTHING;
+  END LOOP;
+  -- Stored, because a client without the option may hand the lock to one that relies on it.
+  IF mirror IS NOT NULL AND l.shedlock IS DISTINCT FROM mirror::text THEN
+    UPDATE lock SET shedlock = mirror::text WHERE name = lock_name RETURNING * INTO l;
+  END IF;
+  IF l.shedlock IS NOT NULL THEN
+    IF NOT import_shedlock(l) THEN l.shedlock := NULL; END IF;
+  END IF;
+  RETURN l;
+END $$;
+
+-- Acquires, releases and revokes. Returns one reply per request, and the hand-offs.
+CREATE FUNCTION submit(requests json, mirror regclass) RETURNS SETOF reply LANGUAGE plpgsql AS $$
+DECLARE
+  r request;
+  l lock;
+  now bigint;
+  replies reply[];
+BEGIN
+  PERFORM set_config('synchronous_commit', 'off', true); -- until any request calls require_flush
+  FOR r IN SELECT * FROM json_populate_recordset(NULL::request, requests) ORDER BY name, item LOOP
+    l := open_lock(r.name, mirror);
+    now := clock();
+    DELETE FROM holder WHERE name = r.name AND expires <= now;
+    IF r.verb = 'release' THEN
+      replies := replies || release_claim(r, now);
+    ELSIF EXISTS (SELECT FROM tombstone WHERE name = r.name AND claim = r.claim) THEN
+      replies := replies || answer(r.item, 'withdrawn');
+    ELSIF r.verb = 'revoke' THEN
+      replies := replies || revoke_grant(r, now);
+    ELSE
+      replies := replies || acquire_claim(r, now);
+    END IF;
+    IF l.shedlock IS NOT NULL THEN PERFORM export_shedlock(l); END IF;
+  END LOOP;
+  -- A request adds at most one lock and one tombstone, and on average visits two of each.
+  IF random() * 64 < cardinality(replies) THEN PERFORM clean_up(128); END IF;
+  RETURN QUERY SELECT * FROM unnest(replies);
+END $$;
+
+-- Extends or confirms holds. An item that is missing from the result is lost.
+CREATE FUNCTION renew(names bytea[], claims bytea[], tokens bigint[], ttls bigint[])
+RETURNS TABLE (item integer, remaining bigint) LANGUAGE plpgsql AS $$
+DECLARE
+  l lock;
+  mirrored lock[] := '{}';
+  taken_by_shedlock bytea[] := '{}';
+  now bigint;
+BEGIN
+  PERFORM require_flush();
+  FOR l IN SELECT * FROM lock WHERE name = ANY (names) ORDER BY name FOR UPDATE LOOP
+    CONTINUE WHEN l.shedlock IS NULL;
+    CONTINUE WHEN NOT import_shedlock(l);
+    mirrored := mirrored || l;
+    taken_by_shedlock := taken_by_shedlock || ARRAY(SELECT name FROM holder WHERE name = l.name AND claim = '');
+  END LOOP;
+  now := clock();
+  -- Grouped, because an UPDATE would answer only one of several items for the same hold.
+  RETURN QUERY
+    WITH wanted AS (
+      SELECT h.ctid AS address, max(r.ttl) AS ttl, array_agg(r.item::integer) AS items
+        FROM unnest(names, claims, tokens, ttls) WITH ORDINALITY r (name, claim, token, ttl, item)
+        JOIN holder h USING (name, claim)
+        WHERE h.name = ANY (names) AND h.name <> ALL (taken_by_shedlock)
+          AND h.token = coalesce(r.token, h.token) AND h.expires > now
+        GROUP BY h.ctid
+    ), renewed AS (
+      UPDATE holder h SET expires = greatest(expires, now + ttl) FROM wanted
+        WHERE h.ctid = address AND h.ctid = ANY (ARRAY(SELECT address FROM wanted)) RETURNING items, expires
+    )
+    SELECT unnest(items) - 1, expires - now FROM renewed;
+  FOREACH l IN ARRAY mirrored LOOP PERFORM export_shedlock(l); END LOOP;
+END $$;
+
+-- Keeps a process's waiters alive and admits those that are no longer blocked. Never adds a waiter.
+-- Each item is granted, queued, or missing from the result.
+CREATE FUNCTION heartbeat(names bytea[], claims bytea[], alive_fors bigint[], sender text, new_attempt bigint)
+RETURNS SETOF reply LANGUAGE plpgsql AS $$
+DECLARE
+  own record;
+  l lock;
+  now bigint;
+  blocker holder;
+BEGIN
+  PERFORM set_config('synchronous_commit', 'off', true); -- until require_flush
+  FOR own IN
+    SELECT name, array_agg(claim) AS claims, array_agg(alive_for) AS alive_fors,
+           array_agg(item::integer - 1) AS items
+      FROM unnest(names, claims, alive_fors) WITH ORDINALITY r (name, claim, alive_for, item)
+      GROUP BY name ORDER BY name
+  LOOP
+    l := open_lock(own.name);
+    now := clock();
+    DELETE FROM holder WHERE name = l.name AND expires <= now;
+    UPDATE waiter w SET alive_until = now + r.alive_for, channel = sender, attempt = new_attempt
+      FROM unnest(own.claims, own.alive_fors) r (claim, alive_for) WHERE w.name = l.name AND w.claim = r.claim;
+    RETURN QUERY SELECT * FROM unnest((admit(l.name, now)).hand_offs);
+    RETURN QUERY SELECT (answer(item, 'granted', h, now)).*
+      FROM unnest(own.claims, own.items) r (claim, item) JOIN holder h USING (claim) WHERE h.name = l.name;
+    IF FOUND THEN PERFORM require_flush(); END IF;
+    blocker := first_to_expire(l.name);
+    RETURN QUERY SELECT (answer(item, 'queued', blocker, now, ahead)).*
+      FROM unnest(own.claims, own.items) r (claim, item)
+      JOIN (SELECT claim, row_number() OVER (ORDER BY place) - 1 AS ahead FROM waiter WHERE name = l.name) w
+        USING (claim);
+    IF l.shedlock IS NOT NULL THEN PERFORM export_shedlock(l); END IF;
+  END LOOP;
+END $$;

@@ -1,0 +1,207 @@
+-- The rules of one lock. The caller has locked its row and deleted its expired holders.
+
+CREATE FUNCTION clock() RETURNS bigint LANGUAGE sql AS $$
+  SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint
+$$;
+
+CREATE FUNCTION seconds(count bigint) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
+  SELECT count * 1000000
+$$;
+
+-- A heartbeat lasts at most 7.5 s. Without the upper bound, a clock set back would keep dead waiters alive.
+CREATE FUNCTION is_alive(alive_until bigint, now bigint) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
+  SELECT alive_until > now AND alive_until <= now + seconds(10)
+$$;
+
+CREATE FUNCTION permits(mode text) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
+  SELECT CASE WHEN mode LIKE 'p%' THEN split_part(substr(mode, 2), '-', 1)::bigint ELSE 0 END
+$$;
+
+-- `held` is the mode of any holder, and `taken` the permits of all.
+CREATE FUNCTION can_join(mode text, held text, taken bigint) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
+  SELECT CASE
+    WHEN held IS NULL THEN true
+    WHEN mode LIKE 'p%' AND held LIKE 'p%' THEN taken + permits(mode) <= split_part(mode, '-', 2)::bigint
+    ELSE mode = 's' AND held = 's'
+  END
+$$;
+
+-- Makes this transaction wait for the disk and for synchronous standbys, whatever the role's setting.
+CREATE FUNCTION require_flush() RETURNS text LANGUAGE sql AS $$
+  SELECT set_config('synchronous_commit', 'on', true)
+$$;
+
+CREATE FUNCTION answer(item integer, outcome text, h holder = NULL, now bigint = NULL, ahead bigint = NULL)
+RETURNS reply LANGUAGE sql IMMUTABLE AS $$
+  SELECT ROW(item, outcome, ahead, h.claim, h.mode, h.token, h.expires - now, h.since, h.record,
+             NULL, NULL)::reply
+$$;
+
+-- The request's ballot if it is acceptable, or else null.
+CREATE FUNCTION accepted_ballot(r request, now bigint) RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN
+  IF r.ballot IS NULL OR r.ballot > now + seconds(3600) THEN RETURN NULL; END IF;
+  RETURN (SELECT r.ballot FROM lock WHERE name = r.name AND r.ballot >
+            coalesce(last_token, greatest((SELECT token_floor FROM cleanup), now - seconds(3600))));
+END $$;
+
+-- Reserves `count` tokens and returns the first. Every grant passes through here.
+CREATE FUNCTION issue_tokens(lock_name bytea, ballot bigint, count bigint, now bigint)
+RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+  last bigint;
+BEGIN
+  PERFORM require_flush();
+  UPDATE lock SET last_token = count - 1 +
+      coalesce(ballot, greatest(coalesce(last_token, (SELECT token_floor FROM cleanup)) + 1, now))
+    WHERE name = lock_name RETURNING last_token INTO STRICT last;
+  IF last >= 1::bigint << 53 THEN
+    RAISE 'the fencing tokens of this lock are used up' USING HINT = 'check the clock of the server';
+  END IF;
+  RETURN last - count + 1;
+END $$;
+
+CREATE FUNCTION grant_to(r request, granted_mode text, now bigint) RETURNS holder LANGUAGE plpgsql AS $$
+DECLARE
+  token bigint := issue_tokens(r.name, accepted_ballot(r, now), r.tokens, now);
+  hold holder := ROW(r.name, r.claim, granted_mode, token, now, now + r.ttl, r.record);
+BEGIN
+  INSERT INTO holder VALUES (hold.*);
+  RETURN hold;
+END $$;
+
+-- The first lease is short, because the waiter may have just died.
+CREATE FUNCTION hand_off(w waiter, now bigint) RETURNS reply LANGUAGE plpgsql AS $$
+DECLARE
+  new_token bigint := issue_tokens(w.name, NULL, w.tokens, now);
+  ttl bigint := least(w.ttl, seconds(30));
+  notice reply;
+BEGIN
+  INSERT INTO holder VALUES (w.name, w.claim, w.mode, new_token, now, now + ttl, w.record);
+  notice.channel := w.channel;
+  notice.message := concat_ws(' ', encode(w.claim, 'hex'), new_token, ttl, w.attempt);
+  RETURN notice;
+END $$;
+
+-- Admits waiters in order, up to the first live one that is incompatible with the holders. A caller that is
+-- not queued comes after all of them. `granted` is the caller's hold, if it was admitted.
+CREATE FUNCTION admit(lock_name bytea, now bigint, caller request = NULL,
+                      OUT hand_offs reply[], OUT granted holder) LANGUAGE plpgsql AS $$
+DECLARE
+  held text;
+  taken bigint;
+  w waiter;
+  is_waiting boolean;
+BEGIN
+  SELECT max(mode COLLATE "C"), coalesce(sum(permits(mode)), 0) INTO held, taken
+    FROM holder WHERE name = lock_name;
+  FOR w IN SELECT * FROM waiter WHERE name = lock_name ORDER BY place LOOP
+    is_waiting := is_alive(w.alive_until, now) OR w.claim IS NOT DISTINCT FROM caller.claim;
+    IF held = 'x' OR is_waiting AND NOT can_join(w.mode, held, taken) THEN RETURN; END IF;
+    DELETE FROM waiter WHERE name = lock_name AND place = w.place;
+    CONTINUE WHEN NOT is_waiting;
+    IF w.claim = caller.claim THEN
+      granted := grant_to(caller, w.mode, now);
+    ELSE
+      hand_offs := array_append(hand_offs, hand_off(w, now));
+    END IF;
+    held := w.mode;
+    taken := taken + permits(w.mode);
+  END LOOP;
+  IF caller.claim IS NOT NULL AND granted.claim IS NULL AND can_join(caller.mode, held, taken) THEN
+    granted := grant_to(caller, caller.mode, now);
+  END IF;
+END $$;
+
+-- The holder that waiters are shown, so that they know when to check again.
+CREATE FUNCTION first_to_expire(lock_name bytea) RETURNS holder LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN (SELECT h FROM holder h WHERE name = lock_name ORDER BY expires LIMIT 1);
+END $$;
+
+-- A resent claim keeps its place. Dead waiters do not count towards the limit.
+CREATE FUNCTION enqueue(r request, now bigint) RETURNS reply LANGUAGE plpgsql AS $$
+DECLARE
+  own_place bigint;
+  ahead bigint;
+BEGIN
+  UPDATE waiter SET alive_until = now + r.alive_for, channel = r.channel, attempt = r.attempt
+    WHERE name = r.name AND claim = r.claim RETURNING place INTO own_place;
+  SELECT count(*) INTO ahead FROM waiter WHERE name = r.name AND (own_place IS NULL OR place < own_place);
+  IF own_place IS NULL THEN
+    IF ahead >= r.queue_limit THEN
+      DELETE FROM waiter WHERE name = r.name AND NOT is_alive(alive_until, now);
+      SELECT count(*) INTO ahead FROM waiter WHERE name = r.name;
+      IF ahead >= r.queue_limit THEN RETURN answer(r.item, 'queue full', ahead => ahead); END IF;
+    END IF;
+    INSERT INTO waiter (name, claim, mode, ttl, tokens, since, alive_until, channel, attempt, record)
+      VALUES (r.name, r.claim, r.mode, r.ttl, r.tokens, now, now + r.alive_for, r.channel, r.attempt,
+              r.record);
+  END IF;
+  RETURN answer(r.item, 'queued', first_to_expire(r.name), now, ahead);
+END $$;
+
+CREATE FUNCTION not_held(r request) RETURNS reply LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM FROM holder WHERE name = r.name LIMIT 1;
+  RETURN answer(r.item, CASE WHEN FOUND THEN 'held by other' ELSE 'not held' END);
+END $$;
+
+CREATE FUNCTION acquire_claim(r request, now bigint) RETURNS reply[] LANGUAGE plpgsql AS $$
+DECLARE
+  hold holder;
+  admitted record;
+BEGIN
+  SELECT * INTO hold FROM holder WHERE name = r.name AND claim = r.claim;
+  IF FOUND THEN
+    -- The first commit may have been interrupted while it waited for a standby.
+    PERFORM require_flush();
+    IF accepted_ballot(r, now) IS NOT NULL THEN
+      hold.token := issue_tokens(r.name, r.ballot, r.tokens, now);
+      UPDATE holder SET token = hold.token WHERE name = r.name AND claim = r.claim;
+    END IF;
+    RETURN ARRAY[answer(r.item, 'granted', hold, now)];
+  END IF;
+  admitted := admit(r.name, now, r);
+  hold := admitted.granted;
+  IF hold.claim IS NOT NULL THEN
+    RETURN admitted.hand_offs || answer(r.item, 'granted', hold, now);
+  ELSIF r.channel IS NOT NULL THEN
+    RETURN admitted.hand_offs || enqueue(r, now);
+  END IF;
+  RETURN admitted.hand_offs || answer(r.item, 'busy', first_to_expire(r.name), now);
+END $$;
+
+CREATE FUNCTION release_claim(r request, now bigint) RETURNS reply[] LANGUAGE plpgsql AS $$
+DECLARE
+  remaining bigint;
+  result reply;
+BEGIN
+  DELETE FROM holder WHERE name = r.name AND claim = r.claim RETURNING expires - now INTO remaining;
+  result := CASE WHEN FOUND THEN answer(r.item, 'released') ELSE not_held(r) END;
+  -- If a crash undoes any other release, the lock merely stays held for the rest of a short lease.
+  IF r.is_suspect OR remaining > seconds(60) THEN PERFORM require_flush(); END IF;
+  IF r.is_suspect THEN
+    INSERT INTO tombstone VALUES (r.name, r.claim, now + seconds(3600))
+      ON CONFLICT (name, claim) DO UPDATE SET expires = excluded.expires;
+  END IF;
+  IF r.is_waiting THEN DELETE FROM waiter WHERE name = r.name AND claim = r.claim; END IF;
+  RETURN (admit(r.name, now)).hand_offs || result;
+END $$;
+
+CREATE FUNCTION revoke_grant(r request, now bigint) RETURNS reply LANGUAGE plpgsql AS $$
+DECLARE
+  hold holder;
+BEGIN
+  PERFORM require_flush();
+  -- Finds a retry after a lost reply.
+  SELECT * INTO hold FROM holder WHERE name = r.name AND claim = r.claim;
+  IF NOT FOUND THEN
+    DELETE FROM holder WHERE name = r.name AND claim = r.victim AND token = coalesce(r.victim_token, token)
+      RETURNING * INTO hold;
+    IF NOT FOUND THEN RETURN not_held(r); END IF;
+    DELETE FROM waiter WHERE name = r.name AND claim = r.claim;
+    hold := grant_to(r, hold.mode, now);
+  END IF;
+  RETURN answer(r.item, 'granted', hold, now);
+END $$;

@@ -1,0 +1,47 @@
+-- Mirrors locks in ShedLock's table. Between import and export, which share a transaction, a lock that
+-- ShedLock holds is an exclusive holder with an empty claim and no token.
+
+-- Locks ShedLock's row. Returns false if the lock cannot have one.
+CREATE FUNCTION import_shedlock(l lock) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  target regclass := to_regclass(l.shedlock);
+  locked_by text;
+  locked_until bigint;
+BEGIN
+  IF target IS NULL OR position('leasehold:' IN l.name) = 1 THEN RETURN false; END IF;
+  BEGIN
+    EXECUTE format($sql$
+      INSERT INTO %s (name, lock_until, locked_at, locked_by) VALUES ($1, 'epoch', 'epoch', '')
+        ON CONFLICT (name) DO UPDATE SET locked_by = '' WHERE false
+    $sql$, target) USING convert_from(l.name, 'UTF8');
+  EXCEPTION WHEN string_data_right_truncation OR character_not_in_repertoire OR untranslatable_character THEN
+    RETURN false; -- ShedLock cannot hold this name either.
+  END;
+  EXECUTE format($sql$
+    SELECT coalesce(locked_by, ''), greatest(0, least(extract(epoch FROM lock_until), 1e11)) * 1000000
+      FROM %s WHERE name = $1
+  $sql$, target) INTO locked_by, locked_until USING convert_from(l.name, 'UTF8');
+  IF locked_until > clock() AND locked_by <> 'leasehold:' || current_schema THEN
+    INSERT INTO holder VALUES (l.name, '', 'x', NULL, NULL, locked_until, convert_to(locked_by, 'UTF8'));
+  END IF;
+  RETURN true;
+END $$;
+
+-- Makes ShedLock's row last as long as the longest lease, unless ShedLock holds it.
+CREATE FUNCTION export_shedlock(l lock) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  first_grant bigint;
+  last_expiry bigint;
+BEGIN
+  DELETE FROM holder WHERE name = l.name AND claim = '';
+  IF FOUND THEN RETURN; END IF;
+  -- The column may round to milliseconds.
+  SELECT min(since), coalesce(max(expires) + 1000, clock() - 1000) INTO first_grant, last_expiry
+    FROM holder WHERE name = l.name;
+  EXECUTE format($sql$
+    UPDATE %s SET locked_by = 'leasehold:' || current_schema,
+        locked_at = coalesce(to_timestamp($2 / 1e6) AT TIME ZONE 'UTC', locked_at),
+        lock_until = to_timestamp($3 / 1e6) AT TIME ZONE 'UTC'
+      WHERE name = $1
+  $sql$, l.shedlock::regclass) USING convert_from(l.name, 'UTF8'), first_grant, last_expiry;
+END $$;

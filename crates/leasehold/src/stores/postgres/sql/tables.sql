@@ -1,0 +1,72 @@
+-- Times and durations are in microseconds. A mode is x (exclusive), s (shared) or p<permits>-<limit>.
+
+-- A transaction locks this row before it changes the name's holders or waiters, and only then reads the
+-- clock. It locks several rows in order of name.
+CREATE TABLE lock (
+  name bytea PRIMARY KEY,
+  last_token bigint, -- null until the first grant
+  shedlock text      -- the ShedLock table that mirrors this lock
+) WITH (fillfactor = 70);
+
+CREATE TABLE holder (
+  name bytea,
+  claim bytea,
+  mode text NOT NULL,
+  token bigint,
+  since bigint,
+  expires bigint NOT NULL,
+  record bytea NOT NULL,
+  PRIMARY KEY (name, claim)
+) WITH (fillfactor = 45); -- room to renew every row within its page
+
+CREATE TABLE waiter (
+  name bytea,
+  place bigint GENERATED ALWAYS AS IDENTITY,
+  claim bytea NOT NULL,
+  mode text NOT NULL,
+  ttl bigint NOT NULL,
+  tokens bigint NOT NULL,
+  since bigint NOT NULL,
+  alive_until bigint NOT NULL,
+  channel text NOT NULL,   -- where its process listens
+  attempt bigint NOT NULL, -- identifies its latest request; a hand-off echoes it
+  record bytea NOT NULL,
+  PRIMARY KEY (name, place),
+  UNIQUE (name, claim)
+) WITH (fillfactor = 45);
+
+-- Claims that were withdrawn while a request may have been in flight.
+CREATE TABLE tombstone (
+  name bytea,
+  claim bytea,
+  expires bigint NOT NULL,
+  PRIMARY KEY (name, claim)
+);
+CREATE INDEX ON tombstone (expires);
+
+CREATE TABLE cleanup (
+  is_only_row boolean PRIMARY KEY CHECK (is_only_row),
+  after_name bytea NOT NULL,  -- where the next step starts
+  token_floor bigint NOT NULL -- the largest token of any deleted lock
+);
+INSERT INTO cleanup VALUES (true, '', 0);
+
+CREATE TYPE request AS (
+  item integer, verb text, name bytea, claim bytea,
+  -- acquire and revoke
+  mode text, ttl bigint, tokens bigint, ballot bigint, record bytea,
+  -- acquire, if the claim queues
+  channel text, attempt bigint, alive_for bigint, queue_limit bigint,
+  -- revoke
+  victim bytea, victim_token bigint,
+  -- release
+  is_suspect boolean, is_waiting boolean
+);
+
+CREATE TYPE reply AS (
+  item integer, outcome text, ahead bigint,
+  -- The caller's hold, or one that blocks it.
+  claim bytea, mode text, token bigint, remaining bigint, since bigint, record bytea,
+  -- Instead of all the above: a hand-off, for the client to announce after the commit.
+  channel text, message text
+);
