@@ -1,5 +1,6 @@
 //! Renews locks.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use tokio_postgres::types::Type;
@@ -9,8 +10,19 @@ use super::session::Session;
 use crate::store::check_ttl;
 use crate::types::{Guarantees, Held, Renewal, Result};
 
-/// One round trip. An item with an invalid TTL fails on its own.
+/// One round trip, unless a claim is repeated: an `UPDATE` would answer only one of its items.
 pub(super) async fn renew(session: &Session, guarantees: &Guarantees, held: &[Held]) -> Vec<Result<Renewal>> {
+    let mut results = Vec::with_capacity(held.len());
+    while results.len() < held.len() {
+        let (rest, mut seen) = (&held[results.len()..], HashSet::new());
+        let distinct = rest.iter().take_while(|held| seen.insert((&held.name, held.id))).count();
+        results.extend(renew_distinct(session, guarantees, &rest[..distinct]).await);
+    }
+    results
+}
+
+/// An item with an invalid TTL fails on its own.
+async fn renew_distinct(session: &Session, guarantees: &Guarantees, held: &[Held]) -> Vec<Result<Renewal>> {
     let check = |held: &Held| held.extend.map_or(Ok(()), |ttl| check_ttl(guarantees, ttl));
     let valid: Vec<_> = held.iter().filter(|held| check(held).is_ok()).collect();
     let mut leases = extend(session, &valid).await.map(Vec::into_iter);

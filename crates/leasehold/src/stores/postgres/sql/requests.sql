@@ -49,7 +49,7 @@ BEGIN
   RETURN QUERY SELECT * FROM unnest(replies);
 END $$;
 
--- Extends or confirms holds. An item that is missing from the result is lost.
+-- Extends or confirms holds, which must be distinct. An item that is missing from the result is lost.
 CREATE FUNCTION renew(names bytea[], claims bytea[], tokens bigint[], ttls bigint[])
 RETURNS TABLE (item integer, remaining bigint) LANGUAGE plpgsql AS $$
 DECLARE
@@ -66,20 +66,11 @@ BEGIN
     taken_by_shedlock := taken_by_shedlock || ARRAY(SELECT name FROM holder WHERE name = l.name AND claim = '');
   END LOOP;
   now := clock();
-  -- Grouped, because an UPDATE would answer only one of several items for the same hold.
-  RETURN QUERY
-    WITH wanted AS (
-      SELECT h.ctid AS address, max(r.ttl) AS ttl, array_agg(r.item::integer) AS items
-        FROM unnest(names, claims, tokens, ttls) WITH ORDINALITY r (name, claim, token, ttl, item)
-        JOIN holder h USING (name, claim)
-        WHERE h.name = ANY (names) AND h.name <> ALL (taken_by_shedlock)
-          AND h.token = coalesce(r.token, h.token) AND h.expires > now
-        GROUP BY h.ctid
-    ), renewed AS (
-      UPDATE holder h SET expires = greatest(expires, now + ttl) FROM wanted
-        WHERE h.ctid = address AND h.ctid = ANY (ARRAY(SELECT address FROM wanted)) RETURNING items, expires
-    )
-    SELECT unnest(items) - 1, expires - now FROM renewed;
+  RETURN QUERY UPDATE holder h SET expires = greatest(h.expires, now + r.ttl)
+    FROM unnest(names, claims, tokens, ttls) WITH ORDINALITY r (name, claim, token, ttl, item)
+    WHERE h.name = ANY (names) AND h.name <> ALL (taken_by_shedlock) AND h.expires > now
+      AND (h.name, h.claim, h.token) = (r.name, r.claim, coalesce(r.token, h.token))
+    RETURNING r.item::integer - 1, h.expires - now;
   FOREACH l IN ARRAY mirrored LOOP PERFORM export_shedlock(l); END LOOP;
 END $$;
 
