@@ -21,6 +21,7 @@ const MIGRATIONS: &[&[&str]] = &[&[
     include_str!("sql/requests.sql"),
     include_str!("sql/list.sql"),
     include_str!("sql/settings.sql"),
+    include_str!("sql/fence.sql"),
 ]];
 
 /// Creating tables takes much longer than a request.
