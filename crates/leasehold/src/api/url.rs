@@ -14,6 +14,8 @@ use crate::stores::consul::{ConsulConfig, ConsulStore};
 #[cfg(feature = "etcd-plain")]
 use crate::stores::etcd::{EtcdConfig, EtcdStore};
 use crate::stores::memory::MemoryStore;
+#[cfg(feature = "postgres-plain")]
+use crate::stores::postgres::{PostgresConfig, PostgresStore};
 use crate::stores::quorum::{NODE_TIMEOUT, NodeSource, Opening, QuorumStore};
 #[cfg(feature = "redis-plain")]
 use crate::stores::redis::{ClusterConfig, ClusterStore, RedisConfig, RedisStore};
@@ -43,6 +45,8 @@ pub(super) enum StoreUrl {
     Consul(Box<ConsulConfig>),
     #[cfg(feature = "etcd-plain")]
     Etcd(Box<EtcdConfig>),
+    #[cfg(feature = "postgres-plain")]
+    Postgres(Box<PostgresConfig>),
 }
 
 impl StoreUrl {
@@ -95,6 +99,12 @@ impl StoreUrl {
             "redis+cluster" | "rediss+cluster" | "valkey+cluster" | "valkeys+cluster" => {
                 Err(not_built_in(scheme))
             }
+            #[cfg(feature = "postgres-plain")]
+            _ if is_postgres(url) => {
+                PostgresConfig::from_url(url).map(|config| Self::Postgres(Box::new(config)))
+            }
+            #[cfg(not(feature = "postgres-plain"))]
+            _ if is_postgres(url) => Err(not_built_in("postgres")),
             other => Err(unknown_store(url, other)),
         }
     }
@@ -124,6 +134,10 @@ impl StoreUrl {
                 Self::Consul(config) => Ok(ConsulStore::connect(*config, runtime).await? as Arc<dyn Store>),
                 #[cfg(feature = "etcd-plain")]
                 Self::Etcd(config) => Ok(EtcdStore::connect(*config, runtime).await? as Arc<dyn Store>),
+                #[cfg(feature = "postgres-plain")]
+                Self::Postgres(config) => {
+                    Ok(PostgresStore::connect(*config, runtime).await? as Arc<dyn Store>)
+                }
             }
         })
     }
@@ -144,6 +158,8 @@ impl StoreUrl {
             Self::Consul(config) => config.location(),
             #[cfg(feature = "etcd-plain")]
             Self::Etcd(config) => config.location(),
+            #[cfg(feature = "postgres-plain")]
+            Self::Postgres(config) => config.location(),
         }
     }
 
@@ -165,7 +181,18 @@ impl StoreUrl {
     }
 }
 
+/// Includes SQLAlchemy's `postgresql+driver://`, but not the host and port `postgres:5432`.
+fn is_postgres(url: &str) -> bool {
+    let url = url.to_ascii_lowercase();
+    let scheme = url.strip_prefix("jdbc:").unwrap_or(&url).split([':', '+']).next();
+    matches!(scheme, Some("postgres" | "postgresql")) && guess_url(&url).is_none()
+}
+
 fn unknown_store(url: &str, scheme: &str) -> Error {
+    if url.split(' ').any(|word| word.starts_with("host=") || word.starts_with("dbname=")) {
+        return Error::invalid("expected a store URL, but found libpq's keyword=value form")
+            .advise("write it as postgres://user@host:5432/database?keyword=value");
+    }
     if let Some(guess) = guess_url(url) {
         return Error::invalid("expected a store URL, but found a host and port")
             .advise(format!("did you mean {guess}?"));
@@ -177,7 +204,7 @@ fn unknown_store(url: &str, scheme: &str) -> Error {
     }
     Error::invalid(format!("no store has the scheme {scheme}:")).advise(
         "supported: redis:, rediss:, valkey:, valkeys:, redis+unix:, redis+sentinel:, redis+cluster:, \
-         etcd:, etcds:, consul:, consuls:, sqlite:, ring:, quorum: and memory:",
+         postgres:, postgresql:, etcd:, etcds:, consul:, consuls:, sqlite:, ring:, quorum: and memory:",
     )
 }
 
@@ -190,6 +217,7 @@ fn guess_url(text: &str) -> Option<String> {
     };
     let scheme = match port.parse::<u16>().ok().filter(|_| is_host)? {
         2379 => "etcd",
+        5432 => "postgres",
         8500 => "consul",
         _ => "redis",
     };
@@ -263,7 +291,13 @@ fn location_of<'a>(scheme: &str, nodes: impl Iterator<Item = &'a StoreUrl>) -> A
     format!("{scheme}:?{}", nodes.join("&")).into()
 }
 
-#[cfg(not(all(feature = "consul", feature = "etcd-plain", feature = "redis-plain", feature = "sqlite")))]
+#[cfg(not(all(
+    feature = "consul",
+    feature = "etcd-plain",
+    feature = "postgres-plain",
+    feature = "redis-plain",
+    feature = "sqlite"
+)))]
 fn not_built_in(scheme: &str) -> Error {
     Error::new(ErrorKind::Unsupported, format!("this build was made without the {scheme}: store"))
 }

@@ -4,8 +4,6 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use url::Url;
-
 use crate::types::{Error, Escaped, Result, stray_advice, stray_character};
 
 /// A string that is never printed.
@@ -82,7 +80,8 @@ impl UrlSyntax {
 
     /// The host and port. The host is normalized, because a ring hashes it and a quorum must not count one
     /// server twice.
-    pub(crate) fn host_of(self, url: &Url, default_port: u16) -> Result<(String, u16)> {
+    #[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain"))]
+    pub(crate) fn host_of(self, url: &url::Url, default_port: u16) -> Result<(String, u16)> {
         let host = match url.host() {
             Some(url::Host::Ipv6(address)) => address.to_string(),
             Some(host) => self.decoded(&host.to_string(), "host")?.to_ascii_lowercase(),
@@ -92,6 +91,7 @@ impl UrlSyntax {
     }
 
     /// Passes each query parameter to `take`, undecoded. Rejects duplicates.
+    #[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain"))]
     pub(crate) fn parameters(
         self,
         query: &str,

@@ -38,7 +38,7 @@
 //!     leaves, it admits waiters up to the first that is incompatible.
 //! 22. Even without a FIFO queue, a writer that waits for readers is not delayed by later ones.
 
-#[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain"))]
+#[cfg(any(feature = "consul", feature = "etcd-plain", feature = "postgres-plain", feature = "redis-plain"))]
 pub(crate) mod address;
 pub(crate) mod breaking;
 #[cfg(feature = "conformance")]
@@ -46,7 +46,7 @@ pub mod conformance;
 pub mod fence;
 pub(crate) mod lease;
 pub(crate) mod note;
-#[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain"))]
+#[cfg(any(feature = "consul", feature = "etcd-plain", feature = "postgres-plain", feature = "redis-plain"))]
 pub(crate) mod tls;
 
 use std::any::Any;
@@ -344,7 +344,13 @@ pub fn check_mode(mode: Mode) -> Result<()> {
     }
 }
 
-#[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain", feature = "sqlite"))]
+#[cfg(any(
+    feature = "consul",
+    feature = "etcd-plain",
+    feature = "postgres-plain",
+    feature = "redis-plain",
+    feature = "sqlite"
+))]
 pub(crate) fn check_record(claim: &Claim) -> Result<()> {
     use crate::types::MAX_RECORD_BYTES;
     if claim.record.len() <= MAX_RECORD_BYTES {

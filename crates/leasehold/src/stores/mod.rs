@@ -12,6 +12,8 @@ pub(crate) mod lazy;
 #[cfg(any(feature = "consul", feature = "etcd-plain"))]
 mod lease_pool;
 pub mod memory;
+#[cfg(feature = "postgres-plain")]
+pub mod postgres;
 pub mod quorum;
 #[cfg(feature = "redis-plain")]
 pub mod redis;

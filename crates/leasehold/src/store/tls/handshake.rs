@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::options::{Fingerprint, Options};
+use super::options::{Fingerprint, Options, Verify};
 use crate::types::{Error, ErrorKind, Result};
 
 /// A TLS client for the servers of one URL.
@@ -31,7 +31,7 @@ use crate::types::{Error, ErrorKind, Result};
 pub(crate) struct Client(TlsConnector);
 
 #[cfg_attr(
-    not(any(feature = "redis-plain", feature = "etcd-plain")),
+    not(any(feature = "redis-plain", feature = "etcd-plain", feature = "postgres-plain")),
     expect(dead_code, reason = "Consul's client makes its own connections")
 )]
 impl Client {
@@ -162,6 +162,7 @@ fn certificates(path: &Path, parameter: &str) -> Result<Vec<CertificateDer<'stat
 #[derive(Debug)]
 struct Verifier {
     trust: Trust,
+    checks_host: bool,
     provider: Arc<CryptoProvider>,
 }
 
@@ -171,12 +172,22 @@ enum Trust {
     Certificates(Arc<WebPkiServerVerifier>, Vec<CertificateDer<'static>>),
     /// Accepts exactly the certificates with these fingerprints, regardless of their contents.
     Fingerprints(Vec<Fingerprint>),
+    /// Accepts every certificate.
+    Anyone,
 }
 
 impl Verifier {
     fn new(options: &Options, provider: Arc<CryptoProvider>) -> Result<Self> {
+        let checks_host = options.verify == Verify::Full;
         if !options.fingerprints.is_empty() {
-            return Ok(Self { trust: Trust::Fingerprints(options.fingerprints.clone()), provider });
+            return Ok(Self {
+                trust: Trust::Fingerprints(options.fingerprints.clone()),
+                checks_host,
+                provider,
+            });
+        }
+        if matches!(options.verify, Verify::Nothing) {
+            return Ok(Self { trust: Trust::Anyone, checks_host, provider });
         }
         let pinned =
             options.ca.as_ref().map(|path| certificates(path, "ca")).transpose()?.unwrap_or_default();
@@ -195,7 +206,7 @@ impl Verifier {
                 None => Error::invalid("this system has no CA certificates")
                     .advise("specify the server's CA with ?ca=FILE"),
             })?;
-        Ok(Self { trust: Trust::Certificates(authorities, pinned), provider })
+        Ok(Self { trust: Trust::Certificates(authorities, pinned), checks_host, provider })
     }
 }
 
@@ -209,6 +220,7 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> std::result::Result<ServerCertVerified, rustls::Error> {
         match &self.trust {
+            Trust::Anyone => Ok(ServerCertVerified::assertion()),
             Trust::Fingerprints(accepted) => {
                 let actual = sha256(&self.provider, end_entity)?;
                 if accepted.contains(&actual) {
@@ -227,6 +239,10 @@ impl ServerCertVerifier for Verifier {
                 match verified {
                     // A self-signed certificate has no issuer to check, and often names another host.
                     Err(error) if pinned.contains(end_entity) && !is_out_of_date(&error) => {
+                        Ok(ServerCertVerified::assertion())
+                    }
+                    // The host name is checked last, so the chain is valid.
+                    Err(error) if !self.checks_host && is_for_another_host(&error) => {
                         Ok(ServerCertVerified::assertion())
                     }
                     verified => verified,
@@ -258,18 +274,33 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
+fn is_for_another_host(error: &rustls::Error) -> bool {
+    use CertificateError::{NotValidForName, NotValidForNameContext};
+    matches!(error, rustls::Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }))
+}
+
 fn is_out_of_date(error: &rustls::Error) -> bool {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     let rustls::Error::InvalidCertificate(error) = error else { return false };
     matches!(error, Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. })
 }
 
+/// The hash of the server's certificate for channel binding, unless its signature algorithm is unusual.
+#[cfg(feature = "postgres-plain")]
+pub(crate) fn server_end_point(stream: &TlsStream<TcpStream>) -> Option<Vec<u8>> {
+    let certificate = stream.get_ref().1.peer_certificates()?.first()?;
+    hash(&*provider().ok()?, super::signature::binding_hash(certificate)?, certificate)
+}
+
 /// Borrows the hash function from a cipher suite; every provider has one with SHA-256.
-fn sha256(provider: &CryptoProvider, data: &[u8]) -> std::result::Result<Fingerprint, rustls::Error> {
+fn hash(provider: &CryptoProvider, algorithm: HashAlgorithm, data: &[u8]) -> Option<Vec<u8>> {
     let hashes = provider.cipher_suites.iter().filter_map(SupportedCipherSuite::tls13);
     let mut hashes = hashes.map(|suite| suite.common.hash_provider);
-    let hash = hashes.find(|hash| hash.algorithm() == HashAlgorithm::SHA256);
-    let digest = hash.and_then(|hash| hash.hash(data).as_ref().try_into().ok());
+    Some(hashes.find(|hash| hash.algorithm() == algorithm)?.hash(data).as_ref().to_vec())
+}
+
+fn sha256(provider: &CryptoProvider, data: &[u8]) -> std::result::Result<Fingerprint, rustls::Error> {
+    let digest = hash(provider, HashAlgorithm::SHA256, data).and_then(|digest| digest.try_into().ok());
     digest.ok_or_else(|| rustls::Error::General("the crypto provider has no SHA-256".into()))
 }
 
@@ -311,7 +342,7 @@ pub(crate) fn failed(error: &(dyn StdError + 'static)) -> Option<Error> {
 }
 
 fn explain(error: &rustls::Error) -> Error {
-    use CertificateError::{NotValidForName, NotValidForNameContext, Other, UnknownIssuer};
+    use CertificateError::{Other, UnknownIssuer};
     let unavailable = |what: &'static str| Error::new(ErrorKind::Unavailable, what);
     match error {
         rustls::Error::InvalidCertificate(UnknownIssuer) => {
@@ -323,10 +354,8 @@ fn explain(error: &rustls::Error) -> Error {
             return unavailable("the server's certificate is not the one that the URL allows")
                 .caused_by(reason.clone());
         }
-        rustls::Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }) => {
-            unavailable("the server's certificate is for another host")
-                .advise("use a name from the certificate, or pin it with ?ca=FILE or ?fingerprint=SHA256")
-        }
+        _ if is_for_another_host(error) => unavailable("the server's certificate is for another host")
+            .advise("use a name from the certificate, or pin it with ?ca=FILE or ?fingerprint=SHA256"),
         _ if is_out_of_date(error) => unavailable("the server's certificate has expired or is not valid yet")
             .advise("renew it, or correct the clock of this machine"),
         rustls::Error::InvalidCertificate(_) => unavailable("the server's certificate cannot be verified")

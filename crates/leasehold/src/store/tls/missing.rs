@@ -29,6 +29,11 @@ impl Client {
     }
 }
 
+#[cfg(feature = "postgres-plain")]
+pub(crate) fn server_end_point(_: &TcpStream) -> Option<Vec<u8>> {
+    None
+}
+
 pub(crate) fn failed(_: &(dyn std::error::Error + 'static)) -> Option<Error> {
     None
 }

@@ -7,6 +7,10 @@ mod client;
 #[path = "missing.rs"]
 mod client;
 mod options;
+#[cfg(all(feature = "tls", feature = "postgres-plain"))]
+mod signature;
 
 pub(crate) use client::*;
 pub(crate) use options::Options;
+#[cfg(feature = "postgres-plain")]
+pub(crate) use options::Verify;

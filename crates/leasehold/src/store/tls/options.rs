@@ -17,6 +17,19 @@ pub(crate) struct Options {
     /// The client certificate; `key` is its private key.
     pub(crate) cert: Option<PathBuf>,
     pub(crate) key: Option<PathBuf>,
+    pub(crate) verify: Verify,
+}
+
+/// What is checked of a certificate that is not pinned by a fingerprint.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(not(feature = "postgres-plain"), expect(dead_code, reason = "only sslmode has weaker levels"))]
+pub(crate) enum Verify {
+    /// The authority, the dates and the host name.
+    #[default]
+    Full,
+    /// The authority and the dates.
+    Authority,
+    Nothing,
 }
 
 impl Options {

@@ -1,0 +1,188 @@
+//! Parsing of PostgreSQL URLs.
+
+mod hosts;
+mod parameters;
+mod ssl;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(super) use self::hosts::Host;
+use self::parameters::{FORM, Parameters};
+pub(super) use self::ssl::Encryption;
+use self::ssl::Ssl;
+use crate::store::address::{Secret, login_variable, non_empty};
+use crate::types::{Error, Result};
+
+/// The default timeout of a request.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The environment variable that supplies the user name if the URL has none. It overrides `PGUSER`.
+pub const USERNAME_VARIABLE: &str = "LEASEHOLD_POSTGRES_USERNAME";
+/// The environment variable that supplies the password if the URL has none. It overrides `PGPASSWORD`.
+pub const PASSWORD_VARIABLE: &str = "LEASEHOLD_POSTGRES_PASSWORD";
+
+const DEFAULT_SCHEMA: &str = "leasehold";
+/// The server silently truncates longer identifiers.
+const MAX_IDENTIFIER_BYTES: usize = 63;
+
+/// A validated PostgreSQL URL. The password never appears in `Debug` output or errors.
+///
+/// ```
+/// use leasehold::stores::postgres::PostgresConfig;
+/// let config = PostgresConfig::from_url("postgres://app:hunter2@a:5432,b:5432/shop?lock_schema=locks")?;
+/// assert!(!format!("{config:?}").contains("hunter2"));
+/// # Ok::<(), leasehold::Error>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct PostgresConfig {
+    pub(super) hosts: Vec<Host>,
+    pub(super) database: String,
+    /// `None` is the user of this process.
+    pub(super) user: Option<String>,
+    password: Option<Secret>,
+    password_file: Option<PathBuf>,
+    pub(super) ssl: Ssl,
+    /// Command-line options for the server process.
+    pub(super) options: Option<String>,
+    pub(super) application_name: String,
+    /// Only lower-case letters, digits and `_`, so it is safe in any kind of SQL quotes.
+    pub(super) schema: String,
+    /// ShedLock's table: one such identifier, or two joined by a dot.
+    pub(super) shedlock: Option<String>,
+    pub(super) timeout: Duration,
+    /// For the first connection. At least `timeout`.
+    pub(super) connect_timeout: Duration,
+}
+
+impl PostgresConfig {
+    /// Parses a URL without any I/O. Files named in it are read when the store connects.
+    ///
+    /// - Scheme: `postgres`, `postgresql`, `postgresql+DRIVER` or `jdbc:postgresql`.
+    /// - Hosts: one or more, separated by commas. The store uses the primary. For a Unix socket, write
+    ///   `?host=/directory`.
+    /// - Path: the database.
+    /// - Parameters: `lock_schema` (default `leasehold`), `timeout` per request (default `2s`), `shedlock`,
+    ///   `password_file`, and most of libpq's, such as `sslmode`.
+    ///
+    /// `docs/stores/postgres-connecting.md` lists all parameters and environment variables.
+    ///
+    /// # Errors
+    /// `Invalid`, naming the incorrect part. `Unsupported` if the URL requires TLS and this build has none.
+    pub fn from_url(text: &str) -> Result<Self> {
+        FORM.read(text, || Self::parse(text, &|name| login_variable(name).and_then(non_empty)))
+    }
+
+    fn parse(text: &str, environment: &dyn Fn(&str) -> Option<String>) -> Result<Self> {
+        let (mut parameters, authority) = Parameters::parse(text)?;
+        let hosts = hosts::parse(authority, &parameters, environment)?;
+        let database = match (parameters.get("dbname"), parameters.get("user")) {
+            (Some(database), _) => database.to_owned(),
+            (None, Some(user)) => {
+                hosts::check_default("PGDATABASE", user, environment).map(|()| user.into())?
+            }
+            (None, None) => return Err(FORM.bad("the URL names no database")),
+        };
+        add_variables(&mut parameters, environment);
+        parameters
+            .one_of("target_session_attrs", &["any", "read-write", "primary", "master", "preferPrimary"])
+            .map_err(|error| error.advise("locks need the primary"))?;
+        let owned = |key| parameters.get(key).map(str::to_owned);
+        if parameters.get("password").is_some() && parameters.get("password_file").is_some() {
+            return Err(FORM.bad("the URL has both a password and a password_file"));
+        }
+        let timeout = match parameters.get("timeout") {
+            Some(text) => FORM.timeout(FORM.duration(text, "timeout")?)?,
+            None => DEFAULT_TIMEOUT,
+        };
+        let connect_seconds = parameters.get("connect_timeout").map_or(Ok(0), str::parse);
+        let connect_seconds =
+            connect_seconds.map_err(|_| FORM.bad("connect_timeout is a number of seconds"))?;
+        let application_name = owned("application_name").or_else(|| owned("fallback_application_name"));
+        Ok(Self {
+            hosts,
+            database,
+            user: owned("user"),
+            password: owned("password").map(Secret::new),
+            password_file: owned("password_file").map(PathBuf::from),
+            ssl: Ssl::parse(&parameters)?,
+            options: owned("options"),
+            application_name: application_name.unwrap_or_else(|| "leasehold".to_owned()),
+            schema: schema(parameters.get("lock_schema").unwrap_or(DEFAULT_SCHEMA))?,
+            shedlock: parameters.get("shedlock").map(shedlock_table).transpose()?,
+            timeout,
+            connect_timeout: timeout.max(Duration::from_secs(connect_seconds)),
+        })
+    }
+
+    /// The store's URL, reduced to what determines where the locks are.
+    pub(crate) fn location(&self) -> Arc<str> {
+        let hosts: Vec<_> = self.hosts.iter().map(Host::to_string).collect();
+        let url = format!("postgres://{}/{}", hosts.join(","), hosts::encoded(&self.database));
+        match self.schema.as_str() {
+            DEFAULT_SCHEMA => url.into(),
+            schema => format!("{url}?lock_schema={schema}").into(),
+        }
+    }
+
+    /// The password from the URL, the file or the environment. Read for each login, because tokens expire.
+    pub(super) fn current_password(
+        &self,
+        environment: impl Fn(&str) -> Option<String>,
+    ) -> Result<Option<Secret>> {
+        let text = match (&self.password, &self.password_file) {
+            (Some(password), _) => return Ok(Some(password.clone())),
+            (None, Some(path)) => {
+                let text = std::fs::read_to_string(path).map_err(|error| {
+                    Error::invalid(format!("password_file {} cannot be read", path.display()))
+                        .caused_by(error)
+                })?;
+                non_empty(text.trim_end_matches(['\r', '\n']).to_owned())
+            }
+            (None, None) => {
+                [PASSWORD_VARIABLE, "PGPASSWORD"].into_iter().filter_map(environment).find_map(non_empty)
+            }
+        };
+        Ok(text.map(Secret::new))
+    }
+}
+
+/// Completes the login and TLS parameters from the environment.
+fn add_variables(parameters: &mut Parameters, environment: &dyn Fn(&str) -> Option<String>) {
+    parameters.or_insert("user", environment(USERNAME_VARIABLE).or_else(|| environment("PGUSER")));
+    parameters.or_insert("channel_binding", environment("PGCHANNELBINDING"));
+    if parameters.get("ssl").is_none() {
+        parameters.or_insert("sslmode", environment("PGSSLMODE"));
+    }
+    if parameters.get("sslmode") == Some("disable") {
+        return;
+    }
+    parameters.or_insert("sslcert", environment("PGSSLCERT"));
+    parameters.or_insert("sslkey", environment("PGSSLKEY"));
+    if parameters.get("ca").is_none() && parameters.get("fingerprint").is_none() {
+        parameters.or_insert("sslrootcert", environment("PGSSLROOTCERT"));
+    }
+}
+
+/// Whether `name` means the same with and without quotes.
+fn is_identifier(name: &str) -> bool {
+    name.len() <= MAX_IDENTIFIER_BYTES
+        && name.starts_with(|c: char| !c.is_ascii_digit())
+        && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_')
+}
+
+fn schema(name: &str) -> Result<String> {
+    if is_identifier(name) && !name.starts_with("pg_") {
+        return Ok(name.to_owned());
+    }
+    Err(FORM.bad("lock_schema takes up to 63 of a-z, 0-9 and _, and cannot begin with a digit or pg_"))
+}
+
+/// ShedLock does not quote the name, so the server folds it to lower case.
+fn shedlock_table(name: &str) -> Result<String> {
+    let name = name.to_ascii_lowercase();
+    if name.splitn(2, '.').all(is_identifier) {
+        return Ok(name);
+    }
+    Err(FORM.bad("shedlock takes TABLE or SCHEMA.TABLE, of letters, digits and _"))
+}

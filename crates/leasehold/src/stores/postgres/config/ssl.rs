@@ -1,0 +1,124 @@
+//! Translates `sslmode` and its relatives into the TLS options of all stores.
+
+use std::path::PathBuf;
+
+use tokio_postgres::config::ChannelBinding;
+
+use super::parameters::{FORM, Parameters};
+use crate::store::tls::{self, Verify};
+use crate::types::{ErrorKind, Result};
+
+const MODES: [&str; 7] = ["disable", "allow", "prefer", "require", "no-verify", "verify-ca", "verify-full"];
+
+/// Whether TCP connections use TLS. Unix sockets never do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Encryption {
+    Off,
+    Optional,
+    Required,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Ssl {
+    pub(crate) encryption: Encryption,
+    /// Starts the handshake without asking the server first.
+    pub(crate) is_direct: bool,
+    pub(crate) channel_binding: ChannelBinding,
+    pub(super) options: tls::Options,
+}
+
+impl Ssl {
+    pub(super) fn parse(parameters: &Parameters) -> Result<Self> {
+        parameters.one_of("gssencmode", &["disable", "prefer"])?;
+        let is_direct = parameters.one_of("sslnegotiation", &["postgres", "direct"])? == Some("direct");
+        let channel_binding = match parameters.one_of("channel_binding", &["disable", "prefer", "require"])? {
+            Some("disable") => ChannelBinding::Disable,
+            Some("require") => ChannelBinding::Require,
+            _ => ChannelBinding::Prefer,
+        };
+        let mode = mode(parameters)?;
+        let options = tls::Options { verify: verification(parameters, mode)?, ..certificates(parameters)? };
+        let needs_tls = is_direct
+            || channel_binding == ChannelBinding::Require
+            || options.verify != Verify::Nothing
+            || options.cert.is_some();
+        let encryption = match mode {
+            Some("disable") if needs_tls => {
+                return Err(FORM.bad("sslmode is disable, but another parameter needs TLS"));
+            }
+            Some("disable") => Encryption::Off,
+            None | Some("allow" | "prefer") if !needs_tls => Encryption::Optional,
+            _ => {
+                options.check(FORM, true, "sslmode")?;
+                Encryption::Required
+            }
+        };
+        Ok(Self { encryption, is_direct, channel_binding, options })
+    }
+
+    /// Returns `None` if TLS is off, or optional and not built in.
+    pub(crate) fn client(&self) -> Result<Option<tls::Client>> {
+        if self.encryption == Encryption::Off {
+            return Ok(None);
+        }
+        match tls::Client::new(&self.options, &[b"postgresql"]) {
+            Err(error)
+                if error.kind() == ErrorKind::Unsupported && self.encryption == Encryption::Optional =>
+            {
+                Ok(None)
+            }
+            client => client.map(Some),
+        }
+    }
+}
+
+/// `ssl` is a boolean for JDBC and Node, and a mode for asyncpg.
+fn mode(parameters: &Parameters) -> Result<Option<&str>> {
+    match (parameters.one_of("sslmode", &MODES)?, parameters.get("ssl")) {
+        (mode, None)
+        | (mode @ Some("require" | "no-verify" | "verify-ca" | "verify-full"), Some("true" | "1"))
+        | (mode @ Some("disable"), Some("false" | "0")) => Ok(mode),
+        (Some(_), Some(_)) => Err(FORM.bad("ssl conflicts with sslmode: remove it")),
+        (None, Some("true" | "1")) => Ok(Some("verify-full")),
+        (None, Some("false" | "0")) => Ok(Some("disable")),
+        (None, Some(_)) => parameters.one_of("ssl", &MODES),
+    }
+}
+
+/// A URL that says whom to trust is always verified.
+fn verification(parameters: &Parameters, mode: Option<&str>) -> Result<Verify> {
+    let is_strict = parameters.one_of("sslaccept", &["strict", "accept_invalid_certs"])? == Some("strict");
+    let (root, ca) = (parameters.get("sslrootcert"), parameters.get("ca"));
+    if is_strict || root == Some("system") || parameters.get("fingerprint").is_some() {
+        return Ok(Verify::Full);
+    }
+    match (mode, root, ca) {
+        // Anyone can get a certificate for some host from a public authority.
+        (Some("verify-ca"), None, None) => Err(FORM.bad("sslmode=verify-ca needs sslrootcert=FILE")),
+        (Some("verify-ca"), ..) | (Some("allow" | "prefer" | "require"), Some(_), _) => Ok(Verify::Authority),
+        (_, None, None) if mode != Some("verify-full") => Ok(Verify::Nothing),
+        _ => Ok(Verify::Full),
+    }
+}
+
+fn certificates(parameters: &Parameters) -> Result<tls::Options> {
+    let (root, ca) = (parameters.get("sslrootcert"), parameters.get("ca"));
+    if root.is_some() && ca.is_some() {
+        return Err(FORM.bad("the URL has both sslrootcert and ca"));
+    }
+    let mut options = tls::Options {
+        ca: root.filter(|root| *root != "system").or(ca).map(PathBuf::from),
+        cert: parameters.get("sslcert").map(PathBuf::from),
+        key: parameters.get("sslkey").map(PathBuf::from),
+        ..tls::Options::default()
+    };
+    if options.cert.is_some() != options.key.is_some() {
+        return Err(FORM
+            .bad("sslcert and sslkey go together: a client certificate and its private key")
+            .advise("the server's authority, which Prisma calls sslcert, belongs in sslrootcert"));
+    }
+    if let Some(fingerprints) = parameters.get("fingerprint") {
+        options.take_parameter(FORM, "fingerprint", fingerprints)?;
+    }
+    Ok(options)
+}

@@ -1,0 +1,176 @@
+//! An open connection and the task that serves it.
+//!
+//! Requests run in that task, not in their callers. The driver stops reading while a reply is not consumed,
+//! so a caller that is no longer polled would block everyone's renewals.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use futures_util::future::{BoxFuture, join3};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, TryStreamExt};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::{oneshot, watch};
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{AsyncMessage, Client, Row, SimpleQueryMessage};
+
+use super::parameter::Parameter;
+use super::session::{self, Driver, Session};
+use crate::clock::task::spawn_boxed;
+use crate::clock::{self, Instant};
+use crate::stores::postgres::error;
+use crate::types::{Error, ErrorKind, Result};
+
+/// What the shared connection reports besides replies.
+#[derive(Debug)]
+pub(crate) enum Event {
+    Notification { payload: String },
+    Disconnected,
+}
+
+/// Sends a request when first polled, and passes the reply to its caller.
+type Request = BoxFuture<'static, ()>;
+
+/// A connection to the primary. Requests are sent in the order of their first poll, even if then cancelled.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    /// Larger for each later connection of the store.
+    pub(crate) generation: u64,
+    location: Arc<str>,
+    client: Arc<Client>,
+    is_pooled: bool,
+    requests: UnboundedSender<Request>,
+    is_closed: watch::Sender<bool>,
+}
+
+impl Connection {
+    /// Serves `session` on the current runtime.
+    pub(super) fn start(
+        session: Session,
+        generation: u64,
+        location: Arc<str>,
+        events: Option<UnboundedSender<Event>>,
+    ) -> Arc<Self> {
+        let Session { client, driver, is_pooled } = session;
+        let (requests, queue) = unbounded_channel();
+        let (is_closed, closing) = watch::channel(false);
+        spawn_boxed(&Handle::current(), serve(driver, is_pooled, queue, closing, events));
+        Arc::new(Self { generation, location, client: Arc::new(client), is_pooled, requests, is_closed })
+    }
+
+    /// Runs one statement as a READ COMMITTED transaction, in one round trip.
+    pub(crate) async fn query(
+        &self,
+        sql: &str,
+        parameters: &[(&(dyn ToSql + Sync), Type)],
+        deadline: Instant,
+    ) -> Result<Vec<Row>> {
+        let mut encoded = Vec::with_capacity(parameters.len());
+        for (value, sql_type) in parameters {
+            encoded.push((Parameter::encode(*value, sql_type)?, sql_type.clone()));
+        }
+        let (client, sql, is_pooled) = (self.client.clone(), sql.to_owned(), self.is_pooled);
+        let work = async move {
+            let rows = async { client.query_typed_raw(&sql, encoded).await?.try_collect::<Vec<_>>().await };
+            if !is_pooled {
+                return rows.await.map_err(error::request_failed);
+            }
+            // The first poll sends all three, in this order. After an error, COMMIT rolls back.
+            let begin = session::begin(deadline);
+            let (begun, rows, committed) =
+                join3(client.batch_execute(&begin), rows, client.batch_execute("COMMIT")).await;
+            // If BEGIN failed, the statement may have committed on its own.
+            begun.map_err(error::interrupted)?;
+            rows.and_then(|rows| committed.map(|()| rows)).map_err(error::request_failed)
+        };
+        self.submit(Box::pin(work), deadline).await
+    }
+
+    /// Runs statements without parameters as one READ COMMITTED transaction, in one round trip.
+    pub(crate) async fn batch(&self, sql: &str, deadline: Instant) -> Result<Vec<SimpleQueryMessage>> {
+        let (client, sql) = (self.client.clone(), sql.to_owned());
+        let work =
+            async move { session::batch(&client, &sql, deadline).await.map_err(error::request_failed) };
+        self.submit(Box::pin(work), deadline).await
+    }
+
+    async fn submit<T: Send + 'static>(
+        &self,
+        work: BoxFuture<'static, Result<T>>,
+        deadline: Instant,
+    ) -> Result<T> {
+        let not_sent = |why| Err(Error::new(ErrorKind::Unavailable, why).on_store(&self.location));
+        if deadline <= clock::now() {
+            return not_sent("the request timed out before it was sent");
+        }
+        let (reply, replied) = oneshot::channel();
+        let is_closed = self.is_closed.clone();
+        let request = Box::pin(async move {
+            // This timer detects a silent server even if the caller is gone.
+            let result = clock::timeout_at(deadline, work).await.unwrap_or_else(|| Err(error::no_reply()));
+            if result.as_ref().is_err_and(error::ends_connection) {
+                is_closed.send_replace(true);
+            }
+            drop(reply.send(result));
+        });
+        if self.is_closed() || self.requests.send(request).is_err() {
+            return not_sent("the connection is closed");
+        }
+        match clock::timeout_at(deadline, replied).await {
+            Some(Ok(result)) => result,
+            Some(Err(_)) => Err(error::connection_lost()),
+            None => {
+                self.close();
+                Err(error::no_reply())
+            }
+        }
+        .map_err(|error| error.on_store(&self.location))
+    }
+
+    /// Closes the socket. Unanswered requests fail with `Unknown`.
+    pub(crate) fn close(&self) {
+        self.is_closed.send_replace(true);
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        *self.is_closed.borrow() || self.requests.is_closed()
+    }
+
+    pub(crate) async fn closed(&self) {
+        self.requests.closed().await;
+    }
+}
+
+/// Runs until the connection fails, is closed, or is dropped and has no request left.
+async fn serve(
+    mut driver: Box<Driver>,
+    is_pooled: bool,
+    mut queue: UnboundedReceiver<Request>,
+    mut closing: watch::Receiver<bool>,
+    events: Option<UnboundedSender<Event>>,
+) {
+    let report = |event| drop(events.as_ref().map(|events| events.send(event)));
+    let mut in_flight = FuturesUnordered::new();
+    loop {
+        // A pooler may reassign the server after a reply, although part of the next request has reached it.
+        let may_send = !is_pooled || in_flight.is_empty();
+        tokio::select! {
+            biased;
+            Ok(()) = closing.changed() => break,
+            Some(request) = queue.recv(), if may_send => in_flight.push(request),
+            Some(()) = in_flight.next() => {}
+            message = poll_fn(|cx| driver.poll_message(cx)) => match message {
+                Some(Ok(AsyncMessage::Notification(message))) => {
+                    report(Event::Notification { payload: message.payload().to_owned() });
+                }
+                Some(Ok(_)) => {}
+                Some(Err(_)) | None => break,
+            },
+        }
+    }
+    drop((queue, driver));
+    report(Event::Disconnected);
+    // Replies that have arrived are still delivered. The other requests fail at once.
+    while in_flight.next().await.is_some() {}
+}

@@ -1,0 +1,129 @@
+//! Logs in, and overrides the role's isolation level and timeouts.
+//!
+//! A direct session is configured once. Behind a pooler, session settings would leak to other clients and
+//! might not apply to the next request, so each transaction has its own.
+
+use std::time::Duration;
+
+use tokio::io::AsyncReadExt;
+use tokio_postgres::config::{SslMode, SslNegotiation};
+use tokio_postgres::{Client, SimpleQueryMessage};
+
+use super::stream::{Negotiated, Stream};
+use crate::clock::{self, Instant};
+use crate::store::address::login_variable;
+use crate::stores::postgres::config::PostgresConfig;
+use crate::stores::postgres::error;
+use crate::types::{Error, ErrorKind, Result};
+
+/// Performs the I/O of a [`Client`] while it is polled.
+pub(super) type Driver = tokio_postgres::Connection<Stream, Stream>;
+
+/// A session on a server that accepts writes.
+pub(super) struct Session {
+    pub(super) client: Client,
+    pub(super) driver: Box<Driver>,
+    pub(super) is_pooled: bool,
+}
+
+impl Session {
+    pub(super) async fn open(config: &PostgresConfig, stream: Stream, deadline: Instant) -> Result<Self> {
+        let (client, driver) =
+            startup(config)?.connect_raw(stream, Negotiated).await.map_err(error::login_failed)?;
+        let mut driver = Box::new(driver);
+        let sql = setup(announced_pid(&client).await.unwrap_or(0), config.timeout);
+        let reply = tokio::select! {
+            biased;
+            reply = batch(&client, &sql, deadline) => reply,
+            Err(error) = &mut driver => Err(error),
+        };
+        let reply = reply.map_err(error::login_failed)?;
+        let row = reply.iter().find_map(|message| match message {
+            SimpleQueryMessage::Row(row) => Some(row),
+            _ => None,
+        });
+        let is = |column: &str| row.is_some_and(|row| matches!(row.try_get(column), Ok(Some("t"))));
+        if is("standby") {
+            return Err(Error::new(ErrorKind::Unavailable, "the server is a read-only standby")
+                .advise("locks need the primary: list every host in the URL"));
+        }
+        if is("read_only") {
+            return Err(Error::new(ErrorKind::Unavailable, "the server is read-only")
+                .advise("default_transaction_read_only is on"));
+        }
+        Ok(Self { client, driver, is_pooled: !is("direct") })
+    }
+}
+
+fn startup(config: &PostgresConfig) -> Result<tokio_postgres::Config> {
+    let mut startup = tokio_postgres::Config::new();
+    // With these two, the driver passes the stream to `Negotiated` without any exchange of its own.
+    startup.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
+    startup.channel_binding(config.ssl.channel_binding);
+    startup.dbname(&config.database).application_name(&config.application_name);
+    if let Some(user) = &config.user {
+        startup.user(user);
+    }
+    if let Some(password) = config.current_password(login_variable)? {
+        startup.password(password.expose());
+    }
+    if let Some(options) = &config.options {
+        startup.options(options);
+    }
+    Ok(startup)
+}
+
+/// The process id that the server announced at login. A pooler invents one.
+///
+/// The driver reveals it only in a cancel request, which is therefore written to memory.
+async fn announced_pid(client: &Client) -> Option<i32> {
+    let (writer, mut request) = tokio::io::duplex(512);
+    client.cancel_token().cancel_query_raw(Stream::plain(writer), Negotiated).await.ok()?;
+    let _length_and_code = request.read_u64().await.ok()?;
+    request.read_i32().await.ok()
+}
+
+/// Asks for the server's role, and configures the session if it is direct.
+fn setup(announced_pid: i32, timeout: Duration) -> String {
+    format!(
+        "SELECT pg_is_in_recovery() AS standby, current_setting('transaction_read_only')::bool AS read_only, \
+           CASE WHEN pg_backend_pid() = {announced_pid} THEN concat(\
+             set_config('default_transaction_isolation', 'read committed', false), \
+             set_config('statement_timeout', '{}', false), \
+             set_config('lock_timeout', '0', false)) <> '' END AS direct",
+        server_timeout_millis(timeout)
+    )
+}
+
+/// The server gives up shortly before the client. The outcome is then known, and blocked sessions do not
+/// accumulate.
+fn server_timeout_millis(timeout: Duration) -> u128 {
+    (timeout.as_millis() * 9 / 10).clamp(1, i32::MAX as u128)
+}
+
+fn transaction_settings(deadline: Instant) -> [String; 4] {
+    let millis = server_timeout_millis(deadline.since(clock::now()));
+    [
+        format!("SET LOCAL statement_timeout = {millis}"),
+        "SET LOCAL lock_timeout = 0".to_owned(),
+        // Frees the rows if the network or the client stops just before the bytes of COMMIT.
+        format!("SET LOCAL idle_in_transaction_session_timeout = {millis}"),
+        "SET TRANSACTION ISOLATION LEVEL READ COMMITTED".to_owned(),
+    ]
+}
+
+/// Starts a transaction behind a pooler.
+pub(super) fn begin(deadline: Instant) -> String {
+    format!("BEGIN; {}", transaction_settings(deadline).join("; "))
+}
+
+/// Runs `sql` in one implicit transaction.
+pub(super) async fn batch(
+    client: &Client,
+    sql: &str,
+    deadline: Instant,
+) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
+    let settings = transaction_settings(deadline);
+    let reply = client.simple_query(&format!("{}; {sql}", settings.join("; "))).await?;
+    Ok(reply.into_iter().skip(settings.len()).collect())
+}

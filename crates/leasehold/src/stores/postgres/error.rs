@@ -1,0 +1,125 @@
+//! Classifies PostgreSQL's errors by whether the request may have taken effect.
+
+use std::error::Error as StdError;
+use std::{fmt, io};
+
+use tokio_postgres::error::{DbError, Severity, SqlState};
+
+use super::config::PASSWORD_VARIABLE;
+use crate::store::tls;
+use crate::types::ErrorKind::{Rejected, Unavailable, Unknown};
+use crate::types::{Error, Escaped};
+
+/// A driver error on one line. The driver's own `Display` omits the reason.
+#[derive(Debug)]
+struct Cause(tokio_postgres::Error);
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.0.as_db_error(), self.0.source()) {
+            (Some(db), _) => write!(f, "{} [{}]", Escaped(db.message().as_bytes()), db.code().code()),
+            (None, Some(reason)) => reason.fmt(f),
+            (None, None) => self.0.fmt(f),
+        }
+    }
+}
+
+impl StdError for Cause {}
+
+/// The code of the server's error, if that caused `error`.
+pub(super) fn sqlstate(error: &Error) -> Option<&SqlState> {
+    error.cause()?.downcast_ref::<Cause>()?.0.code()
+}
+
+/// Whether the connection is useless after this error of a request.
+pub(super) fn ends_connection(error: &Error) -> bool {
+    error.kind() == Unknown || sqlstate(error) == Some(&SqlState::READ_ONLY_SQL_TRANSACTION)
+}
+
+pub(super) fn connection_lost() -> Error {
+    Error::new(Unknown, "the connection was lost before the server replied")
+}
+
+pub(super) fn no_reply() -> Error {
+    Error::new(Unknown, "the server did not reply in time")
+}
+
+pub(super) fn connect_timed_out() -> Error {
+    Error::new(Unavailable, "could not connect in time")
+}
+
+pub(super) fn unreachable(cause: io::Error) -> Error {
+    Error::new(Unavailable, "could not connect").caused_by(cause).advise("is the server running?")
+}
+
+/// The error of a request that may have been committed.
+pub(super) fn interrupted(error: tokio_postgres::Error) -> Error {
+    connection_lost().caused_by(Cause(error))
+}
+
+/// Classifies the error of a request that was sent.
+pub(super) fn request_failed(error: tokio_postgres::Error) -> Error {
+    let Some(db) = error.as_db_error().filter(|db| is_rolled_back(db)) else { return interrupted(error) };
+    match db.code().code() {
+        "25006" => Error::new(Unavailable, "the server has become read-only"),
+        "57014" | "55P03" => Error::new(Unavailable, "the server cancelled the request")
+            .advise("is it overloaded, or has another session locked the tables?"),
+        "53100" => Error::new(Rejected, "the server's disk is full"),
+        "42501" => Error::new(Rejected, "the role lacks a privilege")
+            .advise("`leasehold schema` prints the grants that it needs"),
+        _ if is_temporary(db) => Error::new(Unavailable, "the server cannot serve the request now"),
+        _ => {
+            let rejected = Error::new(Rejected, "the server rejected the request");
+            match db.hint() {
+                Some(hint) => rejected.advise(Escaped(hint.as_bytes()).to_string()),
+                None => rejected,
+            }
+        }
+    }
+    .caused_by(Cause(error))
+}
+
+/// `FATAL` and `PANIC` can follow the commit, and so can a pooler's report of a lost server (class 08).
+fn is_rolled_back(db: &DbError) -> bool {
+    db.parsed_severity() == Some(Severity::Error)
+        && !db.code().code().starts_with("08")
+        && *db.code() != SqlState::T_R_STATEMENT_COMPLETION_UNKNOWN
+}
+
+/// The classes for connections, conflicts, resources, operator intervention and I/O.
+fn is_temporary(db: &DbError) -> bool {
+    matches!(db.code().code().get(..2), Some("08" | "40" | "53" | "57" | "58"))
+}
+
+/// Classifies an error between the TLS handshake and the first request.
+pub(super) fn login_failed(error: tokio_postgres::Error) -> Error {
+    // With TLS 1.3, a client certificate is refused after the handshake.
+    if let Some(error) = tls::failed(&error) {
+        return error;
+    }
+    let refused = || Error::new(Rejected, "the server refused the login");
+    match (error.as_db_error(), error.source()) {
+        (Some(db), _) if *db.code() == SqlState::TOO_MANY_CONNECTIONS => {
+            Error::new(Unavailable, "the server has no free connection")
+                .advise("raise max_connections, or the connection limit of the role")
+        }
+        (Some(db), _) if is_temporary(db) && !is_refused_by_pooler(db) => {
+            Error::new(Unavailable, "the server does not accept connections now")
+        }
+        (Some(_), _) => refused(),
+        (None, Some(reason)) if reason.to_string() == "password missing" => {
+            refused().advise(format!("set {PASSWORD_VARIABLE}, or add ?password_file=FILE"))
+        }
+        (None, Some(reason)) if !reason.is::<io::Error>() => Error::new(Rejected, "could not log in"),
+        (None, _) => Error::new(Unavailable, "the connection failed during the login")
+            .advise("is PostgreSQL listening on this port?"),
+    }
+    .caused_by(Cause(error))
+}
+
+/// PgBouncer has one code for all errors, so only the text identifies the permanent ones.
+fn is_refused_by_pooler(db: &DbError) -> bool {
+    ["authentication failed", "no such database", "no such user", "unsupported startup", "SSL required"]
+        .iter()
+        .any(|text| db.message().contains(text))
+}
