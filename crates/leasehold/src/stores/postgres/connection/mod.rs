@@ -41,7 +41,6 @@ pub(super) struct Connector {
 impl Connector {
     /// Reads the certificates that the URL names. Does not connect.
     pub(super) fn new(config: PostgresConfig, runtime: Handle) -> Result<Arc<Self>> {
-        clock::start()?;
         let location = config.location();
         let tls = config.ssl.client().map_err(|error| error.on_store(&location))?;
         let (events, receiver) = unbounded_channel();
