@@ -1,0 +1,174 @@
+//! Health and configuration checks for `leasehold doctor`. They only read, and need no special rights.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::connection::Connector;
+use super::rows::{column, malformed};
+use crate::clock;
+use crate::types::{Finding, Guarantees, Result, Severity};
+
+const OLDEST_TESTED_VERSION: i32 = 150_000;
+const OLD_SNAPSHOT_MINUTES: i64 = 10;
+const OLD_SNAPSHOT_TRANSACTIONS: i32 = 100_000;
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(100);
+const SAMPLES: usize = 9;
+
+pub(super) async fn diagnose(connector: &Arc<Connector>, guarantees: &Guarantees) -> Vec<Finding> {
+    findings(connector, guarantees).await.unwrap_or_else(|error| {
+        let meaning = "locks cannot be acquired or renewed";
+        vec![Finding::new("reach", Severity::Failure, error.to_string(), meaning)]
+    })
+}
+
+async fn findings(connector: &Arc<Connector>, guarantees: &Guarantees) -> Result<Vec<Finding>> {
+    let deadline = || clock::now().plus(connector.config.timeout);
+    let (connection, schema) = (connector.connection(deadline()).await?, &connector.config.schema);
+    let mut times = [Duration::ZERO; SAMPLES];
+    for time in &mut times {
+        let sent = clock::now();
+        connection.query("SELECT", &[], deadline()).await?;
+        *time = clock::now().since(sent);
+    }
+    times.sort_unstable();
+    let mut findings = vec![
+        Finding::new("reach", Severity::Good, &*connector.location(), "the server responds"),
+        round_trip(times[SAMPLES / 2]),
+        waiting(guarantees),
+    ];
+    let rows = connection.query(include_str!("sql/diagnose.sql"), &[(schema, Type::TEXT)], deadline()).await;
+    match rows.and_then(|rows| check_server(rows.first().ok_or_else(malformed)?)) {
+        Ok(more) => findings.extend(more),
+        Err(error) => {
+            let meaning = "the server's settings could not be checked; locks may still work";
+            findings.push(Finding::new("settings", Severity::Warning, error.to_string(), meaning));
+        }
+    }
+    Ok(findings)
+}
+
+fn check_server(row: &Row) -> Result<Vec<Finding>> {
+    Ok(vec![
+        version(column(row, "version_number")?, column(row, "version")?),
+        role(column(row, "is_read_only")?),
+        fsync(column(row, "fsync")?),
+        synchronous_commit(column(row, "synchronous_commit")?),
+        standbys(column(row, "standbys")?, column(row, "synchronous_standbys")?),
+        rights(column(row, "has_schema")?, column(row, "missing_rights")?),
+        old_snapshots(row)?,
+        autovacuum(column(row, "autovacuum")?),
+    ])
+}
+
+fn round_trip(median: Duration) -> Finding {
+    let severity = if median > SLOW_ROUND_TRIP { Severity::Warning } else { Severity::Good };
+    let meaning = "a grant takes one round trip and one flush to disk; keep TTLs far above that";
+    Finding::new("round trip", severity, format!("{median:.1?}"), meaning)
+}
+
+fn waiting(guarantees: &Guarantees) -> Finding {
+    if guarantees.fifo {
+        let meaning = "waiters are woken at once";
+        return Finding::new("waiting", Severity::Good, "a test notification arrived", meaning);
+    }
+    let meaning = "waiters poll; the usual cause is a pooler in transaction mode, such as PgBouncer: connect \
+                   directly or in session mode";
+    Finding::new("waiting", Severity::Warning, "a test notification did not arrive", meaning)
+}
+
+fn version(number: i32, name: &str) -> Finding {
+    let severity = if number < OLDEST_TESTED_VERSION { Severity::Warning } else { Severity::Good };
+    Finding::new("version", severity, name, "Leasehold is tested with PostgreSQL 15 and 18")
+}
+
+fn role(is_read_only: bool) -> Finding {
+    if is_read_only {
+        let meaning = "locks cannot be acquired or renewed: connect to the primary, and check \
+                       default_transaction_read_only";
+        return Finding::new("role", Severity::Failure, "a standby, or read-only", meaning);
+    }
+    Finding::new("role", Severity::Good, "primary", "it accepts writes")
+}
+
+fn fsync(is_on: bool) -> Finding {
+    if is_on {
+        return Finding::new("fsync", Severity::Good, "on", "held locks survive a power failure");
+    }
+    let meaning = "after a power failure a held lock can be granted again: set fsync = on";
+    Finding::new("fsync", Severity::Warning, "off", meaning)
+}
+
+fn synchronous_commit(value: &str) -> Finding {
+    let (severity, meaning) = match value {
+        "on" | "remote_apply" => (Severity::Good, "commits wait for the disk and for synchronous standbys"),
+        _ => (Severity::Note, "grants and renewals override it with on; your own fenced writes do not"),
+    };
+    Finding::new("synchronous_commit", severity, value, meaning)
+}
+
+fn standbys(connected: i64, synchronous_names: &str) -> Finding {
+    let (severity, meaning) = match (connected, synchronous_names) {
+        (0, "") => (Severity::Note, "locks are unavailable while this server is down"),
+        (0, _) => (Severity::Failure, "grants and renewals time out until a synchronous standby connects"),
+        (_, "") => (
+            Severity::Warning,
+            "replication is asynchronous, so after a failover a held lock can be granted again: set \
+             synchronous_standby_names, or fence your writes",
+        ),
+        _ => (Severity::Good, "held locks survive a failover to a synchronous standby"),
+    };
+    let found = format!("{connected} connected, synchronous_standby_names = '{synchronous_names}'");
+    Finding::new("standbys", severity, found, meaning)
+}
+
+fn rights(has_schema: bool, missing: Option<&str>) -> Finding {
+    if !has_schema {
+        let meaning = "its locks are lost; the next request creates it again if the role may";
+        return Finding::new("rights", Severity::Warning, "the schema was dropped", meaning);
+    }
+    let Some(grants) = missing else {
+        let found = "the role may use the schema, its tables and its functions";
+        return Finding::new("rights", Severity::Good, found, "locks can be acquired and released");
+    };
+    let meaning = format!("requests fail until an administrator runs: {grants}");
+    Finding::new("rights", Severity::Failure, "the role lacks rights in the schema", meaning)
+}
+
+fn old_snapshots(row: &Row) -> Result<Finding> {
+    let owner: &str = column(row, "snapshot_owner")?;
+    let minutes: Option<i64> = column(row, "snapshot_minutes")?;
+    let transactions: i32 = column(row, "snapshot_transactions")?;
+    let found = match minutes {
+        Some(minutes @ OLD_SNAPSHOT_MINUTES..) => format!("{owner} has been open for {minutes} minutes"),
+        _ if transactions >= OLD_SNAPSHOT_TRANSACTIONS => {
+            format!("{owner} is {transactions} transactions old")
+        }
+        _ => {
+            return Ok(Finding::new("old snapshots", Severity::Good, "none seen", "dead rows can be removed"));
+        }
+    };
+    let meaning = "dead rows cannot be removed, so the tables grow and busy locks slow down: end it";
+    Ok(Finding::new("old snapshots", Severity::Warning, found, meaning))
+}
+
+fn autovacuum(is_on: bool) -> Finding {
+    if is_on {
+        return Finding::new("autovacuum", Severity::Good, "on", "the tables stay small");
+    }
+    let meaning = "the tables grow until they are vacuumed: turn on autovacuum and track_counts";
+    Finding::new("autovacuum", Severity::Warning, "off", meaning)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_before_15_get_a_warning() {
+        assert_eq!(version(140_012, "14.12").severity, Severity::Warning);
+        assert_eq!(version(150_000, "15.0").severity, Severity::Good);
+    }
+}

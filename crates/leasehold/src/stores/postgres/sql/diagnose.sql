@@ -1,0 +1,40 @@
+-- The facts that `doctor` judges, in one row. $1 is the name of the store's schema.
+WITH own AS (
+  SELECT oid FROM pg_namespace WHERE nspname = $1
+), missing (privilege) AS (
+  SELECT 'USAGE ON' FROM own WHERE NOT has_schema_privilege(oid, 'USAGE')
+  UNION
+  SELECT verb || ' ON ALL TABLES IN'
+    FROM own JOIN pg_class c ON relnamespace = own.oid, unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) verb
+    WHERE relname IN ('lock', 'holder', 'waiter', 'tombstone', 'cleanup')
+      AND NOT has_table_privilege(c.oid, verb)
+  UNION
+  SELECT 'EXECUTE ON ALL FUNCTIONS IN' FROM own JOIN pg_proc p ON pronamespace = own.oid
+    WHERE NOT has_function_privilege(p.oid, 'EXECUTE')
+), snapshots (owner, since, transactions) AS (
+  -- Never empty, because of this statement. The start of another role's transaction is usually hidden.
+  SELECT 'the transaction of process ' || pid, xact_start, greatest(age(backend_xmin), age(backend_xid))
+    FROM pg_stat_activity
+    WHERE (datname = current_database() OR datname IS NULL)
+      AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
+  UNION ALL
+  SELECT 'prepared transaction ' || transaction, prepared, age(transaction)
+    FROM pg_prepared_xacts WHERE database = current_database()
+  UNION ALL
+  SELECT 'replication slot ' || slot_name, NULL, age(xmin) FROM pg_replication_slots
+)
+SELECT current_setting('server_version') AS version,
+       current_setting('server_version_num')::integer AS version_number,
+       current_setting('transaction_read_only')::boolean AS is_read_only,
+       current_setting('fsync')::boolean AS fsync,
+       current_setting('synchronous_commit') AS synchronous_commit,
+       current_setting('synchronous_standby_names') AS synchronous_standbys,
+       current_setting('autovacuum')::boolean AND current_setting('track_counts')::boolean AS autovacuum,
+       (SELECT count(*) FROM pg_stat_replication) AS standbys,
+       EXISTS (SELECT FROM own) AS has_schema,
+       (SELECT string_agg(format('GRANT %s SCHEMA %I TO %I;', privilege, $1, current_user), ' '
+                          ORDER BY privilege) FROM missing) AS missing_rights,
+       owner AS snapshot_owner,
+       extract(epoch FROM clock_timestamp() - since)::bigint / 60 AS snapshot_minutes,
+       transactions AS snapshot_transactions
+  FROM snapshots WHERE transactions IS NOT NULL ORDER BY transactions DESC, since LIMIT 1
