@@ -68,7 +68,7 @@ impl Shell {
 #[test]
 fn fencing_examples_work_as_documented() {
     let shell = Shell { server: PostgresServer::start(), home: tempfile::tempdir().unwrap() };
-    let [make, under_the_lock, too_late, remove] = blocks()[..] else {
+    let [_, make, under_the_lock, too_late, remove] = blocks()[..] else {
         panic!("unexpected blocks: {:?}", blocks())
     };
     assert_eq!(shell.succeed(make), "CREATE TABLE\nINSERT 0 1");
@@ -87,6 +87,23 @@ fn fencing_examples_work_as_documented() {
     assert_eq!(shell.succeed(remove), "DROP TABLE");
     let tables = "psql -XAt -c \"SELECT count(*) FROM pg_tables WHERE schemaname = 'public'\"";
     assert_eq!(shell.succeed(tables), "0");
+}
+
+#[test]
+fn stale_psql_job_commits_nothing_and_fails() {
+    let shell = Shell { server: PostgresServer::start(), home: tempfile::tempdir().unwrap() };
+    let job = format!("export LEASEHOLD_STORE={}\n{}", shell.server.url(), blocks()[0]);
+    let mut admin = shell.server.session();
+    admin.sql("CREATE TABLE accounts AS SELECT 0 AS due");
+    for isolation in ["read committed", "repeatable read", "serializable"] {
+        admin.sql(&format!("ALTER ROLE tester SET default_transaction_isolation = '{isolation}'"));
+        shell.succeed(&job);
+        shell.succeed(&job);
+        admin.sql(&format!("SELECT leasehold.raise_fence('billing', {})", leasehold::FencingToken::MAX));
+        shell.refused(&job, "is stale");
+        assert_eq!(admin.sql("SELECT due FROM accounts"), "20", "{isolation}");
+        admin.sql("DELETE FROM leasehold.fence; UPDATE accounts SET due = 0");
+    }
 }
 
 #[test]

@@ -2,8 +2,9 @@
 //! write arrives, the database rejects its fencing token. Only the resource can do that; no lock can.
 //!
 //! Run `cargo run --example fenced_write -- --into postgres://user@localhost/database`, which creates and
-//! drops a table, or use `--into redis://127.0.0.1:6379`. Then add `--without-fence`. The lock is in SQLite
-//! unless you name a store: `fenced_write redis://127.0.0.1:6379 --into ...`.
+//! drops a table and leaves the schema `leasehold`, or use `--into redis://127.0.0.1:6379`. Then add
+//! `--without-fence`. The lock is in the same database unless you name a store:
+//! `fenced_write sqlite: --into ...`.
 //!
 //! With the fence, the second holder's report survives. Without it, the late write replaces it.
 
@@ -22,14 +23,15 @@ use rustix::process::{Pid, Signal, kill_process};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
+const LOCK_NAME: &str = "example:report";
 /// Raised to the store's minimum TTL if necessary.
 const LEASE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Parser)]
 struct Args {
-    /// The lock store, such as redis://127.0.0.1:6379 or sqlite:/path/to/file.db
-    #[arg(env = "LEASEHOLD_STORE", hide_env_values = true, default_value = "sqlite:")]
-    store: String,
+    /// The lock store, such as sqlite:/path/to/file.db [default: the database for the report]
+    #[arg(env = "LEASEHOLD_STORE", hide_env_values = true)]
+    store: Option<String>,
     /// The database for the report: postgres://user@host/database or redis://host
     #[arg(long, value_name = "URL", env = "FENCED_WRITE_INTO", hide_env_values = true)]
     into: String,
@@ -39,6 +41,12 @@ struct Args {
     /// Act as the first holder, which gets paused
     #[arg(long, hide = true)]
     first: bool,
+}
+
+impl Args {
+    fn store(&self) -> &str {
+        self.store.as_deref().unwrap_or(&self.into)
+    }
 }
 
 /// Where the report is kept.
@@ -52,7 +60,7 @@ impl Resource {
         if url.starts_with("redis") {
             return Ok(Self::Redis(redis::Key::connect(url)?));
         }
-        if url.starts_with("postgres") || url.contains("host=") {
+        if url.starts_with("postgres") {
             return Ok(Self::Postgres(postgres::Table::connect(url).await?));
         }
         Err("--into takes postgres://user@host/database or redis://host".into())
@@ -91,12 +99,12 @@ impl Resource {
 }
 
 fn report_lock(locks: &Locks) -> Mutex {
-    locks.mutex("example:report").ttl(LEASE.max(locks.guarantees().least_ttl))
+    locks.mutex(LOCK_NAME).ttl(LEASE.max(locks.guarantees().least_ttl))
 }
 
 /// Runs in a child process.
 async fn run_first_holder(args: &Args) -> Outcome {
-    let locks = leasehold::connect(&args.store).await?;
+    let locks = leasehold::connect(args.store()).await?;
     let mut report = Resource::connect(&args.into).await?;
     let guard = report_lock(&locks).lock().await?;
     let token = guard.fencing_token();
@@ -124,7 +132,7 @@ impl FirstHolder {
     fn start(args: &Args) -> Outcome<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         // The URLs may contain passwords, and other users can read a process's arguments.
-        command.env("LEASEHOLD_STORE", &args.store).env("FENCED_WRITE_INTO", &args.into).arg("--first");
+        command.env("LEASEHOLD_STORE", args.store()).env("FENCED_WRITE_INTO", &args.into).arg("--first");
         if args.without_fence {
             command.arg("--without-fence");
         }
@@ -157,7 +165,7 @@ impl Drop for FirstHolder {
 }
 
 async fn demonstrate(args: &Args, report: &mut Resource) -> Outcome<ExitCode> {
-    let locks = leasehold::connect(&args.store).await?;
+    let locks = leasehold::connect(args.store()).await?;
     let mut first = FirstHolder::start(args)?;
     first.relay_line()?;
     first.stop()?;
@@ -185,7 +193,7 @@ async fn main() -> Outcome<ExitCode> {
     if args.first {
         return run_first_holder(&args).await.map(|()| ExitCode::SUCCESS);
     }
-    if args.store == "memory:" {
+    if args.store() == "memory:" {
         return Err("memory: is for one process, and this example starts another".into());
     }
     let mut report = Resource::connect(&args.into).await?;

@@ -1,70 +1,63 @@
-//! The report as a PostgreSQL row, with an extra column for the newest token that wrote it.
+//! The report as an ordinary PostgreSQL row. The transaction that writes it raises the fence first.
 
 use std::error::Error as _;
 
-use leasehold::FencingToken;
-use leasehold::fence::{Refused, SqlFence};
+use leasehold::fence::Refused;
+use leasehold::stores::postgres::fence::{FenceError, PostgresFence};
+use leasehold::{FencingToken, Name};
 use tokio_postgres::{Client, NoTls};
 
-use super::Outcome;
+use super::{LOCK_NAME, Outcome};
 
 const CREATE: &str = "\
-    DROP TABLE IF EXISTS leasehold_example_reports;
-    CREATE TABLE leasehold_example_reports (
-        id INTEGER PRIMARY KEY,
-        body TEXT NOT NULL,
-        lock_token BIGINT NOT NULL DEFAULT 0 -- the newest token that wrote the row
-    );
-    INSERT INTO leasehold_example_reports (id, body) VALUES (1, 'empty')";
+    CREATE TABLE leasehold_example_reports (id INTEGER PRIMARY KEY, body TEXT NOT NULL);
+    INSERT INTO leasehold_example_reports VALUES (1, 'empty')";
+const UPDATE: &str = "UPDATE leasehold_example_reports SET body = $1 WHERE id = 1";
 
-pub(crate) struct Table {
-    client: Client,
-    fence: SqlFence,
-}
+pub(crate) struct Table(Client);
 
 impl Table {
     pub(crate) async fn connect(url: &str) -> Outcome<Self> {
+        // Creates the schema with the fence, even if the lock is in another store.
+        leasehold::connect(url).await?.close().await;
         let (client, connection) = tokio_postgres::connect(url, NoTls).await.map_err(|error| {
             let cause = error.source().map_or_else(String::new, |cause| format!(": {cause}"));
             format!("could not use PostgreSQL: {error}{cause}")
         })?;
         tokio::spawn(connection);
-        let fence = SqlFence::new("leasehold_example_reports", "lock_token")?.with_token_parameter("$2")?;
-        Ok(Self { client, fence })
+        Ok(Self(client))
     }
 
     pub(crate) async fn create(&self) -> Outcome {
-        Ok(self.client.batch_execute(CREATE).await?)
+        self.remove().await?;
+        Ok(self.0.batch_execute(CREATE).await?)
     }
 
-    /// Writes unless a later holder has:
-    /// `UPDATE ... SET body = $1, lock_token = $2 WHERE (id = 1) AND lock_token <= $2`.
-    pub(crate) async fn write(&self, text: &str, token: FencingToken) -> Outcome<Result<(), Refused>> {
-        let update = self.fence.update("body = $1", "id = 1")?;
-        let changed = self.client.execute(&update, &[&text, &i64::from(token)]).await?;
-        let newest = if changed == 0 { self.newest_token().await? } else { None };
-        Ok(SqlFence::admitted(changed, token, newest))
-    }
-
-    /// Reads the row's token, to explain an update that changed nothing.
-    async fn newest_token(&self) -> Outcome<Option<FencingToken>> {
-        let row = self.client.query_opt(&self.fence.select("id = 1")?, &[]).await?;
-        let number = row.map(|row| row.try_get::<_, i64>(0)).transpose()?;
-        Ok(number.map(u64::try_from).transpose()?.map(FencingToken::new))
+    /// Writes unless a later holder has.
+    pub(crate) async fn write(&mut self, text: &str, token: FencingToken) -> Outcome<Result<(), Refused>> {
+        let transaction = self.0.transaction().await?;
+        match PostgresFence::default().raise(&transaction, &Name::new(LOCK_NAME)?, token).await {
+            Err(FenceError::Stale(stale)) => return Ok(Err(stale.into())),
+            raised => raised?,
+        }
+        transaction.execute(UPDATE, &[&text]).await?;
+        transaction.commit().await?;
+        Ok(Ok(()))
     }
 
     pub(crate) async fn write_unfenced(&self, text: &str) -> Outcome {
-        let update = "UPDATE leasehold_example_reports SET body = $1 WHERE id = 1";
-        self.client.execute(update, &[&text]).await?;
+        self.0.execute(UPDATE, &[&text]).await?;
         Ok(())
     }
 
     pub(crate) async fn read(&self) -> Outcome<String> {
         let select = "SELECT body FROM leasehold_example_reports WHERE id = 1";
-        Ok(self.client.query_one(select, &[]).await?.try_get(0)?)
+        Ok(self.0.query_one(select, &[]).await?.try_get(0)?)
     }
 
+    /// Also resets the fence, because the next run may use a store with smaller tokens.
     pub(crate) async fn remove(&self) -> Outcome {
-        Ok(self.client.batch_execute("DROP TABLE leasehold_example_reports").await?)
+        self.0.execute("DELETE FROM leasehold.fence WHERE name = $1", &[&LOCK_NAME.as_bytes()]).await?;
+        Ok(self.0.batch_execute("DROP TABLE IF EXISTS leasehold_example_reports").await?)
     }
 }

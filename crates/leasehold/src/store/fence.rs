@@ -5,7 +5,8 @@
 //! seen and rejects smaller ones. This only works once it has seen the newer token, so a holder sends its
 //! token before *reading* anything that its write depends on, and again with the write.
 //!
-//! [`Fence`] protects a resource in this process, [`SqlFence`] a row in any SQL database.
+//! [`Fence`] protects a resource in this process, [`SqlFence`] a row in any SQL database, and
+//! `stores::postgres::fence` a whole PostgreSQL transaction.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};

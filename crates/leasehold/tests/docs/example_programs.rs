@@ -28,6 +28,7 @@ impl Outcome {
 #[track_caller]
 pub(crate) fn run(example: &str, arguments: &[&str]) -> Outcome {
     let mut command = Command::new(program(example));
+    command.env_remove("LEASEHOLD_STORE");
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0);
     let mut running = Running(command.spawn().unwrap());
     // Drain the pipe so that the example never blocks on it.

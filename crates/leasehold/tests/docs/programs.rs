@@ -185,8 +185,8 @@ fn cron_runs_on_every_host_without_the_lock() {
 }
 
 /// The first holder's late write is rejected with the fence, and wins without it.
-fn rejects_a_late_write(store: &str, into: &str) {
-    let fenced = run("fenced_write", &[store, "--into", into]);
+fn rejects_a_late_write(arguments: &[&str]) {
+    let fenced = run("fenced_write", arguments);
     assert_outcome(&fenced, 0, BY_THE_SECOND);
     let token = |holder: &str| {
         let found = fenced.printed.lines().find_map(|line| {
@@ -199,18 +199,19 @@ fn rejects_a_late_write(store: &str, into: &str) {
     assert!(fenced.printed.contains(&refused), "it does not say: {refused}");
     assert!(fenced.printed.contains("It finds that its lock is Lost."));
 
-    let unfenced = run("fenced_write", &[store, "--into", into, "--without-fence"]);
+    let unfenced = run("fenced_write", &[arguments, &["--without-fence"]].concat());
     assert_outcome(&unfenced, 1, "The report was written by the first holder.");
 }
 
 #[test]
 fn postgresql_rejects_a_late_write() {
     let (server, (_folder, store)) = (PostgresServer::start(), sqlite());
-    rejects_a_late_write(&store, &server.url());
+    rejects_a_late_write(&[&store, "--into", &server.url()]);
+    rejects_a_late_write(&["--into", &server.url()]);
 }
 
 #[test]
 fn redis_rejects_a_late_write() {
     let server = RedisServer::start();
-    rejects_a_late_write(&server.url(), &server.url());
+    rejects_a_late_write(&[&server.url(), "--into", &server.url()]);
 }

@@ -29,7 +29,7 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     // Takes many minutes.
     ("docs/failovers.md", "sh,shown", 1),
     // Run against PostgreSQL by the fencing tests.
-    ("docs/fencing.md", "sh", 4),
+    ("docs/fencing.md", "sh", 5),
     // Installation and builds.
     ("docs/install.md", "sh,shown", 2),
     ("docs/install.md", "toml", 1),
