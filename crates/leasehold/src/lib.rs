@@ -1,4 +1,5 @@
-//! A distributed mutex with leases, fencing tokens and fair queues, on Redis, etcd, Consul or SQLite.
+//! A distributed mutex with leases, fencing tokens and fair queues, on Redis, PostgreSQL, etcd, Consul or
+//! SQLite.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -38,6 +39,7 @@
 //! | Redis or Valkey | `redis://` | exclusion while the server keeps its data; tokens grow regardless |
 //! | ... as a cluster | `redis+cluster://` | the same at each lock's node, even while slots move |
 //! | ... with Sentinel | `redis+sentinel://` | a failover can lose recent grants; holders learn at once |
+//! | PostgreSQL | `postgres://` | exclusion while no commit is lost; fences your own transactions |
 //! | several servers, for load | `ring:?node=URL&node=URL` | that of the node a name is on |
 //! | 3 or more servers | `quorum:` | exclusion and growing tokens while a majority keeps its data |
 //! | etcd | `etcd://a,b,c/prefix` | the same; compatible with `etcdctl lock` |

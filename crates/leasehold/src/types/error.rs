@@ -114,7 +114,7 @@ impl Error {
         Self::new(ErrorKind::Unsupported, "this store has only exclusive locks, no read locks or permits")
             .advise(
                 "the nodes of a quorum cannot count holders or order waiters together: \
-             use etcd, Consul, SQLite, or Redis without a quorum",
+             use PostgreSQL, etcd, Consul, SQLite, or Redis without a quorum",
             )
     }
 

@@ -7,6 +7,7 @@ use leasehold::Guarantees;
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
@@ -66,7 +67,7 @@ fn documented_limits_match_each_store() {
     let nodes: Vec<_> = servers.iter().map(|server| format!("node={}", server.url())).collect();
     let nodes = nodes.join("&");
     let (sentinel, cluster, consul) = (Deployment::start(), Cluster::start(), ConsulAgent::start());
-    let etcd = EtcdServer::start();
+    let (etcd, postgres) = (EtcdServer::start(), PostgresServer::start());
     let stores = [
         ("memory", "memory:".to_owned()),
         ("SQLite", format!("sqlite:{}", folder.path().join("locks.db").display())),
@@ -75,6 +76,7 @@ fn documented_limits_match_each_store() {
         ("Cluster", cluster.url()),
         ("quorum", format!("quorum:?{nodes}")),
         ("ring", format!("ring:?{nodes}")),
+        ("PostgreSQL", postgres.url()),
         ("etcd", etcd.url()),
         ("Consul", consul.url()),
     ];
@@ -89,5 +91,5 @@ fn documented_limits_match_each_store() {
 #[test]
 fn failure_table_covers_every_store() {
     let cells: Vec<_> = rows("## Failures by store").iter().map(|row| row.split(" | ").count()).collect();
-    assert_eq!(cells, [6; 9], "nine stores, six cells each");
+    assert_eq!(cells, [6; 10], "ten stores, six cells each");
 }

@@ -153,18 +153,18 @@ fn features_of(name: &str, selected: &str) -> BTreeSet<String> {
 #[test]
 fn features_select_tls_and_its_provider() {
     let has = |name: &str, selected: &str| !features_of(name, selected).is_empty();
-    for selected in ["redis-plain,sqlite", "etcd-plain", "redis-plain,etcd-plain"] {
+    for selected in ["redis-plain,sqlite", "etcd-plain", "postgres-plain", "redis-plain,etcd-plain"] {
         for name in ["rustls", "aws-lc-sys", "ring"] {
             assert!(!has(name, selected), "{selected} builds {name}");
         }
     }
-    for selected in ["redis-plain,tls-ring", "etcd-plain,tls-ring"] {
+    for selected in ["redis-plain,tls-ring", "etcd-plain,tls-ring", "postgres-plain,tls-ring"] {
         let provider = features_of("rustls", selected);
         // With a single provider built in, an application need not choose one for its process.
         assert!(provider.contains("ring") && !provider.contains("aws_lc_rs"), "{selected}: {provider:?}");
         assert!(has("ring", selected) && !has("aws-lc-sys", selected), "{selected}");
     }
-    for selected in ["redis", "etcd", "consul"] {
+    for selected in ["redis", "postgres", "etcd", "consul"] {
         assert!(has("aws-lc-sys", selected) && !has("ring", selected), "{selected}");
     }
 }
