@@ -1,5 +1,6 @@
 //! Integration tests of the PostgreSQL store.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod fence;
 #[path = "../support/mod.rs"]
 mod support;
