@@ -1,0 +1,64 @@
+//! Removal of unused rows.
+
+use futures_util::future::join_all;
+use leasehold::store::Store;
+use leasehold::{ErrorKind, FencingToken, Held, Renewal};
+use leasehold_chaos::postgres::PostgresServer;
+
+use super::helpers::{TTL, claim, connect, waiter};
+use crate::support::store_calls::{hold, queued, release, renew};
+
+const HOUR: i64 = 3_600_000_000;
+const COUNTS: &str = "SET search_path = leasehold; SELECT (SELECT count(*) FROM lock), \
+    (SELECT count(*) FROM holder), (SELECT count(*) FROM waiter), (SELECT count(*) FROM tombstone)";
+
+fn clean_up(server: &PostgresServer) {
+    // The first step may start in the middle.
+    server.sql("SET search_path = leasehold; SELECT clean_up(1000); SELECT clean_up(1000)");
+}
+
+#[tokio::test]
+async fn requests_remove_what_names_used_once_left_behind() {
+    let server = PostgresServer::builder().own_clock().start();
+    let store = connect(&server.url()).await;
+    let mut lasting = claim("lasting");
+    lasting.ttl = 1000 * TTL;
+    let lasting = hold(&store, &lasting).await;
+    let gone = connect(&server.url()).await;
+    let leave_behind = async |number: u32| {
+        let name = number.to_string();
+        hold(&gone, &claim(&name)).await;
+        queued(&gone, &waiter(&name)).await;
+        gone.release(&Held::unanswered(&claim(&name))).await.unwrap();
+    };
+    join_all((0..200).map(leave_behind)).await;
+    drop(gone);
+    assert_eq!(server.sql(COUNTS), "201|201|200|200");
+    server.set_clock_offset(2 * HOUR);
+    // A full batch always includes a step.
+    let busy = claim("lasting");
+    join_all((0..5 * 64).map(|_| store.acquire(&busy))).await;
+    assert_eq!(server.sql(COUNTS), "1|1|0|0");
+    assert!(matches!(renew(&store, &lasting).await, Renewal::Renewed(_)));
+}
+
+#[tokio::test]
+async fn tokens_grow_after_cleanup_even_if_the_clock_goes_back() {
+    let server = PostgresServer::builder().own_clock().start();
+    let store = connect(&server.url()).await;
+    let (first, withdrawn) = (hold(&store, &claim("a").with_tokens(10)).await, claim("a"));
+    store.release(&Held::unanswered(&withdrawn)).await.unwrap();
+    server.set_clock_offset(HOUR / 2);
+    clean_up(&server);
+    server.set_clock_offset(-HOUR / 2);
+    let mut last = FencingToken::new(first.token.unwrap().get() + 9);
+    for _ in 0..2 {
+        assert_eq!(server.sql(COUNTS), "0|0|0|1");
+        assert_eq!(store.acquire(&withdrawn).await.unwrap_err().kind(), ErrorKind::Rejected);
+        let held = hold(&store, &claim("a").with_ballot(last)).await;
+        assert!(held.token > Some(last), "{held:?} after {last}");
+        last = held.token.unwrap();
+        release(&store, &held).await;
+        clean_up(&server);
+    }
+}

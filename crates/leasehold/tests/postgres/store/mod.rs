@@ -1,0 +1,8 @@
+//! The store's schema, statements and waiters.
+
+mod cleanup;
+mod helpers;
+mod requests;
+mod schema;
+mod shedlock;
+mod waiting;

@@ -1,0 +1,91 @@
+//! Mutual exclusion with ShedLock, played by the statements that it sends with `usingDbTime()`.
+
+use std::sync::Arc;
+
+use leasehold::store::{Mode, Store};
+use leasehold::stores::postgres::PostgresStore;
+use leasehold::{ErrorKind, Renewal};
+use leasehold_chaos::postgres::PostgresServer;
+
+use super::helpers::{TTL, admitted, claim, connect, waiter};
+use crate::support::store_calls::{busy, hold, queued, release, renew};
+
+const NOW: &str = "timezone('utc', CURRENT_TIMESTAMP)";
+
+async fn start() -> (PostgresServer, Arc<PostgresStore>) {
+    let server = PostgresServer::builder().setting("timezone", "Asia/Tokyo").start();
+    server.sql(
+        "CREATE TABLE shedlock (name varchar(64) PRIMARY KEY, lock_until timestamp(3) NOT NULL,
+           locked_at timestamp(3) NOT NULL, locked_by varchar(255) NOT NULL)",
+    );
+    let store = connect(&format!("{}?shedlock=shedlock", server.url())).await;
+    (server, store)
+}
+
+fn java_locks(server: &PostgresServer) -> bool {
+    let until = format!("{NOW} + cast('600000 milliseconds' as interval)");
+    let locked = server.sql(&format!(
+        "INSERT INTO shedlock(name, lock_until, locked_at, locked_by) VALUES('job', {until}, {NOW}, 'java')
+         ON CONFLICT (name) DO UPDATE SET lock_until = {until}, locked_at = {NOW}, locked_by = 'java'
+         WHERE shedlock.name = 'job' AND shedlock.lock_until <= {NOW} RETURNING true"
+    ));
+    locked == "t"
+}
+
+fn java_unlocks(server: &PostgresServer) {
+    server.sql(&format!("UPDATE shedlock SET lock_until = {NOW} WHERE name = 'job' AND locked_by = 'java'"));
+}
+
+#[tokio::test]
+async fn each_side_excludes_the_other() {
+    let (server, store) = start().await;
+    assert!(java_locks(&server));
+    let holder = busy(&store, &claim("job").with_mode(Mode::Shared)).await;
+    assert_eq!((holder.id, holder.foreign.as_deref()), (None, Some("ShedLock: java")));
+    assert!((8 * TTL..11 * TTL).contains(&holder.remaining.unwrap()));
+    let next = waiter("job").with_mode(Mode::Shared);
+    queued(&store, &next).await;
+    java_unlocks(&server);
+    for reader in [admitted(&store, &next).await, hold(&store, &claim("job").with_mode(Mode::Shared)).await] {
+        java_unlocks(&server);
+        assert!(!java_locks(&server));
+        release(&store, &reader).await;
+    }
+    assert!(java_locks(&server));
+}
+
+#[tokio::test]
+async fn row_follows_the_lease_even_through_a_client_without_the_option() {
+    let (server, store) = start().await;
+    let (plain, next) = (connect(&server.url()).await, waiter("job"));
+    let covers_lease = "SELECT extract(epoch FROM lock_until) * 1e6 - expires BETWEEN 0 AND 2000 \
+                        FROM shedlock, leasehold.holder";
+    let first = hold(&plain, &claim("job")).await;
+    queued(&store, &next).await;
+    release(&plain, &first).await;
+    assert_eq!(server.sql(covers_lease), "t", "after a hand-off");
+    let held = admitted(&store, &next).await;
+    assert_eq!(renew(&plain, &held).await, Renewal::Renewed(TTL));
+    assert_eq!(server.sql(covers_lease), "t", "after a renewal");
+
+    server.sql("DELETE FROM shedlock");
+    assert!(java_locks(&server));
+    assert_eq!(renew(&store, &held).await, Renewal::Lost);
+    store.release(&held).await.unwrap();
+    assert!(!java_locks(&server), "ShedLock's lock was released");
+
+    server.sql("DROP TABLE shedlock");
+    assert_eq!(store.acquire(&claim("job")).await.unwrap_err().kind(), ErrorKind::Rejected);
+    hold(&plain, &claim("job")).await;
+}
+
+#[tokio::test]
+async fn names_that_shedlock_cannot_store_are_not_mirrored() {
+    let (server, store) = start().await;
+    for name in [&b"\xff"[..], b"a\0", &[b'x'; 65]] {
+        let held = hold(&store, &claim(name)).await;
+        busy(&store, &claim(name)).await;
+        assert_eq!(renew(&store, &held).await, Renewal::Renewed(TTL));
+    }
+    assert_eq!(server.sql("SELECT count(*) FROM shedlock"), "0");
+}
