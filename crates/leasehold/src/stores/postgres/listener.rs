@@ -121,7 +121,7 @@ impl Listener {
 /// Returns the listening connection, and whether the sender was given the same backend.
 async fn send_probe(session: &Session) -> Result<(Arc<Connection>, bool)> {
     let (connector, channel) = (&session.connector, &session.channel);
-    let sender = connector.dedicated(session.deadline()).await?;
+    let sender = connector.dedicated(clock::now().plus(connector.config.connect_timeout)).await?;
     let listener = connector.connection(session.deadline()).await?;
     listener.batch(&format!("LISTEN {channel}"), session.deadline()).await?;
     let sql = "SELECT pg_notify($1, $2)::text, $1 IN (SELECT pg_listening_channels()) AS is_listening";

@@ -33,7 +33,7 @@ use crate::types::{
     Revoked, Ticket,
 };
 use batch::Batcher;
-pub use config::PostgresConfig;
+pub use config::{DEFAULT_TIMEOUT, PASSWORD_VARIABLE, PostgresConfig, USERNAME_VARIABLE};
 use connection::Connector;
 use listener::Listener;
 use request::Request;

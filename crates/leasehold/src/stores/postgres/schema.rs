@@ -25,7 +25,7 @@ const MIGRATIONS: &[&[&str]] = &[&[
 ]];
 
 /// Creating tables takes much longer than a request.
-const MIN_INSTALL_TIMEOUT: Duration = Duration::from_secs(20);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The SQL that creates or upgrades the store's schema, for use in your own migrations.
 ///
@@ -55,8 +55,8 @@ pub(super) async fn ensure(connection: &Connection, config: &PostgresConfig) -> 
     let (schema, current) = (&config.schema, MIGRATIONS.len());
     let mut found = version(connection, config).await?;
     if found < current {
-        let deadline = clock::now().plus(config.timeout.max(MIN_INSTALL_TIMEOUT));
-        if let Err(error) = connection.query(&schema_sql(config), &[], deadline).await {
+        let deadline = clock::now().plus(INSTALL_TIMEOUT).plus(config.timeout);
+        if let Err(error) = connection.batch(&schema_sql(config), deadline).await {
             return Err(with_missing_rights(error, connection, config).await);
         }
         found = version(connection, config).await?;

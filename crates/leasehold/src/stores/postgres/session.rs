@@ -28,7 +28,7 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) async fn open(connector: Arc<Connector>) -> Result<Self> {
-        let connection = connector.connection(clock::now().plus(connector.config.timeout)).await?;
+        let connection = connector.connection(clock::now().plus(connector.config.connect_timeout)).await?;
         schema::ensure(&connection, &connector.config).await?;
         Ok(Self {
             connector,
