@@ -147,7 +147,12 @@ fn old_snapshots(row: &Row) -> Result<Finding> {
             format!("{owner} is {transactions} transactions old")
         }
         _ => {
-            return Ok(Finding::new("old snapshots", Severity::Good, "none seen", "dead rows can be removed"));
+            return Ok(Finding::new(
+                "old snapshots",
+                Severity::Good,
+                "none seen",
+                "dead rows can be removed",
+            ));
         }
     };
     let meaning = "dead rows cannot be removed, so the tables grow and busy locks slow down: end it";

@@ -29,8 +29,8 @@ use crate::clock;
 use crate::clock::task::{RemoteTask, spawn_on};
 use crate::store::{Store, Woken, check_mode, check_record, check_ttl};
 use crate::types::{
-    Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal, Result,
-    Revoked, Ticket,
+    Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal,
+    Result, Revoked, Ticket,
 };
 use batch::Batcher;
 pub use config::{DEFAULT_TIMEOUT, PASSWORD_VARIABLE, PostgresConfig, USERNAME_VARIABLE};
@@ -101,14 +101,15 @@ impl Store for PostgresStore {
         self.check(claim)?;
         let (waiters, sent) = (&self.session.waiters, clock::read());
         let _active = claim.queue.then(|| waiters.register(claim, sent));
-        let result = match self.batcher.submit(Request::acquire(claim, &self.session.channel, sent.boot)).await {
-            Ok(Reply::Granted(grant)) => Ok(Acquired::Granted(grant)),
-            Ok(Reply::Busy(holder)) => Ok(Acquired::Busy(holder)),
-            Ok(Reply::Queued { ahead, holder }) => {
-                Ok(Acquired::Queued(Ticket::new(claim).with_ahead(ahead).with_holder(Some(holder))))
-            }
-            other => Err(self.failure(other, &claim.name)),
-        };
+        let result =
+            match self.batcher.submit(Request::acquire(claim, &self.session.channel, sent.boot)).await {
+                Ok(Reply::Granted(grant)) => Ok(Acquired::Granted(grant)),
+                Ok(Reply::Busy(holder)) => Ok(Acquired::Busy(holder)),
+                Ok(Reply::Queued { ahead, holder }) => {
+                    Ok(Acquired::Queued(Ticket::new(claim).with_ahead(ahead).with_holder(Some(holder))))
+                }
+                other => Err(self.failure(other, &claim.name)),
+            };
         match &result {
             Ok(Acquired::Queued(ticket)) => waiters.queued(ticket),
             _ => waiters.forget(claim.id),
