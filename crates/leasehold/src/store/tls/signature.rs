@@ -22,7 +22,7 @@ pub(super) fn binding_hash(certificate: &[u8]) -> Option<HashAlgorithm> {
 /// Returns the contents of the first DER element, and what follows it.
 fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
     match der {
-        [_, length @ ..0x80, rest @ ..] | [_, 0x81, length, rest @ ..] => {
+        [_, length @ ..=0x7f, rest @ ..] | [_, 0x81, length, rest @ ..] => {
             rest.split_at_checked((*length).into())
         }
         [_, 0x82, high, low, rest @ ..] => rest.split_at_checked(u16::from_be_bytes([*high, *low]).into()),

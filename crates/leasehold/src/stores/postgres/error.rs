@@ -18,7 +18,7 @@ impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.0.as_db_error(), self.0.source()) {
             (Some(db), _) => write!(f, "{} [{}]", Escaped(db.message().as_bytes()), db.code().code()),
-            (None, Some(reason)) => reason.fmt(f),
+            (None, Some(reason)) => fmt::Display::fmt(reason, f),
             (None, None) => self.0.fmt(f),
         }
     }

@@ -186,7 +186,9 @@ impl Waiters {
     pub(super) fn disconnected(&self) {
         self.has_push.store(false, Ordering::Relaxed);
         let waiters = std::mem::take(&mut *locked(&self.table));
-        waiters.values().for_each(|waiter| waiter.wake.notify_one());
+        for waiter in waiters.values() {
+            waiter.wake.notify_one();
+        }
     }
 
     pub(super) fn next_heartbeat(&self) -> Instant {

@@ -136,10 +136,6 @@ impl Connection {
     pub(crate) fn is_closed(&self) -> bool {
         *self.is_closed.borrow() || self.requests.is_closed()
     }
-
-    pub(crate) async fn closed(&self) {
-        self.requests.closed().await;
-    }
 }
 
 /// Runs until the connection fails, is closed, or is dropped and has no request left.
