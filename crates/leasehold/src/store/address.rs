@@ -4,6 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use url::Url;
+
 use crate::types::{Error, Escaped, Result, stray_advice, stray_character};
 
 /// A string that is never printed.
@@ -80,8 +82,7 @@ impl UrlSyntax {
 
     /// The host and port. The host is normalized, because a ring hashes it and a quorum must not count one
     /// server twice.
-    #[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain"))]
-    pub(crate) fn host_of(self, url: &url::Url, default_port: u16) -> Result<(String, u16)> {
+    pub(crate) fn host_of(self, url: &Url, default_port: u16) -> Result<(String, u16)> {
         let host = match url.host() {
             Some(url::Host::Ipv6(address)) => address.to_string(),
             Some(host) => self.decoded(&host.to_string(), "host")?.to_ascii_lowercase(),
@@ -91,7 +92,6 @@ impl UrlSyntax {
     }
 
     /// Passes each query parameter to `take`, undecoded. Rejects duplicates.
-    #[cfg(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain"))]
     pub(crate) fn parameters(
         self,
         query: &str,

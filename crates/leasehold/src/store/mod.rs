@@ -39,6 +39,10 @@
 //! 22. Even without a FIFO queue, a writer that waits for readers is not delayed by later ones.
 
 #[cfg(any(feature = "consul", feature = "etcd-plain", feature = "postgres-plain", feature = "redis-plain"))]
+#[cfg_attr(
+    not(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain")),
+    expect(dead_code, reason = "PostgreSQL has its own syntax for hosts and parameters")
+)]
 pub(crate) mod address;
 pub(crate) mod breaking;
 #[cfg(feature = "conformance")]

@@ -7,7 +7,7 @@ use super::parameters::{FORM, Parameters};
 use crate::types::{Error, Result};
 
 const DEFAULT_PORT: u16 = 5432;
-const DEFAULT_DIRECTORY: &str = if cfg!(target_os = "linux") { "/var/run/postgresql" } else { "/tmp" };
+const DEFAULT_DIRECTORY: &str = "/var/run/postgresql";
 /// Between the directory and the port in the path of a socket.
 const SOCKET_INFIX: &str = "/.s.PGSQL.";
 
