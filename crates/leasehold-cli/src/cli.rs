@@ -16,6 +16,7 @@ use crate::commands::hold::HoldArgs;
 use crate::commands::ls::LsArgs;
 use crate::commands::once::OnceCommand;
 use crate::commands::run::args::RunArgs;
+use crate::commands::schema;
 use crate::commands::show::ShowArgs;
 use crate::commands::top::TopArgs;
 use crate::commands::wait::WaitArgs;
@@ -23,13 +24,14 @@ use crate::commands::watch::WatchArgs;
 
 /// Runs commands under a distributed lock, and shows who holds what.
 ///
-/// Locks live in a store: Redis or Valkey, etcd, Consul, or a local file that needs no server. A lock is a
-/// lease that is renewed while it is held. Each holder gets a fencing token, a number larger than that of any
-/// earlier holder.
+/// Locks live in a store: Redis or Valkey, PostgreSQL, etcd, Consul, or a local file that needs no server. A
+/// lock is a lease that is renewed while it is held. Each holder gets a fencing token, a number larger than
+/// that of any earlier holder.
 #[derive(Debug, Parser)]
 #[command(name = "leasehold", version, after_help = HELP, max_term_width = 100)]
 pub(crate) struct Cli {
-    /// The store: redis://host:6379, etcd://host:2379, consul://host:8500, sqlite:/path/to/file and others
+    /// The store: redis://host:6379, postgres://user@host/database, etcd://host:2379, consul://host:8500,
+    /// sqlite:/path/to/file and others
     ///
     /// Defaults to LEASEHOLD_STORE, then to the configuration file, then to this user's embedded store. Keep
     /// passwords in the variable or the file, because all local users can read a command line.
@@ -108,6 +110,9 @@ pub(crate) enum Command {
     Check(CheckArgs),
     /// Checks whether the store is suitable for locks, and explains each finding
     Doctor(DoctorArgs),
+    /// Prints the SQL that creates or upgrades the schema of a PostgreSQL store
+    #[command(after_help = schema::HELP)]
+    Schema,
     /// Lists or clears the records of `run --once-per`
     #[command(
         subcommand,

@@ -52,8 +52,10 @@ fn dispatch(
     starter: Option<i32>,
 ) -> Result<ExitStatus, Failure> {
     let store = cli.store.as_deref().unwrap_or(DEFAULT_STORE);
-    let uses_store =
-        !matches!(cli.command, Command::Config(_) | Command::Completions { .. } | Command::Man { .. });
+    let uses_store = !matches!(
+        cli.command,
+        Command::Config(_) | Command::Schema | Command::Completions { .. } | Command::Man { .. }
+    );
     if cli.local_store == LocalStore::Deny
         && uses_store
         && let Some(why) = local_store_error(cli.store.as_deref())
@@ -80,6 +82,7 @@ fn dispatch(
             let (written, code) = block_on(commands::break_lock::run(store, &args))??;
             finish(written, code)
         }
+        Command::Schema => finish(print(&commands::schema::sql(cli.store.as_deref())?), 0),
         Command::Config(args) => commands::config::run(&args, cli.config.as_deref(), settings),
         Command::Completions { shell } => finish(commands::generate::completions(shell), 0),
         Command::Man { directory } => finish(commands::generate::man(directory.as_deref()), 0),

@@ -12,6 +12,7 @@ pub(crate) mod hold;
 pub(crate) mod ls;
 pub(crate) mod once;
 pub(crate) mod run;
+pub(crate) mod schema;
 pub(crate) mod show;
 pub(crate) mod top;
 pub(crate) mod wait;

@@ -23,19 +23,28 @@ fn has_password(url: &str) -> bool {
     // Node URLs are query parameters, so each level of nesting may add a layer of percent-encoding.
     let mut plain = url.to_owned();
     for _ in 0..3 {
-        for (code, byte) in
-            [("%25", "%"), ("%3A", ":"), ("%3a", ":"), ("%2F", "/"), ("%2f", "/"), ("%40", "@")]
-        {
+        for (code, byte) in [
+            ("%25", "%"),
+            ("%3A", ":"),
+            ("%3a", ":"),
+            ("%2F", "/"),
+            ("%2f", "/"),
+            ("%40", "@"),
+            ("%3D", "="),
+            ("%3d", "="),
+        ] {
             plain = plain.replace(code, byte);
         }
     }
-    [url, &plain].into_iter().any(|url| {
-        url.split("://").skip(1).any(|rest| {
-            let authority = rest.split(['/', '?', '#', '&']).next().unwrap_or_default();
-            let login = authority.rsplit_once('@').map_or("", |(login, _)| login);
-            login.split_once(':').is_some_and(|(_, password)| !password.is_empty())
+    let is_parameter = plain.split("password=").skip(1).any(|value| value.starts_with(|c| c != '&'));
+    is_parameter
+        || [url, &plain].into_iter().any(|url| {
+            url.split("://").skip(1).any(|rest| {
+                let authority = rest.split(['/', '?', '#', '&']).next().unwrap_or_default();
+                let login = authority.rsplit_once('@').map_or("", |(login, _)| login);
+                login.split_once(':').is_some_and(|(_, password)| !password.is_empty())
+            })
         })
-    })
 }
 
 #[cfg(test)]
@@ -48,6 +57,8 @@ mod tests {
             "redis://:p@h",
             "redis://u:p@h:1/2",
             "consul://:token@h",
+            "jdbc:postgresql://h/d?password=p",
+            "ring:?node=postgres://h/d%3Fpassword%3Dp",
             "etcd://u:p%2F@a,b/x",
             "quorum:?node=redis://a&node=redis://u:p@b",
             "quorum:?node=redis%3A%2F%2Fu%3Ap%40b",
@@ -61,6 +72,7 @@ mod tests {
             "redis://u:@h",
             "sqlite:/a@b:c",
             "etcd://a:1,b:2/x@y",
+            "postgres://h/d?password=&password_file=f",
             "memory:",
         ] {
             assert!(!has_password(url), "{url}");

@@ -3,6 +3,7 @@
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 
 use crate::common::{TestEnv, eventually, parse_json, text};
@@ -121,6 +122,12 @@ fn every_command_works_on_redis() {
 fn every_command_works_on_a_cluster() {
     let cluster = Cluster::start();
     every_command(&TestEnv::with_store(cluster.url()));
+}
+
+#[test]
+fn every_command_works_on_postgres() {
+    let server = PostgresServer::start();
+    every_command(&TestEnv::with_store(server.url()));
 }
 
 #[test]

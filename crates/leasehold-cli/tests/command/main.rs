@@ -26,6 +26,7 @@ mod nested;
 mod once;
 mod otlp;
 mod pipes;
+mod postgres;
 mod readme;
 mod run;
 mod schedules;

@@ -6,6 +6,7 @@ use leasehold::Mode;
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::{ConsulAgent, ConsulLock};
 use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::Signal;
@@ -182,6 +183,12 @@ fn writer_on_a_changing_ring_is_not_listed_as_a_reader() {
     output(&TestEnv::with_store(old.clone()), 0, "acquire x --ttl 5m --shared");
     let ring = TestEnv::with_store(format!("ring:?removing={old}&adding={new}"));
     assert_shows(&output(&ring, 0, "ls"), &["x 2 claims"]);
+}
+
+#[test]
+fn every_mode_works_on_postgres() {
+    let server = PostgresServer::start();
+    every_mode(&TestEnv::with_store(server.url()));
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::process::{Child, ChildStdout};
 
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -108,6 +109,12 @@ fn check_lifecycle(env: &TestEnv, has_queue: bool) {
 #[test]
 fn watch_reports_the_lifecycle_on_sqlite() {
     check_lifecycle(&TestEnv::new(), true);
+}
+
+#[test]
+fn watch_reports_the_lifecycle_on_postgres() {
+    let server = PostgresServer::start();
+    check_lifecycle(&TestEnv::with_store(server.url()), true);
 }
 
 #[test]

@@ -18,6 +18,7 @@ use crate::types::{Error, ErrorKind, Escaped, Fencing, Finding, Result, Severity
 /// | `redis://[user:password@]host[:port][/database]`, `rediss://` (TLS), `redis+unix:///path` | Redis or Valkey, one server |
 /// | `redis+sentinel://[user:password@]host[:port],host../master[/database]`, `rediss+sentinel://` (TLS) | Redis or Valkey, the master that sentinels name |
 /// | `redis+cluster://[user:password@]host[:port][,host[:port]...]`, `rediss+cluster://` (TLS) | Redis or Valkey, a cluster |
+/// | `postgres://[user:password@]host[:port][,host[:port]...]/database`, `postgresql://` | PostgreSQL: see `docs/stores/postgres-connecting.md` |
 /// | `consul://[:token@]host[:port][/prefix]`, `consuls://` (TLS) | Consul, through one of its agents |
 /// | `etcd://[user:password@]host[:port][,host[:port]...][/prefix]`, `etcds://` (TLS) | etcd |
 /// | `sqlite:/path/to/file.db`, `sqlite:~/file.db`, `sqlite:` (a file in the home directory) | embedded, for the processes of one machine |
@@ -132,6 +133,14 @@ impl Connector {
     /// `Invalid` for a malformed URL, or one that [`absolute`](Self::absolute) rejects.
     pub fn location(&self) -> Result<Arc<str>> {
         Ok(self.parsed()?.location())
+    }
+
+    /// The SQL that creates or upgrades the schema of a PostgreSQL store. Does not connect.
+    ///
+    /// # Errors
+    /// `Invalid` if the URL is malformed or names another kind of store.
+    pub fn schema_sql(&self) -> Result<String> {
+        self.parsed()?.schema_sql()
     }
 
     fn parsed(&self) -> Result<StoreUrl> {

@@ -163,6 +163,17 @@ impl StoreUrl {
         }
     }
 
+    pub(super) fn schema_sql(&self) -> Result<String> {
+        match self {
+            #[cfg(feature = "postgres-plain")]
+            Self::Postgres(config) => Ok(crate::stores::postgres::schema_sql(config)),
+            _ => {
+                Err(Error::invalid("only a postgres:// store has a schema to print")
+                    .on_store(&self.location()))
+            }
+        }
+    }
+
     /// The first relative path in the URL.
     pub(super) fn relative(&self) -> Option<&str> {
         match self {

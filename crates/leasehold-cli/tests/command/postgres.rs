@@ -1,0 +1,65 @@
+//! What only PostgreSQL has: `schema`, and libpq's environment variables.
+
+use leasehold_chaos::postgres::PostgresServer;
+
+use crate::common::{TestEnv, text};
+
+#[test]
+fn printed_schema_serves_a_role_that_cannot_create_it() {
+    let mut server = PostgresServer::start();
+    let env = TestEnv::with_store(format!("{}?lock_schema=locks", server.url_as("app")));
+    server.sql("CREATE ROLE app LOGIN");
+    assert!(env.expect("$L run x -- true", 125, "").contains("leasehold schema"));
+    let sql = env.exits(0, ["schema"]).stdout;
+    server.sql(text(&sql));
+    for grant in text(&sql).lines().filter_map(|line| line.strip_prefix("--   GRANT")) {
+        server.sql(&format!("GRANT{}", grant.replace("the_role", "app")));
+    }
+    env.expect("$L run x -- echo ran", 0, "ran\n");
+    server.stop();
+    assert_eq!(env.exits(0, ["schema"]).stdout, sql);
+}
+
+#[test]
+fn schema_needs_no_store_but_rejects_another_kind() {
+    let env = TestEnv::new();
+    let script =
+        "unset LEASEHOLD_STORE; $L --local-store deny schema | grep -c 'CREATE SCHEMA \"leasehold\"'";
+    env.expect(script, 0, "1\n");
+    assert!(env.expect("$L schema", 64, "").contains("only a postgres:// store"));
+}
+
+#[test]
+fn login_and_tls_default_to_the_environment() {
+    let server = PostgresServer::builder().hba("host all all 127.0.0.1/32 password").start();
+    server.sql("CREATE ROLE app LOGIN SUPERUSER PASSWORD 's3cret'");
+    let env = TestEnv::with_store(server.url_as(""));
+    for (variables, code, part) in [
+        ("", 0, ""),
+        ("PGHOST=$PWD PGDATABASE=other", 0, ""),
+        ("PGUSER=other LEASEHOLD_POSTGRES_USERNAME=app", 0, ""),
+        ("PGPASSWORD=wrong LEASEHOLD_POSTGRES_PASSWORD=$'s3cret\\r\\n'", 0, ""),
+        ("PGPASSWORD=s3cret2", 125, "password authentication failed"),
+        ("PGPASSWORD=", 125, "set LEASEHOLD_POSTGRES_PASSWORD"),
+        ("PGSSLMODE=require", 125, "does not offer TLS"),
+        ("PGCHANNELBINDING=require", 125, "does not offer TLS"),
+        ("PGSSLROOTCERT=missing.pem", 64, "missing.pem cannot be read"),
+    ] {
+        let errors =
+            env.expect(&format!("PGUSER=app PGPASSWORD=s3cret {variables} $L run x -- true"), code, "");
+        assert!(errors.contains(part) && !errors.contains("s3cret"), "{variables}: {errors}");
+    }
+}
+
+#[test]
+fn configured_url_is_validated_and_shown_without_its_password() {
+    let env = TestEnv::with_store("postgres://app@?password=s3cret".into());
+    for variable in ["PGHOST", "PGPORT", "PGDATABASE"] {
+        let errors = env.expect(&format!("{variable}=1 $L config show"), 64, "");
+        assert!(errors.contains(&format!("{variable} is set")), "{errors}");
+    }
+    let script = "unset LEASEHOLD_STORE; echo 'store = \"jdbc:postgresql://db:1/shop?password=s3cret\"' > c; \
+                  chmod 644 c; $L --config c config show | grep -o 'postgres[^ ]*'";
+    let errors = env.expect(script, 0, "postgres://db:1/shop\n");
+    assert!(errors.contains("world-readable") && !errors.contains("s3cret"), "{errors}");
+}
