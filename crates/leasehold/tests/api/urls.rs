@@ -3,7 +3,7 @@
 use fastrand::Rng;
 use leasehold::{Connector, ErrorKind};
 
-const SCHEMES: [&str; 11] = [
+const SCHEMES: [&str; 13] = [
     "redis",
     "rediss",
     "valkey",
@@ -11,6 +11,8 @@ const SCHEMES: [&str; 11] = [
     "redis+sentinel",
     "rediss+sentinel",
     "redis+cluster",
+    "postgres",
+    "jdbc:postgresql",
     "etcd",
     "etcds",
     "consul",
@@ -170,6 +172,7 @@ fn invisible_character_is_named_instead_of_trimmed() {
         "redis+unix:///s",
         "redis+sentinel://h/m",
         "redis+cluster://h",
+        "postgres://h/app",
         "etcd://h/app",
         "consul://h/app",
         "redis://h?prefix=app",
