@@ -95,7 +95,7 @@ impl PostgresConfig {
             Some(text) => FORM.timeout(FORM.duration(text, "timeout")?)?,
             None => DEFAULT_TIMEOUT,
         };
-        let connect_seconds = parameters.get("connect_timeout").map_or(Ok(0), str::parse);
+        let connect_seconds = parameters.get("connect_timeout").map_or(Ok(0_u32), str::parse);
         let connect_seconds =
             connect_seconds.map_err(|_| FORM.bad("connect_timeout is a number of seconds"))?;
         let application_name = owned("application_name").or_else(|| owned("fallback_application_name"));
@@ -111,7 +111,7 @@ impl PostgresConfig {
             schema: schema(parameters.get("lock_schema").unwrap_or(DEFAULT_SCHEMA))?,
             shedlock: parameters.get("shedlock").map(shedlock_table).transpose()?,
             timeout,
-            connect_timeout: timeout.max(Duration::from_secs(connect_seconds)),
+            connect_timeout: timeout.max(Duration::from_secs(connect_seconds.into())),
         })
     }
 

@@ -62,9 +62,8 @@ impl Parameters {
         // JDBC and SQLAlchemy read the query as form data.
         let plus = match scheme.split_once('+').unwrap_or((&scheme, "")) {
             ("postgres" | "postgresql", "") => "+",
-            ("jdbc:postgresql", "") => " ",
             (_, "ssl" | "tls") => return Err(FORM.bad("TLS is selected by sslmode, not by the scheme")),
-            ("postgres" | "postgresql", _) => " ",
+            ("postgres" | "postgresql", _) | ("jdbc:postgresql", "") => " ",
             _ => return Err(FORM.bad("the scheme is not postgres, postgresql or jdbc:postgresql")),
         };
         if rest.contains('#') {
