@@ -2,5 +2,6 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod fence;
+mod store;
 #[path = "../support/mod.rs"]
 mod support;
