@@ -1,0 +1,100 @@
+//! What `doctor` finds, as a role without special rights.
+
+use leasehold::{Finding, Locks, Severity};
+use leasehold_chaos::eventually;
+use leasehold_chaos::postgres::{PgBouncer, PostgresServer, Version};
+use pollster::block_on;
+
+use crate::faults::helpers::{HOUR_MICROS, add_app_role, client, cycle};
+
+#[track_caller]
+fn expect(locks: &Locks, check: &str, severity: Severity) -> Finding {
+    let findings = block_on(locks.diagnose());
+    let found = findings.iter().find(|it| it.check == check && it.severity == severity);
+    found.unwrap_or_else(|| panic!("{check} is not {severity:?}: {findings:#?}")).clone()
+}
+
+fn check_settings(version: Version) {
+    let mut server = PostgresServer::builder().version(version).start();
+    let locks = client(&add_app_role(&server));
+    for check in ["reach", "version", "role", "waiting", "rights", "old snapshots"] {
+        expect(&locks, check, Severity::Good);
+    }
+    for (setting, severity) in [
+        ("fsync", Severity::Warning),
+        ("synchronous_commit", Severity::Note),
+        ("autovacuum", Severity::Warning),
+    ] {
+        server.set(setting, "on");
+        expect(&locks, setting, Severity::Good);
+        server.set(setting, "off");
+        expect(&locks, setting, severity);
+    }
+    let pooler = PgBouncer::start(&server);
+    assert!(expect(&client(&pooler.url()), "waiting", Severity::Warning).meaning.contains("pooler"));
+    server.set("default_transaction_read_only", "on");
+    expect(&locks, "role", Severity::Failure);
+    server.stop();
+    expect(&locks, "reach", Severity::Failure);
+}
+
+#[test]
+fn doctor_reports_unsafe_settings_and_a_pooler() {
+    check_settings(Version::System);
+}
+
+#[test]
+fn doctor_reports_the_same_on_version_18() {
+    check_settings(Version::V18);
+}
+
+#[test]
+fn doctor_reports_asynchronous_and_missing_standbys() {
+    let primary = PostgresServer::start();
+    let locks = client(&add_app_role(&primary));
+    expect(&locks, "standbys", Severity::Note);
+    let standby = primary.standby();
+    expect(&locks, "standbys", Severity::Warning);
+    let error = block_on(leasehold::connect(&format!("{}?timeout=30s", standby.url()))).unwrap_err();
+    assert!(error.to_string().contains("standby"), "{error}");
+    primary.set("synchronous_standby_names", "*");
+    expect(&locks, "standbys", Severity::Good);
+    drop(standby);
+    eventually("the standby is gone", || primary.sql("SELECT pid FROM pg_stat_replication").is_empty());
+    expect(&locks, "standbys", Severity::Failure);
+}
+
+#[test]
+fn doctor_prints_the_grants_that_restore_missing_rights() {
+    let server = PostgresServer::start();
+    let locks = client(&add_app_role(&server));
+    for right in
+        ["USAGE ON SCHEMA", "UPDATE, DELETE ON ALL TABLES IN SCHEMA", "ALL ON ALL FUNCTIONS IN SCHEMA"]
+    {
+        server.sql(&format!("REVOKE {right} leasehold FROM app, PUBLIC"));
+        server.sql(expect(&locks, "rights", Severity::Failure).meaning.split_once("runs: ").unwrap().1);
+        expect(&locks, "rights", Severity::Good);
+        cycle(&locks, "a");
+    }
+    server.sql("DROP SCHEMA leasehold CASCADE");
+    expect(&locks, "rights", Severity::Warning);
+    server.sql("REVOKE ALL ON pg_stat_activity FROM PUBLIC");
+    expect(&locks, "settings", Severity::Warning);
+}
+
+#[test]
+fn doctor_names_the_process_with_an_old_snapshot() {
+    let server = PostgresServer::builder().own_clock().setting("synchronous_commit", "off").start();
+    let (app, admin) = (client(&add_app_role(&server)), client(&server.url()));
+    let mut forgotten = server.session();
+    let pid = forgotten.sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_backend_pid()");
+    expect(&admin, "old snapshots", Severity::Good);
+    server.set_clock_offset(5 * HOUR_MICROS);
+    let found = expect(&admin, "old snapshots", Severity::Warning).found;
+    assert!(found.contains(&format!("process {pid} has been open for 30")), "{found}");
+    // Another role sees only the age in transactions.
+    server.sql("DO $$ BEGIN FOR i IN 1..100000 LOOP PERFORM txid_current(); COMMIT; END LOOP; END $$");
+    assert!(expect(&app, "old snapshots", Severity::Warning).found.contains(&pid));
+    forgotten.sql("COMMIT");
+    expect(&admin, "old snapshots", Severity::Good);
+}
