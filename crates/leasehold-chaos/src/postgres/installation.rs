@@ -71,7 +71,11 @@ fn find_bin_dir(versions: &Path, path: &OsStr) -> PathBuf {
     let mut folders: Vec<_> = entries.map(|entry| entry.path().join("bin")).collect();
     folders.sort_unstable();
     folders.extend(std::env::split_paths(path));
-    let found = folders.into_iter().rev().find(|folder| folder.join("initdb").exists());
+    // The PATH may have links to only some of the programs.
+    let is_complete =
+        |folder: &PathBuf| ["initdb", "pg_basebackup"].iter().all(|it| folder.join(it).exists());
+    let resolve = |folder: &PathBuf| Some(folder.join("initdb").canonicalize().ok()?.parent()?.to_owned());
+    let found = folders.iter().rev().filter_map(resolve).find(is_complete);
     found.unwrap_or_else(|| panic!("PostgreSQL is not installed: apt-get install -y postgresql"))
 }
 
