@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_postgres::types::Type;
 
 use super::request::Request;
-use super::rows::{Reply, by_item, malformed};
+use super::rows::{Reply, malformed};
 use super::session::Session;
 use crate::clock::task::{shielded, spawn_boxed};
 use crate::clock::{self, Instant};
@@ -76,7 +76,7 @@ async fn send(session: &Session, batch: &mut Vec<Pending>) -> Result<()> {
     let shedlock = &session.connector.config.shedlock;
     let call = "submit($1::json, $2::regclass)";
     let rows = session.call(call, &[(&requests, Type::TEXT), (shedlock, Type::TEXT)]).await?;
-    let replies = by_item(&rows, batch.len(), Reply::decode)?;
+    let replies = Reply::decode_all(&rows, batch.len())?;
     // Any caller without a grant may exit as soon as it has its reply, so the hand-offs go out first.
     let mut deferred = Vec::new();
     for (Pending { caller, .. }, reply) in batch.drain(..).zip(replies) {

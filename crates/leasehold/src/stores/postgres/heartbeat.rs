@@ -4,12 +4,15 @@ use std::sync::Arc;
 
 use tokio_postgres::types::Type;
 
-use super::rows::{Reply, attempt, by_item, micros};
+use super::rows::{Reply, attempt, micros};
 use super::session::Session;
 use super::waiting::Due;
 use crate::clock::{self, Now};
 use crate::store::alive_for;
 use crate::types::Result;
+
+/// Per statement. Bounds its duration and the size of its reply.
+const MAX_CLAIMS: usize = 1_000;
 
 pub(super) async fn run(session: Arc<Session>) {
     let waiters = &session.waiters;
@@ -17,14 +20,13 @@ pub(super) async fn run(session: Arc<Session>) {
         clock::timeout_at(waiters.next_heartbeat(), waiters.rescheduled.notified()).await;
         let sent = clock::read();
         let due = waiters.due(sent.boot);
-        if due.is_empty() {
-            continue;
-        }
-        match send(&session, &due, sent).await {
-            Ok(()) if waiters.has_push() => {}
-            Ok(()) => session.push_needed.notify_one(),
-            // The callers resend their claims, which reports a lasting error to them.
-            Err(_) => due.iter().for_each(|claim| waiters.refreshed(claim.id, sent, None)),
+        for due in due.chunks(MAX_CLAIMS) {
+            match send(&session, due, sent).await {
+                Ok(()) if waiters.has_push() => {}
+                Ok(()) => session.push_needed.notify_one(),
+                // The callers resend their claims, which reports a lasting error to them.
+                Err(_) => due.iter().for_each(|claim| waiters.refreshed(claim.id, sent, None)),
+            }
         }
     }
 }
@@ -42,7 +44,7 @@ async fn send(session: &Session, due: &[Due], sent: Now) -> Result<()> {
         (&attempt as _, Type::INT8),
     ];
     let rows = session.call("heartbeat($1, $2, $3, $4, $5)", &params).await?;
-    for (claim, reply) in due.iter().zip(by_item(&rows, due.len(), Reply::decode)?) {
+    for (claim, reply) in due.iter().zip(Reply::decode_all(&rows, due.len())?) {
         session.waiters.refreshed(claim.id, sent, reply);
     }
     session.announce_hand_offs(&rows).await;

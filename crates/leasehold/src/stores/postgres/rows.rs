@@ -22,11 +22,22 @@ pub(super) enum Reply {
 }
 
 impl Reply {
-    pub(super) fn decode(row: &Row) -> Result<Self> {
+    /// Decodes the replies to `count` requests.
+    pub(super) fn decode_all(rows: &[Row], count: usize) -> Result<Vec<Option<Self>>> {
+        let mut blocker = Holder::default();
+        by_item(rows, count, |row| Self::decode(row, &mut blocker))
+    }
+
+    fn decode(row: &Row, blocker: &mut Holder) -> Result<Self> {
         let required = |name| number(row, name)?.ok_or_else(malformed);
         Ok(match column(row, "outcome")? {
             "granted" => Self::Granted(grant(required("token")?, required("remaining")?)),
-            "queued" => Self::Queued { ahead: required("ahead")?, holder: holder(row)? },
+            "queued" => {
+                if number(row, "remaining")?.is_some() {
+                    *blocker = holder(row)?;
+                }
+                Self::Queued { ahead: required("ahead")?, holder: blocker.clone() }
+            }
             "busy" => Self::Busy(holder(row)?),
             "queue full" => Self::QueueFull(required("ahead")?),
             "withdrawn" => Self::Withdrawn,
@@ -86,7 +97,7 @@ fn grant(token: u64, micros: u64) -> Grant {
 pub(super) fn by_item<T>(
     rows: &[Row],
     count: usize,
-    decode: fn(&Row) -> Result<T>,
+    mut decode: impl FnMut(&Row) -> Result<T>,
 ) -> Result<Vec<Option<T>>> {
     let mut items: Vec<_> = (0..count).map(|_| None).collect();
     for row in rows {

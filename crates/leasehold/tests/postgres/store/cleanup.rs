@@ -62,3 +62,15 @@ async fn tokens_grow_after_cleanup_even_if_the_clock_goes_back() {
         clean_up(&server);
     }
 }
+
+#[tokio::test]
+async fn cycles_reuse_their_space_without_a_vacuum() {
+    let server = PostgresServer::builder().setting("autovacuum", "off").start();
+    let store = connect(&server.url()).await;
+    for _ in 0..1000 {
+        release(&store, &hold(&store, &claim("a")).await).await;
+    }
+    let bytes =
+        server.sql("SELECT pg_relation_size('leasehold.holder') + pg_relation_size('leasehold.lock')");
+    assert!(bytes.parse::<u32>().unwrap() <= 64 << 10, "{bytes}");
+}

@@ -80,6 +80,7 @@ CREATE FUNCTION heartbeat(names bytea[], claims bytea[], alive_fors bigint[], se
 RETURNS SETOF reply LANGUAGE plpgsql AS $$
 DECLARE
   own record;
+  queued record;
   l lock;
   now bigint;
   blocker holder;
@@ -101,10 +102,15 @@ BEGIN
       FROM unnest(own.claims, own.items) r (claim, item) JOIN holder h USING (claim) WHERE h.name = l.name;
     IF FOUND THEN PERFORM require_flush(); END IF;
     blocker := first_to_expire(l.name);
-    RETURN QUERY SELECT (answer(item, 'queued', blocker, now, ahead)).*
-      FROM unnest(own.claims, own.items) r (claim, item)
-      JOIN (SELECT claim, row_number() OVER (ORDER BY place) - 1 AS ahead FROM waiter WHERE name = l.name) w
-        USING (claim);
+    FOR queued IN
+      SELECT item, ahead FROM unnest(own.claims, own.items) r (claim, item)
+        JOIN (SELECT claim, row_number() OVER (ORDER BY place) - 1 AS ahead FROM waiter WHERE name = l.name) w
+          USING (claim)
+    LOOP
+      RETURN NEXT answer(queued.item, 'queued', blocker, now, queued.ahead);
+      -- Rows are sent before the commit, so they must fit into the socket buffer of a frozen client.
+      blocker := NULL;
+    END LOOP;
     IF l.shedlock IS NOT NULL THEN PERFORM export_shedlock(l); END IF;
   END LOOP;
 END $$;

@@ -8,6 +8,7 @@ CREATE TABLE lock (
   shedlock text      -- the ShedLock table that mirrors this lock
 ) WITH (fillfactor = 70);
 
+-- No lower fillfactor: inserts would move on before a page is full enough to be pruned.
 CREATE TABLE holder (
   name bytea,
   claim bytea,
@@ -17,7 +18,7 @@ CREATE TABLE holder (
   expires bigint NOT NULL,
   record bytea NOT NULL,
   PRIMARY KEY (name, claim)
-) WITH (fillfactor = 45); -- room to renew every row within its page
+);
 
 CREATE TABLE waiter (
   name bytea,
@@ -33,7 +34,7 @@ CREATE TABLE waiter (
   record bytea NOT NULL,
   PRIMARY KEY (name, place),
   UNIQUE (name, claim)
-) WITH (fillfactor = 45);
+);
 
 -- Claims that were withdrawn while a request may have been in flight.
 CREATE TABLE tombstone (
@@ -65,7 +66,7 @@ CREATE TYPE request AS (
 
 CREATE TYPE reply AS (
   item integer, outcome text, ahead bigint,
-  -- The caller's hold, or one that blocks it.
+  -- The caller's hold, or one that blocks it. Null for a queued claim: as in the previous row.
   claim bytea, mode text, token bigint, remaining bigint, since bigint, record bytea,
   -- Instead of all the above: a hand-off, for the client to announce after the commit.
   channel text, message text
