@@ -4,7 +4,9 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod connecting;
 mod diagnose;
 mod faults;
 mod fence;
 mod store;
+mod urls;
