@@ -268,6 +268,8 @@ fn waiters(bench: &Bench) {
     let waiting: Vec<_> = stores.iter().cycle().take(WAITERS).map(join).collect();
     println!("joining one by one: {:.2?}", start.elapsed());
 
+    // The heartbeats of waiters that joined at different times take two rounds to merge.
+    sleep(WAITING);
     let cpu_before = backend_cpu(&mut admin);
     proxy.forget();
     sleep(WAITING);
