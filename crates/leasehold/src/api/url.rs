@@ -211,7 +211,7 @@ fn unknown_store(url: &str, scheme: &str) -> Error {
     // `password@host:port` has its password before the first colon.
     if scheme.is_empty() || !scheme.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b)) {
         return Error::invalid("the store URL has no scheme")
-            .advise("try redis://127.0.0.1:6379 or sqlite:/path/to/file.db");
+            .advise("try redis://127.0.0.1:6379, postgres://user@host/database or sqlite:/path/to/file.db");
     }
     Error::invalid(format!("no store has the scheme {scheme}:")).advise(
         "supported: redis:, rediss:, valkey:, valkeys:, redis+unix:, redis+sentinel:, redis+cluster:, \
