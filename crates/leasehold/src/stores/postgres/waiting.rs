@@ -142,7 +142,10 @@ impl Waiters {
     pub(super) fn refreshed(&self, id: ClaimId, sent: Now, reply: Option<Reply>) {
         self.update(id, |waiter| match reply {
             _ if waiter.due.is_none() || sent.boot < waiter.confirmed.boot => {}
-            Some(Reply::Queued { ahead, holder }) => {
+            Some(Reply::Queued { ahead, mut holder }) => {
+                // A heartbeat for many locks omits most records.
+                let known = waiter.ticket.holder().filter(|known| known.id == holder.id);
+                holder.record = holder.record.or_else(|| known?.record.clone());
                 let state = |ticket: &Ticket| (ticket.ahead(), ticket.holder().map(|holder| holder.id));
                 let ticket = waiter.ticket.clone().with_ahead(ahead).with_holder(Some(holder));
                 if state(&ticket) != state(&waiter.ticket) {

@@ -29,13 +29,15 @@ fn waiter_finds_its_grant_when_the_releaser_dies_before_notifying() {
 #[test]
 fn client_frozen_during_a_request_for_many_waiters_does_not_block_the_holder() {
     let server = PostgresServer::start();
-    let guard = lock(&mutex(&client(&server.url()), "a").label("x".repeat(250)));
+    let locks = client(&server.url());
+    let names: Vec<_> = (0..500).map(|number| number.to_string()).collect();
+    let guards: Vec<_> = names.iter().map(|name| lock(&mutex(&locks, name).label("x".repeat(250)))).collect();
     // A Unix socket has a smaller buffer than TCP on loopback.
     let (socket, port) = (server.folder().display(), server.port());
     let url = format!("postgres:///postgres?user=tester&host={socket}&port={port}&timeout=20s");
     let mut frozen = ClientProcess::waiting(&url);
-    for _ in 0..10 {
-        frozen.queue_waiters("a", 600_000, 100, "pass");
+    for name in &names {
+        frozen.queue_waiters(name, 600_000, 2, "pass");
     }
     let mut admin = server.session();
     admin.sql("BEGIN; SELECT FROM leasehold.lock FOR UPDATE");
@@ -43,5 +45,7 @@ fn client_frozen_during_a_request_for_many_waiters_does_not_block_the_holder() {
     frozen.signal(Signal::STOP);
     admin.sql("COMMIT");
     eventually("the heartbeat has the row", || blocked_backends(&server) == 0);
-    block_on(guard.extend(TTL)).unwrap();
+    for guard in guards.iter().step_by(50) {
+        block_on(guard.extend(TTL)).unwrap();
+    }
 }

@@ -84,6 +84,7 @@ DECLARE
   l lock;
   now bigint;
   blocker holder;
+  record_bytes integer := 0; -- limited, to keep the reply small
 BEGIN
   PERFORM set_config('synchronous_commit', 'off', true); -- until require_flush
   FOR own IN
@@ -102,6 +103,8 @@ BEGIN
       FROM unnest(own.claims, own.items) r (claim, item) JOIN holder h USING (claim) WHERE h.name = l.name;
     IF FOUND THEN PERFORM require_flush(); END IF;
     blocker := first_to_expire(l.name);
+    record_bytes := record_bytes + coalesce(length(blocker.record), 0);
+    IF record_bytes > 16384 THEN blocker.record := ''; END IF;
     FOR queued IN
       SELECT item, ahead FROM unnest(own.claims, own.items) r (claim, item)
         JOIN (SELECT claim, row_number() OVER (ORDER BY place) - 1 AS ahead FROM waiter WHERE name = l.name) w

@@ -33,8 +33,8 @@ $$;
 
 CREATE FUNCTION answer(item integer, outcome text, h holder = NULL, now bigint = NULL, ahead bigint = NULL)
 RETURNS reply LANGUAGE sql IMMUTABLE AS $$
-  SELECT ROW(item, outcome, ahead, h.claim, h.mode, h.token, h.expires - now, h.since, h.record,
-             NULL, NULL)::reply
+  SELECT ROW(item, outcome, ahead, h.claim, h.mode, h.token, h.expires - now, h.since,
+             CASE WHEN outcome <> 'granted' THEN h.record END, NULL, NULL)::reply
 $$;
 
 -- The request's ballot if it is acceptable, or else null.
