@@ -198,20 +198,21 @@ impl Waiters {
         locked(&self.table).values().filter_map(|waiter| waiter.due).min().unwrap_or(Instant::FAR)
     }
 
-    /// Forgets abandoned claims. If any other is due, returns all that are at least halfway there, so that
-    /// their schedules merge.
+    /// Forgets abandoned claims. If any other is due, returns all that would be due before it is again, so
+    /// that their schedules merge.
     pub(super) fn due(&self, now: Instant) -> Vec<Due> {
         let mut table = locked(&self.table);
         table.retain(|_, waiter| {
             Arc::strong_count(&waiter.wake) > 1
                 || now.since(waiter.last_active) < refresh_interval(waiter.ttl)
         });
-        if !table.values().any(|waiter| waiter.due.is_some_and(|due| due <= now)) {
+        let overdue = table.values().filter(|waiter| waiter.due.is_some_and(|due| due <= now));
+        let Some(interval) = overdue.map(|waiter| now.since(waiter.confirmed.boot)).max() else {
             return Vec::new();
-        }
+        };
         table
             .values()
-            .filter(|waiter| waiter.due.is_some_and(|due| due.since(now) <= now.since(waiter.confirmed.boot)))
+            .filter(|waiter| waiter.due.is_some_and(|due| due <= now.plus(interval)))
             .map(|waiter| Due { name: waiter.ticket.name.clone(), id: waiter.ticket.id, ttl: waiter.ttl })
             .collect()
     }

@@ -119,8 +119,7 @@ async fn thousand_waiters_share_one_heartbeat_and_are_served_in_order() {
         let start = clock::now();
         clock::sleep(Duration::from_secs(4)).await;
         let calls = proxy.count(|command| command.contains("SELECT")) as u64;
-        // Waiters that joined far apart may need one more until their schedules merge.
-        assert!(calls <= clock::now().since(start).as_secs() / 3 + 2, "{calls} statements");
+        assert!(calls <= clock::now().since(start).as_secs() / 3 + 1, "{calls} statements");
         assert_eq!(proxy.open_connections(), 1);
         release(&store, &held).await;
     };
