@@ -268,7 +268,7 @@ fn waiters(bench: &Bench) {
     let waiting: Vec<_> = stores.iter().cycle().take(WAITERS).map(join).collect();
     println!("joining one by one: {:.2?}", start.elapsed());
 
-    // The heartbeats of waiters that joined at different times take two rounds to merge.
+    // Let the heartbeats of waiters that joined at different times merge.
     sleep(WAITING);
     let cpu_before = backend_cpu(&mut admin);
     proxy.forget();

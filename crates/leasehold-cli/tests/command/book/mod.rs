@@ -22,6 +22,8 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     // Run by the README tests, or by contributors.
     ("CONTRIBUTING.md", "sh", 1),
     ("README.md", "sh", 3),
+    // Needs the reader's database.
+    ("docs/command.md", "sh,shown", 1),
     // Output that depends on timing.
     ("docs/inspecting.md", "console,shown", 2),
     // Run by the multi-user and terminal tests.
