@@ -11,7 +11,9 @@ use crate::types::{FencingToken, Holder, LockView, Name, Page, Query, Result, Wa
 pub(super) async fn inspect(session: &Session, query: &Query) -> Result<Page<LockView>> {
     match query {
         Query::One(name) => {
-            let rows = session.call("list_one($1, '')", &[(&name.as_bytes(), Type::BYTEA)]).await?;
+            let (name, shedlock) = (name.as_bytes(), &session.connector.config.shedlock);
+            let call = "list_one($1, '', mirror => $2::regclass)";
+            let rows = session.call(call, &[(&name, Type::BYTEA), (shedlock, Type::TEXT)]).await?;
             Ok(Page { items: views(&rows)?, next: None })
         }
         Query::Prefix { prefix, after, limit } => held(session, prefix, after.as_ref(), *limit.max(&1)).await,

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use leasehold::store::{Mode, Store};
 use leasehold::stores::postgres::PostgresStore;
 use leasehold::{ErrorKind, Renewal};
 use leasehold_chaos::postgres::PostgresServer;
 
 use super::helpers::{TTL, admitted, claim, connect, waiter};
-use crate::support::store_calls::{busy, hold, queued, release, renew};
+use crate::support::store_calls::{busy, hold, queued, release, renew, view};
 
 const NOW: &str = "timezone('utc', CURRENT_TIMESTAMP)";
 
@@ -85,7 +86,45 @@ async fn names_that_shedlock_cannot_store_are_not_mirrored() {
     for name in [&b"\xff"[..], b"a\0", &[b'x'; 65]] {
         let held = hold(&store, &claim(name)).await;
         busy(&store, &claim(name)).await;
+        assert_eq!(view(&store, &held.name).await.holder.unwrap().id, Some(held.id));
         assert_eq!(renew(&store, &held).await, Renewal::Renewed(TTL));
     }
     assert_eq!(server.sql("SELECT count(*) FROM shedlock"), "0");
+}
+
+#[tokio::test]
+async fn inspecting_a_lock_shows_shedlocks_holder() {
+    let (server, store) = start().await;
+    let job = claim("job");
+    assert!(java_locks(&server));
+    let holder = view(&store, &job.name).await.holder.expect("shown as free");
+    assert_eq!((holder.id, holder.foreign.as_deref()), (None, Some("ShedLock: java")));
+    assert!((8 * TTL..11 * TTL).contains(&holder.remaining.unwrap()));
+    server.sql("UPDATE shedlock SET lock_until = locked_at - interval '1 second'");
+    assert_eq!(view(&store, &job.name).await.holder, None);
+    hold(&store, &job).await;
+    assert_eq!(view(&store, &job.name).await.holder.unwrap().id, Some(job.id));
+}
+
+#[tokio::test]
+async fn column_with_a_time_zone_is_rejected() {
+    let (server, store) = start().await;
+    server.sql("ALTER TABLE shedlock ALTER lock_until TYPE timestamptz");
+    assert!(java_locks(&server));
+    for name in ["job", "new"] {
+        let error = store.acquire(&claim(name)).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Rejected);
+        assert!(error.to_string().contains("timestamp without time zone"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn every_name_of_a_batch_is_mirrored() {
+    let (server, store) = start().await;
+    assert!(java_locks(&server));
+    let claims = ["a", "job", "z", "a", "job", "z"].map(|name| claim(name).with_mode(Mode::Shared));
+    join_all(claims.iter().map(|claim| store.acquire(claim))).await;
+    let rows = format!("SELECT name, locked_by FROM shedlock WHERE lock_until > {NOW} ORDER BY name");
+    assert_eq!(server.sql(&rows), "a|leasehold:leasehold\njob|java\nz|leasehold:leasehold");
+    assert_eq!(server.sql("SELECT count(*) FROM leasehold.holder"), "4");
 }

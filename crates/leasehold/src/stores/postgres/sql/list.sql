@@ -7,7 +7,7 @@ CREATE TYPE entry AS (
 );
 
 -- Includes the live waiters whose record contains `pattern`: all if it is empty, none if it is null.
-CREATE FUNCTION list_one(lock_name bytea, pattern bytea, at_time bigint = NULL)
+CREATE FUNCTION list_one(lock_name bytea, pattern bytea, at_time bigint = NULL, mirror regclass = NULL)
 RETURNS SETOF entry LANGUAGE plpgsql STABLE AS $$
 DECLARE
   now bigint := coalesce(at_time, clock());
@@ -20,6 +20,11 @@ BEGIN
   RETURN QUERY SELECT 'holder', name, now, head.waiters, NULL::bigint, claim, mode, token, expires - now,
       since, record
     FROM holder WHERE name = lock_name AND expires > now;
+  IF NOT FOUND AND mirror IS NOT NULL THEN
+    RETURN QUERY SELECT 'holder', name, now, head.waiters, NULL::bigint, claim, mode, token, expires - now,
+        since, record
+      FROM shedlock_holder(mirror, lock_name, now);
+  END IF;
   IF pattern IS NULL THEN RETURN; END IF;
   RETURN QUERY SELECT 'waiter', name, now, head.waiters, place, claim, mode, NULL::bigint, NULL::bigint,
       since, record

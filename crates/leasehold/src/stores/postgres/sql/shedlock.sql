@@ -1,12 +1,34 @@
 -- Mirrors locks in ShedLock's table. Between import and export, which share a transaction, a lock that
 -- ShedLock holds is an exclusive holder with an empty claim and no token.
 
+-- ShedLock's hold, if it has one.
+CREATE FUNCTION shedlock_holder(target regclass, lock_name bytea, now bigint)
+RETURNS SETOF holder LANGUAGE plpgsql STABLE AS $$
+DECLARE
+  locked_by text;
+  locked_until bigint;
+  column_type regtype;
+BEGIN
+  EXECUTE format($sql$
+    SELECT coalesce(locked_by, ''), greatest(0, least(extract(epoch FROM lock_until), 1e11)) * 1000000,
+           pg_typeof(lock_until)
+      FROM %s WHERE name = $1
+  $sql$, target) INTO locked_by, locked_until, column_type USING convert_from(lock_name, 'UTF8');
+  -- ShedLock writes UTC without a zone. Such a column shifts it by the zone of that session, which is unknown.
+  IF column_type = 'timestamptz'::regtype THEN
+    RAISE '%.lock_until has a time zone', target USING HINT = 'change its type to timestamp without time zone';
+  END IF;
+  IF locked_until > now AND locked_by <> 'leasehold:' || current_schema THEN
+    RETURN NEXT ROW(lock_name, '', 'x', NULL, NULL, locked_until, convert_to(locked_by, 'UTF8'))::holder;
+  END IF;
+EXCEPTION WHEN character_not_in_repertoire OR untranslatable_character THEN
+  RETURN; -- The name is not text.
+END $$;
+
 -- Locks ShedLock's row. Returns false if the lock cannot have one.
 CREATE FUNCTION import_shedlock(l lock) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
   target regclass := to_regclass(l.shedlock);
-  locked_by text;
-  locked_until bigint;
 BEGIN
   IF target IS NULL OR position('leasehold:' IN l.name) = 1 THEN RETURN false; END IF;
   BEGIN
@@ -17,13 +39,7 @@ BEGIN
   EXCEPTION WHEN string_data_right_truncation OR character_not_in_repertoire OR untranslatable_character THEN
     RETURN false; -- ShedLock cannot hold this name either.
   END;
-  EXECUTE format($sql$
-    SELECT coalesce(locked_by, ''), greatest(0, least(extract(epoch FROM lock_until), 1e11)) * 1000000
-      FROM %s WHERE name = $1
-  $sql$, target) INTO locked_by, locked_until USING convert_from(l.name, 'UTF8');
-  IF locked_until > clock() AND locked_by <> 'leasehold:' || current_schema THEN
-    INSERT INTO holder VALUES (l.name, '', 'x', NULL, NULL, locked_until, convert_to(locked_by, 'UTF8'));
-  END IF;
+  INSERT INTO holder SELECT * FROM shedlock_holder(target, l.name, clock());
   RETURN true;
 END $$;
 
