@@ -8,7 +8,7 @@ use leasehold::store::{Mode, Store};
 use leasehold::stores::postgres::PostgresStore;
 use leasehold::{Claim, ErrorKind, Held, Query, Renewal};
 use leasehold_chaos::eventually;
-use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::postgres::{PgBouncer, PostgresServer};
 use leasehold_chaos::proxy::Proxy;
 
 use super::helpers::{TTL, claim, connect, waiter};
@@ -141,4 +141,24 @@ async fn listing_pages_through_arbitrary_bytes() {
         after = page.next;
     }
     assert_eq!(after, None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn grant_is_unknown_if_its_wait_for_a_standby_is_cancelled() {
+    let server = PostgresServer::builder().setting("client_min_messages", "error").start();
+    let pooler = PgBouncer::start(&server);
+    let (direct, pooled) = (connect(&server.url()).await, connect(&pooler.url()).await);
+    server.set("synchronous_standby_names", "absent");
+    // Commits start to wait once the checkpointer has loaded the setting.
+    server.sql("CHECKPOINT");
+    let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep' \
+                  AND backend_type = 'client backend'";
+    // The second request finds the grant, which only the primary has.
+    let claim = claim("a");
+    for store in [direct, pooled] {
+        let claim = claim.clone();
+        let request = tokio::spawn(async move { store.acquire(&claim).await });
+        eventually("the commit waits", || server.sql(cancel) == "t");
+        assert_eq!(request.await.unwrap().unwrap_err().kind(), ErrorKind::Unknown);
+    }
 }

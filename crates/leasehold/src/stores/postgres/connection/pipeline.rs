@@ -160,6 +160,9 @@ async fn serve(
                 Some(Ok(AsyncMessage::Notification(message))) => {
                     report(Event::Notification { payload: message.payload().to_owned() });
                 }
+                // A commit whose wait for a standby is cancelled succeeds, after a warning that has no code of
+                // its own. Closing before the reply is complete makes the outcome `Unknown`.
+                Some(Ok(AsyncMessage::Notice(notice))) if notice.file() == Some("syncrep.c") => break,
                 Some(Ok(_)) => {}
                 Some(Err(_)) | None => break,
             },

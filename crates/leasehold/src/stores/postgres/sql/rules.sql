@@ -27,8 +27,9 @@ CREATE FUNCTION can_join(mode text, held text, taken bigint) RETURNS boolean LAN
 $$;
 
 -- Makes this transaction wait for the disk and for synchronous standbys, whatever the role's setting.
+-- If that wait is cancelled, the commit succeeds with a warning, which the client must receive.
 CREATE FUNCTION require_flush() RETURNS text LANGUAGE sql AS $$
-  SELECT set_config('synchronous_commit', 'on', true)
+  SELECT set_config('synchronous_commit', 'on', true) || set_config('client_min_messages', 'warning', true)
 $$;
 
 CREATE FUNCTION answer(item integer, outcome text, h holder = NULL, now bigint = NULL, ahead bigint = NULL)
