@@ -143,6 +143,28 @@ async fn listing_pages_through_arbitrary_bytes() {
     assert_eq!(after, None);
 }
 
+#[tokio::test]
+async fn batch_of_readers_reads_the_holders_once() {
+    let server = PostgresServer::start();
+    let _store = connect(&server.url()).await;
+    let rows_read: u32 = {
+        let mut session = server.session();
+        session.sql(
+            "BEGIN;
+             INSERT INTO leasehold.holder
+               SELECT 'a', int4send(n), 's', n, 0, 9e15, '' FROM generate_series(1, 1000) n;
+             SELECT leasehold.submit(json_agg(r), NULL) FROM (
+               SELECT item, verb, 'a' AS name, item::text AS claim, 's' AS mode, 60000000 AS ttl,
+                      1 AS tokens, '' AS record
+                 FROM generate_series(1, 32) item, unnest('{acquire, release}'::text[]) verb) r",
+        );
+        let sql =
+            "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'holder'";
+        session.sql(sql).parse().unwrap()
+    };
+    assert!(rows_read < 2_000, "{rows_read} rows");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn grant_is_unknown_if_its_wait_for_a_standby_is_cancelled() {
     let server = PostgresServer::builder().setting("client_min_messages", "error").start();
@@ -161,4 +183,21 @@ async fn grant_is_unknown_if_its_wait_for_a_standby_is_cancelled() {
         eventually("the commit waits", || server.sql(cancel) == "t");
         assert_eq!(request.await.unwrap().unwrap_err().kind(), ErrorKind::Unknown);
     }
+}
+
+#[tokio::test]
+async fn hand_off_to_many_readers_reserves_their_tokens_in_one_update() {
+    let server = PostgresServer::start();
+    let _store = connect(&server.url()).await;
+    let mut session = server.session();
+    session.sql(
+        r#"BEGIN; SET search_path = leasehold;
+           INSERT INTO waiter (name, claim, mode, ttl, tokens, since, alive_until, channel, attempt, record)
+             SELECT 'a', int4send(n), 's', 6e7, 2, 0, clock() + 1e7, '', 0, '' FROM generate_series(1, 100) n;
+           SELECT submit('[{"verb": "release", "name": "a", "claim": "writer"}]', NULL)"#,
+    );
+    assert_eq!(session.sql("SELECT n_tup_upd FROM pg_stat_xact_user_tables WHERE relname = 'lock'"), "1");
+    let in_order = "SELECT count(*) FROM lock, holder, generate_series(1, 100) n \
+                    WHERE claim = int4send(n) AND token = last_token - 201 + 2 * n";
+    assert_eq!(session.sql(in_order), "100");
 }

@@ -30,9 +30,13 @@ DECLARE
 BEGIN
   PERFORM set_config('synchronous_commit', 'off', true); -- until any request calls require_flush
   FOR r IN SELECT * FROM json_populate_recordset(NULL::request, requests) ORDER BY name, item LOOP
-    l := open_lock(r.name, mirror);
-    now := clock();
-    DELETE FROM holder WHERE name = r.name AND expires <= now;
+    -- Once per name, because this reads all of its holders.
+    IF r.name IS DISTINCT FROM l.name THEN
+      IF l.shedlock IS NOT NULL THEN PERFORM export_shedlock(l); END IF;
+      l := open_lock(r.name, mirror);
+      now := clock();
+      DELETE FROM holder WHERE name = r.name AND expires <= now;
+    END IF;
     IF r.verb = 'release' THEN
       replies := replies || release_claim(r, now);
     ELSIF EXISTS (SELECT FROM tombstone WHERE name = r.name AND claim = r.claim) THEN
@@ -42,8 +46,8 @@ BEGIN
     ELSE
       replies := replies || acquire_claim(r, now);
     END IF;
-    IF l.shedlock IS NOT NULL THEN PERFORM export_shedlock(l); END IF;
   END LOOP;
+  IF l.shedlock IS NOT NULL THEN PERFORM export_shedlock(l); END IF;
   -- A request adds at most one lock and one tombstone, and on average visits two of each.
   IF random() * 64 < cardinality(replies) THEN PERFORM clean_up(128); END IF;
   RETURN QUERY SELECT * FROM unnest(replies);

@@ -71,17 +71,21 @@ BEGIN
   RETURN hold;
 END $$;
 
--- The first lease is short, because the waiter may have just died.
-CREATE FUNCTION hand_off(w waiter, now bigint) RETURNS reply LANGUAGE plpgsql AS $$
+-- Reserves all tokens at once: within a transaction, each update of a row is slower than the previous one.
+CREATE FUNCTION hand_off(waiters waiter[], now bigint, OUT notices reply[]) LANGUAGE plpgsql STRICT AS $$
 DECLARE
-  new_token bigint := issue_tokens(w.name, NULL, w.tokens, now);
-  ttl bigint := least(w.ttl, seconds(30));
+  token bigint := issue_tokens((waiters[1]).name, NULL, (SELECT sum(tokens) FROM unnest(waiters))::bigint, now);
+  w waiter;
   notice reply;
 BEGIN
-  INSERT INTO holder VALUES (w.name, w.claim, w.mode, new_token, now, now + ttl, w.record);
-  notice.channel := w.channel;
-  notice.message := concat_ws(' ', encode(w.claim, 'hex'), new_token, ttl, w.attempt);
-  RETURN notice;
+  FOREACH w IN ARRAY waiters LOOP
+    w.ttl := least(w.ttl, seconds(30)); -- The first lease is short, because the waiter may have just died.
+    INSERT INTO holder VALUES (w.name, w.claim, w.mode, token, now, now + w.ttl, w.record);
+    notice.channel := w.channel;
+    notice.message := concat_ws(' ', encode(w.claim, 'hex'), token, w.ttl, w.attempt);
+    notices := array_append(notices, notice);
+    token := token + w.tokens;
+  END LOOP;
 END $$;
 
 -- Admits waiters in order, up to the first live one that is incompatible with the holders. A caller that is
@@ -90,25 +94,33 @@ CREATE FUNCTION admit(lock_name bytea, now bigint, caller request = NULL,
                       OUT hand_offs reply[], OUT granted holder) LANGUAGE plpgsql AS $$
 DECLARE
   held text;
-  taken bigint;
+  taken bigint := 0;
   w waiter;
   is_waiting boolean;
+  is_blocked boolean := false;
+  admitted waiter[];
 BEGIN
-  SELECT max(mode COLLATE "C"), coalesce(sum(permits(mode)), 0) INTO held, taken
-    FROM holder WHERE name = lock_name;
+  -- ShedLock's empty claim comes first. All other holders have the same kind of mode.
+  SELECT mode INTO held FROM holder WHERE name = lock_name ORDER BY claim LIMIT 1;
+  IF held LIKE 'p%' THEN SELECT sum(permits(mode)) INTO taken FROM holder WHERE name = lock_name; END IF;
   FOR w IN SELECT * FROM waiter WHERE name = lock_name ORDER BY place LOOP
     is_waiting := is_alive(w.alive_until, now) OR w.claim IS NOT DISTINCT FROM caller.claim;
-    IF held = 'x' OR is_waiting AND NOT can_join(w.mode, held, taken) THEN RETURN; END IF;
+    is_blocked := held IS NOT DISTINCT FROM 'x' OR is_waiting AND NOT can_join(w.mode, held, taken);
+    EXIT WHEN is_blocked;
     DELETE FROM waiter WHERE name = lock_name AND place = w.place;
     CONTINUE WHEN NOT is_waiting;
     IF w.claim = caller.claim THEN
+      hand_offs := hand_off(admitted, now);
+      admitted := NULL;
       granted := grant_to(caller, w.mode, now);
     ELSE
-      hand_offs := array_append(hand_offs, hand_off(w, now));
+      admitted := array_append(admitted, w);
     END IF;
     held := w.mode;
     taken := taken + permits(w.mode);
   END LOOP;
+  hand_offs := hand_offs || hand_off(admitted, now);
+  IF is_blocked THEN RETURN; END IF;
   IF caller.claim IS NOT NULL AND granted.claim IS NULL AND can_join(caller.mode, held, taken) THEN
     granted := grant_to(caller, caller.mode, now);
   END IF;
@@ -116,8 +128,11 @@ END $$;
 
 -- The holder that waiters are shown, so that they know when to check again.
 CREATE FUNCTION first_to_expire(lock_name bytea) RETURNS holder LANGUAGE plpgsql AS $$
+DECLARE
+  hold holder;
 BEGIN
-  RETURN (SELECT h FROM holder h WHERE name = lock_name ORDER BY expires LIMIT 1);
+  SELECT * INTO hold FROM holder WHERE name = lock_name ORDER BY expires LIMIT 1;
+  RETURN hold;
 END $$;
 
 -- A resent claim keeps its place. Dead waiters do not count towards the limit.
