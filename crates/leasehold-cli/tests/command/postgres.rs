@@ -63,3 +63,16 @@ fn configured_url_is_validated_and_shown_without_its_password() {
     let errors = env.expect(script, 0, "postgres://db:1/shop\n");
     assert!(errors.contains("world-readable") && !errors.contains("s3cret"), "{errors}");
 }
+
+#[test]
+fn environment_does_not_weaken_a_url_that_names_an_authority() {
+    let server = PostgresServer::builder().tls().start();
+    let (url, ca) = (server.url(), server.ca_certificate());
+    let url = format!("{url}?host=other.invalid&hostaddr=127.0.0.1&sslrootcert={}", ca.display());
+    TestEnv::with_store(format!("{url}&sslmode=require")).expect("$L run x -- true", 0, "");
+    let env = TestEnv::with_store(url);
+    for mode in ["prefer", "require", "verify-ca"] {
+        let errors = env.expect(&format!("PGSSLMODE={mode} $L run x -- true"), 125, "");
+        assert!(errors.contains("certificate"), "{mode}: {errors}");
+    }
+}

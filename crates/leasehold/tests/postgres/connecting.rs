@@ -88,6 +88,9 @@ fn scram_login_rereads_the_password_file() {
     let file = server.folder().join("password");
     let parameter = format!("password_file={}", file.display());
     fails(&server.url_as("app"), &parameter, Invalid, "cannot be read");
+    assert!(std::process::Command::new("mkfifo").arg(&file).status().unwrap().success());
+    fails(&server.url_as("app"), &parameter, Invalid, "not a regular file");
+    std::fs::remove_file(&file).unwrap();
     std::fs::write(&file, "s3cret/@+é\r\n").unwrap();
     let locks = connect(&server.url_as("app"), &parameter).unwrap();
     std::fs::write(&file, "rotated").unwrap();

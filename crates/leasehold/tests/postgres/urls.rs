@@ -7,18 +7,31 @@ use leasehold::{Connector, ErrorKind};
 const ACCEPTED: &[(&str, &str, &[&str])] = &[
     // libpq
     ("POSTGRESQL://app:s3cret@DB", "db:5432/app", &["Optional", "verify: Nothing"]),
-    ("postgres://a:1,[0::1]:2,c/d?target_session_attrs=primary", "a:1,[::1]:2,c:5432/d", &[]),
-    ("postgres://?host=a,::1&port=1,2&dbname=d&password=s3cret", "a:1,[::1]:2/d", &["(secret)"]),
+    ("postgres://a:1,[0::1]:2,c/d?target_session_attrs=primary", "[::1]:2,a:1,c:5432/d", &[]),
+    ("postgres://?host=a,::1&port=1,2&dbname=d&password=s3cret", "[::1]:2,a:1/d", &["(secret)"]),
     ("postgres://%2Frun%2FPg/d", "%2Frun%2FPg:5432/d", &[]),
     ("postgres://:7/d?host=/run/Pg/", "%2Frun%2FPg:7/d", &[]),
     (
         "postgres://h/d?hostaddr=192.0.2.1&connect_timeout=9",
-        "h:5432/d",
+        "h:5432/d?hostaddr=192.0.2.1",
         &["192.0.2.1", "connect_timeout: 9s"],
     ),
     ("postgres://h/d?sslrootcert=system&sslmode=require", "h:5432/d", &["ca: None", "verify: Full"]),
     ("postgres://h/d?application_name=a+b&keepalives=1", "h:5432/d", &["a+b"]),
     ("postgres://h/d?lock_schema=l&shedlock=App.ShedLock", "h:5432/d?lock_schema=l", &["app.shedlock"]),
+    ("postgres://b,a,B:5432/d", "a:5432,b:5432/d", &["[Host { name: \"b\""]),
+    (
+        "postgres://b,a/d?lock_schema=l&hostaddr=::1,::2",
+        "a:5432,b:5432/d?hostaddr=::2,::1&lock_schema=l",
+        &[],
+    ),
+    ("postgres:///d?hostaddr=192.0.2.1", "192.0.2.1:5432/d", &[]),
+    ("postgres:///d?host=//run/.//Pg/.", "%2Frun%2FPg:5432/d", &[]),
+    (
+        "postgres://h/d?user=a:b&application_name=a;b=c&password=s3cret%3Bport=1",
+        "h:5432/d",
+        &["a:b", "a;b=c"],
+    ),
     // Heroku, Supabase, Neon, RDS and Cloud SQL
     ("postgres://u:s3cret@h:5432/d?sslmode=no-verify", "h:5432/d", &["Required", "verify: Nothing"]),
     (
@@ -57,6 +70,12 @@ const REJECTED: &[(&str, &str)] = &[
     ("postgres://h/d&password=s3cret", "is the ? missing"),
     ("?user=u;password=s3cret", "separate them with &"),
     ("?schema=public?sslmode=require", "separate them with &"),
+    ("?schema=public;lock_schema=x;sslmode=require", "separate them with &"),
+    ("?schema=public;channelBinding=require", "separate them with &"),
+    ("?password=s3cret;sslmode=require", "separate them with &"),
+    ("postgres://h/d%3Fpassword%3Ds3cret", "dbname contains a password"),
+    ("?user=u%26password%3Ds3cret", "user contains a password"),
+    ("postgres://postgres%3As3cret@h/d", "a plain : before the password"),
     ("?password=a&s3cret", "%26"),
     ("?password:s3cret", "unknown parameter"),
     ("?pasword=s3cret", "unknown parameter pasword"),

@@ -11,7 +11,7 @@ const DEFAULT_DIRECTORY: &str = "/var/run/postgresql";
 /// Between the directory and the port in the path of a socket.
 const SOCKET_INFIX: &str = "/.s.PGSQL.";
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Host {
     /// A host name in lower case, an IP address, or the absolute directory of a socket.
     pub(crate) name: String,
@@ -108,8 +108,10 @@ fn split_port(text: &str) -> (&str, &str) {
 
 /// One spelling for each host, because a ring hashes it and a quorum must not count a server twice.
 fn normalized(name: &str) -> Result<String> {
-    if let Some(directory) = name.strip_prefix('/') {
-        return Ok(format!("/{}", directory.trim_end_matches('/')));
+    if name.starts_with('/') {
+        // `..` stays, because it may follow a symbolic link.
+        let parts: Vec<_> = name.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
+        return Ok(format!("/{}", parts.join("/")));
     }
     let bare = name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name);
     if let Ok(address) = bare.parse::<Ipv6Addr>() {

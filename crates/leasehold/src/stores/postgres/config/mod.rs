@@ -4,9 +4,11 @@ mod hosts;
 mod parameters;
 mod ssl;
 
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 pub(super) use self::hosts::Host;
 use self::parameters::{FORM, Parameters};
@@ -115,14 +117,20 @@ impl PostgresConfig {
         })
     }
 
-    /// The store's URL, reduced to what determines where the locks are.
+    /// The store's URL, reduced to what determines where the locks are. A ring hashes it.
     pub(crate) fn location(&self) -> Arc<str> {
-        let hosts: Vec<_> = self.hosts.iter().map(Host::to_string).collect();
-        let url = format!("postgres://{}/{}", hosts.join(","), hosts::encoded(&self.database));
-        match self.schema.as_str() {
-            DEFAULT_SCHEMA => url.into(),
-            schema => format!("{url}?lock_schema={schema}").into(),
+        let hosts: BTreeSet<_> = self.hosts.iter().collect();
+        let names: Vec<_> = hosts.iter().map(ToString::to_string).collect();
+        let addresses: Vec<_> = hosts.iter().filter_map(|host| Some(host.address?.to_string())).collect();
+        let mut query = Vec::new();
+        if hosts.iter().zip(&addresses).any(|(host, address)| host.name != *address) {
+            query.push(format!("hostaddr={}", addresses.join(",")));
         }
+        if self.schema != DEFAULT_SCHEMA {
+            query.push(format!("lock_schema={}", self.schema));
+        }
+        let url = format!("postgres://{}/{}", names.join(","), hosts::encoded(&self.database));
+        if query.is_empty() { url.into() } else { format!("{url}?{}", query.join("&")).into() }
     }
 
     /// The password from the URL, the file or the environment. Read for each login, because tokens expire.
@@ -133,7 +141,7 @@ impl PostgresConfig {
         let text = match (&self.password, &self.password_file) {
             (Some(password), _) => return Ok(Some(password.clone())),
             (None, Some(path)) => {
-                let text = std::fs::read_to_string(path).map_err(|error| {
+                let text = read_regular_file(path).map_err(|error| {
                     Error::invalid(format!("password_file {} cannot be read", path.display()))
                         .caused_by(error)
                 })?;
@@ -147,11 +155,20 @@ impl PostgresConfig {
     }
 }
 
+/// Opening a FIFO would block the runtime.
+fn read_regular_file(path: &Path) -> io::Result<String> {
+    if !fs::metadata(path)?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    fs::read_to_string(path)
+}
+
 /// Completes the login and TLS parameters from the environment.
 fn add_variables(parameters: &mut Parameters, environment: &dyn Fn(&str) -> Option<String>) {
     parameters.or_insert("user", environment(USERNAME_VARIABLE).or_else(|| environment("PGUSER")));
     parameters.or_insert("channel_binding", environment("PGCHANNELBINDING"));
-    if parameters.get("ssl").is_none() {
+    // A URL with an authority and no mode means verify-full, which the environment must not weaken.
+    if ["ssl", "sslrootcert", "ca"].iter().all(|key| parameters.get(key).is_none()) {
         parameters.or_insert("sslmode", environment("PGSSLMODE"));
     }
     if parameters.get("sslmode") == Some("disable") {

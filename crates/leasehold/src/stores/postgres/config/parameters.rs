@@ -49,6 +49,14 @@ fn find(words: &'static str, key: &str) -> Option<&'static str> {
     words.split(' ').find(|word| *word == key)
 }
 
+/// Whether `value` contains `;KEY=` for a key that must not be ignored.
+fn hides_parameter(value: &str) -> bool {
+    value.split(';').skip(1).filter_map(|pair| pair.split_once('=')).any(|(key, _)| {
+        find(KNOWN, key).is_some()
+            || ALIASES.iter().chain(&UNSUPPORTED).any(|(keys, _)| find(keys, key).is_some())
+    })
+}
+
 /// Decoded, non-empty values.
 #[derive(Default)]
 pub(super) struct Parameters(BTreeMap<&'static str, String>);
@@ -76,6 +84,10 @@ impl Parameters {
         }
         let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        if password.is_empty() && FORM.decoded(user, "user")?.contains(':') {
+            return Err(Error::invalid("the user name contains %3A, which a password may follow")
+                .advise("write a plain : before the password, or pass such a name as ?user=NAME"));
+        }
         let mut parameters = Self::default();
         for (key, value) in [("user", user), ("password", password), ("dbname", path)] {
             parameters.insert(key, value)?;
@@ -92,7 +104,8 @@ impl Parameters {
             if value.contains('@') && !matches!(key, "user" | "password") {
                 return Err(FORM.bad("write an @ in a parameter as %40"));
             }
-            if key != "password" && (value.contains('?') || value.to_lowercase().contains("password=")) {
+            let is_joined = value.contains('?') || value.to_lowercase().contains("password=");
+            if hides_parameter(value) || (is_joined && key != "password") {
                 return Err(FORM.bad("a parameter contains another one: separate them with &"));
             }
             match find(KNOWN, key) {
@@ -112,6 +125,9 @@ impl Parameters {
         let Some(value) = non_empty(FORM.decoded(value, key)?) else { return Ok(()) };
         if value.contains('\0') {
             return Err(FORM.bad(format!("the {key} contains a zero byte")));
+        }
+        if key != "password" && value.to_lowercase().contains("password=") {
+            return Err(FORM.bad(format!("the {key} contains a password: do not encode the ? & = around it")));
         }
         let value = match self.0.remove(key) {
             None => value,
