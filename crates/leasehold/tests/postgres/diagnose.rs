@@ -57,8 +57,17 @@ fn doctor_reports_asynchronous_and_missing_standbys() {
     expect(&locks, "standbys", Severity::Warning);
     let error = block_on(leasehold::connect(&format!("{}?timeout=30s", standby.url()))).unwrap_err();
     assert!(error.to_string().contains("standby"), "{error}");
-    primary.set("synchronous_standby_names", "*");
-    expect(&locks, "standbys", Severity::Good);
+    primary.set("synchronous_standby_names", "absent");
+    assert!(expect(&locks, "standbys", Severity::Note).meaning.contains("pg_read_all_stats"));
+    primary.sql("SET synchronous_commit = local; GRANT pg_read_all_stats TO app");
+    expect(&locks, "standbys", Severity::Failure);
+    for (names, state) in [("*", "sync"), ("ANY 1 (*)", "quorum")] {
+        primary.set("synchronous_standby_names", names);
+        eventually("the standby counts", || {
+            primary.sql("SELECT sync_state FROM pg_stat_replication") == state
+        });
+        expect(&locks, "standbys", Severity::Good);
+    }
     drop(standby);
     eventually("the standby is gone", || primary.sql("SELECT pid FROM pg_stat_replication").is_empty());
     expect(&locks, "standbys", Severity::Failure);

@@ -56,7 +56,11 @@ fn check_server(row: &Row) -> Result<Vec<Finding>> {
         role(column(row, "is_read_only")?),
         fsync(column(row, "fsync")?),
         synchronous_commit(column(row, "synchronous_commit")?),
-        standbys(column(row, "standbys")?, column(row, "synchronous_standbys")?),
+        standbys(
+            column(row, "standbys")?,
+            column(row, "synchronous_standbys")?,
+            column(row, "has_synchronous")?,
+        ),
         rights(column(row, "has_schema")?, column(row, "missing_rights")?),
         old_snapshots(row)?,
         autovacuum(column(row, "autovacuum")?),
@@ -109,16 +113,22 @@ fn synchronous_commit(value: &str) -> Finding {
     Finding::new("synchronous_commit", severity, value, meaning)
 }
 
-fn standbys(connected: i64, synchronous_names: &str) -> Finding {
-    let (severity, meaning) = match (connected, synchronous_names) {
-        (0, "") => (Severity::Note, "locks are unavailable while this server is down"),
-        (0, _) => (Severity::Failure, "grants and renewals time out until a synchronous standby connects"),
-        (_, "") => (
+fn standbys(connected: i64, synchronous_names: &str, has_synchronous: Option<bool>) -> Finding {
+    let (severity, meaning) = match (connected, synchronous_names, has_synchronous) {
+        (0, "", _) => (Severity::Note, "locks are unavailable while this server is down"),
+        (_, "", _) => (
             Severity::Warning,
             "replication is asynchronous, so after a failover a held lock can be granted again: set \
              synchronous_standby_names, or fence your writes",
         ),
-        _ => (Severity::Good, "held locks survive a failover to a synchronous standby"),
+        (0, ..) | (.., Some(false)) => {
+            (Severity::Failure, "grants and renewals time out until a synchronous standby connects")
+        }
+        (.., None) => (
+            Severity::Note,
+            "grants need a synchronous standby; only a role with pg_read_all_stats sees if one is connected",
+        ),
+        (.., Some(true)) => (Severity::Good, "held locks survive a failover to a synchronous standby"),
     };
     let found = format!("{connected} connected, synchronous_standby_names = '{synchronous_names}'");
     Finding::new("standbys", severity, found, meaning)

@@ -31,6 +31,8 @@ SELECT current_setting('server_version') AS version,
        current_setting('synchronous_standby_names') AS synchronous_standbys,
        current_setting('autovacuum')::boolean AND current_setting('track_counts')::boolean AS autovacuum,
        (SELECT count(*) FROM pg_stat_replication) AS standbys,
+       -- Null if there is none, or if the role may not see their state.
+       (SELECT bool_or(sync_state IN ('sync', 'quorum')) FROM pg_stat_replication) AS has_synchronous,
        EXISTS (SELECT FROM own) AS has_schema,
        (SELECT string_agg(format('GRANT %s SCHEMA %I TO %I;', privilege, $1, current_user), ' '
                           ORDER BY privilege) FROM missing) AS missing_rights,
