@@ -167,6 +167,11 @@ impl StoreUrl {
         match self {
             #[cfg(feature = "postgres-plain")]
             Self::Postgres(config) => Ok(crate::stores::postgres::schema_sql(config)),
+            Self::Ring(_) | Self::Quorum(..) => {
+                Err(Error::invalid("a ring or quorum has no schema of its own")
+                    .advise("pass the URL of one postgres:// node at a time")
+                    .on_store(&self.location()))
+            }
             _ => {
                 Err(Error::invalid("only a postgres:// store has a schema to print")
                     .on_store(&self.location()))

@@ -147,3 +147,9 @@ fn every_spelling_has_one_location_that_parses_to_itself() {
         }
     }
 }
+
+#[test]
+fn schema_of_a_ring_asks_for_one_node() {
+    let error = Connector::new("ring:?node=postgres://a/d&node=postgres://b/d").schema_sql().unwrap_err();
+    assert!(error.to_string().contains("one postgres:// node"), "{error}");
+}
