@@ -5,4 +5,5 @@ mod helpers;
 mod requests;
 mod schema;
 mod shedlock;
+mod standby;
 mod waiting;

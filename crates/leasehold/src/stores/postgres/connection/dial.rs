@@ -21,12 +21,12 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// The protocol's `SSLRequest` message.
 const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
-/// Tries the hosts in order, and returns the first session that can write.
+/// Tries the hosts in order, and returns the first session that can write, with its host.
 pub(super) async fn primary(
     config: &PostgresConfig,
     tls: Option<&tls::Client>,
     deadline: Instant,
-) -> Result<Session> {
+) -> Result<(Session, Host)> {
     // The last host gets at least half of the time.
     let shares = u32::try_from(2 * config.hosts.len()).unwrap_or(u32::MAX);
     let head_start = HEAD_START.min(deadline.since(clock::now()) / shares);
@@ -40,7 +40,7 @@ pub(super) async fn primary(
             until = deadline.min(clock::now().plus(head_start));
         }
         match clock::timeout_at(until, attempts.next()).await {
-            Some(Some((_, Ok(session)))) => return Ok(session),
+            Some(Some((index, Ok(session)))) => return Ok((session, config.hosts[index].clone())),
             Some(Some((index, Err(error)))) => errors[index] = error,
             None if until < deadline => {}
             Some(None) | None => return Err(no_primary(&config.hosts, &errors)),
@@ -92,6 +92,25 @@ async fn open(
         return Err(failure);
     }
     plain.await.map_err(|error| if is_not_admitted(&error) { failure } else { error })
+}
+
+/// Connects without logging in. Uses TLS only if the URL requires it.
+pub(super) async fn stream(
+    config: &PostgresConfig,
+    host: &Host,
+    tls: Option<&tls::Client>,
+) -> Option<Stream> {
+    if let Some(path) = host.socket() {
+        return UnixStream::connect(path).await.ok().map(Stream::plain);
+    }
+    let mut stream = tcp(host).await.ok()?;
+    if config.ssl.encryption != Encryption::Required {
+        return Some(Stream::plain(stream));
+    }
+    if !config.ssl.is_direct && !offers_tls(&mut stream).await.ok()? {
+        return None;
+    }
+    Some(Stream::new(None, tls?.connect(&host.name, stream).await.ok()?))
 }
 
 /// Whether `pg_hba.conf` may have refused the connection for having, or for lacking, TLS.

@@ -1,5 +1,6 @@
 //! Keeps one shared connection to the primary, and reopens it on demand.
 
+mod cancel;
 mod dial;
 mod parameter;
 mod pipeline;
@@ -92,7 +93,10 @@ impl Connector {
         let (config, tls, location) = (self.config.clone(), self.tls.clone(), self.location());
         spawn_boxed(&self.runtime, async move {
             let session = dial::primary(&config, tls.as_ref(), deadline).await;
-            let connection = session.map(|session| Connection::start(session, generation, location, events));
+            let connection = session.map(|(session, host)| {
+                let cancel = Box::pin(cancel::send(config, host, tls, session.cancel_request.clone()));
+                Connection::start(session, cancel, generation, location, events)
+            });
             outcome.send_replace(Some(connection));
         });
         attempt

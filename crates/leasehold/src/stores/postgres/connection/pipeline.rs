@@ -45,17 +45,24 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Serves `session` on the current runtime.
+    /// Serves `session` on the current runtime. Runs `cancel` if the connection is given up.
     pub(super) fn start(
         session: Session,
+        cancel: BoxFuture<'static, ()>,
         generation: u64,
         location: Arc<str>,
         events: Option<UnboundedSender<Event>>,
     ) -> Arc<Self> {
-        let Session { client, driver, is_pooled } = session;
+        let Session { client, driver, is_pooled, .. } = session;
         let (requests, queue) = unbounded_channel();
         let (is_closed, closing) = watch::channel(false);
-        spawn_boxed(&Handle::current(), serve(driver, is_pooled, queue, closing, events));
+        spawn_boxed(&Handle::current(), async move {
+            serve(driver, is_pooled, queue, closing.clone(), events).await;
+            // Through a pooler, a late cancel request could hit the commit of another client.
+            if !is_pooled && *closing.borrow() {
+                cancel.await;
+            }
+        });
         Arc::new(Self { generation, location, client: Arc::new(client), is_pooled, requests, is_closed })
     }
 

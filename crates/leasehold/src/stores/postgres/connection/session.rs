@@ -24,6 +24,7 @@ pub(super) struct Session {
     pub(super) client: Client,
     pub(super) driver: Box<Driver>,
     pub(super) is_pooled: bool,
+    pub(super) cancel_request: Vec<u8>,
 }
 
 impl Session {
@@ -31,7 +32,8 @@ impl Session {
         let (client, driver) =
             startup(config)?.connect_raw(stream, Negotiated).await.map_err(error::login_failed)?;
         let mut driver = Box::new(driver);
-        let sql = setup(announced_pid(&client).await.unwrap_or(0), config.timeout);
+        let cancel_request = cancel_request(&client).await.unwrap_or_default();
+        let sql = setup(announced_pid(&cancel_request).unwrap_or(0), config.timeout);
         let reply = tokio::select! {
             biased;
             reply = batch(&client, &sql, deadline) => reply,
@@ -51,7 +53,7 @@ impl Session {
             return Err(Error::new(ErrorKind::Unavailable, "the server is read-only")
                 .advise("default_transaction_read_only is on"));
         }
-        Ok(Self { client, driver, is_pooled: !is("direct") })
+        Ok(Self { client, driver, is_pooled: !is("direct"), cancel_request })
     }
 }
 
@@ -73,14 +75,18 @@ fn startup(config: &PostgresConfig) -> Result<tokio_postgres::Config> {
     Ok(startup)
 }
 
-/// The process id that the server announced at login. A pooler invents one.
-///
-/// The driver reveals it only in a cancel request, which is therefore written to memory.
-async fn announced_pid(client: &Client) -> Option<i32> {
-    let (writer, mut request) = tokio::io::duplex(512);
+/// The protocol's `CancelRequest` message for this session.
+async fn cancel_request(client: &Client) -> Option<Vec<u8>> {
+    let (writer, mut reader) = tokio::io::duplex(512);
     client.cancel_token().cancel_query_raw(Stream::plain(writer), Negotiated).await.ok()?;
-    let _length_and_code = request.read_u64().await.ok()?;
-    request.read_i32().await.ok()
+    let mut request = Vec::new();
+    reader.read_to_end(&mut request).await.ok()?;
+    Some(request)
+}
+
+/// The process id announced at login, which the driver reveals nowhere else. A pooler invents one.
+fn announced_pid(cancel_request: &[u8]) -> Option<i32> {
+    Some(i32::from_be_bytes(cancel_request.get(8..12)?.try_into().ok()?))
 }
 
 /// Asks for the server's role, and configures the session if it is direct.
@@ -95,8 +101,8 @@ fn setup(announced_pid: i32, timeout: Duration) -> String {
     )
 }
 
-/// The server gives up shortly before the client. The outcome is then known, and blocked sessions do not
-/// accumulate.
+/// The server gives up shortly before the client. The outcome is then known. This does not limit a commit's
+/// wait for a synchronous standby, which takes a cancel request.
 fn server_timeout_millis(timeout: Duration) -> u128 {
     (timeout.as_millis() * 9 / 10).clamp(1, i32::MAX as u128)
 }
