@@ -179,7 +179,18 @@ fn count_round_trips(bench: &Bench) {
     println!("\nround trips: {} to lock, {} to unlock", locked - connected, proxy.round_trips() - locked);
 }
 
+/// The second run imitates a slower disk: the server sleeps before each flush.
 fn hand_off(bench: &Bench) {
+    bench.server.set("commit_siblings", "0");
+    for delay in ["0", "3000"] {
+        bench.server.set("commit_delay", delay);
+        println!("\nwith commit_delay = {delay} us:");
+        time_hand_offs(bench);
+    }
+    bench.server.set("commit_delay", "0");
+}
+
+fn time_hand_offs(bench: &Bench) {
     let runtime = &bench.runtime;
     let [holder, waiter] = [(); 2].map(|()| bench.connect(&bench.server.url(), "hand_off"));
     let [first, second] = [(); 2].map(|()| bench.peer(&bench.client(), ADVISORY));
@@ -200,7 +211,7 @@ fn hand_off(bench: &Bench) {
     let rounds: Vec<_> = (0..HAND_OFFS)
         .map(|_| [hand_offs(runtime, &holder, &waiter, 1)[0], advisory(), commit("on"), commit("off")])
         .collect();
-    println!("\nhand-off, from unlock to grant: median and p99 of {HAND_OFFS} interleaved rounds");
+    println!("hand-off, from unlock to grant: median and p99 of {HAND_OFFS} interleaved rounds");
     let labels = ["Leasehold", "session advisory locks", "committing one row", "the same without a flush"];
     let [ours, _, flushed, unflushed] = std::array::from_fn(|at| {
         let mut times: Vec<_> = rounds.iter().map(|round| round[at]).collect();
