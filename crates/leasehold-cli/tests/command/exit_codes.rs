@@ -33,6 +33,7 @@ const SUCCESS: &[Row] = &[
     (0, &["wait", "held", "--token-above", "0"], ""),
     (0, &["wait", "x", "--free"], ""),
     (0, &["doctor"], ""),
+    (0, &["--store", "postgres://app@127.0.0.1:1/shop", "schema"], ""),
     (0, &["config", "show"], ""),
     (0, &["config", "path"], ""),
     (0, &["completions", "bash"], ""),
@@ -147,6 +148,7 @@ const USAGE: &[Row] = &[
     (64, &["check", "x"], "required"),
     (64, &["check", "", "--token", "1"], "name is empty"),
     (64, &["doctor", "x"], "unexpected"),
+    (64, &["schema", "x"], "unexpected"),
     (64, &["config"], "Usage"),
     (64, &["--config", "/no/such", "config", "show"], "/no/such"),
     (64, &["completions", "tcsh"], "tcsh"),
@@ -204,7 +206,7 @@ fn table_covers_every_subcommand() {
         .collect();
     commands.retain(|command| *command != "help");
     assert!(commands.len() >= 10, "{commands:?}");
-    let needs_store = |command: &str| !matches!(command, "config" | "completions" | "man");
+    let needs_store = |command: &str| !matches!(command, "config" | "completions" | "man" | "schema");
     for command in commands {
         let in_table = |rows: &[Row]| rows.iter().any(|(_, arguments, _)| arguments.contains(&command));
         assert!(in_table(USAGE), "{command} has no row for invalid arguments");
