@@ -2,7 +2,6 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,8 +20,7 @@ pub enum Version {
     /// The system's, which is 15 on Debian 12.
     #[default]
     System,
-    /// The one that `scripts/install-test-tools` installs with micromamba. If it is missing, the test process
-    /// exits as skipped, or panics if `CI` is set.
+    /// The one that `scripts/install-test-tools` unpacks from Debian's unstable suite.
     V18,
 }
 
@@ -35,16 +33,6 @@ impl Version {
             return find_bin_dir(Path::new("/usr/lib/postgresql"), &path);
         }
         reachable_tool("postgres-18", folder).join("bin")
-    }
-
-    pub(super) fn skip_if_missing(self) {
-        let is_ci = std::env::var_os("CI").is_some_and(|value| !value.is_empty());
-        if self == Self::V18 && !is_ci && !tools().join("servers/postgres-18").exists() {
-            // Unlike `eprintln`, this is not captured by the test harness.
-            let why = "PostgreSQL 18 is missing: install micromamba and run scripts/install-test-tools";
-            let _ = std::io::stderr().write_all(format!("skipped: {why}\n").as_bytes());
-            std::process::exit(crate::SKIPPED);
-        }
     }
 }
 

@@ -74,7 +74,6 @@ impl Builder {
     #[track_caller]
     fn start_with(self, create_data_dir: impl FnOnce(&Path, &Path)) -> PostgresServer {
         crate::skip_if_quick();
-        self.version.skip_if_missing();
         assert!(process::is_installed("setpriv"), "setpriv is not installed: apt-get install -y util-linux");
         let folder = process::temp_dir("postgres");
         let bin = self.version.bin_dir(folder.path());
