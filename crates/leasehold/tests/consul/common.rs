@@ -1,4 +1,4 @@
-//! Shared helpers: proxied connections, request matchers and a ledger of grants.
+//! Shared helpers: proxied connections and a ledger of grants.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
@@ -9,7 +9,7 @@ use leasehold::stores::consul::{ConsulConfig, ConsulStore};
 use leasehold::{Guard, Locks, Mutex, Result, clock};
 use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
 use leasehold_chaos::consul::{ConsulAgent, ConsulCluster};
-use leasehold_chaos::proxy::{Command, Injected, Proxy};
+use leasehold_chaos::proxy::{Injected, Proxy};
 use leasehold_chaos::within;
 use pollster::block_on;
 
@@ -33,44 +33,6 @@ pub(crate) fn proxied(agent: &ConsulAgent, parameters: &str) -> (Proxy, Locks) {
     block_on(block_on(locks.mutex("warm-up").lock()).unwrap().unlock()).unwrap();
     proxy.forget();
     (proxy, locks)
-}
-
-/// Matches any request for the lock `name`.
-pub(crate) fn about(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
-    move |command| command.contains(&key(name)) || command.contains(&format!("{name}%2F.lock"))
-}
-
-/// The key of a lock without any prefix.
-pub(crate) fn key(name: &str) -> String {
-    format!("{name}/.lock")
-}
-
-pub(crate) fn acquires(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
-    move |command| about(name)(command) && command.contains("\"lock\"")
-}
-
-/// Matches a blocking query on the lock `name`.
-pub(crate) fn watches(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
-    move |command| about(name)(command) && command.name() == "GET" && command.contains("wait=")
-}
-
-pub(crate) fn releases(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
-    move |command| {
-        about(name)(command)
-            && !acquires(name)(command)
-            && (command.contains("unlock")
-                || command.contains("release=")
-                || command.contains("delete")
-                || command.name() == "DELETE")
-    }
-}
-
-pub(crate) fn renews(command: &Command) -> bool {
-    command.contains("/v1/session/renew/")
-}
-
-pub(crate) fn creates_session(command: &Command) -> bool {
-    command.contains("/v1/session/create")
 }
 
 /// Records grants. On drop, asserts that tokens grew and that no holds overlapped.

@@ -9,13 +9,12 @@ use leasehold_chaos::proxy::{Fault, Proxy};
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
-use crate::common::{
-    LONG, Ledger, TTL, Waiter, acquires, cluster, connect_to, key, proxied, releases, watches,
-};
+use crate::common::{LONG, Ledger, TTL, Waiter, cluster, connect_to, proxied};
 use crate::support::faults;
 use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent};
 use crate::support::faults::{connect, lock, ms, unlock};
 use crate::support::own_process::test_path;
+use crate::support::requests::consul::{acquires, key, releases, watches};
 
 #[test]
 fn lock_is_lost_when_the_agent_loses_its_data() {

@@ -15,8 +15,9 @@ use leasehold_chaos::proxy::{Command, Proxy};
 use pollster::block_on;
 use serde_json::{Value, json};
 
-use crate::common::{LONG, connect_to, creates_session, renews, store_at, until};
+use crate::common::{LONG, connect_to, store_at, until};
 use crate::support::faults::{Waiter, unlock};
+use crate::support::requests::consul::{creates_session, renews};
 use crate::support::store_calls::{busy, hold, queued, release, renew};
 
 const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;

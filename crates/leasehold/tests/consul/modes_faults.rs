@@ -8,11 +8,12 @@ use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::within;
 use pollster::block_on;
 
-use crate::common::{LONG, TTL, acquires, begin_and_drop, cluster, connect_to, open_store, store_at, until};
+use crate::common::{LONG, TTL, begin_and_drop, cluster, connect_to, open_store, store_at, until};
 use crate::modes::{assert_no_keys, claim, keys, permits, try_take, wait_for};
 use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent, wait_for_parent};
 use crate::support::faults::{Waiter, connect, lock, ms, unlock};
 use crate::support::own_process::test_path;
+use crate::support::requests::consul::acquires;
 use crate::support::store_calls::{busy, hold, queued, release, renew, view};
 
 fn member_key(held: &Held) -> String {

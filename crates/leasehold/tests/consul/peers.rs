@@ -8,11 +8,12 @@ use leasehold_chaos::consul::{ConsulAgent, ConsulLock};
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
-use crate::common::{LONG, Ledger, TTL, Waiter, connect_to, key};
+use crate::common::{LONG, Ledger, TTL, Waiter, connect_to};
 use crate::support::faults;
 use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent};
 use crate::support::faults::{connect, lock, ms};
 use crate::support::own_process::test_path;
+use crate::support::requests::consul::key;
 
 /// Contention lasts until the lock has changed sides `CHANGES` times and been held `TURNS` times.
 const CHANGES: usize = 10;

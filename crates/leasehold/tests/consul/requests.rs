@@ -15,11 +15,9 @@ use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 use serde_json::Value;
 
-use crate::common::{
-    LONG, Ledger, TTL, Waiter, about, acquires, connect_to, creates_session, key, open_store, proxied,
-    releases, renews, store_at, watches,
-};
+use crate::common::{LONG, Ledger, TTL, Waiter, connect_to, open_store, proxied, store_at};
 use crate::support::faults::{connect, lock, ms, unlock};
+use crate::support::requests::consul::{about, acquires, creates_session, key, releases, renews, watches};
 use crate::support::store_calls::{hold, release};
 
 /// The KV entry of a lock, if it exists.

@@ -12,10 +12,9 @@ use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
-use crate::common::{
-    LONG, Ledger, begin_and_drop, creates_session, open_store, proxied, renews, store_at, until,
-};
+use crate::common::{LONG, Ledger, begin_and_drop, open_store, proxied, store_at, until};
 use crate::support::faults::ms;
+use crate::support::requests::consul::{creates_session, renews};
 use crate::support::store_calls::{granted, hold, queued, release, renew, view};
 
 const TTL: Duration = Duration::from_secs(30);

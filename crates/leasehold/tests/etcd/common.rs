@@ -4,7 +4,7 @@ use leasehold::{Guard, Locks, Status};
 use leasehold_chaos::checker::{Hold, boot_nanos, first_token_regression};
 use leasehold_chaos::etcd::{EtcdCluster, EtcdServer};
 use leasehold_chaos::eventually;
-use leasehold_chaos::grpc::{GrpcProxy, Message};
+use leasehold_chaos::grpc::GrpcProxy;
 
 use crate::support::faults::{connect, lock, ms};
 
@@ -114,25 +114,6 @@ pub(crate) fn keys(server: &EtcdServer, name: &str) -> Vec<Entry> {
 #[track_caller]
 pub(crate) fn wait_until_free(server: &EtcdServer, name: &str) {
     eventually("no key of the lock is left", || keys(server, name).is_empty());
-}
-
-/// Matches a transaction on the lock `name`.
-pub(crate) fn txn(name: &'static str) -> impl Fn(&Message) -> bool + Send + Copy + 'static {
-    move |message| message.method == "Txn" && message.has(format!("{name}/"))
-}
-
-/// Matches a claim, which carries the holder's record.
-pub(crate) fn acquires(name: &'static str) -> impl Fn(&Message) -> bool + Send + Copy + 'static {
-    move |message| txn(name)(message) && message.has("\"host\"")
-}
-
-/// Matches the release of a held lock. Unlike a renewal, it compares the record.
-pub(crate) fn releases(name: &'static str) -> impl Fn(&Message) -> bool + Send + Copy + 'static {
-    acquires(name)
-}
-
-pub(crate) fn keeps_alive(message: &Message) -> bool {
-    message.method == "LeaseKeepAlive"
 }
 
 /// Waits until a renewal sent after this call is confirmed.

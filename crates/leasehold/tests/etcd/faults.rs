@@ -13,11 +13,11 @@ use leasehold_chaos::grpc::Fault;
 use pollster::block_on;
 
 use crate::common::{
-    ProxiedCluster, ProxiedServer, Tokens, acquires, compact, keeps_alive, keys, releases, scan,
-    wait_for_renewal, wait_until_free,
+    ProxiedCluster, ProxiedServer, Tokens, compact, keys, scan, wait_for_renewal, wait_until_free,
 };
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, unlock};
+use crate::support::requests::etcd::{acquires, keeps_alive, releases};
 
 #[track_caller]
 pub(crate) fn wait_for_loss(guard: &Guard) -> Loss {

@@ -18,14 +18,14 @@ use pollster::block_on;
 
 use crate::claims::open_store;
 use crate::common::{
-    ProxiedCluster, ProxiedServer, acquires, compact, keeps_alive, keys, releases, scan, url_via,
-    wait_for_renewal, wait_until_free,
+    ProxiedCluster, ProxiedServer, compact, keys, scan, url_via, wait_for_renewal, wait_until_free,
 };
 use crate::faults::wait_for_loss;
 use crate::peers::{Etcdctl, wait_for_keys};
 use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent, wait_for_parent};
 use crate::support::faults::{Waiter, abandon, connect, lock_soon, ms, unlock};
 use crate::support::own_process::test_path;
+use crate::support::requests::etcd::{acquires, keeps_alive, releases};
 use crate::support::store_calls::{busy, hold, queued, release, view};
 
 const ONE_OF_TWO: Mode = one_of(2);

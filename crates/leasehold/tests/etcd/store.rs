@@ -8,8 +8,9 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::GrpcProxy;
 use pollster::block_on;
 
-use crate::common::{ProxiedServer, Tokens, keeps_alive, keys, scan, url_via, wait_until_free, warm_up};
+use crate::common::{ProxiedServer, Tokens, keys, scan, url_via, wait_until_free, warm_up};
 use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, unlock};
+use crate::support::requests::etcd::keeps_alive;
 
 /// The methods called, except for the periodic keep-alives.
 fn calls(proxy: &GrpcProxy) -> Vec<String> {

@@ -16,7 +16,8 @@ use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, proxied, releases};
+use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, proxied};
+use crate::support::requests::redis::releases;
 
 const TTL: Duration = Duration::from_secs(8);
 const DELAY: Duration = Duration::from_secs(3);

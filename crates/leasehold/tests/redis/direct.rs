@@ -17,11 +17,10 @@ use pollster::block_on;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::helpers::{acquire_free, current_thread, has_key, multi_thread, store_on};
-use crate::support::faults::{
-    Waiter, abandon, acquires, connect, lock, ms, proxied, proxied_to, releases, renews, subscribes, unlock,
-};
+use crate::support::faults::{Waiter, abandon, connect, lock, ms, proxied, proxied_to, unlock};
 use crate::support::own_process::{is_isolated, test_path};
 use crate::support::redis_server::{claim, store};
+use crate::support::requests::redis::{acquires, releases, renews, subscribes};
 
 /// The proxy's number for the command connection.
 const COMMAND_CONNECTION: u64 = 1;

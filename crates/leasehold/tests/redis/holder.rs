@@ -8,8 +8,9 @@ use pollster::block_on;
 
 use crate::helpers::{current_thread, unlock};
 use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent, wait_for_parent};
-use crate::support::faults::{connect, lock, ms, proxied, releases, renews};
+use crate::support::faults::{connect, lock, ms, proxied};
 use crate::support::own_process::test_path;
+use crate::support::requests::redis::{releases, renews};
 
 #[test]
 fn guard_dropped_just_before_exit_is_released() {

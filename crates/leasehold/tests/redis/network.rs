@@ -11,10 +11,9 @@ use pollster::block_on;
 
 use crate::helpers::{multi_thread, unlock};
 use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent};
-use crate::support::faults::{
-    abandon, about, acquires, connect, lock, lock_soon, ms, proxied, proxied_to, releases, renews,
-};
+use crate::support::faults::{abandon, connect, lock, lock_soon, ms, proxied, proxied_to};
 use crate::support::own_process::test_path;
+use crate::support::requests::redis::{about, acquires, releases, renews};
 
 #[test]
 fn lock_and_unlock_take_two_commands_and_two_round_trips() {

@@ -9,9 +9,8 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use crate::helpers::unlock;
-use crate::support::faults::{
-    Waiter, acquires, connect, lock, lock_soon, ms, proxied, proxied_to, renews, warm_up,
-};
+use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, proxied, proxied_to, warm_up};
+use crate::support::requests::redis::{acquires, renews};
 
 fn durable_server() -> RedisServer {
     RedisServer::builder().args(["--appendonly", "yes", "--appendfsync", "always"]).start()

@@ -11,7 +11,8 @@ use leasehold_chaos::servers::{NEWER, RedisServer, default_program};
 use pollster::block_on;
 
 use crate::helpers::{has_key, unlock};
-use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, proxied, proxied_to, renews};
+use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, proxied, proxied_to};
+use crate::support::requests::redis::renews;
 
 /// Starts a master with two online replicas and connects to the master.
 fn replicated_master() -> (RedisServer, [RedisServer; 2], Locks) {

@@ -14,5 +14,6 @@ pub(crate) mod hooked;
 pub(crate) mod own_process;
 pub(crate) mod processes;
 pub(crate) mod redis_server;
+pub(crate) mod requests;
 pub(crate) mod store_calls;
 pub(crate) mod yielding;

@@ -6,9 +6,10 @@ use leasehold_chaos::proxy::Fault;
 use pollster::block_on;
 use rustix::process::Signal;
 
-use super::helpers::{TTL, blocked_backends, client, holders_token, mutex, notifies, proxied};
+use super::helpers::{TTL, blocked_backends, client, holders_token, mutex, proxied};
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{Waiter, lock};
+use crate::support::requests::postgres::notifies;
 
 #[test]
 fn waiter_finds_its_grant_when_the_releaser_dies_before_notifying() {

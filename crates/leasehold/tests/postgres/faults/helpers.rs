@@ -1,10 +1,10 @@
-//! Clients, command matchers and checks for the fault tests.
+//! Clients and checks for the fault tests.
 
 use std::time::Duration;
 
 use leasehold::{FencingToken, Guard, Locks, Loss, Mutex, clock};
 use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::proxy::{Command, Proxy};
+use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 use pollster::block_on;
 
@@ -87,20 +87,4 @@ pub(super) fn holders_token(locks: &Locks, name: &str) -> Option<FencingToken> {
 /// The number of backends that wait for a row or table.
 pub(super) fn blocked_backends(server: &PostgresServer) -> usize {
     server.sql("SELECT count(*) FROM pg_locks WHERE NOT granted").parse().unwrap()
-}
-
-pub(super) fn acquires(command: &Command) -> bool {
-    command.contains("acquire")
-}
-
-pub(super) fn releases(command: &Command) -> bool {
-    command.contains("release")
-}
-
-pub(super) fn renews(command: &Command) -> bool {
-    command.contains(".renew(")
-}
-
-pub(super) fn notifies(command: &Command) -> bool {
-    command.contains("pg_notify")
 }

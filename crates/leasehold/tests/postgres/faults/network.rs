@@ -6,10 +6,10 @@ use leasehold_chaos::proxy::{Fault, PushFault};
 use pollster::block_on;
 
 use super::helpers::{
-    TTL, acquires, client, cycle, hand_off, hold, holders_token, impatient_client, mutex, proxied, releases,
-    renew, renews,
+    TTL, client, cycle, hand_off, hold, holders_token, impatient_client, mutex, proxied, renew,
 };
 use crate::support::faults::{Waiter, abandon, ms, unlock};
+use crate::support::requests::postgres::{acquires, releases, renews};
 
 #[test]
 fn lost_replies_neither_repeat_a_grant_nor_strand_a_waiter() {

@@ -14,8 +14,9 @@ use pollster::block_on;
 
 use super::helpers::{assert_no_subscribers, documented_acl, on_all_nodes, store};
 use crate::helpers::{acquire_free, serve_in_order, unlock};
-use crate::support::faults::{Waiter, acquires, connect, lock, lock_soon, ms, queue_len};
+use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, queue_len};
 use crate::support::redis_server::claim;
+use crate::support::requests::redis::acquires;
 
 const TTL: Duration = Duration::from_secs(30);
 

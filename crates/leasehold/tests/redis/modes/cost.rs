@@ -10,8 +10,9 @@ use tokio::task::JoinSet;
 
 use super::helpers::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
 use crate::helpers::{acquire_free, call_count, multi_thread};
-use crate::support::faults::{about, connect, ms, proxied, queue_len, refreshes};
+use crate::support::faults::{connect, ms, proxied, queue_len};
 use crate::support::redis_server::claim;
+use crate::support::requests::redis::{about, refreshes};
 
 #[test]
 fn entering_and_leaving_take_one_round_trip_each() {

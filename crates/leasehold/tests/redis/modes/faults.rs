@@ -9,8 +9,9 @@ use pollster::block_on;
 
 use super::helpers::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
 use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent, wait_for_parent};
-use crate::support::faults::{connect, lock, ms, proxied, queue_len, releases};
+use crate::support::faults::{connect, lock, ms, proxied, queue_len};
 use crate::support::own_process::test_path;
+use crate::support::requests::redis::releases;
 
 #[test]
 fn killed_holder_frees_only_its_permit_when_its_lease_expires() {

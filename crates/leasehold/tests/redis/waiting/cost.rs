@@ -11,9 +11,8 @@ use pollster::block_on;
 
 use crate::helpers::{multi_thread, store_on, unlock};
 use crate::support::faults::client_process::ClientProcess;
-use crate::support::faults::{
-    Waiter, about, acquires, assert_no_queue, connect, lock, ms, proxied, queue_len, refreshes, releases,
-};
+use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, proxied, queue_len};
+use crate::support::requests::redis::{about, acquires, refreshes, releases};
 
 /// Starts a proxy and ten processes behind it, each with `each` waiters for the lock `a`.
 fn ten_waiting_processes(server: &RedisServer, each: usize) -> (Proxy, Vec<ClientProcess>) {

@@ -11,9 +11,9 @@ use pollster::block_on;
 
 use crate::helpers::{call_count, current_thread, multi_thread, store_on, unlock};
 use crate::support::faults::{
-    Waiter, acquires, assert_no_queue, connect, lock, lock_soon, ms, proxied, proxied_to, queue_len,
-    subscribes,
+    Waiter, assert_no_queue, connect, lock, lock_soon, ms, proxied, proxied_to, queue_len,
 };
+use crate::support::requests::redis::{acquires, subscribes};
 
 const QUEUE: &str = "leasehold:{a}:queue:a";
 const ALIVE: &str = "leasehold:{a}:alive:a";

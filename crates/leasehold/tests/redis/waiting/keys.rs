@@ -7,9 +7,8 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use crate::helpers::{serve_in_any_order, unlock};
-use crate::support::faults::{
-    Waiter, about, assert_no_queue, connect, lock, ms, proxied, proxied_to, queue_len, refreshes,
-};
+use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, proxied, proxied_to, queue_len};
+use crate::support::requests::redis::{about, refreshes};
 
 const QUEUE: &str = "leasehold:{a}:queue:a";
 const ALIVE: &str = "leasehold:{a}:alive:a";

@@ -10,7 +10,8 @@ use pollster::block_on;
 use tokio::runtime::Runtime;
 
 use crate::helpers::current_thread;
-use crate::support::faults::{Waiter, about, acquires, lock, ms, proxied, proxied_to, queue_len, refreshes};
+use crate::support::faults::{Waiter, lock, ms, proxied, proxied_to, queue_len};
+use crate::support::requests::redis::{about, acquires, refreshes};
 
 /// Spawns a waiter that increments `asked` when it starts.
 fn wait_for(runtime: &Runtime, mutex: &Mutex, asked: &Arc<AtomicUsize>) {

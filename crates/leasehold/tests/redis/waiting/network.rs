@@ -14,9 +14,9 @@ use pollster::block_on;
 use crate::helpers::{current_thread, multi_thread, serve_in_order, store_on, unlock};
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{
-    Waiter, acquires, assert_no_queue, connect, lock, lock_soon, ms, proxied, proxied_to, queue_len,
-    refreshes, subscribes,
+    Waiter, assert_no_queue, connect, lock, lock_soon, ms, proxied, proxied_to, queue_len,
 };
+use crate::support::requests::redis::{acquires, refreshes, subscribes};
 
 #[test]
 fn waiters_keep_their_order_after_a_reconnect() {

@@ -9,8 +9,9 @@ use leasehold_chaos::proxy::{Fault, Proxy};
 use pollster::block_on;
 
 use crate::helpers::has_key;
-use crate::support::faults::{Waiter, abandon, acquires, lock, ms, proxied, releases, unlock};
+use crate::support::faults::{Waiter, abandon, lock, ms, proxied, unlock};
 use crate::support::redis_server::{claim, cmd, fresh, hold};
+use crate::support::requests::redis::{acquires, releases};
 
 /// Stalls a caller with an unread grant, resumes it after `meanwhile`, and checks that its guard has the lock.
 fn resume_after<T>(meanwhile: impl FnOnce(&Proxy) -> T, afterwards: impl FnOnce(&Guard, T)) {

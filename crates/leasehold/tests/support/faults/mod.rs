@@ -1,4 +1,4 @@
-//! Helpers for fault tests: blocking lock calls, waiter threads, and a proxied Redis with command matchers.
+//! Helpers for fault tests: blocking lock calls, waiter threads, and a proxied Redis.
 
 pub mod client_process;
 
@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use leasehold::{Guard, Locks, Mutex, Released, clock};
-use leasehold_chaos::proxy::{Command, Proxy};
+use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually, within};
 use pollster::block_on;
@@ -120,47 +120,6 @@ pub fn assert_no_queue(server: &RedisServer, name: &str) {
     eventually("the lock is free and its queue is gone", || {
         server.cli(&["EXISTS", name, &side("queue"), &side("alive"), &side("order")]) == "0"
     });
-}
-
-/// Matches a claim of the lock `name`, which carries the holder's record.
-pub fn acquires(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
-    move |command| command.is_script() && command.mentions(name) && command.contains("\"host\"")
-}
-
-/// Matches a renewal that includes the lock `name`.
-pub fn renews(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
-    move |command| command.is_script() && command.mentions(name) && command.contains("leasehold:index:")
-}
-
-/// Matches a refresh of the waiters for the lock `name`.
-pub fn refreshes(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
-    move |command| {
-        command.is_script()
-            && command.mentions(name)
-            && command.contains("leasehold:push:")
-            && !acquires(name)(command)
-    }
-}
-
-pub fn subscribes(command: &Command) -> bool {
-    command.name() == "SUBSCRIBE"
-}
-
-/// Matches releasing the lock `name` or leaving its queue. Apart from claims and renewals, only these carry a
-/// value prefix.
-pub fn releases(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
-    move |command| {
-        command.is_script()
-            && command.mentions(name)
-            && command.args.iter().any(|arg| arg.starts_with(b"lh1:"))
-            && !acquires(name)(command)
-            && !renews(name)(command)
-    }
-}
-
-/// Matches any command that mentions the lock `name`.
-pub fn about(name: &'static str) -> impl Fn(&Command) -> bool + Send + Copy + 'static {
-    move |command| command.contains(name)
 }
 
 /// Polls `work` until `stop` returns true, then drops it. Panics if it completes first.
