@@ -11,7 +11,8 @@ use http::{Request, Response};
 use tokio::sync::watch;
 
 use super::gate::Gate;
-use super::state::{Fault, Message, Shared};
+use super::state::{Message, Shared};
+use crate::proxy::Fault;
 
 pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener) {
     listener.set_nonblocking(true).expect("the socket can be made non-blocking");
@@ -163,9 +164,9 @@ impl Call {
             let at = state.rules.iter().position(|rule| (rule.matches)(&message));
             state.log.push(message);
             let rule = at.map(|at| state.rules.remove(at))?;
-            if matches!(rule.fault, Fault::CutBeforeRequest | Fault::HoldRequest) {
-                state.progress.entry(rule.id).or_default().hit = true;
-            }
+            let progress = state.progress.entry(rule.id).or_default();
+            progress.connection = self.connection;
+            progress.hit = matches!(rule.fault, Fault::CutBeforeRequest | Fault::HoldRequest);
             Some((rule.id, rule.fault))
         });
         if fault.is_some() {

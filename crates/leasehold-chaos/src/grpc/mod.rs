@@ -12,8 +12,9 @@ use std::sync::{Arc, Condvar, Mutex};
 
 use tokio::sync::watch;
 
+pub use crate::proxy::Fault;
 use forward::accept;
-pub use state::{Fault, Message};
+pub use state::Message;
 use state::{Progress, Rule, Shared, State};
 
 /// A proxy for a plaintext gRPC server. Dropping it closes all its connections.
@@ -87,7 +88,8 @@ impl GrpcProxy {
         });
     }
 
-    /// Applies `fault` to the next matching client message.
+    /// Applies `fault` to the next matching client message. Other calls on its connection are not held back.
+    /// A held request must be unary.
     pub fn inject(&self, fault: Fault, matches: impl Fn(&Message) -> bool + Send + 'static) -> Injected {
         let id = self.shared.change(|state| {
             state.next_id += 1;
@@ -179,6 +181,12 @@ impl Injected {
         self.shared.mark(self.id, |progress| progress.released = true);
         self.shared
             .wait_until("the held message to be forwarded", |state| state.progress[&self.id].forwarded);
+    }
+
+    /// Closes the client side of the affected connection. A held message stays held.
+    pub fn cut_client(&self) {
+        let connection = self.shared.state().progress[&self.id].connection;
+        self.shared.cut(connection);
     }
 }
 

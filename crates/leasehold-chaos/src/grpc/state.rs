@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use super::gate;
 use crate::WAIT_TIMEOUT;
+use crate::proxy::Fault;
 
 /// A gRPC message in either direction.
 #[derive(Clone, Debug)]
@@ -29,20 +30,6 @@ impl Message {
     }
 }
 
-/// What happens to a matching request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
-    /// The server executes the request. Its reply is dropped and the connection is closed.
-    CutBeforeReply,
-    /// The connection is closed before the server sees the request.
-    CutBeforeRequest,
-    /// The server executes the request. Its reply is held until the test releases it.
-    HoldReply,
-    /// The request, which must be unary, is held until the test releases it. The server then executes it even
-    /// if the client has given up.
-    HoldRequest,
-}
-
 pub(super) type Matcher = Box<dyn Fn(&Message) -> bool + Send>;
 
 pub(super) struct Rule {
@@ -55,6 +42,7 @@ pub(super) struct Rule {
 pub(super) struct Progress {
     /// The fault has happened. For a reply fault, this means that the reply has arrived.
     pub(super) hit: bool,
+    pub(super) connection: u64,
     pub(super) released: bool,
     /// The server has replied to the held request, or the held reply has been forwarded.
     pub(super) forwarded: bool,

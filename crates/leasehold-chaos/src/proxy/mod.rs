@@ -255,6 +255,13 @@ impl Injected {
             .wait_until("the held message to be forwarded", |state| state.progress[&self.id].forwarded);
     }
 
+    /// Waits until both sides of the affected connection have closed.
+    #[track_caller]
+    pub fn wait_until_disconnected(&self) {
+        let connection = self.progress().connection;
+        self.shared.wait_until("a connection to close", |state| !state.connections.contains_key(&connection));
+    }
+
     /// Closes the client side of the affected connection. A held message stays held.
     pub fn cut_client(&self) {
         let connection = self.progress().connection;

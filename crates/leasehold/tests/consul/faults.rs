@@ -1,20 +1,17 @@
 //! The public API under Consul faults: data loss, deleted sessions and keys, elections and lost replies. A
 //! `Ledger` checks that tokens keep growing throughout.
 
-use std::thread;
-
 use leasehold::{ErrorKind, Loss, Released, Severity, Status, clock};
 use leasehold_chaos::consul::{ConsulAgent, ConsulCluster, MASTER_TOKEN};
-use leasehold_chaos::proxy::{Fault, Proxy};
+use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
 use crate::common::{LONG, Ledger, TTL, Waiter, cluster, connect_to, proxied};
-use crate::support::faults;
 use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent};
 use crate::support::faults::{connect, lock, ms, unlock};
 use crate::support::own_process::test_path;
-use crate::support::requests::consul::{acquires, key, releases, watches};
+use crate::support::requests::consul::{acquires, key, watches};
 
 #[test]
 fn lock_is_lost_when_the_agent_loses_its_data() {
@@ -253,110 +250,6 @@ fn default_lock_delay_protects_the_holder_when_its_agent_leaves() {
     ledger.unlock(waiter.guard(&ledger));
     let _ = leaving.kill();
     leaving.wait().unwrap();
-}
-
-#[test]
-fn acquire_with_a_lost_reply_is_granted_at_most_once() {
-    let agent = ConsulAgent::start();
-    let ledger = Ledger::default();
-    let (proxy, locks) = proxied(&agent, "lock_delay=0s");
-    let lost = proxy.inject(Fault::CutBeforeReply, acquires("a"));
-    let outcome = block_on(locks.mutex("a").lock());
-    lost.wait();
-    match outcome {
-        Ok(guard) => {
-            let text = agent.ask("GET", &format!("/v1/kv/{}", key("a")), "");
-            let entry = serde_json::from_str::<serde_json::Value>(&text).unwrap();
-            assert_eq!(entry[0]["ModifyIndex"].as_u64(), Some(guard.fencing_token().get()), "{entry}");
-            ledger.unlock(ledger.record(guard));
-        }
-        Err(error) => assert_eq!(error.kind(), ErrorKind::Unknown, "{error}"),
-    }
-    eventually("the lock is free", || agent.session_of(&key("a")).is_none());
-    ledger.unlock(ledger.lock_soon(&locks.mutex("a")));
-}
-
-#[test]
-fn release_with_a_lost_reply_does_not_free_the_next_holder() {
-    let agent = ConsulAgent::start();
-    let ledger = Ledger::default();
-    let (proxy, locks) = proxied(&agent, "lock_delay=0s");
-    let others = connect_to(&agent);
-    let guard = ledger.lock(&locks.mutex("a"));
-    let lost = proxy.inject(Fault::CutBeforeReply, releases("a"));
-    let waiter = Waiter::start(&others.mutex("a"));
-    let outcome = block_on(guard.unlock());
-    lost.wait();
-    assert!(outcome.as_ref().map_or_else(leasehold::Error::is_transient, |_| true), "{outcome:?}");
-    let next = waiter.guard(&ledger);
-    block_on(clock::sleep(ms(2_000)));
-    assert_eq!((next.status(), agent.session_of(&key("a")).is_some()), (Status::Held, true));
-    ledger.unlock(next);
-}
-
-#[test]
-fn acquire_arriving_after_its_claim_was_withdrawn_creates_nothing() {
-    let agent = ConsulAgent::start();
-    let ledger = Ledger::default();
-    let (proxy, locks) = proxied(&agent, "lock_delay=0s");
-    ledger.unlock(ledger.lock(&locks.mutex("a")));
-    proxy.forget();
-    let late = proxy.inject(Fault::HoldRequest, acquires("a"));
-    let mutex = locks.mutex("a").ttl(ms(30_000));
-    let acquiring = thread::spawn(move || block_on(mutex.lock()));
-    late.wait();
-    late.cut_client();
-    let outcome = acquiring.join().unwrap();
-    match outcome {
-        // The retry was granted.
-        Ok(guard) => ledger.unlock(ledger.record(guard)),
-        Err(error) => assert_eq!(error.kind(), ErrorKind::Unknown, "{error}"),
-    }
-    // The session may be shared, so the claim is blocked by a tombstone instead.
-    eventually("the tombstone exists", || agent.call("GET", "/v1/kv/.gone/?keys", "").status == 200);
-    late.release();
-    assert_eq!(agent.session_of(&key("a")), None, "the late claim left an orphaned lock");
-    ledger.unlock(ledger.lock(&connect_to(&agent).mutex("a")));
-}
-
-#[test]
-fn acquire_dropped_before_its_reply_leaves_nothing() {
-    let agent = ConsulAgent::start();
-    let ledger = Ledger::default();
-    let (proxy, locks) = proxied(&agent, "lock_delay=60s");
-    for _ in 0..3 {
-        let held = proxy.inject(Fault::HoldReply, acquires("a"));
-        let mutex = locks.mutex("a");
-        faults::abandon(mutex.lock(), || held.happened());
-        held.release();
-        eventually("the lock is free", || agent.session_of(&key("a")).is_none());
-        // No lock-delay applies either.
-        ledger.unlock(ledger.lock(&connect_to(&agent).mutex("a")));
-    }
-}
-
-#[test]
-fn lock_survives_a_short_partition_and_expires_during_a_long_one() {
-    let agent = ConsulAgent::start();
-    let ledger = Ledger::default();
-    let (proxy, locks) = proxied(&agent, "lock_delay=0s&timeout=3s");
-    let guard = ledger.lock(&locks.mutex("a").ttl(TTL));
-    proxy.black_hole(true);
-    block_on(clock::sleep(ms(4_000)));
-    proxy.black_hole(false);
-    let before = guard.valid_until();
-    within(LONG, "renewed after the partition", || guard.valid_until() > before);
-    assert_eq!(guard.status(), Status::Held);
-    proxy.black_hole(true);
-    let others = connect_to(&agent);
-    let waiter = Waiter::start(&others.mutex("a"));
-    assert_eq!(block_on(guard.lost()), Loss::Expired);
-    assert!(!waiter.has_ended(), "the loss must be reported before the next grant");
-    let next = waiter.guard(&ledger);
-    proxy.black_hole(false);
-    block_on(clock::sleep(ms(1_000)));
-    assert_eq!(next.status(), Status::Held);
-    ledger.unlock(next);
 }
 
 #[test]

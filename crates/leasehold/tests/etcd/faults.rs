@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use leasehold::{ErrorKind, Guard, Locks, Loss, Released, Status, clock};
+use leasehold::{Guard, Locks, Loss, Released, Status, clock};
 use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
-use leasehold_chaos::etcd::{EtcdCluster, EtcdServer, Version};
+use leasehold_chaos::etcd::{EtcdCluster, EtcdServer};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::Fault;
 use pollster::block_on;
@@ -17,7 +17,7 @@ use crate::common::{
 };
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, unlock};
-use crate::support::requests::etcd::{acquires, keeps_alive, releases};
+use crate::support::requests::etcd::{keeps_alive, releases};
 
 #[track_caller]
 pub(crate) fn wait_for_loss(guard: &Guard) -> Loss {
@@ -101,7 +101,7 @@ fn lock_expires_without_a_majority() {
 }
 
 #[test]
-fn partitioned_holder_loses_the_lock_before_the_next_grant() {
+fn holder_cut_off_from_all_members_loses_the_lock_before_the_next_grant() {
     let mut env = ProxiedCluster::start();
     let guard = lock(&env.locks.mutex("a").ttl(ms(4_000)));
     env.tokens.record(&guard);
@@ -372,62 +372,6 @@ fn silent_keep_alive_stream_loses_the_lock_and_recovers() {
     // Renewals work again.
     let kept = lock(&locks.mutex("b").ttl(ms(4_000)));
     wait_for_renewal(&kept);
-}
-
-#[test]
-fn lost_acquire_reply_leaves_nothing() {
-    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
-    let lost = proxy.inject(Fault::CutBeforeReply, acquires("a"));
-    let reply = block_on(locks.mutex("a").lock());
-    assert!(lost.happened());
-    match reply {
-        Err(error) => assert_eq!(error.kind(), ErrorKind::Unknown, "{error}"),
-        Ok(guard) => assert_eq!(keys(&server, "a")[0].created, guard.fencing_token().get()),
-    }
-    wait_until_free(&server, "a");
-    unlock(lock_soon(&locks.mutex("a")));
-}
-
-#[test]
-fn lost_acquire_request_leaves_nothing() {
-    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
-    let cut = proxy.inject(Fault::CutBeforeRequest, acquires("a"));
-    if let Err(error) = block_on(locks.mutex("a").lock()) {
-        assert!(error.is_transient(), "{error}");
-    }
-    assert!(cut.happened());
-    wait_until_free(&server, "a");
-    unlock(lock_soon(&locks.mutex("a")));
-}
-
-#[test]
-fn acquire_arriving_after_its_release_creates_nothing() {
-    for version in [Version::V3_4, Version::V3_5] {
-        let ProxiedServer { server, proxy, locks } =
-            ProxiedServer::to(EtcdServer::builder().version(version).start());
-        let held = proxy.inject(Fault::HoldRequest, acquires("a"));
-        // The first request times out and the retry succeeds.
-        let guard = lock(&locks.mutex("a"));
-        held.wait();
-        assert_eq!(keys(&server, "a")[0].created, guard.fencing_token().get());
-        unlock(guard);
-        assert_eq!(keys(&server, "a"), []);
-        held.release();
-        assert_eq!(keys(&server, "a"), [], "the late request created a key");
-        unlock(lock_soon(&locks.mutex("a")));
-    }
-}
-
-#[test]
-fn try_lock_arriving_after_it_was_dropped_creates_nothing() {
-    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
-    let held = proxy.inject(Fault::HoldRequest, acquires("a"));
-    abandon(locks.mutex("a").try_lock(), || held.happened());
-    // Closing waits for the background release.
-    block_on(locks.close());
-    held.release();
-    wait_until_free(&server, "a");
-    unlock(lock_soon(&connect(&server.url()).mutex("a")));
 }
 
 #[test]

@@ -9,6 +9,8 @@ mod counter;
 mod deadlock;
 mod faults;
 mod modes;
+mod network;
+mod proxied;
 mod revoke_etcd_consul;
 mod revoke_redis;
 mod tls;

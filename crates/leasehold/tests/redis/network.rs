@@ -11,7 +11,7 @@ use pollster::block_on;
 
 use crate::helpers::{multi_thread, unlock};
 use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent};
-use crate::support::faults::{abandon, connect, lock, lock_soon, ms, proxied, proxied_to};
+use crate::support::faults::{connect, lock, lock_soon, ms, proxied, proxied_to};
 use crate::support::own_process::test_path;
 use crate::support::requests::redis::{about, acquires, releases, renews};
 
@@ -56,94 +56,6 @@ fn uncontended_lock_and_unlock_make_six_calls_inside_scripts() {
 }
 
 #[test]
-fn acquire_with_a_lost_reply_is_resent_and_granted_once() {
-    let (server, proxy, locks) = proxied();
-    let cut = proxy.inject(Fault::CutBeforeReply, acquires("a"));
-    let guard = lock(&locks.mutex("a"));
-    cut.wait();
-    assert_eq!(proxy.count(acquires("a")), 2);
-    assert_eq!(guard.status(), Status::Held);
-    // The token is the one that the first request wrote.
-    assert_eq!(server.cli(&["GET", "leasehold:{a}:fence:a"]), guard.fencing_token().to_string());
-    unlock(guard);
-    assert_eq!(server.cli(&["EXISTS", "a"]), "0");
-}
-
-#[test]
-fn unanswered_acquire_fails_as_unknown_and_is_released() {
-    let (server, proxy, locks) = proxied();
-    let cuts: Vec<_> = (0..3).map(|_| proxy.inject(Fault::CutBeforeReply, acquires("a"))).collect();
-    let error = block_on(locks.mutex("a").lock()).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
-    assert!(error.to_string().contains("lock a"), "the error names the lock: {error}");
-    assert!(cuts.iter().all(leasehold_chaos::proxy::Injected::happened));
-    eventually("the lock is freed in the background", || server.cli(&["EXISTS", "a"]) == "0");
-    unlock(lock(&locks.mutex("a")));
-}
-
-#[test]
-fn lost_acquire_request_is_resent() {
-    let (_server, proxy, locks) = proxied();
-    let cut = proxy.inject(Fault::CutBeforeRequest, acquires("a"));
-    unlock(lock(&locks.mutex("a")));
-    assert!(cut.happened());
-}
-
-#[test]
-fn release_with_a_lost_reply_frees_the_lock_and_fails_as_unknown() {
-    let (server, proxy, locks) = proxied();
-    let guard = lock(&locks.mutex("a"));
-    let cut = proxy.inject(Fault::CutBeforeReply, releases("a"));
-    // The retry finds the lock free and cannot tell whether the first request released it.
-    match block_on(guard.unlock()) {
-        Err(error) => assert_eq!(error.kind(), ErrorKind::Unknown, "{error}"),
-        Ok(reply) => panic!("expected an unknown outcome, got {reply:?}"),
-    }
-    assert!(cut.happened());
-    assert_eq!(server.cli(&["EXISTS", "a"]), "0");
-}
-
-#[test]
-fn lost_release_request_is_resent_on_a_new_connection() {
-    let (server, proxy, locks) = proxied();
-    let guard = lock(&locks.mutex("a"));
-    let cut = proxy.inject(Fault::CutBeforeRequest, releases("a"));
-    unlock(guard);
-    assert!(cut.happened());
-    assert_eq!(server.cli(&["EXISTS", "a"]), "0");
-}
-
-#[test]
-fn late_acquire_has_no_effect_after_cancellation() {
-    let (server, proxy, locks) = proxied();
-    let late = proxy.inject(Fault::HoldRequest, acquires("a"));
-    let mutex = locks.mutex("a");
-    abandon(mutex.lock(), || late.happened());
-    // The connection breaks with the request in flight, so the claim is released on a new one.
-    late.cut_client();
-    block_on(locks.close());
-    assert_eq!(proxy.count(releases("a")), 1);
-    late.release();
-    assert_eq!(server.cli(&["EXISTS", "a"]), "0", "the late request left an orphaned lock");
-    unlock(lock(&mutex));
-}
-
-#[test]
-fn late_acquire_has_no_effect_after_unlock() {
-    let (server, proxy, locks) = proxied();
-    let late = proxy.inject(Fault::HoldRequest, acquires("a"));
-    let mutex = locks.mutex("a");
-    let waiter = thread::spawn(move || lock(&mutex));
-    late.wait();
-    late.cut_client();
-    let guard = waiter.join().unwrap();
-    assert_eq!(proxy.count(acquires("a")), 2, "the claim is resent on a new connection");
-    unlock(guard);
-    late.release();
-    assert_eq!(server.cli(&["EXISTS", "a"]), "0", "the late request left an orphaned lock");
-}
-
-#[test]
 fn late_acquire_has_no_effect_after_a_lost_guard_is_dropped() {
     let (server, proxy, locks) = proxied();
     let late = proxy.inject(Fault::HoldRequest, acquires("a"));
@@ -175,27 +87,6 @@ fn late_renewal_does_not_recreate_the_lock() {
 }
 
 #[test]
-fn acquire_cancelled_before_its_reply_leaves_nothing() {
-    let (server, proxy, locks) = proxied();
-    let held = proxy.inject(Fault::HoldReply, acquires("a"));
-    abandon(locks.mutex("a").lock(), || held.happened() && server.cli(&["EXISTS", "a"]) == "1");
-    held.release();
-    block_on(locks.close());
-    assert_eq!(server.cli(&["EXISTS", "a"]), "0");
-}
-
-#[test]
-fn unlock_cancelled_before_its_reply_still_releases() {
-    let (server, proxy, locks) = proxied();
-    let guard = lock(&locks.mutex("a"));
-    let held = proxy.inject(Fault::HoldReply, releases("a"));
-    abandon(guard.unlock(), || held.happened());
-    held.release();
-    block_on(locks.close());
-    assert_eq!(server.cli(&["EXISTS", "a"]), "0");
-}
-
-#[test]
 fn unanswered_renewal_makes_the_guard_unsure_until_the_next_reply() {
     let (_server, proxy, locks) = proxied();
     let guard = lock(&locks.mutex("a").ttl(ms(3_000)));
@@ -211,45 +102,6 @@ fn unanswered_renewal_makes_the_guard_unsure_until_the_next_reply() {
     block_on(changed);
     eventually("the lock is confirmed", || guard.status() == Status::Held);
     assert!(guard.valid_until() > until, "the lease was extended");
-}
-
-#[test]
-fn black_hole_reports_the_loss_before_the_next_grant() {
-    let (server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=1s");
-    let guard = lock(&locks.mutex("a").ttl(ms(3_000)));
-    let other = connect(&server.url()).mutex("a");
-    proxy.black_hole(true);
-    let watcher = {
-        let lost = guard.lost();
-        thread::spawn(move || (block_on(lost), clock::now()))
-    };
-    let second = lock_soon(&other);
-    let granted = clock::now();
-    let (loss, notified) = watcher.join().unwrap();
-    assert_eq!((loss, guard.status(), guard.remaining()), (Loss::Expired, Status::Lost, ms(0)));
-    assert!(guard.valid_until() < granted, "the first lease expires before the second grant");
-    assert!(notified < granted.plus(ms(2_000)), "the loss is reported promptly");
-    assert!(second.fencing_token() > guard.fencing_token());
-    // The delayed renewals now arrive and must not affect the new holder.
-    proxy.black_hole(false);
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
-    assert_eq!(second.status(), Status::Held);
-    unlock(second);
-}
-
-#[test]
-fn short_black_hole_does_not_lose_the_lock() {
-    let (_server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=1s");
-    let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
-    // Two renewals in a row time out, then one succeeds on a new connection.
-    proxy.black_hole(true);
-    proxy.wait_for(1, renews("a"));
-    eventually("unsure", || guard.status() == Status::Unsure);
-    let accepted = proxy.accepted();
-    eventually("the silent connection is replaced", || proxy.accepted() > accepted);
-    proxy.black_hole(false);
-    eventually("the lock is confirmed", || guard.status() == Status::Held);
-    unlock(guard);
 }
 
 #[test]

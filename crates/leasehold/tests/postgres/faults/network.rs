@@ -12,59 +12,6 @@ use crate::support::faults::{Waiter, abandon, ms, unlock};
 use crate::support::requests::postgres::{acquires, releases, renews};
 
 #[test]
-fn lost_replies_neither_repeat_a_grant_nor_strand_a_waiter() {
-    let (_server, proxy, direct) = proxied();
-    let locks = client(&proxy.url());
-    let reply = proxy.inject(Fault::HoldReply, acquires);
-    let guard = std::thread::scope(|scope| {
-        let locking = scope.spawn(|| hold(&locks, "a"));
-        reply.wait();
-        eventually("the grant is committed", || holders_token(&direct, "a").is_some());
-        let first = holders_token(&direct, "a");
-        reply.cut_client();
-        let guard = locking.join().unwrap();
-        assert_eq!(Some(guard.fencing_token()), first);
-        guard
-    });
-
-    let reply = proxy.inject(Fault::CutBeforeReply, renews);
-    renew(&guard);
-    reply.wait();
-
-    // The lost reply names the waiter to notify.
-    let (token, waiter) = (guard.fencing_token(), Waiter::start(&mutex(&direct, "a")));
-    let reply = proxy.inject(Fault::CutBeforeReply, releases);
-    drop(guard);
-    reply.wait();
-    let next = waiter.guard();
-    assert!(next.fencing_token() > token);
-    unlock(next);
-}
-
-#[test]
-fn late_statements_neither_create_nor_release_a_lock() {
-    let (server, proxy, direct) = proxied();
-    let locks = client(&proxy.url());
-    let late = proxy.inject(Fault::HoldRequest, acquires);
-    abandon(mutex(&locks, "a").lock(), || late.happened());
-    late.cut_client();
-    eventually("the claim is withdrawn", || server.sql("SELECT count(*) FROM leasehold.tombstone") == "1");
-    late.release();
-    eventually("the late connection has ended", || proxy.open_connections() == 1);
-    assert_eq!(holders_token(&direct, "a"), None);
-
-    let guard = hold(&locks, "a");
-    let late = proxy.inject(Fault::HoldRequest, releases);
-    drop(guard);
-    late.wait();
-    late.cut_client();
-    let next = hold(&direct, "a");
-    late.release();
-    eventually("the late connection has ended", || proxy.open_connections() == 1);
-    unlock(next);
-}
-
-#[test]
 fn silently_dead_listener_is_replaced_and_notifications_resume() {
     let (_server, proxy, direct) = proxied();
     let locks = impatient_client(&proxy.url());

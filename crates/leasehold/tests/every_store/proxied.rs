@@ -1,0 +1,233 @@
+//! One lock on any store's server, behind a proxy that injects faults.
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+use std::any::Any;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use leasehold::{FencingToken, LockView, Locks};
+use leasehold_chaos::consul::ConsulAgent;
+use leasehold_chaos::etcd::{EtcdServer, Version};
+use leasehold_chaos::grpc::{self, GrpcProxy};
+use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::proxy::{self, Command, Fault, Proxy};
+use leasehold_chaos::servers::RedisServer;
+use pollster::block_on;
+
+use crate::conformance::shared;
+use crate::support::faults::{connect, warm_up};
+use crate::support::requests::{consul, etcd, postgres, redis};
+
+/// The request that a fault applies to.
+#[derive(Clone, Copy)]
+pub(crate) enum Request {
+    Acquire,
+    Renew,
+    Release,
+}
+
+/// Tells whether a message is that request for the lock with that name.
+type Matcher<M> = fn(Request, &'static str, &M) -> bool;
+
+enum AnyProxy {
+    Stream(Proxy, Matcher<Command>),
+    Grpc(GrpcProxy, Matcher<grpc::Message>),
+}
+
+pub(crate) struct Proxied {
+    name: &'static str,
+    /// The proxy's URL, ready for one more parameter.
+    url: String,
+    direct: Locks,
+    proxy: AnyProxy,
+    _server: Arc<dyn Any>,
+}
+
+impl Proxied {
+    pub(crate) fn redis() -> Self {
+        let server = shared("redis", RedisServer::start);
+        let proxy = Proxy::start(server.port());
+        let (url, direct) = (format!("{}?", proxy.url()), server.url());
+        let proxy = AnyProxy::Stream(proxy, |request, name, command| match request {
+            Request::Acquire => redis::acquires(name)(command),
+            Request::Renew => redis::renews(name)(command),
+            Request::Release => redis::releases(name)(command),
+        });
+        Self::new(server, proxy, url, &direct)
+    }
+
+    pub(crate) fn postgres() -> Self {
+        let server = shared("postgres", PostgresServer::start);
+        let proxy = Proxy::start_postgres(server.port());
+        let (url, direct) = (format!("{}?", proxy.url()), server.url());
+        let proxy = AnyProxy::Stream(proxy, |request, _, command| match request {
+            Request::Acquire => postgres::acquires(command),
+            Request::Renew => postgres::renews(command),
+            Request::Release => postgres::releases(command),
+        });
+        Self::new(server, proxy, url, &format!("{direct}?timeout=20s"))
+    }
+
+    pub(crate) fn etcd() -> Self {
+        Self::etcd_at(shared("etcd", EtcdServer::start))
+    }
+
+    pub(crate) fn etcd_3_4() -> Self {
+        Self::etcd_at(shared("etcd 3.4", || EtcdServer::builder().version(Version::V3_4).start()))
+    }
+
+    fn etcd_at(server: Arc<EtcdServer>) -> Self {
+        let proxy = GrpcProxy::start(server.port());
+        let (url, direct) = (format!("etcd://127.0.0.1:{}?", proxy.port()), server.url());
+        let proxy = AnyProxy::Grpc(proxy, |request, name, message| match request {
+            Request::Acquire => etcd::acquires(name)(message),
+            Request::Renew => etcd::keeps_alive(message),
+            Request::Release => etcd::releases(name)(message),
+        });
+        Self::new(server, proxy, url, &direct)
+    }
+
+    pub(crate) fn consul() -> Self {
+        let agent = shared("consul", ConsulAgent::start);
+        let proxy = Proxy::start_http(agent.port());
+        let (url, direct) = (format!("consul://127.0.0.1:{}?", proxy.port()), agent.url());
+        let proxy = AnyProxy::Stream(proxy, |request, name, command| match request {
+            Request::Acquire => consul::acquires(name)(command),
+            Request::Renew => consul::renews(command),
+            Request::Release => consul::releases(name)(command),
+        });
+        Self::new(agent, proxy, url, &direct)
+    }
+
+    fn new(server: Arc<dyn Any>, proxy: AnyProxy, url: String, direct_url: &str) -> Self {
+        // Tests share their server, so each has its own lock.
+        static NEXT: AtomicUsize = AtomicUsize::new(0);
+        let name = format!("job-{}", NEXT.fetch_add(1, Ordering::Relaxed)).leak();
+        Self { name, url, direct: connect(direct_url), proxy, _server: server }
+    }
+
+    /// The name of the lock.
+    pub(crate) fn name(&self) -> &'static str {
+        self.name
+    }
+
+    /// A client behind the proxy, whose requests do not time out on a busy machine.
+    pub(crate) fn client(&self) -> Locks {
+        self.connect("timeout=20s")
+    }
+
+    /// A client behind the proxy for tests that wait for a timeout or an expiry.
+    pub(crate) fn impatient_client(&self) -> Locks {
+        self.connect(if self.url.starts_with("consul:") { "timeout=3s&lock_delay=0s" } else { "timeout=3s" })
+    }
+
+    fn connect(&self, parameters: &str) -> Locks {
+        let locks = connect(&format!("{}{parameters}", self.url));
+        warm_up(&locks);
+        match &self.proxy {
+            AnyProxy::Stream(proxy, _) => proxy.forget(),
+            AnyProxy::Grpc(proxy, _) => proxy.forget(),
+        }
+        locks
+    }
+
+    /// A client that bypasses the proxy.
+    pub(crate) fn direct_client(&self) -> &Locks {
+        &self.direct
+    }
+
+    fn view(&self) -> LockView {
+        block_on(self.direct.show(self.name)).unwrap()
+    }
+
+    pub(crate) fn holders_token(&self) -> Option<FencingToken> {
+        self.view().holder?.token
+    }
+
+    /// Whether the server has neither a holder nor a waiter for the lock.
+    pub(crate) fn is_free(&self) -> bool {
+        let view = self.view();
+        view.holder.is_none() && view.waiters == 0
+    }
+
+    /// Applies `fault` to the next such request.
+    pub(crate) fn inject(&self, fault: Fault, request: Request) -> Injected {
+        let name = self.name;
+        match self.proxy {
+            AnyProxy::Stream(ref proxy, matches) => {
+                Injected::Stream(proxy.inject(fault, move |it| matches(request, name, it)))
+            }
+            AnyProxy::Grpc(ref proxy, matches) => {
+                Injected::Grpc(proxy.inject(fault, move |it| matches(request, name, it)))
+            }
+        }
+    }
+
+    /// How many such requests the proxy has seen.
+    pub(crate) fn count(&self, request: Request) -> usize {
+        match &self.proxy {
+            AnyProxy::Stream(proxy, matches) => proxy.count(|it| matches(request, self.name, it)),
+            AnyProxy::Grpc(proxy, matches) => proxy.count(|it| matches(request, self.name, it)),
+        }
+    }
+
+    /// How many connections the proxy has accepted.
+    pub(crate) fn accepted(&self) -> u64 {
+        match &self.proxy {
+            AnyProxy::Stream(proxy, _) => proxy.accepted(),
+            AnyProxy::Grpc(proxy, _) => proxy.accepted(),
+        }
+    }
+
+    /// Starts or ends a partition.
+    pub(crate) fn black_hole(&self, on: bool) {
+        match &self.proxy {
+            AnyProxy::Stream(proxy, _) => proxy.black_hole(on),
+            AnyProxy::Grpc(proxy, _) => proxy.black_hole(on),
+        }
+    }
+}
+
+/// A fault injected by either proxy.
+pub(crate) enum Injected {
+    Stream(proxy::Injected),
+    Grpc(grpc::Injected),
+}
+
+impl Injected {
+    pub(crate) fn happened(&self) -> bool {
+        match self {
+            Self::Stream(fault) => fault.happened(),
+            Self::Grpc(fault) => fault.happened(),
+        }
+    }
+
+    /// Waits for the fault, then breaks the client's connection. A held message stays held.
+    #[track_caller]
+    pub(crate) fn cut_client(&self) {
+        leasehold_chaos::eventually("the fault happens", || self.happened());
+        match self {
+            Self::Stream(fault) => fault.cut_client(),
+            Self::Grpc(fault) => fault.cut_client(),
+        }
+    }
+
+    /// Forwards a held reply.
+    #[track_caller]
+    pub(crate) fn release(&self) {
+        match self {
+            Self::Stream(fault) => fault.release(),
+            Self::Grpc(fault) => fault.release(),
+        }
+    }
+
+    /// Forwards a held request after [`cut_client`](Self::cut_client), and waits for its effect.
+    #[track_caller]
+    pub(crate) fn deliver_late(&self) {
+        self.release();
+        // PostgreSQL replies before it commits.
+        if let Self::Stream(fault) = self {
+            fault.wait_until_disconnected();
+        }
+    }
+}
