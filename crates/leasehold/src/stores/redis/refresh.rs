@@ -72,6 +72,8 @@ async fn refresh_lock(store: Arc<RedisStore>, due: DueRefresh) {
         Ok((ranks, state)) => store.waiting.refreshed(&due, &ranks, &state),
         Err(error) => {
             tracing::debug!(lock = %due.name, %error, "could not refresh waiters, retrying");
+            // In a cluster, the master may have changed.
+            store.context.shared.map_stale.notify_one();
             store.waiting.failed(&due, !error.is_transient());
         }
     }

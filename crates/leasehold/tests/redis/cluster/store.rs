@@ -176,24 +176,35 @@ fn unreplicated_lock_is_reported_lost_after_failover() {
     assert!(locks.guarantees().lost_at_failover);
 }
 
-#[test]
-fn waiters_keep_their_order_after_failover() {
+/// Asserts that waiters follow the lock to the replica after `fault` on its master, and keep their order.
+fn waiters_move_to_the_new_master(fault: fn(&mut RedisServer)) {
     let mut cluster = Cluster::start();
     let name = cluster.name_at(1, "order-");
-    let new = || connect(&cluster.url()).mutex(&name);
+    // After a TTL of failed refreshes, waiters resubmit anyway.
+    let new = || connect(&cluster.url()).mutex(&name).ttl(ms(3_600_000));
     let holder = lock(&new());
     let waiters: Vec<_> = (0..3).map(|_| Waiter::start(&new())).collect();
     wait_for_replica(&cluster, 1);
-    cluster.nodes[1].kill9();
-    eventually("the replica is master", || cluster.nodes[4].cli(&["ROLE"]).starts_with("master"));
-    cluster.wait_until_ok();
+    fault(&mut cluster.nodes[1]);
     eventually("the waiters subscribe at the new master", || {
         cluster.nodes[4].cli(&["PUBSUB", "SHARDCHANNELS", "leasehold:shard:*"]).lines().count() == 3
     });
+    cluster.nodes[1].kill9();
+    cluster.wait_until_ok();
     assert_eq!(queue_len(&cluster.nodes[4], &name), 3, "no waiter is queued twice");
-    eventually("the holder's lock is confirmed", || holder.status() == Status::Held);
+    eventually("the holder's lock is confirmed", || block_on(holder.extend(ms(3_600_000))).is_ok());
     serve_in_order(holder, waiters);
     assert_no_subscribers(&cluster);
+}
+
+#[test]
+fn waiters_keep_their_order_after_failover() {
+    waiters_move_to_the_new_master(RedisServer::kill9);
+}
+
+#[test]
+fn waiters_leave_a_frozen_master_after_failover() {
+    waiters_move_to_the_new_master(|master| master.pause());
 }
 
 #[test]

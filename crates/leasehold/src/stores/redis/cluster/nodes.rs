@@ -195,13 +195,17 @@ impl Nodes {
         let has_changed = !state.map.has_same_owners(&map);
         state.map = map;
         state.assign_channel_slots();
+        let masters = state.map.masters();
         if has_changed {
-            let masters = state.map.masters();
             // A node without slots is kept while it has waiters.
             state
                 .open
                 .retain(|endpoint, store| masters.contains_key(endpoint) || store.waiting.remembered() > 0);
             state.open.values().for_each(|store| store.waiting.refresh_all());
+        }
+        // A replaced master may be dead, and then never redirects its waiters.
+        for (_, store) in state.open.iter().filter(|(endpoint, _)| !masters.contains_key(endpoint)) {
+            store.waiting.resubmit_all();
         }
         has_changed
     }

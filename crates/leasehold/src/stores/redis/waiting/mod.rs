@@ -391,6 +391,11 @@ impl WaiterTable {
         self.make_all_due(&mut self.table());
     }
 
+    /// Makes all waiters submit their claims again, which routes them to the current owner of their slot.
+    pub(super) fn resubmit_all(&self) {
+        self.table().waiters.values_mut().for_each(|waiter| waiter.notify(Event::Resubmit));
+    }
+
     fn make_all_due(&self, table: &mut Table) {
         let now = clock::now();
         table.queues.values_mut().for_each(|queue| queue.due = now);
