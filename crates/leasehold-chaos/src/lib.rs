@@ -58,16 +58,17 @@ pub fn eventually(what: &str, done: impl FnMut() -> bool) {
 /// Like [`eventually`], with a custom timeout.
 #[track_caller]
 pub fn within(timeout: Duration, what: &str, mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + timeout;
+    let began = Instant::now();
     loop {
-        let started = Instant::now();
+        let check = Instant::now();
         if done() {
             return;
         }
-        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting until: {what}");
-        // Some checks spawn a process. Back off so that they use at most about a quarter of a CPU.
-        std::thread::sleep(
-            (3 * started.elapsed()).clamp(Duration::from_millis(5), Duration::from_millis(200)),
-        );
+        let (cost, waited) = (check.elapsed(), began.elapsed());
+        assert!(waited < timeout, "timed out after {timeout:?} waiting until: {what}");
+        // Some checks connect to a server or spawn a process. They get a quarter of a CPU at first, and down
+        // to a hundredth as long as that lengthens the wait by at most a twentieth.
+        let pause = (waited / 20).clamp(3 * cost, 100 * cost);
+        std::thread::sleep(pause.clamp(Duration::from_millis(5), Duration::from_millis(200)));
     }
 }

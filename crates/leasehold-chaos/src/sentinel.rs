@@ -171,6 +171,21 @@ impl Deployment {
     /// that server even if the others have just promoted it, which leaves no master for 30 s.
     #[track_caller]
     pub fn settle(&self) {
+        // The tests themselves run with the default periods.
+        self.set_periods("500", "200");
+        self.wait_until_settled();
+        self.set_periods("10000", "2000");
+    }
+
+    /// Sets how often sentinels poll the servers and announce themselves, in milliseconds. Redis 6 cannot.
+    fn set_periods(&self, poll: &str, announce: &str) {
+        for sentinel in &self.sentinels {
+            sentinel.cli(&["SENTINEL", "DEBUG", "INFO-PERIOD", poll, "PUBLISH-PERIOD", announce]);
+        }
+    }
+
+    #[track_caller]
+    fn wait_until_settled(&self) {
         for (number, sentinel) in self.sentinels.iter().enumerate() {
             within(SETTLE_TIMEOUT, "every sentinel knows the others, the master and its replicas", || {
                 let info = fields(&sentinel.cli(&["SENTINEL", "MASTER", MASTER]));

@@ -225,6 +225,9 @@ fn killed_server_does_not_free_a_lock_before_its_lease_expires() {
     // With Consul's default health check, the session would be invalidated within seconds.
     assert_eq!(block_on(guard.lost()), Loss::Expired);
     assert!(!waiter.has_ended(), "granted while the holder's lease was valid");
+    // Consul itself would take another TTL.
+    let leader = &cluster.agents[leader];
+    leader.destroy_session(&leader.session_of(&key("a")).expect("the session outlives its server"));
     ledger.unlock(waiter.guard(&ledger));
 }
 
@@ -237,7 +240,8 @@ fn default_lock_delay_protects_the_holder_when_its_agent_leaves() {
     // The lock-delay defaults to the TTL.
     let proxy = Proxy::start_http(cluster.agents[mine].port());
     let locks = connect(&format!("consul://127.0.0.1:{}?timeout=3s", proxy.port()));
-    let guard = ledger.lock(&locks.mutex("a").ttl(ms(40_000)));
+    // Longer than leaving and Consul's own default lock-delay of 15 s together.
+    let guard = ledger.lock(&locks.mutex("a").ttl(ms(28_000)));
     let waiter = Waiter::start(&connect(&cluster.agents[leader].url()).mutex("a").ttl(ms(60_000)));
     // Keep the holder from learning of the loss through the leaving agent.
     proxy.black_hole(true);

@@ -188,9 +188,10 @@ fn waiter_gets_the_lock_after_consul_lock_is_killed() {
     let waiter = Waiter::start(&locks.mutex("a"));
     theirs.kill9();
     let killed = clock::now();
+    // Consul would expire the session within 30 s. Its lock-delay is 15 s either way.
+    agent.destroy_session(&agent.session_of(&key("a")).expect("the dead process still holds the lock"));
     let guard = waiter.guard(&ledger);
     let waited = clock::now().since(killed);
-    // Expect a TTL of 15 s, up to 15 s more until Consul expires the session, and 15 s of lock-delay.
     println!("behind a consul lock that was killed: {waited:?}");
     assert!(waited >= ms(15_000), "the lock-delay of its session was not waited for: {waited:?}");
     ledger.unlock(guard);

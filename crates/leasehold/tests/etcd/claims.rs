@@ -300,15 +300,17 @@ async fn other_process_can_renew_and_release_a_lock() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_process_does_not_expire_a_lock_that_another_renews() {
     let server = EtcdServer::start();
-    let (first, second) = (store_for(&server).await, store_for(&server).await);
-    // Each of about 200 renewals must finish within a third of the TTL.
+    let config = EtcdConfig::from_url(&server.url()).unwrap().with_retention(Duration::from_secs(2));
+    let first = EtcdStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
+    let second = store_for(&server).await;
+    // Each of about 50 renewals must finish within a third of the TTL.
     let mine = claim("a", Duration::from_secs(10));
     let held = hold(&first, &mine).await;
     // Keep renewing until the first store has forgotten the claim.
     let started = clock::now();
     while first.remembered() > 0 {
         assert!(matches!(renew(&second, &held).await, Renewal::Renewed(_)), "lost despite renewals");
-        assert!(clock::now().since(started) < Duration::from_secs(90), "the claim is never forgotten");
+        assert!(clock::now().since(started) < Duration::from_secs(40), "the claim is never forgotten");
         clock::sleep(Duration::from_millis(300)).await;
     }
     let forgotten = clock::now();

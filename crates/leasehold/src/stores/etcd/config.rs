@@ -12,6 +12,8 @@ use crate::types::{Error, Escaped, RESERVED_PREFIX, Result};
 
 /// The default timeout of a request.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a claim is tracked after its lease expires, in case it is still released.
+const RETENTION: Duration = Duration::from_secs(60);
 /// The environment variable that supplies the user name if the URL has none.
 pub const USERNAME_VARIABLE: &str = "LEASEHOLD_ETCD_USERNAME";
 /// The environment variable that supplies the password if the URL has none.
@@ -45,6 +47,7 @@ pub struct EtcdConfig {
     /// The key prefix, without a trailing slash.
     pub(super) prefix: String,
     pub(super) timeout: Duration,
+    pub(super) retention: Duration,
 }
 
 impl EtcdConfig {
@@ -89,9 +92,18 @@ impl EtcdConfig {
             password_file: None,
             prefix: FORM.decoded(path.trim_end_matches('/'), "prefix")?,
             timeout: DEFAULT_TIMEOUT,
+            retention: RETENTION,
         };
         FORM.parameters(query, |key, value| config.take_parameter(key, value))?;
         config.validate()
+    }
+
+    /// Sets how long expired claims are tracked, for tests.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_retention(mut self, retention: Duration) -> Self {
+        self.retention = retention;
+        self
     }
 
     fn take_parameter(&mut self, key: &str, value: &str) -> Result<()> {

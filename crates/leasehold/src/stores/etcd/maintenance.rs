@@ -19,8 +19,6 @@ const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 const REAP_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_CONCURRENT_REAPS: usize = 8;
-/// How long a claim is tracked after its lease expires, in case it is still released.
-const RETENTION: Duration = Duration::from_secs(60);
 
 impl EtcdStore {
     pub(super) fn start_maintenance(self: &Arc<Self>) {
@@ -76,7 +74,7 @@ async fn reap(store: Weak<EtcdStore>) {
             }
         });
         releases.await;
-        for entry in store.claims.filter(|entry| entry.had_expired_at(now.minus(RETENTION))) {
+        for entry in store.claims.filter(|entry| entry.had_expired_at(now.minus(store.retention))) {
             // Do not revoke the leases: another process may have renewed them.
             let _leases = store.claims.forget(&entry);
         }

@@ -77,6 +77,8 @@ pub struct EtcdStore {
     queues: Queues,
     poller: Poller,
     guarantees: Guarantees,
+    /// How long expired claims are tracked.
+    retention: Duration,
     /// Wakes the keep-alive task when a claim starts waiting.
     new_waiter: Arc<Notify>,
 }
@@ -117,6 +119,7 @@ impl EtcdStore {
             queues: Queues::default(),
             poller: Poller::default(),
             guarantees,
+            retention: config.retention,
             new_waiter: Arc::default(),
             client,
         });

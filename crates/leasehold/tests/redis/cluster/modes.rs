@@ -67,14 +67,15 @@ fn replicated_permits_and_their_waiter_survive_a_failover() {
     let client = client(&cluster, &name);
     let held = [ONE_OF_TWO; 2].map(|mode| client.hold(mode, LONG));
     let waiter = Waiter::start(&connect(&cluster.url()).mutex(&name).mode(ONE_OF_TWO));
-    let replicate = || block_on(client.store.replicate(&held[0], &Replication::new(1, ms(20_000))));
-    assert_eq!(replicate().unwrap(), 1);
+    let replicate = |timeout| block_on(client.store.replicate(&held[0], &Replication::new(1, timeout)));
+    assert_eq!(replicate(ms(20_000)).unwrap(), 1);
     cluster.nodes[0].kill9();
     eventually("the replica takes over", || block_on(client.store.renew(&held)).iter().all(Result::is_ok));
     assert!(held.iter().all(|held| client.renews(held)) && !waiter.has_ended());
     client.release(&held[0]);
     assert!(Some(waiter.guard().fencing_token()) > held[1].token);
-    assert_eq!(replicate().unwrap_err().kind(), ErrorKind::Lost);
+    // The new master has no replica, so this waits for the whole timeout.
+    assert_eq!(replicate(ms(100)).unwrap_err().kind(), ErrorKind::Lost);
 }
 
 #[test]
