@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::runtime::Handle;
 
+use crate::clock::task::join_all;
 use crate::store::Store;
 #[cfg(feature = "consul")]
 use crate::stores::consul::{ConsulConfig, ConsulStore};
@@ -288,7 +288,7 @@ fn ring(rest: &str, depth: usize) -> Result<Vec<(StoreUrl, Membership)>> {
 
 /// Connects to all nodes concurrently, and fails if any is unreachable.
 async fn open_ring(members: Vec<(StoreUrl, Membership)>, runtime: &Handle) -> Result<Arc<dyn Store>> {
-    let opened = join_all(members.into_iter().map(|(parsed, membership)| async move {
+    let opening = members.into_iter().map(|(parsed, membership)| async move {
         let store = parsed.open(runtime).await.map_err(|error| match error.kind() {
             ErrorKind::Unavailable => {
                 error.advise("a ring needs all of its nodes to connect: see docs/stores/ring.md")
@@ -296,8 +296,8 @@ async fn open_ring(members: Vec<(StoreUrl, Membership)>, runtime: &Handle) -> Re
             _ => error,
         });
         store.map(|store| membership(Node::new(store)))
-    }));
-    let nodes = opened.await.into_iter().collect::<Result<Vec<_>>>()?;
+    });
+    let nodes = join_all(opening.collect()).await.into_iter().collect::<Result<Vec<_>>>()?;
     Ok(Arc::new(RingStore::new(nodes)?))
 }
 

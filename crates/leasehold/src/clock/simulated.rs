@@ -2,7 +2,7 @@
 //! that can be paused.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -45,11 +45,11 @@ struct State {
     sleepers: BTreeMap<(Instant, u64), Sleeper>,
     /// The last id given to a process or sleeper.
     last_id: u64,
-    paused: BTreeSet<u64>,
+    paused: HashSet<u64>,
     /// Tasks waiting for their process to resume.
     blocked: Vec<Sleeper>,
     /// Sleepers that were woken but have not been polled since.
-    unpolled: BTreeSet<u64>,
+    unpolled: HashSet<u64>,
     /// The thread that last advanced the time.
     driver: Option<ThreadId>,
     polled_elsewhere: bool,
@@ -88,9 +88,9 @@ impl SimulatedTime {
             now: Instant::since_boot(BOOT),
             sleepers: BTreeMap::new(),
             last_id: 0,
-            paused: BTreeSet::new(),
+            paused: HashSet::new(),
             blocked: Vec::new(),
-            unpolled: BTreeSet::new(),
+            unpolled: HashSet::new(),
             driver: None,
             polled_elsewhere: false,
         };

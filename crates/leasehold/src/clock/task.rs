@@ -6,8 +6,10 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
+use futures_util::future::BoxFuture;
 use pin_project_lite::pin_project;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 /// Locks a mutex, ignoring poisoning. The protected states are always consistent, and one panic must not
@@ -83,7 +85,7 @@ pub(crate) fn spawn_boxed(
     runtime: &Handle,
     work: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
-    let work: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(work);
+    let work: BoxFuture<'static, ()> = Box::pin(work);
     runtime.spawn(work)
 }
 
@@ -92,7 +94,21 @@ pub(crate) fn spawn_on<T: Send + 'static>(
     runtime: &Handle,
     work: impl Future<Output = T> + Send + 'static,
 ) -> RemoteTask<T> {
-    RemoteTask(runtime.spawn(work))
+    let (sender, result) = oneshot::channel();
+    let task = spawn_boxed(runtime, async move { drop(sender.send(work.await)) });
+    RemoteTask { task, result }
+}
+
+/// Runs the futures concurrently and returns their outputs in order. Boxed, like [`spawn_boxed`].
+pub(crate) async fn join_all<T: Send>(work: Vec<impl Future<Output = T> + Send>) -> Vec<T> {
+    let mut outputs = Vec::new();
+    outputs.resize_with(work.len(), || None);
+    let mut boxed: Vec<BoxFuture<'_, ()>> = Vec::with_capacity(work.len());
+    for (work, output) in work.into_iter().zip(&mut outputs) {
+        boxed.push(Box::pin(async move { *output = Some(work.await) }));
+    }
+    futures_util::future::join_all(boxed).await;
+    outputs.into_iter().flatten().collect()
 }
 
 /// The task did not complete, normally because its runtime shut down.
@@ -102,19 +118,22 @@ pub(crate) struct Cancelled;
 /// A task on another runtime. Dropping the handle cancels it.
 #[derive(Debug)]
 #[must_use = "dropping the handle cancels the task"]
-pub(crate) struct RemoteTask<T>(JoinHandle<T>);
+pub(crate) struct RemoteTask<T> {
+    task: JoinHandle<()>,
+    result: oneshot::Receiver<T>,
+}
 
 impl<T> Future for RemoteTask<T> {
     type Output = Result<T, Cancelled>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T, Cancelled>> {
-        Pin::new(&mut self.0).poll(cx).map_err(|_| Cancelled)
+        Pin::new(&mut self.result).poll(cx).map_err(|_| Cancelled)
     }
 }
 
 impl<T> Drop for RemoteTask<T> {
     fn drop(&mut self) {
-        self.0.abort();
+        self.task.abort();
     }
 }
 

@@ -7,9 +7,10 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use crate::clock::task::{catch_panic, locked};
+use crate::clock::task::{catch_panic, locked, spawn_boxed};
 use crate::clock::{Clock, Instant, Now};
 use crate::keeper::held_lock::{HeldLock, Phase, RenewalPermit};
 use crate::observe::{Keys, Observer};
@@ -138,10 +139,10 @@ impl Worker {
         loop {
             let DueWork { batches, releases, lost, next, closing } = self.take_due();
             for batch in batches {
-                tokio::spawn(self.clone().renew(batch));
+                spawn_boxed(&Handle::current(), self.clone().renew(batch));
             }
             for release in releases {
-                tokio::spawn(self.clone().release(release));
+                spawn_boxed(&Handle::current(), self.clone().release(release));
             }
             // Report last: wakers and subscribers may call back into the keeper.
             for (lock, loss) in lost {

@@ -1,6 +1,6 @@
 //! The holders of one lock, indexed by claim and by expiry.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 
 use crate::clock::{Instant, Now};
 use crate::stores::engine::{Hold, Holders};
@@ -23,8 +23,8 @@ impl Lease {
 
 #[derive(Debug, Default)]
 pub(super) struct Leases {
-    /// Boxed, because a node has room for many values and most locks have one holder.
-    by_claim: BTreeMap<ClaimId, Box<Lease>>,
+    /// Boxed, because the smallest table has room for several values and most locks have one holder.
+    by_claim: HashMap<ClaimId, Box<Lease>>,
     by_expiry: BTreeSet<(Instant, ClaimId)>,
     permits: u32,
 }

@@ -1,6 +1,5 @@
 //! The guarantees of a quorum, derived from those of its nodes.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::store::drift;
@@ -49,9 +48,12 @@ const fn rank(persistence: Persistence) -> u8 {
 }
 
 fn describe(nodes: &[Guarantees]) -> String {
-    let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut kinds: Vec<(&str, usize)> = Vec::new();
     for node in nodes {
-        *kinds.entry(&*node.server).or_default() += 1;
+        match kinds.binary_search_by_key(&&*node.server, |(server, _)| server) {
+            Ok(known) => kinds[known].1 += 1,
+            Err(at) => kinds.insert(at, (&node.server, 1)),
+        }
     }
     let kinds: Vec<String> = kinds.iter().map(|(server, count)| format!("{count} of {server}")).collect();
     format!("quorum over {}", kinds.join(", "))

@@ -1,6 +1,5 @@
 //! Inspecting and listing: merges the nodes' views by majority.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::race::Call;
@@ -12,9 +11,9 @@ use crate::types::{Error, ErrorKind, FencingToken, Holder, LockView, Name, Page,
 /// The largest token that a majority may have reached. A single node can be ahead, for example after granting
 /// a claim that failed elsewhere. Nodes that report no token may have reached any.
 fn last_token(views: &[LockView], nodes: usize, majority: usize) -> Option<FencingToken> {
-    let mut tokens: Vec<FencingToken> = views.iter().filter_map(|view| view.last_token).collect();
+    let tokens: Vec<FencingToken> = views.iter().filter_map(|view| view.last_token).collect();
     let silent = nodes.saturating_sub(tokens.len());
-    nth_largest(&mut tokens, majority.saturating_sub(silent + 1))
+    nth_largest(&tokens, majority.saturating_sub(silent + 1))
 }
 
 /// Merges the views of one lock. `nodes` includes those that did not reply.
@@ -42,9 +41,8 @@ fn merge(name: Name, views: &[LockView], nodes: usize, majority: usize) -> LockV
 fn by_majority(same: &[&&Holder], majority: usize) -> Holder {
     let mut holder = (**same[0]).clone();
     holder.token = most_common(same.iter().filter_map(|holder| holder.token));
-    let mut left: Vec<Duration> =
-        same.iter().map(|holder| holder.remaining.unwrap_or(Duration::MAX)).collect();
-    holder.remaining = nth_largest(&mut left, majority - 1).filter(|left| *left < Duration::MAX);
+    let left: Vec<Duration> = same.iter().map(|holder| holder.remaining.unwrap_or(Duration::MAX)).collect();
+    holder.remaining = nth_largest(&left, majority - 1).filter(|left| *left < Duration::MAX);
     holder
 }
 
@@ -94,18 +92,17 @@ impl Quorum {
         // A page says nothing about names beyond its end.
         let end = pages.iter().filter_map(|page| page.next.clone()).min();
         let silent = self.nodes.len() - pages.len();
-        let mut by_name: BTreeMap<Name, Vec<LockView>> = BTreeMap::new();
-        for view in pages.into_iter().flat_map(|page| page.items) {
-            by_name.entry(view.name.clone()).or_default().push(view);
-        }
+        let mut views: Vec<_> = pages.into_iter().flat_map(|page| page.items).collect();
+        LockView::sort_by_name(&mut views);
         let (nodes, majority) = (self.nodes.len(), self.majority);
-        let views = by_name.into_iter().map(|(name, mut views)| {
+        let views = views.chunk_by_mut(|one, other| one.name == other.name).map(|views| {
+            let name = views[0].name.clone();
             if !name.is_note() {
-                return merge(name, &views, nodes, majority);
+                return merge(name, views, nodes, majority);
             }
             // Notes are never topped up, so use the newest one that a majority may have.
             views.sort_by_key(|view| std::cmp::Reverse(view.holder.as_ref().and_then(|holder| holder.token)));
-            merge(name, &views, nodes, majority - silent)
+            merge(name, views, nodes, majority - silent)
         });
         let limit = match query {
             Query::Prefix { limit, .. } => (*limit).max(1),

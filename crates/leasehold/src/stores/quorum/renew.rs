@@ -78,7 +78,7 @@ impl RenewalTally {
         if self.reply.is_some() {
             return;
         }
-        if let Some(left) = nth_largest(&mut self.left, majority - 1) {
+        if let Some(left) = nth_largest(&self.left, majority - 1) {
             self.reply = Some(Ok(Renewal::Renewed(left)));
         } else if self.missing > nodes - majority {
             self.reply = Some(Ok(Renewal::Lost));

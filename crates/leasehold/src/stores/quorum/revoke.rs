@@ -101,8 +101,8 @@ impl RevokeTally {
     }
 
     /// The result, `elapsed` after `asked` nodes were sent a claim with this `ttl`.
-    fn verdict(mut self, asked: usize, majority: usize, ttl: Duration, elapsed: Duration) -> Result<Revoked> {
-        if let Some(left) = nth_largest(&mut self.left, majority - 1) {
+    fn verdict(self, asked: usize, majority: usize, ttl: Duration, elapsed: Duration) -> Result<Revoked> {
+        if let Some(left) = nth_largest(&self.left, majority - 1) {
             return Ok(Revoked::Revoked(left.saturating_sub(elapsed).saturating_sub(drift(ttl))));
         }
         if self.not_held + self.by_other == asked {

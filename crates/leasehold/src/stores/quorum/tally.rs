@@ -7,9 +7,8 @@ use crate::clock::Instant;
 use crate::types::{Acquired, Error, ErrorKind, FencingToken, Holder, Result, Ticket};
 
 /// The `n`-th largest value, counting from 0.
-pub(super) fn nth_largest<T: Ord + Copy>(values: &mut [T], n: usize) -> Option<T> {
-    values.sort_unstable_by(|a, b| b.cmp(a));
-    values.get(n).copied()
+pub(super) fn nth_largest<T: Ord + Copy>(values: &[T], n: usize) -> Option<T> {
+    values.iter().filter(|value| values.iter().filter(|other| other >= value).count() > n).max().copied()
 }
 
 /// The most frequent token. The larger one wins a tie.
@@ -126,7 +125,7 @@ impl Tally {
     pub(super) fn agreed(&self) -> Option<(FencingToken, Instant)> {
         self.outcomes.iter().find_map(|outcome| {
             let Outcome::Granted(token, _) = outcome else { return None };
-            let mut until: Vec<Instant> = self
+            let until: Vec<Instant> = self
                 .outcomes
                 .iter()
                 .filter_map(|other| match other {
@@ -134,7 +133,7 @@ impl Tally {
                     _ => None,
                 })
                 .collect();
-            nth_largest(&mut until, self.majority - 1).map(|until| (*token, until))
+            nth_largest(&until, self.majority - 1).map(|until| (*token, until))
         })
     }
 
@@ -144,8 +143,8 @@ impl Tally {
             Outcome::Granted(token, _) => Some(token.get()),
             _ => None,
         };
-        let mut tokens: Vec<u64> = self.outcomes.iter().filter_map(token).collect();
-        nth_largest(&mut tokens, spare).unwrap_or(0)
+        let tokens: Vec<u64> = self.outcomes.iter().filter_map(token).collect();
+        nth_largest(&tokens, spare).unwrap_or(0)
     }
 
     /// The competing holder that a node reported.

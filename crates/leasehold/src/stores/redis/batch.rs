@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::{Cmd, RedisError, RedisWrite, Value};
@@ -212,7 +213,9 @@ async fn serve(
             if !batch.is_empty() {
                 // The commands of several slots share one write and count as one command in flight.
                 let parts = by_slot(batch).into_iter();
-                calls.spawn(join_all(parts.map(|part| run(part, connection.clone(), closed.clone()))));
+                let runs = parts.map(|part| run(part, connection.clone(), closed.clone()).boxed());
+                let runs = join_all(runs.collect::<Vec<_>>());
+                calls.spawn(runs.map(drop).boxed());
             }
         }
     }

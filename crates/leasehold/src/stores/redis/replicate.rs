@@ -12,6 +12,7 @@ use super::limits::MIN_TTL;
 use super::replica_waits::MAX_WAITS;
 use super::script::{self, ScriptRef};
 use super::store::RedisStore;
+use crate::clock::task::spawn_on;
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Held, Replication, Result};
 
@@ -86,7 +87,7 @@ impl RedisStore {
     async fn dial_for_wait(&self, main: &Connection, deadline: Instant) -> Result<Arc<Connection>> {
         let (context, address) = (self.context.clone(), main.address.clone());
         // Connect on the store's runtime, whatever executor the caller uses.
-        let dial = self.context.runtime.spawn(async move { Connection::open(&context, &address).await });
+        let dial = spawn_on(&self.context.runtime, async move { Connection::open(&context, &address).await });
         let failed = |what| Error::new(ErrorKind::Unavailable, what);
         match clock::timeout_at(deadline, dial).await {
             Some(Ok(connection)) => connection,

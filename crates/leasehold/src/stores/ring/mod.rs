@@ -13,8 +13,9 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use futures_util::future::{join, join_all, select_all};
+use futures_util::future::{join, select_all};
 
+use crate::clock::task::join_all;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Query,
@@ -197,7 +198,7 @@ impl RingStore {
             Placement::Migrating(from, to) => Some(self.migrations.release(self.pair(from, to), held)),
             Placement::At(_) => None,
         });
-        for reply in join_all(releases).await {
+        for reply in join_all(releases.collect()).await {
             if let Err(error) = reply {
                 tracing::debug!(%error, "could not release the rest of a lost lock; it will expire");
             }
@@ -205,7 +206,7 @@ impl RingStore {
     }
 
     async fn inspect_all(&self, query: &Query) -> Vec<Result<Page<LockView>>> {
-        join_all(self.nodes.iter().map(|node| node.store.inspect(query))).await
+        join_all(self.nodes.iter().map(|node| node.store.inspect(query)).collect()).await
     }
 
     async fn listing(&self, query: &Query, limit: usize) -> Result<Page<LockView>> {
@@ -324,7 +325,7 @@ impl Store for RingStore {
             let (positions, items): (Vec<usize>, Vec<Held>) = items.into_iter().unzip();
             (positions, node.store.renew(&items).await)
         });
-        for (positions, renewals) in join_all(calls).await {
+        for (positions, renewals) in join_all(calls.collect()).await {
             for (at, renewal) in positions.into_iter().zip(renewals) {
                 replies[at].push(renewal);
             }
@@ -416,7 +417,7 @@ impl Store for RingStore {
                  configuration once every process uses this one",
             ));
         }
-        let found = join_all(self.nodes.iter().map(|node| node.store.diagnose())).await;
+        let found = join_all(self.nodes.iter().map(|node| node.store.diagnose()).collect()).await;
         for (node, findings) in self.nodes.iter().zip(found) {
             all.extend(findings.into_iter().map(|mut finding| {
                 finding.check = format!("{} at {}", finding.check, node.identity);

@@ -1,6 +1,6 @@
 //! Lists and inspects locks across the nodes of a cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::map::{Redirect, not_routed};
@@ -69,7 +69,7 @@ impl ClusterStore {
 
     /// Inspects locks with one round trip per node. The result is sorted by name.
     async fn views(&self, names: &[Name], filter: &WaiterFilter) -> Result<Vec<LockView>> {
-        let mut by_node: BTreeMap<Endpoint, Vec<Name>> = BTreeMap::new();
+        let mut by_node: HashMap<Endpoint, Vec<Name>> = HashMap::new();
         for name in names {
             let slot = self.slot(name)?;
             by_node.entry(self.nodes.owner(slot)?.endpoint).or_default().push(name.clone());

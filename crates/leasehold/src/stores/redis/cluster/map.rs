@@ -1,7 +1,5 @@
 //! The slot map of a cluster, and redirect replies.
 
-use std::collections::BTreeMap;
-
 use redis::Value;
 
 use crate::stores::redis::address::Endpoint;
@@ -83,14 +81,13 @@ impl SlotMap {
         }
     }
 
-    /// The masters that own slots, each with its first slot.
-    pub(super) fn masters(&self) -> BTreeMap<Endpoint, u16> {
-        let mut found = BTreeMap::new();
+    /// The masters that own slots, each with its first slot, in slot order.
+    pub(super) fn masters(&self) -> Vec<(Endpoint, u16)> {
+        let mut unseen: Vec<_> = self.masters.iter().map(Some).collect();
+        let mut found = Vec::new();
         for (slot, owner) in (0_u16..).zip(&self.owners) {
-            if let Some(master) = self.masters.get(usize::from(*owner))
-                && !found.contains_key(master)
-            {
-                found.insert(master.clone(), slot);
+            if let Some(master) = unseen.get_mut(usize::from(*owner)).and_then(Option::take) {
+                found.push((master.clone(), slot));
             }
         }
         found
@@ -202,7 +199,7 @@ mod tests {
         map.assign(100, endpoint(9));
         assert_eq!((map.owner(100), map.owner(101)), (Some(&endpoint(9)), Some(&endpoint(7002))));
         assert!(before.has_same_owners(&before) && !map.has_same_owners(&before));
-        assert_eq!(map.masters()[&endpoint(7002)], 101);
+        assert!(map.masters().contains(&(endpoint(7002), 101)));
         let channel_slot = |port, current| map.channel_slot(&endpoint(port), current);
         assert_eq!(
             (channel_slot(7002, None), channel_slot(7002, Some(101)), channel_slot(7002, Some(100))),

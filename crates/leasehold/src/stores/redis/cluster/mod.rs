@@ -16,13 +16,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
 
 use super::acquire::Routing;
 use super::keys::{self, Keyspace};
 use super::server_info;
 use super::store::RedisStore;
-use crate::clock::task::locked;
+use crate::clock::task::{self, locked};
 use crate::clock::{self, Instant};
 use crate::store::{Store, Woken};
 use crate::types::{
@@ -102,16 +101,12 @@ impl ClusterStore {
 
     /// Runs `work` on the node that owns `slot`, following redirects. The second argument of `work` says
     /// whether to send `ASKING`. Retrying is safe, because a redirected request was not executed.
-    async fn routed<T, W>(
+    async fn routed<T, W: Future<Output = Result<T>>>(
         &self,
         slot: u16,
         deadline: Instant,
-        work: impl Fn(Arc<RedisStore>, bool) -> W + Send + Sync,
-    ) -> Result<T>
-    where
-        T: Send,
-        W: Future<Output = Result<T>> + Send,
-    {
+        work: impl Fn(Arc<RedisStore>, bool) -> W,
+    ) -> Result<T> {
         let (mut node, mut asking) = (self.nodes.owner(slot)?, false);
         let (mut hops, mut pause) = (0, MIN_PAUSE);
         loop {
@@ -185,11 +180,11 @@ impl ClusterStore {
     }
 
     /// Like [`routed`](Self::routed), for a lock. Errors name the lock, and the node or else the cluster.
-    async fn at_lock<T: Send, W: Future<Output = Result<T>> + Send>(
+    async fn at_lock<T, W: Future<Output = Result<T>>>(
         &self,
         name: &Name,
         deadline: Instant,
-        work: impl Fn(Arc<RedisStore>, bool) -> W + Send + Sync,
+        work: impl Fn(Arc<RedisStore>, bool) -> W,
     ) -> Result<T> {
         let work = &work;
         let at_node = |store: Arc<RedisStore>, asking| async move {
@@ -213,14 +208,14 @@ impl ClusterStore {
 async fn guarantees(nodes: &Arc<Nodes>) -> Result<Guarantees> {
     let masters = nodes.masters();
     let count = masters.len();
-    let mut queries = JoinSet::new();
+    let mut queries = Vec::new();
     for (node, _) in masters {
-        queries
-            .spawn_on(async move { server_info::guarantees(&node.store.connector).await }, nodes.runtime());
+        let query = async move { server_info::guarantees(&node.store.connector).await };
+        queries.push(task::spawn_on(nodes.runtime(), query));
     }
     let (mut weakest, mut failure): (Option<Guarantees>, Option<Error>) = (None, None);
-    while let Some(query) = queries.join_next().await {
-        match query {
+    for query in queries {
+        match query.await {
             Ok(Ok(found)) => {
                 weakest = Some(match weakest {
                     Some(weakest) => weaker(weakest, &found),

@@ -1,6 +1,6 @@
 //! The nodes of a cluster, connected on first use, and the task that keeps the slot map current.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -162,8 +162,13 @@ impl Nodes {
         let is_up =
             |endpoint: &&Endpoint| state.open.get(*endpoint).is_some_and(|store| store.connector.is_up());
         let masters = state.map.masters();
-        let known: Vec<_> = masters.keys().chain(state.map.replicas()).chain(&self.config.seeds).collect();
-        let mut seen = BTreeSet::new();
+        let known: Vec<_> = masters
+            .iter()
+            .map(|(master, _)| master)
+            .chain(state.map.replicas())
+            .chain(&self.config.seeds)
+            .collect();
+        let mut seen = HashSet::new();
         let up = known.iter().copied().filter(is_up);
         up.chain(known.iter().copied()).filter(|endpoint| seen.insert(*endpoint)).cloned().collect()
     }
@@ -196,15 +201,14 @@ impl Nodes {
         state.map = map;
         state.assign_channel_slots();
         let masters = state.map.masters();
+        let is_master = |endpoint: &Endpoint| masters.iter().any(|(master, _)| master == endpoint);
         if has_changed {
             // A node without slots is kept while it has waiters.
-            state
-                .open
-                .retain(|endpoint, store| masters.contains_key(endpoint) || store.waiting.remembered() > 0);
+            state.open.retain(|endpoint, store| is_master(endpoint) || store.waiting.remembered() > 0);
             state.open.values().for_each(|store| store.waiting.refresh_all());
         }
         // A replaced master may be dead, and then never redirects its waiters.
-        for (_, store) in state.open.iter().filter(|(endpoint, _)| !masters.contains_key(endpoint)) {
+        for (_, store) in state.open.iter().filter(|(endpoint, _)| !is_master(endpoint)) {
             store.waiting.resubmit_all();
         }
         has_changed

@@ -256,8 +256,8 @@ impl Connector {
         // Connect on the store's runtime, whatever executor the caller uses.
         let deadline = self.context.deadline();
         let dial = async move { server.connect(options).await };
-        let dialled = self.context.runtime.spawn(clock::timeout_at(deadline, dial)).await;
-        let connection = match dialled.map_err(|error| broken(&error))? {
+        let dialled = task::spawn_on(&self.context.runtime, clock::timeout_at(deadline, dial)).await;
+        let connection = match dialled.map_err(|task::Cancelled| broken(&"the runtime has shut down"))? {
             Some(connected) => connected.map_err(|error| broken(&error))?.map_err(|error| broken(&error))?,
             None => return Err(ListenError::Broken("could not connect in time".into())),
         };

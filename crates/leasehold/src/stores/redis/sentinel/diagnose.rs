@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use redis::{ProtocolVersion, Value};
 
 use super::client::{connect_error, open, query, timed_out};
 use crate::clock;
+use crate::clock::task::{join_all, spawn_on};
 use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::connection::Connection;
 use crate::stores::redis::connection::context::ServerContext;
@@ -27,8 +27,8 @@ pub(crate) async fn check_sentinels(
     if context.sentinels().is_none() {
         return Vec::new();
     }
-    let (this, here) = (context.clone(), context.runtime.clone());
-    let task = here.spawn(async move {
+    let this = context.clone();
+    let task = spawn_on(&context.runtime, async move {
         let (mut findings, replicas) = sentinels(&this).await;
         if let Some(connection) = connection {
             findings.push(min_replicas(&this, &connection).await);
@@ -42,7 +42,7 @@ pub(crate) async fn check_sentinels(
 /// A finding for each sentinel, and the replicas that one of them reports.
 async fn sentinels(context: &Arc<ServerContext>) -> (Vec<Finding>, Vec<HashMap<String, String>>) {
     let hosts = context.sentinels().map_or(&[][..], |sentinels| &sentinels.hosts);
-    let replies = join_all((0..hosts.len()).map(|number| query_sentinel(context, number))).await;
+    let replies = join_all((0..hosts.len()).map(|number| query_sentinel(context, number)).collect()).await;
     let (mut findings, mut replicas) = (Vec::new(), Vec::new());
     for (host, reply) in hosts.iter().zip(replies) {
         let check = format!("sentinel {host}");

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use redis::{ProtocolVersion, Value};
 use tokio::task::JoinSet;
 
@@ -88,8 +89,8 @@ impl Discovery<'_> {
         for number in 0..self.sentinels.hosts.len() {
             if self.pending.insert(number) {
                 let context = self.context.clone();
-                self.steps
-                    .spawn(async move { Step::Reported(number, query_sentinel(&context, number).await) });
+                let step = async move { Step::Reported(number, query_sentinel(&context, number).await) };
+                self.steps.spawn(step.boxed());
             }
         }
     }
@@ -108,9 +109,9 @@ impl Discovery<'_> {
         self.servers.insert(master.host.clone(), (master.epoch, None));
         let (context, host, deadline) = (self.context.clone(), master.host.clone(), self.deadline);
         let address = self.sentinels.address_of(&host);
-        self.steps.spawn(async move {
-            Step::Connected(host, connect_to_master(&context, &address, deadline).await)
-        });
+        let step =
+            async move { Step::Connected(host, connect_to_master(&context, &address, deadline).await) };
+        self.steps.spawn(step.boxed());
     }
 
     /// Returns the connection if this step completes the discovery.

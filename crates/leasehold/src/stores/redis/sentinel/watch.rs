@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use redis::{ProtocolVersion, PushInfo, PushKind, Value};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 
 use super::client::{open, query_master};
 use super::tracker::Master;
 use crate::clock;
-use crate::clock::task::spawn_boxed;
+use crate::clock::task::{join_all, spawn_boxed};
 use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::connection::connector::Connector;
 use crate::stores::redis::connection::dial::OwnedConnection;
@@ -131,14 +130,13 @@ async fn poll_all(connector: Weak<Connector>) {
         let Some(strong) = connector.upgrade() else { return };
         let sentinels = strong.context.sentinels().map_or(0, |sentinels| sentinels.hosts.len());
         connections.resize_with(sentinels, || None);
-        let mut queries = JoinSet::new();
-        for (number, connection) in connections.iter_mut().map(Option::take).enumerate() {
-            let strong = strong.clone();
-            queries.spawn(async move { (number, poll(&strong, number, connection).await) });
+        let mut queries = Vec::new();
+        for (number, connection) in connections.iter_mut().enumerate() {
+            queries.push(poll(&strong, number, connection.take()));
         }
         let mut replies = Vec::new();
-        while let Some(reply) = queries.join_next().await {
-            if let Ok((number, Some((connection, master)))) = reply {
+        for (number, reply) in join_all(queries).await.into_iter().enumerate() {
+            if let Some((connection, master)) = reply {
                 connections[number] = Some(connection);
                 replies.push(master);
             }
