@@ -2,6 +2,8 @@
 // `eprintln!` panics if standard error is closed; use `output::log`.
 #![warn(clippy::print_stderr)]
 
+#[cfg(test)]
+mod arbitrary;
 mod child;
 mod cli;
 mod commands;

@@ -1,4 +1,4 @@
-//! The maximum run time, very many names, and a forbidden store.
+//! The maximum run time, huge durations, very many names, and a forbidden store.
 
 use leasehold_chaos::servers::RedisServer;
 
@@ -49,4 +49,46 @@ fn local_store_can_be_forbidden() {
     env.expect("LEASEHOLD_LOCAL_STORE=deny $L acquire x", 64, "");
     assert!(text(&env.run(["--local-store", "deny", "ls"]).stderr).contains("forbids sqlite:/"));
     env.expect("$L --local-store deny config show | grep -c 'deny .*command line'", 0, "1\n");
+}
+
+/// The longest duration that is not "forever".
+const HUGE: &str = "18446744073709551615s999ms";
+
+#[test]
+fn duration_that_overflows_is_a_usage_error() {
+    let (env, overflow) = (TestEnv::new(), "18446744073709551615s1000ms");
+    std::fs::write(env.path("config"), format!("[run]\nwait = \"{overflow}\"\n")).unwrap();
+    for command in [
+        format!("$L run -w {overflow}"),
+        format!("$L run --once-per {overflow}"),
+        "$L run --ttl 0.5s18446744073709551615.5s".into(),
+        format!("LEASEHOLD_TTL={overflow} $L run"),
+        "$L --config config run".into(),
+    ] {
+        let errors = env.expect(&format!("{command} x -- echo ran"), 64, "");
+        assert!(errors.contains("the duration is too long"), "{errors}");
+    }
+}
+
+#[test]
+fn huge_duration_works_or_is_a_usage_error() {
+    let env = TestEnv::new();
+    let holding = env.hold(&["x"]);
+    for (code, command) in [
+        (64, "$L run --ttl HUGE y -- true"),
+        (64, "$L run --kill-after HUGE y -- true"),
+        (64, "$L run --once-per HUGE y -- true"),
+        (64, "$L renew --ttl HUGE $($L acquire z | cut -f3)"),
+        (0, "$L run --max-time HUGE y -- true"),
+        (0, "$L run --explain -w HUGE --max-time HUGE --hold-at-least HUGE y -- true"),
+        (0, "$L wait -w HUGE --free y"),
+        (0, "$L ask -w HUGE --why test y"),
+        (0, "$L watch --interval HUGE --for 100ms"),
+    ] {
+        env.expect(&format!("{} > /dev/null", command.replace("HUGE", HUGE)), code, "");
+    }
+    let mut waiter = env.spawn(["run", "-w", HUGE, "x", "--", "true"]);
+    env.await_waiters(1);
+    holding.terminate();
+    assert_eq!(waiter.wait().unwrap().code(), Some(0));
 }
