@@ -28,9 +28,13 @@ pub(super) fn read(path: &Path, is_named: bool) -> Result<Vec<Configured>, Strin
         // Ignoring the file could select a different store than other hosts use.
         Err(error) => return Err(format!("{shown}: {error}")),
     };
-    let file = File { path, text: &text };
+    parse(path, &text)
+}
+
+fn parse(path: &Path, text: &str) -> Result<Vec<Configured>, String> {
+    let file = File { path, text };
     // Never quote the line, which may contain a password.
-    let table = DeTable::parse(&text)
+    let table = DeTable::parse(text)
         .map_err(|error| file.error_at(&error.span().unwrap_or(0..0), error.message()))?;
     let mut found = Vec::new();
     for (key, value) in table.get_ref() {
@@ -127,5 +131,66 @@ fn type_name(value: &DeValue<'_>) -> String {
         DeValue::Table(_) => "an unexpected table".to_owned(),
         DeValue::Array(_) | DeValue::Integer(_) => format!("an {}", value.type_str()),
         _ => format!("a {}", value.type_str()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::arbitrary::{check, mutated, text};
+
+    #[test]
+    fn configuration_round_trips() {
+        check(40, |random| {
+            let [label, team] = [(); 2].map(|()| text(random, "a é=#\"'\\\n-", 8));
+            let (ttl, code) = (format!("{}s", random.u32(1..)), random.u8(1..).to_string());
+            let (quoted_label, quoted_team) = (json!(label), json!(team));
+            let lines = [
+                "[run]".to_owned(),
+                format!("conflict-exit-code = {code}"),
+                format!("label = {quoted_label} # a comment"),
+                format!("meta.team = {quoted_team}"),
+                format!("ttl = '{ttl}'"),
+            ];
+            let mut found =
+                parse(Path::new("f"), &lines.join(random.choice(["\n", "\r\n"]).unwrap())).unwrap();
+            found.sort_by_key(|found| found.setting.key);
+            let found: Vec<_> =
+                found.iter().map(|found| format!("{} {}", found.origin, found.values[0])).collect();
+            assert_eq!(
+                found,
+                [
+                    format!("f:2 {code}"),
+                    format!("f:3 {label}"),
+                    format!("f:4 team={team}"),
+                    format!("f:5 {ttl}")
+                ]
+            );
+        });
+    }
+
+    #[test]
+    fn damaged_configuration_is_valid_or_rejected_with_its_line() {
+        check(600, |random| {
+            let setting = random.choice(SETTINGS).unwrap();
+            let section = if setting.is_global() { "" } else { "[run]\n" };
+            let (key, value) = setting.example.split_once(" = ").unwrap();
+            let key = if random.u8(..4) == 0 { json!(mutated(random, key)).to_string() } else { key.into() };
+            let text = mutated(random, &format!("{section}{key} = {value}\n"));
+            match parse(Path::new("f"), &text) {
+                Ok(found) => {
+                    for Configured { setting, values, .. } in found {
+                        assert_eq!(validate(setting, &values), Ok(()), "{text:?}");
+                    }
+                }
+                Err(error) => {
+                    let line = error.split(':').nth(1).unwrap().parse().unwrap();
+                    assert!((1..=text.split('\n').count()).contains(&line), "{text:?}: {error}");
+                    assert!(!error.contains(char::is_control), "{text:?}: {error:?}");
+                }
+            }
+        });
     }
 }

@@ -81,6 +81,7 @@ pub(crate) async fn expand(locks: &Locks, name: Name) -> Result<Vec<Name>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::arbitrary::{check, mutated, text};
 
     fn matching(pattern: &str, names: &[&str]) -> Vec<String> {
         let pattern = Pattern::new(pattern.as_ref());
@@ -117,5 +118,26 @@ mod tests {
         let pattern = Pattern::new("a*c".as_ref());
         assert!(pattern.is_match(&Name::new(b"a\xff\xfe\nc").unwrap()));
         assert!(!pattern.is_match(&Name::new(b"a\xff\xfe\nd").unwrap()));
+    }
+
+    fn is_glob_match(pattern: &[char], name: &[char]) -> bool {
+        match pattern {
+            [] => name.is_empty(),
+            ['*', rest @ ..] => (0..=name.len()).any(|skipped| is_glob_match(rest, &name[skipped..])),
+            [first, rest @ ..] => {
+                name.first().is_some_and(|c| first == c || *first == '?') && is_glob_match(rest, &name[1..])
+            }
+        }
+    }
+
+    #[test]
+    fn arbitrary_pattern_selects_names_by_prefix_or_glob() {
+        check(5_000, |random| {
+            let name = format!("a{}", text(random, "aé*?[\\\n", 4));
+            let pattern = if random.bool() { text(random, "aé**??", 5) } else { mutated(random, &name) };
+            let [glob, characters] = [&pattern, &name].map(|text| text.chars().collect::<Vec<_>>());
+            let expected = name.starts_with(&pattern) || is_glob_match(&glob, &characters);
+            assert_eq!(!matching(&pattern, &[&name]).is_empty(), expected, "{pattern:?} and {name:?}");
+        });
     }
 }

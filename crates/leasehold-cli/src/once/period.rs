@@ -120,6 +120,7 @@ impl Periods {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::arbitrary::{check, mutated};
 
     fn periods(length: &str, zone: &str, start: &str) -> Result<Periods, String> {
         let zone = (!zone.is_empty()).then(|| TimeZone::get(zone).unwrap());
@@ -193,5 +194,32 @@ mod tests {
         ] {
             assert!(periods(length, "", start).unwrap_err().contains("such as"), "{length} {start}");
         }
+    }
+
+    #[test]
+    fn period_start_round_trips_and_any_accepted_one_divides_time() {
+        check(1_500, |random| {
+            let time = Time::new(random.i8(0..24), random.i8(0..60), random.i8(0..60), 0).unwrap();
+            let (weekday, day) = (random.usize(..7), random.i8(1..=28));
+            let moment = Timestamp::from_second(random.i64(0..1 << 33)).unwrap();
+            let (length, start) = match random.u8(..3) {
+                0 => (DAY, time.to_string()),
+                1 => (WEEK, format!("{} {time}", &WEEKDAYS[weekday][..random.usize(3..=6)])),
+                _ => (MONTH, format!("{time} {day}")),
+            };
+            let period = Periods::new(length, None, Some(&start)).unwrap().around(moment).unwrap();
+            let begins = TimeZone::UTC.to_datetime(period.start);
+            assert_eq!(begins.time(), time, "{start}");
+            assert!(length != MONTH || begins.day() == day, "{start}");
+            let read_weekday = usize::try_from(begins.weekday().to_monday_zero_offset()).unwrap();
+            assert!(length != WEEK || read_weekday == weekday, "{start}");
+
+            let start = mutated(random, &start);
+            if let Ok(periods) = Periods::new(length, None, Some(&start)) {
+                let period = periods.around(moment).unwrap();
+                assert!(period.contains(&moment), "{start:?}");
+                assert_eq!(periods.around(period.end).unwrap().start, period.end, "{start:?}");
+            }
+        });
     }
 }
