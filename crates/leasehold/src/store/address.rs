@@ -179,6 +179,7 @@ fn hex(digit: u8) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::arbitrary::{check, is_printable, mutated_text, number};
 
     const FORM: UrlSyntax = UrlSyntax { example: "x://host", secret: "password" };
 
@@ -217,5 +218,28 @@ mod tests {
         };
         FORM.parameters("a=1=2&&b", take).unwrap();
         assert_eq!(seen, ["a:1=2", "b:"]);
+    }
+
+    #[test]
+    fn url_duration_is_parsed_exactly_or_rejected() {
+        check(3_000, |random| {
+            let (unit, millis) = random.choice([("ms", 1), ("s", 1_000), ("m", 60_000)]).unwrap();
+            let count = number(random);
+            let text = format!("{count}{unit}");
+            let expected = count.checked_mul(millis).map(Duration::from_millis);
+            assert_eq!(FORM.duration(&text, "timeout").ok(), expected, "{text}");
+            let text = mutated_text(random, &text);
+            match FORM.duration(&text, "timeout") {
+                Ok(span) => {
+                    let all = span.as_millis();
+                    let spellings =
+                        [format!("{all}ms"), format!("{}s", all / 1_000), format!("{}m", all / 60_000)];
+                    let is_text =
+                        |spelling: &String| spelling.trim_start_matches('0') == text.trim_start_matches('0');
+                    assert!(spellings.iter().any(is_text), "{text}");
+                }
+                Err(error) => assert!(is_printable(&error.to_string()), "{error:?}"),
+            }
+        });
     }
 }

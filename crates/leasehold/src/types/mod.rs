@@ -1,5 +1,7 @@
 //! Plain data and errors.
 
+#[cfg(test)]
+pub(crate) mod arbitrary;
 mod claim;
 mod error;
 mod fairness;
@@ -12,6 +14,8 @@ mod mode;
 mod name;
 mod note;
 mod owner;
+#[cfg(test)]
+mod property_tests;
 mod record;
 mod replication;
 mod reply;

@@ -70,13 +70,15 @@ impl Mode {
         }
     }
 
+    /// `None` unless `text` is the stored form of a mode that can be granted.
     pub(crate) fn decode(text: &str) -> Option<Self> {
         match text {
             "x" => Some(Self::Exclusive),
             "s" => Some(Self::Shared),
             _ => {
                 let (count, of) = text.strip_prefix('p')?.split_once('-')?;
-                Some(Self::Permit { count: count.parse().ok()?, of: of.parse().ok()? })
+                let (count, of) = (count.parse().ok()?, of.parse().ok()?);
+                ((1..=of).contains(&count) && of <= MAX_PERMITS).then_some(Self::Permit { count, of })
             }
         }
     }

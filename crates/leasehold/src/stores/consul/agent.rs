@@ -84,12 +84,13 @@ fn parse_duration(text: &str) -> Option<Duration> {
         total = total.checked_add(part)?;
         rest = &rest[unit..];
     }
-    Some(total)
+    (!text.is_empty()).then_some(total)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::arbitrary::{check, mutated_text, number};
 
     #[test]
     fn go_durations_are_parsed() {
@@ -100,11 +101,24 @@ mod tests {
         );
         assert_eq!(["s", "1", "1d", "-1s", "1e999s", "1..5s", ".s"].map(millis), [None; 7]);
         assert_eq!(parse_duration(&"999999999999999h".repeat(6)), None, "overflow");
-        let mut random = fastrand::Rng::with_seed(7);
-        for _ in 0..20_000 {
-            let parts = ["1", "9", ".", "h", "m", "s", "ms", "-", "é", " "];
-            let text: String = (0..random.usize(..9)).map(|_| parts[random.usize(..parts.len())]).collect();
-            let _ = parse_duration(&text);
-        }
+    }
+
+    #[test]
+    fn go_duration_round_trips_and_other_text_is_rejected() {
+        check(5_000, |random| {
+            let millis = number(random) % 100_000_000;
+            let seconds = Duration::from_millis(millis % 60_000).as_secs_f64();
+            let text = match millis {
+                1..1_000 => format!("{millis}ms"),
+                0 | 1_000..60_000 => format!("{seconds}s"),
+                60_000..3_600_000 => format!("{}m{seconds}s", millis / 60_000),
+                _ => format!("{}h{}m{seconds}s", millis / 3_600_000, millis / 60_000 % 60),
+            };
+            assert_eq!(parse_duration(&text), Some(Duration::from_millis(millis)), "{text}");
+            let text = mutated_text(random, &text);
+            let is_plausible = text.ends_with(['h', 'm', 's'])
+                && text.chars().all(|c| c.is_ascii_digit() || ".hms".contains(c));
+            assert!(parse_duration(&text).is_none() || is_plausible, "{text:?}");
+        });
     }
 }
