@@ -72,9 +72,10 @@ pub(super) struct HandOff {
 impl HandOff {
     pub(super) fn parse(message: &str) -> Option<Self> {
         let mut words = message.split(' ');
+        let token = |word: &str| word.parse().ok().filter(|token| (1..=FencingToken::MAX).contains(token));
         Some(Self {
             claim: ClaimId::parse(words.next()?)?,
-            grant: grant(words.next()?.parse().ok()?, words.next()?.parse().ok()?),
+            grant: grant(token(words.next()?)?, words.next()?.parse().ok()?),
             attempt: words.next()?.parse().ok()?,
         })
     }
@@ -134,4 +135,28 @@ pub(super) fn column<'a, T: FromSql<'a>>(row: &'a Row, name: &str) -> Result<T> 
 pub(super) fn malformed() -> Error {
     Error::new(ErrorKind::Unknown, "the server's reply has an unexpected form")
         .advise("check whether the store's schema was modified")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::arbitrary::{check, claim_id, mutated_text, number};
+
+    #[test]
+    fn hand_off_round_trips_and_always_has_a_valid_token() {
+        check(5_000, |random| {
+            let (claim, token, micros, attempt) =
+                (claim_id(random), number(random), number(random), random.i64(0..));
+            let message = format!("{claim} {token} {micros} {attempt}");
+            let is_valid = |token| (1..=FencingToken::MAX).contains(&token);
+            let fields = |read: HandOff| (read.claim, read.grant.token.get(), read.grant.ttl, read.attempt);
+            let expected = is_valid(token).then_some((claim, token, Duration::from_micros(micros), attempt));
+            assert_eq!(HandOff::parse(&message).map(fields), expected, "{message}");
+            let message = mutated_text(random, &message);
+            assert!(
+                HandOff::parse(&message).is_none_or(|read| is_valid(read.grant.token.get())),
+                "{message}"
+            );
+        });
+    }
 }
