@@ -163,70 +163,50 @@ impl GrantMessage {
 mod tests {
     //! Property tests: valid data round-trips, and corrupt data is treated as foreign or ignored.
 
-    use fastrand::Rng;
-
     use super::*;
+    use crate::store::check_mode;
+    use crate::stores::redis::arbitrary::{assert_valid, bulk, holder, mutated_reply, with_mode};
     use crate::stores::redis::error::{self, Rejection};
+    use crate::types::arbitrary::{check, claim_id, mode, mutated, record, text, token};
 
-    const ROUNDS: usize = 5_000;
-
-    fn id(random: &mut Rng) -> ClaimId {
-        ClaimId::from_bytes(random.u128(..).to_be_bytes())
-    }
-
-    fn token(random: &mut Rng) -> FencingToken {
-        FencingToken::new(random.u64(1..=FencingToken::MAX))
-    }
-
-    /// Random text that includes the formats' separators.
-    fn text(random: &mut Rng) -> String {
-        (0..random.usize(1..20))
-            .map(|_| random.choice([' ', ':', '"', '\\', '\n', '!', '~', 'a', '1', 'ü']).unwrap())
-            .collect()
-    }
-
-    /// The same bytes with some changed, removed or added.
-    fn corrupted(random: &mut Rng, bytes: &[u8]) -> Vec<u8> {
-        let mut bytes = bytes.to_vec();
-        for _ in 0..random.usize(1..4) {
-            let at = random.usize(..=bytes.len());
-            match random.u8(..3) {
-                0 => bytes.truncate(at),
-                1 => bytes.insert(at, random.u8(..)),
-                _ if at < bytes.len() => bytes[at] = random.u8(..),
-                _ => {}
-            }
-        }
-        bytes
-    }
+    const ROUNDS: u64 = 2_000;
 
     #[test]
     fn lock_value_round_trips() {
-        let random = &mut Rng::with_seed(11);
-        for _ in 0..ROUNDS {
-            let (id, token) = (id(random), token(random));
-            let record = Record { label: Some(text(random)), host: text(random), ..Record::default() };
-            let mark = random.choice([':', '!']).unwrap();
-            let value = format!("lh1:{id}{mark}{token}:{}", record.encode()).into_bytes();
-            assert_eq!(
-                LockValue::parse(&value),
-                LockValue::Claim { id, token, mode: Mode::Exclusive, record: Some(record) }
-            );
-            if let LockValue::Newer(shown) | LockValue::Foreign(shown) =
-                LockValue::parse(&corrupted(random, &value))
-            {
-                assert!(!shown.contains(char::is_control), "{shown:?}");
-            }
-        }
+        check(ROUNDS, |random| {
+            let (holder, value) = holder(random);
+            assert_eq!(LockValue::parse(value.as_bytes()).into_holder(-1), holder);
+            assert_valid(&LockValue::parse(&mutated(random, value)).into_holder(-1));
+        });
+    }
+
+    #[test]
+    fn group_value_is_not_mistaken_for_a_claim() {
+        check(ROUNDS, |random| {
+            let value =
+                format!("lh1:{}!{}:{}", claim_id(random), token(random), with_mode(&record(random), "group"));
+            assert_eq!(LockValue::parse(value.as_bytes()), LockValue::Group, "{value}");
+            assert_valid(&LockValue::parse(&mutated(random, value)).into_holder(-1));
+        });
+    }
+
+    #[test]
+    fn group_member_round_trips() {
+        check(ROUNDS, |random| {
+            let ((holder, value), left) = (holder(random), random.u32(..));
+            let reply = Value::Array(vec![bulk(value), Value::Int(left.into())]);
+            let remaining = Some(Duration::from_millis(left.into()));
+            assert_eq!(parse_member(&reply), Some(Holder { remaining, ..holder }));
+            parse_member(&mutated_reply(random, reply)).inspect(assert_valid);
+        });
     }
 
     #[test]
     fn grant_message_round_trips() {
-        let random = &mut Rng::with_seed(12);
-        for _ in 0..ROUNDS {
+        check(ROUNDS, |random| {
             let (prefix, name) = (text(random), text(random));
             let push = GrantMessage {
-                id: id(random),
+                id: claim_id(random),
                 token: token(random),
                 ttl: Duration::from_millis(random.u64(..1 << 40)),
                 attempt: random.u64(..),
@@ -235,35 +215,36 @@ mod tests {
             let GrantMessage { id, token, ttl, attempt, .. } = &push;
             let message = format!("1 {id} {token} {} {attempt} {prefix}{name}", ttl.as_millis()).into_bytes();
             assert_eq!(GrantMessage::parse(prefix.as_bytes(), &message).as_ref(), Some(&push));
-            if let Some(read) = GrantMessage::parse(prefix.as_bytes(), &corrupted(random, &message)) {
+            if let Some(read) = GrantMessage::parse(prefix.as_bytes(), &mutated(random, message)) {
                 assert!((1..=FencingToken::MAX).contains(&read.token.get()));
             }
-        }
+        });
     }
 
     #[test]
     fn queue_entry_round_trips() {
-        let random = &mut Rng::with_seed(13);
-        for _ in 0..ROUNDS {
-            let (id, since) = (id(random), random.u64(..));
-            let record = Record { label: Some(text(random)), ..Record::default() };
-            let entry = format!("1 {id} process 30000 7 {since} {}", record.encode()).into_bytes();
-            let waiter = parse_waiter(&Value::BulkString(entry.clone())).unwrap();
-            assert_eq!((waiter.id, waiter.since_unix_micros, waiter.record), (id, Some(since), Some(record)));
-            parse_waiter(&Value::BulkString(corrupted(random, &entry)));
-        }
+        check(ROUNDS, |random| {
+            let (id, since, mode, record) = (claim_id(random), random.u64(..), mode(random), record(random));
+            let entry =
+                bulk(format!("1 {id} process 30000 7 {since} {}", with_mode(&record, &mode.encode())));
+            assert_eq!(
+                parse_waiter(&entry),
+                Some(Waiter::new(id, Some(since), Some(record)).with_mode(mode))
+            );
+            let waiter = parse_waiter(&mutated_reply(random, entry));
+            assert!(waiter.is_none_or(|waiter| check_mode(waiter.mode).is_ok()));
+        });
     }
 
     #[test]
     fn rejection_is_displayed_without_control_characters() {
-        let random = &mut Rng::with_seed(14);
-        for _ in 0..ROUNDS {
+        check(ROUNDS, |random| {
             let code = random.choice(["ERR", "MOVED", "ASK", "NOPERM", "QUEUEFULL", "OOM", ""]).unwrap();
             let rejection = Rejection { code: code.into(), detail: text(random) };
             let error = rejection.into_error(Some(&text(random)));
             assert!(!format!("{error}").contains(char::is_control), "{error:?}");
             error::is_moved(&error);
-        }
+        });
     }
 
     #[test]

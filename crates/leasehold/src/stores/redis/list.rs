@@ -1,5 +1,8 @@
 //! Lists and inspects locks and their waiters.
 
+#[cfg(test)]
+mod property_tests;
+
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
@@ -11,7 +14,7 @@ use super::script::{self, ScriptRef};
 use super::store::RedisStore;
 use super::{error, reply};
 use crate::types::{
-    ClaimId, FencingToken, Holder, LockView, NOTE_PREFIX, Name, Page, Query, Result, Ticket, Waiter,
+    ClaimId, Escaped, FencingToken, Holder, LockView, NOTE_PREFIX, Name, Page, Query, Result, Ticket, Waiter,
 };
 
 /// Locks per page. Each page reads the whole index, so large pages are cheaper.
@@ -276,7 +279,7 @@ fn parse_view(name: &Name, parts: &[Value], now: i64) -> Option<ParsedView> {
         Value::Array(items) => match items.first().and_then(reply::text) {
             // For a key of another type, the script returns the type's name in a list.
             Some(kind) => {
-                let foreign = Some(format!("a key of type {kind}"));
+                let foreign = Some(format!("a key of type {}", Escaped(kind.as_bytes())));
                 vec![Holder { remaining: reply::remaining(*left), foreign, ..Holder::default() }]
             }
             None => items.iter().map(parse_member).collect::<Option<_>>()?,

@@ -49,3 +49,37 @@ fn parse_leases(replies: &[Value]) -> Option<Vec<(String, i64)>> {
     let unexpired = leases.into_iter().filter(|(_, expires)| *expires >= now);
     unexpired.map(|(grant, expires)| Some((grant.split(':').nth(1)?.to_owned(), expires - now))).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stores::redis::arbitrary::{bulk, mutated_reply};
+    use crate::types::arbitrary::{check, claim_id, number, token};
+
+    #[test]
+    fn leases_round_trip_and_are_never_negative() {
+        check(3_000, |random| {
+            let (now, mut scores, mut expected) = (random.i64(1_000..1 << 45), Vec::new(), Vec::new());
+            for _ in 0..random.usize(..4) {
+                let (id, left) = (claim_id(random).to_string(), random.i64(-2..9));
+                let grant = bulk(format!("{}:{id}", token(random)));
+                scores.push(Value::Array(vec![grant, bulk((now + left).to_string())]));
+                expected.extend((left >= 0).then_some((id, left)));
+            }
+            let time = |seconds: u64, micros: u64| {
+                Value::Array(vec![bulk(seconds.to_string()), bulk(micros.to_string())])
+            };
+            let (scores, now) = (Value::Array(scores), now.cast_unsigned());
+            let exact = time(now / 1_000, now % 1_000 * 1_000);
+            assert_eq!(parse_leases(&[scores.clone(), exact.clone()]), Some(expected));
+            for replies in [
+                [mutated_reply(random, scores.clone()), exact.clone()],
+                [scores.clone(), mutated_reply(random, exact)],
+                [scores, time(number(random), number(random))],
+            ] {
+                let leases = parse_leases(&replies).unwrap_or_default();
+                assert!(leases.iter().all(|(_, left)| *left >= 0), "{replies:?}");
+            }
+        });
+    }
+}

@@ -5,6 +5,8 @@
 
 mod acquire;
 mod address;
+#[cfg(test)]
+mod arbitrary;
 mod batch;
 mod cluster;
 mod config;

@@ -39,5 +39,5 @@ pub(super) fn fields(reply: &Value) -> HashMap<String, String> {
 pub(super) fn server_time(reply: &Value) -> Option<Duration> {
     let Value::Array(parts) = reply else { return None };
     let mut parts = parts.iter().map(|part| text(part)?.parse::<u64>().ok());
-    Some(Duration::from_secs(parts.next()??) + Duration::from_micros(parts.next()??))
+    Duration::from_secs(parts.next()??).checked_add(Duration::from_micros(parts.next()??))
 }

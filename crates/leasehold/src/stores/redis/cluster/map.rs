@@ -50,7 +50,7 @@ impl SlotMap {
             let (first, last) = (usize::try_from(*first).ok()?, usize::try_from(*last).ok()?);
             let mut nodes = nodes.iter().map(|node| parse_node(node, asked));
             let owner = map.number(nodes.next()??)?;
-            map.owners.get_mut(first..=last)?.fill(owner);
+            map.owners.get_mut(first..=last).filter(|slots| !slots.is_empty())?.fill(owner);
             map.replicas.extend(nodes.flatten());
         }
         map.replicas.sort_unstable();
@@ -144,7 +144,10 @@ impl Redirect {
         match code.as_str() {
             "MOVED" => {
                 let (slot, to) = detail.split_once(' ')?;
-                Some(Self::Moved(slot.parse().ok()?, Endpoint::parse(to, asked)?))
+                Some(Self::Moved(
+                    slot.parse().ok().filter(|slot| *slot < SLOTS)?,
+                    Endpoint::parse(to, asked)?,
+                ))
             }
             "ASK" => Endpoint::parse(detail.split_once(' ')?.1, asked).map(Self::Ask),
             "TRYAGAIN" => Some(Self::TryAgain),
@@ -171,6 +174,8 @@ pub(super) fn not_routed(error: Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stores::redis::arbitrary::{bulk, mutated_reply};
+    use crate::types::arbitrary::{check, mutated_text};
 
     fn endpoint(port: u16) -> Endpoint {
         Endpoint { host: "here".into(), port }
@@ -214,6 +219,7 @@ mod tests {
             Value::Array(vec![Value::Int(1)]),
             Value::Array(vec![range(0, 16384, vec![node(text("h"), 1)])]),
             Value::Array(vec![range(5, 1, vec![node(text("h"), 70000)])]),
+            Value::Array(vec![range(5, 4, vec![node(text("h"), 1)])]),
             Value::Array(vec![range(0, 1, vec![])]),
         ] {
             assert_eq!(SlotMap::parse(&bad, &endpoint(1)), None, "{bad:?}");
@@ -242,5 +248,47 @@ mod tests {
         {
             assert_eq!(of(code, detail), None, "{code} {detail}");
         }
+    }
+
+    #[test]
+    fn slot_map_round_trips_and_every_covered_slot_has_a_master() {
+        check(200, |random| {
+            let cut = random.u16(1..SLOTS);
+            let shards = [(0, cut - 1, random.u16(1..)), (cut, SLOTS - 1, random.u16(1..))];
+            let ranges = shards.map(|(first, last, port)| {
+                range(first.into(), last.into(), vec![node(bulk("here"), port.into()), node(Value::Nil, 1)])
+            });
+            let reply = Value::Array(ranges.into());
+            let map = SlotMap::parse(&reply, &endpoint(2)).unwrap();
+            for (first, last, port) in shards {
+                assert_eq!([map.owner(first), map.owner(last)], [Some(&endpoint(port)); 2]);
+            }
+            assert_eq!(map.replicas(), [endpoint(1)]);
+            let reply = mutated_reply(random, reply);
+            if let Some(map) = SlotMap::parse(&reply, &endpoint(2)) {
+                let is_known = |owner: &u16| *owner == UNASSIGNED || usize::from(*owner) < map.masters.len();
+                assert!(map.owners.iter().all(is_known), "{reply:?}");
+                assert!(map.masters.iter().all(|master| !master.host.is_empty()), "{reply:?}");
+            }
+        });
+    }
+
+    #[test]
+    fn redirect_round_trips_and_names_an_existing_slot() {
+        let of = |code: &str, detail: &str| {
+            let rejection = Rejection { code: code.into(), detail: detail.into() };
+            Redirect::of(&rejection.into_error(None), &endpoint(1))
+        };
+        check(3_000, |random| {
+            let host = random.choice(["10.0.0.1", "db.example", "::1"]).unwrap();
+            let (slot, to) = (random.u16(..SLOTS), Endpoint { host: host.into(), port: random.u16(1..) });
+            let detail = format!("{slot} {to}");
+            assert_eq!(of("ASK", &detail), Some(Redirect::Ask(to.clone())));
+            assert_eq!(of("MOVED", &detail), Some(Redirect::Moved(slot, to)));
+            let detail = mutated_text(random, &detail);
+            if let Some(Redirect::Moved(slot, to)) = of("MOVED", &detail) {
+                assert!(slot < SLOTS && !to.host.is_empty(), "{detail:?}");
+            }
+        });
     }
 }
