@@ -43,7 +43,12 @@ pub(crate) fn stray_character(url: &str) -> Option<String> {
 /// The parts to check in a URL without its query: the whole, everything after the scheme, and, if there is a
 /// host, the hosts and each path segment. Skips credentials, because a password may contain any character.
 fn parts_of(base: &str) -> impl Iterator<Item = &str> {
-    let rest = base.split_once(':').map_or(base, |(_, rest)| rest);
+    let rest = match base.split_once(':') {
+        // JDBC's scheme has two parts.
+        Some((scheme, rest)) if scheme.eq_ignore_ascii_case("jdbc") => rest.split_once(':'),
+        split => split,
+    };
+    let rest = rest.map_or(base, |(_, rest)| rest);
     let parts = rest.strip_prefix("//").filter(|parts| !parts.starts_with('/')).unwrap_or_default();
     let (authority, path) = parts.split_once('/').unwrap_or((parts, ""));
     let hosts = authority.rsplit('@').next();

@@ -20,7 +20,7 @@ const SCHEMES: [&str; 13] = [
 ];
 
 /// URL fragments, and text that ends up in URLs by mistake.
-const PIECES: [&str; 40] = [
+const PIECES: &[&str] = &[
     "://",
     ":",
     "/",
@@ -50,6 +50,13 @@ const PIECES: [&str; 40] = [
     "cert=",
     "sentinel_password=",
     "node=",
+    "host=",
+    "port=",
+    "hostaddr=",
+    "sslmode=",
+    "require",
+    "192.0.2.1",
+    "/.s.PGSQL.",
     "ring:",
     "quorum:?",
     "sqlite:",
@@ -92,10 +99,37 @@ fn arbitrary_text_is_parsed_or_rejected() {
     for _ in 0..20_000 {
         let mut url = if random.bool() { one_of(&mut random, &SCHEMES).to_owned() } else { String::new() };
         for _ in 0..random.usize(0..12) {
-            if random.u8(0..8) == 0 { url.push(random.char(..)) } else { url += one_of(&mut random, &PIECES) }
+            if random.u8(0..8) == 0 { url.push(random.char(..)) } else { url += one_of(&mut random, PIECES) }
         }
-        describe(&url);
+        assert!(std::panic::catch_unwind(|| describe(&url)).is_ok(), "{url:?}");
     }
+}
+
+#[test]
+fn arbitrary_postgres_parameters_are_rejected_or_give_a_stable_location() {
+    let mut random = Rng::with_seed(4);
+    let mut accepted = 0;
+    for _ in 0..5_000 {
+        let mut url = format!("postgres://{}/d?", one_of(&mut random, &["", "h", "a:1,[::1]"]));
+        for (key, values) in [
+            ("host=", ["H", "b:7", "::1", "/run//pg/"]),
+            ("port=", ["1", "5432", "65535", "0"]),
+            ("hostaddr=", ["192.0.2.1", "192.0.2.2", "0::1", "h"]),
+            ("sslmode=", ["disable", "prefer", "require", "verify-full"]),
+        ] {
+            if random.bool() {
+                let values: Vec<_> = (0..random.usize(1..3)).map(|_| one_of(&mut random, &values)).collect();
+                let piece = if random.u8(..3) == 0 { one_of(&mut random, PIECES) } else { "" };
+                url = format!("{url}{key}{}{piece}&", values.join(","));
+            }
+        }
+        let parsed = std::panic::catch_unwind(|| Connector::new(&url).location().ok()).expect(&url);
+        if let Some(location) = parsed {
+            assert_eq!(describe(&location), *location, "{url:?}");
+            accepted += 1;
+        }
+    }
+    assert!(accepted > 500, "{accepted}");
 }
 
 #[test]
@@ -204,7 +238,16 @@ fn invisible_character_is_named_instead_of_trimmed() {
 
 #[test]
 fn part_with_a_leading_or_trailing_space_is_rejected() {
-    for url in ["sqlite: /tmp/a.db", "etcd://h/ app", "etcd://h/a /b", "consul://h/ app", "redis:// h"] {
+    for url in [
+        "sqlite: /tmp/a.db",
+        "postgres://h/ app",
+        "jdbc:postgresql://h/ app",
+        "JDBC:postgresql://h/ app",
+        "etcd://h/ app",
+        "etcd://h/a /b",
+        "consul://h/ app",
+        "redis:// h",
+    ] {
         let error = Connector::new(url).location().expect_err(url);
         assert_eq!(error.kind(), ErrorKind::Invalid);
         assert!(error.to_string().contains("space"), "{url}: {error}");
