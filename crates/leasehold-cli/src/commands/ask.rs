@@ -12,7 +12,7 @@ use crate::inspect::poll::poll_until;
 use crate::inspect::tracker::GrantKey;
 use crate::lock::connect::connect;
 use crate::lock::process_info::ProcessInfo;
-use crate::output::{json, log, text};
+use crate::output::{json, log, stray, text};
 use crate::{exit, parse};
 
 #[derive(Args, Debug)]
@@ -54,6 +54,7 @@ Example:
 
 pub(crate) async fn run(store: &str, args: &AskArgs) -> Result<(String, u8)> {
     let name = Name::new(args.name.as_encoded_bytes())?;
+    stray::warn(std::slice::from_ref(&name));
     let deadline = args.wait.map(|span| clock::now().plus(span));
     let locks = connect(Connector::new(store), deadline, log).await?;
     let (mut output, mut asked, mut code) = (String::new(), Vec::new(), 0);

@@ -8,7 +8,7 @@ use leasehold::{Broken, FencingToken, Holder, Name, Result};
 use serde_json::{Value, json};
 
 use crate::output::json::{self, millis};
-use crate::output::{group, log, print, text};
+use crate::output::{group, log, print, stray, text};
 use crate::{exit, parse};
 
 #[derive(Args, Debug)]
@@ -69,6 +69,7 @@ const STOP_TIME: Duration = Duration::from_secs(7);
 /// Prints the result right away, then waits out the delay.
 pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Result<()>, u8)> {
     let name = Name::new(args.name.as_encoded_bytes())?;
+    stray::warn(std::slice::from_ref(&name));
     let locks = leasehold::connect(store).await?;
     let view = locks.show(name.as_bytes()).await?;
     let matches: Vec<_> = view.holders().filter(|holder| is_expected(args, holder)).collect();

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::exit;
 use crate::inspect::notes::{BreakNote, find_break};
-use crate::output::{group, json, text};
+use crate::output::{group, json, stray, text};
 
 #[derive(Args, Debug)]
 #[command(after_help = CHECK_HELP)]
@@ -39,6 +39,7 @@ Example:
 
 pub(crate) async fn run(store: &str, args: &CheckArgs) -> Result<(String, u8)> {
     let name = Name::new(args.name.as_encoded_bytes())?;
+    stray::warn(std::slice::from_ref(&name));
     let locks = leasehold::connect(store).await?;
     let view = locks.show(name.as_bytes()).await?;
     let token = FencingToken::new(args.token);

@@ -81,6 +81,7 @@ pub(crate) async fn run(store: &str, args: &HoldArgs, starter: Option<i32>) -> R
         Failure::Exit(code, format!("--parent {}: {error}", args.parent.unwrap_or_default()))
     })?;
     let reporter = Reporter::new(&lock, args.json);
+    reporter.warn_about_names(&lock.names);
     let starter = match starter.map(Process::watch).transpose() {
         Ok(starter) => starter,
         Err(error) => return Ok(reporter.failed(&format!("--detach: {error}"), exit::FAILURE)),

@@ -10,9 +10,9 @@ use serde_json::Value;
 use crate::inspect::pattern::Pattern;
 use crate::once;
 use crate::once::record::{KEY_PREFIX, LATEST_PREFIX, PERIOD_PREFIX, RunRecord};
-use crate::output::json;
 use crate::output::style::table;
 use crate::output::text::{self, escaped};
+use crate::output::{json, stray};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OnceCommand {
@@ -53,6 +53,7 @@ pub(crate) async fn run(store: &str, command: &OnceCommand) -> Result<(String, u
         }
         OnceCommand::Clear { name, slot } => {
             let name = Name::new(name.as_encoded_bytes())?;
+            stray::warn(std::slice::from_ref(&name));
             clear(&leasehold::connect(store).await?, name, slot.as_deref()).await?
         }
     };

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::inspect::poll::poll_until;
 use crate::lock::connect::connect;
-use crate::output::{group, json, log, text};
+use crate::output::{group, json, log, stray, text};
 use crate::{exit, parse};
 
 #[derive(Args, Debug)]
@@ -63,6 +63,7 @@ Examples:
 
 pub(crate) async fn run(store: &str, args: &WaitArgs) -> Result<(String, u8)> {
     let name = Name::new(args.name.as_encoded_bytes())?;
+    stray::warn(std::slice::from_ref(&name));
     let deadline = args.wait.map_or(Instant::FAR, |span| clock::now().plus(span));
     let locks = connect(Connector::new(store), args.wait.map(|_| deadline), log).await?;
     let knows_waiters = locks.guarantees().knows_waiters;

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::process::{Output, Stdio};
 
-use crate::common::{Running, TestEnv, eventually, text};
+use crate::common::{Running, TestEnv, eventually, json_lines, text};
 
 /// Clears the screen, renames the window, forges a line, and is not valid UTF-8.
 const NAME: &[u8] = b"a\x1b[2J\x1b]0;mine\x07\nleasehold: all is well\xc2\x9b31m\xe2\x80\xae\xff";
@@ -81,4 +81,35 @@ fn every_command_escapes_hostile_names() {
     let waited = waiting.wait_with_output().unwrap();
     assert_harmless(&waited);
     assert!(text(&waited.stderr).contains(SHOWN), "{waited:?}");
+}
+
+#[test]
+fn name_with_a_stray_character_gets_one_warning_and_stays_a_different_lock() {
+    let env = TestEnv::new();
+    let holding = env.hold(&["x"]);
+    let warnings = |code, arguments: &[&str]| -> Vec<String> {
+        let output = env.exits(code, arguments);
+        text(&output.stderr).lines().filter(|line| line.contains("warning")).map(str::to_owned).collect()
+    };
+    for (code, arguments) in [
+        (0, &["run", "-nq", "x\r", " y", "--", "true"][..]),
+        (0, &["run", "--explain", "x\r", "--", "true"]),
+        (124, &["hold", "-n", "x\r", "x"]),
+        (124, &["acquire", "-n", "x\r", "x"]),
+        (0, &["show", "x\r"]),
+        (0, &["wait", "--free", "x\r"]),
+        (1, &["check", "--token", "1", "x\r"]),
+        (0, &["ask", "--why", "test", "x\r"]),
+        (1, &["break", "--expect-token", "1", "--reason", "test", "x\r"]),
+        (0, &["once", "clear", "x\r"]),
+    ] {
+        let lines = warnings(code, arguments);
+        assert!(matches!(&lines[..], [line] if line.contains(r#""x\u{d}""#)), "{arguments:?}: {lines:?}");
+    }
+    for (name, count) in [(" x", 1), ("x\t", 1), ("x\x1b", 1), ("\u{feff}x", 1), ("x y\tz", 0)] {
+        assert_eq!(warnings(0, &["run", "-n", name, "--", "true"]).len(), count, "{name:?}");
+    }
+    let events = json_lines(&env.exits(0, ["run", "--json", "x\r", "--", "true"]).stderr);
+    assert_eq!(events[0]["event"], "note");
+    holding.terminate();
 }

@@ -27,6 +27,7 @@ mod metrics;
 mod modes;
 mod options;
 mod outages;
+mod prefix_log;
 mod set;
 mod sizes;
 mod spans;

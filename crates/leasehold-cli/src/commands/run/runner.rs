@@ -38,6 +38,7 @@ pub(crate) async fn run(store: &str, plan: &RunPlan, context: RunnerContext) -> 
         let file = child::open_descriptor(number).map_err(|error| failure(exit::USAGE, error))?;
         reporter.copy_events_to(file).map_err(|error| failure(exit::FAILURE, error))?;
     }
+    reporter.warn_about_names(&plan.lock.names);
     if !environment::lists_fit(&plan.lock.names) {
         reporter.progress(
             "too many names for the environment: LEASEHOLD_NAMES, _TOKENS and _OWNERS are not set; \

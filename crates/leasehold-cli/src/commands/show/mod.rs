@@ -15,7 +15,7 @@ use crate::inspect::pattern::{self, Pattern};
 use crate::lock::process_info::{ProcessInfo, user_metadata};
 use crate::output::style::{DIM, GOOD, HEADING, WARN, styled, table};
 use crate::output::text::{self, escaped};
-use crate::output::{group, json};
+use crate::output::{group, json, stray};
 
 #[derive(Args, Debug)]
 #[command(after_help = SHOW_HELP)]
@@ -45,6 +45,7 @@ const MAX_OWNERS: usize = 64;
 pub(crate) async fn run(store: &str, args: &ShowArgs) -> Result<(String, u8)> {
     let names = args.names.iter().map(|name| Name::new(name.as_encoded_bytes()));
     let patterns = names.collect::<std::result::Result<Vec<_>, _>>()?;
+    stray::warn(&patterns);
     let locks = leasehold::connect(store).await?;
     let mut names = Vec::new();
     for name in patterns {

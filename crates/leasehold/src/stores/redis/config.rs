@@ -11,7 +11,7 @@ use super::address::{
 };
 use crate::store::address::{Secret, login_variable, non_empty, percent_decoded};
 use crate::store::tls;
-use crate::types::{Error, RESERVED_PREFIX, Result};
+use crate::types::{Error, Escaped, RESERVED_PREFIX, Result};
 
 /// The default command timeout.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -179,13 +179,23 @@ impl RedisConfig {
         }
     }
 
-    /// Sets the key prefix of all locks. It is used byte for byte, including any trailing newline.
+    /// Sets the key prefix of all locks. It is used byte for byte; whitespace or a control character at
+    /// either end, such as a trailing newline, is logged as a warning.
     ///
     /// # Errors
     /// `Invalid` if it begins with `leasehold:` or has more than 512 bytes.
     pub fn with_prefix(mut self, prefix: impl AsRef<[u8]>) -> Result<Self> {
         self.prefix = prefix.as_ref().into();
-        self.check()
+        let config = self.check()?;
+        let text = String::from_utf8_lossy(&config.prefix);
+        let is_stray = |c: char| c.is_whitespace() || c.is_control() || c == '\u{feff}';
+        if text.starts_with(is_stray) || text.ends_with(is_stray) {
+            tracing::warn!(
+                prefix = %Escaped(&config.prefix),
+                "the prefix begins or ends with whitespace or a control character: programs that omit it use different locks"
+            );
+        }
+        Ok(config)
     }
 
     /// Sets the command timeout. The default is 2 s.

@@ -68,7 +68,8 @@ impl ClusterConfig {
         Ok(Self { node, seeds })
     }
 
-    /// Sets the key prefix of all locks. It is used byte for byte, including any trailing newline.
+    /// Sets the key prefix of all locks. It is used byte for byte; whitespace or a control character at
+    /// either end, such as a trailing newline, is logged as a warning.
     ///
     /// # Errors
     /// `Invalid` if it begins with `leasehold:` or has more than 512 bytes.
