@@ -62,6 +62,8 @@ impl Election {
 
     /// Becomes the leader if there is none, and returns `None` otherwise.
     ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    ///
     /// # Errors
     /// As [`Mutex::try_lock`].
     pub async fn try_campaign(&self) -> Result<Option<Guard>> {
@@ -69,6 +71,8 @@ impl Election {
     }
 
     /// Waits up to `timeout` to become the leader, and then returns `None`.
+    ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
     ///
     /// # Errors
     /// As [`Mutex::lock_for`].

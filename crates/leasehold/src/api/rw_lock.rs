@@ -62,6 +62,8 @@ impl RwLock {
 
     /// Acquires a read lock, or returns `None` if it would have to wait.
     ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    ///
     /// # Errors
     /// As [`Mutex::try_lock`].
     pub async fn try_read(&self) -> Result<Option<Guard>> {
@@ -69,6 +71,8 @@ impl RwLock {
     }
 
     /// Waits up to `timeout` for a read lock, and then returns `None`.
+    ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
     ///
     /// # Errors
     /// As [`Mutex::lock_for`]; `Deadlock` if the caller holds the write lock.
@@ -94,6 +98,8 @@ impl RwLock {
 
     /// Acquires the write lock, or returns `None` if it would have to wait.
     ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    ///
     /// # Errors
     /// As [`Mutex::try_lock`].
     pub async fn try_write(&self) -> Result<Option<Guard>> {
@@ -101,6 +107,8 @@ impl RwLock {
     }
 
     /// Waits up to `timeout` for the write lock, and then returns `None`.
+    ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
     ///
     /// # Errors
     /// As [`Mutex::lock_for`]; `Deadlock` if the caller holds a read lock.

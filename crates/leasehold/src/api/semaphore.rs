@@ -53,6 +53,8 @@ impl Semaphore {
 
     /// Acquires a permit if one is free and no claim is waiting, and returns `None` otherwise.
     ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    ///
     /// # Errors
     /// As [`Mutex::try_lock`].
     pub async fn try_acquire(&self) -> Result<Option<Guard>> {
@@ -60,6 +62,8 @@ impl Semaphore {
     }
 
     /// Waits up to `timeout` for a permit, and then returns `None`.
+    ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
     ///
     /// # Errors
     /// As [`Mutex::lock_for`].
@@ -85,6 +89,8 @@ impl Semaphore {
 
     /// Acquires `count` permits if that many are free and no claim is waiting, and returns `None` otherwise.
     ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    ///
     /// # Errors
     /// As [`Mutex::try_lock`]; `Invalid` unless `count` is between 1 and the limit.
     pub async fn try_acquire_many(&self, count: u32) -> Result<Option<Guard>> {
@@ -92,6 +98,8 @@ impl Semaphore {
     }
 
     /// Waits up to `timeout` for `count` permits, and then returns `None`.
+    ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
     ///
     /// # Errors
     /// As [`Mutex::lock_for`]; `Invalid` unless `count` is between 1 and the limit.

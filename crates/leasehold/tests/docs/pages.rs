@@ -173,28 +173,51 @@ fn links_and_anchors_are_parsed() {
     assert_eq!(target("docs/a.md", "#c"), ("docs/a.md".into(), Some("c".into())));
 }
 
-/// Whether a line ignores the `None` that means the lock is busy.
-fn ignores_busy_lock(line: &str) -> bool {
+/// The public methods that return `None` for a busy lock: the start of a call, and their documentation.
+fn optional_guard_methods() -> Vec<(String, String)> {
+    let mut methods = Vec::new();
+    for file in files("crates/leasehold/src/api", ".rs") {
+        for item in read(&file).split("\n\n") {
+            let is_match =
+                |line: &&str| line.starts_with("    pub ") && line.contains("-> Result<Option<Guard");
+            if let Some(signature) = item.lines().find(is_match) {
+                let name = signature.split_once("fn ").unwrap().1.split(['(', '<']).next().unwrap();
+                methods.push((format!(".{name}("), item.to_owned()));
+            }
+        }
+    }
+    assert!(methods.len() >= 28, "{}", methods.len());
+    methods
+}
+
+#[test]
+fn methods_that_return_none_for_a_busy_lock_warn_about_it() {
+    let mut methods = optional_guard_methods();
+    methods.retain(|(_, docs)| !docs.contains("`Some`"));
+    assert!(methods.is_empty(), "these must say to match on the `Some`: {methods:#?}");
+}
+
+/// Whether a line ignores the `None` with which one of `methods` reports a busy lock.
+fn ignores_busy_lock(line: &str, methods: &[(String, String)]) -> bool {
     let line = line.trim_start().trim_start_matches("///").trim_start_matches("//!").trim_start();
     // Skip prose that warns about this mistake.
     if line.contains('`') {
         return false;
     }
-    let Some(call) = [".try_lock()", ".lock_for("].iter().find_map(|call| line.find(call)) else {
+    let Some(call) = methods.iter().find_map(|(call, _)| line.find(call)) else {
         return false;
     };
     let binds = line.strip_prefix("let ").is_some_and(|rest| !rest.starts_with("Some("));
     let is_checked = [".is_some()", ".is_none()", ".unwrap().unwrap()", ".expect("]
         .iter()
         .any(|check| line[call..].contains(check));
-    line.contains("if let Ok(")
-        || line.ends_with(".await?;") && !line.starts_with("let ")
-        || binds && !is_checked
+    let discards = (line.ends_with("?;") || line.ends_with(".unwrap();")) && !line.starts_with("let ");
+    line.contains("if let Ok(") || discards || binds && !is_checked
 }
 
 #[test]
 fn examples_handle_a_busy_lock() {
-    let mut found = Vec::new();
+    let (methods, mut found) = (optional_guard_methods(), Vec::new());
     let mut examples = pages();
     examples.extend(files("crates/leasehold/examples", ".rs"));
     let sources = files("crates/leasehold/src", ".rs");
@@ -205,7 +228,7 @@ fn examples_handle_a_busy_lock() {
             text.lines().enumerate().filter(|(_, line)| !is_source || line.trim_start().starts_with("//"));
         found.extend(
             lines
-                .filter(|(_, line)| ignores_busy_lock(line))
+                .filter(|(_, line)| ignores_busy_lock(line, &methods))
                 .map(|(at, line)| format!("{file}:{}: {line}", at + 1)),
         );
     }
@@ -214,13 +237,22 @@ fn examples_handle_a_busy_lock() {
 
 #[test]
 fn unchecked_try_lock_is_detected() {
+    let methods = optional_guard_methods();
     for bad in [
         "let _guard = report.lock_for(SECOND).await?;",
         "/// let guard = report.try_lock().await?;",
         "    if let Ok(_guard) = report.try_lock().await {",
         "//! report.try_lock().await?;",
+        "report.try_lock()?;",
+        "report.lock_for(SECOND).unwrap();",
+        "let _guard = prices.try_read().await?;",
+        "prices.write_for(SECOND)?;",
+        "let _permits = pool.try_acquire_many(2)?;",
+        "if let Ok(_permit) = pool.acquire_for(SECOND).await {",
+        "let _term = election.try_campaign().await?;",
+        "election.campaign_for(SECOND).await?;",
     ] {
-        assert!(ignores_busy_lock(bad), "{bad}");
+        assert!(ignores_busy_lock(bad, &methods), "{bad}");
     }
     for good in [
         "let Some(_guard) = report.lock_for(SECOND).await? else { return Ok(()) };",
@@ -228,7 +260,9 @@ fn unchecked_try_lock_is_detected() {
         "assert!(report.try_lock().await?.is_none());",
         "let free = report.try_lock().await?.is_some();",
         "let _guard = report.lock().await?;",
+        "let Some(_guard) = prices.try_write()? else { return Ok(()) };",
+        "let _permit = pool.acquire().await?;",
     ] {
-        assert!(!ignores_busy_lock(good), "{good}");
+        assert!(!ignores_busy_lock(good, &methods), "{good}");
     }
 }

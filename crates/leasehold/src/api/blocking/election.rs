@@ -45,6 +45,8 @@ impl Election {
 
     /// Becomes the leader if there is none, and returns `None` otherwise.
     ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    ///
     /// # Errors
     /// As [`Election::try_campaign`](crate::Election::try_campaign).
     #[inline]
@@ -53,6 +55,8 @@ impl Election {
     }
 
     /// Waits up to `timeout` to become the leader, and then returns `None`.
+    ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
     ///
     /// # Errors
     /// As [`Election::campaign_for`](crate::Election::campaign_for).

@@ -39,6 +39,8 @@ impl RwLock {
 
     /// Acquires a read lock, or returns `None` if it would have to wait.
     ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    ///
     /// # Errors
     /// As [`RwLock::try_read`](crate::RwLock::try_read).
     #[inline]
@@ -47,6 +49,8 @@ impl RwLock {
     }
 
     /// Waits up to `timeout` for a read lock, and then returns `None`.
+    ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
     ///
     /// # Errors
     /// As [`RwLock::read_for`](crate::RwLock::read_for).
@@ -75,6 +79,8 @@ impl RwLock {
 
     /// Acquires the write lock, or returns `None` if it would have to wait.
     ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    ///
     /// # Errors
     /// As [`RwLock::try_write`](crate::RwLock::try_write).
     #[inline]
@@ -83,6 +89,8 @@ impl RwLock {
     }
 
     /// Waits up to `timeout` for the write lock, and then returns `None`.
+    ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
     ///
     /// # Errors
     /// As [`RwLock::write_for`](crate::RwLock::write_for).

@@ -38,6 +38,8 @@ impl Semaphore {
 
     /// Acquires a permit if one is free and no claim is waiting, and returns `None` otherwise.
     ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    ///
     /// # Errors
     /// As [`Semaphore::try_acquire`](crate::Semaphore::try_acquire).
     #[inline]
@@ -46,6 +48,8 @@ impl Semaphore {
     }
 
     /// Waits up to `timeout` for a permit, and then returns `None`.
+    ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
     ///
     /// # Errors
     /// As [`Semaphore::acquire_for`](crate::Semaphore::acquire_for).
@@ -74,6 +78,8 @@ impl Semaphore {
 
     /// Acquires `count` permits if that many are free and no claim is waiting, and returns `None` otherwise.
     ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
+    ///
     /// # Errors
     /// As [`Semaphore::try_acquire_many`](crate::Semaphore::try_acquire_many).
     #[inline]
@@ -82,6 +88,8 @@ impl Semaphore {
     }
 
     /// Waits up to `timeout` for `count` permits, and then returns `None`.
+    ///
+    /// Match on the `Some`: `?` and `if let Ok(_)` also continue on `None`, without a compiler warning.
     ///
     /// # Errors
     /// As [`Semaphore::acquire_many_for`](crate::Semaphore::acquire_many_for).
