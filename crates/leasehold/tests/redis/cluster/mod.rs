@@ -4,4 +4,5 @@ mod helpers;
 mod messages;
 mod migration;
 mod modes;
+mod outage;
 mod store;
