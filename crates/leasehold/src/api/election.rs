@@ -145,6 +145,7 @@ impl Election {
     }
 
     /// Reads the current leader, in one round trip. A crashed leader is reported until its lease expires.
+    /// Like [`Locks::show`](crate::Locks::show), this also reads the queue of candidates.
     ///
     /// # Errors
     /// `Invalid` for an invalid name, or any store error.

@@ -218,7 +218,7 @@ impl Guard {
     /// Safe: it only reads.
     ///
     /// # Round trips
-    /// One.
+    /// One. Like [`Locks::show`](crate::Locks::show), it also reads the queue.
     pub async fn ttl(&self) -> Result<Duration> {
         let page = shielded(self.keeper().store().inspect(&Query::One(self.name().clone()))).await?;
         let own = self.keeper().store().shown_id(&self.held_lock().held);

@@ -22,7 +22,7 @@ use crate::types::{
 
 /// Stable, because users filter their logs by it.
 const LOG_TARGET: &str = "leasehold::mutex";
-/// How long a waiter that timed out spends checking whether the store is reachable.
+/// How long a waiter that timed out spends reading the lock.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The limit on local hand-offs per claim. The claim reserves one token more than this.
 const MAX_PASSES: u32 = 999_999;
@@ -140,17 +140,32 @@ impl Mutex {
     ///
     /// # Round trips
     /// One if the lock is free. Giving up after a wait takes one more (at most 250 ms), to name the holder in
-    /// the error.
+    /// the error. Waiters that give up together share it.
     pub async fn lock(&self) -> Result<Guard> {
         match self.acquire(Some(&self.options.retry), Instant::FAR).await? {
             Ok(guard) => Ok(guard),
             Err(report) => {
                 // Boxed to keep the common future small.
-                let (clock, store, name) = (self.clock(), self.keeper.store(), self.name.clone()?);
-                let why = Box::pin(shielded(report.explain(clock, &**store, &name))).await;
+                let why = Box::pin(shielded(self.explain(report))).await;
                 Err(self.error(ErrorKind::Busy, format!("gave up waiting for the lock{why}")))
             }
         }
+    }
+
+    /// The report as text. After a wait it includes the lock's current state, if that can be read.
+    async fn explain(&self, report: BusyReport) -> String {
+        if let Some(started) = report.started
+            && let Some(Ok(view)) = self.read_briefly(started).await
+        {
+            return report.with_view(&view, self.clock().read().wall);
+        }
+        report.to_string()
+    }
+
+    /// Reads the lock after a wait that began at `started`. Returns `None` if the store is slow.
+    async fn read_briefly(&self, started: Instant) -> Option<Result<Arc<LockView>>> {
+        let view = self.keeper.reads().view(self.name.as_ref().ok()?, started);
+        self.clock().timeout_at(self.clock().now().plus(INSPECT_TIMEOUT), view).await
     }
 
     /// Acquires the lock if it is free, and returns `None` otherwise. Never waits or queues.
@@ -305,11 +320,12 @@ impl Mutex {
         retry: &Retry,
         wait: &WaitOptions<'_>,
     ) -> Result<Outcome<LockRef>> {
+        let started = wait.wait_for_store.then(|| self.clock().now());
         match queue.enter(self.clock(), retry, wait.deadline, wait.attempt).await? {
             Entered::Passed(lock) => Ok(Outcome::Granted(lock)),
             Entered::TimedOut => {
-                if wait.wait_for_store {
-                    self.check_reachable().await?;
+                if let Some(started) = started {
+                    self.check_reachable(started).await?;
                 }
                 Ok(Outcome::Busy(None))
             }
@@ -327,10 +343,8 @@ impl Mutex {
     }
 
     /// Distinguishes an outage from a busy lock, for a waiter that timed out while another task had the turn.
-    async fn check_reachable(&self) -> Result<()> {
-        let query = Query::One(self.name.clone()?);
-        let inspect = self.keeper.store().inspect(&query);
-        match self.clock().timeout_at(self.clock().now().plus(INSPECT_TIMEOUT), inspect).await {
+    async fn check_reachable(&self, started: Instant) -> Result<()> {
+        match self.read_briefly(started).await {
             Some(Err(error)) if error.is_transient() => Err(self.with_context(error).after_waiting()),
             _ => Ok(()),
         }

@@ -5,6 +5,7 @@
 //! down or panics.
 
 pub(crate) mod held_lock;
+pub(crate) mod shared_reads;
 mod worker;
 
 use std::fmt;
@@ -19,6 +20,7 @@ use tokio::sync::oneshot;
 use crate::clock::task::{catch_panic, locked, spawn_on};
 use crate::clock::{self, Clock, Instant, Now};
 use crate::keeper::held_lock::HeldLock;
+use crate::keeper::shared_reads::SharedReads;
 use crate::keeper::worker::{PendingRelease, Worker};
 use crate::observe::{Keys, Observer};
 use crate::store::Store;
@@ -101,7 +103,8 @@ impl PendingKeeper {
         if self.store.send(worker.clone()).is_err() {
             return Err(Error::new(ErrorKind::Unavailable, THREAD_EXITED).on_store(&worker.store.location()));
         }
-        Ok(Arc::new(Keeper { worker, runtime: self.runtime, close_timeout }))
+        let reads = SharedReads::new(worker.store.clone(), worker.clock.clone(), self.runtime.clone());
+        Ok(Arc::new(Keeper { worker, reads, runtime: self.runtime, close_timeout }))
     }
 }
 
@@ -121,6 +124,7 @@ pub(crate) struct ReceivedGrant {
 /// flight.
 pub(crate) struct Keeper {
     worker: Arc<Worker>,
+    reads: SharedReads,
     runtime: Handle,
     close_timeout: Duration,
 }
@@ -135,6 +139,10 @@ impl fmt::Debug for Keeper {
 impl Keeper {
     pub(crate) fn store(&self) -> &Arc<dyn Store> {
         &self.worker.store
+    }
+
+    pub(crate) fn reads(&self) -> &SharedReads {
+        &self.reads
     }
 
     /// The clock that measures leases.

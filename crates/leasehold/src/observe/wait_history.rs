@@ -3,12 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::clock::{Clock, Instant};
-use crate::store::Store;
-use crate::types::{Holder, LockView, Name, Query};
+use crate::clock::Instant;
+use crate::types::{Holder, LockView};
 
-/// How long a waiter that gave up spends looking up the holder.
-const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// A lease is reported as not renewed after this time: a little more than the default renewal interval.
 const UNRENEWED_AFTER: Duration = Duration::from_secs(4);
 /// Two readings of a lease's expiry count as equal within this tolerance.
@@ -109,6 +106,8 @@ impl WaitHistory {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BusyReport {
     pub(crate) holder: Option<Holder>,
+    /// When the wait began, if there was one.
+    pub(crate) started: Option<Instant>,
     pub(super) waited: Duration,
     pub(super) summary: Option<String>,
 }
@@ -119,6 +118,7 @@ impl BusyReport {
         let seen = || history.holder.as_ref().map(|seen| seen.holder.clone());
         Self {
             holder: holder.or_else(seen),
+            started: Some(history.started),
             waited: now.since(history.started),
             summary: Some(history.summary(now)),
         }
@@ -129,20 +129,8 @@ impl BusyReport {
         text.trim_start_matches([':', ';', ' ']).to_owned()
     }
 
-    /// The explanation as text. After a wait it reads the lock's current state, in one round trip of at most
-    /// 250 ms, and falls back on what is known if that fails.
-    pub(crate) async fn explain(self, clock: &Clock, store: &dyn Store, name: &Name) -> String {
-        if self.summary.is_none() {
-            return self.to_string();
-        }
-        let query = Query::One(name.clone());
-        let page = clock.timeout_at(clock.now().plus(INSPECT_TIMEOUT), store.inspect(&query)).await;
-        let view = page.and_then(Result::ok).and_then(|page| page.items.into_iter().next());
-        view.map_or_else(|| self.to_string(), |view| self.with_view(&view, clock.read().wall))
-    }
-
-    /// `wall` is the current wall-clock time.
-    fn with_view(&self, view: &LockView, wall: Duration) -> String {
+    /// The explanation, with the lock's current state. `wall` is the current wall-clock time.
+    pub(crate) fn with_view(&self, view: &LockView, wall: Duration) -> String {
         let mut parts = vec![match &view.holder {
             Some(holder) => format!(": held by {holder}"),
             None => ": it is free now".to_owned(),
@@ -179,7 +167,7 @@ impl fmt::Display for BusyReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{ClaimId, FencingToken};
+    use crate::types::{ClaimId, FencingToken, Name};
 
     fn at(seconds: u64) -> Instant {
         Instant::since_boot(Duration::from_secs(1000 + seconds))

@@ -2,9 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
-use leasehold::{ErrorKind, Retry};
+use leasehold::{ErrorKind, Fairness, Retry, clock};
 
-use crate::common::{memory, ms, until, view_of};
+use crate::common::{memory, ms, started, until, view_of};
 use crate::gated::Gated;
 
 #[tokio::test]
@@ -44,6 +44,40 @@ async fn only_a_failed_wait_costs_a_read_for_its_explanation() {
     // A successful acquisition reads nothing.
     mutex.lock().await.unwrap().unlock().await.unwrap();
     assert_eq!(reads(), 1);
+}
+
+#[tokio::test]
+async fn waiters_that_give_up_together_share_one_read() {
+    let (store, locks) = Gated::open();
+    let guard = locks.mutex("a").label("first").lock().await.unwrap();
+    let (mutex, start) = (locks.mutex("a").max_wait(ms(100)), clock::now());
+    let waiters: Vec<_> = (0..500).map(|_| started(mutex.lock())).collect();
+    for waiter in waiters {
+        let error = waiter.await.unwrap_err().to_string();
+        assert!(error.contains("\"first\""), "{error}");
+    }
+    let reads = store.inspects.load(Ordering::SeqCst);
+    assert!(reads as u64 <= 1 + clock::now().since(start).as_secs(), "{reads} reads");
+
+    // A later wait does not reuse that read.
+    guard.unlock().await.unwrap();
+    let _guard = locks.mutex("a").label("second").lock().await.unwrap();
+    let error = mutex.lock().await.unwrap_err().to_string();
+    assert!(error.contains("\"second\""), "{error}");
+    assert_eq!(store.inspects.load(Ordering::SeqCst), reads + 1);
+}
+
+#[tokio::test]
+async fn local_waiters_that_time_out_together_share_one_check_of_the_store() {
+    let (store, locks) = Gated::open();
+    let mutex = locks.mutex("a").fairness(Fairness::LocalFirst { max: 9 }).wait_for_store(true);
+    let (_guard, start) = (mutex.lock().await.unwrap(), clock::now());
+    let waiters: Vec<_> = (0..500).map(|_| started(mutex.lock_for(ms(100)))).collect();
+    for waiter in waiters {
+        assert!(waiter.await.unwrap().is_none());
+    }
+    let reads = store.inspects.load(Ordering::SeqCst) as u64;
+    assert!((1..=1 + clock::now().since(start).as_secs()).contains(&reads), "{reads} reads");
 }
 
 #[tokio::test]
