@@ -18,6 +18,10 @@
 //! With several holders there is an edge to each owner that must release before the claim can be granted. A
 //! claim for permits usually needs any one of several holders to leave, and then has no edge.
 //!
+//! A claim that is compatible with an owner's holds still waits for that owner if a claim ahead of it is not.
+//! Only then is the queue read. A search shares any such read that started after the searcher was queued,
+//! which therefore has every claim that it follows. A confirmation never uses an earlier read.
+//!
 //! An owner should not wait for several locks at once, but that is tolerated: each wait is a separate edge.
 
 use std::collections::{BTreeMap, HashSet};
@@ -29,6 +33,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use crate::clock::{self, Clock, Instant};
+use crate::keeper::Keeper;
+use crate::keeper::shared_reads::SharedReads;
 use crate::store::Store;
 use crate::types::{
     ClaimId, Error, ErrorKind, Escaped, FencingToken, Holder, LockView, Name, Owner, Query, Record, Result,
@@ -97,35 +103,29 @@ impl Edge {
     }
 }
 
-/// The waits of `owner` for locks whose holder has an owner (possibly the same one).
-async fn waits_of(store: &dyn Store, owner: &str) -> Result<Vec<Edge>> {
-    let query = Query::Waits { owner: owner.to_owned() };
-    let mut found = Vec::new();
-    for view in store.inspect(&query).await?.items {
-        // A claim that is compatible with the holders may be stuck behind one that is not.
-        let queue = if view.queue.iter().all(|waiter| waiter.mode.is_exclusive()) {
-            Vec::new()
-        } else {
-            let whole = store.inspect(&Query::One(view.name.clone())).await?.items.pop();
-            whole.map(|whole| whole.queue).unwrap_or_default()
-        };
-        found.extend(edges(&view, &queue, owner));
-    }
-    Ok(found)
-}
+/// The holds of a lock, by owner. Those without an owner are omitted.
+type Holds<'a> = BTreeMap<&'a str, Vec<&'a Holder>>;
 
-/// The edges of `owner`'s claims in `view`. `queue` has the claims ahead of them, where those matter.
-fn edges(view: &LockView, queue: &[Waiter], owner: &str) -> Vec<Edge> {
-    let mut by_owner: BTreeMap<&str, Vec<&Holder>> = BTreeMap::new();
+fn holds_by_owner(view: &LockView) -> Holds<'_> {
+    let mut by_owner = Holds::new();
     for holder in view.holders() {
         if let Some(owner) = holder.record.as_ref().and_then(|record| record.owner.as_deref()) {
             by_owner.entry(owner).or_default().push(holder);
         }
     }
+    by_owner
+}
+
+fn can_join(claim: &Waiter, holds: &[&Holder]) -> bool {
+    claim.mode.can_join(holds.iter().map(|holder| holder.mode))
+}
+
+/// The edges of `owner`'s claims in `view`. `queue` has the claims ahead of them, where those matter.
+fn edges(view: &LockView, by_owner: &Holds<'_>, queue: &[Waiter], owner: &str) -> Vec<Edge> {
     let edge = |waiter: &Waiter, holds: &[&Holder]| {
         let record = waiter.record.as_ref().filter(|record| record.owner.as_deref() == Some(owner))?;
         let ahead = queue.iter().take_while(|other| other.id != waiter.id);
-        if ahead.chain([waiter]).all(|claim| claim.mode.can_join(holds.iter().map(|holder| holder.mode))) {
+        if ahead.chain([waiter]).all(|claim| can_join(claim, holds)) {
             return None;
         }
         Some(Edge {
@@ -190,40 +190,93 @@ impl fmt::Display for Origin<'_> {
     }
 }
 
-/// Finds and confirms a cycle whose victim is `ticket`.
-async fn check(store: &dyn Store, clock: &Clock, ticket: &Ticket, owner: &Owner) -> Result<Option<Cycle>> {
-    let Some(found) = search(store, ticket, owner.as_str()).await? else { return Ok(None) };
-    clock.sleep(CONFIRM_DELAY + clock.jitter(CONFIRM_DELAY)).await;
-    for edge in &found.0 {
-        let now = waits_of(store, &edge.owner).await?;
-        if !now.iter().any(|again| again.is_same(edge)) {
-            return Ok(None);
-        }
-    }
-    Ok(Some(found))
+/// What the checks of one queued claim need.
+#[derive(Clone)]
+struct Checker {
+    store: Arc<dyn Store>,
+    reads: SharedReads,
+    clock: Clock,
+    owner: Owner,
+    /// A time when the claim was already queued.
+    queued: Instant,
 }
 
-/// Searches breadth-first over claims older than `ticket`, reading each owner once.
-async fn search(store: &dyn Store, ticket: &Ticket, owner: &str) -> Result<Option<Cycle>> {
-    let own = waits_of(store, owner).await?;
-    let first = own.into_iter().filter(|edge| edge.claim == ticket.id && edge.name == ticket.name);
-    // Each edge with the index of its predecessor.
-    let mut trail: Vec<(Edge, Option<usize>)> = first.map(|edge| (edge, None)).collect();
-    let Some(rank) = trail.first().map(|(edge, _)| edge.rank()) else { return Ok(None) };
-    let mut visited: HashSet<String> = HashSet::new();
-    let mut at = 0;
-    while at < trail.len() {
-        let next = trail[at].0.held_by().to_owned();
-        if next == owner {
-            return Ok(Some(cycle(&trail, at)));
+impl Checker {
+    /// Makes this wait visible to others, then checks for a cycle. Failures are logged and do not end the wait.
+    async fn announce_and_check(self, ticket: Ticket) -> Option<Cycle> {
+        let Self { store, clock, owner, .. } = &self;
+        let work = async {
+            store.announce(&ticket, owner.as_str()).await?;
+            self.check(&ticket).await
+        };
+        match clock.timeout_at(clock.now().plus(CHECK_TIMEOUT), work).await {
+            Some(Ok(found)) => found,
+            Some(Err(error)) => {
+                tracing::debug!(target: LOG_TARGET, lock = %ticket.name, %owner, %error, "deadlock check failed");
+                None
+            }
+            None => {
+                tracing::debug!(target: LOG_TARGET, lock = %ticket.name, %owner, "deadlock check timed out");
+                None
+            }
         }
-        if visited.len() < MAX_OWNERS && visited.insert(next.clone()) {
-            let older = waits_of(store, &next).await?.into_iter().filter(|edge| edge.rank() < rank);
-            trail.extend(older.map(|edge| (edge, Some(at))));
-        }
-        at += 1;
     }
-    Ok(None)
+
+    /// Finds and confirms a cycle whose victim is `ticket`.
+    async fn check(&self, ticket: &Ticket) -> Result<Option<Cycle>> {
+        let Some(found) = self.search(ticket).await? else { return Ok(None) };
+        self.clock.sleep(CONFIRM_DELAY + self.clock.jitter(CONFIRM_DELAY)).await;
+        for edge in &found.0 {
+            let now = self.waits_of(&edge.owner, self.clock.now()).await?;
+            if !now.iter().any(|again| again.is_same(edge)) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(found))
+    }
+
+    /// Searches breadth-first over claims older than `ticket`, reading each owner once.
+    async fn search(&self, ticket: &Ticket) -> Result<Option<Cycle>> {
+        let owner = self.owner.as_str();
+        let own = self.waits_of(owner, self.queued).await?;
+        let first = own.into_iter().filter(|edge| edge.claim == ticket.id && edge.name == ticket.name);
+        // Each edge with the index of its predecessor.
+        let mut trail: Vec<(Edge, Option<usize>)> = first.map(|edge| (edge, None)).collect();
+        let Some(rank) = trail.first().map(|(edge, _)| edge.rank()) else { return Ok(None) };
+        let mut visited: HashSet<String> = HashSet::new();
+        let mut at = 0;
+        while at < trail.len() {
+            let next = trail[at].0.held_by().to_owned();
+            if next == owner {
+                return Ok(Some(cycle(&trail, at)));
+            }
+            if visited.len() < MAX_OWNERS && visited.insert(next.clone()) {
+                let waits = self.waits_of(&next, self.queued).await?;
+                trail
+                    .extend(waits.into_iter().filter(|edge| edge.rank() < rank).map(|edge| (edge, Some(at))));
+            }
+            at += 1;
+        }
+        Ok(None)
+    }
+
+    /// The waits of `owner` for locks whose holder has an owner (possibly the same one). Queues come from
+    /// reads that started later than `after`.
+    async fn waits_of(&self, owner: &str, after: Instant) -> Result<Vec<Edge>> {
+        let query = Query::Waits { owner: owner.to_owned() };
+        let mut found = Vec::new();
+        for view in self.store.inspect(&query).await?.items {
+            let by_owner = holds_by_owner(&view);
+            let depends_on_queue = |waiter| by_owner.values().any(|holds| can_join(waiter, holds));
+            let whole = if view.queue.iter().any(depends_on_queue) {
+                Some(self.reads.view(&view.name, after).await?)
+            } else {
+                None
+            };
+            found.extend(edges(&view, &by_owner, whole.as_ref().map_or(&[], |whole| &whole.queue), owner));
+        }
+        Ok(found)
+    }
 }
 
 /// The path from the victim's edge to the one at `last`.
@@ -236,19 +289,19 @@ fn cycle(trail: &[(Edge, Option<usize>)], last: usize) -> Cycle {
 
 /// Checks periodically for a deadlock while a claim is queued.
 pub(crate) struct DeadlockDetector {
-    store: Arc<dyn Store>,
-    clock: Clock,
-    owner: Owner,
+    checker: Checker,
     next: Instant,
     /// The check in progress. It is stored here so that it survives the waiter's wake-ups.
     check: Option<Pin<Box<dyn Future<Output = Option<Cycle>> + Send>>>,
 }
 
 impl DeadlockDetector {
-    /// The first check runs `after` from now.
-    pub(crate) fn new(store: &Arc<dyn Store>, clock: &Clock, owner: &Owner, after: Duration) -> Self {
-        let next = clock.now().plus(after);
-        Self { store: store.clone(), clock: clock.clone(), owner: owner.clone(), next, check: None }
+    /// For a claim that is queued. The first check runs `after` from now.
+    pub(crate) fn new(keeper: &Keeper, owner: &Owner, after: Duration) -> Self {
+        let (store, reads, clock) = (keeper.store().clone(), keeper.reads().clone(), keeper.clock().clone());
+        let queued = clock.now();
+        let checker = Checker { store, reads, clock, owner: owner.clone(), queued };
+        Self { checker, next: queued.plus(after), check: None }
     }
 
     /// Runs `work`, and fails with `Deadlock` if a cycle is found first.
@@ -258,7 +311,7 @@ impl DeadlockDetector {
         work: impl Future<Output = T>,
     ) -> Result<T> {
         let Some(detector) = detector else { return Ok(work.await) };
-        let store = detector.store.clone();
+        let store = detector.checker.store.clone();
         let (mut work, mut detect) = (pin!(work), pin!(detector.detect(ticket)));
         let first = std::future::poll_fn(|cx| {
             if let Poll::Ready(out) = work.as_mut().poll(cx) {
@@ -273,42 +326,15 @@ impl DeadlockDetector {
     async fn detect(&mut self, ticket: &Ticket) -> Cycle {
         loop {
             if self.check.is_none() {
-                self.clock.sleep_until(self.next).await;
+                self.checker.clock.sleep_until(self.next).await;
             }
-            let check = self.check.get_or_insert_with(|| {
-                let (store, clock) = (self.store.clone(), self.clock.clone());
-                Box::pin(announce_and_check(store, clock, ticket.clone(), self.owner.clone()))
-            });
-            let found = check.as_mut().await;
+            let start = || Box::pin(self.checker.clone().announce_and_check(ticket.clone())) as _;
+            let found = self.check.get_or_insert_with(start).as_mut().await;
             self.check = None;
-            self.next = self.clock.now().plus(CHECK_INTERVAL);
+            self.next = self.checker.clock.now().plus(CHECK_INTERVAL);
             if let Some(cycle) = found {
                 return cycle;
             }
-        }
-    }
-}
-
-/// Makes this wait visible to others, then checks for a cycle. Failures are logged and do not end the wait.
-async fn announce_and_check(
-    store: Arc<dyn Store>,
-    clock: Clock,
-    ticket: Ticket,
-    owner: Owner,
-) -> Option<Cycle> {
-    let work = async {
-        store.announce(&ticket, owner.as_str()).await?;
-        check(&*store, &clock, &ticket, &owner).await
-    };
-    match clock.timeout_at(clock.now().plus(CHECK_TIMEOUT), work).await {
-        Some(Ok(found)) => found,
-        Some(Err(error)) => {
-            tracing::debug!(target: LOG_TARGET, lock = %ticket.name, %owner, %error, "deadlock check failed");
-            None
-        }
-        None => {
-            tracing::debug!(target: LOG_TARGET, lock = %ticket.name, %owner, "deadlock check timed out");
-            None
         }
     }
 }

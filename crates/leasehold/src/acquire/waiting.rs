@@ -236,8 +236,7 @@ impl<'a> PendingClaim<'a> {
         let mut is_fresh = true;
         // Only queued waiters are visible to deadlock detection.
         if let Some((owner, after)) = options.owner.filter(|_| ticket.is_queued()) {
-            self.detector
-                .get_or_insert_with(|| DeadlockDetector::new(self.keeper.store(), clock, owner, after));
+            self.detector.get_or_insert_with(|| DeadlockDetector::new(self.keeper, owner, after));
         }
         loop {
             if let Some(WaitCallback(callback)) = options.on_wait

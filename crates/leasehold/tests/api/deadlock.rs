@@ -2,12 +2,13 @@
 //! changes in between.
 
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use leasehold::store::Store;
 use leasehold::stores::memory::MemoryStore;
 use leasehold::{
-    Acquired, Claim, Error, ErrorKind, Held, LockView, Locks, Name, Owner, Page, Query, Record, Result,
+    Acquired, Claim, Error, ErrorKind, Held, LockView, Locks, Mode, Name, Owner, Page, Query, Record, Result,
     Ticket, clock,
 };
 
@@ -28,6 +29,8 @@ struct Spy {
     inner: Arc<MemoryStore>,
     calls: Mutex<Vec<String>>,
     before: Mutex<BeforeRead>,
+    /// Reads of a whole queue, which are not in `calls`.
+    queue_reads: AtomicU64,
 }
 
 impl Spy {
@@ -36,8 +39,8 @@ impl Spy {
     ) -> (Arc<MemoryStore>, Arc<Hooked<Self>>, Locks) {
         let inner = Arc::new(MemoryStore::new());
         let before: Mutex<BeforeRead> = Mutex::new(Box::new(before));
-        let (store, locks) =
-            locks_over(Hooked(Self { inner: inner.clone(), calls: Mutex::default(), before }));
+        let spy = Self { inner: inner.clone(), calls: Mutex::default(), before, queue_reads: 0.into() };
+        let (store, locks) = locks_over(Hooked(spy));
         (inner, store, locks)
     }
 
@@ -74,6 +77,8 @@ impl Hooks for Spy {
                 Read::Fails => return Err(Error::new(ErrorKind::Unavailable, "not now")),
                 Read::Hangs => std::future::pending::<()>().await,
             }
+        } else {
+            self.queue_reads.fetch_add(1, Ordering::SeqCst);
         }
         self.inner.inspect(query).await
     }
@@ -243,4 +248,69 @@ async fn scan_follows_every_wait_of_an_owner() {
     }
     let error = locks.mutex("x").owner(&me()).deadlock_after(ms(20)).lock().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Deadlock);
+}
+
+#[tokio::test]
+async fn queue_is_not_read_if_it_cannot_add_an_edge() {
+    let (inner, store, locks) = Spy::with(|_| Read::Succeeds);
+    let _ownerless = locks.mutex("x").mode(Mode::Shared).lock().await.unwrap();
+    enqueue(&inner, &claim("x", "writer"));
+    // This holder blocks a reader whatever is in the queue.
+    hold(&inner, &claim("y", "other"));
+    for name in ["x", "y"] {
+        let reader = locks.mutex(name).mode(Mode::Shared).owner(&Owner::new("reader"));
+        spawn_lock(reader.deadlock_after(ms(10)));
+    }
+    let reads = || store.calls().iter().filter(|call| call.starts_with("read ")).count();
+    until_true("both readers and one holder have been read", || reads() >= 3).await;
+    assert_eq!(store.queue_reads.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
+async fn waiting_readers_share_one_read_of_the_queue() {
+    const READERS: usize = 100;
+    let (inner, store, locks) = Spy::with(|_| Read::Succeeds);
+    hold(&inner, &claim("x", "other").with_mode(Mode::Shared));
+    enqueue(&inner, &claim("x", "writer"));
+    let start = clock::now();
+    for _ in 0..READERS {
+        spawn_lock(locks.mutex("x").mode(Mode::Shared).owner(&Owner::new("reader")).deadlock_after(ms(100)));
+    }
+    let followed = || store.calls().iter().filter(|call| *call == "read other").count();
+    until_true("every reader has followed its edge", || followed() >= READERS).await;
+    let reads = store.queue_reads.load(Ordering::SeqCst);
+    assert!(reads <= 1 + clock::now().since(start).as_secs(), "{reads} reads");
+}
+
+/// `me` holds a permit of y and waits for x. `other` holds x, and needs `me`'s permit only because `writer`
+/// is ahead of it. That writer can leave between the two scans.
+async fn close_cycle_behind_a_writer(writer_leaves: bool) -> Result<bool> {
+    let (permit, writer) = (Mode::Permit { count: 1, of: 2 }, claim("y", "writer"));
+    let (inner, store, locks) = Spy::with(|_| Read::Succeeds);
+    let (memory, leaving) = (inner.clone(), writer.clone());
+    *store.before.lock().unwrap() = Box::new(move |reads| {
+        if reads == 2 && writer_leaves {
+            release(&memory, &leaving);
+        }
+        Read::Succeeds
+    });
+    hold(&inner, &claim("x", "other"));
+    hold(&inner, &claim("y", "third").with_mode(permit));
+    let _y = locks.mutex("y").mode(permit).owner(&me()).lock().await.unwrap();
+    // This leaves a recent read of y without the writer.
+    locks.mutex("y").max_wait(ms(5)).lock().await.unwrap_err();
+    enqueue(&inner, &writer);
+    enqueue(&inner, &claim("y", "other").with_mode(permit));
+    let outcome = locks.mutex("x").owner(&me()).deadlock_after(ms(50)).lock_for(ms(2500)).await;
+    outcome.map(|guard| guard.is_some())
+}
+
+#[tokio::test]
+async fn scan_uses_no_read_of_a_queue_from_before_the_wait() {
+    assert_eq!(close_cycle_behind_a_writer(false).await.unwrap_err().kind(), ErrorKind::Deadlock);
+}
+
+#[tokio::test]
+async fn cycle_is_confirmed_by_a_new_read_of_the_queue() {
+    assert!(!close_cycle_behind_a_writer(true).await.unwrap());
 }
