@@ -21,7 +21,7 @@ use crate::types::{
 pub(super) const MAX_PAGE: usize = 2_500;
 /// Locks per command, so that it blocks the server for a few milliseconds at most.
 const INSPECT_BATCH: usize = 625;
-/// How long an owner's announced waits are kept.
+/// How long a wait is kept after its last announcement.
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(30);
 /// Waiters listed per lock. All are counted.
 pub(super) const MAX_WAITERS: usize = 1_000;
@@ -139,16 +139,16 @@ impl RedisStore {
 
     /// Records that `owner` waits for a lock, since queues cannot be searched by owner.
     pub(super) async fn announce_wait(&self, ticket: &Ticket, owner: &str, asking: bool) -> Result<()> {
-        let deadline = self.deadline(None);
-        let connection = self.connector.connection(deadline).await?;
-        let key = self.keyspace.owner(owner);
-        let (mut set, mut expire) = (redis::cmd("HSET"), redis::cmd("PEXPIRE"));
-        set.arg(&key).arg(ticket.name.as_bytes()).arg(ticket.id.to_string());
-        expire.arg(&key).arg(u64::try_from(ANNOUNCEMENT_TTL.as_millis()).unwrap_or(u64::MAX));
-        for reply in connection.send_calls(vec![set, expire], asking, deadline).await? {
-            self.check_reply(reply)?;
-        }
-        Ok(())
+        let (key, name) = (self.keyspace.owner(owner), ticket.name.as_bytes());
+        let call = |by| {
+            let mut call = script::ANNOUNCE.call(by, 1, 3, key.len() + name.len() + 34);
+            call.write_arg(&key);
+            call.write_arg(name);
+            call.write_arg_fmt(ticket.id);
+            call.write_arg_fmt(ANNOUNCEMENT_TTL.as_secs());
+            call
+        };
+        self.run(asking, call).await.map(drop)
     }
 
     /// The locks that an owner has announced it waits for, and a filter that finds its claims.
@@ -171,11 +171,13 @@ impl RedisStore {
         }
         let reads =
             names.iter().map(|name| redis::cmd("HGET").arg(&key).arg(name.as_bytes()).to_owned()).collect();
-        let ids = connection.send_calls(reads, asking, deadline).await?;
+        let values = connection.send_calls(reads, asking, deadline).await?;
         let claims: HashMap<_, _> = names
             .iter()
-            .zip(ids)
-            .filter_map(|(name, id)| Some((name.clone(), ClaimId::parse(&reply::text(&id)?)?)))
+            .zip(values)
+            .filter_map(|(name, value)| {
+                Some((name.clone(), ClaimId::parse(reply::text(&value)?.split(' ').next()?)?))
+            })
             .collect();
         // Release 1 announces no claim ids, so its waiters are searched for at the front of the queue.
         let first = if claims.len() == names.len() { 0 } else { MAX_WAITERS };

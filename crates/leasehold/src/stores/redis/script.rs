@@ -26,6 +26,7 @@ script!(INDEX, "index.lua");
 script!(RELEASE, "release_plain.lua", "format.lua", "group.lua", "queue.lua", "release.lua");
 script!(REFRESH, "format.lua", "group.lua", "queue.lua", "refresh.lua");
 script!(INSPECT, "format.lua", "group.lua", "queue.lua", "inspect.lua");
+script!(ANNOUNCE, "announce.lua");
 script!(LIST, "list.lua");
 script!(REVOKE, "format.lua", "group.lua", "revoke.lua");
 script!(REPLICATE, "replicate.lua");

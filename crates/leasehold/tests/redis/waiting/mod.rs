@@ -7,5 +7,6 @@ mod edge_cases;
 mod keys;
 mod latency;
 mod network;
+mod owners;
 mod processes;
 mod stalled;

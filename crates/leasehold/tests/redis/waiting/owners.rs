@@ -1,0 +1,58 @@
+//! The hash of the names that an owner waits for.
+
+use leasehold::store::Store;
+use leasehold::{Acquired, Claim, Name, Query, Record, clock};
+use leasehold_chaos::servers::RedisServer;
+
+use crate::helpers::{acquire_free, multi_thread, store_on};
+use crate::support::faults::ms;
+
+const KEY: &str = "leasehold:owner::me";
+
+fn claim(name: &str) -> Claim {
+    let record = Record { owner: Some("me".into()), ..Record::default() };
+    Claim::new(Name::new(name).unwrap(), clock::claim_id(), ms(30_000)).with_record(record.encode().into())
+}
+
+fn names(server: &RedisServer) -> Vec<String> {
+    let mut names: Vec<_> = server.cli(&["HKEYS", KEY]).lines().map(str::to_owned).collect();
+    names.sort();
+    names
+}
+
+/// Moves the time in a field back by a minute.
+fn age(server: &RedisServer, name: &str) {
+    let value = server.cli(&["HGET", KEY, name]);
+    if let Some((claim, seconds)) = value.split_once(' ') {
+        server.cli(&["HSET", KEY, name, &format!("{claim} {}", seconds.parse::<u64>().unwrap() - 60)]);
+    }
+}
+
+#[test]
+fn names_that_are_no_longer_announced_are_removed_even_without_hdel() {
+    let (server, runtime) = (RedisServer::start(), multi_thread(1));
+    assert_eq!(server.cli(&["ACL", "SETUSER", "default", "-hdel"]), "OK");
+    let store = store_on(&runtime, &server.url());
+    runtime.block_on(async {
+        let mut tickets = Vec::new();
+        // Release 1 stores neither a claim nor a time.
+        server.cli(&["HSET", KEY, "release 1, over", "1", "release 1, waiting", "1"]);
+        for name in ["over", "waiting", "again"] {
+            acquire_free(&*store, &claim(name)).await;
+            let acquired = store.acquire(&claim(name).with_queue(true)).await.unwrap();
+            let Acquired::Queued(ticket) = acquired else { panic!("not queued: {acquired:?}") };
+            store.announce(&ticket, "me").await.unwrap();
+            tickets.push(ticket);
+        }
+        assert_eq!(names(&server).len(), 5);
+        for name in ["over", "again", "release 1, over", "release 1, waiting"] {
+            age(&server, name);
+        }
+        server.cli(&["HSET", KEY, "release 1, waiting", "1"]);
+        store.announce(&tickets[2], "me").await.unwrap();
+        assert_eq!(names(&server), ["again", "release 1, waiting", "waiting"]);
+        assert!(server.cli(&["PTTL", KEY]).parse::<i64>().unwrap() > 0);
+        let waits = store.inspect(&Query::Waits { owner: "me".into() }).await.unwrap();
+        assert_eq!(waits.items.len(), 2);
+    });
+}
