@@ -12,7 +12,7 @@ pub(super) async fn inspect(session: &Session, query: &Query) -> Result<Page<Loc
     match query {
         Query::One(name) => {
             let (name, shedlock) = (name.as_bytes(), &session.connector.config.shedlock);
-            let call = "list_one($1, '', mirror => $2::regclass)";
+            let call = "list_one($1, $2::regclass)";
             let rows = session.call(call, &[(&name, Type::BYTEA), (shedlock, Type::TEXT)]).await?;
             Ok(Page { items: views(&rows)?, next: None })
         }
@@ -37,12 +37,13 @@ async fn held(
     Ok(Page { items, next })
 }
 
-/// The server compares text, so it also returns waiters that have the owner in their metadata.
+/// The server compares text, so it also returns ownerless waiters that have the owner in their metadata.
 async fn waits(session: &Session, owner: &str) -> Result<Vec<LockView>> {
     let pattern = format!("\"owner\":{}", serde_json::Value::from(owner));
     let mut views = views(&session.call("list_waits($1)", &[(&pattern.as_bytes(), Type::BYTEA)]).await?)?;
     views.retain_mut(|view| {
         view.queue.retain(|waiter| waiter.record.as_ref().and_then(|it| it.owner.as_deref()) == Some(owner));
+        view.waiters = view.queue.len() as u64;
         !view.queue.is_empty()
     });
     Ok(views)

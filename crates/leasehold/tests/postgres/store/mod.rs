@@ -1,6 +1,7 @@
 //! The store's schema, statements and waiters.
 
 mod cleanup;
+mod cost;
 mod helpers;
 mod requests;
 mod schema;

@@ -6,30 +6,38 @@ CREATE TYPE entry AS (
   claim bytea, mode text, token bigint, remaining bigint, since bigint, record bytea
 );
 
--- Includes the live waiters whose record contains `pattern`: all if it is empty, none if it is null.
-CREATE FUNCTION list_one(lock_name bytea, pattern bytea, at_time bigint = NULL, mirror regclass = NULL)
+-- A lock and its holders.
+CREATE FUNCTION list_holders(lock_name bytea, waiters bigint, now bigint, mirror regclass = NULL)
 RETURNS SETOF entry LANGUAGE plpgsql STABLE AS $$
 DECLARE
-  now bigint := coalesce(at_time, clock());
   head entry;
 BEGIN
-  SELECT 'lock', lock_name, now, count(*), (SELECT last_token FROM lock WHERE name = lock_name)
-    INTO head.kind, head.name, head.now, head.waiters, head.token
-    FROM waiter WHERE name = lock_name AND is_alive(alive_until, now);
+  SELECT 'lock', lock_name, now, waiters, (SELECT last_token FROM lock WHERE name = lock_name)
+    INTO head.kind, head.name, head.now, head.waiters, head.token;
   RETURN NEXT head;
-  RETURN QUERY SELECT 'holder', name, now, head.waiters, NULL::bigint, claim, mode, token, expires - now,
-      since, record
+  RETURN QUERY SELECT 'holder', name, now, waiters, NULL::bigint, claim, mode, token, expires - now, since, record
     FROM holder WHERE name = lock_name AND expires > now;
   IF NOT FOUND AND mirror IS NOT NULL THEN
-    RETURN QUERY SELECT 'holder', name, now, head.waiters, NULL::bigint, claim, mode, token, expires - now,
-        since, record
+    RETURN QUERY SELECT 'holder', name, now, waiters, NULL::bigint, claim, mode, token, expires - now, since,
+        record
       FROM shedlock_holder(mirror, lock_name, now);
   END IF;
-  IF pattern IS NULL THEN RETURN; END IF;
-  RETURN QUERY SELECT 'waiter', name, now, head.waiters, place, claim, mode, NULL::bigint, NULL::bigint,
-      since, record
-    FROM waiter WHERE name = lock_name AND is_alive(alive_until, now) AND position(pattern IN record) > 0
-    ORDER BY place;
+END $$;
+
+CREATE FUNCTION count_waiters(lock_name bytea, now bigint) RETURNS bigint LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN (SELECT count(*) FROM waiter WHERE name = lock_name AND is_alive(alive_until, now));
+END $$;
+
+-- A lock with its holders and live waiters.
+CREATE FUNCTION list_one(lock_name bytea, mirror regclass) RETURNS SETOF entry LANGUAGE plpgsql STABLE AS $$
+DECLARE
+  now bigint := clock();
+  waiters bigint := count_waiters(lock_name, now);
+BEGIN
+  RETURN QUERY SELECT * FROM list_holders(lock_name, waiters, now, mirror);
+  RETURN QUERY SELECT 'waiter', name, now, waiters, place, claim, mode, NULL::bigint, NULL::bigint, since, record
+    FROM waiter WHERE name = lock_name AND is_alive(alive_until, now) ORDER BY place;
 END $$;
 
 -- Notes are listed only under their own prefix.
@@ -46,15 +54,31 @@ BEGIN
         AND (position('leasehold:note:' IN name) = 1) = (position('leasehold:note:' IN prefix) = 1)
       ORDER BY name LIMIT count
   LOOP
-    RETURN QUERY SELECT * FROM list_one(lock_name, NULL, now);
+    RETURN QUERY SELECT * FROM list_holders(lock_name, count_waiters(lock_name, now), now);
   END LOOP;
 END $$;
 
+-- The locks that an owner waits for. `pattern` is `"owner":` and its name as JSON. Only its own waiters are
+-- listed and counted, so the rest of each queue is not read.
 CREATE FUNCTION list_waits(pattern bytea) RETURNS SETOF entry LANGUAGE plpgsql STABLE AS $$
 DECLARE
+  now bigint := clock();
+  beyond bytea := pattern || decode('ff', 'hex');
   lock_name bytea;
+  w record;
 BEGIN
-  FOR lock_name IN SELECT DISTINCT name FROM waiter WHERE position(pattern IN record) > 0 ORDER BY name LOOP
-    RETURN QUERY SELECT * FROM list_one(lock_name, pattern);
+  FOR w IN
+    -- Materialized, or the planner would scan the whole table in the order of its primary key.
+    WITH own AS MATERIALIZED (
+      SELECT * FROM waiter
+        WHERE from_owner(record) >= pattern AND from_owner(record) < beyond AND is_alive(alive_until, now))
+    SELECT *, count(*) OVER (PARTITION BY name) AS waiters FROM own ORDER BY name, place
+  LOOP
+    IF w.name IS DISTINCT FROM lock_name THEN
+      lock_name := w.name;
+      RETURN QUERY SELECT * FROM list_holders(lock_name, w.waiters, now);
+    END IF;
+    RETURN NEXT ROW('waiter', w.name, now, w.waiters, w.place, w.claim, w.mode, NULL, NULL, w.since,
+                    w.record)::entry;
   END LOOP;
 END $$;

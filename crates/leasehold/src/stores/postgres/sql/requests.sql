@@ -84,10 +84,12 @@ CREATE FUNCTION heartbeat(names bytea[], claims bytea[], alive_fors bigint[], se
 RETURNS SETOF reply LANGUAGE plpgsql AS $$
 DECLARE
   own record;
+  refreshed record;
   queued record;
   l lock;
   now bigint;
   blocker holder;
+  front bigint[]; -- the first places of the queue
   record_bytes integer := 0; -- limited, to keep the reply small
 BEGIN
   PERFORM set_config('synchronous_commit', 'off', true); -- until require_flush
@@ -100,8 +102,11 @@ BEGIN
     l := open_lock(own.name);
     now := clock();
     DELETE FROM holder WHERE name = l.name AND expires <= now;
-    UPDATE waiter w SET alive_until = now + r.alive_for, channel = sender, attempt = new_attempt
-      FROM unnest(own.claims, own.alive_fors) r (claim, alive_for) WHERE w.name = l.name AND w.claim = r.claim;
+    -- One lookup per claim, here and below, because a join would read the whole queue.
+    FOR refreshed IN SELECT * FROM unnest(own.claims, own.alive_fors) r (claim, alive_for) LOOP
+      UPDATE waiter SET alive_until = now + refreshed.alive_for, channel = sender, attempt = new_attempt
+        WHERE name = l.name AND claim = refreshed.claim;
+    END LOOP;
     RETURN QUERY SELECT * FROM unnest((admit(l.name, now)).hand_offs);
     RETURN QUERY SELECT (answer(item, 'granted', h, now)).*
       FROM unnest(own.claims, own.items) r (claim, item) JOIN holder h USING (claim) WHERE h.name = l.name;
@@ -109,12 +114,14 @@ BEGIN
     blocker := first_to_expire(l.name);
     record_bytes := record_bytes + coalesce(length(blocker.record), 0);
     IF record_bytes > 16384 THEN blocker.record := ''; END IF;
+    front := ARRAY(SELECT place FROM waiter WHERE name = l.name ORDER BY place LIMIT max_ahead());
     FOR queued IN
-      SELECT item, ahead FROM unnest(own.claims, own.items) r (claim, item)
-        JOIN (SELECT claim, row_number() OVER (ORDER BY place) - 1 AS ahead FROM waiter WHERE name = l.name) w
-          USING (claim)
+      SELECT item, (SELECT place FROM waiter w WHERE w.name = l.name AND w.claim = r.claim)
+        FROM unnest(own.claims, own.items) r (claim, item)
     LOOP
-      RETURN NEXT answer(queued.item, 'queued', blocker, now, queued.ahead);
+      CONTINUE WHEN queued.place IS NULL;
+      -- A binary search for the number of smaller places.
+      RETURN NEXT answer(queued.item, 'queued', blocker, now, width_bucket(queued.place - 1, front));
       -- Rows are sent before the commit, so they must fit into the socket buffer of a frozen client.
       blocker := NULL;
     END LOOP;

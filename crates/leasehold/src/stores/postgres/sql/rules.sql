@@ -135,6 +135,11 @@ BEGIN
   RETURN hold;
 END $$;
 
+-- Positions are counted up to this one, so that their cost does not grow with the queue.
+CREATE FUNCTION max_ahead() RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
+  SELECT 1000::bigint
+$$;
+
 -- A resent claim keeps its place. Dead waiters do not count towards the limit.
 CREATE FUNCTION enqueue(r request, now bigint) RETURNS reply LANGUAGE plpgsql AS $$
 DECLARE
@@ -143,7 +148,10 @@ DECLARE
 BEGIN
   UPDATE waiter SET alive_until = now + r.alive_for, channel = r.channel, attempt = r.attempt
     WHERE name = r.name AND claim = r.claim RETURNING place INTO own_place;
-  SELECT count(*) INTO ahead FROM waiter WHERE name = r.name AND (own_place IS NULL OR place < own_place);
+  SELECT count(*) INTO ahead
+    FROM (SELECT place FROM waiter WHERE name = r.name ORDER BY place
+            LIMIT greatest(max_ahead(), r.queue_limit)) front
+    WHERE own_place IS NULL OR place < own_place;
   IF own_place IS NULL THEN
     IF ahead >= r.queue_limit THEN
       DELETE FROM waiter WHERE name = r.name AND NOT is_alive(alive_until, now);
@@ -154,7 +162,7 @@ BEGIN
       VALUES (r.name, r.claim, r.mode, r.ttl, r.tokens, now, now + r.alive_for, r.channel, r.attempt,
               r.record);
   END IF;
-  RETURN answer(r.item, 'queued', first_to_expire(r.name), now, ahead);
+  RETURN answer(r.item, 'queued', first_to_expire(r.name), now, least(ahead, max_ahead()));
 END $$;
 
 CREATE FUNCTION not_held(r request) RETURNS reply LANGUAGE plpgsql AS $$

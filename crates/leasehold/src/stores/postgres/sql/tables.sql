@@ -36,6 +36,12 @@ CREATE TABLE waiter (
   UNIQUE (name, claim)
 );
 
+-- A record from its owner onwards, or null if it has none. Long enough for any owner, even if escaped.
+CREATE FUNCTION from_owner(record bytea) RETURNS bytea LANGUAGE sql IMMUTABLE AS $$
+  SELECT substring(record FROM nullif(position('"owner":'::bytea IN record), 0) FOR 800)
+$$;
+CREATE INDEX ON waiter (from_owner(record)) WHERE from_owner(record) IS NOT NULL;
+
 -- Claims that were withdrawn while a request may have been in flight.
 CREATE TABLE tombstone (
   name bytea,
