@@ -61,7 +61,7 @@ impl Reader<'_> {
     /// matches are parsed.
     fn waits(&self, owner: &str) -> Result<Page<LockView>> {
         let as_written = format!("\"owner\":{}", serde_json::Value::from(owner));
-        let rows = QueueRow::containing(&self.database.connection, &as_written)?;
+        let rows = QueueRow::of_owner(&self.database.connection, &as_written)?;
         let is_owners = |waiter: &Waiter| {
             waiter.record.as_ref().and_then(|record| record.owner.as_deref()) == Some(owner)
         };

@@ -34,6 +34,13 @@ macro_rules! select_waiters {
     };
 }
 
+/// Uses the index `queue_owner`. The `+` keeps SQLite from scanning the table in the requested order instead.
+const WAITERS_OF_OWNER: &str = select_waiters!(
+    r#"instr(q.record, '"owner":') > 0
+       AND substr(q.record, instr(q.record, '"owner":'), 800) BETWEEN ?1 AND ?1 || '~'
+       ORDER BY +q.name, q.seq"#
+);
+
 pub(super) fn query_one<T>(
     connection: &Connection,
     sql: &str,
@@ -229,10 +236,9 @@ impl QueueRow {
         pages.flatten()
     }
 
-    /// All waiters whose record contains `text`, with the names of their locks.
-    pub(super) fn containing(connection: &Connection, text: &str) -> Result<Vec<(Vec<u8>, Self)>> {
-        let sql = select_waiters!("instr(q.record, ?1) > 0 ORDER BY q.name, q.seq");
-        query_all(connection, sql, [text], |row| Ok((row.get(10)?, Self::read(row)?)))
+    /// The waiters whose record has `text` at its first `"owner":`, with the names of their locks.
+    pub(super) fn of_owner(connection: &Connection, text: &str) -> Result<Vec<(Vec<u8>, Self)>> {
+        query_all(connection, WAITERS_OF_OWNER, [text], |row| Ok((row.get(10)?, Self::read(row)?)))
     }
 
     fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
@@ -263,5 +269,28 @@ impl QueueRow {
     pub(super) fn view(&self) -> Waiter {
         Waiter::new(self.claim, u64::try_from(self.since).ok(), Record::decode(self.record.as_bytes()))
             .with_mode(self.mode)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::StatementStatus;
+
+    use super::*;
+
+    #[test]
+    fn waiters_of_an_owner_are_found_without_reading_the_others() {
+        let directory = tempfile::tempdir().unwrap();
+        let connection = Connection::open(directory.path().join("locks.db")).unwrap();
+        super::super::schema::prepare(&connection).unwrap();
+        let fill = r#"
+            WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 1000)
+            INSERT INTO queue (name, claim, lifeline, bound, ttl, tokens, since, record)
+            SELECT x'61', randomblob(16), x'', 0, 0, 1, 0, '{"owner":"' || n || '"}' FROM numbers"#;
+        connection.execute_batch(fill).unwrap();
+        let mut statement = connection.prepare(WAITERS_OF_OWNER).unwrap();
+        assert_eq!(statement.query_map([r#""owner":"10""#], |_| Ok(())).unwrap().count(), 1);
+        let steps = statement.get_status(StatementStatus::VmStep);
+        assert!(steps < 200, "{steps} steps");
     }
 }

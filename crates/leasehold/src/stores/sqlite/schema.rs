@@ -96,6 +96,13 @@ const ADD_MODES: &str = "
     CREATE INDEX members_lifeline ON members (name, lifeline);
 ";
 
+/// Finds an owner's waiters by the part of their records that starts at the owner. The length suffices for any
+/// owner, even if escaped. It needs no new version, because SQLite maintains it for older programs too.
+const ADD_OWNER_INDEX: &str = r#"
+    CREATE INDEX IF NOT EXISTS queue_owner ON queue (substr(record, instr(record, '"owner":'), 800))
+        WHERE instr(record, '"owner":') > 0
+"#;
+
 /// Databases up to this size (1 MiB) are checked on opening, which takes about a millisecond.
 const CHECKED_PAGES: i64 = 256;
 /// The size in bytes to which the write-ahead log is truncated after a burst.
@@ -203,7 +210,7 @@ fn extend(connection: &Connection) -> Result<()> {
             connection.execute_batch(addition).map_err(failed)?;
         }
     }
-    Ok(())
+    connection.execute_batch(ADD_OWNER_INDEX).map_err(failed)
 }
 
 fn check(connection: &Connection) -> Result<()> {
