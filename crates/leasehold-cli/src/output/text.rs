@@ -41,6 +41,12 @@ pub(crate) fn waiter(waiter: &Waiter) -> String {
     waiter.record.as_ref().map_or_else(|| "unknown".into(), owner_or_process)
 }
 
+/// The line under a queue that the store has listed only in part.
+pub(crate) fn unlisted_waiters(view: &LockView) -> Option<String> {
+    let more = view.waiters.saturating_sub(view.queue.len() as u64);
+    (more > 0).then(|| format!("and {more} more"))
+}
+
 fn owner_or_process(record: &Record) -> String {
     record.owner.as_deref().map_or_else(|| process(record), escaped)
 }

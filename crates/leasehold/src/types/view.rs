@@ -30,7 +30,8 @@ pub enum Query {
         prefix: Vec<u8>,
         /// The last name of the previous page.
         after: Option<Name>,
-        /// The maximum number of locks to return.
+        /// The maximum number of locks to return. A store may return fewer (Redis: at most 2,500), so follow
+        /// [`Page::next`].
         limit: usize,
     },
     /// The locks that an owner is queued for.
@@ -88,10 +89,10 @@ pub struct LockView {
     pub other_holders: Vec<Holder>,
     /// The last token granted, if the store still knows.
     pub last_token: Option<FencingToken>,
-    /// The length of the queue.
+    /// The length of the queue. For [`Query::Waits`], a store may count only the owner's waiters.
     pub waiters: u64,
-    /// The waiters in queue order: all of them for [`Query::One`], at least the owner's for [`Query::Waits`],
-    /// and none in a listing.
+    /// The waiters in queue order: all of them for [`Query::One`] (on Redis, the first 1,000), at least the
+    /// owner's for [`Query::Waits`], and none in a listing.
     pub queue: Vec<Waiter>,
     /// The store's wall clock in microseconds since the Unix epoch, if it is separate from this host's. Use
     /// it to compute ages.

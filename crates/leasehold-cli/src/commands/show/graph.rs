@@ -41,6 +41,8 @@ struct Lock {
     /// Never empty: a free lock has a placeholder.
     holders: Vec<Hold>,
     queue: Vec<Edge>,
+    /// The last line of a queue that the store has cut off.
+    unlisted: Option<String>,
     /// Waiters from this index on can never be granted the lock.
     first_blocked: usize,
 }
@@ -97,7 +99,8 @@ impl Graph {
             for (index, wait) in queue.iter().enumerate() {
                 graph.nodes[wait.node].waits.push((at, index));
             }
-            graph.locks.push(Lock { name: view.name.clone(), holders, queue, first_blocked: 0 });
+            let unlisted = text::unlisted_waiters(view);
+            graph.locks.push(Lock { name: view.name.clone(), holders, queue, unlisted, first_blocked: 0 });
         }
         graph.find_blocked();
         graph.mark_cycles();
@@ -291,8 +294,9 @@ impl Drawing<'_> {
                 let _ =
                     writeln!(self.text, "{inner}├─ with {}{}", self.graph.title(hold.node), hold.describe());
             }
+            let lines = lock.queue.len() + usize::from(lock.unlisted.is_some());
             for (wait, position) in lock.queue.iter().zip(1..) {
-                let (branch, inner) = branches(&inner, lock.queue.len() - position);
+                let (branch, inner) = branches(&inner, lines - position);
                 let since =
                     wait.waited.map_or_else(String::new, |span| format!(", for {}", text::rough(span)));
                 let seen = self.drawn.contains(&wait.node);
@@ -309,6 +313,9 @@ impl Drawing<'_> {
                 if !seen {
                     self.subtree(wait.node, &inner, depth + 1);
                 }
+            }
+            if let Some(more) = &lock.unlisted {
+                let _ = writeln!(self.text, "{inner}└─ {}", styled(DIM, more));
             }
         }
     }

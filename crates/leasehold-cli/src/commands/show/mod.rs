@@ -169,6 +169,9 @@ fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) ->
     if !view.queue.is_empty() {
         text.push('\n');
         text += &queue_table(view);
+        if let Some(more) = text::unlisted_waiters(view) {
+            let _ = writeln!(text, "{}", styled(DIM, &more));
+        }
     }
     text
 }
@@ -260,6 +263,17 @@ mod tests {
         assert!(text.ends_with(expected), "{text}");
         let free = describe(&LockView::free(Name::new("x").unwrap()), &Notes::default(), "memory:", true);
         assert!(anstream::adapter::strip_str(&free).to_string().ends_with("waiting     0\n"), "{free}");
+    }
+
+    #[test]
+    fn waiters_that_the_store_did_not_list_are_counted() {
+        let mut view = view();
+        view.waiters = 5;
+        let shown = describe(&view, &Notes::default(), "memory:", true);
+        for text in [shown, Graph::new(&[view]).text()] {
+            let text = anstream::adapter::strip_str(&text).to_string();
+            assert!(text.ends_with("and 3 more\n"), "{text}");
+        }
     }
 
     #[test]

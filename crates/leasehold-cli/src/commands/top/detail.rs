@@ -37,11 +37,14 @@ pub(super) fn render(buffer: &mut Buffer, area: Rect, top: &Top, open: &Detail, 
         .iter()
         .zip(1_u32..)
         .map(|(waiter, position)| waiter_line(waiter, position, has_modes, now));
+    // The queue is also empty until it has been read.
+    let unlisted = text::unlisted_waiters(view).filter(|_| !view.queue.is_empty());
     let history = top.history_of(&view.name).map(event_line);
     let lines = holder
         .into_iter()
         .chain(heading("  #  WAITING  WHO", !view.queue.is_empty()))
         .chain(waiting)
+        .chain(unlisted.map(|more| vec![Span::raw(format!("     {more}"))]))
         .chain(heading("   HELD     LEFT          HOLDER", group.is_some()))
         .chain(members)
         .chain(heading("HISTORY", true))

@@ -394,7 +394,8 @@ fn detail_height<'a>(history: impl Iterator<Item = &'a Event>, open: &Detail) ->
     let record = open.view.holder.as_ref().and_then(|holder| holder.record.as_ref());
     let metadata = record.map_or(0, |record| record.metadata.len());
     let claims = open.view.other_holders.len() + open.view.queue.len();
-    14 + metadata + claims + history.filter(|event| event.name == open.view.name).count()
+    let unlisted = usize::from(open.view.waiters > open.view.queue.len() as u64);
+    14 + unlisted + metadata + claims + history.filter(|event| event.name == open.view.name).count()
 }
 
 #[cfg(test)]

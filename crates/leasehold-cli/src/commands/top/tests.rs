@@ -182,6 +182,18 @@ HISTORY
 }
 
 #[test]
+fn detail_view_counts_the_waiters_that_the_store_did_not_list() {
+    let mut top = top();
+    top.update(snapshot(0, [held("b", 1, 30_000, 4)]), None, at(10));
+    press(&mut top, KeyCode::Enter);
+    let mut view = held("b", 1, 30_000, 4);
+    view.queue = vec![Waiter::new(ClaimId::from_bytes([8; 16]), None, None)];
+    top.update(snapshot(1000, [view.clone()]), Some(view), at(1010));
+    let lines = lines(&mut top, 80, 24);
+    assert!(lines.iter().any(|line| line.trim() == "and 3 more"), "{lines:#?}");
+}
+
+#[test]
 fn detail_view_shows_that_a_lock_became_free() {
     let mut top = of_three();
     press(&mut top, KeyCode::Enter);
