@@ -100,7 +100,7 @@ impl Locks {
     /// Returns a handle to several locks that are acquired together; see [`MutexSet`]. Duplicate names count
     /// once. No I/O; an invalid name, an empty set or more than 65,536 names are reported on first use.
     pub fn all<N: AsRef<[u8]>>(&self, names: impl IntoIterator<Item = N>) -> MutexSet {
-        MutexSet::new(self.template(), names.into_iter().map(Name::new).collect())
+        MutexSet::new(self.template(), &mut names.into_iter().map(Name::new))
     }
 
     /// Maps any number of keys to a fixed number of locks; see [`Striped`]. No I/O; an invalid name, or a

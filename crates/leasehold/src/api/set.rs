@@ -59,12 +59,14 @@ pub struct MutexSet {
 }
 
 impl MutexSet {
-    pub(crate) fn new(template: Mutex, names: std::result::Result<Vec<Name>, InvalidName>) -> Self {
-        let names = names.map(|mut names| {
-            let mut seen = HashSet::with_capacity(names.len());
-            names.retain(|name| seen.insert(name.clone()));
-            names
-        });
+    pub(crate) fn new(
+        template: Mutex,
+        names: &mut dyn Iterator<Item = std::result::Result<Name, InvalidName>>,
+    ) -> Self {
+        let mut seen = HashSet::new();
+        let distinct = names.filter(|name| name.as_ref().map_or(true, |name| seen.insert(name.clone())));
+        // One more than the limit is enough to reject the set.
+        let names = distinct.take(MAX_NAMES + 1).collect();
         // The template of a `Striped` may allow local hand-offs, which sets do not use.
         Self { template: template.fairness(Fairness::Fifo), names }
     }
@@ -80,7 +82,7 @@ impl MutexSet {
         Self { template: self.template.mode(mode), ..self }
     }
 
-    /// The names, without duplicates, in the order given.
+    /// The names, without duplicates, in the order given. An oversized set keeps only the first 65,537.
     ///
     /// # Errors
     /// [`InvalidName`] if [`Locks::all`](crate::Locks::all) was given an invalid name.
@@ -276,7 +278,7 @@ impl MutexSet {
             return Err(Error::invalid("a set of locks has no names"));
         }
         if names.len() > MAX_NAMES {
-            let message = format!("a set of locks has {} names; the limit is {MAX_NAMES}", names.len());
+            let message = format!("a set of locks has too many names; the limit is {MAX_NAMES}");
             return Err(Error::invalid(message).advise("let several keys share a lock: see Locks::striped"));
         }
         names.sort_unstable();

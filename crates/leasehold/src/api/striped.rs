@@ -65,8 +65,8 @@ impl Striped {
 
     /// The locks for several keys, to be acquired together. A shared stripe is locked once.
     pub fn all_for<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> MutexSet {
-        let names = keys.into_iter().map(|key| self.stripe_name(self.stripe_of(key)));
-        MutexSet::new(self.template.clone(), names.collect())
+        let mut names = keys.into_iter().map(|key| self.stripe_name(self.stripe_of(key)));
+        MutexSet::new(self.template.clone(), &mut names)
     }
 
     fn stripe_name(&self, stripe: u32) -> Result<Name, InvalidName> {

@@ -9,10 +9,15 @@ use std::time::Duration;
 use leasehold::store::Store;
 use leasehold::stores::memory::MemoryStore;
 use leasehold::{ClaimId, Guard, LockView, Locks, Name, Query, Result, Status, clock};
+use peak_alloc::PeakAlloc;
 use tokio::task::JoinHandle;
 use tracing::field::Field;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
+
+/// Counts live allocations. Resident size would include the allocator's caches, which depend on timing.
+#[global_allocator]
+pub(crate) static MEMORY: PeakAlloc = PeakAlloc;
 
 const TIMEOUT: Duration = secs(30);
 

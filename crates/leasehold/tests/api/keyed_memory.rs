@@ -4,14 +4,9 @@ use std::sync::Arc;
 
 use leasehold::{KeyedLocks, Locks};
 use leasehold_chaos::eventually;
-use peak_alloc::PeakAlloc;
 
-use crate::common::{isolate, ms};
+use crate::common::{MEMORY, isolate, ms};
 use crate::granting::Granting;
-
-/// Counts live allocations. Resident size would include the allocator's caches, which depend on timing.
-#[global_allocator]
-static MEMORY: PeakAlloc = PeakAlloc;
 
 /// Keys per round. Tokio's run queue keeps its capacity, at eight bytes for each release that was ever
 /// pending at once, so one large round would measure how far the keeper fell behind.

@@ -6,7 +6,7 @@ use leasehold::stores::memory::{MemoryStore, Verb};
 use leasehold::{ErrorKind, Locks, Owner, Record, Released, clock, connect};
 use leasehold_chaos::servers::RedisServer;
 
-use crate::common::secs;
+use crate::common::{MEMORY, isolate, secs};
 
 async fn time_set(locks: &Locks, names: usize) -> Duration {
     let set = locks.all((0..names).map(|n| format!("{names}:{n}")));
@@ -58,4 +58,33 @@ async fn oversized_input_is_rejected_at_once_and_the_limit_is_named() {
     }
     assert!(clock::now().since(start) < secs(5), "{:?}", clock::now().since(start));
     assert_eq!(locks.store::<MemoryStore>().unwrap().calls(Verb::Acquire), 0);
+}
+
+/// The most memory that is in use at once while `work` is rejected, beyond what was in use before.
+async fn peak_while_rejecting<T>(work: impl Future<Output = leasehold::Result<T>>) -> usize {
+    let before = MEMORY.current_usage();
+    MEMORY.reset_peak_usage();
+    assert_eq!(work.await.err().map(|error| error.kind()), Some(ErrorKind::Invalid));
+    MEMORY.peak_usage().saturating_sub(before)
+}
+
+#[tokio::test]
+async fn oversized_input_is_rejected_within_bounded_memory() {
+    const MIB: usize = 1 << 20;
+    isolate!();
+    let locks = connect("memory:").await.unwrap();
+    let long = "x".repeat(4 * MIB);
+    let (large, empty) = (Record { label: Some(long.clone()), ..Record::default() }, Record::default());
+    let name = peak_while_rejecting(async { locks.mutex(&long).lock().await }).await;
+    let kind = peak_while_rejecting(locks.write_note("a", &long, &empty, secs(60))).await;
+    let owner = peak_while_rejecting(async { Ok(Owner::existing(&long)?) }).await;
+    let label = peak_while_rejecting(async { locks.mutex("a").label(&long).lock().await }).await;
+    let metadata = peak_while_rejecting(async { locks.mutex("a").metadata("key", &long).lock().await }).await;
+    let note = peak_while_rejecting(locks.write_note("a", "kind", &large, secs(60))).await;
+    let names = (0..2_000_000_u32).map(u32::to_be_bytes);
+    let set = peak_while_rejecting(async { locks.all(names).lock().await }).await;
+    let peaks = format!("{:?}", [name, kind, owner, label, metadata, note, set]);
+    assert!(name.max(kind).max(owner) < MIB, "these are not copied: {peaks}");
+    assert!(label.max(metadata).max(note) < 6 * long.len(), "a record is copied and encoded: {peaks}");
+    assert!(set < 16 * MIB, "names beyond the limit are not collected: {peaks}");
 }
