@@ -433,6 +433,29 @@ async fn waiter_with_a_smaller_limit_is_not_overtaken_and_sees_all_holders() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wait_is_found_although_its_owner_holds_a_hundred_locks_that_it_waited_for() {
+    let env = Counted::start(Version::V3_5).await;
+    let wait_for = async |number: u8| {
+        let mut mine = claim_on(&format!("{NAME}-{number}"), Exclusive);
+        let other = hold(&env.store, &claim_on(&mine.name.to_string(), Exclusive)).await;
+        // The last claim's wait key sorts last.
+        mine.id = ClaimId::from_bytes([number; 16]);
+        let waiter = env.queue(mine).await;
+        env.store.announce(&waiter.1, "me").await.unwrap();
+        (other, waiter)
+    };
+    let take_over = async |number| {
+        let (other, waiter) = wait_for(number).await;
+        release(&env.store, &other).await;
+        env.admitted(&waiter).await
+    };
+    let _held: Vec<_> = stream::iter(1..=100).map(take_over).buffered(32).collect().await;
+    let (_other, (last, _)) = wait_for(101).await;
+    let waits = env.store.inspect(&Query::Waits { owner: "me".into() }).await.unwrap().items;
+    assert_eq!(waits.iter().map(|view| &view.name).collect::<Vec<_>>(), [&last.name]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn claim_whose_key_is_deleted_before_it_reads_the_queue_is_not_granted() {
     let env = Counted::start(Version::V3_5).await;
     let other = open_store(&format!("{}?timeout=30s", env.server.url())).await;

@@ -6,6 +6,7 @@ use prost::{Message, Oneof};
 /// Sorts by create revision.
 pub(super) const BY_CREATION: i32 = 2;
 pub(super) const ASCENDING: i32 = 1;
+const DESCENDING: i32 = 2;
 /// The type of a delete event.
 pub(super) const DELETED: i32 = 1;
 /// The watch filter that omits put events.
@@ -379,6 +380,10 @@ impl RangeRequest {
 
     pub(super) fn oldest_first((key, range_end): (Vec<u8>, Vec<u8>)) -> Self {
         Self { key, range_end, sort_order: ASCENDING, sort_target: BY_CREATION, ..Self::default() }
+    }
+
+    pub(super) fn newest_first(span: (Vec<u8>, Vec<u8>)) -> Self {
+        Self { sort_order: DESCENDING, ..Self::oldest_first(span) }
     }
 
     pub(super) fn without_values(self) -> Self {

@@ -88,7 +88,8 @@ impl EtcdStore {
     /// The locks that `owner` waits for, each with its holders and the owner's waiting claims.
     pub(super) async fn waits_of(&self, owner: &str) -> Result<Vec<LockView>> {
         let deadline = self.client.deadline(None);
-        let request = RangeRequest::all(self.keyspace.waits(owner)).at_most(MAX_WAITS);
+        // A wait key stays until its claim is released, so the older ones belong to locks that the owner holds.
+        let request = RangeRequest::newest_first(self.keyspace.waits(owner)).at_most(MAX_WAITS);
         let reply = self.client.read(request, deadline).await?;
         let is_own = |kv: &KeyValue| self.keyspace.waiting_claim(owner, &kv.key).is_some();
         let waits: Vec<Wait> =
