@@ -5,11 +5,9 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, PushFault};
 use pollster::block_on;
 
-use super::helpers::{
-    TTL, client, cycle, hand_off, hold, holders_token, impatient_client, mutex, proxied, renew,
-};
+use super::helpers::{TTL, client, cycle, hand_off, hold, impatient_client, mutex, proxied};
 use crate::support::faults::{Waiter, abandon, ms, unlock};
-use crate::support::requests::postgres::{acquires, releases, renews};
+use crate::support::requests::postgres::renews;
 
 #[test]
 fn silently_dead_listener_is_replaced_and_notifications_resume() {
