@@ -11,7 +11,7 @@ use leasehold::stores::redis::RedisStore;
 use leasehold::{Acquired, Claim, ErrorKind, Held, Released, Renewal};
 use pollster::block_on;
 
-use crate::helpers::{current_thread, store_on};
+use crate::support::redis::{current_thread, store_on};
 use crate::support::redis_server::{Server, calls, claim, cmd, fresh, hold, store};
 
 #[test]

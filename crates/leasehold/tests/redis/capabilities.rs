@@ -6,7 +6,7 @@ use leasehold::{ErrorKind, Locks, Severity, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::{Builder, RedisServer};
 
-use crate::helpers::call_count;
+use crate::support::redis::call_count;
 
 async fn connect(server: &RedisServer, user: &str) -> Locks {
     leasehold::connect(&server.url().replace("//", &format!("//{user}"))).await.unwrap()

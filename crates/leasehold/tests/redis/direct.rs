@@ -16,9 +16,9 @@ use leasehold_chaos::{WAIT_TIMEOUT, eventually, within};
 use pollster::block_on;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::helpers::{acquire_free, current_thread, has_key, multi_thread, store_on};
 use crate::support::faults::{Waiter, abandon, connect, lock, ms, proxied, proxied_to, unlock};
 use crate::support::own_process::{is_isolated, test_path};
+use crate::support::redis::{acquire_free, current_thread, has_key, multi_thread, store_on};
 use crate::support::redis_server::{claim, store};
 use crate::support::requests::redis::{acquires, releases, renews, subscribes};
 

@@ -10,7 +10,7 @@ use leasehold::{Acquired, FencingToken, Finding, Grant, Held, Query, Released, R
 use leasehold::{Error, ErrorKind};
 use pollster::block_on;
 
-use crate::helpers::{multi_thread, renew, store_on};
+use crate::support::redis::{multi_thread, renew, store_on};
 use crate::support::redis_server;
 use crate::support::redis_server::{Server, claim, granted, hold, openssl, store};
 

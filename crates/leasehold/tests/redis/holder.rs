@@ -6,10 +6,10 @@ use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{eventually, wall_clock::WallClock};
 use pollster::block_on;
 
-use crate::helpers::{current_thread, unlock};
 use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent, wait_for_parent};
-use crate::support::faults::{connect, lock, ms, proxied};
+use crate::support::faults::{connect, lock, ms, proxied, unlock};
 use crate::support::own_process::test_path;
+use crate::support::redis::current_thread;
 use crate::support::requests::redis::{releases, renews};
 
 #[test]

@@ -1,4 +1,4 @@
-//! One Redis or Valkey server, with Sentinel, with replicas, and as a cluster.
+//! One Redis or Valkey server, with or without replicas.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 #[path = "../support/mod.rs"]
@@ -6,10 +6,8 @@ mod support;
 
 mod batching;
 mod capabilities;
-mod cluster;
 mod direct;
 mod errors;
-mod helpers;
 mod holder;
 mod modes;
 mod network;
@@ -18,6 +16,5 @@ mod peers;
 mod release_1;
 mod replicas;
 mod restarts;
-mod sentinel;
 mod store;
 mod waiting;

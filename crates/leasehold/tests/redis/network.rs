@@ -9,10 +9,10 @@ use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::{eventually, servers::RedisServer};
 use pollster::block_on;
 
-use crate::helpers::{multi_thread, unlock};
 use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent};
-use crate::support::faults::{connect, lock, lock_soon, ms, proxied, proxied_to};
+use crate::support::faults::{connect, lock, lock_soon, ms, proxied, proxied_to, unlock};
 use crate::support::own_process::test_path;
+use crate::support::redis::multi_thread;
 use crate::support::requests::redis::{about, acquires, releases, renews};
 
 #[test]

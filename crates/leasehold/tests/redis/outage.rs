@@ -8,8 +8,7 @@ use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::helpers::unlock;
-use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, proxied, proxied_to, warm_up};
+use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, proxied, proxied_to, unlock, warm_up};
 use crate::support::requests::redis::{acquires, renews};
 
 fn durable_server() -> RedisServer {

@@ -10,8 +10,8 @@ use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::{NEWER, RedisServer, default_program};
 use pollster::block_on;
 
-use crate::helpers::{has_key, unlock};
-use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, proxied, proxied_to};
+use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, proxied, proxied_to, unlock};
+use crate::support::redis::has_key;
 use crate::support::requests::redis::renews;
 
 /// Starts a master with two online replicas and connects to the master.

@@ -9,8 +9,8 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::helpers::call_count;
 use crate::support::contest::{Contest, url_of};
+use crate::support::redis::call_count;
 
 const CLIENTS: usize = 4;
 const NAME: &str = "restarts";

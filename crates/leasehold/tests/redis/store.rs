@@ -12,7 +12,7 @@ use leasehold::{
 };
 use pollster::block_on;
 
-use crate::helpers::renew;
+use crate::support::redis::renew;
 use crate::support::redis_server::{Server, calls, claim, cmd, fresh, granted, hold, store};
 
 const TTL: Duration = Duration::from_secs(30);

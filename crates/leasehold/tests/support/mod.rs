@@ -11,8 +11,10 @@
 pub(crate) mod contest;
 pub(crate) mod faults;
 pub(crate) mod hooked;
+pub(crate) mod modes_client;
 pub(crate) mod own_process;
 pub(crate) mod processes;
+pub(crate) mod redis;
 pub(crate) mod redis_server;
 pub(crate) mod requests;
 pub(crate) mod store_calls;

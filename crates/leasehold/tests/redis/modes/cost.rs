@@ -8,9 +8,9 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 use tokio::task::JoinSet;
 
-use super::helpers::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
-use crate::helpers::{acquire_free, call_count, multi_thread};
 use crate::support::faults::{connect, ms, proxied, queue_len};
+use crate::support::modes_client::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
+use crate::support::redis::{acquire_free, call_count, multi_thread};
 use crate::support::redis_server::claim;
 use crate::support::requests::redis::{about, refreshes};
 

@@ -7,9 +7,9 @@ use leasehold_chaos::proxy::{Fault, PushFault};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use super::helpers::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
 use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent, wait_for_parent};
 use crate::support::faults::{connect, lock, ms, proxied, queue_len};
+use crate::support::modes_client::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
 use crate::support::own_process::test_path;
 use crate::support::requests::redis::releases;
 

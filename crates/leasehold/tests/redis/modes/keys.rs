@@ -6,10 +6,10 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use super::helpers::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
 use crate::errors::documented_acl;
-use crate::helpers::{acquire_free, assert_all_keys_expire, has_key, side_key};
 use crate::support::faults::ms;
+use crate::support::modes_client::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
+use crate::support::redis::{acquire_free, assert_all_keys_expire, has_key, side_key};
 
 fn start() -> (RedisServer, Client) {
     let server = RedisServer::start();

@@ -1,6 +1,5 @@
-//! Readers and permit holders. Tests that need Sentinel, a cluster or release 1 are in those directories.
+//! Readers and permit holders. Tests that need Sentinel, a cluster or release 1 are with the other tests of those.
 
 mod cost;
 mod faults;
-pub(crate) mod helpers;
 mod keys;

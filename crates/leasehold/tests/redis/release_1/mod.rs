@@ -11,9 +11,9 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 use redis::{Connection, Script, Value};
 
-use crate::helpers::{next_guard, unlock};
-use crate::modes::helpers::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
-use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len};
+use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len, unlock};
+use crate::support::modes_client::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
+use crate::support::redis::next_guard;
 
 const ACQUIRE: &str =
     concat!(include_str!("acquire_plain.lua"), include_str!("line.lua"), include_str!("acquire.lua"));

@@ -12,9 +12,9 @@ use leasehold_chaos::checker::{
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 
-use crate::helpers::{assert_all_keys_expire, multi_thread};
 use crate::support::faults::ms;
 use crate::support::own_process::{self, test_path};
+use crate::support::redis::{assert_all_keys_expire, multi_thread};
 
 const PROCESSES: usize = 6;
 const TASKS: usize = 8;

@@ -9,9 +9,9 @@ use leasehold_chaos::proxy::{Command, Proxy};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::helpers::{multi_thread, store_on, unlock};
 use crate::support::faults::client_process::ClientProcess;
-use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, proxied, queue_len};
+use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, proxied, queue_len, unlock};
+use crate::support::redis::{multi_thread, store_on};
 use crate::support::requests::redis::{about, acquires, refreshes, releases};
 
 /// Starts a proxy and ten processes behind it, each with `each` waiters for the lock `a`.

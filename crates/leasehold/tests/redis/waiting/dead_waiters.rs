@@ -9,8 +9,8 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::helpers::{current_thread, unlock};
-use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len};
+use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len, unlock};
+use crate::support::redis::current_thread;
 
 /// More than two script calls can remove.
 const DEAD: usize = 1_200;

@@ -9,10 +9,10 @@ use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::helpers::{call_count, current_thread, multi_thread, store_on, unlock};
 use crate::support::faults::{
-    Waiter, assert_no_queue, connect, lock, lock_soon, ms, proxied, proxied_to, queue_len,
+    Waiter, assert_no_queue, connect, lock, lock_soon, ms, proxied, proxied_to, queue_len, unlock,
 };
+use crate::support::redis::{call_count, current_thread, multi_thread, store_on};
 use crate::support::requests::redis::{acquires, subscribes};
 
 const QUEUE: &str = "leasehold:{a}:queue:a";

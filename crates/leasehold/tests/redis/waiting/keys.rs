@@ -6,8 +6,10 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::helpers::{serve_in_any_order, unlock};
-use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, proxied, proxied_to, queue_len};
+use crate::support::faults::{
+    Waiter, assert_no_queue, connect, lock, ms, proxied, proxied_to, queue_len, unlock,
+};
+use crate::support::redis::serve_in_any_order;
 use crate::support::requests::redis::{about, refreshes};
 
 const QUEUE: &str = "leasehold:{a}:queue:a";

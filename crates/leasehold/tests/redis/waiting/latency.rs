@@ -9,8 +9,8 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 use tokio::runtime::Runtime;
 
-use crate::helpers::current_thread;
 use crate::support::faults::{Waiter, lock, ms, proxied, proxied_to, queue_len};
+use crate::support::redis::current_thread;
 use crate::support::requests::redis::{about, acquires, refreshes};
 
 /// Spawns a waiter that increments `asked` when it starts.

@@ -11,11 +11,11 @@ use leasehold_chaos::proxy::{Proxy, PushFault};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::helpers::{current_thread, multi_thread, serve_in_order, store_on, unlock};
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{
-    Waiter, assert_no_queue, connect, lock, lock_soon, ms, proxied, proxied_to, queue_len,
+    Waiter, assert_no_queue, connect, lock, lock_soon, ms, proxied, proxied_to, queue_len, unlock,
 };
+use crate::support::redis::{current_thread, multi_thread, serve_in_order, store_on};
 use crate::support::requests::redis::{acquires, refreshes, subscribes};
 
 #[test]

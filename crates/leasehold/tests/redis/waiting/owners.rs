@@ -4,8 +4,8 @@ use leasehold::store::Store;
 use leasehold::{Acquired, Claim, Name, Query, Record, clock};
 use leasehold_chaos::servers::RedisServer;
 
-use crate::helpers::{acquire_free, multi_thread, store_on};
 use crate::support::faults::ms;
+use crate::support::redis::{acquire_free, multi_thread, store_on};
 
 const KEY: &str = "leasehold:owner::me";
 

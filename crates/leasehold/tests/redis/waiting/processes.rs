@@ -7,9 +7,8 @@ use leasehold_chaos::wall_clock::WallClock;
 use pollster::block_on;
 use rustix::process::Signal;
 
-use crate::helpers::unlock;
 use crate::support::faults::client_process::{self, ClientProcess};
-use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len};
+use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len, unlock};
 
 #[test]
 fn killed_waiter_is_skipped_immediately() {

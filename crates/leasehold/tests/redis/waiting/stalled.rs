@@ -8,8 +8,8 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, Proxy};
 use pollster::block_on;
 
-use crate::helpers::has_key;
 use crate::support::faults::{Waiter, abandon, lock, ms, proxied, unlock};
+use crate::support::redis::has_key;
 use crate::support::redis_server::{claim, cmd, fresh, hold};
 use crate::support::requests::redis::{acquires, releases};
 

@@ -15,9 +15,9 @@ use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
 use tokio::runtime::Handle;
 
-use super::helpers::edit_replicas;
-use crate::helpers::acquire_free;
+use crate::helpers::edit_replicas;
 use crate::support::faults::{Waiter, ms};
+use crate::support::redis::acquire_free;
 
 /// Longer than any timeout in these tests.
 const TTL: Duration = Duration::from_secs(60);

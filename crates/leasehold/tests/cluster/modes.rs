@@ -7,9 +7,9 @@ use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use pollster::block_on;
 
-use crate::helpers::{side_key, unlock};
-use crate::modes::helpers::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
-use crate::support::faults::{Waiter, connect, ms};
+use crate::support::faults::{Waiter, connect, ms, unlock};
+use crate::support::modes_client::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
+use crate::support::redis::side_key;
 use crate::support::redis_server::runtime;
 
 fn client(cluster: &Cluster, name: &str) -> Client {

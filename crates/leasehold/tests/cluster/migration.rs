@@ -9,9 +9,9 @@ use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use pollster::block_on;
 
-use super::helpers::{assert_no_subscribers, store};
-use crate::helpers::{acquire_free, call_count, serve_in_any_order, serve_in_order, side_key, unlock};
-use crate::support::faults::{Waiter, connect, entries, lock, lock_soon, ms, queue_len};
+use crate::helpers::{assert_no_subscribers, store};
+use crate::support::faults::{Waiter, connect, entries, lock, lock_soon, ms, queue_len, unlock};
+use crate::support::redis::{acquire_free, call_count, serve_in_any_order, serve_in_order, side_key};
 use crate::support::redis_server::claim;
 
 const TTL: Duration = Duration::from_secs(30);

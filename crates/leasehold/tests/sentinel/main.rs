@@ -1,4 +1,8 @@
 //! A master with replicas, monitored by Sentinel.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+#[path = "../support/mod.rs"]
+mod support;
 
 mod churn;
 mod disagreement;

@@ -1,16 +1,15 @@
-//! Helpers shared by the Redis tests.
+//! Helpers shared by the tests of a single Redis server, Sentinel and Cluster.
 
 use std::sync::Arc;
 
 use leasehold::store::Store;
 use leasehold::stores::redis::{RedisConfig, RedisStore};
-use leasehold::{Acquired, Claim, FencingToken, Guard, Held, Released, Renewal};
+use leasehold::{Acquired, Claim, FencingToken, Guard, Held, Renewal};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
-use pollster::block_on;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::support::faults::Waiter;
+use crate::support::faults::{Waiter, unlock};
 
 pub(crate) fn current_thread() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
@@ -36,12 +35,6 @@ pub(crate) async fn acquire_free(store: &dyn Store, claim: &Claim) -> Held {
 
 pub(crate) async fn renew(store: &dyn Store, held: &Held) -> Renewal {
     store.renew(std::slice::from_ref(held)).await.remove(0).unwrap()
-}
-
-/// Unlocks, and asserts that the lock was still held.
-#[track_caller]
-pub(crate) fn unlock(guard: Guard) {
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
 
 /// Unlocks `holder`, and asserts that the waiters get the lock in order.

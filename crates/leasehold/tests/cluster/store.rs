@@ -12,9 +12,9 @@ use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use super::helpers::{assert_no_subscribers, documented_acl, on_all_nodes, store};
-use crate::helpers::{acquire_free, serve_in_order, unlock};
-use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, queue_len};
+use crate::helpers::{assert_no_subscribers, documented_acl, on_all_nodes, store};
+use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, queue_len, unlock};
+use crate::support::redis::{acquire_free, serve_in_order};
 use crate::support::redis_server::claim;
 use crate::support::requests::redis::acquires;
 

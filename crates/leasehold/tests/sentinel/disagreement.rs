@@ -8,8 +8,8 @@ use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
-use crate::helpers::has_key;
 use crate::support::faults::{connect, lock, ms};
+use crate::support::redis::has_key;
 
 /// Longer than a majority must persist to be followed, including query time.
 const SETTLED_WITHIN: Duration = Duration::from_secs(30);

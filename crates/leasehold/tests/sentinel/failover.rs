@@ -8,9 +8,9 @@ use leasehold_chaos::sentinel::{Deployment, Layout, MASTER, url_via};
 use leasehold_chaos::servers::{RedisServer, free_port};
 use pollster::block_on;
 
-use super::helpers::{edit_replicas, now, wait_for_replicas};
-use crate::helpers::{serve_in_any_order, side_key, unlock};
-use crate::support::faults::{Waiter, assert_no_queue, connect, lock, lock_soon, ms};
+use crate::helpers::{edit_replicas, now, wait_for_replicas};
+use crate::support::faults::{Waiter, assert_no_queue, connect, lock, lock_soon, ms, unlock};
+use crate::support::redis::{serve_in_any_order, side_key};
 
 /// The maximum time from a promotion until a holder knows its status.
 const MAX_NOTIFY_DELAY: Duration = Duration::from_secs(2);
@@ -396,11 +396,11 @@ fn permissions<'a>(page: &'a str, prefix: &str) -> &'a str {
 #[test]
 fn documented_sentinel_permissions_are_sufficient() {
     let servers = permissions(
-        include_str!("../../../../../docs/stores/redis.md"),
+        include_str!("../../../../docs/stores/redis.md"),
         "ACL SETUSER locks on >PASSWORD ~lock:*",
     );
     let sentinels =
-        permissions(include_str!("../../../../../docs/stores/sentinel.md"), "ACL SETUSER watch on >PASSWORD");
+        permissions(include_str!("../../../../docs/stores/sentinel.md"), "ACL SETUSER watch on >PASSWORD");
     let user = format!("locks on >hunter2 ~lock:* {servers} +role +wait");
     let words = ["--user".to_owned()].into_iter().chain(user.split_whitespace().map(str::to_owned));
     let mut deployment =

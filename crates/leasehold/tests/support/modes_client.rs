@@ -8,8 +8,8 @@ use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::helpers::{acquire_free, renew};
 use crate::support::faults::ms;
+use crate::support::redis::{acquire_free, renew};
 use crate::support::redis_server::{claim, store};
 
 pub(crate) const ONE_OF_TWO: Mode = Mode::Permit { count: 1, of: 2 };

@@ -8,10 +8,10 @@ use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use super::helpers::{edit_replicas, now, wait_for_replicas};
-use crate::helpers::{serve_in_any_order, side_key, unlock};
-use crate::modes::helpers::{LONG, ONE_OF_TWO};
-use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len};
+use crate::helpers::{edit_replicas, now, wait_for_replicas};
+use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len, unlock};
+use crate::support::modes_client::{LONG, ONE_OF_TWO};
+use crate::support::redis::{serve_in_any_order, side_key};
 
 /// Longer than any timeout in these tests, so that expiry cannot hide an orphaned lock.
 const TTL: u64 = 60_000;

@@ -11,8 +11,8 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::sentinel::Deployment;
 use pollster::block_on;
 
-use crate::helpers::assert_all_keys_expire;
 use crate::support::faults::{connect, ms};
+use crate::support::redis::assert_all_keys_expire;
 
 const WORKERS: usize = 4;
 const NAME: &str = "churn";

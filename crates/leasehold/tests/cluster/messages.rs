@@ -11,9 +11,9 @@ use leasehold_chaos::resp::Client;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 use pollster::block_on;
 
-use super::helpers::{assert_no_subscribers, documented_acl, on_all_nodes};
-use crate::helpers::{next_guard, serve_in_order, unlock};
-use crate::support::faults::{Waiter, connect, entries, lock, ms, queue_len};
+use crate::helpers::{assert_no_subscribers, documented_acl, on_all_nodes};
+use crate::support::faults::{Waiter, connect, entries, lock, ms, queue_len, unlock};
+use crate::support::redis::{next_guard, serve_in_order};
 
 const TTL: Duration = Duration::from_secs(30);
 /// The first master's last slot, which holds the channels of its waiters.

@@ -4,9 +4,9 @@ use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use pollster::block_on;
 
-use super::helpers::on_all_nodes;
-use crate::helpers::serve_in_order;
+use crate::helpers::on_all_nodes;
 use crate::support::faults::{Waiter, connect, lock, ms};
+use crate::support::redis::serve_in_order;
 
 #[test]
 fn cluster_waiter_survives_a_lack_of_replicas() {

@@ -1,0 +1,12 @@
+//! Redis Cluster.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod helpers;
+mod messages;
+mod migration;
+mod modes;
+mod outage;
+mod store;

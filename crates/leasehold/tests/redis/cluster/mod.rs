@@ -1,8 +1,0 @@
-//! Redis Cluster.
-
-mod helpers;
-mod messages;
-mod migration;
-mod modes;
-mod outage;
-mod store;
