@@ -9,7 +9,7 @@ use tokio_postgres::types::Type;
 
 use super::request::Request;
 use super::rows::{Reply, malformed};
-use super::session::Session;
+use super::shared::SharedState;
 use crate::clock::task::{shielded, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Result};
@@ -28,9 +28,9 @@ struct Pending {
 }
 
 impl Batcher {
-    pub(super) fn start(session: &Arc<Session>) -> Self {
+    pub(super) fn start(shared: &Arc<SharedState>) -> Self {
         let (sender, receiver) = mpsc::unbounded_channel();
-        spawn_boxed(&session.connector.runtime, run(session.clone(), receiver));
+        spawn_boxed(&shared.connector.runtime, run(shared.clone(), receiver));
         Self(sender)
     }
 
@@ -43,13 +43,13 @@ impl Batcher {
     }
 }
 
-async fn run(session: Arc<Session>, mut queue: mpsc::UnboundedReceiver<Pending>) {
+async fn run(shared: Arc<SharedState>, mut queue: mpsc::UnboundedReceiver<Pending>) {
     let (mut batch, mut outage) = (Vec::new(), None::<Error>);
     while queue.recv_many(&mut batch, MAX_BATCH).await > 0 {
         batch.retain(|pending| !pending.caller.is_closed());
         // A backlog is served as long as the server replies. In an outage, its timeouts must not add up.
         if let Some(cause) = &outage {
-            let overdue = clock::now().minus(session.connector.config.timeout / 2);
+            let overdue = clock::now().minus(shared.connector.config.timeout / 2);
             for pending in batch.extract_if(.., |pending| pending.queued_at < overdue) {
                 let error = Error::new(ErrorKind::Unavailable, "not sent, because an earlier request failed");
                 let _ = pending.caller.send(Err(error.caused_by(cause.clone())));
@@ -58,7 +58,7 @@ async fn run(session: Arc<Session>, mut queue: mpsc::UnboundedReceiver<Pending>)
         if batch.is_empty() {
             continue;
         }
-        let result = send(&session, &mut batch).await;
+        let result = send(&shared, &mut batch).await;
         if let Err(error) = &result {
             for pending in batch.drain(..) {
                 let _ = pending.caller.send(Err(error.clone()));
@@ -69,13 +69,13 @@ async fn run(session: Arc<Session>, mut queue: mpsc::UnboundedReceiver<Pending>)
 }
 
 /// On success, replies to the callers and empties `batch`.
-async fn send(session: &Session, batch: &mut Vec<Pending>) -> Result<()> {
+async fn send(shared: &SharedState, batch: &mut Vec<Pending>) -> Result<()> {
     batch.iter_mut().enumerate().for_each(|(item, pending)| pending.request.item = item);
     let requests: Vec<_> = batch.iter().map(|pending| &pending.request).collect();
     let requests = serde_json::to_string(&requests).map_err(|error| Error::invalid(error.to_string()))?;
-    let shedlock = &session.connector.config.shedlock;
+    let shedlock = &shared.connector.config.shedlock;
     let call = "submit($1::json, $2::regclass)";
-    let rows = session.call(call, &[(&requests, Type::TEXT), (shedlock, Type::TEXT)]).await?;
+    let rows = shared.call(call, &[(&requests, Type::TEXT), (shedlock, Type::TEXT)]).await?;
     let replies = Reply::decode_all(&rows, batch.len())?;
     // Any caller without a grant may exit as soon as it has its reply, so the hand-offs go out first.
     let mut deferred = Vec::new();
@@ -85,7 +85,7 @@ async fn send(session: &Session, batch: &mut Vec<Pending>) -> Result<()> {
             reply => deferred.push((caller, reply)),
         }
     }
-    session.announce_hand_offs(&rows).await;
+    shared.announce_hand_offs(&rows).await;
     for (caller, reply) in deferred {
         let _ = caller.send(reply.ok_or_else(malformed));
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::rows::{column, malformed};
-use super::session::Session;
+use super::shared::SharedState;
 use crate::types::{Fencing, Guarantees, Persistence, Result};
 
 const SETTINGS: &str = "SELECT split_part(current_setting('server_version'), ' ', 1) AS version, \
@@ -11,14 +11,14 @@ const SETTINGS: &str = "SELECT split_part(current_setting('server_version'), ' '
     current_setting('synchronous_standby_names') = '' AS is_asynchronous";
 
 /// Must follow the test notification.
-pub(super) async fn read(session: &Session) -> Result<Guarantees> {
-    let connection = session.connector.connection(session.deadline()).await?;
-    let rows = connection.query(SETTINGS, &[], session.deadline()).await?;
+pub(super) async fn read(shared: &SharedState) -> Result<Guarantees> {
+    let connection = shared.connector.connection(shared.deadline()).await?;
+    let rows = connection.query(SETTINGS, &[], shared.deadline()).await?;
     let row = rows.first().ok_or_else(malformed)?;
     Ok(Guarantees {
         fencing: Fencing::TimeFloor,
         persistence: if column(row, "fsync")? { Persistence::Durable } else { Persistence::None },
-        fifo: session.waiters.has_push(),
+        fifo: shared.waiters.has_push(),
         all_modes: true,
         slack: Duration::from_millis(1),
         lost_at_failover: column(row, "is_asynchronous")?,

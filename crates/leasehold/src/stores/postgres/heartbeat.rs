@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio_postgres::types::Type;
 
 use super::rows::{Reply, attempt, micros};
-use super::session::Session;
+use super::shared::SharedState;
 use super::waiting::Due;
 use crate::clock::{self, Now};
 use crate::store::alive_for;
@@ -14,16 +14,16 @@ use crate::types::Result;
 /// Per statement. Bounds its duration and the size of its reply.
 const MAX_CLAIMS: usize = 1_000;
 
-pub(super) async fn run(session: Arc<Session>) {
-    let waiters = &session.waiters;
+pub(super) async fn run(shared: Arc<SharedState>) {
+    let waiters = &shared.waiters;
     loop {
         clock::timeout_at(waiters.next_heartbeat(), waiters.rescheduled.notified()).await;
         let sent = clock::read();
         let due = waiters.due(sent.boot);
         for due in due.chunks(MAX_CLAIMS) {
-            match send(&session, due, sent).await {
+            match send(&shared, due, sent).await {
                 Ok(()) if waiters.has_push() => {}
-                Ok(()) => session.push_needed.notify_one(),
+                Ok(()) => shared.push_needed.notify_one(),
                 // The callers resend their claims, which reports a lasting error to them.
                 Err(_) => due.iter().for_each(|claim| waiters.refreshed(claim.id, sent, None)),
             }
@@ -31,7 +31,7 @@ pub(super) async fn run(session: Arc<Session>) {
     }
 }
 
-async fn send(session: &Session, due: &[Due], sent: Now) -> Result<()> {
+async fn send(shared: &SharedState, due: &[Due], sent: Now) -> Result<()> {
     let names: Vec<_> = due.iter().map(|claim| claim.name.as_bytes()).collect();
     let claims: Vec<_> = due.iter().map(|claim| &claim.id.as_bytes()[..]).collect();
     let alive_fors: Vec<_> = due.iter().map(|claim| micros(alive_for(claim.ttl))).collect();
@@ -40,13 +40,13 @@ async fn send(session: &Session, due: &[Due], sent: Now) -> Result<()> {
         (&names as _, Type::BYTEA_ARRAY),
         (&claims as _, Type::BYTEA_ARRAY),
         (&alive_fors as _, Type::INT8_ARRAY),
-        (&session.channel as _, Type::TEXT),
+        (&shared.channel as _, Type::TEXT),
         (&attempt as _, Type::INT8),
     ];
-    let rows = session.call("heartbeat($1, $2, $3, $4, $5)", &params).await?;
+    let rows = shared.call("heartbeat($1, $2, $3, $4, $5)", &params).await?;
     for (claim, reply) in due.iter().zip(Reply::decode_all(&rows, due.len())?) {
-        session.waiters.refreshed(claim.id, sent, reply);
+        shared.waiters.refreshed(claim.id, sent, reply);
     }
-    session.announce_hand_offs(&rows).await;
+    shared.announce_hand_offs(&rows).await;
     Ok(())
 }

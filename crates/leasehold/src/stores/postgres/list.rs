@@ -4,25 +4,25 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::rows::{column, holder, malformed, number};
-use super::session::Session;
+use super::shared::SharedState;
 use crate::types::{FencingToken, Holder, LockView, Name, Page, Query, Result, Waiter};
 
 /// One round trip.
-pub(super) async fn inspect(session: &Session, query: &Query) -> Result<Page<LockView>> {
+pub(super) async fn inspect(shared: &SharedState, query: &Query) -> Result<Page<LockView>> {
     match query {
         Query::One(name) => {
-            let (name, shedlock) = (name.as_bytes(), &session.connector.config.shedlock);
+            let (name, shedlock) = (name.as_bytes(), &shared.connector.config.shedlock);
             let call = "list_one($1, $2::regclass)";
-            let rows = session.call(call, &[(&name, Type::BYTEA), (shedlock, Type::TEXT)]).await?;
+            let rows = shared.call(call, &[(&name, Type::BYTEA), (shedlock, Type::TEXT)]).await?;
             Ok(Page { items: views(&rows)?, next: None })
         }
-        Query::Prefix { prefix, after, limit } => held(session, prefix, after.as_ref(), *limit.max(&1)).await,
-        Query::Waits { owner } => Ok(Page { items: waits(session, owner).await?, next: None }),
+        Query::Prefix { prefix, after, limit } => held(shared, prefix, after.as_ref(), *limit.max(&1)).await,
+        Query::Waits { owner } => Ok(Page { items: waits(shared, owner).await?, next: None }),
     }
 }
 
 async fn held(
-    session: &Session,
+    shared: &SharedState,
     prefix: &[u8],
     after: Option<&Name>,
     limit: usize,
@@ -31,16 +31,16 @@ async fn held(
     // One more shows whether another page follows.
     let count = i64::try_from(limit.saturating_add(1)).unwrap_or(i64::MAX);
     let params = [(&prefix as _, Type::BYTEA), (&after as _, Type::BYTEA), (&count as _, Type::INT8)];
-    let mut items = views(&session.call("list_held($1, $2, $3)", &params).await?)?;
+    let mut items = views(&shared.call("list_held($1, $2, $3)", &params).await?)?;
     let next = (items.len() > limit).then(|| items[limit - 1].name.clone());
     items.truncate(limit);
     Ok(Page { items, next })
 }
 
 /// The server compares text, so it also returns ownerless waiters that have the owner in their metadata.
-async fn waits(session: &Session, owner: &str) -> Result<Vec<LockView>> {
+async fn waits(shared: &SharedState, owner: &str) -> Result<Vec<LockView>> {
     let pattern = format!("\"owner\":{}", serde_json::Value::from(owner));
-    let mut views = views(&session.call("list_waits($1)", &[(&pattern.as_bytes(), Type::BYTEA)]).await?)?;
+    let mut views = views(&shared.call("list_waits($1)", &[(&pattern.as_bytes(), Type::BYTEA)]).await?)?;
     views.retain_mut(|view| {
         view.queue.retain(|waiter| waiter.record.as_ref().and_then(|it| it.owner.as_deref()) == Some(owner));
         view.waiters = view.queue.len() as u64;

@@ -13,7 +13,7 @@ use tokio_postgres::types::Type;
 
 use super::connection::{Connection, Event};
 use super::rows::{column, malformed};
-use super::session::Session;
+use super::shared::SharedState;
 use crate::clock;
 use crate::types::Result;
 
@@ -24,7 +24,7 @@ const PROBE_WAIT: Duration = Duration::from_millis(200);
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) struct Listener {
-    session: Arc<Session>,
+    shared: Arc<SharedState>,
     events: UnboundedReceiver<Event>,
     has_probe_arrived: bool,
     /// Whether the current connection has been tested.
@@ -35,10 +35,10 @@ pub(super) struct Listener {
 
 impl Listener {
     /// Tests the connection, which must not be in use yet.
-    pub(super) async fn start(session: Arc<Session>) -> Self {
-        let events = session.connector.take_events();
+    pub(super) async fn start(shared: Arc<SharedState>) -> Self {
+        let events = shared.connector.take_events();
         let mut listener =
-            Self { session, events, has_probe_arrived: false, is_tested: false, is_pooled: false };
+            Self { shared, events, has_probe_arrived: false, is_tested: false, is_pooled: false };
         listener.is_pooled =
             listener.probe().await.is_ok() && listener.is_tested && !listener.has_probe_arrived;
         listener
@@ -46,9 +46,9 @@ impl Listener {
 
     /// Dispatches events, and tests each new connection once there are waiters.
     pub(super) async fn run(mut self) {
-        let session = self.session.clone();
+        let shared = self.shared.clone();
         loop {
-            self.dispatch_during(session.push_needed.notified()).await;
+            self.dispatch_during(shared.push_needed.notified()).await;
             if !self.is_tested
                 && !self.is_pooled
                 && let Err(error) = self.probe().await
@@ -60,23 +60,23 @@ impl Listener {
     }
 
     async fn probe(&mut self) -> Result<()> {
-        let session = self.session.clone();
+        let shared = self.shared.clone();
         self.has_probe_arrived = false;
-        let (connection, is_backend_shared) = self.dispatch_during(Box::pin(send_probe(&session))).await?;
+        let (connection, is_backend_shared) = self.dispatch_during(Box::pin(send_probe(&shared))).await?;
         if !is_backend_shared {
             self.wait_for_probe().await;
         }
         if !self.has_probe_arrived {
             // However slow a backend is, it delivers pending notifications before it ends a statement.
-            self.dispatch_during(connection.batch("SELECT", session.deadline())).await?;
+            self.dispatch_during(connection.batch("SELECT", shared.deadline())).await?;
         }
         self.has_probe_arrived &= !is_backend_shared;
         self.is_tested = !connection.is_closed();
         if !self.has_probe_arrived {
-            let unlisten = format!("UNLISTEN {}", session.channel);
-            self.dispatch_during(connection.batch(&unlisten, session.deadline())).await?;
+            let unlisten = format!("UNLISTEN {}", shared.channel);
+            self.dispatch_during(connection.batch(&unlisten, shared.deadline())).await?;
         } else if self.is_tested {
-            session.waiters.enable_push();
+            shared.waiters.enable_push();
         }
         Ok(())
     }
@@ -108,23 +108,23 @@ impl Listener {
     fn dispatch(&mut self, event: Event) {
         match event {
             Event::Notification { payload } if payload == PROBE => self.has_probe_arrived = true,
-            Event::Notification { payload } => self.session.waiters.handed_off(&payload),
+            Event::Notification { payload } => self.shared.waiters.handed_off(&payload),
             Event::Disconnected => {
                 self.is_tested = false;
-                self.session.waiters.disconnected();
-                self.session.revalidation_needed.notify_one();
+                self.shared.waiters.disconnected();
+                self.shared.revalidation_needed.notify_one();
             }
         }
     }
 }
 
 /// Returns the listening connection, and whether the sender was given the same backend.
-async fn send_probe(session: &Session) -> Result<(Arc<Connection>, bool)> {
-    let (connector, channel) = (&session.connector, &session.channel);
+async fn send_probe(shared: &SharedState) -> Result<(Arc<Connection>, bool)> {
+    let (connector, channel) = (&shared.connector, &shared.channel);
     let sender = connector.dedicated(clock::now().plus(connector.config.connect_timeout)).await?;
-    let listener = connector.connection(session.deadline()).await?;
-    listener.batch(&format!("LISTEN {channel}"), session.deadline()).await?;
+    let listener = connector.connection(shared.deadline()).await?;
+    listener.batch(&format!("LISTEN {channel}"), shared.deadline()).await?;
     let sql = "SELECT pg_notify($1, $2)::text, $1 IN (SELECT pg_listening_channels()) AS is_listening";
-    let rows = sender.query(sql, &[(channel, Type::TEXT), (&PROBE, Type::TEXT)], session.deadline()).await?;
+    let rows = sender.query(sql, &[(channel, Type::TEXT), (&PROBE, Type::TEXT)], shared.deadline()).await?;
     Ok((listener, column(rows.first().ok_or_else(malformed)?, "is_listening")?))
 }

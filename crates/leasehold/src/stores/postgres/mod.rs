@@ -17,7 +17,7 @@ mod renew;
 mod request;
 mod rows;
 mod schema;
-mod session;
+mod shared;
 mod waiting;
 
 use std::sync::Arc;
@@ -39,7 +39,7 @@ use listener::Listener;
 use request::Request;
 use rows::Reply;
 pub use schema::schema_sql;
-use session::Session;
+use shared::SharedState;
 
 /// Locks in a PostgreSQL database, over one connection.
 ///
@@ -52,7 +52,7 @@ use session::Session;
 /// ```
 #[derive(Debug)]
 pub struct PostgresStore {
-    session: Arc<Session>,
+    shared: Arc<SharedState>,
     batcher: Batcher,
     guarantees: Guarantees,
     _tasks: [RemoteTask<()>; 2],
@@ -71,12 +71,12 @@ impl PostgresStore {
     }
 
     async fn open(connector: Arc<Connector>) -> Result<Self> {
-        let session = Arc::new(Session::open(connector).await?);
-        let listener = Listener::start(session.clone()).await;
-        let guarantees = guarantees::read(&session).await?;
-        let runtime = &session.connector.runtime;
-        let tasks = [spawn_on(runtime, listener.run()), spawn_on(runtime, heartbeat::run(session.clone()))];
-        Ok(Self { batcher: Batcher::start(&session), session, guarantees, _tasks: tasks })
+        let shared = Arc::new(SharedState::open(connector).await?);
+        let listener = Listener::start(shared.clone()).await;
+        let guarantees = guarantees::read(&shared).await?;
+        let runtime = &shared.connector.runtime;
+        let tasks = [spawn_on(runtime, listener.run()), spawn_on(runtime, heartbeat::run(shared.clone()))];
+        Ok(Self { batcher: Batcher::start(&shared), shared, guarantees, _tasks: tasks })
     }
 
     fn check(&self, claim: &Claim) -> Result<()> {
@@ -99,17 +99,17 @@ impl PostgresStore {
 impl Store for PostgresStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.check(claim)?;
-        let (waiters, sent) = (&self.session.waiters, clock::read());
+        let (waiters, sent) = (&self.shared.waiters, clock::read());
         let _active = claim.queue.then(|| waiters.register(claim, sent));
-        let result =
-            match self.batcher.submit(Request::acquire(claim, &self.session.channel, sent.boot)).await {
-                Ok(Reply::Granted(grant)) => Ok(Acquired::Granted(grant)),
-                Ok(Reply::Busy(holder)) => Ok(Acquired::Busy(holder)),
-                Ok(Reply::Queued { ahead, holder }) => {
-                    Ok(Acquired::Queued(Ticket::new(claim).with_ahead(ahead).with_holder(Some(holder))))
-                }
-                other => Err(self.failure(other, &claim.name)),
-            };
+        let result = match self.batcher.submit(Request::acquire(claim, &self.shared.channel, sent.boot)).await
+        {
+            Ok(Reply::Granted(grant)) => Ok(Acquired::Granted(grant)),
+            Ok(Reply::Busy(holder)) => Ok(Acquired::Busy(holder)),
+            Ok(Reply::Queued { ahead, holder }) => {
+                Ok(Acquired::Queued(Ticket::new(claim).with_ahead(ahead).with_holder(Some(holder))))
+            }
+            other => Err(self.failure(other, &claim.name)),
+        };
         match &result {
             Ok(Acquired::Queued(ticket)) => waiters.queued(ticket),
             _ => waiters.forget(claim.id),
@@ -118,15 +118,15 @@ impl Store for PostgresStore {
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        self.session.waiters.wait_for_grant(ticket.id).await
+        self.shared.waiters.wait_for_grant(ticket.id).await
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        renew::renew(&self.session, &self.guarantees, held).await
+        renew::renew(&self.shared, &self.guarantees, held).await
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        self.session.waiters.forget(held.id);
+        self.shared.waiters.forget(held.id);
         match self.batcher.submit(Request::release(held)).await {
             Ok(Reply::Released) => Ok(Released::Released),
             Ok(Reply::NotHeld) => Ok(Released::NotHeld),
@@ -146,11 +146,11 @@ impl Store for PostgresStore {
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        list::inspect(&self.session, query).await.map_err(|error| error.on_store(&self.location()))
+        list::inspect(&self.shared, query).await.map_err(|error| error.on_store(&self.location()))
     }
 
     async fn revalidation_needed(&self) {
-        self.session.revalidation_needed.notified().await;
+        self.shared.revalidation_needed.notified().await;
     }
 
     fn guarantees(&self) -> Guarantees {
@@ -158,11 +158,11 @@ impl Store for PostgresStore {
     }
 
     fn location(&self) -> Arc<str> {
-        self.session.connector.location()
+        self.shared.connector.location()
     }
 
     async fn diagnose(&self) -> Vec<Finding> {
-        diagnose::diagnose(&self.session.connector, &self.guarantees).await
+        diagnose::diagnose(&self.shared.connector, &self.guarantees).await
     }
 
     crate::store::former_names!(wait_for_grant, revalidation_needed);

@@ -6,39 +6,47 @@ use std::time::Duration;
 use tokio_postgres::types::Type;
 
 use super::rows::{by_item, malformed, micros, number};
-use super::session::Session;
+use super::shared::SharedState;
 use crate::store::check_ttl;
 use crate::types::{Guarantees, Held, Renewal, Result};
 
 /// One round trip, unless a claim is repeated: an `UPDATE` would answer only one of its items.
-pub(super) async fn renew(session: &Session, guarantees: &Guarantees, held: &[Held]) -> Vec<Result<Renewal>> {
+pub(super) async fn renew(
+    shared: &SharedState,
+    guarantees: &Guarantees,
+    held: &[Held],
+) -> Vec<Result<Renewal>> {
     let mut results = Vec::with_capacity(held.len());
     while results.len() < held.len() {
         let (rest, mut seen) = (&held[results.len()..], HashSet::new());
         let distinct = rest.iter().take_while(|held| seen.insert((&held.name, held.id))).count();
-        results.extend(renew_distinct(session, guarantees, &rest[..distinct]).await);
+        results.extend(renew_distinct(shared, guarantees, &rest[..distinct]).await);
     }
     results
 }
 
 /// An item with an invalid TTL fails on its own.
-async fn renew_distinct(session: &Session, guarantees: &Guarantees, held: &[Held]) -> Vec<Result<Renewal>> {
+async fn renew_distinct(
+    shared: &SharedState,
+    guarantees: &Guarantees,
+    held: &[Held],
+) -> Vec<Result<Renewal>> {
     let check = |held: &Held| held.extend.map_or(Ok(()), |ttl| check_ttl(guarantees, ttl));
     let valid: Vec<_> = held.iter().filter(|held| check(held).is_ok()).collect();
-    let mut leases = extend(session, &valid).await.map(Vec::into_iter);
+    let mut leases = extend(shared, &valid).await.map(Vec::into_iter);
     let mut next_result = |held| -> Result<Renewal> {
         check(held)?;
         let lease = leases.as_mut().map_err(|error| error.clone())?.next().flatten();
         Ok(lease.map_or(Renewal::Lost, Renewal::Renewed))
     };
-    let location = session.connector.location();
+    let location = shared.connector.location();
     held.iter()
         .map(|held| next_result(held).map_err(|error| error.on_store(&location).for_name(&held.name)))
         .collect()
 }
 
 /// Returns the lease of each lock that is still held.
-async fn extend(session: &Session, held: &[&Held]) -> Result<Vec<Option<Duration>>> {
+async fn extend(shared: &SharedState, held: &[&Held]) -> Result<Vec<Option<Duration>>> {
     if held.is_empty() {
         return Ok(Vec::new());
     }
@@ -52,7 +60,7 @@ async fn extend(session: &Session, held: &[&Held]) -> Result<Vec<Option<Duration
         (&tokens as _, Type::INT8_ARRAY),
         (&ttls as _, Type::INT8_ARRAY),
     ];
-    let rows = session.call("renew($1, $2, $3, $4)", &params).await?;
+    let rows = shared.call("renew($1, $2, $3, $4)", &params).await?;
     by_item(&rows, held.len(), |row| {
         number(row, "remaining")?.map(Duration::from_micros).ok_or_else(malformed)
     })

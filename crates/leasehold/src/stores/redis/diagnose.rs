@@ -7,9 +7,9 @@ use redis::{Cmd, Pipeline, Value};
 
 use super::connection::Connection;
 use super::error::Rejection;
+use super::guarantees::ServerInfo;
 use super::reply::{self, server_time};
 use super::sentinel::diagnose::check_sentinels;
-use super::server_info::ServerInfo;
 use super::store::RedisStore;
 use crate::clock;
 use crate::types::{Finding, Name, Persistence, Result, Severity};

@@ -16,6 +16,7 @@ mod error;
 mod failover;
 mod fence;
 mod format;
+mod guarantees;
 mod keys;
 mod limits;
 mod list;
@@ -30,7 +31,6 @@ mod reply;
 mod revoke;
 mod script;
 mod sentinel;
-mod server_info;
 mod shared;
 mod store;
 mod waiting;
@@ -67,7 +67,7 @@ impl RedisStore {
     /// Four, after connecting.
     pub async fn connect(config: RedisConfig, runtime: Handle) -> Result<Arc<Self>> {
         let mut store = Self::new(config, runtime, Arc::default());
-        store.guarantees = server_info::guarantees(&store.connector).await?;
+        store.guarantees = guarantees::of_server(&store.connector).await?;
         let store = Arc::new(store);
         refresh::install(&store);
         if store.context.sentinels().is_some() {

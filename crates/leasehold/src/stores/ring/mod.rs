@@ -5,6 +5,8 @@
 //! `docs/stores/ring.md` lists the guarantees and explains how to add and remove nodes while locks are held.
 
 mod ballots;
+mod diagnose;
+mod list;
 mod merge;
 mod migration;
 mod revoke;
@@ -19,7 +21,7 @@ use crate::clock::task::join_all;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Query,
-    Released, Renewal, Replication, Result, Revoked, Severity, Ticket, stable_hash,
+    Released, Renewal, Replication, Result, Revoked, Ticket, stable_hash,
 };
 use migration::{Legs, Migrations, Pair};
 
@@ -204,48 +206,6 @@ impl RingStore {
             }
         }
     }
-
-    async fn inspect_all(&self, query: &Query) -> Vec<Result<Page<LockView>>> {
-        join_all(self.nodes.iter().map(|node| node.store.inspect(query)).collect()).await
-    }
-
-    async fn listing(&self, query: &Query, limit: usize) -> Result<Page<LockView>> {
-        let mut pages = Vec::with_capacity(self.nodes.len());
-        for (at, page) in self.inspect_all(query).await.into_iter().enumerate() {
-            let mut page = page?;
-            page.items.retain(|view| self.lives_at(&view.name, at));
-            pages.push(page);
-        }
-        Ok(merge::pages(pages, limit))
-    }
-
-    async fn waits(&self, query: &Query) -> Result<Page<LockView>> {
-        let (mut items, mut failed) = (Vec::new(), None);
-        for (at, page) in self.inspect_all(query).await.into_iter().enumerate() {
-            match page {
-                Ok(page) => items.extend(page.items.into_iter().filter(|view| self.lives_at(&view.name, at))),
-                Err(error) => failed = Some(error),
-            }
-        }
-        // Skip unreachable nodes, so that deadlocks among the others are still detected.
-        match failed {
-            Some(error) if items.is_empty() => Err(error),
-            _ => {
-                LockView::sort_by_name(&mut items);
-                let mut items = merge::dedup(items);
-                for view in &mut items {
-                    if let (Placement::Migrating(from, to), Some(holder)) =
-                        (self.placement(&view.name), &mut view.holder)
-                    {
-                        // This view comes from the waiter's node only, whose token may be outdated.
-                        let pair = self.pair(from, to);
-                        migration::correct_token(&[pair.old, pair.new], &view.name, holder).await;
-                    }
-                }
-                Ok(Page { items, next: None })
-            }
-        }
-    }
 }
 
 /// The ring's URL: `ring:?node=URL&node=URL`.
@@ -384,14 +344,7 @@ impl Store for RingStore {
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        match query {
-            Query::One(name) => match self.placement(name) {
-                Placement::At(node) => self.nodes[node].store.inspect(query).await,
-                Placement::Migrating(from, to) => migration::view(self.pair(from, to), query).await,
-            },
-            Query::Prefix { limit, .. } => self.listing(query, (*limit).max(1)).await,
-            Query::Waits { .. } => self.waits(query).await,
-        }
+        self.inspect_query(query).await
     }
 
     async fn revalidation_needed(&self) {
@@ -407,24 +360,7 @@ impl Store for RingStore {
     }
 
     async fn diagnose(&self) -> Vec<Finding> {
-        let mut all = Vec::new();
-        if self.is_changing() {
-            all.push(Finding::new(
-                "ring",
-                Severity::Note,
-                format!("nodes are being added or removed: {}", self.location),
-                "migrating locks are taken on two nodes, which takes twice as long: switch to the final \
-                 configuration once every process uses this one",
-            ));
-        }
-        let found = join_all(self.nodes.iter().map(|node| node.store.diagnose()).collect()).await;
-        for (node, findings) in self.nodes.iter().zip(found) {
-            all.extend(findings.into_iter().map(|mut finding| {
-                finding.check = format!("{} at {}", finding.check, node.identity);
-                finding
-            }));
-        }
-        all
+        self.findings().await
     }
 
     crate::store::former_names!(wait_for_grant, renewal_group, revalidation_needed);

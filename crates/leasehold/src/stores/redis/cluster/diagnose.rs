@@ -7,8 +7,8 @@ use super::nodes::Node;
 use crate::clock;
 use crate::stores::redis::connection::subscription::PushSupport;
 use crate::stores::redis::error::Rejection;
+use crate::stores::redis::guarantees::ServerInfo;
 use crate::stores::redis::keys::{SLOTS, slot_tag};
-use crate::stores::redis::server_info::ServerInfo;
 use crate::stores::redis::{diagnose, reply};
 use crate::types::{Finding, Name, Result, Severity};
 

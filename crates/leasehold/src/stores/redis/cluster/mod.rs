@@ -18,8 +18,8 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 
 use super::acquire::Routing;
+use super::guarantees;
 use super::keys::{self, Keyspace};
-use super::server_info;
 use super::store::RedisStore;
 use crate::clock::task::{self, locked};
 use crate::clock::{self, Instant};
@@ -76,7 +76,7 @@ impl ClusterStore {
         let keyspace = Keyspace::new(config.prefix(), true);
         let nodes = Arc::new(Nodes::new(config, runtime));
         nodes.refresh().await?;
-        let guarantees = guarantees(&nodes).await?;
+        let guarantees = weakest_guarantees(&nodes).await?;
         nodes::spawn_map_refresh(&nodes);
         Ok(Arc::new(Self { nodes, keyspace, queued: Mutex::default(), location, timeout, guarantees }))
     }
@@ -205,12 +205,12 @@ impl ClusterStore {
 }
 
 /// The weakest guarantees of all masters.
-async fn guarantees(nodes: &Arc<Nodes>) -> Result<Guarantees> {
+async fn weakest_guarantees(nodes: &Arc<Nodes>) -> Result<Guarantees> {
     let masters = nodes.masters();
     let count = masters.len();
     let mut queries = Vec::new();
     for (node, _) in masters {
-        let query = async move { server_info::guarantees(&node.store.connector).await };
+        let query = async move { guarantees::of_server(&node.store.connector).await };
         queries.push(task::spawn_on(nodes.runtime(), query));
     }
     let (mut weakest, mut failure): (Option<Guarantees>, Option<Error>) = (None, None);

@@ -14,7 +14,7 @@ use crate::clock::{self, Instant};
 use crate::types::Result;
 
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct SharedState {
     pub(super) connector: Arc<Connector>,
     /// Where hand-offs to this store's waiters are announced.
     pub(super) channel: String,
@@ -26,7 +26,7 @@ pub(super) struct Session {
     checked_generation: AtomicU64,
 }
 
-impl Session {
+impl SharedState {
     pub(super) async fn open(connector: Arc<Connector>) -> Result<Self> {
         let connection = connector.connection(clock::now().plus(connector.config.connect_timeout)).await?;
         schema::ensure(&connection, &connector.config).await?;

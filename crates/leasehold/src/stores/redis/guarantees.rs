@@ -110,7 +110,7 @@ impl ServerInfo {
 }
 
 /// Determines the server's guarantees, and disables queueing if the user may not publish.
-pub(super) async fn guarantees(connector: &Arc<Connector>) -> Result<Guarantees> {
+pub(super) async fn of_server(connector: &Arc<Connector>) -> Result<Guarantees> {
     let info = ServerInfo::fetch(connector).await?;
     let mut guarantees = Guarantees::strict(info.server());
     guarantees.fencing = Fencing::TimeFloor;
