@@ -29,7 +29,7 @@
 //! lock.
 //!
 //! [`Semaphore`] admits a limited number of holders, [`RwLock`] many readers or one writer, and [`Election`]
-//! keeps one instance in the lead. All use the same [`Guard`].
+//! elects one instance as leader. All use the same [`Guard`].
 //!
 //! # Which store?
 //!

@@ -172,7 +172,7 @@ fn is_change(reported: &Holder, holder: &Holder) -> bool {
 /// Makes the locks visible to `ls` on stores that list them only after a renewal. A failure merely delays
 /// that.
 pub(crate) async fn register(locks: &Locks, guard: &GuardSet, ttl: Duration) {
-    if !locks.guarantees().lists_at_once {
+    if !locks.guarantees().lists_immediately {
         let _ = clock::timeout_at(clock::now().plus(REGISTER_TIMEOUT.min(ttl / 10)), guard.extend(ttl)).await;
     }
 }

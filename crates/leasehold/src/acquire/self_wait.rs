@@ -45,37 +45,37 @@ type Key = (Name, Mode, CallerId);
 
 /// The read and write guards of one `Locks`, by caller.
 #[derive(Debug, Default)]
-pub(crate) struct Holdings(Mutex<HashMap<Key, Weak<Holding>>>);
+pub(crate) struct CallerHolds(Mutex<HashMap<Key, Weak<CallerHold>>>);
 
 /// Shared by a caller's guards of one name and mode, and dropped with the last of them.
 #[derive(Debug)]
-pub(crate) struct Holding {
+pub(crate) struct CallerHold {
     key: Key,
-    holdings: Arc<Holdings>,
+    holds: Arc<CallerHolds>,
     _caller: Caller,
 }
 
-impl Holdings {
-    pub(crate) fn add(self: &Arc<Self>, name: &Name, mode: Mode, caller: Caller) -> Arc<Holding> {
+impl CallerHolds {
+    pub(crate) fn add(self: &Arc<Self>, name: &Name, mode: Mode, caller: Caller) -> Arc<CallerHold> {
         let key = (name.clone(), mode, caller.id());
         let mut table = locked(&self.0);
         table.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let holding = Arc::new(Holding { key: key.clone(), holdings: self.clone(), _caller: caller });
-            table.insert(key, Arc::downgrade(&holding));
-            holding
+            let hold = Arc::new(CallerHold { key: key.clone(), holds: self.clone(), _caller: caller });
+            table.insert(key, Arc::downgrade(&hold));
+            hold
         })
     }
 
-    pub(crate) fn find(&self, name: &Name, mode: Mode, caller: &Caller) -> Option<Weak<Holding>> {
+    pub(crate) fn find(&self, name: &Name, mode: Mode, caller: &Caller) -> Option<Weak<CallerHold>> {
         locked(&self.0).get(&(name.clone(), mode, caller.id())).cloned()
     }
 }
 
-impl Drop for Holding {
+impl Drop for CallerHold {
     fn drop(&mut self) {
-        let mut table = locked(&self.holdings.0);
-        // A new holding with the same key may already have replaced this one.
-        if table.get(&self.key).is_some_and(|holding| holding.strong_count() == 0) {
+        let mut table = locked(&self.holds.0);
+        // A new hold with the same key may already have replaced this one.
+        if table.get(&self.key).is_some_and(|hold| hold.strong_count() == 0) {
             table.remove(&self.key);
         }
     }
@@ -87,12 +87,12 @@ mod tests {
 
     #[test]
     fn entry_is_removed_with_the_last_guard() {
-        let (holdings, name) = (Arc::<Holdings>::default(), Name::new("a").unwrap());
+        let (holds, name) = (Arc::<CallerHolds>::default(), Name::new("a").unwrap());
         let caller = || Caller::Thread(std::thread::current().id());
-        let [first, second] = [(); 2].map(|()| holdings.add(&name, Mode::Shared, caller()));
+        let [first, second] = [(); 2].map(|()| holds.add(&name, Mode::Shared, caller()));
         drop(first);
-        assert!(holdings.find(&name, Mode::Shared, &caller()).is_some());
+        assert!(holds.find(&name, Mode::Shared, &caller()).is_some());
         drop(second);
-        assert!(locked(&holdings.0).is_empty());
+        assert!(locked(&holds.0).is_empty());
     }
 }

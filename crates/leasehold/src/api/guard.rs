@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::acquire::local_queue::LockRef;
-use crate::acquire::self_wait::Holding;
+use crate::acquire::self_wait::CallerHold;
 use crate::clock::task::shielded;
 use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;
@@ -53,16 +53,16 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Guard {
     lock: LockRef,
     /// For a read-write lock: records the caller while the guard lives.
-    _holding: Option<Arc<Holding>>,
+    _caller_hold: Option<Arc<CallerHold>>,
 }
 
 impl Guard {
     pub(crate) fn new(lock: LockRef) -> Self {
-        Self { lock, _holding: None }
+        Self { lock, _caller_hold: None }
     }
 
-    pub(super) fn with_holding(self, holding: Arc<Holding>) -> Self {
-        Self { lock: self.lock, _holding: Some(holding) }
+    pub(super) fn with_caller_hold(self, hold: Arc<CallerHold>) -> Self {
+        Self { lock: self.lock, _caller_hold: Some(hold) }
     }
 
     fn held_lock(&self) -> &Arc<HeldLock> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::acquire::local_queue::LocalQueues;
-use crate::acquire::self_wait::Holdings;
+use crate::acquire::self_wait::CallerHolds;
 use crate::api::election::Election;
 use crate::api::mutex::Mutex;
 use crate::api::rw_lock::RwLock;
@@ -43,7 +43,7 @@ use crate::types::{
 pub struct Locks {
     keeper: Arc<Keeper>,
     queues: Arc<LocalQueues>,
-    holdings: Arc<Holdings>,
+    holds: Arc<CallerHolds>,
 }
 
 impl Locks {
@@ -63,7 +63,7 @@ impl Locks {
         Ok(Self {
             keeper: keeper.attach(store, close_timeout)?,
             queues: Arc::default(),
-            holdings: Arc::default(),
+            holds: Arc::default(),
         })
     }
 
@@ -89,7 +89,7 @@ impl Locks {
 
     /// Returns a handle to the read-write lock `name`. No I/O; an invalid name is reported on first use.
     pub fn rw_lock(&self, name: impl AsRef<[u8]>) -> RwLock {
-        RwLock::new(self.mutex(name), self.holdings.clone())
+        RwLock::new(self.mutex(name), self.holds.clone())
     }
 
     /// Returns a handle to the election `name`. No I/O; an invalid name is reported on first use.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::acquire::self_wait::{Caller, Holdings};
+use crate::acquire::self_wait::{Caller, CallerHolds};
 use crate::api::guard::Guard;
 use crate::api::mutex::{Mutex, unless};
 use crate::api::options::{LockOptions, option_methods};
@@ -32,14 +32,14 @@ use crate::types::{Error, ErrorKind, Mode, Result};
 #[derive(Clone, Debug)]
 pub struct RwLock {
     pub(super) mutex: Mutex,
-    holdings: Arc<Holdings>,
+    holds: Arc<CallerHolds>,
     /// Whether callers are threads instead of tasks.
     is_blocking: bool,
 }
 
 impl RwLock {
-    pub(super) fn new(mutex: Mutex, holdings: Arc<Holdings>) -> Self {
-        Self { mutex, holdings, is_blocking: false }
+    pub(super) fn new(mutex: Mutex, holds: Arc<CallerHolds>) -> Self {
+        Self { mutex, holds, is_blocking: false }
     }
 
     pub(super) fn blocking(self) -> Self {
@@ -150,8 +150,8 @@ impl RwLock {
     }
 
     fn register(&self, guard: Guard, caller: Caller) -> Guard {
-        let holding = self.holdings.add(guard.name(), guard.mode(), caller);
-        guard.with_holding(holding)
+        let hold = self.holds.add(guard.name(), guard.mode(), caller);
+        guard.with_caller_hold(hold)
     }
 
     /// Resolves if `caller` holds the other side now, and still does after `deadlock_after`.
@@ -161,10 +161,9 @@ impl RwLock {
         } else {
             (Mode::Exclusive, "deadlock: the caller holds the write lock and waits for a read lock")
         };
-        if let Some(holding) = self.mutex.name().ok().and_then(|name| self.holdings.find(name, held, caller))
-        {
+        if let Some(hold) = self.mutex.name().ok().and_then(|name| self.holds.find(name, held, caller)) {
             self.mutex.clock().sleep(self.mutex.options.deadlock_after).await;
-            if holding.strong_count() > 0 {
+            if hold.strong_count() > 0 {
                 let error = self.mutex.error(ErrorKind::Deadlock, message.to_owned());
                 return error.advise("release it first; if the two are independent, give each its own owner");
             }

@@ -315,7 +315,7 @@ fn location_of<'a>(scheme: &str, nodes: impl Iterator<Item = &'a StoreUrl>) -> A
     feature = "sqlite"
 )))]
 fn not_built_in(scheme: &str) -> Error {
-    Error::new(ErrorKind::Unsupported, format!("this build was made without the {scheme}: store"))
+    Error::new(ErrorKind::Unsupported, format!("this build does not include the {scheme}: store"))
 }
 
 /// Parses `sqlite:PATH`, `sqlite://PATH` (absolute) or `sqlite:` (the default). Returns the absolute path,

@@ -312,7 +312,7 @@ impl Worker {
     /// Retries a release until the store replies or the lease has expired anyway.
     async fn release(self: Arc<Self>, PendingRelease { held, until, keys }: PendingRelease) {
         let _outstanding = OutstandingRelease(&self);
-        let mut back_off = Duration::from_millis(20);
+        let mut backoff = Duration::from_millis(20);
         loop {
             match self.store.release(&held).await {
                 Ok(reply) => {
@@ -321,13 +321,13 @@ impl Worker {
                 }
                 Err(error) => Observer::release_failed(&held, &error),
             }
-            let again = self.clock.now().plus(back_off);
+            let again = self.clock.now().plus(backoff);
             if again >= until {
                 self.observer.released_in_background(&held, keys.as_deref(), None);
                 break;
             }
             let _ = self.clock.timeout_at(again, self.retry_releases.notified()).await;
-            back_off = (back_off * 2).min(Duration::from_secs(1));
+            backoff = (backoff * 2).min(Duration::from_secs(1));
         }
     }
 }
@@ -347,7 +347,7 @@ impl RenewalInFlight {
             let reply = replies
                 .next()
                 .unwrap_or_else(|| Err(Error::new(ErrorKind::Unknown, "the store did not reply")));
-            // A release that overtakes the renewal on another connection is no loss.
+            // A release that overtakes the renewal on another connection is not a loss.
             if !(matches!(reply, Ok(Renewal::Lost)) && permit.is_stopped()) {
                 self.worker.finish_renewal(permit, self.sent, &reply, now);
             }

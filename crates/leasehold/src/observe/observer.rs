@@ -18,11 +18,11 @@ use crate::types::{ClaimId, Error, Escaped, FencingToken, Held, Name, Released, 
 const MAX_LABEL_BYTES: usize = 128;
 
 /// Maps a lock's name to its label.
-type Choose = dyn Fn(&Name) -> Option<String> + Send + Sync;
+type LabelFn = dyn Fn(&Name) -> Option<String> + Send + Sync;
 
 /// The user's label function, and the labels that it has returned.
 struct Labels {
-    choose: Box<Choose>,
+    choose: Box<LabelFn>,
     limit: usize,
     known: Mutex<HashMap<String, Arc<Keys>>>,
     /// A panic in `choose` is logged once.

@@ -307,9 +307,9 @@ impl Lease {
             }
             Outcome::Failed => {
                 self.is_unsure = true;
-                let back_off = (interval / 8).max(Duration::from_millis(5)) * 2_u32.pow(self.failures.min(3));
+                let backoff = (interval / 8).max(Duration::from_millis(5)) * 2_u32.pow(self.failures.min(3));
                 self.failures = self.failures.saturating_add(1);
-                Next::At(now.boot.plus(back_off.min(Duration::from_secs(1))))
+                Next::At(now.boot.plus(backoff.min(Duration::from_secs(1))))
             }
         }
     }

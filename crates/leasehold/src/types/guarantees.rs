@@ -95,7 +95,7 @@ pub struct Guarantees {
     pub knows_waiters: bool,
     /// Whether a lock is listed as soon as it is granted. If not, it appears at its first renewal, about a
     /// second later.
-    pub lists_at_once: bool,
+    pub lists_immediately: bool,
     /// The server's name and version, for display.
     pub server: Arc<str>,
 }
@@ -117,7 +117,7 @@ impl Guarantees {
             lost_at_failover: false,
             takes_ballots: true,
             knows_waiters: true,
-            lists_at_once: true,
+            lists_immediately: true,
             server: server.into(),
         }
     }

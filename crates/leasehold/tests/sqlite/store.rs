@@ -448,13 +448,13 @@ fn old_tokens_and_tombstones_are_forgotten_and_held_ones_are_not() {
 }
 
 /// Exceeds the budget after which a tokio task must yield, which it cannot do while blocking.
-const MORE_THAN_A_BUDGET: usize = 200;
+const ABOVE_COOP_BUDGET: usize = 200;
 
 #[tokio::test]
 async fn opening_in_a_task_outlasts_its_budget() {
     let (_directory, path) = temp_path();
     let opened = tokio::spawn(async move {
-        for nth in 0..MORE_THAN_A_BUDGET {
+        for nth in 0..ABOVE_COOP_BUDGET {
             SqliteStore::open(&path, &Options::default()).unwrap_or_else(|error| panic!("{nth}: {error}"));
         }
     });
@@ -467,7 +467,7 @@ async fn blocking_api_in_a_task_outlasts_its_budget() {
     let used = tokio::spawn(async move {
         let locks = leasehold::blocking::connect(&format!("sqlite:{}", path.display())).unwrap();
         let mutex = locks.mutex("a").label("budget");
-        for nth in 0..MORE_THAN_A_BUDGET {
+        for nth in 0..ABOVE_COOP_BUDGET {
             let guard = mutex.try_lock().unwrap_or_else(|error| panic!("{nth}: {error}"));
             assert_eq!(guard.unwrap().unlock().unwrap(), Released::Released, "{nth}");
         }

@@ -16,7 +16,7 @@ const LOG_TARGET: &str = "leasehold::blocking";
 /// How long a call may block async code before a warning is logged.
 const WARN_AFTER: Duration = Duration::from_secs(1);
 /// Exceeds the cooperative budget of any tokio task: the number of operations before it must yield.
-const MORE_THAN_A_BUDGET: u32 = 1_000;
+const ABOVE_COOP_BUDGET: u32 = 1_000;
 
 /// Blocks the thread until `work` is done. Ignores tokio's cooperative budget, because a task that has spent
 /// it makes no progress until it yields, and this call cannot yield.
@@ -42,5 +42,5 @@ pub(super) fn block_on<F: Future>(work: F) -> F::Output {
 /// block (`spawn_blocking`, `block_in_place`) has none.
 fn is_in_task() -> bool {
     let (free, mut context) = (Semaphore::new(1), Context::from_waker(Waker::noop()));
-    (0..MORE_THAN_A_BUDGET).any(|_| pin!(free.acquire()).poll(&mut context).is_pending())
+    (0..ABOVE_COOP_BUDGET).any(|_| pin!(free.acquire()).poll(&mut context).is_pending())
 }

@@ -25,7 +25,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 const CONTENDED_AFTER: u32 = 3;
 const MAX_CONFLICTS: u32 = 64;
 /// The additional random back-off for each conflict after the first.
-const CONFLICT_BACK_OFF: Duration = Duration::from_millis(1);
+const CONFLICT_BACKOFF: Duration = Duration::from_millis(1);
 
 /// A lock's snapshot, lent to one operation at a time.
 #[derive(Debug)]
@@ -207,7 +207,7 @@ impl Editor<'_> {
             return Err(Error::new(ErrorKind::Unavailable, "the lock's holders kept changing"));
         }
         if self.conflicts > 0 {
-            clock::sleep(clock::jitter(CONFLICT_BACK_OFF * self.conflicts)).await;
+            clock::sleep(clock::jitter(CONFLICT_BACKOFF * self.conflicts)).await;
         }
         self.conflicts += 1;
         self.refresh().await

@@ -12,7 +12,7 @@ use super::editor::SnapshotCache;
 use super::keys::Keyspace;
 use super::leases::SessionRef;
 use super::snapshot::Snapshot;
-use super::waiting::{MAX_BACK_OFF, MIN_BACK_OFF, Waiting};
+use super::waiting::{MAX_BACKOFF, MIN_BACKOFF, Waiting};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Held, Name, Result};
@@ -198,7 +198,7 @@ impl Group {
     }
 
     async fn watch(self: Arc<Self>, client: Arc<Client>, waiting: Arc<Waiting>) {
-        let (mut index, mut max_wait, mut back_off) = (0, Duration::MAX, MIN_BACK_OFF);
+        let (mut index, mut max_wait, mut backoff) = (0, Duration::MAX, MIN_BACKOFF);
         while self.keep_watching() {
             let changed = tokio::select! {
                 changed = waiting.prefix_changed(&self.cache.key, index, max_wait) => changed,
@@ -207,13 +207,13 @@ impl Group {
             let checked = async { Result::<_>::Ok((changed?, self.check(&client).await?)) }.await;
             locked(&self.waiters).is_watch_failing = checked.is_err();
             match checked {
-                Ok((new_index, wait)) => (index, max_wait, back_off) = (new_index, wait, MIN_BACK_OFF),
+                Ok((new_index, wait)) => (index, max_wait, backoff) = (new_index, wait, MIN_BACKOFF),
                 Err(error) => {
                     tracing::debug!(key = self.cache.key, %error, "could not watch a queue in Consul");
                     // During an outage, each waiter applies its own retry policy.
-                    self.wake_if(|_| back_off > 2 * MIN_BACK_OFF);
-                    clock::sleep(back_off + clock::jitter(back_off)).await;
-                    (index, back_off) = (0, (back_off * 2).min(MAX_BACK_OFF));
+                    self.wake_if(|_| backoff > 2 * MIN_BACKOFF);
+                    clock::sleep(backoff + clock::jitter(backoff)).await;
+                    (index, backoff) = (0, (backoff * 2).min(MAX_BACKOFF));
                 }
             }
         }

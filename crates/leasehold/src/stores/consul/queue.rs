@@ -73,7 +73,7 @@ impl ConsulStore {
         })
     }
 
-    /// Removes the claim from the queue, also if an earlier try failed.
+    /// Removes the claim from the queue, even if an earlier try failed.
     pub(super) async fn leave_queue(&self, group: &Group, claim: ClaimId) -> Result<()> {
         group.retire(claim);
         for place in group.retired(|place| place.claim == claim) {

@@ -34,7 +34,7 @@ const NO_CHANGE_PAUSE: Duration = Duration::from_millis(100);
 /// When to wake the next waiter if the previous one has neither taken the lock nor reported back.
 const WAKE_NEXT_AFTER: Duration = Duration::from_secs(1);
 /// The additional back-off for each lost race.
-const RACE_BACK_OFF: Duration = Duration::from_millis(2);
+const RACE_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_LOST_RACES: u32 = 8;
 /// The retry interval during a lock-delay whose start is unknown.
 const LOCK_DELAY_RETRY: Duration = Duration::from_secs(1);
@@ -45,8 +45,8 @@ const MAX_DOUBLINGS: u32 = 3;
 const WAITER_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this many consecutive errors, all waiters are woken instead of one.
 const OUTAGE_ERRORS: u32 = 4;
-pub(super) const MIN_BACK_OFF: Duration = Duration::from_millis(100);
-pub(super) const MAX_BACK_OFF: Duration = Duration::from_secs(2);
+pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(100);
+pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// All waiters of one store.
 #[derive(Debug)]
@@ -230,7 +230,7 @@ impl Waiting {
     /// How long this process waits before trying a lock that has just become free.
     fn race_back_off(&self, name: &Name) -> Duration {
         let lost_races = locked(&self.watches).get(name).map_or(0, |watch| watch.lost_races);
-        if lost_races == 0 { Duration::ZERO } else { clock::jitter(RACE_BACK_OFF * lost_races) }
+        if lost_races == 0 { Duration::ZERO } else { clock::jitter(RACE_BACKOFF * lost_races) }
     }
 }
 
@@ -344,7 +344,7 @@ impl Watcher {
         // During a lock-delay, only the timer wakes waiters.
         let (mut wake_at, mut is_delayed, mut has_woken) = (Instant::FAR, false, false);
         let mut doublings = 0;
-        let (mut back_off, mut errors) = (MIN_BACK_OFF, 0);
+        let (mut backoff, mut errors) = (MIN_BACKOFF, 0);
         let mut index = self.seen;
         let mut reading = self.read(index, Duration::ZERO);
         loop {
@@ -361,7 +361,7 @@ impl Watcher {
                         }
                         // An index that goes backwards has been reset, so start over.
                         index = if new_index < index { 0 } else { new_index };
-                        (back_off, errors) = (MIN_BACK_OFF, 0);
+                        (backoff, errors) = (MIN_BACKOFF, 0);
                         // A woken waiter may have taken and released the lock between two reads that show it
                         // free.
                         let has_changed = seen != previous || std::mem::take(&mut has_woken);
@@ -377,8 +377,8 @@ impl Watcher {
                         } else {
                             self.waiting.wake_next(&self.name);
                         }
-                        reading = self.read(0, back_off.saturating_add(clock::jitter(back_off)));
-                        back_off = (back_off * 2).min(MAX_BACK_OFF);
+                        reading = self.read(0, backoff.saturating_add(clock::jitter(backoff)));
+                        backoff = (backoff * 2).min(MAX_BACKOFF);
                     }
                 },
                 () = clock::sleep_until(wake_at) => {

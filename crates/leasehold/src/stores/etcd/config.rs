@@ -95,7 +95,7 @@ impl EtcdConfig {
             retention: RETENTION,
         };
         FORM.parameters(query, |key, value| config.take_parameter(key, value))?;
-        config.validate()
+        config.check()
     }
 
     /// Sets how long expired claims are tracked, for tests.
@@ -122,7 +122,7 @@ impl EtcdConfig {
         Ok(())
     }
 
-    fn validate(self) -> Result<Self> {
+    fn check(self) -> Result<Self> {
         if self.prefix.as_bytes().starts_with(RESERVED_PREFIX) {
             return Err(
                 FORM.bad("the prefix begins with leasehold:, which is reserved for Leasehold's own keys")

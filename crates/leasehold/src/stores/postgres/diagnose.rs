@@ -1,4 +1,4 @@
-//! Health and configuration checks for `leasehold doctor`. They only read, and need no special rights.
+//! Health and configuration checks for `leasehold doctor`. They only read, and need no special privileges.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +61,7 @@ fn check_server(row: &Row) -> Result<Vec<Finding>> {
             column(row, "synchronous_standbys")?,
             column(row, "has_synchronous")?,
         ),
-        rights(column(row, "has_schema")?, column(row, "missing_rights")?),
+        privileges(column(row, "has_schema")?, column(row, "missing_rights")?),
         old_snapshots(row)?,
         autovacuum(column(row, "autovacuum")?),
     ])
@@ -134,7 +134,7 @@ fn standbys(connected: i64, synchronous_names: &str, has_synchronous: Option<boo
     Finding::new("standbys", severity, found, meaning)
 }
 
-fn rights(has_schema: bool, missing: Option<&str>) -> Finding {
+fn privileges(has_schema: bool, missing: Option<&str>) -> Finding {
     if !has_schema {
         let meaning = "its locks are lost; the next request creates it again if the role may";
         return Finding::new("rights", Severity::Warning, "the schema was dropped", meaning);
@@ -144,7 +144,7 @@ fn rights(has_schema: bool, missing: Option<&str>) -> Finding {
         return Finding::new("rights", Severity::Good, found, "locks can be acquired and released");
     };
     let meaning = format!("requests fail until an administrator runs: {grants}");
-    Finding::new("rights", Severity::Failure, "the role lacks rights in the schema", meaning)
+    Finding::new("rights", Severity::Failure, "the role lacks privileges in the schema", meaning)
 }
 
 fn old_snapshots(row: &Row) -> Result<Finding> {

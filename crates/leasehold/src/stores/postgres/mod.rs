@@ -1,4 +1,4 @@
-//! The store over PostgreSQL.
+//! The PostgreSQL store.
 //!
 //! The rules of the lock are functions in a schema of their own, which is created on first use or with
 //! [`schema_sql`]. Each request is one statement, so no transaction ever waits for a client.
@@ -62,7 +62,7 @@ impl PostgresStore {
     /// Connects to the primary, and creates or upgrades the schema. All I/O runs on `runtime`.
     ///
     /// # Errors
-    /// `Unavailable` if no primary can be reached. `Rejected` if the login fails, a right is missing, or the
+    /// `Unavailable` if no primary can be reached. `Rejected` if the login fails, a privilege is missing, or the
     /// schema is from a newer release.
     pub async fn connect(config: PostgresConfig, runtime: Handle) -> Result<Arc<Self>> {
         let connector = Connector::new(config, runtime)?;

@@ -27,7 +27,7 @@ pub(super) fn weakest(nodes: &[Guarantees]) -> Guarantees {
     all.most_ttl = nodes.iter().map(|node| node.most_ttl).min().unwrap_or(all.most_ttl);
     all.may_evict = nodes.iter().any(|node| node.may_evict);
     all.lost_at_failover = nodes.iter().any(|node| node.lost_at_failover);
-    all.lists_at_once = nodes.iter().all(|node| node.lists_at_once);
+    all.lists_immediately = nodes.iter().all(|node| node.lists_immediately);
     all.slack_ttls = nodes.iter().map(|node| node.slack_ttls).max().unwrap_or_default();
     all
 }

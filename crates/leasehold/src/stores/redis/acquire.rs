@@ -173,7 +173,7 @@ impl RedisStore {
         let Request { claim, keys, ttl_ms, .. } = *request;
         let capacity = 2 * keys.max_len() + claim.record.len() + 256;
         let mut job = Job::new(Operation::Acquire, keys.is_plain(), self.keyspace.slot_of(keys), capacity);
-        job.joins = attempt.is_some_and(|attempt| attempt.is_crowded);
+        job.joins = attempt.is_some_and(|attempt| attempt.is_contended);
         job.push(|out| keys.write_lock(out));
         job.push(|out| keys.write_fence(out));
         job.push(|out| out.write_all(&value_prefix(claim.id)));

@@ -120,7 +120,7 @@ pub(super) async fn of_server(connector: &Arc<Connector>) -> Result<Guarantees> 
     guarantees.least_ttl = MIN_TTL;
     guarantees.most_ttl = MAX_TTL;
     guarantees.all_modes = true;
-    guarantees.lists_at_once = false;
+    guarantees.lists_immediately = false;
     guarantees.may_evict = info.may_evict();
     guarantees.lost_at_failover =
         connector.context.sentinels().is_some() || info.is_replica() || info.replicas() != Some(0);

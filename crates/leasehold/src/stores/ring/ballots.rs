@@ -86,7 +86,7 @@ impl Proposer {
     }
 
     /// Sleeps for a random time that doubles with each earlier defeat. The first defeat costs no time.
-    pub(super) async fn back_off(&self, earlier_defeats: u32) {
+    pub(super) async fn backoff(&self, earlier_defeats: u32) {
         if earlier_defeats > 0 {
             let unit = locked(&self.estimate).round_trip.max(Duration::from_millis(1));
             clock::sleep(clock::jitter((unit * 2_u32.saturating_pow(earlier_defeats)).min(MAX_BACKOFF)))

@@ -23,7 +23,7 @@ pub(super) fn weakest(server: std::sync::Arc<str>, nodes: impl Iterator<Item = G
         weakest.lost_at_failover |= node.lost_at_failover;
         weakest.takes_ballots &= node.takes_ballots;
         weakest.knows_waiters &= node.knows_waiters;
-        weakest.lists_at_once &= node.lists_at_once;
+        weakest.lists_immediately &= node.lists_immediately;
         weakest.slack_ttls = weakest.slack_ttls.max(node.slack_ttls);
     }
     weakest.server = server;

@@ -276,7 +276,7 @@ impl Migrations {
                 Round::Decided(reply) => return Ok(reply),
                 Round::Split(tokens) => tokens,
             };
-            proposer.back_off(defeats).await;
+            proposer.backoff(defeats).await;
             let reason = match proposer.refresh([pair.old, pair.new], &claim.name).await {
                 Ok(true) => continue,
                 Ok(false) => clock_skew_error(pair, claim, tokens),

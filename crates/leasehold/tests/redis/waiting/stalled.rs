@@ -50,7 +50,7 @@ fn late_release_of_an_orphan_cannot_match_the_next_grant() {
 }
 
 #[test]
-fn hand_off_that_is_collected_without_queueing_is_no_orphan() {
+fn hand_off_that_is_collected_without_queueing_is_not_an_orphan() {
     let (server, store) = fresh();
     block_on(async {
         let (holder, mine) = (hold(&store, &claim("a")).await, claim("a").with_queue(true));

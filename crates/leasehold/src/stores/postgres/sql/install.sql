@@ -7,7 +7,7 @@ DECLARE
   callers_path text := current_setting('search_path');
 BEGIN
 PERFORM pg_advisory_xact_lock(hashtext('leasehold'), hashtext('{schema}'));
--- CREATE SCHEMA IF NOT EXISTS needs the right to create schemas even if this one exists.
+-- CREATE SCHEMA IF NOT EXISTS needs the privilege to create schemas even if this one exists.
 IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = '{schema}') THEN
   CREATE SCHEMA "{schema}";
 END IF;

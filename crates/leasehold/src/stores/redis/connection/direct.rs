@@ -178,7 +178,7 @@ impl<'a> Borrowed<'a> {
     /// Returns the reply, or `None` at the deadline.
     pub(super) async fn call(mut self, command: &Cmd, deadline: Instant) -> Option<RedisResult<Value>> {
         let reply = self.socket.call(command, deadline).await;
-        if matches!(reply, Some(Ok(_))) && !self.socket.is_neglected() {
+        if matches!(reply, Some(Ok(_))) && !self.socket.is_runtime_blocked() {
             self.loan.1 = Some(self.socket);
         }
         reply

@@ -63,7 +63,7 @@ impl Socket {
     }
 
     /// Whether the callers' runtime seems blocked, so that the command connection would be faster.
-    pub(super) fn is_neglected(&self) -> bool {
+    pub(super) fn is_runtime_blocked(&self) -> bool {
         self.missed_events >= MAX_MISSED_EVENTS
     }
 

@@ -29,9 +29,9 @@ pub(super) const HANDED_OFF: u64 = 1 << 63;
 /// Ends every channel name. It shows the scripts that this process knows the queue's sorted set.
 const CHANNEL_VERSION: &str = ":2";
 /// Submissions within this time share an attempt number.
-const ATTEMPT_GRAIN: Duration = Duration::from_millis(1);
+const ATTEMPT_RESOLUTION: Duration = Duration::from_millis(1);
 /// With more local waiters than this for a lock, the next claim is expected to queue.
-const CROWD: usize = 10;
+const CONTENDED_WAITERS: usize = 10;
 
 /// All waiters of one store.
 #[derive(Debug)]
@@ -100,7 +100,7 @@ pub(crate) struct Attempt {
     /// When it joined the queue, or 0 if unknown.
     pub(super) since: u64,
     /// Whether so many local claims wait for the lock that this one is expected to queue.
-    pub(super) is_crowded: bool,
+    pub(super) is_contended: bool,
 }
 
 impl WaiterTable {
@@ -160,14 +160,14 @@ impl WaiterTable {
     pub(super) fn register(&self, claim: &Claim, resubmitted: bool) -> Result<Attempt> {
         let sent = clock::read();
         let mut table = self.table();
-        let (number, sent) = table.attempt(sent, ATTEMPT_GRAIN);
+        let (number, sent) = table.attempt(sent, ATTEMPT_RESOLUTION);
         table.check_usable(claim.id)?;
         // Future messages are no longer duplicates. One may be in flight, so the claim counts as resubmitted.
         let resubmitted = table.granted_by_reply.remove(&claim.id).is_some() || resubmitted;
         let queue =
             table.queues.entry(claim.name.clone()).or_insert_with(|| Queue::new(claim.ttl, sent.boot));
         queue.claims.insert(claim.id);
-        let is_crowded = queue.claims.len() > CROWD;
+        let is_contended = queue.claims.len() > CONTENDED_WAITERS;
         queue.ttl = queue.ttl.min(claim.ttl);
         // A shorter TTL shortens the liveness window of the whole process.
         queue.due = queue.due.min(sent.boot.plus(refresh_interval(queue.ttl)));
@@ -184,7 +184,7 @@ impl WaiterTable {
         if !matches!(waiter.event, Some(Event::Granted(..))) {
             waiter.event = None;
         }
-        Ok(Attempt { number, window, resubmitted, since: waiter.since, is_crowded })
+        Ok(Attempt { number, window, resubmitted, since: waiter.since, is_contended })
     }
 
     /// Records that a submitted claim is queued.
@@ -450,11 +450,11 @@ impl Table {
         self.listener.is_some_and(|(listener, _)| listener == session)
     }
 
-    /// The attempt for a request sent at `sent`. Requests within `grain` share one, so that batched claims
+    /// The attempt for a request sent at `sent`. Requests within `resolution` share one, so that batched claims
     /// have equal arguments. Counting their leases from slightly earlier is safe.
-    fn attempt(&mut self, sent: Now, grain: Duration) -> (u64, Now) {
+    fn attempt(&mut self, sent: Now, resolution: Duration) -> (u64, Now) {
         match self.attempt {
-            Some((number, began)) if sent.boot.since(began.boot) < grain => (number, began),
+            Some((number, began)) if sent.boot.since(began.boot) < resolution => (number, began),
             latest => *self.attempt.insert((latest.map_or(1, |(number, _)| number + 1), sent)),
         }
     }

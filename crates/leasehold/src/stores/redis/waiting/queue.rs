@@ -14,7 +14,7 @@ const STAGGER: Duration = Duration::from_millis(100);
 /// Caps the stagger, plus up to as much jitter, because all waiters ahead may be dead.
 const MAX_STAGGER: Duration = Duration::from_millis(400);
 /// How late the server may expire a key.
-const EXPIRY_GRAIN: Duration = Duration::from_millis(1);
+const EXPIRY_RESOLUTION: Duration = Duration::from_millis(1);
 /// The shortest wait for a reader or permit holder to expire, since thousands may expire one after another.
 const MIN_MEMBER_WAIT: Duration = Duration::from_millis(40);
 /// The first waiter's backoff when no message will come: the lock is free, or held by another library.
@@ -98,7 +98,7 @@ impl Queue {
         if is_foreign && ahead == 0 {
             let wait = self.foreign_wait;
             self.foreign_wait = (wait * 2).min(MAX_FOREIGN_WAIT);
-            let expires = state.left.map_or(Duration::MAX, |left| left + EXPIRY_GRAIN);
+            let expires = state.left.map_or(Duration::MAX, |left| left + EXPIRY_RESOLUTION);
             return now.plus((wait / 2 + clock::jitter(wait / 2)).min(expires));
         }
         self.foreign_wait = MIN_FOREIGN_WAIT;
@@ -112,6 +112,6 @@ impl Queue {
             return now.plus(later);
         };
         let min = if holder.mode.is_exclusive() { Duration::ZERO } else { MIN_MEMBER_WAIT };
-        state.left.map_or(Instant::FAR, |left| now.plus(left.max(min) + EXPIRY_GRAIN + later))
+        state.left.map_or(Instant::FAR, |left| now.plus(left.max(min) + EXPIRY_RESOLUTION + later))
     }
 }

@@ -54,7 +54,7 @@ fn returning_waiter_ignores_a_grant_that_was_released_as_an_orphan() {
     let waiting = WaiterTable::new("push");
     let claim = registered_claim(&waiting);
     let grant = Grant { token: crate::types::FencingToken::new(7), ttl: claim.ttl, session: 1 };
-    let sent = Now { boot: clock::now().minus(ATTEMPT_GRAIN), ..clock::read() };
+    let sent = Now { boot: clock::now().minus(ATTEMPT_RESOLUTION), ..clock::read() };
     waiting.table().waiters.get_mut(&claim.id).unwrap().dormant = true;
     waiting.orphaned(&claim.name, claim.id);
     // Another waiter's refresh still saw the grant. Its reply comes before or after the caller returns.
