@@ -50,6 +50,19 @@ pub enum Persistence {
     Unknown,
 }
 
+impl Persistence {
+    /// Larger is safer. Unknown persistence is no worse than none, but may be worse than anything else.
+    fn rank(self) -> u8 {
+        match self {
+            Self::None => 0,
+            Self::Unknown => 1,
+            Self::Snapshot => 2,
+            Self::Log => 3,
+            Self::Durable => 4,
+        }
+    }
+}
+
 /// A store's guarantees, derived from the configuration of the connected server.
 ///
 /// ```
@@ -119,6 +132,27 @@ impl Guarantees {
             knows_waiters: true,
             lists_immediately: true,
             server: server.into(),
+        }
+    }
+
+    /// The guarantees that both give. It keeps the description of the server in `self`.
+    pub(crate) fn weaker(self, other: &Self) -> Self {
+        Self {
+            fencing: self.fencing.min(other.fencing),
+            persistence: std::cmp::min_by_key(self.persistence, other.persistence, |it| it.rank()),
+            fifo: self.fifo && other.fifo,
+            all_modes: self.all_modes && other.all_modes,
+            frees_at_process_death: self.frees_at_process_death && other.frees_at_process_death,
+            slack: self.slack.max(other.slack),
+            slack_ttls: self.slack_ttls.max(other.slack_ttls),
+            least_ttl: self.least_ttl.max(other.least_ttl),
+            most_ttl: self.most_ttl.min(other.most_ttl),
+            may_evict: self.may_evict || other.may_evict,
+            lost_at_failover: self.lost_at_failover || other.lost_at_failover,
+            takes_ballots: self.takes_ballots && other.takes_ballots,
+            knows_waiters: self.knows_waiters && other.knows_waiters,
+            lists_immediately: self.lists_immediately && other.lists_immediately,
+            server: self.server,
         }
     }
 

@@ -12,39 +12,26 @@ const MIN_TTL: Duration = Duration::from_millis(200);
 
 /// Combines the guarantees of the nodes.
 pub(super) fn weakest(nodes: &[Guarantees]) -> Guarantees {
-    let mut all = Guarantees::strict(describe(nodes));
-    all.fencing = nodes.iter().map(|node| node.fencing).min().unwrap_or(Fencing::Process);
-    all.persistence = nodes
-        .iter()
-        .map(|node| node.persistence)
-        .min_by_key(|kept| rank(*kept))
-        .unwrap_or(Persistence::Unknown);
-    all.fifo = false;
-    all.all_modes = false;
-    all.frees_at_process_death = !nodes.is_empty() && nodes.iter().all(|node| node.frees_at_process_death);
-    all.slack = nodes.iter().map(|node| node.slack).max().unwrap_or_default() + drift(TYPICAL_TTL);
-    all.least_ttl = nodes.iter().map(|node| node.least_ttl).max().unwrap_or_default().max(MIN_TTL);
-    all.most_ttl = nodes.iter().map(|node| node.most_ttl).min().unwrap_or(all.most_ttl);
-    all.may_evict = nodes.iter().any(|node| node.may_evict);
-    all.lost_at_failover = nodes.iter().any(|node| node.lost_at_failover);
-    all.lists_immediately = nodes.iter().all(|node| node.lists_immediately);
-    all.slack_ttls = nodes.iter().map(|node| node.slack_ttls).max().unwrap_or_default();
-    all
+    let all = nodes.iter().cloned().reduce(|all, node| all.weaker(&node)).unwrap_or_else(|| Guarantees {
+        fencing: Fencing::Process,
+        persistence: Persistence::Unknown,
+        ..Guarantees::strict("")
+    });
+    Guarantees {
+        fifo: false,
+        all_modes: false,
+        slack: all.slack + drift(TYPICAL_TTL),
+        least_ttl: all.least_ttl.max(MIN_TTL),
+        takes_ballots: true,
+        knows_waiters: true,
+        server: describe(nodes).into(),
+        ..all
+    }
 }
 
 /// Rejects readers and permits.
 pub(super) fn require_exclusive(claim: &Claim) -> Result<()> {
     if claim.mode.is_exclusive() { Ok(()) } else { Err(Error::only_exclusive()) }
-}
-
-const fn rank(persistence: Persistence) -> u8 {
-    match persistence {
-        Persistence::Unknown => 0,
-        Persistence::None => 1,
-        Persistence::Snapshot => 2,
-        Persistence::Log => 3,
-        Persistence::Durable => 4,
-    }
 }
 
 fn describe(nodes: &[Guarantees]) -> String {

@@ -2,43 +2,12 @@
 
 use std::collections::HashMap;
 
-use crate::types::{Guarantees, Holder, LockView, Page, Persistence};
+use crate::types::{Guarantees, Holder, LockView, Page};
 
 /// The guarantees that hold on every node. `nodes` must not be empty.
 pub(super) fn weakest(server: std::sync::Arc<str>, nodes: impl Iterator<Item = Guarantees>) -> Guarantees {
-    let mut all = nodes;
-    let mut weakest = all.next().unwrap_or_else(|| Guarantees::strict(server.clone()));
-    for node in all {
-        weakest.fencing = weakest.fencing.min(node.fencing);
-        if rank(node.persistence) < rank(weakest.persistence) {
-            weakest.persistence = node.persistence;
-        }
-        weakest.fifo &= node.fifo;
-        weakest.all_modes &= node.all_modes;
-        weakest.frees_at_process_death &= node.frees_at_process_death;
-        weakest.slack = weakest.slack.max(node.slack);
-        weakest.least_ttl = weakest.least_ttl.max(node.least_ttl);
-        weakest.most_ttl = weakest.most_ttl.min(node.most_ttl);
-        weakest.may_evict |= node.may_evict;
-        weakest.lost_at_failover |= node.lost_at_failover;
-        weakest.takes_ballots &= node.takes_ballots;
-        weakest.knows_waiters &= node.knows_waiters;
-        weakest.lists_immediately &= node.lists_immediately;
-        weakest.slack_ttls = weakest.slack_ttls.max(node.slack_ttls);
-    }
-    weakest.server = server;
-    weakest
-}
-
-/// Unknown persistence is no worse than none, but may be worse than anything else.
-fn rank(persistence: Persistence) -> u8 {
-    match persistence {
-        Persistence::None => 0,
-        Persistence::Unknown => 1,
-        Persistence::Snapshot => 2,
-        Persistence::Log => 3,
-        Persistence::Durable => 4,
-    }
+    let weakest = nodes.reduce(|weakest, node| weakest.weaker(&node));
+    Guarantees { server, ..weakest.unwrap_or_else(|| Guarantees::strict("")) }
 }
 
 /// Merges the nodes' sorted pages for one query into at most `limit` items. A page says nothing about names
@@ -110,6 +79,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::types::Persistence;
     use crate::types::{Fencing, Name};
 
     fn page(names: &[&str], next: Option<&str>) -> Page<LockView> {

@@ -218,7 +218,7 @@ async fn weakest_guarantees(nodes: &Arc<Nodes>) -> Result<Guarantees> {
         match query.await {
             Ok(Ok(found)) => {
                 weakest = Some(match weakest {
-                    Some(weakest) => weaker(weakest, &found),
+                    Some(weakest) => weakest.weaker(&found),
                     None => found,
                 });
             }
@@ -237,24 +237,6 @@ async fn weakest_guarantees(nodes: &Arc<Nodes>) -> Result<Guarantees> {
     weakest.lost_at_failover = true;
     weakest.server = format!("{}, a cluster of {count} masters", weakest.server).into();
     Ok(weakest)
-}
-
-fn weaker(one: Guarantees, other: &Guarantees) -> Guarantees {
-    let rank = |persistence| match persistence {
-        Persistence::Unknown => 0,
-        Persistence::None => 1,
-        Persistence::Snapshot => 2,
-        Persistence::Log => 3,
-        Persistence::Durable => 4,
-    };
-    let persistence =
-        if rank(one.persistence) <= rank(other.persistence) { one.persistence } else { other.persistence };
-    Guarantees {
-        persistence,
-        fifo: one.fifo && other.fifo,
-        may_evict: one.may_evict || other.may_evict,
-        ..one
-    }
 }
 
 #[async_trait]
