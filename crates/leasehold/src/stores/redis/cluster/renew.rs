@@ -178,14 +178,14 @@ impl RedisStore {
         let index = self.keyspace.index_in(first);
         for renewed in renewed.chunks(RENEW_BATCH) {
             let bytes =
-                renewed.iter().map(|entry| entry.name.as_bytes().len() + 24).sum::<usize>() + index.len();
+                renewed.iter().map(|entry| entry.name.as_bytes().len() + 32).sum::<usize>() + index.len();
             let call = |by: ScriptRef| {
-                let mut call = script::INDEX.call(by, 1, 2 * renewed.len(), bytes);
+                let mut call = script::INDEX.call(by, 1, 3 * renewed.len(), bytes);
                 call.write_arg(&index);
                 for IndexEntry { name, left, is_shared } in renewed {
-                    let sign = if *is_shared { "+" } else { "" };
-                    call.write_arg_fmt(format_args!("{sign}{}", left.as_millis()));
+                    call.write_arg_fmt(left.as_millis());
                     call.write_arg(name.as_bytes());
+                    call.write_arg_fmt(is_shared);
                 }
                 call
             };
