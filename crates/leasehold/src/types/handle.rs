@@ -3,8 +3,7 @@
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
-use super::{Binding, ClaimId, FencingToken, Held, Mode, Name, stable_hash};
-use crate::types::InvalidName;
+use super::{Binding, ClaimId, FencingToken, Held, InvalidName, Mode, Name, percent, stable_hash};
 
 /// The basic format, with one token.
 const PLAIN: &str = "lh1";
@@ -140,7 +139,7 @@ fn parse(text: &str) -> Option<Handle> {
     };
     let number =
         |text: &str| text.parse().ok().filter(|token| *token <= FencingToken::MAX).map(FencingToken::new);
-    let name = Name::new(decoded(parts.next()?)?).ok()?;
+    let name = Name::new(percent::decode(parts.next()?)?).ok()?;
     // An exclusive lock has no mode before its checksum.
     let mode = Mode::decode(parts.next()?).unwrap_or_default();
     let handle = Handle::new(name, ClaimId::parse(id)?, number(token)?)
@@ -149,22 +148,6 @@ fn parse(text: &str) -> Option<Handle> {
         .suspect(format == SUSPECT);
     // The encoding is canonical, so re-encoding verifies the checksum and everything else.
     (handle.to_string() == text).then_some(handle)
-}
-
-fn decoded(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, after)) = rest.split_first() {
-        if *first == b'%' {
-            let digits = std::str::from_utf8(after.get(..2)?).ok()?;
-            bytes.push(u8::from_str_radix(digits, 16).ok()?);
-            rest = &after[2..];
-        } else {
-            bytes.push(*first);
-            rest = after;
-        }
-    }
-    Some(bytes)
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ mod mode;
 mod name;
 mod note;
 mod owner;
+pub(crate) mod percent;
 #[cfg(test)]
 mod property_tests;
 mod record;

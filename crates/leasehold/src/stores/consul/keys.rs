@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::messages::{Entry, Op, Version};
-use crate::types::{ClaimId, Escaped, FencingToken, Holder, Mode, Name, Record};
+use crate::types::{ClaimId, Escaped, FencingToken, Holder, Mode, Name, Record, percent};
 
 /// The suffix that `consul lock` uses.
 const SUFFIX: &str = "/.lock";
@@ -70,7 +70,7 @@ impl Keyspace {
     /// The inverse of [`key`](Self::key).
     pub(super) fn name(&self, key: &str) -> Option<Name> {
         let text = key.strip_prefix(&self.prefix)?.strip_suffix(SUFFIX)?;
-        let name = Name::stored(unescape(text)?)?;
+        let name = Name::stored(percent::decode(text)?)?;
         // Reject non-canonical encodings.
         (self.key(&name) == key).then_some(name)
     }
@@ -137,22 +137,6 @@ fn escape(name: &[u8], out: &mut String) {
         hex(out, chunk.invalid());
         at += chunk.invalid().len();
     }
-}
-
-fn unescape(text: &str) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        if *first == b'%' {
-            let digits = std::str::from_utf8(tail.get(..2)?).ok()?;
-            out.push(u8::from_str_radix(digits, 16).ok()?);
-            rest = &tail[2..];
-        } else {
-            out.push(*first);
-            rest = tail;
-        }
-    }
-    Some(out)
 }
 
 /// The value of a held key: `lh1:<claim>:<ttl ms>:<token>:<record>`.
