@@ -20,8 +20,8 @@ pub enum Version {
     /// The system's, which is 15 on Debian 12.
     #[default]
     System,
-    /// The one that `scripts/install-test-tools` unpacks from Debian's unstable suite.
-    V18,
+    /// That of Debian's unstable suite, 18 or later. `scripts/install-test-tools` unpacks it.
+    Newest,
 }
 
 impl Version {
@@ -32,7 +32,7 @@ impl Version {
             let path = std::env::var_os("PATH").unwrap_or_default();
             return find_bin_dir(Path::new("/usr/lib/postgresql"), &path);
         }
-        reachable_tool("postgres-18", folder).join("bin")
+        reachable_tool("postgres-sid", folder).join("bin")
     }
 }
 

@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn newer_server_reports_the_expected_version() {
-        let server = PostgresServer::builder().version(Version::V18).start();
-        assert!(server.sql("SHOW server_version").starts_with("18."));
+        let server = PostgresServer::builder().version(Version::Newest).start();
+        assert!(server.sql("SHOW server_version_num").parse::<u32>().unwrap() >= 180_000);
     }
 }

@@ -65,7 +65,7 @@ suite!(redis_sentinel, redis_sentinel());
 suite!(redis_cluster, redis_cluster(shared("cluster", Cluster::start)));
 suite!(redis_cluster_plain, redis_cluster(shared("plain cluster", without_sharded_pubsub)));
 suite!(postgres, postgres(shared("postgres", PostgresServer::start), PostgresServer::url));
-suite!(postgres_18, postgres(shared("postgres 18", start_postgres_18), PostgresServer::url));
+suite!(postgres_newest, postgres(shared("newest postgres", start_postgres_newest), PostgresServer::url));
 suite!(postgres_behind_pgbouncer, postgres(shared("pgbouncer", start_pgbouncer), |(pooler, _)| pooler.url()));
 suite!(etcd, etcd(shared("etcd", EtcdServer::start), EtcdServer::url));
 suite!(etcd_3_4, etcd(shared("etcd 3.4", start_etcd_3_4), |server| format!("{}/locks", server.url())));
@@ -126,8 +126,8 @@ async fn postgres<T>(servers: Arc<T>, url: fn(&T) -> String) -> (Arc<T>, Arc<dyn
     (servers, PostgresStore::connect(config, Handle::current()).await.unwrap())
 }
 
-fn start_postgres_18() -> PostgresServer {
-    PostgresServer::builder().version(PostgresVersion::V18).start()
+fn start_postgres_newest() -> PostgresServer {
+    PostgresServer::builder().version(PostgresVersion::Newest).start()
 }
 
 fn start_pgbouncer() -> (PgBouncer, PostgresServer) {

@@ -160,7 +160,7 @@ fn client_certificates_and_channel_binding_authenticate() {
 
 #[test]
 fn direct_tls_works_on_a_newer_server() {
-    let server = PostgresServer::builder().version(Version::V18).tls().start();
+    let server = PostgresServer::builder().version(Version::Newest).tls().start();
     works(&server.url(), "sslnegotiation=direct");
 }
 

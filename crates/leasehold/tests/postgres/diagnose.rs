@@ -45,7 +45,7 @@ fn doctor_reports_unsafe_settings_and_a_pooler() {
 
 #[test]
 fn doctor_reports_the_same_on_version_18() {
-    check_settings(Version::V18);
+    check_settings(Version::Newest);
 }
 
 #[test]
