@@ -344,7 +344,8 @@ impl Mutex {
 
     /// Distinguishes an outage from a busy lock, for a waiter that timed out while another task had the turn.
     async fn check_reachable(&self, started: Instant) -> Result<()> {
-        match self.read_briefly(started).await {
+        // An older read may be from before the outage began or ended.
+        match self.read_briefly(started.max(self.clock().now().minus(INSPECT_TIMEOUT))).await {
             Some(Err(error)) if error.is_transient() => Err(self.with_context(error).after_waiting()),
             _ => Ok(()),
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::SetOnce;
 
-use crate::clock::task::{locked, spawn_boxed};
+use crate::clock::task::{Cancelled, locked, spawn_boxed, spawn_on};
 use crate::clock::{Clock, Instant};
 use crate::store::Store;
 use crate::types::{Error, ErrorKind, LockView, Name, Query, Result};
@@ -57,8 +57,13 @@ impl SharedReads {
 
     async fn run(self, name: Name, read: Arc<Read>) {
         let (clock, query) = (&self.clock, Query::One(name.clone()));
-        let page = clock.timeout_at(read.started.plus(READ_TIMEOUT), self.store.inspect(&query)).await;
-        let page = page.unwrap_or_else(|| Err(Error::new(ErrorKind::Unavailable, "the read timed out")));
+        // In a task of its own, so that a store that panics leaves no unanswered read behind.
+        let store = self.store.clone();
+        let inspect = spawn_on(&self.runtime, async move { store.inspect(&query).await });
+        let page = match clock.timeout_at(read.started.plus(READ_TIMEOUT), inspect).await {
+            Some(Ok(page)) => page,
+            Some(Err(Cancelled)) | None => Err(Error::new(ErrorKind::Unavailable, "the read did not finish")),
+        };
         let view = page.map(|mut page| page.items.pop().unwrap_or_else(|| LockView::free(name.clone())));
         let _ = read.reply.set(view.map(Arc::new));
         // Keep no reference, so that the queue is freed as soon as a newer read replaces this one.
