@@ -1,7 +1,7 @@
 //! Checks the minimum Rust version, dependency rules, features and published packages.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
 use crate::repo::{read, root};
@@ -137,35 +137,34 @@ fn published_packages_are_complete() {
     }
 }
 
-/// The features of dependency `name` that the `selected` features of the library enable.
-fn features_of(name: &str, selected: &str) -> BTreeSet<String> {
+/// The packages that these features of the library build, each with its own features.
+fn built_with(selected: &str) -> BTreeMap<String, String> {
     let tree = cargo(&format!(
         "tree --locked --offline --package leasehold --edges normal,build --prefix none \
          --no-default-features --features {selected} --format {{p}}|{{f}}"
     ));
-    let ours = tree.lines().filter(|line| line.split(' ').next() == Some(name));
-    ours.flat_map(|line| {
-        line.rsplit_once('|').unwrap().1.trim_end_matches(" (*)").split(',').map(str::to_owned)
-    })
-    .collect()
+    let packages = tree.lines().filter_map(|line| Some((line.split(' ').next()?, line.rsplit_once('|')?.1)));
+    packages.map(|(name, features)| (name.into(), features.trim_end_matches(" (*)").into())).collect()
 }
 
 #[test]
 fn features_select_tls_and_its_provider() {
-    let has = |name: &str, selected: &str| !features_of(name, selected).is_empty();
     for selected in ["redis-plain,sqlite", "etcd-plain", "postgres-plain", "redis-plain,etcd-plain"] {
+        let built = built_with(selected);
         for name in ["rustls", "aws-lc-sys", "ring"] {
-            assert!(!has(name, selected), "{selected} builds {name}");
+            assert!(!built.contains_key(name), "{selected} builds {name}");
         }
     }
     for selected in ["redis-plain,tls-ring", "etcd-plain,tls-ring", "postgres-plain,tls-ring"] {
-        let provider = features_of("rustls", selected);
+        let built = built_with(selected);
+        let provider: Vec<_> = built["rustls"].split(',').collect();
         // With a single provider built in, an application need not choose one for its process.
-        assert!(provider.contains("ring") && !provider.contains("aws_lc_rs"), "{selected}: {provider:?}");
-        assert!(has("ring", selected) && !has("aws-lc-sys", selected), "{selected}");
+        assert!(provider.contains(&"ring") && !provider.contains(&"aws_lc_rs"), "{selected}: {provider:?}");
+        assert!(built.contains_key("ring") && !built.contains_key("aws-lc-sys"), "{selected}");
     }
     for selected in ["redis", "postgres", "etcd", "consul"] {
-        assert!(has("aws-lc-sys", selected) && !has("ring", selected), "{selected}");
+        let built = built_with(selected);
+        assert!(built.contains_key("aws-lc-sys") && !built.contains_key("ring"), "{selected}");
     }
 }
 
