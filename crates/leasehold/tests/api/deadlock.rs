@@ -12,7 +12,7 @@ use leasehold::{
     Ticket, clock,
 };
 
-use crate::common::{locks_over, ms, secs, spawn_lock, until_true};
+use crate::common::{locks_over, ms, secs, spawn_lock, started, until_true};
 use crate::support::hooked::{Hooked, Hooks};
 
 /// Runs before each read, with the number of earlier reads.
@@ -273,8 +273,11 @@ async fn waiting_readers_share_one_read_of_the_queue() {
     hold(&inner, &claim("x", "other").with_mode(Mode::Shared));
     enqueue(&inner, &claim("x", "writer"));
     let start = clock::now();
-    for _ in 0..READERS {
-        spawn_lock(locks.mutex("x").mode(Mode::Shared).owner(&Owner::new("reader")).deadlock_after(ms(100)));
+    // All are queued before the first check, even if this thread stalls.
+    let reader = || locks.mutex("x").mode(Mode::Shared).owner(&Owner::new("reader")).deadlock_after(ms(100));
+    let queued = [(); READERS].map(|()| reader()).map(|reader| started(async move { reader.lock().await }));
+    for reader in queued {
+        tokio::spawn(reader);
     }
     let followed = || store.calls().iter().filter(|call| *call == "read other").count();
     until_true("every reader has followed its edge", || followed() >= READERS).await;

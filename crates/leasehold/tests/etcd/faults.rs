@@ -7,7 +7,7 @@ use std::thread;
 
 use leasehold::{Guard, Locks, Loss, Released, Status, clock};
 use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
-use leasehold_chaos::etcd::{EtcdCluster, EtcdServer};
+use leasehold_chaos::etcd::{EtcdCluster, EtcdServer, Version};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::Fault;
 use pollster::block_on;
@@ -17,7 +17,7 @@ use crate::common::{
 };
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, unlock};
-use crate::support::requests::etcd::{keeps_alive, releases};
+use crate::support::requests::etcd::{acquires, keeps_alive, releases};
 
 #[track_caller]
 pub(crate) fn wait_for_loss(guard: &Guard) -> Loss {
@@ -372,6 +372,36 @@ fn silent_keep_alive_stream_loses_the_lock_and_recovers() {
     // Renewals work again.
     let kept = lock(&locks.mutex("b").ttl(ms(4_000)));
     wait_for_renewal(&kept);
+}
+
+#[test]
+fn acquire_that_timed_out_on_a_live_connection_creates_nothing() {
+    for version in [Version::V3_4, Version::V3_5] {
+        let ProxiedServer { server, proxy, locks } =
+            ProxiedServer::to(EtcdServer::builder().version(version).start());
+        let held = proxy.inject(Fault::HoldRequest, acquires("a"));
+        // The first request times out and the retry succeeds.
+        let guard = lock(&locks.mutex("a"));
+        held.wait();
+        assert_eq!(keys(&server, "a")[0].created, guard.fencing_token().get());
+        unlock(guard);
+        assert_eq!(keys(&server, "a"), []);
+        held.release();
+        assert_eq!(keys(&server, "a"), [], "the late request created a key");
+        unlock(lock_soon(&locks.mutex("a")));
+    }
+}
+
+#[test]
+fn dropped_try_lock_that_its_release_overtakes_creates_nothing() {
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
+    let held = proxy.inject(Fault::HoldRequest, acquires("a"));
+    abandon(locks.mutex("a").try_lock(), || held.happened());
+    // Closing waits for the background release.
+    block_on(locks.close());
+    held.release();
+    wait_until_free(&server, "a");
+    unlock(lock_soon(&connect(&server.url()).mutex("a")));
 }
 
 #[test]

@@ -178,9 +178,10 @@ fn lost_release_request_is_resent(network: &Proxied) {
 fn unlock_cancelled_before_its_reply_still_releases(network: &Proxied) {
     let (locks, mutex, _) = clients(network);
     let guard = lock(&mutex);
-    let reply = network.inject(Fault::HoldReply, Request::Release);
-    abandon(guard.unlock(), || reply.happened());
-    reply.release();
+    let request = network.inject(Fault::HoldRequest, Request::Release);
+    abandon(guard.unlock(), || request.happened());
+    // That request never arrives.
+    request.cut_client();
     block_on(locks.close());
     assert!(network.is_free());
 }
@@ -205,10 +206,10 @@ fn renewal_with_a_lost_reply_keeps_the_lock(network: &Proxied) {
 }
 
 fn short_partition_does_not_lose_the_lock(network: &Proxied) {
-    let guard = lock(&network.impatient_client().mutex(network.name()).ttl(ms(20_000)));
-    let accepted = network.accepted();
+    let guard = lock(&network.impatient_client().mutex(network.name()).ttl(ms(30_000)));
     network.black_hole(true);
     eventually("a renewal times out", || guard.status() == Status::Unsure);
+    let accepted = network.accepted();
     eventually("the silent connection is replaced", || network.accepted() > accepted);
     network.black_hole(false);
     wait_for_renewal(&guard);

@@ -5,9 +5,19 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, PushFault};
 use pollster::block_on;
 
-use super::helpers::{TTL, client, cycle, hand_off, hold, impatient_client, mutex, proxied};
+use super::helpers::{TTL, client, cycle, hand_off, hold, impatient_client, mutex, proxied, renew};
 use crate::support::faults::{Waiter, abandon, ms, unlock};
 use crate::support::requests::postgres::renews;
+
+#[test]
+fn extension_with_a_lost_reply_can_be_repeated() {
+    let (_server, proxy, _) = proxied();
+    let guard = hold(&client(&proxy.url()), "a");
+    let reply = proxy.inject(Fault::CutBeforeReply, renews);
+    renew(&guard);
+    assert!(reply.happened());
+    unlock(guard);
+}
 
 #[test]
 fn silently_dead_listener_is_replaced_and_notifications_resume() {
