@@ -4,6 +4,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod failovers;
 mod helpers;
 mod messages;
 mod migration;

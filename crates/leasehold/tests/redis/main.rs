@@ -15,6 +15,5 @@ mod outage;
 mod peers;
 mod release_1;
 mod replicas;
-mod restarts;
 mod store;
 mod waiting;

@@ -3,5 +3,6 @@
 mod faults;
 mod helpers;
 mod modes;
+mod restarts;
 mod reused_claims;
 mod store;

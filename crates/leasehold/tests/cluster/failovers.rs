@@ -1,4 +1,4 @@
-//! Constant contention for one lock during repeated restarts and failovers. `LEASEHOLD_TEST_RESTARTS` sets
+//! Constant contention for one lock during repeated failovers. `LEASEHOLD_TEST_RESTARTS` sets
 //! the number of rounds (default 5).
 
 use std::time::Duration;
@@ -9,41 +9,13 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::support::contest::{Contest, url_of};
-use crate::support::redis::call_count;
+use crate::support::contest::{Contest, restart_rounds};
 
 const CLIENTS: usize = 4;
 const NAME: &str = "restarts";
 const TTL: Duration = Duration::from_secs(2);
 /// The number of holds to wait for before and after each fault.
 const HOLDS: usize = 5;
-
-fn rounds() -> usize {
-    std::env::var("LEASEHOLD_TEST_RESTARTS").map_or(5, |text| text.parse().unwrap())
-}
-
-#[test]
-fn quorum_survives_repeated_restarts_of_durable_nodes() {
-    let durable = ["--appendonly", "yes", "--appendfsync", "always"];
-    let mut servers: Vec<_> = (0..5).map(|_| RedisServer::builder().args(durable).start()).collect();
-    let urls: Vec<_> = servers.iter().map(RedisServer::url).collect();
-    let contest = Contest::start(&vec![url_of(&urls); CLIENTS], NAME, TTL);
-    contest.wait_for_grants(HOLDS);
-    for round in 0..rounds() {
-        // Every third round kills the largest possible minority.
-        let dead = if round % 3 == 2 { vec![round % 5, (round + 2) % 5] } else { vec![round % 5] };
-        for number in &dead {
-            servers[*number].kill9();
-        }
-        contest.wait_for_grants(HOLDS);
-        for number in dead {
-            servers[number].restart();
-            eventually("the node is used again", || call_count(&servers[number], "set") > 4 * CLIENTS as u64);
-        }
-        contest.wait_for_grants(HOLDS);
-    }
-    println!("{} holds over {} restarts", contest.stop_and_check(), rounds());
-}
 
 /// Whether `by` sees `node` as a master with slots or, if `as_master` is false, as a replica.
 fn is_seen(by: &RedisServer, node: &RedisServer, as_master: bool) -> bool {
@@ -62,7 +34,7 @@ fn cluster_survives_repeated_manual_failovers() {
     let witness = &cluster.nodes[(home + 1) % 3];
     let contest = Contest::start(&vec![cluster.url(); CLIENTS], NAME, TTL);
     contest.wait_for_grants(HOLDS);
-    for round in 0..rounds() {
+    for round in 0..restart_rounds() {
         let (old, next) = (pair[round % 2], pair[(round + 1) % 2]);
         // A failover fails if the other nodes have just voted or have not yet seen the previous one.
         let asked = (0..5).find(|_| {
@@ -81,5 +53,5 @@ fn cluster_survives_repeated_manual_failovers() {
         asked.expect("the replica takes over");
         contest.wait_for_grants(HOLDS);
     }
-    println!("{} holds over {} failovers", contest.stop_and_check(), rounds());
+    println!("{} holds over {} failovers", contest.stop_and_check(), restart_rounds());
 }
