@@ -454,9 +454,11 @@ impl ConsulCluster {
     #[track_caller]
     pub fn wait_for_all_voters(&self) {
         within(SETTLE_TIMEOUT, "every server has a vote", || {
-            let asked = self.agents.iter().find(|agent| agent.is_running());
-            let reply = asked.map(|agent| agent.call("GET", "/v1/operator/raft/configuration", ""));
-            reply.is_some_and(|reply| reply.body.matches("\"Voter\":true").count() == self.agents.len())
+            // A former leader may not know yet that it was removed, so ask them all.
+            self.agents.iter().filter(|agent| agent.is_running()).all(|agent| {
+                let reply = agent.call("GET", "/v1/operator/raft/configuration", "");
+                reply.body.matches("\"Voter\":true").count() == self.agents.len()
+            })
         });
     }
 

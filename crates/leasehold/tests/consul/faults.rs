@@ -13,6 +13,8 @@ use crate::support::faults::{connect, lock, ms, unlock};
 use crate::support::own_process::test_path;
 use crate::support::requests::consul::{acquires, key, watches};
 
+const KEEP_DEAD_SERVERS: &str = r#""autopilot": {"cleanup_dead_servers": false}"#;
+
 #[test]
 fn lock_is_lost_when_the_agent_loses_its_data() {
     let mut agent = ConsulAgent::start();
@@ -213,7 +215,7 @@ fn losing_the_majority_expires_locks_and_causes_transient_errors() {
 #[test]
 fn killed_server_does_not_free_a_lock_before_its_lease_expires() {
     // Removing the dead server would invalidate its sessions. The next test covers that case.
-    let builder = ConsulAgent::builder().setting("\"autopilot\": {\"cleanup_dead_servers\": false}");
+    let builder = ConsulAgent::builder().setting(KEEP_DEAD_SERVERS);
     let mut cluster = builder.start_cluster();
     let leader = cluster.leader();
     let mine = (leader + 1) % 3;
@@ -344,7 +346,7 @@ fn contend(url: &str, dir: &str) {
     let path = std::path::Path::new(dir).join(std::process::id().to_string());
     let mut history = History::append_to(&path).unwrap();
     let locks = connect(url);
-    let mutex = locks.mutex("shared").ttl(ms(60_000));
+    let mutex = locks.mutex("shared").ttl(ms(4_000));
     send_to_parent("ready");
     let mut turns = 0;
     while !std::path::Path::new(dir).with_extension("stop").exists() {
@@ -376,7 +378,10 @@ fn contending_processes_never_overlap_while_leaders_fail() {
         contend(&url, &std::env::var("LEASEHOLD_TEST_FOLDER").unwrap());
         return;
     }
-    let (mut cluster, _, _) = cluster();
+    // A lock that is held through a failed server must expire soon. Removing that server would free it too,
+    // but could leave too few voters for the next failure.
+    let builder = ConsulAgent::builder().session_ttl_min(ms(1_000)).setting(KEEP_DEAD_SERVERS);
+    let mut cluster = builder.start_cluster();
     let dir = tempfile::tempdir().unwrap();
     let histories = dir.path().join("histories");
     std::fs::create_dir(&histories).unwrap();
@@ -403,8 +408,6 @@ fn contending_processes_never_overlap_while_leaders_fail() {
     let second = cluster.leader_after(first);
     wait_for_turns(20);
     cluster.agents[first].resume();
-    // Otherwise killing the second leader could leave only one of two voters.
-    cluster.wait_for_all_voters();
     cluster.agents[second].kill9();
     cluster.leader_after(second);
     wait_for_turns(20);
