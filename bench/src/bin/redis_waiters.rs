@@ -1,6 +1,6 @@
 //! The load that many waiters for one lock put on a Redis server. docs/performance.md has the results.
 //!
-//! `cargo run --profile bench -p leasehold-bench --bin redis_waiters [claims] [dead] [restart] [processes]`
+//! `cargo run --profile bench -p leasehold-bench --bin redis_waiters [free] [claims] [dead] [restart] [processes]`
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
 #![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
@@ -12,14 +12,19 @@ use leasehold::store::Store;
 use leasehold::stores::redis::{RedisConfig, RedisStore};
 use leasehold::{Acquired, Claim, ClaimId, Held, Locks, Name, clock};
 use leasehold_bench::{median, notify_on_wait, runtime};
+use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::servers::RedisServer;
 use redis::Connection;
 
 fn main() {
     let wanted: Vec<String> = std::env::args().skip(1).collect();
-    for (name, measure) in
-        [("claims", claims as fn()), ("dead", dead), ("restart", restart), ("processes", processes)]
-    {
+    for (name, measure) in [
+        ("free", free as fn()),
+        ("claims", claims),
+        ("dead", dead),
+        ("restart", restart),
+        ("processes", processes),
+    ] {
         if wanted.is_empty() || wanted.iter().any(|text| text == name) {
             measure();
         }
@@ -74,6 +79,26 @@ fn slowest_ping(server: &RedisServer, stop: Arc<AtomicBool>) -> std::thread::Joi
         }
         slowest
     })
+}
+
+/// The commands for a lock that nobody waits for. The queue must add none.
+fn free() {
+    const CYCLES: usize = 1_000;
+    let server = RedisServer::start();
+    let proxy = Proxy::start(server.port());
+    runtime(2).block_on(async {
+        let mutex = leasehold::connect(&proxy.url()).await.unwrap().mutex("job");
+        let cycle = async || mutex.lock().await.unwrap().unlock().await.unwrap();
+        // The first cycles load the scripts and open connections.
+        for _ in 0..CYCLES {
+            cycle().await;
+        }
+        proxy.forget();
+        for _ in 0..CYCLES {
+            cycle().await;
+        }
+    });
+    println!("{CYCLES} cycles of a free lock: {} commands", proxy.commands().len());
 }
 
 /// The server time to join and to leave a long queue.
