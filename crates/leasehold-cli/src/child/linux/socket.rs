@@ -122,10 +122,19 @@ mod tests {
     use std::time::Duration;
 
     use leasehold::clock::Instant;
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
     use super::*;
     use crate::child::command::os_string;
     use crate::child::protocol::Hook;
+
+    /// Waits for the hang-up, because a process that another test is starting has a copy until its `exec`.
+    fn close(remote: OwnedFd, local: &OwnedFd) {
+        drop(remote);
+        let mut hang_up = [PollFd::new(local, PollFlags::empty())];
+        let timeout = Timespec { tv_sec: 30, tv_nsec: 0 };
+        assert_eq!(rustix::io::retry_on_intr(|| poll(&mut hang_up, Some(&timeout))), Ok(1));
+    }
 
     #[test]
     fn extreme_messages_survive_a_round_trip() {
@@ -146,7 +155,7 @@ mod tests {
         assert_eq!(receive(&local), Received::Empty);
         send(&remote, &Message::Stop);
         assert_eq!(receive(&local), Received::Message(Message::Stop));
-        drop(remote);
+        close(remote, &local);
         assert_eq!(receive(&local), Received::Closed);
     }
 
@@ -155,7 +164,7 @@ mod tests {
         let (local, remote) = pair().unwrap();
         send(&local, &Message::Stop);
         send(&remote, &Message::Failed(2));
-        drop(remote);
+        close(remote, &local);
         assert_eq!(receive(&local), Received::Message(Message::Failed(2)));
         assert_eq!(receive(&local), Received::Closed);
     }
