@@ -12,7 +12,7 @@ use crate::clock::{self, Instant};
 use crate::stores::redis::address::Address;
 use crate::stores::redis::sentinel::discover::discover;
 use crate::stores::redis::sentinel::tracker::Master;
-use crate::types::Result;
+use crate::types::{Error, Result};
 
 /// The outcome of a connection attempt, or `None` while it is in progress.
 type DialOutcome = Option<Result<Arc<Connection>>>;
@@ -113,11 +113,15 @@ impl Connector {
                 *self.state() = State::Down;
                 Err(self.context.unavailable("the connection's runtime has shut down"))
             }
-            None => Err(self
-                .context
-                .unavailable("could not connect in time")
-                .advise("is the server running and reachable?")),
+            None => Err(self.dial_timed_out()),
         }
+    }
+
+    /// The same for the dial and for a caller that waits for it, because either can time out first.
+    fn dial_timed_out(&self) -> Error {
+        self.context.unavailable("could not connect in time").advise(
+            "is the server reachable, and does the scheme (rediss: for TLS, otherwise redis:) match this port?",
+        )
     }
 
     fn start_dialling(self: &Arc<Self>) -> watch::Receiver<DialOutcome> {
@@ -127,9 +131,7 @@ impl Connector {
             let deadline = this.context.deadline();
             let outcome = match clock::timeout_at(deadline, this.dial()).await {
                 Some(outcome) => outcome,
-                None => Err(this.context.unavailable("could not connect in time").advise(
-                    "is the server reachable, and does the scheme (rediss: for TLS, otherwise redis:) match this port?",
-                )),
+                None => Err(this.dial_timed_out()),
             };
             if let Ok(connection) = &outcome {
                 this.context.waiting.connected(connection.generation);
