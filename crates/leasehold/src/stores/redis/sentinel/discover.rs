@@ -159,14 +159,15 @@ fn no_master(
         let mark = if number == 0 { "" } else { ";" };
         let _ = write!(message, "{mark} sentinel {sentinel} ");
         let _ = match reports.get(&number) {
-            None => write!(message, "did not reply in time"),
+            // An unfinished step reads the same as one whose own timer fired first.
+            None => write!(message, "failed: {}", timed_out()),
             Some(Err(error)) => {
                 rejections += usize::from(!error.is_transient());
                 write!(message, "failed: {error}")
             }
             Some(Ok(Master { host, .. })) => match servers.get(host) {
                 Some((_, Some(error))) => write!(message, "reports {host}, which failed: {error}"),
-                _ => write!(message, "reports {host}, which did not reply in time"),
+                _ => write!(message, "reports {host}, which failed: {}", timed_out()),
             },
         };
     }
