@@ -304,7 +304,10 @@ async fn a_thousand_other_waiters_do_not_slow_detection(locks: &[Locks; 2]) {
             let mutex = locks[1].mutex("y").owner(&Owner::new("crowd")).deadlock_after(Duration::MAX);
             crowd.spawn(async move { mutex.lock().await.map(drop) });
         }
-        in_time("they are in the queue", until_queued(&locks[0], "y", count)).await;
+        tokio::select! {
+            () = in_time("they are in the queue", until_queued(&locks[0], "y", count)) => {}
+            ended = crowd.join_next() => panic!("a waiter left the queue: {ended:?}"),
+        }
     }
     let behind = found_after().await;
     println!("found after {behind:?}, without the crowd after {usual:?}");
