@@ -23,6 +23,9 @@
 //! which therefore has every claim that it follows. A confirmation never uses an earlier read.
 //!
 //! An owner should not wait for several locks at once, but that is tolerated: each wait is a separate edge.
+//!
+//! A cycle is complete when its victim is queued, so the first search normally finds it. Later ones catch waits
+//! that were announced late, and cycles that a hand-off to an owner with several waits has closed.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -45,6 +48,9 @@ use crate::types::{
 const LOG_TARGET: &str = "leasehold::deadlock";
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// A waiter behind more claims than this searches less and less often.
+const LONG_QUEUE: u64 = 100;
+const MAX_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// The pause before a cycle is confirmed. Jitter can double it.
 const CONFIRM_DELAY: Duration = Duration::from_millis(100);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -202,12 +208,13 @@ struct Checker {
 }
 
 impl Checker {
-    /// Makes this wait visible to others, then checks for a cycle. Failures are logged and do not end the wait.
-    async fn announce_and_check(self, ticket: Ticket) -> Option<Cycle> {
+    /// Makes this wait visible to others, then looks for a cycle if it `searches`. Failures are logged and do
+    /// not end the wait.
+    async fn announce_and_check(self, ticket: Ticket, searches: bool) -> Option<Cycle> {
         let Self { store, clock, owner, .. } = &self;
         let work = async {
             store.announce(&ticket, owner.as_str()).await?;
-            self.check(&ticket).await
+            if searches { self.check(&ticket).await } else { Ok(None) }
         };
         match clock.timeout_at(clock.now().plus(CHECK_TIMEOUT), work).await {
             Some(Ok(found)) => found,
@@ -291,6 +298,8 @@ fn cycle(trail: &[(Edge, Option<usize>)], last: usize) -> Cycle {
 pub(crate) struct DeadlockDetector {
     checker: Checker,
     next: Instant,
+    /// Until then, a check only announces the wait.
+    next_search: Instant,
     /// The check in progress. It is stored here so that it survives the waiter's wake-ups.
     check: Option<Pin<Box<dyn Future<Output = Option<Cycle>> + Send>>>,
 }
@@ -301,7 +310,7 @@ impl DeadlockDetector {
         let (store, reads, clock) = (keeper.store().clone(), keeper.reads().clone(), keeper.clock().clone());
         let queued = clock.now();
         let checker = Checker { store, reads, clock, owner: owner.clone(), queued };
-        Self { checker, next: queued.plus(after), check: None }
+        Self { checker, next: queued.plus(after), next_search: queued, check: None }
     }
 
     /// Runs `work`, and fails with `Deadlock` if a cycle is found first.
@@ -325,16 +334,31 @@ impl DeadlockDetector {
     /// Runs checks until one finds a cycle. If cancelled, the next call resumes.
     async fn detect(&mut self, ticket: &Ticket) -> Cycle {
         loop {
-            if self.check.is_none() {
+            let check = if let Some(check) = &mut self.check {
+                check
+            } else {
                 self.checker.clock.sleep_until(self.next).await;
-            }
-            let start = || Box::pin(self.checker.clone().announce_and_check(ticket.clone())) as _;
-            let found = self.check.get_or_insert_with(start).as_mut().await;
+                let searches = self.start_search(ticket);
+                self.check.insert(Box::pin(self.checker.clone().announce_and_check(ticket.clone(), searches)))
+            };
+            let found = check.await;
             self.check = None;
             self.next = self.checker.clock.now().plus(CHECK_INTERVAL);
             if let Some(cycle) = found {
                 return cycle;
             }
         }
+    }
+
+    /// Returns whether a search is due, and if so schedules the next. Searches every few seconds by thousands
+    /// of waiters would keep the server busy.
+    fn start_search(&mut self, ticket: &Ticket) -> bool {
+        let now = self.checker.clock.now();
+        let is_due = now >= self.next_search;
+        if is_due && ticket.ahead().is_some_and(|ahead| ahead > LONG_QUEUE) {
+            let waited = now.since(self.checker.queued);
+            self.next_search = now.plus(waited.saturating_mul(2).min(MAX_SEARCH_INTERVAL));
+        }
+        is_due
     }
 }

@@ -196,8 +196,8 @@ macro_rules! option_methods {
         }
 
         /// Sets how long a waiter with an [`owner`](Self::owner) is queued before it checks for a deadlock.
-        /// It then checks every 3 s. With `Duration::MAX` it never checks, and a cycle that it closes
-        /// remains.
+        /// It then checks every 3 s, or less often behind more than 100 waiters. With `Duration::MAX` it never
+        /// checks, and a cycle that it closes remains.
         ///
         /// # Default
         /// 1 s, so that most waits cost nothing. A check takes one request for each owner it reaches (at most

@@ -267,6 +267,37 @@ async fn deadlock_is_detected_after_one_second() {
     drop((a, waits));
 }
 
+/// How long it takes to report a cycle that a hand-off closes when its victim, behind `ahead` others, has
+/// `waited`.
+async fn late_cycle_is_found_after(ahead: usize, waited: Duration) -> Duration {
+    let world = World::new();
+    let locks = world.locks();
+    let (one, victim) = (Owner::new("waits for both"), Owner::new("victim"));
+    let a = locks.mutex("a").lock().await.unwrap();
+    let _b = locks.mutex("b").owner(&victim).lock().await.unwrap();
+    let both = ["a", "b"].map(|name| locks.mutex(name).owner(&one));
+    let others = (1..ahead).map(|_| locks.mutex("a"));
+    let _waiters: Vec<_> = both.into_iter().map(spawn_lock).collect();
+    world.advance(ms(1)).await;
+    let _others: Vec<_> = others.map(spawn_lock).collect();
+    world.advance(ms(1)).await;
+    let last = spawn_lock(locks.mutex("a").owner(&victim));
+    world.advance(waited).await;
+    a.unlock().await.unwrap();
+    let closed = world.now();
+    assert_eq!(world.until(last).await.unwrap().unwrap_err().kind(), ErrorKind::Deadlock);
+    world.now().since(closed)
+}
+
+#[tokio::test]
+async fn waiter_in_a_long_queue_searches_less_and_less_often() {
+    // Searches follow 1, 4, 13, 40, 100 and 160 s of waiting, or one every 3 s behind at most 100 others.
+    for (ahead, waited, expected) in [(100, 14, 2), (101, 2, 2), (101, 14, 26), (101, 101, 59)] {
+        let found = late_cycle_is_found_after(ahead, secs(waited)).await;
+        assert_eq!(found.as_secs(), expected, "behind {ahead}, after {waited} s");
+    }
+}
+
 /// A typical service built on the keyed API.
 struct Settings {
     locks: Arc<dyn KeyedMutex>,
