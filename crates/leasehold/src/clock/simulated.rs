@@ -70,9 +70,9 @@ impl State {
     /// Removes the sleepers that are due and returns their wakers.
     fn due(&mut self) -> Vec<Waker> {
         let Self { sleepers, paused, now, .. } = self;
-        let until_running = |sleeper: &Sleeper| !paused.contains(&sleeper.process);
-        let due = sleepers.range(..=(*now, u64::MAX)).filter(|(_, sleeper)| until_running(sleeper));
-        let due: Vec<_> = due.map(|(key, _)| *key).collect();
+        let is_running = |sleeper: &Sleeper| !paused.contains(&sleeper.process);
+        let due = sleepers.iter().take_while(|((deadline, _), _)| deadline <= now);
+        let due: Vec<_> = due.filter(|(_, sleeper)| is_running(sleeper)).map(|(key, _)| *key).collect();
         due.into_iter()
             .filter_map(|key| {
                 self.unpolled.insert(key.1);

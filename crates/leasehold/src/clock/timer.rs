@@ -151,8 +151,9 @@ impl Timers {
             self.alarm.wait();
             let mut table = self.table();
             let now = now();
-            let later = table.sleepers.split_off(&(now, NonZeroU64::MAX));
-            due.extend(std::mem::replace(&mut table.sleepers, later).into_values());
+            while let Some(first) = table.sleepers.first_entry().filter(|first| first.key().0 <= now) {
+                due.push(first.remove());
+            }
             table.armed = table.sleepers.keys().next().map(|(deadline, _)| *deadline);
             if let Some(deadline) = table.armed {
                 self.alarm.set(deadline);

@@ -2,7 +2,7 @@
 //!
 //! Such a read costs the store time in proportion to the queue, so one read per waiter would be quadratic.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(crate) struct SharedReads {
     clock: Clock,
     runtime: Handle,
     /// The latest read of each lock, while it is in flight or shared.
-    latest: Arc<Mutex<BTreeMap<Name, Arc<Read>>>>,
+    latest: Arc<Mutex<HashMap<Name, Arc<Read>>>>,
 }
 
 struct Read {

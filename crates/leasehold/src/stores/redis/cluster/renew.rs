@@ -4,12 +4,12 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use redis::RedisWrite;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 
 use super::map::{Redirect, not_routed};
 use super::{ClusterStore, MAX_PAUSE, MIN_PAUSE};
 use crate::clock;
-use crate::clock::task::spawn_boxed;
+use crate::clock::task::{spawn_boxed, spawn_on};
 use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::error::no_reply;
 use crate::stores::redis::renew::RENEW_BATCH;
@@ -140,7 +140,7 @@ impl ClusterStore {
                 }));
             }
         };
-        let mut calls = JoinSet::new();
+        let mut calls = Vec::new();
         for ((endpoint, asking), numbers) in by_node {
             // Index optimistically with the requested TTL; listings verify each entry.
             let asked = numbers.iter().map(|number| &held[*number]);
@@ -151,11 +151,11 @@ impl ClusterStore {
                 let replies = node.store.renew_locks(&batch, singly, asking).await;
                 (endpoint, numbers, replies)
             };
-            calls.spawn_on(call, self.nodes.runtime());
+            calls.push(spawn_on(self.nodes.runtime(), call));
         }
         // If a task is lost, the outcome of its renewals stays unknown.
-        while let Some(call) = calls.join_next().await {
-            let Ok((endpoint, numbers, replies)) = call else { continue };
+        for call in calls {
+            let Ok((endpoint, numbers, replies)) = call.await else { continue };
             let left = |reply: &Result<Renewal>| match reply {
                 Ok(Renewal::Renewed(left)) => Some(*left),
                 _ => None,

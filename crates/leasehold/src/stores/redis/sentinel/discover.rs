@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use redis::{ProtocolVersion, Value};
-use tokio::task::JoinSet;
 
 use super::client::{connect_error, open, query_master, timed_out};
 use super::tracker::Master;
@@ -34,7 +35,7 @@ enum Step {
 struct Discovery<'a> {
     context: &'a Arc<ServerContext>,
     sentinels: &'a Sentinels,
-    steps: JoinSet<Step>,
+    steps: FuturesUnordered<BoxFuture<'static, Step>>,
     /// Sentinels with a query in flight.
     pending: HashSet<usize>,
     reports: HashMap<usize, Result<Master>>,
@@ -51,7 +52,7 @@ pub(crate) async fn discover(context: &Arc<ServerContext>, sentinels: &Sentinels
     let mut discovery = Discovery {
         context,
         sentinels,
-        steps: JoinSet::new(),
+        steps: FuturesUnordered::new(),
         pending: HashSet::new(),
         reports: HashMap::new(),
         epoch: 0,
@@ -69,16 +70,16 @@ pub(crate) async fn discover(context: &Arc<ServerContext>, sentinels: &Sentinels
             discovery.query_all();
             query_at = clock::now().plus(QUERY_INTERVAL);
         }
-        match clock::timeout_at(query_at.min(discovery.deadline), discovery.steps.join_next()).await {
+        match clock::timeout_at(query_at.min(discovery.deadline), discovery.steps.next()).await {
             // All queries and connection attempts have finished.
             Some(None) => break,
-            Some(Some(Ok(step))) => {
+            Some(Some(step)) => {
                 if let Some(connection) = discovery.take(step) {
                     return Ok(connection);
                 }
             }
             None if clock::now() >= discovery.deadline => break,
-            Some(Some(Err(_))) | None => {}
+            None => {}
         }
     }
     Err(no_master(sentinels, &discovery.reports, &discovery.servers))
@@ -90,7 +91,7 @@ impl Discovery<'_> {
             if self.pending.insert(number) {
                 let context = self.context.clone();
                 let step = async move { Step::Reported(number, query_sentinel(&context, number).await) };
-                self.steps.spawn(step.boxed());
+                self.steps.push(step.boxed());
             }
         }
     }
@@ -111,7 +112,7 @@ impl Discovery<'_> {
         let address = self.sentinels.address_of(&host);
         let step =
             async move { Step::Connected(host, connect_to_master(&context, &address, deadline).await) };
-        self.steps.spawn(step.boxed());
+        self.steps.push(step.boxed());
     }
 
     /// Returns the connection if this step completes the discovery.
