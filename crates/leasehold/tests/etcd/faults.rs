@@ -63,6 +63,18 @@ fn lock_survives_a_paused_leader() {
 }
 
 #[test]
+fn long_timeout_outlasts_an_unanswered_ping() {
+    let server = EtcdServer::start();
+    let mutex = connect(&format!("{}?timeout=30s", server.url())).mutex("a").ttl(ms(120_000));
+    server.pause();
+    let attempt = thread::spawn(move || block_on(mutex.try_lock()));
+    // Longer than the interval of the pings plus their default timeout.
+    block_on(clock::sleep(ms(9_000)));
+    server.resume();
+    assert!(attempt.join().unwrap().unwrap().is_some());
+}
+
+#[test]
 fn lock_survives_killing_each_member_in_turn() {
     let mut env = ProxiedCluster::start();
     let guard = lock(&env.locks.mutex("a").ttl(ms(20_000)));

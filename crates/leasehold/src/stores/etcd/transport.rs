@@ -29,7 +29,8 @@ use crate::types::Result;
 /// Servers disconnect clients that ping more often than every 5 s or with no call in flight. Call timeouts
 /// detect a frozen server sooner.
 const PING_INTERVAL: Duration = Duration::from_secs(6);
-const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// A longer `timeout` in the URL raises this, because an unanswered ping fails every call in flight.
+const MIN_PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The flow-control window of one response.
 const STREAM_WINDOW: u32 = 2 << 20;
 /// The connection's window, large enough that callers that stop reading do not block the others.
@@ -41,6 +42,7 @@ const INITIAL_MAX_STREAMS: usize = 100;
 pub(super) struct Connector {
     tcp: HttpConnector,
     tls: Option<tls::Client>,
+    ping_timeout: Duration,
 }
 
 impl Connector {
@@ -51,7 +53,7 @@ impl Connector {
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(config.timeout));
         let tls = config.is_tls.then(|| tls::Client::new(&config.tls, &[b"h2"])).transpose()?;
-        Ok(Self { tcp, tls })
+        Ok(Self { tcp, tls, ping_timeout: config.timeout.max(MIN_PING_TIMEOUT) })
     }
 }
 
@@ -92,15 +94,17 @@ impl Transport {
         match &connector.tls {
             Some(tls) => {
                 let host = member.host().unwrap_or_default().trim_matches(['[', ']']);
-                Self::handshake(tls.connect(host, stream).await?, member, runtime).await
+                Self::handshake(tls.connect(host, stream).await?, member, connector.ping_timeout, runtime)
+                    .await
             }
-            None => Self::handshake(stream, member, runtime).await,
+            None => Self::handshake(stream, member, connector.ping_timeout, runtime).await,
         }
     }
 
     async fn handshake(
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         member: &Uri,
+        ping_timeout: Duration,
         runtime: &Handle,
     ) -> Result<Self, StdError> {
         let (calls, mut connection) = h2::client::Builder::new()
@@ -112,7 +116,7 @@ impl Transport {
             .await?;
         let open = Arc::new(());
         let pings = connection.ping_pong();
-        spawn_boxed(runtime, drive(connection, pings, Arc::downgrade(&open)));
+        spawn_boxed(runtime, drive(connection, pings, ping_timeout, Arc::downgrade(&open)));
         Ok(Self { calls, member: member.clone(), runtime: runtime.clone(), open })
     }
 
@@ -203,11 +207,12 @@ impl Body for ResponseBody {
 async fn drive(
     connection: impl Future<Output = Result<(), h2::Error>>,
     pings: Option<PingPong>,
+    ping_timeout: Duration,
     open: Weak<()>,
 ) {
     let unresponsive = async {
         match pings {
-            Some(pings) => unresponsive(pings, open).await,
+            Some(pings) => unresponsive(pings, ping_timeout, open).await,
             None => std::future::pending().await,
         }
     };
@@ -220,14 +225,14 @@ async fn drive(
 }
 
 /// Resolves when a ping goes unanswered. Pings only while a call is in flight.
-async fn unresponsive(mut pings: PingPong, open: Weak<()>) {
+async fn unresponsive(mut pings: PingPong, timeout: Duration, open: Weak<()>) {
     loop {
         clock::sleep(PING_INTERVAL).await;
         // The transport itself holds one reference.
         if open.strong_count() < 2 {
             continue;
         }
-        let until = clock::now().plus(PING_TIMEOUT);
+        let until = clock::now().plus(timeout);
         if !matches!(clock::timeout_at(until, pings.ping(Ping::opaque())).await, Some(Ok(_))) {
             return;
         }
