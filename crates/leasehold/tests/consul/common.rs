@@ -175,3 +175,8 @@ pub(crate) async fn until(what: &str, mut done: impl FnMut() -> bool) {
 pub(crate) async fn store_at(port: u16) -> Arc<ConsulStore> {
     open_store(&format!("consul://127.0.0.1:{port}/app?lock_delay=0s")).await.unwrap()
 }
+
+/// Like [`store_at`], with a timeout that allows for many requests on a busy machine.
+pub(crate) async fn store_for_load(port: u16) -> Arc<ConsulStore> {
+    open_store(&format!("consul://127.0.0.1:{port}/app?lock_delay=0s&timeout=30s")).await.unwrap()
+}

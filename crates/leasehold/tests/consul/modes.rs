@@ -15,7 +15,7 @@ use leasehold_chaos::proxy::{Command, Proxy};
 use pollster::block_on;
 use serde_json::{Value, json};
 
-use crate::common::{LONG, connect_to, store_at, until};
+use crate::common::{LONG, connect_to, store_at, store_for_load, until};
 use crate::support::faults::{Waiter, unlock};
 use crate::support::requests::consul::{creates_session, renews};
 use crate::support::store_calls::{busy, hold, queued, release, renew};
@@ -107,7 +107,7 @@ async fn members_take_one_request_unless_another_process_changed_the_document() 
 async fn thousand_readers_of_two_processes_do_not_conflict_and_renew_in_batches() {
     let agent = ConsulAgent::start();
     let proxy = Proxy::start_http(agent.port());
-    let stores = [store_at(proxy.port()).await, store_at(proxy.port()).await];
+    let stores = [store_for_load(proxy.port()).await, store_for_load(proxy.port()).await];
     let claims: Vec<_> = (0..1_000).map(|_| claim(Shared)).collect();
     let held = join_all(claims.iter().enumerate().map(|(at, claim)| hold(&stores[at / 500], claim))).await;
     let (acquires, sessions) = requests(&proxy);

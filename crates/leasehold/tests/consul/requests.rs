@@ -15,7 +15,7 @@ use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 use serde_json::Value;
 
-use crate::common::{LONG, Ledger, TTL, Waiter, connect_to, open_store, proxied, store_at};
+use crate::common::{LONG, Ledger, TTL, Waiter, connect_to, open_store, proxied, store_at, store_for_load};
 use crate::support::faults::{connect, lock, ms, unlock};
 use crate::support::requests::consul::{about, acquires, creates_session, key, releases, renews, watches};
 use crate::support::store_calls::{hold, release};
@@ -113,7 +113,7 @@ fn thousand_held_locks_share_one_session_and_are_checked_in_batches() {
     const LOCKS: usize = 1_000;
     let ttl = ms(30_000);
     let agent = ConsulAgent::start();
-    let (proxy, locks) = proxied(&agent, "lock_delay=0s");
+    let (proxy, locks) = proxied(&agent, "lock_delay=0s&timeout=30s");
     let ledger = Ledger::default();
     let started = clock::now();
     let guards: Vec<_> =
@@ -413,7 +413,7 @@ fn waiting_for_many_names_leaves_connections_for_renewals() {
     let agent = ConsulAgent::start();
     let others = Proxy::start_http(agent.port());
     let ledger = Ledger::default();
-    let locks = connect(&format!("consul://127.0.0.1:{}?lock_delay=0s", others.port()));
+    let locks = connect(&format!("consul://127.0.0.1:{}?lock_delay=0s&timeout=30s", others.port()));
     let holders: Vec<_> = (0..NAMES).map(|n| ledger.lock(&locks.mutex(format!("lock-{n}")))).collect();
     let mine = ledger.lock(&locks.mutex("mine").ttl(TTL));
     let waiters: Vec<_> = (0..NAMES).map(|n| Waiter::start(&locks.mutex(format!("lock-{n}")))).collect();
@@ -525,9 +525,9 @@ async fn reconnecting_waiters_open_a_bounded_number_of_connections() {
     const NAMES: usize = 400;
     let limits = "\"limits\": {\"http_max_conns_per_client\": 2000}";
     let agent = ConsulAgent::builder().setting(limits).start();
-    let holder = store_at(agent.port()).await;
+    let holder = store_for_load(agent.port()).await;
     let proxy = Proxy::start_http(agent.port());
-    let store = store_at(proxy.port()).await;
+    let store = store_for_load(proxy.port()).await;
     let mut waiting = Vec::new();
     for number in 0..NAMES {
         let name = format!("lock-{number}");

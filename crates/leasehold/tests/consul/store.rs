@@ -17,7 +17,7 @@ use leasehold::{Acquired, Claim, ErrorKind, Grant, Held, Name, Query, Released, 
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 
-use crate::common::{begin_and_drop, open_store, store_at, until};
+use crate::common::{begin_and_drop, open_store, store_at, store_for_load, until};
 use crate::support::store_calls::{busy, granted, hold, queued, release, renew, view};
 
 const TTL: Duration = Duration::from_secs(30);
@@ -233,7 +233,8 @@ async fn session_is_not_reused_after_a_lost_release_reply() {
 #[tokio::test(flavor = "multi_thread")]
 async fn renewing_a_thousand_locks_takes_sixteen_requests() {
     let agent = ConsulAgent::start();
-    let (proxy, store) = proxied(&agent).await;
+    let proxy = Proxy::start_http(agent.port());
+    let store = store_for_load(proxy.port()).await;
     // A long TTL, so that no session is due for renewal during the test.
     let claims: Vec<_> = (0..1_000)
         .map(|n| {

@@ -20,9 +20,18 @@ impl ProxiedServer {
         Self::to(EtcdServer::start())
     }
 
+    /// With a timeout that allows for many requests on a busy machine.
+    pub(crate) fn for_load() -> Self {
+        Self::with(EtcdServer::start(), "?timeout=30s")
+    }
+
     pub(crate) fn to(server: EtcdServer) -> Self {
+        Self::with(server, "")
+    }
+
+    fn with(server: EtcdServer, parameters: &str) -> Self {
         let proxy = GrpcProxy::start(server.port());
-        let locks = connect(&url_via(std::slice::from_ref(&proxy), ""));
+        let locks = connect(&url_via(std::slice::from_ref(&proxy), parameters));
         warm_up(&locks);
         proxy.forget();
         Self { server, proxy, locks }

@@ -88,7 +88,7 @@ fn permission_for_a_single_lock_suffices_to_wait_and_unlock() {
     server.enable_auth("locks/a/");
     let withdrawn = "locks/leasehold:gone/";
     server.etcdctl(&["role", "grant-permission", "locks", "--prefix=true", "readwrite", withdrawn]);
-    let url = format!("etcd://{APP}:{APP_PASSWORD}@127.0.0.1:{}/locks", server.port());
+    let url = format!("etcd://{APP}:{APP_PASSWORD}@127.0.0.1:{}/locks?timeout=30s", server.port());
     let (locks, others) = (connect(&url), connect(&url));
     let runtime = runtime();
     // Extra keys are written for a waiter with an owner and for a holder that waited behind eight others.

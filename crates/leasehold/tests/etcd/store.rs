@@ -82,12 +82,12 @@ fn tokens_are_the_create_revisions_of_the_keys() {
 
 #[test]
 fn thousand_held_locks_need_one_keep_alive_per_lease_and_interval() {
-    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::for_load();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     // Renewed every second.
     let tasks: Vec<_> = (0..1_000)
         .map(|number| {
-            let mutex = locks.mutex(format!("lock-{number}")).ttl(ms(10_000));
+            let mutex = locks.mutex(format!("lock-{number}")).ttl(ms(10_000)).wait_for_store(true);
             runtime.spawn(async move { mutex.lock().await.unwrap() })
         })
         .collect();

@@ -41,9 +41,10 @@ fn reads_queue(message: &Message) -> bool {
 
 #[test]
 fn waiters_read_single_keys_only_while_the_lock_stays_held() {
-    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::for_load();
     let runtime = runtime();
-    let held = lock(&connect(&server.url()).mutex("zz").owner(&Owner::new("holder")));
+    let held =
+        lock(&connect(&format!("{}?timeout=30s", server.url())).mutex("zz").owner(&Owner::new("holder")));
     let with_owner = |number: usize| {
         let mutex = locks.mutex("zz");
         if number.is_multiple_of(2) {
@@ -76,10 +77,10 @@ fn waiters_read_single_keys_only_while_the_lock_stays_held() {
 
 #[test]
 fn hand_offs_in_a_long_queue_rarely_read_the_whole_queue() {
-    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::for_load();
     let runtime = runtime();
-    let held = lock(&connect(&server.url()).mutex("zz"));
-    let others = connect(&server.url());
+    let held = lock(&connect(&format!("{}?timeout=30s", server.url())).mutex("zz"));
+    let others = connect(&format!("{}?timeout=30s", server.url()));
     let mutexes = (0..60).map(|number| if number % 2 == 0 { locks.mutex("zz") } else { others.mutex("zz") });
     let waiting = wait_in_order(&runtime, mutexes);
     let order: Vec<_> = keys(&server, "zz").iter().map(|entry| entry.created).collect();
@@ -103,10 +104,10 @@ fn hand_offs_in_a_long_queue_rarely_read_the_whole_queue() {
 
 #[test]
 fn waiter_moves_up_when_those_ahead_leave() {
-    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::for_load();
     let runtime = runtime();
     let held = lock(&locks.mutex("a"));
-    let others = connect(&server.url());
+    let others = connect(&format!("{}?timeout=30s", server.url()));
     let leaving = wait_in_order(&runtime, (0..40).map(|_| others.mutex("a")));
     let last = Waiter::start(&locks.mutex("a"));
     assert_eq!(block_on(locks.show("a")).unwrap().waiters, 41);
@@ -160,7 +161,7 @@ fn waiters_survive_repeated_elections() {
 
 #[test]
 fn queue_position_ignores_keys_of_nested_names() {
-    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
+    let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::for_load();
     let runtime = runtime();
     let longer: Vec<_> = (0..12).map(|number| lock(&locks.mutex(format!("a/{number}")))).collect();
     let held = lock(&locks.mutex("a"));

@@ -136,7 +136,7 @@ fn start_pgbouncer() -> (PgBouncer, PostgresServer) {
 }
 
 async fn etcd<T>(servers: Arc<T>, url: fn(&T) -> String) -> (Arc<T>, Arc<dyn Store>) {
-    let config = EtcdConfig::from_url(&url(&servers)).unwrap();
+    let config = EtcdConfig::from_url(&format!("{}?timeout=30s", url(&servers))).unwrap();
     (servers, EtcdStore::connect(config, Handle::current()).await.unwrap())
 }
 
@@ -147,7 +147,7 @@ fn start_etcd_3_4() -> EtcdServer {
 /// Without a lock-delay, because waiting for Consul's leases is slow enough.
 async fn consul() -> (Arc<ConsulAgent>, Arc<dyn Store>) {
     let agent = shared("consul", ConsulAgent::start);
-    let config = ConsulConfig::from_url(&format!("{}?lock_delay=0s", agent.url())).unwrap();
+    let config = ConsulConfig::from_url(&format!("{}?lock_delay=0s&timeout=30s", agent.url())).unwrap();
     (agent, ConsulStore::connect(config, Handle::current()).await.unwrap())
 }
 

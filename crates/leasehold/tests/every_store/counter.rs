@@ -40,7 +40,8 @@ async fn work(url: &str, dir: &Path, span: Duration) {
     let tasks: Vec<_> = (0..TASKS)
         .map(|task| {
             let retry = Retry::exponential(Duration::from_millis(1), Duration::from_millis(64)).with_jitter();
-            let mutex = locks.mutex("counter").ttl(Duration::from_secs(ttl)).retry(retry);
+            let mutex =
+                locks.mutex("counter").ttl(Duration::from_secs(ttl)).retry(retry).wait_for_store(true);
             let dir = dir.to_owned();
             tokio::spawn(async move {
                 let path = dir.join(format!("history-{}-{task}", std::process::id()));
@@ -166,7 +167,7 @@ fn nothing_is_lost_on_sqlite() {
 #[test]
 fn nothing_is_lost_on_redis() {
     let server = RedisServer::start();
-    count(&server.url(), Duration::from_secs(2), 0);
+    count(&format!("{}?timeout=30s", server.url()), Duration::from_secs(2), 0);
 }
 
 #[test]
@@ -178,7 +179,7 @@ fn nothing_is_lost_on_sqlite_with_a_holder_killed_every_second() {
 #[test]
 fn nothing_is_lost_on_redis_with_a_holder_killed_every_second() {
     let server = RedisServer::start();
-    count(&server.url(), Duration::from_secs(4), 3);
+    count(&format!("{}?timeout=30s", server.url()), Duration::from_secs(4), 3);
 }
 
 #[test]

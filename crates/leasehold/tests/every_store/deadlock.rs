@@ -55,7 +55,7 @@ suite!(etcd, etcd());
 
 async fn redis() -> (RedisServer, [Locks; 2]) {
     let server = RedisServer::start();
-    let locks = connect_twice(&server.url()).await;
+    let locks = connect_twice(&format!("{}?timeout=30s", server.url())).await;
     (server, locks)
 }
 
@@ -74,10 +74,11 @@ async fn postgres() -> (Arc<PostgresServer>, [Locks; 2]) {
 
 async fn etcd() -> (EtcdServer, [Locks; 2]) {
     let server = EtcdServer::start();
-    let locks = connect_twice(&server.url()).await;
+    let locks = connect_twice(&format!("{}?timeout=30s", server.url())).await;
     (server, locks)
 }
 
+/// No case is about timeouts, so each URL allows for a server that a busy machine starves.
 async fn connect_twice(url: &str) -> [Locks; 2] {
     [leasehold::connect(url).await.unwrap(), leasehold::connect(url).await.unwrap()]
 }

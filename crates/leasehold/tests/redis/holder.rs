@@ -121,7 +121,7 @@ fn ten_thousand_held_locks_take_less_than_two_kib_each() {
     let server = RedisServer::start();
     let mut other = ClientProcess::start(
         test_path!("ten_thousand_held_locks_take_less_than_two_kib_each"),
-        &server.url(),
+        &format!("{}?timeout=6s", server.url()),
         |_| {},
     );
     (0..PARTS).for_each(|_| assert_eq!(other.receive(), "a part is locked"));

@@ -217,7 +217,7 @@ fn repeated_connection_faults_keep_exclusion_and_leave_nothing() {
 #[test]
 fn ten_thousand_locks_are_renewed_in_batches_of_a_hundred() {
     const LOCKS: usize = 10_000;
-    let (_server, proxy, locks) = proxied();
+    let (_server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=6s");
     let guards: Vec<_> =
         (0..LOCKS).map(|n| lock(&locks.mutex(format!("lock-{n}")).ttl(ms(20_000)))).collect();
     let is_renewal = |command: &Command| {

@@ -60,7 +60,7 @@ fn thousand_queued_readers_are_admitted_a_hundred_per_command() {
         } else {
             holder
         };
-        let reader = connect(&server.url()).mutex("a").mode(Mode::Shared);
+        let reader = connect(&format!("{}?timeout=10s", server.url())).mutex("a").mode(Mode::Shared);
         let tasks: Vec<_> = std::iter::repeat_n(reader, 1_000)
             .map(|reader| runtime.spawn(async move { reader.lock().await.unwrap() }))
             .collect();

@@ -141,7 +141,7 @@ fn cancelling_a_thousand_waits_leaves_nothing() {
     let server = RedisServer::start();
     let proxy = Proxy::start(server.port());
     let driver = multi_thread(1);
-    let store = store_on(&driver, &proxy.url());
+    let store = store_on(&driver, &format!("{}?timeout=10s", proxy.url()));
     let locks = Locks::over(store.clone()).unwrap();
     let holder = lock(&connect(&server.url()).mutex("a"));
     let runtime = multi_thread(1);

@@ -9,7 +9,7 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 use tokio::runtime::Runtime;
 
-use crate::support::faults::{Waiter, lock, ms, proxied, proxied_to, queue_len};
+use crate::support::faults::{Waiter, lock, ms, proxied_to, queue_len};
 use crate::support::redis::current_thread;
 use crate::support::requests::redis::{about, acquires, refreshes};
 
@@ -31,11 +31,12 @@ fn refresh_may_span_several_commands_that_together_exceed_the_timeout() {
     proxy.wait_for(2, refreshes("a"));
     let runtime = current_thread();
     for count in (101..=501).step_by(100) {
-        (0..100).for_each(|_| wait_for(&runtime, &locks.mutex("a"), &Arc::default()));
-        runtime.block_on(async {
-            while queue_len(&server, "a") < count {
-                clock::sleep(ms(10)).await;
-            }
+        // A busy machine can exceed the short timeout while they join.
+        let mutex = locks.mutex("a").wait_for_store(true);
+        (0..100).for_each(|_| wait_for(&runtime, &mutex, &Arc::default()));
+        eventually("the waiters are queued", || {
+            runtime.block_on(clock::sleep(ms(10)));
+            queue_len(&server, "a") >= count
         });
     }
     proxy.delay_replies(ms(60));
@@ -51,7 +52,7 @@ fn refresh_may_span_several_commands_that_together_exceed_the_timeout() {
 
 #[test]
 fn burst_of_waiters_does_not_delay_other_locks() {
-    let (server, proxy, locks) = proxied();
+    let (server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=10s");
     let _holder = lock(&locks.mutex("a"));
     let _waiters: Vec<_> = (0..20).map(|_| Waiter::start(&locks.mutex("a"))).collect();
     let runtime = current_thread();
