@@ -40,8 +40,8 @@
 
 #[cfg(any(feature = "consul", feature = "etcd-plain", feature = "postgres-plain", feature = "redis-plain"))]
 #[cfg_attr(
-    not(any(feature = "consul", feature = "etcd-plain", feature = "redis-plain")),
-    expect(dead_code, reason = "PostgreSQL has its own syntax for hosts and parameters")
+    not(any(feature = "etcd-plain", feature = "redis-plain")),
+    allow(dead_code, reason = "PostgreSQL has its own syntax for hosts, and Consul has no password")
 )]
 pub(crate) mod address;
 pub(crate) mod breaking;

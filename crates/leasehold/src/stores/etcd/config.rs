@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use url::Url;
 
-use crate::store::address::{Secret, UrlSyntax, non_empty};
+use crate::store::address::{Secret, UrlSyntax, non_empty, read_password};
 use crate::store::tls;
-use crate::types::{Error, Escaped, RESERVED_PREFIX, Result};
+use crate::types::{Escaped, RESERVED_PREFIX, Result};
 
 /// The default timeout of a request.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -161,23 +161,13 @@ impl EtcdConfig {
         let Some(username) = username else { return Ok(None) };
         let password = match (&self.password, &self.password_file) {
             (Some(password), _) => Some(password.clone()),
-            (None, Some(path)) => {
-                let text = read(path, "password_file")?;
-                non_empty(text.trim_end_matches(['\r', '\n']).to_owned()).map(Secret::new)
-            }
+            (None, Some(path)) => Some(read_password(path, "password_file")?),
             (None, None) => environment(PASSWORD_VARIABLE).and_then(non_empty).map(Secret::new),
         };
         // Client certificates are no exception: they authenticate by common name and need no user.
         let missing = || FORM.bad("the user has no password").advise(format!("set {PASSWORD_VARIABLE}"));
         password.map(|password| Some((username, password))).ok_or_else(missing)
     }
-}
-
-/// Reads a file named in the URL.
-pub(super) fn read(path: &PathBuf, parameter: &str) -> Result<String> {
-    std::fs::read_to_string(path).map_err(|error| {
-        Error::invalid(format!("{parameter} {} cannot be read", path.display())).caused_by(error)
-    })
 }
 
 /// Normalises one member to `host:port`.

@@ -9,9 +9,9 @@ use url::Url;
 use super::address::{
     Address, FORM, SENTINEL_FORM, SENTINEL_PASSWORD_VARIABLE, SENTINEL_USERNAME_VARIABLE, Sentinels,
 };
-use crate::store::address::{Secret, login_variable, non_empty, percent_decoded};
+use crate::store::address::{Secret, login_variable, non_empty, percent_decoded, read_password};
 use crate::store::tls;
-use crate::types::{Error, Escaped, RESERVED_PREFIX, Result};
+use crate::types::{Escaped, RESERVED_PREFIX, Result};
 
 /// The default command timeout.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -268,13 +268,7 @@ fn credentials(
     let Some((path, parameter)) = file else {
         return Ok((username, environment(password_variable).and_then(non_empty).map(Secret::new)));
     };
-    let unreadable = |what: String| Error::invalid(format!("{parameter} {}: {what}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| unreadable(error.to_string()))?;
-    let password = text.trim_end_matches(['\r', '\n']);
-    if password.is_empty() {
-        return Err(unreadable("it is empty".into()));
-    }
-    Ok((username, Some(Secret::new(password.into()))))
+    Ok((username, Some(read_password(path, parameter)?)))
 }
 
 fn address(url: &Url) -> Result<Address> {
@@ -405,7 +399,7 @@ mod tests {
         assert_eq!(of("redis://u@h").unwrap(), ("u".into(), "env-password".into()));
 
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), "file-password\r\n").unwrap();
+        std::fs::write(file.path(), "\u{feff}file-password\r\n").unwrap();
         let url = format!("redis://u@h?password_file={}", file.path().display());
         assert_eq!(of(&url).unwrap(), ("u".into(), "file-password".into()));
         std::fs::write(file.path(), "\n").unwrap();

@@ -5,16 +5,15 @@ mod parameters;
 mod ssl;
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 pub(super) use self::hosts::Host;
 use self::parameters::{FORM, Parameters};
 pub(super) use self::ssl::Encryption;
 use self::ssl::Ssl;
-use crate::store::address::{Secret, login_variable, non_empty};
+use crate::store::address::{Secret, login_variable, non_empty, read_password};
 use crate::types::{Error, Result};
 
 /// The default timeout of a request.
@@ -138,29 +137,19 @@ impl PostgresConfig {
         &self,
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Option<Secret>> {
-        let text = match (&self.password, &self.password_file) {
-            (Some(password), _) => return Ok(Some(password.clone())),
-            (None, Some(path)) => {
-                let text = read_regular_file(path).map_err(|error| {
-                    Error::invalid(format!("password_file {} cannot be read", path.display()))
-                        .caused_by(error)
-                })?;
-                non_empty(text.trim_end_matches(['\r', '\n']).to_owned())
+        match (&self.password, &self.password_file) {
+            (Some(password), _) => Ok(Some(password.clone())),
+            // Opening a FIFO would block the runtime.
+            (None, Some(path)) if path.exists() && !path.is_file() => {
+                Err(Error::invalid(format!("password_file {} is not a regular file", path.display())))
             }
+            (None, Some(path)) => read_password(path, "password_file").map(Some),
             (None, None) => {
-                [PASSWORD_VARIABLE, "PGPASSWORD"].into_iter().filter_map(environment).find_map(non_empty)
+                let variables = [PASSWORD_VARIABLE, "PGPASSWORD"].into_iter().filter_map(environment);
+                Ok(variables.filter_map(non_empty).map(Secret::new).next())
             }
-        };
-        Ok(text.map(Secret::new))
+        }
     }
-}
-
-/// Opening a FIFO would block the runtime.
-fn read_regular_file(path: &Path) -> io::Result<String> {
-    if !fs::metadata(path)?.is_file() {
-        return Err(io::Error::other("it is not a regular file"));
-    }
-    fs::read_to_string(path)
 }
 
 /// Completes the login and TLS parameters from the environment.
