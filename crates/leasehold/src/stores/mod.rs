@@ -18,5 +18,7 @@ pub mod quorum;
 #[cfg(feature = "redis-plain")]
 pub mod redis;
 pub mod ring;
+#[cfg(any(feature = "consul", feature = "etcd-plain", feature = "postgres-plain", feature = "redis-plain"))]
+mod round_trip;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;

@@ -9,9 +9,9 @@ use super::keys::{LOCK_FLAGS, encode_value};
 use super::messages::{Op, Txn};
 use super::{ConsulStore, agent};
 use crate::clock;
+use crate::stores::round_trip;
 use crate::types::{Error, ErrorKind, Finding, Name, Persistence, Result, Severity};
 
-const SAMPLES: usize = 20;
 const CANNOT_ACQUIRE: &str = "locks cannot be acquired";
 
 impl ConsulStore {
@@ -119,24 +119,10 @@ impl ConsulStore {
     /// Measures a consistent read. Returns `None` if the token lacks read permission.
     async fn round_trip(&self) -> Result<Option<Finding>> {
         let key = self.probe()?;
-        let mut times = Vec::with_capacity(SAMPLES);
-        for _ in 0..SAMPLES {
-            let sent = clock::now();
-            match self.client.entry(&key, self.client.timeout).await {
-                Ok(_) => times.push(clock::now().since(sent)),
-                Err(error) if error.kind() == ErrorKind::Rejected => return Ok(None),
-                Err(error) => return Err(error),
-            }
+        match round_trip::check(|| self.client.entry(&key, self.client.timeout)).await {
+            Err(error) if error.kind() == ErrorKind::Rejected => Ok(None),
+            finding => finding.map(Some),
         }
-        times.sort_unstable();
-        let median = times[times.len() / 2];
-        let (severity, meaning) = if median > Duration::from_millis(100) {
-            (Severity::Warning, "every acquire and release takes longer than this: keep TTLs far above it")
-        } else {
-            (Severity::Good, "every acquire and release takes slightly longer than this")
-        };
-        let found = format!("median of {SAMPLES} reads: {} us", median.as_micros());
-        Ok(Some(Finding::new("round trip", severity, found, meaning)))
     }
 
     /// An unused key under the prefix.

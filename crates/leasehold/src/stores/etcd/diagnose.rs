@@ -1,19 +1,17 @@
 //! Health and configuration checks for `leasehold doctor`.
 
-use std::time::Duration;
-
 use super::EtcdStore;
 use super::connection::{Effect, STATUS};
 use super::messages::{
     AlarmResponse, Compare, Empty, MemberListResponse, RangeRequest, RequestOp, StatusResponse, TxnRequest,
 };
 use crate::clock;
+use crate::stores::round_trip;
 use crate::types::{Finding, Name, Result, Severity};
 
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 const MEMBERS: &str = "/etcdserverpb.Cluster/MemberList";
 
-const SAMPLES: usize = 20;
 const NOSPACE: i32 = 1;
 const DEFAULT_QUOTA: i64 = 2 << 30;
 
@@ -139,22 +137,8 @@ impl EtcdStore {
     }
 
     async fn round_trip(&self) -> Result<Finding> {
-        let mut times = Vec::with_capacity(SAMPLES);
         let name = Name::new("leasehold-probe")?;
-        for _ in 0..SAMPLES {
-            let sent = clock::now();
-            self.read_keys(&name, self.client.deadline(None)).await?;
-            times.push(clock::now().since(sent));
-        }
-        times.sort_unstable();
-        let median = times[times.len() / 2];
-        let (severity, meaning) = if median > Duration::from_millis(100) {
-            (Severity::Warning, "every acquire and release takes longer than this: keep TTLs far above it")
-        } else {
-            (Severity::Good, "every acquire and release takes this long, plus a disk write")
-        };
-        let found = format!("median of {SAMPLES} reads: {} us", median.as_micros());
-        Ok(Finding::new("round trip", severity, found, meaning))
+        round_trip::check(|| self.read_keys(&name, self.client.deadline(None))).await
     }
 
     /// Creates a key the way a lock does, then deletes it.

@@ -1,7 +1,6 @@
 //! Health and configuration checks for `leasehold doctor`. They only read, and need no special privileges.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -9,13 +8,12 @@ use tokio_postgres::types::Type;
 use super::connection::Connector;
 use super::rows::{column, malformed};
 use crate::clock;
+use crate::stores::round_trip;
 use crate::types::{Finding, Guarantees, Result, Severity};
 
 const OLDEST_TESTED_VERSION: i32 = 150_000;
 const OLD_SNAPSHOT_MINUTES: i64 = 10;
 const OLD_SNAPSHOT_TRANSACTIONS: i32 = 100_000;
-const SLOW_ROUND_TRIP: Duration = Duration::from_millis(100);
-const SAMPLES: usize = 9;
 
 pub(super) async fn diagnose(connector: &Arc<Connector>, guarantees: &Guarantees) -> Vec<Finding> {
     findings(connector, guarantees).await.unwrap_or_else(|error| {
@@ -27,16 +25,9 @@ pub(super) async fn diagnose(connector: &Arc<Connector>, guarantees: &Guarantees
 async fn findings(connector: &Arc<Connector>, guarantees: &Guarantees) -> Result<Vec<Finding>> {
     let deadline = || clock::now().plus(connector.config.timeout);
     let (connection, schema) = (connector.connection(deadline()).await?, &connector.config.schema);
-    let mut times = [Duration::ZERO; SAMPLES];
-    for time in &mut times {
-        let sent = clock::now();
-        connection.query("SELECT", &[], deadline()).await?;
-        *time = clock::now().since(sent);
-    }
-    times.sort_unstable();
     let mut findings = vec![
         Finding::new("reach", Severity::Good, &*connector.location(), "the server responds"),
-        round_trip(times[SAMPLES / 2]),
+        round_trip::check(|| connection.query("SELECT", &[], deadline())).await?,
         waiting(guarantees),
     ];
     let rows = connection.query(include_str!("sql/diagnose.sql"), &[(schema, Type::TEXT)], deadline()).await;
@@ -65,12 +56,6 @@ fn check_server(row: &Row) -> Result<Vec<Finding>> {
         old_snapshots(row)?,
         autovacuum(column(row, "autovacuum")?),
     ])
-}
-
-fn round_trip(median: Duration) -> Finding {
-    let severity = if median > SLOW_ROUND_TRIP { Severity::Warning } else { Severity::Good };
-    let meaning = "a grant takes one round trip and one flush to disk; keep TTLs far above that";
-    Finding::new("round trip", severity, format!("{median:.1?}"), meaning)
 }
 
 fn waiting(guarantees: &Guarantees) -> Finding {

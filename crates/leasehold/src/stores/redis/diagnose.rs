@@ -1,7 +1,6 @@
 //! The checks of `leasehold doctor` for one server.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use redis::{Cmd, Pipeline, Value};
 
@@ -12,10 +11,8 @@ use super::reply::{self, server_time};
 use super::sentinel::diagnose::check_sentinels;
 use super::store::RedisStore;
 use crate::clock;
+use crate::stores::round_trip;
 use crate::types::{Finding, Name, Persistence, Result, Severity};
-
-/// Samples for the median round-trip time.
-const PINGS: usize = 20;
 
 impl RedisStore {
     pub(super) async fn findings(&self) -> Vec<Finding> {
@@ -114,25 +111,8 @@ impl RedisStore {
     }
 
     async fn round_trip(&self, connection: &Arc<Connection>) -> Result<Finding> {
-        let mut times = Vec::with_capacity(PINGS);
-        for _ in 0..PINGS {
-            let sent = clock::now();
-            connection.send(&redis::cmd("PING"), self.deadline(None)).await?;
-            times.push(clock::now().since(sent));
-        }
-        times.sort_unstable();
-        let median = times[times.len() / 2];
-        let (severity, meaning) = if median > Duration::from_millis(100) {
-            (Severity::Warning, "each lock and each unlock takes that long: keep TTLs far above it")
-        } else {
-            (Severity::Good, "each lock and each unlock takes about that long")
-        };
-        Ok(Finding::new(
-            "round trip",
-            severity,
-            format!("median of {PINGS}: {} us", median.as_micros()),
-            meaning,
-        ))
+        let ping = redis::cmd("PING");
+        round_trip::check(|| connection.send(&ping, self.deadline(None))).await
     }
 
     /// Reports anything that prevents queueing.

@@ -1,0 +1,28 @@
+//! The `round trip` check of `leasehold doctor`, for stores on a network.
+
+use std::time::Duration;
+
+use crate::clock;
+use crate::types::{Finding, Result, Severity};
+
+const SAMPLES: usize = 20;
+const SLOW: Duration = Duration::from_millis(100);
+
+/// Times `request`, which must not change anything.
+pub(super) async fn check<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<Finding> {
+    let mut times = [Duration::ZERO; SAMPLES];
+    for time in &mut times {
+        let sent = clock::now();
+        request().await?;
+        *time = clock::now().since(sent);
+    }
+    times.sort_unstable();
+    let median = times[SAMPLES / 2];
+    let (severity, meaning) = if median > SLOW {
+        (Severity::Warning, "each lock and each unlock takes at least that long: keep TTLs far above it")
+    } else {
+        (Severity::Good, "each lock and each unlock takes at least that long")
+    };
+    let found = format!("median of {SAMPLES}: {} us", median.as_micros());
+    Ok(Finding::new("round trip", severity, found, meaning))
+}
