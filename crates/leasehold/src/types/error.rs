@@ -118,6 +118,11 @@ impl Error {
             )
     }
 
+    /// The error for a request that arrives after its claim was released.
+    pub(crate) fn withdrawn_claim() -> Self {
+        Self::new(ErrorKind::Rejected, "this claim was withdrawn").advise("use a new claim")
+    }
+
     /// The error for a claim that must never be granted again, because a late release could undo the grant.
     pub(crate) fn spent_claim() -> Self {
         let mut error = Self::new(ErrorKind::Unknown, "an earlier release of this claim went unanswered");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::change::MAX_PERMITS_PER_CLAIM;
 use super::claims::Attempt;
-use super::error::{claim_withdrawn, missing_entry, not_a_lock};
+use super::error::{missing_entry, not_a_lock};
 use super::extra_sessions::renew_extra;
 use super::keys::{
     LOCK_FLAGS, Occupant, SEMAPHORE_FLAGS, encode_value, has_queue, holder_value, is_member,
@@ -171,7 +171,7 @@ impl ConsulStore {
                 }
             };
             if errors.iter().any(|error| error.op_index == TOMBSTONE_CHECK) {
-                return Err(claim_withdrawn());
+                return Err(Error::withdrawn_claim());
             }
             if mentions(&errors, "lock delay") {
                 return Ok(Outcome::Delayed);

@@ -7,7 +7,6 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::connection::Client;
-use super::error::claim_withdrawn;
 use super::leases::{Session, SessionRef};
 use super::messages::{Entry, Op, Txn, Version};
 use crate::clock::task::locked;
@@ -295,7 +294,7 @@ impl Table {
         if self.withdrawn.get(&claim.id).is_none_or(|expires_at| *expires_at <= clock::now()) {
             return Ok(());
         }
-        Err(claim_withdrawn())
+        Err(Error::withdrawn_claim())
     }
 
     /// Forgets claims that expired without a release. The margin is wide because Consul keeps a session for

@@ -141,10 +141,6 @@ impl ErrorChain {
     }
 }
 
-pub(super) fn claim_withdrawn() -> Error {
-    Error::new(ErrorKind::Rejected, "this claim was withdrawn before its request arrived")
-}
-
 pub(super) fn not_a_lock(entry: &Entry) -> Error {
     let message = match entry.flags {
         SEMAPHORE_FLAGS => {

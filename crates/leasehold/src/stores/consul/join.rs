@@ -7,12 +7,12 @@ use super::acquire::Outcome;
 use super::change::{Change, Edit};
 use super::claims::Attempt;
 use super::editor::Editor;
-use super::error::{claim_withdrawn, missing_entry};
+use super::error::missing_entry;
 use super::extra_sessions::ExtraSessions;
 use super::groups::Group;
 use super::keys::{Value, is_member, session_key, version_of};
 use super::messages::mentions;
-use crate::types::{Acquired, Claim, FencingToken, Grant, Result, Ticket};
+use crate::types::{Acquired, Claim, Error, FencingToken, Grant, Result, Ticket};
 
 /// One submission of a claim.
 struct Join<'a> {
@@ -162,7 +162,7 @@ impl Join<'_> {
         self.extra.may_hold = false;
         let has_failed = |key: &str| errors.iter().any(|error| change.key_at(error.op_index) == Some(key));
         if has_failed(&tombstone) {
-            return Err(claim_withdrawn());
+            return Err(Error::withdrawn_claim());
         }
         // Consul reports lock-delays before it checks anything else.
         let is_delayed = mentions(&errors, "lock delay");

@@ -194,7 +194,7 @@ impl<H: Holders, Q: Queue> State<H, Q> {
         if !self.queue.has_tombstone(claim.id)? {
             return Ok(());
         }
-        Err(Error::new(ErrorKind::Rejected, "this claim was withdrawn").advise("use a new claim"))
+        Err(Error::withdrawn_claim())
     }
 }
 

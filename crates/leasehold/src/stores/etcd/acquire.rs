@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::EtcdStore;
 use super::claims::Entry;
-use super::error::{CallError, claim_withdrawn};
+use super::error::CallError;
 use super::keys::{Position, claim_in, holder, token};
 use super::leases::Lease;
 use super::messages::{Compare, KeyValue, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse};
@@ -349,7 +349,7 @@ impl EtcdStore {
                 Box::pin(self.finish_queued(claim, entry, lease, (created, info), started, deadline)).await
             }
             Outcome::Busy(first) => Ok(Acquired::Busy(holder(&first))),
-            Outcome::Withdrawn => Err(claim_withdrawn()),
+            Outcome::Withdrawn => Err(Error::withdrawn_claim()),
             Outcome::KeyInUse | Outcome::Stale | Outcome::Obscured => {
                 Err(Error::new(ErrorKind::Unavailable, "the lock's state could not be determined"))
             }

@@ -173,10 +173,6 @@ impl std::fmt::Display for Reason {
 
 impl std::error::Error for Reason {}
 
-pub(super) fn claim_withdrawn() -> Error {
-    Error::new(ErrorKind::Rejected, "this claim was withdrawn before its request arrived")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::EtcdStore;
-use super::error::{CallError, claim_withdrawn};
+use super::error::CallError;
 use super::holders::holders_in;
 use super::keys::{claim_in, revoker_value, token};
 use super::leases::{Lease, seconds};
@@ -36,7 +36,7 @@ impl EtcdStore {
         let may_be_applied = matches!(written, Err(CallError::Full(_)));
         let rejection = match written {
             Ok(true) => return Ok(Revoked::Revoked(lease.remaining(clock::now()).min(by.ttl))),
-            Ok(false) => claim_withdrawn(),
+            Ok(false) => Error::withdrawn_claim(),
             Err(CallError::Full(error)) => error,
             // The key may be attached to the lease, so let the lease expire.
             Err(CallError::Failed(error)) if error.kind() == ErrorKind::Unknown => return Err(error),

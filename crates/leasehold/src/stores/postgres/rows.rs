@@ -52,9 +52,7 @@ impl Reply {
     pub(super) fn into_error(self) -> Error {
         match self {
             Self::QueueFull(waiters) => Error::queue_full(waiters),
-            Self::Withdrawn => {
-                Error::new(ErrorKind::Rejected, "this claim was withdrawn").advise("use a new claim")
-            }
+            Self::Withdrawn => Error::withdrawn_claim(),
             _ => malformed(),
         }
     }

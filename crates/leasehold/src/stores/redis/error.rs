@@ -66,7 +66,7 @@ impl Rejection {
         let rejected = |what: &'static str| Error::new(ErrorKind::Rejected, what);
         let unavailable = |what: &'static str| Error::new(ErrorKind::Unavailable, what);
         let error = match self.code.as_str() {
-            "WITHDRAWN" => return rejected("this claim was withdrawn"),
+            "WITHDRAWN" => return Error::withdrawn_claim(),
             "QUEUEFULL" => {
                 return Error::queue_full(Escaped(self.detail.as_bytes()));
             }
