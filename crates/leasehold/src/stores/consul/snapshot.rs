@@ -46,7 +46,10 @@ impl Document {
 
 /// The limit in the document of a group with this mode.
 pub(super) fn limit_of(mode: Mode) -> u32 {
-    if let Mode::Permit { of, .. } = mode { of } else { READERS }
+    match mode {
+        Mode::Permit { of, .. } => of,
+        Mode::Shared | Mode::Exclusive => READERS,
+    }
 }
 
 #[derive(Debug)]

@@ -16,7 +16,10 @@ const FIELD_MAX: u32 = (1 << FIELD_BITS) - 1;
 const _: () = assert!(MAX_PERMITS <= FIELD_MAX);
 
 fn encode(mode: Mode, slot: u32) -> i64 {
-    let (count, of) = if let Mode::Permit { count, of } = mode { (count, of) } else { (0, 0) };
+    let (count, of) = match mode {
+        Mode::Permit { count, of } => (count, of),
+        Mode::Shared | Mode::Exclusive => (0, 0),
+    };
     let append = |suffix: u64, field: u32| suffix << FIELD_BITS | u64::from(field & FIELD_MAX);
     [count, of, slot].into_iter().fold(MEMBER, append).cast_signed()
 }
