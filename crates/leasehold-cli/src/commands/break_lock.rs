@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use leasehold::{Broken, FencingToken, Holder, Name, Result};
+use leasehold::{Broken, FencingToken, Holder, Name, RENEWALS_PER_TTL, Result};
 use serde_json::{Value, json};
 
 use crate::output::json::{self, millis};
@@ -153,10 +153,10 @@ fn safe_delay(remaining: Option<Duration>) -> Duration {
     })
 }
 
-/// An upper bound on the time until a connected holder next renews. That is at most 0.11 TTL, and a lease
-/// renewed this often has nearly its full TTL left. A seventh adds about a third as slack.
+/// An upper bound on the time until a connected holder next renews. That is at most 1.1 intervals, and a lease
+/// renewed this often has nearly its full TTL left. Counting 70 % of the renewals adds about a third as slack.
 fn time_to_notice(remaining: Duration) -> Duration {
-    remaining / 7
+    remaining / (RENEWALS_PER_TTL * 7 / 10)
 }
 
 fn short_delay_warning(delay: Duration, remaining: Option<Duration>) -> String {
@@ -205,7 +205,7 @@ mod tests {
             assert!(safe <= seconds(delay) && safe + seconds(1) > seconds(delay), "{remaining}: {safe:?}");
             // The longest renewal interval of a lease with that much left.
             assert!(
-                time_to_notice(seconds(remaining)) >= seconds(remaining) * 10 / 9 * 11 / 100,
+                time_to_notice(seconds(remaining)) >= seconds(remaining) / (RENEWALS_PER_TTL - 1) * 11 / 10,
                 "{remaining}"
             );
         }
