@@ -129,10 +129,9 @@ fn local_store_error(store: Option<&str>) -> Option<String> {
                 .into(),
         );
     };
-    let location = leasehold::Connector::new(store).location().ok()?;
-    let is_local =
-        location.split("node=").any(|node| node.starts_with("sqlite:") || node.starts_with("memory:"));
-    is_local.then(|| {
+    let connector = leasehold::Connector::new(store);
+    let location = connector.location().ok()?;
+    connector.is_embedded().ok()?.then(|| {
         format!("--local-store deny forbids {}: other hosts do not see its locks", escaped(&location))
     })
 }

@@ -48,6 +48,10 @@ fn local_store_can_be_forbidden() {
     env.expect(&format!("{cron} run --local-store allow x -- echo ran"), 0, "ran\n");
     env.expect("LEASEHOLD_LOCAL_STORE=deny $L acquire x", 64, "");
     assert!(text(&env.run(["--local-store", "deny", "ls"]).stderr).contains("forbids sqlite:/"));
+    let ring = format!("ring:?node={}&node=memory:", server.url());
+    assert!(
+        text(&env.run(["--local-store", "deny", "--store", &ring, "ls"]).stderr).contains("forbids ring:")
+    );
     env.expect("$L --local-store deny config show | grep -c 'deny .*command line'", 0, "1\n");
 }
 

@@ -135,6 +135,15 @@ impl Connector {
         Ok(self.parsed()?.location())
     }
 
+    /// Whether the store, or one of its nodes, is embedded, so that other hosts cannot see its locks. Does not
+    /// connect.
+    ///
+    /// # Errors
+    /// As for [`location`](Self::location).
+    pub fn is_embedded(&self) -> Result<bool> {
+        Ok(self.parsed()?.is_embedded())
+    }
+
     /// The SQL that creates or upgrades the schema of a PostgreSQL store. Does not connect.
     ///
     /// # Errors

@@ -163,6 +163,25 @@ impl StoreUrl {
         }
     }
 
+    /// Whether the store, or one of its nodes, is confined to this host.
+    pub(super) fn is_embedded(&self) -> bool {
+        match self {
+            Self::Memory => true,
+            Self::Ring(members) => members.iter().any(|(parsed, _)| parsed.is_embedded()),
+            Self::Quorum(urls, _) => urls.iter().any(Self::is_embedded),
+            #[cfg(feature = "sqlite")]
+            Self::Sqlite(..) => true,
+            #[cfg(feature = "redis-plain")]
+            Self::Redis(_) | Self::Cluster(_) => false,
+            #[cfg(feature = "consul")]
+            Self::Consul(_) => false,
+            #[cfg(feature = "etcd-plain")]
+            Self::Etcd(_) => false,
+            #[cfg(feature = "postgres-plain")]
+            Self::Postgres(_) => false,
+        }
+    }
+
     pub(super) fn schema_sql(&self) -> Result<String> {
         match self {
             #[cfg(feature = "postgres-plain")]
