@@ -1,42 +1,6 @@
 //! The [`Store`] trait and the contract that every store fulfils.
 //!
-//! Each clause has a check with the same number in [`conformance`]:
-//!
-//! 1. No other claim is granted an exclusive lock before its lease expires.
-//! 2. Resending a claim yields the same grant and token.
-//! 3. A release by a non-holder changes nothing, and reports whether the lock is held.
-//! 4. Releasing twice, or after expiry, is not an error.
-//! 5. An unrenewed lock becomes free within its TTL plus the store's slack ([`Guarantees::free_after`]). A
-//!    waiter then gets it without any message.
-//! 6. Renewing a lost lock returns `Lost`, even if the same claim has been granted again. A renewal never
-//!    re-creates a lock and never shortens a lease.
-//! 7. Each grant of a name has a larger token than every earlier one, within the limits of
-//!    [`Guarantees::fencing`]. A proposed token ([`Claim::ballot`]) is accepted if it exceeds the last one
-//!    and is not far ahead of the store's clock, nor far behind it if the last one is unknown.
-//! 8. A FIFO store grants in order of arrival. A claim that does not ask to queue neither waits nor queues.
-//! 9. A cancelled acquire leaves neither a hold nor a queue entry.
-//! 10. After a lost reply the outcome is `Unknown`: resending the claim resolves it, and releasing it frees
-//!     the lock. A request that arrives after its claim was released has no effect.
-//! 11. Names never collide. An invalid name is rejected before any I/O.
-//! 12. A lease counts from before the request was sent. A TTL outside the store's range is rejected.
-//! 13. Dead waiters, even a hundred on one vanished host, delay the others by at most one lease.
-//! 14. Revocation affects only the specified grant. That grant is lost, and the revoker's claim holds the
-//!     lock for its own TTL.
-//! 15. A claim id and a token are enough to renew and release a lock, from any process.
-//! 16. A [`Note`](crate::Note) is a claim on a reserved name, which listings of locks omit.
-//!
-//! The remaining clauses concern readers and permits. A store without [`Guarantees::all_modes`] is never sent
-//! such claims by [`Locks`](crate::Locks), and passes their checks.
-//!
-//! 17. Readers hold a lock together, and exclude every other [`Mode`].
-//! 18. Permit holders exclude every other mode. A claim is granted only if all permits taken, including its
-//!     own, are within its own limit. A store may reject a limit that differs from that of the holders.
-//! 19. Each holder has its own token, and is renewed, released, listed and revoked on its own. A revoker states
-//!     the mode of the revoked grant, and takes its place.
-//! 20. Each holder has its own lease. Its expiry frees only its own share.
-//! 21. A FIFO store grants no claim while an earlier one waits, whatever their modes. When a holder or waiter
-//!     leaves, it admits waiters up to the first that is incompatible.
-//! 22. Even without a FIFO queue, a writer that waits for readers is not delayed by later ones.
+#![doc = include_str!("contract.md")]
 
 #[cfg(any(feature = "consul", feature = "etcd-plain", feature = "postgres-plain", feature = "redis-plain"))]
 #[cfg_attr(

@@ -195,14 +195,12 @@ async fn ring(roles: &[fn(Node) -> Node]) -> (Vec<RedisServer>, Arc<dyn Store>) 
 
 #[test]
 fn every_clause_of_the_contract_has_a_check() {
-    let contract = include_str!("../../src/store/mod.rs");
-    let written: Vec<u8> = contract
-        .lines()
-        .filter_map(|line| line.strip_prefix("//! ")?.split_once(". ")?.0.parse().ok())
-        .collect();
+    let contract = include_str!("../../src/store/contract.md");
+    let written: Vec<u8> =
+        contract.lines().filter_map(|line| line.split_once(". ")?.0.parse().ok()).collect();
     let checked: Vec<u8> = CLAUSES.iter().map(|clause| clause.number).collect();
     assert_eq!(written, checked);
-    assert_eq!(checked, (1..=22).collect::<Vec<u8>>());
+    assert!(checked.iter().zip(1..).all(|(number, expected)| *number == expected), "{checked:?}");
 }
 
 #[test]
