@@ -10,11 +10,11 @@ use leasehold::clock;
 /// Runs the example on the store at `url` and prints to `out`.
 pub(crate) async fn obtain_refresh(
     url: &str,
+    ttl: Duration,
     out: &mut impl Write,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    const TTL: Duration = Duration::from_millis(100);
     let locks = leasehold::connect(url).await?;
-    let mutex = locks.mutex("my-key").ttl(TTL).renew(false); // no automatic renewal
+    let mutex = locks.mutex("my-key").ttl(ttl).renew(false); // no automatic renewal
 
     // A busy lock is not an error.
     let Some(lock) = mutex.try_lock().await? else {
@@ -23,13 +23,13 @@ pub(crate) async fn obtain_refresh(
     };
     writeln!(out, "I have a lock!")?;
 
-    clock::sleep(Duration::from_millis(50)).await;
+    clock::sleep(ttl / 2).await;
     if !lock.ttl().await?.is_zero() {
         writeln!(out, "Yay, I still have my lock!")?;
     }
 
-    lock.extend(TTL).await?;
-    clock::sleep(TTL).await;
+    lock.extend(ttl).await?;
+    clock::sleep(ttl).await;
     // The lock has expired by now, and the guard knows it.
     if lock.ttl().await?.is_zero() {
         writeln!(out, "Now, my lock has expired!")?;
@@ -43,5 +43,5 @@ pub(crate) async fn obtain_refresh(
 #[allow(dead_code, reason = "the tests include this file as a module")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url = std::env::args().nth(1).unwrap_or_else(|| "redis://127.0.0.1:6379".into());
-    obtain_refresh(&url, &mut std::io::stdout()).await
+    obtain_refresh(&url, Duration::from_millis(100), &mut std::io::stdout()).await
 }

@@ -29,25 +29,13 @@ async fn six_lines(url: &str, work: Duration) {
 }
 
 async fn obtain_refresh(url: &str) {
-    // The example has only 50 ms between steps, so a busy machine can lose the lock early. Retry then.
-    for _ in 0..20 {
-        let mut out = Vec::new();
-        match obtain_refresh::obtain_refresh(url, &mut out).await {
-            Err(error) if error.to_string().contains("was lost") => continue,
-            ended => ended.unwrap(),
-        }
-        let text = String::from_utf8(out).unwrap();
-        let whole =
-            "I have a lock!\nYay, I still have my lock!\nNow, my lock has expired!\nThe guard says: Lost.\n";
-        if text == whole {
-            return;
-        }
-        assert!(
-            !text.contains("I have a lock!\nThe guard") && text.contains("The guard says: Lost."),
-            "{text}"
-        );
-    }
-    panic!("the machine was too busy twenty times in a row");
+    // The example's own 100 ms would not survive a stall of a busy machine.
+    let mut out = Vec::new();
+    obtain_refresh::obtain_refresh(url, Duration::from_secs(6), &mut out).await.unwrap();
+    assert_eq!(
+        String::from_utf8(out).unwrap(),
+        "I have a lock!\nYay, I still have my lock!\nNow, my lock has expired!\nThe guard says: Lost.\n"
+    );
 }
 
 #[tokio::test]
