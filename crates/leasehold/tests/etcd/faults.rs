@@ -9,11 +9,11 @@ use leasehold::{Guard, Locks, Loss, Released, Status, clock};
 use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
 use leasehold_chaos::etcd::{EtcdCluster, EtcdServer, Version};
 use leasehold_chaos::eventually;
-use leasehold_chaos::grpc::Fault;
+use leasehold_chaos::grpc::{Fault, GrpcProxy};
 use pollster::block_on;
 
 use crate::common::{
-    ProxiedCluster, ProxiedServer, Tokens, compact, keys, scan, wait_for_renewal, wait_until_free,
+    ProxiedCluster, ProxiedServer, Tokens, compact, keys, scan, url_via, wait_for_renewal, wait_until_free,
 };
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, unlock};
@@ -72,6 +72,19 @@ fn long_timeout_outlasts_an_unanswered_ping() {
     block_on(clock::sleep(ms(9_000)));
     server.resume();
     assert!(attempt.join().unwrap().unwrap().is_some());
+}
+
+#[test]
+fn unanswered_call_moves_to_another_member_however_long_the_timeout() {
+    let server = EtcdServer::start();
+    let proxies = [(); 2].map(|()| GrpcProxy::start(server.port()));
+    let locks = connect(&url_via(&proxies, "?timeout=2m"));
+    proxies.iter().for_each(GrpcProxy::forget);
+    block_on(locks.show("a")).unwrap();
+    proxies.iter().max_by_key(|proxy| proxy.count(|_| true)).unwrap().black_hole(true);
+    // This call has a third of the TTL, far less than the timeout.
+    block_on(locks.mutex("a").ttl(ms(3_000)).try_lock()).unwrap_err();
+    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_some());
 }
 
 #[test]

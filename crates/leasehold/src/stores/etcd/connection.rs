@@ -16,7 +16,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use super::config::EtcdConfig;
+use super::config::{DEFAULT_TIMEOUT, EtcdConfig};
 use super::error::{CallError, Failure, Reason, classify};
 use super::messages::{
     AuthenticateRequest, AuthenticateResponse, Empty, RangeRequest, RangeResponse, RequestOp, StatusResponse,
@@ -378,8 +378,7 @@ impl Client {
                     error
                 }
                 Failure::Unknown(error) => {
-                    // A call that timed out with very little time to run is no evidence of a bad connection.
-                    if clock::now() < deadline || clock::now().since(started) >= self.timeout / 4 {
+                    if clock::now() < deadline || self.suggests_outage(started) {
                         self.abandon(&connection);
                     }
                     match effect {
@@ -393,6 +392,12 @@ impl Client {
             };
             return Err(self.with_location(error.into()));
         }
+    }
+
+    /// Whether a call that has just timed out had enough time for that to be evidence of a bad connection.
+    fn suggests_outage(&self, started: Instant) -> bool {
+        // Calls about a lease can have far less time than a long `timeout`.
+        clock::now().since(started) >= self.timeout.min(DEFAULT_TIMEOUT) / 4
     }
 
     fn with_location(&self, error: CallError) -> CallError {
@@ -421,8 +426,7 @@ impl Client {
         if let Some(login) = login.and_then(|login| login.ok()?.clone()) {
             return login;
         }
-        // As in `call`, a very short wait is no evidence of a bad connection.
-        if clock::now().since(started) >= self.timeout / 4 {
+        if self.suggests_outage(started) {
             self.abandon(connection);
         }
         Err(self.login_timed_out())
