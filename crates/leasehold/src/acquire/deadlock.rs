@@ -298,7 +298,7 @@ fn cycle(trail: &[(Edge, Option<usize>)], last: usize) -> Cycle {
 pub(crate) struct DeadlockDetector {
     checker: Checker,
     next: Instant,
-    /// Until then, a check only announces the wait.
+    /// Until then, a check in a long queue only announces the wait.
     next_search: Instant,
     /// The check in progress. It is stored here so that it survives the waiter's wake-ups.
     check: Option<Pin<Box<dyn Future<Output = Option<Cycle>> + Send>>>,
@@ -354,8 +354,11 @@ impl DeadlockDetector {
     /// of waiters would keep the server busy.
     fn start_search(&mut self, ticket: &Ticket) -> bool {
         let now = self.checker.clock.now();
+        if ticket.ahead().is_none_or(|ahead| ahead <= LONG_QUEUE) {
+            return true;
+        }
         let is_due = now >= self.next_search;
-        if is_due && ticket.ahead().is_some_and(|ahead| ahead > LONG_QUEUE) {
+        if is_due {
             let waited = now.since(self.checker.queued);
             self.next_search = now.plus(waited.saturating_mul(2).min(MAX_SEARCH_INTERVAL));
         }

@@ -268,8 +268,8 @@ async fn deadlock_is_detected_after_one_second() {
 }
 
 /// How long it takes to report a cycle that a hand-off closes when its victim, behind `ahead` others, has
-/// `waited`.
-async fn late_cycle_is_found_after(ahead: usize, waited: Duration) -> Duration {
+/// `waited`. Just before, `leaving` of those give up.
+async fn late_cycle_is_found_after(ahead: usize, leaving: usize, waited: Duration) -> Duration {
     let world = World::new();
     let locks = world.locks();
     let (one, victim) = (Owner::new("waits for both"), Owner::new("victim"));
@@ -279,10 +279,11 @@ async fn late_cycle_is_found_after(ahead: usize, waited: Duration) -> Duration {
     let others = (1..ahead).map(|_| locks.mutex("a"));
     let _waiters: Vec<_> = both.into_iter().map(spawn_lock).collect();
     world.advance(ms(1)).await;
-    let _others: Vec<_> = others.map(spawn_lock).collect();
+    let others: Vec<_> = others.map(spawn_lock).collect();
     world.advance(ms(1)).await;
-    let last = spawn_lock(locks.mutex("a").owner(&victim));
+    let last = spawn_lock(locks.mutex("a").owner(&victim).max_wait(secs(200)));
     world.advance(waited).await;
+    others.iter().take(leaving).for_each(tokio::task::JoinHandle::abort);
     a.unlock().await.unwrap();
     let closed = world.now();
     assert_eq!(world.until(last).await.unwrap().unwrap_err().kind(), ErrorKind::Deadlock);
@@ -292,10 +293,12 @@ async fn late_cycle_is_found_after(ahead: usize, waited: Duration) -> Duration {
 #[tokio::test]
 async fn waiter_in_a_long_queue_searches_less_and_less_often() {
     // Searches follow 1, 4, 13, 40, 100 and 160 s of waiting, or one every 3 s behind at most 100 others.
-    for (ahead, waited, expected) in [(100, 14, 2), (101, 2, 2), (101, 14, 26), (101, 101, 59)] {
-        let found = late_cycle_is_found_after(ahead, secs(waited)).await;
+    for (ahead, waited, expected) in [(100, 14, 2), (110, 2, 2), (110, 14, 26), (110, 101, 59)] {
+        let found = late_cycle_is_found_after(ahead, 0, secs(waited)).await;
         assert_eq!(found.as_secs(), expected, "behind {ahead}, after {waited} s");
     }
+    let found = late_cycle_is_found_after(110, 50, secs(101)).await;
+    assert!(found <= secs(6), "{found:?} after the queue became short");
 }
 
 /// A typical service built on the keyed API.
