@@ -84,7 +84,7 @@ impl Election {
     /// result.
     ///
     /// After a loss, `work` is dropped at its next await, as by [`Mutex::run`]. The candidate then campaigns
-    /// again, behind the others, and calls a new clone of `work`. (With `AsyncFnMut`, the compiler would
+    /// again, like any other, and calls a new clone of `work`. (With `AsyncFnMut`, the compiler would
     /// not let this future be spawned.)
     ///
     /// # Errors

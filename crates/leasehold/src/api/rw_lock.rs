@@ -13,7 +13,8 @@ use crate::types::{Error, ErrorKind, Mode, Result};
 /// [`Locks::rw_lock`](crate::Locks::rw_lock), without I/O.
 ///
 /// Each reader has its own [`Guard`], lease and fencing token, and the write lock is the [`Mutex`] of the same
-/// name. Options, cancel safety and round trips are those of a mutex. A waiting writer keeps later readers out.
+/// name. Options and cancel safety are those of a mutex; Consul needs more round trips. A queued writer keeps
+/// later readers out.
 ///
 /// **It is not reentrant, and has no upgrade.** A caller that waits for one side while it holds the other gets
 /// [`ErrorKind::Deadlock`] after [`deadlock_after`](Self::deadlock_after). The caller is the

@@ -10,8 +10,9 @@ use crate::types::{Mode, Result};
 /// A handle to a named set of permits. Created by [`Locks::semaphore`](crate::Locks::semaphore), without I/O.
 ///
 /// Permits are held by a [`Guard`], with its own lease and fencing token, so those of a crashed holder return
-/// after one TTL. Options, cancel safety and round trips are those of a [`Mutex`]. Waiters are served in order
-/// of arrival: one that needs many permits holds up later ones that need few.
+/// after one TTL. Options and cancel safety are those of a [`Mutex`]; Consul needs more round trips, and so
+/// does etcd if no permit is free. Queued waiters are served in order of arrival: one that needs many permits
+/// holds up later ones that need few.
 ///
 /// The limit is not stored. Each claim is judged by its own, so a deployment can change it; Consul instead
 /// rejects a limit that differs from the holders'.

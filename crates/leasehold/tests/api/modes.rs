@@ -1,7 +1,7 @@
 //! Semaphores and read-write locks, in simulated time.
 
 use leasehold::testing::{Fault, Verb, World};
-use leasehold::{DEFAULT_TTL, ErrorKind, Fairness, LockOptions, Mode, Owner, Status, blocking};
+use leasehold::{DEFAULT_TTL, ErrorKind, Fairness, Guard, LockOptions, Mode, Owner, Status, blocking};
 
 use crate::common::{ms, secs, spawn_lock};
 
@@ -137,4 +137,37 @@ fn blocking_versions_count_permits_and_tell_threads_apart() {
     let _reader = prices.read().unwrap();
     assert_eq!(prices.write_for(secs(30)).unwrap_err().kind(), ErrorKind::Deadlock);
     assert!(std::thread::spawn(move || prices.write_for(ms(200))).join().unwrap().unwrap().is_none());
+}
+
+#[tokio::test]
+async fn work_under_a_read_lock_or_a_permit_is_cancelled_by_a_loss() {
+    let world = World::new();
+    let locks = world.locks();
+    let work = async |guard: &Guard| {
+        assert!(world.lose(guard.name().as_bytes()));
+        std::future::pending::<()>().await;
+    };
+    let (prices, resizing) = (locks.rw_lock("prices"), locks.semaphore("resize", 3));
+    assert_eq!(world.until(prices.run_read(work)).await.unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(world.until(resizing.run(work)).await.unwrap_err().kind(), ErrorKind::Lost);
+}
+
+#[test]
+fn blocking_work_runs_under_the_side_that_it_asks_for() {
+    let prices = blocking::connect("memory:").unwrap().rw_lock("prices");
+    let free_sides = |_: &_| (prices.try_read().unwrap().is_some(), prices.try_write().unwrap().is_some());
+    assert_eq!(prices.run_read(free_sides).unwrap(), (true, false));
+    assert_eq!(prices.run_write(free_sides).unwrap(), (false, false));
+}
+
+#[tokio::test]
+async fn timed_campaign_ends_without_a_term_while_another_leads() {
+    let world = World::new();
+    let (first, second) = (world.locks().election("leader"), world.locks().election("leader"));
+    let term = first.campaign_for(secs(5)).await.unwrap().unwrap();
+    let start = world.now();
+    assert!(world.until(second.campaign_for(secs(5))).await.unwrap().is_none());
+    assert_eq!(world.now().since(start).as_secs(), 5);
+    term.unlock().await.unwrap();
+    assert!(second.campaign_for(secs(5)).await.unwrap().is_some());
 }

@@ -78,6 +78,16 @@ suite!(quorum_of_four, quorum(4, 0));
 suite!(ring, ring(&[|node| node, |node| node, |node| node]));
 suite!(ring_that_changes, ring(&[Node::removing, Node::adding]));
 
+/// Without its queue, Redis has no order, and so cannot keep clause 22.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redis_without_its_queue_keeps_modes_apart() {
+    let server = RedisServer::start();
+    let store = connect_redis(format!("{}?line=no", server.url()), Handle::current()).await.unwrap();
+    for clause in CLAUSES.iter().filter(|clause| (17..=20).contains(&clause.number)) {
+        (clause.check)(&*store).await;
+    }
+}
+
 /// Shares servers, which can take seconds to start, between concurrent tests. The last user stops them.
 pub(crate) fn shared<T: Any + Send + Sync>(name: &'static str, start: impl FnOnce() -> T) -> Arc<T> {
     type Running = BTreeMap<(TypeId, &'static str), Weak<dyn Any + Send + Sync>>;

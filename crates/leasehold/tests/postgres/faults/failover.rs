@@ -1,12 +1,12 @@
 //! A standby that is promoted while locks are held, and a pooler that loses its server.
 
-use leasehold::Loss;
+use leasehold::{Loss, Mode};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer};
 use pollster::block_on;
 
 use super::helpers::{TTL, client, cycle, hand_off, hold, holders_token, impatient_client, loss, mutex};
-use crate::support::faults::{Waiter, unlock};
+use crate::support::faults::{Waiter, lock, unlock};
 
 /// A primary, its standby, and a URL with both.
 fn pair() -> (PostgresServer, PostgresServer, String) {
@@ -35,6 +35,22 @@ fn holder_and_waiter_survive_the_promotion_of_a_synchronous_standby() {
     primary.kill9();
     standby.promote();
     unlock(hand_off(guard, waiter));
+}
+
+#[test]
+fn permits_and_their_waiter_survive_the_promotion_of_a_synchronous_standby() {
+    let (mut primary, standby, url) = pair();
+    make_synchronous(&primary);
+    let (locks, others) = (client(&url), client(&url));
+    let permit = |locks| mutex(locks, "a").mode(Mode::Permit { count: 1, of: 2 });
+    let (leaves, stays) = (lock(&permit(&locks)), lock(&permit(&locks)));
+    let waiter = Waiter::start(&permit(&others));
+    primary.kill9();
+    standby.promote();
+    let next = hand_off(leaves, waiter);
+    let view = block_on(client(&standby.url()).show("a")).unwrap();
+    let tokens: Vec<_> = view.holders().filter_map(|holder| holder.token).collect();
+    assert_eq!(tokens, [stays.fencing_token(), next.fencing_token()]);
 }
 
 #[test]

@@ -20,13 +20,15 @@ async fn each_operation_is_one_round_trip_on_one_connection() {
     let proxy = Proxy::start_postgres(server.port());
     let store = connect(&proxy.url()).await;
     eventually("the probe's connection is closed", || proxy.open_connections() == 1);
-    proxy.forget();
-    let held = hold(&store, &claim("a")).await;
-    busy(&store, &claim("a")).await;
-    assert_eq!(renew(&store, &held).await, Renewal::Renewed(TTL));
-    view(&store, &held.name).await;
-    release(&store, &held).await;
-    assert_eq!((proxy.round_trips(), proxy.open_connections()), (5, 1), "{:?}", proxy.commands());
+    for mode in [Mode::Exclusive, Mode::Shared, Mode::Permit { count: 1, of: 2 }] {
+        proxy.forget();
+        let held = hold(&store, &claim("a").with_mode(mode)).await;
+        busy(&store, &claim("a")).await;
+        assert_eq!(renew(&store, &held).await, Renewal::Renewed(TTL));
+        view(&store, &held.name).await;
+        release(&store, &held).await;
+        assert_eq!((proxy.round_trips(), proxy.open_connections()), (5, 1), "{:?}", proxy.commands());
+    }
 }
 
 #[tokio::test]
