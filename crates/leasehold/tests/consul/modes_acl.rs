@@ -9,7 +9,7 @@ use leasehold::{ErrorKind, Renewal};
 use leasehold_chaos::consul::{ConsulAgent, MASTER_TOKEN};
 use pollster::block_on;
 
-use crate::common::{LONG, open_store};
+use crate::common::{LONG, open_store, until};
 use crate::modes::{assert_no_keys, claim, keys, permits, try_take, wait_for};
 use crate::support::faults::{connect, unlock};
 use crate::support::store_calls::{hold, release, renew};
@@ -62,4 +62,21 @@ async fn unreadable_members_are_not_mistaken_for_missing_ones() {
             release(&store, &held).await;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn claim_that_may_not_join_the_queue_is_forgotten() {
+    let agent = ConsulAgent::builder().acl().start();
+    let store = store_with(&agent, MASTER_TOKEN).await;
+    let rules = r#"key "app/a/.lock" { policy = "write" } key_prefix "app/.gone/" { policy = "write" }"#;
+    let blind = store_with(&agent, &agent.token("document", &format!("{SESSIONS} {rules}"))).await;
+    let _held = hold(&store, &claim(Exclusive)).await;
+    // A waiting reader makes later claims queue.
+    let _reader = store.acquire(&claim(Shared).with_queue(true)).await.unwrap();
+    // The store remembers a lock for the claim's TTL.
+    let mut denied = claim(Exclusive).with_queue(true);
+    denied.ttl = blind.guarantees().least_ttl;
+    let error = blind.acquire(&denied).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
+    until("the lock is forgotten", || blind.remembered().1 == 0).await;
 }

@@ -23,7 +23,9 @@ impl ConsulStore {
         editor: &mut Editor<'_>,
         claim: &Claim,
     ) -> Result<bool> {
-        let place = match group.touch(claim.id) {
+        let known = group.touch(claim.id);
+        let is_new = known.is_none();
+        let place = match known {
             Some(place) => place,
             None => group.add(claim.id, self.new_place(group, claim, editor.timeout).await?),
         };
@@ -34,7 +36,13 @@ impl ConsulStore {
         let change =
             Change::enqueue(&place.key, &session.id, value, &self.keyspace.tombstone(place.id, &session.id));
         let was_tainted = place.is_tainted.swap(true, Ordering::Relaxed);
-        let errors = editor.send(&change).await?;
+        let errors = editor.send(&change).await.inspect_err(|error| {
+            // The key was never written, and deleting it would be denied again and again.
+            if is_new && error.kind() == ErrorKind::Rejected {
+                group.retire(claim.id);
+                group.forget(&place);
+            }
+        })?;
         place.is_tainted.store(was_tainted, Ordering::Relaxed);
         if !errors.is_empty() {
             if mentions(&errors, "invalid session") {
