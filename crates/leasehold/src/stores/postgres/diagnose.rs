@@ -64,7 +64,7 @@ fn waiting(guarantees: &Guarantees) -> Finding {
         return Finding::new("waiting", Severity::Good, "a test notification arrived", meaning);
     }
     let meaning = "waiters poll; the usual cause is a pooler in transaction mode, such as PgBouncer: connect \
-                   directly or in shared mode";
+                   directly or in session mode";
     Finding::new("waiting", Severity::Warning, "a test notification did not arrive", meaning)
 }
 
