@@ -17,7 +17,6 @@ use super::shared::SharedState;
 use crate::clock;
 use crate::types::Result;
 
-const PROBE: &str = "probe";
 /// How long the listening connection stays idle after the test notification.
 const PROBE_WAIT: Duration = Duration::from_millis(200);
 /// The pause after a test that could not be completed, for example for lack of a free connection.
@@ -107,7 +106,9 @@ impl Listener {
 
     fn dispatch(&mut self, event: Event) {
         match event {
-            Event::Notification { payload } if payload == PROBE => self.has_probe_arrived = true,
+            Event::Notification { payload } if payload == probe_of(&self.shared) => {
+                self.has_probe_arrived = true;
+            }
             Event::Notification { payload } => self.shared.waiters.handed_off(&payload),
             Event::Disconnected => {
                 self.is_tested = false;
@@ -118,6 +119,11 @@ impl Listener {
     }
 }
 
+/// The test notification. It names the channel, because a pooler can deliver those of other processes.
+fn probe_of(shared: &SharedState) -> String {
+    format!("probe {}", shared.channel)
+}
+
 /// Returns the listening connection, and whether the sender was given the same backend.
 async fn send_probe(shared: &SharedState) -> Result<(Arc<Connection>, bool)> {
     let (connector, channel) = (&shared.connector, &shared.channel);
@@ -125,6 +131,8 @@ async fn send_probe(shared: &SharedState) -> Result<(Arc<Connection>, bool)> {
     let listener = connector.connection(shared.deadline()).await?;
     listener.batch(&format!("LISTEN {channel}"), shared.deadline()).await?;
     let sql = "SELECT pg_notify($1, $2)::text, $1 IN (SELECT pg_listening_channels()) AS is_listening";
-    let rows = sender.query(sql, &[(channel, Type::TEXT), (&PROBE, Type::TEXT)], shared.deadline()).await?;
+    let rows = sender
+        .query(sql, &[(channel, Type::TEXT), (&probe_of(shared), Type::TEXT)], shared.deadline())
+        .await?;
     Ok((listener, column(rows.first().ok_or_else(malformed)?, "is_listening")?))
 }
