@@ -16,6 +16,7 @@ pub(super) enum Reply {
     Busy(Holder),
     QueueFull(u64),
     Withdrawn,
+    OtherTable,
     Released,
     NotHeld,
     HeldByOther,
@@ -41,6 +42,7 @@ impl Reply {
             "busy" => Self::Busy(holder(row)?),
             "queue full" => Self::QueueFull(required("ahead")?),
             "withdrawn" => Self::Withdrawn,
+            "other table" => Self::OtherTable,
             "released" => Self::Released,
             "not held" => Self::NotHeld,
             "held by other" => Self::HeldByOther,
@@ -53,6 +55,10 @@ impl Reply {
         match self {
             Self::QueueFull(waiters) => Error::queue_full(waiters),
             Self::Withdrawn => Error::withdrawn_claim(),
+            Self::OtherTable => {
+                Error::new(ErrorKind::Rejected, "the lock is in use with another ShedLock table")
+                    .advise("give all processes the same `shedlock` parameter, including the schema")
+            }
             _ => malformed(),
         }
     }

@@ -81,6 +81,22 @@ async fn row_follows_the_lease_even_through_a_client_without_the_option() {
 }
 
 #[tokio::test]
+async fn lock_in_use_keeps_its_table() {
+    let (server, store) = start().await;
+    server.sql("CREATE TABLE other (LIKE shedlock INCLUDING ALL)");
+    let other = connect(&format!("{}?shedlock=other", server.url())).await;
+    let held = hold(&store, &claim("job")).await;
+    let error = other.acquire(&claim("job")).await.unwrap_err();
+    assert!(error.to_string().contains("another ShedLock table"), "{error}");
+    server.sql(&format!("UPDATE shedlock SET lock_until = {NOW}"));
+    assert_eq!(renew(&store, &held).await, Renewal::Renewed(TTL));
+    assert!(!java_locks(&server), "the renewal did not extend ShedLock's row");
+    release(&store, &held).await;
+    hold(&other, &claim("job")).await;
+    assert_eq!(server.sql(&format!("SELECT lock_until > {NOW} FROM other")), "t");
+}
+
+#[tokio::test]
 async fn names_that_shedlock_cannot_store_are_not_mirrored() {
     let (server, store) = start().await;
     for name in [&b"\xff"[..], b"a\0", &[b'x'; 65]] {

@@ -12,7 +12,12 @@ BEGIN
   END LOOP;
   -- Stored, because a client without the option may hand the lock to one that relies on it.
   IF mirror IS NOT NULL AND l.shedlock IS DISTINCT FROM mirror::text THEN
-    UPDATE lock SET shedlock = mirror::text WHERE name = lock_name RETURNING * INTO l;
+    -- Moving to another table would let the row of the current holders expire.
+    IF to_regclass(l.shedlock) IS NULL OR NOT is_in_use(lock_name) THEN
+      -- Stalled waiters rely on the old table, and must submit their claims again.
+      DELETE FROM waiter WHERE name = lock_name AND l.shedlock IS NOT NULL;
+      UPDATE lock SET shedlock = mirror::text WHERE name = lock_name RETURNING * INTO l;
+    END IF;
   END IF;
   IF l.shedlock IS NOT NULL THEN
     IF NOT import_shedlock(l) THEN l.shedlock := NULL; END IF;
@@ -41,6 +46,8 @@ BEGIN
       replies := replies || release_claim(r, now);
     ELSIF EXISTS (SELECT FROM tombstone WHERE name = r.name AND claim = r.claim) THEN
       replies := replies || answer(r.item, 'withdrawn');
+    ELSIF l.shedlock <> mirror::text THEN
+      replies := replies || answer(r.item, 'other table');
     ELSIF r.verb = 'revoke' THEN
       replies := replies || revoke_grant(r, now);
     ELSE
