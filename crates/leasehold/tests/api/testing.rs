@@ -284,6 +284,8 @@ async fn late_cycle_is_found_after(ahead: usize, leaving: usize, waited: Duratio
     let last = spawn_lock(locks.mutex("a").owner(&victim).max_wait(secs(200)));
     world.advance(waited).await;
     others.iter().take(leaving).for_each(tokio::task::JoinHandle::abort);
+    // The keeper's thread removes them from the queue. The hand-off then updates the victim's position.
+    world.settle().await;
     a.unlock().await.unwrap();
     let closed = world.now();
     assert_eq!(world.until(last).await.unwrap().unwrap_err().kind(), ErrorKind::Deadlock);
