@@ -78,7 +78,7 @@ suite!(quorum_of_four, quorum(4, 0));
 suite!(ring, ring(&[|node| node, |node| node, |node| node]));
 suite!(ring_that_changes, ring(&[Node::removing, Node::adding]));
 
-/// Without its queue, Redis has no order, and so cannot keep clause 22.
+/// Without its queue, Redis keeps clause 22 only for a writer that polls: see `redis::modes::polling`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redis_without_its_queue_keeps_modes_apart() {
     let server = RedisServer::start();

@@ -14,7 +14,8 @@
 -- {value, remaining ms, position, join time in us} if the claim is queued; or an error. The outer list is
 -- omitted for a single claim, or if all claims get the same token: it adds 10 % to the cost of a call.
 -- Of several holders, the value is the claim's own or else the one that expires first. A further element
--- means that more waiters can be admitted, which the client must continue.
+-- means that more waiters can be admitted, which the client must continue. An empty list means that the lock
+-- is free, but reserved for another mode.
 local call, pcall, sub = redis.call, redis.pcall, string.sub
 local count = #KEYS / 2
 local time = call('TIME')
@@ -51,7 +52,7 @@ local function is_unused(fence, prefix)
 end
 
 -- Continues `take` for a lock that readers or permit holders have.
-local function take_shared(lock, fence, value, claim, record, ttl, options, ballot)
+local function take_shared(lock, fence, value, claim, record, ttl, options, ballot, yields)
   local queue, group = queue_of(lock, fence, now_text), group_of(lock, fence, value, now)
   local has_waiters, is_unfinished = queue.admit(group, claim)
   local own, left = group.find(claim)
@@ -60,7 +61,7 @@ local function take_shared(lock, fence, value, claim, record, ttl, options, ball
     if ballot then own = raise(lock, fence, own, ballot, options.ballot, options.tokens, group) end
     if type(own) == 'table' then return own end
     reply = {own, left}
-  elseif not has_waiters and group.has_room(options.mode) then
+  elseif not has_waiters and not yields and group.has_room(options.mode) then
     local token = queue.reserve(options.tokens, ttl, ballot)
     if type(token) == 'number' then group.add(string.format('lh1:%s:%.0f:', claim, token) .. record, ttl) end
     return token
@@ -119,6 +120,12 @@ local function take(lock, fence, last, prefix, record, ttl, options)
       tail = queue.marks_of(marks, has_queue)
     end
   end
+  -- A claim that queues ignores reservations, because nothing would wake it when they lapse.
+  local yields = options.mode and not options.wait and must_yield(fence, last_token, options.mode)
+  if yields then
+    value = value or pcall('GET', lock)
+    if not value then return {} end
+  end
   if last_token and not (last_token < now) then
     token = last_token + 1
     text = string.format('%.0f', token)
@@ -143,7 +150,7 @@ local function take(lock, fence, last, prefix, record, ttl, options)
     value = value or pcall('GET', lock)
     if type(value) ~= 'string' then return redis.error_reply('WRONGTYPE lock') end
     if mode_of(value) then
-      return take_shared(lock, fence, value, claim_of(prefix), record, ttl, options, ballot)
+      return take_shared(lock, fence, value, claim_of(prefix), record, ttl, options, ballot, yields)
     end
     if ballot and sub(value, 1, 36) == sub(prefix, 1, 36) then
       -- This claim is the holder: its ballot becomes the token if it exceeds the last one.

@@ -11,13 +11,14 @@ use super::connection::Connection;
 use super::format::{LockValue, parse_token};
 use super::keys::{Keys, value_prefix};
 use super::limits::{MAX_TTL, check_record, checked_ttl};
+use super::reserve::{can_starve, reserve};
 use super::store::RedisStore;
 use super::waiting::queue::LockState;
 use super::waiting::{Attempt, HANDED_OFF};
 use super::{error, reply};
 use crate::clock::Instant;
 use crate::store::check_mode;
-use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Result};
+use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Holder, Result};
 
 /// How a claim reached a cluster node. A single server uses the default.
 #[derive(Clone, Copy, Debug, Default)]
@@ -93,7 +94,7 @@ impl RedisStore {
 
     /// Submits a claim that queues if the lock is busy. `busy` is the result of a preceding attempt, if any.
     async fn join(&self, request: &Request<'_>, busy: Option<Acquired>) -> Result<Acquired> {
-        let Request { claim, connection, routing, deadline, .. } = *request;
+        let Request { claim, keys, connection, routing, deadline, .. } = *request;
         let attempt = self.waiting.register(claim, routing.resubmitted)?;
         // Register first: the subscription is not dropped while a claim is registered.
         let reply = match (self.connector.subscribe(connection, deadline).await, busy) {
@@ -122,6 +123,9 @@ impl RedisStore {
                 if error.is_transient() && (attempt.resubmitted || error.kind() == ErrorKind::Unknown) => {}
             _ => self.waiting.forget(claim.id),
         }
+        if matches!(&reply, Ok(Acquired::Busy(holder)) if can_starve(holder, claim.mode)) {
+            reserve(connection, keys, claim.mode, routing.asking, deadline).await;
+        }
         reply
     }
 
@@ -137,6 +141,10 @@ impl RedisStore {
         let granted = |token, ttl, session| Acquired::Granted(Grant { token, ttl, session });
         if let Some(token) = granted_token(&reply) {
             return Ok(granted(token, Duration::from_millis(request.ttl_ms), connection.generation));
+        }
+        if matches!(&reply, Value::Array(parts) if parts.is_empty()) {
+            // The lock is reserved for a claim that polls.
+            return Ok(Acquired::Busy(Holder::default()));
         }
         let mut parts = reply.as_sequence().unwrap_or_default();
         if let 3 | 5 = parts.len() {

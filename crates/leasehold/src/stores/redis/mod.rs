@@ -28,6 +28,7 @@ mod renew;
 mod replica_waits;
 mod replicate;
 mod reply;
+mod reserve;
 mod revoke;
 mod script;
 mod sentinel;

@@ -20,7 +20,16 @@ macro_rules! script {
     };
 }
 
-script!(ACQUIRE, "acquire_plain.lua", "format.lua", "group.lua", "queue.lua", "acquire.lua");
+script!(
+    ACQUIRE,
+    "acquire_plain.lua",
+    "format.lua",
+    "group.lua",
+    "queue.lua",
+    "reservation.lua",
+    "acquire.lua"
+);
+script!(RESERVE, "format.lua", "reservation.lua", "reserve.lua");
 script!(RENEW, "format.lua", "group.lua", "renew.lua");
 script!(INDEX, "index.lua");
 script!(RELEASE, "release_plain.lua", "format.lua", "group.lua", "queue.lua", "release.lua");

@@ -3,3 +3,4 @@
 mod cost;
 mod faults;
 mod keys;
+mod polling;
