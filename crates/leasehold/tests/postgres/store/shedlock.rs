@@ -5,10 +5,10 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use leasehold::store::{Mode, Store};
 use leasehold::stores::postgres::PostgresStore;
-use leasehold::{ErrorKind, Renewal};
+use leasehold::{Acquired, ErrorKind, Held, Renewal};
 use leasehold_chaos::postgres::PostgresServer;
 
-use super::helpers::{TTL, admitted, claim, connect, waiter};
+use super::helpers::{TTL, admitted, bounded, claim, connect, waiter};
 use crate::support::store_calls::{busy, hold, queued, release, renew, view};
 
 const NOW: &str = "timezone('utc', CURRENT_TIMESTAMP)";
@@ -23,14 +23,17 @@ async fn start() -> (PostgresServer, Arc<PostgresStore>) {
     (server, store)
 }
 
-fn java_locks(server: &PostgresServer) -> bool {
+fn java_lock_statement() -> String {
     let until = format!("{NOW} + cast('600000 milliseconds' as interval)");
-    let locked = server.sql(&format!(
+    format!(
         "INSERT INTO shedlock(name, lock_until, locked_at, locked_by) VALUES('job', {until}, {NOW}, 'java')
          ON CONFLICT (name) DO UPDATE SET lock_until = {until}, locked_at = {NOW}, locked_by = 'java'
          WHERE shedlock.name = 'job' AND shedlock.lock_until <= {NOW} RETURNING true"
-    ));
-    locked == "t"
+    )
+}
+
+fn java_locks(server: &PostgresServer) -> bool {
+    server.sql(&java_lock_statement()) == "t"
 }
 
 fn java_unlocks(server: &PostgresServer) {
@@ -143,4 +146,52 @@ async fn every_name_of_a_batch_is_mirrored() {
     let rows = format!("SELECT name, locked_by FROM shedlock WHERE lock_until > {NOW} ORDER BY name");
     assert_eq!(server.sql(&rows), "a|leasehold:leasehold\njob|java\nz|leasehold:leasehold");
     assert_eq!(server.sql("SELECT count(*) FROM leasehold.holder"), "4");
+}
+
+#[tokio::test]
+async fn frozen_java_process_affects_only_its_own_lock() {
+    let (server, store) = start().await;
+    let (job, other) = (hold(&store, &claim("job")).await, hold(&store, &claim("other")).await);
+    // Even a failed attempt locks the row.
+    let mut java = server.session();
+    assert_eq!(java.sql(&format!("BEGIN; {}", java_lock_statement())), "");
+    let longer = [&job, &other].map(|held| {
+        let mut held = held.clone();
+        held.extend = Some(2 * TTL);
+        held
+    });
+    let renewals: Vec<_> = store.renew(&longer).await.into_iter().map(Result::unwrap).collect();
+    assert!(matches!(renewals[0], Renewal::Renewed(left) if left < TTL), "{renewals:?}");
+    assert_eq!(renewals[1], Renewal::Renewed(2 * TTL));
+
+    let next = waiter("job");
+    queued(&store, &next).await;
+    release(&store, &job).await;
+    let holder = busy(&store, &claim("job")).await;
+    assert_eq!(holder.foreign.as_deref(), Some("ShedLock: an open transaction"));
+    java.sql("COMMIT");
+    admitted(&store, &next).await;
+    assert!(!java_locks(&server));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn exactly_one_side_wins_a_race() {
+    let (server, store) = start().await;
+    let mut java = server.session();
+    for round in 0..40 {
+        let (store, claim) = (store.clone(), claim("job"));
+        let ours = tokio::spawn(async move {
+            // Varies which side comes first.
+            leasehold::clock::sleep(std::time::Duration::from_micros(50 * round)).await;
+            let Acquired::Granted(grant) = store.acquire(&claim).await.unwrap() else { return None };
+            Some((store, Held::new(&claim, &grant)))
+        });
+        let has_java_won = java.sql(&java_lock_statement()) == "t";
+        let ours = bounded(ours).await.unwrap();
+        assert_ne!(has_java_won, ours.is_some(), "round {round}");
+        if let Some((store, held)) = ours {
+            release(&store, &held).await;
+        }
+        java.sql("DELETE FROM shedlock");
+    }
 }

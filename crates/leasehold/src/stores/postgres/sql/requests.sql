@@ -66,7 +66,9 @@ RETURNS TABLE (item integer, remaining bigint) LANGUAGE plpgsql AS $$
 DECLARE
   l lock;
   mirrored lock[] := '{}';
+  shedlocks_record bytea;
   taken_by_shedlock bytea[] := '{}';
+  not_extended bytea[] := '{}'; -- because ShedLock's row cannot be extended with them
   now bigint;
 BEGIN
   PERFORM require_flush();
@@ -74,10 +76,16 @@ BEGIN
     CONTINUE WHEN l.shedlock IS NULL;
     CONTINUE WHEN NOT import_shedlock(l);
     mirrored := mirrored || l;
-    taken_by_shedlock := taken_by_shedlock || ARRAY(SELECT name FROM holder WHERE name = l.name AND claim = '');
+    SELECT record INTO shedlocks_record FROM holder WHERE name = l.name AND claim = '';
+    IF shedlocks_record = uncommitted() THEN
+      not_extended := not_extended || l.name;
+    ELSIF FOUND THEN
+      taken_by_shedlock := taken_by_shedlock || l.name;
+    END IF;
   END LOOP;
   now := clock();
-  RETURN QUERY UPDATE holder h SET expires = greatest(h.expires, now + r.ttl)
+  RETURN QUERY UPDATE holder h
+    SET expires = CASE WHEN h.name = ANY (not_extended) THEN h.expires ELSE greatest(h.expires, now + r.ttl) END
     FROM unnest(names, claims, tokens, ttls) WITH ORDINALITY r (name, claim, token, ttl, item)
     WHERE h.name = ANY (names) AND h.name <> ALL (taken_by_shedlock) AND h.expires > now
       AND (h.name, h.claim, h.token) = (r.name, r.claim, coalesce(r.token, h.token))

@@ -25,8 +25,14 @@ EXCEPTION WHEN character_not_in_repertoire OR untranslatable_character THEN
   RETURN; -- The name is not text.
 END $$;
 
+-- The record of the holder that stands in for an open transaction with ShedLock's row.
+CREATE FUNCTION uncommitted() RETURNS bytea LANGUAGE sql IMMUTABLE AS $$
+  SELECT 'an open transaction'::bytea
+$$;
+
 -- Locks ShedLock's row. Returns false if the lock cannot have one.
-CREATE FUNCTION import_shedlock(l lock) RETURNS boolean LANGUAGE plpgsql AS $$
+-- A frozen Java process can keep the row locked, which must not fail the other locks of this statement.
+CREATE FUNCTION import_shedlock(l lock) RETURNS boolean LANGUAGE plpgsql SET lock_timeout = '50ms' AS $$
 DECLARE
   target regclass := to_regclass(l.shedlock);
 BEGIN
@@ -38,6 +44,9 @@ BEGIN
     $sql$, target) USING convert_from(l.name, 'UTF8');
   EXCEPTION WHEN string_data_right_truncation OR character_not_in_repertoire OR untranslatable_character THEN
     RETURN false; -- ShedLock cannot hold this name either.
+  WHEN lock_not_available THEN
+    INSERT INTO holder VALUES (l.name, '', 'x', NULL, NULL, clock() + seconds(60), uncommitted());
+    RETURN true;
   END;
   INSERT INTO holder SELECT * FROM shedlock_holder(target, l.name, clock());
   RETURN true;
