@@ -74,3 +74,19 @@ async fn cycles_reuse_their_space_without_a_vacuum() {
         server.sql("SELECT pg_relation_size('leasehold.holder') + pg_relation_size('leasehold.lock')");
     assert!(bytes.parse::<u32>().unwrap() <= 64 << 10, "{bytes}");
 }
+
+#[tokio::test]
+async fn dead_waiters_do_not_pile_up_under_a_lock_that_stays_held() {
+    let server = PostgresServer::start();
+    let store = connect(&server.url()).await;
+    let _held = hold(&store, &claim("a")).await;
+    queued(&store, &waiter("a")).await;
+    // Of these, only the first died recently.
+    server.sql(
+        "INSERT INTO leasehold.waiter (name, claim, mode, ttl, tokens, since, alive_until, channel, attempt, record)
+         SELECT 'a', int4send(n), 'x', 1, 1, 0, leasehold.clock() - n * 1e8, '', 0, ''
+           FROM generate_series(0, 50) n",
+    );
+    assert_eq!(queued(&store, &waiter("a")).await.ahead(), Some(2));
+    assert_eq!(server.sql(COUNTS), "1|1|3|0");
+}

@@ -141,15 +141,17 @@ CREATE FUNCTION max_ahead() RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
 $$;
 
 -- A resent claim keeps its place. Dead waiters do not count towards the limit.
+-- Those that died over a minute ago are deleted, or they would pile up under a lock that is never released.
 CREATE FUNCTION enqueue(r request, now bigint) RETURNS reply LANGUAGE plpgsql AS $$
 DECLARE
   own_place bigint;
   ahead bigint;
+  long_dead bigint[];
 BEGIN
   UPDATE waiter SET alive_until = now + r.alive_for, channel = r.channel, attempt = r.attempt
     WHERE name = r.name AND claim = r.claim RETURNING place INTO own_place;
-  SELECT count(*) INTO ahead
-    FROM (SELECT place FROM waiter WHERE name = r.name ORDER BY place
+  SELECT count(*), array_agg(place) FILTER (WHERE abs(alive_until - now) > seconds(60)) INTO ahead, long_dead
+    FROM (SELECT place, alive_until FROM waiter WHERE name = r.name ORDER BY place
             LIMIT greatest(max_ahead(), r.queue_limit)) front
     WHERE own_place IS NULL OR place < own_place;
   IF own_place IS NULL THEN
@@ -157,6 +159,9 @@ BEGIN
       DELETE FROM waiter WHERE name = r.name AND NOT is_alive(alive_until, now);
       SELECT count(*) INTO ahead FROM waiter WHERE name = r.name;
       IF ahead >= r.queue_limit THEN RETURN answer(r.item, 'queue full', ahead => ahead); END IF;
+    ELSIF long_dead IS NOT NULL THEN
+      DELETE FROM waiter WHERE name = r.name AND place = ANY (long_dead);
+      ahead := ahead - cardinality(long_dead);
     END IF;
     INSERT INTO waiter (name, claim, mode, ttl, tokens, since, alive_until, channel, attempt, record)
       VALUES (r.name, r.claim, r.mode, r.ttl, r.tokens, now, now + r.alive_for, r.channel, r.attempt,
