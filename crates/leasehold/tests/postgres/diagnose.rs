@@ -1,11 +1,13 @@
 //! What `doctor` finds, as a role without special rights.
 
+use leasehold::stores::postgres::{PostgresConfig, schema_sql};
 use leasehold::{Finding, Locks, Severity};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer, Version};
 use pollster::block_on;
 
 use crate::faults::helpers::{HOUR_MICROS, add_app_role, client, cycle};
+use crate::support::faults::connect;
 
 #[track_caller]
 fn expect(locks: &Locks, check: &str, severity: Severity) -> Finding {
@@ -106,4 +108,24 @@ fn doctor_names_the_process_with_an_old_snapshot() {
     assert!(expect(&app, "old snapshots", Severity::Warning).found.contains(&pid));
     forgotten.sql("COMMIT");
     expect(&admin, "old snapshots", Severity::Good);
+}
+
+#[test]
+fn doctor_checks_shedlocks_table() {
+    let server = PostgresServer::start();
+    let url = format!("{}?timeout=20s&shedlock=public.shedlock", add_app_role(&server));
+    let locks = connect(&url);
+    assert!(expect(&locks, "shedlock", Severity::Failure).found.contains("does not exist"));
+    server.sql(
+        "CREATE TABLE shedlock (name text PRIMARY KEY, lock_until timestamptz, locked_at timestamp, locked_by text)",
+    );
+    assert!(expect(&locks, "shedlock", Severity::Failure).meaning.contains("without time zone"));
+    server.sql("ALTER TABLE shedlock ALTER lock_until TYPE timestamp");
+    let advice = expect(&locks, "shedlock", Severity::Failure).meaning;
+    let grant = advice.split_once("runs: ").unwrap().1;
+    let printed = schema_sql(&PostgresConfig::from_url(&url).unwrap());
+    assert!(printed.contains(&grant.replace("TO app", "TO the_role")), "{grant}");
+    server.sql(grant);
+    expect(&locks, "shedlock", Severity::Good);
+    cycle(&locks, "a");
 }

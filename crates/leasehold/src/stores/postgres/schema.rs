@@ -47,7 +47,11 @@ pub fn schema_sql(config: &PostgresConfig) -> String {
             files.join("\n")
         );
     }
-    include_str!("sql/install.sql").replace("{migrations}", &migrations).replace("{schema}", &config.schema)
+    let grant = |table| format!("\n--   GRANT SELECT, INSERT, UPDATE ON {table} TO the_role;");
+    include_str!("sql/install.sql")
+        .replace("{migrations}", &migrations)
+        .replace("{shedlock}", &config.shedlock.as_ref().map(grant).unwrap_or_default())
+        .replace("{schema}", &config.schema)
 }
 
 /// Brings the schema to the current version. One round trip if it already is.

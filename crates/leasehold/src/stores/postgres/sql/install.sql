@@ -1,7 +1,7 @@
 -- Creates or upgrades Leasehold's schema. It can be run repeatedly and concurrently.
 -- If another role takes the locks, then also run:
 --   GRANT USAGE ON SCHEMA "{schema}" TO the_role;
---   GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA "{schema}" TO the_role;
+--   GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA "{schema}" TO the_role;{shedlock}
 DO $install$
 DECLARE
   callers_path text := current_setting('search_path');
