@@ -3,5 +3,6 @@
 mod clients;
 mod failover;
 pub(crate) mod helpers;
+mod modes;
 mod network;
 mod server;

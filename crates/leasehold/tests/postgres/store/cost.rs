@@ -1,4 +1,4 @@
-//! The rows that a waiter's requests read in a long queue, as counted by the server.
+//! The rows that requests read among many waiters or holders, as counted by the server.
 
 use leasehold::store::Store;
 use leasehold::{Query, Record};
@@ -65,4 +65,27 @@ async fn long_queue_caps_positions_but_keeps_its_limit_and_its_owners() {
     let views = store.inspect(&Query::Waits { owner: "\"me\"".into() }).await.unwrap().items;
     let [view] = &views[..] else { panic!("{views:?}") };
     assert!(view.holder.is_some() && view.queue.iter().map(|waiter| waiter.id).eq([last.id]), "{view:?}");
+}
+
+#[tokio::test]
+async fn renewing_ten_thousand_readers_reads_no_more_rows_than_as_many_locks() {
+    let server = PostgresServer::start();
+    let _store = connect(&server.url()).await;
+    let [readers, locks] = ["'a'::bytea", "int4send(n)"].map(|name| {
+        let mut session = server.session();
+        session.sql(&format!(
+            "BEGIN; SET search_path = leasehold;
+             INSERT INTO lock (name) SELECT DISTINCT {name} FROM generate_series(1, 10000) n;
+             INSERT INTO holder SELECT {name}, int4send(n), 's', n, 0, 9e15, '' FROM generate_series(1, 10000) n"
+        ));
+        let renew = format!(
+            "SELECT count(*) FROM (SELECT renew(array_agg({name}), array_agg(int4send(n)), array_agg(n::bigint),
+                                                array_agg(1::bigint)) FROM generate_series(1, 10000) n) renewed"
+        );
+        assert_eq!(session.sql(&renew), "10000");
+        let rows = session.sql("SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_xact_user_tables");
+        session.sql("ROLLBACK");
+        rows.parse::<u64>().unwrap()
+    });
+    assert!((10_000..=locks).contains(&readers), "{readers} rows against {locks}");
 }

@@ -4,10 +4,10 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use leasehold::store::{HAND_OFF_TTL, Store, Woken};
+use leasehold::store::{HAND_OFF_TTL, Mode, Store, Woken};
 use leasehold::{Held, clock};
 use leasehold_chaos::eventually;
-use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::postgres::{PgBouncer, PostgresServer};
 use leasehold_chaos::proxy::{Proxy, PushFault};
 
 use super::helpers::{admitted, bounded, claim, connect, waiter};
@@ -75,6 +75,9 @@ async fn abandoned_waiter_is_skipped() {
     let is_dead = "SELECT alive_until < leasehold.clock() FROM leasehold.waiter";
     let mut admin = server.session();
     eventually("its heartbeats stop", || admin.sql(is_dead) == "t");
+    // A heartbeat that was delayed on this connection would revive it.
+    view(&store, &held.name).await;
+    eventually("it stays dead", || admin.sql(is_dead) == "t");
     release(&store, &held).await;
     assert_eq!(view(&store, &held.name).await.last_token, held.token);
 }
@@ -127,4 +130,26 @@ async fn thousand_waiters_share_one_heartbeat_and_are_served_in_order() {
     let served = served.into_inner().unwrap();
     assert!(served.iter().map(|(ahead, _)| *ahead).eq((0..1000).map(Some)));
     assert!(served.is_sorted_by(|(_, one), (_, other)| one.token < other.token));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn waiters_that_poll_behind_pgbouncer_keep_their_order() {
+    let server = PostgresServer::start();
+    let pooler = PgBouncer::start(&server);
+    let (releaser, store) = (connect(&pooler.url()).await, connect(&pooler.url()).await);
+    assert!(!store.guarantees().fifo);
+    let first = hold(&releaser, &claim("a")).await;
+    let claims =
+        [Mode::Shared, Mode::Shared, Mode::Exclusive, Mode::Shared].map(|mode| waiter("a").with_mode(mode));
+    for claim in &claims {
+        queued(&store, claim).await;
+    }
+    release(&releaser, &first).await;
+    assert_eq!(view(&store, &first.name).await.holders().count(), 2, "consecutive readers enter together");
+    let tokens = join_all(claims.iter().map(async |claim| {
+        let held = admitted(&store, claim).await;
+        release(&store, &held).await;
+        held.token
+    }));
+    assert!(tokens.await.is_sorted_by(|earlier, later| earlier < later));
 }

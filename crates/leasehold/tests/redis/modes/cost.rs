@@ -112,3 +112,19 @@ fn ten_thousand_holders_are_listed_and_cost_no_more_to_renew_than_as_many_locks(
     });
     assert!(readers[0] <= locks[0] && readers[1] <= locks[1], "commands and bytes: {readers:?}, {locks:?}");
 }
+
+#[test]
+fn exclusive_lock_sends_nothing_about_modes() {
+    let (_server, proxy, _) = proxied();
+    let client = Client::new(&proxy.url());
+    let claim = client.claim(Mode::Exclusive, LONG);
+    proxy.forget();
+    client.release(&block_on(acquire_free(&*client.store, &claim)));
+    let text = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).into_owned();
+    let after_digest = |command: &Command| command.args[2..].iter().map(text).collect::<Vec<_>>().join(" ");
+    let (prefix, record) = (format!("lh1:{}:", claim.id), &claim.record);
+    assert_eq!(
+        proxy.commands().iter().map(after_digest).collect::<Vec<_>>(),
+        [format!("2 a leasehold:{{a}}:fence:a {prefix} {record} {LONG}"), format!("1 a {prefix}")]
+    );
+}
