@@ -20,6 +20,7 @@ class Library:
 LIBRARIES = {
     "leasehold": Library("rust"),
     "raw": Library("rust"),
+    "raw-token": Library("rust"),
     "rslock": Library("rust", polls=True),
     "redislock": Library("go", polls=True),
     "redsync": Library("go", polls=True),

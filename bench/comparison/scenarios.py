@@ -147,17 +147,18 @@ class Scenario:
 
 MODES = ("leasehold", "redisson")
 # Redisson only takes part in the scenarios for modes, because a JVM needs a long warm-up.
-ALL = tuple(name for name in LIBRARIES if name != "redisson")
+ALL = tuple(name for name in LIBRARIES if name not in ("redisson", "raw-token"))
+FREE = tuple(name for name in LIBRARIES if name != "redisson")
 WAITING = tuple(name for name in ALL if name != "raw")
 NOTIFIED = tuple(name for name in WAITING if not LIBRARIES[name].polls)
 RENEWING = (*NOTIFIED, "rslock", "node-redlock")
-BLOCKING = ("leasehold", "raw")
-RUST = (*BLOCKING, "rslock")
-QUORUM = (*RUST, "redsync", "node-redlock")
+BLOCKING = ("leasehold", "raw", "raw-token")
+RUST = ("leasehold", "raw", "rslock")
+QUORUM = (*BLOCKING, "rslock", "redsync", "node-redlock")
 COMMANDS = ("leasehold", "flock", "consul", "etcdctl")
 
 SCENARIOS = {
-    "free": Scenario("Free locks", "workers", partial(free, workers=(1, 64, 512)), ALL, 17, 0.15),
+    "free": Scenario("Free locks", "workers", partial(free, workers=(1, 64, 512)), FREE, 17, 0.15),
     "fresh": Scenario("New names", "workers", partial(free, workers=(1, 64), fresh=True), RUST, 17, 0.1),
     "current-thread": Scenario(
         "Current-thread runtime", "workers", partial(free, variant=":current-thread"), RUST, 21, 0.1

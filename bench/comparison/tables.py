@@ -86,12 +86,13 @@ def summary_rows(results: Results) -> Iterator[Row]:
         case = results.scenarios.get(scenario, {}).get(size, {})
         if "leasehold" not in case or len(case) == 1:
             continue
-        peers = [name for name in case if name not in ("leasehold", "raw")]
+        peers = [name for name in case if name not in ("leasehold", "raw", "raw-token")]
         ranked = sorted(((median(case[name], metric), name) for name in peers), reverse=metric != P50)
         best = ranked[0][1] if ranked else ""
         yield {
             "scenario": label,
             "Leasehold / raw": spread(ratios(case, "raw", metric)),
+            "Leasehold / raw-token": spread(ratios(case, "raw-token", metric)),
             "Leasehold / best peer": spread(ratios(case, best, metric)),
             "best peer": best,
         }

@@ -16,9 +16,9 @@ pub(crate) fn serve(library: &str, url: &str, ttl: Duration) {
                 assert_eq!(guard.unlock().unwrap(), Released::Released);
             });
         }
-        "raw" => {
+        "raw" | "raw-token" => {
             let mut connection = raw::client(url).get_connection().unwrap();
-            let commands = Commands::load(url, ttl);
+            let commands = Commands::load(url, ttl, library == "raw-token");
             serve_cycles(|name| {
                 let value = raw::fresh_value();
                 assert!(commands.acquire(name, &value).query::<bool>(&mut connection).unwrap());

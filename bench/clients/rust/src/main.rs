@@ -32,11 +32,12 @@ fn main() {
         "" => Builder::new_multi_thread().enable_all().build().unwrap(),
         _ => panic!("unknown mode {mode}"),
     };
+    let has_token = library == "raw-token";
     match (library, urls) {
         ("leasehold", [url]) => session::serve(&runtime, Leasehold::connect(url, ttl)),
         ("rslock", _) => session::serve(&runtime, async { Rslock::new(urls, ttl) }),
-        ("raw", [url]) => session::serve(&runtime, Raw::connect(url, ttl)),
-        ("raw", _) => session::serve(&runtime, RawQuorum::connect(urls, ttl)),
+        ("raw" | "raw-token", [url]) => session::serve(&runtime, Raw::connect(url, ttl, has_token)),
+        ("raw" | "raw-token", _) => session::serve(&runtime, RawQuorum::connect(urls, ttl, has_token)),
         ("raw-push", [url]) => session::serve(&runtime, RawPush::connect(url, ttl)),
         _ => panic!("no library {library} for {} URLs", urls.len()),
     }

@@ -14,6 +14,8 @@ use crate::libraries::Library;
 
 const RELEASE: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
+/// The cheapest token: one counter for all names, which repeats itself after the server loses its data.
+const ACQUIRE_WITH_TOKEN: &str = "if redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then return redis.call('INCR', KEYS[2]) end return 0";
 const ACQUIRE_OR_WAIT: &str = "
     if redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then return 1 end
     redis.call('SET', KEYS[2], ARGV[1])
@@ -46,19 +48,26 @@ fn load(url: &str, script: &str) -> String {
     Script::new(script).load(&mut client(url).get_connection().unwrap()).unwrap()
 }
 
-/// Builds `SET NX PX` and the compare-and-delete call.
+/// Builds `SET NX PX`, or a script that also issues a token, and the compare-and-delete call.
 #[derive(Clone)]
 pub(crate) struct Commands {
+    acquire_hash: Option<String>,
     release_hash: String,
     ttl_millis: String,
 }
 
 impl Commands {
-    pub(crate) fn load(url: &str, ttl: Duration) -> Self {
-        Self { release_hash: load(url, RELEASE), ttl_millis: ttl.as_millis().to_string() }
+    pub(crate) fn load(url: &str, ttl: Duration, has_token: bool) -> Self {
+        let acquire_hash = has_token.then(|| load(url, ACQUIRE_WITH_TOKEN));
+        Self { acquire_hash, release_hash: load(url, RELEASE), ttl_millis: ttl.as_millis().to_string() }
     }
 
     pub(crate) fn acquire(&self, name: &str, value: &[u8]) -> Cmd {
+        if let Some(hash) = &self.acquire_hash {
+            let mut command = redis::cmd("EVALSHA");
+            command.arg(hash).arg(2).arg(name).arg("raw-token").arg(value).arg(&self.ttl_millis);
+            return command;
+        }
         let mut command = redis::cmd("SET");
         command.arg(name).arg(value).arg("NX").arg("PX").arg(&self.ttl_millis);
         command
@@ -79,9 +88,9 @@ pub(crate) struct Raw {
 }
 
 impl Raw {
-    pub(crate) async fn connect(url: &str, ttl: Duration) -> Self {
+    pub(crate) async fn connect(url: &str, ttl: Duration, has_token: bool) -> Self {
         let connection = connect(url, AsyncConnectionConfig::new()).await;
-        Self { connection, commands: Commands::load(url, ttl) }
+        Self { connection, commands: Commands::load(url, ttl, has_token) }
     }
 
     async fn send(&mut self, command: &Cmd) -> bool {
@@ -110,8 +119,8 @@ pub(crate) struct RawQuorum {
 }
 
 impl RawQuorum {
-    pub(crate) async fn connect(urls: &[String], ttl: Duration) -> Self {
-        Self { nodes: join_all(urls.iter().map(|url| Raw::connect(url, ttl))).await }
+    pub(crate) async fn connect(urls: &[String], ttl: Duration, has_token: bool) -> Self {
+        Self { nodes: join_all(urls.iter().map(|url| Raw::connect(url, ttl, has_token))).await }
     }
 
     async fn broadcast(&mut self, command: &Cmd) {
