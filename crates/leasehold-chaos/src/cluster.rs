@@ -39,6 +39,16 @@ impl Cluster {
         Self::build(false, false, arguments, None, false)
     }
 
+    /// Keeps a stalled node from being marked as failed, for tests that expect no failover.
+    #[must_use]
+    #[track_caller]
+    pub fn without_failover(self) -> Self {
+        for node in &self.nodes {
+            ok(node, &["CONFIG", "SET", "cluster-node-timeout", "60000"]);
+        }
+        self
+    }
+
     /// Starts three masters that clients reach only through proxies.
     #[must_use]
     #[track_caller]

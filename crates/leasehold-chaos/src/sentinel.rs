@@ -143,6 +143,16 @@ impl Deployment {
         Layout::default().start()
     }
 
+    /// Keeps a stalled master from being replaced, for tests that expect no failover.
+    #[must_use]
+    #[track_caller]
+    pub fn without_failover(self) -> Self {
+        for sentinel in &self.sentinels {
+            assert_eq!(sentinel.cli(&["SENTINEL", "SET", MASTER, "down-after-milliseconds", "60000"]), "OK");
+        }
+        self
+    }
+
     /// The store URL with all sentinels.
     pub fn url(&self) -> String {
         let ports: Vec<_> = self.sentinels.iter().map(RedisServer::port).collect();

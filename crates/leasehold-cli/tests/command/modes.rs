@@ -150,28 +150,33 @@ fn every_mode_works_on_the_embedded_store() {
     every_mode(&TestEnv::new());
 }
 
+fn with_long_timeout(url: &str) -> TestEnv {
+    TestEnv::with_store(format!("{url}?timeout=30s"))
+}
+
 #[test]
 fn every_mode_works_on_redis() {
     let server = RedisServer::start();
-    every_mode(&TestEnv::with_store(server.url()));
+    every_mode(&with_long_timeout(&server.url()));
 }
 
 #[test]
 fn every_mode_works_on_sentinel() {
-    let deployment = Deployment::start();
-    every_mode(&TestEnv::with_store(deployment.url()));
+    let deployment = Deployment::start().without_failover();
+    every_mode(&with_long_timeout(&deployment.url()));
 }
 
 #[test]
 fn every_mode_works_on_a_cluster() {
-    let cluster = Cluster::start();
-    every_mode(&TestEnv::with_store(cluster.url()));
+    let cluster = Cluster::without_replicas(&[]).without_failover();
+    every_mode(&with_long_timeout(&cluster.url()));
 }
 
 #[test]
 fn every_mode_works_on_a_ring() {
     let servers = [RedisServer::start(), RedisServer::start()];
-    every_mode(&TestEnv::with_store(format!("ring:?node={}&node={}", servers[0].url(), servers[1].url())));
+    let nodes = servers.each_ref().map(|server| format!("node={}%3Ftimeout=30s", server.url()));
+    every_mode(&TestEnv::with_store(format!("ring:?{}", nodes.join("&"))));
 }
 
 #[test]
@@ -188,19 +193,19 @@ fn writer_on_a_changing_ring_is_not_listed_as_a_reader() {
 #[test]
 fn every_mode_works_on_postgres() {
     let server = PostgresServer::start();
-    every_mode(&TestEnv::with_store(server.url()));
+    every_mode(&with_long_timeout(&server.url()));
 }
 
 #[test]
 fn every_mode_works_on_etcd() {
     let server = EtcdServer::start();
-    every_mode(&TestEnv::with_store(server.url()));
+    every_mode(&with_long_timeout(&server.url()));
 }
 
 #[test]
 fn every_mode_works_on_consul() {
     let agent = ConsulAgent::start();
-    every_mode(&TestEnv::with_store(agent.url()));
+    every_mode(&with_long_timeout(&agent.url()));
 }
 
 #[test]

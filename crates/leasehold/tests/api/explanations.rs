@@ -77,7 +77,8 @@ async fn local_waiters_that_time_out_together_share_one_check_of_the_store() {
         assert!(waiter.await.unwrap().is_none());
     }
     let reads = store.inspects.load(Ordering::SeqCst) as u64;
-    assert!((1..=1 + clock::now().since(start).as_secs()).contains(&reads), "{reads} reads");
+    // This check reuses a read for a quarter of a second.
+    assert!((1..=1 + (4 * clock::now().since(start)).as_secs()).contains(&reads), "{reads} reads");
 }
 
 #[tokio::test]

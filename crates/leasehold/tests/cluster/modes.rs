@@ -19,7 +19,7 @@ fn client(cluster: &Cluster, name: &str) -> Client {
 
 #[test]
 fn partly_migrated_group_is_unavailable_and_loses_no_member() {
-    let cluster = Cluster::without_replicas(&[]);
+    let cluster = Cluster::without_replicas(&[]).without_failover();
     for kind in ["lock", "members", "leases"] {
         let name = cluster.name_at(0, kind);
         let (client, slot) = (client(&cluster, &name), cluster.slot(name.as_bytes()));

@@ -302,7 +302,7 @@ async fn first_process_does_not_expire_a_lock_that_another_renews() {
     let server = EtcdServer::start();
     let config = EtcdConfig::from_url(&server.url()).unwrap().with_retention(Duration::from_secs(2));
     let first = EtcdStore::connect(config, tokio::runtime::Handle::current()).await.unwrap();
-    let second = store_for(&server).await;
+    let second = open_store(&format!("{}?timeout=30s", server.url())).await;
     // Each of about 50 renewals must finish within a third of the TTL.
     let mine = claim("a", Duration::from_secs(10));
     let held = hold(&first, &mine).await;

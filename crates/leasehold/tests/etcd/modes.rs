@@ -36,6 +36,10 @@ const fn one_of(of: u32) -> Mode {
     Mode::Permit { count: 1, of }
 }
 
+fn client(server: &EtcdServer) -> Locks {
+    connect(&format!("{}?timeout=30s", server.url()))
+}
+
 fn take(locks: &Locks, mode: Mode) -> Guard {
     lock_soon(&locks.mutex(NAME).mode(mode))
 }
@@ -130,7 +134,7 @@ impl Counted {
 fn etcdctl_and_groups_exclude_each_other_and_take_turns() {
     for version in [Version::V3_4, Version::V3_5] {
         let server = EtcdServer::builder().version(version).start();
-        let locks = connect(&server.url());
+        let locks = client(&server);
         for mode in [Shared, one_of(3)] {
             let (first, second) = (take(&locks, mode), take(&locks, mode));
             let mut theirs = Etcdctl::lock(&server, NAME, 30);
@@ -154,7 +158,7 @@ fn etcdctl_and_groups_exclude_each_other_and_take_turns() {
 #[test]
 fn foreign_keys_next_to_those_of_a_group_are_exclusive() {
     let server = EtcdServer::start();
-    let locks = connect(&server.url());
+    let locks = client(&server);
     for suffix in ["1", "e", "e00000000000000", "e00001000010000", "e000030000200000", "ffffffffffffffff"] {
         let key = format!("{NAME}/{suffix}");
         server.etcdctl(&["put", &key, "foreign"]);
@@ -171,7 +175,7 @@ fn killed_holder_frees_only_its_own_permit() {
         return wait_for_parent();
     }
     let server = EtcdServer::start();
-    let locks = connect(&server.url());
+    let locks = client(&server);
     let mut child =
         ClientProcess::start(test_path!("killed_holder_frees_only_its_own_permit"), &server.url(), |_| {});
     assert_eq!(child.receive(), "held");
@@ -189,7 +193,7 @@ fn killed_holder_frees_only_its_own_permit() {
 fn lost_replies_and_late_requests_affect_only_their_own_claim() {
     for mode in [Shared, ONE_OF_TWO] {
         let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
-        let other = take(&connect(&server.url()), mode);
+        let other = take(&client(&server), mode);
         let only_other = keys(&server, NAME);
         let lost = proxy.inject(Fault::CutBeforeReply, acquires(NAME));
         let guard = take(&locks, mode);
@@ -234,9 +238,9 @@ fn holders_and_waiters_survive_a_killed_leader() {
 #[test]
 fn reader_whose_key_is_deleted_learns_that_a_writer_entered() {
     let server = EtcdServer::start();
-    let locks = connect(&server.url());
+    let locks = client(&server);
     let (lost, kept) = (take(&locks, Shared), take(&locks, Shared));
-    let writer = wait(&connect(&server.url()), Exclusive);
+    let writer = wait(&client(&server), Exclusive);
     unlock(kept);
     let key = keys(&server, NAME).remove(0).key;
     assert!(!writer.has_ended());
@@ -251,7 +255,7 @@ fn reader_whose_key_is_deleted_learns_that_a_writer_entered() {
 #[test]
 fn waiter_sees_a_permit_freed_and_compacted_while_it_was_disconnected() {
     let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
-    let held = take(&connect(&server.url()), one_of(1));
+    let held = take(&client(&server), one_of(1));
     let read = proxy.inject(Fault::HoldReply, reads_queue);
     let waiter = wait(&locks, one_of(1));
     read.wait();
@@ -300,8 +304,7 @@ fn waiter_is_not_admitted_with_a_key_whose_deletion_it_missed() {
 fn try_acquire_takes_a_permit_that_its_key_hid_from_others() {
     let server = EtcdServer::start();
     let proxy = GrpcProxy::start(server.port());
-    let (slow, locks) =
-        (connect(&url_via(std::slice::from_ref(&proxy), "?timeout=30s")), connect(&server.url()));
+    let (slow, locks) = (connect(&url_via(std::slice::from_ref(&proxy), "?timeout=30s")), client(&server));
     let [_kept, freed] = [ONE_OF_TWO; 2].map(|mode| take(&locks, mode));
     let reply = proxy.inject(Fault::HoldReply, acquires(NAME));
     let trying = thread::spawn(move || try_take(&slow, ONE_OF_TWO));

@@ -97,7 +97,8 @@ fn thousand_held_locks_need_one_keep_alive_per_lease_and_interval() {
     let leases = used.len();
     assert!(leases <= 2, "{leases} leases for a thousand locks of one TTL");
     proxy.wait_for(1, keeps_alive);
-    let started = clock::now();
+    // A timeout during the burst replaces the connection, and with it the stream.
+    let (started, streams) = (clock::now(), server.calls("LeaseKeepAlive"));
     proxy.forget();
     block_on(clock::sleep(ms(6_000)));
     let (kept, reads) = (proxy.count(keeps_alive), calls(&proxy).len());
@@ -107,7 +108,7 @@ fn thousand_held_locks_need_one_keep_alive_per_lease_and_interval() {
     // The warm-up lease has another TTL and may also be refreshed, every three seconds.
     assert!(kept <= leases * intervals + intervals / 3 + 1, "{kept} messages in {intervals} intervals");
     assert!(reads <= 10 * intervals, "{reads} reads in {intervals} intervals");
-    assert_eq!(server.calls("LeaseKeepAlive"), 1, "streams");
+    assert!(server.calls("LeaseKeepAlive") <= streams.max(1), "keep-alives share a stream");
     assert!(guards.iter().all(|guard| guard.status() == Status::Held));
 }
 

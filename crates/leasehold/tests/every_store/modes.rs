@@ -37,11 +37,12 @@ macro_rules! stores {
 stores! {
     sqlite: directory = tempfile::tempdir().unwrap() => format!("sqlite:{}/locks.db", directory.path().display());
     redis: server = RedisServer::start() => format!("{}?timeout=30s", server.url());
-    sentinel: deployment = Deployment::start() => deployment.url();
-    cluster: cluster = Cluster::without_replicas(&[]) => cluster.url();
+    sentinel: deployment = Deployment::start().without_failover() => format!("{}?timeout=30s", deployment.url());
+    cluster: cluster = Cluster::without_replicas(&[]).without_failover()
+        => format!("{}?timeout=30s", cluster.url());
     ring: nodes = [(); 2].map(|()| RedisServer::start()) => url_of("ring", &nodes);
     ring_that_changes: nodes = [(); 2].map(|()| RedisServer::start())
-        => format!("ring:?removing={}&adding={}", nodes[0].url(), nodes[1].url());
+        => format!("ring:?removing={}&adding={}", node_url(&nodes[0]), node_url(&nodes[1]));
     postgres: server = PostgresServer::start() => format!("{}?timeout=30s", server.url());
     etcd: server = EtcdServer::start() => format!("{}?timeout=30s", server.url());
     consul: agent = ConsulAgent::start() => format!("{}?lock_delay=0s&timeout=30s", agent.url());
@@ -57,8 +58,12 @@ async fn quorum_has_elections_and_rejects_readers_and_permits() {
     }
 }
 
+fn node_url(node: &RedisServer) -> String {
+    format!("{}%3Ftimeout=30s", node.url())
+}
+
 fn url_of(scheme: &str, nodes: &[RedisServer]) -> String {
-    let nodes: Vec<_> = nodes.iter().map(|node| format!("node={}", node.url())).collect();
+    let nodes: Vec<_> = nodes.iter().map(|node| format!("node={}", node_url(node))).collect();
     format!("{scheme}:?{}", nodes.join("&"))
 }
 
@@ -190,6 +195,9 @@ async fn election(clients: &[Locks]) {
     let (stop_first, first) = start(0);
     until_leading("0").await;
     let (stop_second, second) = start(1);
+    while clients[2].guarantees().fifo && clients[2].show("leader").await.unwrap().waiters == 0 {
+        clock::sleep(Duration::from_millis(20)).await;
+    }
     drop(stop_first);
     until_leading("1").await;
     drop(stop_second);

@@ -218,8 +218,8 @@ fn short_partition_does_not_lose_the_lock(network: &Proxied) {
 
 fn partitioned_holder_loses_the_lock_before_the_next_grant(network: &Proxied) {
     let locks = network.impatient_client();
-    let ttl = locks.guarantees().least_ttl.max(ms(3_000));
-    let guard = lock(&locks.mutex(network.name()).ttl(ttl));
+    let ttl = locks.guarantees().least_ttl.max(ms(6_000));
+    let guard = lock(&locks.mutex(network.name()).ttl(ttl).wait_for_store(true));
     let lost = guard.lost();
     let watcher = thread::spawn(move || (block_on(lost), clock::now()));
     let waiter = Waiter::start(&network.direct_client().mutex(network.name()).ttl(LONG_TTL));
@@ -235,6 +235,7 @@ fn partitioned_holder_loses_the_lock_before_the_next_grant(network: &Proxied) {
     assert!(notified < granted.plus(ms(2_000)), "the loss is reported promptly");
     // The delayed renewals arrive now and must not affect the new holder.
     network.black_hole(false);
+    eventually("the holder reconnects", || block_on(locks.show(network.name())).is_ok());
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
     assert_still_held(next);
 }

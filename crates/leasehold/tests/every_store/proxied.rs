@@ -65,7 +65,7 @@ impl Proxied {
             Request::Renew => postgres::renews(command),
             Request::Release => postgres::releases(command),
         });
-        Self::new(server, proxy, url, &format!("{direct}?timeout=20s"))
+        Self::new(server, proxy, url, &direct)
     }
 
     pub(crate) fn etcd() -> Self {
@@ -103,7 +103,7 @@ impl Proxied {
         // Tests share their server, so each has its own lock.
         static NEXT: AtomicUsize = AtomicUsize::new(0);
         let name = format!("job-{}", NEXT.fetch_add(1, Ordering::Relaxed)).leak();
-        Self { name, url, direct: connect(direct_url), proxy, _server: server }
+        Self { name, url, direct: connect(&format!("{direct_url}?timeout=20s")), proxy, _server: server }
     }
 
     /// The name of the lock.

@@ -27,11 +27,12 @@ fn killed_holder_frees_only_its_permit_when_its_lease_expires() {
     let mut child = ClientProcess::start(TEST, &server.url(), |_| {});
     assert_eq!(child.receive(), "held");
     child.kill9();
-    let expires = clock::now().plus(client.view().other_holders[0].remaining.unwrap());
+    let (asked, remaining) = (clock::now(), client.view().other_holders[0].remaining.unwrap());
+    let (earliest, expires) = (asked.plus(remaining), clock::now().plus(remaining));
     let [first, _] = [ONE_OF_TWO; 2].map(|mode| client.enqueue(mode));
     client.admitted(&first);
     let now = clock::now();
-    assert!(now >= expires.minus(ms(2)), "{:?} early", expires.since(now));
+    assert!(now >= earliest.minus(ms(2)), "{:?} early", earliest.since(now));
     // Regular refreshes come three and six seconds after joining.
     assert!(now < expires.plus(ms(1_700)), "{:?} late", now.since(expires));
     assert!(client.renews(&survivor));

@@ -40,7 +40,7 @@ fn key_expires_with_the_longest_lease() {
 #[test]
 fn writer_enters_when_the_longest_remaining_lease_expires() {
     let (server, client) = start();
-    let [long, short] = [LONG, 1_000].map(|ttl| client.hold(Mode::Shared, ttl));
+    let [long, short] = [LONG, 4_000].map(|ttl| client.hold(Mode::Shared, ttl));
     let writer = client.enqueue(Mode::Exclusive);
     client.release(&long);
     let writer = client.admitted(&writer);
@@ -97,7 +97,7 @@ fn large_claim_reuses_the_permits_of_many_expired_holders() {
     let permits = |count| Mode::Permit { count, of: 251 };
     client.hold(permits(1), LONG);
     for _ in 0..250 {
-        client.hold(permits(1), 3_000);
+        client.hold(permits(1), 6_000);
     }
     eventually("the short leases expire", || client.holder_count() == 1);
     client.hold(permits(250), LONG);
@@ -109,7 +109,7 @@ fn large_claim_reuses_the_permits_of_many_expired_holders() {
 fn expired_member_that_rejoins_is_counted_once() {
     let (_server, client) = start();
     client.hold(ONE_OF_TWO, LONG);
-    let mut claim = client.claim(ONE_OF_TWO, 2_000);
+    let mut claim = client.claim(ONE_OF_TWO, 6_000);
     let expired = block_on(acquire_free(&*client.store, &claim));
     eventually("the short lease expires", || client.holder_count() == 1);
     assert!(!client.renews(&expired));

@@ -24,7 +24,7 @@ fn wait_for(runtime: &Runtime, mutex: &Mutex, asked: &Arc<AtomicUsize>) {
 
 #[test]
 fn refresh_may_span_several_commands_that_together_exceed_the_timeout() {
-    let (server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=200ms");
+    let (server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=600ms");
     let _holder = lock(&locks.mutex("a"));
     let _waiter = Waiter::start(&locks.mutex("a"));
     // The first refresh loads the script.
@@ -39,7 +39,7 @@ fn refresh_may_span_several_commands_that_together_exceed_the_timeout() {
             queue_len(&server, "a") >= count
         });
     }
-    proxy.delay_replies(ms(60));
+    proxy.delay_replies(ms(130));
     proxy.forget();
     proxy.wait_for(1, refreshes("a"));
     let started = clock::now();

@@ -35,7 +35,8 @@ fn changing(nodes: &[Arc<impl Store>; 2]) -> Arc<RingStore> {
 }
 
 async fn changing_redis(servers: &[RedisServer; 2]) -> Locks {
-    connect(&format!("ring:?removing={}&adding={}", servers[0].url(), servers[1].url())).await.unwrap()
+    let [old, new] = servers.each_ref().map(|server| format!("{}%3Ftimeout=30s", server.url()));
+    connect(&format!("ring:?removing={old}&adding={new}")).await.unwrap()
 }
 
 fn ids(view: &LockView) -> Vec<ClaimId> {
@@ -189,7 +190,7 @@ async fn redis_keeps_the_limit_and_distinct_tokens_under_contention_and_clock_sk
     {
         servers[side].set_clock_offset(60_000_000);
         servers[1 - side].set_clock_offset(0);
-        let mut processes = vec![connect(&servers[side].url()).await.unwrap()];
+        let mut processes = vec![connect(&format!("{}?timeout=30s", servers[side].url())).await.unwrap()];
         for _ in 0..3 {
             processes.push(changing_redis(&servers).await);
         }
