@@ -117,10 +117,12 @@ fn doctor_checks_shedlocks_table() {
     let locks = connect(&url);
     assert!(expect(&locks, "shedlock", Severity::Failure).found.contains("does not exist"));
     server.sql(
-        "CREATE TABLE shedlock (name text PRIMARY KEY, lock_until timestamptz, locked_at timestamp, locked_by text)",
+        "CREATE TABLE shedlock (name text, lock_until timestamptz, locked_at timestamp, locked_by text)",
     );
     assert!(expect(&locks, "shedlock", Severity::Failure).meaning.contains("without time zone"));
     server.sql("ALTER TABLE shedlock ALTER lock_until TYPE timestamp");
+    assert!(expect(&locks, "shedlock", Severity::Failure).meaning.contains("primary key"));
+    server.sql("ALTER TABLE shedlock ADD PRIMARY KEY (name)");
     let advice = expect(&locks, "shedlock", Severity::Failure).meaning;
     let grant = advice.split_once("runs: ").unwrap().1;
     let printed = schema_sql(&PostgresConfig::from_url(&url).unwrap());

@@ -157,6 +157,9 @@ fn shedlock(table: &str, row: Option<&Row>) -> Result<Finding> {
             "unless it has name, locked_at, locked_by, and lock_until as a timestamp without time zone";
         return failure("lacks ShedLock's default columns", remedy);
     }
+    if !column::<bool>(row, "has_key")? {
+        return failure("has no unique index on name", "until name is its primary key");
+    }
     if let Some(grant) = column::<Option<&str>>(row, "missing_rights")? {
         return failure("is not writable for this role", &format!("until an administrator runs: {grant}"));
     }

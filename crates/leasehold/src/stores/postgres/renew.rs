@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_postgres::types::Type;
 
-use super::rows::{by_item, malformed, micros, number};
+use super::rows::{by_item, micros, number, row_locked};
 use super::shared::SharedState;
 use crate::store::check_ttl;
 use crate::types::{Guarantees, Held, Renewal, Result};
@@ -37,7 +37,7 @@ async fn renew_distinct(
     let mut next_result = |held| -> Result<Renewal> {
         check(held)?;
         let lease = leases.as_mut().map_err(|error| error.clone())?.next().flatten();
-        Ok(lease.map_or(Renewal::Lost, Renewal::Renewed))
+        lease.map_or(Ok(Renewal::Lost), |lease| lease.map(Renewal::Renewed))
     };
     let location = shared.connector.location();
     held.iter()
@@ -45,8 +45,8 @@ async fn renew_distinct(
         .collect()
 }
 
-/// Returns the lease of each lock that is still held.
-async fn extend(shared: &SharedState, held: &[&Held]) -> Result<Vec<Option<Duration>>> {
+/// Returns the lease of each lock, or why it could not be renewed. `None` if it is lost.
+async fn extend(shared: &SharedState, held: &[&Held]) -> Result<Vec<Option<Result<Duration>>>> {
     if held.is_empty() {
         return Ok(Vec::new());
     }
@@ -62,6 +62,6 @@ async fn extend(shared: &SharedState, held: &[&Held]) -> Result<Vec<Option<Durat
     ];
     let rows = shared.call("renew($1, $2, $3, $4)", &params).await?;
     by_item(&rows, held.len(), |row| {
-        number(row, "remaining")?.map(Duration::from_micros).ok_or_else(malformed)
+        Ok(number(row, "remaining")?.map(Duration::from_micros).ok_or_else(row_locked))
     })
 }

@@ -17,6 +17,7 @@ pub(super) enum Reply {
     QueueFull(u64),
     Withdrawn,
     OtherTable,
+    RowLocked,
     Released,
     NotHeld,
     HeldByOther,
@@ -43,6 +44,7 @@ impl Reply {
             "queue full" => Self::QueueFull(required("ahead")?),
             "withdrawn" => Self::Withdrawn,
             "other table" => Self::OtherTable,
+            "row locked" => Self::RowLocked,
             "released" => Self::Released,
             "not held" => Self::NotHeld,
             "held by other" => Self::HeldByOther,
@@ -59,9 +61,15 @@ impl Reply {
                 Error::new(ErrorKind::Rejected, "the lock is in use with another ShedLock table")
                     .advise("give all processes the same `shedlock` parameter, including the schema")
             }
+            Self::RowLocked => row_locked(),
             _ => malformed(),
         }
     }
+}
+
+pub(super) fn row_locked() -> Error {
+    Error::new(ErrorKind::Unavailable, "an open transaction has locked ShedLock's row")
+        .advise("is a Java process frozen?")
 }
 
 /// The message that announces a hand-off.

@@ -1,11 +1,12 @@
 //! Mutual exclusion with ShedLock, played by the statements that it sends with `usingDbTime()`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use leasehold::store::{Mode, Store};
 use leasehold::stores::postgres::PostgresStore;
-use leasehold::{Acquired, ErrorKind, Held, Renewal};
+use leasehold::{Acquired, ErrorKind, Held, Renewal, clock};
 use leasehold_chaos::postgres::PostgresServer;
 
 use super::helpers::{TTL, admitted, bounded, claim, connect, waiter};
@@ -155,21 +156,24 @@ async fn frozen_java_process_affects_only_its_own_lock() {
     // Even a failed attempt locks the row.
     let mut java = server.session();
     assert_eq!(java.sql(&format!("BEGIN; {}", java_lock_statement())), "");
-    let longer = [&job, &other].map(|held| {
-        let mut held = held.clone();
-        held.extend = Some(2 * TTL);
-        held
-    });
-    let renewals: Vec<_> = store.renew(&longer).await.into_iter().map(Result::unwrap).collect();
-    assert!(matches!(renewals[0], Renewal::Renewed(left) if left < TTL), "{renewals:?}");
-    assert_eq!(renewals[1], Renewal::Renewed(2 * TTL));
-
-    let next = waiter("job");
-    queued(&store, &next).await;
-    release(&store, &job).await;
-    let holder = busy(&store, &claim("job")).await;
-    assert_eq!(holder.foreign.as_deref(), Some("ShedLock: an open transaction"));
+    let renewals = store.renew(&[job.clone(), other]).await;
+    let [Err(blocked), Ok(Renewal::Renewed(TTL))] = &renewals[..] else { panic!("{renewals:?}") };
+    let revoked = store.revoke(&job, &claim("job")).await.unwrap_err();
+    for error in [blocked, &revoked, &store.release(&job).await.unwrap_err()] {
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    }
+    let leaving = waiter("job");
+    queued(&store, &leaving).await;
+    store.release(&Held::queued(&leaving, 0)).await.unwrap();
     java.sql("COMMIT");
+    release(&store, &job).await;
+
+    // This attempt succeeds, but never commits.
+    assert_eq!(java.sql(&format!("BEGIN; {}", java_lock_statement())), "t");
+    let next = waiter("job");
+    let ticket = queued(&store, &next).await;
+    assert_eq!(ticket.holder().unwrap().foreign.as_deref(), Some("ShedLock: an open transaction"));
+    java.sql("ROLLBACK");
     admitted(&store, &next).await;
     assert!(!java_locks(&server));
 }
@@ -178,19 +182,27 @@ async fn frozen_java_process_affects_only_its_own_lock() {
 async fn exactly_one_side_wins_a_race() {
     let (server, store) = start().await;
     let mut java = server.session();
-    for round in 0..40 {
+    let (mut javas_wins, mut our_wins) = (0, 0);
+    // Java waits longer after each win, and less after each loss, so the two stay close.
+    let mut delay = 0_i32;
+    let head_start = |steps: i32| Duration::from_micros(500) * steps.try_into().unwrap_or(0);
+    while javas_wins < 15 || our_wins < 15 {
+        assert!(javas_wins + our_wins < 1_000, "{javas_wins} to {our_wins}");
         let (store, claim) = (store.clone(), claim("job"));
         let ours = tokio::spawn(async move {
-            // Varies which side comes first.
-            leasehold::clock::sleep(std::time::Duration::from_micros(50 * round)).await;
+            clock::sleep(head_start(-delay)).await;
             let Acquired::Granted(grant) = store.acquire(&claim).await.unwrap() else { return None };
             Some((store, Held::new(&claim, &grant)))
         });
+        clock::sleep(head_start(delay)).await;
         let has_java_won = java.sql(&java_lock_statement()) == "t";
         let ours = bounded(ours).await.unwrap();
-        assert_ne!(has_java_won, ours.is_some(), "round {round}");
+        assert_ne!(has_java_won, ours.is_some());
         if let Some((store, held)) = ours {
             release(&store, &held).await;
+            (our_wins, delay) = (our_wins + 1, delay - 1);
+        } else {
+            (javas_wins, delay) = (javas_wins + 1, delay + 1);
         }
         java.sql("DELETE FROM shedlock");
     }

@@ -5,5 +5,8 @@ SELECT (SELECT 'GRANT ' || string_agg(verb, ', ') || format(' ON %s TO %I;', $1,
        (SELECT count(*) = 4 FROM pg_attribute
           WHERE attrelid = c.oid
             AND (attname IN ('name', 'locked_at', 'locked_by')
-                 OR attname = 'lock_until' AND atttypid = 'timestamp'::regtype)) AS has_columns
+                 OR attname = 'lock_until' AND atttypid = 'timestamp'::regtype)) AS has_columns,
+       EXISTS (SELECT FROM pg_index JOIN pg_attribute ON (attrelid, attnum) = (indrelid, indkey[0])
+                 WHERE indrelid = c.oid AND indisunique AND indnkeyatts = 1 AND indpred IS NULL
+                   AND attname = 'name') AS has_key
   FROM pg_class c WHERE oid = to_regclass($1)

@@ -31,6 +31,7 @@ DECLARE
   r request;
   l lock;
   now bigint;
+  is_blocked boolean;
   replies reply[];
 BEGIN
   PERFORM set_config('synchronous_commit', 'off', true); -- until any request calls require_flush
@@ -41,8 +42,12 @@ BEGIN
       l := open_lock(r.name, mirror);
       now := clock();
       DELETE FROM holder WHERE name = r.name AND expires <= now;
+      is_blocked := l.shedlock IS NOT NULL AND is_row_locked(r.name);
     END IF;
-    IF r.verb = 'release' THEN
+    -- An acquire finds the lock busy, and a waiter can leave.
+    IF is_blocked AND (r.verb = 'revoke' OR r.verb = 'release' AND holds(r)) THEN
+      replies := replies || answer(r.item, 'row locked');
+    ELSIF r.verb = 'release' THEN
       replies := replies || release_claim(r, now);
     ELSIF EXISTS (SELECT FROM tombstone WHERE name = r.name AND claim = r.claim) THEN
       replies := replies || answer(r.item, 'withdrawn');
@@ -61,14 +66,14 @@ BEGIN
 END $$;
 
 -- Extends or confirms holds, which must be distinct. An item that is missing from the result is lost.
+-- One without `remaining` must be retried, because ShedLock's row is locked.
 CREATE FUNCTION renew(names bytea[], claims bytea[], tokens bigint[], ttls bigint[])
 RETURNS TABLE (item integer, remaining bigint) LANGUAGE plpgsql AS $$
 DECLARE
   l lock;
   mirrored lock[] := '{}';
-  shedlocks_record bytea;
   taken_by_shedlock bytea[] := '{}';
-  not_extended bytea[] := '{}'; -- because ShedLock's row cannot be extended with them
+  row_locked bytea[] := '{}';
   now bigint;
 BEGIN
   PERFORM require_flush();
@@ -76,20 +81,19 @@ BEGIN
     CONTINUE WHEN l.shedlock IS NULL;
     CONTINUE WHEN NOT import_shedlock(l);
     mirrored := mirrored || l;
-    SELECT record INTO shedlocks_record FROM holder WHERE name = l.name AND claim = '';
-    IF shedlocks_record = uncommitted() THEN
-      not_extended := not_extended || l.name;
-    ELSIF FOUND THEN
-      taken_by_shedlock := taken_by_shedlock || l.name;
-    END IF;
+    IF is_row_locked(l.name) THEN row_locked := row_locked || l.name; END IF;
+    taken_by_shedlock := taken_by_shedlock || ARRAY(SELECT name FROM holder WHERE name = l.name AND claim = '');
   END LOOP;
   now := clock();
-  RETURN QUERY UPDATE holder h
-    SET expires = CASE WHEN h.name = ANY (not_extended) THEN h.expires ELSE greatest(h.expires, now + r.ttl) END
+  RETURN QUERY UPDATE holder h SET expires = greatest(h.expires, now + r.ttl)
     FROM unnest(names, claims, tokens, ttls) WITH ORDINALITY r (name, claim, token, ttl, item)
     WHERE h.name = ANY (names) AND h.name <> ALL (taken_by_shedlock) AND h.expires > now
       AND (h.name, h.claim, h.token) = (r.name, r.claim, coalesce(r.token, h.token))
     RETURNING r.item::integer - 1, h.expires - now;
+  IF row_locked <> '{}' THEN
+    RETURN QUERY SELECT r.item::integer - 1, NULL::bigint
+      FROM unnest(names) WITH ORDINALITY r (name, item) WHERE r.name = ANY (row_locked);
+  END IF;
   FOREACH l IN ARRAY mirrored LOOP PERFORM export_shedlock(l); END LOOP;
 END $$;
 

@@ -170,6 +170,11 @@ BEGIN
   RETURN answer(r.item, 'queued', first_to_expire(r.name), now, least(ahead, max_ahead()));
 END $$;
 
+CREATE FUNCTION holds(r request) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN EXISTS (SELECT FROM holder WHERE name = r.name AND claim = r.claim);
+END $$;
+
 CREATE FUNCTION not_held(r request) RETURNS reply LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM FROM holder WHERE name = r.name LIMIT 1;

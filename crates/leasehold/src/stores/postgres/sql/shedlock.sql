@@ -30,6 +30,12 @@ CREATE FUNCTION uncommitted() RETURNS bytea LANGUAGE sql IMMUTABLE AS $$
   SELECT 'an open transaction'::bytea
 $$;
 
+-- Whether the import could not lock ShedLock's row, so that no lease can change.
+CREATE FUNCTION is_row_locked(lock_name bytea) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN EXISTS (SELECT FROM holder WHERE name = lock_name AND claim = '' AND record = uncommitted());
+END $$;
+
 -- Locks ShedLock's row. Returns false if the lock cannot have one.
 -- A frozen Java process can keep the row locked, which must not fail the other locks of this statement.
 CREATE FUNCTION import_shedlock(l lock) RETURNS boolean LANGUAGE plpgsql SET lock_timeout = '50ms' AS $$
