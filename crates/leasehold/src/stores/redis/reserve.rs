@@ -14,9 +14,10 @@ use crate::types::{Holder, Mode};
 /// Longer than any delay of the default retry policy. A claim that gives up delays others by this much.
 const RESERVATION_TTL: Duration = Duration::from_secs(1);
 
-/// Whether holders like this one could keep a claim of `mode` out forever, by overlapping.
+/// Whether overlapping holders could keep a claim of `mode` out forever. `holder` is only one of them, so there
+/// may be others with fewer permits.
 pub(super) fn can_starve(holder: &Holder, mode: Mode) -> bool {
-    !holder.mode.is_exclusive() && holder.mode != mode
+    !holder.mode.is_exclusive() && (holder.mode != mode || mode.permits() > 1)
 }
 
 /// Reserves the next grant for `mode`. A failure costs only fairness, and the next poll tries again.

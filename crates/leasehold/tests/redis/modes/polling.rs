@@ -104,10 +104,22 @@ fn reservation_holds_up_only_smaller_claims_for_permits() {
 }
 
 #[test]
+fn claim_for_several_permits_reserves_even_if_it_sees_a_holder_like_itself() {
+    let (server, client) = start();
+    client.hold(permits(2), LONG / 2);
+    client.hold(permits(1), LONG);
+    reserve(&server, &client, permits(2));
+    assert!(client.is_busy(permits(1)));
+}
+
+#[test]
 fn reservation_of_a_claim_that_stops_polling_expires() {
     let (server, client) = start();
     client.hold(Mode::Shared, LONG);
-    poll(&client, Mode::Exclusive);
+    eventually("readers are held up", || {
+        poll(&client, Mode::Exclusive);
+        client.is_busy(Mode::Shared)
+    });
     assert_all_keys_expire(&server);
     eventually("readers enter again", || !client.is_busy(Mode::Shared));
 }
