@@ -8,6 +8,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 
+use crate::common::isolate;
+
 /// The number of keeper threads. The kernel truncates their name.
 fn keepers() -> usize {
     std::fs::read_dir("/proc/self/task")
@@ -45,6 +47,7 @@ fn drop_after(polls: usize, work: impl Future) -> bool {
 
 #[test]
 fn cancelled_or_failed_connect_leaks_no_thread_or_connection() {
+    isolate!();
     let server = RedisServer::start();
     let (threads, before) = (keepers(), connections(&server));
     let url = server.url();
