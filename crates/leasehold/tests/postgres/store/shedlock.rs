@@ -156,14 +156,19 @@ async fn frozen_java_process_affects_only_its_own_lock() {
     // Even a failed attempt locks the row.
     let mut java = server.session();
     assert_eq!(java.sql(&format!("BEGIN; {}", java_lock_statement())), "");
-    let renewals = store.renew(&[job.clone(), other]).await;
-    let [Err(blocked), Ok(Renewal::Renewed(TTL))] = &renewals[..] else { panic!("{renewals:?}") };
+    let renewals = store.renew(&[job.clone(), other, Held::unanswered(&claim("job"))]).await;
+    let [Err(blocked), Ok(Renewal::Renewed(TTL)), Ok(Renewal::Lost)] = &renewals[..] else {
+        panic!("{renewals:?}")
+    };
     let revoked = store.revoke(&job, &claim("job")).await.unwrap_err();
-    for error in [blocked, &revoked, &store.release(&job).await.unwrap_err()] {
+    let mut suspect = job.clone();
+    suspect.suspect = true;
+    for error in [blocked, &revoked, &store.release(&suspect).await.unwrap_err()] {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     }
+    assert_eq!(server.sql("SELECT count(*) FROM leasehold.tombstone"), "1");
     let leaving = waiter("job");
-    queued(&store, &leaving).await;
+    assert!(queued(&store, &leaving).await.holder().unwrap().foreign.is_some(), "so that it polls");
     store.release(&Held::queued(&leaving, 0)).await.unwrap();
     java.sql("COMMIT");
     release(&store, &job).await;

@@ -44,6 +44,7 @@ BEGIN
       DELETE FROM holder WHERE name = r.name AND expires <= now;
       is_blocked := l.shedlock IS NOT NULL AND is_row_locked(r.name);
     END IF;
+    IF r.is_suspect THEN PERFORM add_tombstone(r, now); END IF;
     -- An acquire finds the lock busy, and a waiter can leave.
     IF is_blocked AND (r.verb = 'revoke' OR r.verb = 'release' AND holds(r)) THEN
       replies := replies || answer(r.item, 'row locked');
@@ -92,7 +93,8 @@ BEGIN
     RETURNING r.item::integer - 1, h.expires - now;
   IF row_locked <> '{}' THEN
     RETURN QUERY SELECT r.item::integer - 1, NULL::bigint
-      FROM unnest(names) WITH ORDINALITY r (name, item) WHERE r.name = ANY (row_locked);
+      FROM unnest(names, claims) WITH ORDINALITY r (name, claim, item) JOIN holder h USING (name, claim)
+      WHERE h.name = ANY (row_locked) AND h.expires > now;
   END IF;
   FOREACH l IN ARRAY mirrored LOOP PERFORM export_shedlock(l); END LOOP;
 END $$;

@@ -126,12 +126,13 @@ BEGIN
   END IF;
 END $$;
 
--- The holder that waiters are shown, so that they know when to check again.
+-- The holder that waiters are shown, so that they know when to check again. ShedLock's comes first, because
+-- it makes them poll.
 CREATE FUNCTION first_to_expire(lock_name bytea) RETURNS holder LANGUAGE plpgsql AS $$
 DECLARE
   hold holder;
 BEGIN
-  SELECT * INTO hold FROM holder WHERE name = lock_name ORDER BY expires LIMIT 1;
+  SELECT * INTO hold FROM holder WHERE name = lock_name ORDER BY claim <> '', expires LIMIT 1;
   RETURN hold;
 END $$;
 
@@ -206,6 +207,13 @@ BEGIN
   RETURN admitted.hand_offs || answer(r.item, 'busy', first_to_expire(r.name), now);
 END $$;
 
+CREATE FUNCTION add_tombstone(r request, now bigint) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM require_flush();
+  INSERT INTO tombstone VALUES (r.name, r.claim, now + seconds(3600))
+    ON CONFLICT (name, claim) DO UPDATE SET expires = excluded.expires;
+END $$;
+
 CREATE FUNCTION release_claim(r request, now bigint) RETURNS reply[] LANGUAGE plpgsql AS $$
 DECLARE
   remaining bigint;
@@ -213,12 +221,8 @@ DECLARE
 BEGIN
   DELETE FROM holder WHERE name = r.name AND claim = r.claim RETURNING expires - now INTO remaining;
   result := CASE WHEN FOUND THEN answer(r.item, 'released') ELSE not_held(r) END;
-  -- If a crash undoes any other release, the lock merely stays held for the rest of a short lease.
-  IF r.is_suspect OR remaining > seconds(60) THEN PERFORM require_flush(); END IF;
-  IF r.is_suspect THEN
-    INSERT INTO tombstone VALUES (r.name, r.claim, now + seconds(3600))
-      ON CONFLICT (name, claim) DO UPDATE SET expires = excluded.expires;
-  END IF;
+  -- If a crash undoes the release of a short lease, the lock merely stays held until that ends.
+  IF remaining > seconds(60) THEN PERFORM require_flush(); END IF;
   IF r.is_waiting THEN DELETE FROM waiter WHERE name = r.name AND claim = r.claim; END IF;
   RETURN (admit(r.name, now)).hand_offs || result;
 END $$;

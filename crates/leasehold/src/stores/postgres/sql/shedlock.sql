@@ -36,18 +36,24 @@ BEGIN
   RETURN EXISTS (SELECT FROM holder WHERE name = lock_name AND claim = '' AND record = uncommitted());
 END $$;
 
--- Locks ShedLock's row. Returns false if the lock cannot have one.
 -- A frozen Java process can keep the row locked, which must not fail the other locks of this statement.
-CREATE FUNCTION import_shedlock(l lock) RETURNS boolean LANGUAGE plpgsql SET lock_timeout = '50ms' AS $$
+CREATE FUNCTION lock_shedlock_row(target regclass, lock_name bytea)
+RETURNS void LANGUAGE plpgsql SET lock_timeout = '50ms' AS $$
+BEGIN
+  EXECUTE format($sql$
+    INSERT INTO %s (name, lock_until, locked_at, locked_by) VALUES ($1, 'epoch', 'epoch', '')
+      ON CONFLICT (name) DO UPDATE SET locked_by = '' WHERE false
+  $sql$, target) USING convert_from(lock_name, 'UTF8');
+END $$;
+
+-- Locks ShedLock's row, or adds a holder in its place. Returns false if the lock cannot have such a row.
+CREATE FUNCTION import_shedlock(l lock) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
   target regclass := to_regclass(l.shedlock);
 BEGIN
   IF target IS NULL OR position('leasehold:' IN l.name) = 1 THEN RETURN false; END IF;
   BEGIN
-    EXECUTE format($sql$
-      INSERT INTO %s (name, lock_until, locked_at, locked_by) VALUES ($1, 'epoch', 'epoch', '')
-        ON CONFLICT (name) DO UPDATE SET locked_by = '' WHERE false
-    $sql$, target) USING convert_from(l.name, 'UTF8');
+    PERFORM lock_shedlock_row(target, l.name);
   EXCEPTION WHEN string_data_right_truncation OR character_not_in_repertoire OR untranslatable_character THEN
     RETURN false; -- ShedLock cannot hold this name either.
   WHEN lock_not_available THEN
