@@ -5,6 +5,8 @@
 //! tokens would run away from the clocks. Only progress depends on this file, not safety.
 
 use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -46,8 +48,12 @@ impl Proposers {
 #[derive(Debug, Default)]
 pub(super) struct Proposer {
     turn: tokio::sync::Mutex<()>,
+    /// The ballots of claims that had the turn.
+    ballots_in_turn: AtomicU64,
     estimate: Mutex<Estimate>,
 }
+
+type Turn<'a> = tokio::sync::MutexGuard<'a, ()>;
 
 #[derive(Debug, Default)]
 struct Estimate {
@@ -59,14 +65,23 @@ struct Estimate {
 }
 
 impl Proposer {
-    /// Keeps claims from outbidding each other. Gives up well within the lease, since the claim ahead may no
-    /// longer be polled.
-    pub(super) async fn wait_for_turn(&self, claim: &Claim) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        clock::timeout_at(clock::now().plus(claim.ttl.min(HAND_OFF_TTL) / 3), self.turn.lock()).await
+    /// Keeps claims from outbidding each other. Gives up if the claim ahead makes no progress, since it may no
+    /// longer be polled. A long queue is no reason: its claims would all compete at once, and each defeat
+    /// reads the whole group.
+    pub(super) async fn wait_for_turn(&self, claim: &Claim) -> Option<Turn<'_>> {
+        let (mut turn, patience) = (pin!(self.turn.lock()), claim.ttl.min(HAND_OFF_TTL) / 3);
+        loop {
+            let before = self.ballots_in_turn.load(Ordering::Relaxed);
+            let turn = clock::timeout_at(clock::now().plus(patience), &mut turn).await;
+            if turn.is_some() || self.ballots_in_turn.load(Ordering::Relaxed) == before {
+                return turn;
+            }
+        }
     }
 
     /// The next ballot for `claim`, which is at least `min`.
-    pub(super) fn ballot(&self, claim: &Claim, min: FencingToken) -> FencingToken {
+    pub(super) fn ballot(&self, claim: &Claim, min: FencingToken, turn: Option<&Turn<'_>>) -> FencingToken {
+        self.ballots_in_turn.fetch_add(turn.is_some().into(), Ordering::Relaxed);
         let mut estimate = locked(&self.estimate);
         let (now, mut ballot) = (clock::now(), min.get());
         if let Some((last, at)) = estimate.last {

@@ -269,9 +269,9 @@ impl Migrations {
     /// Raises the differing tokens of a reader or permit holder, in competition with the other members.
     async fn agree_in_group(&self, pair: Pair<'_>, claim: &Claim, mut tokens: Tokens) -> Result<Acquired> {
         let proposer = self.table().proposers.get(&claim.name);
-        let _turn = proposer.wait_for_turn(claim).await;
+        let turn = proposer.wait_for_turn(claim).await;
         for defeats in 0..MAX_GROUP_ROUNDS {
-            let ballot = proposer.ballot(claim, ballot_above(claim, tokens));
+            let ballot = proposer.ballot(claim, ballot_above(claim, tokens), turn.as_ref());
             tokens = match self.round(pair, claim, Some(ballot)).await? {
                 Round::Decided(reply) => return Ok(reply),
                 Round::Split(tokens) => tokens,

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use leasehold::store::Store;
@@ -125,6 +126,7 @@ async fn revoker_replaces_one_holder_of_any_stage_on_both_nodes() {
 struct Crowded {
     memory: Arc<MemoryStore>,
     has_own_readers: bool,
+    latency: Duration,
     reads: AtomicU32,
 }
 
@@ -137,6 +139,7 @@ impl Hooks for Crowded {
         for _ in 0..=clock::claim_id().as_bytes()[0] % 4 {
             tokio::task::yield_now().await;
         }
+        clock::sleep(self.latency).await;
         if self.has_own_readers {
             release(&self.memory, &hold(&self.memory, &claim(Mode::Shared)).await).await;
         }
@@ -174,6 +177,23 @@ async fn concurrent_readers_agree_on_distinct_tokens_in_few_rounds() {
             assert_all_held(node, &held).await;
         }
     }
+}
+
+/// Each read lists the whole group, so one per reader would overload the nodes.
+#[tokio::test]
+async fn readers_keep_taking_turns_when_that_takes_longer_than_a_third_of_their_ttl() {
+    const READERS: u64 = 400;
+    let crowded = |at| Crowded { has_own_readers: at == 1, latency: ms(10), ..Crowded::default() };
+    let nodes = [0, 1].map(|at| Arc::new(Hooked(crowded(at))));
+    let ring = changing(&nodes);
+    join_all((0..READERS).map(async |_| {
+        let mut claim = claim(Mode::Shared);
+        claim.ttl = ms(12_000);
+        hold(&ring, &claim).await
+    }))
+    .await;
+    let (rounds, reads) = (nodes[0].memory.calls(Verb::Acquire), nodes[0].reads.load(SeqCst));
+    assert!(rounds < 5 * READERS / 2 && reads < 50, "{rounds} rounds, {reads} reads");
 }
 
 /// A renewal compares the token.
