@@ -393,23 +393,28 @@ fn advance_waits_for_a_thread_that_polls_slowly() {
     assert_eq!(first.status(), Status::Lost);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn advance_waits_for_tasks_on_other_threads() {
     let world = World::new();
     let locks = world.locks();
     let first = locks.mutex("bill").max_hold(secs(10)).lock().await.unwrap();
+    // The world gives a polled task only 5 ms. If the worker stalls for longer, this waiter's next timer stops
+    // the clock, which would otherwise run to the end.
+    let _other = locks.mutex("other").ttl(secs(10)).lock().await.unwrap();
+    let _pacer = spawn_lock(locks.mutex("other"));
     let tasks: Vec<_> = (0..10)
         .map(|_| {
             let bill = locks.mutex("bill").max_hold(secs(10));
             tokio::spawn(async move { bill.lock().await.unwrap().lost().await })
         })
         .collect();
-    while locks.show("bill").await.unwrap().waiters < 10 {
+    while locks.show("bill").await.unwrap().waiters < 10 || locks.show("other").await.unwrap().waiters == 0 {
         tokio::task::yield_now().await;
     }
     world.advance(secs(200)).await;
     for task in tasks {
-        assert_eq!(task.await.unwrap(), Loss::MaxHold);
+        let ended = leasehold::clock::timeout_at(leasehold::clock::now().plus(secs(20)), task).await;
+        assert_eq!(ended.expect("the clock ran ahead of a task").unwrap(), Loss::MaxHold);
     }
     assert_eq!(first.status(), Status::Lost);
 }
