@@ -5,7 +5,6 @@
 //! tokens would run away from the clocks. Only progress depends on this file, not safety.
 
 use std::collections::HashMap;
-use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -15,7 +14,7 @@ use futures_util::future::join;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::{HAND_OFF_TTL, Store};
-use crate::types::{BALLOT_AHEAD, Claim, FencingToken, LockView, Name, Query, Result};
+use crate::types::{BALLOT_AHEAD, Claim, Error, ErrorKind, FencingToken, LockView, Name, Query, Result};
 
 /// The minimum lead of a ballot over the nodes' clocks.
 const MIN_LEAD: Duration = Duration::from_millis(10);
@@ -65,17 +64,18 @@ struct Estimate {
 }
 
 impl Proposer {
-    /// Keeps claims from outbidding each other. Gives up if the claim ahead makes no progress, since it may no
-    /// longer be polled. A long queue is no reason: its claims would all compete at once, and each defeat
-    /// reads the whole group.
-    pub(super) async fn wait_for_turn(&self, claim: &Claim) -> Option<Turn<'_>> {
-        let (mut turn, patience) = (pin!(self.turn.lock()), claim.ttl.min(HAND_OFF_TTL) / 3);
-        loop {
-            let before = self.ballots_in_turn.load(Ordering::Relaxed);
-            let turn = clock::timeout_at(clock::now().plus(patience), &mut turn).await;
-            if turn.is_some() || self.ballots_in_turn.load(Ordering::Relaxed) == before {
-                return turn;
-            }
+    /// Keeps claims from outbidding each other. Gives up well within the lease. If the claim ahead has made no
+    /// progress, it may no longer be polled, and the caller continues without the turn.
+    ///
+    /// # Errors
+    /// `Unavailable` if the queue moves but is too long. Its claims must not all compete at once, because each
+    /// defeat reads the whole group.
+    pub(super) async fn wait_for_turn(&self, claim: &Claim) -> Result<Option<Turn<'_>>> {
+        let before = self.ballots_in_turn.load(Ordering::Relaxed);
+        let deadline = clock::now().plus(claim.ttl.min(HAND_OFF_TTL) / 3);
+        match clock::timeout_at(deadline, self.turn.lock()).await {
+            None if self.ballots_in_turn.load(Ordering::Relaxed) != before => Err(too_many_claims(claim)),
+            turn => Ok(turn),
         }
     }
 
@@ -124,6 +124,12 @@ impl Proposer {
         };
         Ok(last.max(one.1).max(other.1) < one.1.min(other.1) + micros(BALLOT_AHEAD))
     }
+}
+
+pub(super) fn too_many_claims(claim: &Claim) -> Error {
+    Error::new(ErrorKind::Unavailable, "too many claims compete for tokens of a migrating lock")
+        .for_name(&claim.name)
+        .advise("try again, and complete the change of the ring")
 }
 
 /// A node that reports no clock is assumed to share ours.

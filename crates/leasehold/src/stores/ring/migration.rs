@@ -19,7 +19,7 @@ use crate::types::{
     Query, Released, Renewal, Result, Ticket,
 };
 
-use super::ballots::Proposers;
+use super::ballots::{Proposers, too_many_claims};
 use super::merge;
 
 /// The maximum number of rounds for agreeing on a token. One suffices if the old node's token exceeds the new
@@ -269,7 +269,10 @@ impl Migrations {
     /// Raises the differing tokens of a reader or permit holder, in competition with the other members.
     async fn agree_in_group(&self, pair: Pair<'_>, claim: &Claim, mut tokens: Tokens) -> Result<Acquired> {
         let proposer = self.table().proposers.get(&claim.name);
-        let turn = proposer.wait_for_turn(claim).await;
+        let turn = match proposer.wait_for_turn(claim).await {
+            Ok(turn) => turn,
+            Err(reason) => return Err(self.withdraw(pair, claim, reason).await?),
+        };
         for defeats in 0..MAX_GROUP_ROUNDS {
             let ballot = proposer.ballot(claim, ballot_above(claim, tokens), turn.as_ref());
             tokens = match self.round(pair, claim, Some(ballot)).await? {
@@ -284,11 +287,7 @@ impl Migrations {
             };
             return Err(self.withdraw(pair, claim, reason).await?);
         }
-        let reason =
-            Error::new(ErrorKind::Unavailable, "too many claims compete for tokens of a migrating lock")
-                .for_name(&claim.name)
-                .advise("try again, and complete the change of the ring");
-        Err(self.withdraw(pair, claim, reason).await?)
+        Err(self.withdraw(pair, claim, too_many_claims(claim)).await?)
     }
 
     /// Submits a claim to the old node, and proposes its token to the new one. `raise_to` is the ballot for a

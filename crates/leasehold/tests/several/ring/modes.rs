@@ -181,19 +181,31 @@ async fn concurrent_readers_agree_on_distinct_tokens_in_few_rounds() {
 
 /// Each read lists the whole group, so one per reader would overload the nodes.
 #[tokio::test]
-async fn readers_keep_taking_turns_when_that_takes_longer_than_a_third_of_their_ttl() {
-    const READERS: u64 = 400;
+async fn readers_whose_turn_does_not_come_in_time_are_refused_instead_of_competing() {
+    const READERS: usize = 400;
+    const TTL: Duration = Duration::from_secs(12);
     let crowded = |at| Crowded { has_own_readers: at == 1, latency: ms(10), ..Crowded::default() };
     let nodes = [0, 1].map(|at| Arc::new(Hooked(crowded(at))));
     let ring = changing(&nodes);
-    join_all((0..READERS).map(async |_| {
+    let replies = join_all((0..READERS).map(async |_| {
         let mut claim = claim(Mode::Shared);
-        claim.ttl = ms(12_000);
-        hold(&ring, &claim).await
-    }))
-    .await;
-    let (rounds, reads) = (nodes[0].memory.calls(Verb::Acquire), nodes[0].reads.load(SeqCst));
-    assert!(rounds < 5 * READERS / 2 && reads < 50, "{rounds} rounds, {reads} reads");
+        claim.ttl = TTL;
+        match ring.acquire(&claim).await {
+            Ok(Acquired::Granted(_)) => return Some(claim.id),
+            Ok(other) => panic!("{other:?}"),
+            Err(error) => assert!(error.to_string().contains("too many claims"), "{error}"),
+        }
+        None
+    }));
+    let granted: HashSet<_> = replies.await.into_iter().flatten().collect();
+    let reads = nodes[0].reads.load(SeqCst);
+    assert!((1..READERS).contains(&granted.len()) && reads < 50, "{} grants, {reads} reads", granted.len());
+    for node in &nodes {
+        assert!(
+            ids(&view(node, &name()).await).iter().all(|id| granted.contains(id)),
+            "a refused claim holds"
+        );
+    }
 }
 
 /// A renewal compares the token.
