@@ -25,13 +25,9 @@ pub(super) fn claim(name: &Name, ttl: Duration) -> Claim {
     Claim::new(name.clone(), clock::claim_id(), ttl)
 }
 
-/// How long a claim with an unknown outcome is resent. A short TTL limits each request to a few milliseconds,
-/// and a quorum then leaves a slow node alone for a second.
-const RESEND_FOR: Duration = Duration::from_secs(20);
-
 /// Sends a claim, resending it while the outcome is unknown (clause 10).
 pub(super) async fn submit(store: &dyn Store, claim: &Claim) -> Result<Acquired> {
-    let deadline = clock::now().plus(RESEND_FOR);
+    let deadline = clock::now().plus(GRACE);
     loop {
         match store.acquire(claim).await {
             Err(error) if error.kind() == ErrorKind::Unknown && clock::now() < deadline => {}
@@ -41,16 +37,14 @@ pub(super) async fn submit(store: &dyn Store, claim: &Claim) -> Result<Acquired>
 }
 
 pub(super) async fn expect_grant(store: &dyn Store, claim: &Claim) -> Grant {
-    let deadline = clock::now().plus(RESEND_FOR);
-    let mut unknown_at = None;
+    let deadline = clock::now().plus(GRACE);
+    let mut is_unknown = false;
     loop {
         match store.acquire(claim).await {
             Ok(Acquired::Granted(grant)) => return grant,
-            Err(error) if error.kind() == ErrorKind::Unknown && clock::now() < deadline => {
-                unknown_at = Some(clock::now());
-            }
+            Err(error) if error.kind() == ErrorKind::Unknown && clock::now() < deadline => is_unknown = true,
             // The store may still be undoing a grant whose reply was lost.
-            Ok(Acquired::Busy(_)) if unknown_at.is_some_and(|at| clock::now() < at.plus(GRACE)) => {}
+            Ok(Acquired::Busy(_)) if is_unknown && clock::now() < deadline => {}
             other => panic!("{} should have been granted: {other:?}", claim.name),
         }
         clock::sleep(poll_interval(store, 2)).await;

@@ -4,8 +4,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use super::helpers::{
-    BRIEF_WAIT, GRACE, TTL, claim, expect_busy, expect_grant, poll_interval, release, renew, submit,
-    unique_name, unlock, view, wait_for_expiry, wait_for_hand_off,
+    BRIEF_WAIT, TTL, claim, expect_busy, expect_grant, release, renew, submit, unique_name, unlock, view,
+    wait_for_expiry, wait_for_hand_off,
 };
 use crate::clock;
 use crate::store::Store;
@@ -125,19 +125,6 @@ async fn waits_are_listed_by_owner(store: &dyn Store) {
     assert!(none.is_empty(), "holding is not waiting");
 }
 
-/// A store without FIFO order gets some time: a quorum's release returns before its slower nodes have replied.
-async fn expect_empty_queue(store: &dyn Store, name: &Name) {
-    let deadline = clock::now().plus(if store.guarantees().fifo { Duration::ZERO } else { GRACE });
-    loop {
-        let is_late = clock::now() >= deadline;
-        if view(store, name).await.waiters == 0 {
-            return;
-        }
-        assert!(!is_late, "a withdrawn claim is still queued");
-        clock::sleep(poll_interval(store, 5)).await;
-    }
-}
-
 /// Clause 9: an acquire that is cancelled at any await and then released as suspect leaves neither a hold nor
 /// a queue entry. The same holds for a queued claim that is released normally.
 pub async fn a_cancelled_acquire_leaves_nothing(store: &dyn Store) {
@@ -161,12 +148,11 @@ pub async fn a_cancelled_acquire_leaves_nothing(store: &dyn Store) {
         assert_eq!(release(store, &Held::unanswered(&waiting)).await, Released::HeldByOther);
         let patient = claim(&name, TTL).with_queue(true);
         if let Ok(Acquired::Queued(ticket)) = store.acquire(&patient).await {
-            let ahead = ticket.ahead().filter(|_| store.guarantees().fifo);
-            assert_eq!(ahead.unwrap_or(0), 0, "a cancelled claim is still queued");
+            assert_eq!(ticket.ahead().unwrap_or(0), 0, "a cancelled claim is still queued");
             let gone = Held::queued(&patient, ticket.session);
             assert_eq!(release(store, &gone).await, Released::HeldByOther);
         }
-        expect_empty_queue(store, &name).await;
+        assert_eq!(view(store, &name).await.waiters, 0);
 
         unlock(store, &held).await;
         assert!(view(store, &name).await.holder.is_none(), "handed off to a cancelled claim");
