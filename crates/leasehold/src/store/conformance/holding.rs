@@ -86,7 +86,7 @@ pub async fn releasing_again_is_not_an_error(store: &dyn Store) {
 /// Clause 5: an unrenewed lock becomes free within its TTL plus the store's slack.
 pub async fn an_unrenewed_claim_becomes_free(store: &dyn Store) {
     let name = unique_name("unrenewed");
-    let short = store.guarantees().least_ttl.max(Duration::from_millis(100));
+    let short = store.guarantees().least_ttl.max(Duration::from_secs(1));
     let _ = expect_grant(store, &claim(&name, short)).await;
     wait_for_expiry(store, &name, short).await;
 }
