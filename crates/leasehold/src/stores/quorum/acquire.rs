@@ -1,5 +1,6 @@
 //! Acquiring: collects grants from a majority and agrees on a token, or else queues at one node or gives up.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,7 +15,8 @@ use super::tally::{Outcome, Tally};
 use crate::clock::{self, Instant};
 use crate::store::{check_ttl, drift};
 use crate::types::{
-    Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Name, Released, Result, Ticket, stable_hash,
+    Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Name, Released, Result, Ticket,
+    stable_hash,
 };
 
 /// The maximum number of additional rounds for agreeing on a token.
@@ -32,6 +34,8 @@ struct Acquisition<'a> {
     tally: Tally,
     /// The lease counts from this instant.
     started: Instant,
+    /// Earlier claims whose release had returned by then, so that they cannot be the holder.
+    leftovers: VecDeque<ClaimId>,
 }
 
 impl Quorum {
@@ -43,8 +47,14 @@ impl Quorum {
         if let Some(replaced) = &start.replaced {
             self.abandon(claim, replaced);
         }
-        let mut acquisition =
-            Acquisition { quorum: self, claim, attempt: start.attempt, tally: self.new_tally(), started };
+        let mut acquisition = Acquisition {
+            quorum: self,
+            claim,
+            attempt: start.attempt,
+            tally: self.new_tally(),
+            started,
+            leftovers: self.leftovers.of(&claim.name),
+        };
         let ballot = claim.ballot.or(start.token).unwrap_or_else(|| self.ballots.next());
         let handed_by = start.queue_node.filter(|_| start.was_handed);
         let queue_node = start.queue_node.filter(|_| !start.was_handed);
@@ -103,6 +113,12 @@ impl Acquisition<'_> {
         queue_node: Option<usize>,
         is_decided: impl Fn(&Tally) -> bool,
     ) {
+        if self.attempt.is_withdrawn() {
+            for index in asked {
+                self.tally.outcomes[*index] = Outcome::Failed(released_in_flight());
+            }
+            return;
+        }
         let quorum = self.quorum;
         let call = |index: &usize| {
             let node = &quorum.nodes[*index];
@@ -182,7 +198,7 @@ impl Acquisition<'_> {
         }
         if !self.quorum.claims.mark_held(self.claim.id, &self.attempt, token, valid_until) {
             self.quorum.abandon(self.claim, &self.attempt);
-            return Err(Error::new(ErrorKind::Rejected, "the claim was released while it was in flight"));
+            return Err(released_in_flight());
         }
         Ok(Acquired::Granted(Grant { token, ttl, session: self.attempt.number }))
     }
@@ -220,7 +236,14 @@ impl Acquisition<'_> {
 
     /// Releases all grants and reports why the claim failed. Waits briefly for the releases (as long as the
     /// claim took, up to [`RETRY_WINDOW`]), so that a process that exits right away leaves nothing behind.
-    async fn fail(&self) -> Result<Acquired> {
+    async fn fail(&mut self) -> Result<Acquired> {
+        if self.attempt.is_withdrawn() {
+            return Err(released_in_flight());
+        }
+        // A waiter just tries again, but any other caller would conclude that the lock is held.
+        if !self.claim.queue {
+            self.tally.discount(&self.leftovers);
+        }
         // Grants from earlier rounds remain, even on nodes that have since become unreachable.
         let may_hold = !self.attempt.involved().is_empty();
         let mut race = self.quorum.start_abandoning(self.claim, &self.attempt);
@@ -323,15 +346,20 @@ impl Acquisition<'_> {
         None
     }
 
-    /// Resets the tally, and switches to a new attempt if the current one left anything on a node.
+    /// Resets the tally, and switches to a new attempt if the current one left anything on a node. A claim that
+    /// was released keeps its attempt, so that nothing more is sent.
     fn restart(&mut self) {
-        if !self.attempt.involved().is_empty() {
+        if !self.attempt.is_id_reusable() && !self.attempt.is_withdrawn() {
             let next = self.quorum.claims.begin_again(self.claim, &self.attempt, self.quorum.nodes.len());
             let old = std::mem::replace(&mut self.attempt, next);
             self.quorum.abandon(self.claim, &old);
         }
         self.tally = self.quorum.new_tally();
     }
+}
+
+fn released_in_flight() -> Error {
+    Error::new(ErrorKind::Rejected, "the claim was released while it was in flight")
 }
 
 /// The order of nodes for this name, on which all clients agree (rendezvous hashing).

@@ -5,11 +5,12 @@
 //! number.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::leftovers::{Leftover, Leftovers};
 use super::node::Node;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
@@ -36,7 +37,7 @@ struct NodeState {
     kept_until: Option<Instant>,
     /// The number of acquire requests in flight.
     in_flight: u32,
-    /// The number of releases that were started and have not completed.
+    /// The number of pending releases.
     releasing: u32,
     /// The number of acquire requests started. Only the reply to the latest can show that a grant is gone.
     sent: u32,
@@ -73,6 +74,9 @@ pub(super) struct Attempt {
     settled: Notify,
     /// Whether any node may have a tombstone for this attempt, which prevents resubmitting it.
     tombstone: AtomicBool,
+    /// Whether the caller has released the claim, after which no node may be sent this attempt.
+    withdrawn: AtomicBool,
+    leftover: OnceLock<Leftover>,
 }
 
 impl Attempt {
@@ -81,7 +85,15 @@ impl Attempt {
         claim.id = attempt_id(claim.id, number);
         claim.ballot = None;
         let states = Mutex::new(vec![NodeState::default(); nodes]);
-        Arc::new(Self { claim, number, states, settled: Notify::new(), tombstone: AtomicBool::new(false) })
+        Arc::new(Self {
+            claim,
+            number,
+            states,
+            settled: Notify::new(),
+            tombstone: AtomicBool::new(false),
+            withdrawn: AtomicBool::new(false),
+            leftover: OnceLock::new(),
+        })
     }
 
     fn states(&self) -> MutexGuard<'_, Vec<NodeState>> {
@@ -99,6 +111,11 @@ impl Attempt {
         self.nodes_where(|state| state.by_other).iter().filter(|index| !involved.contains(index)).count()
     }
 
+    /// Lists the attempt as a leftover for as long as the claim table or a release refers to it.
+    pub(super) fn list_in(&self, leftovers: &Leftovers) {
+        self.leftover.get_or_init(|| leftovers.add(&self.claim));
+    }
+
     pub(super) fn mark_tombstone(&self) {
         self.tombstone.store(true, Ordering::Release);
     }
@@ -107,10 +124,23 @@ impl Attempt {
         self.tombstone.load(Ordering::Acquire)
     }
 
+    pub(super) fn withdraw(&self) {
+        self.withdrawn.store(true, Ordering::Release);
+    }
+
+    pub(super) fn is_withdrawn(&self) -> bool {
+        self.withdrawn.load(Ordering::Acquire)
+    }
+
+    /// Whether the attempt can be submitted again: no release is pending, and none has left a tombstone.
+    pub(super) fn is_resumable(&self) -> bool {
+        // In this order, because a release marks its tombstone before it completes.
+        self.nodes_where(|state| state.releasing > 0).is_empty() && !self.has_tombstone()
+    }
+
     /// Whether nothing with this attempt's id is on a node or on its way there.
     pub(super) fn is_id_reusable(&self) -> bool {
-        // In this order, because a release marks its tombstone before it completes.
-        self.states().iter().all(|state| state.is_clear() && state.releasing == 0) && !self.has_tombstone()
+        self.involved().is_empty() && self.is_resumable()
     }
 
     /// The complement of [`involved`](Self::involved).
@@ -143,14 +173,12 @@ impl Attempt {
         Some(Held { id: self.claim.id, token: Some(token), session, ..held.clone() })
     }
 
-    /// The release to send to a node, if it is involved. Counts it as started.
-    fn begin_release(&self, index: usize) -> Option<Held> {
-        let mut states = self.states();
-        let state = &mut states[index];
+    /// The release to send to a node, if it is involved.
+    fn releasable(&self, index: usize) -> Option<Held> {
+        let state = self.states()[index];
         if state.is_clear() {
             return None;
         }
-        state.releasing += 1;
         let mut held = Held::unanswered(&self.claim);
         held.token = state.hold.map(|(token, _)| token);
         held.session = state.hold.map(|(_, session)| session).or(state.queue_session).unwrap_or(0);
@@ -211,7 +239,7 @@ impl Attempt {
 
     /// Releases the attempt on one node, once no acquire request to it is in flight. If that fails, or the
     /// node is set aside and `force` is false, the release is retried until `until` or the end of an
-    /// extended lease.
+    /// extended lease. The release counts as pending even before the future is polled.
     pub(super) fn release(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -219,29 +247,35 @@ impl Attempt {
         force: bool,
     ) -> impl Future<Output = Result<Released>> + Send + 'static + use<> {
         let (attempt, node) = (self.clone(), node.clone());
+        self.states()[node.index].releasing += 1;
         async move {
-            attempt.wait_until_settled(node.index).await;
-            let Some(mut held) = attempt.begin_release(node.index) else {
-                let by_other = attempt.states()[node.index].by_other;
-                return Ok(if by_other { Released::HeldByOther } else { Released::NotHeld });
-            };
-            let reply = if force || node.is_in_service() {
-                node.release(&held).await
-            } else {
-                Err(Error::new(ErrorKind::Unavailable, "set aside"))
-            };
-            if held.suspect || reply.is_err() {
-                attempt.mark_tombstone();
-            }
-            if reply.is_err() {
-                held.suspect = true;
-                let kept_until = attempt.states()[node.index].kept_until;
-                node.defer_release(held, kept_until.map_or(until, |end| until.max(end.plus(EXPIRY_MARGIN))));
-            }
-            attempt.clear(node.index, None);
+            let reply = attempt.send_release(&node, until, force).await;
             attempt.states()[node.index].releasing -= 1;
             reply
         }
+    }
+
+    async fn send_release(&self, node: &Arc<Node>, until: Instant, force: bool) -> Result<Released> {
+        self.wait_until_settled(node.index).await;
+        let Some(mut held) = self.releasable(node.index) else {
+            let by_other = self.states()[node.index].by_other;
+            return Ok(if by_other { Released::HeldByOther } else { Released::NotHeld });
+        };
+        let reply = if force || node.is_in_service() {
+            node.release(&held).await
+        } else {
+            Err(Error::new(ErrorKind::Unavailable, "set aside"))
+        };
+        if held.suspect || reply.is_err() {
+            self.mark_tombstone();
+        }
+        if reply.is_err() {
+            held.suspect = true;
+            let kept_until = self.states()[node.index].kept_until;
+            node.defer_release(held, kept_until.map_or(until, |end| until.max(end.plus(EXPIRY_MARGIN))));
+        }
+        self.clear(node.index, None);
+        reply
     }
 }
 

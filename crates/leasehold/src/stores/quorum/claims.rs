@@ -114,8 +114,8 @@ impl ClaimTable {
         };
         if let Some(entry) = entries.by_claim.get(&claim.id) {
             let same = match &entry.phase {
-                // A cancelled call may have left a tombstone.
-                Phase::Open => !entry.attempt.has_tombstone(),
+                // A cancelled call may have been releasing its partial grants.
+                Phase::Open => entry.attempt.is_resumable(),
                 Phase::Held(token, valid_until) => {
                     start.token = Some(*token);
                     *valid_until > now
@@ -240,6 +240,7 @@ impl ClaimTable {
         let mut entries = self.entries();
         let entry = entries.by_claim.get_mut(&id)?;
         entry.phase = Phase::Released;
+        entry.attempt.withdraw();
         Some(entry.attempt.clone())
     }
 

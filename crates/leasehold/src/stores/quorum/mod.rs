@@ -7,6 +7,7 @@ mod attempt;
 mod claims;
 mod diagnose;
 mod guarantees;
+mod leftovers;
 mod list;
 mod node;
 mod race;
@@ -16,6 +17,7 @@ mod revoke;
 mod state;
 mod tally;
 mod top_up;
+mod turns;
 mod waiting;
 
 use std::sync::Arc;
@@ -110,7 +112,7 @@ impl QuorumStore {
 impl Store for QuorumStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         let mine = claim.clone();
-        let reply = self.0.spawn_on(|quorum| async move { quorum.acquire(&mine).await });
+        let reply = self.0.spawn_on(claim.id, |quorum| async move { quorum.acquire(&mine).await });
         reply.await.map_err(|error| error.for_name(&claim.name).on_store(&self.0.location))
     }
 
@@ -127,7 +129,7 @@ impl Store for QuorumStore {
 
     async fn release(&self, held: &Held) -> Result<Released> {
         let mine = held.clone();
-        let reply = self.0.spawn_on(|quorum| async move { quorum.release(&mine).await });
+        let reply = self.0.spawn_on(held.id, |quorum| async move { quorum.release(&mine).await });
         reply.await.map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
     }
 
@@ -137,7 +139,7 @@ impl Store for QuorumStore {
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         let (theirs, mine) = (held.clone(), by.clone());
-        let reply = self.0.spawn_on(|quorum| async move { quorum.revoke(&theirs, &mine).await });
+        let reply = self.0.spawn_on(by.id, |quorum| async move { quorum.revoke(&theirs, &mine).await });
         reply.await.map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
     }
 

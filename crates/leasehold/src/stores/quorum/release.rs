@@ -66,7 +66,11 @@ impl Quorum {
             }
         }
         drop(race);
-        count.verdict(self)
+        let released = count.verdict(self)?;
+        if let Some(attempt) = known {
+            attempt.list_in(&self.leftovers);
+        }
+        Ok(released)
     }
 
     /// Marks a claim as released. Returns its attempt and the nodes involved, if there are any.

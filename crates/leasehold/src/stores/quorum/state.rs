@@ -9,11 +9,12 @@ use tokio::sync::Notify;
 
 use super::claims::ClaimTable;
 use super::guarantees::weakest;
+use super::leftovers::Leftovers;
 use super::node::{Node, NodeSource};
 use super::race::{Call, Race};
-use crate::clock::task::locked;
-use crate::clock::{self, task};
-use crate::types::{BALLOT_AHEAD, Error, ErrorKind, FencingToken, Guarantees, Result};
+use super::turns::Turns;
+use crate::clock::{self, task::locked};
+use crate::types::{BALLOT_AHEAD, ClaimId, Error, ErrorKind, FencingToken, Guarantees, Result};
 
 /// How long to wait for a node's reply. A slower node is set aside and probed about once a second.
 pub const NODE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -29,7 +30,9 @@ pub(super) struct Quorum {
     pub(super) nodes: Vec<Arc<Node>>,
     pub(super) majority: usize,
     pub(super) runtime: Handle,
+    turns: Turns,
     pub(super) claims: ClaimTable,
+    pub(super) leftovers: Leftovers,
     pub(super) ballots: Ballots,
     pub(super) location: Arc<str>,
     /// The cached guarantees, and how many nodes were open when they were computed.
@@ -72,7 +75,9 @@ impl Quorum {
         Arc::new(Self {
             majority: nodes.len() / 2 + 1,
             runtime,
+            turns: Turns::default(),
             claims: ClaimTable::default(),
+            leftovers: Leftovers::default(),
             ballots: Ballots::default(),
             location: format!("quorum:?{}", locations.join("&")).into(),
             guarantees: Mutex::new((0, weakest(&[]))),
@@ -129,17 +134,17 @@ impl Quorum {
         Ok(())
     }
 
-    /// Runs `work` on the connections' runtime, so that only the final result crosses threads, not each
-    /// node's reply. Dropping the future cancels the work.
-    pub(super) async fn spawn_on<T, F>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) -> Result<T>
+    /// Runs a call for `claim` on the connections' runtime. Dropping the future cancels it.
+    pub(super) async fn spawn_on<T, F>(
+        self: &Arc<Self>,
+        claim: ClaimId,
+        work: impl FnOnce(Arc<Self>) -> F,
+    ) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        task::spawn_on(&self.runtime, work(self.clone())).await.unwrap_or_else(|task::Cancelled| {
-            let message = "the connections' runtime has shut down";
-            Err(Error::new(ErrorKind::Unknown, message))
-        })
+        self.turns.run(&self.runtime, claim, work(self.clone())).await
     }
 
     pub(super) fn locations(&self) -> Vec<Arc<str>> {

@@ -1,10 +1,11 @@
 //! Counts the nodes' replies to a claim. No I/O.
 
+use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
 use crate::clock::Instant;
-use crate::types::{Acquired, Error, ErrorKind, FencingToken, Holder, Result, Ticket};
+use crate::types::{Acquired, ClaimId, Error, ErrorKind, FencingToken, Holder, Result, Ticket};
 
 /// The `n`-th largest value, counting from 0.
 pub(super) fn nth_largest<T: Ord + Copy>(values: &[T], n: usize) -> Option<T> {
@@ -69,6 +70,17 @@ impl Tally {
     pub(super) fn assume_timed_out(&mut self, index: usize) {
         if matches!(self.outcomes[index], Outcome::NotAwaited) {
             self.outcomes[index] = Outcome::TimedOut;
+        }
+    }
+
+    /// Counts the busy nodes as failed if all of them reported locks that are known to be `released`.
+    pub(super) fn discount(&mut self, released: &VecDeque<ClaimId>) {
+        let is_released = |holder: &Holder| holder.id.is_some_and(|id| released.contains(&id));
+        if self.outcomes.iter().filter_map(Self::holder).all(is_released) {
+            for index in self.nodes_where(|outcome| Self::holder(outcome).is_some()) {
+                let error = Error::new(ErrorKind::Unavailable, "still has a lock that was released");
+                self.outcomes[index] = Outcome::Failed(error);
+            }
         }
     }
 

@@ -3,6 +3,7 @@
 mod faults;
 mod helpers;
 mod modes;
+mod overlaps;
 mod restarts;
 mod reused_claims;
 mod store;

@@ -1,0 +1,142 @@
+//! Calls that overlap with an earlier one: a cancelled acquire, or a release that is still in flight.
+
+use std::sync::Arc;
+
+use leasehold::store::Store;
+use leasehold::stores::memory::{Fault, Verb};
+use leasehold::stores::quorum::{NODE_TIMEOUT, QuorumStore};
+use leasehold::{Acquired, ErrorKind, Held, clock};
+use leasehold_chaos::eventually;
+use pollster::block_on;
+
+use super::helpers::quorum_over;
+use crate::gated::{Gated, arrives, claim};
+use crate::support::hooked::Hooked;
+use crate::support::store_calls::{busy, hold, queued, release, view};
+
+type Nodes = [Arc<Hooked<Gated>>; 3];
+
+/// A quorum in which another claim holds these nodes.
+async fn occupied(indexes: &[usize]) -> (Nodes, Arc<QuorumStore>) {
+    let (nodes, holder) = (Nodes::default(), claim());
+    for index in indexes {
+        assert!(matches!(nodes[*index].memory.acquire(&holder).await, Ok(Acquired::Granted(_))));
+    }
+    let quorum = quorum_over(&nodes).await;
+    (nodes, quorum)
+}
+
+fn waiters(nodes: &Nodes) -> u64 {
+    nodes.iter().map(|node| block_on(view(node, &claim().name)).waiters).sum()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acquire_that_is_cancelled_while_it_runs_on_another_thread_leaves_no_waiter() {
+    // The claim will queue at the first node, after it is preempted at the second, which then fails.
+    let (nodes, quorum) = occupied(&[0]).await;
+    let mine = claim().with_queue(true);
+    nodes[1].memory.inject(Verb::Acquire, [Fault::Refuse]);
+    nodes[1].preempt(true);
+    tokio::select! {
+        reply = quorum.acquire(&mine) => panic!("the acquire was not preempted: {reply:?}"),
+        arrived = arrives(&nodes[1].acquires, 30_000) => assert!(arrived),
+    }
+    let unanswered = Held::unanswered(&mine);
+    let (released, ()) = tokio::join!(quorum.release(&unanswered), async {
+        // Give the release a chance to overtake the acquire.
+        arrives(&nodes[2].releases, 100).await;
+        nodes[1].preempt(false);
+    });
+    released.unwrap();
+    eventually("the claim has tried to queue", || *nodes[0].acquires.borrow() > 1);
+    eventually("every request has completed", || quorum.remembered() == 0);
+    assert_eq!(waiters(&nodes), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn claim_that_is_released_during_its_first_round_does_not_stay_queued() {
+    let (nodes, quorum) = occupied(&[1, 2]).await;
+    let mine = claim().with_queue(true);
+    nodes[1].delays_acquires.send_replace(true);
+    // The grant on the first node remains, so the claim would need a second attempt to queue.
+    nodes[0].delays_releases.send_replace(true);
+    let started = clock::now();
+    let acquire = async {
+        let reply = quorum.acquire(&mine).await;
+        nodes[0].delays_releases.send_replace(false);
+        (reply, clock::now().since(started))
+    };
+    let withdraw = async {
+        assert!(arrives(&nodes[1].acquires, 30_000).await);
+        let _ = quorum.release(&Held::unanswered(&mine)).await;
+    };
+    let ((reply, took), (), ()) = tokio::join!(acquire, withdraw, async {
+        assert!(arrives(&nodes[0].releases, 30_000).await);
+        nodes[1].delays_acquires.send_replace(false);
+    });
+    // After a stall, the first round may have ended before the release began.
+    let is_rejected = matches!(&reply, Err(error) if error.kind() == ErrorKind::Rejected);
+    assert!(is_rejected || took >= NODE_TIMEOUT, "{reply:?}");
+    eventually("no node has a waiter", || waiters(&nodes) == 0);
+}
+
+#[tokio::test]
+async fn claim_that_is_resubmitted_does_not_count_a_grant_that_it_is_releasing() {
+    let nodes = Nodes::default();
+    let (quorum, holder, mine) = (quorum_over(&nodes).await, claim(), claim().with_queue(true));
+    let mut holds = Vec::new();
+    for node in &nodes {
+        holds.push(hold(node, &holder).await);
+    }
+    let _ = queued(&quorum, &mine).await;
+    let queue_node = nodes.iter().position(|node| block_on(view(node, &mine.name)).waiters > 0).unwrap();
+    let [slow, other] = [1, 2].map(|step| (queue_node + step) % 3);
+
+    // The waiter wins one more node, and is cancelled while it gives that back.
+    nodes[slow].memory.release(&holds[slow]).await.unwrap();
+    nodes[slow].delays_releases.send_replace(true);
+    tokio::select! {
+        _ = quorum.acquire(&mine) => {}
+        arrived = arrives(&nodes[slow].releases, 30_000) => assert!(arrived),
+    }
+    nodes[other].memory.release(&holds[other]).await.unwrap();
+    let reply = quorum.acquire(&mine).await;
+    nodes[slow].delays_releases.send_replace(false);
+    if let Ok(Acquired::Granted(grant)) = reply {
+        let id = quorum.shown_id(&Held::new(&mine, &grant));
+        tokio::task::yield_now().await;
+        let holder = view(&quorum, &mine.name).await.holder;
+        assert_eq!(holder.and_then(|holder| holder.id), Some(id), "the late release undid the grant");
+    }
+}
+
+#[tokio::test]
+async fn released_lock_that_a_slow_node_still_has_is_not_reported_as_the_holder() {
+    let nodes = Nodes::default();
+    let quorum = quorum_over(&nodes).await;
+    let first = hold(&quorum, &claim()).await;
+    nodes[0].delays_releases.send_replace(true);
+    release(&quorum, &first).await;
+    assert_eq!(view(&nodes[0], &first.name).await.holder.and_then(|holder| holder.id), Some(first.id));
+
+    // Another client cannot know that the lock is not on the failed node too.
+    nodes[1].memory.inject(Verb::Acquire, [Fault::Refuse; 2]);
+    assert_eq!(busy(&quorum_over(&nodes).await, &claim()).await.id, Some(first.id));
+    assert_eq!(quorum.acquire(&claim()).await.unwrap_err().kind(), ErrorKind::Unknown);
+}
+
+#[tokio::test]
+async fn waiter_queues_behind_a_released_lock_that_a_needed_node_still_has() {
+    let nodes = Nodes::default();
+    let quorum = quorum_over(&nodes).await;
+    let first = hold(&quorum, &claim()).await;
+    nodes[0].delays_releases.send_replace(true);
+    release(&quorum, &first).await;
+    nodes[1].memory.inject(Verb::Acquire, [Fault::Refuse]);
+    let reply = quorum.acquire(&claim().with_queue(true)).await;
+    // After a stall, the slow node is set aside too.
+    assert!(
+        matches!(reply, Ok(Acquired::Queued(_))) || quorum.set_aside().contains(&"a".into()),
+        "{reply:?}"
+    );
+}
