@@ -350,10 +350,16 @@ impl Migrations {
 
     async fn submit(&self, pair: Pair<'_>, side: Side, claim: &Claim) -> Result<Acquired> {
         let was_unanswered = self.with(claim.id, |entry| {
+            if entry.is_releasing {
+                return None;
+            }
             let leg = entry.leg(side);
             (leg.is_sent, leg.released) = (true, None);
-            std::mem::replace(&mut leg.is_unanswered, true)
+            Some(std::mem::replace(&mut leg.is_unanswered, true))
         });
+        // The claim was released, and a release would not follow this request.
+        let was_unanswered =
+            was_unanswered.flatten().ok_or_else(|| Error::spent_claim().for_name(&claim.name))?;
         let reply = pair.at(side).acquire(claim).await;
         let unknown = match &reply {
             Err(error) => error.kind() == ErrorKind::Unknown,
@@ -363,7 +369,7 @@ impl Migrations {
         self.with(claim.id, |entry| {
             let leg = entry.leg(side);
             leg.record(&reply);
-            leg.is_unanswered = unknown || was_unanswered.unwrap_or_default();
+            leg.is_unanswered = unknown || was_unanswered;
         });
         reply
     }

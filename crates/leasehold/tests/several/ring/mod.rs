@@ -3,5 +3,6 @@
 mod helpers;
 mod migration;
 mod modes;
+mod overlaps;
 mod processes;
 mod store;
