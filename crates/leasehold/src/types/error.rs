@@ -130,6 +130,10 @@ impl Error {
         error.advise("try again with a new claim")
     }
 
+    pub(crate) fn released_in_flight() -> Self {
+        Self::new(ErrorKind::Rejected, "the claim was released while it was in flight")
+    }
+
     pub(crate) fn needs_new_claim(&self) -> bool {
         self.0.needs_new_claim
     }

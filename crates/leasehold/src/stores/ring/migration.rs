@@ -8,7 +8,8 @@
 //! node, and the next holder gets a larger one even if it uses only one of them.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use crate::clock::task::locked;
@@ -90,6 +91,8 @@ struct Entry {
     until: Option<Instant>,
     /// Whether the caller has begun to release the claim.
     is_releasing: bool,
+    /// Shared with the acquires that began since the last release. The next release sets and replaces it.
+    is_withdrawn: Arc<AtomicBool>,
     /// Whether a back-out is in flight or went unanswered.
     is_backing_out: bool,
 }
@@ -213,14 +216,15 @@ impl Migrations {
         self.table().claims.get_mut(&id).map(work)
     }
 
-    fn track(&self, claim: &Claim) {
+    /// Makes sure that the claim has an entry, and returns its `is_withdrawn`.
+    fn track(&self, claim: &Claim) -> Arc<AtomicBool> {
         let mut table = self.table();
         if table.claims.len() >= table.sweep_at {
             let now = clock::now();
             table.claims.retain(|_, entry| entry.until.is_none_or(|until| until > now));
             table.sweep_at = (table.claims.len() * 2).max(64);
         }
-        table.claims.entry(claim.id).or_insert_with(|| Entry {
+        let entry = table.claims.entry(claim.id).or_insert_with(|| Entry {
             claim: claim.clone(),
             old: Leg::default(),
             new: Leg::default(),
@@ -229,8 +233,10 @@ impl Migrations {
             token: None,
             until: None,
             is_releasing: false,
+            is_withdrawn: Arc::default(),
             is_backing_out: false,
         });
+        entry.is_withdrawn.clone()
     }
 
     fn forget(&self, id: ClaimId) {
@@ -244,9 +250,19 @@ impl Migrations {
         }
     }
 
-    /// Submits a claim to both nodes, the old one first, until both grant it with the same token.
     pub(super) async fn acquire(&self, pair: Pair<'_>, claim: &Claim) -> Result<Acquired> {
-        self.track(claim);
+        let is_withdrawn = self.track(claim);
+        let reply = self.agree(pair, claim).await;
+        if is_withdrawn.load(Ordering::Acquire) {
+            // The release has undone some of the requests, and missed the later ones.
+            Box::pin(self.release(pair, &Held::unanswered(claim))).await?;
+            return Err(Error::released_in_flight().for_name(&claim.name));
+        }
+        reply
+    }
+
+    /// Submits a claim to both nodes, the old one first, until both grant it with the same token.
+    async fn agree(&self, pair: Pair<'_>, claim: &Claim) -> Result<Acquired> {
         if self.with(claim.id, |entry| entry.is_backing_out) == Some(true) {
             return Err(Error::spent_claim().for_name(&claim.name));
         }
@@ -350,16 +366,10 @@ impl Migrations {
 
     async fn submit(&self, pair: Pair<'_>, side: Side, claim: &Claim) -> Result<Acquired> {
         let was_unanswered = self.with(claim.id, |entry| {
-            if entry.is_releasing {
-                return None;
-            }
             let leg = entry.leg(side);
             (leg.is_sent, leg.released) = (true, None);
-            Some(std::mem::replace(&mut leg.is_unanswered, true))
+            std::mem::replace(&mut leg.is_unanswered, true)
         });
-        // The claim was released, and a release would not follow this request.
-        let was_unanswered =
-            was_unanswered.flatten().ok_or_else(|| Error::spent_claim().for_name(&claim.name))?;
         let reply = pair.at(side).acquire(claim).await;
         let unknown = match &reply {
             Err(error) => error.kind() == ErrorKind::Unknown,
@@ -369,7 +379,7 @@ impl Migrations {
         self.with(claim.id, |entry| {
             let leg = entry.leg(side);
             leg.record(&reply);
-            leg.is_unanswered = unknown || was_unanswered;
+            leg.is_unanswered = unknown || was_unanswered.unwrap_or_default();
         });
         reply
     }
@@ -494,6 +504,7 @@ impl Migrations {
             let leg = self.with(held.id, |entry| {
                 let queues = entry.claim.queue;
                 entry.is_releasing = true;
+                std::mem::take(&mut entry.is_withdrawn).store(true, Ordering::Release);
                 entry.until = Some(clock::now().plus(entry.claim.ttl).plus(RETENTION));
                 let leg = entry.leg(side);
                 (leg.is_sent, leg.released, leg.held(held, queues))
