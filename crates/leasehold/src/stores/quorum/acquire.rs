@@ -34,7 +34,7 @@ struct Acquisition<'a> {
     tally: Tally,
     /// The lease counts from this instant.
     started: Instant,
-    /// Earlier claims whose release had returned by then, so that they cannot be the holder.
+    /// Attempts that had been released by then, and so cannot be the holder. A waiter just queues behind them.
     leftovers: VecDeque<ClaimId>,
 }
 
@@ -47,13 +47,18 @@ impl Quorum {
         if let Some(replaced) = &start.replaced {
             self.abandon(claim, replaced);
         }
+        let mut leftovers = VecDeque::new();
+        if !claim.queue {
+            leftovers = self.leftovers.of(&claim.name);
+            leftovers.extend(start.replaced.map(|replaced| replaced.claim.id));
+        }
         let mut acquisition = Acquisition {
             quorum: self,
             claim,
             attempt: start.attempt,
             tally: self.new_tally(),
             started,
-            leftovers: self.leftovers.of(&claim.name),
+            leftovers,
         };
         let ballot = claim.ballot.or(start.token).unwrap_or_else(|| self.ballots.next());
         let handed_by = start.queue_node.filter(|_| start.was_handed);
@@ -115,7 +120,7 @@ impl Acquisition<'_> {
     ) {
         if self.attempt.is_withdrawn() {
             for index in asked {
-                self.tally.outcomes[*index] = Outcome::Failed(released_in_flight());
+                self.tally.outcomes[*index] = Outcome::Failed(Error::released_in_flight());
             }
             return;
         }
@@ -145,7 +150,8 @@ impl Acquisition<'_> {
         let mut race = Race::new(calls, &quorum.runtime, sent.plus(NODE_TIMEOUT));
         let soft_deadline = sent.plus(NODE_TIMEOUT.min(self.claim.ttl / 3));
         let hard_deadline = sent.plus(NEEDED_NODE_TIMEOUT.min(self.claim.ttl / 3));
-        while !is_decided(&self.tally) {
+        // Behind leftovers, a later reply may still name the real holder.
+        while !is_decided(&self.tally) || self.is_blocked_by_leftovers() {
             let deadline = if self.tally.is_responsive() { soft_deadline } else { hard_deadline };
             let Some((index, reply)) = race.next_before(deadline).await else { break };
             self.tally.record(index, reply, sent);
@@ -198,7 +204,7 @@ impl Acquisition<'_> {
         }
         if !self.quorum.claims.mark_held(self.claim.id, &self.attempt, token, valid_until) {
             self.quorum.abandon(self.claim, &self.attempt);
-            return Err(released_in_flight());
+            return Err(Error::released_in_flight());
         }
         Ok(Acquired::Granted(Grant { token, ttl, session: self.attempt.number }))
     }
@@ -231,18 +237,31 @@ impl Acquisition<'_> {
                 return reply;
             }
         }
+        if let Some(reply) = self.wait_out_leftovers(ballot).await {
+            return reply;
+        }
         self.fail().await
+    }
+
+    fn is_blocked_by_leftovers(&self) -> bool {
+        self.tally.is_blocked_by(&self.leftovers)
+    }
+
+    /// Treats nodes that are only busy with leftovers like other slow nodes that are needed for a majority:
+    /// waits for them, and then counts them as failed.
+    async fn wait_out_leftovers(&mut self, ballot: FencingToken) -> Option<Result<Acquired>> {
+        let reply = self.retry_while(ballot, NEEDED_NODE_TIMEOUT, Self::is_blocked_by_leftovers).await;
+        if reply.is_none() && self.is_blocked_by_leftovers() {
+            self.tally.fail_busy_nodes("still has a lock that was released");
+        }
+        reply
     }
 
     /// Releases all grants and reports why the claim failed. Waits briefly for the releases (as long as the
     /// claim took, up to [`RETRY_WINDOW`]), so that a process that exits right away leaves nothing behind.
-    async fn fail(&mut self) -> Result<Acquired> {
+    async fn fail(&self) -> Result<Acquired> {
         if self.attempt.is_withdrawn() {
-            return Err(released_in_flight());
-        }
-        // A waiter just tries again, but any other caller would conclude that the lock is held.
-        if !self.claim.queue {
-            self.tally.discount(&self.leftovers);
+            return Err(Error::released_in_flight());
         }
         // Grants from earlier rounds remain, even on nodes that have since become unreachable.
         let may_hold = !self.attempt.involved().is_empty();
@@ -262,9 +281,19 @@ impl Acquisition<'_> {
     /// competitors yield to this claim, and the last holder is already releasing.
     async fn retry_busy_nodes(&mut self, ballot: FencingToken) -> Option<Result<Acquired>> {
         let window = clock::now().since(self.started) * 2 + RETRY_WINDOW;
+        self.retry_while(ballot, window, |this| !this.tally.is_held_by_other()).await
+    }
+
+    /// Resubmits the claim to the busy nodes while that `is_promising`, for up to `window`.
+    async fn retry_while(
+        &mut self,
+        ballot: FencingToken,
+        window: Duration,
+        is_promising: fn(&Self) -> bool,
+    ) -> Option<Result<Acquired>> {
         let until = clock::now().plus(window.min(self.claim.ttl / 4));
         let mut pause = Duration::from_millis(1);
-        while !self.tally.is_held_by_other() && clock::now() < until {
+        while is_promising(self) && clock::now() < until {
             clock::sleep(pause / 4 + clock::jitter(pause)).await;
             pause = (pause * 2).min(Duration::from_millis(8));
             let missing: Vec<usize> =
@@ -356,10 +385,6 @@ impl Acquisition<'_> {
         }
         self.tally = self.quorum.new_tally();
     }
-}
-
-fn released_in_flight() -> Error {
-    Error::new(ErrorKind::Rejected, "the claim was released while it was in flight")
 }
 
 /// The order of nodes for this name, on which all clients agree (rendezvous hashing).

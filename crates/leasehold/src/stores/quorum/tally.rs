@@ -73,14 +73,17 @@ impl Tally {
         }
     }
 
-    /// Counts the busy nodes as failed if all of them reported locks that are known to be `released`.
-    pub(super) fn discount(&mut self, released: &VecDeque<ClaimId>) {
+    /// Whether a majority is lacking, and the only holders that were reported are known to be `released`.
+    pub(super) fn is_blocked_by(&self, released: &VecDeque<ClaimId>) -> bool {
+        let mut holders = self.outcomes.iter().filter_map(Self::holder).peekable();
         let is_released = |holder: &Holder| holder.id.is_some_and(|id| released.contains(&id));
-        if self.outcomes.iter().filter_map(Self::holder).all(is_released) {
-            for index in self.nodes_where(|outcome| Self::holder(outcome).is_some()) {
-                let error = Error::new(ErrorKind::Unavailable, "still has a lock that was released");
-                self.outcomes[index] = Outcome::Failed(error);
-            }
+        holders.peek().is_some() && holders.all(is_released) && !self.has_majority()
+    }
+
+    /// Counts the busy nodes as failed, for this reason.
+    pub(super) fn fail_busy_nodes(&mut self, reason: &'static str) {
+        for index in self.nodes_where(|outcome| Self::holder(outcome).is_some()) {
+            self.outcomes[index] = Outcome::Failed(Error::new(ErrorKind::Unavailable, reason));
         }
     }
 

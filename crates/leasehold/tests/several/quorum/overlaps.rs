@@ -32,7 +32,8 @@ fn waiters(nodes: &Nodes) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acquire_that_is_cancelled_while_it_runs_on_another_thread_leaves_no_waiter() {
-    // The claim will queue at the first node, after it is preempted at the second, which then fails.
+    // The claim is preempted at the second node, which then fails. It queues at the first, which has the
+    // highest rank for its name.
     let (nodes, quorum) = occupied(&[0]).await;
     let mine = claim().with_queue(true);
     nodes[1].memory.inject(Verb::Acquire, [Fault::Refuse]);
@@ -101,13 +102,7 @@ async fn claim_that_is_resubmitted_does_not_count_a_grant_that_it_is_releasing()
     }
     nodes[other].memory.release(&holds[other]).await.unwrap();
     let reply = quorum.acquire(&mine).await;
-    nodes[slow].delays_releases.send_replace(false);
-    if let Ok(Acquired::Granted(grant)) = reply {
-        let id = quorum.shown_id(&Held::new(&mine, &grant));
-        tokio::task::yield_now().await;
-        let holder = view(&quorum, &mine.name).await.holder;
-        assert_eq!(holder.and_then(|holder| holder.id), Some(id), "the late release undid the grant");
-    }
+    assert!(!matches!(reply, Ok(Acquired::Granted(_))), "the pending release would undo this grant");
 }
 
 #[tokio::test]
@@ -122,7 +117,48 @@ async fn released_lock_that_a_slow_node_still_has_is_not_reported_as_the_holder(
     // Another client cannot know that the lock is not on the failed node too.
     nodes[1].memory.inject(Verb::Acquire, [Fault::Refuse; 2]);
     assert_eq!(busy(&quorum_over(&nodes).await, &claim()).await.id, Some(first.id));
-    assert_eq!(quorum.acquire(&claim()).await.unwrap_err().kind(), ErrorKind::Unknown);
+    let mine = claim();
+    nodes[2].delays_releases.send_replace(true);
+    assert_eq!(quorum.acquire(&mine).await.unwrap_err().kind(), ErrorKind::Unknown);
+    // Nor is the failed attempt, which the last node still has.
+    let again = quorum.acquire(&mine).await;
+    assert!(!matches!(again, Ok(Acquired::Busy(_))), "{again:?}");
+}
+
+#[tokio::test]
+async fn try_lock_waits_for_a_needed_node_to_process_a_release() {
+    let nodes = Nodes::default();
+    let quorum = quorum_over(&nodes).await;
+    let first = hold(&quorum, &claim()).await;
+    nodes[0].delays_releases.send_replace(true);
+    release(&quorum, &first).await;
+    nodes[1].memory.inject(Verb::Acquire, [Fault::Refuse]);
+    nodes[0].acquires.send_replace(0);
+    let (mine, started) = (claim(), clock::now());
+    let (reply, ()) = tokio::join!(quorum.acquire(&mine), async {
+        arrives(&nodes[0].acquires, 1_000).await;
+        nodes[0].delays_releases.send_replace(false);
+    });
+    // After a stall, the slow node is set aside too.
+    let stalled = clock::now().since(started) >= NODE_TIMEOUT || *nodes[0].acquires.borrow() == 0;
+    assert!(matches!(reply, Ok(Acquired::Granted(_))) || stalled, "{reply:?}");
+}
+
+#[tokio::test]
+async fn real_holder_is_reported_although_a_released_lock_is_reported_first() {
+    let nodes = Nodes::default();
+    let (quorum, other) = (quorum_over(&nodes).await, claim());
+    let first = hold(&quorum, &claim()).await;
+    nodes[0].delays_releases.send_replace(true);
+    release(&quorum, &first).await;
+    hold(&nodes[1], &other).await;
+    hold(&nodes[2], &other).await;
+    nodes[2].memory.inject(Verb::Acquire, [Fault::Refuse]);
+    nodes[0].acquires.send_replace(0);
+    let reply = quorum.acquire(&claim()).await;
+    let asked = *nodes[0].acquires.borrow();
+    // After a stall, the slow node is set aside and not asked.
+    assert!(matches!(reply, Ok(Acquired::Busy(_))) && asked == 1 || asked == 0, "{asked} times: {reply:?}");
 }
 
 #[tokio::test]
