@@ -8,8 +8,11 @@
 //! node, and the next holder gets a larger one even if it uses only one of them.
 
 use std::collections::HashMap;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
 use std::time::Duration;
 
 use crate::clock::task::locked;
@@ -250,15 +253,16 @@ impl Migrations {
         }
     }
 
+    /// Acquires both nodes. A release of the claim cancels the call, because it would miss later requests.
     pub(super) async fn acquire(&self, pair: Pair<'_>, claim: &Claim) -> Result<Acquired> {
         let is_withdrawn = self.track(claim);
-        let reply = self.agree(pair, claim).await;
-        if is_withdrawn.load(Ordering::Acquire) {
-            // The release has undone some of the requests, and missed the later ones.
-            Box::pin(self.release(pair, &Held::unanswered(claim))).await?;
-            return Err(Error::released_in_flight().for_name(&claim.name));
-        }
-        reply
+        let is_wanted = || !is_withdrawn.load(Ordering::Acquire);
+        let mut agreement = pin!(self.agree(pair, claim));
+        let reply =
+            poll_fn(|cx| if is_wanted() { agreement.as_mut().poll(cx).map(Some) } else { Poll::Ready(None) });
+        // Another thread may release the claim during the last poll.
+        let reply = reply.await.filter(|_| is_wanted());
+        reply.unwrap_or_else(|| Err(Error::released_in_flight().for_name(&claim.name)))
     }
 
     /// Submits a claim to both nodes, the old one first, until both grant it with the same token.
