@@ -50,7 +50,7 @@ impl Quorum {
         let mut leftovers = VecDeque::new();
         if !claim.queue {
             leftovers = self.leftovers.of(&claim.name);
-            leftovers.extend(start.replaced.map(|replaced| replaced.claim.id));
+            leftovers.extend(start.earlier);
         }
         let mut acquisition = Acquisition {
             quorum: self,
@@ -151,7 +151,8 @@ impl Acquisition<'_> {
         let soft_deadline = sent.plus(NODE_TIMEOUT.min(self.claim.ttl / 3));
         let hard_deadline = sent.plus(NEEDED_NODE_TIMEOUT.min(self.claim.ttl / 3));
         // Behind leftovers, a later reply may still name the real holder.
-        while !is_decided(&self.tally) || self.is_blocked_by_leftovers() {
+        let is_done = |this: &Self| is_decided(&this.tally) && !this.is_blocked_by_leftovers();
+        while !is_done(self) {
             let deadline = if self.tally.is_responsive() { soft_deadline } else { hard_deadline };
             let Some((index, reply)) = race.next_before(deadline).await else { break };
             self.tally.record(index, reply, sent);
@@ -159,7 +160,7 @@ impl Acquisition<'_> {
                 quorum.ballots.observe(token);
             }
         }
-        let in_time = is_decided(&self.tally);
+        let in_time = is_done(self);
         self.tally.close(in_time);
         // A node that is set aside was only asked as a last resort, so assume that it would not have replied.
         for index in asked.iter().filter(|index| !quorum.nodes[**index].is_in_service()) {

@@ -52,6 +52,8 @@ pub(super) struct Start {
     pub(super) was_handed: bool,
     /// An earlier attempt that the caller must release.
     pub(super) replaced: Option<Arc<Attempt>>,
+    /// The ids of earlier attempts that nodes may still have.
+    pub(super) earlier: Vec<ClaimId>,
 }
 
 /// All claims that are being submitted, held, queued or being released.
@@ -111,6 +113,7 @@ impl ClaimTable {
             queue_node: None,
             was_handed: false,
             replaced: None,
+            earlier: Vec::new(),
         };
         if let Some(entry) = entries.by_claim.get(&claim.id) {
             let same = match &entry.phase {
@@ -137,6 +140,7 @@ impl ClaimTable {
                 start.attempt = Attempt::new(claim, entry.attempt.number + 1, nodes);
                 start.replaced = Some(entry.attempt.clone());
             }
+            start.earlier.extend(entry.earlier.iter().chain(&start.replaced).map(|old| old.claim.id));
         }
         entries.open(claim.id, start.attempt.clone(), expires);
         start

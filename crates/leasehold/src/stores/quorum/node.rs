@@ -235,7 +235,14 @@ impl Node {
             Some(error) if error.is_transient() || self.opened().is_none() => {
                 self.set_aside(&error.to_string());
             }
-            _ if !self.is_in_service() => self.return_to_service(),
+            _ if !self.is_in_service() => {
+                self.return_to_service();
+                // The node is asked again from now on, so its releases cannot wait for the next probe.
+                let node = self.clone();
+                spawn_boxed(&self.runtime, async move {
+                    node.flush_backlog().await;
+                });
+            }
             _ => {}
         }
     }

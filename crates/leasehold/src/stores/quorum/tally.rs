@@ -73,11 +73,13 @@ impl Tally {
         }
     }
 
-    /// Whether a majority is lacking, and the only holders that were reported are known to be `released`.
+    /// Whether the only holders that were reported are known to be `released`, and a majority is lacking but
+    /// would be possible without them.
     pub(super) fn is_blocked_by(&self, released: &VecDeque<ClaimId>) -> bool {
         let mut holders = self.outcomes.iter().filter_map(Self::holder).peekable();
         let is_released = |holder: &Holder| holder.id.is_some_and(|id| released.contains(&id));
-        holders.peek().is_some() && holders.all(is_released) && !self.has_majority()
+        let is_possible = || self.responsive() + self.pending() >= self.majority;
+        holders.peek().is_some() && holders.all(is_released) && !self.has_majority() && is_possible()
     }
 
     /// Counts the busy nodes as failed, for this reason.
@@ -186,15 +188,19 @@ impl Tally {
         self.most_reported().is_some_and(|(_, count)| count >= self.majority)
     }
 
-    /// Whether a majority is responsive. Nodes that were not awaited are assumed to be.
-    pub(super) fn is_responsive(&self) -> bool {
-        let is_responsive = |outcome: &Outcome| {
+    /// The number of responsive nodes. Those that were not awaited are assumed to be.
+    fn responsive(&self) -> usize {
+        self.count(|outcome| {
             matches!(
                 outcome,
                 Outcome::Granted(..) | Outcome::Busy(_) | Outcome::Queued(_) | Outcome::NotAwaited
             )
-        };
-        self.count(is_responsive) >= self.majority
+        })
+    }
+
+    /// Whether a majority is responsive.
+    pub(super) fn is_responsive(&self) -> bool {
+        self.responsive() >= self.majority
     }
 
     /// The result for a claim that was not granted. `may_hold` is set if earlier rounds may have left grants.

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use leasehold::store::Store;
 use leasehold::stores::memory::{Fault, Verb};
 use leasehold::stores::quorum::{NODE_TIMEOUT, QuorumStore};
-use leasehold::{Acquired, ErrorKind, Held, clock};
+use leasehold::{Acquired, Claim, ErrorKind, Held, clock};
 use leasehold_chaos::eventually;
 use pollster::block_on;
 
 use super::helpers::quorum_over;
 use crate::gated::{Gated, arrives, claim};
+use crate::support::faults::ms;
 use crate::support::hooked::Hooked;
 use crate::support::store_calls::{busy, hold, queued, release, view};
 
@@ -121,8 +122,10 @@ async fn released_lock_that_a_slow_node_still_has_is_not_reported_as_the_holder(
     nodes[2].delays_releases.send_replace(true);
     assert_eq!(quorum.acquire(&mine).await.unwrap_err().kind(), ErrorKind::Unknown);
     // Nor is the failed attempt, which the last node still has.
-    let again = quorum.acquire(&mine).await;
-    assert!(!matches!(again, Ok(Acquired::Busy(_))), "{again:?}");
+    for _ in 0..2 {
+        let again = quorum.acquire(&mine).await;
+        assert!(!matches!(again, Ok(Acquired::Busy(_))), "{again:?}");
+    }
 }
 
 #[tokio::test]
@@ -145,7 +148,7 @@ async fn try_lock_waits_for_a_needed_node_to_process_a_release() {
 }
 
 #[tokio::test]
-async fn real_holder_is_reported_although_a_released_lock_is_reported_first() {
+async fn reply_that_names_the_real_holder_is_awaited() {
     let nodes = Nodes::default();
     let (quorum, other) = (quorum_over(&nodes).await, claim());
     let first = hold(&quorum, &claim()).await;
@@ -156,9 +159,10 @@ async fn real_holder_is_reported_although_a_released_lock_is_reported_first() {
     nodes[2].memory.inject(Verb::Acquire, [Fault::Refuse]);
     nodes[0].acquires.send_replace(0);
     let reply = quorum.acquire(&claim()).await;
+    let names_other = matches!(&reply, Ok(Acquired::Busy(holder)) if holder.id == Some(other.id));
     let asked = *nodes[0].acquires.borrow();
     // After a stall, the slow node is set aside and not asked.
-    assert!(matches!(reply, Ok(Acquired::Busy(_))) && asked == 1 || asked == 0, "{asked} times: {reply:?}");
+    assert!(names_other && asked == 1 || asked == 0, "{asked} times: {reply:?}");
 }
 
 #[tokio::test]
@@ -175,4 +179,22 @@ async fn waiter_queues_behind_a_released_lock_that_a_needed_node_still_has() {
         matches!(reply, Ok(Acquired::Queued(_))) || quorum.set_aside().contains(&"a".into()),
         "{reply:?}"
     );
+}
+
+#[tokio::test]
+async fn node_that_replies_again_gets_its_missed_releases_without_waiting_for_a_probe() {
+    let nodes = Nodes::default();
+    let quorum = quorum_over(&nodes).await;
+    let first = hold(&quorum, &claim()).await;
+    let started = clock::now();
+    nodes[0].memory.inject(Verb::Release, [Fault::Refuse]);
+    release(&quorum, &first).await;
+    // With a second node set aside, all are asked.
+    nodes[1].memory.inject(Verb::Acquire, [Fault::Refuse; 2]);
+    let _ = quorum.acquire(&claim()).await;
+    // This claim waits for half a second, and the first probe comes later.
+    let reply = quorum.acquire(&Claim::new(first.name, clock::claim_id(), ms(2_000))).await;
+    let is_granted = matches!(reply, Ok(Acquired::Granted(_)));
+    let stalled = clock::now().since(started) >= NODE_TIMEOUT && *nodes[0].acquires.borrow() < 10;
+    assert!(is_granted || stalled, "{reply:?}");
 }
