@@ -27,6 +27,18 @@ async fn occupied(indexes: &[usize]) -> (Nodes, Arc<QuorumStore>) {
     (nodes, quorum)
 }
 
+/// A quorum whose first node still has a lock that was released. That node's count of acquires starts at 0.
+async fn with_leftover() -> (Nodes, Arc<QuorumStore>, Held) {
+    let nodes = Nodes::default();
+    let quorum = quorum_over(&nodes).await;
+    let first = hold(&quorum, &claim()).await;
+    nodes[0].delays_releases.send_replace(true);
+    release(&quorum, &first).await;
+    assert_eq!(view(&nodes[0], &first.name).await.holder.and_then(|holder| holder.id), Some(first.id));
+    nodes[0].acquires.send_replace(0);
+    (nodes, quorum, first)
+}
+
 fn waiters(nodes: &Nodes) -> u64 {
     nodes.iter().map(|node| block_on(view(node, &claim().name)).waiters).sum()
 }
@@ -108,12 +120,7 @@ async fn claim_that_is_resubmitted_does_not_count_a_grant_that_it_is_releasing()
 
 #[tokio::test]
 async fn released_lock_that_a_slow_node_still_has_is_not_reported_as_the_holder() {
-    let nodes = Nodes::default();
-    let quorum = quorum_over(&nodes).await;
-    let first = hold(&quorum, &claim()).await;
-    nodes[0].delays_releases.send_replace(true);
-    release(&quorum, &first).await;
-    assert_eq!(view(&nodes[0], &first.name).await.holder.and_then(|holder| holder.id), Some(first.id));
+    let (nodes, quorum, first) = with_leftover().await;
 
     // Another client cannot know that the lock is not on the failed node too.
     nodes[1].memory.inject(Verb::Acquire, [Fault::Refuse; 2]);
@@ -130,34 +137,26 @@ async fn released_lock_that_a_slow_node_still_has_is_not_reported_as_the_holder(
 
 #[tokio::test]
 async fn try_lock_waits_for_a_needed_node_to_process_a_release() {
-    let nodes = Nodes::default();
-    let quorum = quorum_over(&nodes).await;
-    let first = hold(&quorum, &claim()).await;
-    nodes[0].delays_releases.send_replace(true);
-    release(&quorum, &first).await;
+    let (nodes, quorum, _) = with_leftover().await;
     nodes[1].memory.inject(Verb::Acquire, [Fault::Refuse]);
-    nodes[0].acquires.send_replace(0);
     let (mine, started) = (claim(), clock::now());
-    let (reply, ()) = tokio::join!(quorum.acquire(&mine), async {
+    let (reply, opened_at) = tokio::join!(quorum.acquire(&mine), async {
         arrives(&nodes[0].acquires, 1_000).await;
         nodes[0].delays_releases.send_replace(false);
+        clock::now()
     });
     // After a stall, the slow node is set aside too.
-    let stalled = clock::now().since(started) >= NODE_TIMEOUT || *nodes[0].acquires.borrow() == 0;
+    let stalled = opened_at.since(started) >= NODE_TIMEOUT;
     assert!(matches!(reply, Ok(Acquired::Granted(_))) || stalled, "{reply:?}");
 }
 
 #[tokio::test]
 async fn reply_that_names_the_real_holder_is_awaited() {
-    let nodes = Nodes::default();
-    let (quorum, other) = (quorum_over(&nodes).await, claim());
-    let first = hold(&quorum, &claim()).await;
-    nodes[0].delays_releases.send_replace(true);
-    release(&quorum, &first).await;
+    let (nodes, quorum, _) = with_leftover().await;
+    let other = claim();
     hold(&nodes[1], &other).await;
     hold(&nodes[2], &other).await;
     nodes[2].memory.inject(Verb::Acquire, [Fault::Refuse]);
-    nodes[0].acquires.send_replace(0);
     let reply = quorum.acquire(&claim()).await;
     let names_other = matches!(&reply, Ok(Acquired::Busy(holder)) if holder.id == Some(other.id));
     let asked = *nodes[0].acquires.borrow();
@@ -167,18 +166,11 @@ async fn reply_that_names_the_real_holder_is_awaited() {
 
 #[tokio::test]
 async fn waiter_queues_behind_a_released_lock_that_a_needed_node_still_has() {
-    let nodes = Nodes::default();
-    let quorum = quorum_over(&nodes).await;
-    let first = hold(&quorum, &claim()).await;
-    nodes[0].delays_releases.send_replace(true);
-    release(&quorum, &first).await;
+    let (nodes, quorum, _) = with_leftover().await;
     nodes[1].memory.inject(Verb::Acquire, [Fault::Refuse]);
     let reply = quorum.acquire(&claim().with_queue(true)).await;
-    // After a stall, the slow node is set aside too.
-    assert!(
-        matches!(reply, Ok(Acquired::Queued(_))) || quorum.set_aside().contains(&"a".into()),
-        "{reply:?}"
-    );
+    // After a stall, the slow node is set aside and not asked.
+    assert!(matches!(reply, Ok(Acquired::Queued(_))) || *nodes[0].acquires.borrow() == 0, "{reply:?}");
 }
 
 #[tokio::test]
