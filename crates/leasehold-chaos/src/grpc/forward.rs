@@ -208,7 +208,7 @@ impl Call {
                     to = Some(respond.send_response(head, false)?);
                 }
                 if let Some(to) = &mut to {
-                    to.send_data(framed, false)?;
+                    to.send_data(self.rewritten(framed), false)?;
                 }
             }
         }
@@ -239,6 +239,13 @@ impl Call {
             Fault::CutBeforeRequest | Fault::HoldRequest => {}
         }
         self.shared.mark(rule, |progress| progress.forwarded = true);
+    }
+
+    fn rewritten(&self, framed: Bytes) -> Bytes {
+        let Some(rewrite) = self.shared.state().rewrite else { return framed };
+        let body = rewrite(&self.message(&framed));
+        let length = u32::try_from(body.len()).expect("a message is shorter than 4 GiB");
+        [&[0][..], &length.to_be_bytes(), &body].concat().into()
     }
 
     fn should_drop(&self, framed: &Bytes) -> bool {

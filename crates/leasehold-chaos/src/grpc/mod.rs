@@ -105,6 +105,11 @@ impl GrpcProxy {
         self.shared.change(|state| state.losing = Some(Box::new(matches)));
     }
 
+    /// Replaces each server message by the result of `rewrite` from now on.
+    pub fn rewrite(&self, rewrite: fn(&Message) -> Vec<u8>) {
+        self.shared.change(|state| state.rewrite = Some(rewrite));
+    }
+
     /// The number of dropped server messages.
     pub fn lost(&self) -> usize {
         self.shared.state().lost

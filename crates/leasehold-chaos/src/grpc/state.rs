@@ -61,6 +61,7 @@ pub(super) struct State {
     pub(super) progress: HashMap<u64, Progress>,
     /// Matches the server messages to drop.
     pub(super) losing: Option<Matcher>,
+    pub(super) rewrite: Option<fn(&Message) -> Vec<u8>>,
     pub(super) lost: usize,
     /// The methods whose server messages are held.
     pub(super) muted: Vec<String>,

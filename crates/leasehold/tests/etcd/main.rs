@@ -11,4 +11,5 @@ mod modes;
 mod peers;
 mod rejections;
 mod store;
+mod versions;
 mod waiting;

@@ -44,7 +44,7 @@ impl EtcdStore {
         }
         // Events can be late, so confirm that the key still exists.
         let found = loop {
-            let request = RangeRequest::one(&key).without_values();
+            let request = RangeRequest::one(&key);
             match self
                 .client
                 .read(request, self.client.deadline(Some(lease.ttl())))

@@ -386,6 +386,7 @@ impl RangeRequest {
         Self { sort_order: DESCENDING, ..Self::oldest_first(span) }
     }
 
+    /// From etcd 3.7 on, the reply then lacks the keys' leases too.
     pub(super) fn without_values(self) -> Self {
         Self { keys_only: true, ..self }
     }

@@ -13,7 +13,7 @@ use crate::clock::task::{locked, spawn_boxed};
 /// How long a batch collects keys before it is sent.
 const BATCH_WINDOW: Duration = Duration::from_millis(100);
 
-/// A key, and where to send its metadata. The sender is dropped if the read fails.
+/// A key, and where to send what is read. The sender is dropped if the read fails.
 type PendingRead = (Vec<u8>, oneshot::Sender<Option<KeyValue>>);
 
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ impl Poller {
 }
 
 async fn read(client: &Arc<Client>, batch: Vec<PendingRead>) {
-    let reads = batch.iter().map(|(key, _)| RangeRequest::one(key).without_values().into()).collect();
+    let reads = batch.iter().map(|(key, _)| RangeRequest::one(key).into()).collect();
     let reply = client.read_all(reads, client.deadline(None)).await;
     let Ok(reply) = reply else { return };
     for ((_, sender), found) in batch.into_iter().zip(reply.into_reads()) {

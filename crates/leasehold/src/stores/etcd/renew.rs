@@ -110,7 +110,7 @@ impl EtcdStore {
 
     /// Reads each lock's key. `None` means that it was deleted or recreated.
     async fn read_batch(&self, batch: &[&Item<'_>], deadline: Instant) -> Vec<Result<Option<KeyValue>>> {
-        let reads = batch.iter().map(|item| RangeRequest::one(&item.key).without_values().into()).collect();
+        let reads = batch.iter().map(|item| RangeRequest::one(&item.key).into()).collect();
         match self.client.read_all(reads, deadline).await {
             Ok(reply) => {
                 batch.iter().zip(reply.into_reads()).map(|(item, kv)| Ok(item.granted_key(kv))).collect()
@@ -132,7 +132,7 @@ impl EtcdStore {
             self.forget(entry);
             return Ok(Renewal::Lost);
         };
-        if self.is_revoked(item, &key, deadline).await? {
+        if item.is_revoked(&key) {
             self.forget(entry);
             return Ok(Renewal::Lost);
         }
@@ -176,19 +176,6 @@ impl EtcdStore {
         // which keeps them in one renewal batch.
         let until = entry.state().expires_at.since(now);
         Ok(Renewal::Renewed(lease.ttl().min(until)))
-    }
-
-    /// Whether the key now belongs to another claim. `seen` was read without its value.
-    async fn is_revoked(&self, item: &Item<'_>, seen: &KeyValue, deadline: Instant) -> Result<bool> {
-        if item.expects_lease(seen.lease) {
-            // A revoker always attaches the key to a new lease.
-            return Ok(false);
-        }
-        let request = RangeRequest::one(&item.key);
-        let reply = self.client.read(request, deadline).await?;
-        let own = reply.into_first();
-        let own = own.filter(|own| own.create_revision == seen.create_revision);
-        Ok(own.is_none_or(|own| claim_in(&own.value) != Some(item.held.id)))
     }
 
     /// The remaining time of a lock that is confirmed but not extended.
@@ -283,6 +270,11 @@ impl EtcdStore {
 impl Item<'_> {
     fn expects_lease(&self, lease: i64) -> bool {
         self.lease.id == lease || self.pending_moves.iter().any(|known| known.id == lease)
+    }
+
+    /// Whether the key now belongs to another claim. A revoker always attaches it to a new lease.
+    fn is_revoked(&self, seen: &KeyValue) -> bool {
+        !self.expects_lease(seen.lease) && claim_in(&seen.value) != Some(self.held.id)
     }
 
     /// Returns the key if its create revision matches the grant.

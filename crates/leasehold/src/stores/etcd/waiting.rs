@@ -164,10 +164,10 @@ impl EtcdStore {
     ) -> Result<Observation> {
         let name = &entry.name;
         let known: Vec<Position> = ahead.known().collect();
-        let positions = [own].into_iter().chain(known.iter().copied());
-        let reads: Vec<_> = positions
-            .map(|position| RangeRequest::one(&self.keyspace.key_at(name, position)).without_values().into())
-            .collect();
+        let read = |position| RangeRequest::one(&self.keyspace.key_at(name, position));
+        let others = known.iter().map(|position| read(*position).without_values());
+        // Only the lease of the claim's own key matters.
+        let reads: Vec<_> = [read(own)].into_iter().chain(others).map(RequestOp::from).collect();
         // If the hint shows that the deleted key directly ahead held the lock, no other key is ahead.
         let departed = ahead.direct().filter(|_| !ahead.is_complete()).zip(deleted);
         let departed = departed.filter(|(direct, (key, _))| self.keyspace.key_at(name, *direct) == *key);
