@@ -62,6 +62,7 @@
 //! The futures of this crate work on any executor: renewals and the main connection run on a background
 //! thread, and timers on another. [`blocking`] offers the same API without async. On a multi-threaded tokio
 //! runtime without I/O, add `direct=no` to a Redis URL.
+#![cfg_attr(not(test), warn(clippy::disallowed_types))]
 
 /// Runs the code in the README and in `docs/` as doctests.
 #[cfg(doctest)]

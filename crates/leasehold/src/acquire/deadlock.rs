@@ -27,7 +27,7 @@
 //! A cycle is complete when its victim is queued, so the first search normally finds it. Later ones catch waits
 //! that were announced late, and cycles that a hand-off to an owner with several waits has closed.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -35,6 +35,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use crate::clock::collections::HashSet;
 use crate::clock::{self, Clock, Instant};
 use crate::keeper::Keeper;
 use crate::keeper::shared_reads::SharedReads;
@@ -250,7 +251,7 @@ impl Checker {
         // Each edge with the index of its predecessor.
         let mut trail: Vec<(Edge, Option<usize>)> = first.map(|edge| (edge, None)).collect();
         let Some(rank) = trail.first().map(|(edge, _)| edge.rank()) else { return Ok(None) };
-        let mut visited: HashSet<String> = HashSet::new();
+        let mut visited: HashSet<String> = HashSet::default();
         let mut at = 0;
         while at < trail.len() {
             let next = trail[at].0.held_by().to_owned();

@@ -7,7 +7,7 @@
 //! Everything sent to a waiter (a [`QueueTurn`], a [`LockRef`]) cleans up when dropped. So a waiter can be
 //! cancelled at any time, even with a message pending: the next waiter gets it, or the lock is released.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use tracing::Span;
 
 use crate::acquire::retry::Retry;
 use crate::acquire::waiting::{POLICY_STEP, policy_until};
+use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;

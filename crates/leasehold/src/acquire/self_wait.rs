@@ -2,12 +2,12 @@
 //!
 //! Unlike `deadlock`, this needs neither an owner nor a queue in the store, and sees only one `Locks`.
 
-use std::collections::HashMap;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Poll, Waker};
 use std::thread::ThreadId;
 
+use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::types::{Mode, Name, Owner};
 

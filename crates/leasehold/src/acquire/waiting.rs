@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::acquire::deadlock::DeadlockDetector;
 use crate::acquire::retry::{Retry, Waits};
+use crate::clock::host::{self, Branch};
 use crate::clock::{self, Clock, Instant, Now};
 use crate::keeper::{Keeper, ReceivedGrant};
 use crate::observe::Attempt;
@@ -331,6 +332,7 @@ impl<'a> PendingClaim<'a> {
                 Err(error) if error.needs_new_claim() && self.claim.queue && tries < MAX_SUBMISSIONS => {
                     self.suspect = true;
                     self.release();
+                    host::reached(Branch::NewId);
                     (self.claim.id, self.detector) = (clock::claim_id(), None);
                 }
                 Err(error) if error.kind() == ErrorKind::Unknown => {

@@ -5,7 +5,6 @@
 //! therefore holds only smaller names, so sets cannot wait for each other in a cycle. Each wait adds a name
 //! to those kept: a set of n names waits in at most n queues.
 
-use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::future::Future;
 use std::time::Duration;
@@ -20,6 +19,7 @@ use crate::api::guard::Guard;
 use crate::api::mutex::{Mutex, unless};
 use crate::api::options::{LockOptions, option_methods};
 use crate::clock::Instant;
+use crate::clock::collections::{HashMap, HashSet};
 use crate::observe::BusyReport;
 use crate::store::lease::{Loss, Status};
 use crate::types::{Error, ErrorKind, Fairness, FencingToken, InvalidName, Mode, Name, Released, Result};
@@ -63,7 +63,7 @@ impl MutexSet {
         template: Mutex,
         names: &mut dyn Iterator<Item = std::result::Result<Name, InvalidName>>,
     ) -> Self {
-        let mut seen = HashSet::new();
+        let mut seen = HashSet::default();
         let distinct = names.filter(|name| name.as_ref().map_or(true, |name| seen.insert(name.clone())));
         // One more than the limit is enough to reject the set.
         let names = distinct.take(MAX_NAMES + 1).collect();

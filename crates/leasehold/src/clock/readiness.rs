@@ -1,6 +1,7 @@
 //! Wakes a caller when a socket is readable, through the caller's own runtime or thread.
 
-use std::os::fd::OwnedFd;
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
@@ -9,6 +10,8 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::runtime::{Handle, Id, RuntimeFlavor};
 
+use super::host::Socket;
+use super::net::TcpStream;
 use super::poller;
 use super::simulated::IS_KEEPER_THREAD;
 use super::task::catch_panic;
@@ -40,19 +43,59 @@ impl Reactor {
 
 /// The readiness of one socket. It is only a hint: a runtime that is blocked or has shut down reports nothing.
 #[derive(Debug)]
-pub(crate) struct Readiness {
+pub(crate) enum Readiness {
+    System(Descriptor),
+    Simulated(Arc<dyn Socket>),
+}
+
+impl Readiness {
+    pub(crate) fn new(socket: OwnedFd) -> Self {
+        Self::System(Descriptor { socket: Arc::new(socket), registration: None, process: super::process() })
+    }
+
+    pub(crate) fn of(stream: &TcpStream) -> io::Result<Self> {
+        Ok(match stream {
+            TcpStream::System(stream) => Self::new(stream.as_fd().try_clone_to_owned()?),
+            TcpStream::Simulated(socket, _) => Self::Simulated(socket.clone()),
+        })
+    }
+
+    /// Moves the socket to `reactor`. Returns false if that cannot serve it.
+    pub(crate) fn attach(&mut self, reactor: &Reactor) -> bool {
+        match self {
+            Self::System(descriptor) => descriptor.attach(reactor),
+            Self::Simulated(_) => true,
+        }
+    }
+
+    /// Calls `read` until it has a result, and also returns whether the reactor reported that one.
+    /// `fallback` takes over if the future has left the blocked thread on which it began.
+    pub(crate) fn poll_read<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        fallback: &Handle,
+        mut read: impl FnMut() -> Option<T>,
+    ) -> Poll<(T, bool)> {
+        match self {
+            Self::System(descriptor) => descriptor.poll_read(cx, fallback, read),
+            Self::Simulated(socket) => {
+                socket.wake_when_readable(cx.waker());
+                read().map_or(Poll::Pending, |result| Poll::Ready((result, true)))
+            }
+        }
+    }
+}
+
+/// A socket of the operating system, and the runtime that watches it.
+#[derive(Debug)]
+pub(crate) struct Descriptor {
     socket: Arc<OwnedFd>,
     registration: Option<(Id, AsyncFd<Arc<OwnedFd>>)>,
     process: u32,
 }
 
-impl Readiness {
-    pub(crate) fn new(socket: OwnedFd) -> Self {
-        Self { socket: Arc::new(socket), registration: None, process: super::process() }
-    }
-
-    /// Moves the socket to `reactor`. Returns false if that cannot serve it.
-    pub(crate) fn attach(&mut self, reactor: &Reactor) -> bool {
+impl Descriptor {
+    fn attach(&mut self, reactor: &Reactor) -> bool {
         let Reactor::Runtime(runtime) = reactor else {
             self.registration = None;
             return true;
@@ -67,9 +110,7 @@ impl Readiness {
         self.registration.is_some()
     }
 
-    /// Calls `read` until it has a result, and also returns whether the reactor reported that one.
-    /// `fallback` takes over if the future has left the blocked thread on which it began.
-    pub(crate) fn poll_read<T>(
+    fn poll_read<T>(
         &mut self,
         cx: &mut Context<'_>,
         fallback: &Handle,
@@ -107,7 +148,7 @@ impl Readiness {
     }
 }
 
-impl Drop for Readiness {
+impl Drop for Descriptor {
     fn drop(&mut self) {
         // A forked child shares the epoll instance, so it would deregister its parent's socket.
         if std::process::id() != self.process {

@@ -2,7 +2,7 @@
 //! that can be paused.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,6 +13,8 @@ use std::time::Duration;
 use super::task::wake;
 use super::timer::Timer;
 use super::{Instant, Now};
+
+use super::collections::HashSet;
 
 /// The initial uptime.
 const BOOT: Duration = Duration::from_secs(12 * 24 * 3600);
@@ -88,9 +90,9 @@ impl SimulatedTime {
             now: Instant::since_boot(BOOT),
             sleepers: BTreeMap::new(),
             last_id: 0,
-            paused: HashSet::new(),
+            paused: HashSet::default(),
             blocked: Vec::new(),
-            unpolled: HashSet::new(),
+            unpolled: HashSet::default(),
             driver: None,
             polled_elsewhere: false,
         };

@@ -2,13 +2,13 @@
 //!
 //! Such a read costs the store time in proportion to the queue, so one read per waiter would be quadratic.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::SetOnce;
 
+use crate::clock::collections::HashMap;
 use crate::clock::task::{Cancelled, locked, spawn_boxed, spawn_on};
 use crate::clock::{Clock, Instant};
 use crate::store::Store;

@@ -1,6 +1,5 @@
 //! The observer of one store: its lock labels, the spans of its holds, and the reporting of releases.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, Once, OnceLock};
@@ -11,6 +10,7 @@ use tracing::Span;
 use super::catalog::{LOCK_LABEL, OTHER_LOCKS, TARGET};
 use super::keys::{Keys, count, describe, has_recorder};
 use crate::clock::Clock;
+use crate::clock::collections::HashMap;
 use crate::clock::task::{catch_panic, locked};
 use crate::types::{ClaimId, Error, Escaped, FencingToken, Held, Name, Released, stable_hash};
 

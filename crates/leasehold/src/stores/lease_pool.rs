@@ -6,13 +6,13 @@
 //! mutex, so a lease never appears unused while it is being handed to a claim.
 
 use std::borrow::Borrow;
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Name, Result};
@@ -95,7 +95,7 @@ impl<L: SharedLease> LeasePool<L> {
             if let Some(pending) = state.pending.iter().find(|pending| pending.try_reserve(name, ttl)) {
                 pending.clone()
             } else {
-                let claims = HashMap::from([(name.clone(), 1)]);
+                let claims = HashMap::from_iter([(name.clone(), 1)]);
                 let reserved = Mutex::new(Reserved { claims, admitted_to: None });
                 let pending = Arc::new(Pending { ttl, reserved, result: watch::Sender::new(None) });
                 let request = request(&state.leases);

@@ -1,6 +1,6 @@
 //! The guards of a `KeyedLocks`, and the thread that removes expired ones.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use pollster::block_on;
 use tokio::sync::Notify;
 
 use crate::api::guard::Guard;
+use crate::clock::collections::HashMap;
 use crate::clock::task::{catch_panic, locked};
 use crate::clock::{Clock, Instant};
 use crate::store::lease::Status;

@@ -19,11 +19,11 @@ use rustls::{
     AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore,
     SignatureScheme, SupportedCipherSuite,
 };
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::options::{Fingerprint, Options, Verify};
+use crate::clock::net::TcpStream;
 use crate::types::{Error, ErrorKind, Result};
 
 /// A TLS client for the servers of one URL.
@@ -65,9 +65,9 @@ impl Client {
         &self,
         host: &str,
         stream: TcpStream,
-    ) -> io::Result<rustls::StreamOwned<rustls::ClientConnection, std::net::TcpStream>> {
+    ) -> io::Result<rustls::StreamOwned<rustls::ClientConnection, crate::clock::net::DetachedStream>> {
         let (stream, session) = self.connect(host, stream).await.map_err(io::Error::other)?.into_inner();
-        Ok(rustls::StreamOwned::new(session, stream.into_std()?))
+        Ok(rustls::StreamOwned::new(session, stream.detach()?))
     }
 }
 

@@ -1,8 +1,7 @@
 //! Stubs for a build without TLS.
 
-use tokio::net::TcpStream;
-
 use super::options::{Options, unsupported};
+use crate::clock::net::TcpStream;
 use crate::types::{Error, Result};
 
 #[derive(Clone, Debug)]
@@ -24,7 +23,7 @@ impl Client {
         &self,
         _: &str,
         _: TcpStream,
-    ) -> std::io::Result<std::net::TcpStream> {
+    ) -> std::io::Result<crate::clock::net::DetachedStream> {
         match *self {}
     }
 }

@@ -1,6 +1,5 @@
 //! The local state of each claim: its session, its expiry, and whether a request may still be in flight.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -9,6 +8,7 @@ use tokio::sync::Notify;
 use super::connection::Client;
 use super::leases::{Session, SessionRef};
 use super::messages::{Entry, Op, Txn, Version};
+use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::types::{Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Held, Mode, Name, Result};

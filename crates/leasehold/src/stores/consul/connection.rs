@@ -214,9 +214,11 @@ impl Client {
         }
         *request.timeout_mut() = Some(timeout.saturating_add(Duration::from_secs(1)));
         let http = self.http.clone();
-        let work = self.runtime.spawn(async move {
-            let _permit = permit;
-            fetch(http, request).await
+        let (sender, work) = tokio::sync::oneshot::channel();
+        task::spawn_boxed(&self.runtime, async move {
+            let reply = fetch(http, request).await;
+            drop(permit);
+            drop(sender.send(reply));
         });
         let reply = clock::timeout_at(clock::now().plus(timeout), work).await;
         if let Some(Ok(Ok(reply))) = &reply {

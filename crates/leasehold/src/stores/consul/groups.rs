@@ -1,6 +1,5 @@
 //! The local state of locks that have a group or a queue, and the task that wakes their waiters.
 
-use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,6 +12,7 @@ use super::keys::Keyspace;
 use super::leases::SessionRef;
 use super::snapshot::Snapshot;
 use super::waiting::{MAX_BACKOFF, MIN_BACKOFF, Waiting};
+use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Held, Name, Result};
@@ -201,9 +201,10 @@ impl Group {
         let (mut index, mut max_wait, mut backoff) = (0, Duration::MAX, MIN_BACKOFF);
         while self.keep_watching() {
             let changed = tokio::select! {
-                changed = waiting.prefix_changed(&self.cache.key, index, max_wait) => changed,
-                () = self.emptied.notified() => continue,
-            };
+            biased;
+                           changed = waiting.prefix_changed(&self.cache.key, index, max_wait) => changed,
+                           () = self.emptied.notified() => continue,
+                       };
             let checked = async { Result::<_>::Ok((changed?, self.check(&client).await?)) }.await;
             locked(&self.waiters).is_watch_failing = checked.is_err();
             match checked {

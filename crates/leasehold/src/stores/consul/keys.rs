@@ -366,7 +366,7 @@ mod tests {
             "\u{e000}\u{ad}\u{2028}".as_bytes(),
         ];
         let keys = Keyspace::new("p");
-        let mut seen = std::collections::HashSet::new();
+        let mut seen = crate::clock::collections::HashSet::default();
         for bytes in names {
             let name = name(bytes);
             let key = keys.key(&name);

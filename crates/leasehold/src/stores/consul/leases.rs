@@ -4,7 +4,6 @@
 //! session, which is kept for reuse afterwards.
 
 use std::borrow::Borrow;
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -14,6 +13,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::config::{DEFAULT_TIMEOUT, LockDelay};
 use super::connection::Client;
+use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::stores::lease_pool::{LeasePool, SharedLease, runtime_shut_down};

@@ -1,6 +1,6 @@
 //! Confirming, replacing and removing the holders of a lock that has a group or a queue.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -14,6 +14,7 @@ use super::keys::{Value, encode_value, holder_value, is_member};
 use super::leases::Session;
 use super::messages::{Entry, Txn, mentions};
 use super::snapshot::Snapshot;
+use crate::clock::collections::HashMap;
 use crate::types::{Claim, FencingToken, Held, Released, Result};
 
 /// Snapshots that contain only the lock's key, by that key.

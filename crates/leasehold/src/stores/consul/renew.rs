@@ -1,7 +1,6 @@
 //! Renewal. The leader confirms every lock, and a session is renewed after a third of its TTL. Shared
 //! sessions are normally renewed earlier, in the background.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use super::keys::{Occupant, Value, encode_value, has_queue, holder_value, is_mem
 use super::leases::{Session, whole_millis};
 use super::members::Documents;
 use super::messages::{Entry, Txn};
+use crate::clock::collections::HashMap;
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
 use crate::types::{Binding, Claim, Error, ErrorKind, FencingToken, Held, Renewal, Result};
@@ -136,7 +136,7 @@ impl ConsulStore {
         started: Instant,
         timeout: Duration,
     ) -> Renewed {
-        let mut due: HashMap<&str, &Arc<Session>> = HashMap::new();
+        let mut due: HashMap<&str, &Arc<Session>> = HashMap::default();
         for (held, read) in held.iter().zip(reads) {
             let Ok(Some(Confirmed { state, .. })) = read else { continue };
             if matches!(action(held, &state.session, started), Action::Renew) {

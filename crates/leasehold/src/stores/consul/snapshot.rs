@@ -1,6 +1,6 @@
 //! The keys of one lock as last seen, and which claims they admit. No I/O.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +11,7 @@ use super::keys::{
 };
 use super::messages::Entry;
 use crate::clock::Instant;
+use crate::clock::collections::HashMap;
 use crate::types::{Error, ErrorKind, Holder, Mode, Result};
 
 /// Keeps a document at half of Consul's limit for a transaction, 512 KiB.

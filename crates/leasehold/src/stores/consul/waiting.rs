@@ -4,7 +4,7 @@
 //! There is no queue across processes: their first waiters race. A process that loses a race backs off
 //! slightly longer before the next. Waiters that meet a group or its queue move to `groups`.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use super::connection::{Client, Reply};
 use super::keys::has_queue;
 use super::limiter::Limiter;
 use super::messages::Entry;
+use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
@@ -349,45 +350,46 @@ impl Watcher {
         let mut reading = self.read(index, Duration::ZERO);
         loop {
             tokio::select! {
-                reply = &mut reading => match reply {
-                    Ok((entry, new_index)) => {
-                        let previous = seen;
-                        // If there is a queue, the waiters must wake to join it.
-                        seen = seen.updated(entry.is_some_and(|it| it.session().is_some() && !has_queue(&it)));
-                        if seen == LockState::Held {
-                            (wake_at, is_delayed, doublings) = (Instant::FAR, false, 0);
-                        } else if seen != previous && !is_delayed {
-                            wake_at = clock::now().plus(self.waiting.race_back_off(&self.name));
-                        }
-                        // An index that goes backwards has been reset, so start over.
-                        index = if new_index < index { 0 } else { new_index };
-                        (backoff, errors) = (MIN_BACKOFF, 0);
-                        // A woken waiter may have taken and released the lock between two reads that show it
-                        // free.
-                        let has_changed = seen != previous || std::mem::take(&mut has_woken);
-                        let pause = if has_changed { Duration::ZERO } else { NO_CHANGE_PAUSE };
-                        reading = self.read(index, pause);
-                    }
-                    Err(error) => {
-                        tracing::debug!(lock = %self.name, %error, "could not watch a lock in Consul");
-                        (seen, wake_at, index, is_delayed) = (LockState::Unknown, Instant::FAR, 0, false);
-                        errors += 1;
-                        if errors >= OUTAGE_ERRORS {
-                            self.waiting.wake_all(&self.name);
-                        } else {
-                            self.waiting.wake_next(&self.name);
-                        }
-                        reading = self.read(0, backoff.saturating_add(clock::jitter(backoff)));
-                        backoff = (backoff * 2).min(MAX_BACKOFF);
-                    }
-                },
-                () = clock::sleep_until(wake_at) => {
-                    self.waiting.wake_next(&self.name);
-                    has_woken = true;
-                    wake_at = clock::now().plus(WAKE_NEXT_AFTER);
-                }
-                () = notify.notified() => {}
-            }
+            biased;
+                           reply = &mut reading => match reply {
+                               Ok((entry, new_index)) => {
+                                   let previous = seen;
+                                   // If there is a queue, the waiters must wake to join it.
+                                   seen = seen.updated(entry.is_some_and(|it| it.session().is_some() && !has_queue(&it)));
+                                   if seen == LockState::Held {
+                                       (wake_at, is_delayed, doublings) = (Instant::FAR, false, 0);
+                                   } else if seen != previous && !is_delayed {
+                                       wake_at = clock::now().plus(self.waiting.race_back_off(&self.name));
+                                   }
+                                   // An index that goes backwards has been reset, so start over.
+                                   index = if new_index < index { 0 } else { new_index };
+                                   (backoff, errors) = (MIN_BACKOFF, 0);
+                                   // A woken waiter may have taken and released the lock between two reads that show it
+                                   // free.
+                                   let has_changed = seen != previous || std::mem::take(&mut has_woken);
+                                   let pause = if has_changed { Duration::ZERO } else { NO_CHANGE_PAUSE };
+                                   reading = self.read(index, pause);
+                               }
+                               Err(error) => {
+                                   tracing::debug!(lock = %self.name, %error, "could not watch a lock in Consul");
+                                   (seen, wake_at, index, is_delayed) = (LockState::Unknown, Instant::FAR, 0, false);
+                                   errors += 1;
+                                   if errors >= OUTAGE_ERRORS {
+                                       self.waiting.wake_all(&self.name);
+                                   } else {
+                                       self.waiting.wake_next(&self.name);
+                                   }
+                                   reading = self.read(0, backoff.saturating_add(clock::jitter(backoff)));
+                                   backoff = (backoff * 2).min(MAX_BACKOFF);
+                               }
+                           },
+                           () = clock::sleep_until(wake_at) => {
+                               self.waiting.wake_next(&self.name);
+                               has_woken = true;
+                               wake_at = clock::now().plus(WAKE_NEXT_AFTER);
+                           }
+                           () = notify.notified() => {}
+                       }
             match (self.waiting.status(&self.name, index), seen) {
                 (Status::NoWaiters, _) => return,
                 (Status::Delayed(delay), _) => {

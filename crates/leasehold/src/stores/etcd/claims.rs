@@ -1,6 +1,5 @@
 //! The local state of each submitted claim: its key and its lease.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -10,6 +9,7 @@ use super::leases::{Lease, seconds};
 use super::queue::{Ahead, QueueCache, Queues, Subscription};
 use super::suffix;
 use super::watches::Watch;
+use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::stores::lease_pool::SharedLease as _;

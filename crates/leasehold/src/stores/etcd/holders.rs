@@ -3,11 +3,12 @@
 //! Keys join only at the back, and deleting one never blocks another. So a holder remains one until its key is
 //! deleted, and a view that misses deletions never admits a claim too early.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 use super::connection::MAX_BATCH;
 use super::keys::{Position, mode_of};
 use super::messages::KeyValue;
+use crate::clock::collections::HashMap;
 use crate::types::Mode;
 
 /// The holders of a lock, summarized so that a claim is judged in constant time.

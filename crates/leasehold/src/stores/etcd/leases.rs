@@ -1,6 +1,6 @@
 //! Leases. Claims that their holders renew share a lease, so one keep-alive covers many locks.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use super::connection::{Client, Effect};
 use super::error::CallError;
 use super::messages::{LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseRevokeResponse, LeaseTtl};
 use super::stream::{Outbox, Protocol};
+use crate::clock::collections::{HashMap, HashSet};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant, Now};
 use crate::stores::lease_pool::{LeasePool, SharedLease, runtime_shut_down};
@@ -155,7 +156,7 @@ impl SharedLease for Lease {
 
 impl State {
     fn new(ttl: Duration, sent: Now) -> Self {
-        let (names, moved) = (HashSet::new(), HashSet::new());
+        let (names, moved) = (HashSet::default(), HashSet::default());
         Self { ttl, sent, is_expired: false, names, moved, last_used: sent.boot }
     }
 

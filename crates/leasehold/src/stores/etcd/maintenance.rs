@@ -1,6 +1,5 @@
 //! Background tasks: keep-alives for waiters and unused shared leases, and expiry of abandoned claims.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use tokio::sync::Notify;
 use super::EtcdStore;
 use super::claims::Entry;
 use super::leases::Lease;
+use crate::clock::collections::HashMap;
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 
@@ -49,7 +49,7 @@ async fn keep_leases_alive(store: Weak<EtcdStore>) {
 async fn keep_alive_round(store: &Weak<EtcdStore>) -> Option<(Arc<Notify>, Instant)> {
     let store = store.upgrade()?;
     let now = clock::now();
-    let mut leases: HashMap<i64, Arc<Lease>> = HashMap::new();
+    let mut leases: HashMap<i64, Arc<Lease>> = HashMap::default();
     let waiting = store.claims.filter(Entry::is_waiting);
     let warm = store.leases.sweep(now);
     let kept = waiting.iter().filter_map(|entry| entry.lease()).chain(warm);

@@ -4,7 +4,6 @@
 //! ever join at the back, so one snapshot serves every claim that was queued when it was taken, for as long
 //! as it waits. After that a claim reads only individual keys: its own and a few ahead of it.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 use super::holders::{LiveQueue, blockers, count_holders, queue_blockers};
 use super::keys::{Keyspace, Position};
 use super::messages::KeyValue;
+use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::types::Name;

@@ -1,6 +1,5 @@
 //! Renewal: one keep-alive per lease, and one read per batch of keys.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use super::error::CallError;
 use super::keys::{claim_in, token};
 use super::leases::{Lease, seconds};
 use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, TxnRequest};
+use crate::clock::collections::HashMap;
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
 use crate::types::{Binding, Error, ErrorKind, Held, Renewal, Result};
@@ -60,7 +60,7 @@ impl EtcdStore {
 
     /// Sends one keep-alive per lease of the locks being extended. Returns whether each lease still exists.
     async fn send_keep_alives(&self, items: &[&Item<'_>], deadline: Instant) -> HashMap<i64, Result<bool>> {
-        let mut leases = HashMap::new();
+        let mut leases = HashMap::default();
         for item in items.iter().filter(|item| item.held.extend.is_some()) {
             leases.extend(
                 item.pending_moves.iter().chain([&item.lease]).map(|lease| (lease.id, lease.clone())),

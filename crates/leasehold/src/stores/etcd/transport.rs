@@ -21,8 +21,9 @@ use tonic::codegen::http::{Request, Response, Uri};
 use tonic::codegen::{BoxFuture, Bytes, Service, StdError};
 
 use super::config::EtcdConfig;
-use crate::clock;
+use crate::clock::net::TcpStream;
 use crate::clock::task::spawn_boxed;
+use crate::clock::{self, host};
 use crate::store::tls;
 use crate::types::Result;
 
@@ -90,10 +91,14 @@ impl Transport {
         member: &Uri,
         runtime: &Handle,
     ) -> Result<Self, StdError> {
-        let stream = connector.tcp.clone().call(member.clone()).await?.into_inner();
+        let host = member.host().unwrap_or_default().trim_matches(['[', ']']);
+        let stream = if host::current().is_some() {
+            TcpStream::connect_to_any(host, member.port_u16().unwrap_or_default()).await?
+        } else {
+            TcpStream::System(connector.tcp.clone().call(member.clone()).await?.into_inner())
+        };
         match &connector.tls {
             Some(tls) => {
-                let host = member.host().unwrap_or_default().trim_matches(['[', ']']);
                 Self::handshake(tls.connect(host, stream).await?, member, connector.ping_timeout, runtime)
                     .await
             }
@@ -217,11 +222,12 @@ async fn drive(
         }
     };
     tokio::select! {
-        result = connection => if let Err(error) = result {
-            tracing::debug!(%error, "a connection to etcd broke");
-        },
-        () = unresponsive => tracing::debug!("a connection to etcd stopped responding"),
-    }
+    biased;
+           result = connection => if let Err(error) = result {
+               tracing::debug!(%error, "a connection to etcd broke");
+           },
+           () = unresponsive => tracing::debug!("a connection to etcd stopped responding"),
+       }
 }
 
 /// Resolves when a ping goes unanswered. Pings only while a call is in flight.

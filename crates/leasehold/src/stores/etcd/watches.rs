@@ -1,6 +1,5 @@
 //! Watches for key deletions. All waiters of a store share one stream.
 
-use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -13,6 +12,7 @@ use super::messages::{
     DELETED, KeyValue, WITHOUT_WRITES, WatchCancel, WatchCreate, WatchOp, WatchRequest, WatchResponse,
 };
 use super::stream::{Outbox, Protocol};
+use crate::clock::collections::{HashMap, HashSet};
 use crate::clock::task::locked;
 use crate::types::Result;
 

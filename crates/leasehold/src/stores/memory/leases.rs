@@ -1,7 +1,8 @@
 //! The holders of one lock, indexed by claim and by expiry.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
+use crate::clock::collections::HashMap;
 use crate::clock::{Instant, Now};
 use crate::stores::engine::{Hold, Holders};
 use crate::types::{ClaimId, Result};

@@ -2,7 +2,7 @@
 
 mod leases;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use tokio::sync::Notify;
 
 use super::engine::{self, Change, Hold, Outcome, Position, TOMBSTONE_TTL};
+use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{Clock, Instant, Now};
 use crate::store::{Store, Woken, alive_for, check_mode, check_ttl, refresh_interval};

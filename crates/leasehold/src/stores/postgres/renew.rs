@@ -1,12 +1,12 @@
 //! Renews locks.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use tokio_postgres::types::Type;
 
 use super::rows::{by_item, micros, number, row_locked};
 use super::shared::SharedState;
+use crate::clock::collections::HashSet;
 use crate::store::check_ttl;
 use crate::types::{Guarantees, Held, Renewal, Result};
 
@@ -18,7 +18,7 @@ pub(super) async fn renew(
 ) -> Vec<Result<Renewal>> {
     let mut results = Vec::with_capacity(held.len());
     while results.len() < held.len() {
-        let (rest, mut seen) = (&held[results.len()..], HashSet::new());
+        let (rest, mut seen) = (&held[results.len()..], HashSet::default());
         let distinct = rest.iter().take_while(|held| seen.insert((&held.name, held.id))).count();
         results.extend(renew_distinct(shared, guarantees, &rest[..distinct]).await);
     }

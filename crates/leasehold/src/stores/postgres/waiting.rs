@@ -3,7 +3,6 @@
 //! Nothing is ever released on a caller's behalf. An abandoned claim just gets no more heartbeats, so the
 //! server skips it, and a grant that it already has expires.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::rows::{HandOff, Reply, attempt};
+use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, shielded};
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, refresh_interval};

@@ -3,9 +3,10 @@
 //! A release returns once a majority has confirmed it, so the next claim can reach a slow node first. If one
 //! more node then fails, that claim lacks a majority. It must not report the released lock as the holder.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
+use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::types::{Claim, ClaimId, Name};
 

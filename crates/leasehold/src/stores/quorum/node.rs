@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use crate::clock::host::{self, Branch};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::Store;
@@ -273,6 +274,7 @@ impl Node {
 
     /// Retries a failed release in the background until `until`.
     pub(super) fn defer_release(self: &Arc<Self>, held: Held, until: Instant) {
+        host::reached(Branch::DeferredRelease);
         {
             let mut state = self.state();
             if state.backlog.len() < MAX_BACKLOG {

@@ -1,6 +1,5 @@
 //! Derives a server's guarantees from its `INFO` and configuration.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use super::connection::connector::Connector;
 use super::error::Rejection;
 use super::limits::{MAX_TTL, MIN_TTL};
 use super::reply;
+use crate::clock::collections::HashMap;
 use crate::types::{Fencing, Guarantees, Persistence, Result};
 
 /// The settings that affect durability.

@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod property_tests;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use redis::{Cmd, RedisWrite, Value};
@@ -13,6 +13,7 @@ use super::keys::{Keys, batches_by_slot};
 use super::script::{self, ScriptRef};
 use super::store::RedisStore;
 use super::{error, reply};
+use crate::clock::collections::HashMap;
 use crate::types::{
     ClaimId, Escaped, FencingToken, Holder, LockView, NOTE_PREFIX, Name, Page, Query, Result, Ticket, Waiter,
 };
@@ -46,7 +47,7 @@ impl WaiterFilter {
     }
 
     pub(super) fn first() -> Self {
-        Self { first: MAX_WAITERS, claims: HashMap::new() }
+        Self { first: MAX_WAITERS, claims: HashMap::default() }
     }
 }
 

@@ -1,9 +1,10 @@
 //! Remembers recently released claims, so that they can be released again after a failover.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use crate::clock::collections::{HashMap, HashSet};
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Held, Name};

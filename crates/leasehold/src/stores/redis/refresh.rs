@@ -16,6 +16,7 @@ use super::waiting::queue::LockState;
 use super::waiting::schedule::{DueRefresh, Work};
 use super::waiting::{Attempt, HANDED_OFF, WaiterTable};
 use super::{error, reply, script};
+use crate::clock::host::{self, Branch};
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant, Now};
 use crate::types::{Claim, ClaimId, Error, ErrorKind, Grant, Held, Holder, Name, Result};
@@ -81,6 +82,7 @@ async fn refresh_lock(store: Arc<RedisStore>, due: DueRefresh) {
 
 /// Releases a lock that was handed to an abandoned claim.
 async fn release_orphan(store: Arc<RedisStore>, name: Name, id: ClaimId) {
+    host::reached(Branch::Orphan);
     let held = Held::queued(&Claim::new(name, id, MIN_TTL), 0);
     let mut may_arrive_late = false;
     for _ in 0..3 {

@@ -1,9 +1,10 @@
 //! Reads generic Redis replies.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use redis::Value;
+
+use crate::clock::collections::HashMap;
 
 /// The `PTTL` of a key without an expiry.
 pub(super) const NO_EXPIRY: i64 = -1;
@@ -32,7 +33,7 @@ pub(super) fn fields(reply: &Value) -> HashMap<String, String> {
     match reply {
         Value::Array(parts) => parts.chunks_exact(2).filter_map(|parts| pair(&parts[0], &parts[1])).collect(),
         Value::Map(pairs) => pairs.iter().filter_map(|(key, value)| pair(key, value)).collect(),
-        _ => HashMap::new(),
+        _ => HashMap::default(),
     }
 }
 

@@ -4,13 +4,13 @@
 //! but in a group every new member does, so a ballot must anticipate them. It must not overshoot either, or
 //! tokens would run away from the clocks. Only progress depends on this file, not safety.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::join;
 
+use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::{HAND_OFF_TTL, Store};

@@ -1,7 +1,6 @@
 //! Merges the guarantees, listings and views of several nodes.
 
-use std::collections::HashMap;
-
+use crate::clock::collections::HashMap;
 use crate::types::{Guarantees, Holder, LockView, Page};
 
 /// The guarantees that hold on every node. `nodes` must not be empty.
@@ -58,7 +57,7 @@ pub(super) fn add(view: &mut LockView, mut other: LockView) {
 
 /// Each holder of either node once, except claims that hold one node and are in the queue of `view`.
 fn members(view: &LockView, other: &LockView) -> Vec<Holder> {
-    let mut by_id = HashMap::new();
+    let mut by_id = HashMap::default();
     for holder in view.holders().chain(other.holders()) {
         by_id.entry(holder.id).and_modify(|ours| combine(ours, holder)).or_insert_with(|| holder.clone());
     }

@@ -1,6 +1,5 @@
 //! The open database. Requests of one turn at the gate share a transaction; each is atomic.
 
-use std::collections::HashSet;
 use std::error::Error as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,6 +17,7 @@ use super::schedule::Schedule;
 use super::transaction::{HandOff, Transaction};
 use super::waiting::Waiters;
 use crate::clock;
+use crate::clock::collections::HashSet;
 use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 
 /// How long a free lock's last token is kept. By then the wall clock has overtaken it.
@@ -85,7 +85,7 @@ impl Database {
             requests: 0,
             cleaned_to: Vec::new(),
             dead: Vec::new(),
-            bound: HashSet::new(),
+            bound: HashSet::default(),
             hand_offs: Vec::new(),
             dequeued: Vec::new(),
             waiters: Arc::default(),

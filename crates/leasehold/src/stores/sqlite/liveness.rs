@@ -4,7 +4,6 @@
 //! exits. Process ids would not work: containers share directories but not pids.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -13,6 +12,7 @@ use std::sync::Arc;
 
 use super::files;
 use crate::clock;
+use crate::clock::collections::HashMap;
 use crate::types::{Error, ErrorKind, Result};
 
 /// Keeps each cleanup pass short.

@@ -4,7 +4,6 @@
 //! It runs on the worker thread, and only while there are waiters. Together they cost one write every three
 //! seconds, and ten checks per second of a few liveness files.
 
-use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +16,7 @@ use super::schedule::Event;
 use super::transaction::HandOff;
 use super::waiting::{LocalWaiter, LockWaiters};
 use super::wake_pipe::{self, WakePipe};
+use crate::clock::collections::{HashMap, HashSet};
 use crate::clock::task::catch_panic;
 use crate::clock::{self, Instant, Now};
 use crate::store::{HAND_OFF_TTL, refresh_interval};
@@ -258,7 +258,7 @@ impl Database {
 
     /// Checks whether the processes ahead of us are alive, without reading the database.
     fn watch(&mut self, now: Instant) {
-        let mut seen: HashMap<LivenessId, bool> = HashMap::new();
+        let mut seen: HashMap<LivenessId, bool> = HashMap::default();
         let mut watched = false;
         for group in self.waiters.by_lock().values_mut() {
             for id in &group.watched {
@@ -309,7 +309,7 @@ impl Database {
         let queue: Vec<_> = rows.into_iter().flatten().collect();
         let positions: HashMap<ClaimId, usize> =
             queue.iter().enumerate().map(|(position, (claim, _))| (*claim, position)).collect();
-        let (mut granted, mut is_watcher) = (HashMap::new(), false);
+        let (mut granted, mut is_watcher) = (HashMap::default(), false);
         for claim in self.waiters.waiting_for(name).iter().map(|waiting| waiting.claim.id) {
             match positions.get(&claim) {
                 Some(position) => is_watcher |= *position < WATCHERS,

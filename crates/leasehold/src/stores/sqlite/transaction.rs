@@ -1,6 +1,5 @@
 //! Runs the engine within a transaction: loads a lock, and writes the changes that the engine returns.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use rusqlite::{Connection, Params};
@@ -12,6 +11,7 @@ use super::liveness::{LivenessCache, LivenessId, Processes};
 use super::rows::{BY_WALL_CLOCK, HoldRow, LockRow, QueueRow, query_one, write};
 use super::waiting::Waiters;
 use crate::clock;
+use crate::clock::collections::HashSet;
 use crate::stores::engine::{Change, Hold, Outcome, Position, Queue, State, TOMBSTONE_TTL, Waiter};
 use crate::types::{
     Acquired, Binding, Claim, ClaimId, FencingToken, Held, Name, Released, Renewal, Result, Revoked,

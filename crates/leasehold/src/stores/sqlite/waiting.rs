@@ -1,12 +1,12 @@
 //! This store's queued claims, shared between the monitor and the tasks that wait.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use super::liveness::LivenessId;
+use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, alive_for};
@@ -69,7 +69,7 @@ impl Waiters {
     pub(super) fn register(&self, claim: &Claim, ticket: &Ticket, sent: Now, poll_at: Instant) {
         let mut by_lock = self.by_lock();
         let group = by_lock.entry(claim.name.clone()).or_insert_with(|| LockWaiters {
-            waiting: HashMap::new(),
+            waiting: HashMap::default(),
             poll_at,
             watched: Vec::new(),
         });

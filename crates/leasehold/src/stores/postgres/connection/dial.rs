@@ -5,11 +5,12 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio_postgres::error::SqlState;
 
 use super::session::Session;
 use super::stream::Stream;
+use crate::clock::net::TcpStream;
 use crate::clock::{self, Instant};
 use crate::store::tls;
 use crate::stores::postgres::config::{Encryption, Host, PostgresConfig};
@@ -120,9 +121,7 @@ fn is_not_admitted(error: &Error) -> bool {
 
 async fn tcp(host: &Host) -> Result<TcpStream> {
     let name = host.address.map_or_else(|| host.name.clone(), |address| address.to_string());
-    let stream = TcpStream::connect((name, host.port)).await.map_err(error::unreachable)?;
-    stream.set_nodelay(true).map_err(error::unreachable)?;
-    Ok(stream)
+    TcpStream::connect_to_any(&name, host.port).await.map_err(error::unreachable)
 }
 
 /// Reads exactly one byte, so that no unencrypted data can pass as part of the TLS session.

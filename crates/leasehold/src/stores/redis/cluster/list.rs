@@ -1,10 +1,11 @@
 //! Lists and inspects locks across the nodes of a cluster.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::map::{Redirect, not_routed};
 use super::{ClusterStore, MAX_HOPS};
+use crate::clock::collections::HashMap;
 use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::keys;
 use crate::stores::redis::list::{MAX_PAGE, WaiterFilter, paginate, waits_for};
@@ -69,7 +70,7 @@ impl ClusterStore {
 
     /// Inspects locks with one round trip per node. The result is sorted by name.
     async fn views(&self, names: &[Name], filter: &WaiterFilter) -> Result<Vec<LockView>> {
-        let mut by_node: HashMap<Endpoint, Vec<Name>> = HashMap::new();
+        let mut by_node: HashMap<Endpoint, Vec<Name>> = HashMap::default();
         for name in names {
             let slot = self.slot(name)?;
             by_node.entry(self.nodes.owner(slot)?.endpoint).or_default().push(name.clone());

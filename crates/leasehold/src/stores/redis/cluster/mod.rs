@@ -10,7 +10,6 @@ mod map;
 mod nodes;
 mod renew;
 
-use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -21,6 +20,7 @@ use super::acquire::Routing;
 use super::guarantees;
 use super::keys::{self, Keyspace};
 use super::store::RedisStore;
+use crate::clock::collections::HashSet;
 use crate::clock::task::{self, locked};
 use crate::clock::{self, Instant};
 use crate::store::{Store, Woken};

@@ -1,6 +1,5 @@
 //! The nodes of a cluster, connected on first use, and the task that keeps the slot map current.
 
-use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use tokio::runtime::Handle;
 use super::config::ClusterConfig;
 use super::map::SlotMap;
 use crate::clock;
+use crate::clock::collections::{HashMap, HashSet};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::keys::SLOTS;
@@ -168,7 +168,7 @@ impl Nodes {
             .chain(state.map.replicas())
             .chain(&self.config.seeds)
             .collect();
-        let mut seen = HashSet::new();
+        let mut seen = HashSet::default();
         let up = known.iter().copied().filter(is_up);
         up.chain(known.iter().copied()).filter(|endpoint| seen.insert(*endpoint)).cloned().collect()
     }

@@ -22,6 +22,7 @@ use super::batch::{CommandBatcher, Job, NoReply, SendOptions, command, single_re
 use super::error::{self, Rejection};
 use super::script::ScriptRef;
 use super::sentinel::tracker::Master;
+use crate::clock::host::{self, Branch};
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Result};
@@ -217,6 +218,7 @@ impl Connection {
             // If replies arrive before the first read, the task might otherwise never yield. A nested executor
             // cannot yield, hence the timeout.
             clock::timeout_at(clock::now().plus(MAX_YIELD), tokio::task::coop::consume_budget()).await;
+            host::reached(Branch::DirectSocket);
             let command = call(ScriptRef::Digest);
             let reply = pin!(socket.call(&command, options.deadline));
             match self.unless_abandoned(reply).await.ok_or_else(|| self.abandoned_error())? {

@@ -2,7 +2,6 @@
 
 use std::future::poll_fn;
 use std::io::{self, BufRead as _, BufReader, Read, Write};
-use std::os::fd::OwnedFd;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -32,11 +31,11 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    /// `stream` must be non-blocking, and `descriptor` must refer to its socket.
-    pub(super) fn new(stream: impl Read + Write + Send + 'static, descriptor: OwnedFd) -> Self {
+    /// `stream` must be non-blocking, and `readiness` must refer to its socket.
+    pub(super) fn new(stream: impl Read + Write + Send + 'static, readiness: Readiness) -> Self {
         Self {
             reader: Reader { stream: BufReader::new(Box::new(stream)), parser: Parser::new() },
-            readiness: Readiness::new(descriptor),
+            readiness,
             runtime: Handle::current(),
             missed_events: 0,
         }
@@ -121,7 +120,7 @@ mod tests {
     async fn reply_is_read_wherever_it_is_split() {
         let (client, mut server) = UnixStream::pair().unwrap();
         client.set_nonblocking(true).unwrap();
-        let mut socket = Socket::new(client.try_clone().unwrap(), client.into());
+        let mut socket = Socket::new(client.try_clone().unwrap(), Readiness::new(client.into()));
         for reply in [&b"*3\r\n$7\r\nlh1\r\n:a\r\n:-2\r\n$-1\r\n"[..], b"-MOVED 1 a:1\r\n", b":17\r\n"] {
             for (start, rest) in (0..reply.len()).map(|at| reply.split_at(at)) {
                 server.write_all(start).unwrap();

@@ -1,6 +1,5 @@
 //! The checks of `leasehold doctor` for sentinels and replicas.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use redis::{ProtocolVersion, Value};
 
 use super::client::{connect_error, open, query, timed_out};
 use crate::clock;
+use crate::clock::collections::HashMap;
 use crate::clock::task::{join_all, spawn_on};
 use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::connection::Connection;

@@ -1,6 +1,5 @@
 //! Finds the master and connects to it.
 
-use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,6 +12,7 @@ use redis::{ProtocolVersion, Value};
 
 use super::client::{connect_error, open, query_master, timed_out};
 use super::tracker::Master;
+use crate::clock::collections::{HashMap, HashSet};
 use crate::clock::{self, Instant};
 use crate::stores::redis::address::{Address, Endpoint, Sentinels};
 use crate::stores::redis::connection::Connection;
@@ -53,10 +53,10 @@ pub(crate) async fn discover(context: &Arc<ServerContext>, sentinels: &Sentinels
         context,
         sentinels,
         steps: FuturesUnordered::new(),
-        pending: HashSet::new(),
-        reports: HashMap::new(),
+        pending: HashSet::default(),
+        reports: HashMap::default(),
         epoch: 0,
-        servers: HashMap::new(),
+        servers: HashMap::default(),
         // Finish before the caller's timeout, to return a detailed error.
         deadline: clock::now().plus(context.timeout() * 7 / 8),
     };

@@ -1,0 +1,32 @@
+//! Hash maps whose order of iteration follows the seed of a simulation. Otherwise they are the standard ones.
+#![expect(clippy::disallowed_types, reason = "the one permitted use")]
+
+#[cfg(not(feature = "__simulation"))]
+use std::hash::RandomState as HashKeys;
+
+pub(crate) type HashMap<K, V> = std::collections::HashMap<K, V, HashKeys>;
+pub(crate) type HashSet<T> = std::collections::HashSet<T, HashKeys>;
+
+#[cfg(feature = "__simulation")]
+#[derive(Clone, Debug)]
+pub(crate) struct HashKeys(std::hash::DefaultHasher);
+
+#[cfg(feature = "__simulation")]
+impl Default for HashKeys {
+    fn default() -> Self {
+        use std::hash::{BuildHasher as _, DefaultHasher, Hash as _, RandomState};
+        let Some(host) = super::host::current() else { return Self(RandomState::new().build_hasher()) };
+        let mut hasher = DefaultHasher::new();
+        host.claim_id().hash(&mut hasher);
+        Self(hasher)
+    }
+}
+
+#[cfg(feature = "__simulation")]
+impl std::hash::BuildHasher for HashKeys {
+    type Hasher = std::hash::DefaultHasher;
+
+    fn build_hasher(&self) -> Self::Hasher {
+        self.0.clone()
+    }
+}

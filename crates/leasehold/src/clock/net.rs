@@ -1,0 +1,148 @@
+//! TCP connections: the system's, or simulated ones.
+#![expect(clippy::disallowed_types, reason = "the one permitted use")]
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::host::{self, Socket};
+
+/// The addresses of a host. A simulation has no names.
+pub(crate) async fn resolve(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    if host::current().is_some() {
+        return Ok(vec![SocketAddr::new(name.parse().map_err(io::Error::other)?, port)]);
+    }
+    Ok(tokio::net::lookup_host((name, port)).await?.collect())
+}
+
+#[derive(Debug)]
+pub(crate) enum TcpStream {
+    System(tokio::net::TcpStream),
+    Simulated(Arc<dyn Socket>, SocketAddr),
+}
+
+impl TcpStream {
+    /// Connects without Nagle's algorithm, under which a small request would wait for the previous reply.
+    pub(crate) async fn connect(address: SocketAddr) -> io::Result<Self> {
+        if let Some(dialling) = host::current().map(|host| host.dial(address)) {
+            return Ok(Self::Simulated(dialling.await?, address));
+        }
+        let stream = tokio::net::TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        Ok(Self::System(stream))
+    }
+
+    /// Tries the addresses of a host in turn.
+    pub(crate) async fn connect_to_any(name: &str, port: u16) -> io::Result<Self> {
+        let mut outcome = Err(io::Error::new(io::ErrorKind::NotFound, "the host has no address"));
+        for address in resolve(name, port).await? {
+            outcome = Self::connect(address).await;
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        outcome
+    }
+
+    pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::System(stream) => stream.peer_addr(),
+            Self::Simulated(_, address) => Ok(*address),
+        }
+    }
+
+    /// Takes the stream out of its runtime. It stays non-blocking.
+    pub(crate) fn detach(self) -> io::Result<DetachedStream> {
+        Ok(match self {
+            Self::System(stream) => DetachedStream::System(stream.into_std()?),
+            Self::Simulated(socket, _) => DetachedStream::Simulated(socket),
+        })
+    }
+}
+
+impl AsyncRead for TcpStream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::System(stream) => Pin::new(stream).poll_read(cx, out),
+            Self::Simulated(socket, _) => match socket.read(out.initialize_unfilled()) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    socket.wake_when_readable(cx.waker());
+                    Poll::Pending
+                }
+                read => Poll::Ready(read.map(|len| out.advance(len))),
+            },
+        }
+    }
+}
+
+impl AsyncWrite for TcpStream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::System(stream) => Pin::new(stream).poll_write(cx, bytes),
+            Self::Simulated(socket, _) => Poll::Ready(socket.write(bytes).map(|()| bytes.len())),
+        }
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::System(stream) => Pin::new(stream).poll_write_vectored(cx, parts),
+            simulated @ Self::Simulated(..) => {
+                let bytes: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).collect();
+                Pin::new(simulated).poll_write(cx, &bytes)
+            }
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // Neither kind of stream has a buffer of its own.
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::System(stream) => Pin::new(stream).poll_shutdown(cx),
+            Self::Simulated(..) => Poll::Ready(Ok(())),
+        }
+    }
+}
+
+/// See [`TcpStream::detach`].
+#[derive(Debug)]
+pub(crate) enum DetachedStream {
+    System(std::net::TcpStream),
+    Simulated(Arc<dyn Socket>),
+}
+
+impl io::Read for DetachedStream {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::System(stream) => stream.read(buffer),
+            Self::Simulated(socket) => socket.read(buffer),
+        }
+    }
+}
+
+impl io::Write for DetachedStream {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self {
+            Self::System(stream) => stream.write(bytes),
+            Self::Simulated(socket) => socket.write(bytes).map(|()| bytes.len()),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
