@@ -1,0 +1,128 @@
+//! A caller of the public API, up to the grant.
+
+use std::rc::Rc;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all};
+use leasehold::{ErrorKind, Fairness, Guard, GuardSet, LockOptions, Mode, Mutex, Owner, Result};
+
+use super::crowd::{Crowd, cancellable, check_error, choose_mode, interrupted};
+use super::holder::hold;
+use super::order::Place;
+use crate::backend::Layout;
+use crate::plan::{Feature, Weather, plan};
+use crate::process::Process;
+use crate::random::{chance, ms, pick, secs};
+use crate::report::{Violation, fail};
+use crate::trace;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Style {
+    Try,
+    Limited,
+    Endless,
+    Campaign,
+    Set,
+    Nested,
+    Hung,
+}
+
+fn choose_style() -> Style {
+    let (plan, mut styles) = (plan(), vec![Style::Try, Style::Limited, Style::Endless, Style::Endless]);
+    styles.extend(chance(0.3).then_some(Style::Campaign));
+    styles.extend((plan.has(Feature::Sets) && plan.names.len() > 1).then_some(Style::Set));
+    styles.extend((plan.has(Feature::Owners) && plan.names.len() > 1).then_some(Style::Nested));
+    // A local queue waits for the task whose turn it is.
+    let may_hang = plan.has(Feature::Hangs) && !plan.has(Feature::LocalFirst);
+    styles.extend((may_hang && chance(0.3)).then_some(Style::Hung));
+    pick(&styles)
+}
+
+fn choose_options() -> LockOptions {
+    let plan = plan();
+    let mut options = LockOptions::new().ttl(plan.ttl).renew(!(plan.has(Feature::Unrenewed) && chance(0.5)));
+    if plan.has(Feature::Owners) {
+        options = options.owner(&Owner::new("caller")).deadlock_after(ms(200));
+    }
+    if plan.has(Feature::LocalFirst) {
+        options = options.fairness(Fairness::LocalFirst { max: 3 });
+    }
+    options
+}
+
+/// Makes one call. Returns whether it took a lock and then released it with confirmation.
+pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool) -> bool {
+    let (plan, style, options) = (plan(), choose_style(), choose_options());
+    let (name, mode) = (pick(plan.names), choose_mode(process));
+    let mutex = process.locks.mutex(name).mode(mode).options(options.clone());
+    trace!("locks {name}: {style:?}, {mode:?}");
+    let one = |guard: Option<Guard>| Vec::from_iter(guard);
+    let outcome = match style {
+        Style::Try => cancellable(mutex.try_lock()).await.map(|it| it.map(one)),
+        Style::Limited => cancellable(mutex.lock_for(plan.long_delay())).await.map(|it| it.map(one)),
+        Style::Endless => cancellable(in_order(process, mutex, name, mode)).await.map(|it| Ok(vec![it?])),
+        Style::Campaign => {
+            let election = process.locks.election(name).options(options);
+            cancellable(election.campaign()).await.map(|it| Ok(vec![it?]))
+        }
+        Style::Set => {
+            let set = process.locks.all(plan.names).mode(mode).options(options);
+            cancellable(set.lock()).await.map(|it| it.map(GuardSet::into_guards))
+        }
+        Style::Nested => return nest(crowd, process, &options).await,
+        Style::Hung => {
+            let mut call = async move { drop(mutex.max_hold(plan.ttl).lock().await) }.boxed_local();
+            if interrupted(&mut call).await.is_none() {
+                crowd.hang(call);
+            }
+            return false;
+        }
+    };
+    match outcome {
+        Some(Ok(guards)) if !guards.is_empty() => {
+            return !join_all(guards.into_iter().map(|it| hold(crowd, process, it))).await.contains(&false);
+        }
+        Some(Ok(_)) if is_free && style == Style::Try => {
+            fail(Violation::FalseBusy, format!("{name} is free"))
+        }
+        Some(Ok(_)) => trace!("finds {name} busy"),
+        Some(Err(error)) if error.kind() == ErrorKind::Unknown && style == Style::Limited => {}
+        Some(Err(error)) => check_error(&error),
+        None => {}
+    }
+    false
+}
+
+async fn in_order(process: &Process, mutex: Mutex, name: &'static str, mode: Mode) -> Result<Guard> {
+    let is_fifo = process.store.guarantees().fifo && !plan().has(Feature::LocalFirst);
+    let is_single = process.layout == Layout::Node(0) && crate::backend::backends().len() == 1;
+    if !(is_fifo && is_single && plan().weather == Weather::Calm) {
+        return mutex.lock().await;
+    }
+    let place = Place::new(name, mode);
+    let guard = mutex.on_wait(place.recorder()).lock().await?;
+    place.granted();
+    Ok(guard)
+}
+
+/// Takes both names in a random order, which may close a cycle with another owner.
+async fn nest(crowd: &Rc<Crowd>, process: &Rc<Process>, options: &LockOptions) -> bool {
+    let (names, first) = (plan().names, fastrand::usize(..2));
+    let mutex = |at: usize| process.locks.mutex(names[at]).options(options.clone());
+    let Ok(outer) = mutex(first).lock().await.inspect_err(check_error) else { return false };
+    let (is_waiting, waited) = tokio::sync::oneshot::channel::<()>();
+    let inner = async {
+        // Not every store detects a cycle.
+        let outcome = cancellable(mutex(1 - first).lock_for(secs(2))).await;
+        drop(is_waiting);
+        match outcome {
+            Some(Ok(Some(guard))) => return hold(crowd, process, guard).await,
+            Some(Err(error)) if !matches!(error.kind(), ErrorKind::Deadlock | ErrorKind::Unknown) => {
+                check_error(&error);
+            }
+            other => trace!("gets {:?}", other.map(|it| it.map(|guard| guard.is_some()))),
+        }
+        false
+    };
+    join(super::holder::hold_until(crowd, process, outer, waited.map(drop)), inner).await == (true, true)
+}

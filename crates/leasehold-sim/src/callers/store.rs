@@ -1,0 +1,117 @@
+//! A caller of `Store`, which does everything that the contract allows.
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::join;
+use leasehold::clock::{Instant, claim_id, now, sleep, timeout_at};
+use leasehold::store::{Acquired, Claim, Grant, Held, Name, Renewal, Woken};
+use leasehold::{ErrorKind, Result};
+
+use super::crowd::{cancellable, choose_mode};
+use crate::checks::{Belief, Excuse, is_excused};
+use crate::plan::plan;
+use crate::process::Process;
+use crate::random::{chance, ms, pick, secs, span};
+use crate::report::short;
+use crate::stores::memory::describe;
+use crate::trace;
+
+/// The end of a lease, less the margin that the manual prescribes.
+pub(super) fn trusted_until(sent: Instant, ttl: Duration) -> Instant {
+    sent.plus(ttl.saturating_sub(ttl / 100 + ms(2)))
+}
+
+/// Repeats a release until the store answers. Returns whether it did so at once.
+pub(super) async fn until_answered<T, F: Future<Output = Result<T>>>(release: impl Fn() -> F) -> bool {
+    let mut backoff = ms(20);
+    while release().await.is_err_and(|error| error.is_transient() || is_excused(Excuse::Rejections)) {
+        sleep(backoff).await;
+        backoff = (backoff * 2).min(secs(1));
+    }
+    backoff == ms(20)
+}
+
+/// Submits and releases one claim. After an answered release, sometimes uses it again.
+pub(super) async fn call(process: &Rc<Process>) {
+    let plan = plan();
+    let claim = Claim::new(Name::new(pick(plan.names)).expect("a name"), claim_id(), plan.ttl);
+    let claim = claim.with_mode(choose_mode(process)).with_queue(fastrand::bool());
+    if chance(0.15) {
+        return release_in_flight(process, &claim).await;
+    }
+    loop {
+        let held = acquire_and_hold(process, &claim).await;
+        trace!("releases {}", short(held.id));
+        if !(until_answered(|| process.store.release(&held)).await && !held.suspect && chance(0.15)) {
+            return;
+        }
+    }
+}
+
+/// Resubmits a claim after cancellations and errors. Returns what to release.
+async fn acquire_and_hold(process: &Process, claim: &Claim) -> Held {
+    let (plan, store, mut is_suspect) = (plan(), &process.store, false);
+    for _ in 0..fastrand::u32(1..8) {
+        trace!("submits {} {:?} queue={}", short(claim.id), claim.mode, claim.queue);
+        let sent = now();
+        let reply = cancellable(store.acquire(claim)).await;
+        trace!("gets {:?}", reply.as_ref().map(describe));
+        let (grant, sent) = match reply {
+            Some(Ok(Acquired::Granted(grant))) => (grant, sent),
+            Some(Ok(Acquired::Queued(ticket))) => {
+                is_suspect |= ticket.ahead().is_none();
+                match timeout_at(now().plus(plan.long_delay()), store.wait_for_grant(&ticket)).await {
+                    Some(Woken::Granted { grant, sent }) => (grant, sent.boot),
+                    _ => continue,
+                }
+            }
+            Some(Err(error)) if !error.is_transient() => break,
+            other => {
+                is_suspect |= other.is_none_or(|it| it.is_err_and(|it| it.kind() == ErrorKind::Unknown));
+                continue;
+            }
+        };
+        let mut held = Held::new(claim, &grant);
+        (held.suspect, held.waiting) = (is_suspect, is_suspect && claim.queue);
+        hold(process, &held, &grant, sent).await;
+        return held;
+    }
+    Held::unanswered(claim)
+}
+
+async fn hold(process: &Process, held: &Held, grant: &Grant, sent: Instant) {
+    let (plan, layout, until) = (plan(), process.layout.clone(), trusted_until(sent, grant.ttl));
+    let belief =
+        Belief { layout, name: held.name.clone(), id: held.id, mode: held.mode, token: grant.token, until };
+    let believed = belief.grant();
+    sleep(span(plan.latency / 10, plan.storm / 15)).await;
+    let sent = now();
+    if chance(0.3) && sent < until {
+        match cancellable(process.store.renew(std::slice::from_ref(held))).await.as_deref() {
+            Some([Ok(Renewal::Renewed(left))]) => believed.until(trusted_until(sent, *left)),
+            Some([Ok(Renewal::Lost)]) => return,
+            _ => {}
+        }
+        sleep(span(plan.latency / 10, plan.storm / 15)).await;
+    }
+}
+
+/// Releases a claim from another thread while it is being acquired, and never again.
+async fn release_in_flight(process: &Rc<Process>, claim: &Claim) {
+    trace!("submits {} queue={}, and releases it meanwhile", short(claim.id), claim.queue);
+    let (held, latency) = (Held::unanswered(claim), plan().latency);
+    let mut acquire = pin!(process.store.acquire(claim).fuse());
+    // The acquire begins first.
+    let early = timeout_at(now(), &mut acquire).await;
+    let release = process.run(async move |process| {
+        sleep(span(latency / 10, latency * 10)).await;
+        trace!("releases {}", short(held.id));
+        until_answered(|| process.store.release(&held)).await;
+    });
+    let acquire = async { if let Some(reply) = early { reply } else { acquire.await } };
+    let (reply, ()) = join(acquire, release).await;
+    trace!("gets {}", describe(&reply));
+}

@@ -1,0 +1,71 @@
+//! Connects the library's seam to the simulator.
+
+use std::io;
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::task::Waker;
+
+use futures_util::future::BoxFuture;
+use leasehold::clock::host::{Branch, Host, Socket};
+use leasehold::clock::{Instant, Now};
+use leasehold::store::ClaimId;
+use tokio::runtime::Handle;
+
+use crate::machine::Machine;
+use crate::scheduler::{self, Executor};
+use crate::{network, report, trace};
+
+/// The byte of a claim id that names the machine that generated it.
+const ORIGIN: usize = 1;
+
+pub(crate) fn origin(id: ClaimId) -> Machine {
+    Machine(id.as_bytes()[ORIGIN])
+}
+
+pub(crate) struct Simulator;
+
+impl Host for Simulator {
+    fn read(&self) -> Now {
+        Machine::current().now()
+    }
+
+    fn claim_id(&self) -> ClaimId {
+        let mut bytes = fastrand::u128(..).to_be_bytes();
+        bytes[ORIGIN] = Machine::current().0;
+        ClaimId::from_bytes(bytes)
+    }
+
+    fn set_timer(&self, deadline: Instant, key: Option<NonZeroU64>, waker: &Waker) -> NonZeroU64 {
+        scheduler::wake_at(Machine::current().true_time(deadline), key, waker)
+    }
+
+    fn cancel_timer(&self, key: NonZeroU64) {
+        scheduler::cancel_timer(key);
+    }
+
+    fn keeper_runtime(&self) -> Handle {
+        Executor::Keeper.runtime()
+    }
+
+    fn spawn(&self, runtime: &Handle, work: BoxFuture<'static, ()>) {
+        scheduler::add(Machine::current(), Executor::of(runtime), work);
+    }
+
+    fn preempt(&self) {
+        scheduler::preempt();
+    }
+
+    fn block(&self) {
+        scheduler::block();
+    }
+
+    fn dial(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Arc<dyn Socket>>> {
+        Box::pin(async move { Ok(Arc::new(network::dial(address).await?) as Arc<dyn Socket>) })
+    }
+
+    fn reached(&self, branch: Branch) {
+        trace!("reaches {branch:?}");
+        report::update(|report| *report.branches.entry(branch).or_default() += 1);
+    }
+}

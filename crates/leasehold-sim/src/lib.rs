@@ -1,0 +1,19 @@
+//! Runs Leasehold's client code under a seeded scheduler, with virtual time and a simulated network.
+//!
+//! A simulation lives on one thread and opens no socket. `README.md` explains how to use and extend it.
+
+pub mod backend;
+mod callers;
+pub mod checks;
+mod host;
+pub mod machine;
+pub mod network;
+pub mod plan;
+pub mod process;
+pub mod random;
+pub mod report;
+mod run;
+pub mod scheduler;
+pub mod stores;
+
+pub use run::{scripted, simulate};

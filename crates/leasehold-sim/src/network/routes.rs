@@ -1,0 +1,72 @@
+//! Which machines can reach each other, and what becomes of a request.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::machine::{Machine, elapsed};
+use crate::plan::plan;
+use crate::trace;
+
+/// What becomes of one request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    /// It arrives and is answered.
+    Delivered,
+    /// The same, but it takes this long to arrive.
+    Slow(Duration),
+    /// The same, but its reply takes this long.
+    SlowReply(Duration),
+    /// It is certainly not sent.
+    Refused,
+    /// It never arrives.
+    Lost,
+    /// It takes effect, but no reply comes.
+    ReplyLost,
+    /// It takes effect after this long, when the sender has given up.
+    Late(Duration),
+}
+
+impl Fate {
+    pub(super) fn draw() -> Self {
+        let plan = plan();
+        match plan.is_faulty().then(|| fastrand::u8(..4)) {
+            None => Self::Delivered,
+            Some(0) => Self::Refused,
+            Some(1) => Self::Lost,
+            Some(2) => Self::ReplyLost,
+            Some(_) => Self::Late(plan.long_delay()),
+        }
+    }
+}
+
+thread_local! {
+    static CUT_UNTIL: RefCell<BTreeMap<(Machine, Machine), Duration>> = RefCell::default();
+    static DOWN_UNTIL: RefCell<BTreeMap<Machine, Duration>> = RefCell::default();
+}
+
+pub(super) fn reset() {
+    drop((CUT_UNTIL.take(), DOWN_UNTIL.take()));
+}
+
+/// Keeps two machines from reaching each other for `span`, which replaces an earlier partition.
+pub fn cut(one: Machine, other: Machine, span: Duration) {
+    trace!("{one:?} is cut off from {other:?} for {span:?}");
+    CUT_UNTIL.with_borrow_mut(|until| until.insert((one.min(other), one.max(other)), elapsed() + span));
+}
+
+/// How much longer two machines cannot reach each other.
+pub fn cut_for(one: Machine, other: Machine) -> Duration {
+    let until = CUT_UNTIL.with_borrow(|until| until.get(&(one.min(other), one.max(other))).copied());
+    until.unwrap_or_default().saturating_sub(elapsed())
+}
+
+pub(super) fn mark_down(server: Machine, span: Duration) {
+    trace!("{server:?} is down for {span:?}");
+    DOWN_UNTIL.with_borrow_mut(|until| until.insert(server, elapsed() + span));
+}
+
+/// Whether a server refuses requests.
+pub fn is_down(server: Machine) -> bool {
+    DOWN_UNTIL.with_borrow(|until| until.get(&server).is_some_and(|until| *until > elapsed()))
+}

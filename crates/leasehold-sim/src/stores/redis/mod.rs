@@ -1,0 +1,77 @@
+//! A stand-in for Redis that runs the library's real Lua scripts, behind simulated TCP.
+
+mod keyspace;
+mod locks;
+mod reply;
+mod scripts;
+mod server;
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+use leasehold::Result;
+use leasehold::clock::sleep;
+use leasehold::store::{ClaimId, Name, Store};
+use leasehold::stores::redis::{RedisConfig, RedisStore};
+use tokio::runtime::Handle;
+
+use crate::backend::{Backend, Hold};
+use crate::checks::{self, Excuse};
+use crate::machine::Machine;
+use crate::plan::{Weather, plan};
+use crate::random::chance;
+use crate::{network, trace};
+pub use server::Server;
+
+/// A single server.
+#[derive(Debug)]
+pub struct Redis(pub Rc<Server>);
+
+impl Redis {
+    /// Starts it.
+    pub fn start() -> Rc<Self> {
+        Rc::new(Self(Server::start()))
+    }
+}
+
+impl Backend for Redis {
+    fn servers(&self) -> Vec<Machine> {
+        vec![self.0.machine]
+    }
+
+    fn open(&self, runtime: Handle) -> LocalBoxFuture<'_, Result<Arc<dyn Store>>> {
+        // Some processes poll, and so never queue.
+        let line = if plan().weather != Weather::Calm && chance(0.08) { "no" } else { "yes" };
+        let url = format!("redis://{}?direct=yes&line={line}", self.0.address);
+        Box::pin(async move { Ok(RedisStore::connect(RedisConfig::from_url(&url)?, runtime).await? as _) })
+    }
+
+    fn holds(&self, name: &Name) -> Vec<Hold> {
+        locks::holds(&self.0, name)
+    }
+
+    fn waiters(&self, name: &Name) -> Vec<ClaimId> {
+        locks::waiters(&self.0, name)
+    }
+
+    fn disturb(&self) -> LocalBoxFuture<'_, ()> {
+        let (server, outage) = (&self.0, plan().long_delay());
+        if chance(0.3) {
+            trace!("{:?} is full for {outage:?}", server.machine);
+            checks::excuse(Excuse::Rejections);
+            server.is_full.set(true);
+        } else {
+            network::take_down(server.machine, outage);
+            server.restart();
+            if chance(0.5) {
+                trace!("{:?} loses its data", server.machine);
+                checks::losing_data(|| drop(server.keyspace.take()));
+            }
+        }
+        Box::pin(async move {
+            sleep(outage).await;
+            server.is_full.set(false);
+        })
+    }
+}
