@@ -226,6 +226,9 @@ mod tests {
                 "sentinel_password_file",
             ),
             ("redis+sentinel://h/m?sentinel_password=hunter2&sentinel_password=hunter2", "twice"),
+            ("redis+sentinel://h/m?sentinel_password=a&hunter2", "%26"),
+            ("redis+sentinel://h/m?sentinel_password=&hunter2=a", "%26"),
+            ("redis+sentinel://h/m?prefx=a&sentinel_password=hunter2", "prefx"),
             ("redis://h?sentinel_password=hunter2", "sentinel_password"),
             ("http+sentinel://h/m", "scheme"),
         ] {

@@ -11,7 +11,7 @@ use super::address::{
 };
 use crate::store::address::{Secret, login_variable, non_empty, percent_decoded, read_password};
 use crate::store::tls;
-use crate::types::{Escaped, RESERVED_PREFIX, Result};
+use crate::types::{Error, Escaped, RESERVED_PREFIX, Result};
 
 /// The default command timeout.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -102,18 +102,26 @@ impl RedisConfig {
         if !matches!(config.address, Address::Unix(_)) {
             config.database = database(url.path().trim_start_matches('/'))?;
         }
-        FORM.parameters(url.query().unwrap_or_default(), |key, value| config.take_parameter(key, value))?;
+        let mut follows_password = false;
+        FORM.parameters(url.query().unwrap_or_default(), |key, value| {
+            if !config.take_parameter(key, value)? {
+                return Err(unknown_parameter(key, follows_password));
+            }
+            follows_password |= key == "sentinel_password";
+            Ok(())
+        })?;
         if url.fragment().is_some() {
             return Err(FORM.bad("a # ends the URL: write it as %23"));
         }
         config.check()
     }
 
-    fn take_parameter(&mut self, key: &str, value: &str) -> Result<()> {
+    /// Returns false for an unknown parameter.
+    fn take_parameter(&mut self, key: &str, value: &str) -> Result<bool> {
         if let Address::Sentinel(sentinels) = &mut self.address
             && sentinels.take_parameter(key, value)?
         {
-            return Ok(());
+            return Ok(true);
         }
         let is_socket = matches!(self.address, Address::Unix(_));
         match key {
@@ -124,16 +132,9 @@ impl RedisConfig {
             "password_file" => self.password_file = Some(FORM.file(value, "password_file")?),
             "db" if is_socket => self.database = database(value)?,
             "user" if is_socket => self.username = non_empty(FORM.decoded(value, "user")?),
-            _ if self.tls.take_parameter(FORM, key, value)? => {}
-            _ => {
-                return Err(FORM.bad(format!(
-                    "unknown parameter {} (known: prefix, timeout, password_file, line, direct; for TLS ca, fingerprint, cert, key; \
-                     for a socket db and user)",
-                    FORM.shown(key)
-                )));
-            }
+            _ => return self.tls.take_parameter(FORM, key, value),
         }
-        Ok(())
+        Ok(true)
     }
 
     fn check(self) -> Result<Self> {
@@ -287,6 +288,20 @@ fn address(url: &Url) -> Result<Address> {
     };
     let (host, port) = FORM.host_of(url, 6379)?;
     Ok(Address::Tcp { host, port, tls })
+}
+
+fn unknown_parameter(key: &str, follows_password: bool) -> Error {
+    if follows_password {
+        return FORM.bad(
+            "unknown parameter (not shown, as it may be part of the sentinel_password): put the password last, \
+             and write an & in it as %26",
+        );
+    }
+    FORM.bad(format!(
+        "unknown parameter {} (known: prefix, timeout, password_file, line, direct; for TLS ca, fingerprint, cert, key; \
+         for a socket db and user)",
+        FORM.shown(key)
+    ))
 }
 
 fn database(text: &str) -> Result<u32> {
