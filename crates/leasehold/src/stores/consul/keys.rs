@@ -295,7 +295,7 @@ fn foreign(entry: &Entry, session: Option<&str>) -> String {
         _ => "a key that is no lock's",
     };
     let session = session.map_or(String::new(), |session| {
-        format!(", session {}", session.chars().take(8).collect::<String>())
+        format!(", session {}", Escaped(format!("{session:.8}").as_bytes()))
     });
     let value = &entry.value[..entry.value.len().min(60)];
     let value = if value.is_empty() { String::new() } else { format!(": {}", Escaped(value)) };
@@ -415,6 +415,13 @@ mod tests {
             text.truncate(random.usize(at..=text.len()));
             let _ = Value::read(&text);
         }
+    }
+
+    #[test]
+    fn foreign_session_is_safe_to_print() {
+        let entry = serde_json::json!({"Key": "k", "Flags": LOCK_FLAGS, "ModifyIndex": 1, "Session": "\x1b[2J456789"});
+        let holder = Occupant::of(Some(&serde_json::from_value(entry).unwrap())).into_holder(None).unwrap();
+        assert_eq!(holder.foreign.unwrap(), "consul lock, session \\u{1b}[2J4567");
     }
 
     #[test]
