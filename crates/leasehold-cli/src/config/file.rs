@@ -31,7 +31,7 @@ pub(super) fn read(path: &Path, is_named: bool) -> Result<Vec<Configured>, Strin
     parse(path, &text)
 }
 
-fn parse(path: &Path, text: &str) -> Result<Vec<Configured>, String> {
+pub(crate) fn parse(path: &Path, text: &str) -> Result<Vec<Configured>, String> {
     let file = File { path, text };
     // Never quote the line, which may contain a password.
     let table = DeTable::parse(text)

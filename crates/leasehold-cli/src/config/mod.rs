@@ -1,7 +1,7 @@
 //! Settings from configuration files and the environment. They become the defaults of the command-line
 //! parser, so one parser validates all values.
 
-mod file;
+pub(crate) mod file;
 pub(crate) mod password;
 pub(crate) mod settings;
 pub(crate) mod sources;

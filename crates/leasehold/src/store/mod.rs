@@ -12,6 +12,8 @@ pub(crate) mod breaking;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 pub mod fence;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 pub(crate) mod lease;
 pub(crate) mod note;
 #[cfg(any(feature = "consul", feature = "etcd-plain", feature = "postgres-plain", feature = "redis-plain"))]

@@ -98,12 +98,12 @@ fn system_clock_uses(file: &str, text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Lines with a condition on features or platforms, except for tests.
+/// Lines with a condition on features or platforms, except for tests and fuzzing.
 fn stray_cfgs(file: &str, text: &str) -> Vec<String> {
     if CFG_HOMES.iter().any(|home| file == *home || home.ends_with('/') && file.starts_with(home)) {
         return Vec::new();
     }
-    let code = production(text).replace("cfg(test)", "");
+    let code = production(text).replace("cfg(test)", "").replace("cfg(any(test, fuzzing))", "");
     let lines =
         code.lines().filter(|line| ["cfg(", "cfg!(", "cfg_attr("].iter().any(|cfg| line.contains(cfg)));
     lines.map(|line| format!("{file}: {} belongs in one of {CFG_HOMES:?}", line.trim())).collect()

@@ -68,7 +68,7 @@ pub(super) async fn guarantees(client: &Client, lock_delay: LockDelay) -> Result
 }
 
 /// Parses a duration in Go's format: `1m30s`, `1.5s`, `250ms`.
-fn parse_duration(text: &str) -> Option<Duration> {
+pub(super) fn parse_duration(text: &str) -> Option<Duration> {
     let (mut total, mut rest) = (Duration::ZERO, text);
     while !rest.is_empty() {
         let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;

@@ -15,6 +15,8 @@ mod diagnose;
 mod editor;
 mod error;
 mod extra_sessions;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 mod groups;
 mod join;
 mod keys;

@@ -10,6 +10,8 @@ mod config;
 mod connection;
 mod diagnose;
 mod error;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 mod holders;
 mod join;
 mod keys;

@@ -9,6 +9,8 @@ mod connection;
 mod diagnose;
 mod error;
 pub mod fence;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 mod guarantees;
 mod heartbeat;
 mod list;

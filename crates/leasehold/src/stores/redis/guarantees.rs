@@ -42,22 +42,26 @@ impl ServerInfo {
             commands.cmd("PUBLISH").arg("leasehold:push:probe").arg("");
         }
         let mut replies = connection.send_all(&commands, deadline).await?;
-        let mut info = Self::default();
-        if tries_publish && let Some(Value::ServerError(error)) = replies.pop() {
-            info.lacks_publish = Rejection::of(&error).is_missing_permission();
-        }
-        let mut replies = replies.into_iter();
-        if let Some(text) = replies.next().as_ref().and_then(reply::text) {
+        let published = if tries_publish { replies.pop() } else { None };
+        let lacks_publish =
+            published.is_some_and(|reply| Rejection::matches(&reply, Rejection::is_missing_permission));
+        Ok(Self { lacks_publish, ..Self::parse(&replies) })
+    }
+
+    /// Parses the reply to `INFO`, followed by those to `CONFIG GET`.
+    pub(super) fn parse(replies: &[Value]) -> Self {
+        let (mut info, mut replies) = (Self::default(), replies.iter());
+        if let Some(text) = replies.next().and_then(reply::text) {
             let lines = text.lines().filter_map(|line| line.split_once(':'));
             info.fields = lines.map(|(key, value)| (key.to_owned(), value.trim().to_owned())).collect();
         }
         for reply in replies {
-            if let Value::ServerError(error) = &reply {
+            if let Value::ServerError(error) = reply {
                 info.config_error = Some(error.to_string());
             }
-            info.settings.extend(reply::fields(&reply));
+            info.settings.extend(reply::fields(reply));
         }
-        Ok(info)
+        info
     }
 
     pub(super) fn field(&self, key: &str) -> Option<&str> {

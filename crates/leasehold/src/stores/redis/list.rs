@@ -264,7 +264,7 @@ fn parse_views(batch: &[Inspected<'_>], reply: &Value) -> Option<Vec<ParsedView>
     batch.iter().zip(rest.chunks_exact(5)).map(|(lock, parts)| parse_view(lock.name, parts, *now)).collect()
 }
 
-fn parse_view(name: &Name, parts: &[Value], now: i64) -> Option<ParsedView> {
+pub(super) fn parse_view(name: &Name, parts: &[Value], now: i64) -> Option<ParsedView> {
     let [value, Value::Int(left), fence, Value::Int(waiters), Value::Array(queue)] = parts else {
         return None;
     };

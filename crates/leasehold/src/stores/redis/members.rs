@@ -42,7 +42,7 @@ impl RedisStore {
 }
 
 /// The claim and remaining milliseconds of each unexpired member.
-fn parse_leases(replies: &[Value]) -> Option<Vec<(String, i64)>> {
+pub(super) fn parse_leases(replies: &[Value]) -> Option<Vec<(String, i64)>> {
     let [leases, time] = replies else { return None };
     let now = i64::try_from(reply::server_time(time)?.as_millis()).ok()?;
     let leases: Vec<(String, i64)> = redis::from_redis_value_ref(leases).ok()?;

@@ -16,6 +16,8 @@ mod error;
 mod failover;
 mod fence;
 mod format;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 mod guarantees;
 mod keys;
 mod limits;

@@ -99,7 +99,7 @@ async fn release_orphan(store: Arc<RedisStore>, name: Name, id: ClaimId) {
 }
 
 /// The reply of `refresh.lua`.
-struct RefreshReply {
+pub(super) struct RefreshReply {
     lock_value: Option<LockValue>,
     left: i64,
     /// Whether more waiters may be able to enter.
@@ -107,7 +107,7 @@ struct RefreshReply {
     /// The position of each claim; negative if it is not queued.
     ranks: Vec<i64>,
     /// The claims that turned out to be members of a group.
-    members: Vec<Holder>,
+    pub(super) members: Vec<Holder>,
     session: u64,
 }
 
@@ -191,7 +191,7 @@ impl RedisStore {
     }
 }
 
-fn parse_reply(reply: &Value, session: u64) -> Option<RefreshReply> {
+pub(super) fn parse_reply(reply: &Value, session: u64) -> Option<RefreshReply> {
     let Value::Array(parts) = reply else { return None };
     let [Value::BulkString(value), Value::Int(left), Value::Int(unfinished), ranks @ ..] = parts.as_slice()
     else {

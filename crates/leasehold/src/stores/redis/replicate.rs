@@ -98,7 +98,7 @@ impl RedisStore {
 }
 
 /// The replica count in a `WAIT` or `WAITAOF` reply.
-fn parse_count(reply: &Value) -> Result<u32> {
+pub(super) fn parse_count(reply: &Value) -> Result<u32> {
     let count = match reply {
         Value::Int(count) => Some(count),
         Value::Array(counts) => match counts.as_slice() {

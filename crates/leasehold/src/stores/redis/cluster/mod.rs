@@ -5,6 +5,8 @@
 
 mod config;
 mod diagnose;
+#[cfg(any(test, fuzzing))]
+pub(super) mod fuzz;
 mod list;
 mod map;
 mod nodes;

@@ -97,7 +97,7 @@ pub(super) async fn query_master(
     Ok(Master { epoch: epoch.unwrap_or(0), host })
 }
 
-fn parse_host(reply: &Value) -> Option<Endpoint> {
+pub(in crate::stores::redis) fn parse_host(reply: &Value) -> Option<Endpoint> {
     let Value::Array(parts) = reply else { return None };
     let [name, port] = parts.as_slice() else { return None };
     Some(Endpoint { host: reply::text(name)?, port: reply::text(port)?.parse().ok()? })

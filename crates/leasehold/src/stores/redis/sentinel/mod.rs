@@ -1,6 +1,6 @@
 //! Finds the master through Sentinel on every connect, and watches for failovers.
 
-mod client;
+pub(super) mod client;
 pub(super) mod diagnose;
 pub(super) mod discover;
 pub(super) mod tracker;
