@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use futures_util::future::BoxFuture;
-use leasehold::clock::host::{Branch, Host, Socket};
+use leasehold::clock::host::{Branch, Host, HttpReply, Socket};
 use leasehold::clock::{Instant, Now};
 use leasehold::store::ClaimId;
 use tokio::runtime::Handle;
@@ -62,6 +62,10 @@ impl Host for Simulator {
 
     fn dial(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Arc<dyn Socket>>> {
         Box::pin(async move { Ok(Arc::new(network::dial(address).await?) as Arc<dyn Socket>) })
+    }
+
+    fn http(&self, method: &str, url: &str, body: &[u8]) -> BoxFuture<'static, io::Result<HttpReply>> {
+        crate::stores::consul::http(method, url, body)
     }
 
     fn reached(&self, branch: Branch) {

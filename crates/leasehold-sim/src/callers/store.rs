@@ -38,7 +38,8 @@ pub(super) async fn until_answered<T, F: Future<Output = Result<T>>>(release: im
 pub(super) async fn call(process: &Rc<Process>) {
     let plan = plan();
     let claim = Claim::new(Name::new(pick(plan.names)).expect("a name"), claim_id(), plan.ttl);
-    let claim = claim.with_mode(choose_mode(process)).with_queue(fastrand::bool());
+    let claim =
+        claim.with_mode(choose_mode(process)).with_queue(fastrand::bool()).with_renewals(fastrand::bool());
     if chance(0.15) {
         return release_in_flight(process, &claim).await;
     }

@@ -1,5 +1,6 @@
 //! The stand-ins, and the stores that are made of them.
 
+pub mod consul;
 pub mod memory;
 pub mod redis;
 
@@ -33,6 +34,7 @@ pub static STORES: &[StoreKind] = &[
     kind("redis", redis_node),
     kind("redis-quorum", || quorum(redis_node)),
     kind("redis-ring", || ring(redis_node)),
+    StoreKind { name: "consul", short_ttl: ms(2000), start: || add(consul::Consul::start()) },
 ];
 
 fn memory_node() -> Layout {

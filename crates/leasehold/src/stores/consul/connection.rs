@@ -1,11 +1,12 @@
 //! The client for Consul's HTTP API.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::header::{HeaderMap, HeaderValue};
-use reqwest::{Method, Request, StatusCode, redirect, retry};
+use reqwest::{Body, Method, Request, StatusCode, redirect, retry};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
@@ -18,6 +19,7 @@ use super::error::{
 use super::limiter::Limiter;
 use super::messages::{Entry, Op, Txn, TxnError};
 use super::throttle::Throttle;
+use crate::clock::host::{self, HttpReply};
 use crate::clock::{self, task};
 use crate::store::address::login_variable;
 use crate::store::tls;
@@ -30,6 +32,7 @@ const MAX_CONCURRENT_REQUESTS: usize = 24;
 pub(super) const MAX_CONCURRENT_RENEWALS: usize = 24;
 /// So do releases, which acquire requests are waiting for.
 pub(super) const MAX_CONCURRENT_RELEASES: usize = 12;
+const INDEX_HEADER: &str = "x-consul-index";
 const MAX_REPLY_BYTES: usize = 32 << 20;
 /// The largest transaction that every Consul version accepts.
 pub(super) const MAX_TXN_OPS: usize = 64;
@@ -216,7 +219,7 @@ impl Client {
         let http = self.http.clone();
         let (sender, work) = tokio::sync::oneshot::channel();
         task::spawn_boxed(&self.runtime, async move {
-            let reply = fetch(http, request).await;
+            let reply = fetch(http, request, effect).await;
             drop(permit);
             drop(sender.send(reply));
         });
@@ -241,7 +244,7 @@ impl Client {
         let mut request = self.request(Method::GET, path, query)?;
         *request.timeout_mut() = Some(timeout);
         let has_key_path = has_key_path(&request);
-        let work = task::spawn_on(&self.runtime, fetch(self.http.clone(), request));
+        let work = task::spawn_on(&self.runtime, fetch(self.http.clone(), request, Effect::Reads));
         self.classify(has_key_path, Effect::Reads, clock::timeout_at(clock::now().plus(timeout), work).await)
     }
 
@@ -249,16 +252,13 @@ impl Client {
         &self,
         has_key_path: bool,
         effect: Effect,
-        reply: Option<Result<Result<Reply, reqwest::Error>, task::Cancelled>>,
+        reply: Option<Result<Result<Reply>, task::Cancelled>>,
     ) -> Result<Reply> {
-        let unanswered = match effect {
-            Effect::Reads => ErrorKind::Unavailable,
-            Effect::Writes => ErrorKind::Unknown,
-        };
+        let unanswered = effect.unanswered();
         let error = match reply {
             None => Error::new(unanswered, "the request timed out"),
             Some(Err(task::Cancelled)) => Error::new(unanswered, "the store's runtime has shut down"),
-            Some(Ok(Err(error))) => transport_error(unanswered, error),
+            Some(Ok(Err(error))) => error,
             Some(Ok(Ok(reply))) => match reply.status {
                 StatusCode::OK | StatusCode::CONFLICT => return Ok(reply),
                 _ if has_key_path && reply.is_path_rejected() => return Ok(reply),
@@ -279,9 +279,27 @@ fn has_key_path(request: &Request) -> bool {
     request.url().path_segments().and_then(|mut segments| segments.nth(1)) == Some("kv")
 }
 
-async fn fetch(http: reqwest::Client, request: Request) -> Result<Reply, reqwest::Error> {
+async fn fetch(http: reqwest::Client, request: Request, effect: Effect) -> Result<Reply> {
+    let body = request.body().and_then(Body::as_bytes).unwrap_or_default();
+    let simulated =
+        host::current().map(|host| host.http(request.method().as_str(), request.url().as_str(), body));
+    let Some(simulated) = simulated else {
+        return execute(http, request).await.map_err(|error| transport_error(effect.unanswered(), error));
+    };
+    let deadline = clock::now().plus(request.timeout().copied().unwrap_or(Duration::MAX));
+    let reply = clock::timeout_at(deadline, simulated).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()));
+    let HttpReply { status, headers, body } = reply.map_err(|error| {
+        let is_unsent = error.kind() == io::ErrorKind::ConnectionRefused;
+        Error::new(if is_unsent { ErrorKind::Unavailable } else { effect.unanswered() }, error.to_string())
+    })?;
+    let index = headers.iter().find(|(name, _)| *name == INDEX_HEADER).and_then(|(_, it)| it.parse().ok());
+    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+    Ok(Reply { status, index: index.unwrap_or(0), body })
+}
+
+async fn execute(http: reqwest::Client, request: Request) -> Result<Reply, reqwest::Error> {
     let mut response = http.execute(request).await?;
-    let index = response.headers().get("x-consul-index").and_then(|value| value.to_str().ok()?.parse().ok());
+    let index = response.headers().get(INDEX_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
     let (status, index) = (response.status(), index.unwrap_or(0));
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await? {

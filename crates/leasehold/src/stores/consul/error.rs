@@ -18,6 +18,14 @@ pub(super) enum Effect {
 }
 
 impl Effect {
+    /// The kind of error for a request that was sent, and got no reply.
+    pub(super) fn unanswered(self) -> ErrorKind {
+        match self {
+            Self::Reads => ErrorKind::Unavailable,
+            Self::Writes => ErrorKind::Unknown,
+        }
+    }
+
     /// The error for an unparsable reply. A write may still have been applied.
     pub(super) fn unparsable(self, error: Error) -> Error {
         match self {

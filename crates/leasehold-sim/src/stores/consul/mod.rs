@@ -1,0 +1,254 @@
+//! A model of a Consul cluster behind one agent. The library's client reaches it in whole HTTP exchanges.
+//!
+//! Faults: restarts, elections, rate limits, and sessions that end early. Servers that are behind the leader,
+//! ACLs and `consul lock` are not simulated.
+
+mod keys;
+mod locks;
+mod model;
+mod summary;
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, LocalBoxFuture};
+use leasehold::Result;
+use leasehold::clock::host::HttpReply;
+use leasehold::clock::{Instant, now, sleep, timeout_at};
+use leasehold::store::{ClaimId, Name, Store};
+use leasehold::stores::consul::{ConsulConfig, ConsulStore};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use url::Url;
+
+use crate::backend::{Backend, Hold};
+use crate::checks::{self, Excuse};
+use crate::machine::{Machine, Role};
+use crate::plan::plan;
+use crate::random::{chance, pick};
+use crate::report::{Violation, fail};
+use crate::scheduler::spawn;
+use crate::{network, trace};
+use keys::Entry;
+pub use model::{Model, Reply, Request};
+
+thread_local! {
+    static CLUSTER: RefCell<Weak<Consul>> = RefCell::default();
+    static RECORDED: RefCell<Option<Vec<Request>>> = RefCell::default();
+}
+
+/// Returns the requests that the model handles during `run`. A session that ends appears as destroyed.
+pub fn record(run: impl FnOnce()) -> Vec<Request> {
+    RECORDED.set(Some(Vec::new()));
+    run();
+    RECORDED.take().unwrap_or_default()
+}
+
+fn note(request: impl FnOnce() -> Request) {
+    RECORDED.with_borrow_mut(|recorded| recorded.as_mut().map(|recorded| recorded.push(request())));
+}
+
+/// Sends a request to the cluster of the current run.
+pub(crate) fn http(method: &str, url: &str, body: &[u8]) -> BoxFuture<'static, io::Result<HttpReply>> {
+    let consul = CLUSTER.with_borrow(Weak::upgrade).expect("only Consul's client uses HTTP");
+    let url = Url::parse(url).expect("a URL");
+    let request = Request {
+        method: method.into(),
+        path: url.path().trim_start_matches("/v1/").replace("%2F", "/").replace("%25", "%"),
+        query: url.query_pairs().into_owned().collect(),
+        body: String::from_utf8_lossy(body).into_owned(),
+    };
+    trace!("-> {}", summary::request(&request));
+    let reply = network::exchange(consul.machine, consul.clone().serve(request));
+    Box::pin(async move {
+        let Reply { status, index, body } = reply.await?.ok_or(io::ErrorKind::ConnectionReset)?;
+        Ok(HttpReply { status, headers: vec![("x-consul-index", index.to_string())], body: body.into() })
+    })
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Condition {
+    Healthy,
+    /// Some writes are refused.
+    RateLimited,
+    /// The next write finds out that the leader is gone, and may or may not be committed.
+    LosingLeader,
+    Leaderless,
+    Stopped,
+}
+
+/// The cluster, and the agent in front of it.
+#[derive(Debug)]
+pub struct Consul {
+    machine: Machine,
+    url: String,
+    model: RefCell<Model>,
+    condition: Cell<Condition>,
+    /// The keys of sessions that ended early. Their lock-delay protects the holders.
+    interrupted: RefCell<Vec<Entry>>,
+    changed: Notify,
+}
+
+impl Consul {
+    /// Starts a cluster.
+    pub fn start() -> Rc<Self> {
+        let consul = Rc::new(Self {
+            machine: plan().machine(Role::Server),
+            url: format!("consul://simulated.invalid/locks{}", pick(&["", "", "?lock_delay=0s"])),
+            model: RefCell::new(Model::new(pick(&[100, 150, 200]))),
+            condition: Cell::new(Condition::Healthy),
+            interrupted: RefCell::default(),
+            changed: Notify::new(),
+        });
+        CLUSTER.set(Rc::downgrade(&consul));
+        spawn(consul.machine, consul.clone().expire_sessions());
+        consul
+    }
+
+    fn now(&self) -> Duration {
+        self.machine.now().boot.after_boot()
+    }
+
+    fn has_leader(&self) -> bool {
+        matches!(self.condition.get(), Condition::Healthy | Condition::RateLimited)
+    }
+
+    async fn expire_sessions(self: Rc<Self>) {
+        loop {
+            let next = self.model.borrow().next_expiry().map(|(at, id)| (at, id.clone()));
+            match next.filter(|_| self.has_leader()) {
+                Some((at, id)) if at <= self.now() => {
+                    trace!("{id} expires");
+                    self.end_session(&id);
+                    checks::servers_changed();
+                }
+                Some((at, _)) => drop(timeout_at(Instant::since_boot(at), self.changed.notified()).await),
+                None => self.changed.notified().await,
+            }
+        }
+    }
+
+    fn end_session(&self, id: &str) -> Vec<Entry> {
+        note(|| Request::put(&format!("session/destroy/{id}"), ""));
+        let deleted = self.model.borrow_mut().end_session(id, self.now());
+        self.changed.notify_waiters();
+        deleted
+    }
+
+    /// Returns `None` if the connection breaks.
+    async fn serve(self: Rc<Self>, request: Request) -> Option<Reply> {
+        let (index, wait) = request.blocks().unwrap_or_default();
+        let deadline = now().plus(wait + wait.mul_f64(fastrand::f64() / 16.0));
+        loop {
+            let reply = self.answer(&request)?;
+            if !matches!(reply.status, 200 | 404) || reply.index > index || now() >= deadline {
+                trace!("   {} = {}", summary::request(&request), summary::reply(&reply));
+                return Some(reply);
+            }
+            timeout_at(deadline, self.changed.notified()).await;
+        }
+    }
+
+    fn answer(&self, request: &Request) -> Option<Reply> {
+        Some(match self.condition.get() {
+            Condition::Stopped => return None,
+            Condition::RateLimited if request.is_write() && chance(0.7) => {
+                Reply::text(pick(&[429, 503]), "rate limit exceeded, try again later")
+            }
+            Condition::Healthy | Condition::RateLimited => self.apply(request),
+            Condition::LosingLeader if request.is_write() => {
+                self.condition.set(Condition::Leaderless);
+                if fastrand::bool() {
+                    self.apply(request);
+                }
+                Reply::text(500, "leadership lost while committing log")
+            }
+            Condition::LosingLeader | Condition::Leaderless => Reply::text(500, "No cluster leader"),
+        })
+    }
+
+    fn apply(&self, request: &Request) -> Reply {
+        if let Some(id) = request.path.strip_prefix("session/destroy/") {
+            if let Some(entry) = self.end_session(id).iter().find(|entry| locks::blocks_claims(entry)) {
+                fail(
+                    Violation::Leak,
+                    format!("a client destroys {id}, and leaves a lock-delay on {}", entry.key),
+                );
+            }
+            checks::servers_changed();
+            return Reply::text(200, "true");
+        }
+        note(|| request.clone());
+        let reply = self.model.borrow_mut().handle(request, self.now());
+        if request.is_write() && reply.status == 200 {
+            self.changed.notify_waiters();
+            checks::servers_changed();
+        }
+        reply
+    }
+
+    /// Like an operator, or an agent that leaves. Only a lock-delay that is too short excuses a second holder.
+    fn interrupt_session(&self) {
+        let sessions: Vec<_> = self.model.borrow().sessions().cloned().collect();
+        let Some(id) = fastrand::choice(sessions) else { return };
+        trace!("{id} is destroyed");
+        checks::losing_data(|| {
+            let deleted = self.end_session(&id);
+            self.interrupted.borrow_mut().extend(deleted);
+        });
+        checks::excuse(Excuse::Leftovers);
+    }
+}
+
+fn key_of(name: &Name) -> String {
+    format!("locks/{name}/.lock")
+}
+
+impl Backend for Consul {
+    fn servers(&self) -> Vec<Machine> {
+        vec![self.machine]
+    }
+
+    fn open(&self, runtime: Handle) -> LocalBoxFuture<'_, Result<Arc<dyn Store>>> {
+        Box::pin(async {
+            Ok(ConsulStore::connect(ConsulConfig::from_url(&self.url)?, runtime).await? as Arc<dyn Store>)
+        })
+    }
+
+    fn holds(&self, name: &Name) -> Vec<Hold> {
+        let (model, interrupted, key) = (self.model.borrow(), self.interrupted.borrow(), key_of(name));
+        let holds =
+            model.keys.under(&key).chain(&*interrupted).filter_map(|it| locks::hold(&model, &key, it));
+        let true_time = |until| self.machine.true_time(Instant::since_boot(until));
+        holds.map(|(id, until)| Hold { id, until: true_time(until), is_stale: false }).collect()
+    }
+
+    fn waiters(&self, name: &Name) -> Vec<ClaimId> {
+        locks::waiters(&self.model.borrow(), &key_of(name))
+    }
+
+    fn disturb(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async {
+            if chance(0.25) {
+                return self.interrupt_session();
+            }
+            let condition = pick(&[Condition::RateLimited, Condition::LosingLeader, Condition::Stopped]);
+            let length = plan().long_delay();
+            trace!("{:?} is {condition:?} for {length:?}", self.machine);
+            if condition == Condition::Stopped {
+                network::take_down(self.machine, length);
+            }
+            self.condition.set(condition);
+            self.changed.notify_waiters();
+            sleep(length).await;
+            if !self.has_leader() {
+                self.model.borrow_mut().elect(self.now());
+            }
+            self.condition.set(Condition::Healthy);
+            self.changed.notify_waiters();
+        })
+    }
+}
