@@ -1,6 +1,7 @@
 //! The stand-ins, and the stores that are made of them.
 
 pub mod consul;
+pub mod etcd;
 pub mod memory;
 pub mod redis;
 
@@ -35,6 +36,7 @@ pub static STORES: &[StoreKind] = &[
     kind("redis-quorum", || quorum(redis_node)),
     kind("redis-ring", || ring(redis_node)),
     StoreKind { name: "consul", short_ttl: ms(2000), start: || add(consul::Consul::start()) },
+    StoreKind { name: "etcd", short_ttl: ms(2000), start: || add(etcd::Etcd::start()) },
 ];
 
 fn memory_node() -> Layout {

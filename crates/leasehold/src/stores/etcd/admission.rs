@@ -116,13 +116,13 @@ impl QueueWatcher {
         let (mut queue, mut poll_at) = (self.reload().await?, next_poll());
         while watch.is_active() {
             tokio::select! {
-            biased;
-                           subscriber = self.inbox.recv() => match subscriber {
-                               Some((position, admit)) => drop(self.waiters.insert(position, admit)),
-                               None => break,
-                           },
-                           _ = clock::timeout_at(poll_at, watch.fired()) => {}
-                       }
+                biased;
+                subscriber = self.inbox.recv() => match subscriber {
+                    Some((position, admit)) => drop(self.waiters.insert(position, admit)),
+                    None => break,
+                },
+                _ = clock::timeout_at(poll_at, watch.fired()) => {}
+            }
             let store = self.store()?;
             for kv in watch.take_deletions() {
                 if let Some(position) = store.keyspace.position(&self.name, &kv) {

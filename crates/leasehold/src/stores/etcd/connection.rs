@@ -468,10 +468,10 @@ impl Client {
     async fn log_in_once(&self, connection: &Connection) -> Result<()> {
         let until = clock::now().plus(self.timeout);
         let token = tokio::select! {
-        biased;
-                   token = clock::timeout_at(until, self.log_in(&connection.transport)) => token,
-                   () = connection.abandoned() => None,
-               };
+            biased;
+            token = clock::timeout_at(until, self.log_in(&connection.transport)) => token,
+            () = connection.abandoned() => None,
+        };
         let token = token.ok_or_else(|| self.login_timed_out())?.map_err(|error| match error.kind() {
             ErrorKind::Unknown => Error::new(ErrorKind::Unavailable, "etcd did not reply to the login")
                 .caused_by(error)

@@ -89,10 +89,10 @@ async fn run<P: Protocol>(
             Ok(())
         };
         let result: Result<(), Status> = tokio::select! {
-        biased;
-                   result = exchange => result,
-                   () = connection.abandoned() => Ok(()),
-               };
+            biased;
+            result = exchange => result,
+            () = connection.abandoned() => Ok(()),
+        };
         if let Err(status) = result {
             tracing::debug!(%status, "the stream {} failed", P::PATH);
             client.recover(&connection, status).await;

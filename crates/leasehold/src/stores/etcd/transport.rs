@@ -112,7 +112,12 @@ impl Transport {
         ping_timeout: Duration,
         runtime: &Handle,
     ) -> Result<Self, StdError> {
-        let (calls, mut connection) = h2::client::Builder::new()
+        let mut builder = h2::client::Builder::new();
+        if host::current().is_some() {
+            // h2 would forget reset streams by the real clock.
+            builder.reset_stream_duration(Duration::MAX);
+        }
+        let (calls, mut connection) = builder
             .initial_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .initial_max_send_streams(INITIAL_MAX_STREAMS)
@@ -222,12 +227,12 @@ async fn drive(
         }
     };
     tokio::select! {
-    biased;
-           result = connection => if let Err(error) = result {
-               tracing::debug!(%error, "a connection to etcd broke");
-           },
-           () = unresponsive => tracing::debug!("a connection to etcd stopped responding"),
-       }
+        biased;
+        result = connection => if let Err(error) = result {
+            tracing::debug!(%error, "a connection to etcd broke");
+        },
+        () = unresponsive => tracing::debug!("a connection to etcd stopped responding"),
+    }
 }
 
 /// Resolves when a ping goes unanswered. Pings only while a call is in flight.

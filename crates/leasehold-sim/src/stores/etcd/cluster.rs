@@ -1,0 +1,156 @@
+//! The members of a cluster, which share one model. Raft is reduced to who leads, and to delays.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use leasehold::clock::{Instant, sleep};
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::keyspace::Version;
+use super::messages::WatchResponse;
+use super::model::{Command, Model, Reply};
+use super::recording;
+use super::refusal::Refusal;
+use super::summary::summary;
+use crate::machine::Machine;
+use crate::plan::plan;
+use crate::random::{chance, ms, pick};
+use crate::{checks, trace};
+
+/// Whether the database has room.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Space {
+    Enough,
+    /// The next write exceeds the quota. It is applied, but reported as failed, and raises the alarm.
+    Exhausted,
+}
+
+/// Where a watch's messages go, and the ID by which its client knows it.
+pub(super) type Watcher = (UnboundedSender<WatchResponse>, i64);
+
+#[derive(Debug)]
+pub(super) struct Cluster {
+    pub(super) members: Vec<Machine>,
+    pub(super) model: RefCell<Model>,
+    /// The member whose clock times the leases.
+    leader: Cell<Machine>,
+    /// The members that know of no leader. During an election, that is all of them.
+    pub(super) leaderless: RefCell<Vec<Machine>>,
+    pub(super) space: Cell<Space>,
+    pub(super) watchers: RefCell<BTreeMap<i64, Watcher>>,
+    last_watch: Cell<i64>,
+}
+
+impl Cluster {
+    pub(super) fn new(members: Vec<Machine>, version: Version, revision: i64) -> Self {
+        Self {
+            leader: Cell::new(members[0]),
+            members,
+            model: RefCell::new(Model::new(version, revision)),
+            leaderless: RefCell::default(),
+            space: Cell::new(Space::Enough),
+            watchers: RefCell::default(),
+            last_watch: Cell::default(),
+        }
+    }
+
+    pub(super) fn leader(&self) -> Machine {
+        self.leader.get()
+    }
+
+    pub(super) fn has_leader(&self, member: Machine) -> bool {
+        !self.leaderless.borrow().contains(&member)
+    }
+
+    fn now(&self) -> Duration {
+        self.leader().now().boot.after_boot()
+    }
+
+    /// Makes `member` the leader.
+    pub(super) fn elect(&self, member: Machine) {
+        trace!("{member:?} leads");
+        self.leader.set(member);
+        self.leaderless.take();
+        self.model.borrow_mut().promote(self.now());
+    }
+
+    /// The true time at which a lease expires.
+    pub(super) fn expiry(&self, lease: i64) -> Duration {
+        let expires_at = self.model.borrow().leases.get(&lease).map(|lease| lease.expires_at);
+        expires_at.map_or(Duration::MAX, |at| self.leader().true_time(Instant::since_boot(at)))
+    }
+
+    pub(super) fn add_watcher(&self, watcher: Watcher) -> i64 {
+        self.last_watch.set(self.last_watch.get() + 1);
+        self.watchers.borrow_mut().insert(self.last_watch.get(), watcher);
+        self.last_watch.get()
+    }
+
+    /// Applies a command at once, and notifies the watches.
+    pub(super) fn apply(&self, command: &Command) -> Result<Reply, Refusal> {
+        let reply = self.model.borrow_mut().apply(command, self.now());
+        let events = self.model.borrow_mut().take_events();
+        trace!("   {}", summary(command, &reply));
+        recording::add(command, &reply, &events);
+        for event in events {
+            if plan().is_faulty() {
+                trace!("   loses the event of watch {}", event.watch_id);
+            } else {
+                self.notify(event);
+            }
+        }
+        reply
+    }
+
+    /// Sends a message to the client of a watch.
+    pub(super) fn notify(&self, message: WatchResponse) {
+        if let Some((stream, watch_id)) = self.watchers.borrow().get(&message.watch_id) {
+            drop(stream.send(WatchResponse { watch_id: *watch_id, ..message }));
+        }
+    }
+
+    /// Revokes the expired leases, if there is a leader to do so.
+    pub(super) fn expire(&self) {
+        let expired = self.model.borrow().expired(self.now());
+        for id in expired.into_iter().filter(|_| self.has_leader(self.leader())) {
+            drop(self.apply(&Command::Revoke(id)));
+            checks::servers_changed();
+        }
+    }
+
+    /// Takes a client's command through the current member. Commands overtake each other on the way, and take
+    /// effect even if their clients have gone.
+    pub(super) async fn propose(&self, command: &Command) -> Result<Reply, Refusal> {
+        let (plan, member) = (plan(), Machine::current());
+        if !self.has_leader(member) {
+            return Err(Refusal::NoLeader);
+        }
+        if plan.is_faulty() && chance(0.1) {
+            return Err(Refusal::Overloaded);
+        }
+        sleep(if chance(0.3) { plan.delay() } else { plan.latency.mul_f64(fastrand::f64() / 2.0) }).await;
+        let is_in_time = self.has_leader(member);
+        while !self.has_leader(member) {
+            sleep(ms(100)).await;
+        }
+        // A new leader may or may not have the proposals of the old one.
+        let reply =
+            if is_in_time || fastrand::bool() { self.commit(command) } else { Err(Refusal::TimedOut) };
+        if is_in_time { reply } else { pick(&[reply, Err(Refusal::TimedOut)]) }
+    }
+
+    fn commit(&self, command: &Command) -> Result<Reply, Refusal> {
+        if matches!(command, Command::KeepAlive(_)) {
+            // A keep-alive for an expired lease waits until that is revoked.
+            self.expire();
+        }
+        let reply = self.apply(command);
+        checks::servers_changed();
+        if reply.is_ok() && command.needs_space() && self.space.replace(Space::Enough) == Space::Exhausted {
+            self.apply(&Command::Alarm(true))?;
+            return Err(Refusal::NoSpace);
+        }
+        reply
+    }
+}

@@ -1,0 +1,147 @@
+//! A model of etcd, served over HTTP/2 to the library's own client.
+
+mod cluster;
+mod faults;
+pub mod grpc;
+mod keyspace;
+#[path = "../../../../leasehold/src/stores/etcd/messages.rs"]
+#[expect(dead_code, reason = "the client's definitions, of which a server needs only some")]
+mod messages;
+mod model;
+pub mod recording;
+mod refusal;
+mod service;
+mod summary;
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+use leasehold::clock::sleep;
+use leasehold::store::{ClaimId, Name, Store};
+use leasehold::stores::etcd::{EtcdConfig, EtcdStore};
+use leasehold::{Mode, Result};
+use tokio::runtime::Handle;
+
+use crate::backend::{Backend, Hold};
+use crate::machine::{Machine, Role};
+use crate::network::listen;
+use crate::plan::plan;
+use crate::random::{ms, pick};
+use crate::scheduler::spawn;
+use cluster::Cluster;
+pub use keyspace::Version;
+use model::Command;
+use recording::Origin;
+
+/// One member, or three.
+#[derive(Debug)]
+pub struct Etcd {
+    cluster: Rc<Cluster>,
+    url: String,
+}
+
+/// A key in a lock's queue.
+struct Place {
+    /// `None` for another program's key.
+    id: Option<ClaimId>,
+    mode: Mode,
+    lease: i64,
+}
+
+impl Etcd {
+    /// Starts a cluster of a random size and version.
+    pub fn start() -> Rc<Self> {
+        Self::with_members(pick(&[1, 3]))
+    }
+
+    /// Starts a cluster of this size.
+    pub fn with_members(count: usize) -> Rc<Self> {
+        let any = Origin { version: pick(&[Version::V3_5, Version::V3_7]), revision: 1 };
+        let Origin { version, revision } = recording::origin().unwrap_or(any);
+        let members = (0..count).map(|_| plan().machine(Role::Server)).collect();
+        let cluster = Rc::new(Cluster::new(members, version, revision));
+        let hosts: Vec<String> = cluster.members.iter().map(|member| serve(&cluster, *member)).collect();
+        let expiring = cluster.clone();
+        spawn(Machine::HARNESS, async move {
+            loop {
+                sleep(ms(500)).await;
+                expiring.expire();
+            }
+        });
+        Rc::new(Self { cluster, url: format!("etcd://{}/locks", hosts.join(",")) })
+    }
+
+    /// Raises or clears the alarm of a full database.
+    pub fn set_full(&self, is_full: bool) {
+        drop(self.cluster.apply(&Command::Alarm(is_full)));
+    }
+
+    /// A lock's holders and its waiters, by the rules in `docs/stores/etcd.md`.
+    fn queue(&self, name: &Name) -> (Vec<Place>, Vec<Place>) {
+        let model = self.cluster.model.borrow();
+        let [start, end] = [b"/", b"0"].map(|last| [b"locks/", name.as_bytes(), last].concat());
+        let keys = model.keyspace.within(&start, &end);
+        let mut keys: Vec<_> = keys.filter(|kv| !kv.key[start.len()..].contains(&b'/')).collect();
+        keys.sort_by_key(|kv| kv.create_revision);
+        let places = keys.iter().map(|kv| Place {
+            id: kv.value.get(4..36).and_then(|id| ClaimId::parse(std::str::from_utf8(id).ok()?)),
+            mode: mode_of(&kv.key[start.len()..]),
+            lease: kv.lease,
+        });
+        let mut holders: Vec<Place> = places.collect();
+        let joins = |at: &usize| holders[*at].mode.can_join(holders[..*at].iter().map(|it| it.mode));
+        let waiters = holders.split_off((0..holders.len()).take_while(joins).count());
+        (holders, waiters)
+    }
+}
+
+/// The mode that the last segment of a key states.
+fn mode_of(suffix: &[u8]) -> Mode {
+    let number = |at: usize| u32::from_str_radix(std::str::from_utf8(suffix.get(at..at + 5)?).ok()?, 16).ok();
+    match (suffix[0], number(1), number(6)) {
+        (b'e', Some(0), Some(0)) => Mode::Shared,
+        (b'e', Some(count), Some(of)) => Mode::Permit { count, of },
+        _ => Mode::Exclusive,
+    }
+}
+
+/// Makes a member accept connections. Returns its address.
+fn serve(cluster: &Rc<Cluster>, member: Machine) -> String {
+    let cluster = cluster.clone();
+    let address = listen(member, move |connection| {
+        let cluster = cluster.clone();
+        let start = move |call| {
+            let cluster = cluster.clone();
+            spawn(member, async move { service::serve(&cluster, call).await });
+        };
+        spawn(member, grpc::accept_calls(connection, start));
+    });
+    address.to_string()
+}
+
+impl Backend for Etcd {
+    fn servers(&self) -> Vec<Machine> {
+        self.cluster.members.clone()
+    }
+
+    fn open(&self, runtime: Handle) -> LocalBoxFuture<'_, Result<Arc<dyn Store>>> {
+        Box::pin(async {
+            Ok(EtcdStore::connect(EtcdConfig::from_url(&self.url)?, runtime).await? as Arc<dyn Store>)
+        })
+    }
+
+    fn holds(&self, name: &Name) -> Vec<Hold> {
+        let hold =
+            |it: Place| Some(Hold { id: it.id?, until: self.cluster.expiry(it.lease), is_stale: false });
+        self.queue(name).0.into_iter().filter_map(hold).collect()
+    }
+
+    fn waiters(&self, name: &Name) -> Vec<ClaimId> {
+        self.queue(name).1.into_iter().filter_map(|place| place.id).collect()
+    }
+
+    fn disturb(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(faults::disturb(&self.cluster))
+    }
+}
