@@ -99,10 +99,8 @@ fn remember_as_ghost(node: usize, name: &Name, hold: &Hold) {
     });
 }
 
-/// Runs `change`, in which a server loses data. The holds that vanish or get shorter become ghosts.
-///
-/// Tokens follow the clocks, so their order is excused if a clock that counts is behind the last of them.
-pub fn losing_data(change: impl FnOnce()) {
+/// Runs `change`, in which one server replaces another. The holds that vanish or get shorter become ghosts.
+pub fn losing_holds(change: impl FnOnce()) {
     let (backends, names) = (backends(), names());
     let locks = || (0..backends.len()).flat_map(|node| names.iter().map(move |name| (node, name)));
     let before: Vec<_> = locks().map(|(node, name)| backends[node].holds(name)).collect();
@@ -112,10 +110,17 @@ pub fn losing_data(change: impl FnOnce()) {
         let is_kept = |hold: &&Hold| after.iter().any(|it| it.id == hold.id && it.until >= hold.until);
         before.iter().filter(|hold| !is_kept(hold)).for_each(|hold| remember_as_ghost(node, name, hold));
     }
+}
+
+/// Runs `change`, in which a server loses data. The holds that vanish or get shorter become ghosts.
+///
+/// Tokens follow the clocks, so their order is excused if a clock that counts is behind the last of them.
+pub fn losing_data(change: impl FnOnce()) {
+    losing_holds(change);
     // Without its tombstone, a late request takes the lock for a TTL.
     excuse(Excuse::Leftovers);
     // The clients of several nodes propose tokens by their own clocks.
-    let counts = |machine: &Machine| machine.role() == Role::Server || backends.len() > 1;
+    let counts = |machine: &Machine| machine.role() == Role::Server || backends().len() > 1;
     let walls = || Machine::all().into_iter().filter(counts).map(|machine| machine.now().wall.as_micros());
     let last = STATE.with_borrow(|state| state.tokens.values().filter_map(|tokens| tokens.0).max());
     if walls().min() <= last.map(|token| token.get().into()) {

@@ -37,6 +37,8 @@ pub static STORES: &[StoreKind] = &[
     kind("redis-ring", || ring(redis_node)),
     StoreKind { name: "consul", short_ttl: ms(2000), start: || add(consul::Consul::start()) },
     StoreKind { name: "etcd", short_ttl: ms(2000), start: || add(etcd::Etcd::start()) },
+    kind("sentinel", || add(redis::Sentinel::start())),
+    kind("cluster", || add(redis::Cluster::start())),
 ];
 
 fn memory_node() -> Layout {

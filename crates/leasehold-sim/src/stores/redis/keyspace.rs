@@ -1,10 +1,10 @@
 //! The commands that the scripts use. Any other panics, so that the stand-in cannot fall behind silently.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::reply::{Bytes, Reply, lossy};
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Data {
     Text(Bytes),
     List(Vec<Bytes>),
@@ -13,9 +13,33 @@ pub(super) enum Data {
     Sorted(BTreeMap<Bytes, i64>),
 }
 
-/// Each value with its expiry in milliseconds.
+/// A value with its expiry in milliseconds.
+pub(super) type Entry = (Data, Option<i64>);
+
 #[derive(Clone, Debug, Default)]
-pub(super) struct Keyspace(BTreeMap<Bytes, (Data, Option<i64>)>);
+pub(super) struct Keyspace {
+    pub(super) entries: BTreeMap<Bytes, Entry>,
+    /// The keys that were written or have expired since the last [`take_changed`](Self::take_changed).
+    changed: BTreeSet<Bytes>,
+}
+
+/// Whether a full server refuses the command, unless the script has already written.
+pub(super) fn needs_memory(verb: &[u8]) -> bool {
+    matches!(verb, b"SET" | b"SETRANGE" | b"LPUSH" | b"RPUSH" | b"LSET" | b"HSET" | b"ZADD")
+}
+
+pub(super) fn is_write(verb: &[u8]) -> bool {
+    needs_memory(verb)
+        || matches!(verb, b"DEL" | b"PEXPIRE" | b"LPOP" | b"RPOP" | b"LREM" | b"HDEL" | b"ZREM")
+}
+
+/// The keys of a command that [`Keyspace::execute`] knows.
+pub(super) fn keys_of(command: &[Bytes]) -> &[Bytes] {
+    match command[0].as_slice() {
+        b"TIME" | b"EXISTS" | b"DEL" | b"MGET" => &command[1..],
+        _ => &command[1..2],
+    }
+}
 
 fn int(bytes: &[u8]) -> i64 {
     lossy(bytes).parse().unwrap_or_else(|_| panic!("not an integer: {}", lossy(bytes)))
@@ -46,29 +70,56 @@ fn range<'a, T>(items: &'a [T], from: &[u8], to: &[u8]) -> &'a [T] {
 
 impl Keyspace {
     /// A key's value and expiry, unless that has passed.
-    pub(super) fn get(&self, key: &[u8], micros: i64) -> Option<&(Data, Option<i64>)> {
-        self.0.get(key).filter(|(_, end)| end.is_none_or(|end| micros / 1000 <= end))
+    pub(super) fn get(&self, key: &[u8], micros: i64) -> Option<&Entry> {
+        self.entries.get(key).filter(|(_, end)| end.is_none_or(|end| micros / 1000 <= end))
     }
 
+    /// Writes or deletes a key, and returns what it had.
+    pub(super) fn put(&mut self, key: &Bytes, entry: Option<Entry>) -> Option<Entry> {
+        self.changed.insert(key.clone());
+        match entry {
+            Some(entry) => self.entries.insert(key.clone(), entry),
+            None => self.entries.remove(key),
+        }
+    }
+
+    pub(super) fn take_changed(&mut self) -> BTreeSet<Bytes> {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// Deletes the keys that have expired.
+    pub(super) fn expire(&mut self, micros: i64) {
+        self.entries.retain(|key, (_, end)| {
+            let is_live = end.is_none_or(|end| micros / 1000 <= end);
+            self.changed.extend((!is_live).then(|| key.clone()));
+            is_live
+        });
+    }
+
+    /// Runs a command, after [`expire`](Self::expire).
     pub(super) fn execute(&mut self, command: &[Bytes], micros: i64) -> Reply {
         let now = micros / 1000;
-        self.0.retain(|_, (_, end)| end.is_none_or(|end| now <= end));
+        if is_write(&command[0]) {
+            self.changed.extend(keys_of(command).iter().cloned());
+        }
         let (verb, words) = (command[0].as_slice(), &command[1..]);
         match verb {
             b"TIME" => Reply::Array(
                 [micros / 1_000_000, micros % 1_000_000].map(|it| Reply::text(it.to_string())).into(),
             ),
-            b"EXISTS" => Reply::count(words.iter().filter(|key| self.0.contains_key(*key)).count()),
-            b"DEL" => Reply::count(words.iter().filter(|key| self.0.remove(*key).is_some()).count()),
+            b"EXISTS" => Reply::count(words.iter().filter(|key| self.entries.contains_key(*key)).count()),
+            b"DEL" => Reply::count(words.iter().filter(|key| self.entries.remove(*key).is_some()).count()),
             b"GET" => optional(self.text(&words[0])),
             b"MGET" => Reply::Array(words.iter().map(|key| optional(self.text(key))).collect()),
             b"SET" => self.set(words, now),
-            b"PTTL" => Reply::Int(self.0.get(&words[0]).map_or(-2, |it| it.1.map_or(-1, |end| end - now))),
-            b"PEXPIRE" if int(&words[1]) <= 0 => Reply::count(self.0.remove(&words[0]).iter().count()),
+            b"PTTL" => {
+                Reply::Int(self.entries.get(&words[0]).map_or(-2, |it| it.1.map_or(-1, |end| end - now)))
+            }
+            b"PEXPIRE" if int(&words[1]) <= 0 => Reply::count(self.entries.remove(&words[0]).iter().count()),
             b"PEXPIRE" => Reply::count(
-                self.0.get_mut(&words[0]).map(|it| it.1 = Some(now + int(&words[1]))).iter().count(),
+                self.entries.get_mut(&words[0]).map(|it| it.1 = Some(now + int(&words[1]))).iter().count(),
             ),
-            b"TYPE" => Reply::Status(String::from(match self.0.get(&words[0]) {
+            b"TYPE" => Reply::Status(String::from(match self.entries.get(&words[0]) {
                 None => "none",
                 Some((Data::Text(_), _)) => "string",
                 Some((Data::List(_), _)) => "list",
@@ -80,7 +131,7 @@ impl Keyspace {
     }
 
     fn text(&self, key: &[u8]) -> Option<Bytes> {
-        self.0
+        self.entries
             .get(key)
             .map(|(data, _)| if let Data::Text(text) = data { text.clone() } else { panic!("not a string") })
     }
@@ -90,10 +141,10 @@ impl Keyspace {
         let old = self.text(&words[0]);
         let is_set = find(b"NX").is_none() || old.is_none();
         if is_set {
-            let kept = find(b"KEEPTTL").and_then(|_| self.0.get(&words[0])?.1);
+            let kept = find(b"KEEPTTL").and_then(|_| self.entries.get(&words[0])?.1);
             let ttl = find(b"PX").map(|at| int(&words[at + 1]));
             assert!(ttl.is_none_or(|ttl| ttl > 0), "invalid expire time");
-            self.0
+            self.entries
                 .insert(words[0].clone(), (Data::Text(words[1].clone()), ttl.map(|ttl| now + ttl).or(kept)));
         }
         match (find(b"GET"), is_set) {
@@ -110,20 +161,21 @@ impl Keyspace {
             b'Z' => Data::Sorted(BTreeMap::new()),
             _ => Data::List(Vec::new()),
         };
-        let (reply, is_empty) = match &mut self.0.entry(key.clone()).or_insert_with(|| (empty(), None)).0 {
-            Data::Text(text) => {
-                assert_eq!(verb, b"SETRANGE");
-                let (from, len) = (index(&words[0]), words[1].len());
-                text.resize(text.len().max(from + len), 0);
-                text[from..from + len].copy_from_slice(&words[1]);
-                (Reply::count(text.len()), false)
-            }
-            Data::List(items) => (list(items, verb, words), items.is_empty()),
-            Data::Hash(fields) => (hash(fields, verb, words), fields.is_empty()),
-            Data::Sorted(set) => (sorted(set, verb, words), set.is_empty()),
-        };
+        let (reply, is_empty) =
+            match &mut self.entries.entry(key.clone()).or_insert_with(|| (empty(), None)).0 {
+                Data::Text(text) => {
+                    assert_eq!(verb, b"SETRANGE");
+                    let (from, len) = (index(&words[0]), words[1].len());
+                    text.resize(text.len().max(from + len), 0);
+                    text[from..from + len].copy_from_slice(&words[1]);
+                    (Reply::count(text.len()), false)
+                }
+                Data::List(items) => (list(items, verb, words), items.is_empty()),
+                Data::Hash(fields) => (hash(fields, verb, words), fields.is_empty()),
+                Data::Sorted(set) => (sorted(set, verb, words), set.is_empty()),
+            };
         if is_empty {
-            self.0.remove(key);
+            self.entries.remove(key);
         }
         reply
     }

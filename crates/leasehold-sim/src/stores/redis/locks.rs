@@ -9,7 +9,7 @@ use super::reply::{Bytes, lossy};
 use super::server::Server;
 use crate::backend::Hold;
 
-fn side_key(name: &Name, kind: &str) -> Bytes {
+pub(super) fn side_key(name: &Name, kind: &str) -> Bytes {
     format!("leasehold:{{{name}}}:{kind}:{name}").into()
 }
 
@@ -18,21 +18,37 @@ fn claim_in(text: &[u8]) -> Option<ClaimId> {
     text.split(|byte| !byte.is_ascii_hexdigit()).find_map(|word| ClaimId::parse(&lossy(word)))
 }
 
-pub(super) fn holds(server: &Server, name: &Name) -> Vec<Hold> {
-    let (keyspace, micros) = (server.keyspace.borrow(), server.micros());
-    let Some((Data::Text(value), end)) = keyspace.get(name.as_bytes(), micros) else { return Vec::new() };
-    let end = end.unwrap_or(i64::MAX / 2000);
-    let hold = |text: &[u8], end: i64| {
-        let left = Duration::from_micros((end * 1000 + 999 - micros).try_into().ok()?);
-        Some(Hold { id: claim_in(text)?, until: server.machine.after(left), is_stale: false })
-    };
-    if !lossy(value).contains(r#""lh-mode":"group""#) {
-        return Vec::from_iter(hold(value, end));
-    }
-    let Some((Data::Sorted(leases), _)) = keyspace.get(&side_key(name, "leases"), micros) else {
+/// The holds of a lock whose key is on `server`, each with its stored expiry. While a slot migrates, the
+/// leases of a group may be on another of the `masters`.
+pub(super) fn leases(server: &Server, masters: &[&Server], name: &Name) -> Vec<(Hold, i64)> {
+    let keyspace = server.keyspace.borrow();
+    let Some((Data::Text(value), end)) = keyspace.get(name.as_bytes(), server.micros()) else {
         return Vec::new();
     };
-    leases.iter().filter_map(|(grant, own_end)| hold(grant, end.min(*own_end))).collect()
+    let until = |server: &Server, end: i64| {
+        let left = Duration::from_micros((end * 1000 + 999 - server.micros()).try_into().ok()?);
+        Some(server.machine.after(left))
+    };
+    let end = end.unwrap_or(i64::MAX / 2000);
+    let hold = |text: &[u8], clock: &Server, own_end: i64| {
+        let until = until(server, end)?.min(until(clock, own_end)?);
+        Some((Hold { id: claim_in(text)?, until, is_stale: false }, own_end.min(end)))
+    };
+    if !lossy(value).contains(r#""lh-mode":"group""#) {
+        return Vec::from_iter(hold(value, server, end));
+    }
+    let members =
+        |master: &&Server| match master.keyspace.borrow().get(&side_key(name, "leases"), master.micros()) {
+            Some((Data::Sorted(leases), _)) => {
+                leases.iter().filter_map(|it| hold(it.0, master, *it.1)).collect()
+            }
+            _ => Vec::new(),
+        };
+    masters.iter().flat_map(members).collect()
+}
+
+pub(super) fn holds(masters: &[&Server], name: &Name) -> Vec<Hold> {
+    masters.iter().flat_map(|master| leases(master, masters, name)).map(|it| it.0).collect()
 }
 
 pub(super) fn waiters(server: &Server, name: &Name) -> Vec<ClaimId> {
@@ -43,4 +59,13 @@ pub(super) fn waiters(server: &Server, name: &Name) -> Vec<ClaimId> {
         _ => Vec::new(),
     };
     [entries("queue"), entries("order")].iter().flatten().filter_map(|entry| claim_in(entry)).collect()
+}
+
+/// The last token of a lock, or 0.
+pub(super) fn last_token(server: &Server, name: &Name) -> i64 {
+    let keyspace = server.keyspace.borrow();
+    let Some((Data::Text(fence), _)) = keyspace.get(&side_key(name, "fence"), server.micros()) else {
+        return 0;
+    };
+    lossy(fence).split(['!', '~']).next().and_then(|digits| digits.parse().ok()).expect("a token")
 }

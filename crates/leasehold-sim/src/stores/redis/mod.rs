@@ -1,10 +1,17 @@
 //! A stand-in for Redis that runs the library's real Lua scripts, behind simulated TCP.
 
+mod cluster;
 mod keyspace;
 mod locks;
+mod pubsub;
+pub mod recording;
 mod reply;
 mod scripts;
+mod sentinel;
 mod server;
+mod shard;
+mod slots;
+mod url;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -19,10 +26,14 @@ use tokio::runtime::Handle;
 use crate::backend::{Backend, Hold};
 use crate::checks::{self, Excuse};
 use crate::machine::Machine;
-use crate::plan::{Weather, plan};
+use crate::plan::plan;
 use crate::random::chance;
-use crate::{network, trace};
+use crate::trace;
+pub use cluster::{Cluster, Migration};
+pub use sentinel::Sentinel;
 pub use server::Server;
+pub use shard::Shard;
+pub use slots::slot_of;
 
 /// A single server.
 #[derive(Debug)]
@@ -41,14 +52,12 @@ impl Backend for Redis {
     }
 
     fn open(&self, runtime: Handle) -> LocalBoxFuture<'_, Result<Arc<dyn Store>>> {
-        // Some processes poll, and so never queue.
-        let line = if plan().weather != Weather::Calm && chance(0.08) { "no" } else { "yes" };
-        let url = format!("redis://{}?direct=yes&line={line}", self.0.address);
+        let url = url::of("redis", std::slice::from_ref(&self.0), "");
         Box::pin(async move { Ok(RedisStore::connect(RedisConfig::from_url(&url)?, runtime).await? as _) })
     }
 
     fn holds(&self, name: &Name) -> Vec<Hold> {
-        locks::holds(&self.0, name)
+        locks::holds(&[&self.0], name)
     }
 
     fn waiters(&self, name: &Name) -> Vec<ClaimId> {
@@ -62,8 +71,7 @@ impl Backend for Redis {
             checks::excuse(Excuse::Rejections);
             server.is_full.set(true);
         } else {
-            network::take_down(server.machine, outage);
-            server.restart();
+            server.restart(outage);
             if chance(0.5) {
                 trace!("{:?} loses its data", server.machine);
                 checks::losing_data(|| drop(server.keyspace.take()));

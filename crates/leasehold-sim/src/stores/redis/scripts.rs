@@ -22,7 +22,7 @@ function redis.acl_check_cmd() return true end";
 
 thread_local! {
     static LUA: Lua = start().expect("Lua");
-    static SCRIPTS: RefCell<BTreeMap<Bytes, (Function, &'static str)>> = RefCell::default();
+    static SCRIPTS: RefCell<BTreeMap<Bytes, (Function, &'static str, Bytes)>> = RefCell::default();
 }
 
 fn sha1(bytes: &[u8]) -> String {
@@ -100,9 +100,16 @@ pub(super) fn load(text: &[u8]) -> Bytes {
                 ("renew", include_str!("../../../../leasehold/src/stores/redis/renew.lua")),
                 ("revoke", include_str!("../../../../leasehold/src/stores/redis/revoke.lua")),
                 ("inspect", include_str!("../../../../leasehold/src/stores/redis/inspect.lua")),
+                ("announce", include_str!("../../../../leasehold/src/stores/redis/announce.lua")),
+                ("reserve", include_str!("../../../../leasehold/src/stores/redis/reserve.lua")),
+                ("index", include_str!("../../../../leasehold/src/stores/redis/index.lua")),
             ];
             let name = ends.iter().find(|it| text.ends_with(it.1.as_bytes())).map_or("script", |it| it.0);
-            (LUA.with(|lua| lua.load(text).set_name(name).into_function()).expect("a script"), name)
+            (
+                LUA.with(|lua| lua.load(text).set_name(name).into_function()).expect("a script"),
+                name,
+                text.into(),
+            )
         });
     });
     digest
@@ -110,6 +117,10 @@ pub(super) fn load(text: &[u8]) -> Bytes {
 
 pub(super) fn name(digest: &[u8]) -> &'static str {
     SCRIPTS.with_borrow(|scripts| scripts[digest].1)
+}
+
+pub(super) fn source(digest: &[u8]) -> Bytes {
+    SCRIPTS.with_borrow(|scripts| scripts[digest].2.clone())
 }
 
 fn word(value: &Value) -> Bytes {

@@ -1,23 +1,37 @@
-//! One server: its connections and the commands that do not concern keys.
+//! One server: its connections, its role and the commands that do not concern keys.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
 use tokio::io::AsyncReadExt as _;
 
-use super::keyspace::Keyspace;
+use super::keyspace::{Entry, Keyspace, is_write, keys_of, needs_memory};
+use super::pubsub::{Client, Delivery, Kind, Subscribers};
+use super::recording::{self, Call};
 use super::reply::{Bytes, Reply, lossy, parse};
 use super::scripts;
-use crate::machine::{Machine, Role};
-use crate::network::{self, Connection};
+use super::slots::{Refusal, Transfer, View};
+use crate::machine::{Machine, Role, elapsed};
 use crate::plan::plan;
-use crate::{checks, scheduler, trace};
+use crate::{checks, network, scheduler, trace};
 
-/// The writes that a full server refuses, unless the script has already written.
-const NEEDS_MEMORY: [&[u8]; 7] = [b"SET", b"SETRANGE", b"LPUSH", b"RPUSH", b"LSET", b"HSET", b"ZADD"];
-const OTHER_WRITES: [&[u8]; 7] = [b"DEL", b"PEXPIRE", b"LPOP", b"RPOP", b"LREM", b"HDEL", b"ZREM"];
+/// What a server does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Duty {
+    Master,
+    ReplicaOf(SocketAddr),
+    /// A sentinel, with the last failover that it knows of.
+    Sentinel {
+        epoch: u64,
+        master: SocketAddr,
+    },
+}
+
+/// The new state of the keys that one request changed.
+type Changes = Vec<(Bytes, Option<Entry>)>;
 
 /// A stand-in for one Redis process.
 #[derive(Debug)]
@@ -27,24 +41,31 @@ pub struct Server {
     /// Where it listens.
     pub address: SocketAddr,
     pub(super) keyspace: RefCell<Keyspace>,
-    pub(super) is_full: Cell<bool>,
+    /// Whether it has reached its limit of memory.
+    pub is_full: Cell<bool>,
+    pub(super) duty: Cell<Duty>,
+    /// Present on the nodes of a cluster.
+    pub(super) view: RefCell<Option<View>>,
+    /// The servers that it replicates with, or all nodes of its cluster.
+    pub(super) peers: RefCell<Vec<Weak<Self>>>,
+    /// The writes on their way from its master, each with the time of its arrival.
+    pub(super) inbox: RefCell<VecDeque<(Duration, Changes)>>,
+    /// The script behind each write that it has made as a master.
+    pub(super) writes: RefCell<Vec<&'static str>>,
+    pub(super) subscribers: RefCell<Subscribers>,
     /// Changes with every restart.
     run_id: Cell<u64>,
     cached: RefCell<BTreeSet<Bytes>>,
-    subscribers: RefCell<Vec<(Bytes, Client)>>,
 }
 
-#[derive(Clone, Debug)]
-struct Client {
-    connection: Connection,
-    protocol: u8,
-}
-
-/// What the running script has done so far.
+/// The request that is running.
 #[derive(Default)]
-struct Effects {
+struct Request {
+    /// Whether it follows `ASKING`.
+    is_asking: bool,
+    script: Option<&'static str>,
     has_written: bool,
-    messages: Vec<(Client, Reply)>,
+    messages: Vec<Delivery>,
 }
 
 impl Server {
@@ -55,13 +76,29 @@ impl Server {
                 let server = server.upgrade().expect("a server");
                 scheduler::spawn(machine, server.serve(Client { connection, protocol: 2 }));
             });
-            let (keyspace, cached, subscribers) = Default::default();
-            Self { machine, address, keyspace, is_full: false.into(), run_id: 0.into(), cached, subscribers }
+            let (keyspace, is_full, view, peers, inbox, writes, subscribers, run_id, cached) =
+                Default::default();
+            let duty = Duty::Master.into();
+            Self {
+                machine,
+                address,
+                keyspace,
+                is_full,
+                duty,
+                view,
+                peers,
+                inbox,
+                writes,
+                subscribers,
+                run_id,
+                cached,
+            }
         })
     }
 
-    /// Forgets everything but the keys.
-    pub(super) fn restart(&self) {
+    /// Forgets everything but the keys and its role, and stays down for `outage`.
+    pub(super) fn restart(&self, outage: Duration) {
+        network::take_down(self.machine, outage);
         self.run_id.set(self.run_id.get() + 1);
         drop((self.cached.take(), self.subscribers.take()));
     }
@@ -71,60 +108,152 @@ impl Server {
         self.machine.now().wall.as_micros().try_into().expect("a plausible time")
     }
 
+    fn peers(&self) -> Vec<Rc<Self>> {
+        self.peers.borrow().iter().filter_map(Weak::upgrade).filter(|it| it.address != self.address).collect()
+    }
+
+    fn follows(&self, master: &Self) -> bool {
+        self.duty.get() == Duty::ReplicaOf(master.address)
+    }
+
+    /// Sends its latest changes to its replicas.
+    pub(super) fn replicate(&self, script: &'static str) {
+        let mut keyspace = self.keyspace.borrow_mut();
+        let changed = keyspace.take_changed();
+        if changed.is_empty() {
+            return;
+        }
+        self.writes.borrow_mut().push(script);
+        for replica in self.peers().iter().filter(|peer| peer.follows(self)) {
+            let changes =
+                changed.iter().map(|key| (key.clone(), keyspace.entries.get(key).cloned())).collect();
+            let arrival = elapsed() + plan().delay() + network::cut_for(self.machine, replica.machine);
+            replica.inbox.borrow_mut().push_back((arrival, changes));
+        }
+    }
+
+    /// Applies the writes that have arrived from its master.
+    pub(super) fn catch_up(&self) {
+        let (mut inbox, mut keyspace) = (self.inbox.borrow_mut(), self.keyspace.borrow_mut());
+        let arrived = inbox.iter().take_while(|it| it.0 <= elapsed()).count();
+        for (key, entry) in inbox.drain(..arrived).flat_map(|it| it.1) {
+            keyspace.put(&key, entry);
+        }
+        keyspace.take_changed();
+    }
+
     async fn serve(self: Rc<Self>, mut client: Client) {
         let (mut reader, mut buffer) = (client.connection.clone(), Vec::with_capacity(1024));
+        let mut is_asking = false;
         while reader.read_buf(&mut buffer).await.is_ok_and(|len| len > 0) {
             while let Some((command, len)) = parse(&buffer) {
                 buffer.drain(..len);
-                self.answer(&mut client, &command);
+                self.answer(&mut client, &command, Request { is_asking, ..Request::default() });
+                is_asking = command[0] == b"ASKING";
                 checks::servers_changed();
             }
         }
-        self.unsubscribe(&client);
+        self.subscribers.borrow_mut().disconnect(&client);
     }
 
-    fn answer(&self, client: &mut Client, command: &[Bytes]) {
-        let mut effects = Effects::default();
-        let reply = (self.execute(client, command, &mut effects), client.clone());
-        let mut output: Vec<_> = effects.messages.into_iter().map(|(to, message)| (message, to)).collect();
+    fn answer(&self, client: &mut Client, command: &[Bytes], mut request: Request) {
+        // A replica hides expired keys, but only its master deletes them.
+        let kept = (self.duty.get() != Duty::Master).then(|| {
+            self.catch_up();
+            self.keyspace.borrow().clone()
+        });
+        self.keyspace.borrow_mut().expire(self.micros());
+        let replies = match self.admit(command, &request) {
+            Ok(()) => self.execute(client, command, &mut request),
+            Err(refusal) => {
+                trace!("   {:?}: {} = {refusal:?}", client.connection.client(), lossy(&command[0]));
+                vec![refusal.to_client()]
+            }
+        };
+        match kept {
+            Some(keyspace) => drop(self.keyspace.replace(keyspace)),
+            None => self.replicate(request.script.filter(|_| request.has_written).unwrap_or("expiry")),
+        }
         // Newer servers send a script's messages after its reply, and older ones before.
-        output.insert(if fastrand::bool() { 0 } else { output.len() }, reply);
-        for (reply, to) in output {
-            to.connection.send(&reply.encoded(to.protocol));
+        let (mut output, replies) = (request.messages, replies.into_iter().map(|it| (client.clone(), it)));
+        let at = if fastrand::bool() { 0 } else { output.len() };
+        output.splice(at..at, replies);
+        for (to, reply) in output {
+            to.send(&reply);
         }
     }
 
-    fn unsubscribe(&self, client: &Client) {
-        self.subscribers.borrow_mut().retain(|(_, other)| other.connection != client.connection);
+    /// Checks that a command belongs on this node of a cluster.
+    fn admit(&self, command: &[Bytes], request: &Request) -> Result<(), Refusal> {
+        let view = self.view.borrow();
+        let Some(view) = view.as_ref() else { return Ok(()) };
+        let keys = match command[0].as_slice() {
+            b"SSUBSCRIBE" | b"SUNSUBSCRIBE" | b"SPUBLISH" => return view.route_channel(&command[1]),
+            b"EVAL" | b"EVALSHA" => keys_and_arguments(command).0,
+            b"HELLO" | b"CLIENT" | b"PING" | b"INFO" | b"CONFIG" | b"ROLE" | b"ASKING" | b"CLUSTER"
+            | b"SUBSCRIBE" | b"UNSUBSCRIBE" | b"PUBLISH" | b"PUBSUB" => &[],
+            _ => keys_of(command),
+        };
+        view.route(keys, request.is_asking, |key| self.keyspace.borrow().entries.contains_key(key))
     }
 
-    fn execute(&self, client: &mut Client, command: &[Bytes], effects: &mut Effects) -> Reply {
-        match command[0].as_slice() {
+    fn execute(&self, client: &mut Client, command: &[Bytes], request: &mut Request) -> Vec<Reply> {
+        let subscribe = |kind, is_on| {
+            command[1..].iter().map(|it| self.subscribers.borrow_mut().set(kind, it, client, is_on)).collect()
+        };
+        vec![match command[0].as_slice() {
+            b"SUBSCRIBE" => return subscribe(Kind::Plain, true),
+            b"UNSUBSCRIBE" => return subscribe(Kind::Plain, false),
+            b"SSUBSCRIBE" => return subscribe(Kind::Sharded, true),
+            b"SUNSUBSCRIBE" => return subscribe(Kind::Sharded, false),
             b"HELLO" => {
                 client.protocol = 3;
                 Reply::Map(vec![Reply::text("proto"), Reply::Int(3)])
             }
-            b"CLIENT" => Reply::ok(),
+            b"CLIENT" | b"ASKING" => Reply::ok(),
             b"PING" => Reply::Status("PONG".into()),
             b"INFO" => Reply::text(format!(
-                "redis_version:7.0.15\r\nrun_id:{:?}-{}\r\nrole:master\r\nconnected_slaves:0\r\nmaxmemory:0\r\n",
+                "redis_version:7.0.15\r\nrun_id:{:?}-{}\r\nrole:{}\r\nconnected_slaves:{}\r\nmaxmemory:0\r\n",
                 self.machine,
-                self.run_id.get()
+                self.run_id.get(),
+                if self.duty.get() == Duty::Master { "master" } else { "slave" },
+                self.peers().iter().filter(|peer| peer.follows(self)).count(),
             )),
             b"CONFIG" => Reply::Map(Vec::new()),
-            verb @ (b"SUBSCRIBE" | b"UNSUBSCRIBE") => {
-                self.unsubscribe(client);
-                let is_on = verb == b"SUBSCRIBE";
-                self.subscribers.borrow_mut().extend(is_on.then(|| (command[1].clone(), client.clone())));
-                let kind = Reply::text(verb.to_ascii_lowercase());
-                Reply::Push(vec![kind, Reply::text(&command[1]), Reply::Int(is_on.into())])
+            b"ROLE" => self.role(),
+            b"SENTINEL" => self.report(&command[1], &command[2]),
+            b"CLUSTER" => self.view.borrow().as_ref().expect("a cluster").describe(&command[1]),
+            b"EVAL" | b"EVALSHA" => self.eval(client, command, request),
+            _ => self.call(command, request),
+        }]
+    }
+
+    fn role(&self) -> Reply {
+        Reply::Array(match self.duty.get() {
+            Duty::Master => vec![Reply::text("master"), Reply::Int(0), Reply::Array(Vec::new())],
+            Duty::ReplicaOf(master) => {
+                let (host, port) = (Reply::text(master.ip().to_string()), Reply::Int(master.port().into()));
+                vec![Reply::text("slave"), host, port, Reply::text("connected"), Reply::Int(0)]
             }
-            b"EVAL" | b"EVALSHA" => self.eval(client, command, effects),
-            _ => self.call(command, effects),
+            Duty::Sentinel { .. } => panic!("a sentinel was taken for a master"),
+        })
+    }
+
+    /// A sentinel's reply to a question about the master `name`.
+    fn report(&self, question: &[u8], name: &[u8]) -> Reply {
+        let Duty::Sentinel { epoch, master } = self.duty.get() else { panic!("not a sentinel") };
+        let [host, port, epoch] = [master.ip().to_string(), master.port().to_string(), epoch.to_string()];
+        match question {
+            b"GET-MASTER-ADDR-BY-NAME" => Reply::Array([host, port].map(Reply::text).into()),
+            b"MASTER" => {
+                let fields = ["name", &lossy(name), "ip", &host, "port", &port, "config-epoch", &epoch];
+                Reply::Map(fields.map(Reply::text).into())
+            }
+            _ => panic!("unknown command SENTINEL {}", lossy(question)),
         }
     }
 
-    fn eval(&self, client: &Client, command: &[Bytes], effects: &mut Effects) -> Reply {
+    fn eval(&self, client: &Client, command: &[Bytes], request: &mut Request) -> Reply {
         let digest = if command[0] == b"EVAL" {
             let digest = scripts::load(&command[1]);
             self.cached.borrow_mut().insert(digest.clone());
@@ -135,36 +264,83 @@ impl Server {
         if !self.cached.borrow().contains(&digest) {
             return Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into());
         }
-        let (keys, arguments) = command[3..].split_at(lossy(&command[2]).parse().expect("a number of keys"));
-        let reply = scripts::run(&digest, keys, arguments, &mut |command| self.call(command, effects));
+        let (name, (keys, arguments)) = (scripts::name(&digest), keys_and_arguments(command));
+        let before = (recording::is_on() && self.is_like_a_single_server())
+            .then(|| recording::dump(&self.keyspace.borrow()));
+        request.script = Some(name);
+        let reply =
+            scripts::run(&digest, keys, arguments, &mut |command| match self.admit(command, request) {
+                Ok(()) => self.call(command, request),
+                Err(_) => {
+                    trace!("   refuses {}", lossy(&command.join(&b' ')));
+                    Refusal::to_script()
+                }
+            });
         trace!(
-            "   {:?}: {} {} = {}",
+            "   {:?}: {name} {} = {}",
             client.connection.client(),
-            scripts::name(&digest),
             lossy(&command[3..].join(&b' ')),
             lossy(&reply.encoded(3)).replace("\r\n", " ")
         );
+        if let Some(before) = before {
+            recording::add(Call {
+                name,
+                source: scripts::source(&digest),
+                words: command[2..].into(),
+                micros: self.micros(),
+                is_full: self.is_full.get(),
+                channels: self.subscribers.borrow().channels(),
+                before,
+                after: recording::dump(&self.keyspace.borrow()),
+                reply: reply.encoded(2),
+            });
+        }
         reply
     }
 
+    fn is_like_a_single_server(&self) -> bool {
+        let transfer: Option<Transfer> = self.view.borrow().as_ref().and_then(|view| view.transfer);
+        self.duty.get() == Duty::Master && transfer.is_none()
+    }
+
     /// Runs a command that a script may call.
-    fn call(&self, command: &[Bytes], effects: &mut Effects) -> Reply {
-        let (verb, subscribers) = (command[0].as_slice(), self.subscribers.borrow());
-        let of = |at: usize| subscribers.iter().filter(move |it| it.0 == command[at]).map(|it| &it.1);
-        if self.is_full.get() && !effects.has_written && NEEDS_MEMORY.contains(&verb) {
+    fn call(&self, command: &[Bytes], request: &mut Request) -> Reply {
+        let verb = command[0].as_slice();
+        if is_write(verb) && self.duty.get() != Duty::Master {
+            return Reply::Error("READONLY You can't write against a read only replica.".into());
+        }
+        if self.is_full.get() && !request.has_written && needs_memory(verb) {
             return Reply::Error("OOM command not allowed when used memory > 'maxmemory'.".into());
         }
-        effects.has_written |= NEEDS_MEMORY.contains(&verb) || OTHER_WRITES.contains(&verb);
+        request.has_written |= is_write(verb);
         match verb {
-            b"PUBSUB" => Reply::Array(vec![Reply::text(&command[2]), Reply::count(of(2).count())]),
-            b"PUBLISH" => {
-                trace!("   publishes {}", lossy(&command[2]));
-                let message =
-                    Reply::Push([&b"message"[..], &command[1], &command[2]].map(Reply::text).into());
-                effects.messages.extend(of(1).map(|client| (client.clone(), message.clone())));
-                Reply::count(of(1).count())
+            b"PUBSUB" => {
+                let kind = if command[1] == b"SHARDNUMSUB" { Kind::Sharded } else { Kind::Plain };
+                let count = self.subscribers.borrow().of(kind, &command[2]).count();
+                Reply::Array(vec![Reply::text(&command[2]), Reply::count(count)])
             }
+            b"PUBLISH" => self.publish(Kind::Plain, &command[1], &command[2], request),
+            b"SPUBLISH" => self.publish(Kind::Sharded, &command[1], &command[2], request),
             _ => self.keyspace.borrow_mut().execute(command, self.micros()),
         }
     }
+
+    /// Counts only its own subscribers. Replicas get the message too, and a whole cluster gets a plain one.
+    fn publish(&self, kind: Kind, channel: &[u8], text: &[u8], request: &mut Request) -> Reply {
+        trace!("   publishes {}", lossy(text));
+        let is_broadcast = kind == Kind::Plain && self.view.borrow().is_some();
+        for peer in self.peers().iter().filter(|peer| is_broadcast || peer.follows(self)) {
+            if network::cut_for(self.machine, peer.machine).is_zero() {
+                request.messages.extend(peer.subscribers.borrow().deliveries(kind, channel, text));
+            }
+        }
+        let own = self.subscribers.borrow().deliveries(kind, channel, text);
+        let count = Reply::count(own.len());
+        request.messages.extend(own);
+        count
+    }
+}
+
+fn keys_and_arguments(command: &[Bytes]) -> (&[Bytes], &[Bytes]) {
+    command[3..].split_at(lossy(&command[2]).parse().expect("a number of keys"))
 }

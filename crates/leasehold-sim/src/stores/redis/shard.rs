@@ -1,0 +1,204 @@
+//! A master and its replicas, and what a failover between them loses.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use leasehold::clock::sleep;
+use leasehold::store::{ClaimId, Name};
+
+use super::locks;
+use super::server::{Duty, Server};
+use crate::backend::Hold;
+use crate::checks::{self, Excuse};
+use crate::plan::{Feature, Weather, plan};
+use crate::random::{chance, secs};
+use crate::{network, trace};
+
+/// Longer than any run.
+const FOR_GOOD: Duration = secs(100_000);
+
+/// A master that has been replaced, and does not know yet.
+#[derive(Debug)]
+struct Deposed {
+    server: Rc<Server>,
+    /// The holds and their expiries that its successor has got. They are no excuse.
+    replicated: Vec<(ClaimId, i64)>,
+    /// The waiters that its successor has got.
+    queued: Vec<ClaimId>,
+    /// How many of its writes its successor has got.
+    writes: usize,
+}
+
+/// A master and its replicas.
+#[derive(Debug)]
+pub struct Shard {
+    /// All of them. The first starts as the master.
+    pub servers: Vec<Rc<Server>>,
+    master: Cell<usize>,
+    deposed: RefCell<Option<Deposed>>,
+    /// The claims that left a queue in a write that was lost.
+    stale_waiters: RefCell<Vec<ClaimId>>,
+    /// The largest token that was lost.
+    pub(super) lost_token: Cell<i64>,
+}
+
+/// Gives most stormy runs failovers, because other stores cover the rest.
+pub(super) fn favour_failovers() {
+    let mut plan = (*plan()).clone();
+    if matches!(plan.weather, Weather::Mixed | Weather::Harsh | Weather::Expiring) && chance(0.8) {
+        plan.features.push(Feature::ServerFaults);
+        plan.install();
+    }
+}
+
+impl Shard {
+    pub(super) fn start(replicas: usize) -> Self {
+        let servers: Vec<_> = (0..=replicas).map(|_| Server::start()).collect();
+        for server in &servers {
+            server.peers.replace(servers.iter().map(Rc::downgrade).collect());
+        }
+        let (master, deposed, stale_waiters, lost_token) = Default::default();
+        let shard = Self { servers, master, deposed, stale_waiters, lost_token };
+        shard.synchronise();
+        shard
+    }
+
+    /// The master that counts.
+    pub fn master(&self) -> &Rc<Server> {
+        &self.servers[self.master.get()]
+    }
+
+    /// The servers that are not masters, and do not take themselves for one.
+    fn replicas(&self) -> impl Iterator<Item = &Rc<Server>> {
+        let deposed = self.deposed.borrow().as_ref().map(|it| it.server.address);
+        self.servers
+            .iter()
+            .filter(move |it| it.address != self.master().address && Some(it.address) != deposed)
+    }
+
+    /// Gives the replicas all that the master has.
+    pub fn synchronise(&self) {
+        let master = self.master();
+        for replica in self.replicas() {
+            if !network::cut_for(master.machine, replica.machine).is_zero() {
+                network::cut(master.machine, replica.machine, Duration::ZERO);
+            }
+            replica.duty.set(Duty::ReplicaOf(master.address));
+            replica.inbox.take();
+            replica.keyspace.replace(master.keyspace.borrow().clone());
+        }
+    }
+
+    /// Keeps the master's writes from the replicas, until the next failover.
+    pub fn stall_replication(&self) {
+        self.replicas().for_each(|replica| network::cut(self.master().machine, replica.machine, FOR_GOOD));
+    }
+
+    /// Makes the server with this number the master. The old one goes on until [`demote`](Self::demote).
+    pub fn promote(&self, number: usize) {
+        let (old, new, names) = (self.master(), &self.servers[number], checks::names());
+        new.catch_up();
+        let missed = new.inbox.take().len();
+        trace!("{:?} replaces {:?}, and misses {missed} writes", new.machine, old.machine);
+        let leases = names.iter().flat_map(|name| locks::leases(new, &[new], name));
+        let deposed = Deposed {
+            server: old.clone(),
+            replicated: leases.map(|(hold, end)| (hold.id, end)).collect(),
+            queued: names.iter().flat_map(|name| locks::waiters(new, name)).collect(),
+            writes: old.writes.borrow().len() - missed,
+        };
+        // A replicated hold becomes a ghost only if the new master's clock is ahead.
+        checks::losing_holds(|| {
+            new.duty.set(Duty::Master);
+            self.master.set(number);
+            assert!(self.deposed.replace(Some(deposed)).is_none(), "one failover at a time");
+        });
+        self.synchronise();
+        self.lose_tokens(old);
+    }
+
+    /// Notes the tokens that only `old` knows. The master repeats them if its clock is behind.
+    fn lose_tokens(&self, old: &Server) {
+        for name in checks::names() {
+            let token = locks::last_token(old, &name);
+            if token > locks::last_token(self.master(), &name) {
+                self.lost_token.set(self.lost_token.get().max(token));
+            }
+        }
+        self.check_clock();
+    }
+
+    pub(super) fn check_clock(&self) {
+        if self.master().micros() <= self.lost_token.get() {
+            checks::excuse(Excuse::TokenOrder);
+        }
+    }
+
+    /// Makes the old master a replica. Returns the scripts whose writes are lost with it.
+    pub(super) fn demote(&self) -> Vec<&'static str> {
+        let mut deposed = None;
+        checks::losing_holds(|| deposed = self.deposed.take());
+        let Deposed { server, queued, writes, .. } = deposed.expect("a failover");
+        trace!("{:?} becomes a replica", server.machine);
+        let still: Vec<_> = checks::names().iter().flat_map(|name| locks::waiters(&server, name)).collect();
+        self.stale_waiters.borrow_mut().extend(queued.into_iter().filter(|id| !still.contains(id)));
+        self.synchronise();
+        server.writes.take().split_off(writes)
+    }
+
+    /// The holds that only a replaced master has.
+    pub(super) fn stale_holds(&self, name: &Name) -> Vec<Hold> {
+        let deposed = self.deposed.borrow();
+        let Some(Deposed { server, replicated, .. }) = deposed.as_ref() else { return Vec::new() };
+        let own = locks::leases(server, &[server], name).into_iter();
+        own.filter(|(hold, end)| !replicated.contains(&(hold.id, *end)))
+            .map(|(hold, _)| Hold { is_stale: true, ..hold })
+            .collect()
+    }
+
+    /// Whether a failover has brought this waiter back. It stays until it is served or expires.
+    pub(super) fn is_stale_waiter(&self, id: ClaimId) -> bool {
+        self.stale_waiters.borrow().contains(&id)
+    }
+
+    /// The number of a random replica.
+    pub(super) fn successor(&self) -> usize {
+        (self.master.get() + fastrand::usize(1..self.servers.len())) % self.servers.len()
+    }
+
+    /// The master dies, hangs or loses its replicas. Returns when a failover is due, with the time that the
+    /// master takes to return.
+    pub(super) async fn lose_master(&self) -> Duration {
+        let (plan, master) = (plan(), self.master());
+        if chance(0.6) {
+            self.stall_replication();
+            sleep(plan.long_delay()).await;
+        }
+        let (detection, absence) = (plan.long_delay(), plan.long_delay());
+        match fastrand::u8(..3) {
+            0 => master.restart(detection + absence),
+            1 => {
+                trace!("{:?} hangs for {:?}", master.machine, detection + absence);
+                master.machine.pause(detection + absence);
+            }
+            _ => return Duration::ZERO,
+        }
+        sleep(detection).await;
+        absence
+    }
+
+    /// The master is full for a while, or restarts with its data.
+    pub(super) async fn trouble_master(&self) {
+        let (master, outage) = (self.master(), plan().long_delay());
+        if fastrand::bool() {
+            trace!("{:?} is full for {outage:?}", master.machine);
+            checks::excuse(Excuse::Rejections);
+            master.is_full.set(true);
+        } else {
+            master.restart(outage);
+        }
+        sleep(outage).await;
+        master.is_full.set(false);
+    }
+}

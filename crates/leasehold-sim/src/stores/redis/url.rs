@@ -1,0 +1,14 @@
+//! The URL with which a process connects.
+
+use std::rc::Rc;
+
+use super::server::Server;
+use crate::plan::{Weather, plan};
+use crate::random::chance;
+
+pub(super) fn of(scheme: &str, servers: &[Rc<Server>], path: &str) -> String {
+    let hosts: Vec<_> = servers.iter().map(|server| server.address.to_string()).collect();
+    // Some processes poll, and so never queue.
+    let line = if plan().weather != Weather::Calm && chance(0.08) { "no" } else { "yes" };
+    format!("{scheme}://{}{path}?direct=yes&line={line}", hosts.join(","))
+}
